@@ -291,6 +291,7 @@ static void on_view(struct agent *a, const struct msg_view *m)
     forward_servers(a, m);
     tell_deaths(a);
     agent_follow_view(a);
+    status_ask(a);
 }
 
 /* `viaduct join` may then follow into the recovery run. */
@@ -382,6 +383,8 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
         agent_send_piece(a, msg);
     } else if (type == MSG_MIRROR) {
         leader_heard(a, msg);
+    } else if (type == MSG_STATUSREPLY) {
+        status_heard(a, (struct bytes){payload, payload_size});
     } else if (type == MSG_SAVED) {
         keep_saved_step(a, msg);
     } else if (type == MSG_RENEWED) {
@@ -414,6 +417,7 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
     routes_closed(a, link);
     a->link = NULL;
     a->joined = false;
+    status_lost(a);
     leader_store(a);
     if (a->leaving)
         loop_stop(a->loop);
@@ -427,6 +431,8 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
     if (is_put_out(a, link, why)) {
         log_error(&a->log, "%s", why->text);
         a->put_out = true;
+        if (agent_is_visiting())
+            note_state(a, "refused");
         snprintf(a->lost_why, sizeof a->lost_why, "%.390s", link_cause(link));
         agent_give_up(a, err_exit_code(ERR_DENIED));
     }
@@ -495,6 +501,7 @@ void agent_beat(void *arg)
     if (a->joined && loop_now_ms(a->loop) >= a->renew_ms)
         renewal_ask(a);
     keep_seals(a);
+    status_ask(a);
     leader_store(a);
     leader_look(a);
 }

@@ -11,6 +11,7 @@
 #include "agent/world.h"
 #include "base/base.h"
 #include "base/cadence.h"
+#include "base/heard.h"
 #include "coordinator/coordinator.h"
 #include "jobs/jobs.h"
 #include "launch/launch.h"
@@ -44,6 +45,14 @@ struct leader {
     struct work_thread *thread;
 };
 
+/* Of a joined site; see base/heard.h. */
+struct run_status {
+    struct heard newest, writing;
+    bool has_news, busy; /* `newest` is not stored yet; a thread stores `writing` */
+    bool is_asking;
+    uint64_t next_ms;
+};
+
 struct agent {
     struct loop *loop;
     struct log log;
@@ -67,6 +76,7 @@ struct agent {
     struct link *link;
     struct routes routes;
     struct leader leader;
+    struct run_status status;
     bool joined, stopping, leaving, orphan, sent_away, goes_without_world;
     /* the run stops, and its MPI world is gone: this agent launches the ranks that save */
     bool saves_without_world;
@@ -156,6 +166,13 @@ void leader_end_protection(const struct agent *a);
 bool leader_needs_seals(const struct agent *a);
 void leader_keep_seals(const struct agent *a);
 void leader_end(struct agent *a); /* before the loop is freed */
+bool leader_ask_thread(struct agent *a, void (*work)(void *arg), void (*done)(void *arg));
+
+/* ---- status.c ---- */
+void status_ask(struct agent *a); /* if that is due */
+void status_heard(struct agent *a, struct bytes json);
+void status_lost(struct agent *a);
+void status_end(struct agent *a); /* after leader_end */
 
 /* ---- pieces.c: a hub fetches a checkpoint ---- */
 void agent_send_piece(struct agent *a, const struct msg_fetch *m);

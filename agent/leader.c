@@ -47,7 +47,7 @@ bool leader_has_changed(const struct agent *a)
 }
 
 /* In a thread, because a slow disk must not delay heartbeats. */
-static bool ask_thread(struct agent *a, void (*work)(void *arg), void (*done)(void *arg))
+bool leader_ask_thread(struct agent *a, void (*work)(void *arg), void (*done)(void *arg))
 {
     struct leader *l = &a->leader;
     struct err err = ERR_INIT;
@@ -83,7 +83,7 @@ void leader_look(struct agent *a)
     if (!a->joined)
         end_unless_led_by(a, promised_leader(a));
     else if (!a->leader.is_reading)
-        a->leader.is_reading = ask_thread(a, read_promise, on_read);
+        a->leader.is_reading = leader_ask_thread(a, read_promise, on_read);
 }
 
 static void write_mirror(void *arg)
@@ -109,7 +109,7 @@ void leader_store(struct agent *a)
         return;
     l->writing = l->mirror;
     l->written_ms = now_ms;
-    l->busy = ask_thread(a, write_mirror, on_written);
+    l->busy = leader_ask_thread(a, write_mirror, on_written);
     l->has_news = !l->busy;
 }
 

@@ -348,6 +348,7 @@ int agent_main(int argc, char **argv)
     if (a->exit_code && a->run.job[0] && leader_has_changed(a)) /* its files changed under it */
         a->exit_code = err_exit_code(ERR_CONFLICT);
     leader_end(a);
+    status_end(a);
     publisher_close(a->publisher);
     door_close(a->door);
     front_close(a->front);

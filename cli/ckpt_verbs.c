@@ -62,10 +62,21 @@ static bool is_hub(const char *run)
     return hub;
 }
 
+static void tell_of_hub(const char *run)
+{
+    fprintf(stderr,
+            "viaduct ckpt: %s is a hub, which gets only the last checkpoint. The others are in "
+            "each site's --dir, and in the stores of checkpoint.to\n",
+            run);
+    live_print_checkpoint(run, stderr);
+}
+
 static int ls(const char *run, bool json, struct err *err)
 {
     struct ckpt_found *found;
     uint32_t count;
+    if (remote_is_login(run))
+        TRY(cli_check_authority(run, err));
     TRY(list_of(run, &found, &count, err));
     if (json)
         printf("[");
@@ -90,12 +101,9 @@ static int ls(const char *run, bool json, struct err *err)
     }
     if (json)
         printf("]\n");
-    else if (!count && is_hub(run))
-        fprintf(stderr,
-                "viaduct ckpt: %s is a hub, which gets only the last checkpoint. List a site's "
-                "--dir, or a store of checkpoint.to\n",
-                run);
-    else if (!count)
+    if (is_hub(run))
+        tell_of_hub(run);
+    else if (!count && !json)
         fprintf(stderr, "viaduct ckpt: %s has no checkpoint yet\n", run);
     free(found);
     return 0;
@@ -359,5 +367,7 @@ int verb_ckpt(int argc, char **argv)
     else if (rc == 0)
         rc = args_usage(&a, &err);
     advise(&err);
+    if (rc == ERR_NOT_FOUND && a.positional_count > 1 && is_hub(a.positional[1]))
+        tell_of_hub(a.positional[1]);
     return rc < 0 ? err_print("ckpt", &err) : 0;
 }

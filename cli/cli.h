@@ -161,5 +161,7 @@ bool cli_announce_access(const struct rundir *run);
 void cli_print_status(const char *status, bool json); /* the coordinator's answer */
 /* What `viaduct status` says of a run that no coordinator answers for, on stdout. */
 int cli_status_of_ended(const char *dir, bool json, struct err *err);
+/* The same for the folder of a joined site, in any state. */
+int cli_status_of_joined(const char *first, bool json, struct err *err);
 
 #endif

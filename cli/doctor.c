@@ -512,7 +512,7 @@ static const struct check {
      "pip install onnx onnxscript onnxruntime"},
     {"GGUF export", probe_gguf, false, "export.to: [gguf]",
      "pip install transformers sentencepiece; conda install -c conda-forge llama.cpp; for the "
-     "converter, set VIADUCT_LLAMA_CPP to a clone of llama.cpp"},
+     "converter, set VIADUCT_LLAMA_CPP to a clone of llama.cpp at commit f5e6915c2"},
     {"GGUF imatrix", probe_imatrix, false, "better GGUF files below 8 bits",
      "conda install -c conda-forge llama.cpp, or build its target llama-imatrix"},
     {"vLLM export", probe_compressor, false, "export.to: [compressed-tensors]",

@@ -17,6 +17,8 @@ int verb_report(int argc, char **argv)
                  ? rundir_look(&run, a.positional[0], &err)
                  : err_set(&err, ERR_USAGE, "give one run directory: viaduct report RUN");
     if (rc == 0)
+        rc = cli_check_authority(run.path, &err);
+    if (rc == 0)
         rc = page_write(run.path, &err);
     if (rc < 0)
         return err_print("report", &err);

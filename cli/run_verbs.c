@@ -4,7 +4,6 @@
 
 #include "base/base.h"
 #include "cli/cli.h"
-#include "coordinator/coordinator.h"
 #include "run/run.h"
 
 #define PATIENCE_HOURS_MAX 1000
@@ -51,32 +50,21 @@ int verb_join(int argc, char **argv)
     struct err err = ERR_INIT;
     if (args_parse(&a, argc, argv, &err) < 0)
         return err_print("join", &err);
-    if (a.positional_count > 1 || !args_value(&a, "--token")) {
+    if (a.positional_count > 1) {
         args_usage(&a, &err);
         return err_print("join", &err);
     }
     if (mpi_world_check("join", &err) < 0)
         return err_exit_code(err.code);
-    struct enrol_token says;
+    struct join_known known;
     uint64_t hours = 0;
     unsigned node = 0;
-    bool told = a.positional_count == 1 && args_value(&a, "--site");
     if (args_number(&a, "--patience", PATIENCE_HOURS_MAX, &hours, &err) < 0 ||
-        read_node(&a, &node, &err) < 0 ||
-        (!told && enrol_look_at_token(args_value(&a, "--token"), &says, &err) < 0))
+        read_node(&a, &node, &err) < 0)
         return err_print("join", &err);
-    const char *address = a.positional_count ? a.positional[0] : says.address,
-               *site = args_value(&a, "--site") ? args_value(&a, "--site") : says.site;
-    if (!*address) {
-        err_set(&err, ERR_USAGE,
-                "%s does not contain the address of the run; add it: viaduct join HOST:PORT "
-                "--token FILE",
-                args_value(&a, "--token"));
-        return err_print("join", &err);
-    }
     struct join_request q = {.verb = "join",
-                             .address = address,
-                             .site = site,
+                             .address = a.positional_count ? a.positional[0] : NULL,
+                             .site = args_value(&a, "--site"),
                              .token = args_value(&a, "--token"),
                              .patience_ms = hours * 3600000,
                              .node = node,
@@ -87,5 +75,5 @@ int verb_join(int argc, char **argv)
                              .override_count = a.override_count,
                              .argc = argc,
                              .argv = argv};
-    return join_site(&q);
+    return join_complete(&q, &known, &err) < 0 ? err_print("join", &err) : join_site(&q);
 }

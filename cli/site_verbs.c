@@ -72,7 +72,7 @@ static int admit_again(const struct rundir *run, const char *site, struct err *e
 static int make_token(const struct args *a, const struct rundir *run, const struct job *job,
                       unsigned site, struct err *err)
 {
-    char path[700], address[ADDRESS_LIMIT];
+    char path[700];
     const char *name = job->spec.sites[site].name;
     struct access_entry holder;
     (void)a;
@@ -92,11 +92,7 @@ static int make_token(const struct args *a, const struct rundir *run, const stru
     audit_note(run->path, NULL,
                &(struct audit_entry){.action = AUDIT_GRANTED, .site = name, .text = "a token"});
     printf("%s\n", path);
-    fprintf(stderr,
-            "single-use token; on the machine that joins as site %s, run: viaduct join %s --site "
-            "%s --token FILE%s\n",
-            job->spec.sites[site].name, enrol_address(&job->spec, run->job, address), name,
-            job->spec.encryption.key ? " encryption.key=KEY_FILE" : "");
+    invitation_print(run, &job->spec, site, path);
     return 0;
 }
 
@@ -110,8 +106,8 @@ static int drain_site(const struct args *a, const struct rundir *run, const stru
                        "--give-up is for runs with a hub; this run never waits for the checkpoints "
                        "of a joined site, so leave it out");
     int rc = live_drain(run, (uint8_t)site, gives_up, ANSWER_MS, err);
-    rundirs_status(run->path, status, sizeof status);
-    if (rc < 0 && *status && strcmp(status, "running") != 0 && !rundirs_lives(run->path))
+    rundirs_end_status(run->path, status, sizeof status);
+    if (rc < 0 && !unanswered_lives(run->path, &(uint64_t){0}))
         return err_set(err, ERR_CONFLICT, "%s is not running (%s)", run->path, status);
     TRY(rc);
     fprintf(stderr, "site %s leaves the run; %s\n", job->spec.sites[site].name,

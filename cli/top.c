@@ -160,6 +160,7 @@ static int json_lines(const struct rundir *run, bool once, struct err *err)
 {
     char *json = NULL;
     struct err none = ERR_INIT;
+    unsigned tries = 0;
     for (int rc; (rc = live_ask(run, PLAIN_MS, &json, &none)) == 0 || rundirs_lives(run->path);
          nanosleep(&(struct timespec){PLAIN_MS / 1000, 0}, NULL)) {
         bool gone = rc == 0 && (puts(json) < 0 || fflush(stdout) != 0);
@@ -167,8 +168,36 @@ static int json_lines(const struct rundir *run, bool once, struct err *err)
         json = NULL;
         if (gone || (rc == 0 && once))
             return 0;
+        if (once && ++tries > 2)
+            return live_summary_json(run->path, "running", NULL, stdout, err);
     }
     return cli_status_of_ended(run->path, true, err);
+}
+
+static int joined_json_lines(const char *first, bool once, struct err *err)
+{
+    char second[PATH_MAX];
+    for (;; nanosleep(&(struct timespec){PLAIN_MS / 1000, 0}, NULL)) {
+        bool is_last = once || !joined_lives(joined_follow(first, second));
+        TRY(cli_status_of_joined(first, true, err));
+        if (is_last || fflush(stdout) != 0)
+            return 0;
+    }
+}
+
+static int open_run(const struct args *a, struct rundir *run, struct err *err)
+{
+    char second[PATH_MAX];
+    const char *dir = a->positional[0];
+    if (a->positional_count != 1)
+        return err_set(err, ERR_USAGE, "give one run directory: viaduct top RUN");
+    if (cli_is_remote(a))
+        return err_set(
+            err, ERR_USAGE,
+            "%s belongs to a login, and top needs the run's files; use: viaduct status %s", dir,
+            SHELL_WORD(dir));
+    return rundir_look(
+        run, (rundirs_has_joined(dir) ? joined_follow : recovery_follow)(dir, second), err);
 }
 
 static int once(const struct rundir *run, struct top_state *s)
@@ -188,15 +217,14 @@ int verb_top(int argc, char **argv)
     struct args a;
     struct err err = ERR_INIT;
     struct rundir run;
-    char second[PATH_MAX];
     struct top_state *s = calloc(1, sizeof *s);
     CHECK(s != NULL);
     int rc = args_parse(&a, argc, argv, &err);
     if (rc == 0)
-        rc = a.positional_count == 1
-                 ? rundir_look(&run, recovery_follow(a.positional[0], second), &err)
-                 : err_set(&err, ERR_USAGE, "give one run directory: viaduct top RUN");
-    if (rc == 0 && args_value(&a, "--json"))
+        rc = open_run(&a, &run, &err);
+    if (rc == 0 && args_value(&a, "--json") && rundirs_has_joined(run.path))
+        rc = joined_json_lines(a.positional[0], args_value(&a, "--once") != NULL, &err);
+    else if (rc == 0 && args_value(&a, "--json"))
         rc = json_lines(&run, args_value(&a, "--once") != NULL, &err);
     else if (rc == 0 && args_value(&a, "--once"))
         rc = once(&run, s);

@@ -216,10 +216,17 @@ void top_read(const struct rundir *run, struct top_state *out)
                               .rate = NAN,
                               .eta = NAN,
                               .wan_rate = NAN};
-    if (live_ask(run, ANSWER_MS, &json, &err) == 0)
+    char site[JOINED_SITE_BYTES];
+    const char *state = joined_site(run->path, site) ? joined_state(run->path) : NULL;
+    if (state ? strcmp(state, "running") == 0 && joined_status(run->path, &json)
+              : live_ask(run, ANSWER_MS, &json, &err) == 0)
         top_take_status(json, out);
     free(json);
     take_report(run, out);
+    if (state) {
+        snprintf(out->name, sizeof out->name, "site %s", site);
+        snprintf(out->status, sizeof out->status, "%s", state);
+    }
     out->lives = !out->phase[0] && unanswered_lives(run->path, &out->quiet);
     take_metrics(run, out);
     if (out->lives && out->tail_count) /* the report is written every few seconds */

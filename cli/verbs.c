@@ -252,10 +252,10 @@ static const struct verb verbs_of_runs[] = {
      .options = {{"--site", "NAME",
                   "a site of the run with `via: join`, default: the site of the token", TAKES_TEXT},
                  {"--token", "FILE", "single-use token from `viaduct run` or `viaduct token`",
-                  TAKES_FILE, .required = true},
+                  TAKES_FILE},
                  {"--dir", "DIR",
-                  "folder for this machine's files, default runs/join-NAME; with the same folder, "
-                  "the used token lets you join again",
+                  "folder for this machine's files, default runs/join-SITE; a folder that has "
+                  "joined needs no token to join again",
                   TAKES_DIR},
                  {"--patience", "HOURS",
                   "how long to retry while the run is unreachable, for example because it waits in "

@@ -106,11 +106,6 @@ static int status_from_files(const char *dir, bool json, struct err *err)
     if (json)
         return live_summary_json(dir, "running", NULL, stdout, err);
     live_from_files(dir, stdout);
-    if (rundirs_has_joined(dir)) {
-        printf("   (a joined site: the coordinator's run directory has the run's status)\n");
-        stores_print(dir, stdout);
-        return 0;
-    }
     printf("   (read from files, because the coordinator does not answer; see %s/log)\n", dir);
     return 0;
 }
@@ -144,6 +139,23 @@ void cli_print_status(const char *status, bool json)
         printf("metrics at %s\n", line);
 }
 
+int cli_status_of_joined(const char *first, bool json, struct err *err)
+{
+    char second[PATH_MAX], site[JOINED_SITE_BYTES], *status = NULL;
+    const char *dir = joined_follow(first, second);
+    if (!json && joined_site(first, site))
+        printf("%s is a joined site%s\n", site, dir == second ? ", now of the recovery run" : "");
+    if (strcmp(joined_state(dir), "running") == 0 && joined_status(dir, &status))
+        cli_print_status(status, json);
+    else
+        TRY(joined_print_state(first, json, stdout, err));
+    free(status);
+    if (!json)
+        stores_print(dir, stdout);
+    tell_suspended(dir, json ? stderr : stdout);
+    return 0;
+}
+
 int verb_status(int argc, char **argv)
 {
     struct args a;
@@ -159,6 +171,10 @@ int verb_status(int argc, char **argv)
     if (rc < 0)
         return err_exit_code(rc);
     const char *dir = a.positional[0];
+    if (rundirs_has_joined(dir))
+        return cli_status_of_joined(dir, args_value(&a, "--json") != NULL, &err) < 0
+                   ? err_print("status", &err)
+                   : 0;
     if (dir == second)
         fprintf(args_value(&a, "--json") ? stderr : stdout,
                 "the training is over; this is its recovery run, in %s\n", dir);
@@ -237,24 +253,40 @@ static void wake(const char *dir)
 /* A joined machine may not stop the run. */
 static int leave(const char *first, struct err *err)
 {
-    char second[PATH_MAX];
+    char second[PATH_MAX], hub[PATH_MAX];
+    snprintf(hub, sizeof hub, "%s/hub", first); /* of a takeover */
+    bool has_hub = rundirs_lives(hub);
     snprintf(second, sizeof second, "%s/recovery", first);
     const char *dir = rundirs_lives(second) ? second : first;
+    if (!joined_lives(dir))
+        return err_set(err, ERR_CONFLICT, "%s belongs to a joined site that is not running (%s)",
+                       dir, joined_state(dir));
     pid_t join = rundirs_lives(dir) ? unanswered_supervisor(dir) : 0;
     if (join <= 0 || kill(join, SIGTERM) < 0)
         return err_set(err, ERR_CONFLICT,
                        "%s belongs to a joined site, and its `viaduct join` is not running here; "
                        "in a Slurm job, use scancel",
                        dir);
-    fprintf(stderr,
-            "%s belongs to a joined site, so only that site leaves, and the run continues. To stop "
-            "the run from here, use `viaduct login`\n",
-            dir);
+    fprintf(stderr, "%s belongs to a joined site, so only that site leaves. To stop the run%s%s\n",
+            dir, has_hub ? ": viaduct stop " : " from here, use `viaduct login`",
+            has_hub ? SHELL_WORD(hub) : "");
     for (uint64_t until = clock_now_ms() + STOP_WAIT_MS; rundirs_lives(dir);
          nanosleep(&(struct timespec){0, AGAIN_MS}, NULL))
         if (clock_now_ms() > until)
             return err_set(err, ERR_TEMPORARY, "the site is still leaving");
     return 0;
+}
+
+static void tell_repeated(const char *dir)
+{
+    char path[PATH_MAX];
+    struct job *job = calloc(1, sizeof *job);
+    CHECK(job != NULL);
+    snprintf(path, sizeof path, "%s/spec.yaml", dir);
+    if (job_load(job, path, NULL, 0, false, &(struct err)ERR_INIT) == 0)
+        rundirs_print_repeated(dir, job->spec.sites[0].name, UINT64_MAX, stderr);
+    job_fini(job);
+    free(job);
 }
 
 int verb_stop(int argc, char **argv)
@@ -289,5 +321,7 @@ int verb_stop(int argc, char **argv)
         return err_print("stop", &err);
     }
     fprintf(stderr, "%s: %s\n", a.positional[0], status);
+    if (strcmp(status, "stopped") == 0)
+        tell_repeated(a.positional[0]);
     return 0;
 }

@@ -8,6 +8,7 @@
 
 #include "base/security/audit.h"
 #include "base/base.h"
+#include "base/security/secrets.h"
 #include "coordinator/coordinator.h"
 
 #define PATH_BYTES (PATH_MAX + 200)
@@ -188,6 +189,25 @@ static bool is_last_key_of_site(const struct access *list, const struct access_e
     return e->role == ACCESS_SITE && e->key[0] && !e->revoked && valid == 1;
 }
 
+/* A revocation ends only what the run has issued. */
+static void tell_what_it_keeps(const struct rundir *run, const struct job_spec *spec, FILE *out)
+{
+    char secrets[sizeof run->path + sizeof SECRETS_FILE];
+    snprintf(secrets, sizeof secrets, "%s/" SECRETS_FILE, run->path);
+    if (spec->encryption.key)
+        fprintf(out,
+                "the site may still have the encryption key, which also opens new checkpoints;\n"
+                "to change the key, stop the run and use `viaduct rekey RUN NEW_KEY`\n");
+    if (spec->checkpoint_to_count)
+        fprintf(
+            out,
+            "the site may still have credentials for the stores of checkpoint.to, which read and\n"
+            "delete all copies; withdraw those credentials at each store\n");
+    if (access(secrets, F_OK) == 0)
+        fprintf(out,
+                "the site may still have the private values of the spec; replace those secrets\n");
+}
+
 int authority_revoke(const struct rundir *run, const struct job_spec *spec,
                      const struct msg_command *m, const char *by, FILE *out, struct err *err)
 {
@@ -220,10 +240,8 @@ int authority_revoke(const struct rundir *run, const struct job_spec *spec,
     for (uint32_t i = 0; e.role == ACCESS_SITE && i < spec->site_count; i++)
         if (strcmp(spec->sites[i].name, e.name) == 0 && spec->sites[i].nodes > 1)
             fprintf(out, "a new token admits every node that can read the site's folder\n");
-    if (e.role == ACCESS_SITE && spec->encryption.key)
-        fprintf(out,
-                "the site may still have the encryption key, which also opens new checkpoints;\n"
-                "to change the key, stop the run and use `viaduct rekey RUN NEW_KEY`\n");
+    if (e.role == ACCESS_SITE)
+        tell_what_it_keeps(run, spec, out);
     if (e.role == ACCESS_SITE && e.key[0] && job_starts_recovery(spec))
         fprintf(out, "another machine of this site needs a new token for the recovery run\n");
     if (e.role == ACCESS_SITE && job_has_hub(spec))

@@ -11,10 +11,10 @@
 #include "base/base.h"
 #include "base/fsprobe.h"
 #include "base/security/secrets.h"
+#include "base/security/token_text.h"
 #include "coordinator/coordinator.h"
 #include "net/net.h"
 
-#define TOKEN_WORD "viaduct-token-1"
 #define FILE_MAX (1u << 20)
 #define SECRET_BYTES 32
 #define OUTDATED_FILE "state/tokens/%s.outdated"
@@ -302,7 +302,7 @@ int enrol_look_at_token(const char *path, struct enrol_token *out, struct err *e
 {
     void *bytes;
     size_t size;
-    if (fs_read_file(&fs_real, path, FILE_MAX, &bytes, &size, err) < 0)
+    if (token_text_read(path, &bytes, &size, err) < 0)
         return err_wrap(err, "no token");
     int rc = parse_token(bytes, path, out, err);
     explicit_bzero(bytes, size);
@@ -315,7 +315,7 @@ int enrol_read_token(const char *path, const char *dir, struct enrol_token *out,
     char tls[700];
     void *bytes;
     size_t size;
-    if (fs_read_file(&fs_real, path, FILE_MAX, &bytes, &size, err) < 0)
+    if (token_text_read(path, &bytes, &size, err) < 0)
         return err_wrap(err, "no token");
     int rc = parse_token(bytes, path, out, err);
     if (rc == 0)

@@ -250,7 +250,7 @@ void check_worker_file(struct job *job, const struct tree *worker)
                    job_text(job,
                             "chmod +x %.200s, or name the interpreter: program: "
                             "/usr/bin/INTERPRETER, args: [FILE]",
-                            w->program),
+                            SHELL_WORD(w->program)),
                    "%s is not executable, and its name does not end in .py", w->program);
     } else {
         check_interpreter(job, t, w->program);

@@ -16,6 +16,7 @@
 #include "report/report.h"
 #include "run/encryption.h"
 #include "run/join_leader.h"
+#include "run/joined.h"
 #include "run/joining.h"
 #include "run/mpi_hosts.h"
 #include "run/mpi_world.h"
@@ -32,35 +33,15 @@
 #define QUICK_MS 2000
 #define QUICK_MAX 5
 
-/* The agent writes such a file when it is accepted, drained, or told to end for another cause. */
-static const char *const notes[] = {"accepted", "drained", "ending",
-                                    "finished", "stopped", "failed"};
-
-static void note_path(const struct joining *j, const char *note, char out[PATH_MAX + 160])
-{
-    snprintf(out, PATH_MAX + 160, "%s/state/agent-%s.%s", j->dir, j->agent_name, note);
-}
-
 static bool agent_is(const struct joining *j, const char *note)
 {
-    char path[PATH_MAX + 160];
-    note_path(j, note, path);
-    return access(path, F_OK) == 0;
-}
-
-static void forget_notes(const struct joining *j)
-{
-    char path[PATH_MAX + 160];
-    for (unsigned i = 0; i < ARRAY_LEN(notes); i++) {
-        note_path(j, notes[i], path);
-        unlink(path);
-    }
+    return joined_has_note(j->dir, j->agent_name, note);
 }
 
 static int start_agent(struct joining *j, struct err *err)
 {
     char log[PATH_MAX + 160], node[16];
-    forget_notes(j);
+    joined_forget_notes(j->dir, j->agent_name);
     snprintf(node, sizeof node, "%u", j->q->node);
     const char *argv[8] = {"agent", "--run", j->dir, "--site", j->site};
     if (j->q->ranks) {
@@ -262,6 +243,12 @@ static bool was_told_to_end(const struct joining *j)
     return agent_is(j, "drained") || agent_is(j, "ending");
 }
 
+static bool shows_status(const struct joining *j)
+{
+    return !j->q->node && j->agent && !j->quits && j->told == TOLD_WORK && !is_leaving(j) &&
+           !was_told_to_end(j);
+}
+
 static void show_notice(void *arg, const char *line)
 {
     (void)arg;
@@ -289,6 +276,7 @@ static int supervise(struct joining *j, struct err *err)
 {
     struct sigaction act = {.sa_handler = on_signal};
     struct process_end end;
+    struct join_line line = {0};
     long notices = notices_end(j->dir);
     sigaction(SIGINT, &act, NULL);
     sigaction(SIGTERM, &act, NULL);
@@ -299,14 +287,14 @@ static int supervise(struct joining *j, struct err *err)
     prctl(PR_SET_CHILD_SUBREAPER, 1);
     if (pipe2(j->parent_pipe, O_CLOEXEC) < 0)
         return err_errno(err, errno, "cannot create a pipe");
-    forget_notes(j);
+    joined_forget_notes(j->dir, j->agent_name);
     TRY(follow_nodes(j, err));
     while (j->agent || !is_leaving(j)) {
         process_reap_adopted(is_own, j); /* those whose agent died */
         bool ended = j->agent && process_look(j->agent, &end) != PROCESS_RUNS;
         notices_follow(j->dir, &notices, show_notice, NULL);
         if (!ended) {
-            nanosleep(&(struct timespec){0, 100000000}, NULL);
+            join_line_pause(&line, j->dir, shows_status(j));
         } else {
             if (!agent_ended(j, process_exit_code(end)))
                 return 0;
@@ -355,8 +343,8 @@ static int fail_with_words(const struct joining *j)
     fprintf(stderr, "viaduct %s: the agent ended with code %d%s%s; see %s/log\n", j->q->verb,
             j->code, line[0] ? ": " : "", line, j->dir);
     print_gpu_advice(j);
-    rundirs_resume_command(j->dir, command, sizeof command);
-    if (world_ended)
+    rundirs_resume_command(j->node_dir, command, sizeof command);
+    if (j->code == 75 && (world_ended || (!j->slurm && !j->q->managed)))
         fprintf(stderr, "rejoin with: %s\n", command);
     return j->code;
 }
@@ -516,6 +504,8 @@ static int tell_end(const struct joining *j)
         agent_is(j, "stopped") ? "; after a resume, rejoin with: " : "; rejoin with: ";
     fprintf(stderr, "site %s %s%s%s\n", j->site, cause_of_end(j), may_rejoin ? how : "",
             may_rejoin ? command : "");
+    if (agent_is(j, "stopped"))
+        rundirs_print_repeated(j->dir, j->site, UINT64_MAX, stderr);
     if (again && j->q->managed && !agent_is(j, "ending"))
         return 128 + newest_signal;
     return script_failed ? err_exit_code(ERR_JOB) : 0;
@@ -558,43 +548,4 @@ int joining_visit(const struct join_request *q, bool second, bool *interrupted)
     int code = rc < 0 ? err_print(q->verb, &err) : tell_end(&j);
     *interrupted = signals > 0 || slurm_run_signalled(j.slurm);
     return joining_end_slurm(&j, code);
-}
-
-int join_check_run(const struct run_request *q, struct err *err)
-{
-    if (!q->coordinator && !q->token)
-        return 0;
-    if (!q->coordinator || !q->token || !q->site)
-        return err_set(err, ERR_USAGE,
-                       "to join a run on another machine, give all of --site NAME --coordinator "
-                       "HOST:PORT --token FILE");
-    if (q->resume || q->worker || q->from)
-        return err_set(
-            err, ERR_USAGE,
-            "%s only works for a run on this machine; to rejoin, repeat the first command",
-            q->resume ? "--resume"
-            : q->from ? "--from"
-                      : "--worker");
-    return 0;
-}
-
-int join_run(const struct run_request *run)
-{
-    struct job job;
-    memset(&job, 0, sizeof job);
-    struct join_request q = {.verb = "run",
-                             .address = run->coordinator,
-                             .site = run->site,
-                             .token = run->token,
-                             .dir = run->dir,
-                             .overrides = run->overrides,
-                             .override_count = run->override_count,
-                             .job = &job,
-                             .ranks = run->ranks ? (unsigned)strtoul(run->ranks, NULL, 10) : 0,
-                             .argc = run->argc,
-                             .argv = run->argv};
-    int rc = job_load_or_print(&job, "run", run->spec, run->overrides, run->override_count, true);
-    int code = rc < 0 ? err_exit_code(rc) : join_site(&q);
-    job_fini(&job);
-    return code;
 }

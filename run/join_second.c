@@ -25,7 +25,8 @@ bool join_is_of_another_job(const char *dir, const char *token_file)
 {
     struct enrol_token token;
     struct err none = ERR_INIT;
-    return enrol_look_at_token(token_file, &token, &none) == 0 && !is_job_of(dir, token.job);
+    return token_file && enrol_look_at_token(token_file, &token, &none) == 0 &&
+           !is_job_of(dir, token.job);
 }
 
 bool join_second_is_next(const char *dir, const char *token_file)
@@ -146,8 +147,8 @@ static int follow_takeover(struct join_request *q, const char *dir, struct promi
     *done = changed && !is_a_node && join_leader_site_runs(dir);
     if (changed || q->has_old_token)
         fprintf(stderr, "%ssite %s follows the hub at %s, which has taken the run over%s\n",
-                q->has_old_token ? "the token is of an earlier coordinator; " : "", q->site,
-                followed->address, *done ? "; its `viaduct join` goes on" : "");
+                q->has_old_token && *q->token ? "the token is of an earlier coordinator; " : "",
+                q->site, followed->address, *done ? "; its `viaduct join` goes on" : "");
     return 0;
 }
 

@@ -75,20 +75,16 @@ static int start_step(struct steps *s, unsigned node, struct err *err)
         argv[n] = step.argv[n];
     snprintf(number, sizeof number, "%u", node);
     snprintf(hours, sizeof hours, "%llu", (unsigned long long)(q->patience_ms / 3600000));
-    const char *const words[JOIN_WORDS] = {"join",
-                                           j->address,
-                                           "--site",
-                                           j->site,
-                                           "--token",
-                                           q->token,
-                                           "--dir",
-                                           j->dir,
-                                           "--node",
-                                           number,
-                                           q->patience_ms ? "--patience" : NULL,
-                                           hours};
+    const char *const words[JOIN_WORDS] = {
+        "join",  j->address, "--site", j->site,
+
+        "--dir", j->dir,     "--node", number,  q->patience_ms ? "--patience" : NULL, hours};
     for (unsigned i = 0; i < JOIN_WORDS && words[i]; i++)
         argv[n++] = words[i];
+    if (*q->token) {
+        argv[n++] = "--token";
+        argv[n++] = q->token;
+    }
     for (unsigned i = 0; i < q->override_count && !q->job; i++)
         argv[n++] = q->overrides[i];
     output_of(s, node, output);

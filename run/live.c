@@ -3,29 +3,14 @@
 #include <math.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/ioctl.h>
 #include <unistd.h>
 
 #include "base/base.h"
 #include "run/live_export.h"
 #include "report/report.h"
-#include "run/export_progress.h"
 
 #define METRICS_TAIL_BYTES 8192
-#define PLAIN_EVERY_MS 10000 /* without a terminal: a line this often */
-
-struct live {
-    struct loop *loop;
-    const struct rundir *run;
-    struct link *link;
-    bool open, terminal, shown, stop_sent;
-    char stop_wanted[200]; /* who wants it; empty: nobody */
-    uint64_t heard_ms;     /* the coordinator's newest answer; 0: none yet */
-    uint64_t next_plain_ms;
-    char last[512], printed[512]; /* newest line; the one last printed without a terminal */
-    long notices;                 /* offset in events.jsonl up to which they are shown */
-    time_t began;
-};
+#define OLD_STEP_S 10 /* steps are reported at seals, which may be minutes apart */
 
 /* ---- text ---- */
 static void eta_text(double seconds, char *out, size_t size)
@@ -152,7 +137,7 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
         {false, false, false, false, SITES_NONE},
     };
     json_t *s = json_loads(json, 0, NULL);
-    char eta[32], sites[400], phase[48], local[256];
+    char eta[32], age[32], sites[400], phase[48], local[256];
     double step = number(s, "step"), steps = number(s, "steps"), loss = number(s, "loss"),
            rate = number(s, "samples_per_second"), wan = number(s, "wan_bytes_per_second"),
            round = number(s, "round"), rounds = number(s, "rounds"); /* with local steps */
@@ -168,6 +153,8 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
              running && *string(s, "training_phase") ? " " : "",
              running ? string(s, "training_phase") : "");
     eta_text(number(s, "eta_seconds"), eta, sizeof eta);
+    double age_s = number(s, "step_age_seconds");
+    eta_text(age_s, age, sizeof age);
     round_text(s, local, sizeof local);
     bool empty, waits = wait_text(s, local, sizeof local, &empty);
     bool own = json_is_true(json_object_get(s, "own_loop"));
@@ -180,6 +167,7 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
     } while (0)
         ADD(steps > 0, "  step %.0f/%.0f", step, steps);
         ADD(own && !(steps > 0), "  step %.0f", step);
+        ADD(rows[i].loss && running && age_s >= OLD_STEP_S, " (%s ago)", age);
         ADD(rows[i].eta && rounds > 0, "  round %.0f/%.0f", round, rounds);
         ADD(own || waits || (rows[i].loss && running), "%s", local);
         ADD(rows[i].loss && !isnan(loss), "  loss %.4f", loss);
@@ -215,148 +203,6 @@ bool live_metrics(const char *json, char *out, size_t size)
     snprintf(out, size, "%s", string(s, "metrics"));
     json_decref(s);
     return *out != '\0';
-}
-
-/* ---- the live line ---- */
-void live_clear(struct live *l)
-{
-    if (l->terminal && l->shown)
-        fprintf(stderr, "\r\033[K");
-    l->shown = false;
-}
-
-static void print_plain(struct live *l)
-{
-    if (l->last[0] && strcmp(l->last, l->printed) != 0)
-        fprintf(stderr, "%s\n", l->last);
-    snprintf(l->printed, sizeof l->printed, "%s", l->last);
-}
-
-static void show(struct live *l, const char *json)
-{
-    uint64_t now = loop_now_ms(l->loop);
-    live_line(json, 0, l->last, sizeof l->last);
-    bool exports = strncmp(l->last, "finishing", 9) == 0 &&
-                   export_progress(l->run->path, l->began, l->last, sizeof l->last);
-    if (l->terminal) {
-        char line[512];
-        struct winsize w;
-        bool sized = ioctl(STDERR_FILENO, TIOCGWINSZ, &w) == 0 && w.ws_col > 1;
-        /* the last column would wrap */
-        unsigned width = sized ? w.ws_col - 1u : 79u;
-        if (exports)
-            snprintf(line, sizeof line, "%.*s", (int)width, l->last);
-        else
-            live_line(json, width, line, sizeof line);
-        fprintf(stderr, "\r\033[K%s", line);
-        l->shown = true;
-    } else if (now >= l->next_plain_ms) {
-        print_plain(l);
-        l->next_plain_ms = now + PLAIN_EVERY_MS;
-    }
-}
-
-static void on_opened(void *arg, struct link *link, const struct msg_hello *peer)
-{
-    (void)link;
-    (void)peer;
-    ((struct live *)arg)->open = true;
-}
-
-static void on_message(void *arg, struct link *link, enum msg_type type, void *msg,
-                       const uint8_t *payload, size_t size)
-{
-    (void)link;
-    (void)msg;
-    if (type != MSG_STATUSREPLY)
-        return;
-    ((struct live *)arg)->heard_ms = clock_now_ms();
-    char *json = strndup((const char *)payload, size);
-    if (json)
-        show(arg, json);
-    free(json);
-}
-
-static void on_closed(void *arg, struct link *link, const struct err *why)
-{
-    struct live *l = arg;
-    (void)link;
-    (void)why;
-    l->link = NULL;
-    l->open = l->stop_sent = false; /* a coordinator that restarts knows nothing of the stop */
-}
-
-static const struct link_ops live_ops = {on_opened, on_message, on_closed};
-
-int live_open(struct loop *loop, const struct rundir *run, struct live **out, struct err *err)
-{
-    struct live *l = calloc(1, sizeof *l);
-    if (!l)
-        return err_set(err, ERR_NO_MEMORY, "no memory for the live line");
-    *l = (struct live){.loop = loop,
-                       .run = run,
-                       .terminal = process_has_screen(STDERR_FILENO) && !getenv("NO_LIVE")};
-    l->notices = notices_end(run->path);
-    l->began = time(NULL);
-    *out = l;
-    return 0;
-}
-
-static void show_notice(void *live, const char *line)
-{
-    live_note(live, line);
-}
-
-void live_close(struct live *l)
-{
-    if (!l)
-        return;
-    notices_follow(l->run->path, &l->notices, show_notice, l);
-    if (l->terminal)
-        live_clear(l);
-    else
-        print_plain(l);
-    free(l);
-}
-
-void live_tick(struct live *l)
-{
-    struct err err = ERR_INIT;
-    char address[ADDRESS_LIMIT];
-    struct msg_status ask = {0};
-    struct msg_stop stop = {.why = STOP_REQUESTED};
-    notices_follow(l->run->path, &l->notices, show_notice, l);
-    if (l->open && *l->stop_wanted && !l->stop_sent) {
-        /* on a full disk the reason is lost, not the stop */
-        (void)rundir_ask_stop(l->run->path, l->stop_wanted, &err);
-        l->stop_sent = link_send(l->link, MSG_STOP, 0, &stop, NULL, 0, &err) == 0;
-    }
-    if (l->open) {
-        if (link_send(l->link, MSG_STATUS, 0, &ask, NULL, 0, &err) < 0)
-            l->open = false;
-    } else if (!l->link && rundir_coordinator(l->run, "unix", address, &err) == 0) {
-        struct msg_hello hello = hello_from((struct process_id){.role = ROLE_CLI}, l->run->job);
-        if (net_dial(l->loop, address, NULL, &hello, &live_ops, l, &l->link, &err) < 0)
-            l->link = NULL; /* tried again at the next tick */
-    }
-}
-
-uint64_t live_heard_ms(const struct live *l)
-{
-    return l->heard_ms;
-}
-
-void live_want_stop(struct live *l, const char *who)
-{
-    if (!*l->stop_wanted)
-        snprintf(l->stop_wanted, sizeof l->stop_wanted, "%s", who);
-    live_tick(l);
-}
-
-void live_note(struct live *l, const char *text)
-{
-    live_clear(l);
-    fprintf(stderr, "%s\n", text);
 }
 
 /* ---- summary ---- */
@@ -545,6 +391,14 @@ static void make_plain(json_t *v)
     if (text)
         json_string_set(v, text_plain(text));
     free(text);
+}
+
+void live_print_checkpoint(const char *run_dir, FILE *out)
+{
+    json_t *r = report_of(run_dir);
+    make_plain(r);
+    print_checkpoint(out, run_dir, json_object_get(r, "checkpoint"));
+    json_decref(r);
 }
 
 void live_summary(const char *run_dir, FILE *out)

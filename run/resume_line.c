@@ -200,6 +200,24 @@ bool rundirs_has_hub(const char *dir)
     return has;
 }
 
+/* python/viaduct/loop/checkpoint/manager.py writes the file. */
+void rundirs_print_repeated(const char *dir, const char *site, uint64_t step, FILE *out)
+{
+    char path[PATH_MAX + 128], *end = NULL;
+    void *text = NULL;
+    size_t size = 0;
+    snprintf(path, sizeof path, "%s/state/stopped-%s", dir, site);
+    if (fs_read_file(&fs_real, path, 64, &text, &size, &(struct err)ERR_INIT) < 0)
+        return;
+    unsigned long long saved = strtoull(text, &end, 10), reached = strtoull(end, NULL, 10);
+    free(text);
+    if (reached > saved && (step == saved || step == UINT64_MAX))
+        fprintf(out,
+                "  a resume repeats %llu step%s: the stop came after step %llu, and saved the seal "
+                "of step %llu\n",
+                reached - saved, reached - saved == 1 ? "" : "s", reached, saved);
+}
+
 void rundirs_print_resume(const char *dir, FILE *out)
 {
     if (rundirs_diverged(dir)) {
@@ -234,4 +252,6 @@ void rundirs_print_resume(const char *dir, FILE *out)
         fprintf(out, "  it starts at step 1, because no checkpoint was saved\n");
     else
         fprintf(out, "  it cannot start yet: %s\n", err.text);
+    if (rc == 0)
+        rundirs_print_repeated(dir, found.site, steps, out);
 }

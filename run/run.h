@@ -7,6 +7,7 @@
 #include <limits.h>
 #include <stdio.h>
 #include <sys/types.h>
+#include "base/host.h"
 #include "base/rundir.h"
 #include "base/shell.h"
 #include "jobs/jobs.h"
@@ -93,6 +94,16 @@ struct join_request {
     char **argv;
     const struct job *keys_of; /* not NULL: without `job`, its section `encryption` counts */
 };
+#define JOINED_SITE_BYTES 80
+struct join_known {
+    char dir[PATH_MAX], site[JOINED_SITE_BYTES], address[ADDRESS_BYTES];
+};
+/* Fills in the address, site and token that are NULL; q then points into *known. The token is ""
+ * for a folder that has joined before. */
+int join_complete(struct join_request *q, struct join_known *known, struct err *err);
+/* Prints the command for that site to stderr. */
+void invitation_print(const struct rundir *run, const struct job_spec *spec, unsigned site,
+                      const char *token_file);
 /* Stays until the site has left. Returns the exit code. */
 int join_site(const struct join_request *q);
 /* ERR_USAGE: "key.path=value" of a key that is the run's alone. */
@@ -143,6 +154,9 @@ bool rundirs_diverged(const char *dir);
 /* The command that goes on with DIR, and below it where that begins: one line each. How to start
  * anew when it diverged. */
 void rundirs_print_resume(const char *dir, FILE *out);
+/* The steps that a site had trained beyond the checkpoint of a stop, if that is of `step`.
+ * UINT64_MAX: of any step. */
+void rundirs_print_repeated(const char *dir, const char *site, uint64_t step, FILE *out);
 /* The command alone. It names this program as a shell finds it, and the run's own spec.yaml:
  * overrides of the first start are in it. */
 #define RESUME_COMMAND_BYTES 8192
@@ -206,6 +220,8 @@ bool live_metrics(const char *json, char *out, size_t size);
 void live_line(const char *json, unsigned width, char *out, size_t size);
 /* Where a run that goes on stands, from its files: a part of a line. */
 void live_from_files(const char *run_dir, FILE *out);
+/* The newest checkpoint in its report, with the sites and stores that have it. */
+void live_print_checkpoint(const char *run_dir, FILE *out);
 /* How a run ended, from its report: for people, or one JSON object with `status` in the place of
  * the report's. */
 void live_summary(const char *run_dir, FILE *out);
@@ -214,6 +230,17 @@ int live_summary_json(const char *run_dir, const char *status, const char *resum
 
 /* The folder of a joined site or of a login, not a run directory. */
 bool rundirs_has_joined(const char *dir);
+
+/* ---- the folder of a joined site (joined.c) ---- */
+bool joined_site(const char *dir, char site[JOINED_SITE_BYTES]); /* false: it is none */
+const char *joined_follow(const char *dir, char out[PATH_MAX]);  /* as recovery_follow */
+bool joined_lives(const char *dir);                              /* here or on another host */
+/* starting, running, unreachable; or how it ended, in the words of a run. */
+const char *joined_state(const char *dir);
+/* The status of the run, if the site has just heard it; *json: malloc. */
+bool joined_status(const char *dir, char **json);
+/* Of a site that is not running: its state, and what a person can do. */
+int joined_print_state(const char *first, bool json, FILE *out, struct err *err);
 
 /* ---- a run on another machine (remote.c) ---- */
 struct msg_command;

@@ -379,11 +379,21 @@ static void add_steps(struct supervisor *s, unsigned site)
     }
 }
 
+/* At the first start of its hub, `viaduct takeover` lets that site change over. */
+static bool takes_over(const struct supervisor *s, unsigned site)
+{
+    char status[32];
+    struct takeover took;
+    rundirs_status(s->dir.run.path, status, sizeof status);
+    return !*status && takeover_read(s->dir.run.path, &took, &(struct err)ERR_INIT) == 0 &&
+           took.leader && took.leader % LEADER_SITES == site;
+}
+
 /* Sites that join find the coordinator at its address, and parameter servers at the same host. */
 static int expect_visitors(struct supervisor *s, struct err *err)
 {
     const struct job_spec *spec = &s->job.spec;
-    char path[700], host[HOST_BYTES], address[ADDRESS_LIMIT];
+    char path[700], host[HOST_BYTES];
     for (unsigned i = 0; i < spec->site_count; i++) {
         if (spec->sites[i].via != VIA_JOIN)
             continue;
@@ -404,16 +414,8 @@ static int expect_visitors(struct supervisor *s, struct err *err)
             TRY(kubernetes_submit(&s->pods[i], spec, i, &s->dir.run, path, err));
             continue;
         }
-        fprintf(stderr,
-                "to join as site %s, run on its machine: viaduct join %s --site %s --token FILE%s"
-                "   (FILE: a copy of %s, single-use)\n",
-                spec->sites[i].name, enrol_address(spec, s->dir.run.job, address),
-                spec->sites[i].name, spec->encryption.key ? " encryption.key=KEY_FILE" : "", path);
-        if (spec->sites[i].nodes > 1)
-            fprintf(stderr,
-                    "  its %u nodes need --dir SHARED_FOLDER and, except in a Slurm job, --node N "
-                    "(from 0)\n",
-                    spec->sites[i].nodes);
+        if (!takes_over(s, i))
+            invitation_print(&s->dir.run, spec, i, path);
     }
     return 0;
 }

@@ -14,6 +14,7 @@
 #include "launch/launch.h"
 #include "report/report.h"
 #include "run/join_leader.h"
+#include "run/joined.h"
 #include "run/joining.h"
 #include "run/kubernetes.h"
 #include "run/restore.h"
@@ -444,6 +445,7 @@ static int start_site(struct taking *t, struct err *err)
         return err_errno(err, errno, "cannot resolve %s", t->token);
     if (join_leader_site_runs(t->site_dir.path))
         return 0;
+    setenv(JOIN_LINE_OFF, "1", 1); /* the hub has its line on this terminal */
     if (site->nodes == 1 && !site->slurm.given && !rundirs_had_world(t->site_dir.path))
         return launch(argv, t->before.spec.worker.folder, &t->join_pid, err);
     fprintf(stderr, "site %s is not running; start it as before, and it joins the new hub\n",

@@ -64,7 +64,7 @@ static const char *tidy_key(struct tidied *t, const char *path)
 
 /* No fork, which would stop a training process while its page tables are copied. In a session of
  * its own, age gets no Ctrl-C and cannot ask for a passphrase. Returns an errno value. */
-static int spawn(struct age *a, const char **argv, int input, int output)
+static int spawn(struct age *a, const char **argv, const struct tidied *keys, int input, int output)
 {
     posix_spawn_file_actions_t files;
     posix_spawnattr_t how;
@@ -79,15 +79,10 @@ static int spawn(struct age *a, const char **argv, int input, int output)
     int why = 0;
     for (int i = 0; i < 3 && why == 0; i++)
         why = posix_spawn_file_actions_adddup2(&files, standard[i], i);
-    struct tidied keys = {0};
-    for (unsigned i = 2; argv[i]; i += 2) /* -i FILE */
-        argv[i + 1] = tidy_key(&keys, argv[i + 1]);
-    for (unsigned i = 0; i < keys.count && why == 0; i++)
-        why = posix_spawn_file_actions_adddup2(&files, keys.fd[i], FIRST_KEY_FD + (int)i);
+    for (unsigned i = 0; i < keys->count && why == 0; i++)
+        why = posix_spawn_file_actions_adddup2(&files, keys->fd[i], FIRST_KEY_FD + (int)i);
     if (why == 0)
         why = posix_spawnp(&a->pid, argv[0], &files, &how, (char **)(void *)argv, environ);
-    for (unsigned i = 0; i < keys.count; i++)
-        close(keys.fd[i]);
     posix_spawnattr_destroy(&how);
     posix_spawn_file_actions_destroy(&files);
     return why;
@@ -118,8 +113,13 @@ int age_start(struct age *a, const struct crypt_keys *k, int input, struct err *
     for (int i = 0; i < 2; i++)
         setsockopt(pair[i], SOL_SOCKET, SO_SNDBUF, &(int){BUFFER_BYTES}, sizeof(int));
     *a = (struct age){.parent = getpid(), .socket = pair[0]};
+    struct tidied keys = {0};
+    for (unsigned i = 3; i < count; i += 2) /* -i FILE */
+        argv[i] = tidy_key(&keys, argv[i]);
     a->errors = memfd_create("age-errors", MFD_CLOEXEC);
-    why = a->errors < 0 ? errno : spawn(a, argv, input < 0 ? pair[1] : input, pair[1]);
+    why = a->errors < 0 ? errno : spawn(a, argv, &keys, input < 0 ? pair[1] : input, pair[1]);
+    for (unsigned i = 0; i < keys.count; i++)
+        close(keys.fd[i]);
     close(pair[1]);
     if (why == 0)
         return 0;

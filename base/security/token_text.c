@@ -104,6 +104,10 @@ int token_text_read(const char *path, void **text, size_t *size, struct err *err
         return err_set(err, ERR_USAGE, "%s is a pipe; save the token in a file", path);
     TRY(fs_read_file(&fs_real, path, FILE_BYTES_MAX, &saved, &saved_size, err));
     text_file_decode(&saved, &saved_size);
+    /* A store for secrets may print it as a JSON string. */
+    for (char *at = saved; (at = strchr(at, '\\')); at++)
+        if (at[1] == 'n' || at[1] == 'r')
+            at[0] = at[1] = ' ';
     *text = token_text_restore(saved);
     *size = strlen(*text);
     explicit_bzero(saved, saved_size);

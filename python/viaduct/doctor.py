@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import importlib.util
 import platform
+import shlex
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -33,7 +34,7 @@ def check_python() -> Finding:
 
 
 def check_torch(gpus: str) -> Finding:
-    install = f"{sys.executable} -m pip install 'torch>={versions.TORCH}' numpy"
+    install = f"{shlex.quote(sys.executable)} -m pip install 'torch>={versions.TORCH}' numpy"
     try:
         import torch
     except (ImportError, OSError) as why:
@@ -84,7 +85,7 @@ def check_imports(script: Path) -> Finding:
               if name not in sys.modules and importlib.util.find_spec(name) is None]
     if absent:      # the name of a module need not be that of its package
         return Finding("missing", "imports", f"no module {', '.join(absent)}",
-                       f"{sys.executable} -m pip install PACKAGE")
+                       f"{shlex.quote(sys.executable)} -m pip install PACKAGE")
     return Finding("ok", "imports", ", ".join(names) or "none at the top of the script")
 
 

@@ -5,6 +5,7 @@ pyproject.toml takes its extras from here.
 from __future__ import annotations
 
 import re
+import shlex
 import sys
 import warnings
 
@@ -21,7 +22,7 @@ def older(version: str, than: str) -> bool:
 
 
 def upgrade(package: str, oldest: str) -> str:
-    return f"Install: {sys.executable} -m pip install '{package}>={oldest}'"
+    return f"Install: {shlex.quote(sys.executable)} -m pip install '{package}>={oldest}'"
 
 
 def check_torch(version: str, on_gpu: bool) -> None:

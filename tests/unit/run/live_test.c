@@ -73,6 +73,10 @@ static void an_own_loop_has_steps_without_a_total_and_names_whom_it_waits_for(vo
     says(waits, 50, "running  step 41  waiting for b (1m15s left)");
     says("{\"phase\":\"running\",\"own_loop\":true,\"step\":4,\"steps\":9,\"eta_seconds\":5}", 0,
          "running  step 4/9  ETA 5s");
+    says("{\"phase\":\"running\",\"own_loop\":true,\"step\":4,\"step_age_seconds\":75}", 0,
+         "running  step 4 (1m15s ago)");
+    says("{\"phase\":\"running\",\"own_loop\":true,\"step\":4,\"step_age_seconds\":3}", 0,
+         "running  step 4");
 #define DESERTED(awaited)                                                                \
     "{\"phase\":\"running\",\"own_loop\":true,\"step\":4,\"steps\":9,\"eta_seconds\":5," \
     "\"sites\":[{\"name\":\"a\",\"ranks\":1,\"up\":0,\"awaited\":" awaited "}]}"

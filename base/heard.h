@@ -1,0 +1,18 @@
+/* DIR/state/run-status: the status of the run as a joined site last heard it. The agent of the
+ * first node writes it; `viaduct join`, `status` and `top` show it. No decision depends on it. */
+#ifndef VIADUCT_BASE_HEARD_H
+#define VIADUCT_BASE_HEARD_H
+
+#include <stdbool.h>
+#include <stdint.h>
+
+struct heard {
+    int64_t at_s;   /* since 1970 */
+    bool connected; /* the link that brought it is still open */
+    char *json;     /* malloc */
+};
+void heard_write(const char *dir, const struct heard *h);
+/* False: there is none, and *out is zero. */
+bool heard_read(const char *dir, struct heard *out);
+
+#endif

@@ -1,0 +1,46 @@
+/* The command with which a machine joins, as `run`, `takeover` and `token` print it. */
+#include <string.h>
+
+#include "base/leader.h"
+#include "coordinator/coordinator.h"
+#include "run/run.h"
+
+/* With a hub, only the folders of the sites have checkpoints. */
+static bool needs_old_dir(const struct rundir *run, const struct job_spec *spec, const char *site)
+{
+    struct err ignored = ERR_INIT;
+    struct takeover took;
+    struct access list;
+    if (takeover_read(run->path, &took, &ignored) == 0 && took.leader)
+        return true;
+    if (!job_has_hub(spec) || access_read(run->path, &list, &ignored) < 0)
+        return false;
+    bool has_joined = false;
+    for (unsigned i = 0; i < list.count; i++)
+        has_joined |= list.entry[i].key[0] && strcmp(list.entry[i].name, site) == 0;
+    access_free(&list);
+    return has_joined;
+}
+
+void invitation_print(const struct rundir *run, const struct job_spec *spec, unsigned site,
+                      const char *token_file)
+{
+    char address[ADDRESS_LIMIT];
+    const struct job_site *s = &spec->sites[site];
+    bool returns = needs_old_dir(run, spec, s->name);
+    fprintf(stderr,
+            "to join as site %s, run on its machine: viaduct join %s --site %s --token FILE%s%s\n"
+            "  FILE: a copy of %s, single-use\n",
+            s->name, SHELL_WORD(enrol_address(spec, run->job, address)), s->name,
+            spec->encryption.key ? " encryption.key=KEY_FILE" : "", returns ? " --dir OLD_DIR" : "",
+            token_file);
+    if (returns)
+        fprintf(
+            stderr,
+            "  OLD_DIR: the site's folder with its checkpoints; a new one only if it has none\n");
+    if (s->nodes > 1)
+        fprintf(stderr,
+                "  its %u nodes need --dir SHARED_FOLDER and, except in a Slurm job, --node N "
+                "(from 0)\n",
+                s->nodes);
+}

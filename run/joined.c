@@ -1,0 +1,190 @@
+/* The state of a joined site, from the files in its folder. */
+#include "run/joined.h"
+
+#include <dirent.h>
+#include <fnmatch.h>
+#include <stdlib.h>
+#include <string.h>
+#include <time.h>
+#include <unistd.h>
+
+#include "base/base.h"
+#include "base/heard.h"
+#include "coordinator/coordinator.h"
+#include "report/report.h"
+#include "run/rundirs.h"
+
+#define NOTE_FILE "%s/state/agent-%s.%s"
+#define PATH_BYTES (PATH_MAX + 160)
+#define SILENT_S 20 /* over a link that is still open */
+#define BEAT_MS 3000
+
+static const struct end {
+    const char *note, *status, *text;
+    const char *way_back; /* before the command; NULL: there is none */
+} ends[] = {
+    {"finished", "completed", "the training is complete; the coordinator has the result", NULL},
+    {"stopped", "stopped", "the run was stopped", "after a resume, rejoin with"},
+    {"failed", "failed", "the run or this site has failed; `viaduct logs` shows why",
+     "after you fix this, rejoin with"},
+    {"refused", "failed", "the coordinator refused this site; `viaduct logs` shows why", NULL},
+    {"drained", "stopped", "this site has left the run", "rejoin with"},
+    {NULL, "interrupted", "its `viaduct join` is not running", "rejoin with"},
+};
+
+bool joined_has_note(const char *dir, const char *agent, const char *note)
+{
+    char path[PATH_BYTES];
+    snprintf(path, sizeof path, NOTE_FILE, dir, agent, note);
+    return access(path, F_OK) == 0;
+}
+
+static void forget_note(const char *dir, const char *agent, const char *note)
+{
+    char path[PATH_BYTES];
+    snprintf(path, sizeof path, NOTE_FILE, dir, agent, note);
+    unlink(path);
+}
+
+void joined_forget_notes(const char *dir, const char *agent)
+{
+    forget_note(dir, agent, "accepted");
+    forget_note(dir, agent, "ending");
+    for (const struct end *e = ends; e->note; e++)
+        forget_note(dir, agent, e->note);
+}
+
+bool joined_site(const char *dir, char site[JOINED_SITE_BYTES])
+{
+    char path[PATH_BYTES];
+    snprintf(path, sizeof path, "%s/state/tls", dir);
+    site[0] = '\0';
+    DIR *d = rundirs_has_joined(dir) ? opendir(path) : NULL;
+    if (!d)
+        return false;
+    for (const struct dirent *e; !site[0] && (e = readdir(d));)
+        if (fnmatch("agent-*.pem", e->d_name, 0) == 0)
+            snprintf(site, JOINED_SITE_BYTES, "%.*s",
+                     (int)(strlen(e->d_name) - strlen("agent-.pem")), e->d_name + strlen("agent-"));
+    closedir(d);
+    return site[0] != '\0';
+}
+
+const char *joined_follow(const char *dir, char out[PATH_MAX])
+{
+    snprintf(out, PATH_MAX, "%s/" ENROL_COMPLETED_FILE, dir);
+    bool is_complete = access(out, F_OK) == 0;
+    snprintf(out, PATH_MAX, "%s/" REPORT_RECOVERY_DIR, dir);
+    return is_complete && rundirs_has_joined(out) ? out : dir;
+}
+
+bool joined_lives(const char *dir)
+{
+    struct holder owner, me = holder_self();
+    return rundirs_lives(dir) ||
+           (unanswered_elsewhere(dir, &owner) && lease_owner_lives(dir, &me, BEAT_MS));
+}
+
+static int64_t silence_s(const struct heard *h)
+{
+    int64_t age_s = time(NULL) - h->at_s;
+    return h->connected && age_s <= SILENT_S ? -1 : MAX(age_s, 0);
+}
+
+bool joined_status(const char *dir, char **json)
+{
+    struct heard h;
+    bool is_new = heard_read(dir, &h) && silence_s(&h) < 0;
+    if (is_new)
+        *json = h.json;
+    else
+        free(h.json);
+    return is_new;
+}
+
+int64_t joined_silence_s(const char *dir)
+{
+    struct heard h;
+    int64_t seconds = heard_read(dir, &h) ? silence_s(&h) : -1;
+    free(h.json);
+    return seconds;
+}
+
+static void print_ways_on(const char *dir, FILE *out)
+{
+    char path[PATH_BYTES];
+    struct job *job = calloc(1, sizeof *job);
+    CHECK(job != NULL);
+    snprintf(path, sizeof path, "%s/spec.yaml", dir);
+    (void)job_load(job, path, NULL, 0, false, &(struct err)ERR_INIT);
+    fprintf(out,
+            "  if the coordinator's machine works, check the network and `viaduct status` there\n");
+    if (job->spec.own_loop)
+        fprintf(
+            out,
+            "  if it is lost for good, at one site: viaduct takeover %s%s --door THIS_HOST:PORT\n",
+            SHELL_WORD(dir), job->spec.recovery.teacher ? "/.." : "");
+    job_fini(job);
+    free(job);
+}
+
+void joined_print_silence(const char *dir, FILE *out)
+{
+    fprintf(out, "the coordinator has not answered for %lld s; this site tries to reach it\n",
+            (long long)joined_silence_s(dir));
+    print_ways_on(dir, out);
+}
+
+static const struct end *end_of(const char *dir)
+{
+    char site[JOINED_SITE_BYTES];
+    const struct end *e = ends;
+    joined_site(dir, site);
+    while (e->note && !joined_has_note(dir, site, e->note))
+        e++;
+    return e;
+}
+
+const char *joined_state(const char *dir)
+{
+    struct heard h;
+    const struct end *end = end_of(dir);
+    if (end->note || !joined_lives(dir))
+        return end->status;
+    if (!heard_read(dir, &h))
+        return "starting";
+    free(h.json);
+    return silence_s(&h) < 0 ? "running" : "unreachable";
+}
+
+/* The stored command may have paths that count from another folder. Only a launcher needs it. */
+static void rejoin_command(const char *dir, char out[RESUME_COMMAND_BYTES])
+{
+    rundirs_resume_command(dir, out, RESUME_COMMAND_BYTES);
+    if (!rundirs_had_world(dir) && !strstr(out, " --node") && !strstr(out, " --patience"))
+        snprintf(out, RESUME_COMMAND_BYTES, "viaduct join --dir %s", SHELL_WORD(dir));
+}
+
+int joined_print_state(const char *first, bool json, FILE *out, struct err *err)
+{
+    char command[RESUME_COMMAND_BYTES], second[PATH_MAX];
+    const char *dir = joined_follow(first, second), *state = joined_state(dir);
+    const struct end *end = end_of(dir);
+    bool is_over = strcmp(state, end->status) == 0;
+    bool may_rejoin = is_over && end->way_back && !rundirs_lives(dir);
+    rejoin_command(first, command);
+    if (json)
+        return live_summary_json(dir, state, may_rejoin ? command : NULL, out, err);
+    fprintf(out, "%s: ", state);
+    if (strcmp(state, "unreachable") == 0)
+        joined_print_silence(dir, out);
+    else
+        fprintf(
+            out, "%s\n",
+            is_over ? end->text : "this site waits for the coordinator, or for its other nodes");
+    if (may_rejoin)
+        fprintf(out, "%s: %s\n", end->way_back, command);
+    if (is_over && !end->note && joined_silence_s(dir) >= 0)
+        print_ways_on(dir, out);
+    return 0;
+}
