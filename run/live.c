@@ -433,6 +433,8 @@ void live_summary(const char *run_dir, FILE *out)
     print_ledger(out, r, ledger);
     print_number(out, "MB between sites", number(wan, "bytes_sent") / 1e6, "%.1f");
     print_number(out, "restarts", (double)report_restart_count(r), "%.0f");
+    print_number(out, "measured", number(r, "measured_from_step"),
+                 "duration, MB and restarts since step %.0f");
     if (json_array_size(json_object_get(r, "notices")))
         fprintf(out, "  %-18s %zu, see report.json\n", "notices",
                 json_array_size(json_object_get(r, "notices")));

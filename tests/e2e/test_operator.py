@@ -86,7 +86,8 @@ def offered(text: str, verb: str) -> str:
 
 
 def test_a_joined_site_tells_each_state_and_its_commands_work(desk: Desk) -> None:
-    assert "OLD_DIR" not in desk.start_hub()
+    first = offered(desk.start_hub(), "join")
+    assert "OLD_DIR" not in first
     assert "add --token FILE" in desk.call("join --dir 'site a'", 2)
     for name, site in (("a", "onprem"), ("b", "cloud")):
         desk.start(name, f"join --token 'the hub/state/tokens/{site}.token' --dir 'site {name}'",
@@ -99,6 +100,10 @@ def test_a_joined_site_tells_each_state_and_its_commands_work(desk: Desk) -> Non
     desk.call("drain 'the hub' --site cloud")
     assert desk.end("b") == 0 and desk.state("site b") == "stopped"
     assert "is not running (stopped)" in desk.call("stop 'site b'", 6)
+    desk.start("b", f"run train.yaml export=null --site cloud --coordinator {first.split()[1]} "
+                    "--dir 'site b'", "  step 0")
+    desk.call("stop 'site b'")
+    assert desk.end("b") == 0
     desk.start("b", offered(desk.call("status 'site b'"), "join"), "  step 0")
     assert "has not answered" not in desk.shows("a", "has joined")
 
