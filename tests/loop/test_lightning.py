@@ -84,7 +84,6 @@ def test_what_cannot_work_is_refused_before_the_first_step(fit):
             raise AssertionError
 
     for way_out, options in {
-            "set_epoch": {"reload_dataloaders_every_n_epochs": 1},
             "in batches": {"val_check_interval": "00:00:01:00"},
             "whole data set": {"use_distributed_sampler": False},
             "Use WeightAveraging": {"callbacks": job.L.callbacks.StochasticWeightAveraging(0.1)},

@@ -117,6 +117,35 @@ class Hooks:
         """
         check_agrees(unit, getattr(self._run._settings, unit), count, does)
 
+    def plan_epochs(self, epochs: float, steps: int = 0) -> None:
+        """Says what ends the framework's loop, so that its schedules can follow the samples.
+
+        Args:
+            epochs: The passes over the data, also with a fraction. 0 if a count of steps ends it.
+            steps: What the framework has planned for these epochs, if it knows that.
+
+        Example:
+            ```python
+            hooks.plan_epochs(2.5, trainer.max_steps)
+            ```
+        """
+        self._run._schedules.declare(epochs, steps)
+
+    @property
+    def epochs_read(self) -> float | None:
+        """How far the data are, once the planned steps no longer show that.
+
+        Returns:
+            The epochs, with the present batch. None while sites and batches have been as planned,
+                and for data without a length.
+
+        Example:
+            ```python
+            done = step >= max_steps if hooks.epochs_read is None else hooks.epochs_read >= 2.5
+            ```
+        """
+        return self._run._schedules.moved_place()
+
     def expect_steps(self, count: int) -> None:
         """Tells the terminal and the plan how long the run will be.
 
@@ -204,11 +233,7 @@ class Hooks:
             steps = epochs * hooks.pass_length(loader, sum(launch().ranks.values()))
             ```
         """
-        from ..loop.data.sampler import batch_count
-        recipe = loader.recipe
-        units = len(recipe.dataset if recipe.chooser is None else recipe.chooser)
-        return batch_count(units - units % ranks * recipe.even, ranks, recipe.units,
-                           recipe.drop_last)
+        return loader.length_for(ranks)
 
     def end_pass(self, loader: Loader) -> None:
         """Ends an epoch's pass, for a framework that counts batches instead of reading to the end.

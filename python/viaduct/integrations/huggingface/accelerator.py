@@ -175,6 +175,7 @@ class InRun(Collectives, Alone):
             check_prepared(each.dataset for each in self._loaders if each is not lead)
         with naming_torchrun():
             lead.train().attach()
+            world().hooks.plan_epochs(count)
             run.export(**of_accelerator(lead, self._loaders, export))
             for epoch in run.epochs(count):
                 self._lead, world().in_pass = lead, False       # the last may have been left open

@@ -28,6 +28,8 @@ PASSED_ON = ("collate_fn", "generator", "num_workers", "pin_memory", "worker_ini
 class _Dealt(IterableDataset[Any]):
     """A stream, reordered so that rank r gets its r-th batch from run.loader."""
 
+    orders_by_batch_size = True     # so run.loader demands the same at all sites
+
     def __init__(self, rows: Iterable[object], batch_size: int, size: int) -> None:
         self._rows, self._batch_size, self._size = rows, batch_size, size
 
@@ -41,6 +43,11 @@ class _Dealt(IterableDataset[Any]):
             for row in range(self._batch_size):
                 yield from group[row::self._batch_size]
         yield from group
+
+
+class _SizedDealt(_Dealt):
+    def __len__(self) -> int:
+        return len(self._rows)  # type: ignore[arg-type]
 
 
 class Prepared(DataLoaderStateMixin):  # type: ignore[misc]
@@ -96,6 +103,7 @@ class Training(Prepared):
                  device: torch.device | None) -> None:
         super().__init__(world, loader, config, device)
         self.order = None if self.is_stream else Order(world, loader, config)
+        self._told = False
 
     def __len__(self) -> int:
         size = self._world.planned_size
@@ -118,7 +126,8 @@ class Training(Prepared):
                               "viaduct.Sources(...). See docs/manual/residency.md.")
         if self.order is None:
             if self.rank_batch_size and not is_read_by_shards(data):
-                data = _Dealt(data, self.rank_batch_size, self._world.planned_size)
+                kind = _SizedDealt if hasattr(data, "__len__") else _Dealt
+                data = kind(data, self.rank_batch_size, self._world.planned_size)
             options.update(batch_size=self.rank_batch_size, drop_last=given.drop_last)
         elif self.order.batch_size:
             options.update(batch_size=self.order.batch_size, sampler=self.order)
@@ -131,7 +140,9 @@ class Training(Prepared):
         hooks, batches = self._world.hooks, iter(self.loader)
         if self.order is not None and not hooks.restoring:
             self.order.begin()
-            if self._world.run.step == 0 and (count := self.order.repeated()):
+            if (count := self.order.repeated()) and not self._told and (
+                    self._world.run.step == 0 or hooks.epochs_read is not None):
+                self._told = True
                 hooks.notice("samples_repeated", (
                     f"As under torchrun, Accelerate repeats {count} samples in each pass to fill "
                     "the last batches. The report counts them as samples of their own."))

@@ -1,6 +1,7 @@
 """Joins a Trainer to the run, counts its epochs, and chooses the site that writes its files."""
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -9,6 +10,7 @@ import transformers
 
 from ...adapter import launch
 from ..adapt import OR_TORCHRUN
+from ..export_defaults import of_trainer
 from ..torch_objects import is_stateful
 from ..world import site_of, world
 from .batches import Training
@@ -24,7 +26,8 @@ class Flow(transformers.TrainerCallback):
 
     def __init__(self, trainer: Trainer, export: dict[str, Any]) -> None:
         self.trainer, self.export = trainer, export
-        self.makes_batches = self.has_looped = False
+        self.makes_batches = self.has_looped = self.counts_tokens = False
+        self.planned_steps = 0
         self.has_flos = False       # the logged loss has just brought those of all ranks
         self.batches: Training
         self.progress: Progress | None = None
@@ -77,7 +80,7 @@ class Flow(transformers.TrainerCallback):
         if not world().in_phase:        # callbacks open their files now
             self.choose_writer()
         self.batches.attach()
-        world().run.export(**self.export)
+        world().run.export(**of_trainer(trainer, self.export))
         state.is_world_process_zero = world().is_first and not world().in_phase
         self._check_run(args, state)
 
@@ -93,7 +96,9 @@ class Flow(transformers.TrainerCallback):
                 "resume_from_checkpoint is set, but this run is new. To go on with a run, use "
                 "`viaduct run SPEC --dir RUN --resume`. To start from the weights of a checkpoint, "
                 "load them with from_pretrained. To start anew, empty output_dir." + OR_TORCHRUN)
-        if world().run.world_size != world().planned_size:
+        self.planned_steps = state.max_steps
+        hooks.plan_epochs(epochs or 0, state.max_steps)
+        if world().run.world_size != world().planned_size and (not epochs or world().has_sources):
             hooks.notice("schedule_kept", f"The Trainer makes {state.max_steps} steps, as the "
                          f"{world().planned_size} ranks of the spec would. Fewer ranks get through "
                          "fewer epochs in these steps.")
@@ -111,6 +116,16 @@ class Flow(transformers.TrainerCallback):
         except TypeError:
             length = state.max_steps * args.gradient_accumulation_steps
         state.epoch = self.epoch + loader.position / max(length, loader.position)
+        if (read := world().hooks.epochs_read) is not None:
+            state.epoch = read
+            self._move_end(state, len(loader))
+
+    def _move_end(self, state: TrainerState, length: int) -> None:
+        """The Trainer stops at max_steps, but the script has asked for epochs."""
+        args = self.trainer.args
+        left = (args.num_train_epochs - (state.epoch or 0)) * math.ceil(
+            length / args.gradient_accumulation_steps)
+        state.max_steps = state.global_step + max(math.ceil(left - 1e-9), 0)
 
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl,
                      **_: object) -> None:
@@ -143,7 +158,12 @@ class Flow(transformers.TrainerCallback):
         first = self.has_looped = True
         for self.epoch in world().hooks.epochs(None):
             state, self.taken = trainer.state, 0
-            if first and progress.max_steps != state.max_steps:
+            if world().hooks.epochs_read is not None:
+                # Only a callback ends the loop before max_steps, and that end stays.
+                progress.ended &= state.global_step < progress.max_steps
+                state.epoch = max(state.epoch or 0, self.epoch * (not progress.ended))
+                self._move_end(state, len(self.batches))
+            elif first and progress.max_steps != state.max_steps:
                 progress.ended = False
                 world().hooks.notice("schedule_changed", (
                     f"The Trainer's schedule had {progress.max_steps} steps and now has "
@@ -151,7 +171,7 @@ class Flow(transformers.TrainerCallback):
             if progress.ended or state.global_step >= state.max_steps:
                 world().hooks.finish_restore()
                 break
-            if first:
+            if first or state.max_steps != self.planned_steps:
                 world().hooks.expect_steps(state.max_steps)
             if run.resumed or not first:
                 trainer.control.should_training_stop = False

@@ -22,7 +22,7 @@ KEPT_PASSES = 3     # what a lost site left of a pass is read in the next one
 
 
 class Saved(TypedDict):
-    passes: dict[int, list[Any]]        # ranks, seed, and the states of the generators
+    passes: dict[int, list[Any]]        # ranks, seed, the generators' states, and the batch size
     begun: int
     generators: list[torch.Tensor | None]
 
@@ -104,8 +104,13 @@ class Order:
         states = [base64.b64encode(bytes_of(each.get_state())).decode()
                   for each in self._generators()]
         seed = self._seedable.initial_seed if self._seedable else None
-        seed, *states = json.loads(self._world.exchange(json.dumps([seed, *states]).encode())[0])
-        self._passes[self._begun] = [self._world.run.world_size, seed, states]
+        mine = json.dumps([seed, *states, self.batch_size]).encode()
+        told = list(map(json.loads, self._world.exchange(mine)))
+        seed, *states, batch = told[0]
+        # Sites with their own batch sizes need no filling: run.loader shortens the last batches.
+        fills = all(each[-1] == batch for each in told) or self._batches.drop_last
+        size = self._world.run.world_size if fills else 1
+        self._passes[self._begun] = [size, seed, states, batch]
         self._passes.pop(self._begun - KEPT_PASSES, None)
         self.set_epoch(self._begun)
         self._begun += 1
@@ -121,7 +126,18 @@ class Order:
         for each in nested(self._batches):
             if hasattr(each, "set_epoch"):
                 each.set_epoch(self._number)
-        return [list(batch) for batch in self._batches]
+        return [list(batch) for batch in self._of_pass()]
+
+    def _batch(self) -> int:
+        """The first rank's at the start of the pass: sites with their own must have one order."""
+        return int([*self._passes.get(self._number, ())[3:], self.batch_size][0] or 0)
+
+    def _of_pass(self) -> Any:
+        batches = self._batches
+        if self.batch_size in (None, self._batch()):
+            return batches
+        return BatchSampler(batches.sampler, batches.batch_size * self._batch() // self.batch_size,
+                            batches.drop_last)
 
     def _size(self) -> int:
         known = self._passes.get(self._number)
@@ -129,7 +145,7 @@ class Order:
 
     def __iter__(self) -> Iterator[Any]:
         # run.loader and the export look at the order before a pass has begun.
-        size, seed, states = self._passes.get(self._number, (self._size(), None, []))
+        size, seed, states = self._passes.get(self._number, (self._size(), None, []))[:3]
         if self._seedable and seed is not None:
             self._seedable.initial_seed = seed
         kept = [(each, each.get_state()) for each in self._generators()]
@@ -148,14 +164,15 @@ class Order:
                       for rank in range(size)] if size > 1 else [listed]
             return (batch for step in zip(*shards) for batch in step)
         samples = [index for batch in listed for index in batch]
-        step = self.batch_size * size
+        rows = self._batch()
+        step = rows * size
         if drops:
             del samples[len(samples) - len(samples) % step:]
         elif size > 1:      # Accelerate fills the last batches with the first samples
             samples += itertools.islice(itertools.cycle(samples[:step]), -len(samples) % step)
-        return (samples[first + rank * self.batch_size + row]
+        return (samples[first + rank * rows + row]
                 for first in range(0, len(samples), step)
-                for row in range(min(self.batch_size, len(samples) - first))
+                for row in range(min(rows, len(samples) - first))
                 for rank in range(size))
 
     def repeated(self) -> int:
@@ -163,7 +180,7 @@ class Order:
         size = self._size()
         if self.batch_size is None or self._batches.drop_last or size == 1:
             return 0
-        return -len(self._batches.sampler) % (self.batch_size * size)
+        return -len(self._batches.sampler) % (self._batch() * size)
 
     def __len__(self) -> int:
         size = self._size()
@@ -171,8 +188,8 @@ class Order:
             return self.batch_count(size) * size
         count = len(self._batches.sampler)
         if self._batches.drop_last:
-            count = len(self._batches) * self._batches.batch_size
-            return count - count % (self.batch_size * size)  # type: ignore[no-any-return]
+            count = len(self._of_pass()) * self._of_pass().batch_size
+            return count - count % (self._batch() * size)  # type: ignore[no-any-return]
         return count + self.repeated()
 
     def state_dict(self) -> Saved:

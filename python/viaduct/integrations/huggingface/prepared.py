@@ -37,8 +37,11 @@ class Scheduler(AcceleratedScheduler):
                 self.split_batches or any(each.step_was_skipped for each in self.optimizers)):
             super().step(*args, **options)
             return
+        # The run lets the schedule follow the samples, but only those of data with a length.
         schedule = self.scheduler
-        for _ in range(world().size):
+        data = getattr(self.gradient_state.active_dataloader, "dataset", ())
+        has_length = hasattr(data, "__len__") or world().has_sources
+        for _ in range(world().planned_size if has_length else world().size):
             if not hasattr(schedule, "total_steps") or schedule._step_count <= schedule.total_steps:
                 schedule.step(*args, **options)
 

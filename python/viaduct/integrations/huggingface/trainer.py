@@ -169,6 +169,7 @@ class _Trainer(Base):
                     return
 
         samples, count = super().get_batch_samples(until_last(), group, device)
+        flow.counts_tokens = count is not None and self.args.average_tokens_across_devices
         if not samples:
             self.control.should_epoch_stop = True
         return samples, count
@@ -190,7 +191,8 @@ class _Trainer(Base):
         flow.loss += loss.detach()
         if self.accelerator.sync_gradients:
             total, flow.loss = flow.loss, 0.0
-            world().run.average(loss=total)
+            # A loss that is divided by the tokens of all ranks needs no weight for larger batches.
+            world().run.average(loss=total, count=1 if flow.counts_tokens else None)
         return loss  # type: ignore[no-any-return]
 
     def _maybe_log_save_evaluate(self, tr_loss: torch.Tensor, *args: object,

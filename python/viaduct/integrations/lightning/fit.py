@@ -24,6 +24,18 @@ class Fit:
     """Lightning sees it as the training DataLoader, and calls its hooks before all callbacks."""
 
     def __init__(self, trainer: Trainer, run: Run, data: object, planned_ranks: int) -> None:
+        self._data, self._trainer = self._checked(data), trainer
+        self._run, self._hooks = run, Hooks(run)
+        self._loader, self._planned_ranks = run.loader(self._data), planned_ranks
+        self._epochs: Iterator[int] | None = None
+        self._epoch_count: int | None = None
+        self._entered = False       # the epoch that Lightning is about to begin
+        self._batches: Any = None
+        self._has_drawn = self._has_reloaded = self._is_stale = False
+        self._validates_as: tuple[int, int] | None = None
+
+    @staticmethod
+    def _checked(data: object) -> DataLoader[object]:
         if not isinstance(data, DataLoader):
             raise TypeError(f"the training data is a {type(data).__name__}, whose position a "
                             "restart cannot find. Give Lightning a torch.utils.data.DataLoader."
@@ -34,14 +46,27 @@ class Fit:
             raise ValueError("with use_distributed_sampler=False, Viaduct cannot know whether the "
                              "ranks have the same data set. Remove that option, and give each rank "
                              "the whole data set: the run divides it." + OR_TORCHRUN)
-        self._data, self._trainer, self._run, self._hooks = data, trainer, run, Hooks(run)
-        self._loader, self._planned_ranks = run.loader(data), planned_ranks
-        self._epochs: Iterator[int] | None = None
-        self._epoch_count: int | None = None
-        self._entered = False       # the epoch that Lightning is about to begin
-        self._batches: Any = None
-        self._has_drawn = False
-        self._validates_as: tuple[int, int] | None = None
+        return data
+
+    def reloads(self, data: object) -> bool:
+        """Takes the DataLoader that replaces the last one. False: it comes in addition."""
+        if self._epochs is None or self._is_stale:
+            return False
+        self._data, self._has_reloaded, self._is_stale = self._checked(data), True, True
+        if self._data.generator is None and not self._hooks.restoring:
+            torch.empty((), dtype=torch.int64).random_()    # Lightning opens a new one twice
+        return True
+
+    def _reload_again(self) -> None:
+        """After a restart, as in the epoch of the last reload."""
+        trainer = self._trainer
+        counts = trainer.fit_loop.epoch_progress.current
+        if every := trainer.reload_dataloaders_every_n_epochs:
+            epoch = counts.processed
+            counts.processed -= epoch % every
+            with trainer.strategy.without_exchanges():
+                trainer.fit_loop.setup_data()
+            counts.processed = epoch
 
     def __getattr__(self, name: str) -> Any:
         """Scripts read trainer.train_dataloader.dataset and the like."""
@@ -52,10 +77,11 @@ class Fit:
     # ---- as a DataLoader ----
     def __len__(self) -> int:
         """Before the loop it follows the spec, so that each restart plans the same schedule."""
-        loader, length = self._loader, len(self._loader)
-        if self._epochs is not None or self._run.world_size == self._planned_ranks:
-            return length
-        return self._hooks.pass_length(loader, self._planned_ranks)
+        if self._is_stale:      # the epoch's first batch corrects it
+            return -(-len(self._data) // self._run.world_size)
+        if self._epochs is not None:
+            return len(self._loader)
+        return self._hooks.pass_length(self._loader, self._planned_ranks)
 
     def __iter__(self) -> Iterator[Any]:
         # Lightning would read a stream one batch ahead, and so begin the next step too early.
@@ -99,6 +125,9 @@ class Fit:
         hooks.check_length("epochs", epochs, f"has max_epochs={trainer.max_epochs}")
         hooks.check_length("steps", steps, f"has max_steps={trainer.max_steps}")
         self._epoch_count = None if steps else epochs
+        limit = trainer.limit_train_batches
+        is_cut = isinstance(limit, int) and trainer.num_training_batches >= limit
+        hooks.plan_epochs(0 if is_cut else self._epoch_count or 0)
         self._epochs = hooks.epochs(self._epoch_count, strict=False)
         self._entered = next(self._epochs, None) is not None
         if steps:
@@ -107,13 +136,18 @@ class Fit:
             progress = trainer.fit_loop.epoch_progress
             for counts in (progress.total, progress.current):
                 counts.ready = counts.started = counts.processed
+        if self._entered:
+            self._reload_again()
 
     def epoch_starts(self) -> None:
         """Before on_train_epoch_start."""
         assert self._epochs
         if not self._entered:
             next(self._epochs)
-        self._entered = False
+        self._entered = self._is_stale = False
+        if self._has_reloaded:
+            # Lightning would reload the validation too, with an exchange that a restart lacks.
+            self._loader, self._validates_as = self._run.loader(self._data), None
 
     def batch_ends(self) -> None:
         """Before on_train_batch_end, and so before any validation."""

@@ -101,10 +101,6 @@ def _check(trainer: Trainer) -> None:
             if kind.__name__ in CALLBACKS:
                 raise ValueError(f"LightningStrategy cannot run {kind.__name__}. "
                                  + CALLBACKS[kind.__name__] + OR_TORCHRUN)
-    if trainer.reload_dataloaders_every_n_epochs:
-        raise ValueError("LightningStrategy keeps one training DataLoader. Remove "
-                         "reload_dataloaders_every_n_epochs, and give the sampler or the stream a "
-                         "method set_epoch." + OR_TORCHRUN)
     if not isinstance(getattr(trainer, "val_check_interval", None), (int, float)):
         raise ValueError("val_check_interval is a time, so the sites would validate at different "
                          "steps. Give it in batches." + OR_TORCHRUN)
@@ -248,6 +244,8 @@ class _Strategy:
                                                 self.run.rank, sampler.shuffle, sampler.seed,
                                                 sampler.drop_last)
             return dataloader
+        if self.fit is not None and self.fit.reloads(dataloader):
+            return self.fit
         if self.fit is not None:
             raise ValueError("LightningStrategy takes one training DataLoader. Join the data sets, "
                              "as torch.utils.data.StackDataset and ConcatDataset do." + OR_TORCHRUN)
