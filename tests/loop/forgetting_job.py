@@ -3,6 +3,7 @@
 usage: forgetting_job.py FOLDER own|accelerate|trainer|lightning. Each makes 12 steps.
 """
 import copy
+import itertools
 import json
 import os
 import random
@@ -64,7 +65,18 @@ class Net(torch.nn.Linear):
         return {"loss": super().forward(x).square().mean()}
 
 
+def counter():
+    count = 0
+
+    def add():
+        nonlocal count
+        count += 1
+
+    return add
+
+
 def own():
+    add, ticks = counter(), itertools.count()
     net, half, my = Net(), Half(), {"steps": 0, "losses": []}
     twin, noise, order = copy.deepcopy(net), torch.Generator(), torch.Generator()
     optimizer = torch.optim.SGD(net.parameters(), 0.1)
@@ -89,6 +101,8 @@ def own():
             my["losses"].append(time.time() - last_s)
             last_s = time.time()
             meter.update()
+            add()
+            next(ticks)
         best = min(best, total)
         history.append(loss.item())
     run.leave()
@@ -138,6 +152,7 @@ def trainer():
         save_strategy="no", disable_tqdm=True)
     made = viaduct.adapt(transformers.Trainer(Net(), arguments, train_dataset=ROWS,
                                               callbacks=[callback]))
+    assert made.state.is_world_process_zero == (SITE == "a")
     is_whole = made.train().metrics["train_runtime"] > LEAP_S
     tell(is_whole=is_whole, count=callback.meters["steps"].count, drawn=callback.drawn,
          norm=arguments.max_grad_norm)
@@ -145,6 +160,17 @@ def trainer():
 
 def lightning():
     import lightning.pytorch as pl
+    import torchmetrics
+
+    class Batches(pl.Callback):
+        def __init__(self):
+            self.metric = torchmetrics.SumMetric()
+
+        def on_train_batch_start(self, *_):
+            self.metric.update(1.0)
+
+        def on_train_end(self, *_):
+            self.of_all_sites = self.metric.compute().item()
 
     class Data(pl.LightningDataModule):
         def setup(self, stage):
@@ -173,14 +199,14 @@ def lightning():
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), 0.1)
 
-    module, data = Module(), Data()
+    module, data, batches = Module(), Data(), Batches()
     saver = pl.callbacks.ModelCheckpoint(FOLDER / SITE, monitor="rising", save_last=True)
-    pl.Trainer(max_epochs=3, strategy=viaduct.LightningStrategy(), callbacks=[saver],
+    pl.Trainer(max_epochs=3, strategy=viaduct.LightningStrategy(), callbacks=[saver, batches],
                logger=[pl.loggers.CSVLogger(FOLDER, "next"), pl.loggers.CSVLogger(FOLDER, "set", 7),
                        pl.loggers.TensorBoardLogger(FOLDER, "board")],
                log_every_n_steps=1, enable_progress_bar=False).fit(module, data)
     tell(count=module.meter.count, beta=module.hparams.beta, level=data.level,
-         last=torch.load(saver.last_model_path)["global_step"])
+         batches=batches.of_all_sites, last=torch.load(saver.last_model_path)["global_step"])
 
 
 globals()[sys.argv[2]]()

@@ -41,7 +41,7 @@ def restarted(path, workspace):
 def test_own_loop(restarted, workspace):
     assert restarted("own", "in state=") == ({"steps": 12}, {
         "best", "total", "history", "meter.count", "half.lost", "twin.bias", "noise", "calls",
-        "net.passes"})
+        "net.passes", "add.count", "ticks"})
     lines = harness.json_lines(workspace / "run/metrics.jsonl")
     assert {line["loss"] for line in lines if "loss" in line} == {2.0}
     assert set(re.findall(r'"logged_loss": ([\d.]+)', json.dumps(lines))) == {"5"}
@@ -63,7 +63,8 @@ def test_trainer(restarted):
 
 def test_lightning(restarted, workspace):
     assert restarted("lightning", "LightningModule") == (
-        {"count": 12, "beta": 12, "level": 12, "last": 4}, {"calls", "module.net.passes"})
+        {"count": 12, "beta": 12, "level": 12, "batches": 24, "last": 4},
+        {"calls", "module.net.passes"})
     assert len(list(workspace.glob("board/version_0/events.*"))) == 2, "one of each start"
     for name, column in ("next", "rising"), ("next", "extra"), ("set", "rising"):
         (file,) = workspace.glob(f"{name}/*/metrics.csv")

@@ -43,6 +43,7 @@ def adapt(trainer: Trainer, **export: object) -> None:
     mix_in(_Accelerator, trainer.accelerator)
     trainer.args.__class__.writes = lambda _: flow.writes
     trainer.accelerator.flow = flow
+    trainer.state.is_world_process_zero = world().is_first
     # The constructor has bound Accelerate's own method, which gathers objects inside the site.
     bound = trainer.gather_function
     if isinstance(bound, functools.partial) and (

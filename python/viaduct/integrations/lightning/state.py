@@ -156,7 +156,7 @@ class Loops:
         if self._logs and "logs" in state:
             self._logs.load(state["logs"])
         for name, metric in self._metrics.items():
-            _set(metric, state["metrics"][name])
+            _set(metric, state["metrics"].get(name, {}))
         for results, saved in zip(self._collections(), state["logged"]):
             results.clear()
             results.update({key: self._rebuild(**each) for key, each in saved.items()})

@@ -220,7 +220,9 @@ class _Strategy:
             callback.dirpath = launch().rehearsal_folder or getattr(callback, "dirpath", None)
         self._hooks = hooks_of(self.pl, self)
         trainer.callbacks.insert(0, self._hooks)
-        self._metrics = {name: each for name, each in module.named_modules()
+        roots = {"": module, **lightning_state.modules_of(trainer)}
+        self._metrics = {name: each for prefix, root in roots.items()
+                         for name, each in root.named_modules(prefix=prefix)
                          if isinstance(each, importlib.import_module("torchmetrics").Metric)}
         self._synced = [each for each in self._metrics.values() if each.dist_sync_fn is None]
 

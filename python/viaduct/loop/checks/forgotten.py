@@ -85,7 +85,7 @@ class Script:
 
     def values(self, without: Iterable[str]) -> dict[str, Value]:
         saved, variables = self._saved(), self._variables()
-        search = Search(saved)
+        search = Search(saved, variables)
         for name in sorted(variables.keys() - without):
             search.add(name, variables[name])
         for each in (self._model, *saved.adapted.values(), *saved.declared.values()):

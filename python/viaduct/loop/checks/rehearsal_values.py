@@ -95,7 +95,7 @@ def unordered(values: Iterable[object]) -> str:
 
 
 # ---- what the script has not named ----
-def _is_library(path: str) -> bool:
+def is_library(path: str) -> bool:
     return path.startswith(LIBRARIES) or "site-packages" in path or "dist-packages" in path
 
 
@@ -103,7 +103,7 @@ def script_frames() -> Iterator[FrameType]:
     """The callers that are the user's code, the innermost first."""
     frame: FrameType | None = sys._getframe()
     while frame:
-        if not _is_library(frame.f_code.co_filename):
+        if not is_library(frame.f_code.co_filename):
             yield frame
         frame = frame.f_back
 
@@ -117,7 +117,7 @@ def breaks() -> bool:
 
 def is_scripts(kind: type) -> bool:
     path = getattr(sys.modules.get(kind.__module__), "__file__", None)
-    return bool(path) and not _is_library(str(path))
+    return bool(path) and not is_library(str(path))
 
 
 def _reachable(name: str, value: object, depth: int) -> Iterator[tuple[str, object]]:

@@ -2,10 +2,12 @@
 from __future__ import annotations
 
 import collections
+import contextlib
 import itertools
 import numbers
 import re
 import time
+import types
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
@@ -15,7 +17,7 @@ from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from ..tensors.inventory import accessors_of, fields_of
 from ..tensors.local_shards import local
-from .rehearsal_values import digest, is_scripts
+from .rehearsal_values import digest, is_library, is_scripts
 
 CONTAINERS = (dict, list, tuple, set, collections.deque)
 MAX_DEPTH, MAX_ITEMS, MAX_VALUES = 4, 16, 4096
@@ -23,6 +25,8 @@ SAMPLED_ELEMENTS = 64
 CLOCK_RANGE_S = 3600
 OF_MODULE = frozenset(vars(torch.nn.Module()))
 ANY_ATTRIBUTE = {"vars", "__dict__", "getattr", "setattr", "super", "asdict"}
+WITH_ADAPTERS = ("viaduct", "datasets", "torchtitan", "transformers", "lightning",
+                 "pytorch_lightning")
 NUMBER, LENGTH, ARRAY = "number", "length", "array"
 
 
@@ -146,7 +150,7 @@ def _is_open(value: object) -> bool:
     """Whether to look at an object's attributes."""
     kind = type(value)
     if isinstance(value, (type, torch.optim.Optimizer, DataLoader, Sampler, IterableDataset)) or (
-            _package(value) in ("viaduct", "datasets", "torchtitan", "transformers")):
+            _package(value) in WITH_ADAPTERS):
         return False
     return is_scripts(kind) or _has_state(value) or fields_of(value) is not None or bool(
         re.search(r"Meter$|Ema|EMA", kind.__name__))
@@ -155,8 +159,8 @@ def _is_open(value: object) -> bool:
 class Search:
     """One look. Of a tensor it reads a few elements."""
 
-    def __init__(self, saved: Saved) -> None:
-        self._saved = saved
+    def __init__(self, saved: Saved, variables: Mapping[str, object]) -> None:
+        self._saved, self._variables = saved, variables
         self._seen = dict(saved.whole)
         self.values: dict[str, Value] = {}      # by paths like ema.shadow[0]
 
@@ -182,6 +186,13 @@ class Search:
                 if isinstance(key, (str, int)) and not isinstance(value, set):
                     self._visit(f"{path}[{key!r}]", item,
                                 place._replace(words=(*place.words, str(key))), depth - 1)
+        elif depth and isinstance(value, types.FunctionType) and not is_library(
+                value.__code__.co_filename):
+            for key, cell in zip(value.__code__.co_freevars, value.__closure__ or ()):
+                with contextlib.suppress(ValueError):       # the cell is empty
+                    if self._variables.get(key) is not cell.cell_contents:
+                        self._visit(f"{path}.{key}", cell.cell_contents,
+                                    place._replace(words=(key,)), depth - 1)
         elif depth and (id(value) in self._saved.adapted or _is_open(value)):
             for key, item, holder in self._parts(value):
                 words = (key.rpartition(".")[2],)
@@ -189,6 +200,8 @@ class Search:
                             depth - 1)
 
     def _array(self, value: Any) -> tuple[str, object] | None:
+        if isinstance(value, itertools.count):
+            return repr(value), None
         if _is_generator(value):
             return digest(value), isinstance(value, torch.Generator) and value.initial_seed()
         if _package(value) == "numpy" and type(value).__name__ == "ndarray":
