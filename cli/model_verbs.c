@@ -174,7 +174,8 @@ static int export_again(const char *run, const struct args *a, struct err *err)
     int rc = export_run(run, a->override, a->override_count, &step, err);
     struct err why = ERR_INIT;
     /* a gate that failed is in the result, too */
-    int renewed = rc == 0 || rc == ERR_JOB ? report_renew(run, &why) : 0;
+    bool has_report = !rundirs_has_joined(run);
+    int renewed = has_report && (rc == 0 || rc == ERR_JOB) ? report_renew(run, &why) : 0;
     if (rc == 0 && renewed == 0)
         renewed = report_exported(run, &why);
     rundirs_let_go(lock);

@@ -12,7 +12,7 @@ import pytest
 from world.runs import World
 
 from viaduct.compress.needs import ExportError
-from viaduct.world.export import choice, files
+from viaduct.world.export import choice, files, outlook
 
 SAVES = """
 import json, os, pathlib, struct, sys
@@ -89,6 +89,37 @@ def test_a_missing_tool_is_named_before_the_training(workspace: Path) -> None:
     said = world_of(workspace).failed("export={to: [compressed-tensors], quantize: {bits: 8}}",
                                       VIADUCT_LLMCOMPRESSOR_PYTHON=str(workspace / "none"))
     assert "needs llmcompressor" in said and not list(workspace.rglob("starts"))
+
+
+def test_the_script_of_the_export_is_tried_before_the_training(workspace: Path) -> None:
+    world = world_of(workspace, "safetensors")
+    (workspace / "work/gives.py").write_bytes(      # as Notepad saves it
+        "def export():\r\n    return {'evals': []}".encode("utf-8-sig"))
+    assert world.start("export.script=gives.py", VIADUCT_EXPORT_TRIAL="on").wait() == 3
+    assert "must return a dict" in world.terminal() and not list(workspace.rglob("starts"))
+
+
+@pytest.mark.parametrize(("to", "has_script", "held", "words"), [
+    ("gguf", False, (["LlamaForCausalLM"], True, True), ""),
+    ("huggingface", False, (["BertModel"], False, True), ""),
+    ("onnx", True, ([], False, True), ""),
+    ("onnx", True, ([], False, False), "no pickles"),
+    ("onnx", False, ([], False, True), "MODULE"),
+    ("onnx", False, (["BertModel"], True, True), "own samples"),
+    ("gguf", False, (["LlamaForCausalLM"], False, True), "tokenizer")])
+def test_what_the_export_will_lack(to: str, has_script: bool, held: tuple[list[str], bool, bool],
+                                   words: str) -> None:
+    text = outlook.lack([to], has_script, outlook.Held(*held))
+    assert words in text and bool(text) == bool(words)
+
+
+@pytest.mark.full
+def test_the_first_step_names_an_export_that_will_fail(workspace: Path) -> None:
+    world = world_of(workspace)
+    (workspace / "train.py").write_text(
+        "import torch\ntorch.optim.SGD(torch.nn.Linear(1, 1).parameters()).step()\n")
+    world.failed("export.to=[onnx]")
+    assert "export_will_fail" in [each["kind"] for each in harness.report(world.dir)["notices"]]
 
 
 def listing(text: str) -> dict[str, choice.Written]:

@@ -37,6 +37,8 @@ def labels_of(version: Version, settings: Settings) -> str | None:
     own = settings.labels == version.settings.labels and stored.exists()
     try:
         labels = label_lines((stored if own else Path(settings.labels)).read_bytes())
+    except UnicodeError:
+        raise ServeError("cannot read serve.labels; save the file as UTF-8", USAGE) from None
     except (OSError, ValueError) as why:
         raise ServeError(f"cannot read serve.labels: {why}", USAGE) from None
     servers.check_labels(version, labels)

@@ -106,8 +106,8 @@ def _unjudged(request: dict[str, Any], model: torch.nn.Module, tokenizer: Any) -
                                   and pretrained.merge_adapters(model))
     if request["formats"] != ["huggingface"] or not is_whole:
         raise ExportError(f"the export needs samples for a {type(model).__name__}. Write a file "
-                          'whose function export() returns {"eval": DATA}, and run `viaduct export '
-                          "RUN export.script=FILE.py`")
+                          'whose function export() returns {"eval": DATA}, and add '
+                          "export.script=FILE.py to `viaduct run` or `viaduct export RUN`")
     pretrained.save(inner, tokenizer, inner.dtype, folder)
     pretrained.load(folder, "auto")     # as a server must
     return [{**Gate(0, 0, 0).judge(folder, "huggingface", "float", None, None), "published": True}]
