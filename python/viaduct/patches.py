@@ -42,6 +42,8 @@ SIZES_OF_FRAMEWORKS = (
     "accelerate.accelerator:Accelerator.num_processes",
     *(f"{package}:Trainer.{name}" for package in ("lightning.pytorch", "pytorch_lightning")
       for name in ("num_devices", "num_nodes")))
+RANKS_OF_LIGHTNING = tuple(f"{package}.utilities.rank_zero:rank_zero_only.rank"
+                           for package in _FABRICS)
 _OF_SITE = "loop/test_site_only.py::test_each_way_to_reach_one_site_is_named"
 _OF_LOOP = "long/test_rehearse_torchrun_runs.py::test_a_short_port_is_found"
 _OF_TRAINER = "long/test_rehearse_torchrun_runs.py::test_a_trainer"
@@ -162,6 +164,13 @@ PATCHES: dict[str, Patch] = {
     **dict.fromkeys(SIZES_OF_FRAMEWORKS, Patch(
         "sees who reads a framework's count of one site",
         "loop/test_unchanged.py::test_a_size_of_one_site_is_named_from_the_first_line")),
+    "transformers.training_args:TrainingArguments.process_index": Patch(
+        "sees who reads it before the trainer is adapted",
+        "loop/test_forgotten.py::test_what_spans_one_site_outside_the_loop_is_named"),
+    # This one changes a result.
+    **dict.fromkeys(RANKS_OF_LIGHTNING, Patch(
+        "counts all sites from the first line",
+        "loop/test_forgotten.py::test_what_spans_one_site_outside_the_loop_is_named")),
     # Only under `viaduct rehearse`.
     "torch.backends:cudnn.benchmark": Patch(
         "off, because it chooses kernels by their time", "simgpu/test_rehearse_gpu.py::"

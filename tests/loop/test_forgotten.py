@@ -72,6 +72,16 @@ def test_lightning(restarted, workspace):
         assert [int(row["step"]) for row in rows if row[column]] == list(range(12))
 
 
+def test_what_spans_one_site_outside_the_loop_is_named(path, workspace):
+    script = own_runs.HERE / "outside_loop_job.py"
+    notices = own_runs.completed(own_runs.write_spec(workspace, script, workspace),
+                                 PATH=path)["notices"]
+    assert {(int(line), notice["kind"]) for notice in notices
+            for line in re.findall(r"\.py:(\d+)", notice["text"])} == {
+        (number, line.partition("# notice: ")[2])
+        for number, line in enumerate(script.read_text().splitlines(), 1) if "# notice: " in line}
+
+
 @pytest.mark.parametrize(("body", "carries", "acts"), [
     ("n += 1; print(n)", True, False),
     ("n += 1\n if n % 9 == 0: mean = 1 / n; run.log(mean=mean)", True, False),

@@ -23,8 +23,9 @@ _under_construction: set[int] = set()
 def install() -> None:
     """Before the program's first line, in a fresh interpreter or a fork of the spare process."""
     if os.environ.get("VIADUCT_LOOP") and planned.trains_across():
-        from ..loop.checks import site_size
+        from ..loop.checks import site_rank, site_size
         site_size.watch()
+        site_rank.watch()
     if _is_off() or sources.use_of_viaduct(sources.files_at_start()) == Use.CALLS:
         _leave_to_program()
         return

@@ -17,5 +17,4 @@ def build(trainer: Any, construct: Callable[[], None]) -> None:
         return
     adapt(type(trainer))        # its refusals come before the constructor reads any data
     construct()
-    tokenizer = getattr(trainer, "processing_class", None)
-    adapt(trainer, **({"tokenizer": tokenizer} if hasattr(tokenizer, "save_pretrained") else {}))
+    adapt(trainer)

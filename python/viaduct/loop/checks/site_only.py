@@ -6,6 +6,7 @@ all_reduce`, and torch.compile still knows those functions. They change no resul
 from __future__ import annotations
 
 import functools
+import re
 import sys
 from collections.abc import Callable, Sequence
 from types import CodeType, FrameType
@@ -16,7 +17,8 @@ import torch.distributed as dist
 
 from ... import patches
 from .. import planned
-from . import callers, site_size
+from . import callers, site_rank, site_size
+from .rehearsal_values import script_frames
 
 if TYPE_CHECKING:
     from ..native.link import Link
@@ -27,6 +29,8 @@ CALLERS_SEARCHED = 2        # the function with the collective, or its helper is
 OF_ACCELERATE = {"gather": "gather", "gather_object": "gather_object", "broadcast": "broadcast",
                  "broadcast_object_list": "broadcast_object_list",
                  "_reduce_across_processes": "reduce"}      # public names, by the inner function
+RANK_OF_RUN = re.compile(r"run\.rank|viaduct\.rank\(|\.process_index|\.global_rank")
+SIZE_OF_STATE = re.compile(r"(accelerator\.state|distributed_state|State\(\))\.num_processes")
 WAY_OUT = "or run the unchanged script with `parallel: torchrun`"
 Tell = Callable[[str, str], None]
 
@@ -37,7 +41,8 @@ class Watch:
     def __init__(self) -> None:
         self._data_ranks: Sequence[int] = ()        # of the site's ranks, while the loop runs
         self._seen: set[tuple[CodeType, int]] = set()
-        self._sizes = site_size.watch()
+        self._sizes, self._ranks = site_size.watch(), site_rank.watch()
+        self._has_looped = False
         self._collectives: dict[str, str] = {}      # their names by place
         self._told: set[str] = set()
         self._notices = 0
@@ -45,6 +50,13 @@ class Watch:
     def boundary(self, data_ranks: Sequence[int], tell: Tell) -> None:
         """data_ranks: empty when the loop is over."""
         self._data_ranks = data_ranks
+        if not self._has_looped:
+            self._has_looped = True
+            self._sizes.places += _sizes_of_state()
+            if self._ranks:
+                tell("rank_counts_site", (
+                    f"process_index at {_listed(list(self._ranks))} is 0 at each site, because no "
+                    f"trainer is adapted yet. Use viaduct.rank(), {WAY_OUT}"))
         sizes, self._sizes.places = self._sizes.places, []
         found, self._collectives = self._collectives, {}
         calls = [f"{name} at {place}" for place, name in found.items() if place not in self._told]
@@ -79,12 +91,17 @@ class Watch:
             return False
 
     def collective(self, name: str, group: object) -> None:
-        if not self._data_ranks:
+        if not self._data_ranks and (name == "barrier" or group is None
+                                     or group is not dist.group.WORLD):
             return
         inner = sys._getframe(1)    # the own frame would form a cycle that keeps tensors alive
         frame, indirect = callers.own_caller(inner)
         # A framework's barrier guards files, and each site has its own.
-        if not frame or (indirect and name == "barrier") or not self._would_span_sites(group):
+        if not frame or (indirect and name == "barrier") or (
+                self._data_ranks and not self._would_span_sites(group)):
+            return
+        # Outside the loop a site may work alone, unless the script divides by the run's ranks.
+        if not self._data_ranks and (indirect or not RANK_OF_RUN.search(callers.source_of(frame))):
             return
         if self._is_new(frame):
             while inner.f_back and inner is not frame:      # by the name that the script knows
@@ -120,6 +137,17 @@ class Watch:
             frame, _ = callers.own_caller(asker)
             if frame:
                 self._collectives.setdefault(_place(frame), f"{name} (skipped with one rank)")
+
+
+def _sizes_of_state() -> list[str]:
+    """Accelerate's state has its size in a plain attribute, whose reads no patch can see."""
+    found: set[str] = set()
+    for frame in script_frames():
+        source = callers.source_of(frame)
+        found.update(callers.place_of(frame.f_code, number, frame.f_globals)
+                     for number, line in enumerate(source.split("\n"), 1)
+                     if SIZE_OF_STATE.search(line) and callers.size_counts(source, number, False))
+    return sorted(found)
 
 
 def _place(frame: FrameType) -> str:
@@ -162,6 +190,11 @@ def watch() -> Watch:
             return original.fget(state)
         return original.getter(get)
 
+    def method(name: str, original: Any, group: object, *given: object, **options: object) -> Any:
+        if not traces():
+            made.collective(name, group)
+        return original(group, *given, **options)
+
     patches.replace("accelerate.state:PartialState.initialized", of_accelerate, optional=True)
     if not dist.is_available():
         return made
@@ -170,23 +203,18 @@ def watch() -> Watch:
     patches.wrap("torch._dynamo.variables.functions:CollectiveFunctionRewriteVariable."
                  "call_function", compiled, optional=True)
     patches.replace(f"{site_size.C10D}:_World.default_pg", default_group, optional=True)
+    for name in patches.GROUP_METHODS:
+        patches.wrap(f"torch.distributed:ProcessGroup.{name}", functools.partial(method, name),
+                     optional=True)
     return made
 
 
 @functools.cache
-def watch_groups() -> None:
-    """When the loop begins. By then, an optimizer has imported the compiler."""
-    made = watch()
-
-    def method(name: str, original: Any, group: object, *given: object, **options: object) -> Any:
-        made.collective(name, group)
-        return original(group, *given, **options)
-
+def hide_from_compiler() -> None:
+    """At a graph break, it would compile the watch."""
     for name in patches.GROUP_METHODS:
-        row = f"torch.distributed:ProcessGroup.{name}"
-        patches.wrap(row, functools.partial(method, name), optional=True)
-        if "torch._dynamo" in sys.modules:      # at a graph break, it would compile the watch
-            patches.replace(row, torch.compiler.disable, optional=True)
+        patches.replace(f"torch.distributed:ProcessGroup.{name}", torch.compiler.disable,
+                        optional=True)
 
 
 class SiteOnly:
@@ -202,8 +230,9 @@ class SiteOnly:
         self._link.notice(kind, 0, text)        # with one step, a restart does not repeat it
 
     def boundary(self) -> None:
-        watch_groups()
         watch().boundary(self._data_ranks, self._tell)
+        if "torch._dynamo" in sys.modules:
+            hide_from_compiler()
         if "rank" in planned.asked and not self._told_of_rank_0 and (
                 self._first_site not in dict(self._group.members)):
             self._told_of_rank_0 = True
