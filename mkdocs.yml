@@ -118,6 +118,7 @@ nav:
       - Environment variables: manual/environment.md
       - Framework support: manual/framework-support.md
       - Data loader support: manual/loader-support.md
+      - Schedules and unequal sites: manual/schedules.md
       - Notices of the earlier interface: manual/earlier-notices.md
       - Messages and exit codes: manual/messages.md
       - Metrics and report fields: manual/metrics.md

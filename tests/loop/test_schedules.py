@@ -83,6 +83,12 @@ def test_a_third_of_the_ranks_takes_three_steps_with_each_planned_rate(name, par
     assert job.told == planned.told == ""
 
 
+def test_a_schedule_that_the_script_has_sized_by_hand_follows_too():
+    with alone(1) as job:
+        job.train(lr.LambdaLR(job.optimizer, lambda step, each=120 // 4: 1 - step / each / 3))
+    assert (job.rates[-1], job.told) == (pytest.approx(1 / 90), "")
+
+
 def test_a_schedule_by_epochs_stays_and_one_that_follows_can_be_saved():
     with alone(1) as job:
         slow, quick = job.run.state["schedules"] = [
@@ -152,6 +158,7 @@ def test_the_loader_has_the_attributes_of_a_data_loader():
         assert [name for name in names if not hasattr(job.loader, name)] == ["num_batches"]
         job.loader.sampler.set_epoch(1)
         assert len(job.loader.batch_sampler) == len(iter(job.loader)) == 60
+        assert len(job.run.batches(given)) == job.run.batches(given).num_batches
 
 
 def test_a_loader_of_an_earlier_epoch_is_refused():
@@ -199,7 +206,7 @@ def test_a_resume_with_more_ranks_keeps_its_place_in_the_schedules(forked, works
 LOCAL = {"mode": "local", "every": 2, "growth": 0, "outer": {"lr": 1, "momentum": 0}}
 
 
-@pytest.mark.parametrize("between", [{}, LOCAL], ids=["sync", "local"])
+@pytest.mark.parametrize("between", [{}, pytest.param(LOCAL, marks=pytest.mark.full)])
 def test_each_sample_weighs_the_same_at_sites_with_their_own_batches(forked, workspace, between):
     report, a, b = trained(workspace, portions={"a": [2, 2], "b": [2, 1]} if between else {
         "a": [4, 1], "b": [1, 2]}, each_epoch=True, kill=[["b", 1], ["a", 8], ["b", 11]],

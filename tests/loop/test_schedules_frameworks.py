@@ -21,7 +21,8 @@ def test_a_trainer_that_resumes_with_more_ranks_ends_its_epochs(socket, workspac
     own_runs.completed(job.spec("more", (1,), arguments={**arguments, "num_train_epochs": 1}))
     spec = job.spec("more", (2,), arguments={**arguments, "num_train_epochs": 2})
     report = own_runs.completed(spec, "--resume")
-    assert (report["steps"], report["ledger"]["passes"]) == (14 + 7, 2)
+    assert report["steps"] == 14 + 7
+    assert report["ledger"] == {"passes": 2, "missing": 0, "duplicated": 7 * 8 - 53}
     logs = [line for line in job.result("more")["history"] if "learning_rate" in line][14:]
     assert [line["learning_rate"] for line in logs] == pytest.approx(
         [0.01 * left / 14 for left in range(7, 0, -1)])

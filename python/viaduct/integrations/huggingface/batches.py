@@ -145,12 +145,14 @@ class Training(Prepared):
                 self._told = True
                 hooks.notice("samples_repeated", (
                     f"As under torchrun, Accelerate repeats {count} samples in each pass to fill "
-                    "the last batches. The report counts them as samples of their own."))
+                    "the last batches. The report counts them as duplicated."))
         self.begin()
         try:
             for batch in batches:
                 self._world.new_batch()
                 self.end_of_dataloader = not self.loader.has_next()
+                if self.end_of_dataloader and self.order is not None:
+                    self.order.count_filling()
                 yield self._placed(batch)
         finally:
             self._world.in_pass = False

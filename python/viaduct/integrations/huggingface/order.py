@@ -21,7 +21,11 @@ if TYPE_CHECKING:
 KEPT_PASSES = 3     # what a lost site left of a pass is read in the next one
 
 
-class Saved(TypedDict):
+class _Later(TypedDict, total=False):
+    filled: list[int]       # samples, and the newest pass that they include
+
+
+class Saved(_Later):
     passes: dict[int, list[Any]]        # ranks, seed, the generators' states, and the batch size
     begun: int
     generators: list[torch.Tensor | None]
@@ -72,6 +76,7 @@ class Order:
         self._shard(world.planned_size, 0, planned=True)        # it checks the batch size
         self._passes: dict[int, list[Any]] = {}
         self._begun, self._number = 0, 0
+        self.filling_samples, self._filled_pass = 0, 0      # the ledger counts them as duplicated
 
     @property
     def undealt(self) -> Any:
@@ -182,6 +187,12 @@ class Order:
             return 0
         return -len(self._batches.sampler) % (self._batch() * size)
 
+    def count_filling(self) -> None:
+        """With the last batch of a pass. After the loss of a site, another may follow."""
+        if self._filled_pass < self._begun:
+            self.filling_samples += self.repeated()
+            self._filled_pass = self._begun
+
     def __len__(self) -> int:
         size = self._size()
         if self.batch_size is None:
@@ -194,10 +205,12 @@ class Order:
 
     def state_dict(self) -> Saved:
         own = [each and each.get_state() for each in (self._generator, self._loader_generator)]
-        return {"passes": dict(self._passes), "begun": self._begun, "generators": own}
+        return {"passes": dict(self._passes), "begun": self._begun, "generators": own,
+                "filled": [self.filling_samples, self._filled_pass]}
 
     def load_state_dict(self, state: Saved) -> None:
         self._passes, self._begun = dict(state["passes"]), state["begun"]
+        self.filling_samples, self._filled_pass = state.get("filled", (0, 0))
         self._number = max(self._begun - 1, 0)
         for generator, own in zip((self._generator, self._loader_generator), state["generators"]):
             if generator and own is not None:

@@ -184,6 +184,9 @@ class Feeds:
 
     def own(self, batches: Iterable[Batch]) -> Iterator[Batch]:
         """Of a loader that the script keeps itself. It is opened after its state is restored."""
+        return _Batches(self._own(batches), batches)
+
+    def _own(self, batches: Iterable[Batch]) -> Generator[Batch, None, None]:
         loaders, source = self.loaders, object()
         self.opened(source)
         self.settle(source)
@@ -265,9 +268,9 @@ def _frames() -> Iterator[FrameType]:
 
 
 class _Batches(Iterator[Any]):
-    """As the iterator of a DataLoader, it has a length."""
+    """As the iterator of a DataLoader, it has a length. It also stands in for its loader."""
 
-    def __init__(self, batches: Generator[Any, None, None], loader: Loader) -> None:
+    def __init__(self, batches: Generator[Any, None, None], loader: Any) -> None:
         self._batches, self._loader, self.close = batches, loader, batches.close
 
     def __next__(self) -> Any:
@@ -275,6 +278,11 @@ class _Batches(Iterator[Any]):
 
     def __len__(self) -> int:
         return len(self._loader)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_") or name.endswith("state_dict"):
+            raise AttributeError(name)
+        return getattr(self._loader, name)
 
     def __bool__(self) -> bool:
         return True

@@ -38,6 +38,7 @@ class Course:
     portions: Portions = dataclasses.field(default_factory=dict)
     # Of the sites' portions:
     alike: list[str] = dataclasses.field(default_factory=list)      # sites that had equal ones
+    were_unequal: bool = False
     doubted_step: int | None = None     # this step shows new ones
     # Of batches that the script reads ahead:
     ahead: ReadAhead = dataclasses.field(default_factory=ReadAhead)
@@ -119,10 +120,13 @@ class LoaderSet(list[Loader]):
         return any(each.awaits_commit or (
             each.step_batches and doubted is not None and step > doubted) for each in self)
 
-    def committed(self, sites: Collection[str]) -> None:
+    def committed(self, sites: Collection[str]) -> bool:
+        """Returns whether this commit is the first with unequal portions."""
         course = self.course
         course.alike = [] if self.portions else sorted({*course.alike, *sites})
         course.doubted_step = None
+        before, course.were_unequal = course.were_unequal, course.were_unequal or not course.alike
+        return course.were_unequal and not before
 
     def readers_changed(self, before: Collection[str], now: Collection[str], step: int) -> None:
         """One that has gone takes the batches with it that it had read ahead."""
@@ -181,6 +185,8 @@ class LoaderSet(list[Loader]):
         ledger = _added(ledgers) if all(ledgers) else None
         if ledger:
             ledger["missing"] += self.course.missing + self.course.unread
+            ledger["duplicated"] += sum(getattr(each.recipe.chooser, "filling_samples", 0)
+                                        for each in self)       # of Accelerate's order
         renews = bool(self._of_epoch or self.course.ledger) and self.course.loop == 1
         is_epochs = len(ledgers) == 1 or (
             renews and ledger and ledger["passes"] <= self.course.epoch + 1)

@@ -48,6 +48,7 @@ class Track:
                 return
         per_epoch = epoch_steps[0] * self.calls
         fits_data = 0.5 <= end / (epochs * per_epoch) <= 1.1 or end % math.ceil(per_epoch) == 0
+        by_length |= any(abs(size - per_epoch) < self.calls for size in sizes)
         if self.streak >= STEADY_STEPS and by_length and fits_data:
             self.per_epoch = per_epoch
 

@@ -74,7 +74,7 @@ class Loaders(Protocol):
 
     def must_commit(self, step: int) -> bool: ...
 
-    def committed(self, sites: Collection[str]) -> None: ...
+    def committed(self, sites: Collection[str]) -> bool: ...
 
 
 class Communicator:
@@ -88,7 +88,6 @@ class Communicator:
         self._metrics, self._loaders, self._notices = metrics, loaders, notices
         self._sealer, self._pacer, self._started_at = sealer, pacer, started_at
         self._make_way: Callable[[str], None] | None = None
-        self._told_weights = False
         # What the exchanges have shown, so it is equal on all ranks.
         self.samples = 0
         self.save_asked = False     # by some site's timer
@@ -137,17 +136,14 @@ class Communicator:
         return result
 
     def _commit(self, result: Result) -> None:
-        before = self._loaders.portions
         for i, loader in enumerate(self._loaders):
             loader.commit({who: each["loaders"][i] for who, each in result.readers.items()})
         self._regroup([member for member in self._group.members if member[0] in result.sites])
-        self._loaders.committed(result.sites)
-        if not before and not self._told_weights and (found := self._loaders.portions):
-            self._told_weights = True
+        if self._loaders.committed(result.sites):
             self._notices.tell("sites_weighted", (
                 "the sites have their own batches, and each counts by its samples. A rank takes "
                 + ", ".join(f"{count} of {batch} samples at {site}"
-                            for site, (batch, count) in found.items())))
+                            for site, (batch, count) in self._loaders.portions.items())))
 
     def _weigh(self) -> None:
         group, found = self._group, self._loaders.portions
