@@ -36,8 +36,9 @@ void sites_survey(struct site_counts *known, const struct backup_catalog *c, str
             out->unsure = true;
         } else if (have < needed) {
             (void)err_set(&why, ERR_TEMPORARY,
-                          "step %" PRIu64 " has only %d of its %d sites in the store; run `viaduct "
-                          "ckpt upload DIR` at those that `viaduct ckpt ls` does not show",
+                          "step %" PRIu64 " has only %d of its %d sites in the store; unless the "
+                          "others are still uploading, run `viaduct ckpt upload DIR` at those that "
+                          "`viaduct ckpt ls` does not show",
                           copy->steps, have, needed);
         } else {
             out->whole = copy;

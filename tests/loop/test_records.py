@@ -1,0 +1,82 @@
+"""The report and the metrics agree with the script's own log, whatever has happened to the run."""
+import hashlib
+import shutil
+import statistics
+import struct
+
+import harness
+import own_runs
+import pytest
+from takeover_runs import Lost, kill_all
+
+pytestmark = pytest.mark.usefixtures("forked")
+SCRIPT = own_runs.HERE / "records_job.py"
+WHOLE = {"passes": 3, "missing": 0, "duplicated": 0}
+
+
+def check_lines(run, gates, after=0):
+    """Each line has the mean loss of its steps, as the script computed them last."""
+    logged = dict(map(str.split, (gates / "losses-a").read_text().splitlines()))
+    lines = harness.json_lines(run / "metrics.jsonl")
+    for line in lines:
+        losses = [float(logged[str(step + 1)]) for step in range(after, line["step"])]
+        assert line["loss"] == pytest.approx(statistics.mean(losses)), line
+        after = line["step"]
+    assert after == 11
+    last_epoch = [float(logged[step]) for step in ("9", "10", "11", "11")]    # one is skipped
+    assert harness.report(run)["final"]["train_loss"] == pytest.approx(statistics.mean(last_epoch))
+    return lines
+
+
+def test_a_takeover_that_goes_back_and_is_stopped(workspace, monkeypatch):
+    monkeypatch.setenv("VIADUCT_SPARE", "off")
+    job = Lost(workspace, (8, 9, 10), "a", export=None, checkpoint={"every": "5 steps"},
+               worker={"program": str(SCRIPT), "args": [str(workspace / "gates")]})
+    hub, _ = job.run(), job.join("a")
+    job.wait_for(lambda: job.mirror("a") == 7 and harness.events(job.dir, "checkpoint"))
+    assert "measured_from_step" not in harness.report(job.dir)
+    seals = job.seals()
+    job.lose_hub(hub)
+    kill_all(workspace / "a")
+    for path in seals:
+        path.unlink(missing_ok=True)
+    job.release(8)
+    hub = job.take_over("a")
+    job.at(9, "a")
+    job.ends(job.start("stop", job.dir))
+    job.ends(hub)
+    stopped = harness.report(job.dir)
+    assert (stopped["steps"], stopped["samples"], stopped["batch"]) == (8, 16, 2)
+    assert stopped["ledger"]["passes"] == 2 and "after step 5" in job.notices("partial_loss")[0]
+
+    job.release(9)      # step 10 is saved, but no exchange has told its loss
+    hub = job.start("takeover", workspace / "a")
+    job.wait_for(lambda: harness.events(job.dir, "checkpoint")[-1]["step"] == 10)
+    job.ends(job.start("stop", job.dir))
+    job.ends(hub)
+    job.release(10)
+    job.ends(job.start("takeover", workspace / "a"))
+    report = harness.report(job.dir)
+    assert (report["steps"], report["samples"], report["ledger"]) == (11, 24, WHOLE)
+    assert (report["measured_from_step"], report["wan"]["rounds"]) == (5, None)
+    assert report["state_sha256"] == hashlib.sha256(struct.pack("<f", 3)).hexdigest()
+    assert len(check_lines(job.dir, job.gates, after=5)) == 6
+
+
+def test_repeated_rounds_of_local_steps_replace_their_lines(workspace, monkeypatch):
+    monkeypatch.setenv("VIADUCT_SPARE", "off")
+    spec = own_runs.write_spec(workspace, SCRIPT, workspace, checkpoint={"every": "4 steps"},
+                               sync={"between": {"mode": "local", "every": 2, "growth": 0}})
+    run, reports = workspace / "run", []
+    for target, words in (1, ()), (2, ("--resume", "--from", 4)), (3, ("--resume",)):
+        (workspace / "target").write_text(str(target))
+        if target == 3:     # nobody has asked for this way back
+            (run / "report.json").unlink()
+            for folder in (*run.glob("ckpt/*/step-*08"), *run.glob("ckpt/*/step-*11")):
+                shutil.rmtree(folder)
+        reports.append(own_runs.completed(spec, *words))
+        lines = check_lines(run, workspace)
+        assert {line["values"]["target"] for line in lines if line["step"] > 4} == {target}
+        assert (reports[-1]["samples"], reports[-1]["ledger"]) == (48, WHOLE)
+        assert "measured_from_step" not in reports[-1]
+    assert reports[1]["step_seconds"]["steps"] >= reports[0]["step_seconds"]["steps"]
