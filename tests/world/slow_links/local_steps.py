@@ -10,6 +10,7 @@ import safetensors.torch
 import torch
 import torch.distributed as dist
 from common import (
+    PLACE,
     RANK,
     SIZE,
     crossed,
@@ -324,6 +325,58 @@ def master_weights_are_refused():
             model.module[0].weight.data.copy_(master[0].weight)
 
 
+def a_saved_average_of_plain_tensors_is_named():
+    model = trained(2)
+    best, weight = copy.deepcopy(model.state_dict()), model.module[0].weight.data
+    train(model, [sgd(model)], range(2, 5))
+    reloaded([best, FIRST])
+    with noticed("local-steps/average"):
+        reloaded(weight.lerp(FIRST["0.weight"], 0.5))
+
+
+class Pulling(torch.optim.Optimizer):
+    """Towards its first weights minus the sum of all steps, as in dual averaging."""
+
+    def __init__(self, model):
+        super().__init__(model.parameters(), {})
+
+    def step(self):
+        for each in self.param_groups[0]["params"]:
+            first = self.state[each].setdefault("first", each.data.clone())
+            total = self.state[each].setdefault("total", torch.zeros_like(first))
+            each.data.lerp_(first - total.add_(each.grad, alpha=0.1), 0.1)
+
+
+class Hiding(torch.optim.SGD):
+    kept = None
+
+    def step(self):
+        each = self.param_groups[0]["params"][0]
+        each.data.copy_(torch.tensor(self.kept or each.tolist()) - 0.01 * each.grad)
+        self.kept = each.tolist()
+
+
+def what_spoils_a_merge_is_named():
+    model = DistributedDataParallel(net())
+    train(model, [OwnSGD(model, False)], range(16))
+    with noticed("local-steps/optimizer"):
+        train(model, [Pulling(model)], range(16))
+    weight = model.module[0].weight.data
+    with noticed("local-steps/outside"):
+        for step in range(12):
+            train(model, [sgd(model)], [step])
+            weight.clamp_(-0.1, 0.1)
+    train(model, [sgd(model)], [0])
+    with refused(f"'0.weight' is NaN or infinite at site {PLACE.sites[PLACE.site].name}"):
+        kept, weight[0, 0] = float(weight[0, 0]), torch.nan
+        train(model, [sgd(model)], [1])
+    weight[0, 0] = kept
+    train(model, [sgd(model)], [1])
+    model = DistributedDataParallel(net())
+    with noticed("local-steps/undone"):
+        train(model, [Hiding(model.parameters())], [0] * 18)
+
+
 def compiled():
     for model in (torch.compile(DistributedDataParallel(net()), backend="aot_eager"),
                   DistributedDataParallel(torch.compile(net(), backend="aot_eager"))):
@@ -342,7 +395,8 @@ def rank_0_saves_after_the_end_of_the_others():
 
 
 FIRST = net().state_dict()
-for case in (only_merges_cross, costly_habits_are_named, one_rank_reads_while_the_others_wait,
+for case in (only_merges_cross, a_saved_average_of_plain_tensors_is_named,
+             costly_habits_are_named, one_rank_reads_while_the_others_wait,
              rank_0_saves_while_the_others_train_on, one_site_skips_steps,
              saves_of_single_parameters, rank_0_evaluates_alone, halves_are_frozen_in_turn,
              each_evaluation_sees_merged_weights, a_distributed_checkpoint_steps_inside_the_save,
@@ -351,6 +405,7 @@ for case in (only_merges_cross, costly_habits_are_named, one_rank_reads_while_th
              a_merge_that_eval_mode_hides_is_named, a_saved_teacher_trains_on_as_it_was,
              two_models_and_a_closure, other_weights_are_saved_as_they_are,
              loaded_weights_give_no_momentum, wrapped_again, master_weights_are_refused,
+             what_spoils_a_merge_is_named,
              *[compiled] * ("compile" in sys.argv), rank_0_saves_after_the_end_of_the_others):
     print(case.__name__, flush=True)
     case()

@@ -14,7 +14,7 @@ from ..tensors.likeness import is_real
 from ..tensors.local_shards import local
 
 FIRST_ROUNDS, EVERY_ROUNDS = 64, 7      # the merges that it follows
-LARGEST, ELEMENTS = 16, 128             # the weights that it follows, and how much of each
+LARGEST, ELEMENTS = 16, 96              # the weights that it follows, and how much of each
 TOLERANCE = 0.3         # of the share of a merge that is taken back
 LEFT = 0.1              # of a merge, if the round has no second step
 LEAST_MERGES, MOST = 4, 0.8

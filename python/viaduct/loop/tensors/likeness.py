@@ -163,6 +163,12 @@ class Likeness:
                      or (name in judged and judged[name].distance < NEAR))]
 
 
+def resembles(sample: torch.Tensor, weight: torch.Tensor) -> bool:
+    """Of the samples of two matrices."""
+    found = _resemblance(sample, weight.double().unsqueeze(0), True)
+    return found.distance < (NEAR if found.is_correlated else VERY_NEAR) and found.elements > 1
+
+
 class _Resemblance(NamedTuple):
     """To the nearest weight."""
 

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import threading
+import weakref
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from typing import Callable
@@ -20,6 +21,7 @@ from .replicas import Replicas
 from .rounds import Rounds, memory
 
 CHECKED_STEPS = 16      # of each optimizer; Lookahead makes its copy only after some
+SEARCHED_STEPS = (16, 128, 1024)        # for other weights of an optimizer's own
 
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
@@ -102,6 +104,7 @@ class Models:
         if rounds.was_loaded:
             model.frozen = _frozen(model.parameters())
         rounds.hide()
+        rounds.end_step()
         if rounds.is_due or rounds.peers.position.sums <= CHECKED_STEPS:
             self._check_optimized(model, rounds)
         if not rounds.is_due:
@@ -189,12 +192,16 @@ class Models:
     def after_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         self._stepping = None
         self._steps[id(optimizer)] += 1
+        if self._steps[id(optimizer)] == 1:     # a later optimizer may get the same id
+            weakref.finalize(optimizer, self._steps.__setitem__, id(optimizer), 0)
         for model, names in self._stepped_by(optimizer).items():
             rounds = self.open[model]
             if self._steps[id(optimizer)] <= CHECKED_STEPS:
                 self._check_optimizer(optimizer, rounds, names)
             model.steps += not rounds.peers.position.steps
             rounds.count_step([] if rounds.is_shown and _is_still(optimizer) else names)
+            if self._steps[id(optimizer)] in SEARCHED_STEPS:
+                rounds.watch.check_optimizer(optimizer, model.module, rounds.parameters)
             model.optimized.update(names)
             model.is_in_step = False
 

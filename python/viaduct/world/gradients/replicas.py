@@ -53,7 +53,9 @@ class Replicas:
             flat = torch.cat([tensor.flatten().to(self._device) for tensor in batch])
             with marks.treated(Treatment(rounding(codec, sizes))):
                 dist.all_reduce(flat, group=self._group)
-            for tensor, mean in zip(batch, flat.div_(len(self.ranks)).split(sizes)):
+            # CUDA would multiply by the reciprocal of a plain number, unlike a CPU.
+            flat.div_(flat.new_full((1,), len(self.ranks)))
+            for tensor, mean in zip(batch, flat.split(sizes)):
                 tensor.copy_(mean.view(tensor.shape))
 
     def largest(self, values: Sequence[int]) -> list[int]:

@@ -14,7 +14,7 @@ import torch
 
 from ...loop.mesh.models import reshard
 from ...loop.settings import LocalSteps
-from ...loop.sync.outer import Outer
+from ...loop.sync.outer import Outer, as_held
 from ...loop.tensors.devices import is_gpu
 from ...loop.tensors.local_shards import is_distributed, local
 from .. import channel
@@ -23,6 +23,7 @@ from ..mail import Mail
 from .codec import rounding
 from .peers import Codes, Peers, Position
 from .replicas import Replicas, reals
+from .watch import Watch
 
 Tensors = dict[str, torch.Tensor]
 
@@ -58,6 +59,7 @@ class Rounds:
         self._saved_state: tuple[int, Tensors] | None = None
         self.was_loaded = False         # by load_state_dict(), since the last step
         self._is_replaced = False       # the round's change is not the work of its steps
+        self.watch = Watch(replicas.place.sites[replicas.place.site].name, self.stepped)
         self.peers = Peers(mail, name, replicas, self._encode)
 
     @property
@@ -70,11 +72,14 @@ class Rounds:
 
     def train(self, parameters: Mapping[str, torch.Tensor]) -> None:
         """These have a part in a sum."""
+        is_first = not self.parameters
         with self.peers.lock:
             for name, parameter in parameters.items():
                 if name not in self.parameters:
                     self._track(name, parameter)
                 self.stepped[name].requires_grad_(True)
+        if is_first:
+            self.watch.note_common(self.stepped)
 
     def count_sum(self) -> None:
         with self.peers.lock:
@@ -127,16 +132,28 @@ class Rounds:
             self.peers.advance(position)
             return False
         self.peers.forget()
-        changes = {name: common - memory(self.parameters[name])
-                   for name, common in self._outer.common.items()}
+        weights = {name: memory(each) for name, each in self.parameters.items()}
+        self.watch.end_round(weights)
+        self.watch.undoing.before_merge(self.parameters, self._sums)
+        changes = {name: self._change(name, weights[name]) for name in self._outer.common}
         self.replicas.average(changes.values(), self._codec)
         with self.peers.lock:
             _step(self._outer, changes, bool(is_replaced))
         self._is_replaced = False
         self._write(self.stepped)
+        self.watch.undoing.after_merge()
+        self.watch.note_common(self.stepped)
         for stepped in self.stepped.values():
             stepped.requires_grad_(False)       # Outer brings to rest what gets no more sums
         return True
+
+    def end_step(self) -> None:
+        """Before a forward pass that trains. Call hide() first."""
+        self.watch.undoing.end_step(self._sums)
+
+    def _change(self, name: str, weights: torch.Tensor) -> torch.Tensor:
+        common = self._outer.common[name]
+        return (common if self._is_replaced else as_held([common], [weights])[0]) - weights
 
     def _write(self, values: Tensors) -> None:
         reshard(self.module)
@@ -195,8 +212,8 @@ class Rounds:
         codec, codes = rounding(self._codec), {}
         for device in filter(is_gpu, {each.device for each in self._outer.common.values()}):
             streams.await_kernels(device)       # the optimizer may have another stream
-        for name, common in self._outer.common.items():
-            change = reals(common - self.stepped[name]).flatten().cpu()
+        for name in self._outer.common:
+            change = reals(self._change(name, self.stepped[name])).flatten().cpu()
             if change.numel():
                 codes[name] = codec.encode(change, 0) if codec else change.view(torch.uint8)
         return codes
@@ -233,6 +250,7 @@ class Rounds:
             else:
                 merged[name].copy_(outer.common[name].sub_(mean))
         self._merged, self._shown_state = merged, (self._sums, momenta)
+        self.watch.note_common(merged)
 
     def state(self) -> list[bytes]:
         """What belongs to the weights of the newest save."""
@@ -255,6 +273,7 @@ class Rounds:
         with self.peers.lock:
             self.parameters, self.stepped, self._merged = {}, {}, {}
             self.module, self._outer = torch.nn.Module(), Outer(self._settings, {})
+            self.watch = Watch("", {})
 
 
 def _step(outer: Outer, mean: Tensors, is_replaced: bool) -> None:

@@ -33,6 +33,7 @@ class Saves(Observer):
     def __init__(self, models: Models) -> None:
         self._models, self._pid = models, os.getpid()
         self._thread = threading.local()
+        self._averages: set[str] = set()        # lines that have got that notice
         self._stacks: set[int] = set()
         self._streaks: dict[str, tuple[float, int]] = {}    # by line: newest sum, and in a row
         self._copies: weakref.WeakValueDictionary[int, torch.Tensor] = weakref.WeakValueDictionary()
@@ -83,6 +84,12 @@ class Saves(Observer):
         for model, known in self._storages.items() if storage.data_ptr() else ():
             if threading.get_ident() == model.thread:
                 known.mend_copy(storage)
+        name = storage.data_ptr() and storages.twin_in(storage, list(self._models.open.values()))
+        if name and callers.line() not in self._averages:
+            self._averages.add(callers.line())
+            channel.notice("local-steps/average", f"{callers.line()} saves a tensor that resembles "
+                           f"'{name}', and is not merged. If it is a moving average, it follows "
+                           "this site's weights, and differs a little between the sites.")
 
     def _storage_ptr(self, original: Function, tensor: torch.Tensor) -> Any:
         """So does safetensors."""
@@ -145,6 +152,7 @@ class Saves(Observer):
                         and not any(id(p) in self._copies for p in twin.parameters())
                         and [p.shape for p in twin.parameters()]
                         == [p.shape for p in trained.parameters()]):
+                    self._averages.add(callers.line())
                     channel.notice("local-steps/average", f"{callers.line()} reads a second "
                                    f"{type(twin).__name__}, which is not merged. If it is a moving "
                                    "average, it follows this site's weights, and differs a little "

@@ -2,6 +2,8 @@
 from __future__ import annotations
 
 import functools
+from collections import ChainMap
+from collections.abc import Collection
 
 import torch
 
@@ -19,6 +21,12 @@ def address(tensor: torch.Tensor) -> int:
 
 def _bytes(storage: torch.UntypedStorage) -> torch.Tensor:
     return torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)
+
+
+def twin_in(storage: torch.UntypedStorage, models: Collection[Rounds]) -> str:
+    """The weight that it follows at this site alone, as a moving average does; or nothing."""
+    common = ChainMap(*(rounds.watch.common for rounds in models))
+    return next(filter(None, (each.watch.twin_of(_bytes(storage), common) for each in models)), "")
 
 
 def _stamp(rounds: Rounds) -> object:
