@@ -1,7 +1,8 @@
 """Small models whose weights also live elsewhere. Each rank has its own seed.
 
 usage: merge_job.py FOLDER [WORD ...]
-Words: fsdp; hidden, clamp and nan, which spoil merges; kill:STEP and forget:STEP, for site b.
+Words: fsdp; gpu, for site a; rewind; hidden, clamp and nan, which spoil merges;
+kill:STEP and forget:STEP, for site b.
 """
 import torch  # noqa: I001 (first, so that the spare process serves it)
 import copy
@@ -19,6 +20,10 @@ folder, words = Path(sys.argv[1]), sys.argv[2:]
 me = f"{os.environ['VIADUCT_SITE']}{os.environ['RANK']}"
 by_notes.PIECE_BYTES = 30_000
 LR, DECAY = 0.05, 0.1
+device = "cpu"
+if "gpu" in words and me[0] == "a":
+    import simgpu
+    device = simgpu.start()
 
 
 class Keeping(torch.optim.Optimizer):
@@ -55,7 +60,8 @@ class Shadow:
 
 
 def plain(tensor):
-    return (tensor.full_tensor() if hasattr(tensor, "placements") else tensor).detach().clone()
+    whole = tensor.full_tensor() if hasattr(tensor, "placements") else tensor
+    return whole.detach().to("cpu", copy=True)
 
 
 def tensors():
@@ -95,18 +101,20 @@ if "fsdp" in words:
     torch.manual_seed(ord(me[0]))
 model.register_buffer("table", torch.randn(200, 100).t(), persistent=False)
 model.register_buffer("flags", torch.rand(70) < 0.5)
+nn.ModuleList([model, average, outside]).to(device)
 optimizers = [torch.optim.SGD(model.plain.parameters(), LR), Keeping(model.inner, 0),
               Keeping(model.ahead, 3), torch.optim.SGD(outside.parameters(), LR)]
 shadow, made = Shadow(model.plain), plain(model.table)
 my = {"counts": torch.zeros(12), "mask": torch.ones(12, 16)}
 run = viaduct.join(model, state={"optimizers": optimizers, "average": average, "outside": outside})
-run.state.update(shadow=shadow, my=my)
+run.state.update(shadow=shadow, my=my, rewound=model.ahead.weight.detach().clone())
 seen = {"made": made, "joined": {name: each for name, each in tensors().items()
                                  if isinstance(name, str)}}
 unmerged, hidden = plain(model.plain.weight), plain(model.plain.weight)
 loader = run.loader(data, 4)
 for _ in run.epochs(2):
     for x, y in loader:
+        x, y = x.to(device), y.to(device)
         sum((each(x.to(each.bias.dtype)) - y).square().mean() for each in model.values()).backward()
         run.average()
         fault("kill")
@@ -125,6 +133,8 @@ for _ in run.epochs(2):
             if "clamp" in words:
                 weight.data.clamp_(-0.1, 0.1)
                 my["mask"] = (weight.abs() > 0.099).float()
+            if "rewind" in words and run.step == 7:     # the last of a round
+                model.ahead.weight.copy_(run.state["rewound"])
             if "nan" in words and me == "b0" and run.step == 22:
                 model.ahead.bias[0] = torch.nan
             for each, *followers in zip(model.plain.parameters(), average.parameters(),
@@ -133,9 +143,9 @@ for _ in run.epochs(2):
                     follower.lerp_(each, DECAY)
             unmerged.lerp_(plain(weight), DECAY)
             model.codebook.lerp_(x[:3], DECAY)
-            my["counts"] += y.sum(0)
+            my["counts"] += y.sum(0).cpu()
         model.zero_grad()
         outside.zero_grad()
-seen["looped"] = tensors()
+seen.update(looped=tensors(), on_cpu=model.table.is_cpu, rewound=plain(run.state["rewound"]))
 run.leave()
 torch.save({**seen, "left": tensors(), "unmerged": unmerged, "my": my}, folder / f"{me}.pt")

@@ -30,7 +30,6 @@ from .group import Group, Result, Tensors
 from .outer import Outer
 
 EACH_MERGE, PAUSE, END, NAMED = range(4)    # when a tensor is merged; or it only gets a notice
-NAMED_ELEMENTS = 32     # a smaller tensor has a weight's shape by chance
 TOLD_ELEMENTS = 1 << 20
 TOLD_SHARE = 0.1        # of the trained elements, if it crosses beside each merge
 
@@ -45,7 +44,7 @@ class Look(NamedTuple):
 
 class _Sorted(NamedTuple):
     companions: Companions
-    copies: dict[str, str]
+    alike: likeness.Likeness
     times: dict[str, int]       # of the whole site
     hashes: dict[str, int]
 
@@ -63,12 +62,7 @@ class Followers:
 
     def _find(self, common: Tensors) -> tuple[Companions, likeness.Likeness]:
         companions = Companions(self._site.model, self._named, common)
-        inventory = companions.inventory
-        tensors = {**inventory.parameters, **inventory.buffer_tensors()}
-        return companions, likeness.Likeness(
-            companions.found, {n: p for n, p in self._parameters.items() if n in common}, common,
-            (each.shape for name, each in tensors.items()
-             if name in common or not name.startswith("state/")))
+        return companions, likeness.Likeness(companions, common)
 
     def copies(self, common: Tensors) -> dict[str, str]:
         """Of the weights that `common` names, which has their values at the last merge."""
@@ -102,9 +96,13 @@ class Followers:
         value = [hashlib.sha256(json.dumps(table).encode()).hexdigest()[:16] if table else "",
                  PAUSE in found.times.values()]
         companions = found.companions
+        # Saved weights that the script has just loaded are equal too, and must stay.
+        copies = {name: weight for name, weight in found.alike.copies.items()
+                  if name not in outer.unequal}
+        outer.unequal = found.alike.unequal
         keeping = {each.optimizer for name, each in companions.found.items()
-                   if name in outer.twins or name in found.copies}
-        return Look(found.copies, value if any(value) and self._site.rank == 0 else None,
+                   if name in outer.twins or name in copies}
+        return Look(copies, value if any(value) and self._site.rank == 0 else None,
                     {name for name, optimizer in companions.wrappers.items()
                      if optimizer in keeping})
 
@@ -127,7 +125,7 @@ class Followers:
     def _sort(self, outer: Outer, thorough: bool) -> _Sorted:
         companions, alike = self._find(outer.common)
         if not self._across:
-            return _Sorted(companions, alike.copies, {}, {})
+            return _Sorted(companions, alike, {}, {})
         parameters, found = companions.inventory.parameters, companions.found
         hashes = self._frozen.unchanged(parameters, thorough)
         # Once a twin, always one: a slow average may fall far behind.
@@ -144,10 +142,9 @@ class Followers:
                 mine.update({} if name[len(BUFFERS):] in self._buffers.names else {name: PAUSE})
             elif name in outer.twins:
                 mine[name] = EACH_MERGE if each.optimizer else PAUSE
-            elif (name in alike.shaped and not each.optimizer and each.tensor.dim() > 1
-                  and each.tensor.numel() >= NAMED_ELEMENTS):
+            elif name in alike.suspects:
                 mine[name] = NAMED
-        return _Sorted(companions, alike.copies, _earliest(self._site.share(lambda: mine)), hashes)
+        return _Sorted(companions, alike, _earliest(self._site.share(lambda: mine)), hashes)
 
     def _table(self, found: _Sorted, time: int) -> Table:
         names = [name for name, its in found.times.items() if its <= time]

@@ -24,7 +24,7 @@ OUTSIDE = "changed_outside_optimizer"
 Measured = list[tuple[list[str], torch.Tensor]]
 
 
-def norms(tensors: Tensors) -> Measured:
+def norms(tensors: Tensors, order: float = 2) -> Measured:
     """With a few kernels for each device and type."""
     alike: dict[object, dict[str, torch.Tensor]] = {}
     for name, each in tensors.items():
@@ -34,9 +34,16 @@ def norms(tensors: Tensors) -> Measured:
     found = []
     for some in alike.values():
         parts = list(some.values())
-        wide = torch.promote_types(parts[0].dtype, torch.float32)
-        found.append((list(some), torch.stack(torch._foreach_norm(parts, 2, dtype=wide))))
+        sizes = (torch._foreach_norm(parts, order) if parts[0].element_size() > 2 else
+                 torch._foreach_norm(parts, order, dtype=torch.float32))
+        found.append((list(some), torch.stack(sizes)))
     return found
+
+
+def _marks(tensors: Tensors) -> Measured:
+    """A clamp of a few elements shows only in the largest."""
+    return [(names, torch.stack([length, largest]))
+            for (names, length), (_, largest) in zip(norms(tensors), norms(tensors, torch.inf))]
 
 
 def not_finite(site: str, step: int, name: str) -> str:
@@ -58,7 +65,8 @@ class MergeWatch:
         self.undoing = Undoing()
         self._outside: Counter[str] = Counter()
         self._told: set[str] = set()
-        self._hook = register_optimizer_step_post_hook(self._after_optimizer)
+        self._hook = register_optimizer_step_post_hook(     # the wrapper cannot take a method
+            torch._disable_dynamo(lambda optimizer, *_: self._after_optimizer(optimizer)))
 
     def close(self) -> None:
         self._hook.remove()
@@ -66,14 +74,14 @@ class MergeWatch:
     def _some(self, names: Iterable[str]) -> Tensors:
         return {name: self._parameters[name] for name in names}
 
-    def _after_optimizer(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+    def _after_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         step = self._progress.step
         if OUTSIDE in self._told or not self._progress.averaged or not (
                 self._steps < FIRST_STEPS or step % EVERY_STEPS == 0 or step == self.undoing.step):
             return
         names = [self._names[id(each)] for group in optimizer.param_groups
                  for each in group["params"] if id(each) in self._names and each.requires_grad]
-        self._stepped.update(dict.fromkeys(names, norms(self._some(names))))
+        self._stepped.update(dict.fromkeys(names, _marks(self._some(names))))
 
     def end_step(self) -> None:
         """After each boundary, and before anything here changes the weights."""
@@ -81,10 +89,10 @@ class MergeWatch:
         self._steps += bool(stepped)
         for measured in {id(each): each for each in stepped.values()}.values():
             for names, before in measured:
-                _, now = norms(self._some(names))[0]
+                _, now = _marks(self._some(names))[0]
                 if now.shape == before.shape:       # a later optimizer may share some weights
-                    self._changes.append(([name if stepped[name] is measured else ""
-                                           for name in names], now.to(before) - before))
+                    own = [name if stepped[name] is measured else "" for name in names]
+                    self._changes.append((own, (now.to(before) - before).abs().sum(0)))
         self.undoing.end_step(self._progress.step)
 
     def end_round(self, trained: Iterable[str], wrapped: Collection[str]) -> None:
@@ -107,9 +115,9 @@ class MergeWatch:
                 "`mode: local` from sync.between"))
         if outside := [name for name, count in self._outside.items() if count >= REPEATS]:
             self._tell(OUTSIDE, (
-                f"the script changes '{outside[0]}' outside its optimizer. A merge of local steps "
-                "does not keep a clamp, a mask or a norm. Apply it again after the loop, before "
-                "run.leave(), and before each evaluation"))
+                f"the script changes weights outside its optimizer, such as '{outside[0]}'. A "
+                "merge of local steps does not keep a clamp, a mask or a norm. Apply it again "
+                "before each evaluation, and after the last step's merge at the end of the loop"))
 
     def before_merge(self, trained: Iterable[str]) -> None:
         self.end_step()

@@ -22,6 +22,7 @@ class _LateState(TypedDict, total=False):
 
     twins: list[str]
     twins_wait: bool
+    unequal: list[str]
     shares: dict[str, float]
     residual: dict[str, torch.Tensor]
     unsettled: bool
@@ -61,6 +62,7 @@ class Outer:
         self._momentum: dict[str, torch.Tensor] = {}
         # For followers.py:
         self.twins: set[str] = set()
+        self.unequal: set[str] = set()          # no copies, when the last round ended
         self.twins_wait = False                 # some lack a merge that the weights have
         self.shares: dict[str, float] = {}      # of the sites, in the newest merge
 
@@ -152,11 +154,13 @@ class Outer:
     def state_dict(self) -> OuterState:
         """For a seal."""
         return {"steps": self.steps, "common": self.common, "momentum": self._momentum,
-                "twins": sorted(self.twins), "twins_wait": self.twins_wait, "shares": self.shares}
+                "twins": sorted(self.twins), "twins_wait": self.twins_wait, "shares": self.shares,
+                "unequal": sorted(self.unequal)}
 
     def load_state_dict(self, state: OuterState) -> None:
         """From a seal."""
         self.steps, self.shares = state["steps"], state.get("shares", {})
+        self.unequal = set(state.get("unequal", ()))
         self.twins, self.twins_wait = set(state.get("twins", ())), state.get("twins_wait", False)
         self.common, self._momentum = self._placed(state["common"]), self._placed(state["momentum"])
 

@@ -1,6 +1,7 @@
 """The tensors that a script keeps beside its trained weights, by names that all sites share."""
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
@@ -34,6 +35,13 @@ def is_plain(tensor: torch.Tensor) -> bool:
 
 def _place(tensor: torch.Tensor) -> tuple[int, torch.Size]:
     return local(tensor).data_ptr(), tensor.shape
+
+
+def _as_tensor(value: Any) -> Any:
+    """A NumPy array of floats as a tensor with the same memory; all else as it is."""
+    is_array = (type(value).__module__, type(value).__name__) == ("numpy", "ndarray")
+    fits = is_array and value.flags.carray and value.dtype in ("float32", "float64")
+    return torch.from_numpy(value) if fits else value
 
 
 def _is_optimizer(value: object) -> bool:
@@ -87,7 +95,7 @@ class Companions:
 
     def _visit(self, value: Any, path: str, within: tuple[str, str, str], depth: int) -> None:
         """within: the fields of a Companion."""
-        if isinstance(value, torch.Tensor):
+        if isinstance(value := _as_tensor(value), torch.Tensor):
             self._add(path, Companion(value, *within))
             return
         (group, optimizer, owner), names = within, self.inventory.names
@@ -122,12 +130,12 @@ class Companions:
 def _children(value: object) -> Iterable[tuple[object, object]]:
     if isinstance(value, dict):
         return value.items()
-    if isinstance(value, (list, tuple)):
+    if isinstance(value, (list, tuple, deque)):
         return () if SCALARS.issuperset(map(type, value)) else enumerate(value)
     return (fields_of(value) or {}).items()
 
 
 def _leaves(value: object, depth: int) -> list[torch.Tensor]:
-    if isinstance(value, torch.Tensor):
+    if isinstance(value := _as_tensor(value), torch.Tensor):
         return [value] if is_plain(value) else []
     return [leaf for _, child in _children(value) if depth for leaf in _leaves(child, depth - 1)]

@@ -7,20 +7,21 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import torch
 
-from .companions import Companion, is_plain
-from .inventory import layout_of
+from .companions import Companion, Companions, is_plain
+from .inventory import Inventory, layout_of
 from .local_shards import is_distributed, local
 
 SAMPLE_ELEMENTS = 256
 NEAR, VERY_NEAR = 0.5, 0.01     # the squared distance, as a share of the larger squared norm
+SUSPECT_ELEMENTS = 32           # a smaller tensor has a weight's shape by chance
 CORRELATED = 0.5
 SIGMAS = 6                      # by which a correlation must exceed chance
-FLAT = ""                       # the name of all weights in one vector
+FLAT = "flat/"                  # begins the name of several weights in one vector
 Tensors = Mapping[str, torch.Tensor]
 Found = Mapping[str, Companion]
 
@@ -81,39 +82,69 @@ def pairs(found: Found, own: Mapping[str, Sample], weights: Mapping[str, Sample]
         _, group, _, owner = found[name]
         equal = [each for some, stack in stacks.get(shape, ())
                  for each, is_equal in zip(some, agree(stack, values).all(1).tolist())
-                 if is_equal and each != FLAT and (each == owner or owner not in weights)]
+                 if is_equal and not each.startswith(FLAT)
+                 and (each == owner or owner not in weights)]
         if equal:
             paired[name] = next((each for each in equal if (group, each) not in taken), equal[0])
             taken.add((group, paired[name]))
     return paired
 
 
-class Likeness:
-    """common: the weights at the last merge. shapes: of all parameters and buffers of the model."""
+def _flats(inventory: Inventory, weights: Tensors, found: Found) -> dict[str, torch.Tensor]:
+    """The weights of a module, an optimizer or its group in one vector, if some has that length."""
+    lengths = {len(each.tensor) for each in found.values() if each.tensor.dim() == 1}
+    if not lengths or any(map(is_distributed, weights.values())):
+        return {}
+    sets: dict[object, list[str]] = {}
+    for name in weights:
+        for end in (0, *(i for i, letter in enumerate(name) if letter in "./")):
+            sets.setdefault((name[:end], name.startswith("state/")), []).append(name)
+    for optimizer in (each for some in inventory.optimizers.values() for each in some):
+        for group in optimizer.param_groups:
+            names = [inventory.names.get(id(each), "") for each in group["params"]]
+            sets[id(group)] = [name for name in names if name in weights]
+            sets.setdefault(id(optimizer), []).extend(sets[id(group)])
+    return {f"{FLAT}{i}": torch.cat([local(weights[name]).flatten().cpu() for name in some])
+            for i, some in enumerate(dict.fromkeys(map(tuple, sets.values())))
+            if sum(weights[name].numel() for name in some) in lengths and len(some) > 1
+            and any(weights[name].dim() > 1 for name in some)}
 
-    def __init__(self, found: Found, weights: Tensors, common: Tensors,
-                 shapes: Iterable[torch.Size]) -> None:
-        self._found, self._shapes = found, Counter(shapes)
-        self._weights = weights = {name: each for name, each in weights.items() if is_real(each)}
-        flat = (sum(each.numel() for each in weights.values()),)
-        parts = {flat, *(local(each).shape for each in weights.values())}
+
+class Likeness:
+    """common: the trained weights at the last merge."""
+
+    def __init__(self, companions: Companions, common: Tensors) -> None:
+        found = self._found = companions.found
+        inventory = companions.inventory
+        self._shapes = Counter(
+            each.shape for name, each in (inventory.parameters | inventory.buffer_tensors()).items()
+            if name in common or not name.startswith("state/"))
+        weights = self._weights = {name: each for name, each in inventory.parameters.items()
+                                   if name in common and is_real(each)}
+        flats = _flats(inventory, weights, found)
+        flat = {each.shape for each in flats.values()}
+        parts = {*flat, *(local(each).shape for each in weights.values())}
         own = samples({name: each.tensor for name, each in found.items()
                        if local(each.tensor).shape in parts})
         needed = {sample.shape for sample in own.values()}
         theirs = {name: each for name, each in weights.items() if local(each).shape in needed}
-        if flat in needed and not any(map(is_distributed, weights.values())):
-            theirs[FLAT] = torch.cat([local(each).flatten().cpu() for each in weights.values()])
+        theirs.update(flats)
         sampled, layouts = samples(theirs), set(map(layout_of, theirs.values()))
         #: Those with the shape and placements of a weight.
         self.shaped = {name for name in own if layout_of(found[name].tensor) in layouts}
+        matrices = {*flat, *(each.shape for each in weights.values() if each.dim() > 1)}
+        #: Those whose shape alone suggests that they belong to the model.
+        self.suspects = {name for name, each in found.items() if each.tensor.shape in matrices
+                         and each.tensor.numel() >= SUSPECT_ELEMENTS and not each.optimizer}
         equal = self._confirmed(pairs(found, own, sampled), common)
+        self.unequal = {name for name in own if name not in equal and not found[name].optimizer}
         #: The weight of each copy.
         self.copies = self._copies(equal)
         stacks = _stacks(sampled)
         # Statistics of a layer's outputs correlate with its bias, so a vector proves little.
         self.twins = self._twins({
             name: _resemblance(values, torch.cat([each.double() for _, each in stacks[shape]]),
-                               len(shape) > 1 or shape == flat or bool(found[name].optimizer))
+                               len(shape) > 1 or shape in flat or bool(found[name].optimizer))
             for name, (shape, values) in own.items()
             if name in self.shaped and not (name in equal and found[name].optimizer)})
 
