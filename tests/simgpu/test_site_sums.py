@@ -1,6 +1,7 @@
 """Sums inside a site on the simulated GPU, whose NCCL adds in an order that follows the layout."""
 import contextlib
 import copy
+import functools
 import re
 from datetime import timedelta
 from unittest import mock
@@ -106,7 +107,7 @@ def sums_on_the_host(step, dtype=torch.float32):
 def check_script(device, step, is_early, dtype=torch.float32, count=None, **options):
     model = DistributedDataParallel(Net().to(device, dtype), bucket_cap_mb=1e-4, **options)
     run, found, calls = viaduct.join(model), [], []
-    for _ in run.steps(2):
+    for _ in run.steps(2 if is_early else 5):       # until it has given up, and hashes no more
         model.zero_grad()
         step(model, run.rank)
         with simgpu.counted() as counts:
@@ -118,7 +119,7 @@ def check_script(device, step, is_early, dtype=torch.float32, count=None, **opti
     torch.testing.assert_close(found[1], {name: (total / (RANKS * (count or 1))).to(dtype) for
                                           name, total in sums_on_the_host(step, dtype).items()})
     # The first step of a process, as after a restart, has other buckets and no early sums.
-    torch.testing.assert_close(*found, rtol=0, atol=0)
+    torch.testing.assert_close(found[1:], found[:-1], rtol=0, atol=0)
     return {name: value.tolist() for name, value in found[1].items()}
 
 
@@ -176,12 +177,13 @@ def test_all_ranks_skip_the_step_in_which_one_overflows():
 
 def check_native_writes(device):
     make_small()
-    # The second way is that of native code which gets the parameter itself.
-    for first, gradient_of in (2, lambda p: p.grad), (0, torch.Tensor.grad.__get__):
+    # Native code gets p.grad, or the parameter itself, or a gradient that the script has kept.
+    for first, gradient_of in ((2, lambda p: p.grad), (0, torch.Tensor.grad.__get__),
+                               (0, functools.cache(lambda p: p.grad))):
         model = DistributedDataParallel(Net().to(device))
         run = viaduct.join(model)
         for step in run.steps(3):
-            model.zero_grad()
+            model.zero_grad(set_to_none=False)
             backward(model, run.rank)
             if step >= first:
                 torch.autograd.Variable(gradient_of(model.module.a)).data.zero_()

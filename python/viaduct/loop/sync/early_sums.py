@@ -23,7 +23,7 @@ from ..mesh.sums import Sums
 from ..tensors import devices
 from . import untouched
 from .ddp import Handover
-from .last_pass import Guess, Report, is_hit, next_guess
+from .last_pass import NEVER, Guess, Report, is_hit, next_guess
 
 # With these, the buckets are no second copy that lasts, or DDP ends a pass in another way.
 UNUSUAL = ("gradient_as_bucket_view", "static_graph", "skip_all_reduce_unused_params",
@@ -68,7 +68,7 @@ class _Model:
             if self._passes == self.guess.last and self._is_usual() and self._site.all_come(
                     f"{self._key}/{self._averages}"):
                 self._adding = buckets.Means(device, torch.float32)
-        if not self._is_probed and bucket.is_last() and self._is_usual():
+        if not self._is_probed and self.guess != NEVER and bucket.is_last() and self._is_usual():
             _after_backward(lambda: _after_backward(self._begin_probe))     # after DDP's callback
         if self._adding is None:
             return
@@ -116,11 +116,11 @@ class _Model:
         return {self.names[id(p)]: mean for p, mean in means} if kept == len(means) else {}
 
     def end(self) -> tuple[Report, dict[str, Tensor]]:
+        if self._probe:     # that counts as a use, so no means hold before its answer
+            found, self._probe = self._probe.has_hidden_write(), None
+            self._is_probed, self._has_hidden_writes = found is not None, bool(found)
         passes, means = self._passes, self._release()
         self._averages, self._passes = self._averages + 1, 0
-        if self._probe:
-            self._has_hidden_writes, self._probe = self._probe.has_hidden_write(), None
-        self._is_probed |= passes > 0
         return (0 if self._has_hidden_writes else passes, bool(means)), means
 
 

@@ -111,7 +111,7 @@ class Probe:
         return hashes.box_hashes([(p.grad, (0,) * p.dim()) for p in self._parameters
                                   if p.grad is not None])
 
-    def has_hidden_write(self) -> bool:
-        """Ends the watch."""
+    def has_hidden_write(self) -> bool | None:
+        """Ends the watch. None: they have changed, but Python may have done that."""
         seem_kept = list(map(release, self._parameters, self._marks))
-        return all(seem_kept) and self._hash() != self._hashes
+        return self._hash() != self._hashes and (all(seem_kept) or None)
