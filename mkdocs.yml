@@ -123,6 +123,7 @@ nav:
       - Messages and exit codes: manual/messages.md
       - Metrics and report fields: manual/metrics.md
       - Files and formats: manual/file-formats.md
+      - What a resume can change: manual/resume-changes.md
       - Deadlines: manual/deadlines.md
       - Limits: limits.md
       - Benchmarks: benchmarks.md

@@ -155,6 +155,11 @@ static bool must_stay(const struct job_spec *spec, const char *path)
            !optimizer_key_is_idle(spec, path);
 }
 
+static bool is_script(const struct job_spec *spec)
+{
+    return spec->own_loop && !spec->torchrun;
+}
+
 /* They leave the optimizer's state as it is. Without a change of them, a run that goes back would
  * repeat its steps bit for bit. */
 static bool is_rate(const char *path)
@@ -186,15 +191,16 @@ struct resume {
     FILE *kept, *changed;
     unsigned kept_count, changed_count;
     const char *follows_ranks; /* a key that changes with the number of ranks, or "" */
-    bool goes_back;
+    bool goes_back, may_reseed;
     unsigned rate_count; /* of the kept ones */
 };
 
 static void on_resume(void *arg, const char *path, const char *was, const char *is)
 {
     struct resume *r = arg;
-    r->rate_count += must_stay(r->spec, path) && !r->goes_back && is_rate(path);
-    if (must_stay(r->spec, path) && !(r->goes_back && is_rate(path)) &&
+    bool needs_from = is_rate(path) || (r->may_reseed && strcmp(path, "train.seed") == 0);
+    r->rate_count += must_stay(r->spec, path) && !r->goes_back && needs_from;
+    if (must_stay(r->spec, path) && !(r->goes_back && needs_from) &&
         strcmp(path, r->follows_ranks) != 0)
         fprintf(r->kept, "%s%s was %.100s and is %.100s now", r->kept_count++ ? ", " : "", path,
                 was, is);
@@ -244,18 +250,20 @@ int job_resume_check(const struct job *was, const struct job *now, char **change
     TRY(check_same_recovery(&was->spec, &now->spec, err));
     if (!was->is_of_checkpoint || job_has_hub(&now->spec))
         TRY(hub_check_resume(&was->spec, &now->spec, err));
-    struct resume r = {.spec = &now->spec,
-                       .kept = open_memstream(&kept, &size),
-                       .changed = open_memstream(changes, &changed_size),
-                       .goes_back = now->goes_back,
-                       .follows_ranks = now->spec.own_loop        ? "train.batch"
-                                        : now->lanes_follow_ranks ? "train.lanes"
-                                                                  : ""};
+    struct resume r = {
+        .spec = &now->spec,
+        .kept = open_memstream(&kept, &size),
+        .changed = open_memstream(changes, &changed_size),
+        .goes_back = now->goes_back,
+        .may_reseed = is_script(&now->spec) && !was->is_of_checkpoint && !job_has_hub(&now->spec),
+        .follows_ranks = now->spec.own_loop        ? "train.batch"
+                         : now->lanes_follow_ranks ? "train.lanes"
+                                                   : ""};
     CHECK(r.kept && r.changed);
     char before[80], after[80];
     pace_text(&was->spec, before);
     pace_text(&now->spec, after);
-    if (strcmp(before, after) != 0)
+    if (strcmp(before, after) != 0 && !is_script(&now->spec))
         fprintf(r.kept, "%ssync.between was %s and is %s now", r.kept_count++ ? ", " : "", before,
                 after);
     if (was->spec.worker.lost)

@@ -77,6 +77,9 @@ static bool can_go_on(int code)
 static void print_resume(const struct supervisor *s, int code)
 {
     bool failed = s->cause && !s->wishes.first_ms && code != err_exit_code(ERR_TEMPORARY);
+    /* The run gets its earlier spec back, so that line would not repeat this command. */
+    if (resume_was_refused(&s->dir.undo, s->dir.run.path, &s->job.spec, code))
+        return;
     bool may_fetch = code == err_exit_code(ERR_NOT_FOUND) && s->job.spec.checkpoint_to_count &&
                      !s->job.spec.own_loop;
     if (!may_fetch && !can_go_on(s->cause && !s->wishes.first_ms ? code : 0))

@@ -55,6 +55,12 @@ int origin_give_others(const struct origin *o, const struct job_spec *spec, cons
 int origin_find_in_run(struct origin *o, const char *run_dir, struct err *err);
 /* Sets all later checkpoints aside, so that it is the newest. */
 int origin_go_back(const struct origin *o, const char *run_dir, struct err *err);
+/* The name of the folders that the next going back makes. */
+void origin_next_aside(const char *run_dir, char name[32]);
+/* The checkpoints in those folders count again, unless the run has one above that generation. */
+int origin_put_back(const char *run_dir, const char *aside, uint32_t generation, struct err *err);
+/* Removes the copies of metrics, report and export. */
+void origin_drop_aside(const char *run_dir, const char *aside);
 /* Before any other resume: its end replaces an earlier export, or with export=null removes it. */
 int origin_keep_export(const char *run_dir, bool exports, struct err *err);
 /* The run went back, and its report is still that of the time before. */

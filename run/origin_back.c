@@ -3,12 +3,14 @@
  * machines still have of the later steps. */
 #include <dirent.h>
 #include <errno.h>
+#include <ftw.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/shell.h"
 #include "coordinator/coordinator.h"
 #include "report/report.h"
 #include "run/origin.h"
@@ -79,7 +81,7 @@ static int choose(struct origin *o, const char *run_dir, const struct listing *l
         return err_set(err, ERR_NOT_FOUND,
                        "--from %s is no checkpoint that can be read; give a step, or a folder that "
                        "`viaduct ckpt ls %s` shows",
-                       o->given, run_dir);
+                       o->given, SHELL_WORD(run_dir));
     for (const struct ckpt_found *f = l->found; f < l->found + l->count; f++) {
         bool named = meta_of(f->dir, &m) &&
                      (by_step ? m.trained_steps == steps : same_checkpoint(&m, &wanted));
@@ -120,16 +122,39 @@ static bool is_later(const struct ckpt_found *f, const struct ckpt_meta *m)
            (f->generation != m->generation || f->sequence > m->sequence);
 }
 
-/* RUN/set-aside-N, which has the number for the folders of all sites. */
-static int make_folder(const char *run_dir, char name[32], struct err *err)
+static bool some_site_has(const char *run_dir, const char *name)
+{
+    char path[PATH_MAX + 2 * NAME_MAX];
+    bool found = false;
+    snprintf(path, sizeof path, "%s/ckpt", run_dir);
+    DIR *d = opendir(path);
+    for (struct dirent *e; d && !found && (e = readdir(d));) {
+        snprintf(path, sizeof path, "%s/ckpt/%s/%s", run_dir, e->d_name, name);
+        found = access(path, F_OK) == 0;
+    }
+    if (d)
+        closedir(d);
+    return found;
+}
+
+/* RUN/set-aside-N has the number for the folders of all sites. */
+void origin_next_aside(const char *run_dir, char name[32])
 {
     char path[PATH_MAX + 64];
     for (unsigned n = 1;; n++) {
         snprintf(name, 32, "set-aside-%u", n);
         snprintf(path, sizeof path, "%s/%s", run_dir, name);
-        if (access(path, F_OK) < 0)
-            return fs_mkdirs(&fs_real, path, err);
+        if (access(path, F_OK) < 0 && !some_site_has(run_dir, name))
+            return;
     }
+}
+
+static int make_folder(const char *run_dir, char name[32], struct err *err)
+{
+    char path[PATH_MAX + 64];
+    origin_next_aside(run_dir, name);
+    snprintf(path, sizeof path, "%s/%s", run_dir, name);
+    return fs_mkdirs(&fs_real, path, err);
 }
 
 /* The lines that the resume will cut. With step 0 it copies any file. */
@@ -304,6 +329,61 @@ int origin_go_back(const struct origin *o, const char *run_dir, struct err *err)
         rc = set_aside(&o->manifest.meta, run_dir, &l, err);
     free(l.found);
     return rc;
+}
+
+/* ---- after a refusal ---- */
+static int put_back_site(const char *folder, struct err *err)
+{
+    char to[NAME_MAX + 8];
+    int rc = 0;
+    DIR *d = opendir(folder);
+    if (!d)
+        return errno == ENOENT || errno == ENOTDIR
+                   ? 0
+                   : err_errno(err, errno, "cannot read %s", folder);
+    for (struct dirent *e; rc == 0 && (e = readdir(d));) {
+        snprintf(to, sizeof to, "../%s", e->d_name);
+        if (strcmp(e->d_name, ".") != 0 && strcmp(e->d_name, "..") != 0 &&
+            renameat(dirfd(d), e->d_name, dirfd(d), to) < 0)
+            rc = err_errno(err, errno, "cannot move %s/%s back", folder, e->d_name);
+    }
+    closedir(d);
+    rmdir(folder);
+    return rc < 0 ? rc : fs_fsync_parent(&fs_real, folder, err);
+}
+
+int origin_put_back(const char *run_dir, const char *aside, uint32_t generation, struct err *err)
+{
+    char path[PATH_MAX + 2 * NAME_MAX];
+    struct listing l;
+    int rc = list(run_dir, &l, err);
+    for (uint32_t i = 0; rc == 0 && i < l.count; i++)
+        if (l.found[i].published && l.found[i].generation > generation)
+            rc = err_set(err, ERR_CONFLICT, "it has saved %s, so later checkpoints stay in %s",
+                         l.found[i].dir, aside);
+    free(l.found);
+    snprintf(path, sizeof path, "%s/ckpt", run_dir);
+    DIR *d = opendir(path);
+    for (struct dirent *e; d && rc == 0 && (e = readdir(d));) {
+        snprintf(path, sizeof path, "%s/ckpt/%s/%s", run_dir, e->d_name, aside);
+        rc = e->d_name[0] == '.' ? 0 : put_back_site(path, err);
+    }
+    if (d)
+        closedir(d);
+    return rc;
+}
+
+static int remove_entry(const char *path, const struct stat *st, int type, struct FTW *place)
+{
+    (void)st, (void)type, (void)place;
+    return remove(path);
+}
+
+void origin_drop_aside(const char *run_dir, const char *aside)
+{
+    char path[PATH_MAX + 64];
+    snprintf(path, sizeof path, "%s/%s", run_dir, aside);
+    (void)nftw(path, remove_entry, EXPORT_DEPTH, FTW_DEPTH | FTW_PHYS);
 }
 
 bool origin_outdates_report(const char *run_dir)

@@ -216,9 +216,11 @@ static void tell_changes(const char *changes)
 static void tell_of_joined(const struct job_spec *spec, const char *changes)
 {
     bool matters =
-        changes && (strstr(changes, "  worker.args") || strstr(changes, "  worker.env") ||
-                    strstr(changes, "  worker.program") ||
-                    strstr(changes, "  sync.between.outer") || strstr(changes, "  log"));
+        changes &&
+        (strstr(changes, "  worker.args") || strstr(changes, "  worker.env") ||
+         strstr(changes, "  worker.program") || strstr(changes, "  sync.between.outer") ||
+         strstr(changes, "  sync.between.mode") || strstr(changes, "  sync.between.every") ||
+         strstr(changes, "  sync was") || strstr(changes, "  log"));
     for (uint32_t i = 0; matters && i < spec->site_count; i++)
         if (job_written_via(&spec->sites[i]) == VIA_JOIN)
             fprintf(
@@ -232,7 +234,7 @@ static void tell_of_joined(const struct job_spec *spec, const char *changes)
 /* With a hub all sites have such a copy. They would agree on the old values, and the report would
  * show the new ones. */
 static int outdate_sites(const char *dir, const struct job_spec *spec, const char *changes,
-                         struct err *err)
+                         struct resume_undo *undo, struct err *err)
 {
     static const char *const read_by_sites[] = {"  worker.args",
                                                 "  worker.env",
@@ -243,6 +245,11 @@ static int outdate_sites(const char *dir, const struct job_spec *spec, const cha
                                                 "  checkpoint.",
                                                 "  sync.between.outer",
                                                 "  sync.between.codec",
+                                                "  sync.between.mode",
+                                                "  sync.between.every",
+                                                "  sync.between.growth",
+                                                "  sync was",
+                                                "  sync.between was",
                                                 "  sync.between.density",
                                                 "  sync.between.overlap",
                                                 "  log",
@@ -250,6 +257,7 @@ static int outdate_sites(const char *dir, const struct job_spec *spec, const cha
     bool matters = false;
     for (unsigned i = 0; changes && i < ARRAY_LEN(read_by_sites); i++)
         matters = matters || strstr(changes, read_by_sites[i]);
+    undo->outdates_sites = matters;
     for (uint32_t i = 1; matters && i < spec->site_count; i++)
         TRY(enrol_outdate(dir, spec->sites[i].name, err));
     if (!matters && rundirs_lost_records(dir)) /* the first start of a takeover */
@@ -270,7 +278,7 @@ static void follow_eval_data(const char *dir, const struct job_spec *old,
 }
 
 int rundirs_check_resume(const char *dir, const struct job *job, const struct ckpt_meta *from,
-                         struct err *err)
+                         struct resume_undo *undo, struct err *err)
 {
     char *changes = NULL;
     struct job *old = calloc(1, sizeof *old);
@@ -292,18 +300,15 @@ int rundirs_check_resume(const char *dir, const struct job *job, const struct ck
     if (rc == 0)
         rc = record_changes(dir, old, job, err);
     if (rc == 0) {
+        resume_keep(undo, dir, from);
         tell_changes(changes);
         if (job_has_hub(&job->spec))
-            rc = outdate_sites(dir, &job->spec, changes, err);
+            rc = outdate_sites(dir, &job->spec, changes, undo, err);
         else
             tell_of_joined(&job->spec, changes);
     }
     if (rc == 0) {
         follow_eval_data(dir, &old->spec, &job->spec);
-        if (!from) /* going back changes more than spec and report */
-            resume_keep_end(dir);
-        else
-            (void)resume_settle_end(dir, false);
         if (!rundirs_has_checkpoint(dir) && !job_has_hub(&job->spec)) /* it begins again */
             resume_forget_facts(dir);
     }

@@ -178,16 +178,16 @@ static int restore_id(const char *dir, struct err *err)
 
 /* With `--from`, nothing is moved before the resume is known to be allowed. */
 static int check_resume(const char *dir, const struct job *job, struct origin *from,
-                        struct err *err)
+                        struct resume_undo *undo, struct err *err)
 {
     if (!from->given || from->dir[0]) { /* or it has only the checkpoint that was just copied */
-        TRY(rundirs_check_resume(dir, job, NULL, err));
+        TRY(rundirs_check_resume(dir, job, NULL, undo, err));
         if (rundirs_lost_records(dir))
             TRY(backup_begin_branch(dir, err));
         return origin_keep_export(dir, job->spec.has_export, err);
     }
     TRY(origin_find_in_run(from, dir, err));
-    TRY(rundirs_check_resume(dir, job, &from->manifest.meta, err));
+    TRY(rundirs_check_resume(dir, job, &from->manifest.meta, undo, err));
     return origin_go_back(from, dir, err);
 }
 
@@ -224,7 +224,7 @@ static int fill(struct opened_run *o, const char *dir, const struct job *job, st
     /* Without its log, the run counts its generations again, and no seal fits them. */
     const bool continues = o->resumed && !rundirs_lost_records(dir);
     if (o->resumed)
-        TRY(check_resume(dir, job, from, err));
+        TRY(check_resume(dir, job, from, &o->undo, err));
     TRY(encryption_begin(dir, &job->spec, err));
     if (!o->resumed)
         TRY(begin_anew(dir, from, err));
@@ -349,6 +349,8 @@ static int open_run(struct opened_run *o, const char *dir, const struct job *job
         *o = made;
         return 0;
     }
+    if (made.undo.is_kept)
+        (void)resume_settle(&made.undo, real, &job->spec, true);
     if (made.me.beat && !lease_is_lost(real, &made.me))
         lease_give_back(real);
     rundirs_give_back(&made);

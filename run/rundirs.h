@@ -6,7 +6,17 @@
 #include "run/guests.h"
 #include "run/lease.h"
 
+/* What a resume needs to leave the run as it was. */
+struct resume_undo {
+    bool is_kept, goes_back, ended_well, outdates_sites;
+    uint32_t generation; /* before it went back */
+    uint64_t step;       /* of the checkpoint that it begins at */
+    long events_bytes;   /* of earlier starts */
+    char aside[32];      /* the folders of what it sets aside */
+};
+
 struct opened_run {
+    struct resume_undo undo;
     struct rundir run;
     bool resumed;
     int supervisor_fd; /* locked by the one `viaduct run`; no child inherits it */
@@ -72,7 +82,7 @@ void rundirs_give_back(struct opened_run *o);
  * from: the one that it goes back to; NULL: the newest. */
 struct ckpt_meta;
 int rundirs_check_resume(const char *dir, const struct job *job, const struct ckpt_meta *from,
-                         struct err *err);
+                         struct resume_undo *undo, struct err *err);
 
 /* ---- resume_data.c ---- */
 /* ERR_USAGE: the data of a built-in model has other content than the run had. */
@@ -80,10 +90,16 @@ int resume_check_data(const char *dir, const struct job_spec *old, const struct 
                       struct err *err);
 /* What the ranks of earlier starts told of their data and settings (coordinator/facts.h). */
 void resume_forget_facts(const char *dir);
-/* Keeps spec and report of a run that has ended well, for a resume that may yet be refused. */
-void resume_keep_end(const char *dir);
-/* Puts them back if it was, and returns whether it did. */
-bool resume_settle_end(const char *dir, bool refused);
+
+/* ---- resume_undo.c ---- */
+/* Before a resume changes the run. from: as for rundirs_check_resume. */
+void resume_keep(struct resume_undo *u, const char *dir, const struct ckpt_meta *from);
+/* After the run's processes have ended with that exit code. */
+bool resume_was_refused(const struct resume_undo *u, const char *dir, const struct job_spec *spec,
+                        int code);
+/* Returns whether it has put the run back as it was. */
+bool resume_settle(struct resume_undo *u, const char *dir, const struct job_spec *spec,
+                   bool refused);
 
 /* ---- adopt.c: a run of which only checkpoints are left ---- */
 struct ckpt_manifest;

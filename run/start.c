@@ -311,10 +311,12 @@ static int supervise(struct supervisor *s, const struct run_request *q, int *cod
     }
     mpi_world_take_terminal();
     *code = supervisor_end(s);
-    bool refused = resume_settle_end(s->dir.run.path, *code == err_exit_code(ERR_USAGE));
+    bool refused = resume_was_refused(&s->dir.undo, s->dir.run.path, &s->job.spec, *code);
+    refused = resume_settle(&s->dir.undo, s->dir.run.path, &s->job.spec, refused);
     record_end(s, *code, refused);
     if (refused)
-        fprintf(stderr, "viaduct run: the resume was refused; the run is as it was before\n");
+        fprintf(stderr, "viaduct run: the resume was refused; the run is as it was before, with "
+                        "its earlier spec. Repeat your command when you have corrected it\n");
     return 0;
 }
 
@@ -334,6 +336,8 @@ static int run_one(struct supervisor *s, const struct run_request *q)
     if (supervise(s, q, &code, &err) < 0)
         code = err_print("run", &err);
     uploads_close(&s->uploads);
+    if (s->dir.undo.is_kept && !s->loop) /* no process has started */
+        (void)resume_settle(&s->dir.undo, s->dir.run.path, &s->job.spec, code != 0);
     for (unsigned i = 0; i < SITES_MAX; i++) /* a start that took over has a Job of that name */
         kubernetes_close(s->pods[i], s->lost.code != ERR_CONFLICT);
     if (s->opened && !s->lost.code)

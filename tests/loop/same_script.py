@@ -50,7 +50,7 @@ if "VIADUCT_LOOP" in os.environ:
         loader = run.batches(torch.utils.data.DataLoader(
             torch.utils.data.TensorDataset(rows), 2, sampler=sampler))
     batches = (batch for _ in range(9) for (batch,) in loader)
-    for _ in run.steps(8 if "longer" in words else 3):
+    for _ in run.steps(3):
         learn(next(batches))
 else:
     run = viaduct.join(model, optimizer, samples=samples)

@@ -168,9 +168,9 @@ def test_worker_init_fn_reaches_the_scripts_data_set():
 
 def settings_told(named, rates, resumed=True):
     """rates: that the optimizer has in the first steps."""
-    told, optimizer = [], named["optimizer"]
+    told, optimizer = [], named.pop("optimizer")
     first = first_values.FirstValues(lambda _, text: told.extend(text.split()), resumed,
-                                     [optimizer.param_groups], first_values.states_of(named))
+                                     [optimizer.param_groups], named)
     for step, rate in enumerate(rates):
         optimizer.param_groups[0]["lr"] = rate
         first.step(step, [optimizer])
@@ -191,7 +191,7 @@ def test_schedules_and_values_from_arguments_are_told(monkeypatch):
     monkeypatch.setattr(sys, "argv", ["train.py", "--temperature=2.5"])
     optimizer = sgd()
     named = {"optimizer": optimizer, "my": {"temperature": 2.5, "began": time.time()},
-             "schedule": torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 20)}
+             "schedule": torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 20).state_dict()}
     told = settings_told(named, [0.2, 0.1])
     assert {"schedule.T_max=20", "my.temperature=2.5"} <= set(told)
     assert not any("began" in word for word in told)
@@ -254,18 +254,17 @@ def test_own_loaders_that_differ_and_idle_settings_are_named(workspace, forked):
         assert any(text in each["text"] for each in report["notices"])
 
 
-@pytest.mark.parametrize("own_loop", [True, False])
-def test_a_resume_refuses_more_samples_and_tells_which_rate_counts(workspace, forked, own_loop):
-    top = {} if own_loop else {"parallel": "auto", "train": {"steps": 4, "batch": 4, "lanes": 1}}
+def test_a_resume_with_lanes_refuses_more_samples_and_tells_which_rate_counts(workspace, forked):
+    top = {"parallel": "auto", "train": {"steps": 4, "batch": 4, "lanes": 1}}
     spec = own_runs.write_spec(workspace, SCRIPT, 0.1, 16, ranks=[1], **top)
     assert own_runs.completed(spec)["notices"] == []
-    resume = ["--resume"] if own_loop else ["--resume", "train.steps=8"]
+    resume = ["--resume", "train.steps=8"]
 
-    refused = own_runs.run(spec, *resume, arguments(0.1, 20, "longer"))
+    refused = own_runs.run(spec, *resume, arguments(0.1, 20))
     assert refused.returncode == 2, refused.stderr
     assert "20" in refused.stderr and "16" in refused.stderr
     assert harness.report(workspace / "run")["status"] == "completed"
 
-    assert own_runs.completed(spec, *resume, arguments(0.01, 16, "longer"))["steps"] == 8
-    assert sorted(notices(spec)) == ["length_changed"] * own_loop + ["saved_value_counts"]
+    assert own_runs.completed(spec, *resume, arguments(0.01, 16))["steps"] == 8
+    assert sorted(notices(spec)) == ["saved_value_counts"]
     assert "optimizer.lr 0.01 instead of 0.1" in notices(spec)["saved_value_counts"]

@@ -1,6 +1,7 @@
 """Settings that a script gives its optimizers, schedules and named values before the loop.
 
 A resume replaces them with saved ones. So the user must hear when the script has new ones.
+This serves the earlier interface. An own loop has loop/state/changes.py.
 """
 from __future__ import annotations
 
@@ -11,7 +12,6 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from ..loop.tensors.inventory import fields_of, is_stateful
 from . import facts
 
 Groups = Sequence[Mapping[str, Any]]
@@ -106,16 +106,3 @@ class FirstValues:
         """At the latest when the run ends."""
         values, self._values = self._values, {}
         facts.tell(self._notice, "settings", values)
-
-
-def states_of(named: Mapping[str, Any]) -> dict[str, Any]:
-    """Of an own loop's `state`, without modules, optimizers and what Viaduct's adapters add."""
-    found = {}
-    for name, value in named.items():
-        lists = isinstance(value, (list, tuple)) and any(map(is_stateful, value[:1]))
-        for key, one in ((f"{name}.{i}", v) for i, v in enumerate(value)) if lists else [
-                (name, value)]:
-            if not (hasattr(one, "param_groups") or hasattr(one, "named_parameters")
-                    or type(one).__module__.startswith("viaduct.")):
-                found[key] = one.state_dict() if is_stateful(one) else fields_of(one) or one
-    return found

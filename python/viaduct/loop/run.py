@@ -125,7 +125,7 @@ class Run:
         parts = self._parts
         self._agreement = Agreement(
             link, state=prepared.state, named=self.state, loaders=parts.loaders,
-            seed=self._settings.seed, resumed=self.resumed)
+            seed=self._settings.seed)
         if self._settings.across:
             self._site_only = SiteOnly(
                 link, self._site.data_ranks, self._settings.sites[self._settings.hub], parts.group)
@@ -540,8 +540,6 @@ class Run:
         self._parts.weights.average(only, amount, look)
         self._progress.note_average(self._present_epoch())
         self._schedules.averaged()
-        if self._agreement:
-            self._agreement.averaged(self.step)
         if self._trace:
             self._trace.averaged()
         if self._rehearsal:
@@ -688,8 +686,6 @@ class Run:
             raise RuntimeError(f"after a restart, the script reached run.leave() and not the loop "
                                f"of step {self.step + 1}. Name what decides that in state=.")
         self._parts.start.arrive()
-        if self._agreement:
-            self._agreement.leave()
         if self._site_only:
             self._site_only.loop_ends()
         if self._trace and self._as_in_run:

@@ -250,7 +250,7 @@ static void expect_resume(const char *override, const char *words)
     job_fini(&b);
 }
 
-static void a_resume_keeps_interface_seed_and_pace(void **state)
+static void a_resume_keeps_interface_and_seed(void **state)
 {
     (void)state;
     expect_resume("sites=[{name: x, ranks: 3}, {name: y}]", NULL);
@@ -260,7 +260,7 @@ static void a_resume_keeps_interface_seed_and_pace(void **state)
     expect_resume("sync.between.wait=forever", NULL);
     expect_resume("parallel=null", "one interface");
     expect_resume("train.seed=2", "train.seed");
-    expect_resume("sync.between.mode=local", "sync.between was");
+    expect_resume("sync.between.mode=local", NULL);
 }
 
 static void a_resume_cannot_be_shorter_than_its_checkpoint(void **state)
@@ -375,7 +375,7 @@ int main(void)
         cmocka_unit_test(wrong_words_are_explained),
         cmocka_unit_test(only_what_the_user_wrote_is_kept),
         cmocka_unit_test(overlap_and_top_k_need_local_steps_of_an_own_loop),
-        cmocka_unit_test(a_resume_keeps_interface_seed_and_pace),
+        cmocka_unit_test(a_resume_keeps_interface_and_seed),
         cmocka_unit_test(a_resume_cannot_be_shorter_than_its_checkpoint),
         cmocka_unit_test(a_site_that_joins_has_the_ranks_of_the_spec)};
     return cmocka_run_group_tests_name("specs of own loops", tests, NULL, NULL);

@@ -203,6 +203,20 @@ class Order:
             return count - count % (self._batch() * size)  # type: ignore[no-any-return]
         return count + self.repeated()
 
+    @property
+    def first_values(self) -> dict[str, Any]:
+        """What a resume compares with the saved run."""
+        own = self._seedable.initial_seed if self._seedable else None
+        return {"data_seed": self._passes.get(self._begun - 1, [0, own])[1],
+                "generator": self._loader_generator}
+
+    @first_values.setter
+    def first_values(self, values: dict[str, Any]) -> None:
+        """Without data_seed, each rank may have a seed of its own."""
+        newest = self._passes.get(self._begun - 1)
+        if self._seedable and newest and self._config.data_seed is not None:
+            self._seedable.initial_seed = newest[1] = values["data_seed"]
+
     def state_dict(self) -> Saved:
         own = [each and each.get_state() for each in (self._generator, self._loader_generator)]
         return {"passes": dict(self._passes), "begun": self._begun, "generators": own,

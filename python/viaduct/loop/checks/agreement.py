@@ -1,13 +1,12 @@
 """Tells the run what this rank trains with, and the user which settings have no effect."""
 from __future__ import annotations
 
-import functools
 from collections.abc import Mapping, Sequence
 
 import torch
 from torch.utils.data import default_convert
 
-from ...consistency import data_survey, facts, first_values
+from ...consistency import data_survey, facts
 from ...consistency.metric_names import MetricNames
 from .. import seeds
 from ..data.loader import Loader
@@ -27,13 +26,12 @@ class Agreement:
     """Nothing here is collective, and nothing changes the training."""
 
     def __init__(self, link: Link, *, state: State, named: Mapping[str, object],
-                 loaders: Sequence[Loader], seed: int, resumed: bool) -> None:
+                 loaders: Sequence[Loader], seed: int) -> None:
         self._link, self._state, self._named = link, state, named
-        self._loaders, self._seed, self._resumed = loaders, seed, resumed
+        self._loaders, self._seed = loaders, seed
         self.metrics = MetricNames(self._notice)
         self._surveyed = 0
         self._own: set[str] = set()
-        self._first: first_values.FirstValues | None = None
         self._looped = False
         facts.tell_program(self._notice)
 
@@ -55,14 +53,8 @@ class Agreement:
         self._surveyed = len(self._loaders)
         if not self._looped and leads:
             self._check_seed()
-            self._first = first_values.FirstValues(
-                self._notice, self._resumed, [one.param_groups for one in self._optimizers],
-                first_values.states_of(self._named))
+        self._state.note_first_values(self._seed)
         self._looped = True
-
-    @functools.cached_property
-    def _optimizers(self) -> list[torch.optim.Optimizer]:
-        return self._state.optimizers()
 
     def _survey(self, number: int, recipe: Recipe) -> None:
         if recipe.shards:
@@ -103,13 +95,3 @@ class Agreement:
                 f"train.seed is {seed}, but the script seeds PyTorch itself. Its seed counts for "
                 "the first weights and for dropout, and train.seed only for loaders without a "
                 "seed. To follow the spec, take the seed from the variable VIADUCT_SEED"))
-
-    def averaged(self, step: int) -> None:
-        """In each step."""
-        if self._first:
-            self._first.step(step, self._optimizers)
-
-    def leave(self) -> None:
-        """Before the link closes."""
-        if self._first:
-            self._first.tell()

@@ -10,6 +10,7 @@ import torch
 from torch.utils.data import Subset
 
 from ..errors import DataError
+from . import reorder
 from .fetching import Draws, mixed, pinned, pipeline, seed_host
 from .options import Recipe, nested
 from .records import Notes
@@ -111,6 +112,7 @@ class IndexedFeed:
         self._recipe, self._run_seed = recipe, run_seed
         self.book = Dealer(reader, readers, recipe.units, recipe.drop_last, recipe.even,
                            self._weigh)
+        self.earlier: reorder.Earlier = {}
         self._orders: dict[int, Order] = {}
         self._tasks = Tasks()
         self._pipeline = pipeline(Batches(recipe), recipe.workers, recipe.fetching, self._tasks)
@@ -123,16 +125,18 @@ class IndexedFeed:
                 "a restart could not repeat it. Let it draw from the global generators, from a "
                 "torch.Generator in its attribute `generator`, or from a seed that set_epoch sets.")
 
-    def _order(self, number: int) -> Order:
+    def order(self, number: int) -> Order:
         if number not in self._orders:
             live = {deal.number for deal in self.book.deals[-2:]}
             self._orders = {key: order for key, order in self._orders.items() if key in live}
-            self._orders[number] = Order(self._recipe, number)
+            self._orders[number] = made = Order(self._recipe, number)
+            if (stages := self.earlier.get(str(number))) and self._recipe.chooser is None:
+                made.units = reorder.samples(stages, number, made.units)
         return self._orders[number]
 
     def _weigh(self, number: int, places: list[int]) -> int:
         chooses = self._recipe.chooses_batches
-        return len(self._order(number).indices(places) if chooses else places)
+        return len(self.order(number).indices(places) if chooses else places)
 
     def length(self) -> int:
         recipe, count = self._recipe, len(self.book.readers)
@@ -142,7 +146,7 @@ class IndexedFeed:
 
     def ready(self) -> bool:
         while (deal := self.book.current()) is not None:
-            order = self._order(deal.number)
+            order = self.order(deal.number)
             if deal.size not in (None, len(order.units)) or deal.order not in (None, order.mark):
                 raise DataError(
                     f"pass {deal.number} began with other data, another order or another seed "
@@ -164,7 +168,7 @@ class IndexedFeed:
         index, reader = deal.taken(self.book.reader), deal.readers.index(self.book.reader)
         if self._batches is None or self._expected != (deal.number, deal.mark(), index):
             self._batches = None        # ends the old workers first
-            self._tasks.coming = self._plan(Deal(**deal.copy()), self._order(deal.number), index,
+            self._tasks.coming = self._plan(Deal(**deal.copy()), self.order(deal.number), index,
                                             reader)
             self._batches = iter(self._pipeline)
         self._expected = deal.number, deal.mark(), index + 1
@@ -177,7 +181,7 @@ class IndexedFeed:
         """A batch that was taken before a restart. The sealed generators have drawn for it."""
         seed = mixed(self._run_seed, self._recipe.seed, number, places[0])
         with Draws(seed).active():
-            batch = Batches(self._recipe)[seed, self._order(number).indices(places)]
+            batch = Batches(self._recipe)[seed, self.order(number).indices(places)]
         return pinned(batch, self._recipe.fetching)
 
     def compare(self, notes: Notes) -> None:

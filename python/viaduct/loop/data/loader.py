@@ -246,6 +246,10 @@ class Loader:
         return self._recipe
 
     @property
+    def feed(self) -> Feed:
+        return self._feed
+
+    @property
     def epoch(self) -> int:
         """The present pass.
 
@@ -415,7 +419,7 @@ class Loader:
         return {}
 
     def _data(self) -> dict[str, Json]:
-        """What a resume must not change."""
+        """What a restart must not change. For a resume, see changes.py."""
         return {key: value for key, value in self._setup.items()
                 if key in ("kind of data", "shuffle", "seed", SHARDS)}
 

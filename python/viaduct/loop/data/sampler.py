@@ -392,6 +392,15 @@ class Dealer:
         if deal.status != OPEN:
             deal.status = OWED if deal.has(0) else ENDED
 
+    def cut_taken(self, deal: Deal) -> None:
+        """Before a resume changes the size of a pass, on which its last batches depend."""
+        self._deal_again(deal, deal.readers, deal.readers)
+
+    def count_mixed_up(self, samples: int) -> None:
+        """They come twice in a pass, in place of others."""
+        self._counts["missing"] += samples
+        self._counts["duplicated"] += samples
+
     def _missing(self, deal: Deal, batches: Sequence[int]) -> int:
         dealt = max(batches) if deal.status == LEFT else deal.batches() or 0
         places = deal.unused(batches, dealt)
@@ -404,7 +413,8 @@ class Dealer:
 
     @property
     def missing(self) -> int:
-        return self._counts["missing"]
+        """Without those that others have replaced, which have a notice of their own."""
+        return max(self._counts["missing"] - self._counts["duplicated"], 0)
 
     def ledger(self) -> dict[str, int]:
         """As if the run ended now."""

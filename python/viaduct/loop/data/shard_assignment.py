@@ -227,6 +227,38 @@ class Sharer:
                 share.spans, share.ended = share.spans + spans, False
                 share.edition += 1
 
+    # ---- a resume with other shards ----
+    def widths(self) -> dict[int, int]:
+        """Of each pass that may still be read."""
+        return {**({self.number: 1} if self.is_open else {}),
+                **{span.number: span.width for share in self.shares.values()
+                   for span in share.spans + share.used}}
+
+    def first_untouched(self, count: int) -> int:
+        """From this shard of the open pass on, no reader has taken or checked a row."""
+        if any(share.skip for share in self.shares.values()):       # nobody knows from which
+            return count
+        whole = {shard for share in self.shares.values() for span in share.spans
+                 if (span.number, span.start, span.step, span.stop) == (self.number, 0, 1, None)
+                 for shard in span.shards[span.probe is not None:]}
+        return max(set(range(count)) - whole, default=-1) + 1
+
+    def extend(self, width: int, first: int, end: int) -> None:
+        """The open pass gets these shards too. All readers must look ahead again."""
+        more = _handed_out([Span(self.number, width, first, end)], len(self.shares))
+        for share, spans in zip(self.shares.values(), more):
+            share.replace(share.spans + spans)
+        self._tail = None
+
+    def abandon(self) -> None:
+        """No saved row exists any more."""
+        was_open = self.is_open
+        self.close()
+        self.shares = {name: Share() for name in self.shares}
+        if was_open:
+            self.begin()
+
+    # ---- records ----
     def ledger(self) -> dict[str, int]:
         """As if the run ended now."""
         counts = dict(self._counts)

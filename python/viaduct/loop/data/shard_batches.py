@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Callable
 
 from ..errors import DataError
+from . import reorder
 from .checksums import same
 from .fetching import pinned
 from .options import Recipe
@@ -20,15 +21,30 @@ class ShardedFeed:
     def __init__(self, recipe: Recipe, shards: Shards, reader: str, readers: Sequence[str],
                  run_seed: int, agree: Callable[[Json], Mapping[str, Json]]) -> None:
         """agree(value): the values of all readers."""
-        self._recipe, self._shards, self._run_seed, self._agree = recipe, shards, run_seed, agree
+        self._recipe, self._shards, self._agree = recipe, shards, agree
+        count = len(shards.shards)
+        self.stage = reorder.Stage(recipe.shuffle, recipe.seed, count, count, run_seed)
+        self.earlier: reorder.Earlier = {}
         self.book = Sharer(reader, readers, len(shards.shards), recipe.units, recipe.drop_last,
                            recipe.workers, self._report)
         self.drop()
 
     def drop(self) -> None:
-        self._files = Files(self._recipe, self._shards, self._run_seed)
+        self._files = Files(self._recipe, self._shards, self.stage, self.earlier)
         self._cursor: Cursor | None = None
         self._follows: tuple[Share, int, int] | None = None
+
+    def continue_from(self, before: reorder.Stage) -> None:
+        """The saved position is of fewer shards, or of another order."""
+        book, earlier, self.earlier = self.book, self.earlier, {}
+        for number, width in book.widths().items():
+            stages = earlier.get(str(number), [])
+            count = len(reorder.shards([*stages, before], number, width))
+            is_open = book.is_open and number == book.number
+            kept = book.first_untouched(count) if is_open else count
+            self.earlier[str(number)] = stages = [*stages, list(before._replace(kept=kept))]
+            if is_open:
+                book.extend(width, count, len(reorder.shards([*stages, self.stage], number, width)))
 
     def length(self) -> int:
         raise TypeError("a sharded stream has no length. Count the steps with run.steps().")

@@ -53,7 +53,27 @@ class Shards:
         if not self.shards:
             raise DataError("the list of shards is empty. Check the path of the data.")
         self.shuffles = self.repeats = False    # as the library's own stream would
-        self.mark = zlib.crc32(repr(_names(self.shards)).encode())
+        self._origin: tuple[list[Any], list[list[Any]]] | None = None    # of `datasets`
+        self.mark = _mark_of(self, len(self.shards))
+
+
+def _mark_of(shards: Shards, count: int) -> int:
+    """As if there were only the first ones."""
+    mark = zlib.crc32(repr(_names(shards.shards[:count])).encode())
+    if not shards._origin:
+        return mark
+    seeds, files = shards._origin
+    # A shuffled stream numbers its shards anew when there are more.
+    files = [each[:count] if len(each) == len(shards.shards) and not seeds else each
+             for each in files]
+    return zlib.crc32(repr((seeds, files)).encode(), mark)
+
+
+def length_with(shards: Shards, mark: int, length: int | None) -> int:
+    """Of the start of the list that has this mark; 0: none. length: if it was saved."""
+    counts = [length] if length else range(len(shards.shards), 0, -1)
+    return next((count for count in counts
+                 if count <= len(shards.shards) and _mark_of(shards, count) == mark), 0)
 
 
 def _stages(stage: object) -> Iterator[Any]:
@@ -81,7 +101,8 @@ def _of_hugging_face(data: Any) -> Shards | None:
     shards = Shards(range(data.num_shards),
                     functools.partial(_read_hugging_face, data, bool(seeds)))
     shards.shuffles = bool(seeds)
-    shards.mark = zlib.crc32(repr((seeds, files)).encode(), shards.mark)
+    shards._origin = seeds, files
+    shards.mark = _mark_of(shards, data.num_shards)
     return shards
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 import io
 import itertools
 import pickle
-import random
 from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
@@ -12,6 +11,7 @@ from typing import Any, NamedTuple
 import torch
 
 from ..errors import DataError
+from . import reorder
 from .checksums import checksum, same
 from .fetching import Draws, Produced, mixed, pipeline
 from .options import Recipe
@@ -69,9 +69,10 @@ def _by_turns(sources: list[Iterator[list[Any]]]) -> Iterator[list[Any]]:
 class Files:
     """Single rows of shards. It keeps one shard open, so rising row numbers are cheap."""
 
-    def __init__(self, recipe: Recipe, shards: Shards, run_seed: int) -> None:
-        self._recipe, self._shards, self._seed = recipe, shards, (run_seed, recipe.seed)
-        self._order: tuple[int, list[int]] = -1, []
+    def __init__(self, recipe: Recipe, shards: Shards, stage: reorder.Stage,
+                 earlier: reorder.Earlier) -> None:
+        self._recipe, self._shards, self._stage, self._earlier = recipe, shards, stage, earlier
+        self._order: tuple[object, list[list[tuple[int, reorder.Stage]]]] = None, []
         self._key: Key | None = None
         self._rows: Iterator[Any] = iter(())
         self._next = 0
@@ -79,12 +80,11 @@ class Files:
 
     def _open(self, key: Key) -> Iterator[Any]:
         number, width, shard = key
-        if self._order[0] != number:
-            self._order = number, list(range(len(self._shards.shards)))
-            if self._recipe.shuffle:
-                random.Random(mixed(self._recipe.seed, number)).shuffle(self._order[1])
-        files = [(file, mixed(*self._seed, number, file) % 2**31)
-                 for file in self._order[1][shard * width:(shard + 1) * width]]
+        if self._order[0] != (number, width):
+            stages = [*self._earlier.get(str(number), ()), self._stage]
+            self._order = (number, width), reorder.shards(stages, number, width)
+        files = [(file, mixed(stage.run_seed, stage.seed, number, file) % 2**31)
+                 for file, stage in self._order[1][shard]]
         return itertools.chain.from_iterable(_by_turns([self._read(*file) for file in files]))
 
     def _read(self, file: int, seed: int) -> Iterator[list[Any]]:

@@ -160,7 +160,8 @@ class Mixer:
                        else "other samples, or another order")
                 raise SourceError(f"reader {reader} has another source '{name}' than its first "
                                   f"reader had: {how}. Give all permitted sites the same data, and "
-                                  "make the data of each site a source of its own if they differ.")
+                                  "make the data of each site a source of its own if they differ. "
+                                  "A resume can add data as a new source.")
 
     def regroup(self, readers: Sequence[str], lost: Collection[str] = ()) -> None:
         """Sites that stay keep the batches that they hold, unless their readers are `lost`."""
@@ -187,17 +188,19 @@ class Mixer:
         gaps = [queue.next - sum(queue.counted.values())
                 - sum(end - first for first, end in self._open(name))
                 for name, queue in self.queues.items()]
-        return {"passes": min(map(self._epochs, self.queues)),
+        return {"passes": min(self._epochs(source.name) for source in self.sources),
                 "missing": sum(max(gap, 0) for gap in gaps),
                 "duplicated": sum(max(-gap, 0) for gap in gaps)}
 
     def summary(self) -> list[Json]:
         """For the report."""
         total = sum(source.share for source in self.sources)
+        dropped = [DataSource(name, 0.0) for name in self.queues
+                   if all(source.name != name for source in self.sources)]
         return [{"name": source.name, "share": source.share / total,
                  "samples": sum(queue.counted.values()), "sites": dict(queue.counted),
                  "epochs": self._epochs(source.name), "batches_without": queue.batches_without}
-                for source in self.sources for queue in [self.queues[source.name]]]
+                for source in (*self.sources, *dropped) for queue in [self.queues[source.name]]]
 
     def state(self) -> Json:
         return {"readers": list(self.readers), "number": self.number, "open": self.is_open,
@@ -205,10 +208,15 @@ class Mixer:
                 "held": [list(held) for held in self._held],
                 "queues": {name: asdict(queue) for name, queue in self.queues.items()}}
 
+    def with_own_sources(self, state: Json) -> Json:
+        """For a resume. A source that it drops keeps its place and its counts."""
+        new = {each.name: asdict(Queue()) for each in self.sources}
+        return {**state, "queues": {**new, **state["queues"]}}
+
     def load(self, state: Json) -> None:
-        if set(state["queues"]) != set(self.queues):
+        if any(source.name not in state["queues"] for source in self.sources):
             raise SourceError(f"the run began with the sources {', '.join(state['queues'])}, and "
-                              "a resume must keep them. For others, start a new run with --from.")
+                              "only a resume can add one.")
         state = copy.deepcopy(state)
         self._set_readers(state["readers"])
         self.number, self.is_open, self.taken = state["number"], state["open"], state["taken"]

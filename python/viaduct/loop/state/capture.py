@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from ...errors import ViaductError
+from .. import seeds
 from ..mesh import models
 from ..mesh.site import Site
 from ..native import hdf5
@@ -16,6 +17,9 @@ from ..tensors import generators, hashes
 from ..tensors.inventory import Inventory
 from ..tensors.local_shards import box_of, local
 from . import joined_model, optimizer_state
+from .changes import Changes
+from .edits import Edits
+from .first_values import FirstValues, Survey
 from .frozen import Frozen
 from .reader import Source
 from .replicas import Candidates, Replicas
@@ -36,6 +40,7 @@ class State:
         self._names: set[str] | None = None     # fixed by the first step
         self._listing: tuple[Any, Any] = None, None
         self._captures = 0
+        self._first: FirstValues | None = None
         self._shapes: set[tuple[int, ...]] | None = None
 
     def _inventory(self) -> Inventory:
@@ -68,6 +73,25 @@ class State:
             raise ViaductError(f"cannot save the model: {why}") from None
         self._write_script(Writer(inventory, self._origins), inventory)
         self.frozen.watch(inventory.parameters)
+        self._first = self._first or FirstValues(inventory, self.frozen)
+
+    def note_first_values(self, run_seed: int) -> None:
+        """Where a loop of the script begins, also if a restart skips that loop."""
+        assert self._first
+        seed = torch.initial_seed() if seeds.is_scripts(1 << 16) else run_seed
+        self._first.take(self._survey(), seed)
+
+    def _survey(self) -> Survey:
+        return Survey(self._inventory(), self._named)
+
+    def changes_since(self, source: Source) -> Changes | None:
+        """For a resume, before anything is restored."""
+        if not (self._first and self._first.record):
+            return None
+        try:
+            return Changes(source, self._first.record, self._survey())
+        except MALFORMED as why:
+            raise damaged(source.name, repr(why)) from why
 
     def capture(self, own: object, gradients: Collection[str], thorough: bool = False) -> Snapshot:
         """Collective. `thorough`: a checkpoint will be made of it, so hash all that is frozen."""
@@ -102,6 +126,8 @@ class State:
         tree.update(parameters=rows, gradients=sorted(gradients), model=self._listed(inventory),
                     generators=writer.write(generators.get(inventory.gpus), "generators", True),
                     own=writer.write(own, "run", True))
+        if self._first and self._first.text:
+            tree.update(first=self._first.text, at_loop=self._first.at_loop)
         if self._site.size > 1:
             candidates = _candidates(writer, inventory, trained, frozen,
                                      shapes=self._site_shapes(inventory), hidden=self._hidden())
@@ -162,7 +188,8 @@ class State:
                 "named": {key: writer.write(value, f"state/{key}")
                           for key, value in self._named.items()}}
 
-    def restore(self, source: Source, reseed: int, early: bool = False) -> tuple[Any, set[str]]:
+    def restore(self, source: Source, reseed: int, early: bool = False,
+                changes: Changes | None = None) -> tuple[Any, set[str]]:
         """Collective. `early`: the script will run the top of its loop again before the second
         restore, so names and groups of parameters that it lacks are not missed or added yet."""
         if self._names is None:
@@ -171,13 +198,23 @@ class State:
         mine = [*inventory.parameters, *(f"state/{key}" for key in self._named)]
         names = {name for data in self._site.gather(json.dumps(mine).encode())
                  for name in json.loads(data)}
+        if changes and changes.applied:
+            changes.follow(self._survey())
         try:
-            restore = Restore(source, inventory, self._origins, self.frozen, early)
-            restore.check_names(mine, names)
+            restore = Restore(source, inventory, self._origins, self.frozen, early,
+                              changes.edits if changes else Edits())
+            restore.check_names(self._named, names)
             with torch.no_grad():
                 found = restore.all(self._named, reseed)
         except MALFORMED as why:
             raise damaged(source.name, repr(why)) from why
+        if self._first:
+            self._first.at_loop = source.trees[source.rank].get("at_loop", "")
+        if self._first and changes:
+            changes.apply(self._survey)
+            self._first.keep(changes.earlier_values())
+        elif self._first and source.mine:       # an edit of the script counts at the next resume
+            self._first.text = source.trees[source.rank].get("first", self._first.text)
         self._site.gather(b"")      # no rank overwrites a seal that another still reads
         return found
 

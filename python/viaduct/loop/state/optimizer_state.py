@@ -34,6 +34,10 @@ def _holder(optimizer: Any) -> Any:
     return optimizer.optim if zero else optimizer
 
 
+def class_of(optimizer: Optimizer) -> str:
+    return type(_holder(optimizer)).__name__
+
+
 def _is_standard(optimizer: Optimizer) -> bool:
     """Whether `state` and `param_groups` are all there is. Then they are read and set directly,
     because load_state_dict() casts the state to its parameter's type and replaces the groups."""
@@ -102,8 +106,12 @@ def restore(optimizers: Sequence[Optimizer], saved: Sequence[tuple[Reader, list[
             path: str, inventory: Inventory, mine: bool, early: bool) -> None:
     """All optimizers under one name. `saved`: those of each rank, the preferred rank first."""
     taken = {inventory.names.get(id(p)) for optimizer in optimizers for p in _parameters(optimizer)}
+    edits = saved[0][0].edits
+    taken.update(edits.members.get(path, ()))
     for index, optimizer in enumerate(optimizers):
-        kind = type(_holder(optimizer)).__name__
+        if id(optimizer) in edits.fresh_objects:
+            continue
+        kind = class_of(optimizer)
         found = [(reader, node) for reader, nodes in saved
                  for node in nodes[index:index + 1] + nodes[:index] + nodes[index + 1:]
                  if node["class"] == kind]
@@ -168,6 +176,10 @@ def _restore_groups(optimizer: Optimizer, found: Found, path: str,
                             if name not in by_name})
     for i, group in enumerate(optimizer.param_groups):
         names = [inventory.names.get(id(p), "?") for p in group["params"]]
+        if names and found[0][0].edits.allowed:     # new parameters begin without state
+            names = [name for name in names if name in by_name]
+            if not names:
+                continue
         for name in names:
             if name not in by_name:
                 raise ViaductError(f"the optimizer '{path}' has '{name}' in the script, and was "

@@ -3,8 +3,8 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Collection, MutableMapping
-from typing import Any
+from collections.abc import Collection, Mapping, MutableMapping
+from typing import Any, TypeVar
 
 import torch
 
@@ -13,13 +13,19 @@ from ..tensors import generators
 from ..tensors.inventory import Inventory
 from ..tensors.local_shards import local
 from . import optimizer_state
+from .edits import Edits, OtherScriptError
 from .frozen import Frozen, hashes_of
 from .reader import Source
 from .tensor_file import DTYPE_NAMES
 from .tree import Origins
 from .tree_reader import Reader
 
+T = TypeVar("T")
 SAME_SCRIPT = "Go on with the model and the state that were saved, or start a new run."
+
+
+def _other_script(text: str) -> OtherScriptError:
+    return OtherScriptError(f"{text}. {SAME_SCRIPT}")
 
 
 def extras_of(module: torch.nn.Module) -> list[tuple[str, str]]:
@@ -47,11 +53,12 @@ def _lists_optimizers(value: object) -> bool:
 
 class Restore:
     def __init__(self, source: Source, inventory: Inventory, origins: Origins, frozen: Frozen,
-                 early: bool) -> None:
+                 early: bool, edits: Edits) -> None:
         if source.rank not in source.trees:
             raise ViaductError(f"{source.name} holds no state")
         self._source, self._inventory, self._frozen, self._early = source, inventory, frozen, early
-        self._ranks = [(Reader(source, rank, inventory, origins), source.trees[rank])
+        self._edits = edits
+        self._ranks = [(Reader(source, rank, inventory, origins, edits), source.trees[rank])
                        for rank in source.ranks()]
 
     def _section(self, name: str) -> dict[str, tuple[Reader, Any]]:
@@ -60,22 +67,31 @@ class Restore:
         for reader, tree in self._ranks:
             for key, node in tree[name].items():
                 found.setdefault(key, (reader, node))
-        return found
+        return self._restored(found)
 
-    def check_names(self, mine: Collection[str], of_site: set[str]) -> None:
+    def _restored(self, entries: Mapping[str, T]) -> dict[str, T]:
+        return {key: each for key, each in entries.items() if not self._edits.is_fresh(key)}
+
+    def check_names(self, named: Collection[str], of_site: set[str]) -> None:
         """Before anything is changed."""
         name, rows = self._source.name, self._section("parameters")
-        saved = {*rows, *(f"state/{key}" for key in self._section("named"))}
-        for lacking in sorted(set(mine) - saved):
-            raise ViaductError(f"{name} has no '{lacking}'. {SAME_SCRIPT}")
+        edits, entries = self._edits, {f"state/{key}" for key in self._section("named")}
+        own = {f"state/{key}" for key in named}
+        if edits.allowed:
+            edits.fresh |= own - entries
+            edits.gone |= set() if self._early else entries - of_site
+        saved = {key for key in (*rows, *entries) if not edits.is_gone(key)}
+        mine = {key for key in (*self._inventory.parameters, *own) if not edits.is_fresh(key)}
+        for lacking in sorted(mine - saved):
+            raise _other_script(f"{name} has no '{lacking}'")
         # A seal has only the ranks of one node, so `saved` may be less than the site's.
         for excess in () if self._early else sorted(saved - of_site):
-            raise ViaductError(f"{name} has '{excess}', which the script lacks. {SAME_SCRIPT}")
-        for key, p in self._inventory.parameters.items():
+            raise _other_script(f"{name} has '{excess}', which the script lacks")
+        for key, p in self._restored(self._inventory.parameters).items():
             dtype, shape = rows[key][1][:2]
             if (dtype, tuple(shape)) != (DTYPE_NAMES[p.dtype], p.shape):
-                raise ViaductError(f"{name} has '{key}' as {dtype} {tuple(shape)}, and the script "
-                                   f"as {DTYPE_NAMES[p.dtype]} {tuple(p.shape)}. {SAME_SCRIPT}")
+                raise _other_script(f"{name} has '{key}' as {dtype} {tuple(shape)}, and the script "
+                                    f"as {DTYPE_NAMES[p.dtype]} {tuple(p.shape)}")
 
     def all(self, named: MutableMapping[str, object], reseed: int) -> tuple[Any, set[str]]:
         gradients = self._parameters()
@@ -85,10 +101,13 @@ class Restore:
             if key in named and not _lists_optimizers(named[key]):
                 named[key] = reader.read(node, named[key], f"state/{key}")
         for key, optimizers in self._inventory.optimizers.items():
+            if (self._edits.is_fresh(f"state/{key}")
+                    or self._edits.fresh_objects.issuperset(map(id, optimizers))):
+                continue
             saved = [(reader, tree["optimizers"][key]) for reader, tree in self._ranks
                      if key in tree["optimizers"]]
             if not saved:
-                raise ViaductError(f"{self._source.name} has no optimizer '{key}'. {SAME_SCRIPT}")
+                raise _other_script(f"{self._source.name} has no optimizer '{key}'")
             optimizer_state.restore(optimizers, saved, f"state/{key}", self._inventory,
                                     self._source.mine, self._early)
         reader, tree = self._ranks[0]
@@ -101,7 +120,7 @@ class Restore:
 
     def _parameters(self) -> set[str]:
         rows, kept = self._section("parameters"), set()
-        parameters = self._inventory.parameters
+        parameters = self._restored(self._inventory.parameters)
         left_out = hashes_of({name: p for name, p in parameters.items()
                               if rows[name][1][4] is not None and not self._source.is_checkpoint})
         for name, p in parameters.items():
@@ -131,11 +150,11 @@ class Restore:
                        if name in self._inventory.parameters}
 
     def _modules(self) -> None:
-        modules, buffers = self._inventory.modules, self._section("buffers")
+        modules, buffers = self._restored(self._inventory.modules), self._section("buffers")
         module: torch.nn.Module | None
-        for name, (module, key) in self._inventory.buffers.items():
+        for name, (module, key) in self._restored(self._inventory.buffers).items():
             if name not in buffers and key not in module._non_persistent_buffers_set:
-                raise ViaductError(f"{self._source.name} has no buffer '{name}'. {SAME_SCRIPT}")
+                raise _other_script(f"{self._source.name} has no buffer '{name}'")
         for name, (reader, (node, persistent)) in buffers.items():
             at = max(name.rfind("."), name.rfind("/")) + 1
             module, key = self._inventory.buffers.get(name, (modules.get(name[:at]), name[at:]))
@@ -156,7 +175,6 @@ class Restore:
         for prefix, module in modules.items():
             for get, put in extras_of(module):
                 if prefix + get not in extras:
-                    raise ViaductError(f"{self._source.name} has no '{prefix}{get}()'. "
-                                       + SAME_SCRIPT)
+                    raise _other_script(f"{self._source.name} has no '{prefix}{get}()'")
                 reader, node = extras[prefix + get]
                 getattr(module, put)(reader.read(node, getattr(module, get)(), prefix + get, True))

@@ -23,6 +23,7 @@ from ..tensors.devices import is_gpu
 from ..tensors.generators import GPU_KEYS
 from ..tensors.inventory import MAX_DEPTH, SCALARS, Inventory, accessors_of, fields_of, load_exactly
 from ..tensors.local_shards import box_of, is_distributed, local, whole
+from .edits import Edits, OtherScriptError
 from .reader import Source
 from .tensor_file import DTYPES, sizes
 from .tree import (
@@ -49,8 +50,9 @@ WORDS: dict[str, Any] = {"int": lambda text: int(text, 16), "dtype": DTYPES.__ge
 class Reader:
     """Of one rank's tree. `live` is what the script has at that place now, or None."""
 
-    def __init__(self, source: Source, rank: int, inventory: Inventory, origins: Origins) -> None:
-        self._source, self._rank = source, rank
+    def __init__(self, source: Source, rank: int, inventory: Inventory, origins: Origins,
+                 edits: Edits) -> None:
+        self._source, self._rank, self.edits = source, rank, edits
         self._parameters, self._origins = inventory.parameters, origins
         self._made: dict[str, Any] = {}
         self._used: dict[int, Any] = {}
@@ -71,6 +73,8 @@ class Reader:
             self._near = None
 
     def read(self, node: object, live: object, path: str, copied: bool = False) -> Any:
+        if path in self.edits.fresh:
+            return live
         if type(node) in SCALARS:
             return node
         self._depth += 1
@@ -90,9 +94,9 @@ class Reader:
         return value
 
     def _differs(self, path: str, saved: str, live: object) -> ViaductError:
-        return ViaductError(f"{self._source.name} has {saved} as '{path}', and the script has "
-                            f"{code_name(live) or type(live).__name__}. Name the same state as "
-                            "the script that saved it, and make it before the loop.")
+        return OtherScriptError(f"{self._source.name} has {saved} as '{path}', and the script has "
+                                f"{code_name(live) or type(live).__name__}. Name the same state as "
+                                "the script that saved it, and make it before the loop.")
 
     def _reuses(self, live: object, kind: type[T], copied: bool) -> TypeGuard[T]:
         """Two places may begin with one list, and have different ones later."""
@@ -103,6 +107,13 @@ class Reader:
 
     def _values(self, nodes: Sequence[object], live: object, path: str, copied: bool) -> list[Any]:
         old = list(live) if isinstance(live, (list, tuple, collections.deque)) else []
+        edits = self.edits
+        if any(each.rpartition("/")[0] == path for each in (*edits.fresh, *edits.gone)):
+            places = [(i, f"{path}/{i}") for i in range(max(len(nodes), len(old)))]
+            return [old[i] if at in edits.fresh else
+                    self.read(nodes[i], old[i] if i < len(old) else None, at, copied)
+                    for i, at in places
+                    if at in edits.fresh or (i < len(nodes) and at not in edits.gone)]
         return [node if type(node) in SCALARS else
                 self.read(node, old[i] if i < len(old) else None, f"{path}/{i}", copied)
                 for i, node in enumerate(nodes)]
@@ -124,8 +135,13 @@ class Reader:
 
     def _pairs(self, flat: Sequence[object], old: Any, path: str, copied: bool) -> dict[Any, Any]:
         keys = [self.read(node, None, path, True) for node in flat[::2]]
-        return {key: self.read(flat[2 * i + 1], old.get(key), f"{path}/{key}", copied)
-                for i, key in enumerate(keys)}
+        pairs = {key: self.read(flat[2 * i + 1], old.get(key), f"{path}/{key}", copied)
+                 for i, key in enumerate(keys) if f"{path}/{key}" not in self.edits.gone}
+        for new in (self.edits.fresh, self.edits.added):
+            for key in old if new else ():
+                if type(key) in SCALARS and f"{path}/{key}" in new:
+                    pairs.setdefault(key, old[key])
+        return pairs
 
     def _mapping(self, kind: type, live: Any, path: str, copied: bool, flat: Sequence[object],
                  factory: str | None) -> Any:
@@ -162,6 +178,8 @@ class Reader:
         if type(live).__qualname__ != name.partition(":")[2] or not accessors:
             raise self._differs(path, name, live)
         state = self.read(node, accessors[0](), path, True)
+        if self.edits.allowed and isinstance(live, torch.optim.lr_scheduler.LambdaLR):
+            del state.get("lr_lambdas", [])[len(live.lr_lambdas):]      # of dropped groups
         if (isinstance(live, torch.Generator) and self.other_hardware
                 and state.shape != live.get_state().shape):     # a GPU has another algorithm
             live.manual_seed(zlib.crc32(bytes(state.tolist())))

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from ..data import changes
 from ..data.loader import Loader
 from ..data.portions import Portions, site_of
 from ..sync.grad_hooks import flat
@@ -140,18 +141,16 @@ class LoaderSet(list[Loader]):
     def state_dict(self, who: Sequence[object]) -> dict[str, Any]:
         """One text costs a seal less than its fields."""
         return {"who": list(who), "fields": json.dumps(self.course, default=vars),
-                "loaders": [each.state_dict() for each in self[len(self.lasting):]]}
+                "loaders": [changes.saved_form(each) for each in self[len(self.lasting):]]}
 
     def load_state_dict(self, state: Mapping[str, Any], who: Sequence[object]) -> None:
-        """After the lasting loaders. Those of the epoch exist only at the second restore."""
+        """After the loaders."""
         fields = json.loads(state.get("fields", "{}"))
         fields.update(tracks=[Track(**each) for each in fields.get("tracks", ())],
                       ahead=ReadAhead(**fields.get("ahead", {})))
         self.course, self.expected = Course(**fields), len(state.get("loaders", ()))
         if list(state.get("who", ()))[:2] != list(who)[:2]:
             self.course.held, self.course.lost = [], 0
-        for loader, saved in zip(self[len(self.lasting):], state.get("loaders", ())):
-            loader.load_state_dict(saved)
         self.course.off_plan |= any(each.rebatched and each.step_batches for each in self)
 
     def restore(self, *, open_batches: Mapping[str, int], counted: bool) -> None:

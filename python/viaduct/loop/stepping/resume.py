@@ -14,11 +14,16 @@ from ..position import Position
 from ..progress import Progress
 from ..settings import Settings
 from ..state.capture import State
+from ..state.changes import Changes
+from ..state.edits import OtherScriptError
 from ..state.reader import Source
 from ..sync.communicator import Communicator
 from ..sync.grad_hooks import draws, flat
 from ..sync.group import Group
 from ..sync.notes import Members
+from ..sync.outer import OuterState
+from .change_notices import notices_of
+from .reunion import reunite
 from .snapshots import Snapshots
 
 WRONG_REQUEST = -2      # of viaduct.h; the run exits with code 2
@@ -57,6 +62,9 @@ class Resume(Start):
         self._state, self._named, self._snapshots = state, named, snapshots
         self._position, self._progress = position, progress
         self._link, self._group, self._comm, self._notices = link, group, comm, notices
+        # All sites begin together. One that restarts or comes in must go on as the others do.
+        self._may_differ = label["generation"] != link.generation
+        self._changes: Changes | None = None
 
     def loop_begins(self, count: int | None, at: int) -> None:
         if goal := self._position.goal:
@@ -73,7 +81,7 @@ class Resume(Start):
             yield
         except GeneratorExit:       # also at the exit of Python, when DataError is None already
             raise
-        except DataError as why:
+        except (DataError, OtherScriptError) as why:
             if self._members and self._progress.step == self._label["step"]:
                 text = why if not self._settings.restricts or may_leave_site(why) else WITHHELD
                 self._link.fail(f"site {self._settings.site}: {text}", WRONG_REQUEST)
@@ -84,20 +92,51 @@ class Resume(Start):
         settings, label = self._settings, self._label
         reseed = zlib.crc32(f"{settings.seed} {label['step']} {self._group.reader}".encode())
         source = self._open(label)
-        saved, pending = self._state.restore(source, reseed, early=not arrived)
-        if source.is_checkpoint:
-            source.close()      # an encrypted one holds processes and memory
+        if self._may_differ and not self._changes:
+            self._changes = self._state.changes_since(source)
         with self.refusing_other_data():
+            saved, pending = self._state.restore(source, reseed, not arrived, self._changes)
+            if source.is_checkpoint:
+                source.close()      # an encrypted one holds processes and memory
+            loaders = self._snapshots.load_loaders(saved, self._may_differ)
             self._snapshots.load(saved, pending, borrows=settings.site in self._borrowers)
         if self._members:
             self._progress.note_saved(label["step"])
             self._comm.note_saved()
             self._group.set_members(label["members"])       # as the restored loaders know them
             self._comm.note_meeting(self._members, self._borrowers)
+        news = loaders.follow() if loaders else []
         if arrived and not source.mine:
             self._tell_copies()
         if arrived:
+            self._tell_changes(news, source.is_checkpoint)
             self._position.reach_goal()
+            self._follow_mode(saved["outer"])
+
+    def _tell_changes(self, of_data: list[str], is_checkpoint: bool) -> None:
+        changes, self._changes = self._changes, None
+        for text in of_data:
+            self._notices.tell("data_changed", text)
+        # After a rollback to seals, only what a script draws or measures can differ.
+        if changes and not (is_checkpoint or changes.is_edited):
+            changes.kept = []
+        for kind, text in notices_of(changes, self._settings.restricts) if changes else ():
+            self._notices.tell(kind, text)
+
+    def _follow_mode(self, outer: OuterState | None) -> None:
+        """Collective. outer: of the saved run."""
+        settings = self._settings
+        if outer and outer.get("residual") and not settings.density:
+            self._notices.tell("sync_changed", "the run no longer uses top-k, and loses the part "
+                               "of its changes that top-k has held back")
+        if settings.local and not outer:
+            self._notices.tell("sync_changed", "the run continues with local steps. Their outer "
+                               "momentum begins at zero")
+        elif outer and not settings.local:
+            reunite(self._state, self._named, outer, settings.site in self._borrowers,
+                    group=self._group, comm=self._comm)
+            self._notices.tell("sync_changed", "the run continues with synchronous steps, from the "
+                               "mean of the sites' weights and of their optimizers' moments")
 
     def _tell_copies(self) -> None:
         names = [key for key, value in self._named.items() if any(map(draws, flat([value])))]

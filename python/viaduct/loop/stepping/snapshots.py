@@ -4,6 +4,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, TypedDict
 
+from ..data import changes
 from ..notices import Notices
 from ..progress import Progress
 from ..state.capture import State
@@ -79,20 +80,29 @@ class Snapshots:
             counters["pace"] = comm.pace
         return {"who": [site, rank, size], "progress": counters,
                 "tally": self._metrics.state_dict(), "batches": dict(loaders.open_batches),
-                "loaders": [loader.state_dict() for loader in loaders.lasting],
+                "loaders": [changes.saved_form(loader) for loader in loaders.lasting],
                 "course": loaders.state_dict(self._who),
                 "gradients": self._weights.hooks.kept(),
                 "outer": outer.state_dict() if outer else None}
 
+    def load_loaders(self, saved: LoopState, may_differ: bool) -> changes.Continuation | None:
+        """Before load(). Those that an epoch makes exist only at the second restore."""
+        loaders, lasting = self._loaders, len(self._loaders.lasting)
+        states = [*saved["loaders"],
+                  *saved.get("course", {}).get("loaders", ())[:len(loaders) - lasting]]
+        if may_differ:
+            return changes.Continuation(loaders, states)
+        if len(saved["loaders"]) != lasting:
+            raise RuntimeError(f"the script had {len(saved['loaders'])} loaders at step "
+                               f"{saved['progress']['step']}, and has {lasting} now. Call "
+                               "run.loader(...) once for each data set, before the loop.")
+        for loader, state in zip(loaders, states):
+            changes.load(loader, state)
+        return None
+
     def load(self, saved: LoopState, pending: Collection[str], borrows: bool) -> None:
         """pending: gradients that the seal had. borrows: its open steps are of other readers."""
         counters, loaders, outer = saved["progress"], self._loaders, self._weights.outer
-        if len(saved["loaders"]) != len(loaders.lasting):
-            raise RuntimeError(f"the script had {len(saved['loaders'])} loaders at step "
-                               f"{counters['step']}, and has {len(loaders.lasting)} now. Call "
-                               "run.loader(...) once for each data set, before the loop.")
-        for loader, state in zip(loaders, saved["loaders"]):
-            loader.load_state_dict(state)
         loaders.restore(open_batches=saved["batches"], counted=counters["counted"])
         loaders.load_state_dict(saved.get("course", {}), self._who)
         self._progress.restore(step=counters["step"], epoch=counters["epoch"],
