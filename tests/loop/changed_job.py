@@ -46,6 +46,7 @@ for step in run.steps(given["steps"]):
     "read": read, "rate": optimizer.param_groups[0]["lr"],
     "thawed": not torch.equal(first, model[0].weight),
     "averaged": int(state["ema"].n_averaged) if given["ema"] else 0,
+    "average": state["ema"].module[2].bias.item() if given["ema"] else None,
     "moments": [optimizer.state[p]["exp_avg_sq"].tolist()
                 for p in optimizer.param_groups[0]["params"]]}))
 run.leave()

@@ -53,10 +53,10 @@ def test_changes_count_and_a_kill_after_them_changes_no_bit(workspace):
 def test_local_steps_become_synchronous_inside_a_round(workspace):
     spec = own_runs.write_spec(workspace, SCRIPT, ranks=(2, 1))
     own_runs.failed(spec, LOCAL, arguments(steps=8, ema=1, fail=6))
-    report = own_runs.completed(spec, "--resume", arguments(steps=8, die=5))
+    report = own_runs.completed(spec, "--resume", arguments(steps=8, ema=1, die=5))
     a, b = results(workspace)
-    assert a["moments"] == b["moments"]
-    assert {"sync_changed", "state_dropped"} <= kinds(report)
+    assert (a["moments"], a["average"]) == (b["moments"], b["average"])
+    assert "sync_changed" in kinds(report)
     assert not {"weights_drifted", "data_changed", "new_value_counts"} & kinds(report)
     assert report["ledger"] == {"passes": 1, "missing": 0, "duplicated": 0}
 

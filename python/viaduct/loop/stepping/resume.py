@@ -18,6 +18,7 @@ from ..state.changes import Changes
 from ..state.edits import OtherScriptError
 from ..state.reader import Source
 from ..sync.communicator import Communicator
+from ..sync.followers import Followers
 from ..sync.grad_hooks import draws, flat
 from ..sync.group import Group
 from ..sync.notes import Members
@@ -56,11 +57,11 @@ class Resume(Start):
                  borrowers: Collection[str], *, open_state: Callable[[Label], Source], link: Link,
                  state: State, named: Mapping[str, object], snapshots: Snapshots,
                  position: Position, progress: Progress, group: Group, comm: Communicator,
-                 notices: Notices) -> None:
+                 notices: Notices, followers: Followers) -> None:
         self._settings, self._label, self._open = settings, label, open_state
         self._members, self._borrowers, self.repeats = members, borrowers, not members
         self._state, self._named, self._snapshots = state, named, snapshots
-        self._position, self._progress = position, progress
+        self._position, self._progress, self._followers = position, progress, followers
         self._link, self._group, self._comm, self._notices = link, group, comm, notices
         # All sites begin together. One that restarts or comes in must go on as the others do.
         self._may_differ = label["generation"] != link.generation
@@ -134,7 +135,7 @@ class Resume(Start):
                                "momentum begins at zero")
         elif outer and not settings.local:
             reunite(self._state, self._named, outer, settings.site in self._borrowers,
-                    group=self._group, comm=self._comm)
+                    group=self._group, comm=self._comm, followers=self._followers)
             self._notices.tell("sync_changed", "the run continues with synchronous steps, from the "
                                "mean of the sites' weights and of their optimizers' moments")
 
