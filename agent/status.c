@@ -50,7 +50,9 @@ void status_heard(struct agent *a, struct bytes json)
 {
     struct run_status *s = &a->status;
     free(s->newest.json);
-    s->newest = (struct heard){time(NULL), true, json.size ? strndup(json.data, json.size) : NULL};
+    s->newest = (struct heard){.at_s = time(NULL),
+                               .connected = true,
+                               .json = json.size ? strndup(json.data, json.size) : NULL};
     s->is_asking = false;
     s->has_news = s->newest.json != NULL;
     store(a);
@@ -68,4 +70,5 @@ void status_end(struct agent *a)
 {
     free(a->status.newest.json);
     free(a->status.writing.json);
+    a->status = (struct run_status){0};
 }

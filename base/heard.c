@@ -5,6 +5,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 #include "base/base.h"
@@ -25,9 +26,21 @@ void heard_write(const char *dir, const struct heard *h)
         unlink(path);
 }
 
+bool heard_parse(const char *text, struct heard *out)
+{
+    char *end = NULL;
+    int64_t at_s = strtoll(text, &end, 10);
+    bool connected = strtol(end, &end, 10) == 1;
+    *out = (struct heard){0};
+    if (at_s > 0 && *end == '\n')
+        *out = (struct heard){.at_s = at_s, .connected = connected, .json = strdup(end + 1)};
+    return out->json != NULL;
+}
+
 bool heard_read(const char *dir, struct heard *out)
 {
-    char path[PATH_MAX + 32], *end = NULL;
+    char path[PATH_MAX + 32];
+    struct stat st = {0};
     void *text = NULL;
     size_t size = 0;
     *out = (struct heard){0};
@@ -36,13 +49,19 @@ bool heard_read(const char *dir, struct heard *out)
     if (fd < 0)
         return false;
     int rc = fs_read_stream(fd, path, HEARD_BYTES_MAX, &text, &size, &(struct err)ERR_INIT);
+    (void)fstat(fd, &st);
     close(fd);
     if (rc < 0)
         return false;
-    int64_t at_s = strtoll(text, &end, 10);
-    bool connected = strtol(end, &end, 10) == 1;
-    if (at_s > 0 && *end == '\n')
-        *out = (struct heard){at_s, connected, strdup(end + 1)};
+    if (heard_parse(text, out))
+        out->file_s = st.st_mtime;
     free(text);
     return out->json != NULL;
+}
+
+void heard_remove(const char *dir)
+{
+    char path[PATH_MAX + 32];
+    snprintf(path, sizeof path, HEARD_FILE, dir);
+    unlink(path);
 }

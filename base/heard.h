@@ -10,9 +10,12 @@ struct heard {
     int64_t at_s;   /* since 1970 */
     bool connected; /* the link that brought it is still open */
     char *json;     /* malloc */
+    int64_t file_s; /* from heard_read: when it was stored, by the clock of the file system */
 };
 void heard_write(const char *dir, const struct heard *h);
 /* False: there is none, and *out is zero. */
 bool heard_read(const char *dir, struct heard *out);
+bool heard_parse(const char *text, struct heard *out);
+void heard_remove(const char *dir);
 
 #endif

@@ -145,11 +145,15 @@ int cli_status_of_joined(const char *first, bool json, struct err *err)
     const char *dir = joined_follow(first, second);
     if (!json && joined_site(first, site))
         printf("%s is a joined site%s\n", site, dir == second ? ", now of the recovery run" : "");
-    if (strcmp(joined_state(dir), "running") == 0 && joined_status(dir, &status))
-        cli_print_status(status, json);
+    int rc = 0;
+    if (strcmp(joined_state(dir), "running") != 0 || !joined_status(dir, &status))
+        rc = joined_print_state(first, json, stdout, err);
+    else if (json)
+        rc = live_heard_json(dir, status, stdout, err);
     else
-        TRY(joined_print_state(first, json, stdout, err));
+        cli_print_status(status, false);
     free(status);
+    TRY(rc);
     if (!json)
         stores_print(dir, stdout);
     tell_suspended(dir, json ? stderr : stdout);

@@ -243,6 +243,12 @@ static bool was_told_to_end(const struct joining *j)
     return agent_is(j, "drained") || agent_is(j, "ending");
 }
 
+static void forget_contact(const struct joining *j)
+{
+    if (!j->q->node)
+        joined_forget_contact(j->dir, was_told_to_end(j));
+}
+
 static bool shows_status(const struct joining *j)
 {
     return !j->q->node && j->agent && !j->quits && j->told == TOLD_WORK && !is_leaving(j) &&
@@ -287,6 +293,7 @@ static int supervise(struct joining *j, struct err *err)
     prctl(PR_SET_CHILD_SUBREAPER, 1);
     if (pipe2(j->parent_pipe, O_CLOEXEC) < 0)
         return err_errno(err, errno, "cannot create a pipe");
+    forget_contact(j);
     joined_forget_notes(j->dir, j->agent_name);
     TRY(follow_nodes(j, err));
     while (j->agent || !is_leaving(j)) {
@@ -296,6 +303,7 @@ static int supervise(struct joining *j, struct err *err)
         if (!ended) {
             join_line_pause(&line, j->dir, shows_status(j));
         } else {
+            forget_contact(j);
             if (!agent_ended(j, process_exit_code(end)))
                 return 0;
             nanosleep(&(struct timespec){AGAIN_MS / 1000, 0}, NULL);

@@ -75,12 +75,14 @@ static int start_step(struct steps *s, unsigned node, struct err *err)
         argv[n] = step.argv[n];
     snprintf(number, sizeof number, "%u", node);
     snprintf(hours, sizeof hours, "%llu", (unsigned long long)(q->patience_ms / 3600000));
-    const char *const words[JOIN_WORDS] = {
-        "join",  j->address, "--site", j->site,
-
-        "--dir", j->dir,     "--node", number,  q->patience_ms ? "--patience" : NULL, hours};
-    for (unsigned i = 0; i < JOIN_WORDS && words[i]; i++)
+    const char *const words[] = {"join",  j->address, "--site", j->site,
+                                 "--dir", j->dir,     "--node", number};
+    for (unsigned i = 0; i < ARRAY_LEN(words); i++)
         argv[n++] = words[i];
+    if (q->patience_ms) {
+        argv[n++] = "--patience";
+        argv[n++] = hours;
+    }
     if (*q->token) {
         argv[n++] = "--token";
         argv[n++] = q->token;

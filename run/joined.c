@@ -5,6 +5,7 @@
 #include <fnmatch.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -85,16 +86,36 @@ bool joined_lives(const char *dir)
            (unanswered_elsewhere(dir, &owner) && lease_owner_lives(dir, &me, BEAT_MS));
 }
 
-static int64_t silence_s(const struct heard *h)
+void joined_forget_contact(const char *dir, bool was_told_to_end)
 {
-    int64_t age_s = time(NULL) - h->at_s;
+    struct heard h;
+    if (heard_read(dir, &h) && (h.connected || was_told_to_end))
+        heard_remove(dir);
+    free(h.json);
+}
+
+/* Hosts disagree about the time. On another host, the last beat of `viaduct join` is the clock. */
+static int64_t age_of(const char *dir, const struct heard *h)
+{
+    char path[PATH_BYTES];
+    struct holder owner;
+    struct stat beat;
+    snprintf(path, sizeof path, "%s/state/owner", dir);
+    if (unanswered_elsewhere(dir, &owner) && stat(path, &beat) == 0)
+        return beat.st_mtime - h->file_s;
+    return time(NULL) - h->at_s;
+}
+
+static int64_t silence_s(const char *dir, const struct heard *h)
+{
+    int64_t age_s = age_of(dir, h);
     return h->connected && age_s <= SILENT_S ? -1 : MAX(age_s, 0);
 }
 
 bool joined_status(const char *dir, char **json)
 {
     struct heard h;
-    bool is_new = heard_read(dir, &h) && silence_s(&h) < 0;
+    bool is_new = heard_read(dir, &h) && silence_s(dir, &h) < 0;
     if (is_new)
         *json = h.json;
     else
@@ -105,7 +126,7 @@ bool joined_status(const char *dir, char **json)
 int64_t joined_silence_s(const char *dir)
 {
     struct heard h;
-    int64_t seconds = heard_read(dir, &h) ? silence_s(&h) : -1;
+    int64_t seconds = heard_read(dir, &h) ? silence_s(dir, &h) : -1;
     free(h.json);
     return seconds;
 }
@@ -154,7 +175,7 @@ const char *joined_state(const char *dir)
     if (!heard_read(dir, &h))
         return "starting";
     free(h.json);
-    return silence_s(&h) < 0 ? "running" : "unreachable";
+    return silence_s(dir, &h) < 0 ? "running" : "unreachable";
 }
 
 /* The stored command may have paths that count from another folder. Only a launcher needs it. */
@@ -173,6 +194,8 @@ int joined_print_state(const char *first, bool json, FILE *out, struct err *err)
     bool is_over = strcmp(state, end->status) == 0;
     bool may_rejoin = is_over && end->way_back && !rundirs_lives(dir);
     rejoin_command(first, command);
+    if (json && strcmp(state, "starting") == 0) /* as a coordinator says it */
+        return live_heard_json(dir, "{\"phase\":\"starting\"}", out, err);
     if (json)
         return live_summary_json(dir, state, may_rejoin ? command : NULL, out, err);
     fprintf(out, "%s: ", state);
@@ -184,7 +207,9 @@ int joined_print_state(const char *first, bool json, FILE *out, struct err *err)
             is_over ? end->text : "this site waits for the coordinator, or for its other nodes");
     if (may_rejoin)
         fprintf(out, "%s: %s\n", end->way_back, command);
-    if (is_over && !end->note && joined_silence_s(dir) >= 0)
+    struct heard h = {0}; /* a site that was killed has not lost the coordinator */
+    if (is_over && !end->note && heard_read(dir, &h) && !h.connected)
         print_ways_on(dir, out);
+    free(h.json);
     return 0;
 }

@@ -8,6 +8,8 @@
 /* An agent writes such a file when it is accepted, drained, or told to end for another cause. */
 bool joined_has_note(const char *dir, const char *agent, const char *note);
 void joined_forget_notes(const char *dir, const char *agent);
+/* While no agent runs. Keeps the stored status only if it tells of a lost coordinator. */
+void joined_forget_contact(const char *dir, bool was_told_to_end);
 /* For how long the coordinator has not answered; -1: it does, or the site has never heard it. */
 int64_t joined_silence_s(const char *dir);
 /* Says so, and what a person can do. */

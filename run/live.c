@@ -238,8 +238,7 @@ void live_from_files(const char *run_dir, FILE *out)
 }
 
 /* The report may still say "running" of a run that nobody ended. */
-int live_summary_json(const char *run_dir, const char *status, const char *resume, FILE *out,
-                      struct err *err)
+static json_t *summary_of(const char *run_dir, const char *status, const char *resume)
 {
     static const char *const taken[][2] = {{"step", "steps"},
                                            {"steps", "planned_steps"},
@@ -263,6 +262,13 @@ int live_summary_json(const char *run_dir, const char *status, const char *resum
         json_object_set_new(o, taken[i][0], v ? json_incref(v) : json_null());
     }
     json_object_set_new(o, "resume", resume ? json_string(resume) : json_null());
+    json_decref(r);
+    return o;
+}
+
+/* Frees it. */
+static int print_summary(json_t *o, FILE *out, struct err *err)
+{
     char *text = json_dumps(o, JSON_REAL_PRECISION(17));
     if (text)
         json_print_short(out, text);
@@ -270,8 +276,21 @@ int live_summary_json(const char *run_dir, const char *status, const char *resum
     bool ok = text && fflush(out) == 0;
     free(text);
     json_decref(o);
-    json_decref(r);
     return ok ? 0 : err_set(err, ERR_IO, "the status could not be written to stdout");
+}
+
+int live_summary_json(const char *run_dir, const char *status, const char *resume, FILE *out,
+                      struct err *err)
+{
+    return print_summary(summary_of(run_dir, status, resume), out, err);
+}
+
+int live_heard_json(const char *dir, const char *heard, FILE *out, struct err *err)
+{
+    json_t *o = summary_of(dir, "running", NULL), *more = json_loads(heard, 0, NULL);
+    json_object_update(o, more);
+    json_decref(more);
+    return print_summary(o, out, err);
 }
 
 static void print_number(FILE *out, const char *label, double v, const char *format)

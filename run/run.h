@@ -227,6 +227,8 @@ void live_print_checkpoint(const char *run_dir, FILE *out);
 void live_summary(const char *run_dir, FILE *out);
 int live_summary_json(const char *run_dir, const char *status, const char *resume, FILE *out,
                       struct err *err);
+/* The same of a joined site that runs, with the fields of the JSON object `heard` on top. */
+int live_heard_json(const char *dir, const char *heard, FILE *out, struct err *err);
 
 /* The folder of a joined site or of a login, not a run directory. */
 bool rundirs_has_joined(const char *dir);

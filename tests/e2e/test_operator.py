@@ -63,7 +63,9 @@ class Desk:
         return said
 
     def state(self, site: str) -> str:
-        status = json.loads(self.call(f"status '{site}' --json"))["status"]
+        fields = json.loads(self.call(f"status '{site}' --json"))
+        assert {"phase", "step", "error", "samples", "resume"} <= set(fields)    # in every state
+        status = fields["status"]
         assert json.loads(self.call(f"top '{site}' --json --once"))["status"] == status
         return str(status)
 
@@ -93,7 +95,7 @@ def test_a_joined_site_tells_each_state_and_its_commands_work(desk: Desk) -> Non
         desk.start(name, f"join --token 'the hub/state/tokens/{site}.token' --dir 'site {name}'",
                    "  step 0")
     assert desk.state("site a") == "running" and "cloud" in desk.call("top 'site a' --once")
-    assert "use this command in the run directory" in desk.call("report 'site a'", 5)
+    assert "use this command in the run directory" in desk.call("report 'site a'", 4)
     assert "is a hub" in desk.call("ckpt verify 'the hub'", 4)
     assert "--dir OLD_DIR" in desk.call("token 'the hub' --site cloud")
 
@@ -129,6 +131,9 @@ def test_a_joined_site_tells_each_state_and_its_commands_work(desk: Desk) -> Non
     desk.start("a", "join --token deleted.token --dir 'site a'", "  step 0")
     desk.call(stop)
     assert desk.end("a") == 0 and "the run was stopped" in desk.call("status 'site a'")
+    desk.end("new")
+    desk.start("a", "join --dir 'site a'", "no coordinator answers")    # before the resume
+    assert desk.state("site a") == "running" and "takeover" not in desk.call("status 'site a'")
 
 
 def test_tokens_work_as_they_arrive_and_a_revocation_names_what_stays(

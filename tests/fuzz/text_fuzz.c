@@ -1,8 +1,9 @@
-/* Text files as people save them, and tokens. */
+/* Text files as people save them, tokens, and the status that a joined site stores. */
 #include <stdlib.h>
 #include <string.h>
 
 #include "base/base.h"
+#include "base/heard.h"
 #include "base/security/token_text.h"
 #include "base/text_file.h"
 
@@ -17,6 +18,10 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     memcpy(stpcpy(text, start), data, size);
     text_file_decode(&text, &n);
     free(token_text_restore(text));
+    struct heard heard;
+    if (heard_parse(text, &heard))
+        CHECK(heard.at_s > 0 && strlen(heard.json) < n);
+    free(heard.json);
     text_file_trim(text, &n);
     CHECK(((char *)text)[n] == '\0' && !text_file_trim(text, &n));
     free(text);

@@ -326,6 +326,42 @@ static void bytes_that_nobody_has_told_are_unknown(void **state)
     assert_true(isnan(shell_wan_sent(r->s, GUEST)));
 }
 
+static void a_site_stores_no_last_words_of_another(void **state)
+{
+    struct room *r = *state;
+    char text[8192];
+    snprintf(r->s->last_death, sizeof r->s->last_death, "last words");
+    for (int for_agent = 0; for_agent < 2; for_agent++) {
+        shell_status(r->s, for_agent, text, sizeof text);
+        assert_int_equal(strstr(text, "last words") == NULL, for_agent);
+    }
+}
+
+/* null counts as 0. */
+static double status_number(const struct room *r, const char *key)
+{
+    char text[8192];
+    shell_status(r->s, false, text, sizeof text);
+    assert_non_null(strstr(text, key));
+    return strtod(strchr(strstr(text, key), ':') + 1, NULL);
+}
+
+static void the_rate_stays_until_a_seal_is_overdue(void **state)
+{
+    struct room *r = *state;
+    const struct record seal = {.totals.samples = 1000};
+    r->s->history.own = true;
+    shell_report_committed(r->s, &seal);
+    shell_sample(r->s);
+    usleep(1300000);
+    shell_report_committed(r->s, &seal);
+    shell_sample(r->s);
+    double first = status_number(r, "samples_per_second");
+    for (double now; (now = status_number(r, "samples_per_second")) > 0; usleep(50000))
+        assert_true(now == first && now <= 1000 / 1.29);
+    assert_true(status_number(r, "step_age_seconds") >= 2.6);
+}
+
 static bool is_closed(const struct peer *p)
 {
     return p->closed;
@@ -436,6 +472,8 @@ int main(void)
         cmocka_unit_test_setup_teardown(a_visitor_does_not_stop_the_run, set_up, tear_down),
         cmocka_unit_test_setup_teardown(what_comes_after_a_leave_is_no_fault, set_up, tear_down),
         cmocka_unit_test_setup_teardown(bytes_that_nobody_has_told_are_unknown, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(a_site_stores_no_last_words_of_another, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(the_rate_stays_until_a_seal_is_overdue, set_up, tear_down),
         cmocka_unit_test_setup_teardown(links_that_never_join_make_room, set_up, tear_down),
         cmocka_unit_test_setup_teardown(a_token_sends_nothing_but_its_question, set_up, tear_down),
         cmocka_unit_test_setup_teardown(a_token_that_bought_nothing_is_still_good, set_up,
