@@ -206,6 +206,15 @@ const struct backup_copy *holdings_awaited(const struct holdings *h)
     return awaited;
 }
 
+bool lag_is_overdue(struct lag *l, uint64_t whole_steps, bool lags, uint64_t now_ms)
+{
+    if (!lags || whole_steps != l->whole_steps)
+        *l = (struct lag){whole_steps, 0, l->since_ms ? now_ms - l->since_ms : 0};
+    if (lags && !l->since_ms)
+        l->since_ms = now_ms;
+    return lags && now_ms - l->since_ms > MAX(3 * l->before_ms, (uint64_t)LAG_LEAST_MS);
+}
+
 uint32_t backup_find_state(const struct backup_catalog *c, const struct backup_copy *like)
 {
     uint32_t i = 0;

@@ -45,6 +45,13 @@ bool holdings_may_delete(const struct holdings *h, const struct backup_copy *s);
 uint64_t landmark_step(uint64_t after, uint64_t last);
 /* With a hub: the own copy that a slower site will complete. NULL: there is none. */
 const struct backup_copy *holdings_awaited(const struct holdings *h);
+/* How long a hub has seen uploads of some sites, but no newer step with all. Zeroed at first. */
+struct lag {
+    uint64_t whole_steps, since_ms, before_ms; /* before_ms: the length of the lag before */
+};
+#define LAG_LEAST_MS 300000
+/* After each listing. Whether a site is stuck, and not only slower than the others. */
+bool lag_is_overdue(struct lag *l, uint64_t whole_steps, bool lags, uint64_t now_ms);
 
 /* ---- landmarks.c: a thread that holds on to one new checkpoint of each site ---- */
 struct landmarks;
@@ -128,6 +135,7 @@ struct sync {
     enum { SYNC_TRAINING, SYNC_ENDING, SYNC_LAST } stage;
     uint64_t due_steps; /* of the run's last checkpoint, which a stopped hub does not have */
     bool awaits_sites;
+    struct lag lag;
     struct site_counts site_counts;
     const struct job_spec *lockstep; /* its sites need copies of the same step; else NULL */
 };

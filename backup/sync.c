@@ -274,11 +274,13 @@ static int check_sites(const struct pass *p, struct err *err)
     bool is_replaced =
         found->whole && p->shelf.count &&
         found->whole->generation / LEADER_SPAN > p->shelf.copy->generation / LEADER_SPAN;
-    s->awaits_sites = !is_replaced && (found->partial_count ||
-                                       (found->whole ? found->whole->steps : 0) < s->due_steps);
-    /* While the run trains, the sites may still be uploading one step. */
+    const uint64_t whole_steps = found->whole ? found->whole->steps : 0;
+    s->awaits_sites = !is_replaced && (found->partial_count || whole_steps < s->due_steps);
+    /* While the run trains, the sites may still be uploading one step, and a slow one several. */
+    bool is_overdue =
+        lag_is_overdue(&s->lag, whole_steps, found->partial_count > 0, clock_now_ms());
     if (!s->awaits_sites || s->stage == SYNC_ENDING ||
-        (s->stage == SYNC_TRAINING && found->partial_count <= 1))
+        (s->stage == SYNC_TRAINING && (found->partial_count <= 1 || !is_overdue)))
         return 0;
     if (!found->partial_count)
         return err_set(err, ERR_TEMPORARY,

@@ -154,6 +154,8 @@ struct steps {     /* zeroed: none yet */
     unsigned first, count;
     struct metric newest, written; /* step 0: none */
     struct metric_sums sums;       /* of the written lines */
+    bool is_unbroken;              /* no meeting since the newest line, so nothing is told twice */
+    uint64_t skipped_samples;      /* told since the newest line, without a step */
 };
 /* By how many steps the record moves. Forwards: a line is due, and of more than STEPS_DUE the
  * oldest is dropped. Backwards: the file must be cut. */
@@ -476,7 +478,7 @@ uint64_t shell_saved_step(const struct shell *s);
 void shell_recall_summary(struct shell *s);
 void shell_hear_summary(struct shell *s, struct process_id who, const struct msg_saved *m);
 void shell_fill_own(const struct shell *s, struct report *r);
-void shell_tell_partial_loss(struct shell *s);
+void shell_tell_partial_loss(struct shell *s, bool has_final_loss);
 
 /* shell_report.c */
 /* "worker onprem/0" */

@@ -67,26 +67,28 @@ void shell_fill_own(const struct shell *s, struct report *r)
             r->site[i].ranks = core_view(s->core)->gang[i].ranks;
 }
 
-static uint64_t loss_from(const struct shell *s)
+static bool has_whole_loss(const struct shell *s)
 {
     struct metric oldest;
     if (!s->history.own)
-        return history_steps(&s->history, s->history.loss_from);
-    bool in_first_epoch =
-        metrics_oldest(s->run.path, &oldest) && oldest.epoch == shell_metrics_steps(s)->sums.epoch;
-    return in_first_epoch && !has_saved_loss(s) ? shell_measured_from(s) : 0;
+        return !s->history.loss_from;
+    return has_saved_loss(s) || !metrics_oldest(s->run.path, &oldest) ||
+           oldest.epoch != shell_metrics_steps(s)->sums.epoch;
 }
 
 /* A checkpoint has no losses, so a run that resumes from one alone lacks those before it. */
-void shell_tell_partial_loss(struct shell *s)
+void shell_tell_partial_loss(struct shell *s, bool has_final_loss)
 {
     char text[200];
-    const uint64_t after = loss_from(s);
+    const struct history *h = &s->history;
+    const uint64_t after = h->own ? shell_measured_from(s) : history_steps(h, h->loss_from);
     const struct notice notice = {"partial_loss", NULL, text, after};
     snprintf(text, sizeof text,
              "the train loss is the mean of the steps after step %llu only, because this run "
              "directory has no earlier losses",
              (unsigned long long)after);
-    if (after && notices_add(s->restarts, &notice))
+    if (has_whole_loss(s))
+        notices_drop(s->restarts, notice.kind);
+    else if (after && has_final_loss && notices_add(s->restarts, &notice))
         report_notice(s->events, "coordinator", &notice);
 }

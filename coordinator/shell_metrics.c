@@ -157,7 +157,7 @@ static void flush_tensorboard(struct shell *s)
 }
 
 /* ---- own loop ---- */
-/* At the end: values that came after the last line, such as those of a last evaluation. */
+/* At the end: what came after the last line, such as a last evaluation or a skipped batch. */
 static void amend_own(struct shell *s)
 {
     struct shell_metrics *to = s->metrics;
@@ -166,7 +166,8 @@ static void amend_own(struct shell *s)
     struct metric_values late, values = to->newest_values;
     struct err err = ERR_INIT;
     values_close_all(&to->values, to->last ? m.step : m.step - 1, &late);
-    if (late.count == 0)
+    m.samples += to->last ? st->skipped_samples : 0;
+    if (late.count == 0 && m.samples == st->written.samples)
         return;
     st->step = m.step - 1;
     st->known = true;

@@ -475,6 +475,7 @@ static void fill(struct shell *s, const char *status)
     r->wall_seconds = s->seconds_before + (double)(loop_now_ms(s->loop) - s->started_ms) / 1e3;
     r->samples_per_second =
         span >= REPORT_RATE_MS ? (double)s->report->samples_here * 1e3 / (double)span : NAN;
+    r->rate_seconds = (double)span / 1e3;
     r->train_loss = history_last_pass_loss(&s->history);
     /* Processes that live on count from their own start; those of an earlier start are gone with
      * their numbers. */
@@ -564,8 +565,8 @@ void shell_report(struct shell *s, const char *status)
     if (topology_is_due(s, running))
         write_topology(s);
     fill(s, status);
-    if (s->core && !running && isfinite(s->report->values.train_loss))
-        shell_tell_partial_loss(s);
+    if (s->core && isfinite(s->report->values.train_loss))
+        shell_tell_partial_loss(s, !running);
     if (s->core && !running && !s->history.own)
         fill_ledger(s);
     if (report_write(s->run.path, &s->report->values, s->restarts, &err) < 0)

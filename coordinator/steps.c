@@ -37,6 +37,12 @@ int64_t steps_record(struct steps *st, const struct record *r, double seconds, u
     uint64_t step = r->totals.own.step;
     int64_t moved = (int64_t)(step - st->step);
     bool firm = own_record_is_firm(r);
+    bool meets = r->totals.own.flags & OWN_MEETS;
+    st->is_unbroken &= !meets && moved >= 0;
+    if (!st->is_unbroken)
+        st->skipped_samples = 0;
+    else if (moved == 0)
+        st->skipped_samples += r->totals.samples;
     if (moved <= 0 && !firm)
         return 0;
     steps_move_to(st, step);
@@ -48,6 +54,9 @@ int64_t steps_record(struct steps *st, const struct record *r, double seconds, u
     if (st->count == STEPS_DUE)
         steps_next(st);
     st->newest = metric_of(&r->totals, seconds);
+    st->newest.samples += st->skipped_samples;
+    st->skipped_samples = 0;
+    st->is_unbroken = !meets;
     *due_at(st, st->count++) = (struct due_line){st->newest, now_ms};
     return moved;
 }
@@ -73,6 +82,7 @@ int steps_cut(struct steps *st, const char *run_dir, struct metric_values *newes
 {
     TRY(metrics_cut(run_dir, st->known ? st->step : UINT64_MAX, &st->written, newest, err));
     st->sums = metrics_sums(run_dir);
+    st->skipped_samples = 0; /* the last line may have them already */
     while (st->count > 0 && steps_due(st)->metric.step <= st->written.step)
         steps_next(st);
     st->step = MAX(st->step, st->written.step);

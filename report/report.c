@@ -51,6 +51,7 @@ struct restarts {
     uint64_t died_ms; /* of the newest entry, if one was added */
     uint64_t planned_before, rounds_before, measured_from;
     double wall_before;
+    struct speed speed_before;
     bool wan_known;
     uint64_t wan_before;
     unsigned open_count;
@@ -83,6 +84,7 @@ struct restarts *restarts_open(const char *run_dir, bool keep_old)
     b->planned_before = count_at(old, "planned_steps");
     b->rounds_before = count_at(json_object_get(old, "wan"), "rounds");
     b->measured_from = count_at(old, "measured_from_step");
+    b->speed_before = speed_of(old);
     b->wall_before = json_number_value(json_object_get(old, "wall_seconds"));
     const json_t *wan = json_object_get(json_object_get(old, "wan"), "bytes_sent");
     b->wan_known = json_is_integer(wan) && json_integer_value(wan) >= 0;
@@ -266,6 +268,15 @@ bool notices_add(struct restarts *b, const struct notice *n)
     return true;
 }
 
+void notices_drop(struct restarts *b, const char *kind)
+{
+    for (size_t i = json_array_size(b->notices); i-- > 0;) {
+        const char *its = json_string_value(json_object_get(json_array_get(b->notices, i), "kind"));
+        if (its && strcmp(its, kind) == 0)
+            json_array_remove(b->notices, i);
+    }
+}
+
 void report_notice(FILE *f, const char *who, const struct notice *n)
 {
     char stamp[32];
@@ -407,6 +418,7 @@ static json_t *whole(const struct report *r, const struct restarts *b, json_t *r
                   planned, "epochs", number_or_null(r->epochs), "samples", (json_int_t)r->samples,
                   "wall_seconds", number_or_null(r->wall_seconds), "samples_per_second",
                   number_or_null(r->samples_per_second));
+    speed_put(all, r, b->speed_before);
     if (r->error)
         set_error(all, r->error, r->error_code);
     if (r->measured_from_step)

@@ -26,6 +26,7 @@ struct report { /* plain values; whoever fills them owns what they point to */
     /* samples after the newest start's first commit, over the time from that commit to the last
      * one; NAN when that is shorter than REPORT_RATE_MS: a rate over less says nothing */
     double samples_per_second;
+    double rate_seconds; /* that time; the file gets the mean with the earlier starts */
     unsigned site_count, lanes;
     struct {
         const char *name;
@@ -70,7 +71,7 @@ struct summary {
     bool have, have_ledger;
     uint64_t steps, samples, batch; /* 0: not known */
     double epochs;                  /* NAN: not known */
-    bool have_loss;                 /* at the end of a run with local steps */
+    bool have_loss;                 /* at the end of a run whose lines do not give it */
     double train_loss;
     uint64_t passes, missing, duplicated;
     char sources_json[8192]; /* an array with the counts of data.sources, or empty */
@@ -116,6 +117,7 @@ struct notice {
 /* False: the book has one of that kind, step and text. A full book keeps its first half and the
  * newest ones. */
 bool notices_add(struct restarts *b, const struct notice *n);
+void notices_drop(struct restarts *b, const char *kind);              /* they no longer hold */
 void report_notice(FILE *f, const char *who, const struct notice *n); /* a line of events.jsonl */
 /* Where the events of that directory end now. */
 long notices_end(const char *run_dir);

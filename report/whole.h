@@ -16,4 +16,11 @@ int report_amend(const char *run_dir, json_t *all, struct err *err);
 /* split.c: r->split together with step_seconds of earlier starts, which may be NULL. */
 struct time_split time_split_with(const struct report *r, const json_t *before);
 
+/* speed.c */
+struct speed {
+    double samples, seconds;
+};
+struct speed speed_of(const json_t *report); /* which may be NULL */
+void speed_put(json_t *all, const struct report *r, struct speed before);
+
 #endif

@@ -14,7 +14,7 @@ SCRIPT = own_runs.HERE / "records_job.py"
 WHOLE = {"passes": 3, "missing": 0, "duplicated": 0}
 
 
-def check_lines(run, gates, after=0):
+def check_lines(run, gates, after=0, last_steps=(9, 10, 11)):
     """Each line has the mean loss of its steps, as the script computed them last."""
     logged = dict(map(str.split, (gates / "losses-a").read_text().splitlines()))
     lines = harness.json_lines(run / "metrics.jsonl")
@@ -23,7 +23,7 @@ def check_lines(run, gates, after=0):
         assert line["loss"] == pytest.approx(statistics.mean(losses)), line
         after = line["step"]
     assert after == 11
-    last_epoch = [float(logged[step]) for step in ("9", "10", "11", "11")]    # one is skipped
+    last_epoch = [float(logged[str(step)]) for step in last_steps]
     assert harness.report(run)["final"]["train_loss"] == pytest.approx(statistics.mean(last_epoch))
     return lines
 
@@ -61,6 +61,16 @@ def test_a_takeover_that_goes_back_and_is_stopped(workspace, monkeypatch):
     assert (report["measured_from_step"], report["wan"]["rounds"]) == (5, None)
     assert report["state_sha256"] == hashlib.sha256(struct.pack("<f", 3)).hexdigest()
     assert len(check_lines(job.dir, job.gates, after=5)) == 6
+    assert "partial_loss" not in [each["kind"] for each in report["notices"]]
+
+
+def test_a_line_that_spans_two_epochs_and_a_skipped_last_batch(workspace, monkeypatch):
+    monkeypatch.setenv("VIADUCT_SPARE", "off")
+    spec = own_runs.write_spec(workspace, SCRIPT, workspace,
+                               checkpoint={"every": "11 steps", "ram_every": 5})
+    assert own_runs.completed(spec)["samples"] == 48
+    lines = check_lines(workspace / "run", workspace)
+    assert [(line["step"], line["samples"]) for line in lines] == [(5, 20), (10, 20), (11, 8)]
 
 
 def test_repeated_rounds_of_local_steps_replace_their_lines(workspace, monkeypatch):
@@ -75,7 +85,8 @@ def test_repeated_rounds_of_local_steps_replace_their_lines(workspace, monkeypat
             for folder in (*run.glob("ckpt/*/step-*08"), *run.glob("ckpt/*/step-*11")):
                 shutil.rmtree(folder)
         reports.append(own_runs.completed(spec, *words))
-        lines = check_lines(run, workspace)
+        # A round counts by its samples, and the last has a skipped batch.
+        lines = check_lines(run, workspace, last_steps=(9, 10, 11, 11))
         assert {line["values"]["target"] for line in lines if line["step"] > 4} == {target}
         assert (reports[-1]["samples"], reports[-1]["ledger"]) == (48, WHOLE)
         assert "measured_from_step" not in reports[-1]

@@ -105,3 +105,19 @@ def test_losses_and_rates_are_read_only_at_a_seal():
         own.seal()
         told.append(own.tell())
     assert told[0] == told[1] == {"samples": 0, "loss": [pytest.approx(36.3), 5.0], "lr": 1 / 64}
+
+
+def test_the_loss_of_an_epoch_that_begins_between_seals_needs_no_wait():
+    own, restarted = metrics.Metrics(), metrics.Metrics()
+    losses = [torch.tensor(value).to(simgpu.DEVICE) for value in (16.0, 8.0, 4.0, 2.0)]
+    with simgpu.counted() as counts:
+        for epoch, loss in zip((0, 1, 2, 2), losses):
+            own.add_samples(2)
+            own.add_loss(loss, 1.0)
+            own.tell_round(False, epoch, 1.0)
+            own.end_step(epoch)
+    assert counts["waits"] == 0
+    own.seal()
+    restarted.restore(own.state_dict())
+    restarted.hear(2, [(restarted.tell(), 1.0)])
+    assert restarted.summary() == {"train_loss": 3.0}

@@ -87,6 +87,22 @@ static void test_a_fast_site_keeps_the_step_that_a_slow_one_will_send(void **sta
     assert_null(holdings_awaited(&h));
 }
 
+static void test_a_slow_site_is_no_error_but_a_stuck_one_is(void **state)
+{
+    const uint64_t unit_ms = LAG_LEAST_MS;
+    struct lag l = {0};
+    (void)state;
+    assert_false(lag_is_overdue(&l, 10, false, unit_ms));
+    assert_false(lag_is_overdue(&l, 10, true, 9 * unit_ms));
+    assert_false(lag_is_overdue(&l, 20, true, 10 * unit_ms));
+    assert_false(lag_is_overdue(&l, 20, true, 13 * unit_ms));
+    assert_true(lag_is_overdue(&l, 20, true, 14 * unit_ms));
+    assert_false(lag_is_overdue(&l, 90, false, 99 * unit_ms));
+    assert_false(lag_is_overdue(&l, 90, false, 100 * unit_ms)); /* the outage is forgotten */
+    assert_false(lag_is_overdue(&l, 90, true, 101 * unit_ms));
+    assert_true(lag_is_overdue(&l, 90, true, 103 * unit_ms));
+}
+
 static void test_a_pruned_copy_needs_the_last_trained_one(void **state)
 {
     struct backup_copy stored[] = {at(1, 40), at(1, 30), at(1, 20), at(1, 10)};
@@ -133,6 +149,7 @@ int main(void)
         cmocka_unit_test(test_only_a_later_start_is_beyond_a_directory),
         cmocka_unit_test(test_a_fast_site_keeps_the_step_that_a_slow_one_will_send),
         cmocka_unit_test(test_a_begun_state_is_completed_first),
+        cmocka_unit_test(test_a_slow_site_is_no_error_but_a_stuck_one_is),
         cmocka_unit_test(test_a_pruned_copy_needs_the_last_trained_one)};
     cmocka_set_message_output(CM_OUTPUT_TAP);
     return cmocka_run_group_tests(tests, NULL, NULL);

@@ -83,6 +83,22 @@ static void test_steps_below_the_expected_start_get_lines(void **state)
     assert_true(st.count == 1 && steps_due(&st)->metric.step == 5);
 }
 
+static uint64_t tell(uint64_t step, uint32_t samples)
+{
+    struct record r = {.totals = {.samples = samples, .own = {.step = step}}};
+    steps_record(&st, &r, 0, 0);
+    return st.newest.samples;
+}
+
+static void test_skipped_batches_count_once_in_the_next_line(void **state)
+{
+    (void)state;
+    st = (struct steps){0};
+    assert_true(tell(1, 4) == 4 && tell(1, 3) == 4 && tell(2, 4) == 7 && tell(3, 4) == 4);
+    commit(0, OWN_MEETS); /* a resume tells the step of its checkpoint again */
+    assert_true(tell(3, 4) == 4 && tell(4, 4) == 4);
+}
+
 static void test_an_entry_comes_back_whole_or_is_refused(void **state)
 {
     uint8_t bytes[1024];
@@ -110,6 +126,7 @@ int main(void)
         cmocka_unit_test(test_the_file_is_cut_where_the_sites_went_back_and_not_in_a_meeting),
         cmocka_unit_test(test_the_checkpoint_of_a_start_has_no_line_and_memory_is_bounded),
         cmocka_unit_test(test_steps_below_the_expected_start_get_lines),
+        cmocka_unit_test(test_skipped_batches_count_once_in_the_next_line),
         cmocka_unit_test(test_an_entry_comes_back_whole_or_is_refused),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

@@ -173,6 +173,24 @@ static void restarts_outlive_a_process(void **state)
     json_decref(j);
 }
 
+static void the_rate_covers_all_starts(void **state)
+{
+    const double rates[] = {100, NAN, 20}, means[] = {100, 100, 40};
+    struct err e = ERR_INIT;
+    struct report r = bare("stopped");
+    (void)state;
+    for (unsigned i = 0; i < ARRAY_LEN(rates); i++) {
+        struct restarts *b = restarts_open(dir, i > 0);
+        r.samples_per_second = rates[i];
+        r.rate_seconds = i + 1;
+        assert_ok(report_write(dir, &r, b, &e));
+        restarts_close(b);
+        json_t *j = read_file("report.json");
+        assert_true(json_number_value(at(j, "samples_per_second", NULL)) == means[i]);
+        json_decref(j);
+    }
+}
+
 static void a_death_that_ends_the_run_has_lost_steps(void **state)
 {
     struct restarts *b = restarts_open(dir, false);
@@ -348,6 +366,7 @@ int main(void)
         cmocka_unit_test_setup_teardown(nothing_yet_is_null, set_up, tear_down),
         cmocka_unit_test_setup_teardown(results_are_merged, set_up, tear_down),
         cmocka_unit_test_setup_teardown(restarts_outlive_a_process, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(the_rate_covers_all_starts, set_up, tear_down),
         cmocka_unit_test_setup_teardown(a_death_that_ends_the_run_has_lost_steps, set_up,
                                         tear_down),
         cmocka_unit_test_setup_teardown(a_report_that_nobody_ended_is_closed, set_up, tear_down),

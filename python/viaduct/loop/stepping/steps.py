@@ -40,6 +40,7 @@ class Steps:
         """Counts the step, if there was one."""
         if self._progress.averaged:
             self._progress.count_step()
+            self._metrics.end_step(self._progress.epoch)
             if self._weights.outer:
                 self._weights.outer.count_step()
 

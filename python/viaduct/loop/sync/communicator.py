@@ -176,6 +176,8 @@ class Communicator:
             self._sealer.committed()
         if self._pacer:
             self.pace = self._pacer.hear(pending.note.kind, result.readers.values())
+        if not self._settings.local:
+            self._hear_losses(pending.note.kind, result)
         self.newcomers |= result.newcomers
         self._loaders.count_missing(sum(each.get("lost", 0) for each in result.readers.values()))
         if pending.note.kind in COMMITS_SAMPLES:
@@ -186,6 +188,13 @@ class Communicator:
         elif pending.note.kind == LEAVE:        # a site of an earlier release tells none
             self.samples += sum(each.get("taken", 0) for each in result.readers.values())
         return result
+
+    def _hear_losses(self, kind: str, result: Result) -> None:
+        group = self._group
+        factors = {} if group.sample_weights else {
+            site: group.weight_of(site) for site, _ in group.members}
+        self._metrics.hear(self._progress.epoch if kind == LEAVE else self.totals().epoch, [
+            (each, factors.get(who.rpartition("/")[0])) for who, each in result.readers.items()])
 
     @property
     def must_commit(self) -> bool:

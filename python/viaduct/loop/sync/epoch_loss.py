@@ -1,7 +1,7 @@
-"""The mean loss of the newest epoch, with local steps. Pure.
+"""The mean loss of the newest epoch, where the lines of the metrics do not give it. Pure.
 
-The round that ends an epoch has no seal, so a line of the metrics can span two epochs. A round does
-not. All ranks therefore add up the losses that the merges carry.
+An epoch may end without a seal, so a line can span two epochs. All ranks therefore add up the
+losses that the notes carry.
 """
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .notes import ReaderFields
 
 @dataclass
 class EpochLoss:
-    """Its fields are part of a seal."""
+    """With local steps, from the merges. Its fields are part of a seal."""
 
     own_sum: float = 0.0        # of this rank, in the open round
     own_weight: float = 0.0
@@ -46,3 +46,38 @@ class EpochLoss:
     @property
     def mean(self) -> float | None:
         return self.total / self.weight if self.is_whole and self.weight else None
+
+
+@dataclass
+class SealedLoss:
+    """With synchronous steps, from the sealed ones. Its fields are part of a seal."""
+
+    epoch: int | None = None
+    is_whole: bool = True       # no seal of the epoch is missing
+    differs: bool = False       # from the mean of the epoch's lines
+    total: float = 0.0
+    weight: float = 0.0
+
+    def hear(self, epoch: int, readers: Collection[tuple[ReaderFields, float | None]]) -> None:
+        """Each reader comes with the factor of its loss. None: it counts by its samples."""
+        if self.epoch not in (None, epoch):
+            self.is_whole, self.differs, self.total, self.weight = True, False, 0.0, 0.0
+        self.epoch = epoch
+        all_samples = all_total = all_weight = 0.0
+        for fields, factor in readers:
+            samples = fields.get("epoch_samples", fields.get("samples", 0))
+            total, weight = fields.get("epoch_loss") or fields.get("loss") or (0.0, 0.0)
+            self.differs |= "epoch_samples" in fields
+            all_samples += samples
+            if weight:
+                scale = samples / weight if factor is None else factor
+                all_total += scale * total
+                all_weight += scale * weight
+        if all_weight and math.isfinite(all_total):
+            share = all_samples or all_weight
+            self.total += all_total / all_weight * share
+            self.weight += share
+
+    @property
+    def mean(self) -> float | None:
+        return self.total / self.weight if self.is_whole and self.differs and self.weight else None

@@ -7,7 +7,7 @@ from typing import Any, TypedDict
 import torch
 
 from ..tensors import devices
-from .epoch_loss import EpochLoss
+from .epoch_loss import EpochLoss, SealedLoss
 from .notes import ReaderFields
 
 MOST_UNREAD = 1024      # losses; outside a run, no seal reads them
@@ -15,6 +15,9 @@ MOST_UNREAD = 1024      # losses; outside a run, no seal reads them
 
 class _LaterState(TypedDict, total=False):
     epoch_loss: dict[str, Any]      # absent: not known
+    sealed_loss: dict[str, Any]
+    step_epoch: int
+    in_epoch: list[float]           # the part of "sealed" that steps of that epoch have trained
 
 
 class MetricsState(_LaterState):
@@ -29,6 +32,13 @@ def _nothing() -> list[float]:
     return [0, 0.0, 0.0]
 
 
+class _Mark:
+    """The open sums at the end of a step. They lack the first `unread` of the unread losses."""
+
+    def __init__(self, sums: list[float], unread: int = 0) -> None:
+        self.sums, self.unread = list(sums), unread
+
+
 class Metrics:
     """Values on a GPU are read at a seal, so that other steps do not wait for the device."""
 
@@ -39,6 +49,9 @@ class Metrics:
         self._gpu_rate: float | None = None
         self._passed = 0        # the part of _taken whose pass has ended
         self._epoch: EpochLoss | None = EpochLoss()     # None: not known, or no local steps
+        self._step_epoch, self._in_epoch, self._sealed_loss = 0, _nothing(), SealedLoss()
+        self._step_end = _Mark(_nothing())
+        self._epoch_end: _Mark | None = None    # None: no epoch has begun since the seal
 
     def follow(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         """The learning rate of the first is reported."""
@@ -48,6 +61,11 @@ class Metrics:
         """Of one batch."""
         self._open[0] += count
         self._taken += count
+
+    def end_step(self, epoch: int) -> None:
+        if epoch != self._step_epoch:
+            self._step_epoch, self._epoch_end = epoch, self._step_end
+        self._step_end = _Mark(self._open, len(self._unread))
 
     def end_pass(self) -> None:
         """A loader has given its last batch. The script may have skipped that one."""
@@ -74,8 +92,14 @@ class Metrics:
 
     def _read_losses(self) -> None:
         unread, self._unread = self._unread, []
-        for loss in torch.stack(unread).cpu().tolist() if unread else ():
+        if not unread:
+            return
+        losses = torch.stack(unread).cpu().tolist()
+        for loss in losses:
             self._add(loss)
+        for mark in filter(None, (self._step_end, self._epoch_end)):
+            mark.sums[1] += sum(losses[:mark.unread])
+            mark.unread = 0
 
     def _rate(self) -> float | None:
         rate = self._optimizers[0].param_groups[0].get("lr") if self._optimizers else None
@@ -91,12 +115,25 @@ class Metrics:
         self._gpu_rate = None
         self._rate()
         self._sealed = [a + b for a, b in zip(self._sealed, self._open)]
-        self._open = _nothing()
+        trained = [self._step_end.sums[0], *self._open[1:]]     # later batches were skipped
+        self._in_epoch = ([a - b for a, b in zip(trained, self._epoch_end.sums)] if self._epoch_end
+                          else [a + b for a, b in zip(self._in_epoch, trained)])
+        self._open, self._step_end, self._epoch_end = _nothing(), _Mark(_nothing()), None
 
     def tell(self) -> ReaderFields:
         """For a note. Each sealed step is told once."""
         (samples, total, weight), self._sealed = self._sealed, _nothing()
-        return {"samples": samples, "loss": [total, weight] if weight else None, "lr": self._rate()}
+        part, self._in_epoch = self._in_epoch, _nothing()
+        fields: ReaderFields = {"samples": samples, "loss": [total, weight] if weight else None,
+                                "lr": self._rate()}
+        if (part[0], part[2]) != (samples, weight):
+            fields["epoch_samples"] = part[0]
+            fields["epoch_loss"] = part[1:] if weight else None
+        return fields
+
+    def hear(self, epoch: int, readers: Collection[tuple[ReaderFields, float | None]]) -> None:
+        """What tell() gave at all readers. epoch: of the newest sealed step."""
+        self._sealed_loss.hear(epoch, readers)
 
     def tell_taken(self) -> int:
         """For a note that commits samples. Each is told once."""
@@ -127,12 +164,14 @@ class Metrics:
 
     def summary(self) -> dict[str, float]:
         """For the report, after the last round."""
-        mean = self._epoch.mean if self._epoch else None
+        mean = self._epoch.mean if self._epoch else self._sealed_loss.mean
         return {} if mean is None else {"train_loss": mean}
 
     def state_dict(self) -> MetricsState:
         self._read_losses()
-        state: MetricsState = {"open": self._open, "sealed": self._sealed, "taken": self._taken}
+        state: MetricsState = {"open": self._open, "sealed": self._sealed, "taken": self._taken,
+                               "step_epoch": self._step_epoch, "in_epoch": self._in_epoch,
+                               "sealed_loss": dict(vars(self._sealed_loss))}
         if self._epoch:
             state["epoch_loss"] = dict(vars(self._epoch))
         return state
@@ -140,6 +179,10 @@ class Metrics:
     def restore(self, state: MetricsState | None) -> None:
         """None: the state is of another rank, which tells its own."""
         self._epoch = EpochLoss(**state["epoch_loss"]) if state and "epoch_loss" in state else None
-        state = state or Metrics().state_dict()
+        state = state or {"open": _nothing(), "sealed": _nothing(), "taken": 0}
+        self._sealed_loss = SealedLoss(**state.get("sealed_loss", {"is_whole": False}))
+        self._step_epoch = state.get("step_epoch", 0)
+        self._in_epoch = state.get("in_epoch", state["sealed"])
+        self._step_end, self._epoch_end = _Mark(state["open"]), None
         self._unread, self._gpu_rate, self._passed = [], None, 0
         self._open, self._sealed, self._taken = state["open"], state["sealed"], state["taken"]

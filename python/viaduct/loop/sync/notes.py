@@ -37,6 +37,8 @@ class ReaderFields(TypedDict, total=False):
     samples: float
     loss: list[float] | None    # its sum and its weight
     round_loss: list[float]     # likewise, of a round of local steps
+    epoch_samples: float        # these two, if the newest epoch's steps had only a part of those
+    epoch_loss: list[float] | None
     lr: float | None
     # And these, where seals come by time.
     pace: Sequence[int]         # a Wish of checkpoint/pace_policy.py
