@@ -5,8 +5,9 @@ import random
 import harness
 import pytest
 import torch.utils.data as tud
-from readers import Host, through_json
+from readers import Host, Waits, through_json
 
+from viaduct import Shards
 from viaduct.loop.data.loader import Loader
 from viaduct.loop.errors import DataError
 
@@ -40,17 +41,27 @@ class Sites:
     def begin(self):
         self.iterators = {name: iter(loader) for name, loader in self.loaders.items()}
 
-    def step(self):
-        goes_on = set()
-        for name, loader in self.loaders.items():
-            taken = 0
-            while taken < self.shapes[name[0]][2] and loader.has_next():
-                batch, taken = next(self.iterators[name]), taken + 1
-                assert 0 < len(batch) <= loader.batch_size
+    def waits(self, name, taken):
+        """Takes the rest of the reader's step, unless that needs an exchange."""
+        try:
+            while taken[name] < self.shapes[name[0]][2] and self.loaders[name].has_next():
+                batch = next(self.iterators[name])
+                assert 0 < len(batch) <= self.loaders[name].batch_size
+                taken[name] += 1
                 self.open.setdefault(name, []).extend(batch)
-            if taken:
-                loader.count_step(taken)
-            goes_on.add(taken / self.shapes[name[0]][2])
+        except Waits:
+            return True
+        return False
+
+    def step(self):
+        taken = dict.fromkeys(self.loaders, 0)
+        while waiting := [name for name in taken if self.waits(name, taken)]:
+            assert waiting == list(taken), "only some readers exchange"
+            for loader in self.loaders.values():
+                loader._host.answer = {name: each._host.said for name, each in self.loaders.items()}
+        for name in filter(taken.get, taken):
+            self.loaders[name].count_step(taken[name])
+        goes_on = {count / self.shapes[name[0]][2] for name, count in taken.items()}
         assert len(goes_on) == 1, "the sites' passes end in different steps"
         return goes_on.pop()
 
@@ -68,14 +79,15 @@ class Sites:
 
 
 def test_each_sample_counts_once_whatever_happens():
-    for seed in range(300 if harness.FULL else 24):
+    for seed in range(300 if harness.FULL else 16):
         draw = random.Random(seed)
 
         def shape(draw=draw):
             return draw.randint(1, 2), draw.choice([2, 3, 4, 8]), draw.choice([1, 1, 2, 3])
 
         count = draw.randint(1100, 1200)
-        sites = Sites(Rows(count) if seed % 4 == 0 else range(count),
+        shards = Shards([[first, count, 7] for first in range(7)], lambda each, _: range(*each))
+        sites = Sites([Rows(count), shards, range(count), range(count)][seed % 4],
                       {site: shape() for site in "abc"[:draw.randint(2, 3)]})
         for event in draw.choices(["restart", "borrow", "lose", "come", "change", "round"], k=3):
             for _ in range(1 + (event == "round")):

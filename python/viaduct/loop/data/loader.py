@@ -18,11 +18,13 @@ from .options import UNSET, Recipe, attributes_of, recipe_of
 from .portions import Portions, among, site_of
 from .records import LoaderNote, Notes
 from .sampler import Dealer, Json, batch_count
+from .shard_assignment import Sharer
 from .shard_batches import ShardedFeed
 from .source_batches import MixedFeed
 from .streams import StreamFeed
 
 Feed = Union[IndexedFeed, StreamFeed, ShardedFeed, MixedFeed]
+PORTIONED = (Dealer, Sharer)        # books in which sites may have their own batches
 SHARDS = "checksum of the shards' names, order and seed"
 
 
@@ -197,7 +199,7 @@ class Loader:
 
     @property
     def portions(self) -> Portions:
-        return self._book.portions if isinstance(self._book, Dealer) else {}
+        return self._book.portions if isinstance(self._book, PORTIONED) else {}
 
     @property
     def awaits_commit(self) -> bool:
@@ -205,17 +207,17 @@ class Loader:
 
     @property
     def step_batches(self) -> int:
-        return self._book.step_batches if isinstance(self._book, Dealer) else 0
+        return self._book.step_batches if isinstance(self._book, PORTIONED) else 0
 
     def count_step(self, batches: int) -> None:
         """A step has taken so many. A whole pass between two steps is an evaluation."""
-        if isinstance(self._book, Dealer):
+        if isinstance(self._book, PORTIONED):
             self._book.step_batches = batches * self._book.is_open
 
     def begin_at(self, epoch: int, found: Portions) -> None:
         """For the loader of one epoch, which must not repeat the order of the last."""
         self._book.number = epoch - 1
-        if isinstance(self._book, Dealer):
+        if isinstance(self._book, PORTIONED):
             self._book.portions = among(found, self._book.readers)
 
     def __iter__(self) -> Iterator[Any]:

@@ -4,6 +4,8 @@ Nobody knows the length of a shard in advance. Each reader reads ahead and repor
 has; the reports ride on the exchanges. If they do not promise the next batch at every reader, the
 readers exchange reports at once, and those near their end get shards or rows from the others. When
 all see their end, they even out the last rows, and the rule of sampler.py makes the last batches.
+
+If sites take unequal portions, all of this counts in turns instead of batches.
 """
 from __future__ import annotations
 
@@ -12,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Callable
 
 from ..errors import DataError
+from . import portions
 from .records import LoaderNote, Notes, ShardReport
 from .sampler import Json, batch_count, units_before
 from .spans import Span, balanced, divide, row_count, split_at, unknown_shards
@@ -35,6 +38,11 @@ class Share:
     def replace(self, spans: list[Span]) -> None:
         self.spans, self.have, self.ended = spans, 0, False
         self.edition += 1
+
+    def take_known(self, count: int) -> None:
+        used, self.spans = split_at(self.spans, count)
+        self.used, self.have = self.used + used, self.have - count
+        self.reports += 1
 
 
 def _spans(listed: Json) -> list[Span]:
@@ -60,6 +68,9 @@ class Sharer:
         self.number, self.is_open = -1, False
         self._taken = 0             # batches in all
         self._tail: Json = None     # [next batch, batches, each reader's rows, batch size]
+        self.portions: portions.Portions = {}
+        self.step_batches = 0       # that the newest step took; 0: not known
+        self._in_turn = 0           # this reader's batches
         self._trains = False        # a commit came in the middle of a pass
         self._counts = {"passes": 0, "missing": 0, "duplicated": 0}
 
@@ -75,6 +86,13 @@ class Sharer:
     @property
     def missing(self) -> int:
         return self._counts["missing"]
+
+    def portion(self, reader: str) -> list[int]:
+        return self.portions.get(portions.site_of(reader)) or [self._batch, 1]
+
+    def _reserve(self, reader: str) -> int:
+        batch, count = self.portion(reader)
+        return RESERVE * batch * count
 
     def begin(self) -> None:
         self.close()
@@ -93,18 +111,21 @@ class Sharer:
         for share in self.shares.values():
             share.loose, share.skip = share.loose + share.skip, 0
             share.replace([])
-        self.is_open, self._tail = False, None
+        self.is_open, self._tail, self._in_turn = False, None, 0
 
     def remaining(self) -> int | None:
-        return self._tail[1] - self._tail[0] if self._tail else None
+        turn = self.portion(self.reader)[1]
+        return (self._tail[1] - self._tail[0]) * turn - self._in_turn if self._tail else None
 
     def is_sure(self) -> bool:
         """Whether all readers know, without an exchange, if there is a next batch."""
-        return bool(self._tail) or all(share.have - share.skip >= RESERVE * self._batch
-                                       for share in self.shares.values())
+        return bool(self._tail or self._in_turn) or all(
+            share.have - share.skip >= self._reserve(name) for name, share in self.shares.items())
 
     def take(self) -> int:
         """Returns the rows of this reader's batch."""
+        if self.portions:
+            return self._take_of_turn()
         self._taken += 1
         if not self._tail:
             for share in self.shares.values():
@@ -118,15 +139,45 @@ class Sharer:
                  - units_before(index, batches, count, batch, smallest)
                  for name, count in zip(self.shares, rows)}
         for name, share in self.shares.items():
-            used, share.spans = split_at(share.spans, sizes[name])
-            share.used, share.have = share.used + used, share.have - sizes[name]
-            share.reports += 1
+            share.take_known(sizes[name])
+        return sizes[self.reader]
+
+    def _take_of_turn(self) -> int:
+        """The other sites' rows count with the last batch of this reader's turn."""
+        at, own_site, sizes = self._in_turn, portions.site_of(self.reader), {}
+        self._in_turn = (at + 1) % self.portion(self.reader)[1]
+        ends = not self._in_turn
+        for place, (name, share) in enumerate(self.shares.items()):
+            (batch, count), is_own = self.portion(name), portions.site_of(name) == own_site
+            batches = (at, at + 1) if is_own else (0, count * ends)
+            if self._tail:
+                index, turns, rows, _ = self._tail
+                first, end = (portions.units_before(index * count + each, turns, rows[place],
+                                                    (batch, count)) for each in batches)
+                sizes[name] = end - first
+                share.take_known(end - first)
+            else:
+                sizes[name] = self._batch if is_own else batch * batches[1]
+                share.skip += sizes[name]
+        self._taken += ends
+        self._tail = self._tail and [self._tail[0] + ends, *self._tail[1:]]
         return sizes[self.reader]
 
     def place(self) -> list[int]:
         return [self.number, self._taken]
 
     def check_places(self, notes: Notes) -> None:
+        """With new portions, only each reader itself knows what it has taken."""
+        found, _ = portions.told(notes, self.portions)
+        is_news = found != portions.among(self.portions, notes)
+        if (is_news or found) and not self._tail and all(
+                note["place"][0] == self.number for note in notes.values()):
+            self.portions, self._in_turn = found, 0
+            self._taken = max(note["place"][1] for note in notes.values())
+            for name, note in notes.items():
+                report = note["report"]
+                self.shares[name].skip = row_count(_spans(report["used"])) if report else 0
+            return
         for name, note in notes.items():
             if note["place"] != self.place():
                 raise DataError(f"readers {name} and {self.reader} have taken different numbers "
@@ -155,8 +206,8 @@ class Sharer:
                         key=lambda share: -unknown_shards(share.spans))
         if not givers:
             return
-        takers = [share for share in present
-                  if share.ended and share.have < max(RESERVE * self._batch, givers[0].have // 2)]
+        takers = [share for name, share in self.shares.items()
+                  if share.ended and share.have < max(self._reserve(name), givers[0].have // 2)]
         # Whole shards are better than shared ones, whose readers each read all rows.
         spare = [share for share in givers if unknown_shards(share.spans) > 1]
         givers = spare if sum(unknown_shards(s.spans) - 1 for s in spare) >= len(takers) else givers
@@ -169,18 +220,24 @@ class Sharer:
 
     def _begin_tail(self) -> None:
         shares = list(self.shares.values())
-        for share, spans in zip(shares, balanced([share.spans for share in shares])):
+        each = list(map(self.portion, self.shares))
+        wanted = portions.units_of(sum(row_count(share.spans) for share in shares),
+                                   portions.widths(each)) if self.portions else []
+        for share, spans in zip(shares, balanced([share.spans for share in shares], wanted)):
             share.replace(spans)
             share.have, share.ended = row_count(spans), True
         rows = [share.have for share in shares]
         batches = batch_count(sum(rows), len(rows), self._batch, self._drop_last)
-        if self._drop_last:
+        if self.portions:
+            batches = portions.turn_count(rows, each, self._drop_last)
+        elif self._drop_last:
             rows = [batches * self._batch] * len(rows)
         self._tail = [0, batches, rows, self._batch]
 
     def note(self) -> LoaderNote:
         moved = self.shares[self.reader].skip > 0
-        return {"place": self.place(), "report": self._report() if moved else None}
+        return {"place": self.place(), "report": self._report() if moved else None,
+                "portion": [self._batch, self.step_batches]}
 
     def commit(self, notes: Notes) -> None:
         self.check_places(notes)
@@ -220,7 +277,8 @@ class Sharer:
                 orphans += [span for span in share.used if span not in late] + share.spans
         self.shares = {name: self.shares[name] if name in self.shares and name not in lost
                        else Share() for name in readers}
-        self._tail = None
+        self._tail, self._in_turn = None, 0
+        self.portions = portions.among(self.portions, readers)
         shares = sorted(self.shares.values(), key=lambda share: unknown_shards(share.spans))
         for share, spans in zip(shares, _handed_out(orphans, len(shares))):
             if spans:
@@ -271,6 +329,8 @@ class Sharer:
     def state(self) -> Json:
         return {"number": self.number, "open": self.is_open, "taken": self._taken,
                 "tail": self._tail, "trains": self._trains, "counts": dict(self._counts),
+                "portions": dict(self.portions), "portion": [self._batch, self.step_batches],
+                "in_turn": self._in_turn,
                 "shares": [[name, {**vars(share), "spans": _listed(share.spans),
                                    "used": _listed(share.used)}]
                            for name, share in self.shares.items()]}
@@ -278,7 +338,10 @@ class Sharer:
     def load(self, state: Json) -> None:
         self.number, self.is_open, self._taken = state["number"], state["open"], state["taken"]
         self._trains, self._counts = state["trains"], dict(state["counts"])
-        self._tail = state["tail"] if state["tail"] and state["tail"][3] == self._batch else None
+        self.portions = dict(state.get("portions", {}))
+        self._in_turn = state.get("in_turn", 0) % self.portion(self.reader)[1]
+        self.step_batches, tail = state.get("portion", (0, 0))[1], state["tail"]
+        self._tail = tail if tail and (self.portions or tail[3] == self._batch) else None
         self.shares = {name: Share(**{**share, "spans": _spans(share["spans"]),
                                       "used": _spans(share["used"])})
                        for name, share in state["shares"]}

@@ -12,7 +12,7 @@ from .fetching import pinned
 from .options import Recipe
 from .records import Notes
 from .sampler import Json
-from .shard_assignment import Share, Sharer
+from .shard_assignment import RESERVE, Share, Sharer
 from .shard_formats import Shards
 from .shard_reader import REPEATABLE, Cursor, Files, first_row
 
@@ -80,7 +80,8 @@ class ShardedFeed:
             raise DataError(f"the first shard begins with another row each time. {REPEATABLE}")
         if len(book.shares) == 1:
             return {book.reader: report}
-        notes = self._agree({"place": book.place(), "report": report, "row": row})
+        notes = self._agree({"place": book.place(), "report": report, "row": row,
+                             "portion": [self._recipe.units, book.step_batches]})
         book.check_places(notes)
         for name, note in notes.items():
             if row is not None and not same(row, note["row"]):
@@ -90,6 +91,10 @@ class ShardedFeed:
 
     def ready(self) -> bool:
         while not self.book.is_sure():
+            needed = RESERVE * self.book.portion(self.book.reader)[1]
+            if needed > self._recipe.lookahead:
+                raise DataError("this site takes many more batches per step than another one. Give "
+                                f"run.loader a lookahead of at least {needed}, at all sites.")
             self.book.agreed(self._reports())
         return self.book.remaining() != 0
 

@@ -89,12 +89,13 @@ def divide(spans: Sequence[Span], count: int) -> list[list[Span]]:
     return shares
 
 
-def balanced(shares: Sequence[Sequence[Span]]) -> list[list[Span]]:
-    """Moves the last rows of long shares to short ones, until they differ by one row at most."""
+def balanced(shares: Sequence[Sequence[Span]], wanted: Sequence[int] = ()) -> list[list[Span]]:
+    """Moves the last rows of long shares to short ones, until they differ by one row at most, or
+    have the `wanted` rows."""
     counts = [row_count(share) for share in shares]
     least, more = divmod(sum(counts), len(shares))
     longest = set(sorted(range(len(shares)), key=lambda i: -counts[i])[:more])
-    wanted = [least + (i in longest) for i in range(len(shares))]
+    wanted = wanted or [least + (i in longest) for i in range(len(shares))]
     parts = [split_at(share, count) for share, count in zip(shares, wanted)]
     spare = [span for _, rest in parts for span in rest]
     for (kept, _), has, wants in zip(parts, counts, wanted):
