@@ -138,6 +138,11 @@ def test_a_schedule_that_cannot_follow_is_named():
     with alone(1, viaduct.Shards([DATA], lambda shard, _: shard)) as job:
         job.train(lr.OneCycleLR(job.optimizer, 1.0, 90))
     assert job.rates[-1] < 0.001 and "data have no length" in job.told
+    with alone(1) as job:
+        job.run.state["schedule"] = schedule = lr.OneCycleLR(job.optimizer, 1.0, 90)
+        for _, x in zip(range(90), (x for _ in job.run.epochs(3) for x in job.loader)):
+            job.step(x), schedule.step()
+    assert "OneCycleLR is at step 45 of 90" in job.told and job.missing == 180
 
 
 @pytest.mark.parametrize(("test", "limits"), [

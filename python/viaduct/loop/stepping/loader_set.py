@@ -29,7 +29,7 @@ class Course:
     place: float = 0.0
     samples: int = 0            # of an epoch
     step_limit: bool = False
-    read: float = 0.0           # with that limit: the place after the newest step
+    read: float = 0.0           # the place after the newest step
     tracks: list[Track] = dataclasses.field(default_factory=list)
     has_ended: bool = False
     unread: int = 0             # samples, at that end

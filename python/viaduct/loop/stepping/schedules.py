@@ -236,15 +236,25 @@ class Schedules:
                         f"the training has ended at step {each.made} of its schedule of the "
                         f"learning rate, but {each.name} has {each.end} steps. Size it from the "
                         "loop's count and from len() of run.loader"))
+        elif position.loop == 1:
+            for each, track in zip(self._found, course.tracks):
+                if self._ends_at_total(track) and is_far(each.made, track.total):
+                    self._notices.tell("schedule_unfinished", (
+                        "the script has stopped after its planned steps, but its schedule has "
+                        f"followed the samples: {each.name} is at step {each.made} of "
+                        f"{track.total}. Let the epochs end the loop, or use run.steps(N)"))
         if course.off_plan:
             self._count_unread()
+
+    def _ends_at_total(self, track: Track) -> bool:
+        """A script may not count the steps that its loss scale has skipped."""
+        planned, made = track.total // track.calls, self._progress.step + self._progress.averaged
+        return 0 < planned <= made <= 1.01 * planned + 1
 
     def _count_unread(self) -> None:
         """Steps that were computed from a number of epochs cover fewer with fewer ranks."""
         position, loaders, course = self._position, self._loaders, self._loaders.course
-        if course.step_limit and position.broke and any(
-                0 < track.total <= each.made + track.calls
-                for each, track in zip(self._found, course.tracks)):
+        if (position.broke or position.kind) and any(map(self._ends_at_total, course.tracks)):
             read, wanted, samples = course.read, course.epochs, course.samples
         elif (position.last_kind == STEPS and position.loop == 1 and not position.broke
               and loaders.length_asked and loaders and loaders[0].fraction() is not None):
@@ -263,5 +273,5 @@ class Schedules:
 
     def averaged(self) -> None:
         """A `break` closes the pass, which then no longer shows its place."""
-        if self._loaders.course.step_limit:
+        if self._loaders.course.tracks:
             self._loaders.course.read = self.place()
