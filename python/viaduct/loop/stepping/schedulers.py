@@ -142,7 +142,8 @@ class Scheduler:
             rebuild = copyreg._reconstructor  # type: ignore[attr-defined]
             return rebuild, (kind, object, None), vars(scheduler)
 
-        self._scheduler.__class__ = type(kind)(kind.__name__, (kind,), {
+        metaclass: Any = type(kind)
+        self._scheduler.__class__ = metaclass(kind.__name__, (kind,), {
             "step": step, "__reduce_ex__": reduce, "__module__": kind.__module__,
             "__qualname__": kind.__qualname__})
 
