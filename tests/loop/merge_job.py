@@ -14,11 +14,13 @@ from pathlib import Path
 from torch import nn
 
 import viaduct
-from viaduct.loop.sync import by_notes
+from viaduct.loop.sync import by_notes, followers
 
 folder, words = Path(sys.argv[1]), sys.argv[2:]
 me = f"{os.environ['VIADUCT_SITE']}{os.environ['RANK']}"
 by_notes.PIECE_BYTES = 30_000
+if "clamp" in words:
+    followers.TOLD_ELEMENTS = 0
 LR, DECAY = 0.05, 0.1
 device = "cpu"
 if "gpu" in words and me[0] == "a":
@@ -98,6 +100,7 @@ if "fsdp" in words:
     torch.distributed.init_process_group("gloo")
     for layer in (*model.values(), average, outside):
         fully_shard(layer)
+    average.register_buffer("uneven", torch.randn(2))
     torch.manual_seed(ord(me[0]))
 model.register_buffer("table", torch.randn(200, 100).t(), persistent=False)
 model.register_buffer("flags", torch.rand(70) < 0.5)
@@ -107,7 +110,7 @@ optimizers = [torch.optim.SGD(model.plain.parameters(), LR), Keeping(model.inner
 shadow, made = Shadow(model.plain), plain(model.table)
 my = {"counts": torch.zeros(12), "mask": torch.ones(12, 16)}
 run = viaduct.join(model, state={"optimizers": optimizers, "average": average, "outside": outside})
-run.state.update(shadow=shadow, my=my, rewound=model.ahead.weight.detach().clone())
+run.state.update(shadow=shadow, my=my, rebound=None, rewound=model.ahead.weight.detach().clone())
 seen = {"made": made, "joined": {name: each for name, each in tensors().items()
                                  if isinstance(name, str)}}
 unmerged, hidden = plain(model.plain.weight), plain(model.plain.weight)
@@ -137,15 +140,19 @@ for _ in run.epochs(2):
                 model.ahead.weight.copy_(run.state["rewound"])
             if "nan" in words and me == "b0" and run.step == 22:
                 model.ahead.bias[0] = torch.nan
-            for each, *followers in zip(model.plain.parameters(), average.parameters(),
+            for each, *averages in zip(model.plain.parameters(), average.parameters(),
                                         shadow.values):
-                for follower in followers:
+                for follower in averages:
                     follower.lerp_(each, DECAY)
             unmerged.lerp_(plain(weight), DECAY)
             model.codebook.lerp_(x[:3], DECAY)
             my["counts"] += y.sum(0).cpu()
+        with torch.inference_mode():
+            run.state["rebound"] = None if "fsdp" in words else average.weight * 1
         model.zero_grad()
         outside.zero_grad()
 seen.update(looped=tensors(), on_cpu=model.table.is_cpu, rewound=plain(run.state["rewound"]))
+if "fsdp" not in words:
+    torch.testing.assert_close(run.state["rebound"], average.weight)
 run.leave()
 torch.save({**seen, "left": tensors(), "unmerged": unmerged, "my": my}, folder / f"{me}.pt")

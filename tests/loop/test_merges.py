@@ -70,7 +70,8 @@ def test_all_that_follows_the_weights_is_merged_and_a_kill_changes_no_bit(worksp
     pytest.param({"codec": "top-k", "density": 0.25}, 0.4, marks=pytest.mark.full)])
 def test_shards_of_two_meshes_with_overlap(workspace, forked, codec, tolerance):
     report = own_runs.completed(spec_of(workspace, "fsdp", ranks=(2, 1), overlap=2, **codec))
-    assert notices(report).keys() <= {"changes_not_sent", "collective_spans_site"}
+    assert notices(report).keys() <= {"changes_not_sent", "collective_spans_site", "buffers_differ"}
+    assert "'state/average/uneven'" in notices(report)["buffers_differ"]
     assert_begun_equal(results(workspace))
     assert_merged(results(workspace), tolerance)
     assert_averages_are_the_mean(results(workspace))
@@ -84,6 +85,7 @@ def test_a_late_site_has_the_constants_at_its_join_and_a_constraint_is_named(wor
     assert_same(late["left"], first["left"])
     assert "'plain.weight'" in told["changed_outside_optimizer"]
     assert "'state/my/mask'" in told["state_not_merged"]
+    assert "ahead.weight/own'" in told["state_crosses"]
 
 
 def test_an_undone_merge_is_named_and_a_nan_stays_at_its_site(workspace, forked):

@@ -330,7 +330,7 @@ def a_saved_average_of_plain_tensors_is_named():
     best, weight = copy.deepcopy(model.state_dict()), model.module[0].weight.data
     train(model, [sgd(model)], range(2, 5))
     reloaded([best, FIRST])
-    with noticed("local-steps/average"):
+    with noticed("local-steps/average"), torch.inference_mode():
         reloaded(weight.lerp(FIRST["0.weight"], 0.5))
 
 

@@ -96,7 +96,7 @@ class Beginning:
         places = site.share(lambda: (site.rank - site.local_rank, key, path.exists()))
         self._writes = places.index(places[site.rank]) == site.rank
         if all(exists for _, _, exists in places):
-            with contextlib.suppress(FileNotFoundError):
+            with contextlib.suppress(FileNotFoundError), torch.inference_mode():
                 for note in notes.decode(path.read_bytes()):
                     part = local(tensors[note.kind])
                     part.copy_(torch.frombuffer(bytearray(note.data), dtype=part.dtype)
@@ -133,7 +133,8 @@ class Beginning:
         for name, each in tensors.items():
             key, shape = name if name.startswith(BUFFERS) else f"parameters/{name}", (*each.shape,)
             if name in rows and source.has(key, DTYPE_NAMES[each.dtype], shape):
-                source.read(key, shape, box_of(each), local(each), source.rank)
+                with torch.inference_mode():
+                    source.read(key, shape, box_of(each), local(each), source.rank)
         if source.is_checkpoint:
             source.close()
         self._adopt(rows, tensors)
@@ -173,7 +174,6 @@ class Beginning:
         self._renewed = {name for name, now in likeness.samples(self._parameters).items()
                          if not torch.equal(now.values, self._own[name].values)}
 
-    @torch.no_grad()
     def _renew_copies(self) -> None:
         """Master weights and averages that the script has made of weights that are now replaced."""
         if not self._renewed:
@@ -187,6 +187,7 @@ class Beginning:
         groups = {found[name].group for name in paired if own[name].values.float().diff().any()}
         stale = [name for name in paired
                  if paired[name] in self._renewed and found[name].group in groups]
-        for name in stale:
-            local(found[name].tensor).copy_(local(self._parameters[paired[name]]))
+        with torch.inference_mode():
+            for name in stale:
+                local(found[name].tensor).copy_(local(self._parameters[paired[name]]))
         companions.keep(stale)

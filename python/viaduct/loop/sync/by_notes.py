@@ -109,7 +109,8 @@ def unite(site: Site, table: Table, tensors: Tensors, carry: Carrier, gives: boo
             listed, b"".join(bytes_of(views[name]) for name, _, _ in listed))]
         for name, view in views.items():
             if values := [(weight, each[name]) for weight, each in found if name in each]:
-                view.copy_(mean_of(values))
+                with torch.inference_mode():
+                    view.copy_(mean_of(values))
 
 
 def _pieces(table: Table) -> Iterator[dict[str, Box]]:

@@ -79,14 +79,17 @@ class Followers:
                  each.element_size() >= weight.element_size() and not name.startswith(BUFFERS))
                 for name, each in companions.tensors(copies).items()]
         masters = [likeness.agree(copy, weight).all() for copy, weight, _ in rows]
-        for copy, weight, _ in (row for row in rows if row[2]):
-            copy.sub_(weight.to(copy.device))
+        with torch.inference_mode():
+            for copy, weight, _ in (row for row in rows if row[2]):
+                copy.sub_(weight.to(copy.device))
         yield
-        for (copy, weight, has_distance), is_master in zip(rows, masters):
-            new = weight.to(copy)
-            if has_distance:    # the low bits of a large weight may exceed those of a small one
-                new = torch.where(likeness.agree(copy.add_(new), weight) | ~is_master, copy, new)
-            copy.copy_(new)
+        with torch.inference_mode():
+            for (copy, weight, has_distance), is_master in zip(rows, masters):
+                new = weight.to(copy)
+                if has_distance:    # the low bits of a large weight may exceed those of a small one
+                    fits = likeness.agree(copy.add_(new), weight) | ~is_master
+                    new = torch.where(fits, copy, new)
+                copy.copy_(new)
         companions.keep(copies)
 
     def look(self, outer: Outer, last: bool = False) -> Look:
@@ -186,7 +189,7 @@ class Followers:
     def _fits_sums(self, name: str, outer: Outer) -> bool:
         each = self._parameters.get(name)
         return (each is not None and name in outer.twins and not param_views.is_fixed(each)
-                and each.element_size() <= 4)
+                and each.element_size() <= 4 and not each.is_inference())
 
     @torch.no_grad()
     def _add_up(self, tensors: Tensors, shares: Mapping[str, float]) -> None:

@@ -25,11 +25,10 @@ class Companion(NamedTuple):
 
 
 def is_plain(tensor: torch.Tensor) -> bool:
-    """Whether this rank has elements of it that can be read and written."""
+    """Whether this rank has elements of it. Some can be written only in inference mode."""
     part = local(tensor)
     return (type(part) in (torch.Tensor, torch.nn.Parameter) and part.layout == torch.strided
-            and not (part.is_meta or part.is_quantized or part.is_nested or part.is_inference())
-            and part.numel() > 0
+            and not (part.is_meta or part.is_quantized or part.is_nested) and part.numel() > 0
             and all(stride or size == 1 for stride, size in zip(part.stride(), part.shape)))
 
 
@@ -56,6 +55,7 @@ def _root(name: str) -> str:
 class Companions:
     """Of this moment. Call keep() after writing to some."""
 
+    @torch.inference_mode(False)    # a round may end inside an evaluation
     def __init__(self, model: torch.nn.Module, named: Mapping[str, object],
                  trained: Collection[str]) -> None:
         self.inventory = inventory = Inventory(model, named)
@@ -76,6 +76,8 @@ class Companions:
     def tensors(self, names: Iterable[str]) -> dict[str, torch.Tensor]:
         return {name: self.found[name].tensor for name in names if name in self.found}
 
+    @torch.inference_mode(False)
+    @torch.no_grad()
     def keep(self, names: Iterable[str]) -> None:
         """A state_dict() may have given copies, which the object must take back."""
         written = self.tensors(names)
