@@ -24,6 +24,7 @@ from ... import Sources
 from ...adapter import SourceError
 from ..adapt import OR_TORCHRUN, in_run, naming_torchrun
 from ..export_defaults import of_accelerator
+from ..model_copies import ModelCopies
 from ..world import world
 from .collectives import Collectives, check_accelerator
 from .prepared import Counter, Loader, Optimizer, Scheduler
@@ -100,7 +101,8 @@ class InRun(Collectives, Alone):
         self._lead: Loader | None = None       # until this epoch has asked for its batches
         self._reading: list[str] = []           # the passes under way
         self._named: list[torch.nn.Module] = []
-        self._unsynced, self._loss = 0, 0.0
+        self._copies: ModelCopies | None = None
+        self._unsynced, self._loss, self._passes = 0, 0.0, 0
         self.looped = self._numbered = self._evaluated_alone = False
         self._awaits_step = False       # an optimizer has not used the last gradients
         self._averaged_step = -1
@@ -109,6 +111,7 @@ class InRun(Collectives, Alone):
     def prepare_model(self, model: torch.nn.Module, *args: object, **options: object) -> Any:
         prepared = super().prepare_model(model, *args, **options)
         self._named.append(prepared)
+        self._copies = self._copies or ModelCopies()
         return prepared
 
     def prepare_data_loader(self, data_loader: DataLoader[object],
@@ -141,8 +144,10 @@ class InRun(Collectives, Alone):
                                "accelerator.prepare(model, ...) before this line." + OR_TORCHRUN)
         handler = self.ddp_handler
         shares = not self.is_fsdp2 and (handler is None or handler.broadcast_buffers is not False)
-        world().join(models[0], {f"model{i}": each for i, each in enumerate(models) if i},
-                     broadcast_buffers=shares, end_call="accelerator.end_training()", words=WORDS)
+        with self._copies.following(models) if self._copies else contextlib.nullcontext():
+            world().join(models[0], {f"model{i}": each for i, each in enumerate(models) if i},
+                         broadcast_buffers=shares, end_call="accelerator.end_training()",
+                         words=WORDS)
 
     # ---- the loop ----
     def epochs(self, count: int, loader: Iterable[object] | None = None,
@@ -246,8 +251,11 @@ class InRun(Collectives, Alone):
         super().backward(loss, **options)
         self._awaits_step = self.sync_gradients
         self._loss += loss.detach() / self.gradient_accumulation_steps
+        self._passes += 1
         if self.sync_gradients and not self._unsynced:
-            total, self._loss = self._loss, 0.0
+            if self._passes < self.gradient_accumulation_steps:     # an epoch's short last step
+                self._loss *= self.gradient_accumulation_steps / self._passes
+            total, self._loss, self._passes = self._loss, 0.0, 0
             with naming_torchrun():
                 world().run.average(loss=total)
             self._averaged_step = world().run.step
