@@ -105,4 +105,4 @@ def test_what_a_loop_carries_and_uses(body, carries, acts):
     ("tqdm(enumerate(loader, 1))", "i"), ("loader.enumerate()", None),
     ("enumerate(loader, start=run.step)", None)])
 def test_only_a_plain_enumerate_begins_again(batches, index):
-    assert Source(f"for i, x in {batches}:\n pass").loops_at(1)[0].index == index
+    assert Source(f"for i, x in {batches}:\n pass").loops_at(1)[0].counter == index

@@ -26,7 +26,7 @@ class Loop(NamedTuple):
     in_body: bool           # the line that was asked for, as opposed to the header
     assigned: set[str]
     carried: set[str]       # an iteration, or the code behind the loop, reads an earlier value
-    index: str | None       # of a plain enumerate()
+    counter: str | None     # of a plain enumerate()
 
 
 def _names(node: ast.AST, context: type) -> set[str]:

@@ -80,8 +80,8 @@ class Script:
         found = {name: value for name, value in variables.items() if name in names
                  and unsaved.is_plain(value) and not unsaved.is_clock(value)
                  and (value is None or id(value) not in saved.whole)}
-        return {**found, **{loop.index: variables.get(loop.index) for loop in loops
-                            if loop.index and self.acts(loop.index)}}
+        return {**found, **{loop.counter: variables.get(loop.counter) for loop in loops
+                            if loop.counter and self.acts(loop.counter)}}
 
     def values(self, without: Iterable[str]) -> dict[str, Value]:
         saved, variables = self._saved(), self._variables()
