@@ -23,25 +23,12 @@
 #define BOARD "tb"
 
 /* What says how the run ended, with which spec, and with which data. */
-static const char *const end_files[] = {"spec.yaml",
-                                        "report.json",
-                                        "report.html",
-                                        "plan.json",
-                                        SECRETS_FILE,
-                                        "state/same-data0",
-                                        "state/same-data1",
-                                        "state/same-data2",
-                                        "state/same-data3",
-                                        "state/same-data4",
-                                        "state/same-data5",
-                                        "state/same-data6",
-                                        "state/same-data7",
-                                        "state/same-data8",
-                                        "state/same-data9",
-                                        "state/same-versions",
-                                        AUDIT_SPEC_FILE,
-                                        "state/resume",
-                                        NULL};
+static const char *const end_files[] = {
+    "spec.yaml",           "report.json",      "report.html",      "plan.json",
+    "export/result.json",  SECRETS_FILE,       "state/same-data0", "state/same-data1",
+    "state/same-data2",    "state/same-data3", "state/same-data4", "state/same-data5",
+    "state/same-data6",    "state/same-data7", "state/same-data8", "state/same-data9",
+    "state/same-versions", AUDIT_SPEC_FILE,    "state/resume",     NULL};
 /* What going back cuts, or makes void. */
 static const char *const history_files[] = {"log/decisions.db-shm", "log/decisions.db-wal",
                                             "log/decisions.db",     "metrics.jsonl",
@@ -79,7 +66,7 @@ static bool copy_file(const char *from, const char *to)
 static bool put_back(const char *own, const char *kept)
 {
     if (access(kept, F_OK) < 0)
-        return unlink(own) == 0 || errno == ENOENT;
+        return errno == ENOENT && (unlink(own) == 0 || errno == ENOENT);
     return rename(kept, own) == 0 || copy_file(kept, own); /* log/ may be a mount */
 }
 
@@ -210,6 +197,9 @@ static void update_stores(const char *dir, const struct job_spec *spec)
 static int undo(const struct resume_undo *u, const char *dir, const struct job_spec *spec,
                 struct err *err)
 {
+    char folder[PATH_MAX];
+    if (access(path_of(folder, dir, KEPT), F_OK) < 0) /* each file would count as new */
+        return err_errno(err, errno, "cannot read %s/" KEPT, dir);
     if (u->goes_back)
         TRY(origin_put_back(dir, u->aside, u->generation, err));
     if (!for_all_files(u, dir, put_back))

@@ -349,7 +349,7 @@ static int open_run(struct opened_run *o, const char *dir, const struct job *job
         *o = made;
         return 0;
     }
-    if (made.undo.is_kept)
+    if (made.undo.is_kept && !lease_is_lost(real, &made.me))
         (void)resume_settle(&made.undo, real, &job->spec, true);
     if (made.me.beat && !lease_is_lost(real, &made.me))
         lease_give_back(real);

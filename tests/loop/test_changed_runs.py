@@ -26,7 +26,8 @@ def kinds(report):
 
 
 def records(run):
-    patterns = "spec.yaml", "report.*", "metrics.jsonl", "tb/*", "ckpt/*/*/manifest.json", "set-*"
+    patterns = ("spec.yaml", "report.*", "metrics.jsonl", "tb/*", "ckpt/*/*/manifest.json", "set-*",
+                "export/result.json")
     return {path: path.read_bytes() for each in patterns for path in run.glob(each)}
 
 
@@ -69,6 +70,7 @@ def test_a_refused_resume_leaves_run_and_store_as_they_were(workspace, tools, mo
     spec = own_runs.write_spec(workspace, SCRIPT, ranks=[1],
                                checkpoint={"every": 2, "to": [store]})
     own_runs.completed(spec)
+    (run / "export/result.json").write_text("{}")       # each start removes it
     before = records(run)
     for code, *words in [(2, "--from", "4", arguments(width=5)),
                          (3, "--from", "2", arguments(rate="x")), (3, "train.steps=9")]:

@@ -12,6 +12,7 @@ from state_rig import Rig, ViaductError, net, train, weights
 from torch.optim import lr_scheduler as rates
 
 import viaduct
+from viaduct.consistency import facts
 from viaduct.loop.data import changes
 from viaduct.loop.data.loader import Loader
 from viaduct.loop.stepping.change_notices import notices_of
@@ -88,6 +89,58 @@ def test_an_unchanged_script_keeps_what_its_loop_has_set_and_gets_no_notice(resu
     assert not told and new.model[0].weight.requires_grad and not new.model.training
     assert options(new) == options(old)
     assert new.named["began"] == old.named["began"]
+
+
+@pytest.mark.parametrize("words", [[], ["--epochs", "2"]])
+def test_a_later_checkpoint_that_the_script_loads_moves_no_counter(resume, words):
+    def script(model, is_new):
+        optimizer = sgd(model)
+        named = {"o": optimizer, "s": rates.OneCycleLR(optimizer, 0.1, 20), "bad": 2 * is_new}
+        steps(types.SimpleNamespace(model=model, named=named), (STEPS + 3) * is_new)
+        return named
+
+    old, new, told = resume(script, words)
+    assert (new.named["s"].last_epoch, new.named["bad"], options(new)) == (STEPS, 0, options(old))
+    assert "new_value_counts" not in told
+
+
+def test_what_an_unchanged_script_does_only_at_its_first_start_stays(resume, monkeypatch, tmp_path):
+    (tmp_path / "train.py").write_text("if not run.resumed: find_rate(); freeze()")
+    monkeypatch.setattr(facts, "script_paths", lambda: {"the-script": tmp_path / "train.py"})
+
+    def script(model, is_new):
+        model[0].requires_grad_(is_new)
+        return {"o": (optimizer := sgd(model, 0.1 + is_new)), "s": rates.StepLR(optimizer, 2)}
+
+    old, new, told = resume(script)
+    assert options(new) == options(old) and not new.model[0].weight.requires_grad
+    assert list(told) == ["saved_value_counts"]
+
+
+@pytest.mark.parametrize("splits", [True, False])
+def test_a_rank_with_more_or_fewer_stages_keeps_their_moments(resume, splits):
+    def script(model, is_new):
+        return {"o": [sgd(part) for part in (model[::2] if is_new == splits else [model])]}
+
+    old, new, told = resume(script, loop=lambda rig: train(rig.model, rig.named["o"], [0]))
+    was, now = ([slot["momentum_buffer"].tolist() for each in rig.named["o"]
+                 for slot in each.state.values()] for rig in (old, new))
+    assert was == now and len(now) == 4 and not told
+
+
+def test_a_scheduler_whose_step_needs_an_argument_is_not_repeated(resume):
+    class ByLoss(rates.ExponentialLR):
+        def _initial_step(self):
+            self.last_epoch = 0
+
+        def step(self, loss):
+            self.last_epoch += 1
+
+    def script(model, is_new):
+        return {"o": (optimizer := sgd(model)), "s": ByLoss(optimizer, 0.5 + is_new / 4)}
+
+    schedule = resume(script, loop=lambda rig: rig.named["s"].step(1.0))[1].named["s"]
+    assert (schedule.last_epoch, schedule.gamma) == (1, 0.75)
 
 
 def test_flags_count_in_both_ways_unless_the_epoch_sets_them(resume):

@@ -14,7 +14,7 @@ import torch
 
 from . import schedule_replay
 from .edits import Edits, is_below
-from .first_values import HASHED, SEED, Leaf, Record, Sort, Survey, numbers_in, stated_numbers
+from .first_values import HASHED, SEED, STEPS, Leaf, Record, Sort, Survey, numbers_in, script_text
 from .reader import Source
 from .schedule_replay import Replay, copied
 
@@ -66,23 +66,48 @@ def _old_values(records: list[Record], new: Record) -> dict[str, str]:
     return found
 
 
-def _edits(records: list[Record], new: Record, saved: Collection[str]) -> Edits:
-    edits = Edits(allowed=True)
+def _members(records: list[Record]) -> dict[tuple[str, str], set[str]]:
+    """The parameters of the optimizers, by their entry and class."""
+    found: dict[tuple[str, str], set[str]] = {}
     for record in records:
         for place, names in record["groups"].items():
-            edits.members.setdefault(_entry(place), set()).update(names)
+            kind = record["kinds"][place.partition(GROUPS)[0]]
+            found.setdefault((_entry(place), kind), set()).update(names)
+    return found
+
+
+def _lists_only_optimizers(record: Record, path: str) -> bool:
+    """Of the entry in which this optimizer lies."""
+    entry = _entry(path)
+    items = [each for each in record["kinds"] if each.rpartition("/")[0] == entry]
+    return f"{entry}/0" in items and all(f"{each}{GROUPS}0" in record["groups"] for each in items)
+
+
+def _continued(record: Record, others: list[Record]) -> set[str]:
+    """Its optimizers that the others have too. In another pipeline, they have other places."""
+    known = _members(others)
+    return {path for place, names in record["groups"].items()
+            for path in [place.partition(GROUPS)[0]]
+            if known.get((_entry(path), record["kinds"][path]), set()).intersection(names)}
+
+
+def _edits(records: list[Record], new: Record, saved: Collection[str]) -> Edits:
+    edits = Edits(allowed=True)
+    for (entry, _), names in _members(records).items():
+        edits.members.setdefault(entry, set()).update(names)
+    staged = {path for path in _continued(new, records) if _lists_only_optimizers(new, path)}
     was, now = ({**dict.fromkeys(each["values"], ""), **each["kinds"]}
                 for each in (records[0] if records else new, new))
     for path in was.keys() | now.keys():
         parent = path.rpartition("/")[0]
-        if not path.startswith("state/") or GROUPS in path:
+        if not path.startswith("state/") or GROUPS in path or path in staged:
             continue
         if path in was and path in now:
             edits.fresh.update([path] * (was[path] != now[path]))
         elif parent in was and was[parent] == now.get(parent) != "weights":
             if path in now:
                 (edits.fresh if now[path] else edits.added).add(path)
-            elif was[path]:
+            elif was[path] and not (f"{parent}/0" in staged and was[path] == now[f"{parent}/0"]):
                 edits.gone.add(path)
     edits.fresh.update(path for path in new["kinds"] if path.rpartition("/")[0] == "state"
                        and path not in saved)
@@ -117,7 +142,13 @@ class Changes:
         self._wanted = {path: leaf._replace(value=copied(leaf.value) if leaf.put else None)
                         for path, _, _ in self._differences for leaf in [script.leaves[path]]}
         self._assigned = list(self._between_loops(source, script))
-        self._stated = stated_numbers() if self._differences else set()
+        text = script_text() if self._differences else ""
+        self._stated = {f"{number:.6g}" for number in numbers_in(text)}     # as of a float32
+        # The first values of such a script differ without any change.
+        self._has_loaded = int(self._new[STEPS]) > int(self.old.get(STEPS, 0))
+        self._varies = not self.is_edited and (self._has_loaded or ".resumed" in text)
+        if self._has_loaded and not self.is_edited:
+            self.edits.added.clear()
         self._replays = list(self._changed_schedules(script)) if records else []
         self._options = {place: script.objects[place.partition(GROUPS)[0]]
                          for place in script.groups}
@@ -151,6 +182,8 @@ class Changes:
             groups = f"{paths.get(id(optimizer))}{GROUPS}"
             sets = {path for path in self._wanted if is_below(path, own) or (
                 path.startswith(groups) and path.rpartition("/")[2] in replay.keys)}
+            if self._varies and any(path.startswith(groups) for path in sets):
+                continue
             if sets or self.edits.fresh_objects & {id(optimizer), id(replay.parts[0])}:
                 yield replay, sets
 
@@ -164,8 +197,8 @@ class Changes:
 
     def earlier_values(self) -> dict[str, str]:
         """The first values of the saved run that still count."""
-        return {each.path: self.old[each.path] for each in self.kept
-                if each.path in self.old and self._is_mine}
+        paths = [each.path for each in self.kept if self._is_mine] + [STEPS]
+        return {path: self.old[path] for path in paths if path in self.old}
 
     def apply(self, survey: Callable[[], Survey]) -> None:
         """After each restore."""
@@ -228,7 +261,9 @@ class Changes:
     def _is_meant(self, change: Difference, sort: Sort) -> bool:
         """A value that an unchanged script draws or measures must stay, as after a restart."""
         if sort not in (Sort.TABLE, Sort.OTHER):
-            return True
+            return not self._varies
+        if self._has_loaded and sort is Sort.OTHER:
+            return False
         is_stated = not change.new.startswith(HASHED) and change.new != "None" and all(
             f"{number:.6g}" in self._stated for number in numbers_in(change.new))
         return self.is_edited and (is_stated or (sort is Sort.TABLE and self._has_same_seed))

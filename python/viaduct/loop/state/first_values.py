@@ -29,7 +29,9 @@ DEPTH_MAX, ITEMS_MAX, ELEMENTS_MAX, SHOWN_ITEMS = 8, 256, 1 << 16, 8
 HASHED = "#"        # begins the text of a value that must not be shown, or is too long
 SEED = "seed of the default generators"
 LIBRARIES = ("torch.optim.", "torch.amp.", "torch.cuda.amp.", "timm.scheduler.")
-COUNTERS = ("last_epoch", "_step_count", "_last_lr", "verbose")     # of schedulers
+STEPS = "steps of the optimizers"       # a script may load them from a checkpoint of its own
+COUNTERS = ("last_epoch", "_step_count", "_last_lr", "verbose", "T_cur", "best", "num_bad_epochs",
+            "cooldown_counter", "_growth_tracker")      # of schedulers and scalers
 NUMBER = re.compile(r"(?<![\w.])(?:\d[\d_]*\.?\d*|\.\d+)(?:[eE][-+]?\d+)?")
 Put = Callable[[Any], object]
 
@@ -80,13 +82,13 @@ def numbers_in(text: str) -> list[float]:
     return [float(word.replace("_", "")) for word in NUMBER.findall(text)]
 
 
-def stated_numbers() -> set[str]:
-    """Those that stand in the script's arguments or files, with the digits of a float32."""
+def script_text() -> str:
+    """Its arguments and files."""
     texts = sys.argv[1:]
     for path in list(facts.script_paths().values())[:facts.FILES_MAX]:
         with contextlib.suppress(OSError):
             texts.append(Path(path).read_text(errors="replace"))
-    return {f"{number:.6g}" for text in texts for number in numbers_in(text)}
+    return "\n".join(texts)
 
 
 def _put_tensor(tensor: torch.Tensor, value: Any) -> None:
@@ -139,6 +141,15 @@ class Survey:
     def settings(self) -> dict[str, str]:
         return {path: leaf.text for path, leaf in self.leaves.items()
                 if leaf.sort in (Sort.FLAG, Sort.OPTION)}
+
+    def steps(self) -> int:
+        """Those that an optimizer has behind it; 1 for one that has state and no count."""
+        slots = [next(iter(each.state.values()), None) for each in self.objects.values()
+                 if isinstance(each, torch.optim.Optimizer)
+                 and isinstance(getattr(each, "state", None), dict)]
+        counts = [slot.get("step", 1) for slot in slots if isinstance(slot, dict) and slot]
+        return max((int(count) for count in counts if type(count) is int or (
+            type(count) is torch.Tensor and count.numel() == 1)), default=0)
 
     def _walk(self, value: Any, path: str, put: Put | None, sort: Sort,
               copied: bool = False) -> None:
@@ -261,7 +272,8 @@ class FirstValues:
         values = {path: self._tensors.get(path) or leaf.text for path, leaf in survey.leaves.items()
                   if not (leaf.sort is Sort.FLAG and leaf.value)}
         self.record = {"edition": _short_hash(repr((sys.argv[1:], facts.script_files()))),
-                       "seed": self._seed, "values": {**values, SEED: str(seed)},
+                       "seed": self._seed,
+                       "values": {**values, SEED: str(seed), STEPS: str(survey.steps())},
                        "kinds": survey.kinds, "groups": survey.groups}
         self.keep({})
 

@@ -5,6 +5,7 @@ Most schedulers compute each rate from the one before, so new attributes alone w
 from __future__ import annotations
 
 import contextlib
+import inspect
 import warnings
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -39,14 +40,16 @@ class Replay:
                         for part in self.parts]
         self._options = [{key: copied(group[key]) for key in self.keys if key in group}
                          for group in groups]
+        self._first_steps = self._steps()
 
     def _steps(self) -> int:
-        return next(int(part.last_epoch) for part in self.parts if hasattr(part, "last_epoch"))
+        return next((int(part.last_epoch) for part in self.parts if hasattr(part, "last_epoch")), 0)
 
     def run(self) -> bool:
-        """After a restore. False: the loop has added groups, whose history is unknown."""
+        """After a restore. False: the loop has added groups, whose history is unknown, or the
+        script has loaded a later step."""
         steps, groups = self._steps(), self.optimizer.param_groups
-        if len(groups) != len(self._options):
+        if len(groups) != len(self._options) or self._first_steps > steps:
             return False
         for part, fields in zip(self.parts, self._fields):
             vars(part).update({key: copied(value) for key, value in fields.items()})
@@ -60,11 +63,20 @@ class Replay:
         return True
 
 
+def _needs_argument(scheduler: Any) -> bool:
+    """Such as the metric of ReduceLROnPlateau."""
+    try:
+        inspect.signature(scheduler.step).bind()
+    except TypeError:
+        return True
+    return isinstance(scheduler, lr_scheduler.ReduceLROnPlateau)
+
+
 def find(objects: Mapping[str, Any]) -> list[Replay]:
     """Of two schedulers of one optimizer, only the script knows when each makes a step."""
     found = [each for each in objects.values() if hasattr(each, "optimizer") and isinstance(
         each, (lr_scheduler.LRScheduler, lr_scheduler.ReduceLROnPlateau))]
     inner = {id(part) for each in found for part in _with_parts(each) if part is not each}
     outer = [each for each in found if id(each) not in inner]
-    return [Replay(each) for each in outer if not isinstance(each, lr_scheduler.ReduceLROnPlateau)
+    return [Replay(each) for each in outer if not _needs_argument(each)
             and sum(other.optimizer is each.optimizer for other in outer) == 1]
