@@ -8,7 +8,7 @@
 
 #include "base/security/audit.h"
 #include "base/base.h"
-#include "cli/rehearsal/scratch.h"
+#include "launch/launch.h"
 
 #define WEIGHT_MAX 1e15
 #define OUT_BYTES_MAX 400 /* a run directory, with room for the temporary name */

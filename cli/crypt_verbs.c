@@ -11,7 +11,7 @@
 #include "base/security/crypt.h"
 #include "cli/cli.h"
 #include "cli/rekey_copies.h"
-#include "cli/rehearsal/scratch.h"
+#include "launch/launch.h"
 #include "run/run.h"
 
 /* The folder gets its name when it is whole. */

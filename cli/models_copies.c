@@ -7,7 +7,7 @@
 #include "base/base.h"
 #include "cli/json_fields.h"
 #include "cli/models.h"
-#include "cli/rehearsal/scratch.h"
+#include "launch/launch.h"
 #include "store/store.h"
 
 static void print_copies(const struct args *a, const struct registry_copy *all, unsigned count)

@@ -7,7 +7,7 @@
 #include "base/base.h"
 #include "cli/cli.h"
 #include "cli/plan_model.h"
-#include "cli/rehearsal/scratch.h"
+#include "launch/launch.h"
 #include "cli/script_probe.h"
 #include "plan/plan.h"
 #include "run/run.h"

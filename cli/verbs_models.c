@@ -67,7 +67,9 @@ const struct verb verbs_of_models[] = {
           {"--steps", "N", "steps to train, default 8", TAKES_NUMBER},
           {"--spec", "SPEC", "replaces the spec in the checkpoint", TAKES_SPEC},
           {"--site", "NAME", "the site of this machine, if the spec restricts data", TAKES_TEXT},
-          {"--tolerance", "X", "allowed relative difference of the losses, default 0.001",
+          {"--tolerance", "X",
+           "allowed relative difference of the losses, default 0.001; 1e-6 if the restore is not "
+           "exact",
            TAKES_NUMBER},
           JSON_OPTION("the output as JSON")},
      .examples = {"viaduct ckpt ls runs/fashion-mnist",

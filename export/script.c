@@ -148,7 +148,10 @@ int script_ask(const struct stage *s, const char *request, const char *answer, s
     } paths[] = {{"answer", NULL}, {"checkpoint", LAST}, {"trained", TRAINED}, {"dir", ""}};
     struct page p = {0};
     char path[PATH_MAX];
-    page_add(&p, "{%s", s->is_trial ? "\"trial\":true," : "");
+    page_add(&p, "{");
+    if (s->is_trial)
+        page_add(&p, "\"trial\":true,\"free_bytes\":%llu,",
+                 (unsigned long long)s->trial_free_bytes);
     for (unsigned i = 0; i < ARRAY_LEN(paths); i++) {
         page_add(&p, "\"%s\":", paths[i].key);
         TRY(path_in(s->attempt_dir, paths[i].file ? paths[i].file : "", path, err));
@@ -179,12 +182,14 @@ int script_ask(const struct stage *s, const char *request, const char *answer, s
 }
 
 /* In the child. What it prints is no data of ours, so it goes where errors go. */
-static void become(const struct worker_command *c, pid_t stage)
+static void become(const struct worker_command *c, pid_t stage, bool is_trial)
 {
     prctl(PR_SET_PDEATHSIG, SIGKILL); /* another attempt starts over */
     process_before_exec(false);
     for (unsigned i = 0; c->env[i]; i++)
         putenv((char *)(uintptr_t)c->env[i]);
+    if (is_trial) /* it would take the ID of the training */
+        setenv("WANDB_MODE", "disabled", 1);
     struct err none = ERR_INIT;
     bool told = launch_variables_keep(&c->tell, &none) == 0;
     unsigned n = 0;
@@ -199,16 +204,6 @@ static void become(const struct worker_command *c, pid_t stage)
     }
     dprintf(2, "viaduct: export: cannot start %s: %s\n", c->program, strerror(errno));
     _exit(127);
-}
-
-/* In the child, which must not use the terminal of `viaduct run`. */
-static void enter_trial(const struct stage *s)
-{
-    int nothing = open("/dev/null", O_RDONLY | O_CLOEXEC);
-    if (nothing < 0 || dup2(nothing, 0) < 0 || dup2(s->trial_output, 2) < 0)
-        _exit(127);
-    if (*s->scratch.path) /* an encrypted run leaves nothing on a disk */
-        setenv("TMPDIR", s->scratch.path, 1);
 }
 
 /* In the program's Python and environment, but not the program. A hub may lack its folder. */
@@ -229,33 +224,46 @@ static int command_for_saved(struct job_worker w, struct worker_command *c, stru
     return rc;
 }
 
-int script_start(struct stage *s, const char *request, pid_t *pid, struct err *err)
+static int command_of(struct stage *s, const char *request, struct job_worker *w,
+                      struct worker_command *c, struct err *err)
 {
-    struct job_worker w;
-    struct worker_command c;
-    if (!job_worker_of(&s->job.spec, &w))
+    if (!job_worker_of(&s->job.spec, w))
         return err_set(err, ERR_USAGE,
                        "a PyTorch script trained this model, but the spec of the run does not name "
                        "the script; add worker.program=train.py");
     bool saved = s->job.spec.torchrun;
-    TRY(saved ? command_for_saved(w, &c, err) : worker_command(&w, &c, err));
-    c.tell.run = saved ? "" : s->run; /* in a run, the package imports torch */
-    c.tell.site = s->site;
-    c.tell.rank = LAUNCH_NUMBER(0);
-    c.tell.ranks = LAUNCH_NUMBER(1);
-    c.tell.parallel = "";
-    c.tell.phase = "export";
-    c.tell.export_request = request;
-    if (!s->is_trial)
-        log_info(&s->log, "starts %s for the export", saved ? c.program : w.program);
+    TRY(saved ? command_for_saved(*w, c, err) : worker_command(w, c, err));
+    c->tell.run = saved ? "" : s->run; /* in a run, the package imports torch */
+    c->tell.site = s->site;
+    c->tell.rank = LAUNCH_NUMBER(0);
+    c->tell.ranks = LAUNCH_NUMBER(1);
+    c->tell.parallel = "";
+    c->tell.phase = "export";
+    c->tell.export_request = request;
+    return 0;
+}
+
+int script_become(struct stage *s, const char *request, pid_t parent, struct err *err)
+{
+    struct job_worker w;
+    struct worker_command c;
+    TRY(command_of(s, request, &w, &c, err));
+    become(&c, parent, true);
+    return 0;
+}
+
+static int script_start(struct stage *s, const char *request, pid_t *pid, struct err *err)
+{
+    struct job_worker w;
+    struct worker_command c;
+    TRY(command_of(s, request, &w, &c, err));
+    log_info(&s->log, "starts %s for the export", s->job.spec.torchrun ? c.program : w.program);
     pid_t stage = getpid();
     *pid = process_fork();
-    if (*pid == 0 && s->is_trial)
-        enter_trial(s);
     if (*pid == 0 && s->always) /* `viaduct export`: no agent masks what the script prints */
         secrets_mask_output(&s->job.secrets);
     if (*pid == 0)
-        become(&c, stage);
+        become(&c, stage, false);
     int rc = *pid < 0 ? err_errno(err, errno, "cannot start %s", w.program) : 0;
     worker_command_free(&c);
     return rc;

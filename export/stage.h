@@ -50,6 +50,8 @@ struct stage {
     struct log log;
     bool is_trial;    /* before the training: there is no checkpoint, run directory or log */
     int trial_output; /* for what the script prints then */
+    uint64_t trial_free_bytes; /* of memory, before the script started */
+    bool trial_stopped;        /* by a signal */
 
     char export_dir[PATH_MAX], attempt_dir[PATH_MAX];
     /* Of an encrypted run, attempt_dir lies in `scratch`, and disk_dir is not "". */
@@ -125,7 +127,8 @@ int script_take(struct stage *s, const char *dir, const struct ckpt_manifest *m,
 int script_run(struct stage *s, struct err *err);
 /* Its first two parts. request, answer: files. */
 int script_ask(const struct stage *s, const char *request, const char *answer, struct err *err);
-int script_start(struct stage *s, const char *request, pid_t *pid, struct err *err);
+/* In a child of `parent`. Returns only with an error. */
+int script_become(struct stage *s, const char *request, pid_t parent, struct err *err);
 /* Completes a folder that the script has written, and tells of its main file. */
 int script_files(struct stage *s, const char *name, struct published *out, struct err *err);
 /* Completes the folder `trained`. */

@@ -1,7 +1,7 @@
 /* The export before the training, on the machine that will export. The script writes each format
  * with its first weights (python/viaduct/compress/trial.py), into a folder that is removed. */
 #include <errno.h>
-#include <libgen.h>
+#include <fcntl.h>
 #include <signal.h>
 #include <stdlib.h>
 #include <string.h>
@@ -10,10 +10,13 @@
 
 #include "base/base.h"
 #include "base/process.h"
+#include "device/device.h"
 #include "export/stage.h"
+#include "launch/launch.h"
 
 #define SWITCH "VIADUCT_EXPORT_TRIAL"
-#define LONGEST_S 600 /* the GPUs wait */
+#define LONGEST_S 600   /* the GPUs wait */
+#define NOT_STARTED 125 /* exit code of the child */
 #define ANSWER_BYTES_MAX (1u << 20)
 #define OUTPUT_BYTES 16384
 #define SHOWN_LINES 12
@@ -41,61 +44,134 @@ static bool is_new(const struct job *job, const char *run_dir, bool resume)
     return changed;
 }
 
+static bool switch_is(const char *word)
+{
+    const char *wish = getenv(SWITCH);
+    return wish && strcmp(wish, word) == 0;
+}
+
+/* The export then has other packages and files than this process. */
+static bool has_container(const struct job_spec *spec)
+{
+    for (const struct job_site *site = spec->sites; site < spec->sites + spec->site_count; site++)
+        for (unsigned i = 0; site->via == VIA_SLURM && i < site->slurm.srun_count; i++)
+            if (strstr(site->slurm.srun[i], "container"))
+                return true;
+    return false;
+}
+
 /* Plain safetensors never fail a run. A student has nothing in common with the script's model. */
 static bool has_script_to_try(const struct job_spec *spec)
 {
-    const char *wish = getenv(SWITCH);
-    return spec->own_loop && job_export_needs_script(spec) && !spec->recovery.student &&
-           !(wish && strcmp(wish, "off") == 0);
+    return spec->own_loop && spec->worker.program && job_export_needs_script(spec) &&
+           !spec->recovery.student && !has_container(spec) && !switch_is("off");
+}
+
+/* A job that meets its time limit here is not requeued. */
+static unsigned longest_s(const struct job_spec *spec)
+{
+    uint32_t most_s = LONGEST_S;
+    for (const struct job_site *site = spec->sites; site < spec->sites + spec->site_count; site++)
+        if (site->via == VIA_SLURM && site->slurm.time_s)
+            most_s = MIN(most_s, site->slurm.time_s / 10);
+    return most_s;
 }
 
 /* ---- the script ---- */
-/* Beside the run directory, where there is room for a model. */
-static int make_folder(struct stage *s, const char *run_dir, struct err *err)
+static int make_folder(struct stage *s, char top[PATH_MAX], struct err *err)
 {
-    char above[PATH_MAX], made[PATH_MAX];
-    if (s->job.spec.encryption.key) {
+    char made[PATH_MAX];
+    if (s->job.spec.encryption.key)
         TRY(crypt_scratch_open_guarded(&s->scratch, err));
-        return path_in(s->scratch.path, ".", s->attempt_dir, err);
+    const char *above = *s->scratch.path ? s->scratch.path : getenv("TMPDIR");
+    TRY(path_in(above && *above ? above : "/tmp", "viaduct-trial-XXXXXX", made, err));
+    if (!mkdtemp(made) || !realpath(made, top)) {
+        *top = '\0';
+        return err_errno(err, errno, "cannot create a temporary folder; set TMPDIR");
     }
-    snprintf(above, sizeof above, "%s", run_dir);
-    const char *places[] = {dirname(above), ".", getenv("TMPDIR"), "/tmp"};
-    for (unsigned i = 0; i < ARRAY_LEN(places); i++)
-        if (places[i] && path_in(places[i], ".viaduct-trial-XXXXXX", made, err) == 0 &&
-            mkdtemp(made) && realpath(made, s->attempt_dir))
-            return 0;
-    return err_errno(err, errno, "cannot create a temporary folder");
+    return path_in(top, ".", s->attempt_dir, err);
 }
 
-/* *signo: one of `stops` has come. */
-static int await_script(pid_t pid, const sigset_t *stops, int *signo, struct process_end *end,
-                        struct err *err)
+/* The training must not find what the script writes as a single rank, such as a cache of its data.
+ * The scratch lies in `top`, and goes with it. */
+static int protect_files(struct job *job, const char *top, struct err *err)
 {
-    uint64_t until_ms = clock_now_ms() + LONGEST_S * UINT64_C(1000);
-    while (process_look(pid, end) == PROCESS_RUNS) {
-        *signo = sigtimedwait(stops, NULL, &(struct timespec){.tv_nsec = 50000000});
-        if (*signo > 0 || clock_now_ms() > until_ms) {
-            kill(pid, SIGKILL);
-            process_wait(pid, end);
-            return err_set(err, ERR_TEMPORARY, "it takes more than %d s", LONGEST_S);
-        }
+    struct scratch scratch;
+    char before[PATH_MAX];
+    const char *given = getenv("TMPDIR");
+    if (job->spec.torchrun || switch_is("in-place"))
+        return 0;
+    snprintf(before, sizeof before, "%s", given ? given : "/tmp");
+    setenv("TMPDIR", top, 1);
+    int rc = scratch_open(&scratch, job, err);
+    setenv("TMPDIR", before, 1);
+    if (rc == ERR_USAGE) /* its advice is for `rehearse` */
+        return err_set(err, rc,
+                       "cannot protect the files in %s by an overlay or a copy. Move large data "
+                       "out and link to it, or set " SWITCH "=in-place",
+                       job->spec.worker.folder);
+    return rc;
+}
+
+/* In the child. Its session has no terminal, and ends as a whole. */
+static void become_script(struct stage *s, const char *top, const char *request, pid_t parent)
+{
+    struct err err = ERR_INIT;
+    int nothing = open("/dev/null", O_RDONLY | O_CLOEXEC);
+    if (setsid() < 0 || nothing < 0 || dup2(nothing, 0) < 0 || dup2(s->trial_output, 2) < 0)
+        _exit(NOT_STARTED);
+    dprintf(open("/proc/self/oom_score_adj", O_WRONLY | O_CLOEXEC), "1000");
+    if (protect_files(&s->job, top, &err) == 0) {
+        if (*s->scratch.path) /* an encrypted run leaves nothing on a disk */
+            setenv("TMPDIR", s->scratch.path, 1);
+        (void)script_become(s, request, parent, &err);
     }
-    return 0;
+    dprintf(2, "%s\n", err.text);
+    _exit(NOT_STARTED);
+}
+
+/* *signo: one of `stops` has come. Others may use this machine, so memory must not run out. */
+static int await_script(const struct stage *s, pid_t pid, const sigset_t *stops, int *signo,
+                        struct process_end *end, struct err *err)
+{
+    unsigned most_s = longest_s(&s->job.spec);
+    uint64_t until_ms = clock_now_ms() + most_s * UINT64_C(1000);
+    int rc = 0;
+    while (rc == 0 && process_look(pid, end) == PROCESS_RUNS) {
+        *signo = sigtimedwait(stops, NULL, &(struct timespec){.tv_nsec = 50000000});
+        if (*signo > 0 || clock_now_ms() > until_ms)
+            rc = err_set(err, ERR_TEMPORARY, "it takes more than %u s", most_s);
+        else if (machine_free_bytes() < s->trial_free_bytes / 10)
+            rc = err_set(err, ERR_TEMPORARY, "it needs more memory than this machine has free");
+    }
+    if (rc < 0) {
+        kill(pid, SIGKILL);
+        process_wait(pid, end);
+    }
+    kill(-pid, SIGKILL); /* converters and loaders, which may hold a GPU */
+    return rc;
 }
 
 /* ERR_JOB: the export would fail. With any other error, the trial cannot tell. */
-static int ask_script(struct stage *s, const sigset_t *stops, int *signo, struct err *err)
+static int ask_script(struct stage *s, const char *top, const sigset_t *stops, int *signo,
+                      struct err *err)
 {
     char request[PATH_MAX], answer[PATH_MAX];
     struct process_end end = {0};
     void *text;
     size_t size;
-    pid_t pid;
+    s->trial_free_bytes = machine_free_bytes();
     TRY(path_in(s->attempt_dir, "request.json", request, err));
     TRY(path_in(s->attempt_dir, "answer.json", answer, err));
     TRY(script_ask(s, request, answer, err));
-    TRY(script_start(s, request, &pid, err));
-    TRY(await_script(pid, stops, signo, &end, err));
+    pid_t parent = getpid(), pid = process_fork();
+    if (pid < 0)
+        return err_errno(err, errno, "cannot start the script");
+    if (pid == 0)
+        become_script(s, top, request, parent);
+    TRY(await_script(s, pid, stops, signo, &end, err));
+    if (end.code == NOT_STARTED)
+        return err_set(err, ERR_TEMPORARY, "the script was not started, for the reason above");
     /* It may need files that only the training makes. */
     if (fs_read_file(&fs_real, answer, ANSWER_BYTES_MAX, &text, &size, err) < 0)
         return err_set(err, ERR_TEMPORARY,
@@ -123,32 +199,36 @@ static void show_output(const struct stage *s)
 }
 
 /* A signal ends this process only after the folder is gone. */
-static int try_script(struct stage *s, const char *run_dir, struct err *err)
+static int try_script(struct stage *s, struct err *err)
 {
-    const int signals[] = {SIGINT, SIGTERM, SIGHUP};
+    const int signals[] = {SIGINT, SIGTERM, SIGHUP, SIGUSR1};
+    char top[PATH_MAX] = "";
     sigset_t stops, before;
     int signo = 0;
     sigemptyset(&stops);
     for (unsigned i = 0; i < ARRAY_LEN(signals); i++)
         if (!process_ignores(signals[i]))
             sigaddset(&stops, signals[i]);
+    if (launch_variables_read().mpi_world) /* its rank 0 asks so, and we ignore that until later */
+        sigaddset(&stops, SIGINT);
     if ((s->trial_output = memfd_create("trial", MFD_CLOEXEC)) < 0)
         return err_errno(err, errno, "cannot keep the script's output");
-    int rc = make_folder(s, run_dir, err);
+    int rc = make_folder(s, top, err);
     sigprocmask(SIG_BLOCK, &stops, &before);
     if (rc == 0)
-        rc = ask_script(s, &stops, &signo, err);
+        rc = ask_script(s, top, &stops, &signo, err);
+    if (*top)
+        scratch_remove(top);
     if (*s->scratch.path)
         crypt_scratch_close(&s->scratch);
-    else if (*s->attempt_dir)
-        (void)folder_remove(s->attempt_dir, &(struct err)ERR_INIT);
     sigprocmask(SIG_SETMASK, &before, NULL);
     if (signo > 0)
         raise(signo);
     if (rc < 0)
         show_output(s);
     close(s->trial_output);
-    return signo > 0 ? err_set(err, ERR_JOB, "a signal has ended its trial") : rc;
+    s->trial_stopped = signo > 0;
+    return rc;
 }
 
 /* ---- the registry ---- */
@@ -163,13 +243,15 @@ static int check_registry(const struct job_spec *spec, const char *signature, st
     return rc < 0 ? err_wrap(err, "export.registry would refuse the trained model") : 0;
 }
 
-static int try_export(struct stage *s, const char *run_dir, struct err *err)
+static int try_export(struct stage *s, struct err *err)
 {
     struct err why = ERR_INIT;
     const struct job_spec *spec = &s->job.spec;
     fprintf(stderr, "viaduct run: tries the export before the training\n");
-    int rc = try_script(s, run_dir, &why);
+    int rc = try_script(s, &why);
     secrets_mask_text(&s->job.secrets, why.text);
+    if (s->trial_stopped)
+        return err_set(err, ERR_TEMPORARY, "a signal has ended the trial of the export");
     if (rc == ERR_JOB)
         return err_set(err, ERR_JOB,
                        "the export would fail, so the training has not begun: %s. To train "
@@ -203,7 +285,7 @@ int export_trial(const struct job *job, const char *run_dir, bool resume, struct
     s->is_trial = true;
     s->run = s->attempt_dir;
     s->site = job_home_site(spec);
-    int rc = try_export(s, run_dir, err);
+    int rc = try_export(s, err);
     free(s);
     return rc;
 }

@@ -9,6 +9,7 @@
 #include <sys/types.h>
 #include "base/err.h"
 #include "device/device.h"
+#include "launch/scratch.h"
 
 /* ---- what a program that we start gets of our environment ---- */
 enum program_kind {

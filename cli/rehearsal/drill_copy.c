@@ -10,7 +10,7 @@
 #include "base/base.h"
 #include "base/shell.h"
 #include "cli/rehearsal/drill.h"
-#include "cli/rehearsal/scratch.h"
+#include "launch/launch.h"
 
 static bool has(const char *dir, const char *name)
 {

@@ -9,7 +9,6 @@
 #include "base/base.h"
 #include "cli/rehearsal/drill.h"
 #include "cli/json_fields.h"
-#include "cli/rehearsal/scratch.h"
 #include "launch/launch.h"
 #include "report/report.h"
 

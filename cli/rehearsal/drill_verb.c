@@ -5,7 +5,7 @@
 
 #include "base/base.h"
 #include "cli/rehearsal/drill.h"
-#include "cli/rehearsal/scratch.h"
+#include "launch/launch.h"
 
 #define STEPS_DEFAULT 8
 #define STEPS_MAX 100000

@@ -12,7 +12,6 @@
 #include "base/base.h"
 #include "cli/cli.h"
 #include "cli/rehearsal/rehearse.h"
-#include "cli/rehearsal/scratch.h"
 #include "launch/launch.h"
 #include "report/report.h"
 #include "run/run.h"

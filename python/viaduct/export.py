@@ -26,7 +26,7 @@ from .compress.batches import Batch, Data, Inputs, Outputs, default_inputs, to_c
 from .compress.needs import ExportError, without_nan
 from .compress.pipeline import Pipeline
 from .compress.tensor_file import load_file
-from .compress.trial import Trial
+from .compress.trial import Trial, is_too_large
 from .errors import describe
 from .optimizer import unwrap as unwrap_optimizer
 from .parts import steps_of_pass
@@ -248,6 +248,8 @@ class Work:
     # -- the steps --
     def run_all(self) -> dict[str, Any]:
         """Writes everything; returns the answer that export/answer.c reads."""
+        if self.request.get("trial") and is_too_large(self.trained, self.request):
+            return Trial(self).glance()
         self.trained.cpu().zero_grad(set_to_none=True)
         self.model.cpu().eval()
         return (Trial if self.request.get("trial") else Pipeline)(self).run()

@@ -1,4 +1,6 @@
 """Scripts whose export has a fault, or none: trial_job.py own|trainer|accelerate|lightning WORD."""
+import os
+import subprocess
 import sys
 from pathlib import Path
 
@@ -18,7 +20,15 @@ def own():
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     run = viaduct.join(model, state={"optimizer": optimizer})
     if WORD == "late-file":
-        Path("made").touch() if run.world_size > 1 else Path("made").read_bytes()
+        Path("made").touch() if run.world_size > 1 else max(Path().glob("made"))
+    with open("starts", "a") as starts:
+        print(run.world_size, file=starts)
+    if WORD == "large":
+        from viaduct.compress import trial
+        trial.PARAMETERS_MAX = 1
+        model.register_forward_hook(lambda *_: os._exit(9))
+    if WORD == "sleeps":
+        subprocess.run(["sh", "-c", 'echo $$ $WANDB_MODE > "$TOLD"; exec sleep 300'], check=True)
     run.export(eval=data, metric=(lambda _, batch: model(batch[0])[:, 0]) if WORD == "blind"
                else None)
     loader = run.loader(data, batch_size=4)
@@ -45,7 +55,7 @@ def language():
 def trainer():
     import transformers
     model, words, rows, collate = language()
-    held_out = [{"input_ids": [9, 9]}] if WORD == "unfit" else [
+    held_out = [*rows, {"input_ids": [9, 9]}] if WORD == "unfit" else [
         {**row, "text": "an unused column"} for row in rows[:HELD_OUT]]
     args = transformers.TrainingArguments("out", max_steps=1, save_strategy="no", report_to=[],
                                           use_cpu=True)

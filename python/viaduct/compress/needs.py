@@ -134,3 +134,14 @@ def check_packages(wanted: str | None = None) -> None:
     lacks = missing((os.environ.get("VIADUCT_EXPORT", "") if wanted is None else wanted).split(","))
     if lacks:
         raise ExportError(f"after training, {'. '.join(lacks)}. {WITHOUT}")
+
+
+def outlasts_training(why: BaseException, in_script: bool) -> bool:
+    """Whether an error of the trial will come again. Files, weights and free memory change.
+
+    in_script: the export had not begun. The script may look for what the training saves.
+    """
+    if any(isinstance(each, (OSError, ArithmeticError)) or "MemoryError" in type(each).__name__
+           for each in (why, why.__cause__)):
+        return False
+    return not in_script or isinstance(why, (ViaductError, NameError, ImportError, SyntaxError))

@@ -1,16 +1,36 @@
 """Evaluation data that an adapter has found in its trainer (integrations/export_defaults.py)."""
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, Subset
 
-from .batches import Data, FirstBatches, is_indexed
+from .batches import Data, FirstBatches, Tensors, is_indexed
+from .needs import ExportError
+
+WORK_MAX = 50 * 10**9       # parameters times samples: for long texts, minutes on a CPU
+SAMPLES_MIN = 16
 
 
 def is_offer(data: object) -> bool:
     return hasattr(data, "offered_loader")
+
+
+def affordable_samples(model: torch.nn.Module) -> int:
+    """For an export that would otherwise evaluate nothing."""
+    samples = WORK_MAX // max(1, sum(each.numel() for each in model.parameters()))
+    if samples < SAMPLES_MIN:
+        raise ExportError("this model is slow on a CPU. To evaluate it anyway, give eval=")
+    return samples
+
+
+def check_shapes(batches: Iterable[Tensors], example: Tensors) -> None:
+    """An ONNX graph takes texts of any length, but images only in the size of its example."""
+    if any(each.is_floating_point() for each in example) and any(
+            a.shape[1:] != b.shape[1:] for inputs in batches for a, b in zip(inputs, example)):
+        raise ExportError("its samples have another shape than those of the training")
 
 
 def batches_of(offer: Any, most_samples: int) -> Data | None:

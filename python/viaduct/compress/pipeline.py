@@ -2,8 +2,8 @@
 from __future__ import annotations
 
 import functools
-import itertools
 import math
+import shutil
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from . import blind_metric, evaluation, importance, llama_cpp, memory, offered, pretrained, speed
-from .batches import Batch, FirstBatches, Model, forward_names
+from .batches import Batch, FirstBatches, Model, forward_names, to_cpu, values_of
 from .calibration import Samples
 from .layers import Layers
 from .llm_compressor import Compressor
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 JUDGED = 2048                   # training samples for the gate when there is no evaluation data
 MERGE_BOUND = 1e-3              # of the merged model's output, as a share of the largest value
 SERVED_FIRST = ("gguf", "compressed-tensors", "onnx")       # as export/verdict.c prefers them
+NO_TEXT = "gguf needs a language model and its tokenizer: run.leave(tokenizer=tokenizer)"
 
 
 class DivergedError(ExportError):
@@ -64,7 +65,8 @@ class Pipeline:
         self.dtype = getattr(self.inner, "dtype", torch.float32)
         self._keep_weights()
         work.model.float()           # ONNX Runtime computes bf16 on few machines
-        self._score_references()
+        if not (work.offer and self._take_offer()):
+            self._score_references()
         if formats:
             self._merge()
             memory.move_to_file(work.model, self.top)
@@ -142,22 +144,31 @@ class Pipeline:
             self.inner is None or hasattr(work.model, "save_pretrained"))
         return Questions(data, work.inputs, work.call, work.metric, is_causal, self.request["seed"])
 
-    def _take_offer(self) -> None:
+    def _take_offer(self) -> bool:
         """The script has not asked for this evaluation, so one that does not fit fails nothing."""
+        work, formats = self.work, self.request["formats"]
+        has_gate = bool(self.wants or "gguf" in formats or self.request["trained"])
         try:
-            data = offered.batches_of(self.work.offer, JUDGED)
-            if data:
-                first = self._questions_of(list(itertools.islice(data, 1)))
-                evaluate(self.work.call, first, first.metric, "one batch")
-            self.work.eval = data
+            work.eval = offered.batches_of(work.offer, JUDGED if has_gate else min(
+                JUDGED, offered.affordable_samples(work.model)))
+            if not work.eval:
+                return False
+            if "onnx" in formats:
+                offered.check_shapes((values_of(work.inputs(to_cpu(batch)))
+                                      for batch in self._judged_data()), self.example)
+            self._score_references()
         except Exception as why:        # also of the framework, the collator or the model
             say("the trainer's evaluation data is not used: "
                 + str(why).replace("run.leave(", "run.export("))
+            work.eval = self.questions = self.references = None
+            self.speeds.clear()
+            shutil.rmtree(self.top / "evaluation", ignore_errors=True)
+            return False
+        self.gate.only_tells = not has_gate
+        return True
 
     def _score_references(self) -> None:
         work = self.work
-        if work.offer:
-            self._take_offer()
         needed = work.eval or self.wants or "gguf" in self.request["formats"]
         if not needed and not self.request["trained"]:
             return
@@ -245,9 +256,7 @@ class Pipeline:
         assert self.references
         return scores, self.references
 
-    @functools.cached_property
-    def _merged(self) -> Path:
-        """The source of the other formats. The stage publishes it only if the spec names it."""
+    def _check_mergeable(self) -> None:
         if self.inner is None:
             raise ExportError("huggingface, gguf and compressed-tensors need a model of "
                               f"transformers, and this is a {type(self.work.model).__name__}. "
@@ -255,6 +264,11 @@ class Pipeline:
         if getattr(getattr(self.work.model, "active_peft_config", None), "is_prompt_learning", 0):
             raise ExportError("a learned prompt cannot be merged into the weights. Export "
                               "without: export.to=[safetensors]")
+
+    @functools.cached_property
+    def _merged(self) -> Path:
+        """The source of the other formats. The stage publishes it only if the spec names it."""
+        self._check_mergeable()
         say("huggingface: writing")
         folder = Path(self.work.folder("huggingface"))
         pretrained.save(self.inner, self.work.tokenizer, self.dtype, folder)
@@ -287,8 +301,7 @@ class Pipeline:
         self._check_whole()
         text = evaluation.load(self.top / "evaluation").text
         if text is None:
-            raise ExportError("gguf needs a language model and its tokenizer: "
-                              "run.leave(tokenizer=tokenizer)")
+            raise ExportError(NO_TEXT)
         llama_cpp.convert(source, path)
         windows, names = self._windows(path, text), forward_names(self.inner)[:1]
         references = self._both(lambda what: windows.score_model(

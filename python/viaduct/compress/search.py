@@ -58,6 +58,7 @@ class Gate:
     servers: dict[str, Callable[[Path], dict[str, Any]]] = field(default_factory=dict)
     records: list[dict[str, Any]] = field(default_factory=list)
     takes_first: bool = False       # a trial needs only one way that works
+    only_tells: bool = False        # nothing is compressed, and the script has named no evaluation
 
     def judge(self, folder: Path, format_: str, method: str, scores: Scores | None,
               references: References | None, quantized: bool = False) -> dict[str, Any]:
@@ -70,6 +71,10 @@ class Gate:
             return record
         total = decide(references.trained, scores, self.max_total_drop, self.seed)
         own = decide(references.floats, scores, self.max_drop, self.seed) if quantized else None
+        if self.only_tells and not total["passed"]:
+            say(f"warning: {format_} has {scores.metric} {scores.value:.4f}, as trained "
+                f"{references.trained.value:.4f}")
+            return record
         record.update(scores.summary(), metric=scores.metric, total=total, gate=own,
                       trained_value=references.trained.value,
                       passed=total["passed"] and (own is None or own["passed"]))

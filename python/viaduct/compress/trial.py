@@ -6,14 +6,17 @@ from __future__ import annotations
 
 import itertools
 import math
+import shutil
 from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from . import blind_metric, evaluation, llama_cpp
-from .batches import Batch, FirstBatches
-from .needs import ExportError
-from .pipeline import JUDGED, DivergedError, Pipeline
+import torch
+
+from . import blind_metric, evaluation, llama_cpp, pretrained
+from .batches import Batch, FirstBatches, to_cpu
+from .needs import ExportError, check_packages
+from .pipeline import JUDGED, NO_TEXT, DivergedError, Pipeline
 from .questions import Questions
 from .search import References
 
@@ -21,6 +24,18 @@ if TYPE_CHECKING:
     from ..export import Work
 
 BATCHES, WINDOWS, CALIBRATION_SAMPLES = 2, 2, 16
+PARAMETERS_MAX = 2e9        # the files of more keep the GPUs waiting for many minutes
+PARAMETER_BYTES = 12        # an export needs at least that, in memory and on disk
+
+
+def _need_bytes(model: torch.nn.Module) -> int:
+    return PARAMETER_BYTES * sum(each.numel() for each in model.parameters())
+
+
+def is_too_large(model: torch.nn.Module, request: dict[str, Any]) -> bool:
+    """For a trial that calls the model and writes its files."""
+    return _need_bytes(model) > min(PARAMETER_BYTES * PARAMETERS_MAX, int(request["free_bytes"]),
+                                    shutil.disk_usage(request["dir"]).free)
 
 
 class Trial(Pipeline):
@@ -44,6 +59,27 @@ class Trial(Pipeline):
             raise
         is_served = self.request["formats"] == ["onnx"]
         return {"signature": answer.get("signature", "") if is_served else ""}
+
+    def glance(self) -> dict[str, Any]:
+        """The checks that neither call nor copy the model."""
+        work, formats = self.work, self.request["formats"]
+        check_packages(",".join(formats))
+        work.example()
+        if work.eval or self.wants or "gguf" in formats:
+            for batch in self._judged_data():
+                work.inputs(to_cpu(batch))
+        self.inner = pretrained.find(work.model)
+        if set(formats) - {"onnx"}:
+            self._check_mergeable()
+        if "gguf" in formats and work.tokenizer is None:
+            raise ExportError(NO_TEXT)
+        if "onnx" not in formats:       # a graph has names of its own
+            self.layers.check([name for name, _ in work.model.named_modules()])
+        need_bytes, free_bytes = _need_bytes(work.model), self.request["free_bytes"]
+        if need_bytes <= free_bytes:
+            return {}
+        return {"untried": f"the export needs at least {need_bytes / 1e9:.1f} GB of memory, and "
+                           f"this machine has {free_bytes / 1e9:.1f} GB free"}
 
     def _returns_nan(self) -> bool:
         return hasattr(self, "example") and not all(

@@ -26,6 +26,12 @@ def _first(data: Any) -> Any:
     return next(iter(data.values()), None) if isinstance(data, Mapping) else data
 
 
+def _learns_its_samples(trainer: object) -> bool:
+    """Samples of DPO, say, include rejected answers: a better model has a worse perplexity."""
+    names = {kind.__name__ for kind in type(trainer).__mro__ if kind.__module__.startswith("trl.")}
+    return not names or "SFTTrainer" in names
+
+
 def of_trainer(trainer: Any, given: Mapping[str, Any]) -> dict[str, Any]:
     """For the Trainer of transformers."""
     def loader_of(data: object) -> object:
@@ -38,7 +44,8 @@ def of_trainer(trainer: Any, given: Mapping[str, Any]) -> dict[str, Any]:
             launch().sources or given.keys() & {"metric", "inputs"}):
         given = {**given, "eval": loader_of(given["eval"])}     # without the unused columns
     tokenizers = trainer.processing_class, getattr(trainer.data_collator, "tokenizer", None)
-    return _completed(given, tokenizers, lambda: loader_of(_first(trainer.eval_dataset)))
+    held_out = trainer.eval_dataset if _learns_its_samples(trainer) else None
+    return _completed(given, tokenizers, lambda: loader_of(_first(held_out)))
 
 
 def of_accelerator(lead: Any, loaders: Iterable[Any], given: Mapping[str, Any]) -> dict[str, Any]:

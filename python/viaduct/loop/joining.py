@@ -9,6 +9,7 @@ import torch
 
 from ..versions import check_torch
 from . import allocator, settings
+from .phases import late_export
 from .run import Run
 
 _joined = False
@@ -47,4 +48,7 @@ def join(model: torch.nn.Module, *, state: Mapping[str, object] | None = None,
     if wishes:
         from ..shrink.runs import FirstRun
         return FirstRun(model, state, settings=settings.from_environment(), **options)
-    return Run(model, state, settings=settings.from_environment(), **options)
+    run = Run(model, state, settings=settings.from_environment(), **options)
+    if os.environ.get("RANK") == "0" and (advice := late_export.advice()):
+        run._parts.notices.tell("export_will_fail", advice)
+    return run

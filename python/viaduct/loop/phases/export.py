@@ -18,8 +18,10 @@ import torch
 from ... import export as files
 from ... import safetensors_header
 from ...compress.batches import is_indexed
+from ...compress.needs import outlasts_training
 from ...compress.offered import is_offer
 from ...compress.pipeline import JUDGED
+from ...compress.trial import is_too_large
 from ...errors import describe, exit_now
 from ...export import ExportError
 from ..checkpoint import origin
@@ -169,6 +171,8 @@ class ExportRun(ShortRun):
                 kwargs: dict[str, object]) -> None:
         if self.call is None and torch.is_grad_enabled():       # else it is an evaluation
             self.call = Call(model, args, kwargs, self._batch)
+            if self.request.get("trial") and is_too_large(self.model, self.request):
+                self.finish()       # before the step, which may not fit either
 
     def average(self, *_: object, **__: object) -> None:
         self.finish()
@@ -181,7 +185,7 @@ class ExportRun(ShortRun):
             with torch.autocast("cpu", enabled=False):
                 answer = self._write()
         except ExportError as why:
-            answer = {"error": str(why)}
+            answer = {self._key_of(why): str(why)}
         except Exception as why:        # a bug of ours or in the script's functions
             traceback.print_exc()
             answer = {self._key_of(why): f"{type(why).__name__}: {why}"}
@@ -190,14 +194,14 @@ class ExportRun(ShortRun):
         files.write_answer(self.request, answer)
         exit_now(1 if "error" in answer else 0)
 
-    def _key_of(self, why: BaseException) -> str:
-        """A file that a trial misses may be there after the training."""
-        return "untried" if self.request.get("trial") and isinstance(why, OSError) else "error"
+    def _key_of(self, why: BaseException, in_script: bool = False) -> str:
+        may_pass = self.request.get("trial") and not outlasts_training(why, in_script)
+        return "untried" if may_pass else "error"
 
     def _died(self, kind: type[BaseException], value: BaseException,
               trace: TracebackType | None) -> None:
         traceback.print_exception(kind, value, trace)
-        files.write_answer(self.request, {self._key_of(value): (
+        files.write_answer(self.request, {self._key_of(value, in_script=True): (
             f"{describe(kind, value, trace)}. For the export, the script runs once more up to its "
             "first step, as the only rank of its site")})
 
@@ -210,7 +214,7 @@ class ExportRun(ShortRun):
             others = restore_modules(self._site, self.model, self.state,
                                      self.options.get("module"), folder)
         work = OwnWork(self, list(others.values()))
-        for name, module in others.items() if self.request["safetensors"] else ():
+        for name, module in others.items() if self.request["safetensors"] and not is_trial else ():
             _save(module, Path(work.folder("float"), f"state-{name}.safetensors"))
         return work.run_all() if self.runs_model else work.run_without_samples()
 

@@ -11,15 +11,11 @@ import traceback
 from pathlib import Path
 from typing import Any
 
-from ...compress.needs import ExportError, check_packages, without_nan
+from ...compress.needs import ExportError, check_packages, outlasts_training, without_nan
 from ..folder import stored
 from . import choice, files
 
 OPTIONS = ("weights", "model", "eval", "calibration", "metric", "inputs", "tokenizer")
-
-
-class _LacksFileError(Exception):
-    """export.script may read what the program saves, which a trial does not have."""
 
 
 def _options(script: str | None) -> dict[str, Any]:
@@ -33,19 +29,15 @@ def _options(script: str | None) -> dict[str, Any]:
                for node in ast.parse(path.read_bytes(), script).body):
         raise ExportError(f"export.script: {script} must define a function export()")
     sys.path.insert(0, str(path.parent))
-    try:
-        options = runpy.run_path(str(path))["export"]()
-    except (OSError, ValueError) as why:        # transformers raises both for a missing folder
-        raise _LacksFileError(f"{type(why).__name__}: {why}") from why
+    options = runpy.run_path(str(path))["export"]()
     if not isinstance(options, dict) or not options.keys() <= set(OPTIONS):
         raise ExportError(f"export() of {script} must return a dict with some of the keys "
                           f"{', '.join(OPTIONS)}")
     return {key: value for key, value in options.items() if value is not None}
 
 
-def _export(request: dict[str, Any]) -> dict[str, Any]:
-    check_packages(",".join(request["formats"]))
-    options, top = _options(request.get("script")), Path(request["dir"])
+def _export(request: dict[str, Any], options: dict[str, Any]) -> dict[str, Any]:
+    top = Path(request["dir"])
     if request.get("trial"):
         if "model" not in options:      # only the program has it: see outlook.py
             return {}
@@ -78,16 +70,18 @@ def _export(request: dict[str, Any]) -> dict[str, Any]:
 
 def main() -> int:
     request = json.loads(Path(os.environ["VIADUCT_EXPORT_REQUEST"]).read_bytes())
+    options = None
     try:
-        answer = _export(request)
-    except ExportError as why:
-        answer = {"error": str(why)}
-    except _LacksFileError as why:
-        traceback.print_exc()
-        answer = {"untried" if request.get("trial") else "error": str(why)}
-    except Exception as why:        # of a library, or of the user's functions
-        traceback.print_exc()
-        answer = {"error": f"{type(why).__name__}: {why}"}
+        check_packages(",".join(request["formats"]))
+        options = _options(request.get("script"))
+        answer = _export(request, options)
+    except Exception as why:        # also of a library, or of the user's functions
+        text = str(why)
+        if not isinstance(why, ExportError):
+            traceback.print_exc()
+            text = f"{type(why).__name__}: {why}"
+        may_pass = request.get("trial") and not outlasts_training(why, in_script=options is None)
+        answer = {"untried" if may_pass else "error": text}
     for key in answer.keys() & {"error", "failure"}:
         answer[key] = " ".join(answer[key].split()).replace("run.leave(",
                                                             "let export.script return dict(")

@@ -14,6 +14,7 @@ from ...compress.batches import Data, Inputs, forward_names, is_indexed, values_
 from ...compress.needs import ExportError
 from ...compress.progress import say
 from ...compress.search import Gate
+from ...compress.trial import is_too_large
 from ...export import Work
 from . import models
 
@@ -126,7 +127,7 @@ def trial(request: dict[str, Any], options: dict[str, Any]) -> dict[str, Any]:
                               for each in request["formats"]]
     if "eval" in options:
         return SavedWork(request, model, {"tokenizer": None, **options}).run_all()
-    if not _writes_text(model):
+    if not _writes_text(model) and not is_too_large(model, request):
         _unjudged(request, model, None)
     return {}
 

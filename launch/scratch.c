@@ -1,14 +1,16 @@
-#include "cli/rehearsal/scratch.h"
+#include "launch/scratch.h"
 
 #include <dirent.h>
 #include <errno.h>
 #include <ftw.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
 #include "base/base.h"
+#include "jobs/jobs.h"
 
 bool path_is_within(const char *path, const char *folder)
 {

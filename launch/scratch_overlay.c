@@ -3,6 +3,7 @@
 #include <fcntl.h>
 #include <mntent.h>
 #include <sched.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mount.h>
@@ -10,7 +11,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
-#include "cli/rehearsal/scratch.h"
+#include "launch/scratch.h"
 
 static bool write_text(const char *path, const char *text)
 {

@@ -3,6 +3,7 @@
 #include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/sendfile.h>
@@ -10,7 +11,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
-#include "cli/rehearsal/scratch.h"
+#include "launch/scratch.h"
 
 #define COPY_GB_MAX 2
 #define ENTRIES_MAX 100000

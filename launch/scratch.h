@@ -1,11 +1,14 @@
 /* `rehearse` and `plan` run the user's loop, which may save files such as best.pt. With a scratch,
  * the script reads the user's files as usual, and what it writes is thrown away. */
-#ifndef VIADUCT_CLI_SCRATCH_H
-#define VIADUCT_CLI_SCRATCH_H
+#ifndef VIADUCT_LAUNCH_SCRATCH_H
+#define VIADUCT_LAUNCH_SCRATCH_H
 
 #include <limits.h>
+#include <stdbool.h>
 
-#include "jobs/jobs.h"
+#include "base/err.h"
+
+struct job;
 
 #define SCRATCH_FOLDERS_MAX 32
 
