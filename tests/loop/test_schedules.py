@@ -174,6 +174,59 @@ def test_a_loader_of_an_earlier_epoch_is_refused():
                 job.step(x)
 
 
+def test_the_rest_of_an_accumulation_and_a_skipped_batch_are_not_read_ahead():
+    for parts, skips in (7, False), (1, True):
+        with alone(0) as job:
+            for epoch in job.run.epochs(2):
+                for index, x in (each for each in job.loader.enumerate()
+                                 if not (skips and (epoch, each[0]) == (1, 0))):
+                    (0 * job.model(x)).sum().backward()
+                    if (index + 1) % parts == 0:
+                        job.step(x)
+                        assert job.run._parts.loaders.course.held == []
+            job.optimizer.zero_grad()
+
+
+def test_a_restart_keeps_the_count_of_batches_behind_the_last_average():
+    with alone(0) as job:
+        batches = iter(job.loader)
+        for _ in job.run.steps(2):
+            job.step(next(batches)), next(batches)
+        saved = job.loader.state_dict()
+    with alone(0) as again:
+        again.loader.load_state_dict(saved)
+        batches = iter(again.loader)
+        for _ in again.run.steps(1):
+            again.step(next(batches))
+    assert again.loader.step_batches == job.loader.step_batches == 2
+
+
+@pytest.mark.parametrize("ahead", [False, True])
+def test_a_restart_names_what_was_read_ahead_of_the_scripts_loader(ahead):
+    with alone(0) as job:
+        job.run.state["rows"] = rows = torch.ones(9, 1)
+        job.run._parts.loaders.restore(open_batches={"rows": 2}, counted=False)
+        batches = job.run.batches(rows)
+        for step in job.run.steps(3):
+            job.step([next(batches) for _ in range(1 + (ahead and not step))][0])
+    assert "read ahead of run.batches" in job.told if ahead else not job.told
+
+
+def test_an_export_behind_the_loop_is_refused_before_the_training():
+    with alone(0) as job, pytest.raises(RuntimeError, match="Move it before the loop"):
+        run = job.run
+        for _ in run.steps(1):
+            job.step(DATA)
+        run.export()
+    assert job.rates == []
+    with alone(0) as job:
+        run = job.run
+        run.export()
+        for _ in run.steps(1):
+            job.step(DATA)
+    assert len(job.rates) == 1
+
+
 # ---- in runs ----
 def spec_of(folder, ranks=(1, 1), top=None, **options):
     return own_runs.write_spec(folder, own_runs.HERE / "schedule_job.py", folder,
@@ -231,3 +284,23 @@ def test_a_batch_that_was_read_ahead_is_kept_or_counted(forked, workspace):
     report, a, _ = trained(workspace / "lost", ahead=True, kill=[["a", 1], ["b", 1]])
     assert report["ledger"]["missing"] == a["weights"].count(0.25)
     assert ("samples_missing" in kinds(report)) == (0.25 in a["weights"])
+
+
+def test_a_site_that_packs_or_skips_batches_keeps_its_weight(forked, workspace):
+    script = workspace / "packs.py"
+    script.write_text("""import torch
+import viaduct
+model = torch.nn.Linear(1, 1)
+run = viaduct.join(model)
+batches = iter(run.loader(torch.ones(99, 1), 2))
+for step in run.steps(6):
+    taken = [next(batches) for _ in range(1 + (run.rank == step % 3))]
+    (model(torch.cat(taken)).mean() * run.rank).backward()
+    run.average()
+    assert model.bias.grad == 0.5
+    model.zero_grad()
+run.leave()
+""")
+    report = own_runs.completed(own_runs.write_spec(workspace, script, ranks=(1, 1)))
+    assert "sites_weighted" not in kinds(report)
+    assert (report["samples"], report["ledger"]) == (32, {**WHOLE, "passes": 0})

@@ -15,7 +15,7 @@ import torch
 
 from ..errors import JOB_FAILED, Reporter, ends_only_process
 from . import seeds
-from .checks import step_limit
+from .checks import late_export, step_limit
 from .checks.agreement import Agreement
 from .checks.egress import Egress
 from .checks.forgotten import Forgotten, Script
@@ -452,6 +452,8 @@ class Run:
     def _indices(self, kind: str, count: int | None) -> Iterator[int]:
         self._check_joined()
         self._check_sources()
+        if count != 0 and not self.resumed:
+            late_export.check(self)
         steps, position = self._steps, self._parts.position
         steps.end_step()
         self._feeds.drop_epoch_loaders()

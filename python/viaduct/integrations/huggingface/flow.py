@@ -159,6 +159,11 @@ class Flow(transformers.TrainerCallback):
         for self.epoch in world().hooks.epochs(None):
             state, self.taken = trainer.state, 0
             if world().hooks.epochs_read is not None:
+                if first and progress.epochs != (epochs := trainer.args.num_train_epochs):
+                    progress.ended = False
+                    world().hooks.notice("schedule_changed", (
+                        f"The Trainer's schedule had {progress.epochs:g} epochs and now has "
+                        f"{epochs:g}."))
                 # Only a callback ends the loop before max_steps, and that end stays.
                 progress.ended &= state.global_step < progress.max_steps
                 state.epoch = max(state.epoch or 0, self.epoch * (not progress.ended))

@@ -105,6 +105,7 @@ class Progress:
         self.earlier_s = 0.0        # of training, before this process
         self._ended: dict[str, Any] | None = None
         self.max_steps: int = trainer.state.max_steps       # when the state was saved
+        self.epochs: float = trainer.args.num_train_epochs      # likewise
         self.ended = False
         self.writes = False     # this site writes into output_dir
 
@@ -134,6 +135,7 @@ class Progress:
                 "lost_logs": self._lost, "blocks": list(self._blocks),
                 "held": self._held.save() if self._held else {},
                 "runtime_s": self.earlier_s + time.monotonic() - self._began_s,
+                "epochs": self._trainer.args.num_train_epochs,
                 "max_steps": state.max_steps, "ended": self.ended, "writes": self.writes}
 
     def parts(self) -> Iterator[tuple[str, Any]]:
@@ -172,6 +174,7 @@ class Progress:
             self._held.load(saved.get("held", {}))
         self._attributes.load_state_dict(saved["attributes"])
         self.max_steps, self.ended = saved["max_steps"], saved["ended"]
+        self.epochs = saved.get("epochs", self.epochs)
         if self.ended:      # else this start has chosen, and the state may be another site's
             self.writes = saved["writes"]
 

@@ -209,10 +209,12 @@ class Loader:
     def step_batches(self) -> int:
         return self._book.step_batches if isinstance(self._book, PORTIONED) else 0
 
-    def count_step(self, batches: int) -> None:
+    def count_step(self, batches: int, skips: bool = False) -> None:
         """A step has taken so many. A whole pass between two steps is an evaluation."""
         if isinstance(self._book, PORTIONED):
             self._book.step_batches = batches * self._book.is_open
+        if isinstance(self._book, Dealer):
+            self._book.skips = skips
 
     def begin_at(self, epoch: int, found: Portions) -> None:
         """For the loader of one epoch, which must not repeat the order of the last."""

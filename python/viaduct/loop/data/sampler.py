@@ -25,6 +25,7 @@ OPEN = "open"       # the script is in this pass
 OWED = "owed"       # the script has ended the pass, but a lost reader's units are still to come
 ENDED = "ended"
 LEFT = "left"       # by a break
+CUTS_MAX = 64       # each slows the look-up of a place, so equal sites then stay out of step
 SAME_DATA = ("Give all ranks of all sites the whole data set, in the same order and with the same "
              "seed. The loader gives each rank its share.")
 
@@ -203,6 +204,8 @@ class Deal:
 
 def _is_out_of_step(deal: Deal, entries: Mapping[str, PassNote]) -> bool:
     """Whether the sites have made different numbers of turns."""
+    if not deal.shares and len(deal.cuts) >= CUTS_MAX:
+        return False
     return len({entries[name]["batches"][1] / deal.turn_of(reader)
                 for reader, name in enumerate(deal.readers) if name in entries}) > 1
 
@@ -219,6 +222,7 @@ class Dealer:
         self.deals: list[Deal] = []
         self.portions: portions.Portions = {}
         self.step_batches = 0   # that the newest step took; 0: not known
+        self.skips = False      # it has dropped or packed some, so they show no accumulation
         self.awaits_commit = False      # confirm() has seen portions that it cannot deal
         self.number = -1        # of the newest pass
         self._trains = False    # a commit came in the middle of a pass; not so in validation
@@ -281,7 +285,8 @@ class Dealer:
         return min(max(1 - rest, 0.0), 1.0)
 
     def note(self) -> LoaderNote:
-        return {"pass": self.number, "portion": [self._batch, self.step_batches], "deals": [
+        count = 0 if self.skips and not self.portions else self.step_batches
+        return {"pass": self.number, "portion": [self._batch, count], "deals": [
             {"pass": deal.number, "mark": deal.mark(), "size": deal.size, "order": deal.order,
              "probe": deal.probe, "over": deal.status in (ENDED, LEFT),
              "units": deal.counted_units(deal.taken(self.reader), deal.readers.index(self.reader)),
@@ -431,7 +436,7 @@ class Dealer:
         return {"readers": list(self.readers), "number": self.number, "trains": self._trains,
                 "counts": dict(self._counts), "deals": [deal.copy() for deal in self.deals],
                 "portions": dict(self.portions), "portion": [self._batch, self.step_batches],
-                "awaits_commit": self.awaits_commit}
+                "awaits_commit": self.awaits_commit, "skips": self.skips}
 
     def load(self, state: Json) -> None:
         self.readers, self.number = list(state["readers"]), state["number"]
@@ -440,6 +445,7 @@ class Dealer:
         self.portions = dict(state.get("portions", {}))
         self.step_batches = state.get("portion", (0, 0))[1]
         self.awaits_commit = state.get("awaits_commit", False)
+        self.skips = state.get("skips", False)
         for deal in list(self.deals):
             if deal.shares and self.reader in deal.readers:     # it may be another site's state
                 _, deal.batch, turn = deal.shares[deal.readers.index(self.reader)]

@@ -5,7 +5,7 @@ import collections
 import contextlib
 import random
 import sys
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from types import CodeType, FrameType
 from typing import Any, NamedTuple, TypeVar
 
@@ -22,6 +22,7 @@ from ..sync.grad_hooks import GradHooks
 from ..sync.group import Group
 from ..sync.metrics import Metrics
 from .loader_set import LoaderSet
+from .read_ahead import ReadAhead
 from .resume import Start
 from .steps import Steps
 
@@ -52,6 +53,8 @@ class Feeds:
         self._batches = 0       # that the leads gave in this process
         self._first_step: int | None = None
         self._dry = self._told = False      # a pass has ended, and no batch has come since
+        self._own_ahead: ReadAhead | None = None        # of the pass that a restart has reopened
+        self._own_taken = self._own_early = 0
 
     def new_epoch(self) -> None:
         """Any source may lead it."""
@@ -167,7 +170,8 @@ class Feeds:
         """A batch that waits in the script across a boundary is in no seal."""
         for loader in self.loaders:
             if isinstance(loader, RunLoader):
-                loader.end_step()
+                loader.end_step(self._hooks)
+        self._check_own_ahead()
         computed = self._hooks.computed
         self._hooks.forget_backward()
         if self._dry and computed and not self._told and not self.loaders.course.held:
@@ -176,6 +180,13 @@ class Feeds:
                 "the script trains on a batch after the loader's pass has ended. If it reads "
                 "ahead, or repeats batches with itertools.cycle, a restart loses or changes them. "
                 "Take each batch when its step needs it: `while True: yield from loader`."))
+
+    def _check_own_ahead(self) -> None:
+        taken, early, self._own_taken, self._own_early = self._own_taken, self._own_early, 0, 0
+        if self._own_ahead and taken and self._own_ahead.step(taken, early, wrapped=False):
+            self.notices.tell("samples_missing", (
+                "the script seems to read ahead of run.batches(...), so a restart has lost the "
+                "batches that it held. Take each batch when its step needs it, or use run.loader"))
 
     @property
     def has_computed(self) -> bool:
@@ -192,6 +203,7 @@ class Feeds:
         self.settle(source)
         name = loaders.admit_own(batches)
         iterator = _reopen(batches) if name in loaders.open_batches else iter(batches)
+        self._own_ahead = ReadAhead(restarted=True) if loaders.open_batches.get(name) else None
         loaders.open_pass(name)
         try:
             length = len(batches)       # type: ignore[arg-type]
@@ -206,11 +218,16 @@ class Feeds:
                 except StopIteration:
                     break
                 loaders.count_batch(name)
+                self._own_taken += 1
+                self._own_early += not self.has_computed
+                if loaders.open_batches[name] == length:        # the last step may be short
+                    self._own_ahead = None
                 self.delivered(batch)
                 self.took(0)
                 yield batch
         finally:
             loaders.close_pass(name)
+            self._own_ahead = None
         self.ended(source)
         if source is self._lead:
             self.progress.require_boundary()
@@ -326,7 +343,15 @@ class RunLoader(Loader):
         loaders = self._feeds.loaders
         return self is (loaders[0] if loaders and loaders.lead is None else loaders.lead)
 
-    def end_step(self) -> None:
+    def state_dict(self) -> dict[str, Any]:
+        """Batches behind the last average count for the next step, also at a restarted site."""
+        return {**super().state_dict(), **({"taken": self._taken} if self._taken else {})}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        super().load_state_dict(state)
+        self._taken = state.get("taken", 0)
+
+    def end_step(self, hooks: GradHooks) -> None:
         """At each average."""
         taken, early, again = self._taken, self._early, self._again
         self._taken = self._early = self._again = 0
@@ -346,7 +371,7 @@ class RunLoader(Loader):
             course.held = list(self._recent)[-held:] if 0 < held <= len(self._recent) else []
             if course.ahead.usual is None and not again and taken > held:
                 taken -= held       # a wrapper has filled up
-        self.count_step(taken)
+        self.count_step(taken, skips=hooks.has_fewer_passes(taken))
 
     def _held(self, resumes: bool) -> list[Any]:
         """With the first batch of an iterator: those that the script held before a restart."""
@@ -358,6 +383,7 @@ class RunLoader(Loader):
             # What a site held when it left was counted then.
             counted = course.ahead.held and isinstance(self._feed, IndexedFeed)
             course.ahead.begin(restarted=resumes and not held and not counted)
+            self._early = 0     # the rest of an accumulation in the last pass was not read ahead
         self._asker = next((frame.f_code for frame in _frames() if not str(
             frame.f_globals.get("__name__")).startswith(("viaduct.", "tqdm"))), None)
         self._recent.clear()

@@ -17,9 +17,11 @@ class ReadAhead:
     usual: list[int] | None = None      # of the steps since
     varies: bool = False        # so the first step shows nothing
     restarted: bool = False     # the wrapper began inside a pass, and got no batch again
+    plain: bool = False         # an earlier pass held none, so a longer first step has skipped some
 
     def begin(self, restarted: bool) -> None:
         """The script has made a new wrapper, if it has any."""
+        self.plain |= self.usual is not None and self.first == self.usual
         self.first, self.usual, self.restarted = None, None, restarted
 
     def step(self, batches: int, early: int, wrapped: bool) -> int:
@@ -33,7 +35,7 @@ class ReadAhead:
         elif self.usual is None and not self.varies:
             self.usual, more = taken, self.first[1] - early
             more = more if 0 < more <= self.first[0] - batches else 0
-            self.held = more * wrapped
+            self.held = more * (wrapped and not self.plain)
             return more * self.restarted
         elif taken != self.usual:
             self.held, self.varies = 0, True

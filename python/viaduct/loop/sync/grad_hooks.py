@@ -17,6 +17,7 @@ from torch.optim.optimizer import (
 from torch.utils.data import DataLoader, Sampler
 
 from ..state.capture import State
+from ..tensors.local_shards import is_distributed
 from . import untouched
 
 TRIAL_SEALS = 3
@@ -46,6 +47,8 @@ class GradHooks:
         self.own: set[str] = set()          # gradients of this rank alone
         self._unused: set[str] = set()      # averaged, but no optimizer has made a step since
         self.computed = False               # a backward pass has run since forget_backward()
+        self._passes: dict[str, int] = {}   # so many have reached each parameter
+        self._is_sharded = any(map(is_distributed, parameters.values()))
         self._used: dict[str, tuple[weakref.ref[torch.Tensor], int]] = {}
         self._adds_up = False               # the script does not zero gradients after a step
         self._averages = self._seals = 0
@@ -83,7 +86,12 @@ class GradHooks:
         self._averages += 1
 
     def forget_backward(self) -> None:
-        self.computed = False
+        self.computed, self._passes = False, {}
+
+    def has_fewer_passes(self, batches: int) -> bool:
+        """Since forget_backward(). FSDP2 and CUDA graphs may make some that no hook sees."""
+        return batches > 1 and not self._is_sharded and (
+            max(self._passes.values(), default=batches) < batches)
 
     def pending(self) -> list[str]:
         """Gradients that the script still needs, so that a seal must keep them."""
@@ -106,7 +114,7 @@ class GradHooks:
 
     def _on_gradient(self, name: str, parameter: torch.Tensor) -> None:
         self.own.add(name)
-        self.computed = True
+        self.computed, self._passes[name] = True, self._passes.get(name, 0) + 1
         used = self._used.pop(name, None)
         gradient = parameter.grad
         if (used and gradient is not None and used[0]() is gradient
