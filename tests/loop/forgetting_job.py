@@ -10,6 +10,7 @@ import random
 import signal
 import sys
 import time
+import weakref
 from pathlib import Path
 
 import torch
@@ -65,6 +66,14 @@ class Net(torch.nn.Linear):
         return {"loss": super().forward(x).square().mean()}
 
 
+class Shuffled(list):
+    def __iter__(self):
+        raise AssertionError("the search must not run this")
+
+
+UNTOUCHED = Shuffled([1]), weakref.proxy(Meter())
+
+
 def counter():
     count = 0
 
@@ -83,10 +92,13 @@ def own():
     run = viaduct.join(net, state={"optimizer": optimizer, "half": half, "my": my})
     loader = run.loader(DataLoader(ROWS, 2, shuffle=True, generator=order))
     best, history, loss, last_s, weights = 9.0, [], None, time.time(), net.state_dict()
+    done = run.step
     for epoch in run.epochs(3):
         scale, total, meter = 1 / (1 + epoch), 0.0, Meter()
         for batch in loader:
             net.temperature = run.step
+            assert done == run.step
+            done += 1
             loss = scale * net(batch["x"] + torch.rand(1, generator=noise))["loss"]
             loss.backward()
             run.log(loss=5.0)

@@ -5,11 +5,12 @@ import torch
 import torch.distributed as dist
 import transformers
 from accelerate import PartialState
-from lightning.pytorch.utilities import rank_zero_only
+from lightning.pytorch.utilities import rank_zero_info, rank_zero_only
 
 import viaduct
 
-assert rank_zero_only(lambda: "ran")() == (None if viaduct.rank() else "ran")
+assert rank_zero_only(lambda: "ran")() == "ran"     # notice: rank_counts_site
+rank_zero_info("a message needs no notice")
 dist.init_process_group("gloo")
 arguments = transformers.TrainingArguments(sys.argv[1], use_cpu=True)
 print(arguments.process_index, PartialState().num_processes)

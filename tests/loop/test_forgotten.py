@@ -2,8 +2,12 @@
 import argparse
 import csv
 import json
+import os
 import random
 import re
+import subprocess
+import sys
+from pathlib import Path
 
 import harness
 import own_runs
@@ -72,6 +76,53 @@ def test_lightning(restarted, workspace):
         assert [int(row["step"]) for row in rows if row[column]] == list(range(12))
 
 
+@pytest.mark.parametrize("version", [None, 7])
+def test_a_long_csv_file_goes_on_outside_the_seals(frameworks, tmp_path, version):
+    import lightning.pytorch as pl
+
+    from viaduct.integrations.lightning.logs import KEPT, Logs
+    told = []
+
+    def start(saved, site="a"):
+        logger = pl.loggers.CSVLogger(tmp_path, site, version)
+        logger.save()
+        logs = Logs(argparse.Namespace(loggers=[logger], is_global_zero=True), pl, site,
+                    lambda kind, _: told.append(kind))
+        if saved is not None:
+            logs.load(saved)
+        return logger, logs
+
+    saved = None
+    for first in 0, 10, 20:
+        logger, logs = start(saved)
+        for step in range(first, first + 10):
+            logger.log_metrics({f"column{step // 8}": "x" * 5000}, step)
+            saved = logs.save()
+        logger.log_metrics({f"lost{first}": 1}, 99)
+        logger.save()
+    file = Path(start(saved)[0].experiment.metrics_file_path)
+    steps = [int(row["step"]) for row in csv.DictReader(file.read_text().splitlines())]
+    assert (steps, told) == (list(range(30)), []) and len(str(saved)) < 1000
+    start({}, "b")
+    file.unlink()
+    file.with_name(KEPT).unlink()
+    start(saved)
+    assert told == ["log_begins_again"] * 2
+
+
+@pytest.mark.parametrize(("rest", "rank"), [("", 2), ("def later(): import viaduct", 0)])
+def test_only_an_unchanged_module_has_one_rank_0(tmp_path, rest, rank):
+    """With `python -m`, the program's files are unknown at its start."""
+    (stand_in := tmp_path / "lightning/fabric/utilities").mkdir(parents=True)
+    (tmp_path / "lightning/__init__.py").touch()
+    (stand_in / "rank_zero.py").write_text("class rank_zero_only: rank = 0")
+    (tmp_path / "train.py").write_text("from lightning.fabric.utilities.rank_zero import *\n"
+                                       f"print(rank_zero_only.rank)\n{rest}")
+    assert rank == int(subprocess.check_output([sys.executable, "-m", "train"], cwd=tmp_path, env={
+        **os.environ, "VIADUCT_LOOP": '{"sites": ["a", "b"], "ranks": [2, 1]}', "VIADUCT_SITE": "b",
+        "PYTHONPATH": f"{harness.ROOT}/python/viaduct/world/entry/hook"}))
+
+
 def test_what_spans_one_site_outside_the_loop_is_named(path, workspace):
     script = own_runs.HERE / "outside_loop_job.py"
     notices = own_runs.completed(own_runs.write_spec(workspace, script, workspace),
@@ -85,6 +136,8 @@ def test_what_spans_one_site_outside_the_loop_is_named(path, workspace):
 @pytest.mark.parametrize(("body", "carries", "acts"), [
     ("n += 1; print(n)", True, False),
     ("n += 1\n if n % 9 == 0: mean = 1 / n; run.log(mean=mean)", True, False),
+    ("n += 1\n if n < 3:\n  for row in x: print(row)", True, False),
+    ("n += 1\n for _ in range(n): use(x)", True, True),
     ("n += 1\n if n > 9: break", True, True),
     ("n += 1\n if args.limit is not None and n > args.limit: break", True, False),
     ("n += 1\n if args.warm: use(n)", True, True),

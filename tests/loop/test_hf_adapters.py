@@ -58,6 +58,7 @@ def test_early_stopping_and_the_best_model_through_kills(trainer, workspace):
 def test_trl_with_packing_and_lora(trainer):
     job = trainer("sft", arguments={"max_steps": 7})
     assert_close(job.run("killed", faults=["b/0:step:4"]), job.torchrun(2))
+    assert "state_started_again" not in job.notices()
 
 
 def test_accelerate(accelerate):
@@ -65,6 +66,7 @@ def test_accelerate(accelerate):
     assert_close(found, accelerate.torchrun(3))
     kills = ["b/0:batch:3", "a/1:evaluation:0", "a/0:batch:5", "b/0:evaluation:2"]
     assert_same(accelerate.run("killed", (2, 1), faults=kills), found)
+    assert "state_started_again" not in accelerate.notices()
 
 
 def test_fsdp_loads_the_weights_at_each_site(socket, workspace):

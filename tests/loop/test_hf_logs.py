@@ -23,6 +23,12 @@ def test_a_seal_has_all_logs(monkeypatch):
     progress.load_state_dict({**saved, "runtime_s": 1000.0})
     assert progress.state_dict()["runtime_s"] >= 1000
     of_earlier_release = {key: value for key, value in saved.items()
-                          if key not in ("blocks", "held", "runtime_s")}
+                          if key not in ("blocks", "block_bytes", "held", "runtime_s")}
     progress.load_state_dict({**of_earlier_release, "lost_logs": 6})
     assert (logs, told) == ([{"step": 6}], ["log_history_cut"])
+    monkeypatch.setattr(hf_state, "MAX_BLOCKS", 2)
+    for step in range(7, 22):
+        logs.append({"step": step})
+        saved = progress.state_dict()
+    progress.load_state_dict(saved)
+    assert (logs, saved["lost_logs"]) == ([{"step": step} for step in range(15, 22)], 15)

@@ -15,6 +15,8 @@ import torch
 
 OUT = Path(sys.argv[1])
 pl = importlib.import_module(sys.argv[2])
+if os.environ.get("VIADUCT_SITE") == "b":
+    pl.utilities.rank_zero_only(sys.exit)("a second rank 0")
 if "seeded" in sys.argv:
     pl.seed_everything(3)
 

@@ -37,8 +37,19 @@ def _numbers(value: object) -> float:
         and leaf.dtype.kind in "biuf" else float("inf") for leaf in _leaves(value)))
 
 
+def _is_short(value: object) -> bool:
+    """Without a walk through all of a large table."""
+    return not any(True for _ in itertools.islice(_leaves(value), MAX_FIRST_NUMBERS, None))
+
+
+def _is_flat(value: Any) -> bool:
+    """The usual values, which each seal meets. This test is much faster than _leaves."""
+    return type(value) in SCALARS or (
+        type(value) in (list, collections.deque) and set(map(type, value)).issubset(SCALARS))
+
+
 def _is_scalars(value: object) -> bool:
-    return all(type(leaf) in SCALARS for leaf in _leaves(value))
+    return _is_flat(value) or all(type(leaf) in SCALARS for leaf in _leaves(value))
 
 
 def is_meter(value: object) -> bool:
@@ -47,7 +58,7 @@ def is_meter(value: object) -> bool:
     return (kind.__module__.lstrip("_").partition(".")[0] not in FRAMEWORKS
             and bool(kind.__dictoffset__) and not hasattr(kind, "__getitem__")
             and not hasattr(kind, "__iter__") and not has_state(value)
-            and _numbers(vars(value)) <= MAX_FIRST_NUMBERS)
+            and _is_short(vars(value)) and _numbers(vars(value)) <= MAX_FIRST_NUMBERS)
 
 
 def _is_generator(value: object) -> bool:
@@ -94,7 +105,7 @@ class Held:
     def _values(self) -> Iterator[tuple[str, str, object]]:
         for path, item in self._objects().items():
             for key, value in {"": item}.items() if _is_generator(item) else vars(item).items():
-                if value is item or _numbers(value) < float("inf"):
+                if value is item or _is_flat(value) or _numbers(value) < float("inf"):
                     yield path, key, value
         for path, (item, names) in self._settings.items():
             fields = _fields(item)

@@ -17,17 +17,21 @@ LIGHTNING = ("lightning.pytorch", "pytorch_lightning")
 GROUPS = "VIADUCT_GROUP_PIDS"       # processes of this rank that have made a process group
 _GROUPS_ABOVE = len({*os.environ.get(GROUPS, "").split()} - {str(os.getpid())})
 _adapts = False
+_ranks: Any = None      # of site_rank.py, with several sites
 _under_construction: set[int] = set()
 
 
 def install() -> None:
     """Before the program's first line, in a fresh interpreter or a fork of the spare process."""
+    global _ranks
+    if not _is_off() and sources.use_of_viaduct(sources.files_at_start()) == Use.CALLS:
+        _leave_to_program()
     if os.environ.get("VIADUCT_LOOP") and planned.trains_across():
         from ..loop.checks import site_rank, site_size
         site_size.watch()
-        site_rank.watch()
-    if _is_off() or sources.use_of_viaduct(sources.files_at_start()) == Use.CALLS:
-        _leave_to_program()
+        _ranks = site_rank.watch(lambda: not _is_off() and (
+            sources.use_of_viaduct(sources.files_around(None)) != Use.CALLS))
+    if _is_off():
         return
     after_import("viaduct", _on_import)
     seeds.seed_with(("transformers", *LIGHTNING), unless=_is_off)
@@ -48,6 +52,8 @@ def _is_off() -> bool:
 def _leave_to_program() -> None:
     """Also in the processes that the program starts."""
     os.environ[SWITCH] = "off"
+    if _ranks:
+        _ranks.count_site()
 
 
 def _on_import(_package: object) -> None:

@@ -3,9 +3,11 @@ from __future__ import annotations
 
 import collections
 import copy
+import io
 import json
 import numbers
 import time
+import zlib
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -21,7 +23,8 @@ if TYPE_CHECKING:
 
 COUNTERS = ("epoch", "global_step", "num_input_tokens_seen", "total_flos", "best_metric",
             "best_global_step", "best_model_checkpoint")
-BLOCK_LOGS = 500    # older entries of log_history are in blocks of bytes, which a seal copies fast
+BLOCK_LOGS = 500    # older entries of log_history are in compressed blocks
+MAX_BLOCKS = 100    # each seal copies them, so steps would get slower and slower
 NOT_STATE = ("train_dataset", "eval_dataset", "is_in_train", "_signature_columns",
              "model_preparation_time", "_viaduct")
 # These show or upload values, and hold nothing that the training depends on.
@@ -91,6 +94,12 @@ class Attributes:
                 setattr(self._owner, name, value)
 
 
+def _entries(kept: str | bytes) -> list[Any]:
+    """Of one entry's JSON, or of a block."""
+    text = kept if isinstance(kept, str) else zlib.decompress(kept).decode()
+    return list(json.loads(f"[{text}]"))
+
+
 class Progress:
     """The Trainer's counters and logs. After end() they stay as the loop left them."""
 
@@ -98,7 +107,8 @@ class Progress:
         self._trainer, self._attributes = trainer, Attributes(trainer)
         self._history: list[str] = []       # as JSON: a seal copies strings much faster
         self._blocks: list[bytes] = []      # the entries before those
-        self._lost = 0      # entries that an earlier release did not keep
+        self._first = 0     # where the blocks begin in log_history
+        self._lost = 0      # by restarts
         self._checked: set[str | bytes] = set()     # of the history, by the residency guard
         self._held: Held | None = None
         self._began_s = time.monotonic()
@@ -112,9 +122,11 @@ class Progress:
     def hold(self) -> None:
         """After on_train_begin, in which callbacks make their meters. Those may have samples."""
         trainer = self._trainer
+        lists = [key for key, value in vars(trainer.args).items()
+                 if type(value) is list and world().hooks.guard]
         self._held = Held(
             {} if world().hooks.guard else {"trainer": trainer, **named_callbacks(trainer)},
-            {"args": numbers_of(trainer.args, but=("max_steps", "num_train_epochs")),
+            {"args": numbers_of(trainer.args, but=("max_steps", "num_train_epochs", *lists)),
              "state": (trainer.state, ("logging_steps", "eval_steps", "save_steps"))})
 
     def kept_objects(self) -> list[object]:
@@ -132,7 +144,8 @@ class Progress:
         self._follow_logs(state.log_history)
         return {"counters": json.loads(to_json({name: getattr(state, name) for name in COUNTERS})),
                 "history": list(self._history), "attributes": self._attributes.state_dict(),
-                "lost_logs": self._lost, "blocks": list(self._blocks),
+                "lost_logs": self._lost + self._first, "blocks": b"".join(self._blocks),
+                "block_bytes": list(map(len, self._blocks)),
                 "held": self._held.save() if self._held else {},
                 "runtime_s": self.earlier_s + time.monotonic() - self._began_s,
                 "epochs": self._trainer.args.num_train_epochs,
@@ -142,33 +155,38 @@ class Progress:
         """For the residency guard."""
         saved = self.state_dict()
         yield from saved["attributes"].items()
-        present = {*saved["history"], *saved["blocks"]}
+        present = {*saved["history"], *self._blocks}
         for entries in present - self._checked:
-            yield from (("log_history", json.loads(entry)) for entry in entries.splitlines())
+            yield from (("log_history", entry) for entry in _entries(entries))
         self._checked = present
 
     def _follow_logs(self, logs: list[object]) -> None:
         """The last known entry is taken again, because a callback may have added to it."""
-        if len(logs) < BLOCK_LOGS * len(self._blocks) + len(self._history):    # a callback cut it
-            self._blocks, self._history = [], []
+        older = self._first + BLOCK_LOGS * len(self._blocks)
+        if len(logs) < older + len(self._history):      # a callback has cut it
+            self._blocks, self._history, self._first, older = [], [], 0, 0
         del self._history[-1:]
-        self._history += map(to_json, logs[BLOCK_LOGS * len(self._blocks) + len(self._history):])
+        self._history += map(to_json, logs[older + len(self._history):])
         while len(self._history) > BLOCK_LOGS:
-            self._blocks.append("\n".join(self._history[:BLOCK_LOGS]).encode())
+            self._blocks.append(zlib.compress(",".join(self._history[:BLOCK_LOGS]).encode()))
             del self._history[:BLOCK_LOGS]
+        self._first += BLOCK_LOGS * len(self._blocks[:-MAX_BLOCKS])
+        del self._blocks[:-MAX_BLOCKS]
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         state = self._trainer.state
         for name in COUNTERS:
             setattr(state, name, saved["counters"][name])
-        self._history, self._blocks = list(saved["history"]), list(saved.get("blocks", ()))
+        self._history, self._first = list(saved["history"]), 0
+        blocks = io.BytesIO(saved.get("blocks", b""))
+        self._blocks = [blocks.read(size_bytes) for size_bytes in saved.get("block_bytes", ())]
         self._lost = saved.get("lost_logs", 0)
         if self._lost:
             world().hooks.notice("log_history_cut", (
-                f"trainer.state.log_history lacks its first {self._lost} entries, which an earlier "
-                "release did not save. metrics.jsonl of the run has all steps"))
-        older = [entry.decode() for block in self._blocks for entry in block.splitlines()]
-        state.log_history[:] = map(json.loads, older + self._history)
+                f"after a restart, trainer.state.log_history lacks its first {self._lost} entries. "
+                "metrics.jsonl of the run has all steps"))
+        kept: list[str | bytes] = [*self._blocks, *self._history]
+        state.log_history[:] = [entry for each in kept for entry in _entries(each)]
         self.earlier_s = saved.get("runtime_s", 0.0)
         if self._held:
             self._held.load(saved.get("held", {}))

@@ -1,6 +1,7 @@
 """Lets the loggers that write files go on after a restart. They would begin a new version."""
 from __future__ import annotations
 
+import contextlib
 import csv
 import os
 from collections.abc import Callable, Mapping
@@ -12,9 +13,50 @@ if TYPE_CHECKING:
 
     from lightning.pytorch import Trainer
 
+SEALED_BYTES = 64 << 10     # of a longer file, a seal has only the number of lines
+KEPT = ".metrics.kept"      # a hard link: a logger with a fixed version deletes its file at a start
+
+
+class _Table:
+    """Follows a CSV file. It only grows, until a new column makes Lightning write it again."""
+
+    def __init__(self) -> None:
+        self._columns = self._size_bytes = self._lines = 0
+        self._rows = b""
+        self._is_linked = False
+
+    def save(self, writer: Any) -> dict[str, object]:
+        path = Path(writer.metrics_file_path)
+        size_bytes = path.stat().st_size if path.exists() else 0
+        if len(writer.metrics_keys) != self._columns or size_bytes < self._size_bytes:
+            self._columns, self._size_bytes, self._lines = len(writer.metrics_keys), 0, 0
+            self._rows, self._is_linked = b"", False
+        if size_bytes > self._size_bytes:
+            with path.open("rb") as file:
+                file.seek(self._size_bytes)
+                new = file.read(size_bytes - self._size_bytes)
+            self._size_bytes, self._lines = size_bytes, self._lines + new.count(b"\n")
+            self._rows = self._rows + new if size_bytes <= SEALED_BYTES else b""
+        if size_bytes > SEALED_BYTES and not self._is_linked:
+            self._is_linked = True
+            with contextlib.suppress(OSError):      # a restart tells if it lacks the rows
+                path.with_name(KEPT).unlink(missing_ok=True)
+                os.link(path, path.with_name(KEPT))
+        return {"rows": self._rows, "lines": self._lines}
+
+
+def _first_lines(folder: str, count: int) -> bytes:
+    """Nothing if some are gone."""
+    for name in KEPT, "metrics.csv":
+        with contextlib.suppress(OSError):
+            lines = Path(folder, name).read_bytes().split(b"\n", count)
+            if len(lines) > count:
+                return b"\n".join([*lines[:count], b""])
+    return b""
+
 
 class Logs:
-    """A seal has the whole CSV file: a logger with a fixed version deletes it when it starts."""
+    """Of the rank that writes. The others have no state."""
 
     def __init__(self, trainer: Trainer, pl: ModuleType, site: str,
                  tell: Callable[[str, str], None]) -> None:
@@ -24,34 +66,41 @@ class Logs:
             f"{type(each).__name__}-{i}": each for i, each in enumerate(trainer.loggers)
             if isinstance(each, (self._csv, pl.loggers.TensorBoardLogger))
             and "://" not in str(each.save_dir)}
-        self._rows: dict[str, bytes] = {}
+        self._tables = {name: _Table() for name in self._loggers}
 
     def _writing(self) -> dict[str, Any]:
         return self._loggers if self._trainer.is_global_zero else {}
 
     def save(self) -> dict[str, Any]:
+        saved = {}
         for name, logger in self._writing().items():
+            saved[name] = {"site": self._site, "version": logger.version, "folder": logger.log_dir}
             if isinstance(logger, self._csv):
-                logger.save()
-                path = Path(logger.experiment.metrics_file_path)
-                if path.exists() and path.stat().st_size != len(self._rows.get(name, b"")):
-                    self._rows[name] = path.read_bytes()
-        return {name: {"site": self._site, "version": logger.version, "folder": logger.log_dir,
-                       "rows": self._rows.get(name, b"")}
-                for name, logger in self._writing().items()}
+                if logger.experiment.metrics:
+                    logger.save()
+                saved[name].update(self._tables[name].save(logger.experiment))
+        return saved
 
     def load(self, saved: Mapping[str, Any]) -> None:
         for name, logger in self._writing().items():
-            if name not in saved:
+            self._tables[name] = _Table()
+            if name not in saved or not self._continue(logger, saved[name]):
                 self._tell("log_begins_again", (
                     f"the {type(logger).__name__} of site {self._site} has only the steps from "
                     "here on. metrics.jsonl of the run has all steps"))
-                continue
-            if saved[name]["site"] == self._site:
-                self._return(logger, saved[name]["version"], saved[name]["folder"])
-            if isinstance(logger, self._csv):
-                self._rows[name] = saved[name]["rows"]
-                _replace_rows(logger.experiment, self._rows[name])
+
+    def _continue(self, logger: Any, saved: Mapping[str, Any]) -> bool:
+        is_own, rows = saved["site"] == self._site, saved.get("rows", b"")
+        if saved.get("lines") and not rows:
+            rows = _first_lines(saved["folder"], saved["lines"]) if is_own else b""
+            if not rows:
+                return False
+        if is_own:
+            self._return(logger, saved["version"], saved["folder"])
+        if isinstance(logger, self._csv):
+            _replace_rows(logger.experiment, rows)
+            return True
+        return bool(is_own)
 
     def _return(self, logger: Any, version: object, folder: str) -> None:
         """Unless the script has chosen another folder for a resume."""
@@ -76,6 +125,7 @@ def _replace_rows(writer: Any, rows: bytes) -> None:
     writer.metrics = []
     writer.metrics_keys = next(csv.reader([rows.partition(b"\n")[0].decode()]))
     if rows:
-        path.write_bytes(rows)
+        path.with_suffix(".new").write_bytes(rows)      # a kill must not cut the only copy
+        path.with_suffix(".new").replace(path)
     else:
         path.unlink(missing_ok=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 import argparse
 import ast
 import contextlib
+import functools
 import operator
 import re
 import warnings
@@ -18,7 +19,8 @@ COMPARISONS: dict[type, Any] = {
     ast.IsNot: operator.is_not, ast.In: lambda item, items: item in items}
 SETTINGS = (type(None), bool, int, float, str, argparse.Namespace)
 SHOWS = re.compile(r"p?print.*|log|log_(metric|dict|scalar).*|info|debug|warning|write|flush|plot"
-                   r"|display|add_scalars?|set_postfix.*|set_description.*")
+                   r"|display|add_scalars?|set_postfix.*|set_description.*"
+                   r"|synchronize|empty_cache")
 
 
 class Loop(NamedTuple):
@@ -96,11 +98,16 @@ class Source:
             self._nodes = []
         self._parents = {child: node for node in self._nodes
                          for child in ast.iter_child_nodes(node)}
-        self._stores = [node for node in self._nodes
-                        if isinstance(getattr(node, "ctx", None), ast.Store)]
-        #: The variables, attributes and keys that a function or a loop reads and then sets.
-        self.updated = {word for node in self._nodes if isinstance(node, (*FUNCTIONS, *LOOPS))
-                        for word in self._updated_in(node)}
+
+    @functools.cached_property
+    def _stores(self) -> list[ast.AST]:
+        return [node for node in self._nodes if isinstance(getattr(node, "ctx", None), ast.Store)]
+
+    @functools.cached_property
+    def updated(self) -> set[str]:
+        """The variables, attributes and keys that a function or a loop reads and then sets."""
+        return {word for node in self._nodes if isinstance(node, (*FUNCTIONS, *LOOPS))
+                for word in self._updated_in(node)}
 
     def _above(self, node: ast.AST) -> Iterator[ast.AST]:
         while node in self._parents:
@@ -123,6 +130,13 @@ class Source:
             reads = isinstance(node.ctx, ast.Load) or isinstance(self._parents[node], ast.AugAssign)
             if is_read.setdefault(ast.unparse(node), reads) and isinstance(node.ctx, ast.Store):
                 yield _word(node)
+
+    def counts_from_step(self, name: str) -> bool:
+        """Whether the script begins a counter from run.step, and then only adds to it."""
+        sets = [self._statement(node) for node in self._stores if getattr(node, "id", "") == name
+                and not isinstance(self._parents[node], ast.AugAssign)]
+        return len(sets) == 1 and isinstance(sets[0], ast.Assign) and (
+            "run.step" in ast.unparse(sets[0].value))
 
     def loops_at(self, line: int) -> list[Loop]:
         """Those around a line in its function, the innermost first."""
@@ -206,8 +220,8 @@ class Source:
                        and not self._is_turned_off(node, variables))
 
         def does(node: ast.AST) -> bool:
-            if isinstance(node, ast.If):
-                return any(map(does, node.body + node.orelse))
+            if isinstance(node, (ast.If, ast.For, ast.With)):
+                return any(map(does, node.body + getattr(node, "orelse", [])))
             if isinstance(node, (ast.Assign, ast.AugAssign)):
                 targets = node.targets if isinstance(node, ast.Assign) else [node.target]
                 return any(is_used(each.id) if isinstance(each, ast.Name)

@@ -75,11 +75,11 @@ class Script:
         inner = loops[:-1] or loops
         self.of_step = {name for loop in inner for name in loop.assigned}
         self.of_loops = {name for loop in loops for name in loop.assigned}
-        variables, saved = self._variables(), self._saved()
+        variables, saved = self._variables(), functools.cache(self._saved)
         names = {name for loop in (loops if outer else inner) for name in loop.carried}
         found = {name: value for name, value in variables.items() if name in names
                  and unsaved.is_plain(value) and not unsaved.is_clock(value)
-                 and (value is None or id(value) not in saved.whole)}
+                 and (value is None or id(value) not in saved().whole)}
         return {**found, **{loop.counter: variables.get(loop.counter) for loop in loops
                             if loop.counter and self.acts(loop.counter)}}
 
@@ -99,6 +99,9 @@ class Script:
                  if kind is not torch.nn.Module]
         return any(not _source(path).updated.isdisjoint(value.words)
                    for path in (*self._files, *files) if path)
+
+    def counts_from_step(self, name: str) -> bool:
+        return any(_source(path).counts_from_step(name) for path in self._files)
 
     def acts(self, name: str) -> bool:
         variables = self._variables()
@@ -170,7 +173,8 @@ class Forgotten:
                 self._compare(self._script.of_loops)
 
     def _begin(self) -> None:
-        self._name(self._script.carried(outer=self._epoch != 0))
+        self._name(name for name in self._script.carried(outer=self._epoch != 0)
+                   if not self._script.counts_from_step(name))
         now = self._script.values(self._script.of_step)
         self._restored = {path for path, value in now.items()
                           if self._before.get(path, value).text != value.text}

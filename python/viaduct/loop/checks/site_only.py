@@ -53,10 +53,10 @@ class Watch:
         if not self._has_looped:
             self._has_looped = True
             self._sizes.places += _sizes_of_state()
-            if self._ranks:
+            if ranks := self._ranks.end():
                 tell("rank_counts_site", (
-                    f"process_index at {_listed(list(self._ranks))} is 0 at each site, because no "
-                    f"trainer is adapted yet. Use viaduct.rank(), {WAY_OUT}"))
+                    f"each site has a rank 0 for {_listed(ranks)}, because no trainer is adapted "
+                    f"yet. If only one site must run that code, use viaduct.rank(), {WAY_OUT}"))
         sizes, self._sizes.places = self._sizes.places, []
         found, self._collectives = self._collectives, {}
         calls = [f"{name} at {place}" for place, name in found.items() if place not in self._told]

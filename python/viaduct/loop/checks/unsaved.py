@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import functools
 import itertools
 import numbers
 import re
@@ -62,6 +63,19 @@ def _attributes(value: object) -> dict[str, Any]:
         return {}
 
 
+def _pairs(value: Any, most: int) -> list[tuple[Any, Any]]:
+    """Without a subclass's own __iter__, which may shuffle or read data."""
+    base: Any = next(kind for kind in CONTAINERS if isinstance(value, kind))
+    pairs = base.items(value) if base is dict else enumerate(base.__iter__(value))
+    return list(itertools.islice(pairs, most))
+
+
+def _is_proxy(value: object) -> bool:
+    """isinstance() would make it load its object, or fail if that is gone."""
+    return type(value) in weakref.ProxyTypes or any(
+        "__class__" in vars(kind) for kind in type(value).__mro__[:-1])
+
+
 def _has_state(value: object) -> bool:
     return hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict")
 
@@ -94,8 +108,7 @@ class Saved:
                  recipes: Iterable[object]) -> None:
         self.whole: dict[int, object] = {id(each): each
                                          for each in (*tensors, torch.default_generator)}
-        self.storages = {_storage(each) for each in self.whole.values()
-                         if isinstance(each, torch.Tensor)}
+        self._tensors = [each for each in self.whole.values() if isinstance(each, torch.Tensor)]
         self.declared: dict[int, object] = {}       # as far as their state_dict() goes
         self.adapted: dict[int, object] = {}        # an adapter keeps their plain attributes
         for value in named.values():
@@ -103,9 +116,15 @@ class Saved:
         for recipe in recipes:
             self._add_order(recipe, 2 * MAX_DEPTH)
 
+    @functools.cached_property
+    def storages(self) -> set[int | None]:
+        return set(map(_storage, self._tensors))
+
     def _add(self, value: Any, depth: int) -> None:
+        if type(value) is torch.Tensor:     # an optimizer has thousands
+            self.whole[id(value)] = value
         if not depth or id(value) in self.whole or id(value) in self.declared or (
-                value is None or isinstance(value, (numbers.Number, str))):
+                value is None or _is_proxy(value) or isinstance(value, (numbers.Number, str))):
             return
         inner = _attributes(value)
         if _package(value) == "viaduct" and hasattr(type(value), "kept_objects"):
@@ -120,10 +139,9 @@ class Saved:
             inner = {key: item for key, item in inner.items() if _is_saved_by(value, key)}
         else:
             self.whole[id(value)] = value
-        items = value.values() if isinstance(value, dict) else (
-            value if isinstance(value, CONTAINERS) else inner.values()
-            if _package(value) != "viaduct" and (_has_state(value) or _is_open(value)) else ())
-        for item in list(itertools.islice(items, MAX_VALUES)):
+        items = value if isinstance(value, CONTAINERS) else inner if (
+            _package(value) != "viaduct" and (_has_state(value) or _is_open(value))) else ()
+        for _, item in _pairs(items, MAX_VALUES):
             self._add(item, depth - 1)
 
     def _add_order(self, value: object, depth: int) -> None:
@@ -168,7 +186,7 @@ class Search:
         self._visit(name, value, Value("", "", None, (name,), None, name), MAX_DEPTH)
 
     def _visit(self, path: str, value: Any, place: Value, depth: int) -> None:
-        if len(self.values) >= MAX_VALUES or "cache" in place.words[-1].lower():
+        if len(self.values) >= MAX_VALUES or "cache" in place.words[-1].lower() or _is_proxy(value):
             return
         if isinstance(value, numbers.Number):
             if not is_clock(value):
@@ -181,8 +199,7 @@ class Search:
             self.values[path] = place._replace(kind=ARRAY, text=found[0], identity=found[1])
         elif isinstance(value, CONTAINERS):
             self.values[path] = place._replace(kind=LENGTH, text=f"{len(value)} items")
-            pairs = value.items() if isinstance(value, dict) else enumerate(value)
-            for key, item in list(itertools.islice(pairs, MAX_ITEMS if depth else 0)):
+            for key, item in _pairs(value, MAX_ITEMS if depth else 0):
                 if isinstance(key, (str, int)) and not isinstance(value, set):
                     self._visit(f"{path}[{key!r}]", item,
                                 place._replace(words=(*place.words, str(key))), depth - 1)
