@@ -169,7 +169,7 @@ PATCHES: dict[str, Patch] = {
         "loop/test_forgotten.py::test_what_spans_one_site_outside_the_loop_is_named"),
     # This one changes a result.
     **dict.fromkeys(RANKS_OF_LIGHTNING, Patch(
-        "counts all sites from the first line",
+        "counts all sites in an unchanged program; in others, sees who reads it",
         "loop/test_forgotten.py::test_what_spans_one_site_outside_the_loop_is_named")),
     # Only under `viaduct rehearse`.
     "torch.backends:cudnn.benchmark": Patch(
