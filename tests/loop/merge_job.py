@@ -1,7 +1,7 @@
 """Small models whose weights also live elsewhere. Each rank has its own seed.
 
 usage: merge_job.py FOLDER [WORD ...]
-Words: fsdp; gpu, for site a; rewind; hidden, clamp and nan, which spoil merges;
+Words: fsdp; gpu, for site a; rewind; few; hidden, clamp and nan, which spoil merges;
 kill:STEP and forget:STEP, for site b.
 """
 import torch  # noqa: I001 (first, so that the spare process serves it)
@@ -109,7 +109,10 @@ optimizers = [torch.optim.SGD(model.plain.parameters(), LR), Keeping(model.inner
               Keeping(model.ahead, 3), torch.optim.SGD(outside.parameters(), LR)]
 shadow, made = Shadow(model.plain), plain(model.table)
 my = {"counts": torch.zeros(12), "mask": torch.ones(12, 16)}
-run = viaduct.join(model, state={"optimizers": optimizers, "average": average, "outside": outside})
+# Averages that only the first rank of the run updates, and that of each site.
+few = [copy.deepcopy(first) for _ in range(2 * ("few" in words))]
+run = viaduct.join(model, state={"optimizers": optimizers, "average": average, "outside": outside,
+                                 "few": few})
 run.state.update(shadow=shadow, my=my, rebound=None, rewound=model.ahead.weight.detach().clone())
 seen = {"made": made, "joined": {name: each for name, each in tensors().items()
                                  if isinstance(name, str)}}
@@ -144,6 +147,8 @@ for _ in run.epochs(2):
                                         shadow.values):
                 for follower in averages:
                     follower.lerp_(each, DECAY)
+            for layer, updates in zip(few, (me == "a0", me[1] == "0")):
+                layer.weight.lerp_(weight, DECAY * updates)
             unmerged.lerp_(plain(weight), DECAY)
             model.codebook.lerp_(x[:3], DECAY)
             my["counts"] += y.sum(0).cpu()
@@ -155,4 +160,5 @@ seen.update(looped=tensors(), on_cpu=model.table.is_cpu, rewound=plain(run.state
 if "fsdp" not in words:
     torch.testing.assert_close(run.state["rebound"], average.weight)
 run.leave()
+seen["few"] = [plain(layer.weight) for layer in few]
 torch.save({**seen, "left": tensors(), "unmerged": unmerged, "my": my}, folder / f"{me}.pt")

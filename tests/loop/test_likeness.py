@@ -3,11 +3,15 @@ import collections
 import copy
 import types
 
+import pytest
 import torch
 from torch import nn
 
 from viaduct.integrations.model_copies import ModelCopies
-from viaduct.loop.settings import LocalSteps
+from viaduct.loop.checks.egress import Egress
+from viaduct.loop.errors import SourceError
+from viaduct.loop.settings import LocalSteps, Settings
+from viaduct.loop.state.frozen import Frozen
 from viaduct.loop.sync import by_notes, followers
 from viaduct.loop.sync.buffers import Buffers
 from viaduct.loop.sync.notes import Note
@@ -64,6 +68,20 @@ def test_only_an_optimizer_with_weights_of_its_own_has_twins():
         assert (len(found.twins), found.copies) == (8 * (kind == "ASGD"), {}), kind
 
 
+def test_moments_that_resemble_zeros_or_ones_are_no_weights():
+    model = net().bfloat16()
+    model[3].weight.data.zero_()        # as of an adapter that only other sites use
+    common, optimizer = weights_of(model), torch.optim.SGD(model.parameters())
+    for each in model[:3].parameters():
+        velocity = 0.01 * torch.randn_like(each)
+        each.data += velocity
+        optimizer.state[each] = {"velocity": velocity, "squares": torch.full(each.shape, 0.99)}
+    optimizer.state[model[3].weight] = {"velocity": torch.randn(4, 64),
+                                        "squares": torch.zeros(4, 64)}
+    found = judged(model, common, optimizer=optimizer)
+    assert (found.twins, found.copies) == (set(), {})
+
+
 def test_a_mean_keeps_masks_and_infinities():
     first, other = torch.tensor([[1, 0, -torch.inf, 0.5], [0, 1, -torch.inf, 2]])
     assert by_notes.mean_of([(2, first), (1, other)]).tolist() == [1, 0, -torch.inf, 1]
@@ -71,9 +89,27 @@ def test_a_mean_keeps_masks_and_infinities():
 
 def test_a_tensor_on_which_the_ranks_of_a_site_disagree_is_named_and_stays():
     told = [{"table": {name: [bits, [2], "torch.float32", False] for name in "xy"},
-             "times": dict.fromkeys("xy", followers.PAUSE), "replicas": ["y"]} for bits in "01"]
+             "times": dict.fromkeys("xy", followers.PAUSE), "replicas": ["y"], "resting": []}
+            for bits in "01"]
     merged, named = followers.decide(told)
     assert (list(merged), named) == (["y"], ["x"])
+    assert followers.decide([told[0], {**told[1], "table": {}, "times": {}}]) == ({}, [])
+
+
+def test_with_a_restricted_source_only_shareable_state_is_compared():
+    model, egress = net(), Egress(["rows"])
+    parameters = dict(model.named_parameters())
+    outer = Outer(LocalSteps(10, 0, 1.0, 0.0), parameters)
+    outer.track(parameters)
+    site = types.SimpleNamespace(model=model, rank=0, share=lambda make: [make()])
+    merging = followers.Followers(
+        Settings("a", ("a", "b")), {"rows": model[0].weight.detach() * 2}, parameters,
+        frozen=Frozen(), buffers=None, group=types.SimpleNamespace(site=site), comm=None,
+        notices=None, check=egress.check_state)
+    with pytest.raises(SourceError, match="'rows' in state= could hold samples"):
+        merging.look(outer, last=True)
+    egress.shareable.add("rows")
+    assert merging.look(outer, last=True).value
 
 
 def test_means_below_the_resolution_of_bf16_add_up():

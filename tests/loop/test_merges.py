@@ -53,16 +53,21 @@ def assert_averages_are_the_mean(ranks):
 
 
 def test_all_that_follows_the_weights_is_merged_and_a_kill_changes_no_bit(workspace, forked):
-    assert notices(own_runs.completed(spec_of(workspace / "calm", "rewind", ranks=(2, 1)))) == {}
+    words = "rewind", "few"
+    assert notices(own_runs.completed(spec_of(workspace / "calm", *words, ranks=(2, 1)))) == {}
     calm = results(workspace / "calm")
     assert_begun_equal(calm)
     assert_merged(calm)
     assert_same(calm[0]["rewound"], calm[0]["joined"]["ahead.weight"])
     assert_averages_are_the_mean(calm)
-    own_runs.completed(spec_of(workspace, "rewind", "kill:4", "kill:10", ranks=(2, 1)))
+    for each in calm:
+        torch.testing.assert_close(each["few"],
+                                   [calm[0]["unmerged"], calm[0]["left"]["average.weight"]])
+    own_runs.completed(spec_of(workspace, *words, "kill:4", "kill:10", ranks=(2, 1)))
     assert (workspace / "kill:10").exists()
     assert_begun_equal(results(workspace))
     assert_same(results(workspace)[-1]["left"], calm[0]["left"])
+    assert_same(results(workspace)[-1]["few"], calm[0]["few"])
 
 
 @pytest.mark.parametrize(("codec", "tolerance"), [

@@ -131,7 +131,7 @@ class Parts:
         watch = (MergeWatch(settings.site, prepared.parameters, progress, self.notices)
                  if settings.local else None)
         self._followers = Followers(
-            settings, prepared.named, prepared.parameters, frozen=state.frozen,
+            settings, prepared.named, prepared.parameters, frozen=state.frozen, check=check_state,
             buffers=prepared.buffers, group=self.group, comm=self.comm, notices=self.notices)
         self.weights = Weights(
             settings, state, prepared.parameters, group=self.group, comm=self.comm,

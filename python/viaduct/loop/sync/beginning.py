@@ -6,13 +6,15 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import json
 import os
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
+from typing import BinaryIO
 
 import torch
 
-from ..mesh import param_views
+from ..mesh import layout, param_views
 from ..mesh.site import Site
 from ..state.frozen import Frozen
 from ..state.reader import Source
@@ -20,8 +22,8 @@ from ..state.tensor_file import DTYPE_NAMES
 from ..tensors import likeness
 from ..tensors.companions import BUFFERS, Companions, is_plain
 from ..tensors.inventory import Inventory
-from ..tensors.local_shards import box_of, is_distributed, local
-from . import by_notes, notes
+from ..tensors.local_shards import box_of, cut, is_distributed, local, whole
+from . import by_notes
 from .buffers import bytes_of
 from .by_notes import Table
 from .communicator import Communicator
@@ -34,6 +36,28 @@ def differing(tables: Collection[Table]) -> Table:
     return {name: row for name, row in first.items() if any(
         name in other and other[name][1:3] == row[1:3] and other[name].bits != row.bits
         for other in others)}
+
+
+def _pieces(tensor: torch.Tensor) -> list[torch.Tensor]:
+    """So that no rank needs memory for a further model."""
+    part = local(tensor)
+    return [cut(part, whole(part.shape), box) for box in layout.split(
+        whole(part.shape), by_notes.PIECE_BYTES // part.element_size())]
+
+
+def write_tensors(file: BinaryIO, tensors: Tensors) -> None:
+    file.write(json.dumps(list(tensors)).encode() + b"\n")
+    file.writelines(bytes_of(piece) for each in tensors.values() for piece in _pieces(each))
+
+
+def read_tensors(file: BinaryIO, tensors: Tensors) -> list[str]:
+    """Returns the names of those that it has filled."""
+    names: list[str] = json.loads(file.readline())
+    with torch.inference_mode():
+        for piece in (piece for name in names for piece in _pieces(tensors[name])):
+            piece.copy_(torch.frombuffer(bytearray(file.read(piece.nbytes)), dtype=piece.dtype)
+                        .view(piece.shape))
+    return names
 
 
 class Beginning:
@@ -96,12 +120,8 @@ class Beginning:
         places = site.share(lambda: (site.rank - site.local_rank, key, path.exists()))
         self._writes = places.index(places[site.rank]) == site.rank
         if all(exists for _, _, exists in places):
-            with contextlib.suppress(FileNotFoundError), torch.inference_mode():
-                for note in notes.decode(path.read_bytes()):
-                    part = local(tensors[note.kind])
-                    part.copy_(torch.frombuffer(bytearray(note.data), dtype=part.dtype)
-                               .view(part.shape))
-                    self._replaced.add(note.kind)
+            with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+                self._replaced.update(read_tensors(file, tensors))
             self._note_renewed()
             self._renew_copies()
         self.table = self._survey(tensors)
@@ -150,9 +170,7 @@ class Beginning:
         try:
             with open(part, "wb", opener=lambda path, flags: os.open(
                     path, flags | os.O_NOFOLLOW, 0o600)) as file:
-                for name in self._replaced:
-                    file.write(notes.encode([notes.Note({"kind": name},
-                                                        bytes_of(local(tensors[name])))]))
+                write_tensors(file, {name: tensors[name] for name in self._replaced})
             part.replace(self._file)
         except OSError:     # the seals need that memory more, and report its lack
             part.unlink(missing_ok=True)

@@ -5,7 +5,7 @@ They cross inside notes, a few megabytes in each exchange. Each site gives each 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -90,15 +90,16 @@ def across(comm: Communicator, weights: Mapping[str, float]) -> Carrier:
 
 
 @torch.no_grad()
-def unite(site: Site, table: Table, tensors: Tensors, carry: Carrier, gives: bool = True) -> None:
+def unite(site: Site, table: Table, tensors: Tensors, carry: Carrier, *, gives: bool = True,
+          withheld: Collection[str] = ()) -> None:
     """Collective. The tensors of the table become the mean of the sites that give them."""
     if not table:
         return
     held = {name: box_of(tensors[name]) for name, row in table.items()
             if name in tensors and row.fits(tensors[name]) and local(tensors[name]).numel()}
     ranks = site.share(lambda: held)
-    given = {name for name, box in ranks[site.rank].items()
-             if gives and all(other.get(name) != box for other in ranks[:site.rank])}
+    given = {name for name, box in ranks[site.rank].items() if gives and name not in withheld
+             and all(other.get(name) != box for other in ranks[:site.rank])}
     for piece in _pieces(table):
         mine = {name: part for name, box in piece.items()
                 if name in held and (part := intersect(box, held[name]))}

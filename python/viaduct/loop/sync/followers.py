@@ -10,7 +10,7 @@ import contextlib
 import hashlib
 import json
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -54,7 +54,9 @@ class Followers:
 
     def __init__(self, settings: Settings, named: Mapping[str, object], parameters: Tensors, *,
                  frozen: Frozen, buffers: Buffers, group: Group, comm: Communicator,
-                 notices: Notices) -> None:
+                 notices: Notices, check: Callable[[Mapping[str, object]], None] | None) -> None:
+        """check: refuses named state that must not leave the site."""
+        self._check = check
         self._across, self._named, self._parameters = settings.across, named, parameters
         self._frozen, self._buffers, self._notices = frozen, buffers, notices
         self._site, self._group, self._comm = group.site, group, comm
@@ -91,6 +93,20 @@ class Followers:
                     new = torch.where(fits, copy, new)
                 copy.copy_(new)
         companions.keep(copies)
+
+    def begin(self, outer: Outer, anew: bool = False) -> None:
+        """Changes count from here, unless the site goes on from a state of its own."""
+        if not self._across or (self._group.name in outer.settled and not anew):
+            return
+        companions = Companions(self._site.model, self._named, outer.common)
+        parameters = companions.inventory.parameters
+        shapes = {each.shape for each in parameters.values()}
+        matrix = min((each.numel() for each in shapes if len(each) > 1), default=math.inf)
+        table = by_notes.survey(self._site, {
+            name: each for name, (each, _, optimizer, _) in companions.found.items()
+            if not optimizer and (each.shape in shapes or (each.dim() == 1 and len(each) > matrix))
+        }, self._frozen.unchanged(parameters, False))
+        outer.settled = {self._group.name: {name: row.bits for name, row in table.items()}}
 
     def look(self, outer: Outer, last: bool = False) -> Look:
         """Before the exchange of a merge, or of the last comparison."""
@@ -151,28 +167,30 @@ class Followers:
 
     def _table(self, found: _Sorted, time: int) -> Table:
         names = [name for name, its in found.times.items() if its <= time]
+        if self._check and (names or time != EACH_MERGE):
+            self._check(self._named)        # no seal has seen what the last steps have added
         return by_notes.survey(self._site, found.companions.tensors(names),
                                found.hashes) if names else {}
 
     def _merge(self, outer: Outer, time: int) -> None:
         found = self._sort(outer, time == NAMED)
         companions, table = found.companions, self._table(found, time)
-        ranks = self._site.share(lambda: [
-            [name for name in table if name in companions.inventory.parameters
-             or (name.startswith(BUFFERS) and self._buffers.are_shared)],
-            [name for name in table if self._fits_sums(name, outer)]])
-        value = {"table": table, "times": {name: found.times[name] for name in table},
-                 "replicas": sorted({name for each in ranks for name in each[0]}),
-                 "sums": sorted({name for each in ranks for name in each[1]})}
-        result = self._comm.exchange("compare", fields={} if self._site.rank else {"value": value})
-        told = list(by_notes.values_of(result).values())
+        told = self._compare(outer, found, table)
+        listed = {name for each in told for name in each["table"]}
+        if any(listed != each["table"].keys() for each in told):    # a site may yet have the rest
+            table |= by_notes.survey(self._site, companions.tensors(listed - table.keys()), {})
+            told = self._compare(outer, found, table)
         merged, named = decide(told)
         summed = [name for name in merged if all(name in each["sums"] for each in told)]
         if summed:
             self._add_up(companions.tensors(summed), outer.shares)
         by_notes.unite(self._site, {name: merged[name] for name in merged.keys() - summed},
-                       companions.tensors(merged), by_notes.across(self._comm, outer.shares))
+                       companions.tensors(merged), by_notes.across(self._comm, outer.shares),
+                       withheld=self._resting(outer, table))
         companions.keep(merged)
+        table |= by_notes.survey(self._site, companions.tensors(merged), {})
+        outer.settled = {self._group.name: outer.settled.get(self._group.name, {}) | {
+            name: table[name].bits for name in sorted(table.keys() - named)}}
         if named and time == NAMED:
             self._tell("state_not_merged", (
                 f"'{named[0]}' has the shape of a weight, and differs between the sites. Local "
@@ -185,6 +203,24 @@ class Followers:
                 f"'{max(sizes, key=sizes.__getitem__)}' changes at each site, and must be merged "
                 f"with the weights. So {sum(sizes.values())} more numbers cross the link in each "
                 "round, without a codec or overlap. If that is slow, raise sync.between.every"))
+
+    def _resting(self, outer: Outer, table: Table) -> set[str]:
+        """Often only rank 0 updates an average. The old values of the others would spoil it."""
+        settled = outer.settled.get(self._group.name, {})
+        return {name for name, row in table.items() if settled.get(name) == row.bits}
+
+    def _compare(self, outer: Outer, found: _Sorted, table: Table) -> list[dict[str, Any]]:
+        resting = self._resting(outer, table)
+        ranks = self._site.share(lambda: [
+            [name for name in table if name in found.companions.inventory.parameters
+             or (name.startswith(BUFFERS) and self._buffers.are_shared)],
+            [name for name, row in table.items() if row.is_even and self._fits_sums(name, outer)]])
+        value = {"table": table, "times": {name: found.times.get(name, NAMED) for name in table},
+                 "replicas": sorted({name for each in ranks for name in each[0]}),
+                 "sums": sorted({name for each in ranks for name in each[1]} - resting),
+                 "resting": sorted(resting)}
+        result = self._comm.exchange("compare", fields={} if self._site.rank else {"value": value})
+        return list(by_notes.values_of(result).values())
 
     def _fits_sums(self, name: str, outer: Outer) -> bool:
         each = self._parameters.get(name)
@@ -218,10 +254,11 @@ def decide(told: list[dict[str, Any]]) -> tuple[Table, list[str]]:
     """
     tables = [by_notes.table_of(each["table"]) for each in told]
     replicas = {name for each in told for name in each["replicas"]}
+    changed = {name for each in told for name in each["table"].keys() - each["resting"]}
     merged, named = {}, []
     for name, time in sorted(_earliest([each["times"] for each in told]).items()):
         rows = [table[name] for table in tables if name in table]
-        if len(rows) == len(tables) and len({row.bits for row in rows}) == 1:
+        if len({row.bits for row in rows}) == 1 or (time != NAMED and name not in changed):
             continue
         is_one = name in replicas or all(row.is_even for row in rows)
         if time != NAMED and is_one:

@@ -24,6 +24,7 @@ class _LateState(TypedDict, total=False):
     twins_wait: bool
     unequal: list[str]
     shares: dict[str, float]
+    settled: dict[str, dict[str, str]]
     residual: dict[str, torch.Tensor]
     unsettled: bool
     merged_steps: int
@@ -65,6 +66,7 @@ class Outer:
         self.unequal: set[str] = set()          # no copies, when the last round ended
         self.twins_wait = False                 # some lack a merge that the weights have
         self.shares: dict[str, float] = {}      # of the sites, in the newest merge
+        self.settled: dict[str, dict[str, str]] = {}    # of one site: hashes after their last mean
 
     def track(self, names: Iterable[str]) -> None:
         """Before the first step that changes these."""
@@ -155,12 +157,12 @@ class Outer:
         """For a seal."""
         return {"steps": self.steps, "common": self.common, "momentum": self._momentum,
                 "twins": sorted(self.twins), "twins_wait": self.twins_wait, "shares": self.shares,
-                "unequal": sorted(self.unequal)}
+                "unequal": sorted(self.unequal), "settled": self.settled}
 
     def load_state_dict(self, state: OuterState) -> None:
         """From a seal."""
         self.steps, self.shares = state["steps"], state.get("shares", {})
-        self.unequal = set(state.get("unequal", ()))
+        self.unequal, self.settled = set(state.get("unequal", ())), state.get("settled", {})
         self.twins, self.twins_wait = set(state.get("twins", ())), state.get("twins_wait", False)
         self.common, self._momentum = self._placed(state["common"]), self._placed(state["momentum"])
 

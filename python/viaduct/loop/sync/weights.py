@@ -60,6 +60,8 @@ class Weights:
         if not resumed:
             self._beginning.inside_site()
         self.buffers.remember()
+        if self.outer:
+            self._followers.begin(self.outer)
 
     def average(self, only: Iterable[torch.Tensor] | None, count: float | None,
                 look: Callable[[], None] | None = None) -> None:
@@ -186,12 +188,12 @@ class Weights:
             fields["value"] = self._followers.look(self.outer, last=True).value
         result = self._comm.exchange("last" if last else "compare", fields=fields)
         digests = {site: note.fields["first"] for site, note in result.sites.items()}
-        names = drift.differing(digests)
-        if not step:
-            taken = self._beginning.take_rest(result, self._group.name, self._comm)
-            names = [name for name in names if name not in taken]
+        taken = () if step else self._beginning.take_rest(result, self._group.name, self._comm)
+        names = [name for name in drift.differing(digests) if name not in taken]
         if names:
             self._copy(names, next(iter(digests)))
+        if self.outer and not step and (names or taken):
+            self._followers.begin(self.outer, anew=True)
         if self.outer and step and last:
             self._followers.follow(self.outer, result, last=True)
         return drift.describe(digests, names) if names and step else ""

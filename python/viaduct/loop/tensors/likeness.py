@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import torch
@@ -21,6 +21,7 @@ NEAR, VERY_NEAR = 0.5, 0.01     # the squared distance, as a share of the larger
 SUSPECT_ELEMENTS = 32           # a smaller tensor has a weight's shape by chance
 CORRELATED = 0.5
 SIGMAS = 6                      # by which a correlation must exceed chance
+KEY_SHARE = 0.1                 # of the elements under one key of an optimizer's state
 FLAT = "flat/"                  # begins the name of several weights in one vector
 Tensors = Mapping[str, torch.Tensor]
 Found = Mapping[str, Companion]
@@ -139,7 +140,7 @@ class Likeness:
         equal = self._confirmed(pairs(found, own, sampled), common)
         self.unequal = {name for name in own if name not in equal and not found[name].optimizer}
         #: The weight of each copy.
-        self.copies = self._copies(equal)
+        self.copies = self._copies(equal, own)
         stacks = _stacks(sampled)
         # Statistics of a layer's outputs correlate with its bias, so a vector proves little.
         self.twins = self._twins({
@@ -156,20 +157,37 @@ class Likeness:
         return {name: (weight, not rests)
                 for (name, weight), (is_equal, rests) in zip(paired.items(), flags) if is_equal}
 
-    def _copies(self, equal: Mapping[str, tuple[str, bool]]) -> dict[str, str]:
+    def _keys_with(self, names: Iterable[str]) -> set[str]:
+        """Of optimizers. A few moments resemble weights that began as zeros or ones, by chance."""
+        chosen, excess = set(names), dict[str, float]()
+        held = {name: each for name, each in self._found.items()
+                if each.optimizer and (name in self.shaped or name in chosen)}
+        with_matrices = {each.group for each in held.values() if each.tensor.dim() > 1}
+        for name, each in held.items():
+            if each.tensor.dim() > 1 or each.group not in with_matrices:
+                excess[each.group] = (excess.get(each.group, 0)
+                                      + each.tensor.numel() * ((name in chosen) - KEY_SHARE))
+        return {group for group, elements in excess.items() if elements > 0}
+
+    def _copies(self, equal: Mapping[str, tuple[str, bool]],
+                own: Mapping[str, Sample]) -> dict[str, str]:
         """A frozen reference also equals a weight that has not moved, and must stay."""
         moving = {self._found[name].group for name, (_, has_moved) in equal.items() if has_moved}
+        keys = self._keys_with(equal) & (
+            moving | {self._found[name].group for name in equal if own[name].values.any()})
         return {name: weight for name, (weight, _) in equal.items()
-                if (each := self._found[name]).group in moving or (
+                if (each := self._found[name]).group in keys or not each.optimizer
+                if each.group in moving or (
                     each.optimizer
                     and each.tensor.element_size() > self._weights[weight].element_size())}
 
     def _twins(self, judged: Mapping[str, _Resemblance]) -> set[str]:
         found = self._found
         # Such an optimizer may compute the weights from several tensors, as MADGRAD does.
-        optimizers = {found[name].optimizer for name, each in judged.items()
-                      if each.distance < (NEAR if each.is_correlated else VERY_NEAR)
-                      and each.elements > 1}
+        near = [name for name, each in judged.items() if each.elements > 1
+                and each.distance < (NEAR if each.is_correlated else VERY_NEAR)]
+        keys = self._keys_with([*near, *self.copies])
+        optimizers = {found[name].optimizer for name in near if found[name].group in keys}
         twins = {name for name, each in judged.items() if (
             found[name].optimizer in optimizers if found[name].optimizer else each.is_correlated)}
         groups: dict[str, list[str]] = {}
