@@ -1,6 +1,7 @@
 """A run with `parallel: script` that a release stopped ends today with that release's weights."""
 import contextlib
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -76,6 +77,11 @@ def check_resume(old, workspace, *job, **top):
     folder = write_job(workspace / "stopped", *job, **top)
     words = "run", "job.yaml", "--dir", folder / "run"
     step = stop_when_held(old, folder, [old.start(*words, cwd=folder)])
+    # 0.2.0 named the samples with which Accelerate fills a pass, but its ledger lacked them.
+    filling = re.search(r"repeats (\d+) samples[^\"]*of their own", json.dumps(wanted["notices"]))
+    if filling:
+        passes = wanted["ledger"]["passes"] - harness.report(folder / "run")["ledger"]["passes"]
+        wanted["ledger"]["duplicated"] += passes * int(filling[1])
     TODAY.call(*words, "--resume", cwd=folder)
     assert_went_on(folder, step, wanted)
 
