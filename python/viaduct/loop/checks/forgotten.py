@@ -206,8 +206,8 @@ class Forgotten:
         self._told.update(new)
         for listed in textwrap.wrap(", ".join(new), NAMES_CHARS):
             self._tell("state_started_again", (
-                f"the restart did not restore these variables: {listed.rstrip(',')}. If a result "
-                "depends on one, keep it in state="))
+                f"a restart or late start did not restore these variables: {listed.rstrip(',')}. "
+                "If a result depends on one, keep it in state="))
 
 
 def _is_power(count: int) -> bool:

@@ -41,7 +41,7 @@ def _described(changes: Iterable[Difference], form: str, withholds: bool) -> Ite
 def notices_of(changes: Changes, withholds: bool) -> Iterator[tuple[str, str]]:
     """Kinds and texts."""
     for text in _lists(_described(changes.applied, " ({new} instead of {old})", withholds)):
-        yield "new_value_counts", f"the resume continues with the script's new {text}"
+        yield "new_value_counts", f"the resume uses these new first values of the script: {text}"
     for text in _lists(_described(changes.kept, " ({old}, not {new})", withholds)):
         yield "saved_value_counts", (
             f"the resume continues with the saved {text}. The script now begins with another "

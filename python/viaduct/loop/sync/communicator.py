@@ -142,7 +142,7 @@ class Communicator:
         if self._loaders.committed(result.sites):
             self._notices.tell("sites_weighted", (
                 "the sites have their own batches, and each counts by its samples. A rank takes "
-                + ", ".join(f"{count} of {batch} samples at {site}"
+                + ", ".join(f"{count} x {batch} samples per step at {site}"
                             for site, (batch, count) in self._loaders.portions.items())))
 
     def _weigh(self) -> None:
@@ -272,5 +272,7 @@ class Communicator:
         effect = (f"A batch of all ranks has {self.global_batch()} samples instead of {batch}"
                   if batch else "The global batch changes with them, and the script's own "
                   "loader must divide the samples by run.rank and run.world_size")
+        if batch and set(dict(members)) - set(dict(before)):      # their batches are not known yet
+            effect = "The global batch changes with them"
         self._notices.tell("global_batch_changed", (
             f"the sites and their data ranks were {ranks[0]} and are now {ranks[1]}. {effect}"))
