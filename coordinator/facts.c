@@ -1,6 +1,7 @@
 #include "coordinator/facts.h"
 
 #include <math.h>
+#include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -63,6 +64,29 @@ bool facts_next_difference(const char *known, const char **told, struct fact_dif
         if (find(known, out->key, out->known) && !is_same(out->known, out->told))
             return true;
     return false;
+}
+
+bool facts_next_file(const char **told, char name[FACT_BYTES], char checksum[FACT_BYTES])
+{
+    while (next_word(told, name, checksum)) {
+        const char *suffix = strrchr(name, '.');
+        if (suffix && strcmp(suffix, ".py") == 0 && !strstr(name, ".."))
+            return true;
+    }
+    return false;
+}
+
+void facts_file_checksum(const unsigned char *text, size_t size, char out[FACT_BYTES])
+{
+    uint32_t crc = UINT32_MAX;
+    for (size_t i = 0; i < size; i++) {
+        if (text[i] == '\n' || text[i] == '\r')
+            continue;
+        crc ^= text[i];
+        for (int bit = 0; bit < 8; bit++)
+            crc = (crc >> 1) ^ (crc & 1 ? 0xedb88320U : 0);
+    }
+    snprintf(out, FACT_BYTES, "%08x", ~crc);
 }
 
 bool facts_add(char *known, size_t size, const char *told)

@@ -466,6 +466,8 @@ void shell_notice(struct shell *s, struct process_id from, const struct msg_noti
 void shell_tell_cause(struct shell *s, const struct core_action *a, const char *who);
 /* False: the notice is no set of facts (facts.h), and is for people. */
 bool shell_facts(struct shell *s, struct process_id from, const struct msg_notice *m);
+/* Names each joined site whose copy of the script differs from the files on this machine. */
+void shell_check_scripts(struct shell *s);
 /* Keys of the spec that the program of this rank does not follow. */
 void shell_tell_unused(struct shell *s, const struct msg_join *m);
 void shell_own_event(struct shell *s, const struct core_action *a); /* some are notices, too */

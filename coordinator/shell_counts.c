@@ -50,6 +50,10 @@ void shell_fill_own(const struct shell *s, struct report *r)
         r->steps = MAX(r->steps, r->measured_from_step);
     bool current = saved->have && saved->steps == r->steps;
     r->samples = current ? saved->samples : r->measured_from_step ? 0 : steps_samples(st);
+    /* A seal of local steps may come before the exchange that counts their samples. */
+    if (r->samples && s->job.spec.between.mode == BETWEEN_LOCAL &&
+        strcmp(r->status, "stopped") == 0)
+        r->samples = MAX(r->samples, steps_samples(st));
     r->epochs = current ? saved->epochs : NAN;
     r->batch = saved->batch;
     r->split = times_split(shell_metrics_time_book(s), &s->job.spec, false);

@@ -11,6 +11,8 @@
 #define KNOWN_BYTES 4096
 #define PATH_BYTES 700
 #define NAME_BYTES 120
+#define SOURCE_BYTES (1U << 20)
+#define COPY_FILE "%s/state/same-script-%s" /* the facts of a site that has joined */
 
 struct known {
     char start[NAME_BYTES]; /* RUN/state/start, which each resume renews */
@@ -146,6 +148,64 @@ static void write_known(struct shell *s, const char *path, const struct known *k
         log_warn(&s->log, "%s", err.text);
 }
 
+/* A file that this machine lacks is the site's own. */
+static bool find_edited(const char *program, const char *facts, char name[FACT_BYTES])
+{
+    char path[PATH_BYTES], told[FACT_BYTES], own[FACT_BYTES];
+    const char *slash = program ? strrchr(program, '/') : NULL;
+    while (slash && facts_next_file(&facts, name, told)) {
+        void *text = NULL;
+        size_t size = 0;
+        snprintf(path, sizeof path, "%.*s/%s", (int)(slash - program), program, name);
+        if (fs_read_file(&fs_real, path, SOURCE_BYTES, &text, &size, &(struct err)ERR_INIT) < 0)
+            continue;
+        facts_file_checksum(text, size, own);
+        free(text);
+        if (strcmp(own, told) != 0)
+            return true;
+    }
+    return false;
+}
+
+/* told: new facts of the site, or "". A copy gets one notice in each start. */
+static void check_copy(struct shell *s, unsigned site, const char *told)
+{
+    const struct job_site *at = &s->job.spec.sites[site];
+    char path[PATH_BYTES], file[FACT_BYTES];
+    const char *rest = told;
+    struct known k, start;
+    struct fact_difference d;
+    if (at->via != VIA_JOIN || !s->job.spec.worker.program)
+        return;
+    snprintf(path, sizeof path, "%s/state/start", s->run.path);
+    read_known(path, &start);
+    snprintf(path, sizeof path, COPY_FILE, s->run.path, at->name);
+    read_known(path, &k);
+    if (strcmp(k.start, start.start) != 0 || facts_next_difference(k.facts, &rest, &d))
+        k = start;
+    if (facts_add(k.facts, sizeof k.facts, told))
+        write_known(s, path, &k);
+    if (*k.warned || !find_edited(s->job.spec.worker.program, k.facts, file))
+        return;
+    snprintf(k.warned, sizeof k.warned, "%c", (char)('0' + site));
+    write_known(s, path, &k);
+    struct msg_notice n = {.kind = "script_outdated", .step = core_step(s->core)};
+    snprintf(n.text, sizeof n.text,
+             "%ssite %.63s trains another version of %.90s than the coordinator's machine has, and "
+             "the export will use that machine's. A site keeps the copy that came with its token. "
+             "Undo the edit, or stop and resume the run, copy the new state/tokens/%.63s.token to "
+             "the site, and run there: viaduct join --token NEW_TOKEN --dir %s",
+             *told ? "" : "since an edit, ", at->name, file, at->name,
+             s->config.placement.hub ? "OLD_DIR" : "NEW_DIR");
+    shell_notice(s, (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)site}, &n);
+}
+
+void shell_check_scripts(struct shell *s)
+{
+    for (unsigned i = 0; s->core && i < s->job.spec.site_count; i++)
+        check_copy(s, i, "");
+}
+
 /* Few names, so that no site can fill the folder. */
 static bool is_name(const char *name)
 {
@@ -161,6 +221,8 @@ bool shell_facts(struct shell *s, struct process_id from, const struct msg_notic
         return false;
     if (from.site >= s->job.spec.site_count || strchr(m->text, '\n'))
         return true;
+    if (strcmp(name, "script") == 0)
+        check_copy(s, from.site, m->text);
     char path[PATH_BYTES], site = (char)('0' + from.site);
     struct known k, start;
     struct teller t;

@@ -8,6 +8,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#define SCRIPTS_MS 5000
 #define WINDOW_MS 5000
 #define TOPOLOGY_MS 10000
 
@@ -32,6 +33,7 @@ struct shell_report {
     unsigned wan_count, wan_room;
     /* of this start; samples: after its first commit */
     uint64_t first_commit_ms, last_commit_ms, samples_here;
+    uint64_t scripts_checked_ms;
     uint64_t first_step; /* own loop: of the first commit */
     struct {
         uint64_t ms, samples;
@@ -191,6 +193,10 @@ static bool wan_known(const struct shell *s)
 void shell_sample(struct shell *s)
 {
     uint64_t now = loop_now_ms(s->loop);
+    if (!s->ending && now - s->report->scripts_checked_ms >= SCRIPTS_MS) {
+        s->report->scripts_checked_ms = now;
+        shell_check_scripts(s);
+    }
     while (s->report->window_count > 1 &&
            (now - s->report->window[0].ms > WINDOW_MS ||
             s->report->window_count == ARRAY_LEN(s->report->window))) {

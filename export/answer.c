@@ -147,6 +147,7 @@ static int read_verdicts(const json_t *o, struct stage *s, struct err *err)
     text_shorten(all->base_model, sizeof all->base_model, string(o, "base_model"));
     text_shorten(all->failure, sizeof all->failure, string(o, "failure"));
     text_shorten(all->unjudged, sizeof all->unjudged, string(o, "unjudged"));
+    text_shorten(all->warning, sizeof all->warning, string(o, "warning"));
     all->on_training_samples = truth(o, "on_training_samples");
     all->trained_bytes = count(o, "trained_bytes");
     all->trained_speed = speed_of(json_object_get(o, "trained_speed"));

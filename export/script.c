@@ -164,6 +164,8 @@ int script_ask(const struct stage *s, const char *request, const char *answer, s
     if (spec->own_loop) {
         page_add(&p, "\"folder\":");
         page_quote(&p, realpath(s->script.checkpoint, path) ? path : s->script.checkpoint);
+        page_add(&p, ",\"run\":");
+        page_quote(&p, realpath(s->run, path) ? path : s->run);
         page_add(&p, ",");
     }
     if (spec->export_file) {
@@ -291,6 +293,9 @@ static int read_answer(struct stage *s, const char *path, const struct process_e
     secrets_mask_of_run(s->run, s->verdicts.failure);
     secrets_mask_of_run(s->run, s->verdicts.base_model);
     secrets_mask_of_run(s->run, s->verdicts.unjudged);
+    secrets_mask_of_run(s->run, s->verdicts.warning);
+    if (s->verdicts.warning[0])
+        log_warn(&s->log, "%s", s->verdicts.warning);
     for (unsigned i = 0; i < s->verdicts.count; i++)
         secrets_mask_of_run(s->run, s->verdicts.at[i].server.text);
     if (rc < 0)

@@ -188,6 +188,8 @@ static const char *remark(const struct verdicts *all)
 void verdicts_markdown(const struct verdicts *all, struct page *p)
 {
     char text[VERDICT_TEXT_BYTES], speed[VERDICT_TEXT_BYTES];
+    if (all->warning[0])
+        page_add(p, "\n**Warning.** %s\n", all->warning);
     page_add(p, "\n## Against the model as trained\n\n| format | method | bytes | on one thread | "
                 "quality | result |\n| --- | --- | --- | --- | --- | --- |\n");
     for (const struct verdict *v = all->at; v < all->at + all->count; v++) {
@@ -209,6 +211,11 @@ void verdicts_markdown(const struct verdicts *all, struct page *p)
 void verdicts_html(const struct verdicts *all, struct page *p)
 {
     char text[VERDICT_TEXT_BYTES];
+    if (all->warning[0]) {
+        page_add(p, "<p><b>Warning.</b> ");
+        page_escape(p, all->warning);
+        page_add(p, "</p>");
+    }
     page_add(p, "<h2>Against the model as trained</h2><table><tr><th>format</th><th>method</th>"
                 "<th>bytes</th><th>on one thread</th><th>quality</th><th>result</th></tr>");
     for (const struct verdict *v = all->at; v < all->at + all->count; v++) {
@@ -346,6 +353,8 @@ void verdicts_json(const struct verdicts *all, struct page *p)
     else
         page_add(p, "\"evaluation\":null");
     page_add(p, ",\"on_training_samples\":%s", all->on_training_samples ? "true" : "false");
+    if (all->warning[0])
+        add_text(p, "warning", all->warning);
     if (all->saved.path[0]) {
         page_add(p, ",\"on_generated_text\":%s,\"saved\":{\"step\":%llu",
                  all->saved.on_generated_text ? "true" : "false",

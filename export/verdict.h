@@ -56,6 +56,7 @@ struct verdicts {
     char evaluation_sha256[SHA256_HEX];
     bool on_training_samples; /* the gate had no others */
     char unjudged[400];       /* why the float model has no metric; may be "" */
+    char warning[600];        /* what the files or their scores do not show; may be "" */
     int64_t trained_bytes;    /* of the model as trained, if the float model is another one */
     struct speed trained_speed;
 };

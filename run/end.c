@@ -92,6 +92,21 @@ static void print_resume(const struct supervisor *s, int code)
     rundirs_print_resume(s->dir_name, stderr);
 }
 
+/* The report of a refused resume says "failed", but the earlier report will replace it. */
+static void print_summary(const struct supervisor *s, bool over, const char *reason)
+{
+    char error[2 * TEXT_LIMIT];
+    const char *dir = s->dir.run.path;
+    if (over || !s->cause || s->signo || !s->job.spec.own_loop ||
+        !resume_was_refused(&s->dir.undo, dir, &s->job.spec, s->cause->code)) {
+        live_summary(dir, stderr);
+        return;
+    }
+    report_text(dir, "error", error, sizeof error);
+    if (!strstr(reason, error))
+        fprintf(stderr, "viaduct run: %s\n", text_plain(error));
+}
+
 /* GPUs are used by default, and a worker that crashes or hangs in a library cannot give advice. */
 static void print_gpu_advice(const struct job_spec *spec)
 {
@@ -148,7 +163,7 @@ int supervisor_end(struct supervisor *s)
         fprintf(stderr, "viaduct run: %s\n", reason);
     if (!over && !rundirs_diverged(s->dir_name))
         print_gpu_advice(&s->job.spec);
-    live_summary(s->dir.run.path, stderr);
+    print_summary(s, over, reason);
     if (s->recovery && !over)
         fprintf(stderr, "the model as trained is in %s/export/float\n", s->recovery->first);
     if (strcmp(status, "completed") != 0)

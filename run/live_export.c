@@ -5,6 +5,9 @@ void live_print_saved(FILE *out, const json_t *export)
     const json_t *saved = json_object_get(export, "saved");
     const char *missing = json_string_value(json_object_get(export, "missing")),
                *path = json_string_value(json_object_get(saved, "path"));
+    const char *warning = json_string_value(json_object_get(export, "warning"));
+    if (warning)
+        fprintf(out, "  %-18s %s\n", "export warning", warning);
     if (missing)
         fprintf(out, "  %-18s %s\n", "not exported", missing);
     if (path)

@@ -78,7 +78,7 @@ static void tell_grace(void *arg)
     struct supervisor *s = arg;
     char note[200];
     snprintf(note, sizeof note,
-             "training has ended; the scripts have up to %u s to finish (worker.grace); "
+             "the run is ending; the scripts have up to %u s to finish (worker.grace); "
              "press Ctrl-C to end them",
              s->script.grace_s);
     live_note(s->live, note);

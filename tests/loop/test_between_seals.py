@@ -38,3 +38,22 @@ def test_a_stop_counts_the_steps_that_a_resume_repeats(
                  process.communicate(timeout=harness.TIMEOUT_S)[1],
                  harness.viaduct("status", run).stdout):
         assert told in said if sealed < 13 else "repeats" not in said, said
+
+
+@pytest.mark.usefixtures("forked")
+def test_a_stop_counts_the_samples_of_the_last_round(workspace: Path) -> None:
+    spec, run = workspace / "job.yaml", workspace / "run"
+    (workspace / "train.py").write_text(SCRIPT.replace(
+        "for done, _ in enumerate(run.steps(100)):",
+        "batches = iter(run.loader(range(1000), batch_size=2))\n"
+        "for done in run.steps(100):\n    next(batches)"))
+    spec.write_text(json.dumps({
+        "viaduct": "v1", "name": "job", "parallel": "script", "worker": {"program": "train.py"},
+        "sites": [{"name": name, "ranks": 1} for name in "ab"], "export": None,
+        "sync": {"between": {"mode": "local", "every": 5}}}))
+    process = harness.start(spec, run, VIADUCT_SPARE="off")
+    assert harness.wait_for(lambda: (workspace / "there").exists() and harness.step_of(run) >= 10)
+    harness.viaduct("stop", run)
+    process.communicate(timeout=harness.TIMEOUT_S)
+    report = harness.report(run)
+    assert (report["status"], report["samples"]) == ("stopped", 4 * report["steps"])

@@ -76,6 +76,7 @@ def test_a_refused_resume_leaves_run_and_store_as_they_were(workspace, tools, mo
                          (3, "--from", "2", arguments(rate="x")), (3, "train.steps=9")]:
         refused = own_runs.run(spec, "--resume", *words)
         assert refused.returncode == code and "as it was before" in refused.stderr, refused.stderr
+        assert "own: failed" not in refused.stderr, refused.stderr
         assert records(run) == before
     assert "own: completed" in harness.viaduct("status", run).stdout
     assert "step 6" in harness.viaduct("ckpt", "show", store).stdout

@@ -22,3 +22,19 @@ def test_a_last_seal_is_final_only_for_a_script_that_leaves(monkeypatch, tmp_pat
     kept.save(label)        # for a meeting
     kept.save(label, final=True)
     assert [call.args[:3] for call in link.saved.call_args_list] == [(6, False, ""), (6, True, "")]
+
+
+def test_local_steps_after_a_stop_count_as_repeated(monkeypatch, tmp_path):
+    site, note = mock.Mock(rank=0), tmp_path / "state/stopped-a"
+    site.share.return_value = [[{"label": {"step": 8}}, None]]
+    note.parent.mkdir()
+    monkeypatch.setenv("VIADUCT_RUN", str(tmp_path))
+    for name in ("Seals", "Checkpoints", "threading"):
+        monkeypatch.setattr(manager, name, mock.Mock())
+    kept = manager.CheckpointManager(mock.Mock(site="a", checkpoint_every_s=0), site, mock.Mock(),
+                                     None)
+    kept.note_boundary(9)
+    assert not note.exists()
+    kept._note_stop(0)
+    kept.note_boundary(16)
+    assert note.read_text() == "8 16\n"

@@ -108,6 +108,34 @@ def test_a_resume_ignores_how_the_ranks_of_the_stopped_run_ended(workspace, monk
     assert harness.report(job.dir)["steps"] == 12
 
 
+def test_a_site_that_trains_an_earlier_script_is_named(workspace):
+    script, text = workspace / "train.py", (own_runs.HERE / "hub_job.py").read_text()
+    script.write_text(text)
+    job = Hub(workspace, holds=(7,), names=["cloud"],
+              worker={"program": str(script), "args": [str(workspace / "gates"), 12]})
+    run, cloud = job.run(), job.join("cloud")
+    job.wait_for(lambda: harness.step_of(job.dir) >= 6)
+    assert not job.notices("script_outdated")
+    script.write_text(text.replace("0.125", "0.25"))
+    (told,) = job.wait_for(lambda: job.notices("script_outdated"))
+    assert "site cloud" in told and "train.py" in told and "viaduct join --token" in told
+    token = workspace / "old.token"
+    token.write_bytes((job.dir / "state/tokens/cloud.token").read_bytes())
+    harness.viaduct("stop", job.dir)
+    job.ends(run)
+    job.ends(cloud)
+    job.release(7)
+    run = job.run("--resume")
+    job.ends(job.start("join", "--token", token, "--dir", workspace / "cloud"))
+    job.ends(run)
+    assert len(job.notices("script_outdated")) == 2
+    warning, card = "another version of train.py", job.dir / "export/card/model-card.md"
+    assert warning in harness.viaduct("status", job.dir).stdout and warning in card.read_text()
+    script.write_text(text)
+    assert harness.viaduct("export", job.dir).returncode == 0
+    assert "warning" not in harness.report(job.dir)["export"] and warning not in card.read_text()
+
+
 def test_a_stop_ends_an_agent_that_has_not_joined(workspace):
     job = Hub(workspace)
     run = job.start("run", job.spec, "--dir", job.dir,

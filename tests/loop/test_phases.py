@@ -61,6 +61,8 @@ def test_a_module_of_the_state_is_evaluated_with_its_own_weights(trained, tmp_pa
     ema.load_state_dict(torch.load(trained / "final.pt")["state-slow-ema"])
     loss = json.loads((run / "export/result.json").read_text())["eval_loss"]
     assert loss == pytest.approx(ema(x, y, scale=2.0).item(), rel=1e-4)
+    assert "state-slow-ema.safetensors" in (run / "export/card/model-card.md").read_text()
+    assert "warning" not in harness.report(trained / "run")["export"]
     assert (trained / "epochs.txt").read_text() == "x" * 6, "an export ran the end of an epoch"
 
 

@@ -7,6 +7,7 @@ import re
 import sys
 import zlib
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Callable
 
 Notice = Callable[[str, str], None]     # kind, text
@@ -75,4 +76,22 @@ def script_files() -> dict[str, str]:
 def tell_program(notice: Notice) -> None:
     """At viaduct.join."""
     tell(notice, "versions", versions())
-    tell(notice, "script", script_files())
+    files = script_files()
+    if "the-script" in files:       # by this name the coordinator finds its own copy
+        files[os.path.basename(script_paths()["the-script"])] = files["the-script"]
+    tell(notice, "script", files)
+
+
+def edited_since_training(run_dir: str) -> list[str]:
+    """The files of this script of which the run's last start has trained another version."""
+    state = Path(run_dir, "state")
+    try:        # the first line names the start, and the last one has the facts
+        records = [path.read_text(errors="replace").splitlines()
+                   for path in (state / "same-script", *state.glob("same-script-*"))]
+    except OSError:
+        return []
+    trained = [word.partition("=") for lines in records if lines and lines[:1] == records[0][:1]
+               for word in lines[-1].split()]
+    paths = script_paths()
+    return [os.path.basename(paths.get(key, key)) for key, own in script_files().items()
+            if any(name == _plain(key)[-KEY_BYTES:] and told != own for name, _, told in trained)]

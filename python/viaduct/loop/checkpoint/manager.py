@@ -78,6 +78,7 @@ class CheckpointManager:
         self._newest: int | None = None
         self._kept: int | None = None    # the slot that must not be overwritten
         self.reached_step = 0       # of the newest boundary
+        self._stopped_at: Label | None = None       # the seal that a stop has kept
         self._stop_note = Path(os.environ["VIADUCT_RUN"], "state", f"stopped-{settings.site}")
         if site.rank == 0:
             self._stop_note.unlink(missing_ok=True)
@@ -198,7 +199,16 @@ class CheckpointManager:
 
     def _note_stop(self, slot: int | None) -> None:
         """run/resume_line.c tells from this file how many steps a resume repeats."""
-        label = None if slot is None else self.slots[slot]
+        self._stopped_at = None if slot is None else self.slots[slot]
+        self._write_stop_note()
+
+    def note_boundary(self, step: int) -> None:
+        """After a stop, local steps go on until their next exchange."""
+        self.reached_step = step
+        self._write_stop_note()
+
+    def _write_stop_note(self) -> None:
+        label = self._stopped_at
         if label and self._site.rank == 0 and self.reached_step > label["step"]:
             with contextlib.suppress(OSError):
                 self._stop_note.touch(0o600)

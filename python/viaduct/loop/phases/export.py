@@ -22,6 +22,7 @@ from ...compress.needs import outlasts_training
 from ...compress.offered import is_offer
 from ...compress.pipeline import JUDGED
 from ...compress.trial import is_too_large
+from ...consistency import facts
 from ...errors import describe, exit_now
 from ...export import ExportError
 from ..checkpoint import origin
@@ -216,7 +217,29 @@ class ExportRun(ShortRun):
         work = OwnWork(self, list(others.values()))
         for name, module in others.items() if self.request["safetensors"] and not is_trial else ():
             _save(module, Path(work.folder("float"), f"state-{name}.safetensors"))
-        return work.run_all() if self.runs_model else work.run_without_samples()
+        apart = _exported_apart(work.model, work.trained, others)
+        answer = work.run_all() if self.runs_model else work.run_without_samples()
+        warnings = []
+        if not is_trial and (edited := facts.edited_since_training(self.request.get("run", ""))):
+            warnings.append(f"The export ran another version of {edited[0]} than the training. If "
+                            "the model's code differs, the exported model and its scores are "
+                            "wrong: restore the file, and run `viaduct export RUN`.")
+        if apart and self.runs_model and self.request["safetensors"] and (
+                not answer.get("pretrained")):
+            warnings.append("model.safetensors has the joined model. The scores and the other "
+                            "formats are of run.export(module=...), whose weights are in "
+                            f"state-{apart}.safetensors.")
+        return {**answer, "warning": " ".join(warnings)} if warnings and not is_trial else answer
+
+
+def _exported_apart(module: torch.nn.Module, trained: torch.nn.Module,
+                    others: Mapping[str, torch.nn.Module]) -> str | None:
+    """The one of `others` that is exported in place of the trained model, such as its average."""
+    exported = set(map(id, module.parameters()))
+    if not exported.isdisjoint(map(id, trained.parameters())):
+        return None
+    return next((name for name, other in others.items()
+                 if not exported.isdisjoint(map(id, other.parameters()))), None)
 
 
 def restore_modules(site: Site, model: torch.nn.Module, state: Mapping[str, object],

@@ -61,7 +61,7 @@ class Sealing:
         return label is not None and label["round"] == self._exchanges.round
 
     def note_boundary(self) -> None:
-        self._manager.reached_step = self._progress.step
+        self._manager.note_boundary(self._progress.step)
         if self._pace:
             self._pace.note_boundary(self._progress.step)
 
