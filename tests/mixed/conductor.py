@@ -190,8 +190,10 @@ class Conductor:
             return
         self._stop()
         if event.detail == "spec":
-            commands = [again, (*again, "--resume", "sync.between.codec=zip"),
+            commands = [(*again, "--resume", "sync.between.codec=zip"),
                         (*again, "--resume", "--from", 1000, "checkpoint.keep=1")]
+            if harness.report(self.dir)["checkpoint"]:      # else a new run may take the folder
+                commands.append(again)
         else:
             self.stage.write_settings(self.it, self.samples, width=5)
             back = ("--from", self._first_checkpoint()) if event.detail == "back" else ()

@@ -9,7 +9,8 @@ class History:
     """steps[n] has the line of each rank for step n + 1, without those that a restart made void.
 
     A line gets `it`, the situation at its time. It is `doubtful` if it may belong to an open round
-    of local steps that was dropped, which no script can see.
+    of local steps that was dropped, which no script can see. It is `untold` if its rank may have
+    left before the exchange that would have carried its loss (docs/manual/metrics.md).
     """
 
     def __init__(self, situation, log, report=None, metrics=(), printed=""):
@@ -23,11 +24,12 @@ class History:
             if line["what"] == "event":
                 self.last = next(stages)
                 for each in (each for lines in by_rank.values() for each in lines):
-                    each["doubtful"] |= _may_drop(line, each)
+                    each["untold"] |= _is_among_last(line, each)
+                    each["doubtful"] = each["untold"] and each["it"].mode != "sync"
             elif line["what"] == "step":
                 kept = [each for each in by_rank[line["rank"]] if each["step"] < line["step"]]
-                by_rank[line["rank"]] = [
-                    *kept, {**line, "index": index, "it": self.last, "doubtful": False}]
+                by_rank[line["rank"]] = [*kept, {**line, "index": index, "it": self.last,
+                                                 "doubtful": False, "untold": False}]
             elif line["what"] == "begin":
                 self.begins.setdefault(line["rank"], line["weights"])
             elif line["what"] == "end":
@@ -52,9 +54,11 @@ def samples_of(line):
     return [sample for batch in line["batches"] for sample in batch]
 
 
-def _may_drop(event, line):
+def _is_among_last(event, line):
+    """Of the steps before an event at which a rank loses its own state."""
     it = line["it"]
-    if it.mode == "sync" or not it.ported or line["step"] < event["step"] - ROUND_STEPS - 1:
+    open_steps = it.seal_every if it.mode == "sync" else ROUND_STEPS + 1
+    if not it.ported or line["step"] < event["step"] - open_steps:
         return False
     if event["kind"] == "drain":
         return event["site"] == line["site"]

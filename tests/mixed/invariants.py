@@ -22,7 +22,7 @@ def _is_unchanged(it):
 
 def _is_local(history):
     it = history.situation
-    return len(it.sites) > 1 and any(each.mode != "sync" for each in it.stages())
+    return any(each.mode != "sync" for each in it.stages())
 
 
 def sites_begin_equal(history):
@@ -73,19 +73,26 @@ def changed_script_counts(history):
 
 def schedule_ends_with_training(history):
     it = history.situation
-    for lines in history.steps:
+    # With local steps, unequal sites learn of each other's samples only when a round ends.
+    for lines in () if it.last_site == "smaller" and _is_local(history) else history.steps:
         if len({line["rate"] for line in lines if not line["doubtful"]}) > 1:
             yield f"the ranks have different rates in step {lines[0]['step'] + 1}"
     rates = [round(lines[-1]["rate"] / RATE, 6) for lines in history.steps]
-    falling = rates[rates.index(max(rates)):]
     # Nobody knows how much of a stream is left, or which rates a longer run should have had.
     unknown = it.has("resume", "longer") or (
         it.loader in ("stream", "shards") and it.loop == "epochs" and not _is_unchanged(it))
     if it.schedule == "constant" or (unknown and history.tells("schedule")):
         return
-    if not 0 <= rates[-1] <= 0.11 or rates[-3] <= 0 or (
-            falling != sorted(falling, reverse=True) and not it.has("resume", "longer")):
+    if not 0 <= rates[-1] <= 0.11 or rates[-3] <= 0:
         yield f"the last of {len(rates)} rates are {rates[-5:]} of the peak"
+    newest = {}
+    for line in (line for line in history.lines if line["step"] > rates.index(max(rates))):
+        # A resume with other sizes makes a new schedule, which has other points.
+        key = line["rank"], line["it"].epochs, line["it"].batch, line["it"].ranks
+        if line["rate"] > newest.get(key, RATE) + 1e-9 and not (
+                it.schedule == "onecycle" and it.has("resume", "longer")):
+            yield f"the rate climbs again in step {line['step'] + 1}"
+        newest[key] = line["rate"]
 
 
 def samples_weigh_alike(history):
@@ -140,7 +147,7 @@ def _is_mean_loss(value, lines):
     """Of equal batches. Others may count by rank or by sample."""
     sizes = [len(samples_of(line)) for line in lines]
     losses = _losses(lines)
-    if len(set(sizes)) == 1 and not any(line["doubtful"] for line in lines):
+    if len(set(sizes)) == 1 and not any(line["untold"] for line in lines):
         losses = [fmean(losses)]
     return value is not None and min(losses) * 0.999 <= value <= max(losses) * 1.001
 
@@ -181,6 +188,11 @@ def metrics_are_true(history):
         if all(each["it"].mode == "sync" for each in lines) and (
                 line["step"] - before > it.seal_every):
             yield f"there is no line between the steps {before} and {line['step']}"
+        least, most = (sum(len(samples_of(each)) for each in lines if untold or not each["untold"])
+                       for untold in (False, True))
+        if lines and not least <= line["samples"] <= most:
+            yield (f"the steps {before + 1} to {line['step']} have {least} to {most} samples, "
+                   f"not {line['samples']}")
         if lines and not _is_mean_loss(line["loss"], lines):
             yield (f"the steps {before + 1} to {line['step']} have the loss "
                    f"{fmean(_losses(lines))}, not {line['loss']}")

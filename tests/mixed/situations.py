@@ -44,8 +44,9 @@ DETAILS = {
     "refuse": ("live", "spec", "shape", "back"),
     "takeover": ("hub",),
 }
-KINDS = ("crash", "kill", "kill", "late", "drain", "drain", *["return"] * 8, "resume", "resume",
-         "resume", "refuse", "takeover")
+# Of a kind or a detail; else 1. Most of these are seldom possible.
+WEIGHTS = {"late": 14, "drain": 4, "return": 80, "takeover": 6, "crash": 2, "site": 3,
+           "unfreeze": 4, "back": 6, "store": 12, "shape": 2}
 
 
 class Event(NamedTuple):
@@ -131,8 +132,6 @@ def parse(text):
 
 def _is_refused(it):
     """By design: see "Which modes combine" in docs/limits.md."""
-    if it.loader == "shards" and it.last_site != "equal":
-        return True
     return (it.codec == "top-k" and it.mode == "sync") or not it.ported and (
         it.mode == "overlap" or it.codec == "top-k" or it.seal_every > 1
         or (it.mode == "local" and it.optimizer == "master"))
@@ -216,12 +215,11 @@ def draw(seed, **fixed):
         it = chance.choice([each for value in CHOICES[name]
                             if is_possible(each := it.but(**{name: value}))])
     for step in sorted(chance.sample(range(2, STEPS - 2), chance.choice((0, 1, 1, 2, 2, 3, 3)))):
-        for kind in chance.sample(KINDS, len(KINDS)):
-            longer = [it.but(events=(*it.events, Event(step, kind, detail, site)))
-                      for detail in DETAILS[kind] for site in it.sites]
-            if longer := list(filter(is_possible, longer)):
-                it = chance.choice(longer)
-                break
+        events = [Event(step, kind, detail, site)
+                  for kind in DETAILS for detail in DETAILS[kind] for site in it.sites]
+        if events := [each for each in events if is_possible(it.but(events=(*it.events, each)))]:
+            weights = [WEIGHTS.get(each.kind, WEIGHTS.get(each.detail, 1)) for each in events]
+            it = it.but(events=(*it.events, *chance.choices(events, weights)))
     return it
 
 

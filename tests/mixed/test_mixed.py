@@ -1,0 +1,92 @@
+"""Drawn mixtures of a script, a spec and events keep all invariants: see README.md."""
+import re
+
+import campaign
+import harness
+import pytest
+import situations
+from compat import releases
+from situations import CHOICES, DETAILS, Situation
+from trial import Trials
+
+DRAWN = 300 if harness.FULL else 24
+# Faults of release 22b4dc13: the invariant, its text, and what the situation has.
+RELEASED_FAULTS = {
+    "master weights undo a merge": ("merges_last", "", '"master"'),
+    "a merge breaks a clamp": ("constraints_hold", "", '"mode"'),
+    "moving averages differ": ("sites_end_equal", "ema", '"mode"'),
+    "a large buffer differs": ("sites_end_equal", "table", '"large"'),
+    "the first site sizes the schedule": ("schedule_ends_with_training", "", '"late"'),
+    "a cosine climbs": ("schedule_ends_with_training", "", '"cosine".*"drain"'),
+    "a resume freezes again": ("changed_script_counts", "", '"unfreeze"'),
+    "no resume with local steps": ("completes", "sync.between was", '"resume", "mode"'),
+    "no resume with more state": ("completes", "ema", '"resume", "average"'),
+    "no resume with another order": ("completes", "seed", '"resume", "order"'),
+    "no site with its own batch": ("completes", "batch", '"last_site"'),
+    "a refused step back changes the run": ("refusal_changes_nothing", "", '"refuse", "back"'),
+    "a takeover's report counts a part": ("report_is_true", "exchanges", '"takeover"'),
+}
+
+
+@pytest.fixture(scope="module")
+def trials(program, frameworks, tools):
+    tools("store")
+    with Trials(program) as made:
+        yield made
+
+
+@pytest.mark.parametrize("index", range(DRAWN))
+def test_a_drawn_situation_keeps_the_invariants(trials, seed, index):
+    it = situations.draw((seed - 1) * DRAWN + index + 1)
+    broken = campaign.attempt(trials, it, keep=harness.ROOT / f"build/results/mixed/test-{index}")
+    assert not broken, f"to shrink it: tests/mixed/campaign.py --replay '{it}'"
+
+
+def test_a_campaign_draws_each_choice_and_each_event():
+    drawn = [situations.draw(seed) for seed in range(1, 301)]
+    assert drawn[:20] == [situations.parse(str(situations.draw(seed))) for seed in range(1, 21)]
+    for name, values in CHOICES.items():
+        assert {getattr(it, name) for it in drawn} == set(values)
+    assert {event[1:3] for it in drawn for event in it.events} == {
+        (kind, detail) for kind in DETAILS for detail in DETAILS[kind]}
+
+
+class FaultyProduct:
+    def __init__(self):
+        self.tried, self.is_mended = [], False
+
+    def run(self, it, _folder, _only):
+        self.tried.append(it)
+        return {"rule": "text"} if it.dropout and it.has("crash") and not self.is_mended else {}
+
+
+def test_a_campaign_shrinks_its_failures_and_continues(tmp_path):
+    product = FaultyProduct()
+    failed = campaign.campaign(product, tmp_path, range(30), jobs=2)
+    assert failed and all(map(situations.is_possible, product.tried))
+    for line in failed:
+        short = situations.parse(line["shrunk"])
+        assert [event.kind for event in short.events] == ["crash"]
+        assert short.but(events=(), ranks=(1,)) == Situation(dropout=True)
+    product.tried, product.is_mended = [], True
+    assert not campaign.campaign(product, tmp_path, range(31))
+    assert product.tried == [situations.draw(seed)
+                             for seed in (*sorted(line["seed"] for line in failed), 30)]
+
+
+@pytest.mark.full
+def test_it_finds_the_faults_of_a_release(tools):
+    tools("store")
+    found = {}
+    with Trials(releases.release("22b4dc13").program) as trials:
+        # That release has no unchanged programs, and no run.progress.
+        drawn = (situations.draw(seed, framework="own", parallel="script") for seed in range(1, 61))
+        for it in (each for each in drawn if each.schedule != "progress"):
+            broken = campaign.attempt(trials, it, only="none")
+            for name, (invariant, text, needs) in RELEASED_FAULTS.items():
+                if invariant in broken and text in broken[invariant] and re.search(needs, str(it)):
+                    found.setdefault(name, it)
+        print(*found, sep="\n")
+        assert len(found) >= 5, list(found)
+        short = campaign.shrunk(trials, found["master weights undo a merge"], "merges_last")
+    assert short.but(mode="local") == Situation(mode="local", optimizer="master")
