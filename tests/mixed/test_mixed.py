@@ -6,10 +6,17 @@ import harness
 import pytest
 import situations
 from compat import releases
-from situations import CHOICES, DETAILS, Situation
+from situations import CHOICES, DETAILS, Event, Situation
 from trial import Trials
 
 DRAWN = 300 if harness.FULL else 24
+MENDED = {
+    "a round at rate 0 moves the master weights": Situation(
+        ranks=(1, 1), layout="joined", mode="local", optimizer="master", schedule="cosine",
+        loader="stream", events=(Event(9, "drain", "command", "b"),)),
+    "the first local round counts only its own samples": Situation(
+        ranks=(1, 1), events=(Event(10, "resume", "mode"), Event(12, "kill", "rank", "b"))),
+}
 # Faults of release 22b4dc13: the invariant, its text, and what the situation has.
 RELEASED_FAULTS = {
     "master weights undo a merge": ("merges_last", "", '"master"'),
@@ -40,6 +47,11 @@ def test_a_drawn_situation_keeps_the_invariants(trials, seed, index):
     it = situations.draw((seed - 1) * DRAWN + index + 1)
     broken = campaign.attempt(trials, it, keep=harness.ROOT / f"build/results/mixed/test-{index}")
     assert not broken, f"to shrink it: tests/mixed/campaign.py --replay '{it}'"
+
+
+@pytest.mark.parametrize("name", MENDED)
+def test_a_situation_that_has_failed_keeps_the_invariants(trials, name):
+    assert not campaign.attempt(trials, MENDED[name])
 
 
 def test_a_campaign_draws_each_choice_and_each_event():

@@ -34,6 +34,7 @@ def update(losses, epoch):
     if DRAWN.schedule == "progress":
         optimizer.param_groups[0]["lr"] = DRAWN.rate * (1 - run.progress)
     run.average(loss=sum(losses) / len(losses))
+    witness.before_step(net)
     scaler.step(optimizer)
     scaler.update()
     parts.after_step(net, average)

@@ -47,6 +47,11 @@ def after_batch(batch, loss):
     _step["losses"].append(loss.item())
 
 
+def before_step(net):
+    """A loader's end brings a merge, also if the step of its last batches is still to come."""
+    _step["before"] = numbers(net.head.weight)
+
+
 def after_step(net, optimizer, epoch):
     gradient = numbers(net.head.weight.grad)
     write("step", **_step, epoch=epoch, rate=optimizer.param_groups[0]["lr"], gradient=gradient,

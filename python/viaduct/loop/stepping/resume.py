@@ -131,6 +131,7 @@ class Resume(Start):
             self._notices.tell("sync_changed", "the run no longer uses top-k, and loses the part "
                                "of its changes that top-k has held back")
         if settings.local and not outer:
+            self._comm.exchange("compare")      # else the first round tells the seal's losses again
             self._notices.tell("sync_changed", "the run continues with local steps. Their outer "
                                "momentum begins at zero")
         elif outer and not settings.local:

@@ -175,6 +175,8 @@ class Likeness:
         moving = {self._found[name].group for name, (_, has_moved) in equal.items() if has_moved}
         keys = self._keys_with(equal) & (
             moving | {self._found[name].group for name in equal if own[name].values.any()})
+        # At a rate of 0 all weights rest, but the outer momentum moves them.
+        moving |= keys - {self._found[name].group for name in own if name not in equal}
         return {name: weight for name, (weight, _) in equal.items()
                 if (each := self._found[name]).group in keys or not each.optimizer
                 if each.group in moving or (
