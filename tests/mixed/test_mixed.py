@@ -16,6 +16,9 @@ MENDED = {
         loader="stream", events=(Event(9, "drain", "command", "b"),)),
     "the first local round counts only its own samples": Situation(
         ranks=(1, 1), events=(Event(10, "resume", "mode"), Event(12, "kill", "rank", "b"))),
+    "the progress does not fall when a site's round is lost": Situation(
+        ranks=(1, 1), layout="joined", mode="local", schedule="progress",
+        events=(Event(15, "drain", "signal", "b"),)),
 }
 # Faults of release 22b4dc13: the invariant, its text, and what the situation has.
 RELEASED_FAULTS = {

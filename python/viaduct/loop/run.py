@@ -210,6 +210,7 @@ class Run:
         Returns:
             From 0 to 1, and the same on all ranks. In `epochs`, it counts the samples of
                 `loader`; with data that have no length, whole epochs. In `steps`, it counts steps.
+                It stands still while the samples of a lost site are read again.
 
         Example:
             ```python

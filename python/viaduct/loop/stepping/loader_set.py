@@ -27,6 +27,7 @@ class Course:
     epochs: float = 0
     epoch: int = -1
     place: float = 0.0
+    farthest: float = 0.0       # the place falls when the round of a lost site is dealt again
     samples: int = 0            # of an epoch
     step_limit: bool = False
     read: float = 0.0           # the place after the newest step

@@ -73,7 +73,8 @@ class Schedules:
         if position.kind != EPOCHS or self._loaders.lead is None:
             return min(position.at / count, 1.0)
         place = self.place() if self._progress.due else course.place
-        return min(max(place, position.at) / count, 1.0)
+        farthest = course.farthest if course.loop == position.loop else 0.0
+        return min(max(place, farthest, position.at) / count, 1.0)
 
     def loop_begins(self) -> None:
         """Before anything is restored."""
@@ -95,6 +96,7 @@ class Schedules:
         if course.loop != position.loop:
             course.loop, course.tracks, course.epoch, course.samples = position.loop, [], -1, 0
         in_pass, course.epoch, course.place = course.epoch == position.at, position.at, self.place()
+        course.farthest = max(course.place, course.farthest if in_pass else 0.0)
         if position.kind != EPOCHS or not self._epochs:
             return
         if lead is None or lead.fraction() is None:
@@ -135,7 +137,8 @@ class Schedules:
         course.tracks = [self._track(scheduler, old, lead)
                          for scheduler, old in itertools.zip_longest(self._found, saved)]
         course.epochs, course.step_limit = self._epochs, self._has_step_limit()
-        course.samples = lead.pass_samples()
+        if course.samples != lead.pass_samples():       # a resume has added data
+            course.samples, course.farthest = lead.pass_samples(), course.place
 
     def _track(self, scheduler: schedulers.Scheduler, old: Track | None, lead: Loader) -> Track:
         """A resumed script, or that of another site, may have sized the schedule otherwise."""
