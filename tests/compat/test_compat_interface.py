@@ -171,8 +171,10 @@ COMMANDS = """
 
 def use(build, folder):
     """All that programs can read of a run. Exit codes and names of files count as keys."""
-    write_job(folder, export={"to": ["onnx", "safetensors", "triton"], "gate": {"max_drop": 1},
-                              "quantize": {"images": 16}, "registry": "models"})
+    # Of many checkpoints in a row, a busy disk loses some to later ones.
+    write_job(folder, checkpoint={"every": "6 steps", "keep": 100},
+              export={"to": ["onnx", "safetensors", "triton"], "gate": {"max_drop": 1},
+                      "quantize": {"images": 16}, "registry": "models"})
     build.train(folder)
     seen = watch_a_run(build, folder)
     for command in map(str.strip, COMMANDS.strip().splitlines()):

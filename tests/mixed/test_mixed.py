@@ -9,7 +9,7 @@ from compat import releases
 from situations import CHOICES, DETAILS, Event, Situation
 from trial import Trials
 
-DRAWN = 300 if harness.FULL else 24
+DRAWN = 300 if harness.FULL else 16
 MENDED = {
     "a round at rate 0 moves the master weights": Situation(
         ranks=(1, 1), layout="joined", mode="local", optimizer="master", schedule="cosine",
