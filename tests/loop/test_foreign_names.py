@@ -22,7 +22,7 @@ FOREIGN = {
         _call_impl""",
     "torch/distributed/tensor/_api.py": "_local_tensor",
     "torch/amp/grad_scaler.py": "_growth_tracker",
-    "torch/optim/lr_scheduler.py": "_step_count _milestones",
+    "torch/optim/lr_scheduler.py": "_last_lr _step_count _milestones",
     "torch/storage.py": "_cdata",
     # To act at the end of a backward pass, and to know a step that only fills an optimizer's state.
     "torch/autograd/variable.py": "_execution_engine",

@@ -12,7 +12,8 @@ def test_a_seal_has_all_logs(monkeypatch):
     monkeypatch.setattr(hf_state, "Attributes", lambda _: SimpleNamespace(
         state_dict=dict, load_state_dict=dict))
     state = SimpleNamespace(log_history=logs, max_steps=9, **dict.fromkeys(hf_state.COUNTERS))
-    progress = hf_state.Progress(SimpleNamespace(state=state))
+    args = SimpleNamespace(num_train_epochs=1)
+    progress = hf_state.Progress(SimpleNamespace(state=state, args=args))
     for length in (0, 1, 2, 4, 4, 5, 11, 10, 2, 7):
         logs[:] = [{"step": step} for step in range(length)]
         saved = progress.state_dict()
