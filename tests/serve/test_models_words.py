@@ -11,7 +11,7 @@ from serve_rig import Models, exported
 
 from viaduct.serve.backend import label_lines
 
-LABELS = [b"cat\ndog\n", b"\xef\xbb\xbfcat\r\ndog", b"cat \ndog\n\n\n",
+LABELS = [b"cat\ndog\n", b"\xef\xbb\xbfcat\r\ndog", b"cat\ndog\n \n\n",
           "cat\r\ndog\r\n".encode("utf-16")]
 
 

@@ -25,8 +25,10 @@ HUNG_S = 10
 def label_lines(data: bytes) -> str:
     """Without what editors add: a byte order mark, CR, blanks at the ends of lines and file."""
     is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    lines = data.decode("utf-16" if is_wide else "utf-8-sig").rstrip().splitlines()
-    return "".join(f"{line.rstrip()}\n" for line in lines)
+    lines = data.decode("utf-16" if is_wide else "utf-8-sig").splitlines()
+    while lines and not lines[-1].strip():
+        lines.pop()
+    return "".join(f"{line}\n" for line in lines)      # blanks stay: clients compare the names
 
 
 def labels_of(version: Version, settings: Settings) -> str | None:
