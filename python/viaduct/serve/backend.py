@@ -23,7 +23,7 @@ HUNG_S = 10
 
 
 def label_lines(data: bytes) -> str:
-    """Without what editors add: a byte order mark, CR, blanks at the ends of lines and file."""
+    """Without what editors add: a byte order mark, CR, empty lines at the end."""
     is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     lines = data.decode("utf-16" if is_wide else "utf-8-sig").splitlines()
     while lines and not lines[-1].strip():
