@@ -71,7 +71,7 @@ def added_s(parts: Mapping[str, Counts], settings: Settings, alone_s: float,
             link_ratio: float) -> dict[str, float]:
     """To a mean step, by cause."""
     from viaduct.loop.checkpoint import pace_policy
-    from viaduct.loop.sync import drift
+    from viaduct.loop.sync import drift, merge_watch
     step = {key: sum(parts[name][key] for name in ("boundary", "backward", "average"))
             for key in PRICES}
     added = {"host": max(step["host_s"] - parts["backward alone"]["host_s"], 0),
@@ -81,6 +81,7 @@ def added_s(parts: Mapping[str, Counts], settings: Settings, alone_s: float,
     sum_bytes = 0
     if local := settings.local:
         added["rounds"] = (price_s(given) + price_s(parts["merge"])) / local.every
+        added["checks"] = price_s(parts["watch"]) * (1 / local.every + 1 / merge_watch.EVERY_STEPS)
         added["link"] = max(link_s - settings.overlap * alone_s, 0) / local.every
     elif settings.across:
         added["link"], sum_bytes = link_s, int(given["to_device_pinned_bytes"])

@@ -72,18 +72,24 @@ class Link:
 
 def install(settings, codec):
     """In a forked rank, for good."""
-    collective, write = Site.collective, Journal.write
+    collective, all_come, write = Site.collective, Site.all_come, Journal.write
 
     @timed()
     def counted_collective(*arguments):
         counts["gloo_calls"] += 1
         collective(*arguments)
 
+    @timed()
+    def counted_vote(*arguments):
+        """The store of these ranks is a file, which they poll. That of a run lets them sleep."""
+        counts["gloo_calls"] += 2
+        return all_come(*arguments)
+
     def counted_write(journal, number, tensors):
         counts["journal_bytes"] += sum(each.nbytes for each in tensors.values())
         write(journal, number, {i: each for i, each in tensors.items() if i < len(settings.sites)})
 
-    Site.collective, Journal.write = counted_collective, counted_write
+    Site.collective, Site.all_come, Journal.write = counted_collective, counted_vote, counted_write
     exchanges.Link = lambda tensors, own: Link(settings, codec, tensors, own)
     os.posix_fallocate, mmap.MAP_POPULATE = lambda *_: None, 0
     # These two run once, and need values.

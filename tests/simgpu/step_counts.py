@@ -114,6 +114,10 @@ def _rank(device, size, settings, codec, folder, steps):
         with ledger.part("average"):
             run.average(loss=loss)
         script.step()
+    if watch := run._parts.weights._watch:      # Script.step() calls no hook
+        with ledger.part("watch"):
+            watch._after_optimizer(script.optimizer)
+            watch.end_step()
     if "compare" not in ledger.parts:
         with ledger.part("compare"):
             run._parts.weights.sound_digest(1)
