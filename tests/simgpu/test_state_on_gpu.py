@@ -104,13 +104,16 @@ def test_earlier_releases_stored_only_the_current_devices_generator(monkeypatch)
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64, torch.complex64,
                                    torch.int64, torch.int8, torch.bool], ids=str)
-def test_hashes_are_the_cpus_after_one_wait(monkeypatch, dtype):
+@pytest.mark.parametrize("stacked", [1, 30, 1000])
+def test_hashes_are_the_cpus_after_one_wait(monkeypatch, dtype, stacked):
+    monkeypatch.setattr(hashes, "STACKED_ELEMENTS", stacked)
+    monkeypatch.setattr(hashes, "OPEN_ELEMENTS", 8 * stacked)
     monkeypatch.setattr(hashes, "GPU_CHUNK_ELEMENTS", 1000)
     values = (torch.randn(60, 50) * 30).to(dtype)
 
     def boxes(x):
         views = x, x.T, x.view(-1), x[3:, ::2], x.view(2, 1500, 1), x[0, 1], x[:0]
-        return [(view, (5,) * view.dim()) for view in views]
+        return [(view, (5,) * view.dim()) for view in (*views, *x[:3], *x.split(15), x[1, 1])]
 
     on_gpu = values.to(OTHER)
     with simgpu.counted() as counts:

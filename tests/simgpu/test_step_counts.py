@@ -24,7 +24,7 @@ def counted(size, settings, codec, sealed_bytes_each):
         assert part["to_host_pageable_bytes"] + part["to_device_pageable_bytes"] < 1 << 16, name
         assert part["waits"] <= 4 and not part["registered_bytes"], name
     assert parts["seal"]["beside:to_host_pinned_bytes"] == share(size, sealed_bytes_each)
-    assert parts["seal"]["kernels"] < 3500 and parts["compare"]["kernels"] < 3000
+    assert parts["seal"]["kernels"] < 2000 and parts["compare"]["kernels"] < 3000
     return parts
 
 

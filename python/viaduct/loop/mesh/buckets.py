@@ -6,7 +6,7 @@ on the tensors: a large one goes by itself, and small ones share buckets in the 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -47,6 +47,11 @@ def _pieces(tensor: Tensor, most: int) -> Sequence[Tensor]:
     return tensor.split(max(len(tensor) * most // elements, 1)) if elements > most else [tensor]
 
 
+class Message(NamedTuple):
+    piece: Tensor
+    is_direct: bool     # NCCL takes it without a copy
+
+
 class Means:
     """Means in place, added up in `dtype`. One stream uses it, and calls wait() in the end."""
 
@@ -62,10 +67,15 @@ class Means:
             self._room = torch.empty(elements, dtype=self._dtype, device=self._device)
         return self._room[:elements]
 
-    def of_large(self, tensor: Tensor, narrow: bool) -> None:
-        """narrow: its parameter has fewer bits than `dtype`. Equal on all ranks."""
-        for piece in _pieces(tensor, BUCKET_ELEMENTS if narrow else MESSAGE_ELEMENTS):
-            if (piece.dtype, piece.device) == (self._dtype, self._device) and piece.is_contiguous():
+    def messages(self, tensor: Tensor, narrow: bool) -> list[Message]:
+        """Of a large one. narrow: its parameter has fewer bits than `dtype`. Equal on all ranks."""
+        fits = (tensor.dtype, tensor.device) == (self._dtype, self._device)
+        return [Message(piece, fits and piece.is_contiguous())
+                for piece in _pieces(tensor, BUCKET_ELEMENTS if narrow else MESSAGE_ELEMENTS)]
+
+    def of_large(self, messages: Iterable[Message]) -> None:
+        for piece, is_direct in messages:
+            if is_direct:
                 self._open.append(nccl.begin_mean(piece))
             else:
                 self.of_small([piece], 1)

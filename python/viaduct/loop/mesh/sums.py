@@ -274,7 +274,7 @@ class Sums:
                             if name in self._held and name not in large], scale)
             for name, view in large.items():
                 if name not in known:
-                    means.of_large(view, narrow=self._dtypes[name] != str(dtype))
+                    means.of_large(means.messages(view, narrow=self._dtypes[name] != str(dtype)))
             means.wait()
             buckets.copy_all((view, known[name]) for name, view in large.items() if name in known)
             buckets.scale_all(list(large.values()), scale)

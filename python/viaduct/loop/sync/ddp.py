@@ -10,8 +10,6 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from ..tensors import devices
-
 
 class Handover:
     """A script's own communication hook stays in place."""
@@ -42,8 +40,7 @@ class Handover:
             return allreduce_hook(group, bucket)
         if number in self.listeners:
             self.listeners[number](bucket)
-        gradients = bucket.buffer()
-        done: torch.futures.Future[torch.Tensor] = torch.futures.Future(
-            devices=[gradients.device] if devices.is_gpu(gradients.device) else None)
-        done.set_result(gradients)
+        # It needs no event: autograd joins the streams of a pass before DDP reads the result.
+        done: torch.futures.Future[torch.Tensor] = torch.futures.Future()
+        done.set_result(bucket.buffer())
         return done

@@ -6,11 +6,10 @@ a wrong guess of the last pass costs time, and neither a guess nor a restart cha
 """
 from __future__ import annotations
 
-import contextlib
 import functools
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, Optional
+from typing import Any, NamedTuple, Optional
 
 import torch
 import torch.distributed as dist
@@ -41,6 +40,15 @@ def _is_dense(parameter: Tensor) -> bool:
     return parameter.is_contiguous() or parameter.is_contiguous(memory_format=torch.channels_last)
 
 
+class _Plan(NamedTuple):
+    """Of one bucket. To make its views in each step would take as long as to send them."""
+
+    buffer: Tensor
+    means: list[tuple[Tensor, Tensor]]
+    messages: list[buckets.Message]
+    is_direct: bool
+
+
 class _Model:
     """One module in DDP. names: of the parameters that are averaged early, by id."""
 
@@ -51,6 +59,7 @@ class _Model:
         self._averages = self._passes = 0       # the passes count since the latest average
         self._adding: buckets.Means | None = None
         self._means: list[tuple[Tensor, Tensor]] = []       # parameter, view of a bucket
+        self._plans: dict[int, _Plan] = {}
         self._marks: list[untouched.Mark | None] = []
         self._probe: untouched.Probe | None = None
         self._is_probed = self._has_hidden_writes = False
@@ -61,7 +70,7 @@ class _Model:
 
     def on_bucket(self, bucket: dist.GradBucket, device: torch.device) -> None:
         """DDP calls it outside no_sync, for the same buckets in the same order on all ranks."""
-        if bucket.index() == 0:
+        if (index := bucket.index()) == 0:
             self._release()
             self._probe = None
             self._passes += 1
@@ -72,21 +81,33 @@ class _Model:
             _after_backward(lambda: _after_backward(self._begin_probe))     # after DDP's callback
         if self._adding is None:
             return
-        parameters = bucket.parameters()
+        plan = self._plan(index, bucket, self._adding)
+        self._means += plan.means
         # NCCL has a stream of its own. Only copies into fp32, and the wait, need another.
-        is_direct = not bucket.is_last() and all(
-            p.dtype == torch.float32 and p.is_contiguous() for p in parameters)
-        with contextlib.nullcontext() if is_direct else devices.beside(device, "sums") as stream:
-            for p, slot in zip(parameters, bucket.gradients()):
-                if id(p) in self.names:
-                    mean = slot if slot.stride() == p.stride() else slot.as_strided(p.shape,
-                                                                                    p.stride())
-                    self._adding.of_large(mean, narrow=p.dtype != torch.float32)
-                    self._means.append((p, mean))
+        if plan.is_direct:
+            self._adding.of_large(plan.messages)
+            return
+        with devices.beside(device, "sums") as stream:
+            self._adding.of_large(plan.messages)
             if bucket.is_last():
                 self._adding.wait()
                 self._adding = None
                 _after_backward(functools.partial(self._hide_gradients, device, stream))
+
+    def _plan(self, index: int, bucket: dist.GradBucket, adding: buckets.Means) -> _Plan:
+        """If DDP lays its buckets out anew, they get new buffers."""
+        buffer = bucket.buffer()
+        if index in self._plans:
+            if self._plans[index].buffer is buffer:
+                return self._plans[index]
+            self._plans.clear()
+        means = [(p, slot.as_strided(p.shape, p.stride()))
+                 for p, slot in zip(bucket.parameters(), bucket.gradients()) if id(p) in self.names]
+        messages = [message for p, mean in means
+                    for message in adding.messages(mean, narrow=p.dtype != torch.float32)]
+        self._plans[index] = _Plan(buffer, means, messages, not bucket.is_last() and all(
+            each.is_direct for each in messages))
+        return self._plans[index]
 
     def _begin_probe(self) -> None:
         self._probe = untouched.Probe(p for p in self._ddp.parameters() if id(p) in self.names)

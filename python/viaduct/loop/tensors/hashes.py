@@ -13,11 +13,13 @@ import torch
 MASK = (1 << 64) - 1
 CHUNK_ELEMENTS = 1 << 17        # for a CPU's cache
 GPU_CHUNK_ELEMENTS = 1 << 24    # 128 MiB as int64 or float64
+STACKED_ELEMENTS, OPEN_ELEMENTS = 1 << 14, 1 << 20      # see _GpuSums: of one tensor, and of all
 SAMPLE_ELEMENTS = 256
 GLANCE_BYTES = 256
 INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 Index = tuple[int, ...]
 Weights = Callable[[int, int, int, torch.device], torch.Tensor]
+Pending = list[tuple[Sequence[list[Any]], torch.Tensor]]    # a list for each element on a GPU
 
 
 def _bits(tensor: torch.Tensor) -> torch.Tensor:
@@ -57,18 +59,56 @@ def _chunks(tensor: torch.Tensor, first: Index, most: int) -> Iterator[tuple[tor
         yield tensor, first
 
 
-def _weighted_sum(bits: torch.Tensor, first: Index, cached: Weights) -> torch.Tensor:
-    x = bits
-    if bits.dtype == torch.int64:
-        x = bits ^ (bits >> 32) ^ (bits & -(1 << 63))
-    elif bits.is_cpu or not bits.dim():     # a GPU widens inside the product's kernel
-        x = bits.long()
-    for dim in reversed(range(x.dim())):
-        count = x.shape[dim]
-        make = cached if count <= CHUNK_ELEMENTS else _weights
-        weights = make(dim, first[dim], count, x.device)
-        x = (x * weights if x is bits else x.mul_(weights)).sum(dim)
-    return x
+def _sum_last(x: torch.Tensor, dim: int, first: Index, cached: Weights,
+              is_bits: bool) -> torch.Tensor:
+    """Weighted, over the last dimension, which is `dim` of the box. Overwrites all but bits."""
+    count, bits = x.shape[-1], x if is_bits else None
+    if is_bits and (x.is_cpu or x.dtype == torch.int64):    # a GPU widens inside the product
+        x = _wide(x)
+    weights = (cached if count <= CHUNK_ELEMENTS else _weights)(dim, first[dim], count, x.device)
+    return (x * weights if x is bits else x.mul_(weights)).sum(-1)
+
+
+def _wide(bits: torch.Tensor) -> torch.Tensor:
+    return bits ^ (bits >> 32) ^ (bits & -(1 << 63)) if bits.dtype == torch.int64 else bits.long()
+
+
+def _weighted_sum(x: torch.Tensor, dims: int, first: Index, cached: Weights,
+                  is_bits: bool) -> torch.Tensor:
+    """Over the last `dims` dimensions."""
+    for dim in reversed(range(dims)):
+        x, is_bits = _sum_last(x, dim, first, cached, is_bits), False
+    return _wide(x) if is_bits else x
+
+
+class _GpuSums:
+    """Layers repeat. So small tensors, and the rows' sums of large ones, share their kernels."""
+
+    def __init__(self) -> None:
+        # For one call only: the next may have another stream, and the script needs the memory.
+        self._weights = functools.lru_cache(maxsize=32)(_weights)
+        self._open: dict[tuple[Any, ...], list[tuple[list[int], torch.Tensor]]] = {}
+        self._elements = 0
+        self._done: Pending = []
+
+    def add(self, into: list[int], x: torch.Tensor, first: Index) -> None:
+        is_bits = True
+        while x.numel() > STACKED_ELEMENTS:
+            x, is_bits = _sum_last(x, x.dim() - 1, first, self._weights, is_bits), False
+        key = first[:x.dim()], is_bits, x.shape, x.dtype, x.device
+        self._open.setdefault(key, []).append((into, x))
+        self._elements += x.numel()
+        if self._elements > OPEN_ELEMENTS:
+            self.finish()
+
+    def finish(self) -> Pending:
+        for (first, is_bits, *_), alike in self._open.items():
+            lists, parts = zip(*alike)
+            stack = torch.stack(parts) if len(parts) > 1 else parts[0].unsqueeze(0)
+            self._done.append(
+                (lists, _weighted_sum(stack, len(first), first, self._weights, is_bits)))
+        self._open, self._elements = {}, 0
+        return self._done
 
 
 def _squares(chunk: torch.Tensor) -> torch.Tensor:
@@ -98,26 +138,26 @@ def measure(boxes: Sequence[tuple[torch.Tensor, Index]], hashes: bool = True,
     The hashes of a tensor's boxes add up to its own, and are equal on all hardware. The last bits
     of a sum of squares are not, so nothing may compare them.
     """
-    # For this call only: the next may have another stream, and the script needs the memory.
-    gpu_weights = functools.lru_cache(maxsize=32)(_weights)
     words: list[list[int]] = [[] for _ in boxes]
     sums: list[list[float]] = [[] for _ in boxes]
-    pending: list[tuple[list[Any], torch.Tensor]] = []
-
-    def add(into: list[Any], value: torch.Tensor) -> None:
-        if value.is_cpu:
-            into.append(value.item())
-        else:
-            pending.append((into, value))
-
+    pending: Pending = []
+    on_gpus = _GpuSums()
     for i, (tensor, first) in enumerate(boxes):
-        most, cached = _chunk_elements(tensor), _cpu_weights if tensor.is_cpu else gpu_weights
+        most = _chunk_elements(tensor)
         for chunk, at in _chunks(_bits(tensor), (*first, 0), most) if hashes else ():
-            add(words[i], _weighted_sum(chunk, at, cached))
+            if chunk.is_cpu:
+                words[i].append(int(_weighted_sum(chunk, chunk.dim(), at, _cpu_weights, True)))
+            else:
+                on_gpus.add(words[i], chunk, at)
         for chunk, _ in _chunks(tensor, first, most) if squares else ():
-            add(sums[i], _squares(chunk))
-    for (into, value), bits in zip(pending, _on_host([_bits(value) for _, value in pending])):
-        into.append(bits.view(value.dtype).item())
+            if chunk.is_cpu:
+                sums[i].append(_squares(chunk).item())
+            else:
+                pending.append(([sums[i]], _squares(chunk).view(1)))
+    pending += on_gpus.finish()
+    for (lists, values), bits in zip(pending, _on_host([_bits(values) for _, values in pending])):
+        for into, value in zip(lists, bits.view(values.dtype).tolist()):
+            into.append(value)
     return [(sum(some) & MASK, math.fsum(parts)) for some, parts in zip(words, sums)]
 
 
