@@ -14,6 +14,7 @@ from ..compress.batches import Batch
 from ..compress.needs import ExportError
 from ..compress.progress import say
 from ..loop.run import Run
+from ..loop.sync.balance_policy import COUNT, SIZE
 from .aware import Rounding
 from .losses import Loss
 from .sparsity import Sparsity
@@ -109,6 +110,7 @@ def recover(task: Task, wishes: Wishes, join: Callable[..., Run], data: dict[str
     optimizer = torch.optim.AdamW(lesson.trained, betas=(0.9, 0.98), weight_decay=0, fused=fused)
     made = {"summary": ""}      # the export reads it from the checkpoint
     run = join(lesson.student, state={"optimizer": optimizer, "shrink": made})
+    run._parts.notices.words.update({SIZE: "", COUNT: ""})      # the script has no say in this loop
     for text in lesson.loss.idle_settings():
         run._parts.notices.tell("unused_option", text)
     torch.manual_seed(task.seed + 1 + run.rank)     # each rank has its own dropout

@@ -22,6 +22,7 @@ except ImportError as why:
 
 from ... import Sources
 from ...adapter import SourceError
+from .. import portion_words
 from ..adapt import OR_TORCHRUN, in_run, naming_torchrun
 from ..export_defaults import of_accelerator
 from ..model_copies import ModelCopies
@@ -147,7 +148,7 @@ class InRun(Collectives, Alone):
         with self._copies.following(models) if self._copies else contextlib.nullcontext():
             world().join(models[0], {f"model{i}": each for i, each in enumerate(models) if i},
                          broadcast_buffers=shares, end_call="accelerator.end_training()",
-                         words=WORDS)
+                         words={**WORDS, **portion_words.of_accelerator(self)})
 
     # ---- the loop ----
     def epochs(self, count: int, loader: Iterable[object] | None = None,

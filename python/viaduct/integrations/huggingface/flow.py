@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Any
 import transformers
 
 from ...adapter import launch
+from .. import portion_words
 from ..adapt import OR_TORCHRUN
 from ..export_defaults import of_trainer
 from ..torch_objects import is_stateful
-from ..world import site_of, world
+from ..world import TRAINER_WORDS, site_of, world
 from .batches import Training
 from .sources import LOGGED_WORDS, check_best_model
 from .state import Attributes, Best, Progress, held_by, named_callbacks
@@ -73,7 +74,8 @@ class Flow(transformers.TrainerCallback):
             mark.parent.mkdir(parents=True, exist_ok=True)
             mark.touch()
         shares = args.ddp_broadcast_buffers is not False and not trainer.is_fsdp_enabled
-        world().join(trainer.model_wrapped, named, broadcast_buffers=shares)
+        world().join(trainer.model_wrapped, named, broadcast_buffers=shares,
+                     words={**TRAINER_WORDS, **portion_words.of_trainer(trainer)})
         if guard := world().hooks.guard:
             guard.allow_words(LOGGED_WORDS)
             check_best_model(trainer)

@@ -126,6 +126,7 @@ class Loops:
     def __init__(self, trainer: Trainer, package: str, metrics: Mapping[str, Metric], held: Held,
                  logs: Logs | None) -> None:
         self._trainer, self._metrics, self._held, self._logs = trainer, metrics, held, logs
+        self._accumulation = trainer.accumulate_grad_batches
         self._result: Any = importlib.import_module(
             f"{package}.trainer.connectors.logger_connector.result")
 
@@ -138,9 +139,12 @@ class Loops:
 
     def state_dict(self) -> dict[str, Any]:
         trainer = self._trainer
+        values = {path: operator.attrgetter(path)(trainer) for path in OF_TRAINER}
+        if trainer.accumulate_grad_batches == self._accumulation:
+            del values["accumulate_grad_batches"]       # a site that takes this state has its own
         return {"progress": {path: value for path, value in trainer.fit_loop.state_dict().items()
                              if not path.endswith("state_dict")},
-                "trainer": {path: operator.attrgetter(path)(trainer) for path in OF_TRAINER},
+                "trainer": values,
                 "metrics": {name: {**metric.metric_state, **_get(metric, OF_METRIC)}
                             for name, metric in self._metrics.items()},
                 "held": self._held.save(), "logs": self._logs.save() if self._logs else {},
@@ -151,7 +155,7 @@ class Loops:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         for path, value in state["progress"].items():
             operator.attrgetter(path)(self._trainer.fit_loop).load_state_dict(value)
-        _set(self._trainer, state["trainer"])
+        _set(self._trainer, {"accumulate_grad_batches": self._accumulation, **state["trainer"]})
         self._held.load(state.get("held", {}))
         if self._logs and "logs" in state:
             self._logs.load(state["logs"])

@@ -17,7 +17,7 @@ from torch.utils.data import DistributedSampler
 
 from ... import Run, join
 from ...adapter import Hooks, launch
-from .. import collectives
+from .. import collectives, portion_words
 from ..adapt import OR_TORCHRUN, name_torchrun, refuse_sources
 from ..export_defaults import of_lightning
 from ..torch_objects import nested
@@ -260,7 +260,7 @@ class _Strategy:
         if launch().site and self._sigterm is not None:
             # Lightning would end the script in an orderly way, which the run takes for a failure.
             signal.signal(signal.SIGTERM, self._sigterm)
-        notice = Hooks(self.run, words=WORDS).notice
+        notice = Hooks(self.run, words={**WORDS, **portion_words.of_lightning(trainer)}).notice
         tell = functools.partial(notice, "state_not_named")
         logs = None if _is_trial() else Logs(trainer, self.pl, self.run.site, notice)
         self.run.state.update(lightning_state.state_of(trainer, self.pl, self.run.site,

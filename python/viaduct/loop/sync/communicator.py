@@ -18,6 +18,7 @@ from ..notices import Notices
 from ..progress import Progress
 from ..settings import Settings
 from . import rates
+from .balance import Balance
 from .group import Group, Pending, Result, Tensors
 from .metrics import Metrics
 from .notes import LEAVE, Members, Note, ReaderFields
@@ -88,6 +89,7 @@ class Communicator:
         self._metrics, self._loaders, self._notices = metrics, loaders, notices
         self._sealer, self._pacer, self._started_at = sealer, pacer, started_at
         self._make_way: Callable[[str], None] | None = None
+        self._balance = Balance(settings, loaders, notices)
         # What the exchanges have shown, so it is equal on all ranks.
         self.samples = 0
         self.save_asked = False     # by some site's timer
@@ -182,6 +184,8 @@ class Communicator:
         self._loaders.count_missing(sum(each.get("lost", 0) for each in result.readers.values()))
         if pending.note.kind in COMMITS_SAMPLES:
             self._check_sources(result)
+            if self._settings.across and self._group.site.rank == 0 and self._group.leads:
+                self._balance.hear(result.readers)
             self._metrics.hear_round(result.readers.values())
             self.save_asked |= any("save" in each for each in result.readers.values())
             self.samples += sum(each["taken"] for each in result.readers.values())
@@ -220,6 +224,8 @@ class Communicator:
         if kind in COMMITS_SAMPLES:
             fields["loaders"] = [loader.note() for loader in self._loaders]
             fields["taken"] = self._metrics.tell_taken()
+            if self._settings.across:
+                self._balance.tell(progress.step, fields)
             fields.update(self._metrics.tell_round(kind != "average", progress.epoch,
                                                    self._group.weight_of(self._group.name)))
             if self._sealer and self._sealer.is_save_due and not (pacer and pacer.must_not_ask):
@@ -261,6 +267,7 @@ class Communicator:
             return
         before, readers, batch = group.members, group.readers, self.global_batch()
         group.set_members(members)
+        self._balance.begin_again()
         if self._progress.step or self._progress.begun and len(group.readers) < len(readers):
             self._loaders.readers_changed(readers, group.readers, self._progress.step)
         for loader in self._loaders:
