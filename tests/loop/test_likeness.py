@@ -89,8 +89,8 @@ def test_a_mean_keeps_masks_and_infinities():
 
 def test_a_tensor_on_which_the_ranks_of_a_site_disagree_is_named_and_stays():
     told = [{"table": {name: [bits, [2], "torch.float32", False] for name in "xy"},
-             "times": dict.fromkeys("xy", followers.PAUSE), "replicas": ["y"], "resting": []}
-            for bits in "01"]
+             "times": dict.fromkeys("xy", followers.PAUSE), "replicas": ["y"], "resting": [],
+             "origins": {}} for bits in "01"]
     merged, named = followers.decide(told)
     assert (list(merged), named) == (["y"], ["x"])
     assert followers.decide([told[0], {**told[1], "table": {}, "times": {}}]) == ({}, [])

@@ -97,3 +97,19 @@ def test_an_undone_merge_is_named_and_a_nan_stays_at_its_site(workspace, forked)
     text = own_runs.failed(spec_of(workspace, "hidden", "nan"))
     assert "'ahead.bias' is NaN or infinite at site b" in text
     assert "'inner.weight'" in notices(harness.report(workspace / "run"))["merge_undone"]
+
+
+def test_each_site_keeps_its_snapshots_beside_merged_averages(workspace, forked):
+    for folder, kills in (workspace / "calm", ()), (workspace, ("3", "7", "25")):
+        told = notices(own_runs.completed(own_runs.write_spec(
+            folder, own_runs.HERE / "snapshot_job.py", folder, *kills, ranks=(1, 1),
+            sync={"between": LOCAL}, checkpoint={"ram_every": 1})))
+        a, b = results(folder)
+        assert [name for name in a["means"] if a["means"][name] != b["means"][name]] == []
+        for each in a, b:
+            assert len(each["kept"]) == 9
+            assert [name for name, kept in each["kept"].items()
+                    if kept != each["wanted"][name]] == []
+        assert "of another step at each site" in told["state_not_merged"]
+    assert (workspace / "25").exists()
+    assert results(workspace) == results(workspace / "calm")

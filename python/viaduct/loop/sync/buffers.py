@@ -53,6 +53,7 @@ class Buffers:
         self._rank = site.rank
         self.rank_0_has_all = bool(held[0]) and all(set(each) <= set(held[0]) for each in held)
         self._last: dict[str, torch.Tensor] = {}
+        self.spared: set[str] = set()       # by take()
 
     def _plain(self) -> dict[str, torch.Tensor]:
         return {name: buffer for name, buffer in self._find().items()
@@ -114,7 +115,7 @@ class Buffers:
             return
         buffers, data, at = self._plain(), bytearray(note.data), 0
         for name, shape, size_bytes in note.fields["buffers"]:
-            buffer = buffers.get(name)
+            buffer = None if name in self.spared else buffers.get(name)
             if buffer is not None and _fits(buffer, shape, size_bytes) and not (
                     then and then.get(name) == zlib.crc32(data[at:at + size_bytes])):
                 value = torch.frombuffer(data[at:at + size_bytes], dtype=buffer.dtype).view(shape)

@@ -3,6 +3,7 @@
 A copy, such as a master weight, moves with its weight, and does not cross the link. An optimizer's
 twins, and parameters without a gradient, are averaged at each merge. Other twins do not act on the
 weights, so they wait until the script may read them: the end of an epoch, of a loop or of the run.
+Those in `state` are merged only if trail.py has seen that they are averages, or of one step.
 """
 from __future__ import annotations
 
@@ -10,7 +11,8 @@ import contextlib
 import hashlib
 import json
 import math
-from collections.abc import Callable, Iterator, Mapping
+import zlib
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -22,6 +24,7 @@ from ..state.frozen import Frozen
 from ..tensors import likeness
 from ..tensors.companions import BUFFERS, Companions
 from ..tensors.local_shards import local
+from ..tensors.trail import AVERAGE, OTHER
 from . import by_notes
 from .buffers import Buffers
 from .by_notes import Table
@@ -30,6 +33,7 @@ from .group import Group, Result, Tensors
 from .outer import Outer
 
 EACH_MERGE, PAUSE, END, NAMED = range(4)    # when a tensor is merged; or it only gets a notice
+STATE = ("state/", f"{BUFFERS}state/")
 TOLD_ELEMENTS = 1 << 20
 TOLD_SHARE = 0.1        # of the trained elements, if it crosses beside each merge
 
@@ -40,6 +44,15 @@ class Look(NamedTuple):
     copies: dict[str, str]      # with the name of their weight
     value: object               # for its note
     wrapped: set[str]           # weights that a wrapper of their optimizer writes
+    doubtful: set[str]          # copies that may be snapshots of the round's last step
+    buffers: dict[str, list[str]]   # of copied modules, with their origins
+
+    def copies_of_all(self, result: Result) -> dict[str, str]:
+        """Without the snapshots that only some sites have just taken."""
+        lists = [set(each[2] if each else ()) for each in by_notes.values_of(result).values()
+                 ] if self.doubtful else []
+        return {name: weight for name, weight in self.copies.items()
+                if name not in self.doubtful or all(_short(name) in each for each in lists)}
 
 
 class _Sorted(NamedTuple):
@@ -47,16 +60,18 @@ class _Sorted(NamedTuple):
     alike: likeness.Likeness
     times: dict[str, int]       # of the whole site
     hashes: dict[str, int]
+    origins: dict[str, list[str]]   # of this rank's tensors that are merged only with evidence
+    equal: list[int]            # short names of the site's tensors that may be copies
 
 
 class Followers:
-    """All methods but copies() and moving() are collective."""
+    """All methods but copies(), moving() and spared() are collective."""
 
     def __init__(self, settings: Settings, named: Mapping[str, object], parameters: Tensors, *,
                  frozen: Frozen, buffers: Buffers, group: Group, comm: Communicator,
                  notices: Notices, check: Callable[[Mapping[str, object]], None] | None) -> None:
         """check: refuses named state that must not leave the site."""
-        self._check = check
+        self._check, self._overlap = check, settings.overlap
         self._across, self._named, self._parameters = settings.across, named, parameters
         self._frozen, self._buffers, self._notices = frozen, buffers, notices
         self._site, self._group, self._comm = group.site, group, comm
@@ -96,10 +111,13 @@ class Followers:
 
     def begin(self, outer: Outer, anew: bool = False) -> None:
         """Changes count from here, unless the site goes on from a state of its own."""
-        if not self._across or (self._group.name in outer.settled and not anew):
+        if not self._across:
             return
         companions = Companions(self._site.model, self._named, outer.common)
         parameters = companions.inventory.parameters
+        outer.trail.attach(companions.found, parameters)
+        if self._group.name in outer.settled and not anew:
+            return
         shapes = {each.shape for each in parameters.values()}
         matrix = min((each.numel() for each in shapes if len(each) > 1), default=math.inf)
         table = by_notes.survey(self._site, {
@@ -107,13 +125,19 @@ class Followers:
             if not optimizer and (each.shape in shapes or (each.dim() == 1 and len(each) > matrix))
         }, self._frozen.unchanged(parameters, False))
         outer.settled = {self._group.name: {name: row.bits for name, row in table.items()}}
+        if not outer.common and any(name.startswith(STATE) for name in table):
+            weights = {name: each for name, each in parameters.items() if each.requires_grad
+                       and (not name.startswith(STATE) or name not in companions.found
+                            or companions.found[name].optimizer)}
+            companions, alike = self._find(weights)
+            outer.trail.begin(_probed(companions, alike.twins), weights)
 
     def look(self, outer: Outer, last: bool = False) -> Look:
         """Before the exchange of a merge, or of the last comparison."""
         found = self._sort(outer, last)
         table = self._table(found, NAMED if last else EACH_MERGE)
         value = [hashlib.sha256(json.dumps(table).encode()).hexdigest()[:16] if table else "",
-                 PAUSE in found.times.values()]
+                 PAUSE in found.times.values(), found.equal]
         companions = found.companions
         # Saved weights that the script has just loaded are equal too, and must stay.
         copies = {name: weight for name, weight in found.alike.copies.items()
@@ -123,11 +147,24 @@ class Followers:
                    if name in outer.twins or name in copies}
         return Look(copies, value if any(value) and self._site.rank == 0 else None,
                     {name for name, optimizer in companions.wrappers.items()
-                     if optimizer in keeping})
+                     if optimizer in keeping},
+                    {name for name, each in _of_script(companions, copies).items()
+                     if self._across and name in found.alike.shaped and each.tensor.element_size()
+                     <= self._parameters[copies[name]].element_size()},
+                    {name: its for name, its in found.origins.items() if name.startswith(BUFFERS)})
+
+    def spared(self, outer: Outer, look: Look) -> set[str]:
+        """The buffers of a snapshot, which the first site's would not fit."""
+        origins = look.buffers
+        if origins and self._overlap:       # the script has gone on since the look
+            origins = self._review(outer, Companions(self._site.model, self._named, outer.common),
+                                   origins)
+        return {name[len(BUFFERS):] for name, each in origins.items() if set(each) - {AVERAGE}}
 
     def follow(self, outer: Outer, result: Result, last: bool = False) -> None:
         """After that exchange. It makes further ones only if the sites differ."""
-        values = [each or ["", False] for each in by_notes.values_of(result).values()]
+        outer.trail.mark()
+        values = [(each or ["", False])[:2] for each in by_notes.values_of(result).values()]
         outer.twins_wait = not last and any(waits for _, waits in values)
         if not last:
             outer.shares = {site: len(note.fields["readers"]) * result.weight(f"{site}/0")
@@ -144,7 +181,7 @@ class Followers:
     def _sort(self, outer: Outer, thorough: bool) -> _Sorted:
         companions, alike = self._find(outer.common)
         if not self._across:
-            return _Sorted(companions, alike, {}, {})
+            return _Sorted(companions, alike, {}, {}, {}, [])
         parameters, found = companions.inventory.parameters, companions.found
         hashes = self._frozen.unchanged(parameters, thorough)
         # Once a twin, always one: a slow average may fall far behind.
@@ -163,7 +200,25 @@ class Followers:
                 mine[name] = EACH_MERGE if each.optimizer else PAUSE
             elif name in alike.suspects:
                 mine[name] = NAMED
-        return _Sorted(companions, alike, _earliest(self._site.share(lambda: mine)), hashes)
+        shared = {BUFFERS + name for name in companions.inventory.buffers
+                  if name.startswith(STATE) and found.get(BUFFERS + name)
+                  and found[BUFFERS + name].group.removeprefix(BUFFERS) in mirrors
+                  and self._buffers.are_shared}
+        origins = self._review(outer, companions, mine.keys() | shared)
+        mine.update({name: PAUSE for name in shared if set(origins.get(name, ())) - {AVERAGE}})
+        equal = [_short(name) for name in _of_script(
+            companions, alike.shaped - alike.unequal - outer.unequal)]
+        ranks = self._site.share(lambda: [mine, equal])
+        return _Sorted(companions, alike, _earliest([each[0] for each in ranks]), hashes, origins,
+                       sorted({name for each in ranks for name in each[1]}))
+
+    def _review(self, outer: Outer, companions: Companions,
+                names: Collection[str]) -> dict[str, list[str]]:
+        """Returns the origins of those that need one."""
+        twins, parameters = _probed(companions, outer.twins), companions.inventory.parameters
+        outer.trail.review(twins, {name: parameters[name] for name in outer.common
+                                   if name in parameters})
+        return outer.trail.origins(companions.found, _groups(_of_script(companions, names), twins))
 
     def _table(self, found: _Sorted, time: int) -> Table:
         names = [name for name, its in found.times.items() if its <= time]
@@ -188,14 +243,12 @@ class Followers:
                        companions.tensors(merged), by_notes.across(self._comm, outer.shares),
                        withheld=self._resting(outer, table))
         companions.keep(merged)
+        outer.trail.accept(companions.found, merged)
         table |= by_notes.survey(self._site, companions.tensors(merged), {})
         outer.settled = {self._group.name: outer.settled.get(self._group.name, {}) | {
             name: table[name].bits for name in sorted(table.keys() - named)}}
-        if named and time == NAMED:
-            self._tell("state_not_merged", (
-                f"'{named[0]}' has the shape of a weight, and differs between the sites. Local "
-                "steps do not merge it. If it belongs to the model, make it a buffer or a "
-                "frozen parameter"))
+        if time == NAMED and (text := not_merged(told, named)):
+            self._tell("state_not_merged", text)
         sizes = {name: math.prod(row.shape) for name, row in merged.items()}
         if time == EACH_MERGE and sum(sizes.values()) > max(
                 TOLD_ELEMENTS, TOLD_SHARE * sum(each.numel() for each in outer.common.values())):
@@ -214,10 +267,13 @@ class Followers:
         ranks = self._site.share(lambda: [
             [name for name in table if name in found.companions.inventory.parameters
              or (name.startswith(BUFFERS) and self._buffers.are_shared)],
-            [name for name, row in table.items() if row.is_even and self._fits_sums(name, outer)]])
+            [name for name, row in table.items() if row.is_even and self._fits_sums(name, outer)],
+            {name: each for name, each in found.origins.items() if name in table}])
         value = {"table": table, "times": {name: found.times.get(name, NAMED) for name in table},
                  "replicas": sorted({name for each in ranks for name in each[0]}),
                  "sums": sorted({name for each in ranks for name in each[1]} - resting),
+                 "origins": {name: sorted({one for each in ranks for one in each[2].get(name, ())})
+                             for name in table if any(name in each[2] for each in ranks)},
                  "resting": sorted(resting)}
         result = self._comm.exchange("compare", fields={} if self._site.rank else {"value": value})
         return list(by_notes.values_of(result).values())
@@ -243,6 +299,60 @@ class Followers:
             self._notices.tell(kind, text)
 
 
+def _short(name: str) -> int:
+    return zlib.crc32(name.encode())
+
+
+def _of_script(companions: Companions, names: Collection[str]) -> likeness.Found:
+    """Those that belong neither to the model nor to an optimizer."""
+    return {name: each for name, each in companions.found.items()
+            if name in names and name.startswith(STATE) and not each.optimizer}
+
+
+def _probed(companions: Companions, twins: Collection[str]) -> likeness.Found:
+    """The buffers of a copied module are statistics, and no averages of weights."""
+    found = _of_script(companions, twins)
+    modules = {BUFFERS + each.group for each in found.values()}
+    return {name: each for name, each in found.items()
+            if each.group not in modules and likeness.is_real(each.tensor)}
+
+
+def _groups(tensors: likeness.Found, twins: likeness.Found) -> dict[str, str]:
+    """Of those that share a container with twins. Buffers go with their module's parameters."""
+    groups = {each.group for each in twins.values()}
+    return {name: group for name, each in tensors.items()
+            for group in (each.group, each.group.removeprefix(BUFFERS)) if group in groups}
+
+
+def _has_mean(name: str, told: list[dict[str, Any]]) -> bool:
+    """Whether it needs no evidence, or is an average, or a snapshot of one step at all sites."""
+    holders = [each for each in told if name in each["table"]]
+    origins = [each["origins"].get(name) for each in holders]
+    if all(each is None for each in origins):
+        return True
+    changes = {one for each, some in zip(holders, origins) if name not in each["resting"]
+               for one in some or ()}
+    return changes == {AVERAGE} or (len(changes) == 1 and OTHER not in changes
+                                    and all(each == origins[0] for each in origins))
+
+
+def not_merged(told: list[dict[str, Any]], named: list[str]) -> str:
+    """The notice of what differs at the end, or nothing. Pure."""
+    snapshots, others = [], []
+    for name in named:
+        origins = {one for each in told for one in each["origins"].get(name, ())}
+        if not origins or origins & {AVERAGE, OTHER}:
+            others.append(name)
+        elif any(name in each["table"] and name not in each["resting"] for each in told[1:]):
+            snapshots.append(name)      # else only rank 0 keeps it, as under DDP
+    return ". ".join([
+        *(f"'{name}' has the shape of a weight, and differs between the sites. Local steps do not "
+          "merge it, because it was not seen to be an average of the weights. If it belongs to the "
+          "model, make it a buffer or a frozen parameter there" for name in others[:1]),
+        *(f"'{name}' has the weights of another step at each site, so each keeps its own. For one "
+          "result, choose the step by run.mean()" for name in snapshots[:1])])
+
+
 def _earliest(lists: list[dict[str, int]]) -> dict[str, int]:
     return dict(sorted((pair for each in lists for pair in each.items()), key=lambda p: -p[1]))
 
@@ -261,7 +371,7 @@ def decide(told: list[dict[str, Any]]) -> tuple[Table, list[str]]:
         if len({row.bits for row in rows}) == 1 or (time != NAMED and name not in changed):
             continue
         is_one = name in replicas or all(row.is_even for row in rows)
-        if time != NAMED and is_one:
+        if time != NAMED and is_one and _has_mean(name, told):
             merged[name] = rows[0]
         elif time != NAMED or is_one:
             named.append(name)

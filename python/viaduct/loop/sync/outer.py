@@ -12,6 +12,7 @@ import torch
 from .. import timing
 from ..settings import LocalSteps
 from ..tensors.local_shards import local
+from ..tensors.trail import Trail
 from . import tensor_lists
 
 SHORT_ROUND_STEPS = 10      # base/pace.h has the reason, and the same rule
@@ -21,6 +22,7 @@ class _LateState(TypedDict, total=False):
     """What followers.py and LateOuter add."""
 
     twins: list[str]
+    trail: str
     twins_wait: bool
     unequal: list[str]
     shares: dict[str, float]
@@ -63,6 +65,7 @@ class Outer:
         self._momentum: dict[str, torch.Tensor] = {}
         # For followers.py:
         self.twins: set[str] = set()
+        self.trail = Trail()
         self.unequal: set[str] = set()          # no copies, when the last round ended
         self.twins_wait = False                 # some lack a merge that the weights have
         self.shares: dict[str, float] = {}      # of the sites, in the newest merge
@@ -77,6 +80,7 @@ class Outer:
 
     def count_step(self) -> None:
         self.steps += 1
+        self.trail.count_step()
 
     @property
     def is_open(self) -> bool:
@@ -157,13 +161,15 @@ class Outer:
         """For a seal."""
         return {"steps": self.steps, "common": self.common, "momentum": self._momentum,
                 "twins": sorted(self.twins), "twins_wait": self.twins_wait, "shares": self.shares,
-                "unequal": sorted(self.unequal), "settled": self.settled}
+                "unequal": sorted(self.unequal), "settled": self.settled,
+                "trail": self.trail.dumps()}
 
     def load_state_dict(self, state: OuterState) -> None:
         """From a seal."""
         self.steps, self.shares = state["steps"], state.get("shares", {})
         self.unequal, self.settled = set(state.get("unequal", ())), state.get("settled", {})
         self.twins, self.twins_wait = set(state.get("twins", ())), state.get("twins_wait", False)
+        self.trail.loads(state.get("trail", ""))
         self.common, self._momentum = self._placed(state["common"]), self._placed(state["momentum"])
 
     def _placed(self, saved: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:

@@ -142,8 +142,10 @@ class Weights:
         """Around the outer step. Afterwards, the sum of `result` is gone."""
         if self._watch:
             self._watch.before_merge(outer.common)
-        with self._followers.moving(look.copies):
+        self.buffers.spared = self._followers.spared(outer, look)
+        with self._followers.moving(look.copies_of_all(result)):
             yield
+        self.buffers.spared = set()
         if self._watch:
             self._watch.undoing.after_merge()
         self._followers.follow(outer, result)
