@@ -52,6 +52,7 @@ FOREIGN = {
     # To go on inside an epoch of a Trainer, and to log and evaluate over all sites.
     "transformers/trainer.py": """_inner_training_loop _run_epoch _finalize_training _evaluate
         _maybe_log_save_evaluate _save_checkpoint _load_best_model _get_num_items_in_batch
+        _get_train_sampler
         _determine_best_metric _globalstep_last_logged _signature_columns _internal_call
         _save_optimizer_and_scheduler""",
     "trl/trainer/dpo_trainer.py": "_precompute_ref_logps",
