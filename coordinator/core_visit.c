@@ -120,6 +120,14 @@ void site_gone(struct core *c, struct core_out *out, unsigned site, const char *
         site_left(c, out, site, why);
 }
 
+static bool is_last_of_hub(const struct core *c, unsigned site)
+{
+    for (unsigned i = HUB_SITE + 1; i < c->next.site_count; i++)
+        if (i != site && c->agent[i].joined && !c->agent[i].sent_away)
+            return false;
+    return has_hub(c) && !c->agent[site].sent_away;
+}
+
 /* Its processes are told to end; its agent, to come back or not as its person likes. */
 void send_away(struct core *c, struct core_out *out, unsigned site, enum stop_why how,
                const char *why)
@@ -127,6 +135,11 @@ void send_away(struct core *c, struct core_out *out, unsigned site, enum stop_wh
     const struct process_id agent = {.role = ROLE_AGENT, .site = (uint8_t)site};
     if (how != STOP_DRAINED && !c->agent[site].sent_away) /* first, so that it hears the cause */
         core_event(c, out, "site failed", agent, "%s", why);
+    if (how == STOP_FAILED && is_last_of_hub(c, site))
+        core_event(c, out, "site failed", (struct process_id){.role = ROLE_COORDINATOR},
+                   "no site is left, and the hub waits without a limit. Mend the cause and join "
+                   "again, or end the wait with `viaduct stop`. That also undoes a resume that has "
+                   "made no step");
     struct core_action *stop = core_act(out, CORE_SEND_STOP);
     stop->to = agent;
     stop->u.stop.why = (uint8_t)how;

@@ -164,7 +164,10 @@ static bool script_failed(const struct resume_undo *u, const char *dir, bool has
     rundirs_status(dir, status, sizeof status);
     if (strcmp(status, "stopped") == 0)
         return has_hub && some_site_failed(u, dir);
-    return code == err_exit_code(ERR_JOB) && strncmp(error, "worker ", strlen("worker ")) == 0;
+    return code == err_exit_code(ERR_JOB) &&
+           (strncmp(error, "worker ", strlen("worker ")) == 0 ||
+            strncmp(error, "the program died", strlen("the program died")) == 0 ||
+            strstr(error, "The program is not started again"));
 }
 
 bool resume_was_refused(const struct resume_undo *u, const char *dir, const struct job_spec *spec,
@@ -175,8 +178,8 @@ bool resume_was_refused(const struct resume_undo *u, const char *dir, const stru
         return false;
     if (code == err_exit_code(ERR_USAGE))
         return true;
-    /* A wrong argument, say. But an unchanged program may have written into its folder. */
-    return spec->own_loop && !spec->torchrun && (u->ended_well || u->goes_back) &&
+    /* A wrong argument, say. */
+    return spec->own_loop && (u->ended_well || u->goes_back) &&
            script_failed(u, dir, job_has_hub(spec), code) &&
            !(metrics_newest(dir, &newest) && newest.step > u->step);
 }
@@ -209,6 +212,12 @@ static int undo(const struct resume_undo *u, const char *dir, const struct job_s
     origin_drop_aside(dir, u->aside);
     if (u->goes_back)
         update_stores(dir, spec);
+    if (spec->torchrun && spec->checkpoint_folder)
+        fprintf(stderr,
+                "viaduct run: warning: the folder %s stays as this attempt has left it%s. A resume "
+                "and the export take the run's newest copy. To get that copy's files: python3 -m "
+                "viaduct.world.folder RUN/ckpt/SITE/step-N NEW_FOLDER\n",
+                spec->checkpoint_folder, u->goes_back ? ", with the earlier step" : "");
     /* They may have taken the spec that was refused. */
     for (uint32_t i = 1; u->outdates_sites && i < spec->site_count; i++)
         TRY(enrol_outdate(dir, spec->sites[i].name, err));

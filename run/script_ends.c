@@ -12,6 +12,7 @@
 
 #define SHOWN_BYTES 32768
 #define SHOWN_LINES 60
+#define REPEATED_BYTES 40 /* less may be equal by chance */
 #define ENDS_MAX 256
 
 /* ---- what a script printed ---- */
@@ -26,6 +27,24 @@ static char *read_output(const char *path, const struct script_end *e)
     if (f)
         fclose(f);
     return text;
+}
+
+static bool is_log_of_error(const char *line)
+{
+    return strncmp(line, "viaduct: worker ", strlen("viaduct: worker ")) == 0 &&
+           strstr(line, ": error: ");
+}
+
+/* The library logs each error that it reports, and the script has mostly printed it too. */
+static bool is_repetition(const char *line, char *const *lines, unsigned first, unsigned count)
+{
+    for (unsigned i = first; i < count && is_log_of_error(line); i++) {
+        const char *other = lines[i % SHOWN_LINES], *words = strstr(other, ": ");
+        if (!is_log_of_error(other) && words && strlen(words) >= REPEATED_BYTES &&
+            strstr(line, words))
+            return true;
+    }
+    return false;
 }
 
 /* The last lines, from a traceback on when there is one among them. */
@@ -43,8 +62,10 @@ static void print_output(const char *path, const struct script_end *e, FILE *out
         if (strncmp(line[first % SHOWN_LINES], "Traceback (most recent", 22) == 0 ||
             strstr(line[first % SHOWN_LINES], "]: Traceback (most recent")) /* "[rank3]: " */
             break;
-    for (unsigned i = first < count ? first : from; i < count; i++)
-        fprintf(out, "  %s\n", text_plain(line[i % SHOWN_LINES]));
+    first = first < count ? first : from;
+    for (unsigned i = first; i < count; i++)
+        if (!is_repetition(line[i % SHOWN_LINES], line, first, count))
+            fprintf(out, "  %s\n", text_plain(line[i % SHOWN_LINES]));
     free(text);
 }
 

@@ -116,7 +116,8 @@ run = viaduct.join(model, state={"optimizers": optimizers, "average": average, "
 run.state.update(shadow=shadow, my=my, rebound=None, rewound=model.ahead.weight.detach().clone())
 seen = {"made": made, "joined": {name: each for name, each in tensors().items()
                                  if isinstance(name, str)}}
-unmerged, hidden = plain(model.plain.weight), plain(model.plain.weight)
+# Flat, the oracle gets no notice.
+unmerged, hidden = plain(model.plain.weight).flatten(), plain(model.plain.weight)
 loader = run.loader(data, 4)
 for _ in run.epochs(2):
     for x, y in loader:
@@ -149,7 +150,7 @@ for _ in run.epochs(2):
                     follower.lerp_(each, DECAY)
             for layer, updates in zip(few, (me == "a0", me[1] == "0")):
                 layer.weight.lerp_(weight, DECAY * updates)
-            unmerged.lerp_(plain(weight), DECAY)
+            unmerged.lerp_(plain(weight).flatten(), DECAY)
             model.codebook.lerp_(x[:3], DECAY)
             my["counts"] += y.sum(0).cpu()
         with torch.inference_mode():
@@ -161,4 +162,5 @@ if "fsdp" not in words:
     torch.testing.assert_close(run.state["rebound"], average.weight)
 run.leave()
 seen["few"] = [plain(layer.weight) for layer in few]
-torch.save({**seen, "left": tensors(), "unmerged": unmerged, "my": my}, folder / f"{me}.pt")
+torch.save({**seen, "left": tensors(), "unmerged": unmerged.view(12, 16), "my": my},
+           folder / f"{me}.pt")

@@ -77,6 +77,7 @@ def test_a_refused_resume_leaves_run_and_store_as_they_were(workspace, tools, mo
         refused = own_runs.run(spec, "--resume", *words)
         assert refused.returncode == code and "as it was before" in refused.stderr, refused.stderr
         assert "own: failed" not in refused.stderr, refused.stderr
+        assert "worker a/0: error:" not in refused.stderr, "the script has printed it"
         assert records(run) == before
     assert "own: completed" in harness.viaduct("status", run).stdout
     assert "step 6" in harness.viaduct("ckpt", "show", store).stdout
@@ -94,9 +95,11 @@ def test_a_hub_stays_completed_if_its_sites_refuse_a_resume(workspace):
         return [each.wait(own_runs.TIMEOUT_S) for each in (job.run(*words), *map(job.join, "ab"))]
 
     assert start() == [0, 0, 0], job.story()
+    assert not job.notices("site_failed")
     before = records(job.dir)
     hub = job.run("--resume", arguments(steps=8, width=5))
     assert all(each.wait(own_runs.TIMEOUT_S) for each in list(map(job.join, "ab")))
+    job.wait_for(lambda: "no site is left" in str(job.notices("site_failed")))
     harness.viaduct("stop", job.dir)
     hub.wait(own_runs.TIMEOUT_S)
     assert records(job.dir) == before, job.story()

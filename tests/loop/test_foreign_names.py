@@ -23,6 +23,7 @@ FOREIGN = {
     "torch/distributed/tensor/_api.py": "_local_tensor",
     "torch/amp/grad_scaler.py": "_growth_tracker",
     "torch/optim/lr_scheduler.py": "_last_lr _step_count _milestones",
+    "torch/optim/optimizer.py": "_optimizer_step_post_hooks",
     "torch/storage.py": "_cdata",
     # To act at the end of a backward pass, and to know a step that only fills an optimizer's state.
     "torch/autograd/variable.py": "_execution_engine",

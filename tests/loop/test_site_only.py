@@ -6,7 +6,7 @@ import pytest
 from loop import own_runs
 
 import viaduct
-from viaduct.loop.checks import callers
+from viaduct.loop.checks import callers, rank_uses
 
 
 def test_each_way_to_reach_one_site_is_named(workspace):
@@ -34,6 +34,20 @@ def test_each_way_to_reach_one_site_is_named(workspace):
     ("accelerator = Accelerator()", True, False), ("(", True, False)])
 def test_only_a_size_that_may_change_the_training_counts(source, alone, wanted):
     assert callers.size_counts(source, 1, alone) is wanted
+
+
+@pytest.mark.parametrize(("source", "wanted"), [
+    ("torch.manual_seed(7 + dist.get_rank())", [1]),
+    ("r = int(os.environ['RANK'])\noffset = r\nset_seed(1337 + offset)", [3]),
+    ("args.rank, n = utils.get_rank(), 2\nmine = files[args.rank::n]", [2]),
+    ("data.shard(4, index=int(os.getenv('RANK', 0)))", [1]),
+    ("if dist.get_rank() == 0:\n    torch.manual_seed(0)", []),
+    ("r = dist.get_rank()\nr = viaduct.rank()\ntorch.manual_seed(r)", []),
+    ("torch.manual_seed(100 * run.rank + dist.get_rank())", []),
+    ("run.loader(data, sampler=DistributedSampler(data, rank=dist.get_rank()))", []),
+    ("torch.manual_seed(dist.get_rank() % tensor_size)", []), ("get_rank() (", [])])
+def test_only_a_rank_that_chooses_numbers_or_data_counts(source, wanted):
+    assert rank_uses.lines(source) == wanted
 
 
 def test_rank_and_size_are_those_of_torchrun_with_all_ranks(monkeypatch):

@@ -82,6 +82,14 @@ def tell_program(notice: Notice) -> None:
     tell(notice, "script", files)
 
 
+def tell_received(notice: Notice, run_dir: str) -> None:
+    """Of an unchanged program, which may run several scripts: the files that came with a token."""
+    folder, paths = Path(run_dir, "script").resolve(), script_paths()
+    tell(notice, "script", {str(path.relative_to(folder)): checksum
+                            for key, checksum in script_files().items()
+                            if (path := Path(paths[key]).resolve()).is_relative_to(folder)})
+
+
 def edited_since_training(run_dir: str) -> list[str]:
     """The files of this script of which the run's last start has trained another version."""
     state = Path(run_dir, "state")

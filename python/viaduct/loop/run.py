@@ -15,7 +15,7 @@ import torch
 
 from ..errors import JOB_FAILED, Reporter, ends_only_process
 from . import seeds
-from .checks import late_export, step_limit
+from .checks import late_export, own_weights, step_limit
 from .checks.agreement import Agreement
 from .checks.egress import Egress
 from .checks.forgotten import Forgotten, Script
@@ -120,6 +120,8 @@ class Run:
         if self._link:
             self._start_checks(self._link, prepared)
         self._feeds = self._new_feeds(Feeds)
+        if self._link:
+            own_weights.watch(self._site.model, prepared, self._parts, self._feeds, self.step)
 
     def _start_checks(self, link: Link, prepared: Prepared) -> None:
         parts = self._parts

@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 
 from .. import patches
+from ..consistency import facts
 from . import channel, file_stores
 from .entry import one_node, start
 from .group import callbacks, registry, streams
@@ -33,6 +34,8 @@ COUNT_EVERY_S = 0.5
 def _attach(place: Place) -> None:
     """What else a rank does, once."""
     start.attach()
+    if channel.VARIABLE in os.environ and (run_dir := os.environ.get("VIADUCT_RUN")):
+        facts.tell_received(lambda kind, text: channel.ask("notice", kind=kind, text=text), run_dir)
     from .folder import attach as folder
     from .gradients import attach as gradients
     folder.attach(place)

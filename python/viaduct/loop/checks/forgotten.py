@@ -83,9 +83,10 @@ class Script:
         return {**found, **{loop.counter: variables.get(loop.counter) for loop in loops
                             if loop.counter and self.acts(loop.counter)}}
 
-    def values(self, without: Iterable[str]) -> dict[str, Value]:
+    def values(self, without: Iterable[str],
+               kind: Callable[[Saved, Mapping[str, object]], Search] = Search) -> dict[str, Value]:
         saved, variables = self._saved(), self._variables()
-        search = Search(saved, variables)
+        search = kind(saved, variables)
         for name in sorted(variables.keys() - without):
             search.add(name, variables[name])
         for each in (self._model, *saved.adapted.values(), *saved.declared.values()):

@@ -6,6 +6,8 @@ all_reduce`, and torch.compile still knows those functions. They change no resul
 from __future__ import annotations
 
 import functools
+import linecache
+import os
 import re
 import sys
 from collections.abc import Callable, Sequence
@@ -16,8 +18,9 @@ import torch
 import torch.distributed as dist
 
 from ... import patches
+from ...consistency import facts
 from .. import planned
-from . import callers, site_rank, site_size
+from . import callers, rank_uses, site_rank, site_size
 from .rehearsal_values import script_frames
 
 if TYPE_CHECKING:
@@ -57,6 +60,10 @@ class Watch:
                 tell("rank_counts_site", (
                     f"each site has a rank 0 for {_listed(ranks)}, because no trainer is adapted "
                     f"yet. If only one site must run that code, use viaduct.rank(), {WAY_OUT}"))
+            if ranks := _choices_by_rank():
+                tell("rank_counts_site", (
+                    f"RANK and get_rank() begin at 0 at each site, so the sites choose the same "
+                    f"random numbers or data at {_listed(ranks)}. Use viaduct.rank(), {WAY_OUT}"))
         sizes, self._sizes.places = self._sizes.places, []
         found, self._collectives = self._collectives, {}
         calls = [f"{name} at {place}" for place, name in found.items() if place not in self._told]
@@ -148,6 +155,12 @@ def _sizes_of_state() -> list[str]:
                      for number, line in enumerate(source.split("\n"), 1)
                      if SIZE_OF_STATE.search(line) and callers.size_counts(source, number, False))
     return sorted(found)
+
+
+def _choices_by_rank() -> list[str]:
+    return [f"{os.path.basename(path)}:{line}"
+            for path in list(facts.script_paths().values())[:facts.FILES_MAX]
+            for line in rank_uses.lines("".join(linecache.getlines(path)))]
 
 
 def _place(frame: FrameType) -> str:

@@ -118,7 +118,7 @@ class Saved:
 
     @functools.cached_property
     def storages(self) -> set[int | None]:
-        return set(map(_storage, self._tensors))
+        return set(map(storage_of, self._tensors))
 
     def _add(self, value: Any, depth: int) -> None:
         if type(value) is torch.Tensor:     # an optimizer has thousands
@@ -157,7 +157,7 @@ class Saved:
                 self._add_order(item, depth - 1)
 
 
-def _storage(tensor: torch.Tensor) -> int | None:
+def storage_of(tensor: torch.Tensor) -> int | None:
     part = local(tensor)
     is_dense = type(part) in (torch.Tensor, torch.nn.Parameter) and (
         part.layout == torch.strided and not (part.is_meta or part.is_nested or part.is_quantized))
@@ -225,7 +225,7 @@ class Search:
             return digest(value.flat[::value.size // SAMPLED_ELEMENTS + 1]), weakref.ref(value)
         if not isinstance(value, torch.Tensor):
             return None
-        if (storage := _storage(value)) is None or storage in self._saved.storages:
+        if (storage := storage_of(value)) is None or storage in self._saved.storages:
             return None
         part = local(value).detach()
         while not part.is_contiguous():

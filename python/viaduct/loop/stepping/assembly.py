@@ -130,14 +130,14 @@ class Parts:
         self._begin_equal(joined)
         watch = (MergeWatch(settings.site, prepared.parameters, progress, self.notices)
                  if settings.local else None)
-        self._followers = Followers(
+        self.followers = Followers(
             settings, prepared.named, prepared.parameters, frozen=state.frozen, check=check_state,
             buffers=prepared.buffers, group=self.group, comm=self.comm, notices=self.notices)
         self.weights = Weights(
             settings, state, prepared.parameters, group=self.group, comm=self.comm,
             hooks=prepared.hooks, buffers=prepared.buffers, ddp=prepared.ddp,
             duplicates=prepared.duplicates, beginning=prepared.beginning, watch=watch,
-            followers=self._followers)
+            followers=self.followers)
         self.snapshots = Snapshots(
             (settings.site, site.rank, site.size), state=state, named=prepared.named,
             progress=progress, comm=self.comm, metrics=self.metrics, loaders=self.loaders,
@@ -189,7 +189,7 @@ class Parts:
             open_state=joined.manager.open, link=joined.exchanges.link, state=prepared.state,
             named=prepared.named, snapshots=self.snapshots, position=self.position,
             progress=self._progress, group=self.group, comm=self.comm, notices=self.notices,
-            followers=self._followers)
+            followers=self.followers)
 
     def _overlap(self) -> Overlap | None:
         outer = self.weights.outer

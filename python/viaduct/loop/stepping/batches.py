@@ -3,6 +3,8 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import copy
+import dis
 import random
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
@@ -52,9 +54,13 @@ class Feeds:
         self._ended = False
         self._batches = 0       # that the leads gave in this process
         self._first_step: int | None = None
+        self._estimated_for: object = None      # the readers, and their portions
         self._dry = self._told = False      # a pass has ended, and no batch has come since
         self._own_ahead: ReadAhead | None = None        # of the pass that a restart has reopened
         self._own_taken = self._own_early = 0
+        #: Gives the notice, if any, of a step behind the last batch of its epoch.
+        self.after_leftover: Callable[[], str] = str
+        self._leftover = ""
 
     def new_epoch(self) -> None:
         """Any source may lead it."""
@@ -79,6 +85,10 @@ class Feeds:
 
     def epoch_ends(self) -> None:
         """The script asks for the next epoch."""
+        text, self._leftover = self._leftover, ""
+        if text and self.progress.averaged:     # else an adapter has ended the round
+            self.after_leftover = str
+            self.notices.tell("round_left_open", text)
         if self._lead is not None and not self._ended and not self._told:
             self._told = True
             self.notices.tell("epoch_left_early", (
@@ -128,6 +138,9 @@ class Feeds:
         if source is self._lead and self.position.kind == EPOCHS:
             if self.progress.averaged or self.progress.due:
                 self._steps.boundary()
+                sites = self.peers.group.members, self.loaders.portions
+                if sites != self._estimated_for:
+                    self._estimated_for, self._batches = copy.deepcopy(sites), 0
                 if self._batches and self._first_step == self.progress.step - 1:
                     self._estimate(source)
                 if not self._batches:
@@ -142,7 +155,10 @@ class Feeds:
             if self._batches < length and source.position == 0:
                 self._batches = 0       # the last step of a pass may be short: take the next
             elif position.count:
-                left = (position.count - position.at) * length - source.position
+                # The present pass may have begun with other sites.
+                later = length if source.portions else source.length_for(
+                    len(self.peers.group.readers))
+                left = (position.count - position.at - 1) * later + length - source.position
                 self.notices.expect(self.progress.step + -(-left // self._batches))
 
     def delivered(self, batch: object) -> None:
@@ -172,6 +188,8 @@ class Feeds:
             if isinstance(loader, RunLoader):
                 loader.end_step(self._hooks)
         self._check_own_ahead()
+        if self._ended:
+            self._leftover = self.after_leftover()
         computed = self._hooks.computed
         self._hooks.forget_backward()
         if self._dry and computed and not self._told and not self.loaders.course.held:
@@ -284,6 +302,12 @@ def _frames() -> Iterator[FrameType]:
         frame = frame.f_back
 
 
+def _may_hold(code: CodeType) -> bool:
+    """A function that sets only a loop's variable, and collects nothing, passes batches on."""
+    sets = sum(each.opname.startswith("STORE_") for each in dis.get_instructions(code))
+    return sets > 1 or not {"append", "extend", "put", "next"}.isdisjoint(code.co_names)
+
+
 class _Batches(Iterator[Any]):
     """As the iterator of a DataLoader, it has a length. It also stands in for its loader."""
 
@@ -366,12 +390,24 @@ class RunLoader(Loader):
                 self._host.notice("samples_missing", (
                     "the script reads batches ahead, and a restart has lost those that it held. "
                     "The report counts them. To read ahead safely, give run.loader num_workers"))
+            if course.ahead.restarted and course.ahead.varies:
+                course.ahead.restarted = False
+                self._doubt_wrapper()
         if self._trains:
             held = course.ahead.held
             course.held = list(self._recent)[-held:] if 0 < held <= len(self._recent) else []
             if course.ahead.usual is None and not again and taken > held:
                 taken -= held       # a wrapper has filled up
         self.count_step(taken, skips=hooks.has_fewer_passes(taken))
+
+    def _doubt_wrapper(self) -> None:
+        """After a restart inside a pass, if the steps do not show what a wrapper holds."""
+        asker = self._asker
+        if asker and not any(frame.f_code is asker for frame in _frames()) and _may_hold(asker):
+            self._host.notice("batches_held", (
+                f"the steps take varying numbers of batches through {asker.co_name}(). If it keeps "
+                "some for the next step, the restart has lost those, and the report does not count "
+                "them. Keep them in state=, or read ahead with num_workers of run.loader"))
 
     def _held(self, resumes: bool) -> list[Any]:
         """With the first batch of an iterator: those that the script held before a restart."""

@@ -75,6 +75,7 @@ class Beginning:
         self._replaced: set[str] = set()    # by another site's values
         self._renewed: set[str] = set()     # parameters, by any other rank's
         self.table: Table = {}          # when the join returns
+        self.later: Tensors = {}        # weights that had trained values then
         self.uneven: list[str] = []     # buffers that stay different, probably by mistake
 
     def _tensors(self, without: Collection[str] = ()) -> dict[str, torch.Tensor]:
@@ -157,6 +158,8 @@ class Beginning:
                     source.read(key, shape, box_of(each), local(each), source.rank)
         if source.is_checkpoint:
             source.close()
+        self.later = {name: each for name, each in self._parameters.items()
+                      if name in rows and each.requires_grad}
         self._adopt(rows, tensors)
 
     def _adopt(self, rows: Table, tensors: Tensors) -> None:

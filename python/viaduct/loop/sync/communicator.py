@@ -281,5 +281,9 @@ class Communicator:
                   "loader must divide the samples by run.rank and run.world_size")
         if batch and set(dict(members)) - set(dict(before)):      # their batches are not known yet
             effect = "The global batch changes with them"
+        if self._progress.begun and not self._settings.local and (
+                gone := sorted(dict(before).keys() - dict(members).keys())):
+            effect += (f". The metrics may lack the last losses and samples of {', '.join(gone)}, "
+                       "but the weights have them")
         self._notices.tell("global_batch_changed", (
             f"the sites and their data ranks were {ranks[0]} and are now {ranks[1]}. {effect}"))

@@ -23,7 +23,7 @@ from ..settings import Settings
 from ..state.frozen import Frozen
 from ..tensors import likeness
 from ..tensors.companions import BUFFERS, Companions
-from ..tensors.local_shards import local
+from ..tensors.local_shards import is_distributed, local
 from ..tensors.trail import AVERAGE, OTHER
 from . import by_notes
 from .buffers import Buffers
@@ -76,6 +76,9 @@ class Followers:
         self._frozen, self._buffers, self._notices = frozen, buffers, notices
         self._site, self._group, self._comm = group.site, group, comm
         self._told: set[str] = set()
+        #: Finds the script's variables outside `state` that resemble these weights.
+        self.find_unnamed: Callable[[Tensors], Tensors] | None = None
+        self._unnamed: dict[int, str] = {}      # by their short names
 
     def _find(self, common: Tensors) -> tuple[Companions, likeness.Likeness]:
         companions = Companions(self._site.model, self._named, common)
@@ -137,7 +140,7 @@ class Followers:
         found = self._sort(outer, last)
         table = self._table(found, NAMED if last else EACH_MERGE)
         value = [hashlib.sha256(json.dumps(table).encode()).hexdigest()[:16] if table else "",
-                 PAUSE in found.times.values(), found.equal]
+                 PAUSE in found.times.values(), found.equal, self._hash_unnamed(outer, last)]
         companions = found.companions
         # Saved weights that the script has just loaded are equal too, and must stay.
         copies = {name: weight for name, weight in found.alike.copies.items()
@@ -164,6 +167,7 @@ class Followers:
     def follow(self, outer: Outer, result: Result, last: bool = False) -> None:
         """After that exchange. It makes further ones only if the sites differ."""
         outer.trail.mark()
+        self._compare_unnamed([each[3] for each in by_notes.values_of(result).values() if each])
         values = [(each or ["", False])[:2] for each in by_notes.values_of(result).values()]
         outer.twins_wait = not last and any(waits for _, waits in values)
         if not last:
@@ -171,6 +175,29 @@ class Followers:
                             for site, note in result.sites.items()}
         if len({bits for bits, _ in values}) > 1:
             self._merge(outer, NAMED if last else EACH_MERGE)
+
+    def _hash_unnamed(self, outer: Outer, last: bool) -> list[tuple[int, str]]:
+        """When the steps have passed a power of 4, and at the end."""
+        now, before = ((step.bit_length() + 1) // 2
+                       for step in (outer.trail.step, max(outer.trail.step - outer.steps, 0)))
+        if not self.find_unnamed or not (last or now != before):
+            return []
+        found = self.find_unnamed({name: self._parameters[name] for name in outer.common})
+        # A shard's hash counts only together with those of the other ranks.
+        ranks = self._site.share(lambda: list(found))
+        table = by_notes.survey(self._site, {
+            name: each for name, each in found.items()
+            if not is_distributed(each) or all(name in some for some in ranks)}, {})
+        self._unnamed = {_short(name): name for name in table}
+        return [(_short(name), row.bits) for name, row in table.items()]
+
+    def _compare_unnamed(self, sites: list[list[tuple[int, str]]]) -> None:
+        for short, path in self._unnamed.items():
+            if len({bits for each in sites for name, bits in each if name == short}) > 1:
+                self._tell("copy_not_named", (
+                    f"'{path.partition('[')[0].partition('.')[0]}' resembles the weights, and "
+                    "differs between the sites. Local steps cannot merge it, and a restart loses "
+                    "it. If it is an average of the weights, keep it in state="))
 
     def settle(self, outer: Outer) -> None:
         """After a round that has ended so that the script can evaluate."""

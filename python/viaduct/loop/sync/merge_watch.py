@@ -14,6 +14,7 @@ from ..notices import Notices
 from ..progress import Progress
 from ..tensors.likeness import on_host
 from ..tensors.local_shards import local
+from .constraints import Constraints
 from .group import Tensors
 from .undoing import Undoing
 
@@ -62,7 +63,7 @@ class MergeWatch:
         self._steps = 0
         self._stepped: dict[str, Measured] = {}     # the norms after this step's optimizers
         self._changes: Measured = []                # of those norms, until the step's end
-        self.undoing = Undoing()
+        self.undoing, self.constraints = Undoing(), Constraints()
         self._outside: Counter[str] = Counter()
         self._told: set[str] = set()
         self._hook = register_optimizer_step_post_hook(     # the wrapper cannot take a method
@@ -81,6 +82,7 @@ class MergeWatch:
             return
         names = [self._names[id(each)] for group in optimizer.param_groups
                  for each in group["params"] if id(each) in self._names and each.requires_grad]
+        self.constraints.stepped(optimizer, names)
         self._stepped.update(dict.fromkeys(names, _marks(self._some(names))))
 
     def end_step(self) -> None:
@@ -118,10 +120,13 @@ class MergeWatch:
                 f"the script changes weights outside its optimizer, such as '{outside[0]}'. A "
                 "merge of local steps does not keep a clamp, a mask or a norm. Apply it again "
                 "before each evaluation, and after the last step's merge at the end of the loop"))
+        if text := self.constraints.verdict():
+            self._tell(OUTSIDE, text)
 
     def before_merge(self, trained: Iterable[str]) -> None:
         self.end_step()
-        self.undoing.before_merge(self._some(trained), self._progress.step)
+        self.undoing.before_merge(weights := self._some(trained), self._progress.step)
+        self.constraints.before_merge(weights)
 
     def _tell(self, kind: str, text: str) -> None:
         if kind not in self._told:

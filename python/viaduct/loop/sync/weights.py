@@ -148,6 +148,7 @@ class Weights:
         self.buffers.spared = set()
         if self._watch:
             self._watch.undoing.after_merge()
+            self._watch.constraints.after_merge()
         self._followers.follow(outer, result)
 
     def settle(self) -> None:

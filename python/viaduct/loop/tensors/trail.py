@@ -148,20 +148,20 @@ class Trail:
     """Of one rank. Without twins it does nothing but count."""
 
     def __init__(self) -> None:
-        self._step = 0
+        self.step = 0
         self._probes: dict[str, _Probe] = {}
         self._origins: dict[str, str] = {}      # of each probe's newest change
         self._sources: Tensors = {}
         self._rows: list[tuple[int, list[torch.Tensor]]] = []
 
     def count_step(self) -> None:
-        self._step += 1
+        self.step += 1
         self.mark()
 
     def mark(self) -> None:
         """After each change of the weights."""
         if self._sources:
-            self._rows.append((self._step, [_sample(each) for each in self._sources.values()]))
+            self._rows.append((self.step, [_sample(each) for each in self._sources.values()]))
 
     def attach(self, found: Found, weights: Tensors) -> None:
         """Also after a restart, which may have brought another mesh."""
@@ -212,7 +212,7 @@ class Trail:
     def origins(self, found: Found, groups: Mapping[str, str]) -> dict[str, list[str]]:
         """Of the names in `groups`. One that is no probe has those of its group."""
         known: dict[str, set[str]] = {}
-        own = {name: AVERAGE if each == f"{EITHER}{self._step}" else each.removeprefix(EITHER)
+        own = {name: AVERAGE if each == f"{EITHER}{self.step}" else each.removeprefix(EITHER)
                for name, each in self._origins.items()}
         for name, origin in own.items():
             known.setdefault(found[name].group, set()).add(origin)
@@ -252,11 +252,11 @@ class Trail:
     def dumps(self) -> str:
         """For a seal, which walks one string faster than many numbers."""
         self._fold()
-        return json.dumps([self._step, self._probes, self._origins])
+        return json.dumps([self.step, self._probes, self._origins])
 
     def loads(self, text: str) -> None:
         """Call attach() before the next step."""
-        self._step, self._probes, self._origins = json.loads(text) if text else (0, {}, {})
+        self.step, self._probes, self._origins = json.loads(text) if text else (0, {}, {})
         self._sources, self._rows = {}, []
 
 

@@ -198,6 +198,7 @@ class Models:
             rounds = self.open[model]
             if self._steps[id(optimizer)] <= CHECKED_STEPS:
                 self._check_optimizer(optimizer, rounds, names)
+                rounds.watch.constraints.stepped(optimizer, names)
             model.steps += not rounds.peers.position.steps
             rounds.count_step([] if rounds.is_shown and _is_still(optimizer) else names)
             if self._steps[id(optimizer)] in SEARCHED_STEPS:

@@ -135,6 +135,7 @@ class Rounds:
         weights = {name: memory(each) for name, each in self.parameters.items()}
         self.watch.end_round(weights)
         self.watch.undoing.before_merge(self.parameters, self._sums)
+        self.watch.constraints.before_merge(self.parameters)
         changes = {name: self._change(name, weights[name]) for name in self._outer.common}
         self.replicas.average(changes.values(), self._codec)
         with self.peers.lock:
@@ -142,6 +143,7 @@ class Rounds:
         self._is_replaced = False
         self._write(self.stepped)
         self.watch.undoing.after_merge()
+        self.watch.constraints.after_merge()
         self.watch.note_common(self.stepped)
         for stepped in self.stepped.values():
             stepped.requires_grad_(False)       # Outer brings to rest what gets no more sums

@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping
 import torch
 
 from ...loop.sync.buffers import bytes_of
+from ...loop.sync.constraints import Constraints
 from ...loop.sync.merge_watch import REPEATS, norms, not_finite
 from ...loop.sync.undoing import Undoing
 from ...loop.tensors import likeness
@@ -27,7 +28,7 @@ class Watch:
 
     def __init__(self, site: str, stepped: Tensors) -> None:
         self._site, self._stepped = site, stepped
-        self.undoing = Undoing()
+        self.undoing, self.constraints = Undoing(), Constraints()
         self.common: dict[int, str] = {}    # marks of values that all sites have had
         self._watched: list[str] = []
         self._outside: Counter[str] = Counter()
@@ -55,6 +56,8 @@ class Watch:
                 self._tell("outside", f"the program changes '{name}' outside its optimizer. A "
                            "merge of local steps does not keep a clamp, a mask or a norm. Apply "
                            "it again to the saved weights.")
+        if text := self.constraints.verdict():
+            self._tell("outside", f"{text}.")
         if name := self.undoing.verdict():
             self._tell("undone", f"the step after each merge puts '{name}' back, so the sites "
                        "train unrelated models. Keep the weights only in the model, or remove "
