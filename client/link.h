@@ -30,6 +30,7 @@ struct viaduct_link_totals {
     uint32_t pass;
     bool meets, last;
     uint64_t offered; /* see struct totals */
+    bool has_quorum, merges; /* sync.between.quorum is set; a round of local steps ends */
 };
 
 struct viaduct_link_used {

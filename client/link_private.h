@@ -20,6 +20,9 @@ struct viaduct_link {
     uint64_t *held;
     uint64_t version;     /* in the inbox */
     struct totals totals; /* of the newest contribution */
+    /* For the grace, if `contributed`. lanes: 1 if the site trains; steps: 1 at a merge. */
+    struct msg_progress given;
+    bool is_given_told;
     /* Contributions go out as fast as each link takes them, so no queue holds a copy of them. */
     struct {
         uint32_t shards;             /* bits: those that are not yet out whole */

@@ -79,11 +79,22 @@ static void execute(struct viaduct_link *l)
     send_owed(l);
 }
 
+/* The first rank speaks for its site. Any rank that waits without a lane needs a restart. */
+static void tell_given(struct viaduct_link *l)
+{
+    bool waits = l->core.contributed || l->core.phase == RANK_WAITING;
+    if (l->given.contributed && waits && (l->is->who.index == 0 || rank_other_lanes(&l->core)))
+        membership_send(l->member, MSG_PROGRESS, &l->given, NULL, 0);
+    l->is_given_told = true;
+}
+
 void link_go_on(void *arg)
 {
     struct viaduct_link *l = arg;
     membership_lock(l->member);
     if (l->is->end.code == 0) {
+        if (!l->is_given_told)
+            tell_given(l);
         rank_on_trainer(&l->core, now_ms(l), &l->out);
         execute(l);
     }
@@ -200,7 +211,8 @@ static void fill_join(void *arg, struct msg_join *join)
 
 static uint32_t heartbeat(void *arg, struct msg_heartbeat *m)
 {
-    const struct viaduct_link *l = arg;
+    struct viaduct_link *l = arg;
+    tell_given(l); /* the coordinator may be a new one */
     m->version = l->finished ? l->is->plan.rounds : l->version;
     m->wan_sent_bytes += l->posted_bytes;
     return rank_other_lanes(&l->core) ? 0 : rank_needs(&l->core);

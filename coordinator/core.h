@@ -169,6 +169,7 @@ struct core_config {
     /* own loop: for each restricted source with `away: wait`, the sites that may read it; or 0 */
     uint8_t source_sites[SITES_LIMIT];
     uint64_t wait_ms;         /* own loop: for a site that is away; or WAIT_FOREVER_MS */
+    uint32_t quorum;          /* own loop: sites that begin the grace of a round; 0: none */
     struct takeover takeover; /* of a hub; leader 0: it has begun the run itself */
     bool torchrun;            /* own loop: see core_torchrun.c */
     const char *resume_lacks; /* torchrun: the keys without which no restart is made; or NULL */

@@ -162,6 +162,7 @@ void own_committed(struct core *c, const struct record *r)
     }
     if (r->totals.with_state)
         own->with_state = r->totals.with_state;
+    grace_committed(c, r->round);
     if (!(r->flags & RECORD_LAST))
         return;
     own->last = true;

@@ -14,6 +14,19 @@ struct own_copies {
     uint8_t saved, refused;
     bool durable;
 };
+enum { GRACE_DELAYS = 3 }; /* so many merges show a site's usual delay */
+struct grace_site {
+    struct msg_progress told; /* of its newest contribution; by this incarnation, at this time */
+    uint32_t incarnation;
+    uint64_t given_ms;
+    uint64_t delay_ms[GRACE_DELAYS], merges; /* behind the quorum, since it trains */
+    uint32_t late_incarnation;               /* has lost its lane, and must start again; 0: none */
+    uint64_t late_ms;
+};
+struct grace {
+    struct grace_site site[SITES_LIMIT];
+    uint64_t merged_ms, length_ms; /* when the last merge had its quorum, and its grace */
+};
 struct own {
     uint64_t step;    /* committed */
     uint64_t reached; /* the most of this start */
@@ -28,6 +41,7 @@ struct own {
     uint8_t starting;              /* their gangs have not been whole in this generation */
     uint8_t with_state;            /* they have the committed steps; 0: not known */
     uint8_t named;                 /* an event has said that they are away */
+    struct grace grace;
 
     /* core_torchrun.c: deaths without progress; the step at the last tick, if a world ran then */
     uint32_t deaths;
@@ -80,6 +94,14 @@ void own_lane_lost(struct core *c, struct core_out *out, unsigned site, const ch
 /* All permanent sites with servers are away: a further rollback would find nobody either. */
 bool own_awaits_servers(const struct core *c);
 void own_wait(struct core *c, struct core_out *out); /* every tick */
+
+/* core_grace.c */
+void grace_heard(struct core *c, struct core_out *out, struct process_id who,
+                 const struct msg_progress *m);
+void grace_committed(struct core *c, uint64_t round);
+void grace_tick(struct core *c, struct core_out *out);
+/* core_silence.c: the others lose no step without its lane and its replicas. */
+bool silence_can_spare(const struct core *c, unsigned site);
 
 /* core_own_end.c */
 void own_copy(struct core *c, const struct own_entry *e); /* OWN_BEGAN, OWN_SAVED */

@@ -161,6 +161,11 @@ static bool others_can_go_on(const struct core *c, unsigned site, bool whole)
     return works;
 }
 
+bool silence_can_spare(const struct core *c, unsigned site)
+{
+    return others_can_go_on(c, site, true);
+}
+
 /* Of two sites that do not reach each other one has to go: one that only visits, then one that does
  * not reach several, then the one that does less. */
 static int whom_to_set_aside(const struct core *c, const struct gaps *g, bool whole)

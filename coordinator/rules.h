@@ -91,6 +91,13 @@
 /* a job whose steps are never finite ends */
 #define RULE_OWNFINITE RULE(OWNFINITE)
 
+/* ---- own-loop runs with a quorum ---- */
+#define RULE_GRACEQUORUM RULE(GRACEQUORUM) /* the grace begins when enough sites have given */
+#define RULE_GRACETRAINS RULE(GRACETRAINS) /* a site that waits for the state is none of them */
+#define RULE_GRACEWAITS RULE(GRACEWAITS)   /* no lane is lost before its end */
+#define RULE_GRACEUSUAL RULE(GRACEUSUAL)   /* a site that is always slower is not late */
+#define RULE_GRACEENDS RULE(GRACEENDS)     /* no round waits longer for a site that it can spare */
+
 /* ---- own-loop runs with a hub ---- */
 /* no meeting goes on while a site that is away has a later checkpoint than all who meet */
 #define RULE_HUBWAITS RULE(HUBWAITS)

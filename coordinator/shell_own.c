@@ -12,6 +12,7 @@ void shell_set_waits(struct shell *s)
     const struct job_spec *spec = &s->job.spec;
     s->config.wait_ms =
         spec->between.wait_s == WAIT_FOREVER ? WAIT_FOREVER_MS : spec->between.wait_s * 1000ULL;
+    s->config.quorum = spec->between.quorum;
     s->config.torchrun = spec->torchrun;
     if (spec->torchrun && !spec->checkpoint_folder)
         s->config.resume_lacks = "checkpoint.folder and no worker.resume_args";

@@ -269,6 +269,7 @@ struct job_spec {
         uint32_t wait_s;     /* own loop: for a site that is away; or WAIT_FOREVER */
         uint32_t codec;      /* enum encoding, or CODEC_TOP_K */
         uint32_t overlap;    /* own loop: steps between giving a change and merging; 0: none */
+        uint32_t quorum;     /* own loop: sites that go on without a late one; 0: all wait */
         double density;      /* of CODEC_TOP_K; 0: another codec */
     } between;
     uint64_t checkpoint_every;   /* steps; 0: by time */

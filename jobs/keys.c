@@ -413,6 +413,8 @@ const struct key keys[] = {
             "`torchrun`, 2 times"},
     {"sync.between.density", KEY_NUMBER, 0, 0.25, .exclusive_min = true, SPEC(between.density),
      .doc = "top-k: fraction of the elements that a round sends, default 0.03125"},
+    {"sync.between.quorum", KEY_INT, 1, SITES_MAX, SPEC(between.quorum), .of = "local",
+     .doc = "local, with `parallel: script`: so many sites go on without one that is late"},
     {"sync.between.wait", KEY_DURATION, .word = "forever", .fallback = "10m",
      .doc = "with `parallel: script` or `torchrun`: how long the other sites wait for a site that "
             "is away, before they go on with a smaller global batch. With `parallel: torchrun`, "

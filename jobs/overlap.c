@@ -1,10 +1,11 @@
-/* sync.between.overlap and the codec top-k. Both leave state at a site from one round to the next,
+/* sync.between.overlap, its quorum, and the codec top-k. They need state at a site between rounds,
  * which only the seals of an own loop keep. */
 #include "base/base.h"
 #include "base/pace.h"
 #include "jobs/check.h"
 
 #define OVERLAP "sync.between.overlap"
+#define QUORUM "sync.between.quorum"
 #define CODEC "sync.between.codec"
 #define DENSITY "sync.between.density"
 
@@ -23,6 +24,20 @@ static void check_overlap(struct job *job, const struct tree *root)
                             pace_overlap_max(s->between.every), pace_every_min(s->between.overlap)),
                    "%u is more than three quarters of a round of %u steps", s->between.overlap,
                    s->between.every);
+}
+
+static void check_quorum(struct job *job, const struct tree *root)
+{
+    const struct job_spec *s = &job->spec;
+    const uint32_t sites = job_training_sites(s);
+    if (!s->between.quorum || s->between.mode != BETWEEN_LOCAL)
+        return;
+    if (!s->own_loop || s->torchrun)
+        problem_at(job, tree_at(root, QUORUM), QUORUM, "remove it",
+                   "this key is for `parallel: script`");
+    else if (sites > 1 && s->between.quorum > sites)
+        problem_at(job, tree_at(root, QUORUM), QUORUM, job_text(job, "lower it to %u", sites - 1),
+                   "only %u sites train", sites);
 }
 
 static void read_top_k(struct job *job, const struct tree *root)
@@ -44,6 +59,7 @@ void read_overlap(struct job *job, const struct tree *root)
     bool top_k = s->between.codec == CODEC_TOP_K;
     s->codec = top_k ? ENCODING_FLOAT32 : (enum encoding)s->between.codec;
     check_overlap(job, root);
+    check_quorum(job, root);
     if (s->codec == ENCODING_BFLOAT16 && !s->own_loop)
         problem_at(job, tree_at(root, CODEC), CODEC, own_loop_or(job, root, "use int8"),
                    "bf16 is for `parallel: script` or `torchrun`, not for a run with lanes");

@@ -94,6 +94,8 @@ char *loop_settings(const struct job_spec *s)
             s->between.growth, lr, momentum);
     if (job_training_sites(s) > 1 && s->between.overlap)
         fprintf(f, ", \"overlap\": %u", s->between.overlap);
+    if (job_training_sites(s) > 1 && s->between.quorum)
+        fprintf(f, ", \"quorum\": %u", s->between.quorum);
     if (job_training_sites(s) > 1 && s->between.density > 0)
         print_given(f, ", \"density\": ", s->between.density);
     print_given(f, "}, \"train\": {\"batch\": ", s->batch);

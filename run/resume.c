@@ -252,6 +252,7 @@ static int outdate_sites(const char *dir, const struct job_spec *spec, const cha
                                                 "  sync.between was",
                                                 "  sync.between.density",
                                                 "  sync.between.overlap",
+                                                "  sync.between.quorum",
                                                 "  log",
                                                 "  data"};
     bool matters = false;

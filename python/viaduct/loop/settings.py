@@ -51,6 +51,7 @@ class Settings(NamedTuple):
     home: str = ""                  # with sources: the site of the machine that starts the run
     paced: bool = False             # no ram_every: with a GPU at some site, seals come by time
     ranks: tuple[int, ...] = ()     # of each of `sites`
+    quorum: int = 0                 # of local steps at several sites; 0: all wait for each other
 
     @property
     def restricts(self) -> bool:
@@ -70,6 +71,7 @@ class Settings(NamedTuple):
     def shared(self) -> str:
         """What all sites must have alike, or they would make different exchanges."""
         late = [self.overlap, self.density] if self.overlap or self.density else []
+        late += [True] if self.quorum else []
         return json.dumps([self.sites, self.seed, self.checkpoint_every, self.seal_every,
                            self.local, *late, *self.sources])
 
@@ -93,6 +95,7 @@ def from_environment() -> Settings:
                     train["batch"], train["epochs"], train["steps"],
                     checkpoint_every_s=checkpoint.get("every_s", 0),
                     overlap=between.get("overlap", 0), density=between.get("density", 0.0),
+                    quorum=between.get("quorum", 0),
                     paced=not checkpoint["ram_every"], ranks=tuple(spec.get("ranks", ())),
                     hub=spec.get("ranks", [1])[0] == 0, home=spec.get("home", ""),
                     sources=tuple(DataSource(each["name"], each["share"], tuple(each["residency"]),

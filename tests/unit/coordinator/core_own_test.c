@@ -269,9 +269,77 @@ static void test_the_only_site_with_the_state_is_given_up_late_and_aloud(void **
     assert_non_null(strstr(events, "[lane lost][steps lost]"));
 }
 
+/* ---- with a quorum ---- */
+static void gives(uint8_t site, bool merges)
+{
+    const struct msg_progress m = {
+        .version = core_round(core), .steps = merges, .lanes = 1, .contributed = true};
+    core_on_progress(core, now, rank_of(site), &m, out);
+    took();
+}
+
+/* Rounds of 20 s, so the grace has 5 s. Site b is always 8 s behind. */
+static void trains_unequally(void)
+{
+    config.quorum = 1;
+    trains(1);
+    for (uint64_t step = 2; step < 8; step++) {
+        gives(0, true);
+        pass(8000);
+        gives(1, true);
+        assert_true(shards_hold(3, true, (struct totals){.own.step = step, .with_state = 3}, 0));
+        pass(12000);
+    }
+}
+
+static void test_a_late_site_loses_its_lane_and_restarts_at_its_next_exchange(void **state)
+{
+    (void)state;
+    trains_unequally();
+    const uint32_t instance = rank_of(1).instance;
+    gives(0, true);
+    pass(13000);
+    assert_true(has_lane(1));
+    pass(TICK_MS);
+    assert_false(has_lane(1));
+    core_on_ready(core, now, &(struct msg_ready){rank_of(1)}, out);
+    pass(5000);
+    assert_true(!has_lane(1) && rank_of(1).instance == instance);
+    gives(1, true);
+    assert_int_equal(rank_of(1).instance, instance + 1);
+    site_joins(1);
+    pass(2000);
+    assert_true(has_lane(1));
+}
+
+static void test_other_exchanges_wait_for_a_late_site_but_not_for_a_dead_one(void **state)
+{
+    (void)state;
+    trains_unequally();
+    gives(0, false);
+    pass(30000);
+    assert_true(has_lane(1));
+    rank_dies(1);
+    pass(TICK_MS);
+    assert_false(has_lane(1));
+}
+
+static void test_the_only_reader_of_a_source_may_be_late(void **state)
+{
+    (void)state;
+    config.source_sites[0] = 2;
+    trains_unequally();
+    gives(0, true);
+    pass(30000);
+    assert_true(has_lane(1));
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        OWN_TEST(test_a_late_site_loses_its_lane_and_restarts_at_its_next_exchange),
+        OWN_TEST(test_other_exchanges_wait_for_a_late_site_but_not_for_a_dead_one),
+        OWN_TEST(test_the_only_reader_of_a_source_may_be_late),
         OWN_TEST(test_the_only_site_with_the_state_is_given_up_late_and_aloud),
         OWN_TEST(test_a_record_says_what_the_totals_say),
         OWN_TEST(test_a_cover_without_a_working_site_is_not_committed),

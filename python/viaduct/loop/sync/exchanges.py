@@ -84,6 +84,7 @@ class Exchanges:
     def __init__(self, settings: Settings, site: Site, chunks: Sequence[tuple[str, int]],
                  own: range, buffer_bytes: int, code_words: Sequence[int] = ()) -> None:
         self._site, self._names = site, settings.sites
+        self._has_quorum = bool(settings.quorum)
         first = len(self._names)
         self._note_bytes = NOTE_BYTES + buffer_bytes
         layout = [(f"note.{i}", self._note_bytes // 4, True) for i in range(first)]
@@ -200,6 +201,8 @@ class Exchanges:
             if self._site.rank == 0:
                 used[self.link.site] = self._put(Note({**note.fields, "site": name}, note.data))
             encoded = given if share.is_encoded else ()
+            if self._has_quorum:
+                totals = totals._replace(has_quorum=True, merges=note.kind in notes.MERGES)
             waiting(lambda: self.link.give(number, used, totals, raw, encoded))
             self._fetch = lambda: self.link.wait(number + 1)
 

@@ -13,6 +13,7 @@ from ..data.records import LoaderNote
 
 SIZES = struct.Struct("<QQ")
 MEET, LEAVE = "meet", "leave"       # kinds that the protocol knows; others are only compared
+MERGES = "merge", "top-k"           # kinds that end a round of local steps
 Members = Sequence[tuple[str, int]]     # name and data ranks of each site that takes part
 BufferList = list[tuple[str, list[int], int]]       # name, shape and bytes of each in the data
 
@@ -40,6 +41,7 @@ class ReaderFields(TypedDict, total=False):
     epoch_samples: float        # these two, if the newest epoch's steps had only a part of those
     epoch_loss: list[float] | None
     lr: float | None
+    speed: Sequence[Any]        # a Window of balance_policy.py, about once a minute
     # And these, where seals come by time.
     pace: Sequence[int]         # a Wish of checkpoint/pace_policy.py
     gpu: bool | None
