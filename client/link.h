@@ -29,7 +29,7 @@ struct viaduct_link_totals {
     float lr;
     uint32_t pass;
     bool meets, last;
-    uint64_t offered; /* see struct totals */
+    uint64_t offered;        /* see struct totals */
     bool has_quorum, merges; /* sync.between.quorum is set; a round of local steps ends */
 };
 

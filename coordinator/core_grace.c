@@ -20,8 +20,9 @@ static bool has_given(const struct core *c, unsigned site, uint64_t round)
 
 static bool is_gone(const struct core *c, unsigned site, uint64_t grace_ms)
 {
-    return !own_is_there(c, site) ||
-           c->now_ms - c->gang[site].rank[0].heard_ms > MAX(grace_ms, (uint64_t)SILENT_MIN_MS);
+    if (!own_is_there(c, site))
+        return c->own.away_ms[site] >= grace_ms;
+    return c->now_ms - c->gang[site].rank[0].heard_ms > MAX(grace_ms, (uint64_t)SILENT_MIN_MS);
 }
 
 struct quorum {
@@ -92,8 +93,8 @@ static bool is_late(const struct core *c, unsigned site, const struct quorum *q)
     uint64_t usual_ms = 0;
     for (unsigned k = 0; k < GRACE_DELAYS && RULE_GRACEUSUAL; k++)
         usual_ms = MAX(usual_ms, g->delay_ms[k]);
-    return q->merges && g->merges >= GRACE_DELAYS &&
-           !has_given(c, site, core_round(c)) && c->now_ms - q->since_ms > q->grace_ms + usual_ms;
+    return q->merges && g->merges >= GRACE_DELAYS && !has_given(c, site, core_round(c)) &&
+           c->now_ms - q->since_ms > q->grace_ms + usual_ms;
 }
 
 /* A late script may be writing a file of its own, so it runs on until its next exchange. */

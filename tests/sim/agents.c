@@ -77,6 +77,7 @@ static void heartbeat(struct world *w, struct proc *p)
                                           p->instance}};
         m.version = p->kind == ROLE_WORKER && p->gang.round ? p->gang.round - 1 : 0;
         send_to(w, p, (uint16_t)r, 0, p->linked_to, MSG_HEARTBEAT, &m, NULL);
+        grace_tell(w, p, r);
     }
     tell_stuck(w, p);
     if (p->kind == ROLE_WORKER)

@@ -9,14 +9,14 @@
 #include "base/base.h"
 #include "tests/sim/sim.h"
 
-#define USAGE                                                                                 \
-    "usage: sim [--seeds N] [--from S] [--lanes | --script | --hub | --takeover | --store]\n" \
-    "           [--verbose] [--keep-going] [--decisions FILE]\n"
+#define USAGE                                                                                  \
+    "usage: sim [--seeds N] [--from S] [--lanes | --script | --hub | --takeover | --store |\n" \
+    "           --quorum] [--verbose] [--keep-going] [--decisions FILE]\n"
 
 enum { EXIT_VIOLATED = 1, EXIT_USAGE, EXIT_EXCUSES };
 
-static const char *const kind_flags[SIM_KINDS] = {"--lanes", "--script", "--hub", "--takeover",
-                                                  "--store"};
+static const char *const kind_flags[SIM_KINDS] = {"--lanes",    "--script", "--hub",
+                                                  "--takeover", "--store",  "--quorum"};
 
 struct campaign {
     uint64_t from, seeds;
@@ -84,6 +84,7 @@ static int tap(void)
         {.kind = SIM_HUB, .from = fresh, .seeds = 500},
         {.kind = SIM_TAKEOVER, .from = fresh, .seeds = 300},
         {.kind = SIM_STORE, .from = fresh, .seeds = 400},
+        {.kind = SIM_QUORUM, .from = fresh, .seeds = 400},
     };
     bool all_ok = true;
     printf("1..%zu\n", ARRAY_LEN(all));

@@ -10,6 +10,7 @@ script="SEALFIRST SEALKEPT SEALOLDER SEALGEN JOURNAL TOOKPART RUNNING COMMON FIR
 hub="HUBWAITS HUBSAVES HUBFETCH"
 takeover="TAKEABOVE TAKEWAITS TAKEMIRROR TAKEFORK TAKESTEPS TAKEHEARD SEALAFTER HUBSEALS HUBAGAIN HUBLATE"
 store="STOREASKS STOREANY STOREWAITS LATECOMER"
+quorum="GRACEQUORUM GRACETRAINS GRACEWAITS"
 shard="OUTRUN WHOLE KEEP NEST DIFFER"
 shard_copies="SAID INST WIPE LAG STAB CHAIN INFER2 INFERV LASTREC WINDOW SEEDCOPY"
 host="NEEDSEED"
@@ -19,7 +20,7 @@ core_copies="CKLATE CKSAME CKHOLD CKOLDER CKROOM CKLAST CKFEW CKSTAYS CKSTART CK
 ckpt_core="PUBGEN PUBROOM PUBOWN PUBKNOWN KEEPASKED KEEPPARTS LOADEND LOADNEXT"
 core_deaths="PROGRESS SNAPSHOT CKDEATH NEWINST SAYFAIL JOINFREE"
 core_rules="CHAIN VIEWSYNC PROMOTE PLANFIRST BEHIND RAMEND ASLEEP REBEAT HEAD"
-core_own="OWNCOVER OWNMEETS OWNSTEPS OWNBASE OWNWAIT OWNSTAYS OWNSLOW OWNFINITE"
+core_own="OWNCOVER OWNMEETS OWNSTEPS OWNBASE OWNWAIT OWNSTAYS OWNSLOW OWNFINITE GRACEUSUAL GRACEENDS"
 core_own_end="OWNLAST OWNKEEP OWNLOG OWNAGAIN OWNCOPY OWNSAVE OWNREDO"
 core_hub="HUBKNOWS"
 rank="EPPULL GENPULL VOID STILL LEVEL LASTW NEWEST OVER AGAIN TURN BACK"
@@ -35,7 +36,7 @@ report() {    # what was taken out; what noticed, or nothing
     [ -n "$2" ]
     ok $? "$1: ${2:-nothing goes wrong}"
 }
-for kind in lanes script hub takeover store; do
+for kind in lanes script hub takeover store quorum; do
     if [ "$kind" = lanes ] || [ "$kind" = script ]; then seeds=1000; else seeds=200; fi
     simulate "" "$seeds" >/dev/null
     ok $? "with all rules the simulator finds nothing with --$kind"
@@ -68,7 +69,7 @@ for name in $(printf '%s\n' "${named[@]}" | uniq -d); do
     [[ " $shard $shard_copies $host " == *" $name "* && " $core $core_deaths $core_rules " == *" $name "* ]]
     ok $? "$name is taken out of each folder that has it"
 done
-mapfile -t tried < <(printf '%s\n' $lanes $script $hub $takeover $store $shard $shard_copies $host $host_own $core $core_copies $core_deaths $core_rules $core_own $core_own_end $core_hub $ckpt_core $rank | sort -u)
+mapfile -t tried < <(printf '%s\n' $lanes $script $hub $takeover $store $quorum $shard $shard_copies $host $host_own $core $core_copies $core_deaths $core_rules $core_own $core_own_end $core_hub $ckpt_core $rank | sort -u)
 [ "$(printf '%s\n' "${named[@]}" | uniq)" = "$(printf '%s\n' "${tried[@]}")" ]
 ok $? "every rule is taken out, ${#tried[@]} names in all"
 echo "1..$n"

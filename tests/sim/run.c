@@ -551,10 +551,7 @@ void sim_run(uint64_t seed, enum sim_kind kind, bool digests, bool verbose,
     w->seed = seed;
     w->rng = hash2(seed, 99);
     w->verbose = verbose;
-    w->k.script = kind != SIM_LANES;
-    w->k.hub = kind >= SIM_HUB;
-    w->k.takeovers = kind == SIM_TAKEOVER || (kind == SIM_STORE && seed % 2);
-    w->store.on = kind == SIM_STORE;
+    script_choose_kind(w, kind, seed);
     w->k.digests = digests;
     w->shard_out = malloc(sizeof *w->shard_out);
     w->core_out = malloc(sizeof *w->core_out);

@@ -11,6 +11,7 @@
 
 #include "base/rule.h"
 #include "net/msg.h"
+#include "tests/sim/excuses.h"
 
 /* ---- the rules of the seal ---- */
 #define RULE_SEALFIRST RULE(SEALFIRST) /* a seal is whole before its site contributes again */
@@ -139,6 +140,8 @@ struct script_site {
     struct state checkpoint[SCRIPT_CHECKPOINTS]; /* newest first */
     unsigned losses;                             /* of `memory` */
     uint64_t heard_us;                           /* from its agent, by the coordinator */
+    struct key gave; /* the newest round that it has told of while it had the state */
+    uint64_t gave_us;
 };
 
 /* How a script has come to a boundary, and what it does there. */
@@ -277,6 +280,7 @@ unsigned script_exchanges(const struct world *w, uint64_t step);
 uint64_t script_gradient(const struct note *note, unsigned block);
 /* The state after an exchange with that sum. */
 void script_apply(const struct world *w, struct state *state, const uint64_t *sum);
+void script_choose_kind(struct world *w, enum sim_kind kind, uint64_t seed);
 void script_end_step(struct state *state);
 bool script_same_place(const struct note *a, const struct note *b);
 void script_took_others(struct world *w, const struct proc *p);
@@ -288,5 +292,10 @@ struct node *script_base(struct world *w, uint64_t version);
 struct node *script_sum(struct world *w, const struct record *record);
 void script_published(struct world *w, struct node *n, uint32_t generation);
 void script_end(struct world *w);
+
+/* script_grace.c */
+uint64_t grace_lateness_us(struct world *w); /* at most, of one step */
+void grace_tell(struct world *w, struct proc *p, unsigned rank);
+void grace_check(struct world *w, const struct proc *p, const struct core_action *a);
 
 #endif

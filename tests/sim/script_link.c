@@ -187,6 +187,7 @@ void script_event(struct world *w, struct proc *p, const struct event *e)
     case SCRIPT_GIVE:
         rank_give(&p->gang.core[e->b], p->script.round);
         rank_waits(w, p, (unsigned)e->b);
+        grace_tell(w, p, (unsigned)e->b);
         break;
     case SCRIPT_SEALED: seals_written(w, p); break;
     case SCRIPT_SAVED: seals_saved(w, p, e->b); break;

@@ -94,7 +94,7 @@ static void next_exchange(struct world *w, struct proc *p)
 
 static void begin_step(struct world *w, struct proc *p)
 {
-    script_pause(w, p, w->k.compute_us, next_exchange);
+    script_pause(w, p, w->k.compute_us + grace_lateness_us(w), next_exchange);
 }
 
 /* ---- a boundary ---- */

@@ -8,6 +8,15 @@
 #define SCRIPT_FAILS "the script raised an exception"
 
 /* ---- knobs ---- */
+void script_choose_kind(struct world *w, enum sim_kind kind, uint64_t seed)
+{
+    w->k.script = kind != SIM_LANES;
+    w->k.hub = kind == SIM_QUORUM ? seed % 2 : kind >= SIM_HUB;
+    w->k.takeovers = kind == SIM_TAKEOVER || (kind == SIM_STORE && seed % 2);
+    w->store.on = kind == SIM_STORE;
+    w->k.quorum = kind == SIM_QUORUM ? 1 + (seed % 6 == 0) : 0;
+}
+
 void script_knobs(struct world *w)
 {
     static const uint64_t wait_ms[] = {0, 2000, 15000, 15000, WAIT_FOREVER_MS};
@@ -68,6 +77,7 @@ void script_configure(struct world *w, struct core_config *c)
     c->placement.plan.checkpoint_every = c->placement.plan.batch = 0;
     c->steps = 0;
     c->wait_ms = w->k.wait_ms;
+    c->quorum = w->k.quorum;
     for (unsigned site = 0; site < w->k.sites && !w->k.hub && script_counts(w, site); site++)
         if (key_order(w->site[site].script.checkpoint[0].key, newest) > 0)
             newest = w->site[site].script.checkpoint[0].key;
@@ -419,6 +429,7 @@ bool script_act(struct world *w, struct proc *p, const struct core_action *a)
     const struct log_entry *e = &a->u.entry;
     bool appends = (a->kind == CORE_APPEND || a->kind == CORE_APPEND_SYNC) &&
                    w->log.owner == p->coordinator.owner;
+    grace_check(w, p, a);
     if (appends && e->kind == LOG_END)
         check_end(w, p->coordinator.core, (enum stop_why)e->u.end.why);
     if (a->kind == CORE_DURABLE && !w->kept[a->u.checkpoint.step])

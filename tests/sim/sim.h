@@ -259,6 +259,7 @@ struct knobs {
     bool takeovers;   /* ... or the hub is lost with its disk */
     unsigned seal_every;
     uint64_t wait_ms;
+    unsigned quorum;
     /* visiting: the last site comes and goes, and nobody can dial it */
     bool embedded, deterministic, has_export, fifo, visiting;
     /* the first site lies on two, each with an agent; a gang begins when both have launched their
@@ -364,6 +365,7 @@ struct msg_any {
         struct msg_leave leave;
         struct msg_ready ready;
         struct msg_stuck stuck;
+        struct msg_progress progress;
         struct msg_saved saved;
         struct msg_keep keep;
         struct msg_mirror mirror;

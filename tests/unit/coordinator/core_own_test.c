@@ -320,6 +320,8 @@ static void test_other_exchanges_wait_for_a_late_site_but_not_for_a_dead_one(voi
     pass(30000);
     assert_true(has_lane(1));
     rank_dies(1);
+    pass(5000);
+    assert_true(has_lane(1));
     pass(TICK_MS);
     assert_false(has_lane(1));
 }
