@@ -60,6 +60,30 @@ static void try_again(struct core *c, struct core_out *out, const struct msg_fai
     c->deaths.doubted |= m->code == ERR_ABORTED ? bit : 0;
 }
 
+/* ---- a site that has found itself faulty: its ranks report ERR_CORRUPT ---- */
+static bool goes_on_without(const struct core *c, unsigned site)
+{
+    return own_has_lane(c, site) && !c->config.torchrun && c->phase <= CORE_RUNNING &&
+           !own_closed(c) && own_can_spare(c, site) && !own_holds_source(c, site) && RULE_OWNFAULTY;
+}
+
+/* Nobody waits for it. A permanent site keeps its agent and its servers, and a resume starts its
+ * ranks again. */
+static void dismiss(struct core *c, struct core_out *out, unsigned site, const char *text)
+{
+    static const char why[] = "it is faulty";
+    if (visiting(c, site)) {
+        send_away(c, out, site, STOP_FAILED, text);
+        site_left(c, out, site, why);
+        return;
+    }
+    core_event(c, out, "site failed",
+               (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)site}, "%s", text);
+    own_lane_lost(c, out, site, why);
+    gang_died(c, out, site, false, why);
+    gang_enter(c, site, GANG_AWAY);
+}
+
 void errors_reported(struct core *c, struct core_out *out, const struct msg_failed *m)
 {
     unsigned site = m->who.site;
@@ -70,10 +94,14 @@ void errors_reported(struct core *c, struct core_out *out, const struct msg_fail
         known && m->who.role == ROLE_AGENT && !c->plan.embedded && m->code != ERR_TEMPORARY;
     if (core_over(c) || (worker && c->failing))
         return;
+    if (worker && c->plan.own && !visiting(c, site) && gang_place(c, site) == GANG_AWAY)
+        return; /* another rank of a site that was dismissed */
     if (may_pass && c->stopping) /* the signal that stops the run may have caused it */
         core_event(c, out, "error at stop", m->who, "%s", m->text);
     else if (may_pass && (c->config.torchrun || gets_another_try(c, site, m->code)))
         try_again(c, out, m);
+    else if (worker && m->code == ERR_CORRUPT && goes_on_without(c, site))
+        dismiss(c, out, site, m->text);
     else if (worker && torchrun_is_running(c) && own_has_lane(c, site))
         core_give_up(c, out, "%s", m->text); /* a visitor too speaks for the whole world */
     else if ((worker || launcher) && m->code != ERR_DIVERGED && !visiting(c, site))

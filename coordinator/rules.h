@@ -90,6 +90,8 @@
 #define RULE_OWNSLOW RULE(OWNSLOW)
 /* a job whose steps are never finite ends */
 #define RULE_OWNFINITE RULE(OWNFINITE)
+/* a site that finds itself faulty goes at once, if the others can spare it */
+#define RULE_OWNFAULTY RULE(OWNFAULTY)
 
 /* ---- own-loop runs with a quorum ---- */
 #define RULE_GRACEQUORUM RULE(GRACEQUORUM) /* the grace begins when enough sites have given */

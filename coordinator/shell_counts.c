@@ -62,6 +62,7 @@ void shell_fill_own(const struct shell *s, struct report *r)
     r->passes = saved->passes;
     r->missing = saved->missing;
     r->duplicated = saved->duplicated;
+    r->skipped = saved->skipped;
     r->train_loss = st->sums.weight > 0 ? st->sums.loss_sum / st->sums.weight : NAN;
     if (has_saved_loss(s))
         r->train_loss = saved->train_loss;

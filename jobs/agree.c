@@ -149,7 +149,7 @@ static bool is_of_one(const char *path, const char *const *keys)
 static bool must_stay(const struct job_spec *spec, const char *path)
 {
     static const char *const kept[] = {"model", "train", NULL};
-    static const char *const free_to_change[] = {"train.epochs", "train.steps",
+    static const char *const free_to_change[] = {"train.epochs", "train.steps", "train.on_spike",
                                                  "train.deterministic", NULL};
     return is_of_one(path, kept) && !is_of_one(path, free_to_change) &&
            !optimizer_key_is_idle(spec, path);

@@ -245,6 +245,7 @@ struct job_spec {
     enum job_loss loss;
     uint64_t seed;
     bool deterministic;
+    uint32_t on_spike;   /* 0: continue; 1: rollback */
     const char *listen;  /* coordinator.listen, HOST:PORT */
     const char *address; /* coordinator.address or NULL */
     /* site whose front door the coordinator stands behind, or NULL: it listens itself */

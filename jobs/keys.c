@@ -165,6 +165,9 @@ const struct key keys[] = {
      .doc = "with lanes: same weights for any number of ranks, threads and sites; with false, NCCL "
             "adds the "
             "gradients of a site's GPUs in its own order"},
+    {"train.on_spike", KEY_ENUM, CHOICES("continue", "rollback"), SPEC(on_spike),
+     .doc = "`parallel: script`: with rollback, a loss spike returns the weights and optimizers to "
+            "an earlier step, and the batches since then are skipped; default: continue"},
 
     {"coordinator", KEY_MAP, .doc = "the coordinator, the process that controls the run"},
     {"coordinator.listen", KEY_ADDRESS, .fallback = "127.0.0.1:0", SPEC(listen),

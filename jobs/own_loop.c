@@ -92,6 +92,9 @@ void read_own_loop(struct job *job, const struct tree *root)
     const struct tree *parallel = tree_at(root, "parallel"),
                       *wait = tree_at(root, "sync.between.wait");
     if (!scalar_is(parallel, "script") && !scalar_is(parallel, "torchrun")) {
+        if (s->on_spike)
+            problem_at(job, tree_at(root, "train.on_spike"), "train.on_spike",
+                       own_loop_or(job, root, "remove it"), "this key is for `parallel: script`");
         if (wait)
             problem_at(job, wait, "sync.between.wait", own_loop_or(job, root, "remove it"),
                        "this key is for `parallel: script` or `torchrun`; in other runs the "

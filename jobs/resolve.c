@@ -135,7 +135,8 @@ static bool has_value(const struct key *k, const void *from)
     v = number_of(k, from);
     if (k->type == KEY_MAP || (k->type == KEY_BOOL && !k->fallback))
         return v != 0;
-    if (k->type == KEY_ENUM && !k->fallback && strcmp(k->words[0], "auto") == 0)
+    if (k->type == KEY_ENUM && !k->fallback &&
+        (strcmp(k->words[0], "auto") == 0 || strcmp(k->words[0], "continue") == 0))
         return v != 0;
     if (k->word)
         return v != KEY_UNSET;
@@ -335,7 +336,8 @@ static void add_site(struct text *t, const struct job_site *site, bool first)
 /* Only what the user wrote: a default here would contradict the script. */
 static void add_own_train(struct text *t, const struct job_spec *s)
 {
-    static const char *const paths[] = {"train.epochs", "train.steps", "train.batch", "train.seed"};
+    static const char *const paths[] = {"train.epochs", "train.steps", "train.batch", "train.seed",
+                                        "train.on_spike"};
     for (unsigned i = 0, added = 0; i < ARRAY_LEN(paths); i++) {
         const struct key *k = key_find(paths[i]);
         if (!has_value(k, s))

@@ -101,6 +101,8 @@ char *loop_settings(const struct job_spec *s)
     print_given(f, "}, \"train\": {\"batch\": ", s->batch);
     print_given(f, ", \"epochs\": ", s->epochs);
     print_given(f, ", \"steps\": ", (double)s->steps);
+    if (s->on_spike)
+        fputs(", \"on_spike\": \"rollback\"", f);
     fputc('}', f);
     print_sources(f, s);
     if (s->torchrun)

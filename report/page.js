@@ -31,6 +31,7 @@ function tiles() {
     const wrong = R.ledger.missing + R.ledger.duplicated;
     // The ledger counts indices, not what they stand for.
     if (!wrong && (R.notices || []).some((n) => n.kind === 'data_differ')) tile('Sample ledger', 'not reliable', null, 'the data differ; see the notices');
+    else if (!wrong && R.ledger.skipped) tile('Sample ledger', grouped(R.ledger.skipped), 'skipped', 'each other sample once');
     else tile('Sample ledger', wrong ? grouped(wrong) : 'exact', wrong ? 'wrong' : null,
       wrong ? `${grouped(R.ledger.missing)} missing, ${grouped(R.ledger.duplicated)} doubled`
       : `${plural(R.ledger.passes, 'pass', 'passes')}, each sample once`);
@@ -53,11 +54,21 @@ const notices = () => (R.notices || []).length ? section('Notices', h('div', { c
   R.notices.map((n) => [grouped(n.step), n.site || '–', n.text]), 'Notices', 'scroll rows tall'))) : null;
 
 /* ---- learning ---- */
+const INCIDENTS = new Map([['round_dropped', ['between', 'round dropped']], ['site_failed', ['checkpoint', 'site sent away']],
+  ['site_outvoted', ['data', 'site outvoted']], ['rolled_back', ['inside', 'rolled back']]]);
+function incidents() {
+  const found = new Map();             // of several rollbacks to one step, the last covers the others
+  (R.notices || []).filter((n) => INCIDENTS.has(n.kind) && is(n.step)).forEach((n, i) => {
+    const [colour, name] = INCIDENTS.get(n.kind), back = n.kind === 'rolled_back' && /return to step (\d+)/.exec(n.text);
+    found.set(back ? back[0] : i, { colour, name, from: back ? Number(back[1]) : n.step, step: n.step, text: n.text });
+  });
+  return [...found.values()];
+}
 function learning() {
   if (!X.length) return section('Learning', h('div', { class: 'card soft' }, 'No step was finished, so there is nothing to draw.'));
   const f = R.final || {};
   const loss = S.loss && curve({ key: 'loss', title: 'Loss', name: 'loss', colour: 'compute', show: (v) => number(v), text: tick,
-    level: f.eval_loss,
+    level: f.eval_loss, incidents: incidents(),
     levelName: 'evaluation', range: (e) => [Math.min(e[0], 0), e[1]], more: (i) => S.lr ? [[null, 'learning rate', number(S.lr[i], 3)]] : [] });
   const accuracy = S.accuracy && curve({ key: 'accuracy', title: 'Accuracy', name: 'on each step\u2019s samples', colour: 'inside', show: (v) => percent(v),
     text: (v) => `${Math.round(v * 100)} %`,
@@ -386,7 +397,8 @@ function results() {
   if (e.shrink && e.shrink.summary) fact('Made smaller', e.shrink.summary);
   if (R.recovery) fact('Recovery run', h('a', { href: 'recovery/report.html' }, 'its page has the candidates'), R.recovery.status ? ` (${R.recovery.status})` : '');
   const l = R.ledger;
-  if (l) fact('Sample ledger', `${plural(l.passes, 'pass', 'passes')}, ${grouped(l.missing)} missing, ${grouped(l.duplicated)} doubled`);
+  if (l) fact('Sample ledger', `${plural(l.passes, 'pass', 'passes')}, ${grouped(l.missing)} missing, ${grouped(l.duplicated)} doubled` +
+    (l.skipped ? `, ${grouped(l.skipped)} skipped` : ''));
   for (const s of R.sources || []) {
     const sites = Object.entries(s.sites || {}).map(([site, samples]) => `${grouped(samples)} at ${site}`);
     fact(`Source ${s.name}`, `${grouped(s.samples)} samples`, sites.length ? `: ${sites.join(', ')}` : '',

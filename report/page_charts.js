@@ -161,7 +161,7 @@ function chart(c) {
       const near = xs(v) > width - 26;
       g.append(s('text', { x: near ? width - 8 : xs(v), y: c.height - 7, 'text-anchor': near ? 'end' : 'middle' }, grouped(v)));
     }
-    c.draw(x, y, g, { left, right: width - 8, top, bottom: c.height - bottom });
+    c.draw(x, y, g, { left, right: width - 8, top, bottom: c.height - bottom, xs });
     for (const [at, name] of phases) {
       const before = at > width - 70;
       g.append(s('text', { class: 'phase-name', x: before ? at - 6 : at + 6, y: top + 12 + (c.room || 0) * (c.height - top - bottom),
@@ -226,6 +226,12 @@ const item = (name, text) => h('li', {}, swatch(name), text);
 const ruled = (text) => h('li', {}, h('span', { class: 'swatch rule', 'aria-hidden': 'true' }), text);
 
 const EDGE = 4;                      // a point on the border of the plot is drawn whole
+function incidentMark(one, box) {
+  const [from, at] = [one.from, one.step].map((step) => Math.min(Math.max(box.xs(step), box.left), box.right));
+  return s('g', { class: 'incident', fill: colour(one.colour) }, s('title', {}, `step ${grouped(one.step)}: ${one.text}`),
+    s('rect', { x: from, y: box.top, width: Math.max(at - from, 0), height: box.bottom - box.top, 'fill-opacity': 0.14 }),
+    s('path', { d: `M${at - 5} ${box.top - 6}h10l-4.5 8V${box.bottom}h-1V${box.top + 2}Z` }));
+}
 function curve(o) {
   const values = S[o.key], low = S[`${o.key}_min`], high = S[`${o.key}_max`], soft = smooth(values), noisy = X.length > 60;
   return chart({
@@ -244,7 +250,7 @@ function curve(o) {
       main.forEach((v, i) => {         // a value without neighbours has no line
         if (is(v) && !is(main[i - 1]) && !is(main[i + 1])) inside.append(s('circle', { class: 'alone', cx: x(i), cy: y(v), r: 3, fill: colour(o.colour) }));
       });
-      g.append(inside);
+      g.append(...(o.incidents || []).map((one) => incidentMark(one, box)), inside);
       if (is(o.level) && y(o.level) >= box.top - 1 && y(o.level) <= box.bottom)
         g.append(s('line', { x1: box.left, x2: box.right, y1: y(o.level), y2: y(o.level), stroke: 'var(--soft)', 'stroke-width': 1.5,
           'stroke-dasharray': '5 4' }));
@@ -252,6 +258,7 @@ function curve(o) {
     rows: (i) => [[o.colour, o.name, o.show(values[i])], ...(low && high && low[i] !== high[i] ? [[null, 'range',
       `${o.show(low[i])} – ${o.show(high[i])}`]] : []),
       ...(o.more ? o.more(i) : [])],
-    legend: [item(o.colour, noisy ? `${o.name} (smoothed)` : o.name), is(o.level) ? ruled(`${o.levelName} ${o.show(o.level)}`) : null],
+    legend: [item(o.colour, noisy ? `${o.name} (smoothed)` : o.name), is(o.level) ? ruled(`${o.levelName} ${o.show(o.level)}`) : null,
+      ...[...new Map((o.incidents || []).map((one) => [one.colour, one.name]))].map((pair) => item(...pair))],
   });
 }

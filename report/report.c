@@ -307,6 +307,7 @@ bool summary_read(const char *script_json, struct summary *out)
                             .epochs = json_is_number(epochs) ? json_number_value(epochs) : NAN,
                             .passes = count_at(ledger, "passes"),
                             .missing = count_at(ledger, "missing"),
+                            .skipped = count_at(ledger, "skipped"),
                             .duplicated = count_at(ledger, "duplicated")};
     out->have_loss = json_is_number(json_object_get(all, "train_loss"));
     out->train_loss = json_number_value(json_object_get(all, "train_loss"));
@@ -360,8 +361,9 @@ static json_t *ledger_of(const struct report *r)
 {
     if (!r->have_ledger)
         return json_null();
-    return json_pack("{s:I, s:I, s:I}", "passes", (json_int_t)r->passes, "missing",
-                     (json_int_t)r->missing, "duplicated", (json_int_t)r->duplicated);
+    return json_pack("{s:I, s:I, s:I, s:o*}", "passes", (json_int_t)r->passes, "missing",
+                     (json_int_t)r->missing, "duplicated", (json_int_t)r->duplicated, "skipped",
+                     r->skipped ? json_integer((json_int_t)r->skipped) : NULL);
 }
 
 static json_t *lineage_of(const struct report *r)

@@ -37,7 +37,7 @@ struct report { /* plain values; whoever fills them owns what they point to */
     char kernels[64];
     double train_loss;
     bool have_ledger;
-    uint64_t passes, missing, duplicated;
+    uint64_t passes, missing, duplicated, skipped;
     /* false: no process that trains has said what it sent, null */
     bool have_wan;
     uint64_t wan_bytes_sent, wan_rounds;
@@ -73,7 +73,7 @@ struct summary {
     double epochs;                  /* NAN: not known */
     bool have_loss;                 /* at the end of a run whose lines do not give it */
     double train_loss;
-    uint64_t passes, missing, duplicated;
+    uint64_t passes, missing, duplicated, skipped; /* skipped: read, but not in the weights */
     char sources_json[8192]; /* an array with the counts of data.sources, or empty */
 };
 /* script_json: of a manifest, or NULL. Returns out->have. */

@@ -21,6 +21,7 @@ from .ending import exit_now
 
 GANG_OVER = -11     # of viaduct.h: this launch of the ranks is over, the agent starts another
 JOB_FAILED = -3
+FAULTY_SITE = -8    # coordinator/core_errors.c
 MAY_PASS, UNKNOWN_CAUSE = -7, -11       # coordinator/core_errors.c
 TEXT_MAX = 400      # characters; the rank's name and the script's line must fit into a message too
 EXIT_AGAIN = 75     # tells the agent that the process is to be started again
@@ -58,6 +59,16 @@ class ViaductError(RuntimeError):
         self.code = code
 
 
+class TrainingError(RuntimeError):
+    """About weights or losses. Its text quotes no data."""
+
+    may_leave_site = True
+
+
+class FaultySiteError(TrainingError):
+    """The run goes on without this site, if it can."""
+
+
 def ends_only_process(why: Optional[BaseException]) -> bool:
     """Whether a new process can continue the job: the gang is over, a loader process was killed,
     or the GPU failed."""
@@ -77,6 +88,8 @@ def _is_ours(filename: str) -> bool:
 
 def failure_code(value: Optional[BaseException], trace: Optional[TracebackType]) -> int:
     """What the coordinator is told, which decides whether the ranks get another try."""
+    if isinstance(value, FaultySiteError):
+        return FAULTY_SITE
     if isinstance(value, (OSError, MemoryError)):
         return MAY_PASS
     frames = traceback.extract_tb(trace)

@@ -74,6 +74,8 @@ def long_run(directory, steps):
         "weights_sha256": None, "state_sha256": None, "ledger": {"passes": 426, "missing": 3, "duplicated": 1},
         "restarts": [{"who": f"worker {HOSTILE}/{i}", "at_step": i * 10, "cause": HOSTILE * 9, "lost_steps": i % 3,
              "seconds": None if i % 7 == 0 else 1.5} for i in range(900)],
+        "notices": [{"kind": kind, "step": steps * tenths // 10, "site": None, "text": f"return to step {steps // 2}, {HOSTILE}"} for tenths, kind in enumerate(
+            ("constructor", "round_dropped", "site_failed", "site_outvoted", "overhead", "rolled_back", "rolled_back"))],
         "wan": {"bytes_sent": 10**13, "rounds": steps}, "checkpoint": {"path": HOSTILE, "step": steps, "verified_sites": [HOSTILE]},
         "export": {"float": {"path": HOSTILE, "accuracy": 0.9, "bytes": 123456, "latency_ms": {"batch": 1, "threads": 1, "p50": 0.1, "p99": 0.2}},
              "quantized": None, "gate": None},
@@ -181,6 +183,8 @@ def a_long_one(b, w):
          and f"it ended: {HOSTILE}" in b.value("document.querySelector('[role=alert]').textContent"))
     peak = b.value("Math.max(...JSON.parse(document.getElementById('data').textContent).series.loss_max)")
     test("a spike of one step in 100,000 is still there", peak > 3, peak)
+    bands = b.value("[...document.querySelectorAll('.incident rect')].map((x) => x.width.baseVal.value > 0)")
+    test("the loss curve has a mark for each fault, and one band for rollbacks to one step", bands == [False, False, False, True], bands)
 
 
 def plural(steps):

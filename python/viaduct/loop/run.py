@@ -495,7 +495,7 @@ class Run:
                     position.end(index + (kind == EPOCHS or self._progress.averaged), broke=True)
                 raise
             self._feeds.drop_epoch_loaders()
-        steps.end_round()
+        steps.end_loop()
         position.end(max(at, count or 0))
         if self._forgotten:
             self._forgotten.loop_ends()

@@ -52,6 +52,7 @@ class Settings(NamedTuple):
     paced: bool = False             # no ram_every: with a GPU at some site, seals come by time
     ranks: tuple[int, ...] = ()     # of each of `sites`
     quorum: int = 0                 # of local steps at several sites; 0: all wait for each other
+    rolls_back: bool = False        # train.on_spike
 
     @property
     def restricts(self) -> bool:
@@ -72,6 +73,7 @@ class Settings(NamedTuple):
         """What all sites must have alike, or they would make different exchanges."""
         late = [self.overlap, self.density] if self.overlap or self.density else []
         late += [True] if self.quorum else []
+        late += [-1] if self.rolls_back else []
         return json.dumps([self.sites, self.seed, self.checkpoint_every, self.seal_every,
                            self.local, *late, *self.sources])
 
@@ -96,6 +98,7 @@ def from_environment() -> Settings:
                     checkpoint_every_s=checkpoint.get("every_s", 0),
                     overlap=between.get("overlap", 0), density=between.get("density", 0.0),
                     quorum=between.get("quorum", 0),
+                    rolls_back=train.get("on_spike") == "rollback",
                     paced=not checkpoint["ram_every"], ranks=tuple(spec.get("ranks", ())),
                     hub=spec.get("ranks", [1])[0] == 0, home=spec.get("home", ""),
                     sources=tuple(DataSource(each["name"], each["share"], tuple(each["residency"]),

@@ -263,9 +263,41 @@ static void test_a_last_step_that_all_disks_refuse_is_not_made_again(void **stat
     assert_ended(STOP_FAILED, "disk full");
 }
 
+static void test_a_faulty_site_stays_away_and_the_last_one_ends_the_job(void **state)
+{
+    (void)state;
+    trains(1);
+    const struct msg_failed fault = {.who = rank_of(0), .code = ERR_CORRUPT, .text = "NaN"};
+    for (int times = 0; times < 2; times++) { /* each of its ranks says so */
+        core_on_failed(core, now, &fault, out);
+        took();
+    }
+    assert_non_null(strstr(events, "[site failed][lane lost]"));
+    assert_true(!has_lane(0) && exchange(2, 0));
+    restart(false);
+    site_joins(1);
+    assert_true(!core_view(core)->gang[0].wanted && exchange(3, 0));
+    script_fails(1, ERR_CORRUPT);
+    pass(HOUR_MS);
+    assert_ended(STOP_FAILED, "bad batch");
+    restart(true);
+    assert_true(core_view(core)->gang[0].wanted);
+}
+
+static void test_nobody_waits_for_a_faulty_visitor(void **state)
+{
+    (void)state;
+    b_visits();
+    trains(1);
+    script_fails(1, ERR_CORRUPT);
+    assert_true(!has_lane(1) && exchange(2, 0));
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        OWN_TEST(test_a_faulty_site_stays_away_and_the_last_one_ends_the_job),
+        OWN_TEST(test_nobody_waits_for_a_faulty_visitor),
         OWN_TEST(test_a_last_step_that_all_have_lost_is_made_again),
         OWN_TEST(test_a_last_step_that_all_disks_refuse_is_not_made_again),
         OWN_TEST(test_a_checkpoint_with_few_copies_is_named_and_a_late_copy_counts),

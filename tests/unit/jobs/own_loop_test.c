@@ -140,6 +140,7 @@ static void wrong_words_are_explained(void **state)
     const char *earlier = "viaduct: v1\nname: job\nworker: {program: /bin/sh}\n";
     expect_refused(own, "parallel=scripts", "parallel", "script, auto or a map");
     expect_refused(own, "sync.between.wait=10", "sync.between.wait", "forever or a duration");
+    expect_refused(earlier, "train.on_spike=rollback", "train.on_spike", "`parallel: script`");
     expect_refused(earlier, "sync.between.wait=10m", "sync.between.wait", "`parallel: script`");
     expect_refused(earlier, "sites=[{name: a, ps_shards: 16}, {name: b, ps_shards: 16}, {name: c}]",
                    "sites", "33 parameter servers");

@@ -31,6 +31,7 @@ from ..sync.exchanges import Exchanges
 from ..sync.followers import Followers
 from ..sync.grad_hooks import GradHooks
 from ..sync.group import Group
+from ..sync.health import Health
 from ..sync.late_outer import LateOuter
 from ..sync.merge_watch import MergeWatch
 from ..sync.metrics import Metrics
@@ -39,9 +40,11 @@ from ..sync.topk_exchange import TopKExchange
 from ..sync.weights import Weights
 from ..tensors import devices
 from .batches import Feeds, Peers
+from .learned import Learned
 from .loader_set import LoaderSet
 from .pace import Pace
 from .resume import Resume, Start
+from .rollback import Rollback
 from .sealing import Sealing
 from .snapshots import Snapshots, StateCheck
 from .steps import Steps
@@ -128,26 +131,35 @@ class Parts:
             pacer=joined.pace if joined else None,
             started_at=(label["step"], label["epoch"]) if label else (0, 0))
         self._begin_equal(joined)
-        watch = (MergeWatch(settings.site, prepared.parameters, progress, self.notices)
+        watch = (MergeWatch(prepared.parameters, progress, self.notices)
                  if settings.local else None)
         self.followers = Followers(
             settings, prepared.named, prepared.parameters, frozen=state.frozen, check=check_state,
             buffers=prepared.buffers, group=self.group, comm=self.comm, notices=self.notices)
+        health = Health(
+            settings, prepared.named, prepared.parameters, group=self.group, progress=progress,
+            notices=self.notices, metrics=self.metrics,
+            shares_buffers=prepared.buffers.are_shared) if settings.local else None
         self.weights = Weights(
             settings, state, prepared.parameters, group=self.group, comm=self.comm,
             hooks=prepared.hooks, buffers=prepared.buffers, ddp=prepared.ddp,
             duplicates=prepared.duplicates, beginning=prepared.beginning, watch=watch,
-            followers=self.followers)
+            followers=self.followers, health=health)
+        rollback = Rollback(
+            Learned(site.model, prepared.named, state.frozen, self.weights.outer), prepared.named,
+            group=self.group, comm=self.comm, weights=self.weights, metrics=self.metrics,
+            position=self.position, progress=progress,
+            notices=self.notices) if settings.rolls_back else None
         self.snapshots = Snapshots(
             (settings.site, site.rank, site.size), state=state, named=prepared.named,
             progress=progress, comm=self.comm, metrics=self.metrics, loaders=self.loaders,
-            weights=self.weights, notices=self.notices, check=check_state)
+            weights=self.weights, notices=self.notices, check=check_state, rollback=rollback)
         self.start = self._start(joined) if joined else Start()
         self.steps = Steps(
             settings, state=state, position=self.position, progress=progress, comm=self.comm,
             metrics=self.metrics, weights=self.weights, overlap=self._overlap(),
             snapshots=self.snapshots, sealing=self._sealing(joined) if joined else None,
-            start=self.start, notices=self.notices)
+            start=self.start, notices=self.notices, rollback=rollback)
         if watch:
             self.steps.observe(watch.end_step)
 

@@ -178,7 +178,7 @@ class LoaderSet(list[Loader]):
     def close_pass(self, name: str) -> None:
         self.open_batches.pop(name, None)
 
-    def summary(self, samples: int) -> dict[str, object]:
+    def summary(self, samples: int, skipped: int = 0) -> dict[str, object]:
         """For the report. samples: those that the exchanges have counted."""
         ledgers = [loader.ledger() or {} for loader in self if self.counted]
         ledgers += [self.course.ledger] if self.course.ledger and self.counted else []
@@ -187,6 +187,8 @@ class LoaderSet(list[Loader]):
             ledger["missing"] += self.course.missing + self.course.unread
             ledger["duplicated"] += sum(getattr(each.recipe.chooser, "filling_samples", 0)
                                         for each in self)       # of Accelerate's order
+        if ledger and skipped:
+            ledger["skipped"] = skipped
         renews = bool(self._of_epoch or self.course.ledger) and self.course.loop == 1
         is_epochs = len(ledgers) == 1 or (
             renews and ledger and ledger["passes"] <= self.course.epoch + 1)

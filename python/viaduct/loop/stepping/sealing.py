@@ -135,7 +135,7 @@ class Sealing:
             "final": final, "position": self._position.describe(final),
             "summary": {"steps": progress.step, "batch": self._comm.global_batch(),
                         **(self._metrics.summary() if final else {}),
-                        **self._loaders.summary(self._comm.samples)}}
+                        **self._loaders.summary(self._comm.samples, self._comm.skipped)}}
         if self._outer and self._outer.is_open:
             label["steps_of"] = self._group.name
         return label

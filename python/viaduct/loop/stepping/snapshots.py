@@ -15,12 +15,14 @@ from ..sync.metrics import Metrics, MetricsState
 from ..sync.outer import OuterState
 from ..sync.weights import Weights
 from .loader_set import LoaderSet
+from .rollback import Rollback
 
 StateCheck = Callable[[Mapping[str, object]], None]
 
 
 class _LaterCounters(TypedDict, total=False):
     pace: int       # absent: 1
+    skipped: int    # absent: 0
 
 
 class Counters(_LaterCounters):
@@ -36,6 +38,8 @@ class Counters(_LaterCounters):
 
 class _LaterState(TypedDict, total=False):
     course: dict[str, Any]
+    health: dict[str, Any] | None
+    rollback: dict[str, Any] | None
 
 
 class LoopState(_LaterState):
@@ -53,7 +57,9 @@ class Snapshots:
 
     def __init__(self, who: tuple[str, int, int], *, state: State, named: Mapping[str, object],
                  progress: Progress, comm: Communicator, metrics: Metrics, loaders: LoaderSet,
-                 weights: Weights, notices: Notices, check: StateCheck | None) -> None:
+                 weights: Weights, notices: Notices, check: StateCheck | None,
+                 rollback: Rollback | None) -> None:
+        self._rollback = rollback
         self._who, self._state, self._named, self._check = who, state, named, check
         self._progress, self._comm, self._metrics = progress, comm, metrics
         self._loaders, self._weights, self._notices = loaders, weights, notices
@@ -78,11 +84,16 @@ class Snapshots:
             "save_asked": comm.save_asked, "newcomers": comm.newcomers, "counted": loaders.counted}
         if comm.pace > 1:
             counters["pace"] = comm.pace
+        if comm.skipped:
+            counters["skipped"] = comm.skipped
+        health = self._weights.health
         return {"who": [site, rank, size], "progress": counters,
                 "tally": self._metrics.state_dict(), "batches": dict(loaders.open_batches),
                 "loaders": [changes.saved_form(loader) for loader in loaders.lasting],
                 "course": loaders.state_dict(self._who),
                 "gradients": self._weights.hooks.kept(),
+                "health": health.state_dict() if health else None,
+                "rollback": self._rollback.state_dict() if self._rollback else None,
                 "outer": outer.state_dict() if outer else None}
 
     def load_loaders(self, saved: LoopState, may_differ: bool) -> changes.Continuation | None:
@@ -112,6 +123,11 @@ class Snapshots:
                            newcomers=counters["newcomers"], pace=counters.get("pace", 1))
         self._metrics.restore(saved["tally"] if tuple(saved["who"]) == self._who else None)
         self._weights.hooks.restore(saved["gradients"], pending)
+        self._comm.skipped = counters.get("skipped", 0)
+        if health := self._weights.health:
+            health.load_state_dict(saved.get("health") or {}, saved["who"][0] == self._who[0])
+        if self._rollback and (rollback := saved.get("rollback")):
+            self._rollback.load_state_dict(rollback)
         if outer and saved["outer"]:
             outer.load_state_dict(saved["outer"])
             if isinstance(outer, LateOuter) and saved["who"][0] != self._who[0]:

@@ -13,8 +13,9 @@ from ..sync.metrics import Metrics
 from ..sync.notes import LEAVE
 from ..sync.overlap import Overlap
 from ..sync.weights import Weights
-from .boundary import STAGES, Action, Facts
+from .boundary import STAGES, Action, Facts, checking, keeping
 from .resume import Start
+from .rollback import Rollback
 from .sealing import Sealing
 from .snapshots import Snapshots
 
@@ -25,7 +26,8 @@ class Steps:
     def __init__(self, settings: Settings, *, state: State, position: Position, progress: Progress,
                  comm: Communicator, metrics: Metrics, weights: Weights, overlap: Overlap | None,
                  snapshots: Snapshots, sealing: Sealing | None, start: Start,
-                 notices: Notices) -> None:
+                 notices: Notices, rollback: Rollback | None) -> None:
+        self._rollback = rollback
         self._settings, self._state, self._notices = settings, state, notices
         self._position, self._progress, self._start = position, progress, start
         self._comm, self._metrics, self._weights, self._overlap = comm, metrics, weights, overlap
@@ -55,6 +57,13 @@ class Steps:
             self._weights.merge(last=False)
         self._weights.settle()
 
+    def end_loop(self) -> None:
+        """Collective. The script may now evaluate or save its model."""
+        self.end_round()
+        if self._rollback:
+            self._rollback.check(self._overlap, at_once=True)
+            self._weights.settle()
+
     def boundary(self) -> None:
         """Collective. Before the first batch of a step."""
         self.end_step()
@@ -83,7 +92,16 @@ class Steps:
         sealing.note_boundary()
         done: list[Action] = []
         for stage in STAGES:
-            for action in stage(self._facts(sealing, first, restored), done):
+            if self._rollback and stage is checking:
+                facts = self._facts(sealing, first, restored)
+                if not facts.round_open or facts.just_merged:
+                    self._rollback.check(self._overlap, at_once=bool(checking(facts, done)))
+            elif self._rollback and stage is keeping:
+                self._rollback.begin()
+            actions = stage(self._facts(sealing, first, restored), done)
+            if Action.END_ROUND in actions or Action.CHECK_FINITE in actions:
+                self._weights.check_open_round()    # first, for a stop saves the round's seal
+            for action in actions:
                 self._act(action, sealing)
                 done.append(action)
 
@@ -134,7 +152,7 @@ class Steps:
         news = self._weights.compare(self._progress.step, last)
         self._progress.note_compared()
         if news:
-            self._notices.tell("weights_drifted", news)
+            self._notices.tell(*news)
 
     def leave(self) -> None:
         """Collective. Gives all sites the same weights, and saves them."""
@@ -153,6 +171,8 @@ class Steps:
                 self._weights.merge(last=True)
         elif self._overlap:
             self._overlap.tell_of_unsent()
+        if self._rollback:
+            self._rollback.end(self._overlap)
         self._compare(last=True)
         self._notices.expect(self._progress.step)
         self._comm.note_end()

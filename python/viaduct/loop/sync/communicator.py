@@ -92,6 +92,7 @@ class Communicator:
         self._balance = Balance(settings, loaders, notices)
         # What the exchanges have shown, so it is equal on all ranks.
         self.samples = 0
+        self.skipped = 0            # of those: their round was dropped, or rolled back
         self.save_asked = False     # by some site's timer
         self.newcomers = False      # some site waits for a meeting
         self.pace = 1               # steps between two seals, if those come by time
@@ -129,7 +130,8 @@ class Communicator:
         if (fields or {}).get("count") is None and self._has_other_weights(result):
             if kind == CODED:       # each site's code arrives by itself
                 return result._replace(sites={
-                    site: Note({**note.fields, "weight": self._group.weight_of(site)}, note.data)
+                    site: note if site in result.faults else
+                    Note({**note.fields, "weight": self._group.weight_of(site)}, note.data)
                     for site, note in result.sites.items()})
             result = self.finish(self._give(kind, fields or {}, data, values or {}))
             self._commit(result)
@@ -186,7 +188,9 @@ class Communicator:
             self._check_sources(result)
             if self._settings.across and self._group.site.rank == 0 and self._group.leads:
                 self._balance.hear(result.readers)
-            self._metrics.hear_round(result.readers.values())
+            readers = result.readers.values()
+            self._metrics.hear_round([each for each in readers if "fault" not in each])
+            self.skipped += sum(each["taken"] for each in readers if "fault" in each)
             self.save_asked |= any("save" in each for each in result.readers.values())
             self.samples += sum(each["taken"] for each in result.readers.values())
         elif pending.note.kind == LEAVE:        # a site of an earlier release tells none

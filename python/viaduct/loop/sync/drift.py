@@ -10,6 +10,9 @@ from collections.abc import Mapping
 
 Digest = Mapping[str, tuple[str, float]]        # by parameter: hash and norm
 EVERY_STEPS = 100
+# Differences of norms, as shares of the model's norm.
+NEAR = 1e-3     # rounding explains it
+FAR = 0.1       # these are different models
 
 
 def is_due(step: int, compared_step: int) -> bool:
@@ -22,6 +25,37 @@ def differing(digests: Mapping[str, Digest]) -> list[str]:
     first, *others = digests.values()
     return sorted(name for name, (bits, _) in first.items()
                   if any(name in other and other[name][0] != bits for other in others))
+
+
+def _gap(one: Digest, other: Digest) -> float:
+    """Negative if all bits are equal."""
+    pairs = [(one[name], other[name]) for name in sorted(one.keys() & other.keys())]
+    if all(a[0] == b[0] for a, b in pairs):
+        return -1.0
+    norms = [(a[1], b[1]) for a, b in pairs if math.isfinite(a[1] + b[1])]
+    return math.hypot(*(a - b for a, b in norms)) / (math.hypot(*map(max, norms)) or 1)
+
+
+def winner(digests: Mapping[str, Digest]) -> str | None:
+    """The first site that most sites agree with, as closely as possible. With unequal hardware, no
+    two may have equal bits."""
+    return next((site for most in (-1.0, NEAR, FAR) for site, own in digests.items()
+                 if 2 * sum(_gap(own, other) <= most for other in digests.values()) > len(digests)),
+                None)
+
+
+def has_outvoted(digests: Mapping[str, Digest], site: str) -> bool:
+    """Whether it has a majority against weights that rounding does not explain."""
+    near = sum(_gap(digests[site], other) <= NEAR for other in digests.values())
+    return len(digests) / 2 < near < len(digests)
+
+
+def no_majority(digests: Mapping[str, Digest], step: int) -> str:
+    norms = ", ".join(f"{math.hypot(*(norm for _, norm in each.values())):.3g} at site {site}"
+                      for site, each in digests.items())
+    return (f"after step {step}, the sites have very different weights, and no majority. Their "
+            f"norms are {norms}. Check the sites' GPUs, and that all ranks change the weights "
+            "alike. Then resume with --from an earlier checkpoint.")
 
 
 def describe(digests: Mapping[str, Digest], names: list[str]) -> str:

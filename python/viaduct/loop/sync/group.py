@@ -48,7 +48,14 @@ class Result(NamedTuple):
 
     @property
     def total_weight(self) -> float:
-        return sum(map(self.weight, self.readers))
+        """If all sites are faulty, the sum is zero, and so is its mean."""
+        return sum(map(self.weight, self.readers)) or 1.0
+
+    @property
+    def faults(self) -> dict[str, tuple[str, bool]]:
+        """Of the sites that have dropped their round."""
+        return {who.rpartition("/")[0]: fault for who, each in self.readers.items()
+                if (fault := each.get("fault"))}
 
 
 class Pending(NamedTuple):
@@ -130,9 +137,11 @@ class Group:
             exchanges.link.notice("gpu_fallback", 0, devices.fallbacks.pop())
         # A count weighs the samples already.
         weight = 1.0 if "count" in readers[0] and not self._sources else self.weight_of(self.name)
+        if "fault" in readers[0]:
+            weight = 0.0
         if weight != 1 and note.kind in WEIGHTED:
             note = Note({**note.fields, "weight": weight}, note.data)
-        losses = [fields["loss"] for fields in readers if fields.get("loss")]
+        losses = [fields["loss"] for fields in readers if fields.get("loss") and weight]
         if self.sample_weights and "count" not in readers[0]:   # one may tell more, smaller ones
             turns = [each["samples"] / self.turn_samples for each in readers if each.get("loss")]
             losses = [[total / count * n, n] for (total, count), n in zip(losses, turns)]

@@ -55,9 +55,8 @@ def not_finite(site: str, step: int, name: str) -> str:
 class MergeWatch:
     """Nothing here is collective."""
 
-    def __init__(self, site: str, parameters: Tensors, progress: Progress,
-                 notices: Notices) -> None:
-        self._site, self._parameters = site, parameters
+    def __init__(self, parameters: Tensors, progress: Progress, notices: Notices) -> None:
+        self._parameters = parameters
         self._progress, self._notices = progress, notices
         self._names = {id(each): name for name, each in parameters.items()}
         self._steps = 0
@@ -97,18 +96,14 @@ class MergeWatch:
                     self._changes.append((own, (now.to(before) - before).abs().sum(0)))
         self.undoing.end_step(self._progress.step)
 
-    def end_round(self, trained: Iterable[str], wrapped: Collection[str]) -> None:
-        """Raises if a weight is not finite. wrapped: these may change after their step."""
+    def end_round(self, wrapped: Collection[str]) -> None:
+        """wrapped: these may change after their step."""
         self.end_step()
-        sizes, changes, self._changes = norms(self._some(trained)), self._changes, []
-        found = iter(on_host([each for _, each in (*sizes, *changes)]))
-        for names, _ in sizes:
-            for name, is_finite in zip(names, next(found).isfinite().tolist()):
-                if not is_finite:
-                    raise RuntimeError(not_finite(self._site, self._progress.step, name))
+        changes, self._changes = self._changes, []
+        found = iter(on_host([each for _, each in changes]))
         for names, _ in changes:
             self._outside.update(name for name, change in zip(names, next(found).tolist())
-                                 if name and change and name not in wrapped)
+                                 if name and change > 0 and name not in wrapped)
         if undone := self.undoing.verdict():
             self._tell("merge_undone", (
                 f"the step after each merge puts '{undone}' back, so the sites train unrelated "

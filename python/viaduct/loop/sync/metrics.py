@@ -52,6 +52,7 @@ class Metrics:
         self._step_epoch, self._in_epoch, self._sealed_loss = 0, _nothing(), SealedLoss()
         self._step_end = _Mark(_nothing())
         self._epoch_end: _Mark | None = None    # None: no epoch has begun since the seal
+        self.window = [0.0, 0.0]    # the sum of losses and its weight; rollback.py seals them
 
     def follow(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         """The learning rate of the first is reported."""
@@ -74,6 +75,7 @@ class Metrics:
     def add_loss(self, total: float | torch.Tensor, weight: float) -> None:
         """Of one batch or step."""
         self._open[2] += weight
+        self.window[1] += weight
         if self._epoch:
             self._epoch.own_weight += weight
         if type(total) is torch.Tensor and devices.is_gpu(total.device) and total.numel() == 1:
@@ -87,6 +89,7 @@ class Metrics:
 
     def _add(self, total: float) -> None:
         self._open[1] += total
+        self.window[0] += total
         if self._epoch:
             self._epoch.own_sum += total
 
@@ -100,6 +103,11 @@ class Metrics:
         for mark in filter(None, (self._step_end, self._epoch_end)):
             mark.sums[1] += sum(losses[:mark.unread])
             mark.unread = 0
+
+    def take_window(self) -> list[float]:
+        self._read_losses()
+        window, self.window = self.window, [0.0, 0.0]
+        return window
 
     def _rate(self) -> float | None:
         rate = self._optimizers[0].param_groups[0].get("lr") if self._optimizers else None

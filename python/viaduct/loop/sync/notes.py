@@ -25,6 +25,8 @@ class ReaderFields(TypedDict, total=False):
     bytes: int              # of a gather of data: this reader's part of it
     more: bool              # and whether another piece follows
     count: float | None     # of run.average()
+    fault: tuple[str, bool] | None      # of a round: what health.py found; it needs a rollback
+    votes: bool             # in a comparison; earlier releases always follow the first site
     # These two arrive in the note of the site.
     buffers: BufferList
     first: object           # taken from rank 0 only

@@ -22,7 +22,7 @@ from .communicator import Communicator
 from .followers import Look
 from .group import Group, Pending, Result
 from .late_outer import LateOuter
-from .notes import BufferList, ReaderFields
+from .notes import BufferList
 from .topk_exchange import CODED
 from .weights import Weights
 
@@ -128,9 +128,9 @@ class Overlap:
 
     def _exchange(self, kind: str, last: bool) -> None:
         listed, data = self._buffers()
-        look = self._weights.end_round(self._outer)
+        look, fields = self._weights.end_round(self._outer, last)
         changes = self._outer.depart(trains_on=False, coded=kind == CODED, last=last)
-        result = self._comm.exchange(kind, fields={"buffers": listed, "value": look.value},
+        result = self._comm.exchange(kind, fields={**fields, "buffers": listed},
                                      data=data, values=changes)
         del changes
         self._apply(result, last, look, {})
@@ -143,15 +143,16 @@ class Overlap:
             del room
             if not self._outer.steps:
                 self._weights.take_buffers(result)
-            elif buffers:       # they are some steps old, but a codebook must not drift for ever
+            elif buffers and not result.faults:
+                # They are some steps old, but a codebook must not drift for ever.
                 self._weights.buffers.take(next(iter(result.sites.values())), then=buffers)
 
     def _depart(self, merge_step: int) -> None:
         outer, progress = self._outer, self._progress
         marks = [loader.depart() for loader in self._loaders]
         listed, data = self._buffers()
-        look = self._weights.end_round(outer)
-        fields: ReaderFields = {"buffers": listed, "value": look.value}
+        look, fields = self._weights.end_round(outer)
+        fields["buffers"] = listed
         if drift.is_due(progress.step, max(progress.compared_step, outer.checked_step)):
             fields["first"] = self._weights.sound_digest(progress.step, outer.common)
             outer.checked_step = progress.step

@@ -6,10 +6,11 @@ from collections.abc import Callable, Iterable, Iterator
 
 import torch
 
+from ...errors import TrainingError
 from ..mesh import models, transport_check
 from ..settings import Settings
 from ..state.capture import State
-from . import drift, duplicate_data
+from . import by_notes, drift, duplicate_data
 from .beginning import Beginning
 from .buffers import Buffers
 from .communicator import Communicator
@@ -19,6 +20,7 @@ from .early_sums import EarlySums
 from .followers import Followers, Look
 from .grad_hooks import GradHooks
 from .group import Group, Result, Tensors
+from .health import Health
 from .late_outer import LateOuter
 from .merge_watch import MergeWatch
 from .notes import ReaderFields
@@ -31,7 +33,9 @@ class Weights:
     def __init__(self, settings: Settings, state: State, parameters: Tensors, *, group: Group,
                  comm: Communicator, hooks: GradHooks, buffers: Buffers, ddp: Handover,
                  duplicates: DuplicateCheck, beginning: Beginning, followers: Followers,
-                 watch: MergeWatch | None) -> None:
+                 watch: MergeWatch | None, health: Health | None) -> None:
+        self.health = health
+        self.before_step: Callable[[Iterable[str]], None] | None = None     # gets what will change
         self._beginning, self._followers, self._watch = beginning, followers, watch
         self._state, self._group, self._comm = state, group, comm
         self.parameters, self.hooks, self.buffers = parameters, hooks, buffers
@@ -93,6 +97,8 @@ class Weights:
                 self.parameters[name].grad = mean
         self.hooks.averaged(means)
         self.take_buffers(result)
+        if self.before_step:
+            self.before_step(means)
         if self.outer:
             self.outer.track(means)
 
@@ -119,10 +125,10 @@ class Weights:
         if not self.outer or not self.outer.steps:
             return
         models.reshard(self._group.site.model)
-        look = self.end_round(self.outer)
+        look, fields = self.end_round(self.outer, last)
         changes = self.outer.changes(last)
         listed, data = self.buffers.pack(whole=True) if self._group.leads else ([], b"")
-        result = self._comm.exchange("merge", fields={"buffers": listed, "value": look.value},
+        result = self._comm.exchange("merge", fields={**fields, "buffers": listed},
                                      data=data, values=changes)
         changes.update(self.outer.no_changes(result.used))
         with self.merging(self.outer, look, result):
@@ -130,16 +136,35 @@ class Weights:
             del changes
             self.take_buffers(result)
 
-    def end_round(self, outer: Outer) -> Look:
-        """Before its change leaves the site."""
+    def check_open_round(self) -> bool:
+        """Mends a site whose own steps have gone wrong. Returns whether it drops this round."""
+        if not (self.health and self.outer and self.outer.is_open):
+            return False
+        if self._watch:
+            self._watch.end_step()
+        self.health.check(self.outer)
+        return self.health.has_fault
+
+    def end_round(self, outer: Outer, last: bool = False) -> tuple[Look, ReaderFields]:
+        """Before its change leaves the site. The fields are for its note."""
+        if self._watch:
+            self._watch.end_step()
+        fault = self.health.give(outer, last) if self.health else None
         look = self._followers.look(outer)
         if self._watch:
-            self._watch.end_round(outer.common, look.wrapped)
-        return look
+            self._watch.end_round(look.wrapped)
+        if self.health and fault:       # weights that have not moved do not show their copies
+            look = look._replace(copies=dict(self.health.copies))
+        elif self.health:
+            self.health.copies = {name: weight for name, weight in look.copies.items()
+                                  if name not in look.doubtful}
+        return look, {"value": look.value, "fault": fault}
 
     @contextlib.contextmanager
     def merging(self, outer: Outer, look: Look, result: Result) -> Iterator[None]:
         """Around the outer step. Afterwards, the sum of `result` is gone."""
+        if self.health:
+            self.health.hear(result)
         if self._watch:
             self._watch.before_merge(outer.common)
         self.buffers.spared = self._followers.spared(outer, look)
@@ -149,7 +174,22 @@ class Weights:
         if self._watch:
             self._watch.undoing.after_merge()
             self._watch.constraints.after_merge()
+        if self.health:
+            self.health.note_merged(outer)
+        if any(value and value[0] for value in by_notes.values_of(result).values()):
+            self.check_open_round()     # followers cross as they are now, not as at the departure
         self._followers.follow(outer, result)
+        if result.faults:
+            self._take_sound_buffers(result)
+
+    def _take_sound_buffers(self, merge: Result) -> None:
+        source = next((site for site in merge.sites if site not in merge.faults), None)
+        if source is None or not self.buffers.names:
+            return
+        listed, data = self.buffers.pack(whole=True) if source == self._group.name else ([], b"")
+        result = self._comm.exchange("compare", fields={"buffers": listed}, data=data)
+        if source in result.sites:
+            self.buffers.take(result.sites[source])
 
     def settle(self) -> None:
         """After a merge, where the script may evaluate: also averages of the weights agree."""
@@ -164,7 +204,7 @@ class Weights:
 
     def take_buffers(self, result: Result) -> None:
         """Those of the first site."""
-        if len(result.readers) > 1:
+        if len(result.readers) > 1 and not (self.outer and result.faults):
             self.buffers.take(next(iter(result.sites.values())))
 
     def sound_digest(self, step: int, tensors: Tensors | None = None) -> drift.Digest:
@@ -177,14 +217,14 @@ class Weights:
                                "with a lower learning rate, or with gradient clipping.")
         return digest
 
-    def compare(self, step: int, last: bool) -> str:
-        """All sites get the first one's weights. Returns what differed, if that is news."""
+    def compare(self, step: int, last: bool) -> tuple[str, str] | None:
+        """All sites get the same weights. Returns a notice of what differed, if that is news."""
         digest = self.sound_digest(step)
         if len(self._group.members) == 1:
-            return ""
+            return None
         if self.outer and step:     # the others are followers
             digest = {name: digest[name] for name in digest if name in self.outer.common}
-        fields: ReaderFields = {"first": digest}
+        fields: ReaderFields = {"first": digest, "votes": True}
         if not step:
             fields["value"] = self._beginning.rest()
         elif self.outer and last:
@@ -193,13 +233,21 @@ class Weights:
         digests = {site: note.fields["first"] for site, note in result.sites.items()}
         taken = () if step else self._beginning.take_rest(result, self._group.name, self._comm)
         names = [name for name in drift.differing(digests) if name not in taken]
+        # At the start and the end, the script's first rank alone may have loaded weights.
+        if names and step and not last and all("votes" in each for each in result.readers.values()):
+            if (winner := drift.winner(digests)) is None:
+                raise TrainingError(drift.no_majority(digests, step))
+            digests = {winner: digests[winner], **digests}
         if names:
             self._copy(names, next(iter(digests)))
         if self.outer and not step and (names or taken):
             self._followers.begin(self.outer, anew=True)
         if self.outer and step and last:
             self._followers.follow(self.outer, result, last=True)
-        return drift.describe(digests, names) if names and step else ""
+        if not (names and step):
+            return None
+        is_vote = drift.has_outvoted(digests, next(iter(digests)))
+        return "site_outvoted" if is_vote else "weights_drifted", drift.describe(digests, names)
 
     @torch.no_grad()
     def _copy(self, names: list[str], source: str) -> None:
@@ -215,6 +263,8 @@ class Weights:
                 self._group.mean(result, held, 1)
             if self.outer:
                 self.outer.adopt(held)
+            if self.outer and self.health:
+                self.health.note_merged(self.outer)
 
 
 def _outer_of(settings: Settings, parameters: Tensors) -> Outer | None:

@@ -1,0 +1,179 @@
+"""`train.on_spike: rollback`: after a loss spike, all ranks return to what they had learned before.
+
+The script does not notice. Its steps, schedules and loaders go on, so the batches in between are
+skipped. The copies are part of each seal, and an exchange decides, so a kill changes no bit.
+"""
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from typing import Any, TypedDict
+
+from ...errors import TrainingError
+from ..mesh import models
+from ..notices import Notices
+from ..position import Position
+from ..progress import Progress
+from ..sync import by_notes, mending
+from ..sync.communicator import Communicator
+from ..sync.group import Group
+from ..sync.health import read_norms
+from ..sync.late_outer import LateOuter
+from ..sync.merge_watch import norms
+from ..sync.metrics import Metrics
+from ..sync.overlap import Overlap
+from ..sync.weights import Weights
+from .learned import Copy, Learned
+from .spike_policy import LEAST_WINDOWS, WINDOW_STEPS, Past, Spikes, Window
+
+COPY_STEPS = 50     # between two copies. The older one counts, for a spike begins unseen.
+MOST_TRIES = 30     # from one copy
+
+
+class Point(TypedDict):
+    """To which the run can return."""
+
+    step: int
+    samples: int        # that were trained until then, and not skipped
+    past: Past
+    tries: int
+    who: list[object]
+    copy: Copy
+
+
+class Rollback:
+    """check() and end() are collective."""
+
+    def __init__(self, learned: Learned, named: Mapping[str, object], *, group: Group,
+                 comm: Communicator, weights: Weights, metrics: Metrics, position: Position,
+                 progress: Progress, notices: Notices) -> None:
+        self._learned, self._named, self._weights = learned, named, weights
+        self._group, self._comm, self._metrics = group, comm, metrics
+        self._position, self._progress, self._notices = position, progress, notices
+        self._who: list[object] = [group.name, group.site.rank, group.site.size]
+        self._spikes = Spikes()
+        self._points: list[Point] = []      # the older first
+        self._checked_step = self._window_step = self._copied_step = self._windows = 0
+        weights.before_step = self._before_step
+
+    def _before_step(self, names: Iterable[str]) -> None:
+        for point in self._points:
+            Learned.add(point["copy"], names, self._weights.parameters)
+
+    def begin(self) -> None:
+        """At a boundary, when the sites have compared their weights."""
+        if not self._points:
+            self._checked_step = self._window_step = self._progress.step
+            self._copy()
+
+    def _copy(self) -> None:
+        self._copied_step = self._progress.step
+        del self._points[:-1]
+        self._points.append({
+            "step": self._copied_step, "samples": self._comm.samples - self._comm.skipped,
+            "past": dict(self._spikes.past), "tries": 0, "who": list(self._who),
+            "copy": self._learned.take()})
+
+    def check(self, overlap: Overlap | None, at_once: bool) -> None:
+        """Where no change is in flight. at_once: the weights are about to be used."""
+        step, health = self._progress.step, self._weights.health
+        is_whole = step - self._window_step >= WINDOW_STEPS
+        is_needed = bool(health and health.needs_rollback)
+        if not self._points or not (
+                is_needed or (step > self._checked_step and (is_whole or at_once))):
+            return
+        self._checked_step = step
+        sites = self._ask(is_whole)
+        cause = "a round of local steps has failed" if is_needed else next(
+            (f"'{each['broken']}' is NaN or infinite" for each in sites.values()
+             if each["broken"]), "")
+        if is_whole and not cause:
+            cause = self._see(sites)
+        if {each["point"] for each in sites.values()} != {self._points[0]["step"]}:
+            if cause:
+                raise TrainingError(
+                    f"after step {step}, {cause}, and the ranks have no common state "
+                    "to return to. Resume the run with --from an earlier checkpoint.")
+            self._points = []
+            self._copy()
+        elif cause:
+            self._go_back(cause, overlap)
+        elif is_whole and not self._spikes.high_windows and step - self._copied_step >= COPY_STEPS:
+            if not any(each["is_faulty"] for each in sites.values()):
+                self._copy()
+
+    def _ask(self, is_whole: bool) -> dict[str, Any]:
+        site, weights = self._group.site, self._weights
+        models.reshard(site.model)
+        is_faulty = weights.check_open_round()
+        trained = {name: each for name, each in weights.parameters.items() if each.requires_grad}
+        (found,) = read_norms(norms(trained))
+        ranks = site.share(lambda: {
+            "loss": self._metrics.take_window() if is_whole else [0, 0], "trained": len(trained),
+            "broken": [name for name in trained if not math.isfinite(found.get(name, 0))][:1],
+            "fits": all(self._learned.fits(each["copy"], each["who"] == self._who)
+                        for each in self._points)})
+        total, weight = (sum(each["loss"][i] for each in ranks) for i in (0, 1))
+        value = {"window": [total / weight if weight and not is_faulty else math.nan,
+                            mending.rate_of(self._named),
+                            f"{self._position.loop} {sum(each['trained'] for each in ranks)}"],
+                 "broken": next((name for each in ranks for name in each["broken"]), ""),
+                 "point": self._points[0]["step"] if all(each["fits"] for each in ranks) else -1,
+                 "is_faulty": is_faulty}
+        return by_notes.values_of(
+            self._comm.exchange("compare", fields={} if site.rank else {"value": value}))
+
+    def _see(self, sites: Mapping[str, Any]) -> str:
+        self._window_step, self._windows = self._progress.step, self._windows + 1
+        cause = self._spikes.see({site: Window(*each["window"]) for site, each in sites.items()})
+        if self._windows == LEAST_WINDOWS and not self._spikes.first:
+            self._notices.tell("spikes_unseen", (
+                "train.on_spike gets no loss, so it rolls back only weights that are NaN or "
+                "infinite. Call run.average(loss=loss)"))
+        return cause
+
+    def _go_back(self, cause: str, overlap: Overlap | None) -> None:
+        point, step, weights = self._points[0], self._progress.step, self._weights
+        if point["tries"] >= MOST_TRIES:
+            raise TrainingError(
+                f"after step {step}, {cause}, although the run has returned to step "
+                f"{point['step']} {MOST_TRIES} times. Check the data, or lower the learning rate. "
+                "If that loss is right for new data, resume without train.on_spike.")
+        if overlap:
+            overlap.settle()        # it commits the samples since the departure
+        self._learned.put(point["copy"])
+        weights.drop_steps()
+        if weights.outer and len(self._group.members) > 1:
+            weights.outer.twins_wait = True     # each site has its own averages again
+        if isinstance(weights.outer, LateOuter):
+            weights.outer.drop_residual()
+        if weights.health:
+            weights.health.note_rollback()
+        self._comm.skipped = self._comm.samples - point["samples"]
+        self._metrics.take_window()
+        self._spikes.go_back(point["past"])
+        self._points, self._window_step, self._copied_step = [point], step, step
+        point["tries"] += 1
+        self._notices.tell("rolled_back", (
+            f"{cause}. The weights and optimizers return to step {point['step']}, and the batches "
+            f"of steps {point['step'] + 1} to {step} are skipped"))
+
+    def end(self, overlap: Overlap | None) -> None:
+        """In run.leave(). The script may have loaded the weights that it wants, so only weights
+        that are of no use go back."""
+        self._window_step = self._progress.step
+        self.check(overlap, at_once=True)
+        if self._spikes.high_windows and not self._spikes.bars:
+            self._notices.tell("ends_in_spike", (
+                "the loss was unusually high in the last steps, but too briefly for a rollback. "
+                "Compare the model with an earlier checkpoint"))
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"points": self._points, "spikes": dict(vars(self._spikes)), "who": list(self._who),
+                "counts": [self._checked_step, self._window_step, self._copied_step, self._windows],
+                "window": list(self._metrics.window)}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._points, self._spikes = state["points"], Spikes(**state["spikes"])
+        self._checked_step, self._window_step, self._copied_step, self._windows = state["counts"]
+        self._metrics.window = state["window"] if state["who"] == self._who else [0.0, 0.0]

@@ -1,0 +1,52 @@
+"""Judges a site's round of local steps from a few norms. Pure.
+
+A false alarm would change what a healthy run trains. So only weights that have exploded count, and
+only if nothing in the script explains that.
+"""
+from __future__ import annotations
+
+import dataclasses
+from typing import NamedTuple
+
+MOST_GROWTH = 3.0       # of the weights' norm in one round
+CALM_GROWTH, CALM_ROUNDS = 1.2, 5       # before that counts; weights may begin near zero
+MOST_PUSH = 2.0         # of steps times rate, to that of the newest sound round
+MOST_STRIKES = 3        # faulty rounds in a row
+
+
+class Round(NamedTuple):
+    """Of the whole site."""
+
+    norm: float         # of its trained weights
+    common_norm: float
+    tensors: int
+    push: float         # its steps, times the sum of its learning rates
+
+
+@dataclasses.dataclass
+class Record:
+    """Its fields are part of a seal."""
+
+    fault: str = ""     # of the open round
+    is_beyond_mending: bool = False
+    strikes: int = 0
+    calm_rounds: int = 0
+    tensors: int = 0
+    push: float = 0.0
+
+    def has_exploded(self, now: Round) -> bool:
+        return (self.calm_rounds >= CALM_ROUNDS and now.tensors == self.tensors
+                and now.push <= MOST_PUSH * self.push and now.norm > MOST_GROWTH * now.common_norm)
+
+    def note_sound(self, now: Round) -> None:
+        is_calm = now.tensors == self.tensors and now.norm < CALM_GROWTH * now.common_norm
+        self.calm_rounds = self.calm_rounds + 1 if is_calm else 0
+        self.tensors, self.push = now.tensors, now.push
+
+    def note_merge(self, has_failed: bool, another_has_passed: bool) -> None:
+        """If all sites fail, the cause is not in this one."""
+        self.strikes = self.strikes + another_has_passed if has_failed else 0
+
+    @property
+    def is_last_strike(self) -> bool:
+        return self.strikes + 1 >= MOST_STRIKES

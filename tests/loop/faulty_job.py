@@ -1,0 +1,75 @@
+"""A small regression in which sites or data go wrong.
+
+usage: faulty_job.py FOLDER [WORD ...]
+Words: fsdp, scaler, moods; and WHAT:SITES:FIRST[:END] for those steps, where WHAT is nan, huge,
+memory, shift, poison, skip or kill.
+"""
+import torch  # noqa: I001 (first, so that the spare process serves it)
+import copy
+import os
+import signal
+import sys
+from pathlib import Path
+
+from torch import nn
+
+import viaduct
+
+folder, words = Path(sys.argv[1]), sys.argv[2:]
+site, rank = os.environ["VIADUCT_SITE"], os.environ["RANK"]
+EPOCHS, EPOCH_STEPS = int(os.environ.get("FAULTY_EPOCHS", 2)), 32
+
+
+def now(what):
+    spans = [word.split(":")[1:] for word in words if word.startswith(f"{what}:")]
+    return any(site in sites and int(first) <= run.step < int(end[0] if end else int(first) + 1)
+               for sites, first, *end in spans)
+
+
+torch.manual_seed(0)
+model = nn.Sequential(nn.Linear(8, 16), nn.Identity() if "fsdp" in words else nn.BatchNorm1d(16),
+                      nn.Tanh(), nn.Linear(16, 4))
+average = copy.deepcopy(model[0]).requires_grad_(False)
+X = torch.randn(8 * EPOCH_STEPS * int(os.environ["FAULTY_RANKS"]), 8)
+Y = X @ torch.randn(8, 4) / 3 + 0.1 * torch.randn(len(X), 4)
+if "fsdp" in words:
+    from torch.distributed.fsdp import fully_shard
+    torch.distributed.init_process_group("gloo")
+    fully_shard(model)
+    fully_shard(average)
+optimizer = torch.optim.Adam(model.parameters(), 0.01)
+scaler = torch.amp.GradScaler("cpu", 2.0 ** 126, growth_interval=5, enabled="scaler" in words)
+run = viaduct.join(model, state={"optimizer": optimizer, "average": nn.Sequential(average),
+                                 "scaler": scaler})
+loader = run.loader(torch.utils.data.TensorDataset(X, Y), 8, shuffle=True)
+for _ in run.epochs(EPOCHS):
+    for x, y in loader:
+        if "moods" in words:        # a warm-up from zero, a restart, and a layer that thaws
+            optimizer.param_groups[0]["lr"] = (min(run.step / 30, 1) * 0.01 if run.step < 150
+                                               else 0.5)
+            model[0].requires_grad_(run.step >= 50)
+        model.train(not now("skip"))
+        loss = (model(x * torch.nan if now("nan") else x) - y - 30 * now("poison")).square().mean()
+        scaler.scale(loss).backward()
+        run.average(loss=loss)
+        if not now("skip"):
+            scaler.step(optimizer)
+            scaler.update()
+        optimizer.zero_grad()
+        with torch.no_grad():
+            if now("huge") or now("shift"):
+                model[0].weight.mul_(1e4 if now("huge") else 2)
+            if now("memory"):
+                run._parts.weights.outer.common["0.weight"].data[0, 0] += 8
+            for follower, each in zip(average.parameters(), model[0].parameters()):
+                follower.lerp_(each, 0.1 * (not now("skip")))
+        token = folder / f"killed-{site}-{run.step}"
+        if now("kill") and rank == "0" and not token.exists():
+            token.touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+found = {name: each.full_tensor() if hasattr(each, "placements") else each for name, each in
+         {**model.state_dict(), **average.state_dict(prefix="average.")}.items()}
+with torch.no_grad():
+    found["loss"] = (model.eval()(X) - Y).square().mean()
+run.leave()
+torch.save(found, folder / f"{site}{rank}.pt")

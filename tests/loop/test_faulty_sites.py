@@ -1,0 +1,156 @@
+"""A faulty site harms nobody, and a loss spike rolls the run back if the spec asks for that."""
+import re
+import socket
+
+import pytest
+import torch
+from loop import own_runs
+
+LOCAL = {"mode": "local", "every": 4, "growth": 0}
+OVERLAP = {**LOCAL, "overlap": 2, "codec": "int8"}
+TOP_K = {**LOCAL, "overlap": 2, "codec": "top-k", "density": 0.25}
+ROLLBACK = {"on_spike": "rollback"}
+BATCH, GOOD_LOSS = 8, 0.15
+full = pytest.mark.full
+
+
+def train(folder, *words, between=None, ranks=(1, 1), epochs=2, how=own_runs.completed, **top):
+    spec = own_runs.write_spec(folder, own_runs.HERE / "faulty_job.py", folder, *words, ranks=ranks,
+                               **top, **({"sync": {"between": between}} if between else {}))
+    return how(spec, FAULTY_EPOCHS=str(epochs), FAULTY_RANKS=str(sum(ranks)))
+
+
+def told(report, kind):
+    return [each for each in report.get("notices") or [] if each["kind"] == kind]
+
+
+def kinds(report):
+    return {each["kind"] for each in report.get("notices") or []} - {"changes_not_sent", "overhead"}
+
+
+def assert_same(found, wanted):
+    torch.testing.assert_close(found, wanted, rtol=0, atol=0)
+
+
+def result(folder):
+    """That all ranks have, and that is well trained."""
+    first, *others = [torch.load(path) for path in sorted(folder.glob("[abc]?.pt"))]
+    for other in others:
+        assert_same(other, first)
+    assert first["loss"] < GOOD_LOSS and first["average.weight"].norm() < 10
+    return first
+
+
+def ledger(passes, skipped):
+    return {"passes": passes, "missing": 0, "duplicated": 0, "skipped": skipped}
+
+
+@pytest.mark.parametrize(("between", "ranks", "words"), [
+    (LOCAL, (1, 1), []), (OVERLAP, (1, 1), []), pytest.param(TOP_K, (1, 1), [], marks=full),
+    pytest.param(LOCAL, (2, 2), ["fsdp"], marks=full)], ids=["plain", "overlap", "top-k", "fsdp"])
+def test_a_bad_round_reaches_nobody_also_with_kills(workspace, forked, between, ranks, words):
+    options = {"between": between, "ranks": ranks, "checkpoint": {"every": "12 steps"}}
+    words = [*words, "nan:a:12", "huge:b:42", "nan:a:63"]
+    report = train(workspace / "calm", *words, **options)
+    assert [each["site"] for each in told(report, "round_dropped")] == ["a", "b", "a"]
+    assert kinds(report) == {"round_dropped"}
+    assert report["ledger"] == ledger(2, 3 * 4 * BATCH * ranks[0])
+    killed = train(workspace, *words, "kill:a:14", "kill:a:16", "kill:b:44", **options)
+    assert len(list(workspace.glob("killed-*"))) == 3 and killed["ledger"] == report["ledger"]
+    assert_same(result(workspace), result(workspace / "calm"))
+
+
+@pytest.mark.parametrize(("word", "cause", "rounds"), [
+    ("nan:a:9:999", "3 rounds in a row", 2), ("memory:b:9", "changed by themselves", 0)])
+def test_a_site_that_keeps_failing_is_sent_away(workspace, forked, word, cause, rounds):
+    report = train(workspace, word, between=LOCAL)
+    (notice,) = told(report, "site_failed")
+    assert notice["site"] == word.split(":")[1] and cause in notice["text"]
+    assert f"(node {socket.gethostname().partition('.')[0]})" in notice["text"]
+    assert {"skipped": 0, **report["ledger"]} == ledger(2, rounds * 4 * BATCH)
+    result(workspace)
+
+
+def test_the_run_stops_if_all_sites_fail(workspace, forked):
+    assert "no site has a sound round" in train(workspace, "nan:ab:9", between=LOCAL,
+                                                how=own_runs.failed)
+
+
+def test_the_majority_outvotes_the_first_site_and_two_sites_stop(workspace, forked):
+    options = {"checkpoint": {"every": "20 steps"}, "epochs": 1}
+    train(workspace / "calm", ranks=(1, 1, 1), **options)
+    (notice,) = told(train(workspace, "huge:a:19", ranks=(1, 1, 1), **options), "site_outvoted")
+    assert "at site a" in notice["text"] and "those of site b" in notice["text"]
+    assert_same(*(torch.load(each / "a0.pt")["0.weight"]
+                  for each in (workspace, workspace / "calm")))
+    assert "no majority" in train(workspace / "two", "shift:a:19", how=own_runs.failed, **options)
+
+
+def skipped_span(report):
+    text = told(report, "rolled_back")[-1]["text"]
+    first, last = re.search(r"steps (\d+) to (\d+)", text).groups()
+    return int(first) - 1, int(last)
+
+
+@pytest.mark.parametrize(("ranks", "words"), [
+    ((1,), ["nan:a:125"]), ((1, 1), ["poison:b:125:165"]),
+    pytest.param((2,), ["fsdp", "poison:a:125:165"], marks=full)], ids=["alone", "two", "fsdp"])
+def test_a_rollback_equals_a_run_that_skips_those_batches(workspace, forked, ranks, words):
+    report = train(workspace, *words, "kill:a:130", "kill:a:150", ranks=ranks, epochs=6,
+                   train=ROLLBACK)
+    first, end = skipped_span(report)
+    assert (first, end) == (50, 130 if "nan" in words[-1] else 170)
+    assert report["ledger"] == ledger(6, (end - first) * BATCH * sum(ranks))
+    train(workspace / "skips", *words[:-1], f"skip:ab:{first}:{end}", ranks=ranks, epochs=6)
+    assert_same(result(workspace), result(workspace / "skips"))
+
+
+@pytest.mark.parametrize("between", [OVERLAP, pytest.param(LOCAL, marks=full)],
+                         ids=["late", "plain"])
+def test_local_steps_roll_back_to_the_same_bits_whatever_was_skipped(workspace, forked, between):
+    options = {"between": between, "epochs": 7, "train": ROLLBACK}
+    report = train(workspace / "calm", "nan:ab:5", "poison:a:140:185", **options)
+    first, end = skipped_span(report)
+    assert first <= 90 and end >= 185
+    early = told(report, "rolled_back")[0]["step"]
+    assert report["ledger"] == ledger(7, (early + end - first) * BATCH * 2)
+    killed = train(workspace, "nan:ab:6", "poison:ab:140:185", f"kill:a:{early}", "kill:b:160",
+                   f"kill:b:{end}", **options)
+    assert killed["ledger"] == report["ledger"]
+    assert_same(result(workspace), result(workspace / "calm"))
+
+
+def test_a_nan_in_the_last_steps_is_gone_before_the_script_evaluates(workspace, forked):
+    report = train(workspace, "nan:a:126", ranks=(1,), epochs=4, train=ROLLBACK)
+    assert skipped_span(report) == (50, 128)
+    result(workspace)
+
+
+def test_a_spike_in_the_last_steps_is_named(workspace, forked):
+    report = train(workspace, "poison:a:115:999", ranks=(1,), epochs=4, train=ROLLBACK)
+    assert kinds(report) == {"ends_in_spike"}
+
+
+def test_rollbacks_are_bounded(workspace, forked):
+    assert "returned to step 50 30 times" in train(
+        workspace, "poison:a:125:999", ranks=(1,), epochs=20, train=ROLLBACK, how=own_runs.failed)
+
+
+@pytest.mark.parametrize("between", [None, {**OVERLAP, "every": 8, "growth": 8}],
+                         ids=["sync", "local"])
+def test_a_healthy_run_gets_no_alarm_and_trains_the_same(workspace, forked, between):
+    for folder, top in ((workspace / "without", {}), (workspace, {"train": ROLLBACK})):
+        report = train(folder, "moods", "scaler", between=between, epochs=7, **top)
+        assert not kinds(report) and "skipped" not in report["ledger"]
+    assert_same(torch.load(workspace / "a0.pt"), torch.load(workspace / "without/a0.pt"))
+
+
+@full
+@pytest.mark.parametrize("framework", ["trainer", "lightning"])
+def test_a_framework_gets_past_a_nan_and_a_spike(workspace, forked, framework):
+    report = own_runs.completed(own_runs.write_spec(
+        workspace, own_runs.HERE / "spiking_job.py", workspace, framework, "nan", train=ROLLBACK,
+        sync={"between": {**LOCAL, "every": 5}}), HF_HUB_OFFLINE="1", HF_HUB_DISABLE_TELEMETRY="1")
+    assert len(told(report, "round_dropped")) == 1 and skipped_span(report) == (50, 170)
+    assert report["ledger"] == ledger(1, (5 + 2 * 120) * BATCH)
+    assert torch.load(workspace / "a0.pt") == torch.load(workspace / "b0.pt") < 0.03

@@ -1,0 +1,115 @@
+"""The rules about faulty rounds, votes and spikes, and what a site can mend by itself."""
+import copy
+import math
+import random
+
+import pytest
+import torch
+
+from viaduct.loop.settings import LocalSteps
+from viaduct.loop.stepping.spike_policy import Spikes, Window
+from viaduct.loop.sync import drift, mending
+from viaduct.loop.sync.health_policy import Record, Round
+from viaduct.loop.sync.outer import Outer
+
+CALM = Round(norm=10.1, common_norm=10, tensors=4, push=1)
+
+
+@pytest.mark.parametrize(("rounds", "change", "is_fault"), [
+    (6, {}, True), (3, {}, False), (6, {"norm": 25}, False), (6, {"tensors": 5}, False),
+    (6, {"push": 3}, False)])
+def test_only_growth_without_an_explanation_is_a_fault(rounds, change, is_fault):
+    record = Record()
+    for _ in range(rounds):
+        record.note_sound(CALM)
+    assert record.has_exploded(CALM._replace(**{"norm": 50, **change})) == is_fault
+
+
+def test_strikes_count_in_a_row_and_only_while_others_pass():
+    record = Record()
+    for merge in [(True, True), (False, True), (True, True), (True, False), (True, False)]:
+        record.note_merge(*merge)
+        assert not record.is_last_strike
+    record.note_merge(True, True)
+    assert record.is_last_strike
+
+
+@pytest.mark.parametrize(("norms", "winner", "is_vote"), [
+    ((1, 1.00001), "a", False), ((1, 1.05), "a", False), ((1, 2), None, False),
+    ((1.00001, 1, 1), "b", False), ((1.05, 1.00001, 1), "b", True), ((1, 1, 9), "a", True),
+    ((1, 1, 2, 2), None, False)])
+def test_the_vote_allows_for_rounding(norms, winner, is_vote):
+    digests = {site: {"weight": (str(norm), norm)} for site, norm in zip("abcd", norms)}
+    assert drift.winner(digests) == winner
+    assert drift.has_outvoted(digests, winner or "a") == is_vote
+
+
+def alarms(seed, course):
+    """course: gives a window from its index and the usual loss."""
+    draw, spikes = random.Random(seed), Spikes()
+    floor, noise = draw.choice([0, 0.1, 2]), draw.uniform(0, 0.1)
+    losses = [(floor + 5 * 0.9 ** i) * draw.lognormvariate(0, noise) for i in range(120)]
+    return [i for i, loss in enumerate(losses) if spikes.see({"a": Window(*course(i, loss))})]
+
+
+HEALTHY = {
+    "steady": lambda i, loss: (loss, 1, ""),
+    "negative": lambda i, loss: (loss - 9, 1, ""),
+    "restart": lambda i, loss: (loss + 4 * (i >= 80), 1 + 9 * (i >= 80), ""),
+    "thawing": lambda i, loss: (loss + 4 * (i >= 80), 1, str(i >= 80)),
+    "brief": lambda i, loss: (loss + 9 * (i in (80, 81)), 1, ""),
+    "overflows": lambda i, loss: (math.inf if 80 <= i < 85 else loss, 1, ""),
+    "bursts near zero": lambda i, loss: (loss + 0.05 * (80 <= i < 90), 1, ""),
+    "curriculum": lambda i, loss: (loss + max(i - 60, 0) / 20, 1, "")}
+
+
+@pytest.mark.parametrize("name", HEALTHY)
+def test_a_healthy_course_is_no_spike(name):
+    assert not any(alarms(seed, HEALTHY[name]) for seed in range(50))
+
+
+def test_a_lasting_rise_is_a_spike_in_its_third_window():
+    for seed in range(50):
+        assert alarms(seed, lambda i, loss: (loss + 4 * (i >= 80), 1, ""))[0] == 82
+
+
+def step(model, optimizer, value):
+    optimizer.zero_grad()
+    model(torch.full((2, 3), value)).square().sum().backward()
+    optimizer.step()
+
+
+def mend(model, named, copies=()):
+    outer = Outer(LocalSteps(4, 0, 0.7, 0.6), dict(model.named_parameters()))
+    outer.track(["weight", "bias"])
+    return mending.mend(model, named, outer, copies=dict(copies), shares_buffers=True)
+
+
+@pytest.mark.parametrize("name", ["AdamW", "SGD", "Adagrad", "RMSprop", "NAdam", "Rprop"])
+def test_a_mended_optimizer_steps_as_a_new_one(name):
+    model = torch.nn.Linear(3, 2)
+    other = copy.deepcopy(model)
+    used, new = (getattr(torch.optim, name)(each.parameters(), 0.1,
+                                            **({"momentum": 0.9} if name == "SGD" else {}))
+                 for each in (model, other))
+    step(model, used, math.nan)
+    model.load_state_dict(other.state_dict())
+    assert not mend(model, {"optimizers": [used]})
+    step(model, used, 1.0)
+    step(other, new, 1.0)
+    assert torch.equal(model.weight, other.weight)
+
+
+def test_masters_averages_and_a_scaler_are_mended_but_unknown_state_is_named():
+    class Own(torch.optim.SGD):
+        pass
+
+    model = torch.nn.Linear(3, 2)
+    optimizer, scaler = Own(model.parameters(), 0.1), torch.amp.GradScaler("cpu", 1e-9)
+    master = optimizer.state[model.weight]["master"] = torch.full((2, 3), math.nan)
+    named = {"own": optimizer, "scaler": scaler,
+             "average": [each.detach() * math.nan for each in model.parameters()]}
+    assert mend(model, named) == "state/own"
+    assert not mend(model, named, {"state/own/state/weight/master": "weight"})
+    assert torch.equal(master, model.weight) and torch.equal(named["average"][1], model.bias)
+    assert scaler.get_scale() == 65536
