@@ -1,4 +1,5 @@
 """Which imports of a script the spare process runs, and for which ranks they hold."""
+import importlib
 import sys
 from pathlib import Path
 
@@ -6,6 +7,7 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "python"))
 
+from viaduct.spare import own_code
 from viaduct.spare.preload import Preloaded, check_rank
 from viaduct.spare.rank import Order, parse_order
 from viaduct.spare.script import Imports, Unfit, is_installed_and_known, leading_imports
@@ -56,3 +58,18 @@ def test_only_a_whole_order_counts():
     assert parse_order(b"/log\0\0A=1\0\0") == Order("/log", set(), {"A": "1"})
     for size in range(len(whole)):
         assert parse_order(whole[:size]) is None
+
+
+def test_code_that_is_read_ahead_runs_only_at_its_import_and_follows_edits(tmp_path, monkeypatch):
+    for name, text in {"kept": "raise KeyError", "edited": "", "broken": "("}.items():
+        (tmp_path / f"ahead_{name}.py").write_text(text)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    own_code.read(tmp_path)
+    (tmp_path / "ahead_edited.py").write_text("value = 2")
+    assert importlib.import_module("ahead_edited").value == 2
+    with pytest.raises(SyntaxError):
+        importlib.import_module("ahead_broken")
+    with monkeypatch.context() as patch, pytest.raises(KeyError):
+        patch.setattr(importlib.machinery.SourceFileLoader, "source_to_code", None)
+        importlib.import_module("ahead_kept")

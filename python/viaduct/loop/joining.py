@@ -44,7 +44,7 @@ def join(model: torch.nn.Module, *, state: Mapping[str, object] | None = None,
         from ..compress.needs import check_packages
         check_packages()
     _joined = True
-    allocator.keep_freed_memory()
+    allocator.keep_freed_memory(on_cpu=not torch.cuda.is_initialized())
     if wishes:
         from ..shrink.runs import FirstRun
         return FirstRun(model, state, settings=settings.from_environment(), **options)

@@ -12,6 +12,7 @@ import signal
 import socket
 import sys
 
+from . import own_code
 from .preload import Preloaded, UnfitImport, check_interpreter, check_not_hidden, preload
 from .rank import Rank, parse_order, show_command
 from .script import COMPILER, LIBRARIES, Unfit, imports_of, variables_named
@@ -57,6 +58,8 @@ def _prepare(agent: socket.socket, command: list[str], limit: int | None) -> Pre
         agent.set_inheritable(True)
         os.execve(sys.executable, [sys.executable, "-c", ENTRY.format(why.index),
                                    str(agent.fileno()), *command], environment)
+    if os.environ.get("TORCHELASTIC_RUN_ID"):
+        own_code.read_loop()
     gc.freeze()  # a collection would write to these objects, and so copy their pages in each rank
     gc.enable()
     return done

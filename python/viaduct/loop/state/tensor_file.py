@@ -189,11 +189,11 @@ class TensorFile:
 def copy_box(elements: Callable[[int, int], torch.Tensor], held: Box, into: torch.Tensor,
              wanted: Box) -> None:
     """Copies what two boxes share, some rows at a time. elements(first, count) reads `held`."""
+    if not held.count or (held == wanted and 0 < into.nbytes <= CHUNK_BYTES):
+        into.copy_(elements(0, math.prod(held.count)).reshape(held.count))
+        return
     common = intersect(held, wanted)
     if common is None:
-        return
-    if not held.count:
-        into.copy_(elements(0, 1).reshape(()))
         return
     row = math.prod(held.count[1:])
     step, end = max(1, CHUNK_BYTES // 4 // row), common.first[0] + common.count[0]
