@@ -1,6 +1,8 @@
 """A script is told where it uses weights, seeds or batches that only its site or start has."""
+import harness
 import pytest
 import torch
+from hub_runs import Hub
 from loop import own_runs
 
 from viaduct.loop.sync.constraints import Constraints
@@ -75,3 +77,31 @@ run.leave()
 """)
     told = notices(own_runs.completed(own_runs.write_spec(workspace, script, ranks=[1])))
     assert ("through ahead()" in told["batches_held"]) if wrapper == "ahead" else not told
+
+
+def test_the_total_of_steps_follows_a_site_that_leaves(workspace, forked):
+    script = workspace / "code/leaves.py"
+    script.parent.mkdir()
+    script.write_text(f"""import torch
+import time, viaduct
+model = torch.nn.Linear(1, 1)
+run = viaduct.join(model)
+loader = run.loader(torch.randn(40, 1), 2)
+for epoch in run.epochs(3):
+    for x in loader:
+        while (run.site, run.step) in (("b", 4), ("a", 30)):
+            open(f"{workspace}/{{run.step}}", "w").close()
+            time.sleep(0.1)
+        model(x).sum().backward()
+        run.average()
+        model.zero_grad()
+""")
+    job = Hub(workspace, names="ab", worker={"program": str(script)}, export=None)
+    run, _ = job.run(), list(map(job.join, "ab"))
+    job.wait_for((workspace / "4").exists)
+    harness.viaduct("drain", job.dir, "--site", "b")
+    job.wait_for((workspace / "30").exists)
+    harness.viaduct("stop", job.dir)
+    run.wait(own_runs.TIMEOUT_S)
+    assert " of 56" in harness.viaduct("status", job.dir).stdout
+    assert "last losses and samples of b" in job.notices("global_batch_changed")[0]

@@ -375,6 +375,11 @@ def what_spoils_a_merge_is_named():
     model = DistributedDataParallel(net())
     with noticed("local-steps/undone"):
         train(model, [Hiding(model.parameters())], [0] * 18)
+    model = DistributedDataParallel(net())
+    weight, optimizer = model.module[0].weight.data, sgd(model)
+    optimizer.register_step_post_hook(lambda *_: weight.div_(weight.norm(dim=1, keepdim=True)))
+    with noticed("local-steps/outside"):
+        train(model, [optimizer], [*range(12)] * 3)
 
 
 def compiled():

@@ -22,6 +22,7 @@ ELEMENTS = 128
 MIXED_TWINS = 6     # a container with more has one purpose
 PROBES = 3          # of such a container
 WEIGHTS, TWINS = 4, 16      # from which a probe may come
+CREEP_SHARE = 1e-4
 STRAY_SHARE = 0.02  # of an average's elements, as if it sees the weights before a clamp
 
 
@@ -69,6 +70,22 @@ def _nearest(own: torch.Tensor, others: Tensors, most: int) -> list[str]:
     return [name for name, cosine in ranked if cosine >= ranked[0][1] - 0.25]
 
 
+def _namesake(name: str, weights: Tensors) -> list[str]:
+    """The weight with which this name ends, if any."""
+    return [name[i + 1:] for i, letter in enumerate(name)
+            if letter in "./" and name[i + 1:] in weights][:1]
+
+
+def _in_its_place(name: str, twins: Found, weights: Tensors) -> list[str]:
+    """By name, or else by order. Values cannot tell apart layers that began equal."""
+    own = twins[name]
+    theirs = {one: each for one, each in weights.items() if each.shape == own.tensor.shape}
+    beside = [one for one, each in twins.items()
+              if each.group == own.group and each.tensor.shape == own.tensor.shape]
+    return _namesake(name, theirs) or (
+        [list(theirs)[beside.index(name)]] if len(beside) == len(theirs) else [])
+
+
 def _spread(names: list[str], most: int) -> list[str]:
     return names if len(names) <= most else [
         names[i * (len(names) - 1) // (most - 1)] for i in range(most)]
@@ -76,6 +93,8 @@ def _spread(names: list[str], most: int) -> list[str]:
 
 def _of_trained(twins: Tensors, weights: Tensors) -> list[str]:
     """A copied model also has the frozen weights, whose twins never change."""
+    if named := [name for name in twins if _namesake(name, weights)]:
+        return named
     sizes: dict[int, dict[str, torch.Tensor]] = {}
     both = {**weights, **twins}
     for name, values in zip(both, on_host([_sample(each) for each in both.values()])):
@@ -141,7 +160,8 @@ def _origin(name: str, probe: _Probe, new: torch.Tensor, weights: Tensors) -> st
             beyond = (old.minimum(low - wider) - new).maximum(new - old.maximum(high + wider))
             if (beyond > 2 * resolution * new.abs()).sum() <= STRAY_SHARE * changed:
                 return EITHER + copied if copied else AVERAGE
-    return copied or OTHER
+    # The average of a frozen weight creeps by rounding.
+    return copied or ("" if new.allclose(old, max(CREEP_SHARE, 4 * resolution), 0) else OTHER)
 
 
 class Trail:
@@ -204,7 +224,7 @@ class Trail:
             self._probes[name] = {
                 "part": _part(tensors[name]), "dtype": str(tensors[name].dtype).partition(".")[2],
                 "elements": elements, "values": found[name].double().nan_to_num().tolist(),
-                "weights": _paths(trained),
+                "weights": _paths([*_in_its_place(name, twins, weights), *trained]),
                 "twins": _paths([name, *others] if set(others) - {name} else [])}
         self._origins = {name: each for name, each in self._origins.items() if name in sizes}
         self.attach(twins, weights)
