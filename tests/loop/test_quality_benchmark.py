@@ -1,0 +1,36 @@
+"""The order and the choices of bench/quality.py, with a formula in place of the training."""
+import contextlib
+import importlib
+import math
+import types
+
+import harness
+
+
+def test_it_tunes_only_the_synchronous_run_and_repeats_no_run(workspace, monkeypatch, capsys):
+    monkeypatch.syspath_prepend(harness.ROOT / "bench")
+    quality, made = importlib.import_module("quality"), []
+
+    def train(_, job, between):
+        made.append((job, between))
+        loss = 2 + math.log(job.lr / 0.02) ** 2 + 1 / job.batch
+        return {"loss": loss * (1.01 + abs(job.rate_share - 0.7) if between else 1), "notices": {}}
+
+    def work(most_new):
+        benchmark = quality.Benchmark(types.SimpleNamespace(size="small", setting=None),
+                                      quality.Runs(workspace, most_new))
+        with contextlib.suppress(quality.Enough):
+            for part in (benchmark.changes, benchmark.alone, benchmark.seeds, benchmark.four):
+                part()
+
+    monkeypatch.setattr("quality_runs._train", train)
+    monkeypatch.setattr(quality, "dictionary", str)
+    work(12)
+    assert len(made) == 12
+    work(math.inf)
+    assert len(set(map(repr, made))) == len(made)
+    assert {(job.lr, job.batch, job.steps) for job, between in made if between} == {
+        (0.023, 32, 2250)}
+    assert {(job.sites, job.rate_share, between["outer"]["lr"]) for job, between in made
+            if between and job.seed in quality.UNUSED_SEEDS} == {(2, 0.7, 0.5), (4, 0.7, 0.6)}
+    assert "unused seeds at 4 sites: +1.00%" in capsys.readouterr().out
