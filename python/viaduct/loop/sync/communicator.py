@@ -145,9 +145,10 @@ class Communicator:
         self._regroup([member for member in self._group.members if member[0] in result.sites])
         if self._loaders.committed(result.sites):
             self._notices.tell("sites_weighted", (
-                "the sites have their own batches, and each counts by its samples. A rank takes "
-                + ", ".join(f"{count} x {batch} samples per step at {site}"
-                            for site, (batch, count) in self._loaders.portions.items())))
+                "the sites have their own batches, and each counts by its samples. The samples "
+                "per rank and step have the ratio "
+                + " to ".join(f"{count * batch} at {site}"
+                              for site, (batch, count) in self._loaders.portions.items())))
 
     def _weigh(self) -> None:
         group, found = self._group, self._loaders.portions
