@@ -55,7 +55,8 @@ def wait_for(condition: Callable[[], object]) -> None:
 class Run:
     """A hub, the site `stays` and the site `goes`."""
 
-    def __init__(self, folder: Path, samples: int) -> None:
+    def __init__(self, folder: Path, samples: int, *, script: tuple[float, ...] = (STEP_S,),
+                 between: dict[str, Any] | None = None) -> None:
         self.folder, self.samples, self.overlaps = folder, samples, "overlap" in folder.name
         link: dict[str, Any] = {"codec": "int8"}
         if self.overlaps:
@@ -66,12 +67,12 @@ class Run:
         (folder / "job.yaml").write_text(json.dumps({
             "viaduct": "v1", "name": "hub", "parallel": "script", "export": None,
             "worker": {"program": str(ROOT / "bench/hub_script.py"),
-                       "args": [str(folder), samples, STEP_S]},
+                       "args": [str(folder), samples, *script]},
             "coordinator": {"door": "hub"}, "checkpoint": {"ram_every": ROUND_STEPS},
             "sites": [{"name": "hub", "ranks": 0, "door": door}, {"name": "stays", "via": "join"},
                       {"name": "goes", "via": "join"}],
             "sync": {"between": {"mode": "local", "every": ROUND_STEPS, "growth": 0,
-                                 "wait": "1s", **link}}}))
+                                 "wait": "1s", **(between or link)}}}))
         self.processes = {"hub": self._start("run", "job.yaml", "--dir", "hub")}
 
     def _start(self, *words: str) -> subprocess.Popen[bytes]:

@@ -1,4 +1,4 @@
-"""The script of bench/hub.py: hub_script.py FOLDER SAMPLES STEP_S.
+"""The script of bench/hub.py: hub_script.py FOLDER SAMPLES STEP_S [PARAMETERS].
 
 Its steps sleep in place of a forward and a backward pass, until FOLDER/hurry exists. The optimizer,
 the seals and the exchanges are real. Each step adds a line to FOLDER/SITE.jsonl.
@@ -17,7 +17,8 @@ PARAMETERS, BATCH = 3_200_000, 4
 
 def main() -> None:
     folder, samples, step_s = Path(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3])
-    model = torch.nn.Linear(PARAMETERS // 1000, 1000, bias=False)
+    parameters = int(sys.argv[4]) if sys.argv[4:] else PARAMETERS
+    model = torch.nn.Linear(parameters // 1000, 1000, bias=False)
     gradient = torch.randn_like(model.weight)
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
     run = viaduct.join(model, state={"optimizer": optimizer})

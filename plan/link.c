@@ -16,6 +16,7 @@
  * record to the replica */
 #define HOPS 4
 #define OVERLAP_RESERVE 2 /* for the same reason */
+#define ENTRY_ROUNDS 3    /* in which a site asks for a checkpoint, and for its meeting */
 /* With overlap, shorter rounds than the default gain nothing. Only longer ones than these are a
  * reason for top-k, which costs more loss than int4. */
 enum { OVERLAP_EVERY_MIN = 50, OVERLAP_EVERY_MAX = 400 };
@@ -192,6 +193,21 @@ static double step_ms_of_spec(const struct run_plan *p)
     return unhidden_ms(p, &w, every) / every;
 }
 
+/* The checkpoint gets what the rounds leave of the link. Beside each trained weight it has two
+ * moments, the common weight and its momentum. */
+static void plan_following(struct run_plan *p, const struct plan_way *w)
+{
+    const uint64_t trained = p->shapes.parameters ? p->parameters : p->own.trained_parameters;
+    const double trained_bytes = (double)(trained * sizeof(float)),
+                 base_bytes = (double)(p->parameters * sizeof(float)) + 4 * trained_bytes,
+                 round_ms = w->every * compute_ms(p) + unhidden_ms(p, w, w->every),
+                 free_ms = MAX(round_ms - transfer_ms(p, w), compute_ms(p)),
+                 rounds = ceil(1e3 * base_bytes / p->link.bytes_per_second / free_ms);
+    p->link.follow_ms = (rounds + ENTRY_ROUNDS) * round_ms;
+    p->link.kept_bytes = (rounds + 1) * trained_bytes *
+                         (w->top_k ? plan_top_k_share(TOP_K_DENSITY) * p->own.codes : 1);
+}
+
 int run_plan_link(struct run_plan *p, const char *text, struct err *err)
 {
     if (!read_link(p, text))
@@ -212,6 +228,7 @@ int run_plan_link(struct run_plan *p, const char *text, struct err *err)
     struct pace pace = {
         .every = best->every, .growth = p->link.growth, .span_epochs = best->span_epochs};
     p->link.rounds = pace_rounds(pace, p->ledger, p->steps);
+    plan_following(p, best);
     p->link.standing_ms = standing_ms(p, best);
     p->link.run_ms = p->link.standing_ms + (double)p->steps * (compute_ms(p) + p->own.seal_ms);
     return 0;

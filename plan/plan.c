@@ -458,6 +458,7 @@ static int fill(struct run_plan *p, const struct job_spec *spec, const struct su
     p->own.torchrun = spec->torchrun;
     p->own.overlap = spec->between.overlap;
     p->own.wait_s = spec->between.wait_s;
+    p->own.quorum = spec->between.quorum;
     p->pace.every = s->script ? s->script->every : job_every(spec);
     if (p->own.on)
         p->pace.every = spec->between.mode == BETWEEN_LOCAL ? spec->between.every : 0;

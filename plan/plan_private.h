@@ -125,7 +125,7 @@ struct run_plan {
         double seal_ms, sums_ms;      /* per step, on average; the sums are a part of compute_ms */
         uint32_t seal_every, overlap; /* steps */
         bool paced;                   /* seals come by time */
-        uint32_t wait_s;
+        uint32_t wait_s, quorum;
         uint64_t dense_sent_bytes, dense_pulled_bytes; /* of `wan`, as they are without top-k */
         bool top_k;
         unsigned codes; /* that a rank without a replica fetches: one of each site with ranks */
@@ -177,6 +177,7 @@ struct run_plan {
         uint64_t rounds; /* of the whole run with `best`, including the short first ones */
         double run_ms, standing_ms;
         double step_ms; /* that an own loop stands still per step, with the spec's settings */
+        double follow_ms, kept_bytes; /* of a site that comes without the state, with `best` */
     } link;
     unsigned reason_count, first_gpu_reason;
     char reason[PLAN_REASONS_MAX][PLAN_REASON_TEXT];

@@ -150,7 +150,7 @@ static const char *codec_of(const struct plan_way *w)
 
 #define DEFAULT_WAIT_S 600
 
-/* The line replaces that of the spec, so it repeats the spec's `wait`. */
+/* The line replaces that of the spec, so it repeats the spec's `quorum` and `wait`. */
 static void print_setting(const struct run_plan *p, FILE *out)
 {
     const struct plan_way *best = &p->link.best;
@@ -162,11 +162,27 @@ static void print_setting(const struct run_plan *p, FILE *out)
     else if (best->every > 1 && best->span_epochs)
         fprintf(out, "span_epochs: true, ");
     fprintf(out, "codec: %s", codec_of(best));
+    if (p->own.quorum && best->every > 1)
+        fprintf(out, ", quorum: %u", p->own.quorum);
     if (p->own.on && p->own.wait_s == WAIT_FOREVER)
         fprintf(out, ", wait: forever");
     else if (p->own.on && p->own.wait_s != DEFAULT_WAIT_S)
         fprintf(out, ", wait: %us", p->own.wait_s);
     fprintf(out, "}}: ");
+}
+
+static void print_following(const struct run_plan *p, FILE *out)
+{
+    char time[32], bytes[32];
+    if (p->steps && p->link.follow_ms > p->link.run_ms)
+        fprintf(out, "    a site that returns never catches up: it needs %s, more than the run\n",
+                duration_text(p->link.follow_ms / 1e3, time));
+    else
+        fprintf(out,
+                "    a site that returns trains again after about %s; it never catches up without "
+                "%s of free memory\n",
+                duration_text(p->link.follow_ms / 1e3, time),
+                bytes_text((uint64_t)p->link.kept_bytes, bytes));
 }
 
 static void print_link(const struct run_plan *p, FILE *out)
@@ -186,6 +202,8 @@ static void print_link(const struct run_plan *p, FILE *out)
                 " exchanges take %.0f %% of %s\n",
                 p->link.rounds, 100 * p->link.standing_ms / p->link.run_ms,
                 duration_text(p->link.run_ms / 1e3, total));
+    if (p->own.quorum && best->every > 1)
+        print_following(p, out);
     if (p->shapes.parameters)
         plan_shapes_print_proposal(p, out);
     if (best->top_k)

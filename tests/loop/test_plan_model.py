@@ -149,6 +149,15 @@ def test_top_k_is_the_last_resort(spec: Path, rate: str, joined: int, codec: str
             node["seconds"]["exchange"] for site in found["sites"] for node in site["nodes"])
 
 
+def test_a_plan_with_a_quorum_says_how_long_a_return_takes(spec: Path) -> None:
+    link = "--link", "1Gbit/s", "--step-time", "2"
+    assert "a site that returns" not in text_of(spec, LOCAL, *link)
+    text = text_of(spec, LOCAL, "sync.between.quorum=1", *link)
+    assert "codec: top-k, quorum: 1" in text
+    hours = re.findall(r"returns trains again after about ([\d.]+) h", text)
+    assert 3 <= float(hours[0]) < 6, text       # 1.4 TB alone take 3.1 h
+
+
 @pytest.mark.parametrize("wait", ["forever", "90s"])
 def test_a_proposal_keeps_the_wait_and_names_its_memory(spec: Path, wait: str) -> None:
     text = text_of(spec, LOCAL, f"sync.between.wait={wait}", "--link", "1Gbit/s",

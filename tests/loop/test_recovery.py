@@ -19,7 +19,7 @@ def label(step, round_, generation=1, final=False):
 
 
 def meets(*held, **more):
-    return {"kind": "meet", "running": None, "ready": None, "has": None, "piece": None,
+    return {"kind": "meet", "running": None, "ready": None,
             "holds": [recovery.offer(each) for each in held], **more}
 
 
@@ -94,15 +94,13 @@ def test_a_meeting_does_not_go_back_to_a_checkpoint_for_a_torn_seal():
     assert recovery.choose(said) == (1, 200, 200)
 
 
-def test_a_transfer_goes_on_where_the_slowest_receiver_is():
+def test_a_checkpoint_crosses_only_between_sites_that_have_not_followed():
     state, key = label(5, 12), [1, 12, 5]
-    donor = meets(state, ready=key, piece={"key": key, "offset": 100})
-    on_track = meets(has={"key": key, "donor": "a", "bytes": 100})
-    assert recovery.agenda({"a": donor, "b": on_track}, 50) == ((1, 12, 5), False, "a", 150)
-    assert recovery.agenda({"a": donor, "b": on_track, "c": meets()}, 50).offset == 0
-    assert recovery.agenda({"x": donor, "b": on_track}, 50).offset == 0
-    assert recovery.agenda({"a": donor, "b": meets(state, ready=key)}, 0).over
-    assert recovery.agenda({"a": {"kind": "average"}, "b": meets()}, 0) is None
+    donor, entered = meets(state, ready=key), meets(state, ready=key, base=2)
+    assert recovery.agenda({"a": entered, "b": donor, "c": meets()}) == ((1, 12, 5), False, "b")
+    assert recovery.agenda({"a": donor, "b": meets(hashes={})}) == ((1, 12, 5), False, None)
+    assert recovery.agenda({"a": donor, "b": entered}).over
+    assert recovery.agenda({"a": {"kind": "average"}, "b": meets()}) is None
 
 
 def test_notes_come_back_and_damaged_ones_raise_only_value_errors(seed):

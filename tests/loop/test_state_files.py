@@ -18,7 +18,7 @@ from safetensors.torch import load_file
 from state_rig import WAIT_S, Rig, ViaductError, exact, label, net, train, weights
 from test_state import values
 
-from viaduct.loop.checkpoint import seals, storage
+from viaduct.loop.checkpoint import seals, storage, transfer
 from viaduct.loop.native import hdf5
 from viaduct.loop.state import tensor_file
 
@@ -253,7 +253,8 @@ def stream(tmp_path):
     rig = trained(tmp_path / "here")
     rig.seal()
     rig.save()
-    return rig, rig.checkpoints.packed(label(1), 0, 1 << 30)[0]
+    with rig.checkpoints.lent(label(1)) as folder:
+        return rig, transfer.pack(folder, 0, 1 << 30)[0]
 
 
 def test_a_checkpoint_travels_in_pieces_and_may_begin_again(tmp_path, stream):
@@ -262,7 +263,8 @@ def test_a_checkpoint_travels_in_pieces_and_may_begin_again(tmp_path, stream):
     at, done = 0, False
     while not done:
         assert there.checkpoints.labels() == []
-        piece, total = rig.checkpoints.packed(label(1), at, 5 if at < 20 else 7000)
+        with rig.checkpoints.lent(label(1)) as folder:
+            piece, total = transfer.pack(folder, at, 5 if at < 20 else 7000)
         done, at = there.checkpoints.receive(label(1), at, piece, total), at + len(piece)
     there.checkpoints.verify(label(1))
     there.restore(stored=True)

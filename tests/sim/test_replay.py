@@ -46,7 +46,7 @@ MUTATIONS = {restart_policy: [
     ("lambda key: (key[2], key)", "lambda key: key"),
     ("first <= k[0] and ", ""),
     ("len(ready) == len(notes), None", "bool(ready), None"),
-    ("donor, sent = ready[0]", "donor, sent = ready[-1]"),
+    ("for site in ready if", "for site in ready[::-1] if"),
 ], restore: [
     ("chosen[2] < saved_step", "False"),
     ("held[2] < saved_step", "held[2] <= saved_step"),
@@ -94,7 +94,7 @@ def note_of(policy: ModuleType, model: Mapping[str, Any]) -> dict[str, object]:
     """As state_sync.py writes it."""
     first = model["generation"] - model["generation"] % restart_policy.LEADER_SPAN
     return {"kind": MEET if model["meets"] else "average",
-            "running": model["running"], "ready": model["ready"], "has": None, "piece": None,
+            "running": model["running"], "ready": model["ready"],
             "holds": [policy.offer(label) for label in model["holds"]],
             "after": [label["after"] for label in model["holds"] if label["after"]],
             **({"inherits": [1, first]} if first else {})}
@@ -118,7 +118,7 @@ def agrees(module: ModuleType, decision: Decision) -> bool:
     result: object
     if function == "agenda":
         notes = {site: note_of(module, model) for site, model in arguments[0].items()}
-        agenda = module.agenda(as_json(notes), 0)
+        agenda = module.agenda(as_json(notes))
         result = agenda and [agenda.chosen, agenda.over, agenda.donor]
     elif function == "boundary":
         result = actions_of(module, *arguments)

@@ -5,6 +5,7 @@ import contextlib
 import json
 import os
 import threading
+from collections.abc import Callable
 from concurrent.futures import Future, wait
 from pathlib import Path
 from typing import Protocol
@@ -77,6 +78,7 @@ class CheckpointManager:
         self._last_saving: Future[Future[None]] = Future()
         self._newest: int | None = None
         self._kept: int | None = None    # the slot that must not be overwritten
+        self.open_entry: Callable[[], Source] | None = None     # the state got by following
         self.reached_step = 0       # of the newest boundary
         self._stopped_at: Label | None = None       # the seal that a stop has kept
         self._stop_note = Path(os.environ["VIADUCT_RUN"], "state", f"stopped-{settings.site}")
@@ -140,6 +142,7 @@ class CheckpointManager:
                                   "after": self._after[slot]}
             written = self._seals.write(slot, header, snapshot, may_add_file=True)
             self.slots[slot], self._newest = label, slot
+        self.open_entry = None
         return written
 
     def committed(self) -> None:
@@ -152,6 +155,8 @@ class CheckpointManager:
 
     def open(self, label: Label) -> Source:
         """A seal, or else a checkpoint, to restore from."""
+        if self.open_entry:
+            return self.open_entry()
         slot = self.slot_of(key_of(label))
         return self.checkpoints.open(label) if slot is None else self._seals.open(slot)
 

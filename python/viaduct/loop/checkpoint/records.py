@@ -41,27 +41,32 @@ class SealHeader(TypedDict):
     after: Key | None   # the seal that was committed then
 
 
-class SentPiece(TypedDict):
-    """Describes the data of a note: a piece of a packed checkpoint. The numbers are bytes."""
+class Ask(TypedDict):
+    """For a checkpoint of another site."""
 
-    key: Sequence[int]
-    label: Label
-    offset: int
-    total: int
-
-
-class Received(TypedDict):
-    """How much of a packed checkpoint has arrived."""
-
-    key: Sequence[int]
     donor: str
-    bytes: int
+    ticket: int             # of this attempt
+    since: Sequence[int]    # the lowest key that will do
+    step: int | None        # None: the newest
+    servers: list[int]      # the slots that relay it
+
+
+class Rest(TypedDict):
+    """Describes the data of a note: what a site that has followed still lacks."""
+
+    site: str
+    label: Label
+    refusal: str            # why there are no data
 
 
 class _MeetOptions(TypedDict, total=False):
     restores: bool                      # it may still get a newer state from a store
     borrows: bool           # the state has open steps that this site cannot commit
     inherits: list[int]     # after a takeover: the range of generations whose steps must stay
+    fetch: Ask
+    hashes: Mapping[str, str]       # of what it has got by following; it asks for the rest
+    rest: Rest
+    base: int               # it has the state by following, from a checkpoint of this step
 
 
 class MeetFields(_MeetOptions):
@@ -74,7 +79,5 @@ class MeetFields(_MeetOptions):
     after: Sequence[Sequence[int]]      # of its seals' headers
     damaged: list[str]                  # why a checkpoint cannot be read
     ready: Sequence[int] | None         # the key of the state that it has verified
-    has: Received | None
     back: list[int] | None              # origin.went_back()
-    piece: SentPiece | None
     spec: str                           # Settings.shared()

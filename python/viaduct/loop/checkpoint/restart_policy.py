@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from ..sync.notes import MEET
-from .records import Key, Label, MeetFields, Offer, Received
+from .records import Key, Label, MeetFields, Offer
 
 LEADER_SPAN, LEADER_OFFERS_OWN = 1 << 20, 1 << 62       # of base/leader.h
 Notes = Mapping[str, MeetFields]        # of one round, by site, in the spec's order
@@ -145,28 +145,17 @@ class Agenda(NamedTuple):
     chosen: Key | None
     over: bool                  # every site is ready to go on from it
     donor: str | None        # sends it to the sites that lack it
-    offset: int                 # of the next piece
 
 
-def agenda(notes: Notes, piece_bytes: int) -> Agenda | None:
-    """None: some sites still train. piece_bytes: size of the piece that this round carried."""
+def agenda(notes: Notes) -> Agenda | None:
+    """None: some sites still train."""
     if any(note["kind"] != MEET for note in notes.values()):
         return None
     chosen = choose(notes)
     ready = [site for site, note in notes.items() if _key(note["ready"]) == chosen]
-    lacking = [note for note in notes.values()
-               if all(_key(key) != chosen for key, *_ in note["holds"])]
+    lacking = [note for note in notes.values() if "hashes" not in note
+               and all(_key(key) != chosen for key, *_ in note["holds"])]
     if len(ready) == len(notes) or not ready or not lacking:
-        return Agenda(chosen, len(ready) == len(notes), None, 0)
-    donor, sent = ready[0], notes[ready[0]]["piece"]
-    offsets = []
-    for note in lacking:
-        has = received(note["has"], chosen, donor)
-        takes = sent and _key(sent["key"]) == chosen and sent["offset"] == has
-        offsets.append(has + piece_bytes if takes else has)
-    return Agenda(chosen, False, donor, min(offsets))
-
-
-def received(has: Received | None, key: Key | None, donor: str) -> int:
-    """Bytes of that state that a site has. The folders of two donors differ."""
-    return has["bytes"] if has and (_key(has["key"]), has["donor"]) == (key, donor) else 0
+        return Agenda(chosen, len(ready) == len(notes), None)
+    # A site that has followed has the state in no file.
+    return Agenda(chosen, False, next((site for site in ready if "base" not in notes[site]), None))

@@ -33,13 +33,16 @@ def _below_limits_bytes() -> Iterator[int]:
                 continue
 
 
-def spare_bytes(folder: str, local_ranks: int) -> int:
-    """Half of this rank's share of what stays free when the ranks need the most. 0 if unknown."""
+def spare_bytes(folder: str | None, local_ranks: int) -> int:
+    """Half of this rank's share of what stays free when the ranks need the most. 0 if unknown.
+
+    folder: of shared memory; None for the rank's own memory.
+    """
     try:
         status = PROC / "self/status"
         peak_bytes = 1024 * (_number(status, "VmHWM") - _number(status, "VmRSS"))
         free_bytes = min([1024 * _number(PROC / "meminfo", "MemAvailable"), *_below_limits_bytes()])
-        return max(0, min(free_bytes // local_ranks - peak_bytes,
-                          shutil.disk_usage(folder).free // local_ranks)) // 2
+        file_bytes = free_bytes if folder is None else shutil.disk_usage(folder).free
+        return max(0, min(free_bytes // local_ranks - peak_bytes, file_bytes // local_ranks)) // 2
     except OSError:
         return 0

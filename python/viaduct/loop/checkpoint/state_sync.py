@@ -5,22 +5,29 @@ conclusion from the sum (restart_policy.py). So any site may restart in the midd
 """
 from __future__ import annotations
 
+import contextlib
+import functools
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, cast
 
 from ..mesh.site import Site
 from ..native.link import Totals
 from ..settings import Settings
+from ..state.capture import State
 from ..sync.exchanges import Exchanges, Sum
-from ..sync.notes import LEAVE, MEET, Members, Note
-from . import origin, restart_policy
+from ..sync.group import Group
+from ..sync.notes import FOLLOW, LEAVE, MEET, Members, Note, without_followers
+from ..sync.outer import Outer
+from . import entry, origin, restart_policy
+from .fetcher import Donor, Fetch
+from .following import Following, tell_of_pause
 from .manager import CheckpointManager, memory_prefix
-from .records import Key, Label, MeetFields, Received, SentPiece
+from .records import Key, Label, MeetFields, Rest
 from .restart_policy import Agenda, key_of
 from .restore import START, Restorer
 
-PIECE_BYTES = 8 << 20
+FETCH_ROUND_S = 1.0     # between two rounds, while a checkpoint crosses
 NOT_READY: Key = (-1, -1, -1)       # not even for the script's first state, which None stands for
 OFFERS_ALL = restart_policy.LEADER_OFFERS_OWN * 3 // 2      # no hub holds such a round
 
@@ -37,14 +44,14 @@ class Outcome(NamedTuple):
 
 def _fields(result: Sum) -> dict[str, MeetFields]:
     """By site. Of a site that still trains, only "kind" may be read."""
-    return {site: cast(MeetFields, note.fields) for site, note in result.notes.items()}
+    notes = result.notes
+    if any(note.fields.get("running") for note in notes.values()):      # else nobody can follow
+        notes = without_followers(notes)
+    return {site: cast(MeetFields, note.fields) for site, note in notes.items()}
 
 
 def _agenda(result: Sum) -> Agenda | None:
-    if not result.notes:
-        return None
-    return restart_policy.agenda(_fields(result),
-                                 max(len(note.data) for note in result.notes.values()))
+    return restart_policy.agenda(_fields(result)) if result.notes else None
 
 
 def _check_one_spec(result: Sum, spec: str, hub: bool) -> None:
@@ -69,26 +76,32 @@ class StateSync:
     """All methods are collective. Only rank 0 reads and writes checkpoint folders."""
 
     def __init__(self, settings: Settings, site: Site, exchanges: Exchanges,
-                 manager: CheckpointManager, table: Mapping[str, object]) -> None:
+                 manager: CheckpointManager, table: Mapping[str, object], *, state: State) -> None:
         """table: the hashes of the script's first tensors."""
         self._settings, self._site, self._table = settings, site, table
-        self._exchanges, self._manager = exchanges, manager
+        self._exchanges, self._manager, self._state = exchanges, manager, state
         self._stored: dict[Key, Label] = {}
         self._foreign: set[Key] = set()     # in the folders of other sites only
         self._damaged: list[str] = []
         self._ready: Key | None = None
-        self._has: Received | None = None      # of a checkpoint that is coming
+        self._fetch: Fetch | None = None
+        self._saved: Key | None = None      # for other sites
+        self._entry: entry.Entry | None = None      # what this site has got by following
+        self._entered: Label | None = None          # of the state that the rest has made of it
+        self._outer: Outer | None = None            # of a site that trains
         self._restorer = Restorer(exchanges.link, settings.site, settings.hub)
 
-    def after_start(self) -> Outcome:
+    def after_start(self, new_group: Callable[[], Group]) -> Outcome:
         """Other sites notice nothing if the seals and the journal reach the open round."""
         exchanges, manager = self._exchanges, self._manager
         journal = exchanges.begin(
             f"{memory_prefix(exchanges.link, self._settings)}-journal{self._site.rank}")
+        if self._site.rank == 0 and self._settings.across:
+            exchanges.on_notes = Donor(exchanges.link, self._settings, manager.checkpoints).hear
         version = exchanges.version
         notes = exchanges.stored(version - 1).notes
         own = notes.get(self._settings.site)
-        took_part = own is not None and own.kind != MEET
+        took_part = own is not None and own.kind not in (MEET, FOLLOW)
         averaged = [site for site, note in notes.items() if note.kind == "average"]
         if averaged and self._settings.awaited_source(averaged):
             took_part = False       # no site applies that sum, so all meet
@@ -102,16 +115,28 @@ class StateSync:
         outcome = self._last_conclusion(journal, took_part)
         if outcome is None:
             self._answer_if_over(exchanges.stored(version - 1))
-            if self._site.rank == 0 and (exchanges.link.generation, version) != (1, 0):
+            if self._settings.quorum and notes:
+                self._follow(new_group())
+            is_start = (exchanges.link.generation, version) == (1, 0)
+            if self._site.rank == 0 and not (is_start or self._entry):
                 self._restorer.begin()
             outcome = self._meet(None, Totals(meets=True))
         manager.go_on_from(manager.slot_of(key_of(outcome.label)) if outcome.label else None,
                            exchanges.version)
         return outcome
 
-    def welcome(self, sealed: Label, totals: Totals) -> Members:
+    def _follow(self, group: Group) -> None:
+        following = Following(self._settings, self._exchanges, self._manager, self._state, group)
+        self._entry = following.catch_up(
+            Totals(meets=True, offered=OFFERS_ALL if self._settings.hub else 0))
+        newest = self._exchanges.stored(self._exchanges.version - 1)
+        if newest.notes[self._settings.site].kind == LEAVE:     # given before the restart
+            self._answer_if_over(newest)
+        self._list_checkpoints()
+
+    def welcome(self, sealed: Label, totals: Totals, outer: Outer | None) -> Members:
         """At a boundary, after its seal: other sites wait to come in."""
-        self._ready = key_of(sealed)
+        self._ready, self._outer = key_of(sealed), outer
         self._restorer.is_pending = False
         return self._meet(self._ready, totals).members or []
 
@@ -121,7 +146,7 @@ class StateSync:
         number = min(journal, default=exchanges.version - 1)
         result = exchanges.stored(number)
         agenda = _agenda(result)
-        if not (agenda and agenda.over and self._settings.site in result.notes
+        if not (agenda and agenda.over and self._settings.site in _fields(result)
                 and restart_policy.reaches(number + 1, journal, exchanges.version, took_part)):
             return None
         outcome = self._outcome(agenda, result)
@@ -148,7 +173,8 @@ class StateSync:
                 key_of, [*checkpoints.labels(only_own=True), *filter(None, self._manager.slots)]))
 
     def _held(self) -> dict[Key, Label]:
-        return {**self._stored, **{key_of(label): label for label in self._manager.slots if label}}
+        in_memory = *self._manager.slots, self._entered
+        return {**self._stored, **{key_of(label): label for label in in_memory if label}}
 
     def _newest_step(self) -> int:
         """A hub lets no meeting go on while a site that is away has a later checkpoint.
@@ -178,13 +204,21 @@ class StateSync:
         return label["steps_of"] != name or dict(label["members"])[name] > self._site.data_size
 
     def _own_fields(self, running: Key | None, back: list[int] | None,
-                    piece: SentPiece | None) -> MeetFields:
+                    rest: Rest | None) -> MeetFields:
         fields: MeetFields = {
             "kind": MEET, "size": self._site.data_size, "running": running,
             "holds": [restart_policy.offer(label, key not in self._foreign)
                       for key, label in self._held().items()],
             "after": self._manager.after, "damaged": self._damaged[:1], "ready": self._ready,
-            "has": self._has, "back": back, "piece": piece, "spec": self._settings.shared()}
+            "back": back, "spec": self._settings.shared()}
+        if self._fetch:
+            fields["fetch"] = self._fetch.ask
+        if rest:
+            fields["rest"] = rest
+        if self._entry and self._entered:
+            fields["base"] = self._entry.base["step"]
+        elif self._entry:
+            fields["hashes"] = self._entry.hashes
         if self._restorer.is_pending:
             fields["restores"] = True
         if self._borrows():
@@ -196,7 +230,7 @@ class StateSync:
 
     def _meet(self, running: Key | None, totals: Totals) -> Outcome:
         exchanges = self._exchanges
-        piece, data, spec = None, b"", self._settings.shared()
+        rest, data, spec = None, b"", self._settings.shared()
         back = origin.went_back(exchanges.link.generation)
         while True:
             exchanges.release_sums()        # no round of a meeting is repeated
@@ -204,7 +238,7 @@ class StateSync:
                 self._ready = NOT_READY
             if self._settings.hub and not running:
                 totals = totals._replace(offered=self._newest_step())
-            fields = {**self._own_fields(running, back, piece), "table": self._table}
+            fields = {**self._own_fields(running, back, rest), "table": self._table}
             result = exchanges.exchange(Note(fields, data), totals)
             if not back and self._site.rank == 0:
                 _hear_back(result)
@@ -215,9 +249,10 @@ class StateSync:
             exchanges.journal.drop_below(exchanges.round)
             totals = totals._replace(samples=0, loss_sum=0.0, weight=0.0)
             agenda = _agenda(result)
-            piece, data = None, b""
+            rest, data = None, b""
             if agenda is None:
                 continue
+            self._drop_useless(agenda, result)
             if agenda.over:
                 self._check_nothing_lost(agenda, result)
                 outcome = self._outcome(agenda, result)
@@ -225,13 +260,15 @@ class StateSync:
                     return outcome
                 continue        # it was ready before a restart, and has lost that state since
             is_current = self._site.rank == 0 and self._ask_stores(agenda, result)
+            self._take_rest(result)
             if any("restores" in note for note in _fields(result).values()):
                 continue        # a hub has not checked whether a site that is away has more
             if is_current:
-                self._take_piece(agenda, result)
+                self._go_on_fetching(agenda)
                 self._verify(agenda.chosen)
             if agenda.donor == self._settings.site:
-                piece, data = self._next_piece(agenda)
+                self._save(agenda.chosen)
+            rest, data = self._next_rest(result)
 
     def _ask_stores(self, agenda: Agenda, result: Sum) -> bool:
         """False: the next round may choose another state. No store holds up a site that trains."""
@@ -268,26 +305,63 @@ class StateSync:
                 return
         self._ready = key
 
-    def _next_piece(self, agenda: Agenda) -> tuple[SentPiece | None, bytes]:
-        assert agenda.chosen
-        label = self._held().get(agenda.chosen)
-        if label and self._manager.slot_of(agenda.chosen) is not None:
+    def _save(self, key: Key | None) -> None:
+        """For the Donor, which sends only checkpoints."""
+        slot = self._manager.slot_of(key)
+        if slot is not None and (label := self._manager.slots[slot]) and key != self._saved:
             self._manager.save(label).result()
-        if self._site.rank or not label:
-            return None, b""
-        data, total = self._manager.checkpoints.packed(label, agenda.offset, PIECE_BYTES)
-        return {"key": agenda.chosen, "label": label, "offset": agenda.offset, "total": total}, data
+            self._saved = key
 
-    def _take_piece(self, agenda: Agenda, result: Sum) -> None:
-        if agenda.donor is None or agenda.chosen is None or agenda.chosen in self._held():
+    def _drop_useless(self, agenda: Agenda, result: Sum) -> None:
+        """The meeting may have lost a site, and chosen another state."""
+        if (fetch := self._fetch) and (fetch.is_broken or (
+                fetch.ask["donor"], fetch.ask["since"]) != (agenda.donor, agenda.chosen)):
+            fetch.cancel()
+            self._fetch = None
+        is_led = any(note["running"] for note in _fields(result).values())
+        if self._entry and not (is_led or agenda.over):
+            self._entry = self._entered = self._manager.open_entry = None
+            self._ready = NOT_READY
+
+    def _go_on_fetching(self, agenda: Agenda) -> None:
+        if not (agenda.donor and agenda.chosen) or agenda.chosen in self._held() or self._entry:
             return
-        note = result.notes[agenda.donor]
-        piece = _fields(result)[agenda.donor]["piece"]
-        has = restart_policy.received(self._has, agenda.chosen, agenda.donor)
-        if not piece or key_of(piece["label"]) != agenda.chosen or piece["offset"] != has:
-            return
-        self._has = {"key": agenda.chosen, "donor": agenda.donor, "bytes": has + len(note.data)}
-        if self._manager.checkpoints.receive(piece["label"], has, note.data, piece["total"]):
-            self._stored[agenda.chosen] = piece["label"]
-            self._has, self._ready = None, agenda.chosen
-            self._exchanges.link.saved(piece["label"]["step"], False)
+        if not self._fetch:
+            self._fetch = Fetch(self._exchanges.link, self._settings, self._manager.checkpoints,
+                                agenda.donor, since=agenda.chosen, step=agenda.chosen[2])
+        elif label := self._fetch.result(FETCH_ROUND_S):
+            self._stored[key_of(label)] = label
+            self._fetch, self._ready = None, key_of(label)
+
+    def _next_rest(self, result: Sum) -> tuple[Rest | None, bytes]:
+        """The first site that trains answers one follower in each round."""
+        notes, name, label = _fields(result), self._settings.site, self._manager.newest
+        answered = [note["rest"]["site"] for note in notes.values() if "rest" in note]
+        asking = [site for site, note in notes.items() if "hashes" in note and site not in answered]
+        if not asking or [site for site, note in notes.items() if note["running"]][:1] != [name]:
+            return None, b""
+        assert self._outer and label
+        own = entry.hashes_of(entry.followed(self._outer, self._state.parameters()),
+                              functools.partial(self._state.digest, True))
+        equal = {key for key, _ in own.items() & notes[asking[0]]["hashes"].items()}
+        with contextlib.closing(self._manager.open(label)) as seal:
+            data, refusal = entry.rest_of(seal.files[0], self._site, equal)
+        return {"site": asking[0], "label": label, "refusal": refusal}, data
+
+    def _take_rest(self, result: Sum) -> None:
+        name = self._settings.site
+        for site, note in _fields(result).items():
+            if not (self._entry and (rest := note.get("rest")) and rest["site"] == name):
+                continue
+            label, base_step = rest["label"], self._entry.base["step"]
+            if refusal := rest["refusal"] or self._entry.take(result.notes[site].data):
+                self._entry = None
+            else:
+                self._entered, self._ready = label, key_of(label)
+                self._manager.open_entry = self._entry.open
+            if self._site.rank == 0 and refusal:
+                tell_of_pause(self._exchanges, name, label["step"], refusal)
+            elif self._site.rank == 0:
+                self._exchanges.link.notice("site_caught_up", label["step"], (
+                    f"site {name} has followed the others since step {base_step}, and trains "
+                    "again. Its optimizers begin with the moments of that step"))

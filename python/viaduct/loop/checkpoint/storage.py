@@ -10,6 +10,7 @@ import contextlib
 import functools
 import hashlib
 import json
+import os
 import queue
 import secrets
 import shutil
@@ -123,8 +124,18 @@ class Checkpoints:
             raise damaged(folder, repr(why)) from why
         return source
 
-    def packed(self, label: Label, offset: int, size: int) -> tuple[bytes, int]:
-        return transfer.pack(self._directory.find(label), offset, size)
+    @contextlib.contextmanager
+    def lent(self, label: Label) -> Iterator[Path]:
+        """Its folder. Hard links keep the files if it is pruned meanwhile."""
+        links = self._directory.folder / f"{NEW}{self._token}-lent-{secrets.token_hex(4)}"
+        with self._locked() as directory:
+            folder = directory.find(label)
+            with contextlib.suppress(OSError):
+                folder = shutil.copytree(folder, links, copy_function=os.link)
+        try:
+            yield folder
+        finally:
+            shutil.rmtree(links, ignore_errors=True)
 
     def receive(self, label: Label, offset: int, data: bytes, total: int) -> bool:
         folder = self._directory.folder / f"{NEW}{self._token}-received"

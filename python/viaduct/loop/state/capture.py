@@ -26,6 +26,7 @@ from .replicas import Candidates, Replicas
 from .restore import Restore, extras_of
 from .tensor_file import DTYPE_NAMES, MALFORMED, STATE, WEIGHTS, Item, Snapshot, damaged
 from .tree import Origins, Writer
+from .tree_reader import Reader
 
 THOROUGH_CAPTURES = (2, 3)      # finds what changes a few frozen elements in every step
 SMALL_BYTES = 1 << 10           # a copy of these is cheaper than a comparison
@@ -217,6 +218,16 @@ class State:
             self._first.text = source.trees[source.rank].get("first", self._first.text)
         self._site.gather(b"")      # no rank overwrites a seal that another still reads
         return found
+
+    def read_own(self, source: Source) -> tuple[Any, set[str]]:
+        """The `own` of capture(), and the parameters that trained then. It restores nothing."""
+        try:
+            tree = source.trees[source.rank]
+            reader = Reader(source, source.rank, self._inventory(), Origins(), Edits())
+            return (reader.read(tree["own"], None, "run", True),
+                    {name for name, row in tree["parameters"].items() if row[2]})
+        except MALFORMED as why:
+            raise damaged(source.name, repr(why)) from why
 
     def digest(self, frozen: bool,
                tensors: Mapping[str, torch.Tensor] | None = None) -> dict[str, tuple[str, float]]:

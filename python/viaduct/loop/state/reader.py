@@ -40,6 +40,10 @@ class Source:
     def add(self, key: str, held: Held) -> None:
         self._held.setdefault(key, []).append(held)
 
+    def borrow(self, key: str, other: Source) -> None:
+        """Reads this tensor from another state."""
+        self._held[key] = list(other._held.get(key, ()))
+
     def has(self, key: str, dtype: str, shape: tuple[int, ...]) -> bool:
         return any(h.dtype == dtype and h.shape == shape for h in self._held.get(key, ()))
 

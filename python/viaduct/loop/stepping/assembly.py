@@ -98,8 +98,10 @@ def _find_start(prepared: Prepared, exchanges: Exchanges) -> _Joined:
     if settings.across:
         prepared.beginning.before_meeting(memory_prefix(exchanges.link, settings))
     new_meeting = functools.partial(StateSync, settings, site, exchanges, manager,
-                                    prepared.beginning.table)
-    outcome = new_meeting().after_start()
+                                    prepared.beginning.table, state=prepared.state)
+    outcome = new_meeting().after_start(lambda: Group(
+        settings, site, [], names=prepared.parameters, sums=prepared.sums, topk=prepared.topk,
+        exchanges=exchanges))
     gpus = {p.device for p in prepared.parameters.values() if devices.is_gpu(p.device)}
     exchanges.journal.reuses_files = bool(gpus)
     is_paced = settings.paced and not rehearsal_orders().get("drill")

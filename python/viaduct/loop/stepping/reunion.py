@@ -29,6 +29,14 @@ def _moments(state: State) -> dict[str, dict[str, torch.Tensor]]:
     return columns
 
 
+def _counters(state: State) -> dict[str, torch.Tensor]:
+    parameters = state.parameters()
+    return {f"{type(optimizer).__name__}/{name}": step
+            for optimizer in state.optimizers() for name, p in parameters.items()
+            if isinstance(step := getattr(optimizer, "state", {}).get(p, {}).get("step"),
+                          torch.Tensor) and step.dim() == 0}
+
+
 @torch.no_grad()
 def reunite(state: State, named: Mapping[str, object], saved: OuterState, borrows: bool, *,
             group: Group, comm: Communicator, followers: Followers) -> None:
@@ -65,17 +73,22 @@ def _gather(value: object, group: Group, comm: Communicator) -> list[Any]:
 
 def _unite_optimizers(state: State, named: Mapping[str, object], group: Group,
                       comm: Communicator) -> None:
-    """Takes the mean of the moments that all sites have, and the first site's loss scale."""
+    """Takes the mean of the moments that all sites have, and the first site's counters."""
     columns, site = _moments(state), group.site
     scalers = [each for value in flat(named.values()) for each in [getattr(value, "scaler", value)]
                if isinstance(each, torch.amp.GradScaler) and each.is_enabled()]
     listed = site.share(lambda: [[key, name] for key, column in columns.items() for name in column])
+    counters = _counters(state)     # a site that has followed the others lacks some steps
+    steps = site.share(lambda: {key: each.item() for key, each in counters.items()})
     own = [sorted({(key, name) for each in listed for key, name in each}),
-           [each.state_dict() for each in scalers]]
+           [each.state_dict() for each in scalers],
+           {key: step for each in steps for key, step in each.items()}]
     told = _gather(own, group, comm)
     for scaler, saved in zip(scalers, told[0][1]):
         scaler.load_state_dict(saved)
-    common = set.intersection(*({(key, name) for key, name in pairs} for pairs, _ in told))
+    for key in counters.keys() & told[0][2].keys():
+        counters[key].fill_(told[0][2][key])
+    common = set.intersection(*({(key, name) for key, name in pairs} for pairs, *_ in told))
     for key in sorted({key for key, _ in common}):
         held = {name: each for name, each in columns.get(key, {}).items() if (key, name) in common}
         _average(held, group, comm)

@@ -98,7 +98,7 @@ class Sealing:
     def meet(self) -> None:
         self._comm.exchange("compare")      # a meeting would not tell the losses of the seal
         totals = self._comm.totals()._replace(meets=True)
-        self._comm.note_meeting(self._new_meeting().welcome(self._newest(), totals))
+        self._comm.note_meeting(self._new_meeting().welcome(self._newest(), totals, self._outer))
         self.seal()
 
     def leave(self) -> None:

@@ -192,6 +192,7 @@ class Communicator:
             readers = result.readers.values()
             self._metrics.hear_round([each for each in readers if "fault" not in each])
             self.skipped += sum(each["taken"] for each in readers if "fault" in each)
+            self.save_asked |= result.base_asked
             self.save_asked |= any("save" in each for each in result.readers.values())
             self.samples += sum(each["taken"] for each in result.readers.values())
         elif pending.note.kind == LEAVE:        # a site of an earlier release tells none

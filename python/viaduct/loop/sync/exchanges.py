@@ -10,7 +10,7 @@ import json
 import mmap
 import threading
 from collections.abc import Mapping, Sequence
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from typing import Callable, NamedTuple, TypeVar
 
 import torch
@@ -64,8 +64,8 @@ def waiting(call: Callable[[], T]) -> T:
         raise
 
 
-def _in_background(call: Callable[[], T]) -> Callable[[], T]:
-    """Returns what waits for the result. A daemon, so that it does not keep the process."""
+def _in_background(call: Callable[[], T]) -> Future[T]:
+    """In a daemon, so that it does not keep the process."""
     future: Future[T] = Future()
 
     def work() -> None:
@@ -75,7 +75,7 @@ def _in_background(call: Callable[[], T]) -> Callable[[], T]:
             future.set_exception(why)
 
     threading.Thread(target=work, name="viaduct-fetch", daemon=True).start()
-    return future.result
+    return future
 
 
 class Exchanges:
@@ -95,6 +95,8 @@ class Exchanges:
         self._elements = [elements for _, elements, _ in layout]
         self._own = range(self._tensor(own.start) if site.rank else 0, self._tensor(own.stop))
         self._fetch: Callable[[], int] | None = None        # of the round that is given
+        self._arrival: Future[int] | None = None
+        self.on_notes: Callable[[Mapping[str, Note]], None] | None = None       # of each round
         self.link = waiting(lambda: Link(layout, self._own))
         self.boxes = DeviceBoxes()
         self.link.before_free.append(self.boxes.release)
@@ -162,7 +164,14 @@ class Exchanges:
         first, newest = len(self._names), number == self.version - 1
         kept = (self._received(range(0 if self._site.rank else first)) if newest
                 else self.journal.read(number))
+        return self._sum(self._notes(kept), kept, newest)
 
+    def copied(self, newest: Sum) -> Sum:
+        """The sum in the inbox, to be read after further exchanges."""
+        kept = {i: memoryview(bytearray(data)) for i, data in self._received(self._own).items()}
+        return self._sum(newest.notes, kept, False)
+
+    def _sum(self, told: dict[str, Note], kept: Mapping[int, memoryview], newest: bool) -> Sum:
         def chunk(index: int) -> torch.Tensor:
             return torch.frombuffer(kept[self._tensor(index)], dtype=torch.float32)
 
@@ -171,7 +180,7 @@ class Exchanges:
             data = (self._received(range(at, at + 1)) if newest else kept).get(at)
             return None if data is None else torch.frombuffer(data, dtype=torch.float32)
 
-        return Sum(self._notes(kept), self._inbox if newest else chunk, code, newest)
+        return Sum(told, self._inbox if newest else chunk, code, newest)
 
     def _notes(self, tensors: Mapping[int, memoryview]) -> dict[str, Note]:
         data = b"".join(tensors[i] for i in range(len(self._names)) if i in tensors)
@@ -209,7 +218,12 @@ class Exchanges:
     def fetch_meanwhile(self) -> None:
         """After give(). The link sends by itself, but fetches only for a thread that waits."""
         if self._fetch:
-            self._fetch = _in_background(self._fetch)
+            self._arrival = _in_background(self._fetch)
+            self._fetch = self._arrival.result
+
+    def arrives(self, wait_s: float) -> bool:
+        """After fetch_meanwhile(): whether take() would return at once."""
+        return not (self._arrival and wait([self._arrival], wait_s).not_done)
 
     @timing.part("link")
     def take(self) -> Sum:
@@ -224,6 +238,8 @@ class Exchanges:
             exit_now(EXIT_AGAIN)
         assert result is not None
         self.round += 1
+        if self.on_notes:
+            self.on_notes(result.notes)
         return result
 
     def _free_outbox(self) -> None:

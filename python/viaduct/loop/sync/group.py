@@ -20,7 +20,7 @@ from ..settings import Settings
 from ..tensors import devices
 from . import dense_exchange, notes
 from .exchanges import Exchanges, Share, Sum
-from .notes import LEAVE, MEET, Members, Note, ReaderFields
+from .notes import FOLLOW, LEAVE, MEET, Members, Note, ReaderFields
 from .topk_exchange import CODED, TopKExchange
 
 Tensors = Mapping[str, torch.Tensor]
@@ -41,6 +41,7 @@ class Result(NamedTuple):
     used: list[str]                         # parameters for which somebody gave a value
     sum: Sum | None                         # None: the values have not left this site
     newcomers: bool = False                 # some site waits for a meeting
+    base_asked: bool = False                # one that follows needs a checkpoint
 
     def weight(self, reader: str) -> float:
         """In the sum. The shares of data.sources, or unequal batches, make it other than 1."""
@@ -84,6 +85,7 @@ class Group:
         """Collective. names: of this rank's parameters."""
         self.site, self.name, self.sums = site, settings.site, sums
         self._across, self._sources = settings.across, settings.sources
+        self._awaited_source = settings.awaited_source
         self._exchanges, self._topk = exchanges, topk
         self.reader = f"{self.name}/{site.data_rank}"
         self.members: Members = []
@@ -175,10 +177,17 @@ class Group:
         """Collective. Waits for the other sites."""
         if pending.round is None or self._exchanges is None:
             return self._result({self.name: pending.note}, None)
-        total = self._exchanges.take()
-        sites = {name: each for name, each in total.notes.items() if each.kind != MEET}
+        return self.result_of(self._exchanges.take())
+
+    def result_of(self, total: Sum) -> Result:
+        sites = {name: each for name, each in total.notes.items()
+                 if each.kind not in (MEET, FOLLOW)}
         _check_alike({f"site {name}": each for name, each in sites.items()})
-        return self._result(sites, total)._replace(newcomers=len(sites) < len(total.notes))
+        # The run makes no round without such a source, so its site cannot follow.
+        here = total.notes if self._awaited_source(sites) else notes.without_followers(total.notes)
+        return self._result(sites, total)._replace(
+            newcomers=len(sites) < len(here),
+            base_asked=any(each.fields.get("asks") for each in total.notes.values()))
 
     def again(self, pending: Pending, result: Result) -> Result:
         """Collective. With a sum that is valid after further exchanges, until the next seal."""
@@ -190,7 +199,7 @@ class Group:
         """Collective. The sum over all readers by `divisor`, in `values` where they have a name."""
         if result.sum is None or self._exchanges is None:
             return self.sums.average(values, self.site.data_size / divisor, result.used)
-        kind = result.sites[self.name].kind
+        kind = next(iter(result.sites.values())).kind
         if self._topk and kind == CODED:
             readers = {name: len(note.fields["readers"]) * note.fields.get("weight", 1)
                        for name, note in result.sites.items()}

@@ -77,6 +77,10 @@ class LateOuter(Outer):
                 torch._foreach_add_(residual, torch._foreach_sub(as_held(common, weights), weights))
         return self._residual
 
+    def skip_round(self, steps: int) -> None:
+        """In place of depart(), at a site that only follows the others."""
+        self._sent_steps, self.steps = steps, 0
+
     def _copy_weights(self) -> dict[str, torch.Tensor]:
         copies = {name: torch.empty_like(local(self._parameters[name])) for name in self.common}
         tensor_lists.copy((copy, self._parameters[name]) for name, copy in copies.items())

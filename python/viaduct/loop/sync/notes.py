@@ -13,6 +13,7 @@ from ..data.records import LoaderNote
 
 SIZES = struct.Struct("<QQ")
 MEET, LEAVE = "meet", "leave"       # kinds that the protocol knows; others are only compared
+FOLLOW = "follow"                   # of a site that catches up while the others train
 MERGES = "merge", "top-k"           # kinds that end a round of local steps
 Members = Sequence[tuple[str, int]]     # name and data ranks of each site that takes part
 BufferList = list[tuple[str, list[int], int]]       # name, shape and bytes of each in the data
@@ -58,6 +59,12 @@ class Note(NamedTuple):
     @property
     def kind(self) -> str:
         return str(self.fields["kind"])
+
+
+def without_followers(notes: Mapping[str, Note]) -> dict[str, Note]:
+    """Those that have caught up stay, because they ask for a meeting."""
+    return {site: note for site, note in notes.items()
+            if note.kind != FOLLOW or note.fields["enters"]}
 
 
 def encode(notes: Sequence[Note]) -> bytes:

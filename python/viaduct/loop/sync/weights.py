@@ -268,7 +268,7 @@ class Weights:
 
 
 def _outer_of(settings: Settings, parameters: Tensors) -> Outer | None:
-    if settings.overlap or settings.density:
+    if settings.overlap or settings.density or settings.quorum:
         return LateOuter(settings, parameters)
     return Outer(settings.local, parameters) if settings.local else None
 

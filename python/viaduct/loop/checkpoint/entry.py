@@ -1,0 +1,145 @@
+"""The state with which a site enters after it has followed: a seal of another site, in three parts.
+
+The weights and the outer state are the follower's own, where their hashes equal the donor's. The
+usual moments of optimizers come from the base, as do frozen parameters that have not changed.
+All else is the rest, which crosses in one note.
+"""
+from __future__ import annotations
+
+import functools
+import json
+import os
+import zlib
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import torch
+
+from ...safetensors_header import MAX_HEADER_BYTES
+from ..mesh.site import Site
+from ..state.reader import Held, Source
+from ..state.tensor_file import DTYPE_NAMES, ELSEWHERE, TensorFile
+from ..sync import notes
+from ..sync.outer import Outer
+from ..tensors.companions import MOMENTS
+from ..tensors.local_shards import box_of, local
+from .records import Label
+
+REST_BYTES_MAX = 24 << 20
+Tensors = Mapping[str, torch.Tensor]
+Digest = Callable[[Tensors], Mapping[str, tuple[str, float]]]       # collective
+
+
+def followed(outer: Outer, weights: Tensors) -> dict[str, torch.Tensor]:
+    """What the rounds decide, by its keys in a seal."""
+    groups = {"run/outer/common": outer.common, "parameters": weights,
+              "run/outer/momentum": outer.state_dict()["momentum"]}
+    return {f"{path}/{name}": group[name] for path, group in groups.items()
+            for name in outer.common}
+
+
+def hashes_of(tensors: Tensors, digest: Digest) -> dict[str, str]:
+    return {key: bits for key, (bits, _) in digest(tensors).items()}
+
+
+def _moments(tree: Any) -> Iterator[str]:
+    """Only together with their step: a later one would spoil Adam's correction of the bias."""
+    slots = (slot for some in tree["optimizers"].values() for optimizer in some
+             for slot in optimizer.get("slots", {}).values())
+    for slot in (each[1] for each in slots if isinstance(each, list) and each[0] == "dict"):
+        names, nodes = set(map(str, slot[::2])), slot[1::2]
+        if (names <= MOMENTS and ("step" in names or "exp_avg_sq" not in names)
+                and all(isinstance(node, list) and node[0] == "tensor" for node in nodes)):
+            yield from (node[1] for node in nodes)
+
+
+def rest_of(seal: TensorFile, site: Site, equal: set[str]) -> tuple[bytes, str]:
+    """Collective. The rest, or why there is none. equal: keys that the follower has."""
+    moments = set(_moments(seal.tree))
+    pieces = [each for each in seal.pieces if each.role != ELSEWHERE]
+    # Another site drops the residual of top-k anyway.
+    older = {each.key: [each.dtype, each.shape] for each in pieces
+             if each.key in moments or each.key.startswith("run/outer/residual/")}
+    sent = [each for each in pieces if each.key not in equal and each.key not in older]
+    rows, size_bytes = [], 0
+    for piece in sent:
+        rows.append(piece._replace(offset=size_bytes))
+        size_bytes += piece.size_bytes
+    text = zlib.compress(json.dumps({**seal.header, "tensors": rows, "older": older,
+                                     "equal": [p.key for p in pieces if p.key in equal]}).encode())
+    largest = max(((each.size_bytes, each.key) for each in sent), default=(0, ""))
+    ranks = site.share(lambda: [size_bytes + len(text), largest])
+    if sum(size for size, _ in ranks) > REST_BYTES_MAX:
+        return b"", f"the rounds do not bring '{max(each for _, each in ranks)[1]}'"
+    data = b"".join([len(text).to_bytes(8, "little"), text,
+                     *(chunk for piece in sent for chunk in seal.chunks(piece))])
+    return b"".join(site.gather(notes.encode([notes.Note({"kind": "rest"}, data)]))), ""
+
+
+class RestFile(TensorFile):
+    """Of one rank of the donor. It stays in memory, so it needs no encryption."""
+
+    def __init__(self, data: bytes) -> None:
+        with open(os.memfd_create("viaduct-rest"), "wb") as file:
+            file.write(data)
+            file.flush()
+            super().__init__("the state that another site sends", file.fileno())
+
+    def locate(self) -> tuple[str | bytes, int, int]:
+        end = 8 + int.from_bytes(self._read(8, 0), "little")
+        if end > self.size_bytes:
+            raise ValueError("the header is too long")
+        try:
+            text = zlib.decompressobj().decompress(self._read(end - 8, 8), MAX_HEADER_BYTES)
+        except zlib.error as why:
+            raise ValueError(why) from None
+        return text, end, self.size_bytes - end
+
+
+def _frozen(tree: Any) -> dict[str, int]:
+    return {name: row[4][0] for name, row in tree["parameters"].items() if row[4]}
+
+
+def _elements(tensor: torch.Tensor, first: int, count: int) -> torch.Tensor:
+    return tensor.reshape(-1)[first:first + count]
+
+
+class Entry:
+    """What a follower brings to its meeting."""
+
+    def __init__(self, site: Site, base: Label, open_base: Callable[[], Source], *,
+                 tensors: Tensors, hashes: Mapping[str, str]) -> None:
+        self._site, self._open_base, self._tensors = site, open_base, tensors
+        self.base, self.hashes = base, hashes
+        self._rest: list[notes.Note] = []
+
+    def take(self, rest: bytes) -> str:
+        """Returns why the parts make no whole state, or nothing."""
+        self._rest = notes.decode(rest)
+        base = self._open_base()
+        try:
+            for file in (RestFile(each.data) for each in self._rest):
+                with file.parsing():
+                    then = _frozen(base.trees[file.rank]) if file.rank in base.trees else {}
+                    lacking = [name for name, _ in _frozen(file.tree).items() - then.items()]
+                    lacking += [key for key, (dtype, shape) in file.header["older"].items()
+                                if not base.has(key, dtype, tuple(shape))]
+                if lacking:
+                    return f"'{min(lacking)}' has changed its kind since step {self.base['step']}"
+            return ""
+        finally:
+            base.close()
+
+    def open(self) -> Source:
+        files, base = [RestFile(each.data) for each in self._rest], self._open_base()
+        source = Source(str(files[0].path), files, self._site, "")
+        source.is_checkpoint = True
+        source.also_closes.append(base.close)
+        for key in {key for file in files for key in (
+                *file.header["older"], *(f"parameters/{name}" for name in _frozen(file.tree)))}:
+            source.borrow(key, base)
+        for key in {key for file in files for key in file.header["equal"]}:
+            each = self._tensors[key]
+            source.add(key, Held(-1, DTYPE_NAMES[each.dtype], tuple(each.shape), box_of(each),
+                                 functools.partial(_elements, local(each))))
+        return source

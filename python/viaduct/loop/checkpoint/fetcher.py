@@ -1,0 +1,200 @@
+"""Brings a checkpoint from another site, beside the rounds and over many connections.
+
+The first ranks of the two sites talk through the relay of the parameter servers. A site asks in its
+notes, for as long as it wants the answer. So a broken transfer needs only a new ticket.
+"""
+from __future__ import annotations
+
+import contextlib
+import json
+import secrets
+import threading
+import time
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING
+
+from ...errors import ViaductError
+from ..native.link import Link
+from ..settings import Settings
+from ..sync.notes import Note
+from . import transfer
+from .records import Ask, Key, Label
+from .restart_policy import key_of
+from .storage import Checkpoints
+
+if TYPE_CHECKING:
+    from ...world.post import Post
+
+CONNECTIONS = 4         # to each server
+PIECE_BYTES = 1 << 20
+BLOCK_PIECES, WINDOW_BLOCKS = 8, 8      # one answer for each block; 64 MiB are under way
+POLL_S, ESTIMATE_S = 0.2, 10.0
+DONOR, RECEIVER = 0, 1
+
+
+class _Broken(Exception):
+    """Another attempt may work."""
+
+
+class _Lines:
+    """One end of a transfer."""
+
+    def __init__(self, end: int, stop: threading.Event) -> None:
+        self._other, self._stop = 1 - end, stop
+        self.posts: list[Post] = []
+
+    def send(self, subject: str, index: int, body: bytes) -> None:
+        self.posts[index % CONNECTIONS].send([self._other], f"{subject}{index}".encode(), body)
+
+    def take(self, subject: str, index: int) -> bytes:
+        post = self.posts[index % CONNECTIONS]
+        while not self._stop.is_set():
+            if found := post.take(self._other, f"{subject}{index}".encode(), POLL_S):
+                return bytes(found[1])
+        raise _Broken
+
+
+@contextlib.contextmanager
+def _connected(link: Link, settings: Settings, ask: Ask, receiver: str,
+               stop: threading.Event) -> Iterator[_Lines]:
+    from ...world import mail, place, post  # most processes fetch nothing
+    end = RECEIVER if receiver == settings.site else DONOR
+    told = json.loads(link.servers())
+    told["servers"] = [each for each in told["servers"] if each["slot"] in ask["servers"]]
+    if not told["servers"]:
+        raise _Broken
+    sites = tuple(place.Site(name, settings.sites.index(name), 1)
+                  for name in (ask["donor"], receiver))
+    here = place.Place(ask["ticket"], sites, end, "", 0, json.dumps(told))
+    lines = _Lines(end, stop)
+    try:
+        lines.posts.extend(post.Post(here, channel) for channel in range(CONNECTIONS))
+        yield lines
+    except mail.WorldLost as why:
+        print(f"viaduct: a checkpoint did not reach site {receiver}: {why}", flush=True)
+        raise _Broken from None
+    finally:
+        for each in lines.posts:
+            with contextlib.suppress(mail.WorldLost):
+                each.close()
+
+
+class Fetch:
+    """One attempt, in a thread of rank 0. The checkpoint becomes one of this site."""
+
+    def __init__(self, link: Link, settings: Settings, checkpoints: Checkpoints, donor: str, *,
+                 since: Key, step: int | None) -> None:
+        """Of the donor's newest checkpoint from `since` on. step: only one of that step."""
+        self._link, self._settings, self._checkpoints = link, settings, checkpoints
+        self.ask: Ask = {
+            "donor": donor, "ticket": secrets.randbits(63), "since": since, "step": step,
+            "servers": [each["slot"] for each in json.loads(link.servers())["servers"]
+                        if each["public"] and each["address"]]}
+        self._label: Label | None = None
+        self._error: Exception | None = None
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._work, name="viaduct-fetcher", daemon=True)
+        self._thread.start()
+
+    @property
+    def is_broken(self) -> bool:
+        return not (self._thread.is_alive() or self._label or self._error)
+
+    def result(self, wait_s: float = 0) -> Label | None:
+        """None: not yet, or never. Raises if the checkpoint is refused."""
+        self._thread.join(wait_s)
+        if self._error:
+            raise self._error
+        return self._label
+
+    def cancel(self) -> None:
+        self._stop.set()
+        self._thread.join()
+
+    def _work(self) -> None:
+        try:
+            with _connected(self._link, self._settings, self.ask, self._settings.site,
+                            self._stop) as lines:
+                self._receive(lines)
+        except _Broken:
+            self._stop.wait(POLL_S)
+        except Exception as why:
+            self._error = why
+
+    def _receive(self, lines: _Lines) -> None:
+        head = json.loads(lines.take("head", 0))
+        if "error" in head:
+            raise ViaductError(f"site {self.ask['donor']} cannot send its checkpoint: "
+                               f"{head['error']}")
+        label, total = head["label"], head["total"]
+        if not _fits(label, self.ask):
+            raise ViaductError(f"site {self.ask['donor']} sends a checkpoint of another step")
+        began_s, has_told = time.monotonic(), False
+        for index, offset in enumerate(range(0, total, PIECE_BYTES)):
+            if self._checkpoints.receive(label, offset, lines.take("piece", index), total):
+                self._link.saved(label["step"], False)
+                self._label = label
+            elif (index + 1) % BLOCK_PIECES == 0:
+                lines.send("got", index // BLOCK_PIECES, b"1")
+            if not has_told and (passed_s := time.monotonic() - began_s) > ESTIMATE_S:
+                has_told, rate = True, (offset + PIECE_BYTES) / passed_s
+                self._link.notice("state_on_its_way", label["step"], (
+                    f"site {self._settings.site} fetches {total / 1e6:.0f} MB from site "
+                    f"{self.ask['donor']} at {rate * 8e-6:.0f} Mbit/s. That takes about "
+                    f"{max(total / rate / 60, 1):.0f} min"))
+
+
+def _fits(label: Label, ask: Ask) -> bool:
+    return (label["generation"] == ask["since"][0] and key_of(label) >= tuple(ask["since"])
+            and ask["step"] in (None, label["step"]))
+
+
+class Donor:
+    """Answers the asks of other sites, in threads of rank 0."""
+
+    def __init__(self, link: Link, settings: Settings, checkpoints: Checkpoints) -> None:
+        self._link, self._settings, self._checkpoints = link, settings, checkpoints
+        self._stops: dict[int, threading.Event] = {}        # by ticket
+        self._sent_bytes = 0
+
+    def hear(self, notes: Mapping[str, Note]) -> None:
+        """After each round."""
+        asks = {ask["ticket"]: (ask, site) for site, note in notes.items()
+                if (ask := note.fields.get("fetch")) and ask["donor"] == self._settings.site}
+        for ticket, stop in list(self._stops.items()):
+            if ticket not in asks or stop.is_set():
+                self._stops.pop(ticket).set()
+        for ticket in asks.keys() - self._stops.keys():
+            stop = self._stops[ticket] = threading.Event()
+            threading.Thread(target=self._work, args=(*asks[ticket], stop), name="viaduct-donor",
+                             daemon=True).start()
+
+    def _work(self, ask: Ask, receiver: str, stop: threading.Event) -> None:
+        try:
+            with _connected(self._link, self._settings, ask, receiver, stop) as lines:
+                try:
+                    self._send(lines, self._await_checkpoint(ask, stop))
+                except (OSError, ViaductError) as why:
+                    lines.send("head", 0, json.dumps({"error": str(why)}).encode())
+        except (_Broken, ViaductError):
+            stop.set()      # the receiver may still wait for a first answer
+
+    def _await_checkpoint(self, ask: Ask, stop: threading.Event) -> Label:
+        while not (found := [each for each in self._checkpoints.labels() if _fits(each, ask)]):
+            if stop.wait(POLL_S):
+                raise _Broken
+        return (max if ask["step"] is None else min)(found, key=key_of)
+
+    def _send(self, lines: _Lines, label: Label) -> None:
+        block_bytes = BLOCK_PIECES * PIECE_BYTES
+        with self._checkpoints.lent(label) as folder:
+            total = transfer.pack(folder, 0, 0)[1]
+            lines.send("head", 0, json.dumps({"label": label, "total": total}).encode())
+            for block, offset in enumerate(range(0, total, block_bytes)):
+                if block >= WINDOW_BLOCKS:
+                    lines.take("got", block - WINDOW_BLOCKS)
+                data = transfer.pack(folder, offset, block_bytes)[0]
+                for at in range(0, len(data), PIECE_BYTES):
+                    lines.send("piece", (offset + at) // PIECE_BYTES, data[at:at + PIECE_BYTES])
+                self._sent_bytes += len(data)
+                self._link.sent(self._sent_bytes)

@@ -1,0 +1,173 @@
+"""With a quorum: a site that is behind catches up while the others train.
+
+It answers each round at once with a note, and so gets each sum. It keeps the merges until a
+checkpoint, the base, has come. Then it repeats their outer steps, and asks for a meeting.
+"""
+from __future__ import annotations
+
+import collections
+import contextlib
+import functools
+import json
+from collections.abc import Mapping
+
+import torch
+
+from ..native.link import Totals
+from ..settings import Settings
+from ..state.capture import State
+from ..sync.exchanges import Exchanges, Sum
+from ..sync.group import Group
+from ..sync.late_outer import LateOuter
+from ..sync.notes import FOLLOW, LEAVE, MEET, MERGES, Note
+from . import entry, room
+from .fetcher import POLL_S, Fetch
+from .manager import CheckpointManager
+from .records import Label
+
+
+def _training(notes: Mapping[str, Note]) -> list[str]:
+    return [site for site, note in notes.items()
+            if note.kind not in (MEET, FOLLOW) or note.fields.get("running")]
+
+
+def tell_of_pause(exchanges: Exchanges, site: str, step: int, why: str) -> None:
+    exchanges.link.notice("cannot_follow", step, (
+        f"the other sites wait while site {site} fetches their whole state, because {why}"))
+
+
+class Following:
+    """All methods are collective. The script's own tensors stay as they are."""
+
+    def __init__(self, settings: Settings, exchanges: Exchanges, manager: CheckpointManager,
+                 state: State, group: Group) -> None:
+        self._settings, self._exchanges, self._manager = settings, exchanges, manager
+        self._state, self._group = state, group
+        self._site = group.site
+        self._since = exchanges.link.generation, exchanges.round, 0
+        self._fetch: Fetch | None = None        # of rank 0
+        self._asks = False                      # for a new checkpoint
+        self._kept: collections.deque[tuple[int, Sum]] = collections.deque()
+        self._base: Label | None = None
+        self._outer: LateOuter | None = None
+        self._departed_step = 0                 # of the newest merge that it has applied
+        self._step = 0                          # of the others
+
+    def catch_up(self, totals: Totals) -> entry.Entry | None:
+        """Returns when the site must meet the others. None: it needs their whole state."""
+        try:
+            return self._follow(totals)
+        finally:
+            if self._fetch:
+                self._fetch.cancel()
+
+    def _follow(self, totals: Totals) -> entry.Entry | None:
+        exchanges = self._exchanges
+        newest, is_merge = exchanges.stored(exchanges.version - 1), False
+        obstacle = self._obstacle()
+        while True:
+            if self._site.rank == 0 and not self._base and not obstacle:
+                self._renew_fetch(_training(newest.notes))
+            is_ready = self._base is not None and not self._kept
+            exchanges.release_sums()
+            exchanges.give(Note({"kind": FOLLOW, "enters": is_ready, "asks": self._asks,
+                                 "fetch": self._fetch and self._fetch.ask}), totals)
+            if is_merge and is_ready:       # the inbox stays until the site waits for the next sum
+                self._apply(exchanges.round - 1, newest)
+            elif is_merge and not (obstacle := self._lack_of_room()):
+                self._kept.append((exchanges.round - 1, exchanges.copied(newest)))
+            self._work_meanwhile()
+            newest = exchanges.take()
+            training = _training(newest.notes)
+            if not training or self._settings.awaited_source(training):
+                return None
+            first = newest.notes[training[0]]
+            if first.kind == LEAVE:
+                return None
+            self._step = first.fields.get("step", self._step)
+            if obstacle:
+                if self._site.rank == 0:
+                    tell_of_pause(exchanges, self._settings.site, self._step, obstacle)
+                return None
+            if first.kind == MEET and is_ready:
+                return self._entry()
+            is_merge = first.kind in MERGES
+            self._asks &= not is_merge
+
+    def _obstacle(self) -> str:
+        if self._settings.rolls_back:
+            return "the rounds do not bring the copies of train.on_spike"
+        names = self._site.share(lambda: sorted(self._state.parameters()))
+        return "its ranks are a pipeline" if any(each != names[0] for each in names) else ""
+
+    def _lack_of_room(self) -> str:
+        spare_bytes = room.spare_bytes(None, self._site.local_size)
+        if all(self._site.share(lambda: self._exchanges.received_bytes <= spare_bytes)):
+            return ""
+        return (f"it never catches up over this link: its memory holds only {len(self._kept)} "
+                "rounds. Raise sync.between.every, or use top-k")
+
+    def _renew_fetch(self, training: list[str]) -> None:
+        fetch, link = self._fetch, self._exchanges.link
+        donors = [site for site in training if site != self._settings.site]
+        if not donors or (fetch and (
+                fetch.result() or (fetch.ask["donor"] in donors and not fetch.is_broken))):
+            return
+        if fetch:
+            fetch.cancel()
+        self._asks = True
+        self._fetch = Fetch(link, self._settings, self._manager.checkpoints, donors[0],
+                            since=self._since, step=None)
+
+    def _work_meanwhile(self) -> None:
+        """Until the next sum is there. With two turns at least, it gains on the quickest rounds."""
+        self._exchanges.fetch_meanwhile()
+        while self._kept or not self._base:
+            self._work()
+            self._work()
+            has_sum = self._site.rank == 0 and self._exchanges.arrives(0 if self._base else POLL_S)
+            if self._site.broadcast(b"%d" % has_sum) == b"1":
+                return
+
+    def _work(self) -> None:
+        if not self._base:
+            found = json.dumps(self._fetch and self._fetch.result()).encode()
+            if base := json.loads(self._site.broadcast(found)):
+                self._load(base)
+        elif self._kept:
+            self._apply(*self._kept.popleft())
+
+    def _load(self, base: Label) -> None:
+        with contextlib.closing(self._manager.checkpoints.open(base)) as source:
+            saved, trained = self._state.read_own(source)
+        parameters = self._state.parameters()
+        # The common weights stand in for the parameters.
+        self._outer = LateOuter(self._settings._replace(density=0.0), {
+            name: each.detach().requires_grad_(name in trained)
+            for name, each in saved["outer"]["common"].items() if name in parameters})
+        self._outer.load_state_dict(saved["outer"])
+        self._departed_step = base["step"] - self._outer.steps
+        self._base, self._fetch, self._asks = base, None, False
+
+    def _apply(self, number: int, total: Sum) -> None:
+        """A mistake here costs only time: the meeting compares the hashes."""
+        outer, result = self._outer, self._group.result_of(total)
+        assert outer and self._base
+        if number < self._base["round"]:
+            return
+        step = next(iter(result.sites.values())).fields["step"]
+        outer.skip_round(step - self._departed_step)
+        self._departed_step = step
+        outer.apply(self._group.mean(result, outer.room_for(result.used), result.total_weight),
+                    False)
+
+    @torch.no_grad()
+    def _entry(self) -> entry.Entry:
+        assert self._outer and self._base
+        parameters = self._state.parameters()
+        tensors = entry.followed(self._outer, {name: each.to(parameters[name].dtype)
+                                               for name, each in self._outer.common.items()})
+        hashes = entry.hashes_of(tensors, functools.partial(self._state.digest, True))
+        return entry.Entry(self._site, self._base,
+                           functools.partial(self._manager.checkpoints.open, self._base),
+                           tensors=tensors, hashes=hashes)

@@ -1,0 +1,67 @@
+"""A script for runs with a quorum: follow_job.py GATES [--fsdp] [--average].
+
+Each step adds a line to GATES/SITE-RANK.jsonl. A site stands still while GATES/hold-SITE exists.
+Steps are slow until GATES/hurry exists, so that the data last for all that a test does.
+"""
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from pathlib import Path
+
+import torch
+
+import viaduct
+from viaduct.loop.checkpoint import entry
+from viaduct.loop.state import frozen
+from viaduct.loop.tensors.local_shards import local
+
+SAMPLES, BATCH, STEP_S = 3200, 8, 0.2
+
+
+def main() -> None:
+    gates = Path(sys.argv[1])
+    entry.REST_BYTES_MAX = 200_000      # less than the first layer
+    frozen.SEAL_ALL_BYTES = 0
+    torch.manual_seed(0)
+    x = torch.randn(SAMPLES, 256)
+    model = torch.nn.Sequential(torch.nn.Linear(256, 256), torch.nn.BatchNorm1d(256),
+                                torch.nn.Linear(256, 1024).requires_grad_(False))
+    if "--fsdp" in sys.argv:
+        from torch.distributed.fsdp import fully_shard
+        torch.distributed.init_process_group("gloo")
+        fully_shard(model)
+    optimizer = torch.optim.AdamW(model.parameters())
+    schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.999)
+    average = torch.zeros(256, 256) if "--average" in sys.argv else None
+    run = viaduct.join(model, state={"optimizer": optimizer, "schedule": schedule, "ema": average})
+    loader = run.loader(torch.arange(SAMPLES), batch_size=BATCH)
+    with (gates / f"{run.site}-{os.environ['RANK']}.jsonl").open("a", buffering=1) as log:
+        for _ in run.epochs(1):
+            for batch in loader:
+                print(json.dumps({"step": run.step, "readers": run.world_size, "pid": os.getpid(),
+                                  "lr": schedule.get_last_lr()[0], "samples": batch.tolist(),
+                                  "state": [local(each).double().sum().item()
+                                            for each in model.state_dict().values()],
+                                  "updates": [int(each["step"])
+                                              for each in optimizer.state.values()]}), file=log)
+                while (gates / f"hold-{run.site}").exists():
+                    time.sleep(0.05)
+                time.sleep(0 if (gates / "hurry").exists() else
+                           STEP_S / (1.05 - run.progress) ** 2)
+                loss = (model(x[batch])[:, :256] - x[batch]).square().mean()
+                loss.backward()
+                run.average(loss=loss)
+                optimizer.step()
+                optimizer.zero_grad()
+                schedule.step()
+                if average is not None:
+                    average.lerp_(model[0].weight.detach(), 0.1)
+    run.leave()
+    os._exit(0)     # to unload PyTorch costs a CPU second
+
+
+if __name__ == "__main__":
+    main()

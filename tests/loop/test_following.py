@@ -1,0 +1,155 @@
+"""Runs with a quorum: a late site is left out, follows the others, and enters again."""
+from __future__ import annotations
+
+import json
+import os
+import random
+import re
+import shutil
+import signal
+import zlib
+from pathlib import Path
+
+import harness
+import pytest
+from encrypted_runs import command, files_with, new_key
+from hub_runs import Hub
+from takeover_runs import kill_all
+
+from viaduct.errors import ViaductError
+from viaduct.loop.checkpoint.entry import RestFile
+
+pytestmark = pytest.mark.usefixtures("forked")
+EVERY = 4
+
+
+class Job(Hub):
+    def __init__(self, folder: Path, *words: str, between: object = (), **top: object) -> None:
+        folder.mkdir(exist_ok=True)
+        super().__init__(folder, **{
+            "worker": {"program": str(Path(__file__).with_name("follow_job.py")),
+                       "args": [str(folder / "gates"), *words]},
+            "sync": {"between": {"mode": "local", "every": EVERY, "growth": 0, "quorum": 1,
+                                 "wait": "forever", **dict(between)}}, "export": None, **top})
+
+    def lines(self, site: str) -> list[dict]:
+        path = self.gates / f"{site}-0.jsonl"
+        return [*map(json.loads, path.read_text().split("\n")[:-1])] if path.exists() else []
+
+    def trains(self, site: str, readers: int, steps: int = 1) -> None:
+        known = len(self.lines(site))
+
+        def has_trained() -> bool:
+            assert not harness.events(self.dir, "site failed"), self.story()
+            last = self.lines(site)[known:][-steps:]
+            return [each["readers"] for each in last] == [readers] * steps
+
+        self.wait_for(has_trained)
+
+    def replace(self, site: str, process: object) -> object:
+        """The machine is lost with its memory and its disk."""
+        kill_all(self.folder / site)
+        process.wait()
+        for path in self.seals(site):
+            path.unlink()
+        shutil.rmtree(self.folder / site)
+        command("token", self.dir, "--site", site)
+        return self.join(site)
+
+    def check_entry(self, site: str, donor: str) -> None:
+        """It has the donor's weights and buffers, and the moments of its base."""
+        assert not self.notices("cannot_follow")
+        *_, told = (each for each in harness.events(self.dir, "notice")
+                    if each["kind"] == "site_caught_up" and f"site {site}" in each["text"])
+        base = int(re.findall(r"since step (\d+)", told["text"])[0])
+        own, other = ({each["step"]: each for each in self.lines(name)} for name in (site, donor))
+        assert told["step"] > base + EVERY
+        assert own[told["step"]]["state"] == other[told["step"]]["state"]
+        assert own[told["step"]]["updates"] == other[base]["updates"]
+
+    def finish(self, *processes: object) -> dict:
+        (self.gates / "hurry").touch()
+        for process in processes:
+            self.ends(process)
+        report = harness.report(self.dir)
+        assert report["status"] == "completed", self.story()
+        assert (report["ledger"]["missing"], report["ledger"]["duplicated"]) == (0, 0)
+        assert not self.notices("weights_drifted")
+        rates = {each["step"]: each["lr"] for each in self.lines("cluster")}
+        assert all(each["lr"] == rates.get(each["step"], each["lr"])
+                   for each in self.lines("cloud"))
+        return report
+
+
+def test_a_late_site_is_left_out_and_enters_again(workspace: Path) -> None:
+    job = Job(workspace / "first", between={"overlap": 2, "codec": "int4"})
+    processes = job.run(), job.join("cluster"), job.join("cloud")
+    job.trains("cloud", 2, steps=5 * EVERY)
+    (job.gates / "hold-cloud").touch()
+    job.trains("cluster", 1)
+    held = job.lines("cloud")
+    (job.gates / "hold-cloud").unlink()
+    job.trains("cluster", 2)
+    job.finish(*processes)
+    assert "(sync.between.quorum)" in job.notices("lane_lost")[0]
+    later = job.lines("cluster") + job.lines("cloud")[len(held):]
+    assert set(held[-1]["samples"]) <= {sample for each in later for sample in each["samples"]}
+    job.check_entry("cloud", "cluster")
+
+
+def test_the_first_site_is_lost_with_its_encrypted_disk(workspace: Path, tmp_path: Path) -> None:
+    job = Job(workspace, between={"codec": "top-k"},
+              encryption={"key": str(new_key(tmp_path / "key"))})
+    run, cluster, cloud = job.run(), job.join("cluster"), job.join("cloud")
+    job.trains("cloud", 2, steps=2 * EVERY)
+    cluster = job.replace("cluster", cluster)
+    job.trains("cluster", 2, steps=2)
+    job.finish(run, cluster, cloud)
+    job.check_entry("cluster", "cloud")
+    assert not files_with(workspace / "cluster/ckpt", b"exp_avg")
+
+
+@pytest.mark.full
+def test_a_sharded_site_follows_a_donor_that_restarts(workspace: Path) -> None:
+    job = Job(workspace, "--fsdp", between={"overlap": 3})
+    spec = json.loads(job.spec.read_text())
+    spec["sites"][1]["ranks"] = spec["sites"][2]["ranks"] = 2
+    job.spec.write_text(json.dumps(spec))
+    run, cluster, cloud = job.run(), job.join("cluster"), job.join("cloud")
+    job.trains("cloud", 4, steps=2 * EVERY)
+    cloud = job.replace("cloud", cloud)
+    job.wait_for(lambda: list(workspace.glob("cluster/ckpt/cluster/*")))
+    os.kill(job.lines("cluster")[-1]["pid"], signal.SIGKILL)
+    job.trains("cloud", 4, steps=2)
+    job.finish(run, cluster, cloud)
+    job.check_entry("cloud", "cluster")
+
+
+def test_a_large_average_crosses_while_the_others_wait(workspace: Path) -> None:
+    """A revoked follower holds up nobody, and its successor begins anew."""
+    job = Job(workspace, "--average")
+    run, cluster, cloud = job.run(), job.join("cluster"), job.join("cloud")
+    job.trains("cloud", 2, steps=2 * EVERY)
+    cloud = job.replace("cloud", cloud)
+    job.wait_for(lambda: list(workspace.glob("cluster/ckpt/cluster/*")))
+    command("revoke", job.dir, "--site", "cloud")
+    job.ends(cloud, 5)
+    job.trains("cluster", 1, steps=2 * EVERY)
+    cloud = job.replace("cloud", cloud)
+    job.trains("cloud", 2, steps=2)
+    job.finish(run, cluster, cloud)
+    assert "the rounds do not bring 'state/ema'" in job.notices("cannot_follow")[0]
+    assert not job.notices("site_caught_up")
+
+
+def test_a_damaged_rest_is_refused(seed: int) -> None:
+    text = zlib.compress(json.dumps({
+        "format": 1, "rank": 0, "size": 1, "site": "a", "label": None, "tree": {},
+        "tensors": [["x", "uint8", [2], [0], [2], "state", 0]]}).encode())
+    whole, dice = len(text).to_bytes(8, "little") + text + b"\7\11", random.Random(seed)
+    file = RestFile(whole)
+    assert file.elements(file.pieces[0], 0, 2).tolist() == [7, 9]
+    for at in range(len(whole) - 16):
+        for data in (whole[:at], whole[:at] + dice.randbytes(8) + whole[at + 8:]):
+            with pytest.raises(ViaductError, match="damaged"):
+                RestFile(data)
