@@ -48,7 +48,7 @@ class Link:
     def received(self, tensor):
         return self._used.get(tensor, 0)
 
-    @timed()
+    @timed
     def give(self, number, used, totals, raw=False, encoded=()):
         self._version, self._used, encoded = number + 1, dict(used), set(encoded)
         counts.update(rounds=1, link_bytes=sum(self.codebox(i).size_bytes if i in encoded else 4 * n
@@ -74,12 +74,12 @@ def install(settings, codec):
     """In a forked rank, for good."""
     collective, all_come, write = Site.collective, Site.all_come, Journal.write
 
-    @timed()
+    @timed
     def counted_collective(*arguments):
         counts["gloo_calls"] += 1
         collective(*arguments)
 
-    @timed()
+    @timed
     def counted_vote(*arguments):
         """The store of these ranks is a file, which they poll. That of a run lets them sleep."""
         counts["gloo_calls"] += 2

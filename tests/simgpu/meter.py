@@ -1,6 +1,7 @@
 """The counters and the switches."""
 import collections
 import contextlib
+import functools
 import threading
 import time
 import types
@@ -30,22 +31,25 @@ def counted():
         found.update(counts.copy() - before)
 
 
-@contextlib.contextmanager
-def timed():
-    """Counts the block's time as the simulator's."""
-    thread = threading.get_ident()
-    if thread in _timed:
-        yield
-        return
-    began_s, began_cpu_s = time.perf_counter(), time.thread_time()
-    _timed.add(thread)
-    try:
-        yield
-    finally:
-        _timed.remove(thread)
-        cpu_s, wall_s = time.thread_time() - began_cpu_s, time.perf_counter() - began_s
-        counts["inside_s"] += wall_s
-        counts["inside_cpu_s"] += cpu_s
+def timed(function):
+    """Counts its time as the simulator's. The clock is read first and last, or the meter's own
+    work would count as the caller's."""
+    @functools.wraps(function, updated=())
+    def measured(*arguments, **keywords):
+        thread = threading.get_ident()
+        if thread in _timed:
+            return function(*arguments, **keywords)
+        began_cpu_s, began_s = time.thread_time(), time.perf_counter()
+        _timed.add(thread)
+        try:
+            return function(*arguments, **keywords)
+        finally:
+            _timed.remove(thread)
+            wall_s = time.perf_counter() - began_s
+            counts["inside_s"] += wall_s
+            cpu_s = time.thread_time() - began_cpu_s
+            counts["inside_cpu_s"] += cpu_s
+    return measured
 
 
 def switch(**changes):

@@ -180,8 +180,9 @@ def _barrier(tensor, group, **_):
     return work
 
 
+@timed
 def _operator(schema, function, /, *arguments):
-    with timed(), torch._C.DisableTorchFunction():
+    with torch._C.DisableTorchFunction():
         names = [each.name for each in schema.arguments]
         at = names.index("process_group")
         work = function(*arguments[:at], dist.ProcessGroup.unbox(arguments[at]),

@@ -43,11 +43,12 @@ os.register_at_fork(before=_lock.acquire, after_in_parent=_lock.release,
 
 def inside(function, raises=True):
     """For each entrance to the simulator: one thread at a time, with the log read, and timed."""
+    @timed
     @functools.wraps(function, updated=())
     def entered(*arguments, **keywords):
         if thread.is_inside:
             return function(*arguments, **keywords)
-        with timed(), _lock, torch._C.DisableTorchFunction(), torch._C._DisableAutocast(), \
+        with _lock, torch._C.DisableTorchFunction(), torch._C._DisableAutocast(), \
                 torch._C._AutoDispatchBelowADInplaceOrView():
             thread.is_inside = True
             try:

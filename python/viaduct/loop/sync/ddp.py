@@ -5,10 +5,21 @@ of a process, which changes the order of its sums: a restart would then change t
 """
 import contextlib
 from collections.abc import Callable, Iterable
+from typing import Optional
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
+
+Answer = torch.futures.Future[torch.Tensor]
+Listener = Callable[[dist.GradBucket], Optional[Answer]]    # may have kept that of unchanged()
+
+
+def unchanged(bucket: dist.GradBucket) -> Answer:
+    """It needs no event: autograd joins the streams of a pass before DDP reads the result."""
+    done: Answer = torch.futures.Future()
+    done.set_result(bucket.buffer())
+    return done
 
 
 class Handover:
@@ -20,7 +31,7 @@ class Handover:
             module for model in objects if isinstance(model, torch.nn.Module)
             for module in model.modules() if isinstance(module, DistributedDataParallel)))
         self.hooked: list[DistributedDataParallel] = []
-        self.listeners: dict[int, Callable[[dist.GradBucket], None]] = {}   # by index in `hooked`
+        self.listeners: dict[int, Listener] = {}   # by index in `hooked`
         for module in self.wrappers:
             with contextlib.suppress(RuntimeError):     # it has a hook
                 module.register_comm_hook((module.process_group, len(self.hooked)), self._reduce)
@@ -38,9 +49,5 @@ class Handover:
         if not self._active:
             from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
             return allreduce_hook(group, bucket)
-        if number in self.listeners:
-            self.listeners[number](bucket)
-        # It needs no event: autograd joins the streams of a pass before DDP reads the result.
-        done: torch.futures.Future[torch.Tensor] = torch.futures.Future()
-        done.set_result(bucket.buffer())
-        return done
+        listener = self.listeners.get(number)
+        return (listener(bucket) if listener else None) or unchanged(bucket)

@@ -21,7 +21,7 @@ from ..mesh.site import Site
 from ..mesh.sums import Sums
 from ..tensors import devices
 from . import untouched
-from .ddp import Handover
+from .ddp import Answer, Handover, unchanged
 from .last_pass import NEVER, Guess, Report, is_hit, next_guess
 
 # With these, the buckets are no second copy that lasts, or DDP ends a pass in another way.
@@ -47,6 +47,7 @@ class _Plan(NamedTuple):
     means: list[tuple[Tensor, Tensor]]
     messages: list[buckets.Message]
     is_direct: bool
+    answer: Answer
 
 
 class _Model:
@@ -68,7 +69,7 @@ class _Model:
         return not self._ddp._join_config.enable and not any(
             getattr(self._ddp, option, False) for option in UNUSUAL)
 
-    def on_bucket(self, bucket: dist.GradBucket, device: torch.device) -> None:
+    def on_bucket(self, bucket: dist.GradBucket, device: torch.device) -> Answer | None:
         """DDP calls it outside no_sync, for the same buckets in the same order on all ranks."""
         if (index := bucket.index()) == 0:
             self._release()
@@ -80,19 +81,20 @@ class _Model:
         if not self._is_probed and self.guess != NEVER and bucket.is_last() and self._is_usual():
             _after_backward(lambda: _after_backward(self._begin_probe))     # after DDP's callback
         if self._adding is None:
-            return
+            return None
         plan = self._plan(index, bucket, self._adding)
         self._means += plan.means
         # NCCL has a stream of its own. Only copies into fp32, and the wait, need another.
         if plan.is_direct:
             self._adding.of_large(plan.messages)
-            return
+            return plan.answer
         with devices.beside(device, "sums") as stream:
             self._adding.of_large(plan.messages)
             if bucket.is_last():
                 self._adding.wait()
                 self._adding = None
                 _after_backward(functools.partial(self._hide_gradients, device, stream))
+        return plan.answer
 
     def _plan(self, index: int, bucket: dist.GradBucket, adding: buckets.Means) -> _Plan:
         """If DDP lays its buckets out anew, they get new buffers."""
@@ -106,7 +108,7 @@ class _Model:
         messages = [message for p, mean in means
                     for message in adding.messages(mean, narrow=p.dtype != torch.float32)]
         self._plans[index] = _Plan(buffer, means, messages, not bucket.is_last() and all(
-            each.is_direct for each in messages))
+            each.is_direct for each in messages), unchanged(bucket))
         return self._plans[index]
 
     def _begin_probe(self) -> None:
