@@ -6,6 +6,7 @@
 #include <ATen/EmptyTensor.h>
 #include <ATen/core/dispatch/Dispatcher.h>
 #include <ATen/detail/PrivateUse1HooksInterface.h>
+#include <ATen/ops/copy_native.h>
 #include <c10/core/CachingDeviceAllocator.h>
 #include <c10/core/DeviceGuard.h>
 #include <torch/library.h>
@@ -313,6 +314,16 @@ at::Tensor empty_strided(IntArrayRef size, IntArrayRef stride, std::optional<Sca
     return at::detail::empty_strided_generic(size, stride, &memory, KEYS, dtype_or_default(type));
 }
 
+// For CUDA, PyTorch ends a copy onto itself before it reaches the device's code.
+at::Tensor &copy(at::Tensor &to, const at::Tensor &from, bool non_blocking)
+{
+    bool is_same = to.has_storage() && from.has_storage() && to.is_alias_of(from) &&
+                   to.storage_offset() == from.storage_offset() && to.sizes() == from.sizes() &&
+                   to.strides() == from.strides() && to.dtype() == from.dtype() &&
+                   to.is_conj() == from.is_conj() && to.is_neg() == from.is_neg();
+    return is_same ? to : at::native::copy_(to, from, non_blocking);
+}
+
 void as_on_cpu(const OperatorHandle &op, Stack *stack)
 {
     op.redispatchBoxed(DispatchKeySet(DispatchKey::CPU), stack);
@@ -329,6 +340,7 @@ TORCH_LIBRARY_IMPL(aten, PrivateUse1, library)
     at::RegisterPrivateUse1HooksInterface(new Hooks);
     at::globalContext().lazyInitDevice(SIM);
     library.impl("empty.memory_format", empty);
+    library.impl("copy_", copy);
     library.impl("empty_strided", empty_strided);
     for (auto name : {"as_strided", "view", "_reshape_alias", "unfold", "view_as_real",
                       "view_as_complex", "set_.source_Storage", "set_.source_Tensor",

@@ -13,14 +13,9 @@ def copy(source, target, non_blocking=False):
     if target.numel():
         if source.is_cpu or target.is_cpu:
             _with_host(source, target, non_blocking)
-        elif _identity(source) != _identity(target):
+        else:
             _on_devices(source, target)
     return target
-
-
-def _identity(tensor):
-    return (tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype, tensor.is_conj(),
-            tensor.is_neg())
 
 
 def _fill(target, source):

@@ -245,9 +245,16 @@ class Sums:
         found, flags = self._given(names, values)
         found.update({name: self._held[name].new().zero_() for name in names
                       if name in self._held and name not in found})
-        views = {**self._apart(found), **flags}
+        if known:       # of plain tensors with memory of their own
+            ready = [name for name in names if name in known]
+            buckets.copy_all((found[name], known[name]) for name in ready)
+            buckets.scale_all([found[name] for name in ready], scale)
+            names = tuple(name for name in names if name not in known)
+        rest = {name: each for name, each in found.items() if not known or name not in known}
+        views = {**self._apart(rest), **flags}
+        found.update(rest)
         if self.on_gpus or self._has_nccl:
-            names = self._average_in_buckets(names, views, scale, known or {})
+            names = self._average_in_buckets(names, views, scale)
         for dtype, same in self._by_width(names):
             by_nccl = self.may_use(transport_check.all_to_all)
             reduce.among_holders(self._plans.route("average", same, dtype.itemsize, by_nccl),
@@ -258,8 +265,7 @@ class Sums:
             found[name] = param_views.as_given(found[name].to(like.dtype), rows)
         return found
 
-    def _average_in_buckets(self, names: Names, views: Mapping[str, Tensor], scale: float,
-                            known: Mapping[str, Tensor]) -> Names:
+    def _average_in_buckets(self, names: Names, views: Mapping[str, Tensor], scale: float) -> Names:
         """Returns the names that need a route."""
         alone, everywhere, others = self._plans.by_holders(names)
         buckets.scale_all([views[name] for name in alone if name in self._held], scale)
@@ -273,10 +279,8 @@ class Sums:
             means.of_small([views[name] for name in same
                             if name in self._held and name not in large], scale)
             for name, view in large.items():
-                if name not in known:
-                    means.of_large(means.messages(view, narrow=self._dtypes[name] != str(dtype)))
+                means.of_large(means.messages(view, narrow=self._dtypes[name] != str(dtype)))
             means.wait()
-            buckets.copy_all((view, known[name]) for name, view in large.items() if name in known)
             buckets.scale_all(list(large.values()), scale)
         return others
 
