@@ -5,6 +5,7 @@
 #include "base/security/patterns.h"
 #include "base/security/audit.h"
 #include "coordinator/shell.h"
+#include "report/rounds.h"
 
 /* ---- what the run waits for ---- */
 void shell_set_waits(struct shell *s)
@@ -168,6 +169,8 @@ static void read_summary(struct shell *s)
         return;
     }
     bool read = summary_read(m.meta.script_json, &s->saved.summary);
+    if (report_rounds(s->run.path, m.meta.script_json, &err) < 0)
+        log_warn(&s->log, "%s", err.text);
     ckpt_manifest_fini(&m);
     if (read && !s->saved.summary.have_ledger)
         shell_notice(s, (struct process_id){.role = ROLE_COORDINATOR}, &uncounted);

@@ -271,6 +271,7 @@ struct job_spec {
         uint32_t codec;      /* enum encoding, or CODEC_TOP_K */
         uint32_t overlap;    /* own loop: steps between giving a change and merging; 0: none */
         uint32_t quorum;     /* own loop: sites that go on without a late one; 0: all wait */
+        const char *replay;  /* own loop: the text of a run's rounds.txt, or NULL */
         double density;      /* of CODEC_TOP_K; 0: another codec */
     } between;
     uint64_t checkpoint_every;   /* steps; 0: by time */

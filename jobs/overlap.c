@@ -1,11 +1,14 @@
 /* sync.between.overlap, its quorum, and the codec top-k. They need state at a site between rounds,
  * which only the seals of an own loop keep. */
+#include <string.h>
+
 #include "base/base.h"
 #include "base/pace.h"
 #include "jobs/check.h"
 
 #define OVERLAP "sync.between.overlap"
 #define QUORUM "sync.between.quorum"
+#define REPLAY "sync.between.replay"
 #define CODEC "sync.between.codec"
 #define DENSITY "sync.between.density"
 
@@ -40,6 +43,21 @@ static void check_quorum(struct job *job, const struct tree *root)
                    "only %u sites train", sites);
 }
 
+/* The ranks read its lines. Only they decide who is missing, so the coordinator awaits all. */
+static void read_replay(struct job *job, const struct tree *root)
+{
+    struct job_spec *s = &job->spec;
+    if (!s->between.replay)
+        return;
+    s->between.wait_s = WAIT_FOREVER;
+    if (!s->own_loop || s->torchrun)
+        problem_at(job, tree_at(root, REPLAY), REPLAY, "remove it",
+                   "this key is for `parallel: script`");
+    else if (strncmp(s->between.replay, "0/start/", 8) != 0)
+        problem_at(job, tree_at(root, REPLAY), REPLAY, "use " REPLAY "=\"$(cat RUN/rounds.txt)\"",
+                   "this is no record of a run from its start");
+}
+
 static void read_top_k(struct job *job, const struct tree *root)
 {
     struct job_spec *s = &job->spec;
@@ -60,6 +78,7 @@ void read_overlap(struct job *job, const struct tree *root)
     s->codec = top_k ? ENCODING_FLOAT32 : (enum encoding)s->between.codec;
     check_overlap(job, root);
     check_quorum(job, root);
+    read_replay(job, root);
     if (s->codec == ENCODING_BFLOAT16 && !s->own_loop)
         problem_at(job, tree_at(root, CODEC), CODEC, own_loop_or(job, root, "use int8"),
                    "bf16 is for `parallel: script` or `torchrun`, not for a run with lanes");

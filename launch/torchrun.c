@@ -96,6 +96,8 @@ char *loop_settings(const struct job_spec *s)
         fprintf(f, ", \"overlap\": %u", s->between.overlap);
     if (job_training_sites(s) > 1 && s->between.quorum)
         fprintf(f, ", \"quorum\": %u", s->between.quorum);
+    if (job_training_sites(s) > 1 && s->between.replay)
+        print_text(f, ", \"replay\": ", s->between.replay);
     if (job_training_sites(s) > 1 && s->between.density > 0)
         print_given(f, ", \"density\": ", s->between.density);
     print_given(f, "}, \"train\": {\"batch\": ", s->batch);

@@ -253,6 +253,7 @@ static int outdate_sites(const char *dir, const struct job_spec *spec, const cha
                                                 "  sync.between.density",
                                                 "  sync.between.overlap",
                                                 "  sync.between.quorum",
+                                                "  sync.between.replay",
                                                 "  log",
                                                 "  data"};
     bool matters = false;

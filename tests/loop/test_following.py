@@ -18,6 +18,7 @@ from takeover_runs import kill_all
 
 from viaduct.errors import ViaductError
 from viaduct.loop.checkpoint.entry import RestFile
+from viaduct.loop.sync import roster
 
 pytestmark = pytest.mark.usefixtures("forked")
 EVERY = 4
@@ -67,6 +68,14 @@ class Job(Hub):
         assert own[told["step"]]["state"] == other[told["step"]]["state"]
         assert own[told["step"]]["updates"] == other[base]["updates"]
 
+    def check_replay(self, folder: Path) -> None:
+        record = (self.dir / "rounds.txt").read_text()
+        again = Job(folder, sync=json.loads(self.spec.read_text())["sync"])
+        again.finish(again.run(f"sync.between.replay={record}"), again.join("cluster"),
+                     again.join("cloud"))
+        assert (again.dir / "rounds.txt").read_text() == record
+        assert again.lines("cluster")[-1]["state"] == self.lines("cluster")[-1]["state"]
+
     def finish(self, *processes: object) -> dict:
         (self.gates / "hurry").touch()
         for process in processes:
@@ -81,7 +90,7 @@ class Job(Hub):
         return report
 
 
-def test_a_late_site_is_left_out_and_enters_again(workspace: Path) -> None:
+def test_a_late_site_enters_again_and_a_replay_has_the_same_bits(workspace: Path) -> None:
     job = Job(workspace / "first", between={"overlap": 2, "codec": "int4"})
     processes = job.run(), job.join("cluster"), job.join("cloud")
     job.trains("cloud", 2, steps=5 * EVERY)
@@ -89,12 +98,14 @@ def test_a_late_site_is_left_out_and_enters_again(workspace: Path) -> None:
     job.trains("cluster", 1)
     held = job.lines("cloud")
     (job.gates / "hold-cloud").unlink()
-    job.trains("cluster", 2)
+    job.trains("cloud", 2, steps=2 * EVERY)
+    command("drain", job.dir, "--site", "cloud")
     job.finish(*processes)
     assert "(sync.between.quorum)" in job.notices("lane_lost")[0]
     later = job.lines("cluster") + job.lines("cloud")[len(held):]
     assert set(held[-1]["samples"]) <= {sample for each in later for sample in each["samples"]}
     job.check_entry("cloud", "cluster")
+    job.check_replay(workspace / "second")
 
 
 def test_the_first_site_is_lost_with_its_encrypted_disk(workspace: Path, tmp_path: Path) -> None:
@@ -140,6 +151,32 @@ def test_a_large_average_crosses_while_the_others_wait(workspace: Path) -> None:
     job.finish(run, cluster, cloud)
     assert "the rounds do not bring 'state/ema'" in job.notices("cannot_follow")[0]
     assert not job.notices("site_caught_up")
+
+
+@pytest.mark.parametrize("mode", ["local", pytest.param("sync", marks=pytest.mark.full)])
+def test_a_site_that_came_late_is_replayed(workspace: Path, mode: str) -> None:
+    between = {"mode": "local", "every": EVERY, "quorum": 1} if mode == "local" else {}
+    job = Job(workspace / "first", sync={"between": between})
+    run, cloud = job.run(), job.join("cloud")
+    job.trains("cloud", 1, steps=2)
+    cluster = job.join("cluster")
+    job.trains("cluster", 2)
+    job.finish(run, cluster, cloud)
+    assert (job.dir / "rounds.txt").read_text().startswith("0/start/cloud\n")
+    assert not job.notices("cannot_follow")
+    job.check_replay(workspace / "second")
+
+
+def test_a_replay_refuses_what_it_cannot_repeat(seed: int) -> None:
+    whole, dice = "0/start/a+b 8/merge/a 20/meet/a+b@10 30/weights/00ff", random.Random(seed)
+    with pytest.raises(RuntimeError, match="the record has '30/weights/00ff'"):
+        roster.Roster("", roster.to_replay(whole, "ab")).end(30, {"w": "1"})
+    for text in (whole[12:], whole.replace("merge", "resume"), whole.replace("+b", "+c")):
+        with pytest.raises(ValueError, match=r"sync\.between\.replay"):
+            roster.to_replay(text, "ab")
+    for at in range(len(whole)):
+        with pytest.raises(ValueError, match="no line"):
+            roster.parse(whole[:at] + dice.choice("/\0%é") + whole[at:])
 
 
 def test_a_damaged_rest_is_refused(seed: int) -> None:

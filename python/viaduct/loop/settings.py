@@ -52,6 +52,7 @@ class Settings(NamedTuple):
     paced: bool = False             # no ram_every: with a GPU at some site, seals come by time
     ranks: tuple[int, ...] = ()     # of each of `sites`
     quorum: int = 0                 # of local steps at several sites; 0: all wait for each other
+    replay: str = ""                # the record of sync/roster.py that the run repeats
     rolls_back: bool = False        # train.on_spike
 
     @property
@@ -97,7 +98,7 @@ def from_environment() -> Settings:
                     train["batch"], train["epochs"], train["steps"],
                     checkpoint_every_s=checkpoint.get("every_s", 0),
                     overlap=between.get("overlap", 0), density=between.get("density", 0.0),
-                    quorum=between.get("quorum", 0),
+                    quorum=between.get("quorum", 0), replay=between.get("replay", ""),
                     rolls_back=train.get("on_spike") == "rollback",
                     paced=not checkpoint["ram_every"], ranks=tuple(spec.get("ranks", ())),
                     hub=spec.get("ranks", [1])[0] == 0, home=spec.get("home", ""),

@@ -16,6 +16,7 @@ import torch
 from ..native.link import Totals
 from ..settings import Settings
 from ..state.capture import State
+from ..sync import roster
 from ..sync.exchanges import Exchanges, Sum
 from ..sync.group import Group
 from ..sync.late_outer import LateOuter
@@ -52,6 +53,8 @@ class Following:
         self._outer: LateOuter | None = None
         self._departed_step = 0                 # of the newest merge that it has applied
         self._step = 0                          # of the others
+        self._obstacle = ""                     # why it cannot follow
+        self._replay = roster.to_replay(settings.replay, settings.sites)
 
     def catch_up(self, totals: Totals) -> entry.Entry | None:
         """Returns when the site must meet the others. None: it needs their whole state."""
@@ -62,39 +65,57 @@ class Following:
                 self._fetch.cancel()
 
     def _follow(self, totals: Totals) -> entry.Entry | None:
-        exchanges = self._exchanges
+        exchanges, name = self._exchanges, self._settings.site
         newest, is_merge = exchanges.stored(exchanges.version - 1), False
-        obstacle = self._obstacle()
+        self._obstacle = "" if self._replay else self._lasting_obstacle()
         while True:
-            if self._site.rank == 0 and not self._base and not obstacle:
-                self._renew_fetch(_training(newest.notes))
             is_ready = self._base is not None and not self._kept
-            exchanges.release_sums()
-            exchanges.give(Note({"kind": FOLLOW, "enters": is_ready, "asks": self._asks,
-                                 "fetch": self._fetch and self._fetch.ask}), totals)
-            if is_merge and is_ready:       # the inbox stays until the site waits for the next sum
-                self._apply(exchanges.round - 1, newest)
-            elif is_merge and not (obstacle := self._lack_of_room()):
-                self._kept.append((exchanges.round - 1, exchanges.copied(newest)))
-            self._work_meanwhile()
-            newest = exchanges.take()
+            newest = self._round(newest, totals, is_merge=is_merge, is_ready=is_ready)
             training = _training(newest.notes)
+            admitted = [site for note in newest.notes.values()
+                        for site in note.fields.get("admits", ())]
+            if not training and admitted and name not in admitted:      # a replay begins
+                continue
             if not training or self._settings.awaited_source(training):
                 return None
             first = newest.notes[training[0]]
-            if first.kind == LEAVE:
+            self._step = first.fields["running"][2] if first.kind == MEET else first.fields["step"]
+            if self._obstacle and self._site.rank == 0:
+                tell_of_pause(exchanges, name, self._step, self._obstacle)
+            if self._obstacle or first.kind == LEAVE or (name in admitted and self._is_idle):
                 return None
-            self._step = first.fields.get("step", self._step)
-            if obstacle:
-                if self._site.rank == 0:
-                    tell_of_pause(exchanges, self._settings.site, self._step, obstacle)
-                return None
-            if first.kind == MEET and is_ready:
+            if first.kind == MEET and is_ready and (name in admitted or not self._replay):
                 return self._entry()
-            is_merge = first.kind in MERGES
+            is_merge = first.kind in MERGES and not self._is_idle
             self._asks &= not is_merge
 
-    def _obstacle(self) -> str:
+    @property
+    def _base_step(self) -> int | None:
+        return roster.next_base(self._replay, self._settings.site, self._step)
+
+    @property
+    def _is_idle(self) -> bool:
+        """In a replay: the site needs no round so far."""
+        return bool(self._replay) and (self._base_step is None or self._step < self._base_step)
+
+    def _round(self, last: Sum, totals: Totals, *, is_merge: bool, is_ready: bool) -> Sum:
+        """The note goes first, so that nobody waits. `last` is valid until the site waits."""
+        exchanges = self._exchanges
+        if self._site.rank == 0 and not (self._base or self._obstacle or self._is_idle):
+            self._renew_fetch(_training(last.notes))
+        exchanges.release_sums()
+        exchanges.give(Note({"kind": FOLLOW, "enters": is_ready and not self._replay,
+                             "asks": self._asks, "fetch": self._fetch and self._fetch.ask}), totals)
+        if is_merge and is_ready:
+            self._apply(exchanges.round - 1, last)
+        elif is_merge:
+            self._obstacle = self._lack_of_room()
+            if not self._obstacle:
+                self._kept.append((exchanges.round - 1, exchanges.copied(last)))
+        self._work_meanwhile()
+        return exchanges.take()
+
+    def _lasting_obstacle(self) -> str:
         if self._settings.rolls_back:
             return "the rounds do not bring the copies of train.on_spike"
         names = self._site.share(lambda: sorted(self._state.parameters()))
@@ -110,14 +131,14 @@ class Following:
     def _renew_fetch(self, training: list[str]) -> None:
         fetch, link = self._fetch, self._exchanges.link
         donors = [site for site in training if site != self._settings.site]
-        if not donors or (fetch and (
+        if not donors or (fetch and fetch.ask["step"] == self._base_step and (
                 fetch.result() or (fetch.ask["donor"] in donors and not fetch.is_broken))):
             return
         if fetch:
             fetch.cancel()
-        self._asks = True
+        self._asks = not self._replay
         self._fetch = Fetch(link, self._settings, self._manager.checkpoints, donors[0],
-                            since=self._since, step=None)
+                            since=self._since, step=self._base_step)
 
     def _work_meanwhile(self) -> None:
         """Until the next sum is there. With two turns at least, it gains on the quickest rounds."""

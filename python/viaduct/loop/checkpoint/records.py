@@ -18,6 +18,7 @@ Offer = tuple[Sequence[int], Sequence[str], bool]
 
 class _LabelOptions(TypedDict, total=False):
     steps_of: str       # inside a round of local steps: the site whose open steps the state has
+    rounds: str         # with several sites: the record of sync/roster.py
 
 
 class Label(_LabelOptions):
@@ -63,6 +64,7 @@ class _MeetOptions(TypedDict, total=False):
     restores: bool                      # it may still get a newer state from a store
     borrows: bool           # the state has open steps that this site cannot commit
     inherits: list[int]     # after a takeover: the range of generations whose steps must stay
+    admits: list[str]       # in a replay: the sites of this meeting
     fetch: Ask
     hashes: Mapping[str, str]       # of what it has got by following; it asks for the rest
     rest: Rest

@@ -15,6 +15,7 @@ from ..mesh.site import Site
 from ..native.link import Totals
 from ..settings import Settings
 from ..state.capture import State
+from ..sync import roster
 from ..sync.exchanges import Exchanges, Sum
 from ..sync.group import Group
 from ..sync.notes import FOLLOW, LEAVE, MEET, Members, Note, without_followers
@@ -40,12 +41,14 @@ class Outcome(NamedTuple):
     borrowers: tuple[str, ...] = ()     # sites whose state has open steps of other readers
     # By site, the hashes of the script's first tensors. Sites that train come first.
     tables: Mapping[str, Any] = {}
+    bases: Mapping[str, int] | None = None      # of sites that have followed; None: none trained
 
 
 def _fields(result: Sum) -> dict[str, MeetFields]:
     """By site. Of a site that still trains, only "kind" may be read."""
     notes = result.notes
-    if any(note.fields.get("running") for note in notes.values()):      # else nobody can follow
+    # Else there is nobody to follow.
+    if any(note.fields.get("running") or "admits" in note.fields for note in notes.values()):
         notes = without_followers(notes)
     return {site: cast(MeetFields, note.fields) for site, note in notes.items()}
 
@@ -83,7 +86,9 @@ class StateSync:
         self._stored: dict[Key, Label] = {}
         self._foreign: set[Key] = set()     # in the folders of other sites only
         self._damaged: list[str] = []
+        self._replay = roster.to_replay(settings.replay, settings.sites)
         self._ready: Key | None = None
+        self._has_followed = False
         self._fetch: Fetch | None = None
         self._saved: Key | None = None      # for other sites
         self._entry: entry.Entry | None = None      # what this site has got by following
@@ -115,7 +120,7 @@ class StateSync:
         outcome = self._last_conclusion(journal, took_part)
         if outcome is None:
             self._answer_if_over(exchanges.stored(version - 1))
-            if self._settings.quorum and notes:
+            if self._replay or (self._settings.quorum and notes):
                 self._follow(new_group())
             is_start = (exchanges.link.generation, version) == (1, 0)
             if self._site.rank == 0 and not (is_start or self._entry):
@@ -125,7 +130,17 @@ class StateSync:
                            exchanges.version)
         return outcome
 
+    def _admits(self, running: Key | None) -> list[str]:
+        """In a replay: the sites of the meeting at this state."""
+        if not running and (self._exchanges.link.generation > 1 or self._has_followed):
+            return []
+        here = (running[2], MEET) if running else (0, roster.START)
+        return next((list(line.sites) for line in self._replay if line[:2] == here), [])
+
     def _follow(self, group: Group) -> None:
+        if self._exchanges.version == 0 and self._settings.site in self._admits(None):
+            return
+        self._has_followed = True
         following = Following(self._settings, self._exchanges, self._manager, self._state, group)
         self._entry = following.catch_up(
             Totals(meets=True, offered=OFFERS_ALL if self._settings.hub else 0))
@@ -134,11 +149,11 @@ class StateSync:
             self._answer_if_over(newest)
         self._list_checkpoints()
 
-    def welcome(self, sealed: Label, totals: Totals, outer: Outer | None) -> Members:
+    def welcome(self, sealed: Label, totals: Totals, outer: Outer | None) -> Outcome:
         """At a boundary, after its seal: other sites wait to come in."""
         self._ready, self._outer = key_of(sealed), outer
         self._restorer.is_pending = False
-        return self._meet(self._ready, totals).members or []
+        return self._meet(self._ready, totals)
 
     def _last_conclusion(self, journal: set[int], took_part: bool) -> Outcome | None:
         """Of a meeting after which the site had not yet sealed."""
@@ -193,7 +208,9 @@ class StateSync:
                        [(site, note["size"]) for site, note in notes.items()],
                        tuple(site for site, note in notes.items() if "borrows" in note),
                        {site: result.notes[site].fields.get("table", {})
-                        for site in sorted(notes, key=lambda site: not notes[site]["running"])})
+                        for site in sorted(notes, key=lambda site: not notes[site]["running"])},
+                       {site: note["base"] for site, note in notes.items() if "base" in note}
+                       if any(note["running"] for note in notes.values()) else None)
 
     def _borrows(self) -> bool:
         """Open steps count only if all readers that made them are here to commit them."""
@@ -211,6 +228,8 @@ class StateSync:
                       for key, label in self._held().items()],
             "after": self._manager.after, "damaged": self._damaged[:1], "ready": self._ready,
             "back": back, "spec": self._settings.shared()}
+        if admits := self._admits(running):
+            fields["admits"] = admits
         if self._fetch:
             fields["fetch"] = self._fetch.ask
         if rest:

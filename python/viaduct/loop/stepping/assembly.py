@@ -36,6 +36,7 @@ from ..sync.late_outer import LateOuter
 from ..sync.merge_watch import MergeWatch
 from ..sync.metrics import Metrics
 from ..sync.overlap import Overlap
+from ..sync.roster import Roster, to_replay
 from ..sync.topk_exchange import TopKExchange
 from ..sync.weights import Weights
 from ..tensors import devices
@@ -109,6 +110,15 @@ def _find_start(prepared: Prepared, exchanges: Exchanges) -> _Joined:
                    Pace(settings, exchanges, manager, bool(gpus)) if is_paced else None)
 
 
+def _roster_of(settings: Settings, outcome: Outcome) -> Roster:
+    label = outcome.label
+    roster = Roster(label.get("rounds", "") if label else "",
+                    to_replay(settings.replay, settings.sites))
+    if outcome.members:
+        roster.met(label["step"] if label else 0, dict(outcome.members), outcome.bases)
+    return roster
+
+
 class Parts:
     """What Run delegates to. The state stays as it is until the script reaches its loop."""
 
@@ -132,6 +142,8 @@ class Parts:
             loaders=self.loaders, notices=self.notices, sealer=joined.manager if joined else None,
             pacer=joined.pace if joined else None,
             started_at=(label["step"], label["epoch"]) if label else (0, 0))
+        if settings.across:
+            self.comm.roster = _roster_of(settings, outcome)
         self._begin_equal(joined)
         watch = (MergeWatch(prepared.parameters, progress, self.notices)
                  if settings.local else None)

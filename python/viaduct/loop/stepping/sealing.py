@@ -98,7 +98,10 @@ class Sealing:
     def meet(self) -> None:
         self._comm.exchange("compare")      # a meeting would not tell the losses of the seal
         totals = self._comm.totals()._replace(meets=True)
-        self._comm.note_meeting(self._new_meeting().welcome(self._newest(), totals, self._outer))
+        outcome = self._new_meeting().welcome(self._newest(), totals, self._outer)
+        members = outcome.members or []
+        self._comm.roster.met(self._progress.step, dict(members), outcome.bases)
+        self._comm.note_meeting(members)
         self.seal()
 
     def leave(self) -> None:
@@ -138,4 +141,6 @@ class Sealing:
                         **self._loaders.summary(self._comm.samples, self._comm.skipped)}}
         if self._outer and self._outer.is_open:
             label["steps_of"] = self._group.name
+        if self._across:
+            label["rounds"] = self._comm.roster.text
         return label

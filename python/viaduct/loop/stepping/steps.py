@@ -90,6 +90,8 @@ class Steps:
         # The first boundary after a restart is that of the seal. A meeting asks for a new one.
         restored = first and self._start.repeats and sealing.is_sealed_here
         sealing.note_boundary()
+        if self._settings.replay:
+            self._comm.follow_record()
         done: list[Action] = []
         for stage in STAGES:
             if self._rollback and stage is checking:
@@ -176,4 +178,7 @@ class Steps:
         self._compare(last=True)
         self._notices.expect(self._progress.step)
         self._comm.note_end()
+        if self._settings.across:
+            self._comm.roster.end(self._progress.step, {
+                name: bits for name, (bits, _) in self._state.digest(False).items()})
         self._sealing.leave()

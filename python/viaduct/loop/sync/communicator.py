@@ -22,6 +22,7 @@ from .balance import Balance
 from .group import Group, Pending, Result, Tensors
 from .metrics import Metrics
 from .notes import LEAVE, Members, Note, ReaderFields
+from .roster import Roster
 from .topk_exchange import CODED
 
 COMMITS_SAMPLES = ("average", "merge", CODED)
@@ -91,6 +92,7 @@ class Communicator:
         self._make_way: Callable[[str], None] | None = None
         self._balance = Balance(settings, loaders, notices)
         # What the exchanges have shown, so it is equal on all ranks.
+        self.roster = Roster()
         self.samples = 0
         self.skipped = 0            # of those: their round was dropped, or rolled back
         self.save_asked = False     # by some site's timer
@@ -103,6 +105,12 @@ class Communicator:
 
     def note_saved(self) -> None:
         self.save_asked = False
+
+    def follow_record(self) -> None:
+        """At each boundary of a replay, in place of the notes of sites that follow."""
+        step = self._progress.step
+        self.newcomers |= self.roster.meets(step)
+        self.save_asked |= self.roster.saves(step) and self._progress.saved_step < step
 
     def note_end(self) -> None:
         """After the last commit. A resume begins the next epoch, also after a `break`."""
@@ -177,6 +185,7 @@ class Communicator:
         """Waits for the other sites. The caller tells the loaders."""
         result = self._group.take(pending)
         self._make_way = None
+        self.roster.hear(pending.note.fields["step"], pending.note.kind, result.sites)
         if self._sealer:
             self._sealer.committed()
         if self._pacer:
@@ -226,6 +235,8 @@ class Communicator:
 
     def _give(self, kind: str, fields: ReaderFields, data: bytes, values: Tensors) -> Pending:
         fields, progress, pacer = fields.copy(), self._progress, self._pacer
+        if self._settings.replay and self.roster.lacks(self._group.name, progress.step, kind):
+            self._group.drop_out()
         self._weigh()
         if kind in COMMITS_SAMPLES:
             fields["loaders"] = [loader.note() for loader in self._loaders]

@@ -84,7 +84,7 @@ class Exchanges:
     def __init__(self, settings: Settings, site: Site, chunks: Sequence[tuple[str, int]],
                  own: range, buffer_bytes: int, code_words: Sequence[int] = ()) -> None:
         self._site, self._names = site, settings.sites
-        self._has_quorum = bool(settings.quorum)
+        self._has_quorum = bool(settings.quorum) and not settings.replay
         first = len(self._names)
         self._note_bytes = NOTE_BYTES + buffer_bytes
         layout = [(f"note.{i}", self._note_bytes // 4, True) for i in range(first)]
@@ -214,6 +214,12 @@ class Exchanges:
                 totals = totals._replace(has_quorum=True, merges=note.kind in notes.MERGES)
             waiting(lambda: self.link.give(number, used, totals, raw, encoded))
             self._fetch = lambda: self.link.wait(number + 1)
+
+    def drop_out(self) -> None:
+        """Collective. The site misses the open round, and starts again without a state."""
+        self.exchange(Note({"kind": notes.FOLLOW, "enters": False}), Totals(meets=True))
+        print("viaduct: starts again: the recorded run has lost this site here", flush=True)
+        exit_now(EXIT_AGAIN)
 
     def fetch_meanwhile(self) -> None:
         """After give(). The link sends by itself, but fetches only for a thread that waits."""

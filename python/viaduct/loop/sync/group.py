@@ -168,6 +168,10 @@ class Group:
             exchanges.give(note, totals, fill if names else None, raw=copies)
         return Pending(note, exchanges.round)
 
+    def drop_out(self) -> None:
+        assert self._exchanges
+        self._exchanges.drop_out()
+
     def fetch_meanwhile(self) -> None:
         """After give(): the sum arrives while the script computes."""
         if self._exchanges:

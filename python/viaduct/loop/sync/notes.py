@@ -62,9 +62,10 @@ class Note(NamedTuple):
 
 
 def without_followers(notes: Mapping[str, Note]) -> dict[str, Note]:
-    """Those that have caught up stay, because they ask for a meeting."""
+    """Those that have caught up stay, because they ask for a meeting. A replay names them."""
+    admitted = [site for note in notes.values() for site in note.fields.get("admits", ())]
     return {site: note for site, note in notes.items()
-            if note.kind != FOLLOW or note.fields["enters"]}
+            if note.kind != FOLLOW or note.fields["enters"] or site in admitted}
 
 
 def encode(notes: Sequence[Note]) -> bytes:

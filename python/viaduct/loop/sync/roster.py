@@ -1,0 +1,127 @@
+"""The record of who took part in each round, and what a replay of it must do. Pure.
+
+It has a line STEP/KIND/SITES for each change. A line holds for all rounds until the next one:
+
+    0/start/a+b         these sites begin
+    40/merge/a          b is missing from this exchange on
+    60/meet/a+b@48      b enters. It has followed from step 48; with @all, it has not followed
+    90/resume/b         the sites have all started again, and are others than before
+    99/weights/HASH     at the end
+
+Each label has the record so far. So it has no line of a history that the run has given up.
+"""
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from .notes import MEET
+
+START, RESUME, WEIGHTS, ALL = "start", "resume", "weights", "all"
+_SITE = r"[a-z0-9-]{1,64}(?:@(?:all|[0-9]{1,18}))?"
+_LINE = re.compile(rf"([0-9]{{1,18}})/([a-z-]{{1,16}})/({_SITE}(?:\+{_SITE}){{0,7}})")
+
+
+class Line(NamedTuple):
+    step: int
+    kind: str
+    sites: Mapping[str, str]        # with the base of each that enters; else ""
+
+    def __str__(self) -> str:
+        sites = (f"{site}@{base}" if base else site for site, base in self.sites.items())
+        return f"{self.step}/{self.kind}/{'+'.join(sites)}"
+
+
+def parse(text: str) -> list[Line]:
+    lines = []
+    for word in text.split():
+        if not (found := _LINE.fullmatch(word)):
+            raise ValueError(f"'{word:.80}' is no line of a run's rounds.txt.")
+        sites = (each.partition("@") for each in found[3].split("+"))
+        lines.append(Line(int(found[1]), found[2], {site: base for site, _, base in sites}))
+    return lines
+
+
+def to_replay(text: str, sites: Collection[str]) -> list[Line]:
+    """Of sync.between.replay."""
+    lines = parse(text)
+    for i, line in enumerate(lines):
+        if line.kind == RESUME or (line.kind == START) != (i == 0):
+            raise ValueError(f"sync.between.replay cannot repeat '{line}'. It needs the whole "
+                             "record of a run that was never resumed with other sites.")
+        if line.kind != WEIGHTS and (unknown := line.sites.keys() - set(sites)):
+            raise ValueError(f"sync.between.replay names the site '{min(unknown)}', which the "
+                             "spec lacks. Use the spec of the recorded run.")
+    return lines
+
+
+def next_base(replay: list[Line], site: str, step: int) -> int | None:
+    """The step from which a site follows to its next entry; None if it needs no rounds."""
+    base = next((line.sites[site] for line in replay
+                 if line.step >= step and line.sites.get(site)), ALL)
+    return None if base == ALL else int(base)
+
+
+class Roster:
+    """Equal on all ranks of all sites, because it follows from committed notes."""
+
+    def __init__(self, text: str = "", replay: Collection[Line] = ()) -> None:
+        self._lines = [line for line in parse(text) if line.kind != WEIGHTS]
+        self._replay = list(replay)
+        self.text = "".join(f"{line}\n" for line in self._lines)
+
+    def _add(self, line: Line) -> None:
+        self._lines.append(line)
+        self.text += f"{line}\n"
+
+    def hear(self, step: int, kind: str, sites: Collection[str]) -> None:
+        if self._lines and len(sites) < len(self._lines[-1].sites):
+            self._add(Line(step, kind, dict.fromkeys(sites, "")))
+
+    def met(self, step: int, sites: Collection[str], bases: Mapping[str, int] | None) -> None:
+        """bases: of the sites that have followed. None: no site was training."""
+        present = self._lines[-1].sites if self._lines else {}
+        if bases is not None:
+            self._add(Line(step, MEET, {
+                site: str(bases.get(site, "" if site in present else ALL)) for site in sites}))
+        elif step == 0:
+            self._lines, self.text = [], ""
+            self._add(Line(0, START, dict.fromkeys(sites, "")))
+        elif set(sites) != set(present):
+            self._add(Line(step, RESUME, dict.fromkeys(sites, "")))
+
+    def end(self, step: int, hashes: Mapping[str, str]) -> None:
+        """hashes: of the last weights. Raises if a replay has got others."""
+        bits = hashlib.sha256(repr(sorted(hashes.items())).encode()).hexdigest()[:16]
+        line = Line(step, WEIGHTS, {bits: ""})
+        self.text += f"{line}\n"
+        for recorded in (each for each in self._replay if each.kind == WEIGHTS and each != line):
+            raise RuntimeError(
+                f"the replay ends with '{line}', but the record has '{recorded}'. Equal bits need "
+                "the same spec, script, data and hardware, and deterministic kernels.")
+
+    # ---- in a replay ----
+    def _ahead(self) -> list[Line]:
+        """Behind the newest meeting."""
+        met = max((line.step for line in self._lines if line.kind == MEET), default=-1)
+        passed = max((i for i, line in enumerate(self._replay)
+                      if line.kind == MEET and line.step <= met), default=0)
+        return [line for line in self._replay[passed + 1:] if line.kind != WEIGHTS]
+
+    def meets(self, step: int) -> bool:
+        return any((line.step, line.kind) == (step, MEET) for line in self._ahead())
+
+    def saves(self, step: int) -> bool:
+        return any(str(step) in line.sites.values() for line in self._ahead())
+
+    def lacks(self, site: str, step: int, kind: str) -> bool:
+        """Whether the site must miss this exchange. Those for a checkpoint may come at others."""
+        for line in self._ahead():
+            if line.sites.get(site) != "":
+                missed = "compare" if line.kind == MEET else line.kind
+                return step > line.step or (step, kind) == (line.step, missed)
+            if line.kind == MEET:
+                break
+        return False
