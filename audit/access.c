@@ -88,6 +88,14 @@ static void check_certificate(struct audit *a, const char *kind, const char *nam
                     kind, name, day);
 }
 
+static bool is_reusable(const struct job_spec *spec, const char *name, size_t length)
+{
+    for (const struct job_site *s = spec->sites; s < spec->sites + spec->site_count; s++)
+        if (strlen(s->name) == length && strncmp(s->name, name, length) == 0)
+            return s->token == TOKEN_REUSABLE;
+    return false;
+}
+
 static void tell_tokens(struct audit *a)
 {
     char folder[PATH_BYTES];
@@ -98,7 +106,10 @@ static void tell_tokens(struct audit *a)
         const char *suffix = strrchr(e->d_name, '.');
         if (suffix && strcmp(suffix, ".sha256") == 0)
             finding_add(a, FINDING_NOTE,
-                        "A token for %.*s is unused. Anyone with a copy can use it once.",
+                        is_reusable(a->spec, e->d_name, (size_t)(suffix - e->d_name))
+                            ? "The token for %.*s is reusable. Anyone with a copy can become that "
+                              "site while it has no machine."
+                            : "A token for %.*s is unused. Anyone with a copy can use it once.",
                         (int)(suffix - e->d_name), e->d_name);
     }
     closedir(d);

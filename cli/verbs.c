@@ -151,7 +151,7 @@ static const struct verb verbs_of_runs[] = {
            "and without mpirun",
            TAKES_TEXT},
           {"--token", "FILE",
-           "single-use token of the site, from that run or `viaduct token`; not needed again with "
+           "token of the site, from that run or `viaduct token`; not needed again with "
            "the same --dir",
            TAKES_FILE},
           {"--once", "ID", "if a start with this ID has used --from, resumes instead",
@@ -251,8 +251,7 @@ static const struct verb verbs_of_runs[] = {
              "other keys come from the run. Ctrl-C leaves the run gracefully.",
      .options = {{"--site", "NAME",
                   "a site of the run with `via: join`, default: the site of the token", TAKES_TEXT},
-                 {"--token", "FILE", "single-use token from `viaduct run` or `viaduct token`",
-                  TAKES_FILE},
+                 {"--token", "FILE", "token from `viaduct run` or `viaduct token`", TAKES_FILE},
                  {"--dir", "DIR",
                   "folder for this machine's files, default runs/join-SITE; a folder that has "
                   "joined needs no token to join again",
@@ -308,7 +307,7 @@ static const struct verb verbs_of_runs[] = {
      .examples = {"viaduct relay runs/first", "viaduct relay runs/first --listen 127.0.0.1:7443"},
      .main = verb_relay},
 
-    {"token", "RUN", "creates a single-use token with which a machine can join", .takes = TAKES_RUN,
+    {"token", "RUN", "creates a token with which a machine can join", .takes = TAKES_RUN,
      .options = {{"--site", "NAME", "the site that the machine becomes", TAKES_SITE,
                   .required = true}},
      .exits = "4 no such site",

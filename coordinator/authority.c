@@ -225,6 +225,11 @@ int authority_revoke(const struct rundir *run, const struct job_spec *spec,
     TRY(rc);
     if (was.revoked) {
         fprintf(out, "%s was already revoked, by %s\n", access_describe(&was, what), was.by);
+        if (access_was_replaced(&was))
+            fprintf(out,
+                    "that machine may still have the site's reusable token; to end that too: "
+                    "viaduct revoke RUN --site %s\n",
+                    was.name);
         return 0;
     }
     struct access_entry e = access_entry_of(was.name, was.key, was.role, by);

@@ -47,9 +47,10 @@ struct enrol_token {
     unsigned index;
     uint32_t leader; /* see base/leader.h */
     bool readmits;   /* made after a revocation, so a folder that has joined uses it too */
+    bool reusable;   /* its site has `token: reusable` */
 };
-/* RUN/state/tokens/SITE.token, 0600: good once, and the only one that is good. path: where it lies.
- * another: in place of one that nobody has used yet; else that one stays, because somebody may be
+/* RUN/state/tokens/SITE.token, 0600: the only one that is good. path: where it lies.
+ * another: in place of one that still works; else that one stays, because somebody may be
  * on the way with it. */
 int enrol_make_token(const char *run_dir, const char *job, const struct job_spec *spec,
                      unsigned site, bool another, char path[700], struct err *err);
@@ -72,6 +73,15 @@ int enrol_outdate(const char *run_dir, const char *site, struct err *err);
 bool enrol_is_outdated(const char *run_dir, const char *site);
 /* As `instance` of who spends a token: it only changes over to a new hub, and stays out of date. */
 #define ENROL_KEEPS_SPEC 1
+/* Further bits, with a reusable token. Above them is the step of the folder's newest checkpoint. */
+#define ENROL_RETURNS 2 /* this token has filled its folder, which it keeps if nothing is new */
+#define ENROL_IN_SLURM 4
+#define ENROL_STEP_SHIFT 3
+/* Codes of MSG_FAILED after which such a machine asks again. */
+#define ENROL_WAIT ERR_TEMPORARY
+#define ENROL_WAIT_BOUNDED ERR_ABORTED /* the run has a deadline, so the machine needs none */
+#define ENROL_OUTDATED ERR_JOB         /* without ENROL_RETURNS */
+int enrol_mark_current(const char *run_dir, const char *site, struct err *err);
 int enrol_spend_keeping_spec(const char *run_dir, const char *site, const char *secret,
                              struct err *err);
 /* What a token says, without using it. */
@@ -87,5 +97,10 @@ int enrol_pack(const char *run_dir, const char *site, const char *script,
  * is one. */
 int enrol_unpack(const char *dir, const char *site, const void *image, size_t size,
                  struct err *err);
+/* The same for a reusable token. If *keeps is set, and the run gives what it gave before, only the
+ * certificates change. So overrides and edits on this machine stay. Otherwise *keeps is cleared. */
+#define ENROL_GIVEN_FILE "state/given.sha256"
+int enrol_unpack_again(const char *dir, const char *site, struct bytes image, bool *keeps,
+                       struct err *err);
 
 #endif

@@ -25,7 +25,7 @@ bool hub_remembers(const struct core *c, const struct own_copies *k)
     return false;
 }
 
-struct own_entry hub_beginning(const struct core *c)
+struct own_entry hub_beginning(struct core *c)
 {
     struct own_entry e = {.what = OWN_BEGAN};
     for (unsigned i = 0; i < c->own.copies_count; i++) {
@@ -34,6 +34,7 @@ struct own_entry hub_beginning(const struct core *c)
         if (sites)
             e = (struct own_entry){.what = OWN_BEGAN, .sites = sites, .step = k->step, .ok = true};
     }
+    c->hub.began_saved = e.step >= c->own.step;
     return e;
 }
 

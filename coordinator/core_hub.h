@@ -3,6 +3,7 @@
 #define VIADUCT_COORDINATOR_CORE_HUB_H
 
 #include "coordinator/core_own.h"
+#include "coordinator/core_replace.h"
 
 enum { HUB_SITE = 0 };
 
@@ -13,12 +14,14 @@ struct hub {
     uint8_t named;       /* an event has said that the run waits for their checkpoints */
     uint8_t bad_copies;  /* of the last checkpoint, that could not be fetched */
     bool has_begun;      /* after a takeover, the step was compared with the mirror */
+    bool began_saved;    /* this start began with a checkpoint of the committed step */
+    struct succession succession[SITES_LIMIT]; /* also without a hub */
 };
 
 /* Step of the site's newest checkpoint; 0: none. */
 uint64_t hub_newest_at(const struct core *c, unsigned site);
 bool hub_remembers(const struct core *c, const struct own_copies *k); /* it is some site's newest */
-struct own_entry hub_beginning(const struct core *c);                 /* of a fresh start */
+struct own_entry hub_beginning(struct core *c);                       /* of a fresh start */
 void hub_forget(struct core *c, const struct own_entry *e);           /* OWN_GONE */
 
 /* Sites without a lane for whose checkpoints the open round must wait. */

@@ -1,4 +1,4 @@
-/* How a machine becomes a site: a token, good once, gets it the files of a run directory. The token
+/* How a machine becomes a site: a token gets it the files of a run directory. The token
  * holds a certificate that is good for asking and for nothing else (role join), so the asking
  * itself runs over mutual TLS; what the answer may contain is a fixed table of names. */
 #include <errno.h>
@@ -55,6 +55,11 @@ const char *enrol_address(const struct job_spec *spec, const char *job, char *ou
 }
 
 /* ---- tokens ---- */
+static bool is_reusable(const struct job_spec *spec, const char *name, unsigned site)
+{
+    return !access_person(name) && spec->sites[site].token == TOKEN_REUSABLE;
+}
+
 static int token_text(const char *run_dir, const char *job, const struct job_spec *spec,
                       const char *site, unsigned index, const char *secret, char **out,
                       size_t *size, struct err *err)
@@ -75,6 +80,8 @@ static int token_text(const char *run_dir, const char *job, const struct job_spe
         fprintf(f, "leader %u\n", took.leader);
     if (holder.role == ACCESS_SITE)
         fputs("readmits\n", f);
+    if (is_reusable(spec, site, index))
+        fputs("reusable\n", f);
     int rc = 0;
     for (unsigned i = 0; i < ARRAY_LEN(parts) && rc == 0; i++)
         if ((rc = path_in(path, run_dir, parts[i], site, err)) == 0)
@@ -123,8 +130,9 @@ int enrol_check_secret(const char *run_dir, const char *site, const char *secret
     return check_secret(run_dir, site, secret, path, err);
 }
 
-/* Of the token that lies there, if nobody has used it. */
-static bool unused(const char *run_dir, const char *site, char secret[2 * SECRET_BYTES + 1])
+/* Of the token that lies there, if it still works. Its copies must not change their kind. */
+static bool unused(const char *run_dir, const char *site, bool reusable,
+                   char secret[2 * SECRET_BYTES + 1])
 {
     char path[700];
     void *bytes = NULL;
@@ -133,6 +141,7 @@ static bool unused(const char *run_dir, const char *site, char secret[2 * SECRET
     bool there = path_in(path, run_dir, "state/tokens/%s.token", site, &none) == 0 &&
                  fs_read_file(&fs_real, path, FILE_MAX, &bytes, &size, &none) == 0 &&
                  sscanf(bytes, TOKEN_WORD " %*s %*s %*u %64s", secret) == 1 &&
+                 (strstr(bytes, "\nreusable") != NULL) == reusable &&
                  check_secret(run_dir, site, secret, path, &none) == 0;
     free(bytes);
     return there;
@@ -156,7 +165,7 @@ static int make_token(const char *run_dir, const char *job, const struct job_spe
 {
     char tls[700], file[700], secret[2 * SECRET_BYTES + 1], hash[SHA256_HEX], *text = NULL;
     size_t size = 0;
-    if (another || !unused(run_dir, name, secret))
+    if (another || !unused(run_dir, name, is_reusable(spec, name, site), secret))
         TRY(new_secret(run_dir, name, secret, err));
     TRY(path_in(tls, run_dir, "state/tls", "", err));
     TRY(identity_issue(tls, job, name, ROLE_JOIN, err));
@@ -227,8 +236,13 @@ int enrol_spend_keeping_spec(const char *run_dir, const char *site, const char *
 
 int enrol_spend(const char *run_dir, const char *site, const char *secret, struct err *err)
 {
-    char path[700];
     TRY(enrol_spend_keeping_spec(run_dir, site, secret, err));
+    return enrol_mark_current(run_dir, site, err);
+}
+
+int enrol_mark_current(const char *run_dir, const char *site, struct err *err)
+{
+    char path[700];
     TRY(path_in(path, run_dir, OUTDATED_FILE, site, err));
     unlink(path);
     return 0;
@@ -295,6 +309,7 @@ static int parse_token(const char *text, const char *path, struct enrol_token *o
         third && strncmp(third, "\nleader ", 8) == 0 ? strtoul(third + 8, NULL, 10) : 0;
     out->leader = (uint32_t)leader;
     out->readmits = strstr(text, "\nreadmits") != NULL;
+    out->reusable = strstr(text, "\nreusable") != NULL;
     return leader <= LEADER_MAX ? 0 : err_set(err, ERR_USAGE, "%s is damaged; copy it again", path);
 }
 
@@ -452,4 +467,28 @@ int enrol_unpack(const char *dir, const char *site, const void *image, size_t si
         if (i != LAST)
             TRY(write_one(dir, site, i, file[i], err));
     return write_one(dir, site, LAST, file[LAST], err);
+}
+
+int enrol_unpack_again(const char *dir, const char *site, struct bytes image, bool *keeps,
+                       struct err *err)
+{
+    char path[700];
+    uint8_t digest[SHA256_BYTES];
+    void *before = NULL;
+    size_t size = 0;
+    struct reader r = reader_over(image.data, image.size);
+    struct bytes certificates = {.size = get_count(&r, FILE_MAX)};
+    certificates.data = get_bytes(&r, certificates.size);
+    if (r.bad)
+        return err_set(err, ERR_CORRUPT, "the coordinator's answer is incomplete");
+    sha256_of((const uint8_t *)image.data + r.pos, image.size - r.pos, digest);
+    TRY(read_if_there(dir, ENROL_GIVEN_FILE, site, FILE_MAX, &before, &size, err));
+    *keeps = *keeps && before && size == sizeof digest && memcmp(before, digest, size) == 0;
+    free(before);
+    TRY(path_in(path, dir, *keeps ? "state/tls" : ENROL_GIVEN_FILE, site, err));
+    if (*keeps)
+        return identity_install(path, site, certificates, err);
+    unlink(path);
+    TRY(enrol_unpack(dir, site, image.data, image.size, err));
+    return fs_publish_secret(&fs_real, path, digest, sizeof digest, err);
 }

@@ -1,5 +1,6 @@
 /* The core's actions, done in their order: what is logged before it is shown stands in the list. */
 #include "coordinator/shell.h"
+#include "coordinator/shell_enrol.h"
 #include "base/security/patterns.h"
 
 #include <inttypes.h>
@@ -421,8 +422,10 @@ static bool act(struct shell *s, const struct core_action *a)
         send_to(s, shell_member(s, a->to), MSG_LAUNCH, &a->u.launch, NULL);
         break;
     case CORE_SEND_STOP:
-        if (a->to.role == ROLE_NONE)
+        if (a->to.role == ROLE_NONE) {
             s->end_why = a->u.stop.why;
+            shell_dismiss_applicants(s);
+        }
         shell_mirror(s);
         send_stop(s, a);
         break;

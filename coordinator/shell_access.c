@@ -85,7 +85,18 @@ static int read_whole(struct shell *s, struct access *list, struct err *err)
     return access_read(s->run.path, list, err);
 }
 
-/* Returns the sites that have lost a key. */
+static void tell_replaced(struct shell *s, const struct access_entry *e)
+{
+    char what[ACCESS_WHAT_BYTES];
+    shell_event(s, "replaced", e->name, core_round(s->core), "the key %s no longer works", e->key);
+    audit_note(s->run.path, &s->log,
+               &(struct audit_entry){.action = AUDIT_REVOKED,
+                                     .who = e->by,
+                                     .site = e->name,
+                                     .text = access_describe(e, what)});
+}
+
+/* Returns the sites that have lost a key, other than to a replacement. */
 static unsigned tell_revocations(struct shell *s, const struct access *old,
                                  const struct access *now)
 {
@@ -95,6 +106,10 @@ static unsigned tell_revocations(struct shell *s, const struct access *old,
         const struct access_entry *e = &now->entry[i], *was = twin_in(old, e, i);
         if (!e->revoked || (was && was->revoked))
             continue;
+        if (access_was_replaced(e)) {
+            tell_replaced(s, e);
+            continue;
+        }
         const struct access_entry *holder = access_find(now, e->name, "");
         sites |= 1U << shell_site(s, e->name);
         if (e == holder || !holder || !holder->revoked)

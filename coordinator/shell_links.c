@@ -9,6 +9,7 @@
 
 #include "base/security/audit.h"
 #include "base/magnitude.h"
+#include "coordinator/shell_enrol.h"
 #include "device/device.h"
 
 #define ASKERS_MAX 8 /* tokens that ask at once */
@@ -302,43 +303,6 @@ static void answer_status(struct shell *s, struct link *link)
 }
 
 /* ---- visiting sites ---- */
-static void enrol(struct shell *s, struct link *link, const struct msg_enrol *m,
-                  struct bytes request)
-{
-    struct err err = ERR_INIT;
-    const struct process_id *who = &link_peer(link)->who;
-    const char *site = s->job.spec.sites[who->site].name;
-    struct msg_enrolled reply = {0};
-    void *image = NULL;
-    size_t size = 0;
-    struct pem pems;
-    struct key_facts key;
-    int rc = strcmp(m->site, site) == 0
-                 ? shell_sign_for_token(s, m, request, &pems, &key, &err)
-                 : err_set(&err, ERR_DENIED, "the token belongs to another site");
-    if (rc == 0)
-        rc = enrol_pack(s->run.path, site, s->job.spec.worker.program, &pems, &image, &size, &err);
-    if (rc == 0)
-        /* last: what it could not buy leaves it good */
-        rc = who->instance == ENROL_KEEPS_SPEC
-                 ? enrol_spend_keeping_spec(s->run.path, site, m->secret, &err)
-                 : enrol_spend(s->run.path, site, m->secret, &err);
-    snprintf(reply.name, sizeof reply.name, "%s", s->job.spec.name);
-    struct bytes payload = {image, size};
-    if (rc == 0)
-        rc = link_send(link, MSG_ENROLLED, 0, &reply, &payload, 1, &err);
-    free(image);
-    if (rc < 0) {
-        shell_deny(s, link, &err);
-        return;
-    }
-    shell_event(s, "enrolled", site, core_round(s->core),
-                "a machine used the token of this site, with key %s", key.id);
-    shell_audit_enrolled(s, site, key.id);
-    core_on_enrolled(s->core, loop_now_ms(s->loop), who->site, s->out);
-    shell_run(s);
-}
-
 /* A Unix socket admits only the user who has the run directory. */
 static bool may(const struct shell *s, const struct member *me, enum access_action action)
 {
@@ -553,7 +517,7 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
     else if (type == MSG_STOP)
         stop(s, me);
     else if (type == MSG_ENROL && me->who.role == ROLE_JOIN && !s->ending)
-        enrol(s, link, m, (struct bytes){payload, size});
+        shell_enrol(s, link, m, (struct bytes){payload, size});
     else if (type == MSG_BRINGS && me->who.role == ROLE_AGENT)
         me->brings = ((const struct msg_brings *)m)->ranks;
     else if (type == MSG_DRAIN && !s->ending)

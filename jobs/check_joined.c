@@ -104,6 +104,9 @@ void read_kubernetes(struct job *job, const struct tree *site, uint32_t index)
         problem_at(job, via, job_text(job, "sites[%u].via", index), NULL,
                    "the pods need an image and a volume; add kubernetes: {image: IMAGE, volume: "
                    "CLAIM} to this site");
+    else if (!tree_at(map, "volume") && (s->token != TOKEN_REUSABLE || s->nodes > 1))
+        problem_at(job, map, job_text(job, "sites[%u].kubernetes.volume", index), NULL,
+                   "this key is required, except for a site of one node with `token: reusable`");
     check_texts(job, map, index);
     check_overrides(job, tree_at(map, "overrides"), index);
 }
@@ -116,6 +119,9 @@ void check_joined_sites(struct job *job, const struct tree *root)
         const struct job_site *site = &s->sites[i];
         const char *key = site->kubernetes.on ? "via" : "nodes";
         const struct tree *t = tree_at(list->item[i], key);
+        if (site->via != VIA_JOIN && site->token == TOKEN_REUSABLE)
+            problem_at(job, tree_at(list->item[i], "token"), job_text(job, "sites[%u].token", i),
+                       NULL, "only sites with `via: join` or `via: kubernetes` have a token");
         if (site->via != VIA_JOIN || (site->nodes <= 1 && !site->kubernetes.on))
             continue;
         if (job_recovers(s))

@@ -27,6 +27,11 @@ static void print_set(FILE *out, const char *name, const char *const file[2])
     fprintf(out, "}\n");
 }
 
+static const char *token_of(const struct job_init *w, enum job_via via)
+{
+    return via == VIA_JOIN && (w->own_loop || w->torchrun) ? ", token: reusable" : "";
+}
+
 static void print_site(FILE *out, const struct job_init *w, unsigned i)
 {
     static const char *const first[] = {[VIA_LOCAL] = "onprem",
@@ -46,7 +51,7 @@ static void print_site(FILE *out, const struct job_init *w, unsigned i)
         fprintf(out, ", gpus: %u", w->gpus);
     if (i == 0 && w->relay)
         fprintf(out, ", door_address: \"%s\"", w->relay);
-    fprintf(out, "}\n");
+    fprintf(out, "%s}\n", token_of(w, v));
 }
 
 /* Each rank needs a lane. */
@@ -207,6 +212,7 @@ void job_init_print(FILE *out, const struct job_init *w)
     for (unsigned i = 0; i < w->sites; i++)
         print_site(out, w, i);
     if (w->relay)
-        fprintf(out, "  - {name: cloud, via: join, ranks: %u}\n", w->ranks);
+        fprintf(out, "  - {name: cloud, via: join, ranks: %u%s}\n", w->ranks,
+                token_of(w, VIA_JOIN));
     print_store_and_key(out, w);
 }

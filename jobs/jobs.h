@@ -161,9 +161,11 @@ struct job_kubernetes {
 #define CHECKPOINT_STORES_MAX 4
 #define OTHER_ADDRESSES_MAX 3
 
+enum job_token { TOKEN_SINGLE_USE, TOKEN_REUSABLE };
 struct job_site {
     const char *name;
     enum job_via via;
+    enum job_token token;
     uint32_t ranks, threads, ps_shards, nodes; /* ranks: of all nodes; threads: of a rank */
     uint32_t gpus;                             /* per node, or GPUS_AUTO */
     uint32_t ps_nodes;                         /* that have parameter servers; 0 counts as 1 */

@@ -208,6 +208,8 @@ const struct key keys[] = {
     {"sites[].name", KEY_NAME, .required = true, SITE(name), .doc = "unique name"},
     {"sites[].via", KEY_ENUM, CHOICES("local", "mpirun", "slurm", "join", "kubernetes"),
      .fallback = "local", SITE(via), .doc = "how the processes of the site start"},
+    {"sites[].token", KEY_ENUM, CHOICES("single-use", "reusable"), SITE(token),
+     .doc = "a reusable join token admits one new machine after another; default: single-use"},
     {"sites[].ranks", KEY_INT, 0, SITE_RANKS_MAX, .fallback = "1", SITE(ranks),
      .doc = "number of training processes of the site, over all its nodes; 0: the site is a hub. "
             "At most 64 per node, and 64 in all without `parallel: script` or `torchrun`"},
@@ -239,7 +241,7 @@ const struct key keys[] = {
     {"sites[].kubernetes.image", KEY_TEXT, .required = true, SITE(kubernetes.image),
      .doc =
          "container image with this release of `viaduct` on its PATH, and the script's packages"},
-    {"sites[].kubernetes.volume", KEY_TEXT, .required = true, SITE(kubernetes.volume),
+    {"sites[].kubernetes.volume", KEY_TEXT, SITE(kubernetes.volume),
      .doc = "PersistentVolumeClaim for data and checkpoints; ReadWriteMany for several nodes"},
     {"sites[].kubernetes.mount", KEY_TEXT, .fallback = "/data", SITE(kubernetes.mount),
      .doc = "path of the volume in the pods, and working directory of the script"},

@@ -136,7 +136,8 @@ static bool has_value(const struct key *k, const void *from)
     if (k->type == KEY_MAP || (k->type == KEY_BOOL && !k->fallback))
         return v != 0;
     if (k->type == KEY_ENUM && !k->fallback &&
-        (strcmp(k->words[0], "auto") == 0 || strcmp(k->words[0], "continue") == 0))
+        (strcmp(k->words[0], "auto") == 0 || strcmp(k->words[0], "continue") == 0 ||
+         strcmp(k->words[0], "single-use") == 0))
         return v != 0;
     if (k->word)
         return v != KEY_UNSET;

@@ -13,142 +13,8 @@
 #include "base/routes.h"
 #include "run/joining.h"
 
-#define ANSWER_MS 10000 /* once the connection is open */
-#define DIALS_MAX 3     /* over a path that drops large packets: each time with smaller ones */
-#define EARLY_MS 3000   /* a run writes its tokens a moment before its coordinator listens */
-#define REDIAL_MS 200
-#define FIRST_MS 30000   /* until the run before a recovery run has ended */
-#define SECOND_MS 600000 /* until a recovery run starts */
 #define OVERRIDES_MAX 80 /* more than a command line has */
 #define USED_TOKEN_FILE "state/used-token"
-
-static int dial(struct joining *j, struct err *err);
-
-static void on_late(void *arg)
-{
-    struct joining *j = arg;
-    if (!j->answered && j->err.code == 0)
-        err_set(&j->err, ERR_TEMPORARY,
-                "%s accepted the connection, but did not answer within %d s", j->address,
-                ANSWER_MS / 1000);
-    loop_stop(j->loop);
-}
-
-/* A token works once, so an eviction waits from its use until the folder has the answer. */
-static void hold_sigterm(const struct joining *j, int how)
-{
-    sigset_t set;
-    sigemptyset(&set);
-    sigaddset(&set, SIGTERM);
-    if (j->q->managed)
-        sigprocmask(how, &set, NULL);
-}
-
-static void on_opened(void *arg, struct link *link, const struct msg_hello *peer)
-{
-    struct joining *j = arg;
-    struct msg_enrol m = {{0}, {0}};
-    j->opened = true;
-    if (!(peer->features & FEATURE_ACCESS)) {
-        err_set(
-            &j->err, ERR_DENIED,
-            "the coordinator is of an earlier release; install the same version on all machines");
-        link_close(link);
-        return;
-    }
-    hold_sigterm(j, SIG_BLOCK);
-    timer_start(j->loop, ANSWER_MS, 0, on_late, j);
-    snprintf(m.site, sizeof m.site, "%s", j->token.site);
-    snprintf(m.secret, sizeof m.secret, "%s", j->token.secret);
-    link_send(link, MSG_ENROL, 0, &m, &(struct bytes){j->request.text, j->request.size}, 1,
-              &j->err);
-}
-
-static void on_message(void *arg, struct link *link, enum msg_type type, void *msg,
-                       const uint8_t *payload, size_t size)
-{
-    struct joining *j = arg;
-    (void)link;
-    if (type == MSG_FAILED) {
-        const struct msg_failed *m = msg;
-        err_set(&j->err, m->code, "%s", m->text);
-    } else if (type == MSG_ENROLLED) {
-        snprintf(j->job_name, sizeof j->job_name, "%s", ((struct msg_enrolled *)msg)->name);
-        j->answered = enrol_unpack(j->dir, j->token.site, payload, size, &j->err) == 0;
-    } else {
-        return;
-    }
-    loop_stop(j->loop);
-}
-
-static void on_redial(void *arg)
-{
-    struct joining *j = arg;
-    j->dials = 0;
-    if (dial(j, &j->err) < 0)
-        loop_stop(j->loop);
-}
-
-static uint64_t early_ms(const struct joining *j)
-{
-    return j->second || j->q->managed ? MAX(j->q->patience_ms, (uint64_t)SECOND_MS) : EARLY_MS;
-}
-
-static void on_closed(void *arg, struct link *link, const struct err *why)
-{
-    struct joining *j = arg;
-    if (!j->opened && link_silence(link) && j->dials < DIALS_MAX) {
-        fprintf(stderr, "viaduct: %s: %s\n", j->address, link_silence(link));
-        if (dial(j, &j->err) < 0)
-            loop_stop(j->loop);
-        return;
-    }
-    if (!j->opened && ++j->route < routes_count(j->address)) {
-        on_redial(j);
-        return;
-    }
-    j->route = j->opened ? j->route : 0;
-    /* The first run's coordinator may still have the port. */
-    bool early =
-        why->code == ERR_TEMPORARY || (j->second && loop_now_ms(j->loop) - j->asked_ms < FIRST_MS);
-    if (!j->opened && early && loop_now_ms(j->loop) - j->asked_ms < early_ms(j)) {
-        timer_start(j->loop, REDIAL_MS, 0, on_redial, j);
-        return;
-    }
-    if (!j->answered && j->err.code == 0) {
-        j->err = *why;
-        /* who the link is says nothing to a person */
-        if (!j->opened && why->code == ERR_TEMPORARY)
-            err_set(&j->err, why->code, "no coordinator answers at %s: %s", j->address,
-                    link_cause(link));
-    }
-    loop_stop(j->loop);
-}
-
-static int dial(struct joining *j, struct err *err)
-{
-    static const struct link_ops ops = {on_opened, on_message, on_closed};
-    const struct process_id who = {.role = ROLE_JOIN,
-                                   .site = (uint8_t)j->token.index,
-                                   .instance = j->keeps_spec ? ENROL_KEEPS_SPEC : 0};
-    const struct msg_hello hello = hello_from(who, j->token.job);
-    struct link *link;
-    j->dials++;
-    routes_pick(j->address, j->route, j->tls_address);
-    return net_dial(j->loop, j->tls_address, j->identity, &hello, &ops, j, &link, err);
-}
-
-static int ask(struct joining *j, const struct identity *identity, struct err *err)
-{
-    j->identity = identity;
-    j->asked_ms = loop_now_ms(j->loop);
-    TRY(dial(j, err));
-    loop_run(j->loop);
-    if (j->answered)
-        return 0;
-    *err = j->err;
-    return err->code ? err->code : err_set(err, ERR_TEMPORARY, "%s does not answer", j->address);
-}
 
 int join_check_override(const char *override, struct err *err)
 {
@@ -339,7 +205,7 @@ static int use_token(struct joining *j, const char *token_file, struct err *err)
     TRY(identity_load_run(j->dir, j->site, ROLE_JOIN, &identity, err));
     int rc = loop_new(&j->loop, err);
     if (rc == 0)
-        rc = ask(j, identity, err);
+        rc = joining_ask(j, identity, err);
     identity_free(identity);
     if (j->loop)
         loop_free(j->loop);
@@ -362,15 +228,15 @@ static int enrol(struct joining *j, const char *token_file, struct err *err)
     return use_token(j, token_file, err);
 }
 
-/* Its key is lost, or may be revoked. */
+/* Its key is lost, or may be revoked or replaced. */
 static bool needs_token(const struct joining *j)
 {
     struct enrol_token token;
     struct identity *own = NULL;
     struct err none = ERR_INIT;
-    bool needs =
-        enrol_look_at_token(j->q->token, &token, &none) == 0 &&
-        (token.readmits || identity_load_run(j->dir, j->site, ROLE_AGENT, &own, &none) < 0);
+    bool needs = enrol_look_at_token(j->q->token, &token, &none) == 0 &&
+                 (token.readmits || token.reusable ||
+                  identity_load_run(j->dir, j->site, ROLE_AGENT, &own, &none) < 0);
     identity_free(own);
     return needs;
 }
@@ -423,6 +289,29 @@ static int keep_used_token(const struct joining *j, struct err *err)
     return fs_publish_secret(&fs_real, path, j->token.secret, strlen(j->token.secret), err);
 }
 
+/* Another machine may be the site by now, or a resume may have changed the spec. */
+static int come_again(struct joining *j, bool is_used, struct err *err)
+{
+    j->returns = is_used;
+    int rc = enrol(j, j->q->token, err);
+    if (rc == ENROL_OUTDATED && j->returns) {
+        *err = j->err = (struct err)ERR_INIT;
+        j->opened = j->returns = false;
+        rc = enrol(j, j->q->token, err);
+    }
+    if (rc == 0 && !j->returns)
+        rundirs_forget_earlier_start(j->dir);
+    if (rc == 0)
+        return keep_used_token(j, err);
+    /* Its key may outlive the token. And the agent knows how to wait for a run's next start. */
+    bool is_away = rc == ERR_TEMPORARY && !j->put_off && !j->q->managed;
+    if (!j->returns || !(rc == ERR_DENIED || is_away))
+        return rc;
+    *err = (struct err)ERR_INIT;
+    j->is_dismissed = false;
+    return 0;
+}
+
 /* A scheduler gives each of its starts the same folder, and with a hub only the sites' folders have
  * checkpoints. A new token gets the present spec and script into it, and those stay. */
 static int renew(struct joining *j, struct err *err)
@@ -444,6 +333,8 @@ static int renew(struct joining *j, struct err *err)
     free(used);
     if (!known && none.code != ERR_NOT_FOUND)
         return *err = none, err->code;
+    if (given.reusable)
+        return come_again(j, is_used, err);
     if (is_used)
         return 0;
     int rc = enrol(j, j->q->token, err);
@@ -511,7 +402,7 @@ static int fill_folder(struct joining *j, struct err *err)
 int joining_enrol(struct joining *j, struct err *err)
 {
     int rc = fill_folder(j, err);
-    hold_sigterm(j, SIG_UNBLOCK);
+    joining_hold_sigterm(j, SIG_UNBLOCK);
     return rc;
 }
 

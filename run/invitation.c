@@ -30,10 +30,10 @@ void invitation_print(const struct rundir *run, const struct job_spec *spec, uns
     bool returns = needs_old_dir(run, spec, s->name);
     fprintf(stderr,
             "to join as site %s, run on its machine: viaduct join %s --site %s --token FILE%s%s\n"
-            "  FILE: a copy of %s, single-use\n",
+            "  FILE: a copy of %s, %s\n",
             s->name, SHELL_WORD(enrol_address(spec, run->job, address)), s->name,
             spec->encryption.key ? " encryption.key=KEY_FILE" : "", returns ? " --dir OLD_DIR" : "",
-            token_file);
+            token_file, s->token == TOKEN_REUSABLE ? "reusable: keep it secret" : "single-use");
     if (returns)
         fprintf(
             stderr,

@@ -223,8 +223,10 @@ static bool agent_ended(struct joining *j, int code)
         return false;
     if (code == 75 && j->q->ranks) /* an MPI world is for once */
         return false;
+    /* With a long coordinator.silence_seconds, an agent also lives long without a coordinator. */
+    uint64_t lived_ms = MIN(now - j->started_ms, agent_is(j, "accepted") ? UINT64_MAX : COMPANY_MS);
     bool first = !j->patience.alone_since_ms,
-         again = join_again(&j->patience, now - j->started_ms, now, code == 75);
+         again = join_again(&j->patience, lived_ms, now, code == 75);
     if (again && first && code == 75)
         say_away(j);
     return again;
@@ -534,7 +536,9 @@ int joining_visit(const struct join_request *q, bool second, bool *interrupted)
     if ((q->node ? settle_beside(&j, &err) : settle_in(&j, &err)) < 0) {
         nodes_close(j.nodes);
         joining_end_steps(&j, false);
-        return err_print(q->verb, &err);
+        if (j.is_dismissed)
+            fprintf(stderr, "%s\n", err.text);
+        return j.is_dismissed ? 0 : err_print(q->verb, &err);
     }
     int rc = supervise(&j, &err);
     nodes_close(j.nodes);

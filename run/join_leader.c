@@ -54,8 +54,9 @@ static int copy_file(const char *stage, const char *dir, const char *name, struc
 
 static int copy_files(const char *stage, const char *dir, const char *site, struct err *err)
 {
-    static const char *const names[] = {"state/sites", "state/tls/ca.pem", "state/used-token",
-                                        ENROL_NEXT_TOKEN_FILE, ENROL_COMPLETED_FILE};
+    static const char *const names[] = {"state/sites",        "state/tls/ca.pem",
+                                        "state/used-token",   ENROL_NEXT_TOKEN_FILE,
+                                        ENROL_COMPLETED_FILE, ENROL_GIVEN_FILE};
     static const char *const roles[] = {"agent", "worker", "ps", "export", "join"};
     char name[160];
     for (unsigned i = 0; i < ARRAY_LEN(names); i++)

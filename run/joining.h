@@ -32,6 +32,12 @@ struct joining {
     bool made;   /* the folder: it was not there before */
     /* It changes over to a new hub, with the `worker` that it has. */
     bool keeps_spec;
+    /* with a reusable token */
+    bool returns;           /* see ENROL_RETURNS */
+    bool put_off;           /* the coordinator has told it to wait */
+    bool is_dismissed;      /* the run has ended meanwhile */
+    struct link *idle_link; /* it is open, and no question is under way */
+    char waits_for[TEXT_LIMIT];
     char job_name[128];
     bool own_loop, torchrun; /* of the run's spec */
     struct err err;
@@ -67,6 +73,12 @@ int joining_enrol(struct joining *j, struct err *err);
 int joining_check_folder(const struct joining *j, struct err *err);
 /* Writes what differs on this machine into the run's spec; refuses a spec that is not the run's. */
 int joining_take_spec(struct joining *j, struct err *err);
+
+/* ---- enrol_ask.c ---- */
+/* Runs j->loop until the folder has the coordinator's answer to j->token. */
+int joining_ask(struct joining *j, const struct identity *identity, struct err *err);
+/* An eviction waits from the use of a single-use token until the folder has the answer. */
+void joining_hold_sigterm(const struct joining *j, int how);
 
 /* ---- join_slurm.c; outside a Slurm job these do nothing ---- */
 /* On the first node. Writes DIR/state/start. */

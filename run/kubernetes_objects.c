@@ -140,10 +140,14 @@ void kubernetes_print_job(FILE *out, const struct job_spec *spec, unsigned site,
             "    \"automountServiceAccountToken\": false, \"enableServiceLinks\": false,\n",
             (unsigned long long)spec->worker.grace_s + LEAVE_S);
     print_container(out, s, name, job_site_has_restricted(spec, s->name));
+    fputs("    \"volumes\": [{\"name\": \"data\", ", out);
+    if (s->kubernetes.volume)
+        fprintf(out, "\"persistentVolumeClaim\": {\"claimName\": \"%s\"}},\n",
+                s->kubernetes.volume);
+    else
+        fputs("\"emptyDir\": {}},\n", out);
     fprintf(out,
-            "    \"volumes\": [{\"name\": \"data\", \"persistentVolumeClaim\": {\"claimName\": "
-            "\"%s\"}},\n"
             "     {\"name\": \"shm\", \"emptyDir\": {\"medium\": \"Memory\"}},\n"
             "     {\"name\": \"token\", \"secret\": {\"secretName\": \"%s\"}}]}}}}\n",
-            s->kubernetes.volume, name);
+            name);
 }

@@ -408,8 +408,10 @@ static int expect_visitors(struct supervisor *s, struct err *err)
                     holder.name, SHELL_WORD(s->dir.run.path), holder.name);
             continue;
         }
-        bool pods = spec->sites[i].kubernetes.on; /* a new token renews their spec and script */
-        TRY(enrol_make_token(s->dir.run.path, s->dir.run.job, spec, i, pods, path, err));
+        bool pods = spec->sites[i].kubernetes.on;
+        /* Pods get the present spec and script only for a token that still works. */
+        bool another = pods && spec->sites[i].token == TOKEN_SINGLE_USE;
+        TRY(enrol_make_token(s->dir.run.path, s->dir.run.job, spec, i, another, path, err));
         if (pods) {
             TRY(kubernetes_submit(&s->pods[i], spec, i, &s->dir.run, path, err));
             continue;

@@ -208,7 +208,7 @@ static int inherit_keys(const struct taking *t, const struct access_entry *holde
         if (!e->key[0] || strcmp(e->name, holder->name) != 0)
             continue;
         rc = access_store(t->run, *e, err);
-        if (rc == 0 && e->revoked && !access_is_out(&list, e->name))
+        if (rc == 0 && e->revoked && !access_was_replaced(e) && !access_is_out(&list, e->name))
             fprintf(stderr, "%s stays revoked; do not give that machine the site's new token\n",
                     access_describe(e, what));
     }

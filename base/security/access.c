@@ -123,6 +123,8 @@ int access_check(const struct access *a, const char *name, const char *key, stru
     const struct access_entry *own = *key ? access_find(a, name, key) : NULL;
     if (own ? !own->revoked : !holder && !access_person(name))
         return 0;
+    if (own && access_was_replaced(own))
+        return err_set(err, ERR_DENIED, "another machine has replaced this one as site %s", name);
     const struct access_entry shown = access_entry_of(name, key, ACCESS_NOBODY, "");
     return refuse(&shown, ERR_DENIED, err);
 }
@@ -188,6 +190,27 @@ int access_put(struct access *a, const struct access_entry *e, struct err *err)
     else if (!old->revoked || !e->revoked)
         *old = *e;
     return e->revoked ? revoke_too(a, e, err) : 0;
+}
+
+int access_put_alone(struct access *a, const struct access_entry *e, struct err *err)
+{
+    struct access_entry holder = *e;
+    TRY(access_put(a, e, err));
+    for (struct access_entry *old = a->entry; old < a->entry + a->count; old++) {
+        if (!old->key[0] || old->revoked || strcmp(old->name, e->name) != 0 ||
+            strcmp(old->key, e->key) == 0)
+            continue;
+        old->revoked = true;
+        old->changed_s = e->changed_s;
+        snprintf(old->by, sizeof old->by, ACCESS_REPLACED);
+    }
+    holder.key[0] = '\0';
+    return access_find(a, e->name, "") ? 0 : append(a, &holder, err);
+}
+
+bool access_was_replaced(const struct access_entry *e)
+{
+    return e->revoked && strcmp(e->by, ACCESS_REPLACED) == 0;
 }
 
 /* ---- as text: NAME KEY ROLE STATE TIME BY ---- */
@@ -259,7 +282,7 @@ int access_encode(const struct access *a, bool for_sites, char **text, size_t *s
         if (!for_sites)
             n += encode_line(out + n, e, e->by);
         else if (e->role == ACCESS_SITE && access_find(a, e->name, ""))
-            n += encode_line(out + n, e, "an owner");
+            n += encode_line(out + n, e, access_was_replaced(e) ? e->by : "an owner");
     }
     *size = n + (size_t)snprintf(out + n, LINE_BYTES, TAIL);
     *text = out;

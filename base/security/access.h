@@ -83,11 +83,17 @@ const char *access_describe(const struct access_entry *e, char out[ACCESS_WHAT_B
  * (ERR_CONFLICT), and a revoked holder gets no key (ERR_DENIED). */
 int access_put(struct access *a, const struct access_entry *e, struct err *err);
 
+/* Adds a key, and revokes all others of its holder, also unlisted ones, `by` ACCESS_REPLACED. */
+#define ACCESS_REPLACED "its replacement"
+int access_put_alone(struct access *a, const struct access_entry *e, struct err *err);
+bool access_was_replaced(const struct access_entry *e);
+
 /* ---- access_file.c. A recovery run shares the list of its first run. ---- */
 int access_read(const char *run_dir, struct access *out, struct err *err); /* no file: empty */
 int access_write(const char *run_dir, const struct access *a, struct err *err);
 /* access_put on the file, under its lock. Fills in the time. */
 int access_store(const char *run_dir, struct access_entry e, struct err *err);
+int access_store_alone(const char *run_dir, struct access_entry e, struct err *err); /* likewise */
 /* The holder's own entry; zeros if it has none. */
 int access_holder(const char *run_dir, const char *name, struct access_entry *out, struct err *err);
 

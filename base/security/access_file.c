@@ -73,7 +73,7 @@ static int take_lock(int fd, const char *path, struct err *err)
     return 0;
 }
 
-int access_store(const char *run_dir, struct access_entry e, struct err *err)
+static int store(const char *run_dir, struct access_entry e, bool alone, struct err *err)
 {
     char path[PATH_BYTES];
     struct access a = {0};
@@ -85,14 +85,24 @@ int access_store(const char *run_dir, struct access_entry e, struct err *err)
     int rc = take_lock(fd, path, err);
     if (rc == 0)
         rc = access_read(run_dir, &a, err);
-    bool is_known = e.key[0] && !e.revoked && access_find(&a, e.name, e.key);
+    bool is_known = !alone && e.key[0] && !e.revoked && access_find(&a, e.name, e.key);
     if (rc == 0)
-        rc = access_put(&a, &e, err);
+        rc = (alone ? access_put_alone : access_put)(&a, &e, err);
     if (rc == 0 && !is_known)
         rc = access_write(run_dir, &a, err);
     access_free(&a);
     close(fd);
     return rc;
+}
+
+int access_store(const char *run_dir, struct access_entry e, struct err *err)
+{
+    return store(run_dir, e, false, err);
+}
+
+int access_store_alone(const char *run_dir, struct access_entry e, struct err *err)
+{
+    return store(run_dir, e, true, err);
 }
 
 int access_holder(const char *run_dir, const char *name, struct access_entry *out, struct err *err)

@@ -24,7 +24,7 @@ static size_t next_word(const char **at, const char *end)
 
 static bool begins_line(const char *word, size_t n)
 {
-    static const char *const names[] = {"address", "leader", "readmits"};
+    static const char *const names[] = {"address", "leader", "readmits", "reusable"};
     for (unsigned i = 0; i < ARRAY_LEN(names); i++)
         if (strlen(names[i]) == n && memcmp(word, names[i], n) == 0)
             return true;

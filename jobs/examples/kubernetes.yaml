@@ -14,6 +14,7 @@ sites:
   - {name: home, via: local, ranks: 2, door: "trainer.example.org:7443"}   # the one port that the pods must reach
   - name: cloud
     via: kubernetes
+    token: reusable
     nodes: 2                            # pods
     ranks: 2                            # of both together
     gpus: 1                             # of each

@@ -132,6 +132,27 @@ def test_pods_train_through_an_eviction_a_stop_and_a_resume(workspace, kubectl):
     assert len(secrets) == 2 and not any(secret in text for secret in secrets for text in shown)
 
 
+def test_a_pod_with_a_reusable_token_needs_no_volume(workspace, kubectl):
+    kubectl.create(pod_rig.namespace("spot"))
+    run = Run(workspace, kubectl, "spot")
+    words = "sites.1.kubernetes.volume=null", "sites.1.token=reusable", "sites.1.nodes=1"
+    for some in words[:2], words[::2]:
+        refused = run.to_end(*some)
+        assert refused.returncode == 2 and "volume: this key is required" in refused.stderr
+    supervisor = run.start(*words)
+    objects = kubectl.objects("spot")
+    assert {"name": "data", "emptyDir": {}} in objects["Job"]["spec"]["template"]["spec"]["volumes"]
+    (pod,) = run.pods(objects, 0)
+    pod.terminate()
+    assert pod_rig.after_exit(objects, *run.end(pod)) == "Ignore"
+    shutil.rmtree(workspace / "volume/viaduct")
+    (pod,) = run.pods(objects, 0)
+    assert harness.viaduct("revoke", run.dir, "--site", "cloud").returncode == 0
+    assert pod_rig.after_exit(objects, *run.end(pod)) == "FailJob"
+    assert harness.viaduct("stop", run.dir, timeout=PATIENCE_S).returncode == 0
+    assert run.end(supervisor) == [0] and not kubectl.objects("spot")
+
+
 def test_gpus_and_a_patch_reach_the_job_and_troubles_reach_the_terminal(workspace, kubectl):
     kubectl.create(pod_rig.namespace("gpus"))
     (workspace / "patch.yaml").write_text(

@@ -3,9 +3,11 @@ import json
 import os
 import subprocess
 import sys
+import tempfile
 
 import harness
 import net
+import pytest
 import slurm_cluster
 from cloud import pod_rig
 from cloud.node_rig import kill_node, start_node
@@ -15,8 +17,7 @@ STEPS = 300
 TASK = harness.ROOT / "jobs/examples/skypilot/task.yaml"
 # No network at all, so the parser can look nothing up.
 PARSE = """import json, os, sys, sky, yaml
-task = sky.Task.from_yaml_config(yaml.safe_load(open(sys.argv[1])), [("SITE_DIR", sys.argv[2])],
-                                 [("JOIN_TOKEN", "any")])
+task = sky.Task.from_yaml_config(yaml.safe_load(open(sys.argv[1])), [], [("JOIN_TOKEN", "any")])
 (resources,) = task.resources
 print(json.dumps([task.num_nodes, task.envs, task.run, resources.job_recovery]))
 """
@@ -140,22 +141,65 @@ def test_a_site_rests_while_a_node_stays_away(workspace, program):
     assert len({job.told(f"end-{rank}")["w"] for rank in range(3)}) == 1
 
 
-def test_skypilot_reads_the_task_and_its_command_makes_a_site(workspace, program):
+@pytest.fixture
+def memory():
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
+        yield folder
+
+
+@pytest.fixture
+def task(workspace):
+    """As SkyPilot reads it: the variables and the command."""
     venv = harness.ROOT / "build/venv-skypilot"
     if not (venv / "bin/sky").exists():
         subprocess.run([sys.executable, "-m", "venv", venv], check=True)
         subprocess.run([venv / "bin/pip", "install", "-q", "--no-compile", "skypilot==0.14.1"],
                        env={**os.environ, "PIP_CONSTRAINT": ""}, check=True)
     parsed = subprocess.run(
-        ["unshare", "--net", venv / "bin/python", "-c", PARSE, TASK, workspace / "edge"],
+        ["unshare", "--net", venv / "bin/python", "-c", PARSE, TASK],
         env={"PATH": os.environ["PATH"], "HOME": str(workspace),
              "AWS_EC2_METADATA_DISABLED": "true",
              "SKYPILOT_DISABLE_USAGE_COLLECTION": "1", "SKYPILOT_DISABLE_LOCAL_API_SERVER": "1"},
         capture_output=True, text=True, check=False)
     assert parsed.returncode == 0, parsed.stderr
     count, envs, command, recovery = json.loads(parsed.stdout.splitlines()[-1])
-    assert recovery["recover_on_exit_codes"] == [143]
+    assert (count, recovery["recover_on_exit_codes"]) == (1, [143])
+    assert recovery["max_restarts_on_errors"] == 0
+    return envs, command
 
+
+def test_the_command_of_skypilot_replaces_a_preempted_machine(workspace, program, task, memory):
+    envs, command = task
+    key = workspace / "key"
+    subprocess.run(["age-keygen", "-o", key], check=True, capture_output=True)
+    job = Job.with_edge(workspace, {}, {"token": "reusable"}, (3,))
+    run = job.run(f"encryption.key={key}")
+    job.wait_for(job.takes_joins)
+    token = (job.dir / "state/tokens/edge.token").read_text().strip()
+
+    def rent(disk):
+        disk.mkdir()
+        with job.output.open("a") as output:
+            return subprocess.Popen(
+                ["bash", "-c", command], cwd=disk, stdout=output, stderr=output,
+                env=harness.environment(**envs, JOIN_TOKEN=token, RUN_KEY=key.read_text().strip(),
+                                        SKYPILOT_NODE_RANK="0",
+                                        VIADUCT_SHM_DIR=tempfile.mkdtemp(dir=memory),
+                                        PATH=f"{program.parent}:{os.environ['PATH']}"))
+
+    machine = rent(workspace / "first")
+    assert "AGE-SECRET" not in json.dumps(job.ranks_at(3, 2))
+    kill_node(machine)
+    machine = rent(workspace / "second")
+    job.release(3)
+    for process in run, machine:
+        job.ends(process)
+    assert len(harness.events(job.dir, "replaced")) == 1
+    assert job.told("end-0")["w"] == job.told("end-1")["w"]
+
+
+def test_the_command_of_skypilot_makes_a_site_of_two_nodes(workspace, program, task, memory):
+    count, envs, command = 2, {**task[0], "SITE_DIR": str(workspace / "edge")}, task[1]
     job = Job.with_edge(workspace, {}, {"nodes": count, "ranks": count}, (3,))
     run = job.run()
     job.wait_for(job.takes_joins)
@@ -164,7 +208,7 @@ def test_skypilot_reads_the_task_and_its_command_makes_a_site(workspace, program
         nodes = [subprocess.Popen(
             ["bash", "-c", command], cwd=workspace, stdout=output, stderr=output,
             env=harness.environment(**envs, JOIN_TOKEN=token, SKYPILOT_NODE_RANK=str(node),
-                                    TMPDIR=str(workspace),
+                                    VIADUCT_SHM_DIR=memory,
                                     PATH=f"{program.parent}:{os.environ['PATH']}"))
             for node in range(count)]
     ranks = job.ranks_at(3, 1 + count)

@@ -402,6 +402,7 @@ void coordinator_tick(struct world *w, struct proc *p)
         run(w, p);
     if (w->k.takeovers && p->alive)
         takeover_tick(w, p);
+    replacements_ask(w, p, run);
 }
 
 void coordinator_synced(struct world *w, struct proc *p, uint64_t position)

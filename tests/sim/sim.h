@@ -25,6 +25,7 @@
 #include "tests/sim/decisions.h"
 #include "tests/sim/disks.h"
 #include "tests/sim/excuses.h"
+#include "tests/sim/replacements.h"
 #include "tests/sim/script.h"
 #include "tests/sim/store.h"
 #include "tests/sim/takeover.h"
@@ -146,6 +147,7 @@ struct snapshots {
 struct site {
     struct snapshots snapshots;
     struct script_site script;
+    struct replaced replaced;
     bool up, gone_for_good;
     uint64_t back_us;
     /* host1: the newest gang of which the agent of the second host launched its ranks */

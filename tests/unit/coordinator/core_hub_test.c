@@ -1,4 +1,5 @@
 /* Own-loop runs with a hub: site a has no ranks, and site b joins. The simulator has more. */
+#include "coordinator/core_replace.h"
 #include "tests/unit/coordinator/own_world.h"
 
 static void b_trains(uint64_t steps)
@@ -174,9 +175,72 @@ static void test_a_late_site_without_state_is_not_awaited_for_ever(void **state)
     waits_for_newcomer(WAIT_FOREVER_MS, 180 * LEASE_MS);
 }
 
+/* ---- reusable tokens ---- */
+static const struct applicant empty = {.site = 1, .has_predecessor = true};
+
+/* Returns for how long it has asked until its admission, or UINT64_MAX. */
+static uint64_t asks_for(struct applicant a, uint64_t longest_ms)
+{
+    for (uint64_t began = now; now - began < longest_ms && core_phase(core) < CORE_DONE;) {
+        enum admission admission = core_on_applicant(core, now, &a, out);
+        if (admission == ADMIT_NOW)
+            core_on_admitted(core, now, &a, out);
+        took();
+        if (admission == ADMIT_NOW)
+            return now - began;
+        pass(LEASE_MS / 2);
+    }
+    return UINT64_MAX;
+}
+
+static void test_a_run_ends_rather_than_lose_its_only_checkpoints(void **state)
+{
+    (void)state;
+    struct applicant with_copy = empty;
+    b_trains(7);
+    saves(1, 7, false, true);
+    silent = 2;
+    assert_true(asks_for(empty, HOUR_MS) == UINT64_MAX);
+    assert_ended(STOP_FAILED, "only the earlier machine of site b has checkpoints, up to step 7");
+    restart(true);
+    site_joins(0);
+    with_copy.brought_step = 7;
+    assert_true(asks_for(with_copy, HOUR_MS) <= 2 * LEASE_MS);
+    assert_true(core_own_checkpoint(core).step == 7 && !strstr(events, "[given up]"));
+}
+
+static void test_after_a_kill_a_store_does_not_stand_in_for_seals(void **state)
+{
+    (void)state;
+    struct applicant a = empty;
+    b_trains(7);
+    saves(1, 4, false, true);
+    silent = 2;
+    restart(true);
+    site_joins(0);
+    a.stored_step = 4;
+    assert_in_range(asks_for(a, HOUR_MS), WAIT_MS, WAIT_MS + GANG_MS + LEASE_MS);
+    assert_true(strstr(events, "[given up]") && !core_own_checkpoint(core).have);
+}
+
+static void test_machines_that_start_slowly_get_more_time(void **state)
+{
+    (void)state;
+    b_trains(0);
+    assert_true(asks_for(empty, 10 * LEASE_MS) == UINT64_MAX);
+    assert_true(asks_for((struct applicant){1, .is_holder = true}, LEASE_MS) == UINT64_MAX);
+    silent = 2;
+    assert_in_range(asks_for(empty, HOUR_MS), LEASE_MS, 2 * LEASE_MS);
+    for (uint64_t ms = config.relaunch_ms; ms <= 4 * config.relaunch_ms; ms *= 2)
+        assert_in_range(asks_for(empty, HOUR_MS), ms, ms + LEASE_MS);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        OWN_TEST(test_a_run_ends_rather_than_lose_its_only_checkpoints),
+        OWN_TEST(test_after_a_kill_a_store_does_not_stand_in_for_seals),
+        OWN_TEST(test_machines_that_start_slowly_get_more_time),
         OWN_TEST(test_a_late_site_without_state_gets_the_time_of_a_start),
         OWN_TEST(test_a_late_site_without_state_gets_a_longer_wait),
         OWN_TEST(test_a_late_site_without_state_is_not_awaited_for_ever),

@@ -1,0 +1,196 @@
+/* The machine that has a site always wins against one that asks. So none is displaced while it
+ * works, and two cannot take turns. */
+#include "coordinator/core_replace.h"
+
+#include "base/base.h"
+#include "coordinator/core_private.h"
+
+enum {
+    RESERVED_FACTOR_MAX = 16,
+    ONLY_COPY_LEASES = 30, /* at least, for a person to read the notice */
+    ASKS_LEASES = 6,       /* without a question, nobody waits any more */
+};
+
+static struct process_id agent_of(unsigned site)
+{
+    return (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)site};
+}
+
+/* ---- whether the site has a machine ---- */
+/* Ranks go on training while their agent restarts. */
+static uint64_t silent_ms(const struct core *c, unsigned site)
+{
+    return c->now_ms - MAX(c->agent[site].heard_ms, c->gang[site].rank[0].heard_ms);
+}
+
+static bool has_not_come(const struct core *c, unsigned site)
+{
+    const struct succession *s = &c->hub.succession[site];
+    return s->reserved_ms && c->agent[site].heard_ms <= s->admitted_ms;
+}
+
+static bool is_starting(const struct core *c, unsigned site)
+{
+    const struct succession *s = &c->hub.succession[site];
+    return has_not_come(c, site) && c->now_ms - s->admitted_ms <= s->reserved_ms;
+}
+
+static bool is_taken(const struct core *c, const struct applicant *a)
+{
+    const struct agent_state *agent = &c->agent[a->site];
+    if (agent->joined && RULE_NEXTLIVES) /* also against a copy of its own folder */
+        return !(a->is_holder && a->is_requeued);
+    if (!a->has_predecessor)
+        return false;
+    if (is_starting(c, a->site) && RULE_NEXTSTARTS)
+        return true;
+    /* After a pause of this process, only the next tick says who was silent. */
+    bool has_slept = c->now_ms - c->ticked_ms > ASLEEP_MS;
+    return RULE_NEXTLIVES && !agent->sent_away &&
+           (has_slept || silent_ms(c, a->site) <= silence_ms(c));
+}
+
+/* ---- what would be lost with it ---- */
+static bool answers_now(const struct core *c, unsigned site)
+{
+    return c->agent[site].joined && !c->agent[site].sent_away &&
+           silent_ms(c, site) <= silence_ms(c) / 2;
+}
+
+static bool may_have_seals(const struct core *c, unsigned site)
+{
+    return c->own.with_state >> site & 1 && !c->config.torchrun;
+}
+
+static bool another_has_state(const struct core *c, unsigned site)
+{
+    for (unsigned i = 0; i < c->next.site_count && c->own.trained; i++)
+        if (i != site && may_have_seals(c, i) && own_has_lane(c, i) && answers_now(c, i) &&
+            (c->gang[i].works || !c->hub.succession[i].has_restarted))
+            return true;
+    return false;
+}
+
+static uint64_t saved_elsewhere(const struct core *c, const struct applicant *a, bool also_away)
+{
+    uint64_t step = MAX(a->brought_step, a->stored_step);
+    for (unsigned i = 0; i < c->next.site_count; i++)
+        if (i != a->site && (also_away || answers_now(c, i)))
+            step = MAX(step, hub_newest_at(c, i));
+    return step;
+}
+
+/* Without a hub, a permanent site always has the state. */
+static bool may_lose_steps(const struct core *c, const struct applicant *a)
+{
+    if (!has_hub(c) || a->is_holder || a->changes_over || another_has_state(c, a->site))
+        return false;
+    const uint64_t safe_step = saved_elsewhere(c, a, false);
+    if (hub_newest_at(c, a->site) > safe_step)
+        return true;
+    if (c->own.trained)
+        return may_have_seals(c, a->site) && c->own.step > safe_step;
+    /* Whoever restores a hub from a store has given up the disks. */
+    bool took_over = c->config.takeover.leader % LEADER_SITES != HUB_SITE;
+    return (may_have_seals(c, a->site) && !c->hub.began_saved) ||
+           (took_over && takeover_needs(c, safe_step) >> a->site & 1);
+}
+
+static bool has_only_checkpoints(const struct core *c, const struct applicant *a)
+{
+    return hub_newest_at(c, a->site) > 0 && saved_elsewhere(c, a, true) == 0 && RULE_NEXTONLY;
+}
+
+static void note_question(struct core *c, struct core_out *out, unsigned site)
+{
+    struct succession *s = &c->hub.succession[site];
+    bool is_first = s->first_asked_ms <= c->agent[site].heard_ms ||
+                    c->now_ms - s->asked_ms > ASKS_LEASES * c->config.lease_ms;
+    s->asked_ms = c->now_ms;
+    if (!is_first)
+        return;
+    s->first_asked_ms = c->now_ms;
+    core_event(c, out, "site needed", agent_of(site),
+               "a new machine waits, because the one before may have steps that no other site "
+               "here and no store has (sync.between.wait). Join that one again with its --dir. If "
+               "its disk is lost: viaduct drain RUN --site %s --give-up",
+               c->plan.site_name[site]);
+}
+
+/* To train from step 0 again is a person's decision. Until then, no machine should cost money. */
+static void end_without_disk(struct core *c, struct core_out *out, unsigned site)
+{
+    uint64_t waited_ms = c->now_ms - c->hub.succession[site].first_asked_ms;
+    if (waited_ms <= MAX(c->config.wait_ms, ONLY_COPY_LEASES * c->config.lease_ms) ||
+        c->own.keeps || !RULE_NEXTENDS)
+        return;
+    core_give_up(c, out,
+                 "only the earlier machine of site %s has checkpoints, up to step %llu, and it did "
+                 "not come back. Resume the run, and join with that machine's --dir. If its disk "
+                 "is lost, start a new run with a store in checkpoint.to",
+                 c->plan.site_name[site], (unsigned long long)hub_newest_at(c, site));
+}
+
+/* ---- events ---- */
+enum admission core_on_applicant(struct core *c, uint64_t now_ms, const struct applicant *a,
+                                 struct core_out *out)
+{
+    out->count = 0;
+    c->now_ms = now_ms;
+    if (core_over(c))
+        return ADMIT_OVER;
+    if (is_taken(c, a))
+        return ADMIT_TAKEN;
+    if (!may_lose_steps(c, a))
+        return ADMIT_NOW;
+    bool is_only = has_only_checkpoints(c, a);
+    if (!is_only && (silent_ms(c, a->site) > MAX(c->config.wait_ms, gang_ms(c)) || !RULE_NEXTSTATE))
+        return ADMIT_NOW;
+    note_question(c, out, a->site);
+    if (is_only)
+        end_without_disk(c, out, a->site);
+    return c->config.wait_ms == WAIT_FOREVER_MS ? ADMIT_NEEDED : ADMIT_LATER;
+}
+
+/* Machines that need longer to start would displace each other for ever, so the time doubles. */
+static void reserve(struct core *c, unsigned site)
+{
+    struct succession *s = &c->hub.succession[site];
+    uint64_t reserved_ms = has_not_come(c, site) ? 2 * s->reserved_ms : c->config.relaunch_ms;
+    *s = (struct succession){
+        .admitted_ms = c->now_ms,
+        .reserved_ms = MIN(reserved_ms, RESERVED_FACTOR_MAX * c->config.relaunch_ms),
+        .has_restarted = true};
+}
+
+static void forget_predecessor(struct core *c, struct core_out *out, const struct applicant *a)
+{
+    const struct own_entry gone = {
+        .what = OWN_GONE, .sites = (uint8_t)(1U << a->site), .step = a->brought_step + 1};
+    if (may_lose_steps(c, a))
+        core_event(c, out, "given up", agent_of(a->site),
+                   "a new machine replaces the one that was silent for %llu s, and steps that "
+                   "only that one had are repeated. The newest other checkpoint has step %llu",
+                   (unsigned long long)silent_ms(c, a->site) / 1000,
+                   (unsigned long long)saved_elsewhere(c, a, true));
+    if (has_hub(c) && hub_newest_at(c, a->site) > a->brought_step && RULE_NEXTDISK)
+        own_log(c, out, &gone);
+    hub_lost_state(c, a->site);
+    c->hub.leaving &= (uint8_t)~gone.sites; /* the drain was meant for that machine */
+}
+
+void core_on_admitted(struct core *c, uint64_t now_ms, const struct applicant *a,
+                      struct core_out *out)
+{
+    out->count = 0;
+    c->now_ms = now_ms;
+    if (core_over(c))
+        return;
+    if (!a->is_holder && !a->changes_over)
+        forget_predecessor(c, out, a);
+    reserve(c, a->site);
+    site_gone(c, out, a->site,
+              a->is_holder ? "its machine starts again" : "another machine replaced it");
+    view_settle(c, out);
+    end_progress(c, out);
+}

@@ -1,0 +1,48 @@
+/* Sites with `token: reusable` in the core: when may the machine that asks become the site? A
+ * machine is a folder with a key. The shell knows the keys, and retires that of the predecessor. */
+#ifndef VIADUCT_COORDINATOR_CORE_REPLACE_H
+#define VIADUCT_COORDINATOR_CORE_REPLACE_H
+
+#include "base/rule.h"
+#include "coordinator/core.h"
+
+#define RULE_NEXTLIVES RULE(NEXTLIVES)   /* a machine that answers keeps its site */
+#define RULE_NEXTSTARTS RULE(NEXTSTARTS) /* so does one that was just admitted */
+/* the last machine with the newest steps keeps its site for the wait */
+#define RULE_NEXTSTATE RULE(NEXTSTATE)
+#define RULE_NEXTONLY RULE(NEXTONLY) /* the one with the only checkpoints keeps it for good */
+#define RULE_NEXTENDS RULE(NEXTENDS) /* but then the run ends, instead of waiting for ever */
+#define RULE_NEXTDISK RULE(NEXTDISK) /* the checkpoints of a replaced machine no longer count */
+
+struct applicant {
+    uint8_t site;
+    bool is_holder;       /* it has the site's only valid key */
+    bool has_predecessor; /* another key of the site is valid */
+    bool is_requeued;     /* Slurm may have lost an earlier start that still runs in its folder */
+    bool changes_over;    /* it was this site under the leader before */
+    uint64_t brought_step, stored_step; /* newest checkpoint on its disk, and in a store; or 0 */
+};
+
+enum admission {
+    ADMIT_NOW,
+    ADMIT_TAKEN,  /* another machine is the site */
+    ADMIT_LATER,  /* that one is silent, and a deadline runs */
+    ADMIT_NEEDED, /* that one has the state, and the spec waits for ever */
+    ADMIT_OVER,   /* the run has ended */
+};
+
+/* A machine asks again every second or so, until it is admitted. */
+enum admission core_on_applicant(struct core *c, uint64_t now_ms, const struct applicant *a,
+                                 struct core_out *out);
+/* After ADMIT_NOW, once no other key of the site works. */
+void core_on_admitted(struct core *c, uint64_t now_ms, const struct applicant *a,
+                      struct core_out *out);
+
+/* Of one site, inside the core. Not logged: the next coordinator waits anew. */
+struct succession {
+    uint64_t admitted_ms, reserved_ms; /* reserved: how long that machine may take to join */
+    uint64_t first_asked_ms, asked_ms; /* of machines that wait because of the state */
+    bool has_restarted;                /* so it may have lost its seals */
+};
+
+#endif

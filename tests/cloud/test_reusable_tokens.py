@@ -1,0 +1,101 @@
+"""`token: reusable`: who gets the site's one valid key."""
+import os
+import shutil
+import signal
+import subprocess
+from pathlib import Path
+
+import harness
+from access_runs import Run, ends_as_revoked, has_expired, spawn
+
+
+def waits(process: subprocess.Popen) -> subprocess.Popen:
+    assert "has another machine; this machine waits" in process.stderr.readline()
+    return process
+
+
+def code_of(process: subprocess.Popen) -> int:
+    process.communicate(timeout=harness.TIMEOUT_S)
+    return process.returncode
+
+
+def test_one_machine_at_a_time_until_the_revocation(workspace: Path) -> None:
+    run = Run(workspace, edge={"token": "reusable"}, VIADUCT_CERTIFICATE_SECONDS="6")
+    first = run.join("edge", "first")
+    keys = run.keys("edge")
+    second = waits(run.start_join("edge", "second"))
+    assert not (workspace / "second/spec.yaml").exists()
+    (pid, _), = harness.processes(run.dir, "coordinator")
+    os.kill(pid, signal.SIGKILL)
+    run.wait_for(lambda: len(run.events("site works")) == 2)
+    assert run.keys("edge") == keys
+
+    first.terminate()
+    assert code_of(first) == 0
+    run.wait_for(lambda: len(run.events("site works")) == 3)
+    (key,) = run.keys("edge")
+    assert key not in keys
+    refused = harness.viaduct("join", "--dir", workspace / "first")
+    assert refused.returncode == 5 and "has replaced this one" in refused.stderr
+    assert "reusable token" in harness.viaduct("revoke", run.dir, "--key", keys[0]).stderr
+    certificate = workspace / "second/state/tls/agent-edge.pem"
+    earlier = shutil.copy(certificate, workspace)
+    run.wait_for(lambda: has_expired(earlier) and not has_expired(certificate))
+    audit = " ".join(harness.viaduct("audit", run.dir).stdout.split())
+    assert f"revocation of key {keys[0]} of site edge still holds" in audit
+    assert "token for edge is reusable" in audit and "token for other is unused" in audit
+
+    first = waits(run.start_join("edge", "first"))
+    run.call("revoke", "--key", key)
+    for process in first, second, run.start_join("edge", "third"):
+        ends_as_revoked(process)
+    first = run.join("edge", "first")
+    run.call("stop")
+    assert code_of(first) == 0
+
+
+def test_nodes_are_replaced_together(workspace: Path) -> None:
+    run = Run(workspace, edge={"token": "reusable", "nodes": 2, "ranks": 2})
+    token = run.token("edge")
+
+    def start(folder: str) -> list[subprocess.Popen]:
+        return [spawn("join", "--token", token, "--dir", workspace / folder, "--node", node)
+                for node in (0, 1)]
+
+    old = start("old")
+    run.wait_for(lambda: run.events("site works"))
+    new = start("new")
+    waits(new[0])
+    run.call("drain", "--site", "edge")
+    assert [*map(code_of, old)] == [0, 0]
+    run.wait_for(lambda: len(run.events("site works")) == 2)
+    run.call("stop")
+    assert [*map(code_of, new)] == [0, 0]
+
+
+def test_a_token_keeps_its_kind_and_a_folder_keeps_its_overrides(workspace: Path) -> None:
+    run = Run(workspace)
+    run.token("edge")
+    run.call("stop")
+    code_of(run.process)
+    run.start("--resume", "sites.1.token=reusable")
+    assert code_of(run.start_join("edge")) == 5
+
+    machine, spec = run.join("edge"), workspace / "edge/spec.yaml"
+    machine.terminate()
+    code_of(machine)
+    images = next(word for word in spec.read_text().split('"') if word.startswith("/"))
+    (workspace / "moved").symlink_to(images)
+    spec.write_text(spec.read_text().replace(images, str(workspace / "moved")))
+    machine = run.join("edge", new_token=False)
+    assert "moved" in spec.read_text()
+
+    run.call("token", "--site", "edge")     # ends the copies, but not the machine
+    assert code_of(run.start_join("edge", "late")) == 5
+    machine.terminate()
+    code_of(machine)
+    machine = run.join("edge", new_token=False)
+    run.call("stop")
+    assert code_of(machine) == 0
+    refused = harness.viaduct("plan", run.spec, "sites.0.token=reusable")
+    assert refused.returncode == 2 and "have a token" in refused.stderr
