@@ -391,6 +391,19 @@ static void end_finished(struct core *c, struct core_out *out)
     }
 }
 
+/* The gateway ends with the run. So a joined site whose agent is just restarting would never hear
+ * of the end, and wait for its whole patience. */
+static bool awaits_agent(const struct core *c)
+{
+    for (unsigned i = 0; i < c->next.site_count && RULE(OWNHEARS); i++) {
+        const struct agent_state *a = &c->agent[i];
+        if (visiting(c, i) && !a->joined && !a->sent_away && a->heard_ms > c->hub.started_ms &&
+            c->now_ms - a->heard_ms < MIN(c->config.lease_ms / 2, (uint64_t)LEAVE_WAIT_MS))
+            return !hub_pauses(c) || c->stopping;
+    }
+    return false;
+}
+
 void own_end_progress(struct core *c, struct core_out *out)
 {
     const struct own *own = &c->own;
@@ -402,12 +415,12 @@ void own_end_progress(struct core *c, struct core_out *out)
         core_enter(c, CORE_RUNNING);
     if (c->phase == CORE_RUNNING && closed && !hub_pauses(c))
         core_enter(c, own->last ? CORE_FINISHING : CORE_STOPPING);
-    bool over = closed && (c->export_running || !waits(c));
+    bool over = closed && (c->export_running || !waits(c)) && !awaits_agent(c);
     settle_copies(c, out, over);
     if (over && own->keeps)
         end_kept(c, out);
     else if (over)
         end_finished(c, out);
-    else if (c->stopping && !closed && !own_keep(c, out, STOP_REQUESTED, 0, ""))
+    else if (c->stopping && !closed && !own_keep(c, out, STOP_REQUESTED, 0, "") && !awaits_agent(c))
         end_run(c, out, STOP_REQUESTED, "stopped on request");
 }

@@ -174,3 +174,15 @@ def test_a_new_machine_continues_a_restricted_source(workspace: Path) -> None:
         sites.ends(process)
     assert sites.check_counted_once()[0]["batches_without"] == 0
     assert harness.events(sites.dir, "replaced") and not sites.marked_at("cloud")
+
+
+@pytest.mark.full
+def test_a_machine_ends_with_its_run_although_its_agent_has_just_died(workspace: Path) -> None:
+    job = Rented(workspace, holds=(4,), names=("cloud",))
+    run, machine = job.run(), job.rent("cloud-1")
+    job.at(4, "cloud")
+    (agent, _), = harness.processes(workspace / "cloud-1", "agent")
+    os.kill(agent, signal.SIGKILL)
+    assert harness.viaduct("stop", job.dir).returncode == 0
+    for process in run, machine:
+        job.ends(process)

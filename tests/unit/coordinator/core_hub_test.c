@@ -175,6 +175,36 @@ static void test_a_late_site_without_state_is_not_awaited_for_ever(void **state)
     waits_for_newcomer(WAIT_FOREVER_MS, 180 * LEASE_MS);
 }
 
+static void stops_without_agent(void)
+{
+    b_trains(7);
+    core_on_gone(core, now, (struct process_id){.role = ROLE_AGENT, .site = 1}, out);
+    core_on_stop(core, now, out);
+    took();
+    saves(1, 7, false, true);
+    assert_true(core_phase(core) < CORE_DONE);
+}
+
+static void test_an_agent_that_restarts_hears_of_the_end(void **state)
+{
+    (void)state;
+    static const struct msg_join agent = {.who = {ROLE_AGENT, 1}};
+    stops_without_agent();
+    core_on_join(core, now, &agent, out);
+    took();
+    assert_non_null(find(CORE_SEND_STOP));
+    assert_ended(STOP_REQUESTED, "on request");
+}
+
+static void test_the_end_waits_only_briefly_for_a_lost_agent(void **state)
+{
+    (void)state;
+    stops_without_agent();
+    silent = 2;
+    pass(LEASE_MS);
+    assert_ended(STOP_REQUESTED, "on request");
+}
+
 /* ---- reusable tokens ---- */
 static const struct applicant empty = {.site = 1, .has_predecessor = true};
 
@@ -238,6 +268,8 @@ static void test_machines_that_start_slowly_get_more_time(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        OWN_TEST(test_an_agent_that_restarts_hears_of_the_end),
+        OWN_TEST(test_the_end_waits_only_briefly_for_a_lost_agent),
         OWN_TEST(test_a_run_ends_rather_than_lose_its_only_checkpoints),
         OWN_TEST(test_after_a_kill_a_store_does_not_stand_in_for_seals),
         OWN_TEST(test_machines_that_start_slowly_get_more_time),
