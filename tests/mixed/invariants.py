@@ -41,6 +41,8 @@ def sites_end_equal(history):
     for name in (name for each in others for name in _differing(first, each)):
         if not it.ported and name.startswith("norm.running"):
             continue        # DDP would share them at the next forward pass
+        if not it.ported and history.tells(f"'{name}' changes without a gradient, and is not"):
+            continue        # an unchanged program's merges cover only what it trains
         # Nothing shows Viaduct the objects of an unchanged program beside its model.
         if it.ported or not (name.startswith("ema.") and _is_local(history)):
             yield f"the ranks end with different {name}"

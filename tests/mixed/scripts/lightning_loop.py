@@ -35,7 +35,9 @@ class Module(lightning.LightningModule):
 
 os.environ["PL_GLOBAL_SEED"] = str(DRAWN.order)
 module = Module()
-length = {"max_steps": DRAWN.steps} if DRAWN.loop == "steps" else {"max_epochs": DRAWN.epochs}
+# With max_steps, Lightning's own resume at an epoch's end adds a batch, also without Viaduct.
+by_steps = DRAWN.loop == "steps" and DRAWN.parallel == "script"
+length = {"max_steps": DRAWN.steps} if by_steps else {"max_epochs": DRAWN.epochs}
 trainer = lightning.Trainer(
     accelerator="cpu", devices=sum(DRAWN.ranks), strategy="ddp", logger=False, **length,
     accumulate_grad_batches=parts.ACCUMULATE, enable_progress_bar=False, enable_model_summary=False,
