@@ -19,6 +19,8 @@ MENDED = {
     "the progress does not fall when a site's round is lost": Situation(
         ranks=(1, 1), layout="joined", mode="local", schedule="progress",
         events=(Event(15, "drain", "signal", "b"),)),
+    "a longer LambdaLR counts from the first step of a resume": Situation(
+        schedule="linear", loop="steps", events=(Event(13, "resume", "longer"),)),
 }
 # Faults of release 22b4dc13: the invariant, its text, and what the situation has.
 RELEASED_FAULTS = {

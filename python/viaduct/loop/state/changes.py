@@ -14,7 +14,18 @@ import torch
 
 from . import schedule_replay
 from .edits import Edits, is_below
-from .first_values import HASHED, SEED, STEPS, Leaf, Record, Sort, Survey, numbers_in, script_text
+from .first_values import (
+    FUNCTIONS,
+    HASHED,
+    SEED,
+    STEPS,
+    Leaf,
+    Record,
+    Sort,
+    Survey,
+    numbers_in,
+    script_text,
+)
 from .reader import Source
 from .schedule_replay import Replay, copied
 
@@ -184,8 +195,14 @@ class Changes:
                 path.startswith(groups) and path.rpartition("/")[2] in replay.keys)}
             if self._varies and any(path.startswith(groups) for path in sets):
                 continue
-            if sets or self.edits.fresh_objects & {id(optimizer), id(replay.parts[0])}:
+            is_fresh = self.edits.fresh_objects & {id(optimizer), id(replay.parts[0])}
+            if sets or is_fresh or any(self._has_other_functions(path) for path in own):
                 yield replay, sets
+
+    def _has_other_functions(self, path: str) -> bool:
+        """As when a LambdaLR gets a new length."""
+        old = self.old.get(FUNCTIONS + path)
+        return bool(old) and old != self._new.get(FUNCTIONS + path) and not self._varies
 
     def follow(self, script: Survey) -> None:
         """Before a further restore. The top of an epoch may have called model.train()."""

@@ -24,12 +24,15 @@ from ..tensors.inventory import SCALARS, Inventory, accessors_of, fields_of, is_
 from ..tensors.local_shards import box_of, is_distributed, local
 from . import optimizer_state
 from .frozen import Frozen
+from .schedule_replay import with_parts
+from .schedule_sizes import sizes_in
 
 DEPTH_MAX, ITEMS_MAX, ELEMENTS_MAX, SHOWN_ITEMS = 8, 256, 1 << 16, 8
 HASHED = "#"        # begins the text of a value that must not be shown, or is too long
 SEED = "seed of the default generators"
 LIBRARIES = ("torch.optim.", "torch.amp.", "torch.cuda.amp.", "timm.scheduler.")
 STEPS = "steps of the optimizers"       # a script may load them from a checkpoint of its own
+FUNCTIONS = "functions of "     # before the path of a scheduler; no state_dict() has their numbers
 COUNTERS = ("last_epoch", "_step_count", "_last_lr", "verbose", "T_cur", "best", "num_bad_epochs",
             "cooldown_counter", "_growth_tracker")      # of schedulers and scalers
 NUMBER = re.compile(r"(?<![\w.])(?:\d[\d_]*\.?\d*|\.\d+)(?:[eE][-+]?\d+)?")
@@ -141,6 +144,15 @@ class Survey:
     def settings(self) -> dict[str, str]:
         return {path: leaf.text for path, leaf in self.leaves.items()
                 if leaf.sort in (Sort.FLAG, Sort.OPTION)}
+
+    def functions(self) -> dict[str, str]:
+        found = {path: [size for part in with_parts(each)
+                        for function in getattr(part, "lr_lambdas", ())
+                        for size in sizes_in(function)]
+                 for path, each in self.objects.items()
+                 if isinstance(each, torch.optim.lr_scheduler.LRScheduler)}
+        return {FUNCTIONS + path: f"{HASHED}{_short_hash(repr(sizes)):x}"
+                for path, sizes in found.items() if sizes}
 
     def steps(self) -> int:
         """Those that an optimizer has behind it; 1 for one that has state and no count."""
@@ -270,7 +282,7 @@ class FirstValues:
             self.at_loop = json.dumps(survey.settings())
             return
         values = {path: self._tensors.get(path) or leaf.text for path, leaf in survey.leaves.items()
-                  if not (leaf.sort is Sort.FLAG and leaf.value)}
+                  if not (leaf.sort is Sort.FLAG and leaf.value)} | survey.functions()
         self.record = {"edition": _short_hash(repr((sys.argv[1:], facts.script_files()))),
                        "seed": self._seed,
                        "values": {**values, SEED: str(seed), STEPS: str(survey.steps())},

@@ -17,10 +17,10 @@ RATES = ("lr", "initial_lr", "max_lr", "min_lr")        # keys of a group
 MOMENTA = ("momentum", "betas", "max_momentum", "base_momentum")
 
 
-def _with_parts(scheduler: Any) -> Iterator[Any]:
+def with_parts(scheduler: Any) -> Iterator[Any]:
     yield scheduler
     for part in getattr(scheduler, "_schedulers", ()):
-        yield from _with_parts(part)
+        yield from with_parts(part)
 
 
 def copied(value: Any) -> Any:
@@ -33,7 +33,7 @@ class Replay:
 
     def __init__(self, scheduler: Any) -> None:
         self._scheduler, self.optimizer = scheduler, scheduler.optimizer
-        self.parts = list(_with_parts(scheduler))
+        self.parts = list(with_parts(scheduler))
         groups = self.optimizer.param_groups
         self.keys = RATES + MOMENTA * ("max_momentum" in groups[0])
         self._fields = [{key: copied(value) for key, value in vars(part).items()}
@@ -76,7 +76,7 @@ def find(objects: Mapping[str, Any]) -> list[Replay]:
     """Of two schedulers of one optimizer, only the script knows when each makes a step."""
     found = [each for each in objects.values() if hasattr(each, "optimizer") and isinstance(
         each, (lr_scheduler.LRScheduler, lr_scheduler.ReduceLROnPlateau))]
-    inner = {id(part) for each in found for part in _with_parts(each) if part is not each}
+    inner = {id(part) for each in found for part in with_parts(each) if part is not each}
     outer = [each for each in found if id(each) not in inner]
     return [Replay(each) for each in outer if not _needs_argument(each)
             and sum(other.optimizer is each.optimizer for other in outer) == 1]

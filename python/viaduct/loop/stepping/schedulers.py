@@ -3,58 +3,21 @@ from __future__ import annotations
 
 import copyreg
 import functools
-import types
 import warnings
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from torch.optim import lr_scheduler
 
+from ..state.schedule_sizes import sizes_in
 from ..sync.grad_hooks import flat
 
-DEPTH_MAX = 4
-MILESTONES_MAX = 8
 SIZES = ("total", "max_", "T_0", "step_size", "milestones")     # how such attributes begin
 ENDS = ("total_steps", "T_max", "num_training_steps")      # the last is that of transformers
 
 
 def _parts(scheduler: Any) -> list[Any]:
     return list(getattr(scheduler, "_schedulers", ()))
-
-
-def _sizes(value: Any, names: Iterable[str] = (), depth: int = 0) -> Iterator[int]:
-    """The numbers that a function can reach. names: the attributes that it reads."""
-    inner: list[Any] = []
-    if type(value) in (int, float):
-        if 1e-12 < abs(value) < 1e12 and abs(value) != 1:       # a slope is one over a length
-            yield round(max(abs(value), 1 / abs(value)))
-    elif type(value).__name__ in ("list", "ndarray") and getattr(value, "ndim", 1) == 1:
-        inner = list(value) if len(value) <= MILESTONES_MAX else [len(value)]   # a table of rates
-    elif isinstance(value, functools.partial):
-        inner = [*value.args, *value.keywords.values()]
-    elif isinstance(value, types.MethodType):
-        inner = [value.__func__, value.__self__]
-        names = getattr(getattr(value, "__code__", None), "co_names", ())
-    elif isinstance(value, types.FunctionType):
-        code = value.__code__
-        names = [*code.co_names, *(each for each in code.co_consts if type(each) is str)]
-        inner = [*code.co_consts, *(value.__defaults__ or ()), *map(value.__globals__.get, names),
-                 *(cell.cell_contents for cell in value.__closure__ or ()
-                   if _is_filled(cell))]
-    elif hasattr(type(value), "planned_length"):        # the function takes len() of a loader
-        inner = [value.planned_length()]
-    elif not isinstance(value, types.ModuleType):
-        fields = value if type(value) is dict else getattr(value, "__dict__", {})
-        inner = [fields.get(name) for name in names]
-    for each in inner if depth < DEPTH_MAX else ():
-        yield from _sizes(each, names, depth + 1) if each is not None else ()
-
-
-def _is_filled(cell: types.CellType) -> bool:
-    try:
-        return cell.cell_contents is not None
-    except ValueError:
-        return False
 
 
 def _end(scheduler: Any, last_part: bool = False) -> int:
@@ -66,7 +29,8 @@ def _end(scheduler: Any, last_part: bool = False) -> int:
         fields.update(each.keywords if isinstance(each, functools.partial) else {})
     # Elsewhere, total_iters may be the end of a warm-up.
     decays = last_part or isinstance(scheduler, lr_scheduler.PolynomialLR)
-    own = [size for name in ENDS + ("total_iters",) * decays for size in _sizes(fields.get(name))]
+    own = [size for name in ENDS + ("total_iters",) * decays
+           for size in sizes_in(fields.get(name))]
     return max([*own, *map(_end, _parts(scheduler))], default=0)
 
 
@@ -81,7 +45,7 @@ class Scheduler:
         # Later, a function may also reach the counters of the loop.
         self._of_functions = {size for each in (scheduler, *_parts(scheduler))
                               for function in getattr(each, "lr_lambdas", ())
-                              for size in _sizes(function)}
+                              for size in sizes_in(function)}
 
     def _groups(self) -> list[dict[str, Any]]:
         return list(getattr(getattr(self._scheduler, "optimizer", None), "param_groups", ()))
@@ -104,7 +68,7 @@ class Scheduler:
         return sorted(self._of_functions | {
             size for name, value in vars(self._scheduler).items()
             if name.startswith(SIZES)
-            for each in (value if isinstance(value, dict) else [value]) for size in _sizes(each)})
+            for each in (value if isinstance(value, dict) else [value]) for size in sizes_in(each)})
 
     def step_to(self, target: int) -> None:
         for _ in range(target - self.made):
