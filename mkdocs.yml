@@ -125,6 +125,7 @@ nav:
       - Files and formats: manual/file-formats.md
       - What a resume can change: manual/resume-changes.md
       - Deadlines: manual/deadlines.md
+      - Faulty sites and loss spikes: manual/faults.md
       - Limits: limits.md
       - Benchmarks: benchmarks.md
       - Compatibility: manual/compatibility.md

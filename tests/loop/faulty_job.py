@@ -1,8 +1,8 @@
 """A small regression in which sites or data go wrong.
 
 usage: faulty_job.py FOLDER [WORD ...]
-Words: fsdp, scaler, moods; and WHAT:SITES:FIRST[:END] for those steps, where WHAT is nan, huge,
-memory, shift, poison, skip or kill.
+Words: fsdp, scaler, moods, gpu; and WHAT:SITES:FIRST[:END] for those steps. WHAT is nan, huge,
+memory, shift, poison, skip, kill or forget, which is a kill that loses the seals.
 """
 import torch  # noqa: I001 (first, so that the spare process serves it)
 import copy
@@ -32,6 +32,11 @@ model = nn.Sequential(nn.Linear(8, 16), nn.Identity() if "fsdp" in words else nn
 average = copy.deepcopy(model[0]).requires_grad_(False)
 X = torch.randn(8 * EPOCH_STEPS * int(os.environ["FAULTY_RANKS"]), 8)
 Y = X @ torch.randn(8, 4) / 3 + 0.1 * torch.randn(len(X), 4)
+device = "cpu"
+if "gpu" in words:
+    import simgpu
+    device = simgpu.start()
+    nn.ModuleList([model, average]).to(device)
 if "fsdp" in words:
     from torch.distributed.fsdp import fully_shard
     torch.distributed.init_process_group("gloo")
@@ -44,6 +49,7 @@ run = viaduct.join(model, state={"optimizer": optimizer, "average": nn.Sequentia
 loader = run.loader(torch.utils.data.TensorDataset(X, Y), 8, shuffle=True)
 for _ in run.epochs(EPOCHS):
     for x, y in loader:
+        x, y = x.to(device), y.to(device)
         if "moods" in words:        # a warm-up from zero, a restart, and a layer that thaws
             optimizer.param_groups[0]["lr"] = (min(run.step / 30, 1) * 0.01 if run.step < 150
                                                else 0.5)
@@ -64,12 +70,16 @@ for _ in run.epochs(EPOCHS):
             for follower, each in zip(average.parameters(), model[0].parameters()):
                 follower.lerp_(each, 0.1 * (not now("skip")))
         token = folder / f"killed-{site}-{run.step}"
-        if now("kill") and rank == "0" and not token.exists():
+        if (now("kill") or now("forget")) and rank == "0" and not token.exists():
             token.touch()
+            job = Path(os.environ["VIADUCT_RUN"], "state/job").read_text().split()[0]
+            for path in Path("/dev/shm").glob(f"viaduct-{job}-{site}-seal*"):
+                if now("forget"):
+                    path.unlink()
             os.kill(os.getpid(), signal.SIGKILL)
 found = {name: each.full_tensor() if hasattr(each, "placements") else each for name, each in
          {**model.state_dict(), **average.state_dict(prefix="average.")}.items()}
 with torch.no_grad():
-    found["loss"] = (model.eval()(X) - Y).square().mean()
+    found["loss"] = (model.eval()(X.to(device)).cpu() - Y).square().mean()
 run.leave()
-torch.save(found, folder / f"{site}{rank}.pt")
+torch.save({name: each.cpu() for name, each in found.items()}, folder / f"{site}{rank}.pt")

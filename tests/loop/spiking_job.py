@@ -11,14 +11,14 @@ site = os.environ["VIADUCT_SITE"]
 torch.manual_seed(0)
 X = torch.randn(16 * 190, 8)
 Y = X @ torch.randn(8, 4) / 3 + 0.1 * torch.randn(len(X), 4)
-rows = [{"x": x, "labels": y + 30 * (125 <= i // 16 < 165)} for i, (x, y) in enumerate(zip(X, Y))]
-if "nan" in sys.argv:
-    rows[16 * 12]["x"] = X[0] * torch.nan
+rows = [{"x": x, "labels": y} for x, y in zip(X, Y)]
 loader = torch.utils.data.DataLoader(rows, 8)
 
 
 class Net(torch.nn.Linear):
     def forward(self, x, labels):
+        step = (trainer.state if framework == "trainer" else trainer).global_step
+        labels = labels + (torch.nan if (site, step) == ("a", 12) else 30 * (125 <= step < 165))
         return {"loss": (super().forward(x) - labels).square().mean()}
 
 
@@ -26,13 +26,10 @@ net = Net(8, 4)
 if framework == "trainer":
     import transformers
 
-    class Trainer(viaduct.adapt(transformers.Trainer)):
-        def _get_train_sampler(self, *_):
-            return torch.utils.data.SequentialSampler(rows)
-
-    Trainer(net, transformers.TrainingArguments(
+    trainer = viaduct.adapt(transformers.Trainer)(net, transformers.TrainingArguments(
         folder / site, num_train_epochs=1, learning_rate=0.03, report_to=[], use_cpu=True,
-        save_strategy="no", disable_tqdm=True), train_dataset=rows).train()
+        save_strategy="no", disable_tqdm=True), train_dataset=rows)
+    trainer.train()
 else:
     import lightning
 
@@ -47,6 +44,7 @@ else:
         def configure_optimizers(self):
             return torch.optim.Adam(self.parameters(), 0.03)
 
-    lightning.Trainer(max_epochs=1, strategy=viaduct.LightningStrategy(), logger=False,
-                      enable_checkpointing=False, enable_progress_bar=False).fit(Module(), loader)
+    trainer = lightning.Trainer(max_epochs=1, strategy=viaduct.LightningStrategy(), logger=False,
+                                enable_checkpointing=False, enable_progress_bar=False)
+    trainer.fit(Module(), loader)
 torch.save(net(X, Y)["loss"].detach(), folder / f"{site}0.pt")

@@ -120,6 +120,35 @@ def test_local_steps_roll_back_to_the_same_bits_whatever_was_skipped(workspace, 
     assert_same(result(workspace), result(workspace / "calm"))
 
 
+def test_with_synchronous_steps_the_site_that_causes_each_nan_is_sent_away(workspace, forked):
+    report = train(workspace, "nan:b:15:999", epochs=3, train=ROLLBACK)
+    assert [each["site"] for each in told(report, "site_failed")] == ["b"]
+    assert report["ledger"] == ledger(3, 40 * BATCH * 2)
+    result(workspace)
+
+
+@full
+@pytest.mark.parametrize("between", [None, OVERLAP], ids=["sync", "local"])
+def test_a_site_that_has_lost_its_state_in_a_spike_rolls_back_too(workspace, forked, between):
+    report = train(workspace, "poison:ab:140:185", "forget:b:146", between=between, ranks=(1, 2),
+                   epochs=8, train=ROLLBACK)
+    first, end = skipped_span(report)
+    assert first < 140 and end >= 185 and "global_batch_changed" in kinds(report)
+    assert "weights_drifted" not in kinds(report)
+    assert report["ledger"]["missing"] == report["ledger"]["duplicated"] == 0
+    result(workspace)
+
+
+@full
+def test_a_run_that_a_nan_has_ended_resumes_with_the_key(workspace, forked):
+    text = train(workspace, "nan:a:41", ranks=(1,), between=LOCAL, how=own_runs.failed)
+    assert "NaN or infinite at site a" in text
+    report = train(workspace, "nan:a:41", ranks=(1,), between=LOCAL, train=ROLLBACK,
+                   how=lambda spec, **more: own_runs.completed(spec, "--resume", **more))
+    assert skipped_span(report) == (40, 44) and report["ledger"] == ledger(2, 4 * BATCH)
+    result(workspace)
+
+
 def test_a_nan_in_the_last_steps_is_gone_before_the_script_evaluates(workspace, forked):
     report = train(workspace, "nan:a:126", ranks=(1,), epochs=4, train=ROLLBACK)
     assert skipped_span(report) == (50, 128)
@@ -149,7 +178,7 @@ def test_a_healthy_run_gets_no_alarm_and_trains_the_same(workspace, forked, betw
 @pytest.mark.parametrize("framework", ["trainer", "lightning"])
 def test_a_framework_gets_past_a_nan_and_a_spike(workspace, forked, framework):
     report = own_runs.completed(own_runs.write_spec(
-        workspace, own_runs.HERE / "spiking_job.py", workspace, framework, "nan", train=ROLLBACK,
+        workspace, own_runs.HERE / "spiking_job.py", workspace, framework, train=ROLLBACK,
         sync={"between": {**LOCAL, "every": 5}}), HF_HUB_OFFLINE="1", HF_HUB_DISABLE_TELEMETRY="1")
     assert len(told(report, "round_dropped")) == 1 and skipped_span(report) == (50, 170)
     assert report["ledger"] == ledger(1, (5 + 2 * 120) * BATCH)

@@ -385,10 +385,32 @@ void script_restart(struct world *w)
         store_restart(w);
 }
 
+/* As sync/health.py after the third bad round. */
+static void finds_itself_faulty(struct world *w, struct core *core, struct msg_failed m)
+{
+    const struct script_truth *t = &w->script;
+    const unsigned site = w->k.hub + (unsigned)chance(w, w->k.sites - w->k.hub);
+    bool is_spare = false;
+    for (unsigned i = w->k.hub; i < w->k.sites; i++)
+        is_spare = is_spare || (i != site && script_counts(w, i) && t->committed_at >> i & 1 &&
+                                core_site_wait(core, i).has_lane && !core_site_wait(core, i).away);
+    is_spare = is_spare && !script_stale(w) && t->ends == 1 && w->faults_done <= 1 &&
+               t->committed_step > 0 && core_step(core) < w->k.rounds;
+    m.who.site = (uint8_t)site;
+    m.code = ERR_CORRUPT;
+    core_on_failed(core, w->now_us / 1000, &m, w->core_out);
+    if (is_spare && (core_site_wait(core, site).has_lane || core_failure(core)))
+        violate(w, "G1: the faulty site %u ends the run, or the others wait for it", site);
+}
+
 bool script_raises(struct world *w, struct proc *p)
 {
     struct msg_failed m = {.who.role = ROLE_WORKER, .code = ERR_JOB, .text = SCRIPT_FAILS};
     w->script.ends++;
+    if (w->k.quorum && odds(w, 500)) {
+        finds_itself_faulty(w, p->coordinator.core, m);
+        return true;
+    }
     if (!odds(w, 300))
         return false;
     m.who.site = w->k.hub ? (uint8_t)hub_drained_site(w) : 0;

@@ -6,18 +6,21 @@ skipped. The copies are part of each seal, and an exchange decides, so a kill ch
 from __future__ import annotations
 
 import math
+import socket
 from collections.abc import Iterable, Mapping
 from typing import Any, TypedDict
 
-from ...errors import TrainingError
+from ...errors import FaultySiteError, TrainingError
 from ..mesh import models
 from ..notices import Notices
 from ..position import Position
 from ..progress import Progress
 from ..sync import by_notes, mending
 from ..sync.communicator import Communicator
+from ..sync.epoch_loss import LossWindow
 from ..sync.group import Group
-from ..sync.health import read_norms
+from ..sync.health import ADVICE, place_of, read_norms
+from ..sync.health_policy import MOST_STRIKES
 from ..sync.late_outer import LateOuter
 from ..sync.merge_watch import norms
 from ..sync.metrics import Metrics
@@ -97,7 +100,12 @@ class Rollback:
             self._points = []
             self._copy()
         elif cause:
+            self._spikes.blame({name: each["bad"] for name, each in sites.items()
+                                if each["broken"]})
+            if suspect := self._spikes.suspect:
+                cause += f", after a loss that was not finite at {sites[suspect]['place']}"
             self._go_back(cause, overlap)
+            self._dismiss(cause)
         elif is_whole and not self._spikes.high_windows and step - self._copied_step >= COPY_STEPS:
             if not any(each["is_faulty"] for each in sites.values()):
                 self._copy()
@@ -108,18 +116,23 @@ class Rollback:
         is_faulty = weights.check_open_round()
         trained = {name: each for name, each in weights.parameters.items() if each.requires_grad}
         (found,) = read_norms(norms(trained))
+        window = self._metrics.take_window(keep=not is_whole)
         ranks = site.share(lambda: {
-            "loss": self._metrics.take_window() if is_whole else [0, 0], "trained": len(trained),
+            "loss": [window.total, window.weight], "trained": len(trained),
+            "bad": window.not_finite / max(window.count, 1), "node": socket.gethostname(),
             "broken": [name for name in trained if not math.isfinite(found.get(name, 0))][:1],
             "fits": all(self._learned.fits(each["copy"], each["who"] == self._who)
                         for each in self._points)})
         total, weight = (sum(each["loss"][i] for each in ranks) for i in (0, 1))
+        bad = max(each["bad"] for each in ranks)
         value = {"window": [total / weight if weight and not is_faulty else math.nan,
                             mending.rate_of(self._named),
                             f"{self._position.loop} {sum(each['trained'] for each in ranks)}"],
                  "broken": next((name for each in ranks for name in each["broken"]), ""),
                  "point": self._points[0]["step"] if all(each["fits"] for each in ranks) else -1,
-                 "is_faulty": is_faulty}
+                 "is_faulty": is_faulty, "bad": bad,
+                 "place": place_of(self._group.name, [each["node"] for each in ranks
+                                                      if each["bad"] == bad]) if bad else ""}
         return by_notes.values_of(
             self._comm.exchange("compare", fields={} if site.rank else {"value": value}))
 
@@ -158,6 +171,13 @@ class Rollback:
             f"{cause}. The weights and optimizers return to step {point['step']}, and the batches "
             f"of steps {point['step'] + 1} to {step} are skipped"))
 
+    def _dismiss(self, cause: str) -> None:
+        if self._spikes.strikes >= MOST_STRIKES:
+            self._spikes.strikes = 0        # for the machine that replaces it
+            if self._spikes.suspect == self._group.name:
+                raise FaultySiteError(f"after step {self._progress.step}, {cause}. The site has "
+                                      f"caused {MOST_STRIKES} rollbacks in a row. {ADVICE}")
+
     def end(self, overlap: Overlap | None) -> None:
         """In run.leave(). The script may have loaded the weights that it wants, so only weights
         that are of no use go back."""
@@ -171,9 +191,9 @@ class Rollback:
     def state_dict(self) -> dict[str, Any]:
         return {"points": self._points, "spikes": dict(vars(self._spikes)), "who": list(self._who),
                 "counts": [self._checked_step, self._window_step, self._copied_step, self._windows],
-                "window": list(self._metrics.window)}
+                "window": dict(vars(self._metrics.window))}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._points, self._spikes = state["points"], Spikes(**state["spikes"])
         self._checked_step, self._window_step, self._copied_step, self._windows = state["counts"]
-        self._metrics.window = state["window"] if state["who"] == self._who else [0.0, 0.0]
+        self._metrics.window = LossWindow(**(state["window"] if state["who"] == self._who else {}))

@@ -42,6 +42,16 @@ class Spikes:
     # For a past that a rollback has made too short: a loss that is surely high, and its phase.
     bars: dict[str, tuple[float, str]] = dataclasses.field(default_factory=dict)
     high_windows: int = 0
+    suspect: str = ""
+    strikes: int = 0
+
+    def blame(self, shares: Mapping[str, float]) -> None:
+        """At a rollback. shares: of each site's losses that were not finite. A NaN reaches the
+        other sites with the gradients, so their losses show it one step later."""
+        most = [site for site, share in shares.items() if share == max(shares.values())]
+        suspect = most[0] if len(most) == 1 < len(shares) else ""
+        self.strikes = self.strikes * (suspect == self.suspect) + bool(suspect)
+        self.suspect = suspect
 
     def _limit(self, site: str, now: Window) -> float:
         past = self.past.get(site, [])
@@ -66,7 +76,7 @@ class Spikes:
                 return (f"the loss at site {site} is {now.loss:.4g}, where at most {limit:.4g} was "
                         "expected") if self.high_windows >= HIGH_WINDOWS else ""
         for site, now in known.items():
-            self.high_windows, self.bars = 0, {}
+            self.high_windows, self.bars, self.strikes = 0, {}, 0
             self.first.setdefault(site, now.loss)
             self.past[site] = [*self.past.get(site, [])[1 - KEPT_WINDOWS:], (*now,)]
         return ""

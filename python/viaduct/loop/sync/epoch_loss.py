@@ -81,3 +81,18 @@ class SealedLoss:
     @property
     def mean(self) -> float | None:
         return self.total / self.weight if self.is_whole and self.differs and self.weight else None
+
+
+@dataclass
+class LossWindow:
+    """The losses of one rank since the last look for a spike. Its fields are part of a seal."""
+
+    total: float = 0.0
+    weight: float = 0.0
+    count: int = 0
+    not_finite: int = 0
+
+    def add(self, total: float) -> None:
+        self.total += total
+        self.count += 1
+        self.not_finite += not math.isfinite(total)

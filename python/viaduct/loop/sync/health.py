@@ -40,6 +40,12 @@ def read_norms(*measured: Measured) -> list[dict[str, float]]:
             for each in measured]
 
 
+def place_of(site: str, hosts: list[str]) -> str:
+    nodes = list(dict.fromkeys(each.partition(".")[0] for each in hosts))
+    more = f" and {len(nodes) - NODES_NAMED} more" if len(nodes) > NODES_NAMED else ""
+    return f"site {site} (node{'s' * (len(nodes) > 1)} {', '.join(nodes[:NODES_NAMED])}{more})"
+
+
 def _writes(tensor: torch.Tensor) -> tuple[int, int] | None:
     part = local(tensor)
     return None if part.is_inference() else (part.data_ptr(), part._version)
@@ -110,10 +116,7 @@ class Health:
                 "damaged": next(iter(damaged), ""), "node": socket.gethostname()}
 
     def _place(self, ranks: list[dict[str, Any]]) -> str:
-        nodes = list(dict.fromkeys(each["node"].partition(".")[0] for each in ranks))
-        more = f" and {len(nodes) - NODES_NAMED} more" if len(nodes) > NODES_NAMED else ""
-        return (f"site {self._group.name} (node{'s' * (len(nodes) > 1)} "
-                f"{', '.join(nodes[:NODES_NAMED])}{more})")
+        return place_of(self._group.name, [each["node"] for each in ranks])
 
     def _mend(self, outer: Outer) -> None:
         site, record = self._group.site, self._record

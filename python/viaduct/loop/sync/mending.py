@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterator, Mapping
+from numbers import Real
 from typing import Any
 
 import torch
@@ -36,14 +37,17 @@ def _within(value: Any, path: str, depth: int = DEPTH) -> Iterator[tuple[str, An
 def optimizers_in(named: Mapping[str, object]) -> dict[str, torch.optim.Optimizer]:
     """By their paths. Of those that share one state, the innermost."""
     found = {id(each.state): (path, each) for path, each in _within(dict(named), "state")
-             if isinstance(each, torch.optim.Optimizer) and hasattr(each, "state")}
+             if isinstance(each, torch.optim.Optimizer) and hasattr(each, "state")
+             and hasattr(each, "param_groups")}
     return dict(found.values())
 
 
 def rate_of(named: Mapping[str, object]) -> float:
     """The sum over all groups."""
-    return sum(float(group.get("lr") or 0) for each in optimizers_in(named).values()
-               for group in each.param_groups)
+    rates = [group.get("lr") for each in optimizers_in(named).values()
+             for group in each.param_groups]
+    return sum(float(each) for each in rates if isinstance(each, Real)
+               or (isinstance(each, torch.Tensor) and each.numel() == 1))
 
 
 def clear_gradients(parameters: Tensors, named: Mapping[str, object]) -> None:

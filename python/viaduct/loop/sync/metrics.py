@@ -7,7 +7,7 @@ from typing import Any, TypedDict
 import torch
 
 from ..tensors import devices
-from .epoch_loss import EpochLoss, SealedLoss
+from .epoch_loss import EpochLoss, LossWindow, SealedLoss
 from .notes import ReaderFields
 
 MOST_UNREAD = 1024      # losses; outside a run, no seal reads them
@@ -52,7 +52,7 @@ class Metrics:
         self._step_epoch, self._in_epoch, self._sealed_loss = 0, _nothing(), SealedLoss()
         self._step_end = _Mark(_nothing())
         self._epoch_end: _Mark | None = None    # None: no epoch has begun since the seal
-        self.window = [0.0, 0.0]    # the sum of losses and its weight; rollback.py seals them
+        self.window = LossWindow()      # rollback.py seals it
 
     def follow(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         """The learning rate of the first is reported."""
@@ -75,7 +75,7 @@ class Metrics:
     def add_loss(self, total: float | torch.Tensor, weight: float) -> None:
         """Of one batch or step."""
         self._open[2] += weight
-        self.window[1] += weight
+        self.window.weight += weight
         if self._epoch:
             self._epoch.own_weight += weight
         if type(total) is torch.Tensor and devices.is_gpu(total.device) and total.numel() == 1:
@@ -89,7 +89,7 @@ class Metrics:
 
     def _add(self, total: float) -> None:
         self._open[1] += total
-        self.window[0] += total
+        self.window.add(total)
         if self._epoch:
             self._epoch.own_sum += total
 
@@ -104,9 +104,9 @@ class Metrics:
             mark.sums[1] += sum(losses[:mark.unread])
             mark.unread = 0
 
-    def take_window(self) -> list[float]:
+    def take_window(self, keep: bool = False) -> LossWindow:
         self._read_losses()
-        window, self.window = self.window, [0.0, 0.0]
+        window, self.window = self.window, self.window if keep else LossWindow()
         return window
 
     def _rate(self) -> float | None:
