@@ -119,6 +119,7 @@ nav:
       - Framework support: manual/framework-support.md
       - Data loader support: manual/loader-support.md
       - Schedules and unequal sites: manual/schedules.md
+      - Late and returning sites: manual/late-sites.md
       - Notices of the earlier interface: manual/earlier-notices.md
       - Messages and exit codes: manual/messages.md
       - Metrics and report fields: manual/metrics.md

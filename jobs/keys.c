@@ -421,7 +421,7 @@ const struct key keys[] = {
     {"sync.between.quorum", KEY_INT, 1, SITES_MAX, SPEC(between.quorum), .of = "local",
      .doc = "local, with `parallel: script`: so many sites go on without one that is late"},
     {"sync.between.replay", KEY_TEXT, SPEC(between.replay),
-     .doc = "with `parallel: script`: the text of a run's `rounds.txt`; sites go and come as there"},
+     .doc = "with `parallel: script`: repeats the run whose `rounds.txt` has this text"},
     {"sync.between.wait", KEY_DURATION, .word = "forever", .fallback = "10m",
      .doc = "with `parallel: script` or `torchrun`: how long the other sites wait for a site that "
             "is away, before they go on with a smaller global batch. With `parallel: torchrun`, "
