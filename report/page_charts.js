@@ -234,9 +234,11 @@ function incidentMark(one, box) {
 }
 function curve(o) {
   const values = S[o.key], low = S[`${o.key}_min`], high = S[`${o.key}_max`], soft = smooth(values), noisy = X.length > 60;
+  // A spike that was rolled back would flatten the rest of the curve.
+  const kept = values.filter((_, i) => !(o.incidents || []).some((one) => one.from < one.step && one.from < X[i] && X[i - 1] <= one.step));
   return chart({
     ...o, height: o.height || 230, describe: `from ${o.show(values.find(is))} to ${o.show([...values].reverse().find(is))} over ${plural(lastStep, 'step')}`,
-    range: () => o.range ? o.range(extent([values])) : extent([values]),
+    range: () => o.range ? o.range(extent([kept.some(is) ? kept : values])) : extent([values]),
     dots: (i) => [[o.colour, noisy ? soft[i] : values[i]]],
     draw: (x, y, g, box) => {
       const clip = `clip-${o.key}`;
