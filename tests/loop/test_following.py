@@ -153,6 +153,22 @@ def test_a_large_average_crosses_while_the_others_wait(workspace: Path) -> None:
     assert not job.notices("site_caught_up")
 
 
+def test_a_run_without_a_hub_leaves_out_its_first_site(workspace: Path) -> None:
+    """That site has primaries. Later it is late again, and the run ends without it."""
+    job = Job(workspace, coordinator=None)
+    job.spec.write_text(json.dumps({**json.loads(job.spec.read_text()), "sites": [
+        {"name": "cloud", "ranks": 1}, {"name": "cluster", "ranks": 1}]}))
+    run = job.start("run", job.spec, "--dir", job.dir)
+    for _ in range(2):
+        (job.gates / "hold-cloud").unlink(missing_ok=True)
+        job.trains("cloud", 2, steps=5 * EVERY)
+        (job.gates / "hold-cloud").touch()
+        job.trains("cluster", 1)
+    job.finish(run)
+    job.check_entry("cloud", "cluster")
+    assert not harness.events(job.dir, "rollback")
+
+
 @pytest.mark.parametrize("mode", ["local", pytest.param("sync", marks=pytest.mark.full)])
 def test_a_site_that_came_late_is_replayed(workspace: Path, mode: str) -> None:
     between = {"mode": "local", "every": EVERY, "quorum": 1} if mode == "local" else {}

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 CONNECTIONS = 4         # to each server
 PIECE_BYTES = 1 << 20
 BLOCK_PIECES, WINDOW_BLOCKS = 8, 8      # one answer for each block; 64 MiB are under way
-POLL_S, ESTIMATE_S = 0.2, 10.0
+POLL_S, ESTIMATE_S, RETRY_S = 0.2, 10.0, 10.0
 DONOR, RECEIVER = 0, 1
 
 
@@ -123,9 +123,6 @@ class Fetch:
 
     def _receive(self, lines: _Lines) -> None:
         head = json.loads(lines.take("head", 0))
-        if "error" in head:
-            raise ViaductError(f"site {self.ask['donor']} cannot send its checkpoint: "
-                               f"{head['error']}")
         label, total = head["label"], head["total"]
         if not _fits(label, self.ask):
             raise ViaductError(f"site {self.ask['donor']} sends a checkpoint of another step")
@@ -175,7 +172,10 @@ class Donor:
                 try:
                     self._send(lines, self._await_checkpoint(ask, stop))
                 except (OSError, ViaductError) as why:
-                    lines.send("head", 0, json.dumps({"error": str(why)}).encode())
+                    self._link.notice("state_not_sent", ask["since"][2], (
+                        f"site {self._settings.site} cannot send its checkpoint to site "
+                        f"{receiver}, and tries again: {why}"))
+                    stop.wait(RETRY_S)
         except (_Broken, ViaductError):
             stop.set()      # the receiver may still wait for a first answer
 
