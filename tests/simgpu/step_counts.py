@@ -103,7 +103,7 @@ def _rank(device, size, settings, codec, folder, steps):
     else:
         drift.EVERY_STEPS = 2
     run = Run(script.model, {"optimizer": script.optimizer}, settings=settings)
-    loop = run.steps()
+    loop, hooks = run.steps(), run._parts.weights.hooks
     for step in range(WARM_STEPS + steps):
         if step == WARM_STEPS:
             ledger.parts.clear()
@@ -113,8 +113,10 @@ def _rank(device, size, settings, codec, folder, steps):
             loss = script.backward()
         with ledger.part("average"):
             run.average(loss=loss)
+            hooks._before_step(script.optimizer)        # Script.step() calls no hook
+            hooks._on_step(script.optimizer)
         script.step()
-    if watch := run._parts.weights._watch:      # Script.step() calls no hook
+    if watch := run._parts.weights._watch:
         with ledger.part("watch"):
             watch._after_optimizer(script.optimizer)
             watch.end_step()
