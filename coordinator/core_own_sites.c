@@ -179,6 +179,13 @@ static void take_lane(struct core *c, struct core_out *out, unsigned site)
         gang_died(c, out, site, false, "it was away for too long");
 }
 
+/* A new coordinator has not heard its ranks yet. They may hold the only state that is left. */
+static bool reconnects(const struct core *c, unsigned site)
+{
+    const struct gang_state *g = &c->gang[site];
+    return g->patience_ms < gang_ms(c) && c->now_ms - g->since_ms < c->config.lease_ms;
+}
+
 /* Only time counts in which another site could have gone on, and in which this process ran. */
 void own_wait(struct core *c, struct core_out *out)
 {
@@ -195,7 +202,7 @@ void own_wait(struct core *c, struct core_out *out)
             own->named &= (uint8_t) ~(1U << i);
         } else if (own_can_spare(c, i)) {
             own->away_ms[i] += passed_ms;
-            if (own->away_ms[i] > limit_ms(c, i))
+            if (own->away_ms[i] > limit_ms(c, i) && !reconnects(c, i))
                 take_lane(c, out, i);
             else
                 name_away(c, out, i);
