@@ -43,6 +43,8 @@ def test_only_a_size_that_may_change_the_training_counts(source, alone, wanted):
     ("data.shard(4, index=int(os.getenv('RANK', 0)))", [1]),
     ("if dist.get_rank() == 0:\n    torch.manual_seed(0)", []),
     ("r = dist.get_rank()\nr = viaduct.rank()\ntorch.manual_seed(r)", []),
+    ("s = os.environ['VIADUCT_SITE']\nr = dist.get_rank() + first[s]\nset_seed(r)", []),
+    pytest.param("r = dist.get_rank()" + " + 1" * 900, [], id="deep"),
     ("torch.manual_seed(100 * run.rank + dist.get_rank())", []),
     ("run.loader(data, sampler=DistributedSampler(data, rank=dist.get_rank()))", []),
     ("torch.manual_seed(dist.get_rank() % tensor_size)", []), ("get_rank() (", [])])

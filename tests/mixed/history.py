@@ -17,6 +17,7 @@ class History:
         self.situation, self.report, self.metrics = situation, report, metrics
         self.notices = [*re.findall(r"(?m)^(?:notice|warning).*", printed),
                         *(each["text"] for each in (report or {}).get("notices", ()))]
+        self.kinds = {each["kind"] for each in (report or {}).get("notices", ())}
         self.begins, self.ends = {}, {}
         stages, by_rank = iter(situation.stages()), collections.defaultdict(list)
         self.last = next(stages)

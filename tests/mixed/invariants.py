@@ -43,9 +43,19 @@ def sites_end_equal(history):
             continue        # DDP would share them at the next forward pass
         if not it.ported and history.tells(f"'{name}' changes without a gradient, and is not"):
             continue        # an unchanged program's merges cover only what it trains
-        # Nothing shows Viaduct the objects of an unchanged program beside its model.
+        if not it.ported and it.clamp and name == "head.bias" and history.tells(
+                f"has changed '{name}' since its optimizer's step"):
+            continue        # a merge would undo the clamp
+        # An unchanged program names no state, and 16 elements are too few for a sure notice.
         if it.ported or not (name.startswith("ema.") and _is_local(history)):
             yield f"the ranks end with different {name}"
+
+
+def no_false_alarm(history):
+    """The scripts make none of these mistakes. Equal ends may come from a repair of drift."""
+    for kind in sorted(history.kinds & {"weights_drifted", "site_outvoted", "rank_counts_site",
+                                        "copy_not_named"}):
+        yield f"the run has the notice {kind}"
 
 
 def merges_last(history):
@@ -91,6 +101,8 @@ def schedule_ends_with_training(history):
     for line in (line for line in history.lines if line["step"] > rates.index(max(rates))):
         # A resume with other sizes makes a new schedule, which has other points.
         key = line["rank"], line["it"].epochs, line["it"].batch, line["it"].ranks
+        if it.last_site == "smaller":       # it has the first site's rate only in synchronous steps
+            key += (line["it"].mode == "sync",)
         if line["rate"] > newest.get(key, RATE) + 1e-9 and not (
                 it.schedule == "onecycle" and it.has("resume", "longer")):
             yield f"the rate climbs again in step {line['step'] + 1}"
@@ -137,7 +149,7 @@ def training_has_its_length(history):
             len(history.steps) != it.epochs * EPOCH_STEPS):
         yield f"{len(history.steps)} steps in place of {it.epochs * EPOCH_STEPS}"
     missing, _ = _counted(history)["missing"]
-    if missing and (_is_unchanged(history.situation) or not history.tells("missing|omit|le.* out")):
+    if missing and (_is_unchanged(history.situation) or not history.tells("missing|left out")):
         yield f"{missing} samples were left out without a notice"
 
 
@@ -200,7 +212,7 @@ def metrics_are_true(history):
                    f"{fmean(_losses(lines))}, not {line['loss']}")
 
 
-OF_ONE_RUN = (sites_begin_equal, sites_end_equal, merges_last, constraints_hold,
+OF_ONE_RUN = (sites_begin_equal, sites_end_equal, no_false_alarm, merges_last, constraints_hold,
               changed_script_counts, schedule_ends_with_training, samples_weigh_alike,
               training_has_its_length, ledger_is_true, report_is_true, metrics_are_true)
 

@@ -50,19 +50,28 @@ def _choices(node: ast.AST) -> list[ast.expr]:
     return [node.lower] if isinstance(node, ast.Slice) and node.lower and node.step else []
 
 
+def _knows_run(text: str, right: set[str]) -> bool:
+    """right: variables that follow from the site, or from the rank in the run."""
+    return bool(OF_RUN.search(text)) or not right.isdisjoint(re.findall(r"[\w.]+", text))
+
+
 def lines(source: str) -> list[int]:
     if not READS.search(source):
         return []
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")     # Python has shown them when it ran the file
-            nodes = list(ast.walk(ast.parse(source)))
-    except (SyntaxError, ValueError):
+            return _lines(list(ast.walk(ast.parse(source))))
+    except (SyntaxError, ValueError, RecursionError):
         return []
-    assigned, names = _assigned(nodes), set[str]()
-    right = {name for name, value in assigned if OF_RUN.search(ast.unparse(value))}
+
+
+def _lines(nodes: list[ast.AST]) -> list[int]:
+    assigned, names, right = _assigned(nodes), set[str](), set[str]()
+    texts = [(name, ast.unparse(value)) for name, value in assigned]
+    while more := {name for name, text in texts if _knows_run(text, right)} - right:
+        right |= more
     while more := {name for name, value in assigned if _carries(value, names)} - right - names:
         names |= more
     return sorted({each.lineno for node in nodes for each in _choices(node)
-                   if _carries(each, names) and not OF_RUN.search(text := ast.unparse(each))
-                   and right.isdisjoint(re.findall(r"[\w.]+", text))})
+                   if _carries(each, names) and not _knows_run(ast.unparse(each), right)})
