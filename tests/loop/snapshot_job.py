@@ -38,7 +38,8 @@ means.update(zeros=torch.zeros_like(head), flat_ema=flat(), teacher=copy.deepcop
 run = viaduct.join(model, state={
     "optimizer": optimizer, "wanted": wanted, "half": head.half(), "dict": None, "late": None,
     "module": copy.deepcopy(model), "new_module": copy.deepcopy(model), "flat": flat(),
-    "centers": head.clone(), "best_ema": head.clone(), "at_merge": None, **means})
+    "centers": head.clone(), "best_ema": head.clone(), "at_merge": None,
+    "best": copy.deepcopy(model), "best_at_merge": None, **means})
 state, loader = run.state, run.loader(data, 4)
 for _ in run.epochs(2):
     for x, y in loader:
@@ -71,6 +72,10 @@ for _ in run.epochs(2):
             keep("late", head.clone())
         if run.step == {"a": 7, "b": 11}[site]:
             keep("at_merge", head.clone())
+        if run.step == 9:
+            keep("best", copy.deepcopy(model))
+        if run.step == 11:
+            keep("best_at_merge", head.clone())
     if site == "a":
         state["epochs"].lerp_(head, 0.5)
 run.leave()

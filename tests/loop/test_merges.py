@@ -109,9 +109,10 @@ def test_each_site_keeps_its_snapshots_beside_merged_averages(workspace, forked)
         a, b = results(folder)
         assert [name for name in a["means"] if a["means"][name] != b["means"][name]] == []
         for each in a, b:
-            assert len(each["kept"]) == 9
+            assert len(each["kept"]) == 11
             assert [name for name, kept in each["kept"].items()
                     if kept != each["wanted"][name]] == []
-        assert "of another step at each site" in told["state_not_merged"]
+        assert "of other weights at each site" in told["state_not_merged"]
+        assert "'state/target'" in told["snapshot_merged"]
     assert (workspace / "25").exists()
     assert results(workspace) == results(workspace / "calm")

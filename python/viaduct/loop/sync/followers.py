@@ -144,7 +144,8 @@ class Followers:
         companions = found.companions
         # Saved weights that the script has just loaded are equal too, and must stay.
         copies = {name: weight for name, weight in found.alike.copies.items()
-                  if name not in outer.unequal}
+                  if name not in outer.unequal
+                  and (companions.found[name].optimizer or not _is_best(name))}
         outer.unequal = found.alike.unequal
         keeping = {each.optimizer for name, each in companions.found.items()
                    if name in outer.twins or name in copies}
@@ -276,6 +277,12 @@ class Followers:
             name: table[name].bits for name in sorted(table.keys() - named)}}
         if time == NAMED and (text := not_merged(told, named)):
             self._tell("state_not_merged", text)
+        if taken := [name for name in merged if _origins(name, told)
+                     and AVERAGE not in _origins(name, told)]:
+            self._tell("snapshot_merged", (
+                f"all sites have copied their own weights into '{taken[0]}' inside a round of "
+                "local steps, and it has become their mean. That suits a target network. If each "
+                "site must keep its copy, put `best` into the entry's name"))
         sizes = {name: math.prod(row.shape) for name, row in merged.items()}
         if time == EACH_MERGE and sum(sizes.values()) > max(
                 TOLD_ELEMENTS, TOLD_SHARE * sum(each.numel() for each in outer.common.values())):
@@ -330,6 +337,11 @@ def _short(name: str) -> int:
     return zlib.crc32(name.encode())
 
 
+def _is_best(name: str) -> bool:
+    """The script has measured just these weights. Only their name tells them from a target's."""
+    return name.startswith(STATE) and "best" in name
+
+
 def _of_script(companions: Companions, names: Collection[str]) -> likeness.Found:
     """Those that belong neither to the model nor to an optimizer."""
     return {name: each for name, each in companions.found.items()
@@ -359,15 +371,20 @@ def _has_mean(name: str, told: list[dict[str, Any]]) -> bool:
         return True
     changes = {one for each, some in zip(holders, origins) if name not in each["resting"]
                for one in some or ()}
-    return changes == {AVERAGE} or (len(changes) == 1 and OTHER not in changes
-                                    and all(each == origins[0] for each in origins))
+    return changes == {AVERAGE} or (
+        len(changes) == 1 and OTHER not in changes and not _is_best(name)
+        and all(each == origins[0] for each in origins))
+
+
+def _origins(name: str, told: list[dict[str, Any]]) -> set[str]:
+    return {one for each in told for one in each["origins"].get(name, ())}
 
 
 def not_merged(told: list[dict[str, Any]], named: list[str]) -> str:
     """The notice of what differs at the end, or nothing. Pure."""
     snapshots, others = [], []
     for name in named:
-        origins = {one for each in told for one in each["origins"].get(name, ())}
+        origins = _origins(name, told)
         if not origins or origins & {AVERAGE, OTHER}:
             others.append(name)
         elif any(name in each["table"] and name not in each["resting"] for each in told[1:]):
@@ -376,8 +393,9 @@ def not_merged(told: list[dict[str, Any]], named: list[str]) -> str:
         *(f"'{name}' has the shape of a weight, and differs between the sites. Local steps do not "
           "merge it, because it was not seen to be an average of the weights. If it belongs to the "
           "model, make it a buffer or a frozen parameter there" for name in others[:1]),
-        *(f"'{name}' has the weights of another step at each site, so each keeps its own. For one "
-          "result, choose the step by run.mean()" for name in snapshots[:1])])
+        *(f"'{name}' is a snapshot of other weights at each site, so each keeps its own. For one "
+          "result, take it after an epoch's batches, and choose the epoch by run.mean()"
+          for name in snapshots[:1])])
 
 
 def _earliest(lists: list[dict[str, int]]) -> dict[str, int]:
