@@ -97,7 +97,7 @@ def assert_even(report, folder, but=0):
     assert not advice_in(report)
     assert report["ledger"] == {"passes": 1, "missing": 0, "duplicated": 0}
     weights = json.loads((folder / "a.json").read_text())
-    assert weights.count(pytest.approx(1 / 12, rel=1e-4)) >= 720 - but
+    assert weights.count(pytest.approx(1 / 12, rel=1e-4)) == 720 - but
 
 
 @pytest.mark.parametrize("kind, count, between, word", [
@@ -122,13 +122,17 @@ def test_a_script_that_follows_the_advice_waits_no_more(socket, workspace, kind,
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("between", [{}, LOCAL])
-def test_a_resume_takes_a_batch_size_per_site(socket, workspace, between):
-    """A round of local steps that the stop has cut counts by the new sizes as a whole."""
-    own_runs.failed(spec_of(socket, workspace, "own", 6, 1, 35, between=between))
+@pytest.mark.parametrize("between, cut_steps", [
+    ({}, 0), (LOCAL, 0), ({**LOCAL, "overlap": 2, "growth": 0}, 0), ({**LOCAL, "growth": 0}, 3)])
+def test_a_resume_takes_a_batch_size_per_site(socket, workspace, between, cut_steps):
+    """A round of local steps with both sizes counts by the new ones, and a notice says so."""
+    own_runs.failed(spec_of(socket, workspace, "own", 6, 1, 35, *["mean"] * bool(cut_steps),
+                            between=between))
     size = '{"a": 8, "b": 4}[os.getenv("VIADUCT_SITE")]'
-    assert_even(own_runs.completed(spec_of(socket, workspace, "own", size, 1, between=between),
-                                   "--resume"), workspace, but=2 * 12 if between else 0)
+    report = own_runs.completed(spec_of(socket, workspace, "own", size, 1, between=between),
+                                "--resume")
+    assert_even(report, workspace, but=12 * cut_steps)
+    assert ("the resume has changed the ratio" in str(report["notices"])) == bool(cut_steps)
 
 
 @pytest.mark.full

@@ -42,6 +42,8 @@ def own():
     for _ in run.epochs(1):
         for index, rows in loader.enumerate():
             if str(run.step) in sys.argv[5:]:
+                if "mean" in sys.argv:
+                    run.mean(0.0)       # commits a seal inside the round
                 raise OSError("the test asks for it")
             (model(rows)["loss"] / COUNT).backward()
             if (index + 1) % COUNT == 0:

@@ -22,7 +22,7 @@ from ..sync.followers import Followers
 from ..sync.grad_hooks import draws, flat
 from ..sync.group import Group
 from ..sync.notes import Members
-from ..sync.outer import OuterState
+from ..sync.outer import Outer, OuterState
 from .change_notices import notices_of
 from .reunion import reunite
 from .snapshots import Snapshots
@@ -127,6 +127,10 @@ class Resume(Start):
     def _follow_mode(self, outer: OuterState | None) -> None:
         """Collective. outer: of the saved run."""
         settings = self._settings
+        if self._may_differ and settings.local and outer and (outer["steps"] or settings.overlap):
+            made = outer["steps"]
+            if made < Outer(settings.local, {}).length(self._progress.step - made):
+                self._comm.note_cut_round()
         if outer and outer.get("residual") and not settings.density:
             self._notices.tell("sync_changed", "the run no longer uses top-k, and loses the part "
                                "of its changes that top-k has held back")

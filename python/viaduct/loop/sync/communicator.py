@@ -91,6 +91,7 @@ class Communicator:
         self._sealer, self._pacer, self._started_at = sealer, pacer, started_at
         self._make_way: Callable[[str], None] | None = None
         self._balance = Balance(settings, loaders, notices)
+        self._was_cut = False       # by a resume, since the last commit
         # What the exchanges have shown, so it is equal on all ranks.
         self.roster = Roster()
         self.samples = 0
@@ -102,6 +103,10 @@ class Communicator:
     def restore(self, *, samples: int, save_asked: bool, newcomers: bool, pace: int) -> None:
         self.pace = pace
         self.samples, self.save_asked, self.newcomers = samples, save_asked, newcomers
+
+    def note_cut_round(self) -> None:
+        """After a resume. Only the end of this round shows the sites' batches."""
+        self._was_cut = self.samples > 0
 
     def note_saved(self) -> None:
         self.save_asked = False
@@ -135,7 +140,12 @@ class Communicator:
                 self._loaders.doubt_portions(self._progress.step)
             return result
         self._commit(result)
-        if (fields or {}).get("count") is None and self._has_other_weights(result):
+        was_cut, self._was_cut = self._was_cut, False
+        if (fields or {}).get("count") is None and self._has_other_weights(kind, result):
+            if was_cut:
+                self._notices.tell("sites_weighted", (
+                    "the resume has changed the ratio of the sites' batches. In its first round of "
+                    "local steps, some samples may count more than others. Later rounds are exact"))
             if kind == CODED:       # each site's code arrives by itself
                 return result._replace(sites={
                     site: note if site in result.faults else
@@ -163,12 +173,17 @@ class Communicator:
         group.sample_weights = portions.weights(found, group.readers)
         group.turn_samples = math.prod(found.get(group.name, ()))
 
-    def _has_other_weights(self, result: Result) -> bool:
+    def _has_other_weights(self, kind: str, result: Result) -> bool:
         """Whether the notes have shown other batches than the sum was weighted for."""
         group, before = self._group, self._group.sample_weights
         self._weigh()
         ratios = [before.get(site, 1) / group.sample_weights.get(site, 1) for site in result.sites]
-        return not math.isclose(min(ratios), max(ratios))
+        if math.isclose(min(ratios), max(ratios)):
+            return False
+        # A resume may bring new batches to a round that has made all its steps with the old ones.
+        taken = [each["taken"] / before.get(portions.site_of(who), 1)
+                 for who, each in result.readers.items()]
+        return kind == "average" or not (min(taken) and math.isclose(min(taken), max(taken)))
 
     def begin(self, kind: str, *, fields: ReaderFields, data: bytes, values: Tensors,
               make_way: Callable[[str], None]) -> Pending:
