@@ -161,10 +161,13 @@ static inline void spread(enum encoding e, const uint8_t *from, uint32_t count, 
             to[i] = (float)(int8_t)from[i] * scale;
         return;
     }
-    for (uint32_t i = 0; i < count; i++) {
-        int32_t nibble = from[i / 2] >> (i % 2 * 4) & 15;
-        to[i] = (float)((nibble ^ 8) - 8) * scale;
+    int8_t q[ENCODING_GROUP_MAX] = {0}; /* the compiler makes vectors only of two such loops */
+    for (size_t i = 0; i < (count + 1) / 2; i++) {
+        q[2 * i] = (int8_t)(((from[i] & 15) ^ 8) - 8);
+        q[2 * i + 1] = (int8_t)(((from[i] >> 4) ^ 8) - 8);
     }
+    for (uint32_t i = 0; i < count; i++)
+        to[i] = (float)q[i] * scale;
 }
 
 static void read_group(enum encoding e, const uint8_t *from, uint32_t count, float *to)

@@ -1,11 +1,13 @@
 """A parameter server's throughput for one large sum, against a bare TLS stream.
 
-usage: python3 bench/server_speed.py [MEGABYTES [PAIRS]]       (default: 256 9)
+usage: python3 bench/server_speed.py [MEGABYTES [PAIRS [CODEC]]]       (default: 256 9 none)
 Two stub ranks at two sites each send MEGABYTES to the one server of a hub, and fetch the sum. In
 turn, bare_tls.c receives and sends as much. Both have one thread, so throughput is bytes per second
 of its CPU time. Prints a line of JSON. Exits with 1 if the median ratio is below 0.8.
+With a codec, bytes still count as fp32. plan/shapes.c has its price of a value from this.
 """
 import json
+import os
 import statistics
 import subprocess
 import sys
@@ -35,12 +37,14 @@ def bare_seconds(bare: "subprocess.Popen[str]") -> float:
     return float(bare.stdout.readline())
 
 
-def measure(folder: Path, tensors: int, pairs: int) -> list[tuple[float, float]]:
+def measure(folder: Path, tensors: int, pairs: int, codec: str) -> list[tuple[float, float]]:
     """GB/s of the server and of the bare stream."""
     size_bytes, rounds = 4 * tensors * TENSOR_ELEMENTS, range(WARM_ROUNDS, WARM_ROUNDS + pairs + 1)
     sites = [hub(), *(site(f"s{i}", 1, 1, via="join", ps_shards=0) for i in range(SITES))]
+    os.environ.update({} if codec == "none" else {"STUB_ENCODES": "1"})
     run = StubRun(folder, sites, (tensors, TENSOR_ELEMENTS, rounds.stop), held=rounds,
-                  coordinator={"door": "hub"})
+                  coordinator={"door": "hub"},
+                  sync={"between": {"wait": "forever", "codec": codec}})
     run.join_all()
     run.reach(rounds[0])
     (server, _), = harness.processes(run.dir, "ps")
@@ -59,12 +63,13 @@ def measure(folder: Path, tensors: int, pairs: int) -> list[tuple[float, float]]
     return found
 
 
-def main(megabytes: int = 256, pairs: int = 9) -> int:
+def main(size: str = "256", pairs: str = "9", codec: str = "none") -> int:
+    megabytes = int(size)
     with harness.workspace() as folder:
-        found = measure(Path(folder), (megabytes << 20) // (4 * TENSOR_ELEMENTS), pairs)
+        found = measure(Path(folder), (megabytes << 20) // (4 * TENSOR_ELEMENTS), int(pairs), codec)
     ratios = [ours / theirs for ours, theirs in found]
     ours, theirs = (statistics.median(column) for column in zip(*found))
-    print(json.dumps({"bench": "server_speed", "megabytes": megabytes,
+    print(json.dumps({"bench": "server_speed", "megabytes": megabytes, "codec": codec,
                       "server_gb_per_s": round(ours, 2), "bare_gb_per_s": round(theirs, 2),
                       "ratio": round(statistics.median(ratios), 2),
                       "range": [round(min(ratios), 2), round(max(ratios), 2)]}))
@@ -72,4 +77,4 @@ def main(megabytes: int = 256, pairs: int = 9) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(*map(int, sys.argv[1:])))
+    sys.exit(main(*sys.argv[1:]))

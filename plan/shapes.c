@@ -10,6 +10,8 @@ enum { FEW_CHUNKS = 64, MANY_CHUNKS = 20000, CHUNK_ELEMS = 1 << 22, NOTE_ELEMS =
 #define LARGE_BOX_BYTES (64ULL << 20)
 /* Each rank has a table of all blocks, and of what each rank of its site holds of each tensor. */
 enum { BYTES_PER_BLOCK = 32, BYTES_PER_HOLDING = 500 };
+/* That a server decodes and adds, with each codec (bench/server_speed.py). */
+#define VALUES_PER_SECOND 1e9
 
 /* ---- the layout that such a model would declare ---- */
 static uint64_t chunk_elems(const struct plan_shapes *m)
@@ -166,6 +168,7 @@ struct end {
 /* What each process sends and receives in a round; for ranks, all of a site together. */
 struct load {
     uint64_t slot[SLOTS_LIMIT], ranks[SITES_LIMIT];
+    uint64_t added_values[SLOTS_LIMIT];
 };
 
 static void count_end(struct run_plan *p, struct load *load, struct end at, enum plan_flow flow,
@@ -210,6 +213,8 @@ static void count_shard(struct run_plan *p, const struct job_spec *spec,
             nearest = replica.site == i ? replica : nearest;
         }
         move(p, load, nearest, ranks, fetched);
+        for (unsigned k = 0; k < shard->copy_count && !p->own.top_k; k++)
+            load->added_values[shard->slot[k]] += shard->moving_bytes / sizeof(float);
     }
 }
 
@@ -222,8 +227,9 @@ static void count_seconds(struct run_plan *p, const struct load *load)
                 (double)load->ranks[i] / p->site[i].ranks / TLS_BYTES_PER_SECOND;
     for (unsigned slot = 0; slot < SLOTS_LIMIT; slot++) {
         struct plan_node *n = &p->site[p->slot_site[slot]].node[p->slot_node[slot]];
-        n->exchange_seconds =
-            MAX(n->exchange_seconds, (double)load->slot[slot] / TLS_BYTES_PER_SECOND);
+        const double seconds = (double)load->slot[slot] / TLS_BYTES_PER_SECOND +
+                               (double)load->added_values[slot] / VALUES_PER_SECOND;
+        n->exchange_seconds = MAX(n->exchange_seconds, seconds);
     }
 }
 

@@ -4,8 +4,9 @@
  * usage: stub_rank GATES WEIGHT TENSORS ELEMENTS ROUNDS [HELD_ROUND...]
  * Site i has the weight i + 1, and WEIGHT is the sum of those that train. Before a held round, each
  * first rank creates GATES/held-ROUND, and waits for GATES/go-ROUND. In the second half of the
- * rounds, each rank logs a value. */
+ * rounds, each rank logs a value. With STUB_ENCODES in the environment, it uses the run's codec. */
 #include <limits.h>
+#include <math.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/stat.h>
@@ -16,9 +17,11 @@
 #include "client/link.h"
 
 enum { EXIT_AGAIN = 75, NAME_BYTES = 12, LOOK_US = 20000 };
+#define CODEC_TOLERANCE 0.01F /* a scale is a bfloat16 */
 
 struct stub {
     uint32_t weight, tensors, elements, rounds, rank, first, end;
+    bool raw;
     char **held;
     const char *run, *gates;
     struct viaduct_link *link;
@@ -64,10 +67,11 @@ static void check_sums(const struct stub *s, uint64_t round)
 {
     for (uint32_t t = s->first; t < s->end; t++) {
         const float *sum = viaduct_link_inbox(s->link, t),
-                    wanted = (float)(s->weight * (round + t));
+                    wanted = (float)(s->weight * (round + t)),
+                    room = s->raw ? 0 : CODEC_TOLERANCE * wanted;
         uint32_t wrong = viaduct_link_received(s->link, t) != s->elements;
         for (uint32_t i = 0; i < s->elements; i++)
-            wrong += sum[i] != wanted;
+            wrong += !(fabsf(sum[i] - wanted) <= room);
         if (wrong)
             viaduct_link_fail(s->link, ERR_JOB, "a sum is wrong");
     }
@@ -86,7 +90,7 @@ static void give(struct stub *s, uint64_t round)
     if (round >= s->rounds / 2)
         must(s, viaduct_link_value(s->link, "rank", s->rank, round, &s->error));
     must(s,
-         viaduct_link_give(s->link, round, s->used, s->end - s->first, &totals, true, &s->error));
+         viaduct_link_give(s->link, round, s->used, s->end - s->first, &totals, s->raw, &s->error));
 }
 
 static void hold(const struct stub *s, uint64_t round)
@@ -147,6 +151,7 @@ int main(int argc, char **argv)
                      .tensors = number(argv[TENSORS]),
                      .elements = number(argv[ELEMENTS]),
                      .rounds = number(argv[ROUNDS]),
+                     .raw = !getenv("STUB_ENCODES"),
                      .held = argv + HELD,
                      .rank = number(getenv("RANK")),
                      .run = getenv("VIADUCT_RUN")};

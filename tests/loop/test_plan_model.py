@@ -136,6 +136,14 @@ def test_an_uncompressed_exchange_takes_as_long_as_the_link_or_its_servers(spec:
     assert slow["link"]["proposed"]["codec"] == "bf16"
 
 
+@pytest.mark.parametrize("codec", ["none", "int4"])
+def test_a_codec_spares_a_server_bytes_but_no_additions(spec: Path, codec: str) -> None:
+    found = plan(spec, "--model", "8B", *with_hub(), f"sync.between.codec={codec}")
+    hub = found["sites"][0]["nodes"][0]
+    tls_s = sum(hub["bytes_per_round"].values()) / 8 / 1.5e9
+    assert hub["seconds"]["exchange"] - tls_s == pytest.approx(2, rel=0.1)     # 1B of two sites
+
+
 @pytest.mark.parametrize("rate, joined, codec", [
     ("1000Gbit/s", 2, "int4"), ("10Gbit/s", 2, "int4"), ("4Gbit/s", 2, "int4"),
     ("1Gbit/s", 2, "top-k"), ("4Gbit/s", 4, "int4")])  # with 4, top-k would be refused
