@@ -137,6 +137,31 @@ def test_early_sums_change_no_bit_whatever_a_script_does_with_its_gradients():
     assert all(each == first for each in others)
 
 
+def check_kept_views(device):
+    make_small()
+    model = DistributedDataParallel(Net().to(device), bucket_cap_mb=1e-4)
+    run, buffers = viaduct.join(model), []
+    for number, _ in enumerate(run.steps(7)):
+        if number == 3:     # DDP lays its buckets out again after this step
+            model._update_process_group(model.process_group)
+        model.zero_grad()
+        step = functools.partial(backward, number=number)
+        step(model, run.rank)
+        with simgpu.counted() as counts:
+            run.average()
+        torch.testing.assert_close(gradients(model), {
+            name: total / RANKS for name, total in sums_on_the_host(step).items()})
+        if number:
+            assert counts["collectives"] == 1
+            buffers.append(run._parts.weights._early._models[0]._plans[0].buffer)
+    run.leave()
+    assert len(set(map(id, buffers))) == 2
+
+
+def test_kept_views_follow_new_gradients_and_new_buckets():
+    simgpu.ranks(RANKS, check_kept_views)
+
+
 @pytest.fixture(scope="module")
 def forking_path():
     with forks.path(*runs.PRELOADED) as path:

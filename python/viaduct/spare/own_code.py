@@ -35,7 +35,7 @@ def read(folder: Path) -> None:
         (_Loader, machinery.SOURCE_SUFFIXES))
     for path in folder.glob("*.py"):
         sys.path_importer_cache[str(folder)] = finder
-        with contextlib.suppress(OSError, SyntaxError):     # its import reports that
+        with contextlib.suppress(Exception):    # its import reports that
             _Loader(path.stem, str(path)).get_code(path.stem)
 
 
