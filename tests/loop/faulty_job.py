@@ -1,8 +1,8 @@
 """A small regression in which sites or data go wrong.
 
 usage: faulty_job.py FOLDER [WORD ...]
-Words: fsdp, scaler, moods, gpu; and WHAT:SITES:FIRST[:END] for those steps. WHAT is nan, huge,
-memory, shift, poison, skip, kill or forget, which is a kill that loses the seals.
+Words: fsdp, scaler, moods, lone, gpu; and WHAT:SITES:FIRST[:END] for those steps. WHAT is nan,
+huge, memory, shift, poison, skip, kill or forget, which is a kill that loses the seals.
 """
 import torch  # noqa: I001 (first, so that the spare process serves it)
 import copy
@@ -16,7 +16,7 @@ from torch import nn
 import viaduct
 
 folder, words = Path(sys.argv[1]), sys.argv[2:]
-site, rank = os.environ["VIADUCT_SITE"], os.environ["RANK"]
+site, rank = os.environ.get("VIADUCT_SITE", "a"), os.environ["RANK"]
 EPOCHS, EPOCH_STEPS = int(os.environ.get("FAULTY_EPOCHS", 2)), 32
 
 
@@ -29,7 +29,7 @@ def now(what):
 torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(8, 16), nn.Identity() if "fsdp" in words else nn.BatchNorm1d(16),
                       nn.Tanh(), nn.Linear(16, 4))
-average = copy.deepcopy(model[0]).requires_grad_(False)
+average = copy.deepcopy(model[0]).requires_grad_("lone" in words)    # only site a updates it
 X = torch.randn(8 * EPOCH_STEPS * int(os.environ["FAULTY_RANKS"]), 8)
 Y = X @ torch.randn(8, 4) / 3 + 0.1 * torch.randn(len(X), 4)
 device = "cpu"
@@ -68,7 +68,8 @@ for _ in run.epochs(EPOCHS):
             if now("memory"):
                 run._parts.weights.outer.common["0.weight"].data[0, 0] += 8
             for follower, each in zip(average.parameters(), model[0].parameters()):
-                follower.lerp_(each, 0.1 * (not now("skip")))
+                rests = now("skip") or ("lone" in words and site != "a")
+                follower.lerp_(each, 0.1 * (not rests))
         token = folder / f"killed-{site}-{run.step}"
         if (now("kill") or now("forget")) and rank == "0" and not token.exists():
             token.touch()

@@ -1,7 +1,9 @@
 """A faulty site harms nobody, and a loss spike rolls the run back if the spec asks for that."""
+import json
 import re
 import socket
 
+import harness
 import pytest
 import torch
 from loop import own_runs
@@ -86,6 +88,13 @@ def test_the_majority_outvotes_the_first_site_and_two_sites_stop(workspace, fork
     assert "no majority" in train(workspace / "two", "shift:a:19", how=own_runs.failed, **options)
 
 
+def test_no_majority_undoes_an_average_that_only_the_first_site_keeps(workspace, forked):
+    options = {"checkpoint": {"every": "20 steps"}, "epochs": 1, "ranks": (1, 1, 1)}
+    train(workspace / "all", **options)
+    assert kinds(train(workspace, "lone", "kill:b:20", **options)) == {"weights_drifted"}
+    assert_same(torch.load(workspace / "a0.pt"), torch.load(workspace / "all/a0.pt"))
+
+
 def skipped_span(report):
     text = told(report, "rolled_back")[-1]["text"]
     first, last = re.search(r"steps (\d+) to (\d+)", text).groups()
@@ -158,6 +167,18 @@ def test_a_nan_in_the_last_steps_is_gone_before_the_script_evaluates(workspace, 
 def test_a_spike_in_the_last_steps_is_named(workspace, forked):
     report = train(workspace, "poison:a:115:999", ranks=(1,), epochs=4, train=ROLLBACK)
     assert kinds(report) == {"ends_in_spike"}
+
+
+def test_plan_counts_the_copies(workspace, forked):
+    def seal_bytes(spec, **more):
+        done = harness.viaduct("plan", spec, "--json", env=harness.environment(**more),
+                               timeout=own_runs.TIMEOUT_S)
+        assert "shared_memory_bytes" in done.stdout, done.stdout + done.stderr
+        return json.loads(done.stdout)["sites"][0]["shared_memory_bytes"]
+
+    options = {"ranks": (1,), "between": OVERLAP, "how": seal_bytes}
+    assert train(workspace, train=ROLLBACK, **options) == pytest.approx(
+        3 * train(workspace / "without", **options), rel=0.1)
 
 
 def test_rollbacks_are_bounded(workspace, forked):

@@ -2,11 +2,13 @@
 import copy
 import math
 import random
+import types
 
 import pytest
 import torch
 
 from viaduct.loop.settings import LocalSteps
+from viaduct.loop.stepping.learned import Learned
 from viaduct.loop.stepping.spike_policy import Spikes, Window
 from viaduct.loop.sync import drift, mending
 from viaduct.loop.sync.health_policy import Record, Round
@@ -23,6 +25,18 @@ def test_only_growth_without_an_explanation_is_a_fault(rounds, change, is_fault)
     for _ in range(rounds):
         record.note_sound(CALM)
     assert record.has_exploded(CALM._replace(**{"norm": 50, **change})) == is_fault
+
+
+@pytest.mark.parametrize(("norms", "push"), [
+    ([1, 0.8, 0.6, 0.4, 0.2, 0.1, 0.01, 0.2], 0), ([1, 0.8, 0.6, 0.4, 0.3, 0.2, 0.2, 1], 0),
+    ([0.001] * 7 + [0.03], 4 * 0.01)], ids=["through zero", "earlier weights", "late start"])
+def test_small_weights_may_grow_many_times(norms, push):
+    record = Record()
+    for before, after in zip(norms, norms[1:]):
+        last, now = copy.copy(record), Round(after, before, 4, push)
+        assert not record.has_exploded(now)
+        record.note_sound(now)
+    assert last.has_exploded(now._replace(norm=4))
 
 
 def test_strikes_count_in_a_row_and_only_while_others_pass():
@@ -42,6 +56,31 @@ def test_the_vote_allows_for_rounding(norms, winner, is_vote):
     digests = {site: {"weight": (str(norm), norm)} for site, norm in zip("abcd", norms)}
     assert drift.winner(digests) == winner
     assert drift.has_outvoted(digests, winner or "a") == is_vote
+
+
+@pytest.mark.parametrize(("norms", "wanted"), [
+    ((1, 1), {"a": ["ema"]}), ((1, 1, 1), {"a": ["ema"]}), ((1, 2), {}),
+    ((1.00001, 1, 1), {"b": ["weight"], "a": ["ema"]}), ((9, 1, 1), {"b": ["ema", "weight"]})])
+def test_an_average_of_the_first_rank_alone_has_no_vote(norms, wanted):
+    digests = {site: {"weight": (str(norm), norm), "ema": ("new", 5) if site == "a" else ("old", 1)}
+               for site, norm in zip("abc", norms)}
+    assert drift.sources(digests, {"ema"}) == wanted
+
+
+@pytest.mark.parametrize(("key", "is_trained", "returns"), [
+    ("best", False, False), ("model_best", False, False), ("KeepBest", False, False),
+    ("asbestos", False, True), ("best_response", True, True)])
+def test_a_rollback_spares_only_an_untrained_copy_of_the_best_weights(key, is_trained, returns):
+    model, other = torch.nn.Linear(3, 2), torch.nn.BatchNorm1d(2)
+    optimizer = torch.optim.SGD((other if is_trained else model).parameters(), 0.1)
+    frozen = types.SimpleNamespace(unchanged=lambda *_: ())
+    learned = Learned(model, {key: other, "optimizer": optimizer}, frozen, None)
+    saved = learned.take()
+    other.bias.data += 1
+    other.running_mean += 1
+    learned.put(saved)
+    assert other.bias[0] == other.running_mean[0] == (0 if returns else 1)
+    assert Learned.entries(saved) == [key] * returns
 
 
 def alarms(seed, course):

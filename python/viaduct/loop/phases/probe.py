@@ -23,6 +23,8 @@ from .. import timing
 from ..checkpoint import pace_policy
 from ..position import EPOCHS, STEPS
 from ..run import Number, Parameters
+from ..state.frozen import Frozen
+from ..stepping.learned import Learned
 from ..sync.exchanges import LARGE_BYTES, NOTE_BYTES
 from ..sync.late_outer import LateOuter
 from ..tensors import devices
@@ -152,12 +154,22 @@ class ProbeRun(ShortRun):
         self._seal_bytes.append(header_bytes + sum(item.tensor.nbytes for item in snapshot.items))
 
     # ---- the answer ----
+    def _imitate_rollback(self) -> None:
+        """Its two copies of all that changes take memory, and are part of each seal."""
+        weights, frozen = self._parts.weights, Frozen()
+        frozen.watch(weights.parameters)
+        learned = Learned(self._site.model, self.state, frozen, weights.outer)
+        self._copies = learned.take(), learned.take()
+        self._seal_bytes = [each + 2 * self._seal_bytes[-1] for each in self._seal_bytes]
+
     def finish(self) -> None:
         if self._began:
             self._end_step()
         if not self._step_times:
             raise RuntimeError("the script made no step with gradients and run.average()")
         site, outer = self._site, self._parts.weights.outer
+        if self._settings.rolls_back:
+            self._imitate_rollback()
         if isinstance(outer, LateOuter):
             outer.depart(trains_on=self._settings.overlap > 0, coded=False)
         elif outer:

@@ -4,6 +4,7 @@ Counters, schedules, loaders and generators are no part of it. Nothing here is c
 """
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, TypedDict
 
@@ -15,6 +16,8 @@ from ..sync.outer import Outer
 from ..tensors.companions import BUFFERS, Companions
 from ..tensors.inventory import Inventory
 from ..tensors.local_shards import is_distributed, local
+
+BEST = re.compile(r"state/(?:.*[^a-z])?best|state/.*(?:Best|BEST)")
 
 
 class Copy(TypedDict):
@@ -51,6 +54,11 @@ def _put(saved: Any, live: Any, device: torch.device) -> Any:
     return saved
 
 
+def _root(name: str) -> str:
+    """The module or the container of a tensor."""
+    return name.removeprefix(BUFFERS).rpartition("/")[0]
+
+
 class Learned:
     def __init__(self, model: torch.nn.Module, named: Mapping[str, object], frozen: Frozen,
                  outer: Outer | None) -> None:
@@ -76,8 +84,11 @@ class Learned:
             if id(each.tensor) not in in_slots and (
                 name.startswith(BUFFERS)
                 or (each.group in mirrors and each.tensor.shape in shapes))}
+        trained = {id(weight) for _, _, weight in self._slots(companions.inventory)}
+        groups = {_root(name) for name, each in parameters.items() if id(each) in trained}
         return {name: each for name, each in found.items()
-                if "best" not in name.partition("state/")[2]}
+                if id(each) in trained or not BEST.search(name)
+                or (_root(name) in groups and BEST.search(_root(name)))}
 
     def take(self) -> Copy:
         companions = Companions(self._model, self._named, ())
@@ -96,6 +107,12 @@ class Learned:
         """Before the first step of weights that were frozen."""
         copy["tensors"].update({name: _copied(parameters[name]) for name in names
                                 if name not in copy["tensors"] and name in parameters})
+
+    @staticmethod
+    def entries(copy: Copy) -> list[str]:
+        """The keys of `state` that have tensors in it."""
+        paths = (name.removeprefix(BUFFERS).split("/") for name in copy["tensors"])
+        return sorted({path[1] for path in paths if len(path) > 1 and path[0] == "state"})
 
     def fits(self, copy: Copy, is_own: bool) -> bool:
         """Another rank may have held other parts, and a resume may have another mode."""

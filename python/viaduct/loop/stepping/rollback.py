@@ -167,9 +167,11 @@ class Rollback:
         self._spikes.go_back(point["past"])
         self._points, self._window_step, self._copied_step = [point], step, step
         point["tries"] += 1
+        entries = ", ".join(map(repr, Learned.entries(point["copy"])))
         self._notices.tell("rolled_back", (
             f"{cause}. The weights and optimizers return to step {point['step']}, and the batches "
-            f"of steps {point['step'] + 1} to {step} are skipped"))
+            f"of steps {point['step'] + 1} to {step} are skipped"
+            + (f". The tensors of {entries} return too, but not their numbers" if entries else "")))
 
     def _dismiss(self, cause: str) -> None:
         if self._spikes.strikes >= MOST_STRIKES:

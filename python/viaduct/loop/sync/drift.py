@@ -6,7 +6,7 @@ equal for ever.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 Digest = Mapping[str, tuple[str, float]]        # by parameter: hash and norm
 EVERY_STEPS = 100
@@ -42,6 +42,27 @@ def winner(digests: Mapping[str, Digest]) -> str | None:
     return next((site for most in (-1.0, NEAR, FAR) for site, own in digests.items()
                  if 2 * sum(_gap(own, other) <= most for other in digests.values()) > len(digests)),
                 None)
+
+
+def sources(digests: Mapping[str, Digest], untrained: Collection[str]) -> dict[str, list[str]]:
+    """By site: the parameters that all take from it. Empty without a majority.
+
+    A script may keep an average, or its best weights, on its first rank alone. So untrained
+    parameters have no vote, and come from the first site unless that is outvoted.
+    """
+    first = next(iter(digests))
+    if all(name in untrained for name in digests[first]):       # the optimizer is not known
+        untrained = ()
+    trained = {site: {name: each[name] for name in each if name not in untrained}
+               for site, each in digests.items()}
+    if (site := winner(trained)) is None:
+        return {}
+    names = differing(digests)
+    if site == first or _gap(trained[site], trained[first]) > NEAR:
+        return {site: names}
+    found = {site: [name for name in names if name not in untrained],
+             first: [name for name in names if name in untrained]}
+    return {source: some for source, some in found.items() if some}
 
 
 def has_outvoted(digests: Mapping[str, Digest], site: str) -> bool:

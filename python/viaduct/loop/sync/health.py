@@ -76,8 +76,9 @@ class Health:
         record, site, step = self._record, self._group.site, self._progress.step
         models.reshard(site.model)
         ranks = site.share(lambda: self._measure(outer))
-        now = Round(math.hypot(*(each["norm"] for each in ranks)),
-                    math.hypot(*(each["common"] for each in ranks)),
+        root = math.sqrt(sum(each["elements"] for each in ranks) or 1)
+        now = Round(math.hypot(*(each["norm"] for each in ranks)) / root,
+                    math.hypot(*(each["common"] for each in ranks)) / root,
                     sum(each["tensors"] for each in ranks), outer.steps * ranks[0]["rate"])
         self._checked = step, now
         has_others = len(self._group.members) > 1
@@ -89,8 +90,8 @@ class Health:
         if broken := [each for each in ranks if each["broken"]]:
             fault = f"'{broken[0]['broken']}' is NaN or infinite at {self._place(broken)}"
         elif has_others and not last and record.has_exploded(now):
-            fault = (f"the weights have grown {now.norm / now.common_norm:.3g} times in one round "
-                     f"at {self._place(ranks)}")
+            times = now.norm / (now.common_norm or record.largest_norm)
+            fault = f"the weights have grown {times:.3g} times in one round at {self._place(ranks)}"
         else:
             return
         record.fault = record.fault or f"after step {step}, {fault}"
@@ -106,12 +107,13 @@ class Health:
         own, common, merged = read_norms(
             norms({name: self._parameters[name] for name in outer.common}), norms(outer.common),
             self._merged)
-        damaged = [name for name, was in merged.items()
-                   if not math.isclose(common.get(name, was), was, rel_tol=NORM_TOLERANCE)
+        damaged = [name for name, was in merged.items() if math.isfinite(was)
+                   and not math.isclose(common.get(name, was), was, rel_tol=NORM_TOLERANCE)
                    and (writes := _writes(outer.common[name]))
                    and writes == self._merged_writes[name]]
         return {"norm": math.hypot(*own.values()), "common": math.hypot(*common.values()),
                 "tensors": len(own), "rate": mending.rate_of(self._named),
+                "elements": sum(local(outer.common[name]).numel() for name in own),
                 "broken": next((name for name in own if not math.isfinite(own[name])), ""),
                 "damaged": next(iter(damaged), ""), "node": socket.gethostname()}
 

@@ -8,14 +8,14 @@ from __future__ import annotations
 import dataclasses
 from typing import NamedTuple
 
-MOST_GROWTH = 3.0       # of the weights' norm in one round
+MOST_GROWTH = 3.0       # of the weights' norm in one round, to the largest so far
 CALM_GROWTH, CALM_ROUNDS = 1.2, 5       # before that counts; weights may begin near zero
 MOST_PUSH = 2.0         # of steps times rate, to that of the newest sound round
 MOST_STRIKES = 3        # faulty rounds in a row
 
 
 class Round(NamedTuple):
-    """Of the whole site."""
+    """Of the whole site. Its norms are root mean squares, so they compare with a rate."""
 
     norm: float         # of its trained weights
     common_norm: float
@@ -33,15 +33,20 @@ class Record:
     calm_rounds: int = 0
     tensors: int = 0
     push: float = 0.0
+    largest_norm: float = 0.0
 
     def has_exploded(self, now: Round) -> bool:
+        """Weights may pass through zero, and a script may load earlier ones. Adam moves each
+        by up to its rate in a step, however small it is."""
+        most = MOST_GROWTH * max(now.common_norm, self.largest_norm) + max(now.push, self.push)
         return (self.calm_rounds >= CALM_ROUNDS and now.tensors == self.tensors
-                and now.push <= MOST_PUSH * self.push and now.norm > MOST_GROWTH * now.common_norm)
+                and now.push <= MOST_PUSH * self.push and now.norm > most)
 
     def note_sound(self, now: Round) -> None:
         is_calm = now.tensors == self.tensors and now.norm < CALM_GROWTH * now.common_norm
         self.calm_rounds = self.calm_rounds + 1 if is_calm else 0
         self.tensors, self.push = now.tensors, now.push
+        self.largest_norm = max(self.largest_norm, now.common_norm)
 
     def note_merge(self, has_failed: bool, another_has_passed: bool) -> None:
         """If all sites fail, the cause is not in this one."""

@@ -233,21 +233,36 @@ class Weights:
         digests = {site: note.fields["first"] for site, note in result.sites.items()}
         taken = () if step else self._beginning.take_rest(result, self._group.name, self._comm)
         names = [name for name in drift.differing(digests) if name not in taken]
+        sources = {next(iter(digests)): names}
         # At the start and the end, the script's first rank alone may have loaded weights.
         if names and step and not last and all("votes" in each for each in result.readers.values()):
-            if (winner := drift.winner(digests)) is None:
+            sources = drift.sources(digests, self._untrained(digest))
+            if not sources:
                 raise TrainingError(drift.no_majority(digests, step))
-            digests = {winner: digests[winner], **digests}
-        if names:
-            self._copy(names, next(iter(digests)))
+        for source, some in sources.items():
+            if some:
+                self._copy(some, source)
         if self.outer and not step and (names or taken):
             self._followers.begin(self.outer, anew=True)
         if self.outer and step and last:
             self._followers.follow(self.outer, result, last=True)
         if not (names and step):
             return None
-        is_vote = drift.has_outvoted(digests, next(iter(digests)))
-        return "site_outvoted" if is_vote else "weights_drifted", drift.describe(digests, names)
+        source, names = next(iter(sources.items()))
+        return ("site_outvoted" if drift.has_outvoted(digests, source) else "weights_drifted",
+                drift.describe({source: digests[source], **digests}, names))
+
+    def _untrained(self, digest: drift.Digest) -> set[str]:
+        """Those that no optimizer of any site has. With local steps, the digest has none."""
+        if self.outer:
+            return set()
+        site = self._group.site
+        held = {id(weight) for each in self._state.optimizers()
+                for group in getattr(each, "param_groups", ()) for weight in group["params"]}
+        own = [name for name, each in self.parameters.items() if id(each) in held]
+        others = sorted(set(digest).difference(*site.share(lambda: own)))
+        result = self._comm.exchange("compare", fields={} if site.rank else {"value": others})
+        return set.intersection(*(set(each or ()) for each in by_notes.values_of(result).values()))
 
     @torch.no_grad()
     def _copy(self, names: list[str], source: str) -> None:
