@@ -96,9 +96,16 @@ static bool may_lose_steps(const struct core *c, const struct applicant *a)
            (took_over && takeover_needs(c, safe_step) >> a->site & 1);
 }
 
+/* A preemption often ends the copy of one checkpoint to a store, or to the other sites of a world.
+ * To go back further is a person's decision. */
 static bool has_only_checkpoints(const struct core *c, const struct applicant *a)
 {
-    return hub_newest_at(c, a->site) > 0 && saved_elsewhere(c, a, true) == 0 && RULE_NEXTONLY;
+    const uint64_t safe_step = saved_elsewhere(c, a, true);
+    const unsigned under_way = a->stored_step > 0 || (c->config.torchrun && safe_step > 0);
+    unsigned only_here = 0;
+    for (unsigned i = 0; i < c->own.copies_count; i++)
+        only_here += c->own.copies[i].saved >> a->site & 1 && c->own.copies[i].step > safe_step;
+    return only_here > under_way && RULE_NEXTONLY;
 }
 
 static void note_question(struct core *c, struct core_out *out, unsigned site)
@@ -117,7 +124,7 @@ static void note_question(struct core *c, struct core_out *out, unsigned site)
                c->plan.site_name[site]);
 }
 
-/* To train from step 0 again is a person's decision. Until then, no machine should cost money. */
+/* Until a person decides, no machine should cost money. */
 static void end_without_disk(struct core *c, struct core_out *out, unsigned site)
 {
     uint64_t waited_ms = c->now_ms - c->hub.succession[site].first_asked_ms;
@@ -127,8 +134,9 @@ static void end_without_disk(struct core *c, struct core_out *out, unsigned site
     core_give_up(c, out,
                  "only the earlier machine of site %s has checkpoints, up to step %llu, and it did "
                  "not come back. Resume the run, and join with that machine's --dir. If its disk "
-                 "is lost, start a new run with a store in checkpoint.to",
-                 c->plan.site_name[site], (unsigned long long)hub_newest_at(c, site));
+                 "is lost, resume and give up those steps: viaduct drain RUN --site %s --give-up",
+                 c->plan.site_name[site], (unsigned long long)hub_newest_at(c, site),
+                 c->plan.site_name[site]);
 }
 
 /* ---- events ---- */

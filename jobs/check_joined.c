@@ -111,6 +111,15 @@ void read_kubernetes(struct job *job, const struct tree *site, uint32_t index)
     check_overrides(job, tree_at(map, "overrides"), index);
 }
 
+/* A hub gets only the last checkpoint of a completed run. */
+static bool only_pods_have_checkpoints(const struct job_spec *s)
+{
+    for (uint32_t i = 1; i < s->site_count; i++)
+        if (!s->sites[i].kubernetes.on || s->sites[i].kubernetes.volume)
+            return false;
+    return job_has_hub(s) && !s->checkpoint_to_count;
+}
+
 void check_joined_sites(struct job *job, const struct tree *root)
 {
     const struct job_spec *s = &job->spec;
@@ -124,6 +133,10 @@ void check_joined_sites(struct job *job, const struct tree *root)
                        NULL, "only sites with `via: join` or `via: kubernetes` have a token");
         if (site->via != VIA_JOIN || (site->nodes <= 1 && !site->kubernetes.on))
             continue;
+        if (site->token == TOKEN_REUSABLE && only_pods_have_checkpoints(s))
+            problem_at(job, t, job_text(job, "sites[%u].kubernetes.volume", i), NULL,
+                       "a stop or an eviction would delete all checkpoints with the pods; set this "
+                       "key or checkpoint.to");
         if (job_recovers(s))
             problem_at(job, t, job_text(job, "sites[%u].%s", i, key),
                        "train without it, then start it on other sites: viaduct export RUN "

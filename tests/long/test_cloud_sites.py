@@ -77,9 +77,11 @@ def test_an_own_loop_in_pods_resumes_and_outlives_an_eviction(workspace, program
     assert {(end["w"], end["steps"]) for end in ends} == {(ends[0]["w"], STEPS)}
 
 
-def test_a_slurm_job_of_two_nodes_joins_again_after_each_end(workspace, program):
+@pytest.mark.parametrize("token", ["single-use", "reusable"])
+def test_a_slurm_job_of_two_nodes_joins_again_after_each_end(workspace, program, token):
     assert not slurm_cluster.why_not()
-    job = Job.with_edge(workspace, {}, {"nodes": 2, "ranks": 2, "partition": "low"}, (3,))
+    site = {"nodes": 2, "ranks": 2, "partition": "low", "token": token}
+    job = Job.with_edge(workspace, {}, site, (3,))
     edge, nodes = workspace / "edge", ["n0", "n1"]
     cluster = slurm_cluster.Cluster(workspace / "slurm", nodes, {
         "low": (nodes, "PriorityTier=1 PreemptMode=CANCEL GraceTime=200"),

@@ -3,11 +3,13 @@ import os
 import signal
 
 import harness
+import pytest
 from loop.test_own_launchers import Job
 
 
-def test_the_run_waits_for_the_next_mpi_job_of_a_site_that_joins(workspace):
-    job = Job.with_edge(workspace, {}, {"ranks": 2, "ps_shards": 0}, (3,))
+@pytest.mark.parametrize("token", ["single-use", "reusable"])
+def test_the_run_waits_for_the_next_mpi_job_of_a_site_that_joins(workspace, token):
+    job = Job.with_edge(workspace, {}, {"ranks": 2, "ps_shards": 0, "token": token}, (3,))
     edge, join = workspace / "edge", ("run", job.spec, "--coordinator", *job.way_in())
     run = job.run()
     job.wait_for(job.takes_joins)

@@ -14,6 +14,7 @@ import harness
 import pytest
 from residency_runs import Sites
 from takeover_runs import Lost, kill_all, processes_of
+from test_following import EVERY, Job
 
 pytestmark = pytest.mark.usefixtures("forked", "memory")
 NEEDED = "waits for its earlier machine"
@@ -186,3 +187,19 @@ def test_a_machine_ends_with_its_run_although_its_agent_has_just_died(workspace:
     assert harness.viaduct("stop", job.dir).returncode == 0
     for process in run, machine:
         job.ends(process)
+
+
+@pytest.mark.full
+def test_a_new_machine_follows_local_steps(workspace: Path) -> None:
+    job = Job(workspace)
+    run, old, cloud = job.run("sites.1.token=reusable"), job.join("cluster"), job.join("cloud")
+    job.trains("cloud", 2, steps=2 * EVERY)
+    kill_all(workspace / "cluster")
+    old.wait()
+    for path in job.seals("cluster"):
+        path.unlink()
+    new = job.join("cluster", folder="empty")
+    job.trains("cluster", 2, steps=2)
+    job.finish(run, new, cloud)
+    job.check_entry("cluster", "cloud")
+    assert harness.events(job.dir, "replaced") and not job.notices("given_up")

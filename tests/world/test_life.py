@@ -198,9 +198,10 @@ def test_a_stop_and_ctrl_c_end_the_programs_and_a_resume_goes_on(workspace):
     assert "save of step 10; it repeats 3 steps" in world.notices("restarted")[-1]
 
 
-def test_a_hub_waits_for_all_sites_and_for_a_new_machine_of_the_first(workspace):
+@pytest.mark.parametrize("token", ["single-use", "reusable"])
+def test_a_hub_waits_for_all_sites_and_for_a_new_machine_of_the_first(workspace, token):
     world = Living(workspace, [8], hub=True)
-    run, first = world.start(), world.join("a")
+    run, first = world.start(f"sites.1.token={token}"), world.join("a")
     world.wait_for(lambda: harness.events(world.dir, "view"))
     time.sleep(1)
     assert not world.output("a")
@@ -209,7 +210,8 @@ def test_a_hub_waits_for_all_sites_and_for_a_new_machine_of_the_first(workspace)
     world.copied(5)
     world.lose("a", first)
     world.gone(*ranks[0], ranks[1][0])
-    assert world.viaduct("token", world.dir, "--site", "a").wait() == 0, world.story()
+    if token == "single-use":
+        assert world.viaduct("token", world.dir, "--site", "a").wait() == 0, world.story()
     world.release(8)
     first = world.join("a")
     report = world.ends(run)

@@ -253,6 +253,39 @@ static void test_after_a_kill_a_store_does_not_stand_in_for_seals(void **state)
     assert_true(strstr(events, "[given up]") && !core_own_checkpoint(core).have);
 }
 
+static uint64_t asks_after_three_checkpoints(uint64_t brought_step, uint64_t stored_step)
+{
+    struct applicant a = empty;
+    a.brought_step = brought_step;
+    a.stored_step = stored_step;
+    b_trains(7);
+    for (uint64_t step = 2; step <= 6; step += 2)
+        saves(1, step, false, true);
+    silent = 2;
+    return asks_for(a, HOUR_MS);
+}
+
+static void test_an_older_disk_does_not_displace_the_newest_checkpoint(void **state)
+{
+    (void)state;
+    assert_true(asks_after_three_checkpoints(4, 0) == UINT64_MAX);
+    assert_ended(STOP_FAILED, "--site b --give-up");
+}
+
+static void test_a_store_that_fell_behind_does_not_stand_in(void **state)
+{
+    (void)state;
+    assert_true(asks_after_three_checkpoints(0, 2) == UINT64_MAX);
+    assert_ended(STOP_FAILED, "up to step 6");
+}
+
+static void test_a_preemption_during_an_upload_needs_no_person(void **state)
+{
+    (void)state;
+    assert_in_range(asks_after_three_checkpoints(0, 4), WAIT_MS, WAIT_MS + GANG_MS + LEASE_MS);
+    assert_non_null(strstr(events, "[given up]"));
+}
+
 static void test_machines_that_start_slowly_get_more_time(void **state)
 {
     (void)state;
@@ -272,6 +305,9 @@ int main(void)
         OWN_TEST(test_the_end_waits_only_briefly_for_a_lost_agent),
         OWN_TEST(test_a_run_ends_rather_than_lose_its_only_checkpoints),
         OWN_TEST(test_after_a_kill_a_store_does_not_stand_in_for_seals),
+        OWN_TEST(test_an_older_disk_does_not_displace_the_newest_checkpoint),
+        OWN_TEST(test_a_store_that_fell_behind_does_not_stand_in),
+        OWN_TEST(test_a_preemption_during_an_upload_needs_no_person),
         OWN_TEST(test_machines_that_start_slowly_get_more_time),
         OWN_TEST(test_a_late_site_without_state_gets_the_time_of_a_start),
         OWN_TEST(test_a_late_site_without_state_gets_a_longer_wait),

@@ -286,12 +286,15 @@ static void a_resume_cannot_be_shorter_than_its_checkpoint(void **state)
 static void a_hub_is_the_first_site_and_all_others_join(void **state)
 {
     (void)state;
+    static const char pod[] =
+        "sites.1={name: a, via: kubernetes, token: reusable, kubernetes: {image: i}}";
     static const char *const cases[][3] = {
         {"parallel=null", "sites[0].ranks", "needs `parallel: script`"},
         {"sites.1.ranks=0", "sites[1].ranks", "only the first site"},
         {"sites.1.via=local", "sites[1].via", "must join it"},
         {"sites.0.via=mpirun", "sites[0].via", "`viaduct run` runs"},
         {"sites.0.gpus=1", "sites[0].gpus", "no GPU"},
+        {pod, "sites[1].kubernetes.volume", "would delete all checkpoints"},
         {"sites.0.ps_shards=0", "sites[0].ps_shards", "at least one"},
         {"sites=[{name: hub, ranks: 0, door: \"h:1\"}]", "sites", "nothing would train"},
         {"checkpoint.replicas=2", "checkpoint.replicas", "only the last checkpoint"},
@@ -301,6 +304,8 @@ static void a_hub_is_the_first_site_and_all_others_join(void **state)
          "coordinator.other_addresses", "gateway"}};
     for (unsigned i = 0; i < ARRAY_LEN(cases); i++)
         expect_refused(HUB, cases[i][0], cases[i][1], cases[i][2]);
+    load(&a, HUB "checkpoint: {to: [\"s3://bucket/run\"]}\n", pod, NULL);
+    job_fini(&a);
     load(&a, HUB, "coordinator.other_addresses=[\"b:1\", \"[::1]:2\"]", NULL);
     load(&b, a.resolved_yaml, NULL, NULL);
     assert_true(job_has_hub(&b.spec) && b.spec.checkpoint_replicas == 1);
