@@ -119,6 +119,8 @@ static void values_of(const struct key *k, struct values *v)
         add(v, "\"$$1 'x'\""), add(v, "\"--image=a#b,$$c\"");
         if (strcmp(k->path, "checkpoint.to[]") == 0)
             add(v, "\"s3://a/b\""), add(v, "\"gs://c\"");
+        if (strcmp(k->path, "sync.between.replay") == 0)
+            add(v, "0/start/one");
         if (strstr(k->path, ".kubernetes."))
             add(v, "other"), add(v, "/other"), add(v, "64Gi"), add(v, "data.train.images=/$$x");
         return;
