@@ -182,7 +182,7 @@ def main() -> None:
             print(failure := f"{part}: {why}", flush=True)
     for key in ("notices", "events"):
         counts = sum((collections.Counter(each[key]) for each in runs.used.values()),
-                     collections.Counter())
+                     collections.Counter[str]())
         print(f"{key} in {len(runs.used)} runs: {json.dumps(counts)}")
     sys.exit(failure)
 

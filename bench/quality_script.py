@@ -34,7 +34,7 @@ class Muon(torch.optim.Optimizer):
     """With updates as large as AdamW's. PyTorch's own uses bf16, which most CPUs only emulate."""
 
     @torch.no_grad()
-    def step(self) -> None:
+    def step(self) -> None:     # type: ignore[override]
         (group,), (a, b, c) = self.param_groups, NEWTON_SCHULZ
         for weight in group["params"]:
             mean = self.state[weight].setdefault("momentum", torch.zeros_like(weight))

@@ -97,7 +97,7 @@ class Text:
         return statistics.mean(float(model(part)) for part in parts)
 
 
-def optimizer_of(model: GPT, job: Job) -> torch.optim.Optimizer:
+def optimizer_of(model: nn.Module, job: Job) -> torch.optim.Optimizer:
     return torch.optim.AdamW(model.parameters(), job.lr, (0.9, 0.95), weight_decay=0.1, fused=True)
 
 

@@ -41,10 +41,10 @@ def sites_end_equal(history):
     for name in (name for each in others for name in _differing(first, each)):
         if not it.ported and name.startswith("norm.running"):
             continue        # DDP would share them at the next forward pass
-        if not it.ported and history.tells(f"'{name}' changes without a gradient, and is not"):
+        if not it.ported and history.tells(f"['.]{name}' changes without a gradient, and is not"):
             continue        # an unchanged program's merges cover only what it trains
         if not it.ported and it.clamp and name == "head.bias" and history.tells(
-                f"has changed '{name}' since its optimizer's step"):
+                f"has changed '(net.)?{name}' since its optimizer's step"):
             continue        # a merge would undo the clamp
         # An unchanged program names no state, and 16 elements are too few for a sure notice.
         if it.ported or not (name.startswith("ema.") and _is_local(history)):

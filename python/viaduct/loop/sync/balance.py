@@ -29,7 +29,7 @@ class Balance:
     def begin_again(self) -> None:
         """With other sites or machines."""
         self._first: tuple[int, timing.Times] | None = None     # of the window, with its step
-        self._last = self._first
+        self._last: tuple[int, timing.Times] | None = None
         self._compute_s: list[float] = []
         self._portions: list[tuple[int, int]] = []
         self._heard: dict[str, list[Window]] = {}
