@@ -220,11 +220,12 @@ static int give(struct viaduct_link *l, uint64_t round, const struct viaduct_lin
         elems += used[i].elems;
     }
     rank_give(&l->core, round);
+    const bool trains = !totals->meets || totals->step > 0;
     l->given = (struct msg_progress){.version = round,
                                      .generation = l->generation,
                                      .steps = totals->merges,
-                                     .lanes = !totals->meets || totals->step > 0,
-                                     .contributed = totals->has_quorum};
+                                     .lanes = trains,
+                                     .contributed = totals->has_quorum || !trains};
     l->is_given_told = false;
     if (elems >= EARLY_ELEMS_MIN)
         rank_fetch_early(&l->core);

@@ -55,17 +55,30 @@ static struct quorum quorum_of(const struct core *c, uint64_t round)
     return q;
 }
 
+/* Also without a quorum. The next record would say so too, but the site that has the state may be
+ * away, and must not be given up for this one. If nobody trains, those who meet may have seals. */
+static void asks_for_state(struct core *c, unsigned site)
+{
+    const struct line *l = &c->line[0];
+    const uint8_t others = c->own.with_state & (uint8_t) ~(1U << site);
+    if (l->round > l->ring_first && c->own.step > 0 && !own_closed(c) && !c->config.torchrun &&
+        l->ring[(l->round - 1) % RING_ROUNDS].record.totals.with_state & others)
+        c->own.with_state = others;
+}
+
 void grace_heard(struct core *c, struct core_out *out, struct process_id who,
                  const struct msg_progress *m)
 {
     struct grace_site *g = &c->own.grace.site[who.site];
-    if (g->late_incarnation == who.instance && !own_closed(c)) {
+    if (c->config.quorum && g->late_incarnation == who.instance && !own_closed(c)) {
         gang_died(c, out, who.site, false, "it was late for a round");
     } else if (who.index == 0 && m->version == core_round(c) &&
                !has_given(c, who.site, m->version)) {
         g->incarnation = who.instance;
         g->told = *m;
         g->given_ms = c->now_ms;
+        if (!m->lanes)
+            asks_for_state(c, who.site);
     }
 }
 

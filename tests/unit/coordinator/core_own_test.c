@@ -269,6 +269,21 @@ static void test_the_only_site_with_the_state_is_given_up_late_and_aloud(void **
     assert_non_null(strstr(events, "[lane lost][steps lost]"));
 }
 
+static void test_no_site_is_given_up_for_one_that_has_just_lost_its_state(void **state)
+{
+    (void)state;
+    trains(1);
+    assert_true(shards_hold(3, true, (struct totals){.with_state = 3, .own.step = 2}, 0));
+    const struct msg_progress asks = {.version = core_round(core), .contributed = true};
+    core_on_progress(core, now, rank_of(0), &asks, out);
+    took();
+    silent = 2;
+    pass(GANG_MS);
+    assert_true(has_lane(1));
+    pass(WAIT_MS + 2 * LEASE_MS);
+    assert_non_null(strstr(events, "[lane lost][steps lost]"));
+}
+
 /* ---- with a quorum ---- */
 static void gives(uint8_t site, bool merges)
 {
@@ -343,6 +358,7 @@ int main(void)
         OWN_TEST(test_other_exchanges_wait_for_a_late_site_but_not_for_a_dead_one),
         OWN_TEST(test_the_only_reader_of_a_source_may_be_late),
         OWN_TEST(test_the_only_site_with_the_state_is_given_up_late_and_aloud),
+        OWN_TEST(test_no_site_is_given_up_for_one_that_has_just_lost_its_state),
         OWN_TEST(test_a_record_says_what_the_totals_say),
         OWN_TEST(test_a_cover_without_a_working_site_is_not_committed),
         OWN_TEST(test_shards_with_different_attempts_are_asked_for_one_cover),
