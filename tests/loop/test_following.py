@@ -169,7 +169,28 @@ def test_a_run_without_a_hub_leaves_out_its_first_site(workspace: Path) -> None:
     assert not harness.events(job.dir, "rollback")
 
 
-@pytest.mark.parametrize("mode", ["local", pytest.param("sync", marks=pytest.mark.full)])
+def test_synchronous_steps_begin_with_equal_counts_after_following(workspace: Path) -> None:
+    job = Job(workspace, coordinator=None)
+    spec = {**json.loads(job.spec.read_text()),
+            "sites": [{"name": "cluster", "ranks": 1}, {"name": "cloud", "ranks": 1}]}
+    job.spec.write_text(json.dumps(spec))
+    run = job.start("run", job.spec, "--dir", job.dir)
+    job.trains("cloud", 2, steps=5 * EVERY)
+    (job.gates / "hold-cloud").touch()
+    job.trains("cluster", 1)
+    (job.gates / "hold-cloud").unlink()
+    job.wait_for(lambda: job.notices("site_caught_up"))
+    job.trains("cloud", 2, steps=3 * EVERY)
+    command("stop", job.dir)
+    run.wait()
+    assert job.lines("cloud")[-1]["updates"][0] < job.lines("cloud")[-1]["step"]
+    job.spec.write_text(json.dumps({**spec, "sync": {"between": {"wait": "forever"}}}))
+    job.finish(job.start("run", job.spec, "--dir", job.dir, "--resume"))
+    cluster, cloud = (job.lines(site)[-1] for site in ("cluster", "cloud"))
+    assert (cloud["updates"], cloud["state"]) == (cluster["updates"], cluster["state"])
+
+
+@pytest.mark.parametrize("mode", ["local", "sync"])
 def test_a_site_that_came_late_is_replayed(workspace: Path, mode: str) -> None:
     between = {"mode": "local", "every": EVERY, "quorum": 1} if mode == "local" else {}
     job = Job(workspace / "first", sync={"between": between})

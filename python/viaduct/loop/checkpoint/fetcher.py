@@ -5,6 +5,7 @@ notes, for as long as it wants the answer. So a broken transfer needs only a new
 """
 from __future__ import annotations
 
+import collections
 import contextlib
 import json
 import secrets
@@ -30,6 +31,8 @@ PIECE_BYTES = 1 << 20
 BLOCK_PIECES, WINDOW_BLOCKS = 8, 8      # one answer for each block; 64 MiB are under way
 POLL_S, ESTIMATE_S, RETRY_S = 0.2, 10.0, 10.0
 DONOR, RECEIVER = 0, 1
+NAMED_FAILURE = 5       # of those in a row; a restart of a server or a site causes fewer
+_failures: collections.Counter[str] = collections.Counter()     # by receiver
 
 
 class _Broken(Exception):
@@ -70,8 +73,14 @@ def _connected(link: Link, settings: Settings, ask: Ask, receiver: str,
     try:
         lines.posts.extend(post.Post(here, channel) for channel in range(CONNECTIONS))
         yield lines
+        del _failures[receiver]
     except mail.WorldLost as why:
         print(f"viaduct: a checkpoint did not reach site {receiver}: {why}", flush=True)
+        _failures[receiver] += 1
+        if _failures[receiver] == NAMED_FAILURE:
+            link.notice("state_not_sent", ask["since"][2], (
+                f"the checkpoint of site {ask['donor']} has not reached site {receiver} in "
+                f"{NAMED_FAILURE} attempts, and they try again: {why}"))
         raise _Broken from None
     finally:
         for each in lines.posts:
@@ -122,10 +131,8 @@ class Fetch:
             self._error = why
 
     def _receive(self, lines: _Lines) -> None:
-        head = json.loads(lines.take("head", 0))
-        label, total = head["label"], head["total"]
-        if not _fits(label, self.ask):
-            raise ViaductError(f"site {self.ask['donor']} sends a checkpoint of another step")
+        lines.send("ready", 0, b"1")
+        label, total = read_head(lines.take("head", 0), self.ask)
         began_s, has_told = time.monotonic(), False
         for index, offset in enumerate(range(0, total, PIECE_BYTES)):
             if self._checkpoints.receive(label, offset, lines.take("piece", index), total):
@@ -139,6 +146,16 @@ class Fetch:
                     f"site {self._settings.site} fetches {total / 1e6:.0f} MB from site "
                     f"{self.ask['donor']} at {rate * 8e-6:.0f} Mbit/s. That takes about "
                     f"{max(total / rate / 60, 1):.0f} min"))
+
+
+def read_head(data: bytes, ask: Ask) -> tuple[Label, int]:
+    """The label and the bytes of the checkpoint that follows. The relay limits `data`."""
+    with contextlib.suppress(ValueError, LookupError, TypeError, RecursionError):
+        head = json.loads(data)
+        label, total = head["label"], head["total"]
+        if all(type(n) is int for n in (total, *key_of(label))) and total > 0 and _fits(label, ask):
+            return label, total
+    raise ViaductError(f"site {ask['donor']} does not send the checkpoint that was asked for")
 
 
 def _fits(label: Label, ask: Ask) -> bool:
@@ -169,6 +186,7 @@ class Donor:
     def _work(self, ask: Ask, receiver: str, stop: threading.Event) -> None:
         try:
             with _connected(self._link, self._settings, ask, receiver, stop) as lines:
+                lines.take("ready", 0)      # after a restart, the ticket may be an old one
                 try:
                     self._send(lines, self._await_checkpoint(ask, stop))
                 except (OSError, ViaductError) as why:

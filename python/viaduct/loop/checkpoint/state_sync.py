@@ -333,8 +333,11 @@ class StateSync:
 
     def _drop_useless(self, agenda: Agenda, result: Sum) -> None:
         """The meeting may have lost a site, and chosen another state."""
-        if (fetch := self._fetch) and (fetch.is_broken or (
-                fetch.ask["donor"], fetch.ask["since"]) != (agenda.donor, agenda.chosen)):
+        # Not only agenda.donor: that changes when an earlier site has got the state too.
+        donors = [site for site, note in _fields(result).items()
+                  if agenda.donor and tuple(note["ready"] or ()) == agenda.chosen]
+        if (fetch := self._fetch) and (fetch.is_broken or fetch.ask["donor"] not in donors
+                                       or fetch.ask["since"] != agenda.chosen):
             fetch.cancel()
             self._fetch = None
         is_led = any(note["running"] for note in _fields(result).values())
