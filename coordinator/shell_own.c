@@ -5,7 +5,7 @@
 #include "base/security/patterns.h"
 #include "base/security/audit.h"
 #include "coordinator/shell.h"
-#include "report/rounds.h"
+#include "report/report.h"
 
 /* ---- what the run waits for ---- */
 void shell_set_waits(struct shell *s)

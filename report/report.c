@@ -61,12 +61,6 @@ struct restarts {
     } open[OPEN_MAX];
 };
 
-static uint64_t count_at(const json_t *object, const char *key)
-{
-    json_int_t n = json_integer_value(json_object_get(object, key));
-    return n > 0 ? (uint64_t)n : 0;
-}
-
 struct restarts *restarts_open(const char *run_dir, bool keep_old)
 {
     char path[700];
@@ -294,30 +288,6 @@ void report_notice(FILE *f, const char *who, const struct notice *n)
 }
 
 /* ---- report.json ---- */
-bool summary_read(const char *script_json, struct summary *out)
-{
-    json_t *script = script_json ? json_loads(script_json, 0, NULL) : NULL;
-    const json_t *all = json_object_get(script, "summary"),
-                 *ledger = json_object_get(all, "ledger"), *epochs = json_object_get(all, "epochs");
-    *out = (struct summary){.have = json_is_object(all),
-                            .have_ledger = json_is_object(ledger),
-                            .steps = count_at(all, "steps"),
-                            .samples = count_at(all, "samples"),
-                            .batch = count_at(all, "batch"),
-                            .epochs = json_is_number(epochs) ? json_number_value(epochs) : NAN,
-                            .passes = count_at(ledger, "passes"),
-                            .missing = count_at(ledger, "missing"),
-                            .skipped = count_at(ledger, "skipped"),
-                            .duplicated = count_at(ledger, "duplicated")};
-    out->have_loss = json_is_number(json_object_get(all, "train_loss"));
-    out->train_loss = json_number_value(json_object_get(all, "train_loss"));
-    const json_t *sources = json_object_get(all, "sources");
-    if (json_is_array(sources)) /* one that is cut off does not load */
-        json_dumpb(sources, out->sources_json, sizeof out->sources_json - 1, JSON_COMPACT);
-    json_decref(script);
-    return out->have;
-}
-
 static json_t *world_of(const struct report *r)
 {
     json_t *sites = json_array();

@@ -78,6 +78,8 @@ struct summary {
 };
 /* script_json: of a manifest, or NULL. Returns out->have. */
 bool summary_read(const char *script_json, struct summary *out);
+/* Writes RUN/rounds.txt, if script_json has the record of who took part in each round. */
+int report_rounds(const char *run_dir, const char *script_json, struct err *err);
 
 /* Restarts and notices live in a book, which a later start of the same run continues. */
 #define RESTARTS_LISTED_MAX 1000 /* in its list; others are only counted */

@@ -23,4 +23,10 @@ struct speed {
 struct speed speed_of(const json_t *report); /* which may be NULL */
 void speed_put(json_t *all, const struct report *r, struct speed before);
 
+static inline uint64_t count_at(const json_t *object, const char *key)
+{
+    json_int_t n = json_integer_value(json_object_get(object, key));
+    return n > 0 ? (uint64_t)n : 0;
+}
+
 #endif
