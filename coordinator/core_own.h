@@ -30,10 +30,10 @@ struct grace {
 struct own {
     uint64_t step;    /* committed */
     uint64_t reached; /* the most of this start */
-    bool trained;     /* in this start, a record has said where the sites are */
     /* steps in a row with a sum that is not finite, before the open one; the open one has one */
     uint32_t bad_steps;
     bool bad;
+    bool trained; /* in this start, a record has said where the sites are */
 
     /* sites */
     uint64_t away_ms[SITES_LIMIT]; /* for which the others have waited */
@@ -44,8 +44,8 @@ struct own {
     struct grace grace;
 
     /* core_torchrun.c: deaths without progress; the step at the last tick, if a world ran then */
-    uint32_t deaths;
     uint64_t saved_at_death, timed_step, stepped_ms;
+    uint32_t deaths;
     bool timed;
     uint8_t returned; /* an event has said that they wait for a restart */
 
