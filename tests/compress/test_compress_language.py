@@ -157,7 +157,7 @@ def test_the_registry_serves_the_gguf_and_keeps_it_against_a_wrong_tokenizer(run
     assert "tokenizer" in models("promote", "chat", models.register(wrong.parent), code=3).stderr
     assert [v["format"] for v in models.shown()["versions"]] == ["gguf", "huggingface"]
     with Served(models, workspace / "work") as served:
-        status, version, text = served.request("/completion", {"prompt": "the", "n_predict": 2})
+        status, version, text = served.complete("the")
         assert (status, version) == (200, 1) and json.loads(text)["tokens_predicted"]
         assert served.status()["baseline"]["tokens"] > 50
 

@@ -210,6 +210,11 @@ class Served:
         self.process.wait(120)
         print(self.log.read_text())
 
+    def complete(self, prompt):
+        """A tiny model may draw bytes that are no UTF-8, and llama.cpp then answers with 500."""
+        return self.request("/completion", {"prompt": prompt, "n_predict": 4,
+                                            "grammar": "root ::= [a-z ]+"})
+
     def status(self):
         folder = self.models.root / "live" / self.models.model
         return next((json.loads(path.read_text())

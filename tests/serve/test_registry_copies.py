@@ -248,7 +248,7 @@ def test_a_cloud_site_serves_and_rolls_back_while_home_is_away(program, workspac
     cloud = clone(home, "cloud", address)
 
     def answering():
-        status, version, body = served.request("/completion", {"prompt": "the", "n_predict": 4})
+        status, version, body = served.complete("the")
         assert status == 200 and json.loads(body)["tokens_predicted"]
         return version
 

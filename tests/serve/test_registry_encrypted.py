@@ -140,7 +140,7 @@ def test_a_server_has_the_plain_files_only_in_memory(program, workspace, tools, 
         said = models("rollout", models.model, 2, "--watch", 1, "--max-slowdown", 1e6).stderr
         assert "replayed perplexity" in said
         models("rollback", models.model)
-        assert served.request("/completion", {"prompt": "the", "n_predict": 4})[:2] == (200, 1)
+        assert served.complete("the")[:2] == (200, 1)
         assert not files_with(b"GGUF\3\0\0\0", workspace) + files_with(TEXT.encode(), workspace)
         assert harness.wait_for(lambda: len(loaded_files(models)) == 1, 60, every=0.3)
         loaded, = loaded_files(models)
