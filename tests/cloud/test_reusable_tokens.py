@@ -28,6 +28,10 @@ def test_one_machine_at_a_time_until_the_revocation(workspace: Path) -> None:
     (pid, _), = harness.processes(run.dir, "coordinator")
     os.kill(pid, signal.SIGKILL)
     run.wait_for(lambda: len(run.events("site works")) == 2)
+    # A renewal shows that the agent is back too. Before that, only the lease would show its end.
+    renewed = workspace / "first/state/tls/agent-edge.pem"
+    before = renewed.read_bytes()
+    run.wait_for(lambda: renewed.read_bytes() != before)
     assert run.keys("edge") == keys
 
     first.terminate()
