@@ -167,7 +167,7 @@ def specs_are_valid(work):
     for page in [ROOT / "README.md", *(p for p in PAGES if p.name != "spec.md")]:
         for fragment in fragments(page):
             text, own = as_spec(fragment, base)
-            if page.name in ("language-models.md", "shrink.md", "residency.md"):       # no built-in model has these keys
+            if page.name in ("language-models.md", "shrink.md", "residency.md", "late-sites.md", "faults.md"):       # no built-in model has these keys
                 text = of_script + "".join(own.values())
             if page.name == "torchrun.md":
                 text = of_script.replace("parallel: script", "parallel: torchrun") + "checkpoint: {folder: out}\n" + "".join(own.values())
