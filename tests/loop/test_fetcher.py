@@ -38,6 +38,7 @@ def test_two_transfers_outlive_their_donor_and_their_server(workspace: Path) -> 
         (job.gates / name).touch()
     processes = job.run(), *map(job.join, "abc")
     for site, pid in [(site, job.at(4, site)) for site in "ab"]:
+        os.kill(pid, signal.SIGSTOP)        # a rank writes deleted seals again within a second
         for path in job.seals(site):
             path.unlink()
         os.kill(pid, signal.SIGKILL)
@@ -54,6 +55,7 @@ def test_two_transfers_outlive_their_donor_and_their_server(workspace: Path) -> 
     for process in processes:
         job.ends(process)
     job.check_result()
+    assert not list(workspace.glob("*/ckpt/*/.new-*"))
     assert not job.notices("state_not_sent")
 
 
@@ -62,8 +64,8 @@ def test_a_transfer_that_always_breaks_is_named_once(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(fetcher, "POLL_S", 0)
     link = mock.Mock(servers=lambda: '{"servers": [{"slot": 0, "public": true, "address": "x"}]}')
     for attempt in range(1, fetcher.NAMED_FAILURE + 2):
-        fetch = fetcher.Fetch(link, Settings(site="b", sites=("a", "b")), None, "a",
-                              since=(1, 2, 3), step=3)
+        fetch = fetcher.Fetch(link, Settings(site="b", sites=("a", "b")),
+                              mock.Mock(unfinished=None), "a", since=(1, 2, 3), step=3)
         assert fetch.result(60) is None and fetch.is_broken
         assert link.notice.call_count == (attempt >= fetcher.NAMED_FAILURE)
     assert "no way" in link.notice.call_args.args[2]
@@ -73,7 +75,7 @@ def test_a_damaged_head_is_refused(seed: int) -> None:
     ask, dice = {"donor": "a", "since": [1, 2, 3], "step": 3}, random.Random(seed)
     label = {"generation": 1, "round": 2, "step": 3}
     whole = json.dumps({"label": label, "total": 9}).encode()
-    assert fetcher.read_head(whole, ask) == (label, 9)
+    assert fetcher.read_head(whole, ask) == (label, 9, "")
     for bad in (None, 0, -1, 3.0, "3", [], {}):
         for head in (bad, {"label": bad, "total": 9}, {"label": label, "total": bad},
                      *({"label": {**label, key: bad}, "total": 9} for key in label)):
@@ -81,5 +83,6 @@ def test_a_damaged_head_is_refused(seed: int) -> None:
                 fetcher.read_head(json.dumps(head).encode(), ask)
     for at in dice.choices(range(len(whole)), k=2000):
         with contextlib.suppress(ViaductError):
-            found, total = fetcher.read_head(whole[:at] + dice.randbytes(1) + whole[at + 1:], ask)
+            found, total, _ = fetcher.read_head(
+                whole[:at] + dice.randbytes(1) + whole[at + 1:], ask)
             assert found["step"] == 3 and total > 0

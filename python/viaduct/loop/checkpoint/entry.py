@@ -2,7 +2,7 @@
 
 The weights and the outer state are the follower's own, where their hashes equal the donor's. The
 usual moments of optimizers come from the base, as do frozen parameters that have not changed.
-All else is the rest, which crosses in one note.
+stand_ins.py adds to both parts. All else is the rest, which crosses in one note.
 """
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import functools
 import json
 import os
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -18,54 +18,49 @@ import torch
 from ...safetensors_header import MAX_HEADER_BYTES
 from ..mesh.site import Site
 from ..state.reader import Held, Source
-from ..state.tensor_file import DTYPE_NAMES, ELSEWHERE, TensorFile
+from ..state.tensor_file import DTYPE_NAMES, DTYPES, ELSEWHERE, TensorFile
 from ..sync import notes
 from ..sync.outer import Outer
-from ..tensors.companions import MOMENTS
 from ..tensors.local_shards import box_of, local
 from .records import Label
+from .stand_ins import StandIns, moments, point_path
 
 REST_BYTES_MAX = 24 << 20
 Tensors = Mapping[str, torch.Tensor]
 Digest = Callable[[Tensors], Mapping[str, tuple[str, float]]]       # collective
 
 
-def followed(outer: Outer, weights: Tensors) -> dict[str, torch.Tensor]:
-    """What the rounds decide, by its keys in a seal."""
+def followed(outer: Outer, weights: Tensors,
+             points: Sequence[Mapping[str, Tensors] | None]) -> dict[str, torch.Tensor]:
+    """What the rounds decide, by its keys in a seal. points: the outer state of each."""
     groups = {"run/outer/common": outer.common, "parameters": weights,
-              "run/outer/momentum": outer.state_dict()["momentum"]}
+              "run/outer/momentum": outer.state_dict()["momentum"],
+              **{f"{point_path(index)}outer/{kind}": group for index, point in enumerate(points)
+                 for kind, group in (point or {}).items()}}
     return {f"{path}/{name}": group[name] for path, group in groups.items()
-            for name in outer.common}
+            for name in outer.common if name in group}
 
 
 def hashes_of(tensors: Tensors, digest: Digest) -> dict[str, str]:
     return {key: bits for key, (bits, _) in digest(tensors).items()}
 
 
-def _moments(tree: Any) -> Iterator[str]:
-    """Only together with their step: a later one would spoil Adam's correction of the bias."""
-    slots = (slot for some in tree["optimizers"].values() for optimizer in some
-             for slot in optimizer.get("slots", {}).values())
-    for slot in (each[1] for each in slots if isinstance(each, list) and each[0] == "dict"):
-        names, nodes = set(map(str, slot[::2])), slot[1::2]
-        if (names <= MOMENTS and ("step" in names or "exp_avg_sq" not in names)
-                and all(isinstance(node, list) and node[0] == "tensor" for node in nodes)):
-            yield from (node[1] for node in nodes)
-
-
-def rest_of(seal: TensorFile, site: Site, equal: set[str]) -> tuple[bytes, str]:
+def rest_of(seal: TensorFile, site: Site, equal: set[str], found: StandIns) -> tuple[bytes, str]:
     """Collective. The rest, or why there is none. equal: keys that the follower has."""
-    moments = set(_moments(seal.tree))
+    of_base = dict(moments(seal.tree)).keys() | found.older.keys()
     pieces = [each for each in seal.pieces if each.role != ELSEWHERE]
     # Another site drops the residual of top-k anyway.
     older = {each.key: [each.dtype, each.shape] for each in pieces
-             if each.key in moments or each.key.startswith("run/outer/residual/")}
-    sent = [each for each in pieces if each.key not in equal and each.key not in older]
+             if each.key in of_base or each.key.startswith("run/outer/residual/")}
+    made = {each.key: [found.followed[each.key], each.dtype] for each in pieces
+            if each.key in found.followed}
+    sent = [each for each in pieces if not any(each.key in some for some in (equal, older, made))]
     rows, size_bytes = [], 0
     for piece in sent:
         rows.append(piece._replace(offset=size_bytes))
         size_bytes += piece.size_bytes
     text = zlib.compress(json.dumps({**seal.header, "tensors": rows, "older": older,
+                                     "made": made, "base_keys": found.older,
                                      "equal": [p.key for p in pieces if p.key in equal]}).encode())
     largest = max(((each.size_bytes, each.key) for each in sent), default=(0, ""))
     ranks = site.share(lambda: [size_bytes + len(text), largest])
@@ -100,17 +95,21 @@ def _frozen(tree: Any) -> dict[str, int]:
     return {name: row[4][0] for name, row in tree["parameters"].items() if row[4]}
 
 
-def _elements(tensor: torch.Tensor, first: int, count: int) -> torch.Tensor:
-    return tensor.reshape(-1)[first:first + count]
+def _elements(tensor: torch.Tensor, dtype: str, first: int, count: int) -> torch.Tensor:
+    return tensor.reshape(-1)[first:first + count].to(DTYPES[dtype])
+
+
+def _base_key(file: RestFile, key: str) -> str:
+    return str(file.header.get("base_keys", {}).get(key, key))
 
 
 class Entry:
     """What a follower brings to its meeting."""
 
     def __init__(self, site: Site, base: Label, open_base: Callable[[], Source], *,
-                 tensors: Tensors, hashes: Mapping[str, str]) -> None:
+                 tensors: Tensors, hashes: Mapping[str, str], base_points: list[int]) -> None:
         self._site, self._open_base, self._tensors = site, open_base, tensors
-        self.base, self.hashes = base, hashes
+        self.base, self.hashes, self.base_points = base, hashes, base_points
         self._rest: list[notes.Note] = []
 
     def take(self, rest: bytes) -> str:
@@ -123,7 +122,7 @@ class Entry:
                     then = _frozen(base.trees[file.rank]) if file.rank in base.trees else {}
                     lacking = [name for name, _ in _frozen(file.tree).items() - then.items()]
                     lacking += [key for key, (dtype, shape) in file.header["older"].items()
-                                if not base.has(key, dtype, tuple(shape))]
+                                if not base.has(_base_key(file, key), dtype, tuple(shape))]
                 if lacking:
                     return f"'{min(lacking)}' has changed its kind since step {self.base['step']}"
             return ""
@@ -135,11 +134,16 @@ class Entry:
         source = Source(str(files[0].path), files, self._site, "")
         source.is_checkpoint = True
         source.also_closes.append(base.close)
-        for key in {key for file in files for key in (
-                *file.header["older"], *(f"parameters/{name}" for name in _frozen(file.tree)))}:
-            source.borrow(key, base)
-        for key in {key for file in files for key in file.header["equal"]}:
-            each = self._tensors[key]
-            source.add(key, Held(-1, DTYPE_NAMES[each.dtype], tuple(each.shape), box_of(each),
-                                 functools.partial(_elements, local(each))))
+        own = {}
+        for file in files:
+            frozen = (f"parameters/{name}" for name in _frozen(file.tree))
+            for key in (*file.header["older"], *frozen):
+                source.borrow(key, base, _base_key(file, key))
+            own.update({key: (key, "") for key in file.header["equal"]})
+            own.update(file.header.get("made", {}))
+        for key, (origin, other_dtype) in own.items():
+            if (each := self._tensors.get(origin)) is not None:     # else of another stage
+                dtype = other_dtype or DTYPE_NAMES[each.dtype]
+                source.add(key, Held(-1, dtype, tuple(each.shape), box_of(each),
+                                     functools.partial(_elements, local(each), dtype)))
         return source

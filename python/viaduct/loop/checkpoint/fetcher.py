@@ -2,6 +2,7 @@
 
 The first ranks of the two sites talk through the relay of the parameter servers. A site asks in its
 notes, for as long as it wants the answer. So a broken transfer needs only a new ticket.
+It goes on where it broke, if the donor still has those files.
 """
 from __future__ import annotations
 
@@ -99,6 +100,8 @@ class Fetch:
             "donor": donor, "ticket": secrets.randbits(63), "since": since, "step": step,
             "servers": [each["slot"] for each in json.loads(link.servers())["servers"]
                         if each["public"] and each["address"]]}
+        if part := checkpoints.unfinished:
+            self.ask["has"] = key_of(part.label), part.mark, part.offset
         self._label: Label | None = None
         self._error: Exception | None = None
         self._stop = threading.Event()
@@ -132,30 +135,35 @@ class Fetch:
 
     def _receive(self, lines: _Lines) -> None:
         lines.send("ready", 0, b"1")
-        label, total = read_head(lines.take("head", 0), self.ask)
+        label, total, mark = read_head(lines.take("head", 0), self.ask)
+        first = _first_byte(self.ask, mark)
         began_s, has_told = time.monotonic(), False
-        for index, offset in enumerate(range(0, total, PIECE_BYTES)):
-            if self._checkpoints.receive(label, offset, lines.take("piece", index), total):
+        for index, offset in enumerate(range(first, total, PIECE_BYTES)):
+            if self._checkpoints.receive(label, offset, lines.take("piece", index), total, mark):
                 self._link.saved(label["step"], False)
                 self._label = label
             elif (index + 1) % BLOCK_PIECES == 0:
                 lines.send("got", index // BLOCK_PIECES, b"1")
             if not has_told and (passed_s := time.monotonic() - began_s) > ESTIMATE_S:
-                has_told, rate = True, (offset + PIECE_BYTES) / passed_s
+                has_told, rate = True, (index + 1) * PIECE_BYTES / passed_s
                 self._link.notice("state_on_its_way", label["step"], (
                     f"site {self._settings.site} fetches {total / 1e6:.0f} MB from site "
                     f"{self.ask['donor']} at {rate * 8e-6:.0f} Mbit/s. That takes about "
-                    f"{max(total / rate / 60, 1):.0f} min"))
+                    f"{max((total - first) / rate / 60, 1):.0f} min"))
 
 
-def read_head(data: bytes, ask: Ask) -> tuple[Label, int]:
-    """The label and the bytes of the checkpoint that follows. The relay limits `data`."""
+def read_head(data: bytes, ask: Ask) -> tuple[Label, int, str]:
+    """The label, bytes and mark of the checkpoint that follows. The relay limits `data`."""
     with contextlib.suppress(ValueError, LookupError, TypeError, RecursionError):
         head = json.loads(data)
         label, total = head["label"], head["total"]
         if all(type(n) is int for n in (total, *key_of(label))) and total > 0 and _fits(label, ask):
-            return label, total
+            return label, total, str(head.get("mark", ""))[:64]
     raise ViaductError(f"site {ask['donor']} does not send the checkpoint that was asked for")
+
+
+def _first_byte(ask: Ask, mark: str) -> int:
+    return ask["has"][2] if mark and "has" in ask and ask["has"][1] == mark else 0
 
 
 def _fits(label: Label, ask: Ask) -> bool:
@@ -166,7 +174,9 @@ def _fits(label: Label, ask: Ask) -> bool:
 class Donor:
     """Answers the asks of other sites, in threads of rank 0."""
 
-    def __init__(self, link: Link, settings: Settings, checkpoints: Checkpoints) -> None:
+    def __init__(self, link: Link, settings: Settings, checkpoints: Checkpoints,
+                 link_is_free: threading.Event) -> None:
+        self._link_is_free = link_is_free
         self._link, self._settings, self._checkpoints = link, settings, checkpoints
         self._stops: dict[int, threading.Event] = {}        # by ticket
         self._sent_bytes = 0
@@ -188,7 +198,7 @@ class Donor:
             with _connected(self._link, self._settings, ask, receiver, stop) as lines:
                 lines.take("ready", 0)      # after a restart, the ticket may be an old one
                 try:
-                    self._send(lines, self._await_checkpoint(ask, stop))
+                    self._send(lines, ask, stop)
                 except (OSError, ViaductError) as why:
                     self._link.notice("state_not_sent", ask["since"][2], (
                         f"site {self._settings.site} cannot send its checkpoint to site "
@@ -201,18 +211,21 @@ class Donor:
         while not (found := [each for each in self._checkpoints.labels() if _fits(each, ask)]):
             if stop.wait(POLL_S):
                 raise _Broken
-        return (max if ask["step"] is None else min)(found, key=key_of)
+        begun = [each for each in found if "has" in ask and key_of(each) == tuple(ask["has"][0])]
+        return (max if ask["step"] is None else min)(begun or found, key=key_of)
 
-    def _send(self, lines: _Lines, label: Label) -> None:
-        block_bytes = BLOCK_PIECES * PIECE_BYTES
+    def _send(self, lines: _Lines, ask: Ask, stop: threading.Event) -> None:
+        label, block_bytes = self._await_checkpoint(ask, stop), BLOCK_PIECES * PIECE_BYTES
         with self._checkpoints.lent(label) as folder:
-            total = transfer.pack(folder, 0, 0)[1]
-            lines.send("head", 0, json.dumps({"label": label, "total": total}).encode())
-            for block, offset in enumerate(range(0, total, block_bytes)):
+            total, mark = transfer.pack(folder, 0, 0)[1], transfer.mark_of(folder)
+            lines.send("head", 0,
+                       json.dumps({"label": label, "total": total, "mark": mark}).encode())
+            for block, offset in enumerate(range(_first_byte(ask, mark), total, block_bytes)):
                 if block >= WINDOW_BLOCKS:
                     lines.take("got", block - WINDOW_BLOCKS)
                 data = transfer.pack(folder, offset, block_bytes)[0]
-                for at in range(0, len(data), PIECE_BYTES):
-                    lines.send("piece", (offset + at) // PIECE_BYTES, data[at:at + PIECE_BYTES])
+                for index, at in enumerate(range(0, len(data), PIECE_BYTES), block * BLOCK_PIECES):
+                    self._link_is_free.wait()       # all sites wait for a merge, only one for this
+                    lines.send("piece", index, data[at:at + PIECE_BYTES])
                 self._sent_bytes += len(data)
                 self._link.sent(self._sent_bytes)

@@ -5,11 +5,10 @@ checkpoint, the base, has come. Then it repeats their outer steps, and asks for 
 """
 from __future__ import annotations
 
-import collections
 import contextlib
 import functools
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 import torch
 
@@ -21,8 +20,10 @@ from ..sync.exchanges import Exchanges, Sum
 from ..sync.group import Group
 from ..sync.late_outer import LateOuter
 from ..sync.notes import FOLLOW, LEAVE, MEET, MERGES, Note
+from ..tensors.local_shards import is_distributed
 from . import entry, room
 from .fetcher import POLL_S, Fetch
+from .kept_rounds import KeptRounds
 from .manager import CheckpointManager
 from .records import Label
 
@@ -30,6 +31,12 @@ from .records import Label
 def _training(notes: Mapping[str, Note]) -> list[str]:
     return [site for site, note in notes.items()
             if note.kind not in (MEET, FOLLOW) or note.fields.get("running")]
+
+
+def _points(notes: Mapping[str, Note]) -> dict[int, int]:
+    """How often the run has returned to each of its rollback points, by their steps."""
+    return dict(next((note.fields["readers"][0].get("points", ()) for note in notes.values()
+                      if "readers" in note.fields), ()))
 
 
 def tell_of_pause(exchanges: Exchanges, site: str, step: int, why: str) -> None:
@@ -48,7 +55,10 @@ class Following:
         self._since = exchanges.link.generation, exchanges.round, 0
         self._fetch: Fetch | None = None        # of rank 0
         self._asks = False                      # for a new checkpoint
-        self._kept: collections.deque[tuple[int, Sum]] = collections.deque()
+        self._kept = KeptRounds(manager.checkpoints.scratch(f"rounds-{self._site.rank}"))
+        self._tries: dict[int, int] | None = None       # the newest _points()
+        self._points: dict[int, Mapping[str, entry.Tensors] | None] = {}    # their outer states
+        self._base_points: list[int] = []
         self._base: Label | None = None
         self._outer: LateOuter | None = None
         self._departed_step = 0                 # of the newest merge that it has applied
@@ -61,6 +71,7 @@ class Following:
         try:
             return self._follow(totals)
         finally:
+            self._kept.clear()
             if self._fetch:
                 self._fetch.cancel()
 
@@ -88,6 +99,31 @@ class Following:
                 return self._entry()
             is_merge = first.kind in MERGES and not self._is_idle
             self._asks &= not is_merge
+            self._hear_points(_points(newest.notes))
+
+    def _hear_points(self, tries: dict[int, int]) -> None:
+        """After a rollback the site needs a new base, for the spike may be in its moments."""
+        before, self._tries = self._tries, tries or self._tries
+        if self._replay or before is None or all(
+                count == before.get(step, 0) for step, count in tries.items()):
+            return
+        if self._fetch:
+            self._fetch.cancel()
+        self._since = self._exchanges.link.generation, self._exchanges.round, 0
+        self._base = self._outer = self._fetch = None
+        self._points = {}
+        self._kept.clear()
+
+    def _copy_points(self, steps: Iterable[int]) -> None:
+        """A new one was taken since the newest merge that this site has applied."""
+        assert self._outer
+        state = self._outer.state_dict()
+        self._points = {step: self._points.get(step) for step in steps}     # frees the oldest
+        for step in [step for step, point in self._points.items() if point is None]:
+            self._points[step] = {
+                kind: {name: each.detach().to(each.device if is_distributed(each) else "cpu",
+                                              copy=True) for name, each in tensors.items()}
+                for kind, tensors in (("common", state["common"]), ("momentum", state["momentum"]))}
 
     @property
     def _base_step(self) -> int | None:
@@ -109,9 +145,7 @@ class Following:
         if is_merge and is_ready:
             self._apply(exchanges.round - 1, last)
         elif is_merge:
-            self._obstacle = self._lack_of_room()
-            if not self._obstacle:
-                self._kept.append((exchanges.round - 1, exchanges.copied(last)))
+            self._keep(exchanges.round - 1, last)
         self._work_meanwhile()
         return exchanges.take()
 
@@ -121,12 +155,19 @@ class Following:
         names = self._site.share(lambda: sorted(self._state.parameters()))
         return "its ranks are a pipeline" if any(each != names[0] for each in names) else ""
 
-    def _lack_of_room(self) -> str:
-        spare_bytes = room.spare_bytes(None, self._site.local_size)
-        if all(self._site.share(lambda: self._exchanges.received_bytes <= spare_bytes)):
-            return ""
-        return (f"it never catches up over this link: its memory holds only {len(self._kept)} "
-                "rounds. Raise sync.between.every, or use top-k")
+    def _keep(self, number: int, total: Sum) -> None:
+        exchanges, count = self._exchanges, len(self._kept)
+        part = self._manager.checkpoints.unfinished
+        # The ranks write side by side, and the rest of the base must still fit.
+        reserved_bytes = sum(self._site.share(
+            lambda: exchanges.received_bytes + (part.total - part.offset if part else 0)))
+        is_kept = self._kept.add(number, total.notes, exchanges.own_share(),
+                                 spare_bytes=room.spare_bytes(None, self._site.local_size),
+                                 reserved_bytes=reserved_bytes)
+        if not all(self._site.share(lambda: is_kept)):
+            self._kept.clear()
+            self._obstacle = ("it never catches up over this link: its memory and its disk hold "
+                              f"only {count} rounds. Raise sync.between.every, or use top-k")
 
     def _renew_fetch(self, training: list[str]) -> None:
         fetch, link = self._fetch, self._exchanges.link
@@ -136,7 +177,11 @@ class Following:
             return
         if fetch:
             fetch.cancel()
-        self._asks = not self._replay
+        part = self._manager.checkpoints.unfinished
+        # A new checkpoint could displace the one that has begun to cross.
+        goes_on = (fetch and part and fetch.ask["donor"] == donors[0]
+                   and part.offset != fetch.ask.get("has", (0, 0, 0))[2])
+        self._asks = not (self._replay or goes_on)
         self._fetch = Fetch(link, self._settings, self._manager.checkpoints, donors[0],
                             since=self._since, step=self._base_step)
 
@@ -156,7 +201,8 @@ class Following:
             if base := json.loads(self._site.broadcast(found)):
                 self._load(base)
         elif self._kept:
-            self._apply(*self._kept.popleft())
+            number, notes, share = self._kept.pop()
+            self._apply(number, self._exchanges.sum_of(notes, share))
 
     def _load(self, base: Label) -> None:
         with contextlib.closing(self._manager.checkpoints.open(base)) as source:
@@ -167,6 +213,9 @@ class Following:
             name: each.detach().requires_grad_(name in trained)
             for name, each in saved["outer"]["common"].items() if name in parameters})
         self._outer.load_state_dict(saved["outer"])
+        self._points = {point["step"]: point["copy"]["outer"]
+                        for point in (saved.get("rollback") or {}).get("points", ())}
+        self._base_points = list(self._points)
         self._departed_step = base["step"] - self._outer.steps
         self._base, self._fetch, self._asks = base, None, False
 
@@ -177,6 +226,7 @@ class Following:
         if number < self._base["round"]:
             return
         step = next(iter(result.sites.values())).fields["step"]
+        self._copy_points(_points(total.notes))
         outer.skip_round(step - self._departed_step)
         self._departed_step = step
         outer.apply(self._group.mean(result, outer.room_for(result.used), result.total_weight),
@@ -186,9 +236,11 @@ class Following:
     def _entry(self) -> entry.Entry:
         assert self._outer and self._base
         parameters = self._state.parameters()
-        tensors = entry.followed(self._outer, {name: each.to(parameters[name].dtype)
-                                               for name, each in self._outer.common.items()})
+        self._copy_points(self._tries or ())
+        weights = {name: each.to(parameters[name].dtype)
+                   for name, each in self._outer.common.items()}
+        tensors = entry.followed(self._outer, weights, list(self._points.values()))
         hashes = entry.hashes_of(tensors, functools.partial(self._state.digest, True))
         return entry.Entry(self._site, self._base,
                            functools.partial(self._manager.checkpoints.open, self._base),
-                           tensors=tensors, hashes=hashes)
+                           tensors=tensors, hashes=hashes, base_points=self._base_points)

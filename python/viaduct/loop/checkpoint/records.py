@@ -42,7 +42,11 @@ class SealHeader(TypedDict):
     after: Key | None   # the seal that was committed then
 
 
-class Ask(TypedDict):
+class _AskOptions(TypedDict, total=False):
+    has: tuple[Sequence[int], str, int]     # of a broken transfer: its key, mark and bytes
+
+
+class Ask(_AskOptions):
     """For a checkpoint of another site."""
 
     donor: str
@@ -67,6 +71,7 @@ class _MeetOptions(TypedDict, total=False):
     admits: list[str]       # in a replay: the sites of this meeting
     fetch: Ask
     hashes: Mapping[str, str]       # of what it has got by following; it asks for the rest
+    points: list[int]       # with those: the steps of the rollback points in its base
     rest: Rest
     base: int               # it has the state by following, from a checkpoint of this step
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, cast
 
 from ..mesh.site import Site
@@ -20,7 +20,7 @@ from ..sync.exchanges import Exchanges, Sum
 from ..sync.group import Group
 from ..sync.notes import FOLLOW, LEAVE, MEET, Members, Note, without_followers
 from ..sync.outer import Outer
-from . import entry, origin, restart_policy
+from . import entry, origin, restart_policy, stand_ins
 from .fetcher import Donor, Fetch
 from .following import Following, tell_of_pause
 from .manager import CheckpointManager, memory_prefix
@@ -94,6 +94,7 @@ class StateSync:
         self._entry: entry.Entry | None = None      # what this site has got by following
         self._entered: Label | None = None          # of the state that the rest has made of it
         self._outer: Outer | None = None            # of a site that trains
+        self._points: Sequence[Any] = ()            # likewise; of stepping/rollback.py
         self._restorer = Restorer(exchanges.link, settings.site, settings.hub)
 
     def after_start(self, new_group: Callable[[], Group]) -> Outcome:
@@ -102,7 +103,8 @@ class StateSync:
         journal = exchanges.begin(
             f"{memory_prefix(exchanges.link, self._settings)}-journal{self._site.rank}")
         if self._site.rank == 0 and self._settings.across:
-            exchanges.on_notes = Donor(exchanges.link, self._settings, manager.checkpoints).hear
+            exchanges.on_notes = Donor(exchanges.link, self._settings, manager.checkpoints,
+                                       exchanges.link_is_free).hear
         version = exchanges.version
         notes = exchanges.stored(version - 1).notes
         own = notes.get(self._settings.site)
@@ -126,6 +128,7 @@ class StateSync:
             if self._site.rank == 0 and not (is_start or self._entry):
                 self._restorer.begin()
             outcome = self._meet(None, Totals(meets=True))
+            manager.checkpoints.drop_unfinished()
         manager.go_on_from(manager.slot_of(key_of(outcome.label)) if outcome.label else None,
                            exchanges.version)
         return outcome
@@ -149,9 +152,10 @@ class StateSync:
             self._answer_if_over(newest)
         self._list_checkpoints()
 
-    def welcome(self, sealed: Label, totals: Totals, outer: Outer | None) -> Outcome:
+    def welcome(self, sealed: Label, totals: Totals, outer: Outer | None,
+                points: Sequence[Any]) -> Outcome:
         """At a boundary, after its seal: other sites wait to come in."""
-        self._ready, self._outer = key_of(sealed), outer
+        self._ready, self._outer, self._points = key_of(sealed), outer, points
         self._restorer.is_pending = False
         return self._meet(self._ready, totals)
 
@@ -363,11 +367,17 @@ class StateSync:
         if not asking or [site for site, note in notes.items() if note["running"]][:1] != [name]:
             return None, b""
         assert self._outer and label
-        own = entry.hashes_of(entry.followed(self._outer, self._state.parameters()),
-                              functools.partial(self._state.digest, True))
-        equal = {key for key, _ in own.items() & notes[asking[0]]["hashes"].items()}
+        asked, parameters = notes[asking[0]], self._state.parameters()
+        tensors = entry.followed(self._outer, parameters,
+                                 [each["copy"]["outer"] for each in self._points])
+        own = entry.hashes_of(tensors, functools.partial(self._state.digest, True))
+        equal = {key for key, _ in own.items() & asked["hashes"].items()}
         with contextlib.closing(self._manager.open(label)) as seal:
-            data, refusal = entry.rest_of(seal.files[0], self._site, equal)
+            file = seal.files[0]
+            # A site of an earlier release tells no points, and knows no stand-ins.
+            found = stand_ins.find(file, self._site, parameters, self._points, asked["points"],
+                                   equal=equal) if "points" in asked else stand_ins.StandIns({}, {})
+            data, refusal = entry.rest_of(file, self._site, equal, found)
         return {"site": asking[0], "label": label, "refusal": refusal}, data
 
     def _take_rest(self, result: Sum) -> None:

@@ -124,10 +124,14 @@ class Checkpoints:
             raise damaged(folder, repr(why)) from why
         return source
 
+    def scratch(self, name: str) -> Path:
+        """A place for a folder that the next start of the ranks removes."""
+        return self._directory.folder / f"{NEW}{self._token}-{name}"
+
     @contextlib.contextmanager
     def lent(self, label: Label) -> Iterator[Path]:
         """Its folder. Hard links keep the files if it is pruned meanwhile."""
-        links = self._directory.folder / f"{NEW}{self._token}-lent-{secrets.token_hex(4)}"
+        links = self.scratch(f"lent-{secrets.token_hex(4)}")
         with self._locked() as directory:
             folder = directory.find(label)
             with contextlib.suppress(OSError):
@@ -137,13 +141,29 @@ class Checkpoints:
         finally:
             shutil.rmtree(links, ignore_errors=True)
 
-    def receive(self, label: Label, offset: int, data: bytes, total: int) -> bool:
-        folder = self._directory.folder / f"{NEW}{self._token}-received"
+    def end_loans(self) -> None:
+        """The run is over, and the process will not wait for the threads that send."""
+        for links in self._directory.folder.glob(self.scratch("lent-*").name):
+            shutil.rmtree(links, ignore_errors=True)
+
+    @property
+    def unfinished(self) -> transfer.Unpacker | None:
+        """What a broken transfer has brought."""
+        return self._unpacker
+
+    def drop_unfinished(self) -> None:
+        if self._unpacker:
+            shutil.rmtree(self._unpacker.folder, ignore_errors=True)
+        self._unpacker = None
+
+    def receive(self, label: Label, offset: int, data: bytes, total: int, mark: str = "") -> bool:
+        """mark: the sender's transfer.mark_of()."""
+        folder = self.scratch("received")
         unpacker, self._unpacker = self._unpacker, None
         try:
             if offset == 0:
                 folder_name(label)
-                unpacker = transfer.Unpacker(folder, label, total)
+                unpacker = transfer.Unpacker(folder, label, total, mark)
             if not unpacker or not same([unpacker.label, unpacker.offset, unpacker.total],
                                         [label, offset, total]):
                 raise ViaductError("a piece of another site's checkpoint came out of order")

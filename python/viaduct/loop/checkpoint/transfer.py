@@ -4,6 +4,7 @@ The stream has the length of a list, the list of names and sizes as JSON, and th
 """
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import re
@@ -37,6 +38,12 @@ def pack(folder: Path, offset: int, size: int) -> tuple[bytes, int]:
     return bytes(data), at
 
 
+def mark_of(folder: Path) -> str:
+    """Equal only for the same stream. Each encryption of a file has other bytes, and its time."""
+    times = [(folder / name).stat().st_mtime_ns for name in hdf5.all_files(folder)]
+    return hashlib.sha256((folder / hdf5.MANIFEST).read_bytes() + repr(times).encode()).hexdigest()
+
+
 def _refusal(why: str) -> ViaductError:
     return ViaductError(f"the checkpoint that another site sends is refused: {why}")
 
@@ -58,7 +65,8 @@ def _listed(text: bytes, room_bytes: int) -> list[tuple[str, int]]:
 
 
 class Unpacker:
-    def __init__(self, folder: Path, label: Label, total: int) -> None:
+    def __init__(self, folder: Path, label: Label, total: int, mark: str) -> None:
+        self.mark = mark
         self.folder, self.label, self.total, self.offset = folder, label, total, 0
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)

@@ -222,10 +222,10 @@ class State:
     def read_own(self, source: Source) -> tuple[Any, set[str]]:
         """The `own` of capture(), and the parameters that trained then. It restores nothing."""
         try:
-            tree = source.trees[source.rank]
             reader = Reader(source, source.rank, self._inventory(), Origins(), Edits())
-            return (reader.read(tree["own"], None, "run", True),
-                    {name for name, row in tree["parameters"].items() if row[2]})
+            return (reader.read(source.own(self.parameters()), None, "run", True),
+                    {name for tree in source.trees.values()
+                     for name, row in tree["parameters"].items() if row[2]})
         except MALFORMED as why:
             raise damaged(source.name, repr(why)) from why
 

@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Callable, NamedTuple
 
 import torch
@@ -11,6 +11,7 @@ import torch
 from ...errors import ViaductError
 from ..mesh.site import Site
 from ..tensors.local_shards import Box, intersect
+from . import stages
 from .tensor_file import DTYPE_NAMES, TensorFile, copy_box
 
 
@@ -40,9 +41,9 @@ class Source:
     def add(self, key: str, held: Held) -> None:
         self._held.setdefault(key, []).append(held)
 
-    def borrow(self, key: str, other: Source) -> None:
+    def borrow(self, key: str, other: Source, its_key: str) -> None:
         """Reads this tensor from another state."""
-        self._held[key] = list(other._held.get(key, ()))
+        self._held[key] = list(other._held.get(its_key, ()))
 
     def has(self, key: str, dtype: str, shape: tuple[int, ...]) -> bool:
         return any(h.dtype == dtype and h.shape == shape for h in self._held.get(key, ()))
@@ -54,6 +55,13 @@ class Source:
     def ranks(self) -> list[int]:
         """Those that have a tree, the one whose state this rank takes first."""
         return sorted(self.trees, key=lambda rank: (rank != self.rank, rank))
+
+    def own(self, parameters: Collection[str]) -> object:
+        """The node of the loop's own state, for a rank with these parameters."""
+        tree = self.trees[self.rank]
+        if self.mine and tree["parameters"].keys() == set(parameters):
+            return tree["own"]
+        return stages.own_of([self.trees[rank] for rank in self.ranks()], parameters)
 
     def read(self, key: str, shape: tuple[int, ...], box: Box, into: torch.Tensor,
              rank: int) -> None:

@@ -116,7 +116,8 @@ class Restore:
                            self._inventory.gpus)
         else:
             generators.seed(reseed)
-        return reader.read(tree["own"], None, "run", True), gradients
+        own = self._source.own(self._inventory.parameters)
+        return reader.read(own, None, "run", True), gradients
 
     def _parameters(self) -> set[str]:
         rows, kept = self._section("parameters"), set()

@@ -58,6 +58,7 @@ class Rollback:
         self._points: list[Point] = []      # the older first
         self._checked_step = self._window_step = self._copied_step = self._windows = 0
         weights.before_step = self._before_step
+        comm.points = lambda: self._points
 
     def _before_step(self, names: Iterable[str]) -> None:
         for point in self._points:

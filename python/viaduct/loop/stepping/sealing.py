@@ -98,7 +98,8 @@ class Sealing:
     def meet(self) -> None:
         self._comm.exchange("compare")      # a meeting would not tell the losses of the seal
         totals = self._comm.totals()._replace(meets=True)
-        outcome = self._new_meeting().welcome(self._newest(), totals, self._outer)
+        outcome = self._new_meeting().welcome(self._newest(), totals, self._outer,
+                                              self._comm.points())
         members = outcome.members or []
         self._comm.roster.met(self._progress.step, dict(members), outcome.bases)
         self._comm.note_meeting(members)
@@ -116,6 +117,8 @@ class Sealing:
         if failure and self._group.site.rank:       # rank 0 has told the coordinator of its own
             raise failure
         waiting(self._exchanges.link.finish)
+        if self._group.site.rank == 0:
+            self._manager.checkpoints.end_loans()
 
     def _skip_repeated_rounds(self) -> None:
         """Kernels that are not deterministic can end the loop earlier than before a restart."""

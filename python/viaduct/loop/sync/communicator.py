@@ -6,8 +6,8 @@ result shows which sites have gone, and which wait to come in.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterator
-from typing import Protocol
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import Any, Protocol
 
 from ...errors import EXIT_AGAIN, exit_now
 from ..data import portions
@@ -92,6 +92,7 @@ class Communicator:
         self._make_way: Callable[[str], None] | None = None
         self._balance = Balance(settings, loaders, notices)
         self._was_cut = False       # by a resume, since the last commit
+        self.points: Callable[[], Sequence[Any]] = list     # of stepping/rollback.py
         # What the exchanges have shown, so it is equal on all ranks.
         self.roster = Roster()
         self.samples = 0
@@ -266,6 +267,8 @@ class Communicator:
             fields["taken"] = self._metrics.tell_last_taken()
         elif kind == "compare" and not progress.step:
             fields["batch"] = self._loaders.batch_size
+        if self._settings.quorum and (points := self.points()):
+            fields["points"] = [[each["step"], each["tries"]] for each in points]
         if lost := self._loaders.tell_lost():
             fields["lost"] = lost
         if kind == "average" and self._loaders.portions and (

@@ -96,6 +96,8 @@ class Exchanges:
         self._own = range(self._tensor(own.start) if site.rank else 0, self._tensor(own.stop))
         self._fetch: Callable[[], int] | None = None        # of the round that is given
         self._arrival: Future[int] | None = None
+        self.link_is_free = threading.Event()       # no merge of this rank is crossing
+        self.link_is_free.set()
         self.on_notes: Callable[[Mapping[str, Note]], None] | None = None       # of each round
         self.link = waiting(lambda: Link(layout, self._own))
         self.boxes = DeviceBoxes()
@@ -166,10 +168,13 @@ class Exchanges:
                 else self.journal.read(number))
         return self._sum(self._notes(kept), kept, newest)
 
-    def copied(self, newest: Sum) -> Sum:
-        """The sum in the inbox, to be read after further exchanges."""
-        kept = {i: memoryview(bytearray(data)) for i, data in self._received(self._own).items()}
-        return self._sum(newest.notes, kept, False)
+    def own_share(self) -> dict[int, memoryview]:
+        """Of the sum in the inbox, by tensor."""
+        return self._received(self._own)
+
+    def sum_of(self, told: dict[str, Note], share: Mapping[int, memoryview]) -> Sum:
+        """share: a copy of own_share()."""
+        return self._sum(told, share, False)
 
     def _sum(self, told: dict[str, Note], kept: Mapping[int, memoryview], newest: bool) -> Sum:
         def chunk(index: int) -> torch.Tensor:
@@ -213,7 +218,15 @@ class Exchanges:
             if self._has_quorum:
                 totals = totals._replace(has_quorum=True, merges=note.kind in notes.MERGES)
             waiting(lambda: self.link.give(number, used, totals, raw, encoded))
-            self._fetch = lambda: self.link.wait(number + 1)
+            self._fetch = lambda: self._await_version(number + 1)
+            if note.kind in notes.MERGES:
+                self.link_is_free.clear()
+
+    def _await_version(self, version: int) -> int:
+        try:
+            return self.link.wait(version)
+        finally:
+            self.link_is_free.set()
 
     def drop_out(self) -> None:
         """Collective. The site misses the open round, and starts again without a state."""

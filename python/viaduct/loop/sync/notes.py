@@ -38,6 +38,7 @@ class ReaderFields(TypedDict, total=False):
     lost: int               # samples that were read ahead before a restart
     rates: list[dict[str, Any]]     # of the first reader's groups, if the sites' batches differ
     save: bool
+    points: list[list[int]]     # for sites that follow: the step and tries of each rollback point
     samples: float
     loss: list[float] | None    # its sum and its weight
     round_loss: list[float]     # likewise, of a round of local steps
