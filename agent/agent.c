@@ -6,6 +6,7 @@
 #include "report/report.h"
 #include "slurm/slurm.h"
 #include "base/patience.h"
+#include "base/visit.h"
 
 #include <errno.h>
 #include <signal.h>
@@ -229,6 +230,7 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
     struct msg_join *m = calloc(1, sizeof *m);
     CHECK(m != NULL);
     m->who = a->hello.who;
+    m->layout_hash = agent_is_visiting() ? visit_read(a->run.path) : 0;
     for (unsigned i = 0; i < CHILDREN_MAX; i++) {
         const struct child *k = &a->children.child[i];
         if (k->used && !k->killed && k->who.role != ROLE_EXPORT &&
@@ -361,12 +363,36 @@ static void keep_saved_step(struct agent *a, const struct msg_saved *m)
         log_warn(&a->log, "cannot write %s: %s", path, strerror(errno));
 }
 
+static void end_refused(struct agent *a, const char *why)
+{
+    a->put_out = true;
+    if (agent_is_visiting())
+        note_state(a, "refused");
+    snprintf(a->lost_why, sizeof a->lost_why, "%.390s", why);
+    agent_give_up(a, err_exit_code(ERR_DENIED));
+}
+
+static void on_failed(struct agent *a, const struct msg_failed *m)
+{
+    enum { TAKEN_MS = 15000 }; /* by then, a visit that has died counts as silent */
+    const uint64_t now_ms = loop_now_ms(a->loop);
+    if (m->code != VISIT_TAKEN)
+        log_error(&a->log, "coordinator: %s", m->text);
+    else if (!a->taken_since_ms)
+        a->taken_since_ms = now_ms;
+    bool stays =
+        m->code == VISIT_TAKEN && now_ms - a->taken_since_ms > patience_at_least_ms(TAKEN_MS);
+    if (!a->stopping && (stays || m->code == VISIT_REPLACED))
+        end_refused(a, m->text);
+}
+
 static void on_message(void *arg, struct link *link, enum msg_type type, void *msg,
                        const uint8_t *payload, size_t payload_size)
 {
     struct agent *a = arg;
     (void)link;
     if (type == MSG_VIEW) {
+        a->taken_since_ms = 0;
         on_view(a, msg);
     } else if (type == MSG_PLAN) {
         a->embedded = ((const struct msg_plan *)msg)->embedded;
@@ -392,7 +418,7 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
     } else if (type == MSG_ACCESS) {
         renewal_keep_list(a, (struct bytes){payload, payload_size});
     } else if (type == MSG_FAILED) {
-        log_error(&a->log, "coordinator: %s", ((const struct msg_failed *)msg)->text);
+        on_failed(a, msg);
     } else if (type == MSG_NOTICE) {
         keep_notice(a, msg);
     } else if (type == MSG_STOP) {
@@ -425,16 +451,14 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
         a->lost_since_ms = loop_now_ms(a->loop);
         log_info(&a->log, "coordinator: %s", why->text[0] ? why->text : "the connection is closed");
     }
+    if (a->put_out)
+        return;
     snprintf(a->lost_why, sizeof a->lost_why, "%.*s", (int)sizeof a->lost_why - 1, why->text);
     if (a->goes_without_world)
         agent_begin_stop(a, err_exit_code(ERR_TEMPORARY));
     if (is_put_out(a, link, why)) {
         log_error(&a->log, "%s", why->text);
-        a->put_out = true;
-        if (agent_is_visiting())
-            note_state(a, "refused");
-        snprintf(a->lost_why, sizeof a->lost_why, "%.390s", link_cause(link));
-        agent_give_up(a, err_exit_code(ERR_DENIED));
+        end_refused(a, link_cause(link));
     }
 }
 

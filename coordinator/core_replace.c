@@ -51,7 +51,7 @@ static bool is_taken(const struct core *c, const struct applicant *a)
 }
 
 /* ---- what would be lost with it ---- */
-static bool answers_now(const struct core *c, unsigned site)
+bool core_site_answers(const struct core *c, unsigned site)
 {
     return c->agent[site].joined && !c->agent[site].sent_away &&
            silent_ms(c, site) <= silence_ms(c) / 2;
@@ -65,7 +65,7 @@ static bool may_have_seals(const struct core *c, unsigned site)
 static bool another_has_state(const struct core *c, unsigned site)
 {
     for (unsigned i = 0; i < c->next.site_count && c->own.trained; i++)
-        if (i != site && may_have_seals(c, i) && own_has_lane(c, i) && answers_now(c, i) &&
+        if (i != site && may_have_seals(c, i) && own_has_lane(c, i) && core_site_answers(c, i) &&
             (c->gang[i].works || !c->hub.succession[i].has_restarted))
             return true;
     return false;
@@ -75,15 +75,22 @@ static uint64_t saved_elsewhere(const struct core *c, const struct applicant *a,
 {
     uint64_t step = MAX(a->brought_step, a->stored_step);
     for (unsigned i = 0; i < c->next.site_count; i++)
-        if (i != a->site && (also_away || answers_now(c, i)))
+        if (i != a->site && (also_away || core_site_answers(c, i)))
             step = MAX(step, hub_newest_at(c, i));
     return step;
+}
+
+/* A disk image has the key, but lacks the later checkpoints. */
+static bool is_same_machine(const struct core *c, const struct applicant *a)
+{
+    bool is_older = !c->config.torchrun && hub_newest_at(c, a->site) > saved_elsewhere(c, a, true);
+    return a->changes_over || (a->is_holder && !(is_older && RULE_NEXTCOPY));
 }
 
 /* Without a hub, a permanent site always has the state. */
 static bool may_lose_steps(const struct core *c, const struct applicant *a)
 {
-    if (!has_hub(c) || a->is_holder || a->changes_over || another_has_state(c, a->site))
+    if (!has_hub(c) || is_same_machine(c, a) || another_has_state(c, a->site))
         return false;
     const uint64_t safe_step = saved_elsewhere(c, a, false);
     if (hub_newest_at(c, a->site) > safe_step)
@@ -106,6 +113,16 @@ static bool has_only_checkpoints(const struct core *c, const struct applicant *a
     for (unsigned i = 0; i < c->own.copies_count; i++)
         only_here += c->own.copies[i].saved >> a->site & 1 && c->own.copies[i].step > safe_step;
     return only_here > under_way && RULE_NEXTONLY;
+}
+
+/* Silence does not show that a machine is lost. But a spec with a store expects to lose disks, and
+ * another site goes on after the wait in any case. */
+static bool is_last_holder(const struct core *c, const struct applicant *a)
+{
+    for (unsigned i = HUB_SITE + 1; i < c->next.site_count; i++)
+        if (i != a->site && core_site_answers(c, i))
+            return false;
+    return may_have_seals(c, a->site) && a->stored_step == 0 && RULE_NEXTLAST;
 }
 
 static void note_question(struct core *c, struct core_out *out, unsigned site)
@@ -131,12 +148,12 @@ static void end_without_disk(struct core *c, struct core_out *out, unsigned site
     if (waited_ms <= MAX(c->config.wait_ms, ONLY_COPY_LEASES * c->config.lease_ms) ||
         c->own.keeps || !RULE_NEXTENDS)
         return;
+    const uint64_t step = MAX(hub_newest_at(c, site), c->own.step);
     core_give_up(c, out,
-                 "only the earlier machine of site %s has checkpoints, up to step %llu, and it did "
+                 "only the earlier machine of site %s has the state, up to step %llu, and it did "
                  "not come back. Resume the run, and join with that machine's --dir. If its disk "
                  "is lost, resume and give up those steps: viaduct drain RUN --site %s --give-up",
-                 c->plan.site_name[site], (unsigned long long)hub_newest_at(c, site),
-                 c->plan.site_name[site]);
+                 c->plan.site_name[site], (unsigned long long)step, c->plan.site_name[site]);
 }
 
 /* ---- events ---- */
@@ -151,7 +168,7 @@ enum admission core_on_applicant(struct core *c, uint64_t now_ms, const struct a
         return ADMIT_TAKEN;
     if (!may_lose_steps(c, a))
         return ADMIT_NOW;
-    bool is_only = has_only_checkpoints(c, a);
+    bool is_only = has_only_checkpoints(c, a) || is_last_holder(c, a);
     if (!is_only && (silent_ms(c, a->site) > MAX(c->config.wait_ms, gang_ms(c)) || !RULE_NEXTSTATE))
         return ADMIT_NOW;
     note_question(c, out, a->site);

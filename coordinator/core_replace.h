@@ -11,7 +11,10 @@
 /* the last machine with the newest steps keeps its site for the wait */
 #define RULE_NEXTSTATE RULE(NEXTSTATE)
 #define RULE_NEXTONLY RULE(NEXTONLY) /* the one with the only checkpoints keeps it for good */
-#define RULE_NEXTENDS RULE(NEXTENDS) /* but then the run ends, instead of waiting for ever */
+/* so does the one with unsaved steps, unless a store or another site can go on without them */
+#define RULE_NEXTLAST RULE(NEXTLAST)
+#define RULE_NEXTCOPY RULE(NEXTCOPY) /* an older copy of its folder is another machine */
+#define RULE_NEXTENDS RULE(NEXTENDS) /* a run ends, instead of waiting for ever for these */
 #define RULE_NEXTDISK RULE(NEXTDISK) /* the checkpoints of a replaced machine no longer count */
 
 struct applicant {
@@ -37,6 +40,8 @@ enum admission core_on_applicant(struct core *c, uint64_t now_ms, const struct a
 /* After ADMIT_NOW, once no other key of the site works. */
 void core_on_admitted(struct core *c, uint64_t now_ms, const struct applicant *a,
                       struct core_out *out);
+
+bool core_site_answers(const struct core *c, unsigned site);
 
 /* Of one site, inside the core. Not logged: the next coordinator waits anew. */
 struct succession {

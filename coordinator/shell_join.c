@@ -6,6 +6,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "coordinator/shell_enrol.h"
 #include "optim/optim.h"
 
 /* The position in the epoch that a checkpoint has is worthless with other data. */
@@ -252,6 +253,8 @@ bool shell_join(struct shell *s, struct member *me, const struct msg_join *m,
             shell_refuse(s, me->link, err.text);
         return fails;
     }
+    if (!shell_admits_visit(s, me, m))
+        return false;
     admit(s, me, m);
     shell_access_tell(s, me); /* before any view */
     shell_audit_join(s, me);

@@ -12,6 +12,7 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "base/visit.h"
 #include "launch/launch.h"
 #include "report/report.h"
 #include "run/encryption.h"
@@ -468,6 +469,7 @@ static int settle_in(struct joining *j, struct err *err)
     if (!slurm_environment_read().inside)
         TRY(rundirs_lock_visit(&j->run, j->dir, err));
     TRY(joining_enrol(j, err));
+    TRY(visit_begin(j->dir, slurm_environment_read().inside, err));
     script_ends_forget(j->dir);
     TRY(joining_take_spec(j, err));
     TRY(follow_spec(j, err));

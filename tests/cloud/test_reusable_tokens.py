@@ -3,6 +3,7 @@ import os
 import shutil
 import signal
 import subprocess
+import tempfile
 from pathlib import Path
 
 import harness
@@ -56,6 +57,38 @@ def test_one_machine_at_a_time_until_the_revocation(workspace: Path) -> None:
     first = run.join("edge", "first")
     run.call("stop")
     assert code_of(first) == 0
+
+
+def test_copies_of_a_folder_never_work_as_one_site(workspace: Path) -> None:
+    run = Run(workspace, edge={"token": "reusable"}, VIADUCT_LEASE_MS="10000")
+    first = run.join("edge", "first")
+    first.terminate()
+    code_of(first)
+    shutil.copytree(workspace / "first", workspace / "image", symlinks=True)
+    first = run.join("edge", "first", new_token=False)
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
+        def clone(*words: str | Path) -> subprocess.Popen:
+            return subprocess.Popen([harness.PROGRAM, "join", "--dir", workspace / "image", *words],
+                                    stderr=subprocess.PIPE, text=True,
+                                    env=harness.environment(VIADUCT_SHM_DIR=memory))
+
+        def is_refused(process: subprocess.Popen, text: str) -> None:
+            _, said = process.communicate(timeout=harness.TIMEOUT_S)
+            assert process.returncode == 5 and f"a copy of this folder {text}" in said, said
+
+        if harness.FULL:        # a stall of the first machine would let it in
+            is_refused(clone(), "works as site edge")
+        with run.paused("first"):
+            worked = len(run.events("site works"))
+            second = clone("--token", workspace / "edge.token")
+            run.wait_for(lambda: len(run.events("site works")) > worked)
+            (coordinator, _), = harness.processes(run.dir, "coordinator")
+            os.kill(coordinator, signal.SIGKILL)
+        is_refused(first, "has replaced this one")
+        assert second.poll() is None
+        second.terminate()
+        assert code_of(second) == 0
+    run.call("stop")
 
 
 def test_nodes_are_replaced_together(workspace: Path) -> None:

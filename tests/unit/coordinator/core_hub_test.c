@@ -231,12 +231,39 @@ static void test_a_run_ends_rather_than_lose_its_only_checkpoints(void **state)
     saves(1, 7, false, true);
     silent = 2;
     assert_true(asks_for(empty, HOUR_MS) == UINT64_MAX);
-    assert_ended(STOP_FAILED, "only the earlier machine of site b has checkpoints, up to step 7");
+    assert_ended(STOP_FAILED, "only the earlier machine of site b has the state, up to step 7");
     restart(true);
     site_joins(0);
     with_copy.brought_step = 7;
     assert_true(asks_for(with_copy, HOUR_MS) <= 2 * LEASE_MS);
     assert_true(core_own_checkpoint(core).step == 7 && !strstr(events, "[given up]"));
+}
+
+static void test_an_empty_machine_never_displaces_unsaved_steps(void **state)
+{
+    (void)state;
+    b_trains(7);
+    silent = 2;
+    assert_true(asks_for(empty, HOUR_MS) == UINT64_MAX);
+    assert_ended(STOP_FAILED, "has the state, up to step 7");
+    restart(true);
+    site_joins(0);
+    assert_true(asks_for(empty, 10 * LEASE_MS) == UINT64_MAX);
+    core_on_given_up(core, now, 1, out);
+    took();
+    assert_true(asks_for(empty, HOUR_MS) == 0);
+}
+
+static void test_an_older_copy_of_the_folder_does_not_displace_it(void **state)
+{
+    (void)state;
+    struct applicant a = {.site = 1, .is_holder = true, .brought_step = 2};
+    b_trains(7);
+    saves(1, 4, false, true);
+    silent = 2;
+    assert_true(asks_for(a, 10 * LEASE_MS) == UINT64_MAX);
+    a.brought_step = 4;
+    assert_true(asks_for(a, HOUR_MS) == 0);
 }
 
 static void test_after_a_kill_a_store_does_not_stand_in_for_seals(void **state)
@@ -276,7 +303,7 @@ static void test_a_store_that_fell_behind_does_not_stand_in(void **state)
 {
     (void)state;
     assert_true(asks_after_three_checkpoints(0, 2) == UINT64_MAX);
-    assert_ended(STOP_FAILED, "up to step 6");
+    assert_ended(STOP_FAILED, "up to step 7");
 }
 
 static void test_a_preemption_during_an_upload_needs_no_person(void **state)
@@ -304,6 +331,8 @@ int main(void)
         OWN_TEST(test_an_agent_that_restarts_hears_of_the_end),
         OWN_TEST(test_the_end_waits_only_briefly_for_a_lost_agent),
         OWN_TEST(test_a_run_ends_rather_than_lose_its_only_checkpoints),
+        OWN_TEST(test_an_empty_machine_never_displaces_unsaved_steps),
+        OWN_TEST(test_an_older_copy_of_the_folder_does_not_displace_it),
         OWN_TEST(test_after_a_kill_a_store_does_not_stand_in_for_seals),
         OWN_TEST(test_an_older_disk_does_not_displace_the_newest_checkpoint),
         OWN_TEST(test_a_store_that_fell_behind_does_not_stand_in),
