@@ -78,7 +78,6 @@ class Following:
     def _follow(self, totals: Totals) -> entry.Entry | None:
         exchanges, name = self._exchanges, self._settings.site
         newest, is_merge = exchanges.stored(exchanges.version - 1), False
-        self._obstacle = "" if self._replay else self._lasting_obstacle()
         while True:
             is_ready = self._base is not None and not self._kept
             newest = self._round(newest, totals, is_merge=is_merge, is_ready=is_ready)
@@ -148,12 +147,6 @@ class Following:
             self._keep(exchanges.round - 1, last)
         self._work_meanwhile()
         return exchanges.take()
-
-    def _lasting_obstacle(self) -> str:
-        if self._settings.rolls_back:
-            return "the rounds do not bring the copies of train.on_spike"
-        names = self._site.share(lambda: sorted(self._state.parameters()))
-        return "its ranks are a pipeline" if any(each != names[0] for each in names) else ""
 
     def _keep(self, number: int, total: Sum) -> None:
         exchanges, count = self._exchanges, len(self._kept)

@@ -241,7 +241,7 @@ class StateSync:
         if self._entry and self._entered:
             fields["base"] = self._entry.base["step"]
         elif self._entry:
-            fields["hashes"] = self._entry.hashes
+            fields["hashes"], fields["points"] = self._entry.hashes, self._entry.base_points
         if self._restorer.is_pending:
             fields["restores"] = True
         if self._borrows():

@@ -20,7 +20,7 @@ def _children(node: Any) -> dict[Any, Any]:
 
 def own_of(trees: Sequence[Any], names: Collection[str]) -> Any:
     """trees: the preferred rank's first. names: of this rank's parameters."""
-    if all(tree["parameters"].keys() == trees[0]["parameters"].keys() for tree in trees):
+    if all(tree["parameters"].keys() == set(names) for tree in trees):
         return trees[0]["own"]
     foreign = {name for tree in trees for name in tree["parameters"]}.difference(names)
 
