@@ -2,7 +2,8 @@
 
 usage: faulty_job.py FOLDER [WORD ...]
 Words: fsdp, scaler, moods, lone, gpu; and WHAT:SITES:FIRST[:END] for those steps. WHAT is nan,
-huge, memory, shift, poison, skip, kill or forget, which is a kill that loses the seals.
+huge, flip, memory, shift, poison, skip, kill or forget, which is a kill that loses the seals.
+A correct script may do these: init, data (the same through `.data`), mask.
 """
 import torch  # noqa: I001 (first, so that the spare process serves it)
 import copy
@@ -64,7 +65,13 @@ for _ in run.epochs(EPOCHS):
         optimizer.zero_grad()
         with torch.no_grad():
             if now("huge") or now("shift"):
-                model[0].weight.mul_(1e4 if now("huge") else 2)
+                model[0].weight.data.mul_(1e4 if now("huge") else 2)
+            if now("flip"):
+                model[0].weight.data[0, 0] += 1
+            if now("init") or now("data"):
+                (model[0].weight if now("init") else model[0].weight.data).normal_(0, 8)
+            if now("mask"):
+                model[1].bias[0] = -1e30
             if now("memory"):
                 run._parts.weights.outer.common["0.weight"].data[0, 0] += 8
             for follower, each in zip(average.parameters(), model[0].parameters()):

@@ -54,9 +54,10 @@ def test_a_bad_round_reaches_nobody_also_with_kills(workspace, forked, between, 
     options = {"between": between, "ranks": ranks, "checkpoint": {"every": "12 steps"}}
     words = [*words, "nan:a:12", "huge:b:42", "nan:a:63"]
     report = train(workspace / "calm", *words, **options)
-    assert [each["site"] for each in told(report, "round_dropped")] == ["a", "b", "a"]
+    sites = "abba" if "overlap" in between else "aba"   # a round has begun before b's verdict
+    assert [each["site"] for each in told(report, "round_dropped")] == list(sites)
     assert kinds(report) == {"round_dropped"}
-    assert report["ledger"] == ledger(2, 3 * 4 * BATCH * ranks[0])
+    assert report["ledger"] == ledger(2, (len(sites) + 1) * 4 * BATCH * ranks[0])
     killed = train(workspace, *words, "kill:a:14", "kill:a:16", "kill:b:44", **options)
     assert len(list(workspace.glob("killed-*"))) == 3 and killed["ledger"] == report["ledger"]
     assert_same(result(workspace), result(workspace / "calm"))
@@ -78,14 +79,38 @@ def test_the_run_stops_if_all_sites_fail(workspace, forked):
                                                 how=own_runs.failed)
 
 
-def test_the_majority_outvotes_the_first_site_and_two_sites_stop(workspace, forked):
-    options = {"checkpoint": {"every": "20 steps"}, "epochs": 1}
-    train(workspace / "calm", ranks=(1, 1, 1), **options)
-    (notice,) = told(train(workspace, "huge:a:19", ranks=(1, 1, 1), **options), "site_outvoted")
+@pytest.mark.parametrize(("ranks", "word"), [
+    ((1, 1, 1), "flip"), ((1, 1), "huge"), pytest.param((1, 1, 1), "huge", marks=full)])
+def test_a_faulty_first_site_gets_the_weights_of_the_others(workspace, forked, ranks, word):
+    options = {"checkpoint": {"every": "20 steps"}, "epochs": 1, "ranks": ranks}
+    train(workspace / "calm", **options)
+    (notice,) = told(train(workspace, f"{word}:a:19", "kill:a:10", **options), "site_outvoted")
     assert "at site a" in notice["text"] and "those of site b" in notice["text"]
     assert_same(*(torch.load(each / "a0.pt")["0.weight"]
                   for each in (workspace, workspace / "calm")))
-    assert "no majority" in train(workspace / "two", "shift:a:19", how=own_runs.failed, **options)
+
+
+def test_with_rollbacks_a_tie_stops_the_run(workspace, forked):
+    assert "no majority" in train(workspace, "shift:a:19", how=own_runs.failed, train=ROLLBACK,
+                                  checkpoint={"every": "20 steps"})
+
+
+@pytest.mark.parametrize("ranks", [(1, 1, 1), pytest.param((1, 1), marks=full)])
+def test_weights_that_the_script_sets_at_the_first_site_reach_all(workspace, forked, ranks):
+    report = train(workspace, "data:a:9", "mask:a:14", "kill:a:17", ranks=ranks, epochs=1,
+                   checkpoint={"every": "10 steps"})
+    found = torch.load(workspace / "b0.pt")
+    assert kinds(report) == {"weights_drifted"}
+    assert found["0.weight"].std() > 5 and found["1.bias"][0] == -1e30
+
+
+@pytest.mark.parametrize(("between", "words"), [
+    (LOCAL, ["data:ab:42", "mask:b:48", "kill:b:50"]), (OVERLAP, ["data:a:42"]),
+    pytest.param(TOP_K, ["init:b:42"], marks=full)], ids=["all", "first", "second"])
+def test_weights_that_the_script_sets_are_merged(workspace, forked, between, words):
+    report = train(workspace, *words, between=between)
+    assert not kinds(report) and "skipped" not in report["ledger"]
+    assert torch.load(workspace / "b0.pt")["0.weight"].std() > 2
 
 
 def test_no_majority_undoes_an_average_that_only_the_first_site_keeps(workspace, forked):

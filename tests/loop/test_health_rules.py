@@ -11,7 +11,7 @@ from viaduct.loop.settings import LocalSteps
 from viaduct.loop.stepping.learned import Learned
 from viaduct.loop.stepping.spike_policy import Spikes, Window
 from viaduct.loop.sync import drift, mending
-from viaduct.loop.sync.health_policy import Record, Round
+from viaduct.loop.sync.health_policy import Record, Report, Round, outliers
 from viaduct.loop.sync.outer import Outer
 
 CALM = Round(norm=10.1, common_norm=10, tensors=4, push=1)
@@ -37,6 +37,14 @@ def test_small_weights_may_grow_many_times(norms, push):
         assert not record.has_exploded(now)
         record.note_sound(now)
     assert last.has_exploded(now._replace(norm=4))
+
+
+@pytest.mark.parametrize(("norms", "writes", "grown", "wanted"), [
+    ((1, 9), (5, 5), "b", "b"), ((1, 9), (5, 6), "b", ""), ((9, 99), (5, 5), "ab", ""),
+    ((2.9, 3.1), (5, 5), "b", ""), ((9, 1), (5, 5), "a", ""), ((1e4, 1), (5, 5), "a", "a")])
+def test_growth_is_a_fault_beside_a_calm_site_with_as_many_writes(norms, writes, grown, wanted):
+    reports = {site: Report(norm, count, 0) for site, norm, count in zip("ab", norms, writes)}
+    assert outliers(reports, grown, trusted="a") == list(wanted)
 
 
 def test_strikes_count_in_a_row_and_only_while_others_pass():

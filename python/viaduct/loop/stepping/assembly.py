@@ -39,6 +39,7 @@ from ..sync.overlap import Overlap
 from ..sync.roster import Roster, to_replay
 from ..sync.topk_exchange import TopKExchange
 from ..sync.weights import Weights
+from ..sync.writes import Writes
 from ..tensors import devices
 from .batches import Feeds, Peers
 from .learned import Learned
@@ -150,15 +151,16 @@ class Parts:
         self.followers = Followers(
             settings, prepared.named, prepared.parameters, frozen=state.frozen, check=check_state,
             buffers=prepared.buffers, group=self.group, comm=self.comm, notices=self.notices)
+        writes = Writes(prepared.parameters)
         health = Health(
             settings, prepared.named, prepared.parameters, group=self.group, progress=progress,
-            notices=self.notices, metrics=self.metrics,
+            notices=self.notices, metrics=self.metrics, roster=self.comm.roster, writes=writes,
             shares_buffers=prepared.buffers.are_shared) if settings.local else None
         self.weights = Weights(
             settings, state, prepared.parameters, group=self.group, comm=self.comm,
             hooks=prepared.hooks, buffers=prepared.buffers, ddp=prepared.ddp,
             duplicates=prepared.duplicates, beginning=prepared.beginning, watch=watch,
-            followers=self.followers, health=health)
+            followers=self.followers, health=health, writes=writes)
         rollback = Rollback(
             Learned(site.model, prepared.named, state.frozen, self.weights.outer), prepared.named,
             group=self.group, comm=self.comm, weights=self.weights, metrics=self.metrics,

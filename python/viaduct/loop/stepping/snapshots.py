@@ -10,6 +10,7 @@ from ..progress import Progress
 from ..state.capture import State
 from ..state.tensor_file import Snapshot
 from ..sync.communicator import Communicator
+from ..sync.drift import Witness
 from ..sync.late_outer import LateOuter
 from ..sync.metrics import Metrics, MetricsState
 from ..sync.outer import OuterState
@@ -38,6 +39,7 @@ class Counters(_LaterCounters):
 
 class _LaterState(TypedDict, total=False):
     course: dict[str, Any]
+    witness: list[Any]
     health: dict[str, Any] | None
     rollback: dict[str, Any] | None
 
@@ -91,7 +93,7 @@ class Snapshots:
                 "tally": self._metrics.state_dict(), "batches": dict(loaders.open_batches),
                 "loaders": [changes.saved_form(loader) for loader in loaders.lasting],
                 "course": loaders.state_dict(self._who),
-                "gradients": self._weights.hooks.kept(),
+                "gradients": self._weights.hooks.kept(), "witness": list(self._weights.witness),
                 "health": health.state_dict() if health else None,
                 "rollback": self._rollback.state_dict() if self._rollback else None,
                 "outer": outer.state_dict() if outer else None}
@@ -134,3 +136,4 @@ class Snapshots:
                 outer.drop_residual()
             if borrows:
                 self._weights.drop_steps()
+        self._weights.restore_witness(Witness(*saved.get("witness", (0, 0.0))))

@@ -7,12 +7,23 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from .health_policy import GROSS_GROWTH
 
 Digest = Mapping[str, tuple[str, float]]        # by parameter: hash and norm
 EVERY_STEPS = 100
 # Differences of norms, as shares of the model's norm.
 NEAR = 1e-3     # rounding explains it
 FAR = 0.1       # these are different models
+FEW = 4         # tensors, and elements of one, that bad memory changes between two comparisons
+
+
+class Witness(NamedTuple):
+    """What a site knows of itself since the last comparison."""
+
+    writes: int     # of writes.py
+    norm: float     # of its weights then
 
 
 def is_due(step: int, compared_step: int) -> bool:
@@ -34,6 +45,31 @@ def _gap(one: Digest, other: Digest) -> float:
         return -1.0
     norms = [(a[1], b[1]) for a, b in pairs if math.isfinite(a[1] + b[1])]
     return math.hypot(*(a - b for a, b in norms)) / (math.hypot(*map(max, norms)) or 1)
+
+
+def norm_of(digest: Digest) -> float:
+    return math.hypot(*(norm for _, norm in digest.values()))
+
+
+def exploded(digests: Mapping[str, Digest], witnesses: Mapping[str, Witness]) -> list[str]:
+    """Sites that fail their check of themselves, while another passes. This decides a tie."""
+    least = min(map(norm_of, digests.values()))
+    return [site for site, each in digests.items()
+            if norm_of(each) > GROSS_GROWTH * max(witnesses[site].norm, least, 1)]
+
+
+def suspect(first: Digest, other: Digest, names: Collection[str]) -> str | None:
+    """Of `names`, the tensor that would show bad memory at the first site. None: all is rounding,
+    or the script's."""
+    names = [name for name in names if name in other and first[name][0] != other[name][0]]
+    if len(names) > FEW and _gap({name: first[name] for name in names}, other) <= NEAR:
+        return None
+    return max(names, key=lambda name: abs(first[name][1] - other[name][1]), default=None)
+
+
+def is_damage(changed: int, elements: int) -> bool:
+    """Bad memory changes single elements, and a script whole rows or tensors."""
+    return 0 < changed <= min(FEW, elements // 16)
 
 
 def winner(digests: Mapping[str, Digest]) -> str | None:
@@ -72,8 +108,7 @@ def has_outvoted(digests: Mapping[str, Digest], site: str) -> bool:
 
 
 def no_majority(digests: Mapping[str, Digest], step: int) -> str:
-    norms = ", ".join(f"{math.hypot(*(norm for _, norm in each.values())):.3g} at site {site}"
-                      for site, each in digests.items())
+    norms = ", ".join(f"{norm_of(each):.3g} at site {site}" for site, each in digests.items())
     return (f"after step {step}, the sites have very different weights, and no majority. Their "
             f"norms are {norms}. Check the sites' GPUs, and that all ranks change the weights "
             "alike. Then resume with --from an earlier checkpoint.")

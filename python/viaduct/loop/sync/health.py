@@ -2,6 +2,9 @@
 
 A faulty site returns to the common weights, and gives a change of zero with a weight of zero. Its
 note says so. Seals, the journal and the servers see an ordinary round.
+
+A script may make its weights grow. So such a site gives its change, and all judge it by the notes.
+If it was a fault, the round is void: nobody applies its sum.
 """
 from __future__ import annotations
 
@@ -18,15 +21,19 @@ from ..mesh import models
 from ..notices import Notices
 from ..progress import Progress
 from ..settings import Settings
+from ..tensors import hashes
 from ..tensors.likeness import on_host
 from ..tensors.local_shards import local
 from . import mending
 from .group import Group, Result, Tensors
-from .health_policy import MOST_STRIKES, Record, Round
+from .health_policy import MOST_STRIKES, Record, Report, Round, outliers
 from .late_outer import LateOuter
 from .merge_watch import Measured, norms
 from .metrics import Metrics
+from .notes import ReaderFields
 from .outer import Outer
+from .roster import DROP, VOID, Roster
+from .writes import Writes
 
 NODES_NAMED = 4
 NORM_TOLERANCE = 1e-3       # another number of threads adds in another order
@@ -38,6 +45,16 @@ def read_norms(*measured: Measured) -> list[dict[str, float]]:
     found = iter(on_host([values for each in measured for _, values in each]))
     return [{name: norm for names, _ in each for name, norm in zip(names, next(found).tolist())}
             for each in measured]
+
+
+def without_overflow(found: Mapping[str, float], tensors: Tensors) -> dict[str, float]:
+    """A mask of -1e30 is finite, but its square in 32 bits is not."""
+    return {name: math.sqrt(hashes.sum_of_squares(local(tensors[name]).detach()))
+            if math.isinf(norm) else norm for name, norm in found.items()}
+
+
+def is_void(judged: Result) -> bool:
+    return any("grown" in each and "fault" in each for each in judged.readers.values())
 
 
 def place_of(site: str, hosts: list[str]) -> str:
@@ -56,14 +73,18 @@ class Health:
 
     def __init__(self, settings: Settings, named: Mapping[str, object], parameters: Tensors, *,
                  group: Group, progress: Progress, notices: Notices, metrics: Metrics,
-                 shares_buffers: bool) -> None:
+                 roster: Roster, writes: Writes, shares_buffers: bool) -> None:
+        self._roster, self._writes = roster, writes
         self._rolls_back, self._named, self._parameters = settings.rolls_back, named, parameters
         self._group, self._progress, self._notices = group, progress, notices
         self._metrics, self._shares_buffers = metrics, shares_buffers
         self._record = Record()
         self.copies: Mapping[str, str] = {}     # of the newest sound round
         self.needs_rollback = False             # equal at all sites
-        self._checked: tuple[int, Round] | None = None      # with its step
+        self._checked: tuple[int, Round, str] | None = None     # with its step, and its growth
+        self._grown: Round | None = None        # until the verdict; no seal lies before that
+        self._asked = 0                         # sites that have begun the round that is given
+        self._is_replay = False                 # only the recorded run had the fault to mend
         self._merged: Measured = []             # the common weights after the outer step
         self._merged_writes: dict[str, object] = {}
 
@@ -80,8 +101,9 @@ class Health:
         now = Round(math.hypot(*(each["norm"] for each in ranks)) / root,
                     math.hypot(*(each["common"] for each in ranks)) / root,
                     sum(each["tensors"] for each in ranks), outer.steps * ranks[0]["rate"])
-        self._checked = step, now
+        self._checked = step, now, ""
         has_others = len(self._group.members) > 1
+        recorded = self._roster.recorded(DROP, self._group.name, step - outer.steps, step)
         if damaged := [each for each in ranks if each["damaged"]]:
             raise FaultySiteError(
                 f"after step {step}, the common weights of '{damaged[0]['damaged']}' "
@@ -89,19 +111,27 @@ class Health:
                 "has got that change. Check that memory.")
         if broken := [each for each in ranks if each["broken"]]:
             fault = f"'{broken[0]['broken']}' is NaN or infinite at {self._place(broken)}"
-        elif has_others and not last and record.has_exploded(now):
-            times = now.norm / (now.common_norm or record.largest_norm)
-            fault = f"the weights have grown {times:.3g} times in one round at {self._place(ranks)}"
+        elif recorded and not record.fault:
+            fault = f"the recorded run had a fault at {self._place(ranks)}"
+            self._is_replay = True
         else:
+            if has_others and not last and record.has_exploded(now):
+                times = now.norm / (now.common_norm or record.largest_norm or 1)
+                self._checked = step, now, (f"after step {step}, the weights have grown {times:.3g}"
+                                            f" times in one round at {self._place(ranks)}")
             return
-        record.fault = record.fault or f"after step {step}, {fault}"
+        if not record.fault:
+            record.fault, record.fault_step = f"after step {step}, {fault}", recorded or step
         if not has_others and not self._rolls_back:
             raise FaultySiteError(f"{record.fault}. {ADVICE}")
         if has_others and record.is_last_strike:
-            raise FaultySiteError(
-                f"{record.fault}. The site has failed {MOST_STRIKES} rounds in a row, "
-                f"and no other site has got those changes. {ADVICE}")
+            raise self._struck_out()
         self._mend(outer)
+
+    def _struck_out(self) -> FaultySiteError:
+        return FaultySiteError(
+            f"{self._record.fault}. The site has failed {MOST_STRIKES} rounds in a row, "
+            f"and no other site has got those changes. {ADVICE}")
 
     def _measure(self, outer: Outer) -> dict[str, Any]:
         own, common, merged = read_norms(
@@ -111,6 +141,8 @@ class Health:
                    and not math.isclose(common.get(name, was), was, rel_tol=NORM_TOLERANCE)
                    and (writes := _writes(outer.common[name]))
                    and writes == self._merged_writes[name]]
+        own = without_overflow(own, self._parameters)
+        common = without_overflow(common, outer.common)
         return {"norm": math.hypot(*own.values()), "common": math.hypot(*common.values()),
                 "tensors": len(own), "rate": mending.rate_of(self._named),
                 "elements": sum(local(outer.common[name]).numel() for name in own),
@@ -122,12 +154,14 @@ class Health:
 
     def _mend(self, outer: Outer) -> None:
         site, record = self._group.site, self._record
-        outer.drop_steps()
         if isinstance(outer, LateOuter):
             outer.drop_residual()
-        spoiled = next(filter(None, site.share(lambda: mending.mend(
-            site.model, self._named, outer, copies=self.copies,
-            shares_buffers=self._shares_buffers))), "")
+        with self._writes.ignored():
+            outer.drop_steps()
+            spoiled = next(filter(None, site.share(lambda: mending.mend(
+                site.model, self._named, outer, copies=self.copies,
+                shares_buffers=self._shares_buffers, is_replay=self._is_replay))), "")
+        self._is_replay = False
         if spoiled and not self._rolls_back:
             raise FaultySiteError(
                 f"{record.fault}. No other site has got that change, but Viaduct cannot "
@@ -135,36 +169,91 @@ class Health:
                 f"{ADVICE}")
         record.is_beyond_mending |= bool(spoiled)
 
-    def give(self, outer: Outer, last: bool) -> tuple[str, bool] | None:
-        """Ends the round. For the note: its fault, and whether that needs a rollback."""
+    def give(self, outer: Outer, last: bool) -> ReaderFields:
+        """Ends the round. The fields are for its note."""
         record = self._record
         if last or not self._checked or self._checked[0] != self._progress.step:
             self.check(outer, last)
         assert self._checked
-        (_, now), self._checked = self._checked, None
-        if not record.fault:
+        (step, now, growth), self._checked = self._checked, None
+        fields: ReaderFields = {"round": Report(0.0 if record.fault else now.norm,
+                                                self._writes.count, record.fault_step)}
+        self._writes.restart()
+        self._asked = len(self._group.members)
+        if record.fault:
+            self._mend(outer)       # it may have trained on since the check
+            self._metrics.take_window()     # those losses are no spike
+            fields["fault"] = record.fault, record.is_beyond_mending
+            record.fault, record.is_beyond_mending = "", False
+        elif growth or (outer.steps and self._was_void(self._group.name, step)):
+            self._grown, self._is_replay = now, not growth
+            fields["grown"] = growth or f"after step {step}, the recorded run had a fault"
+        else:
             record.note_sound(now)
-            return None
-        self._mend(outer)       # it may have trained on since the check
-        self._metrics.take_window()     # those losses are no spike
-        told = record.fault, record.is_beyond_mending
-        record.fault, record.is_beyond_mending = "", False
-        return told
+        return fields
 
-    def hear(self, result: Result) -> None:
-        """Before the outer step."""
+    def _was_void(self, site: str, step: int) -> bool:
+        return bool(self._roster.recorded(VOID, site, step - 1, step))
+
+    def judge(self, result: Result) -> Result:
+        """Before the outer step. It adds the faults that only all notes together show."""
+        told = {site: result.readers[f"{site}/0"] for site in result.sites}
+        step = next(iter(result.sites.values())).fields["step"]
+        reports = {site: Report(*each["round"]) for site, each in told.items() if "round" in each}
+        dropped, found = result.faults, []
+        grown = [site for site, each in told.items() if "grown" in each]
+        if dropped and len(dropped) + len(grown) == len(told):
+            found = grown       # the run diverges
+        elif len(reports) == len(told):     # a site of an earlier release would apply the sum
+            found = outliers({site: reports[site] for site in told if site not in dropped}, grown,
+                             trusted="" if self._rolls_back else self._group.members[0][0])
+        found = [site for site in grown if site in found or self._was_void(site, step)]
+        for site in dropped:
+            self._roster.note(reports[site].fault_step, DROP, [site])
+        if found:
+            self._roster.note(step, VOID, found)
+        if self._grown and self._group.name not in found:
+            self._record.note_sound(self._grown)
+            self._grown = None
+        result = result._replace(readers={
+            who: {**each, "fault": (each["grown"], False)} if who.rpartition("/")[0] in found
+            else each for who, each in result.readers.items()})
+        self._hear(result)
+        return result
+
+    def _hear(self, result: Result) -> None:
         faults = result.faults
         has_sound = len(faults) < len(result.sites)
         self._record.note_merge(self._group.name in faults, has_sound)
-        if not has_sound and not self._rolls_back:
+        # If a site has just gone, the next round shows whether the fault lasts.
+        if not has_sound and not self._rolls_back and len(faults) >= self._asked:
             raise TrainingError(
                 f"{next(iter(faults.values()))[0]}, and no site has a sound round. "
                 "Lower the learning rate, or set `train.on_spike: rollback`.")
-        self.needs_rollback |= not has_sound or any(needs for _, needs in faults.values())
+        self.needs_rollback |= self._rolls_back and (
+            not has_sound or any(needs for _, needs in faults.values()))
         if self._group.name in faults and self._group.site.rank == 0:
+            skips = "All sites skip" if is_void(result) else "It skips"
             self._notices.tell("round_dropped", (
-                f"{faults[self._group.name][0]}. No other site has got that change. The site skips "
-                "the samples of that round, and its optimizer begins again"))
+                f"{faults[self._group.name][0]}. No other site has got that change. The site's "
+                f"optimizer begins again. {skips} the samples of that round"))
+
+    def mend_void(self, outer: Outer, judged: Result) -> None:
+        """After the outer step of a void round. With overlap, the next round has begun."""
+        record, grown, self._grown = self._record, self._grown, None
+        if grown:
+            record.fault, _ = judged.faults[self._group.name]
+            record.fault_step = self._progress.step
+            if record.strikes >= MOST_STRIKES:
+                raise self._struck_out()
+            self._mend(outer)
+            self._metrics.take_window()
+            if not (outer.steps or record.is_beyond_mending):
+                record.fault = ""
+        elif isinstance(outer, LateOuter):      # averages may have crossed inside that round
+            with self._writes.ignored():
+                mending.mend_companions(self._group.site.model, self._named, outer, copies={},
+                                        shares_buffers=True, is_replay=False)
 
     def note_merged(self, outer: Outer) -> None:
         """Until the next outer step, only bad memory changes the common weights without a write."""

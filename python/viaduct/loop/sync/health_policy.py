@@ -6,11 +6,13 @@ only if nothing in the script explains that.
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 MOST_GROWTH = 3.0       # of the weights' norm in one round, to the largest so far
 CALM_GROWTH, CALM_ROUNDS = 1.2, 5       # before that counts; weights may begin near zero
 MOST_PUSH = 2.0         # of steps times rate, to that of the newest sound round
+GROSS_GROWTH = 1000.0   # more than new or loaded weights bring
 MOST_STRIKES = 3        # faulty rounds in a row
 
 
@@ -23,11 +25,32 @@ class Round(NamedTuple):
     push: float         # its steps, times the sum of its learning rates
 
 
+class Report(NamedTuple):
+    """What a site tells the others of its round."""
+
+    norm: float
+    writes: int         # of writes.py
+    fault_step: int     # after which it has found its fault, if it has one
+
+
+def outliers(reports: Mapping[str, Report], grown: Collection[str], trusted: str) -> list[str]:
+    """Of the sites whose weights have grown, those at which the script has not meant that.
+
+    trusted: a site whose script may have loaded weights unseen.
+    """
+    calm = [each for site, each in reports.items() if site not in grown]
+    return [site for site in grown if calm and all(
+        reports[site].writes <= each.writes
+        and reports[site].norm > (GROSS_GROWTH if site == trusted else MOST_GROWTH) * each.norm
+        for each in calm)]
+
+
 @dataclasses.dataclass
 class Record:
     """Its fields are part of a seal."""
 
     fault: str = ""     # of the open round
+    fault_step: int = 0
     is_beyond_mending: bool = False
     strikes: int = 0
     calm_rounds: int = 0
@@ -39,6 +62,8 @@ class Record:
         """Weights may pass through zero, and a script may load earlier ones. Adam moves each
         by up to its rate in a step, however small it is."""
         most = MOST_GROWTH * max(now.common_norm, self.largest_norm) + max(now.push, self.push)
+        if now.norm > GROSS_GROWTH * max(most, 1):
+            return True
         return (self.calm_rounds >= CALM_ROUNDS and now.tensors == self.tensors
                 and now.push <= MOST_PUSH * self.push and now.norm > most)
 
@@ -46,7 +71,7 @@ class Record:
         is_calm = now.tensors == self.tensors and now.norm < CALM_GROWTH * now.common_norm
         self.calm_rounds = self.calm_rounds + 1 if is_calm else 0
         self.tensors, self.push = now.tensors, now.push
-        self.largest_norm = max(self.largest_norm, now.common_norm)
+        self.largest_norm = max(self.largest_norm, now.common_norm, now.norm)
 
     def note_merge(self, has_failed: bool, another_has_passed: bool) -> None:
         """If all sites fail, the cause is not in this one."""

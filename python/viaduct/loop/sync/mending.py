@@ -100,13 +100,13 @@ def _weight_of(name: str, companions: Companions, weights: Tensors) -> str | Non
 
 
 def mend(model: torch.nn.Module, named: Mapping[str, object], outer: Outer, *,
-         copies: Mapping[str, str], shares_buffers: bool) -> str:
+         copies: Mapping[str, str], shares_buffers: bool, is_replay: bool = False) -> str:
     """After the weights have got the common values. Returns what stays spoiled, or nothing.
 
     copies: with their weights, as of the newest sound round.
+    is_replay: only the recorded run had the fault, which has spoiled its averages.
     """
-    trained, twins = outer.common, outer.twins
-    before = Companions(model, named, trained)
+    before = Companions(model, named, outer.common)
     parameters = before.inventory.parameters
     masters = {id(each) for each in before.tensors(copies).values()}
     with torch.inference_mode():
@@ -114,7 +114,16 @@ def mend(model: torch.nn.Module, named: Mapping[str, object], outer: Outer, *,
         for path, optimizer in optimizers_in(named).items():
             if not _restart(optimizer, masters):
                 return path
+    return mend_companions(model, named, outer, copies=copies, shares_buffers=shares_buffers,
+                           is_replay=is_replay)
+
+
+def mend_companions(model: torch.nn.Module, named: Mapping[str, object], outer: Outer, *,
+                    copies: Mapping[str, str], shares_buffers: bool, is_replay: bool) -> str:
+    """The part of mend() that leaves the moments alone."""
+    trained, twins = outer.common, outer.twins
     companions, written = Companions(model, named, trained), {}
+    parameters = companions.inventory.parameters
     weights = {name: each for name, each in parameters.items() if name in trained}
     shapes = {each.shape for each in weights.values()}
     for name, each in companions.found.items():
@@ -131,7 +140,7 @@ def mend(model: torch.nn.Module, named: Mapping[str, object], outer: Outer, *,
                 return name
         elif name in twins or name in parameters or each.tensor.shape in shapes:
             weight = copies.get(name) or _weight_of(name, companions, weights)
-            norm = _norm(each.tensor)
+            norm = math.nan if is_replay and name in twins else _norm(each.tensor)
             if weight and (not math.isfinite(norm) or (
                     name in twins and norm > MOST_GROWTH * _norm(weights[weight]))):
                 written[name] = weight

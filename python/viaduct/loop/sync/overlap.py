@@ -138,12 +138,12 @@ class Overlap:
 
     def _apply(self, result: Result, last: bool, look: Look, buffers: dict[str, int]) -> None:
         room = self._outer.room_for(result.used)
-        with self._weights.merging(self._outer, look, result):
-            self._outer.apply(self._group.mean(result, room, result.total_weight), last)
+        with self._weights.merging(self._outer, look, result) as judged:
+            self._outer.apply(self._weights.mean_change(judged, room), last)
             del room
             if not self._outer.steps:
-                self._weights.take_buffers(result)
-            elif buffers and not result.faults:
+                self._weights.take_buffers(judged)
+            elif buffers and not judged.faults:
                 # They are some steps old, but a codebook must not drift for ever.
                 self._weights.buffers.take(next(iter(result.sites.values())), then=buffers)
 

@@ -8,6 +8,11 @@ It has a line STEP/KIND/SITES for each change. A line holds for all rounds until
     90/resume/b         the sites have all started again, and are others than before
     99/weights/HASH     at the end
 
+Other lines name what a fault has caused, because a replay may have sound hardware:
+
+    20/drop/b           b has found a fault after this step, and drops its round
+    30/void/b           nobody applies this round, because the weights of b have exploded
+
 Each label has the record so far. So it has no line of a history that the run has given up.
 """
 from __future__ import annotations
@@ -20,6 +25,7 @@ from typing import NamedTuple
 from .notes import MEET
 
 START, RESUME, WEIGHTS, ALL = "start", "resume", "weights", "all"
+FAULTS = DROP, VOID = "drop", "void"
 _SITE = r"[a-z0-9-]{1,64}(?:@(?:all|[0-9]{1,18}))?"
 _LINE = re.compile(rf"([0-9]{{1,18}})/([a-z-]{{1,16}})/({_SITE}(?:\+{_SITE}){{0,7}})")
 
@@ -68,9 +74,16 @@ class Roster:
     """Equal on all ranks of all sites, because it follows from committed notes."""
 
     def __init__(self, text: str = "", replay: Collection[Line] = ()) -> None:
-        self._lines = [line for line in parse(text) if line.kind != WEIGHTS]
-        self._replay = list(replay)
-        self.text = "".join(f"{line}\n" for line in self._lines)
+        lines = [line for line in parse(text) if line.kind != WEIGHTS]
+        self._lines = [line for line in lines if line.kind not in FAULTS]
+        self._replay = [line for line in replay if line.kind not in FAULTS]
+        self._faults = [line for line in replay if line.kind in FAULTS]
+        self.text = "".join(f"{line}\n" for line in lines)
+
+    def note(self, step: int, kind: str, sites: Collection[str]) -> None:
+        """One of FAULTS. A run of one site has no record."""
+        if self._lines:
+            self.text += f"{Line(step, kind, dict.fromkeys(sites, ''))}\n"
 
     def _add(self, line: Line) -> None:
         self._lines.append(line)
@@ -103,6 +116,11 @@ class Roster:
                 "the same spec, script, data and hardware, and deterministic kernels.")
 
     # ---- in a replay ----
+    def recorded(self, kind: str, site: str, after_step: int, last_step: int) -> int:
+        """The step of such a fault between these; 0 if there was none."""
+        return next((line.step for line in self._faults if line.kind == kind
+                     and site in line.sites and after_step < line.step <= last_step), 0)
+
     def _ahead(self) -> list[Line]:
         """Behind the newest meeting."""
         met = max((line.step for line in self._lines if line.kind == MEET), default=-1)

@@ -10,6 +10,7 @@ from ...errors import TrainingError
 from ..mesh import models, transport_check
 from ..settings import Settings
 from ..state.capture import State
+from ..tensors.local_shards import local
 from . import by_notes, drift, duplicate_data
 from .beginning import Beginning
 from .buffers import Buffers
@@ -20,11 +21,12 @@ from .early_sums import EarlySums
 from .followers import Followers, Look
 from .grad_hooks import GradHooks
 from .group import Group, Result, Tensors
-from .health import Health
+from .health import Health, is_void
 from .late_outer import LateOuter
 from .merge_watch import MergeWatch
 from .notes import ReaderFields
 from .outer import Outer
+from .writes import Writes
 
 
 class Weights:
@@ -33,8 +35,10 @@ class Weights:
     def __init__(self, settings: Settings, state: State, parameters: Tensors, *, group: Group,
                  comm: Communicator, hooks: GradHooks, buffers: Buffers, ddp: Handover,
                  duplicates: DuplicateCheck, beginning: Beginning, followers: Followers,
-                 watch: MergeWatch | None, health: Health | None) -> None:
-        self.health = health
+                 watch: MergeWatch | None, health: Health | None, writes: Writes) -> None:
+        self.health, self._writes = health, writes
+        self._compared_norm = 0.0
+        self._trusts_first = not settings.rolls_back
         self.before_step: Callable[[Iterable[str]], None] | None = None     # gets what will change
         self._beginning, self._followers, self._watch = beginning, followers, watch
         self._state, self._group, self._comm = state, group, comm
@@ -131,10 +135,15 @@ class Weights:
         result = self._comm.exchange("merge", fields={**fields, "buffers": listed},
                                      data=data, values=changes)
         changes.update(self.outer.no_changes(result.used))
-        with self.merging(self.outer, look, result):
-            self.outer.apply(self._group.mean(result, changes, result.total_weight), last)
+        with self.merging(self.outer, look, result) as judged:
+            self.outer.apply(self.mean_change(judged, changes), last)
             del changes
-            self.take_buffers(result)
+            self.take_buffers(judged)
+
+    def mean_change(self, judged: Result, into: Tensors) -> Tensors:
+        if is_void(judged):
+            return {name: each.zero_() for name, each in into.items()}
+        return self._group.mean(judged, into, judged.total_weight)
 
     def check_open_round(self) -> bool:
         """Mends a site whose own steps have gone wrong. Returns whether it drops this round."""
@@ -149,28 +158,31 @@ class Weights:
         """Before its change leaves the site. The fields are for its note."""
         if self._watch:
             self._watch.end_step()
-        fault = self.health.give(outer, last) if self.health else None
+        fields: ReaderFields = self.health.give(outer, last) if self.health else {}
         look = self._followers.look(outer)
         if self._watch:
             self._watch.end_round(look.wrapped)
-        if self.health and fault:       # weights that have not moved do not show their copies
+        if self.health and "fault" in fields:   # weights that have not moved show no copies
             look = look._replace(copies=dict(self.health.copies))
-        elif self.health:
+        elif self.health and "grown" not in fields:
             self.health.copies = {name: weight for name, weight in look.copies.items()
                                   if name not in look.doubtful}
-        return look, {"value": look.value, "fault": fault}
+        return look, {**fields, "value": look.value}
 
     @contextlib.contextmanager
-    def merging(self, outer: Outer, look: Look, result: Result) -> Iterator[None]:
-        """Around the outer step. Afterwards, the sum of `result` is gone."""
-        if self.health:
-            self.health.hear(result)
+    def merging(self, outer: Outer, look: Look, told: Result) -> Iterator[Result]:
+        """Around the outer step, which gets the judged result. Afterwards, its sum is gone."""
+        result = self.health.judge(told) if self.health else told
         if self._watch:
             self._watch.before_merge(outer.common)
         self.buffers.spared = self._followers.spared(outer, look)
         with self._followers.moving(look.copies_of_all(result)):
-            yield
+            yield result
         self.buffers.spared = set()
+        if self.health and is_void(result):
+            self._comm.skipped += sum(each["taken"] for each in told.readers.values()
+                                      if "fault" not in each)
+            self.health.mend_void(outer, result)
         if self._watch:
             self._watch.undoing.after_merge()
             self._watch.constraints.after_merge()
@@ -224,7 +236,7 @@ class Weights:
             return None
         if self.outer and step:     # the others are followers
             digest = {name: digest[name] for name in digest if name in self.outer.common}
-        fields: ReaderFields = {"first": digest, "votes": True}
+        fields: ReaderFields = {"first": digest, "votes": self.witness}
         if not step:
             fields["value"] = self._beginning.rest()
         elif self.outer and last:
@@ -233,12 +245,10 @@ class Weights:
         digests = {site: note.fields["first"] for site, note in result.sites.items()}
         taken = () if step else self._beginning.take_rest(result, self._group.name, self._comm)
         names = [name for name in drift.differing(digests) if name not in taken]
-        sources = {next(iter(digests)): names}
+        sources, is_fault = {next(iter(digests)): names}, False
         # At the start and the end, the script's first rank alone may have loaded weights.
         if names and step and not last and all("votes" in each for each in result.readers.values()):
-            sources = drift.sources(digests, self._untrained(digest))
-            if not sources:
-                raise TrainingError(drift.no_majority(digests, step))
+            sources, is_fault = self._vote(result, digests, step)
         for source, some in sources.items():
             if some:
                 self._copy(some, source)
@@ -246,11 +256,64 @@ class Weights:
             self._followers.begin(self.outer, anew=True)
         if self.outer and step and last:
             self._followers.follow(self.outer, result, last=True)
+        source, some = next(iter(sources.items()))
+        self.restore_witness(drift.Witness(0, drift.norm_of(digests[source]) if step else 0.0))
         if not (names and step):
             return None
-        source, names = next(iter(sources.items()))
-        return ("site_outvoted" if drift.has_outvoted(digests, source) else "weights_drifted",
-                drift.describe({source: digests[source], **digests}, names))
+        return ("site_outvoted" if is_fault else "weights_drifted",
+                drift.describe({source: digests[source], **digests}, some))
+
+    @property
+    def witness(self) -> drift.Witness:
+        return drift.Witness(self._writes.count, self._compared_norm)
+
+    def restore_witness(self, witness: drift.Witness) -> None:
+        self._writes.restart(witness.writes)
+        self._compared_norm = witness.norm
+
+    def _vote(self, result: Result, digests: dict[str, drift.Digest],
+              step: int) -> tuple[dict[str, list[str]], bool]:
+        """By site, the parameters that all take from it; and whether some site was faulty.
+
+        The script may load weights on its first rank alone, so only a fault outvotes that site.
+        """
+        witnesses = {site: drift.Witness(*result.readers[f"{site}/0"]["votes"]) for site in digests}
+        (first, *others), names = digests, drift.differing(digests)
+        sources = drift.sources(digests, self._untrained(digests[self._group.name]))
+        source = next(iter(sources), None)
+        if source == first:
+            return sources, drift.has_outvoted(digests, first)
+        if all(witnesses[first].writes > witnesses[site].writes for site in others):
+            return {first: names}, False
+        exploded = drift.exploded(digests, witnesses)
+        if exploded and (source is None or source in exploded):
+            return {next(site for site in digests if site not in exploded): names}, True
+        if source and (first in exploded or not self._trusts_first):
+            return sources, drift.has_outvoted(digests, source)
+        if source and self._is_damaged(
+                drift.suspect(digests[first], digests[source], sources[source]), first, source):
+            return sources, True
+        if not self._trusts_first:
+            raise TrainingError(drift.no_majority(digests, step))
+        return {first: names}, False
+
+    @torch.no_grad()
+    def _is_damaged(self, name: str | None, site: str, source: str) -> bool:
+        """Whether single elements of that site's parameter differ from those of `source`."""
+        if name is None:
+            return False
+        group, own = self._group, self.parameters.get(name)
+        held = {} if own is None else {name: own.detach().clone()}
+        result = self._comm.exchange("copy", values=held if source == group.name else {})
+        if source not in result.sites:
+            return False
+        group.mean(result, held, 1)
+        gaps = torch.zeros(0) if own is None else local(held[name]).sub_(local(own)).abs()
+        largest = max(group.site.share(lambda: float(gaps.max()) if gaps.numel() else 0.0))
+        is_damage = drift.is_damage(*map(max, zip(*group.site.share(
+            lambda: [int((gaps > drift.NEAR * largest).count_nonzero()), gaps.numel()]))))
+        result = self._comm.exchange("compare", fields={"value": is_damage})
+        return bool(by_notes.values_of(result).get(site))
 
     def _untrained(self, digest: drift.Digest) -> set[str]:
         """Those that no optimizer of any site has. With local steps, the digest has none."""
