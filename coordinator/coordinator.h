@@ -63,6 +63,8 @@ int enrol_check_secret(const char *run_dir, const char *site, const char *secret
 #define ENROL_NEXT_DIR "state/next"
 #define ENROL_NEXT_TOKEN_FILE "state/next.token" /* on that machine */
 #define ENROL_COMPLETED_FILE "state/completed"   /* there, once its own loop is complete */
+#define ENROL_TEACHER "../ckpt/{site}/step-"
+uint64_t enrol_teacher_step(const struct job_spec *spec); /* 0: no checkpoint of a first run */
 /* With a run directory and a site. Its pods have joined and were not told to end, so a takeover
  * may need them. */
 #define PODS_JOINED_FILE "%s/state/kubernetes/%.64s.joined"

@@ -86,6 +86,11 @@ static int token_text(const char *run_dir, const char *job, const struct job_spe
     for (unsigned i = 0; i < ARRAY_LEN(parts) && rc == 0; i++)
         if ((rc = path_in(path, run_dir, parts[i], site, err)) == 0)
             rc = append_file(f, path, err);
+    /* A scheduler has one secret for the run and its recovery run. */
+    if (rc == 0)
+        rc = path_in(path, run_dir, ENROL_NEXT_DIR "/state/tokens/%s.token", site, err);
+    if (rc == 0 && is_reusable(spec, site, index) && access(path, F_OK) == 0)
+        rc = append_file(f, path, err);
     fclose(f);
     return rc;
 }
@@ -216,6 +221,13 @@ int enrol_make_token(const char *run_dir, const char *job, const struct job_spec
         unlink(path);
     }
     return make_token(run_dir, job, spec, spec->sites[site].name, site, another, path, err);
+}
+
+uint64_t enrol_teacher_step(const struct job_spec *spec)
+{
+    const char *teacher = spec->recovery.teacher;
+    bool is_own = teacher && strncmp(teacher, ENROL_TEACHER, strlen(ENROL_TEACHER)) == 0;
+    return is_own ? strtoull(teacher + strlen(ENROL_TEACHER), NULL, 10) : 0;
 }
 
 int enrol_make_login(const char *run_dir, const char *job, const struct job_spec *spec,

@@ -2,6 +2,7 @@
 
 #include <stdlib.h>
 #include <string.h>
+#include <unistd.h>
 
 #include "coordinator/core_replace.h"
 #include "slurm/slurm.h"
@@ -127,6 +128,43 @@ static int use_again(struct shell *s, struct question *q, struct err *err)
     }
     TRY(pack(s, q, &pems, err));
     return admit(s, q, &a, err);
+}
+
+static int find_teacher(const struct shell *s, unsigned asker, uint64_t step, char folder[PATH_MAX],
+                        struct err *err)
+{
+    const struct job_spec *spec = &s->job.spec;
+    char path[PATH_MAX + 64];
+    if (asker >= spec->site_count || spec->sites[asker].token != TOKEN_REUSABLE || !step ||
+        step != enrol_teacher_step(spec))
+        return err_set(err, ERR_DENIED, "this site may not fetch that checkpoint");
+    for (unsigned i = 0; i < spec->site_count; i++) {
+        snprintf(folder, PATH_MAX, "%s/../ckpt/%s", s->run.path, spec->sites[i].name);
+        snprintf(path, sizeof path, "%s/step-%08llu/" CKPT_MANIFEST_NAME, folder,
+                 (unsigned long long)step);
+        if (!job_site_has_restricted(spec, spec->sites[i].name) && access(path, F_OK) == 0)
+            return 0;
+    }
+    return err_set(err, ERR_NOT_FOUND,
+                   "the coordinator has no copy from a site without restricted data");
+}
+
+void shell_send_teacher(struct shell *s, const struct member *to, const struct msg_fetch *m)
+{
+    char folder[PATH_MAX];
+    struct err err = ERR_INIT;
+    struct msg_piece piece = {.turn = m->turn};
+    size_t size_bytes = FETCH_PIECE_BYTES;
+    void *data = malloc(size_bytes);
+    CHECK(data != NULL);
+    if (find_teacher(s, to->who.site, m->step, folder, &err) < 0 ||
+        ckpt_read_piece(folder, m->step, m->name, m->offset_bytes, data, &size_bytes, &err) < 0) {
+        snprintf(piece.text, sizeof piece.text, "%.*s", (int)sizeof piece.text - 1, err.text);
+        size_bytes = 0;
+    }
+    if (link_send(to->link, MSG_PIECE, 0, &piece, &(struct bytes){data, size_bytes}, 1, &err) < 0)
+        shell_refuse(s, to->link, "does not read the pieces that it asks for");
+    free(data);
 }
 
 void shell_enrol(struct shell *s, struct link *link, const struct msg_enrol *m,

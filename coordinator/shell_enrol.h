@@ -8,6 +8,8 @@ void shell_enrol(struct shell *s, struct link *link, const struct msg_enrol *m,
                  struct bytes request);
 /* Tells those that wait for their turn that the run has ended. */
 void shell_dismiss_applicants(struct shell *s);
+/* One piece of it, to a new machine in a recovery run. */
+void shell_send_teacher(struct shell *s, const struct member *to, const struct msg_fetch *m);
 
 /* shell_visits.c. False: the link is closed, because a copy of that agent's folder is the site. */
 bool shell_admits_visit(struct shell *s, const struct member *me, const struct msg_join *m);

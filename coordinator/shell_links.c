@@ -518,6 +518,8 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
         stop(s, me);
     else if (type == MSG_ENROL && me->who.role == ROLE_JOIN && !s->ending)
         shell_enrol(s, link, m, (struct bytes){payload, size});
+    else if (type == MSG_FETCH && me->who.role == ROLE_AGENT && link_queued(link) < ANSWERS_MAX)
+        shell_send_teacher(s, me, m);
     else if (type == MSG_BRINGS && me->who.role == ROLE_AGENT)
         me->brings = ((const struct msg_brings *)m)->ranks;
     else if (type == MSG_DRAIN && !s->ending)

@@ -38,6 +38,11 @@ void invitation_print(const struct rundir *run, const struct job_spec *spec, uns
         fprintf(
             stderr,
             "  OLD_DIR: the site's folder with its checkpoints; a new one only if it has none\n");
+    struct takeover took;
+    if (s->token == TOKEN_REUSABLE && takeover_read(run->path, &took, &(struct err)ERR_INIT) == 0 &&
+        took.leader)
+        fprintf(stderr, "  give FILE to the site's scheduler too: tokens from before the takeover "
+                        "admit no new machine\n");
     if (s->nodes > 1)
         fprintf(stderr,
                 "  its %u nodes need --dir SHARED_FOLDER and, except in a Slurm job, --node N "

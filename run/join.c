@@ -421,6 +421,8 @@ static int follow_spec(struct joining *j, struct err *err)
     if (rc == 0)
         rc = encryption_join(j->dir, &job.spec, j->q->node == 0, err);
     if (rc == 0)
+        rc = joining_fetch_teacher(j, &job.spec, err);
+    if (rc == 0)
         rc = open_nodes(j, &job.spec, err);
     job_fini(&job);
     return rc;

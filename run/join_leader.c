@@ -29,7 +29,7 @@ static int remove_one(const char *path, const struct stat *st, int kind, struct 
     return 0;
 }
 
-static void remove_stage(const char *stage)
+void join_remove_stage(const char *stage)
 {
     (void)nftw(stage, remove_one, 8, FTW_DEPTH | FTW_PHYS);
 }
@@ -106,7 +106,7 @@ static int install(const char *stage, const char *dir, const char *site, struct 
     TRY(take_spec(stage, dir, err));
     TRY(routes_begin(dir, next.address, 0, err));
     TRY(promise_write(dir, &next, err));
-    remove_stage(stage);
+    join_remove_stage(stage);
     return 0;
 }
 
@@ -117,7 +117,7 @@ static int fill_stage(const struct join_request *q, const char *stage, struct er
     CHECK(j != NULL);
     *j = (struct joining){.q = q, .address = q->address, .site = q->site, .keeps_spec = true};
     snprintf(j->dir, sizeof j->dir, "%.*s", (int)sizeof j->dir - 1, stage);
-    remove_stage(stage);
+    join_remove_stage(stage);
     int rc = routes_check(q->address, err);
     if (rc == 0)
         rc = joining_enrol(j, err);

@@ -17,5 +17,7 @@ int join_leader_adapt(struct join_request *q, const char *dir, struct promise *f
                       struct err *err);
 /* Says how to free the seals that this machine has kept, if any. */
 void join_leader_tell_seals(const char *job, const char *site);
+/* Removes a scratch folder with all in it. */
+void join_remove_stage(const char *stage);
 
 #endif

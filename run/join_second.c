@@ -88,7 +88,8 @@ static int prepare(struct second *s, const struct join_request *q, const char *d
     TRY(choose_token(dir, q->token, s->token, err));
     TRY(enrol_look_at_token(s->token, &token, err));
     TRY(set_aside(s->dir, token.job, err));
-    TRY(job_load(&s->first, spec, NULL, 0, false, err));
+    if (access(spec, F_OK) == 0) /* a new machine has none */
+        TRY(job_load(&s->first, spec, NULL, 0, false, err));
     /* The same way there, but behind a gateway the coordinator has its job's name. */
     snprintf(s->address, sizeof s->address, "%.*s%s", (int)strcspn(q->address, "/"), q->address,
              token.address + strcspn(token.address, "/"));
@@ -180,7 +181,7 @@ int join_site(const struct join_request *given)
     struct join_request adapted = *given, *q = &adapted;
     struct promise followed;
     struct err err = ERR_INIT;
-    bool interrupted = false, done = false;
+    bool interrupted = false, done = false, is_late = false;
     join_default_dir(q->site, q->dir, dir, sizeof dir);
     q->address = address;
     if (name_address(given, dir, address, sizeof address, &err) < 0 ||
@@ -190,6 +191,12 @@ int join_site(const struct join_request *given)
         return 0;
     if (join_second_is_next(dir, q->token))
         return join_second(q, dir);
+    if (join_is_late(q, dir, &is_late, &err) < 0)
+        return err_print(q->verb, &err);
+    if (is_late) {
+        q->token = NULL; /* the stored one counts */
+        return join_second(q, dir);
+    }
     int code = joining_visit(q, false, &interrupted);
     /* The ranks of an MPI world start this process again. */
     bool follows = code == 0 && !interrupted && !q->ranks && join_second_is_next(dir, q->token);

@@ -80,6 +80,16 @@ int joining_ask(struct joining *j, const struct identity *identity, struct err *
 /* An eviction waits from the use of a single-use token until the folder has the answer. */
 void joining_hold_sigterm(const struct joining *j, int how);
 
+/* ---- join_late.c, join_teacher.c: a new machine with a reusable token, in a recovery run ---- */
+/* *is_late: that run has begun, and `dir` now has its token. */
+int join_is_late(const struct join_request *q, const char *dir, bool *is_late, struct err *err);
+/* Does nothing for any other machine. */
+int joining_fetch_teacher(const struct joining *j, const struct job_spec *spec, struct err *err);
+
+/* ---- takeover_probe.c. list: see base/routes.h ---- */
+bool probe_coordinator(const char *list, const struct identity *identity,
+                       const struct msg_hello *hello, uint64_t longest_ms);
+
 /* ---- join_slurm.c; outside a Slurm job these do nothing ---- */
 /* On the first node. Writes DIR/state/start. */
 int joining_open_slurm(struct joining *j, struct err *err);

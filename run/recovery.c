@@ -193,8 +193,8 @@ int recovery_prepare(struct recovery *r, const char *first, struct job *job, str
     CHECK(asprintf(&r->lineage, "%s\"step\": %llu, " REQUEST "%s}}\n", head,
                    (unsigned long long)steps, request) >= 0);
     free(request);
-    /* Each site reads its own copy, so the teacher never crosses the link between them. */
-    snprintf(teacher, sizeof teacher, "../ckpt/{site}/step-%08llu", (unsigned long long)last.step);
+    /* Each site reads its own copy, so the teacher crosses a link only for a new machine. */
+    snprintf(teacher, sizeof teacher, ENROL_TEACHER "%08llu", (unsigned long long)last.step);
     job_make_recovery(job, teacher);
     return 0;
 }

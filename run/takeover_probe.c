@@ -1,8 +1,11 @@
 /* A guard against a mistake, not a part of the protocol: a takeover is also safe if a coordinator
  * that lives is too slow to answer. */
+#include <string.h>
+
 #include "base/base.h"
 #include "base/routes.h"
 #include "net/net.h"
+#include "run/joining.h"
 #include "run/takeover.h"
 
 #define ANSWER_MS 2000
@@ -41,32 +44,39 @@ static void on_late(void *arg)
     loop_stop(((struct probe *)arg)->loop);
 }
 
-bool takeover_coordinator_answers(const struct rundir *dir, const char *site, unsigned index)
+bool probe_coordinator(const char *list, const struct identity *identity,
+                       const struct msg_hello *hello, uint64_t longest_ms)
 {
     static const struct link_ops ops = {on_opened, on_message, on_closed};
+    char address[ADDRESS_BYTES];
+    struct err none = ERR_INIT;
+    struct probe p = {0};
+    if (loop_new(&p.loop, &none) < 0)
+        return false;
+    for (unsigned i = 0; i < routes_count(list); i++) {
+        struct link *link = NULL;
+        routes_pick(list, i, address);
+        p.open += net_dial(p.loop, address, identity, hello, &ops, &p, &link, &none) == 0;
+    }
+    timer_start(p.loop, p.open ? longest_ms : 0, 0, on_late, &p);
+    loop_run(p.loop);
+    loop_free(p.loop);
+    return p.answers;
+}
+
+bool takeover_coordinator_answers(const struct rundir *dir, const char *site, unsigned index)
+{
     const struct msg_hello hello =
         hello_from((struct process_id){.role = ROLE_AGENT, .site = (uint8_t)index}, dir->job);
     char list[ADDRESS_BYTES], address[ADDRESS_BYTES];
     struct err none = ERR_INIT;
     struct identity *identity = NULL;
-    struct probe p = {0};
-    unsigned at = 0;
     if (rundir_coordinator(dir, "tls", address, &none) < 0 ||
-        identity_load_run(dir->path, site, ROLE_AGENT, &identity, &none) < 0 ||
-        loop_new(&p.loop, &none) < 0) {
-        identity_free(identity);
+        identity_load_run(dir->path, site, ROLE_AGENT, &identity, &none) < 0)
         return false;
-    }
-    routes_stored(dir, list, &at);
-    for (unsigned i = 0; i < routes_count(list); i++) {
-        struct link *link = NULL;
-        if (list[0])
-            routes_pick(list, i, address);
-        p.open += net_dial(p.loop, address, identity, &hello, &ops, &p, &link, &none) == 0;
-    }
-    timer_start(p.loop, p.open ? ANSWER_MS : 0, 0, on_late, &p);
-    loop_run(p.loop);
-    loop_free(p.loop);
+    routes_stored(dir, list, &(unsigned){0});
+    bool answers =
+        probe_coordinator(list[0] ? list : address + strlen("tls:"), identity, &hello, ANSWER_MS);
     identity_free(identity);
-    return p.answers;
+    return answers;
 }

@@ -95,7 +95,7 @@ char *token_text_restore(const char *text)
     return whole;
 }
 
-int token_text_read(const char *path, void **text, size_t *size, struct err *err)
+static int read_part(const char *path, bool second, void **text, size_t *size, struct err *err)
 {
     struct stat st;
     void *saved = NULL;
@@ -108,9 +108,27 @@ int token_text_read(const char *path, void **text, size_t *size, struct err *err
     for (char *at = saved; (at = strchr(at, '\\')); at++)
         if (at[1] == 'n' || at[1] == 'r')
             at[0] = at[1] = ' ';
-    *text = token_text_restore(saved);
+    const char *head = strstr(saved, TOKEN_WORD);
+    head = head && second ? strstr(head + 1, TOKEN_WORD) : head;
+    *text = token_text_restore(head ? head : "");
     *size = strlen(*text);
     explicit_bzero(saved, saved_size);
     free(saved);
     return 0;
+}
+
+int token_text_read(const char *path, void **text, size_t *size, struct err *err)
+{
+    return read_part(path, false, text, size, err);
+}
+
+char *token_text_read_second(const char *path)
+{
+    void *text = NULL;
+    size_t size = 0;
+    if (read_part(path, true, &text, &size, &(struct err)ERR_INIT) == 0 && size &&
+        strstr(text, "\nreusable"))
+        return text;
+    free(text);
+    return NULL;
 }

@@ -11,5 +11,7 @@
 char *token_text_restore(const char *text);
 /* The same of a file. */
 int token_text_read(const char *path, void **text, size_t *size, struct err *err);
+/* The reusable token of a recovery run, which follows in the same file. malloc; NULL: none. */
+char *token_text_read_second(const char *path);
 
 #endif

@@ -13,6 +13,7 @@ from typing import Any
 import harness
 import pytest
 from residency_runs import Sites
+from second_runs import Pruned
 from takeover_runs import Lost, kill_all, processes_of
 from test_following import EVERY, Job
 
@@ -81,6 +82,7 @@ def test_a_silent_machine_is_replaced_and_ends_when_it_wakes_up(workspace: Path)
     for process in run, cluster, *new:
         job.ends(process)
     job.says("does not need this machine")
+    assert "scheduler too" not in job.output.read_text()
     job.check_result()
     assert len(harness.events(job.dir, "replaced")) == 1
     assert not [kind for kind in ("site needed", "given up", "steps lost", "revoked")
@@ -149,6 +151,7 @@ def test_a_hub_that_took_over_admits_replacements(workspace: Path) -> None:
     old.wait()
     hub = job.take_over("cluster")
     job.wait_for(lambda: job.is_accepted("cluster"))
+    job.says("give FILE to the site's scheduler too")
     job.ends(job.rent("cloud-2", job.door), code=5)     # a token of the earlier hub
     (workspace / "cloud.token").unlink()
     new = job.rent("cloud-2")
@@ -203,3 +206,33 @@ def test_a_new_machine_follows_local_steps(workspace: Path) -> None:
     job.finish(run, new, cloud)
     job.check_entry("cluster", "cloud")
     assert harness.events(job.dir, "replaced") and not job.notices("given_up")
+
+
+@pytest.mark.parametrize("encrypts", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_the_first_token_admits_a_new_machine_to_the_recovery_run(
+        workspace: Path, encrypts: bool) -> None:
+    keys = [f"encryption.key={workspace / 'key'}"] * encrypts
+    if encrypts:
+        subprocess.run(["age-keygen", "-o", workspace / "key"], check=True, capture_output=True)
+    job, token = Pruned.with_edge(workspace, {}, {"token": "reusable"}, ()), workspace / "secret"
+    run = job.run(*keys)
+    job.wait_for(job.takes_joins)
+    token.write_text(json.dumps((job.dir / "state/tokens/edge.token").read_text()))
+    join = "join", "--managed", "--token", token, *keys, "--dir"
+    old = job.start(*join, workspace / "old")
+    job.held(2, run)
+    assert "fetching the teacher" not in job.story()
+    old.send_signal(signal.SIGSTOP)
+    for folder in "old/recovery", "old":
+        kill_all(workspace / folder)
+    old.wait()
+    shutil.rmtree(workspace / "old")
+    new = job.start(*join, workspace / "new")
+    job.wait_for(lambda: "fetching the teacher" in job.story() or new.poll() is not None)
+    job.let_go()
+    for process in new, run:
+        job.ends(process)
+    report = harness.report(job.second)
+    assert (report["status"], report["batch"]) == ("completed", 16)
+    assert harness.events(job.second, "replaced"), job.story()
+    assert list(workspace.glob("new/recovery/ckpt/edge/step-*"))
