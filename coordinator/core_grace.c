@@ -12,6 +12,9 @@ enum {
     SILENT_MIN_MS = 3000, /* three heartbeats */
 };
 
+/* Exchanges for which a site can be late, as the `steps` of its report. */
+enum { GIVES_MERGE = 1, GIVES_CHECK = 2 };
+
 static bool has_given(const struct core *c, unsigned site, uint64_t round)
 {
     const struct grace_site *g = &c->own.grace.site[site];
@@ -26,7 +29,7 @@ static bool is_gone(const struct core *c, unsigned site, uint64_t grace_ms)
 }
 
 struct quorum {
-    bool is_met, merges;
+    bool is_met, merges, checks;
     uint64_t since_ms, grace_ms;
 };
 
@@ -47,7 +50,8 @@ static struct quorum quorum_of(const struct core *c, uint64_t round)
             sites += counts(c, k, round) && grace->site[k].given_ms <= g->given_ms;
         if (counts(c, i, round) && (sites >= c->config.quorum || !RULE_GRACEQUORUM))
             q = (struct quorum){.is_met = true,
-                                .merges = g->told.steps > 0,
+                                .merges = g->told.steps == GIVES_MERGE,
+                                .checks = g->told.steps == GIVES_CHECK,
                                 .since_ms = MIN(q.since_ms, g->given_ms)};
     }
     uint64_t round_ms = q.merges && grace->merged_ms ? q.since_ms - grace->merged_ms : 0;
@@ -86,17 +90,20 @@ void grace_committed(struct core *c, uint64_t round)
 {
     struct grace *grace = &c->own.grace;
     const struct quorum q = quorum_of(c, round);
-    if (!q.merges)
-        return;
-    grace->merged_ms = q.since_ms;
-    grace->length_ms = q.grace_ms;
-    for (unsigned i = 0; i < c->next.site_count; i++) {
+    if (q.merges) {
+        grace->merged_ms = q.since_ms;
+        grace->length_ms = q.grace_ms;
+    }
+    for (unsigned i = 0; i < c->next.site_count && (q.merges || q.checks); i++) {
         struct grace_site *g = &grace->site[i];
         uint64_t given_ms = has_given(c, i, round) ? g->given_ms : c->now_ms;
-        if (c->own.with_state >> i & 1)
-            g->delay_ms[g->merges++ % GRACE_DELAYS] = given_ms - MIN(given_ms, q.since_ms);
-        else /* a site that follows shows nothing of its speed */
-            g->merges = 0;
+        uint64_t delay_ms = given_ms - MIN(given_ms, q.since_ms);
+        if (!(c->own.with_state >> i & 1)) /* a site that follows shows nothing of its speed */
+            g->merges = g->checks = 0;
+        else if (q.merges)
+            g->delay_ms[g->merges++ % GRACE_DELAYS] = delay_ms;
+        else
+            g->check_ms[g->checks++ % GRACE_DELAYS] = delay_ms;
     }
 }
 
@@ -106,8 +113,10 @@ static bool is_late(const struct core *c, unsigned site, const struct quorum *q)
     uint64_t usual_ms = 0;
     for (unsigned k = 0; k < GRACE_DELAYS && RULE_GRACEUSUAL; k++)
         usual_ms = MAX(usual_ms, g->delay_ms[k]);
-    return q->merges && g->merges >= GRACE_DELAYS && !has_given(c, site, core_round(c)) &&
-           c->now_ms - q->since_ms > q->grace_ms + usual_ms;
+    for (unsigned k = 0; k < GRACE_DELAYS && k < g->checks && q->checks; k++)
+        usual_ms = MAX(usual_ms, g->check_ms[k]);
+    return (q->merges || q->checks) && g->merges >= GRACE_DELAYS &&
+           !has_given(c, site, core_round(c)) && c->now_ms - q->since_ms > q->grace_ms + usual_ms;
 }
 
 /* A late script may be writing a file of its own, so it runs on until its next exchange. */

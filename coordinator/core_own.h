@@ -20,6 +20,7 @@ struct grace_site {
     uint32_t incarnation;
     uint64_t given_ms;
     uint64_t delay_ms[GRACE_DELAYS], merges; /* behind the quorum, since it trains */
+    uint64_t check_ms[GRACE_DELAYS], checks; /* likewise, at the checks inside rounds */
     uint32_t late_incarnation;               /* has lost its lane, and must start again; 0: none */
     uint64_t late_ms;
 };

@@ -180,7 +180,7 @@ static void print_following(const struct run_plan *p, FILE *out)
     else
         fprintf(out,
                 "    a site that returns trains again after about %s; it never catches up without "
-                "%s of free memory\n",
+                "%s of free memory or disk\n",
                 duration_text(p->link.follow_ms / 1e3, time),
                 bytes_text((uint64_t)p->link.kept_bytes, bytes));
 }

@@ -33,7 +33,7 @@ def end_step(step: int, *counters: float) -> None:
             path.unlink()
         os.kill(os.getpid(), signal.SIGKILL)
     if not (FOLDER / "back").exists():
-        time.sleep(0.1 / (1.1 - step / STEPS) ** 2)
+        time.sleep(0.1 / (1.1 - min(step / STEPS, 1)) ** 2)
 
 
 def trainer() -> None:
@@ -78,4 +78,25 @@ def lightning() -> None:
                ).fit(Module(), torch.utils.data.DataLoader(ROWS, batch_size=4, shuffle=True))
 
 
-{"trainer": trainer, "lightning": lightning}[sys.argv[2]]()
+def accelerate() -> None:
+    accelerator, model = viaduct.Accelerator(cpu=True), torch.nn.Linear(4, 4)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    model, optimizer, loader, schedule = accelerator.prepare(
+        model, optimizer, torch.utils.data.DataLoader(ROWS, batch_size=4, shuffle=True),
+        torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99))
+
+    class Counters(dict):
+        state_dict, load_state_dict = dict.copy, dict.update
+
+    accelerator.register_for_checkpointing(my := Counters(steps=0))
+    for epoch in accelerator.epochs(5):
+        for batch in loader:
+            accelerator.backward((model(batch["x"]) - batch["x"]).square().mean())
+            optimizer.step()
+            schedule.step()
+            optimizer.zero_grad()
+            my["steps"] += 1
+            end_step(my["steps"], optimizer.param_groups[0]["lr"], epoch)
+
+
+{"trainer": trainer, "lightning": lightning, "accelerate": accelerate}[sys.argv[2]]()

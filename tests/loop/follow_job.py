@@ -1,4 +1,4 @@
-"""A script for runs with a quorum: follow_job.py GATES [--fsdp] [--average].
+"""A script for runs with a quorum: follow_job.py GATES [--fsdp] [--average] [--no-relay].
 
 Each step adds a line to GATES/SITE-RANK.jsonl. A site stands still while GATES/hold-SITE exists.
 Steps are slow until GATES/hurry exists, so that the data last for all that a test does.
@@ -14,7 +14,7 @@ from pathlib import Path
 import torch
 
 import viaduct
-from viaduct.loop.checkpoint import entry
+from viaduct.loop.checkpoint import entry, fetcher
 from viaduct.loop.state import frozen
 from viaduct.loop.tensors.local_shards import local
 
@@ -25,6 +25,8 @@ def main() -> None:
     gates = Path(sys.argv[1])
     entry.REST_BYTES_MAX = 200_000      # less than the first layer
     frozen.SEAL_ALL_BYTES = 0
+    if "--no-relay" in sys.argv:
+        fetcher.Donor._send = lambda *_: None
     torch.manual_seed(0)
     x = torch.randn(SAMPLES, 256)
     model = torch.nn.Sequential(torch.nn.Linear(256, 256), torch.nn.BatchNorm1d(256),

@@ -8,6 +8,7 @@ import re
 import shutil
 import signal
 import zlib
+from collections.abc import Callable
 from pathlib import Path
 
 import harness
@@ -134,6 +135,27 @@ def test_a_sharded_site_follows_a_donor_that_restarts(workspace: Path) -> None:
     job.trains("cloud", 4, steps=2)
     job.finish(run, cluster, cloud)
     job.check_entry("cloud", "cluster")
+
+
+@pytest.mark.full
+def test_two_nodes_take_their_base_from_the_store_if_no_transfer_works(
+        workspace: Path, tools: Callable[[str], None], monkeypatch: pytest.MonkeyPatch) -> None:
+    tools("store")
+    monkeypatch.setenv("RCLONE_CONFIG", str(workspace / "rclone.conf"))
+    monkeypatch.setenv("RCLONE_CONFIG_DISK_TYPE", "local")
+    job = Job(workspace, "--no-relay", checkpoint={"to": [f"rclone://disk/{workspace}/store"]})
+    spec = json.loads(job.spec.read_text())
+    spec["sites"][2] |= {"nodes": 2, "ranks": 2}
+    job.spec.write_text(json.dumps(spec))
+    processes = job.run(), job.join("cluster"), *(job.join("cloud", "--node", n) for n in (0, 1))
+    job.trains("cloud", 3, steps=5 * EVERY)
+    (job.gates / "hold-cloud").touch()
+    job.trains("cluster", 1)
+    (job.gates / "hold-cloud").unlink()
+    job.trains("cloud", 3, steps=2 * EVERY)
+    job.finish(*processes)
+    job.check_entry("cloud", "cluster")
+    assert "site cloud has restored" in job.notices("checkpoint_restored")[0]
 
 
 def test_a_large_average_crosses_while_the_others_wait(workspace: Path) -> None:

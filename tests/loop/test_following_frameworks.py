@@ -16,7 +16,8 @@ def socket(frameworks: None) -> Iterator[str]:
         yield path
 
 
-@pytest.mark.parametrize("framework", ["trainer", "lightning"])
+@pytest.mark.parametrize("framework", [
+    "trainer", "lightning", pytest.param("accelerate", marks=pytest.mark.full)])
 def test_a_follower_has_the_counters_of_the_others(socket: str, workspace: Path,
                                                    framework: str) -> None:
     spec = own_runs.write_spec(

@@ -285,7 +285,7 @@ static void test_no_site_is_given_up_for_one_that_has_just_lost_its_state(void *
 }
 
 /* ---- with a quorum ---- */
-static void gives(uint8_t site, bool merges)
+static void gives(uint8_t site, uint8_t merges)
 {
     const struct msg_progress m = {
         .version = core_round(core), .steps = merges, .lanes = 1, .contributed = true};
@@ -341,6 +341,22 @@ static void test_other_exchanges_wait_for_a_late_site_but_not_for_a_dead_one(voi
     assert_false(has_lane(1));
 }
 
+static void test_a_check_inside_a_round_has_the_grace_and_its_own_usual_delay(void **state)
+{
+    enum { CHECK_INSIDE = 2 };
+    (void)state;
+    trains_unequally();
+    gives(0, CHECK_INSIDE);
+    pass(12000);
+    gives(1, CHECK_INSIDE);
+    assert_true(shards_hold(3, true, (struct totals){.own.step = 7, .with_state = 3}, 0));
+    gives(0, CHECK_INSIDE);
+    pass(17000);
+    assert_true(has_lane(1));
+    pass(TICK_MS);
+    assert_false(has_lane(1));
+}
+
 static void test_the_only_reader_of_a_source_may_be_late(void **state)
 {
     (void)state;
@@ -356,6 +372,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         OWN_TEST(test_a_late_site_loses_its_lane_and_restarts_at_its_next_exchange),
         OWN_TEST(test_other_exchanges_wait_for_a_late_site_but_not_for_a_dead_one),
+        OWN_TEST(test_a_check_inside_a_round_has_the_grace_and_its_own_usual_delay),
         OWN_TEST(test_the_only_reader_of_a_source_may_be_late),
         OWN_TEST(test_the_only_site_with_the_state_is_given_up_late_and_aloud),
         OWN_TEST(test_no_site_is_given_up_for_one_that_has_just_lost_its_state),

@@ -21,13 +21,13 @@ from ..state.reader import Held, Source
 from ..state.tensor_file import DTYPE_NAMES, DTYPES, ELSEWHERE, TensorFile
 from ..sync import notes
 from ..sync.outer import Outer
+from ..tensors.hashes import MASK, box_hashes
 from ..tensors.local_shards import box_of, local
 from .records import Label
 from .stand_ins import StandIns, moments, point_path
 
 REST_BYTES_MAX = 24 << 20
 Tensors = Mapping[str, torch.Tensor]
-Digest = Callable[[Tensors], Mapping[str, tuple[str, float]]]       # collective
 
 
 def followed(outer: Outer, weights: Tensors,
@@ -41,8 +41,16 @@ def followed(outer: Outer, weights: Tensors,
             for name in outer.common if name in group}
 
 
-def hashes_of(tensors: Tensors, digest: Digest) -> dict[str, str]:
-    return {key: bits for key, (bits, _) in digest(tensors).items()}
+def hashes_of(tensors: Tensors, site: Site) -> dict[str, str]:
+    """Collective. Those of State.digest, without its norms: all sites wait for this."""
+    distinct = {id(each): (local(each), box_of(each).first) for each in tensors.values()}
+    found = dict(zip(distinct, box_hashes(list(distinct.values()))))
+    boxes: dict[str, dict[str, int]] = {}
+    for rows in site.share(lambda: [[key, box_of(each), found[id(each)]]
+                                    for key, each in tensors.items()]):
+        for key, box, value in rows:
+            boxes.setdefault(key, {}).setdefault(str(box), value)
+    return {key: f"{sum(parts.values()) & MASK:016x}" for key, parts in boxes.items()}
 
 
 def rest_of(seal: TensorFile, site: Site, equal: set[str], found: StandIns) -> tuple[bytes, str]:

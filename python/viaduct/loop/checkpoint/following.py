@@ -8,7 +8,9 @@ from __future__ import annotations
 import contextlib
 import functools
 import json
+import secrets
 from collections.abc import Iterable, Mapping
+from concurrent.futures import Future
 
 import torch
 
@@ -25,7 +27,9 @@ from . import entry, room
 from .fetcher import POLL_S, Fetch
 from .kept_rounds import KeptRounds
 from .manager import CheckpointManager
-from .records import Label
+from .records import Key, Label
+from .restart_policy import key_of
+from .restore import Restorer
 
 
 def _training(notes: Mapping[str, Note]) -> list[str]:
@@ -52,7 +56,7 @@ class Following:
         self._settings, self._exchanges, self._manager = settings, exchanges, manager
         self._state, self._group = state, group
         self._site = group.site
-        self._since = exchanges.link.generation, exchanges.round, 0
+        self._start = self._site.broadcast(secrets.token_hex(8).encode()).decode()
         self._fetch: Fetch | None = None        # of rank 0
         self._asks = False                      # for a new checkpoint
         self._kept = KeptRounds(manager.checkpoints.scratch(f"rounds-{self._site.rank}"))
@@ -65,6 +69,10 @@ class Following:
         self._step = 0                          # of the others
         self._obstacle = ""                     # why it cannot follow
         self._replay = roster.to_replay(settings.replay, settings.sites)
+        # A replay may lose the site one round later, and must find the same base.
+        self._since = exchanges.link.generation, exchanges.round + (not self._replay), 0
+        self._restorer = Restorer(exchanges.link, settings.site, settings.hub)
+        self._download: Future[Key] | None = None       # of rank 0, from checkpoint.to
 
     def catch_up(self, totals: Totals) -> entry.Entry | None:
         """Returns when the site must meet the others. None: it needs their whole state."""
@@ -99,18 +107,26 @@ class Following:
             is_merge = first.kind in MERGES and not self._is_idle
             self._asks &= not is_merge
             self._hear_points(_points(newest.notes))
+            if newest.notes[name].fields.get("start") != self._start:
+                self._begin_again()     # the note is from before the restart, so nobody was asked
+            if any("grown" in each for note in newest.notes.values()
+                   for each in note.fields.get("readers", ())):
+                self._begin_again()     # the round may be void, which only those who train judge
 
     def _hear_points(self, tries: dict[int, int]) -> None:
         """After a rollback the site needs a new base, for the spike may be in its moments."""
         before, self._tries = self._tries, tries or self._tries
-        if self._replay or before is None or all(
-                count == before.get(step, 0) for step, count in tries.items()):
+        if before and any(count != before.get(step, 0) for step, count in tries.items()):
+            self._begin_again()
+
+    def _begin_again(self) -> None:
+        if self._replay:
             return
         if self._fetch:
             self._fetch.cancel()
-        self._since = self._exchanges.link.generation, self._exchanges.round, 0
+        self._since = self._exchanges.link.generation, self._exchanges.round + 1, 0
         self._base = self._outer = self._fetch = None
-        self._points = {}
+        self._points, self._asks = {}, False
         self._kept.clear()
 
     def _copy_points(self, steps: Iterable[int]) -> None:
@@ -140,7 +156,8 @@ class Following:
             self._renew_fetch(_training(last.notes))
         exchanges.release_sums()
         exchanges.give(Note({"kind": FOLLOW, "enters": is_ready and not self._replay,
-                             "asks": self._asks, "fetch": self._fetch and self._fetch.ask}), totals)
+                             "asks": self._asks, "fetch": self._fetch and self._fetch.ask,
+                             "start": self._start}), totals)
         if is_merge and is_ready:
             self._apply(exchanges.round - 1, last)
         elif is_merge:
@@ -165,6 +182,8 @@ class Following:
     def _renew_fetch(self, training: list[str]) -> None:
         fetch, link = self._fetch, self._exchanges.link
         donors = [site for site in training if site != self._settings.site]
+        if self._download and (not self._download.done() or self._downloaded()):
+            return
         if not donors or (fetch and fetch.ask["step"] == self._base_step and (
                 fetch.result() or (fetch.ask["donor"] in donors and not fetch.is_broken))):
             return
@@ -174,9 +193,21 @@ class Following:
         # A new checkpoint could displace the one that has begun to cross.
         goes_on = (fetch and part and fetch.ask["donor"] == donors[0]
                    and part.offset != fetch.ask.get("has", (0, 0, 0))[2])
+        self._download = None
+        if fetch and not (self._replay or goes_on):
+            self._fetch, self._download = None, self._restorer.download(self._since)
+            if self._download:
+                return
         self._asks = not (self._replay or goes_on)
         self._fetch = Fetch(link, self._settings, self._manager.checkpoints, donors[0],
                             since=self._since, step=self._base_step)
+
+    def _downloaded(self) -> Label | None:
+        key = self._download.result() if self._download and self._download.done() else None
+        if not key or key < self._since:
+            return None
+        return next((each for each in self._manager.checkpoints.labels() if key_of(each) == key),
+                    None)
 
     def _work_meanwhile(self) -> None:
         """Until the next sum is there. With two turns at least, it gains on the quickest rounds."""
@@ -190,7 +221,7 @@ class Following:
 
     def _work(self) -> None:
         if not self._base:
-            found = json.dumps(self._fetch and self._fetch.result()).encode()
+            found = json.dumps(self._fetch.result() if self._fetch else self._downloaded()).encode()
             if base := json.loads(self._site.broadcast(found)):
                 self._load(base)
         elif self._kept:
@@ -233,7 +264,7 @@ class Following:
         weights = {name: each.to(parameters[name].dtype)
                    for name, each in self._outer.common.items()}
         tensors = entry.followed(self._outer, weights, list(self._points.values()))
-        hashes = entry.hashes_of(tensors, functools.partial(self._state.digest, True))
+        hashes = entry.hashes_of(tensors, self._site)
         return entry.Entry(self._site, self._base,
                            functools.partial(self._manager.checkpoints.open, self._base),
                            tensors=tensors, hashes=hashes, base_points=self._base_points)

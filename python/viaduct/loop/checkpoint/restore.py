@@ -8,8 +8,10 @@ from __future__ import annotations
 import json
 import os
 import secrets
+import threading
 import time
 from collections.abc import Collection
+from concurrent.futures import Future
 from pathlib import Path
 from typing import NamedTuple
 
@@ -54,6 +56,22 @@ class Restorer:
 
     def begin(self) -> None:
         self.is_pending = self._has_stores = (self._state / "restore").is_dir()
+
+    def download(self, since: Key) -> Future[Key] | None:
+        """For a site that follows: the newest copy from `since` on, or START. None: no stores."""
+        if not (self._state / "restore").is_dir():
+            return None
+        found: Future[Key] = Future()
+
+        def work() -> None:
+            try:
+                self._ask(since, START, False, hurry=True)
+                found.set_result(START if self.answer.error else self.answer.newest)
+            except Exception as why:
+                found.set_exception(why)
+
+        threading.Thread(target=work, name="viaduct-download", daemon=True).start()
+        return found
 
     def found_damage(self, key: Key) -> None:
         self.damaged.add(key)

@@ -6,7 +6,6 @@ conclusion from the sum (restart_policy.py). So any site may restart in the midd
 from __future__ import annotations
 
 import contextlib
-import functools
 import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, cast
@@ -95,6 +94,7 @@ class StateSync:
         self._entered: Label | None = None          # of the state that the rest has made of it
         self._outer: Outer | None = None            # of a site that trains
         self._points: Sequence[Any] = ()            # likewise; of stepping/rollback.py
+        self._hashes: Mapping[str, str] | None = None       # of both
         self._restorer = Restorer(exchanges.link, settings.site, settings.hub)
 
     def after_start(self, new_group: Callable[[], Group]) -> Outcome:
@@ -273,6 +273,9 @@ class StateSync:
             totals = totals._replace(samples=0, loss_sum=0.0, weight=0.0)
             agenda = _agenda(result)
             rest, data = None, b""
+            if self._answers(result) and any(
+                    note.fields.get("enters") for note in result.notes.values()):
+                self._own_hashes()      # while the follower makes its own
             if agenda is None:
                 continue
             self._drop_useless(agenda, result)
@@ -359,19 +362,28 @@ class StateSync:
             self._stored[key_of(label)] = label
             self._fetch, self._ready = None, key_of(label)
 
+    def _answers(self, result: Sum) -> bool:
+        running = [site for site, note in result.notes.items() if note.fields.get("running")]
+        return running[:1] == [self._settings.site]
+
+    def _own_hashes(self) -> Mapping[str, str]:
+        assert self._outer
+        if self._hashes is None:
+            points = [each["copy"]["outer"] for each in self._points]
+            self._hashes = entry.hashes_of(
+                entry.followed(self._outer, self._state.parameters(), points), self._site)
+        return self._hashes
+
     def _next_rest(self, result: Sum) -> tuple[Rest | None, bytes]:
         """The first site that trains answers one follower in each round."""
-        notes, name, label = _fields(result), self._settings.site, self._manager.newest
+        notes, label = _fields(result), self._manager.newest
         answered = [note["rest"]["site"] for note in notes.values() if "rest" in note]
         asking = [site for site, note in notes.items() if "hashes" in note and site not in answered]
-        if not asking or [site for site, note in notes.items() if note["running"]][:1] != [name]:
+        if not (asking and self._answers(result)):
             return None, b""
-        assert self._outer and label
+        assert label
         asked, parameters = notes[asking[0]], self._state.parameters()
-        tensors = entry.followed(self._outer, parameters,
-                                 [each["copy"]["outer"] for each in self._points])
-        own = entry.hashes_of(tensors, functools.partial(self._state.digest, True))
-        equal = {key for key, _ in own.items() & asked["hashes"].items()}
+        equal = {key for key, _ in self._own_hashes().items() & asked["hashes"].items()}
         with contextlib.closing(self._manager.open(label)) as seal:
             file = seal.files[0]
             # A site of an earlier release tells no points, and knows no stand-ins.

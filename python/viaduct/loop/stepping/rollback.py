@@ -24,6 +24,7 @@ from ..sync.health_policy import MOST_STRIKES
 from ..sync.late_outer import LateOuter
 from ..sync.merge_watch import norms
 from ..sync.metrics import Metrics
+from ..sync.notes import ReaderFields
 from ..sync.overlap import Overlap
 from ..sync.weights import Weights
 from .learned import Copy, Learned
@@ -134,8 +135,10 @@ class Rollback:
                  "is_faulty": is_faulty, "bad": bad,
                  "place": place_of(self._group.name, [each["node"] for each in ranks
                                                       if each["bad"] == bad]) if bad else ""}
-        return by_notes.values_of(
-            self._comm.exchange("compare", fields={} if site.rank else {"value": value}))
+        fields: ReaderFields = {} if site.rank else {"value": value}
+        if weights.outer and weights.outer.steps and is_whole and not is_faulty:
+            fields["has_grace"] = True      # with overlap, the sites have trained since they met
+        return by_notes.values_of(self._comm.exchange("compare", fields=fields))
 
     def _see(self, sites: Mapping[str, Any]) -> str:
         self._window_step, self._windows = self._progress.step, self._windows + 1

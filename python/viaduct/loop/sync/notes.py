@@ -28,6 +28,7 @@ class ReaderFields(TypedDict, total=False):
     count: float | None     # of run.average()
     fault: tuple[str, bool] | None      # of a round: what health.py found; it needs a rollback
     votes: bool             # in a comparison; earlier releases always follow the first site
+    has_grace: bool         # with a quorum, a site can be too late for this exchange
     # These two arrive in the note of the site.
     buffers: BufferList
     first: object           # taken from rank 0 only
