@@ -15,6 +15,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from typing import TYPE_CHECKING, Any, Mapping, Optional, overload
 
 # A forked rank runs this file again, and finds the subpackage loaded but not bound to its name.
@@ -220,4 +221,6 @@ def __getattr__(name: str) -> Any:
     if name == "TrainerCallback":       # needs transformers
         from .huggingface import TrainerCallback
         return TrainerCallback
+    if f"{__name__}.{name}" in sys.modules:     # the spare process has imported it
+        return sys.modules[f"{__name__}.{name}"]
     raise AttributeError(f"module 'viaduct' has no attribute '{name}'")

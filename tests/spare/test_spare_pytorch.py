@@ -1,4 +1,6 @@
 """With the real PyTorch, a forked rank sees and trains the same as a fresh interpreter."""
+import subprocess
+import sys
 from pathlib import Path
 
 import harness
@@ -119,3 +121,21 @@ time.sleep(600)
     assert forked.notes(1)[0]["same"] == fresh.notes(1)[0]["same"]
     assert "transformers, accelerate, peft, safetensors" in forked.log()
     assert "fresh interpreter" not in forked.output()
+
+
+def test_the_loop_is_imported_ahead_and_depends_on_no_variable():
+    subprocess.run([sys.executable, "-c", """
+import sys, torch._dynamo
+from viaduct.spare import own_code, preload
+before = set(sys.modules)
+read = preload._run("from viaduct.spare import own_code; own_code.import_loop()",
+                    preload._open_files())
+assert not read, read
+homes = {name.partition(".")[0] for name in set(sys.modules) - before}
+assert "torch" not in homes, set(sys.modules) - before
+package, run = sys.modules["viaduct"], sys.modules["viaduct.loop.run"]
+own_code.forget_package()
+from viaduct.loop.checkpoint.seals import ViaductError
+again = sys.modules["viaduct"]
+assert again is not package and again.loop.run is run and again.ViaductError is ViaductError
+"""], check=True, env=harness.environment(PYTHONPATH=str(harness.ROOT / "python")))

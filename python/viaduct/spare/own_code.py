@@ -1,16 +1,17 @@
-"""Reads the code of an own loop in the spare process, so that a restart only has to run it.
+"""Loads the code of an own loop in the spare process, so that a restart need not.
 
-The modules themselves depend on the variables of a rank. Where Python cannot store bytecode, each
-rank would compile them again.
+Modules that depend on the variables of a rank are only read. Where Python cannot store bytecode,
+each rank would compile them again.
 """
 from __future__ import annotations
 
 import contextlib
 import os
 import sys
-from importlib import machinery
+from importlib import import_module, machinery
+from importlib.abc import MetaPathFinder
 from pathlib import Path
-from types import CodeType
+from types import CodeType, ModuleType
 
 PACKAGE = Path(__file__).parents[1]
 FOLDERS = ("", "adapter", "consistency", "unchanged", "loop", "loop/checkpoint", "loop/checks",
@@ -42,3 +43,27 @@ def read(folder: Path) -> None:
 def read_loop() -> None:
     for name in FOLDERS:
         read(PACKAGE / name)
+
+
+def import_loop() -> None:
+    """What viaduct.join imports. These modules must read no variable when they are imported."""
+    with contextlib.suppress(Exception):    # the rank's own import reports that
+        import_module("viaduct.loop.joining")
+
+
+class _Withheld(MetaPathFinder):
+    def __init__(self, modules: dict[str, ModuleType]) -> None:
+        self._modules = modules
+
+    def find_spec(self, fullname: str, path: object = None, target: object = None) -> None:
+        if fullname == "viaduct":
+            sys.modules.update(self._modules)
+            sys.meta_path = [finder for finder in sys.meta_path if finder is not self]
+
+
+def forget_package() -> None:
+    """In a rank. Its first import of any of our modules runs the package's file again, which
+    depends on the rank's variables. The loaded modules return at that moment."""
+    del sys.modules["viaduct"]
+    names = [name for name in sys.modules if name.startswith("viaduct.")]
+    sys.meta_path.insert(0, _Withheld({name: sys.modules.pop(name) for name in names}))

@@ -15,7 +15,7 @@ from importlib.machinery import SourceFileLoader
 from typing import NamedTuple, NoReturn
 
 from ..errors import EXIT_AGAIN
-from . import guard
+from . import guard, own_code
 from .preload import Preloaded, check_rank
 from .script import COMPILER, Unfit, imports_of
 
@@ -166,8 +166,7 @@ class Rank:
         _reseed()
         self._take_place()
         os.write(2, done.output)
-        # The import of the package depends on the variables of the rank.
-        del sys.modules["viaduct"], sys.modules["viaduct.errors"], sys.modules["viaduct.ending"]
+        own_code.forget_package()
         atexit.register(gc.unfreeze)  # so that the last collection closes the script's files
         if os.environ.get("VIADUCT_LOOP") and "_viaduct" in sys.modules:    # as sitecustomize does
             importlib.import_module("_viaduct.unchanged").install()

@@ -60,6 +60,8 @@ def _prepare(agent: socket.socket, command: list[str], limit: int | None) -> Pre
                                    str(agent.fileno()), *command], environment)
     if os.environ.get("TORCHELASTIC_RUN_ID"):
         own_code.read_loop()
+        if COMPILER in sys.modules:  # which has imported the libraries that the loop needs
+            own_code.import_loop()
     gc.freeze()  # a collection would write to these objects, and so copy their pages in each rank
     gc.enable()
     return done
