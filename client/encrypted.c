@@ -65,7 +65,7 @@ int viaduct_crypt_read(struct crypt_reader *r, uint64_t offset_bytes, void *out,
 
 void viaduct_crypt_rest(struct crypt_reader *r)
 {
-    crypt_reader_rest(r);
+    crypt_reader_reset(r);
 }
 
 void viaduct_crypt_close(struct crypt_reader *r)

@@ -67,8 +67,10 @@ static const char *advice_for_seals(const struct job_spec *spec)
 {
     if (job_training_sites(spec) > 1 && spec->between.mode != BETWEEN_LOCAL)
         return "Raise checkpoint.ram_every together with `sync.between.mode: local`, because a "
-               "synchronous step without a seal must copy its sum instead";
-    return "Raise checkpoint.ram_every; a restart then repeats more steps";
+               "synchronous step without a seal must copy its sum instead. If the disk is slow, "
+               "raise checkpoint.every";
+    return "Raise checkpoint.ram_every; a restart then repeats more steps. If the disk is slow, "
+           "raise checkpoint.every";
 }
 
 bool overhead_notice(struct overhead *o, const struct job_spec *spec, uint64_t step,

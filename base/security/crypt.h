@@ -70,6 +70,8 @@ int crypt_reader_read(struct crypt_reader *r, uint64_t offset_bytes, void *out, 
                       struct err *err);
 /* Gives up its processes and memory until the next read. */
 void crypt_reader_rest(struct crypt_reader *r);
+/* Likewise, and its jumps so far are no reason to hold the file in memory. */
+void crypt_reader_reset(struct crypt_reader *r);
 void crypt_reader_close(struct crypt_reader *r); /* NULL is none */
 /* Whether one of the keys opens the file. It takes milliseconds at any size. */
 int crypt_file_opens(const struct crypt_keys *k, const char *path, struct err *err);

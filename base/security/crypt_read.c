@@ -215,6 +215,12 @@ void crypt_reader_rest(struct crypt_reader *r)
     r->all = NULL;
 }
 
+void crypt_reader_reset(struct crypt_reader *r)
+{
+    crypt_reader_rest(r);
+    r->wasted_bytes = 0;
+}
+
 void crypt_reader_close(struct crypt_reader *r)
 {
     if (!r)

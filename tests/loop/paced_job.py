@@ -4,6 +4,7 @@ usage: paced_job.py FOLDER [WORD ...]
   gpu          site a says that it has a GPU
   steady       no dice: a seal is cheap
   held         the last rank of site a writes no checkpoint before the last step
+  frozen       large frozen layers, which change in step 17
   early        a restarted script ends its loop after one step
   SITE:STEP    a kill after that step's update, once
 Each site appends the steps of its seals to FOLDER/seals-SITE.
@@ -18,6 +19,7 @@ from pathlib import Path
 
 import viaduct
 from viaduct.loop.checkpoint import manager, pace_policy, storage
+from viaduct.loop.state import frozen
 from viaduct.loop.stepping import assembly, pace
 
 STEPS = 24
@@ -26,7 +28,7 @@ site, rank = os.environ["VIADUCT_SITE"], int(os.environ["RANK"])
 dice = random.Random(f"{os.environ.get('VIADUCT_TEST_SEED')} {site} {rank} "
                      f"{os.environ['VIADUCT_INCARNATION']}")
 may_write = threading.Event()
-wish, seal, write = pace_policy.wish, manager.CheckpointManager.seal, storage.Attempt.write_sealed
+wish, seal, write = pace_policy.wish, manager.CheckpointManager.seal, storage.Attempt.make_folder
 
 
 def diced_wish(costs, is_held):
@@ -45,10 +47,14 @@ pace_policy.wish, manager.CheckpointManager.seal, pace.FIRST_SEALS = diced_wish,
 if "gpu" in words:
     assembly.Pace = lambda *given: pace.Pace(*given[:-1], site == "a")
 if "held" in words and (site, rank) == ("a", int(os.environ["WORLD_SIZE"]) - 1):
-    storage.Attempt.write_sealed = lambda *given: may_write.wait() and write(*given)
+    storage.Attempt.make_folder = lambda *given: may_write.wait() and write(*given)
 
 torch.manual_seed(0)
 model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Dropout(0.2), torch.nn.Linear(8, 1))
+if "frozen" in words:       # two, so that each rank writes one
+    frozen.SEAL_ALL_BYTES = 1000
+    base = torch.nn.Sequential(torch.nn.Linear(4, 2000), torch.nn.Linear(2000, 4))
+    model.insert(0, base.requires_grad_(False))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 data = torch.randn(4 * STEPS, 4)
 run = viaduct.join(model, state={"optimizer": optimizer})
@@ -59,6 +65,9 @@ for step in run.steps(STEPS):
     run.average(loss=loss)
     optimizer.step()
     optimizer.zero_grad()
+    if "frozen" in words and step == 17:
+        for layer in base:
+            layer.weight.mul_(0.5)
     if step % 3 == 0:
         run.mean(loss)
     token = folder / f"{site}:{step}"

@@ -38,3 +38,14 @@ def test_local_steps_after_a_stop_count_as_repeated(monkeypatch, tmp_path):
     kept._note_stop(0)
     kept.note_boundary(16)
     assert note.read_text() == "8 16\n"
+
+
+def test_no_checkpoint_is_due_by_time_while_one_is_written(monkeypatch, tmp_path):
+    site, seals = mock.Mock(rank=0, **{"share.return_value": [[None, None]]}), mock.Mock()
+    monkeypatch.setenv("VIADUCT_RUN", str(tmp_path))
+    monkeypatch.setattr(manager, "Seals", lambda *_: seals)
+    for name in ("Timer", "Checkpoints", "threading"):
+        monkeypatch.setattr(manager, name, mock.Mock())
+    kept = manager.CheckpointManager(mock.Mock(site="a"), site, mock.Mock(), None)
+    for seals.has_readers in (True, False):
+        assert kept.is_save_due != seals.has_readers

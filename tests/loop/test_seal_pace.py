@@ -153,7 +153,8 @@ def test_a_restarted_site_may_end_before_the_step_of_its_death(workspace, forked
 
 @pytest.mark.parametrize("words, top, wanted", [
     (["gpu"], dict(ranks=(1, 1)), [*range(16), STEPS]),
-    ([], dict(ranks=(2,), sync={"between": {**LOCAL, "every": 2}}), list(range(STEPS + 1)))])
+    (["frozen"], dict(ranks=(2,), sync={"between": {**LOCAL, "every": 2}}),
+     list(range(STEPS + 1)))])
 def test_the_training_goes_on_while_a_checkpoint_is_written(workspace, forked, words, top, wanted):
     top = dict(top, checkpoint={"every": 14})
     report, sealed = train(workspace, "held", "steady", *words, **top)
@@ -162,5 +163,5 @@ def test_the_training_goes_on_while_a_checkpoint_is_written(workspace, forked, w
         shutil.rmtree(folder)
     for path in workspace.glob("seals-*"):
         path.unlink()
-    again, sealed = train(workspace, resume=True, **top)
+    again, sealed = train(workspace, *{*words} - {"gpu"}, resume=True, **top)
     assert (sealed[0], again["weights_sha256"]) == (14, report["weights_sha256"])

@@ -7,7 +7,7 @@ from loop.state_rig import WAIT_S, Rig, bits, label, net, weights
 from torch import nn
 
 import simgpu
-from viaduct.loop.checkpoint import storage
+from viaduct.loop.checkpoint import room, storage
 from viaduct.loop.state import frozen
 from viaduct.loop.tensors import generators, hashes
 
@@ -170,7 +170,7 @@ def test_a_frozen_base_costs_one_wait_and_its_change_is_seen(tmp_path, monkeypat
 def test_a_frozen_base_is_written_while_the_script_goes_on(tmp_path, monkeypatch, has_room):
     monkeypatch.setattr(frozen, "SEAL_ALL_BYTES", 1000)
     rig, go = Rig(tmp_path, net(0, 128).to(OTHER).requires_grad_(False)), threading.Event()
-    monkeypatch.setattr(rig.seals, "spare_bytes", lambda: has_room << 20)
+    monkeypatch.setattr(room, "spare_bytes", lambda *_: has_room << 20)
     monkeypatch.setattr(storage, "_work",
                         lambda jobs, real=storage._work: go.wait(WAIT_S) and real(jobs))
     rig.seal()
@@ -181,6 +181,27 @@ def test_a_frozen_base_is_written_while_the_script_goes_on(tmp_path, monkeypatch
     saving.result(WAIT_S)
     again = Rig(tmp_path, net(1, 128))
     again.restore(stored=True)
+    assert weights(again.model) == weights(net(0, 128))
+
+
+@pytest.mark.parametrize("has_room", [True, False])
+def test_a_frozen_base_leaves_the_gpu_once(tmp_path, monkeypatch, has_room):
+    monkeypatch.setattr(frozen, "SEAL_ALL_BYTES", 1000)
+    monkeypatch.setattr(room, "spare_bytes", lambda *_: has_room << 20)
+    rig = Rig(tmp_path, net(0, 128).to(OTHER).requires_grad_(False))
+    weight = rig.model[0].weight
+    for number in (1, 2):
+        rig.seal(number)
+        with simgpu.counted() as counts:
+            saving = rig.checkpoints.save(rig.seals, number % 2, label(number), {}, periodic=True)
+            if number == 2:
+                weight.copy_(torch.ones(weight.shape).pin_memory(), non_blocking=True)
+            saving.result(WAIT_S)
+        assert (counts["waits"], counts["to_host_pageable_bytes"]) == (
+            (1, weight.nbytes) if number == 1 else (0, 0))
+    torch.sim.synchronize(OTHER)
+    again = Rig(tmp_path, net(1, 128))
+    again.restore(2, stored=True)
     assert weights(again.model) == weights(net(0, 128))
 
 

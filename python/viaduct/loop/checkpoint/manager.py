@@ -99,8 +99,8 @@ class CheckpointManager:
 
     @property
     def is_save_due(self) -> bool:
-        """Whether this rank asks for a checkpoint by time."""
-        return self._timer is not None and self._timer.is_due
+        """Whether this rank asks for a checkpoint by time. They must not pile up on a slow disk."""
+        return self._timer is not None and self._timer.is_due and not self._seals.has_readers
 
     @property
     def is_saving(self) -> bool:
@@ -160,16 +160,19 @@ class CheckpointManager:
         slot = self.slot_of(key_of(label))
         return self.checkpoints.open(label) if slot is None else self._seals.open(slot)
 
-    def save(self, label: Label, final: bool = False) -> Future[None]:
+    def save(self, label: Label, final: bool = False, periodic: bool = False) -> Future[None]:
         """Writes a seal as a checkpoint in the background, and tells the coordinator.
 
         final: the script leaves. A last seal that a meeting hands on, or a stop saves, ends no run.
+        periodic: the seal is thorough, and the training goes on.
         """
         slot = self.slot_of(key_of(label))
         assert slot is not None
         if self._timer:
             self._timer.reset()
-        saving = self.checkpoints.save(self._seals, slot, label, label["summary"])
+        if final:
+            self._seals.frozen.drop_copies()
+        saving = self.checkpoints.save(self._seals, slot, label, label["summary"], periodic)
         if final:
             self._last_saving.set_result(saving)
         if self._site.rank == 0:

@@ -317,6 +317,10 @@ class Seals:
     def spare_bytes(self) -> int:
         return room.spare_bytes(os.path.dirname(self._prefix), self._site.local_size)
 
+    @property
+    def has_readers(self) -> bool:
+        return any(slot.readers for slot in self._slots)
+
     def is_held(self, slot: int) -> bool:
         return self._slots[slot].is_held
 

@@ -26,25 +26,11 @@ from ..native import encrypted, hdf5
 from ..state import joined_model
 from ..state.frozen import Frozen
 from ..state.reader import Source
-from ..state.tensor_file import (
-    ELSEWHERE,
-    MALFORMED,
-    STATE,
-    WEIGHTS,
-    Item,
-    Piece,
-    TensorFile,
-    damaged,
-    memory_of,
-    row_major,
-    write_safetensors,
-)
-from ..tensors import hashes
-from ..tensors.inventory import gpus_of
-from ..tensors.local_shards import box_of, local
+from ..state.tensor_file import MALFORMED, STATE, WEIGHTS, TensorFile, damaged, write_safetensors
 from . import transfer
 from .board import FAILED, Abandoned, Board
 from .directory import NEW, Directory, folder_name, label_of, same
+from .frozen_copies import LeftOut
 from .records import Label
 from .seals import SealFile
 
@@ -73,8 +59,6 @@ class SealSource(Protocol):
     @property
     def frozen(self) -> Frozen: ...
 
-    def spare_bytes(self) -> int: ...
-
     def hold(self, slot: int) -> SealFile: ...
 
     def release(self, slot: int) -> None: ...
@@ -85,7 +69,7 @@ class Checkpoints:
                  meta: Mapping[str, object]) -> None:
         """Collective; nothing else is."""
         self._site, self._site_name, self._meta = site, site_name, meta
-        self._directory = Directory(Path(folder), keep)
+        self._directory, self._keep = Directory(Path(folder), keep), keep
         found = site.share(lambda: [secrets.token_hex(8), max(site.rank - site.local_rank, 0)])
         self._token: str = found[0][0]
         self._writer_of: list[int] = [first for _, first in found]      # by rank
@@ -178,8 +162,11 @@ class Checkpoints:
                 shutil.rmtree(folder, ignore_errors=True)
 
     def save(self, seals: SealSource, slot: int, label: Label,
-             summary: Mapping[str, object]) -> Future[None]:
-        """Returns when large frozen parameters are taken, which the script may change next."""
+             summary: Mapping[str, object], periodic: bool = False) -> Future[None]:
+        """Returns when large frozen parameters are taken, which the script may change next.
+
+        periodic: the seal has just hashed them, and more checkpoints will follow.
+        """
         text = json.dumps(label, sort_keys=True)
         with self._lock:
             last = self._saves.get(folder_name(label))
@@ -206,18 +193,30 @@ class Checkpoints:
             with attempt.guarded():
                 seal = seals.hold(slot)
                 try:
-                    attempt.take_frozen(seal, seals)
+                    self._take_frozen(attempt, seal, seals.frozen, periodic)
                 except BaseException:
                     seals.release(slot)
                     raise
                 self._queues[0].put(lambda: self._write(attempt, seal, seals, slot))
         return done
 
+    def _take_frozen(self, attempt: Attempt, seal: SealFile, frozen: Frozen,
+                     periodic: bool) -> None:
+        left_out = attempt.left_out = LeftOut(seal, frozen)
+        if periodic:
+            left_out.copy_once(self._site, attempt.folder / f"copy-{attempt.rank:05}", self._keep)
+        else:
+            left_out.copy_from_gpus(self._site)
+        if not left_out.is_copied:
+            attempt.make_folder()
+            attempt.write_frozen(seal)
+
     def _write(self, attempt: Attempt, seal: SealFile, seals: SealSource, slot: int) -> None:
         with attempt.guarded():
             try:
+                attempt.make_folder()
                 with attempt.board.blaming():
-                    attempt.write_frozen(seal, seals.frozen)
+                    attempt.write_frozen(seal)
                     attempt.write_sealed(seal)
             finally:
                 seals.release(slot)
@@ -314,7 +313,7 @@ class Attempt:
         self.folder, self.rank = folder.absolute(), rank
         self.label, self.summary, self.done = label, summary, done
         self.board, self.has_helpers = Board(self.folder, rank), has_helpers
-        self._frozen: dict[str, Item] = {}      # by key, until they are written
+        self.left_out: LeftOut | None = None    # until it is written
 
     @functools.cached_property
     def suffix(self) -> str:
@@ -352,46 +351,20 @@ class Attempt:
     def _header(self, seal: SealFile, tree: object) -> dict[str, object]:
         return {**seal.header, "label": self.label, "tree": tree}
 
-    def take_frozen(self, seal: SealFile, seals: SealSource) -> None:
-        """What the seal left out, from the live model. A GPU goes on after a copy to the host, if
-        that has the room. Otherwise this writes the files."""
+    def make_folder(self) -> None:
         self.folder.mkdir(parents=True, exist_ok=True)
-        for name, row in seal.tree["parameters"].items():
-            if row[4] and row[4][1] != ELSEWHERE:
-                p = seals.frozen.live.get(name)
-                if p is None:
-                    raise _changed(name)
-                item = Item(f"parameters/{name}", local(p), tuple(p.shape), box_of(p).first)
-                item.role, self._frozen[item.key] = row[4][1], item
-        tensors = [item.tensor for item in self._frozen.values()]
-        if gpus_of(tensors) and sum(each.nbytes for each in tensors) <= seals.spare_bytes():
-            for item in self._frozen.values():
-                item.tensor = item.tensor.to("cpu", copy=True)
-        else:
-            self.write_frozen(seal, seals.frozen)
 
-    def write_frozen(self, seal: SealFile, frozen: Frozen) -> None:
-        """What was taken and is not yet written, if it still has the seal's hashes."""
-        items, self._frozen = self._frozen, {}
-
-        def chunks(piece: Piece) -> Iterator[memoryview]:
-            name = piece.key.partition("/")[2]
-            value, first = 0, list(piece.first)
-            for part in row_major(items[piece.key].tensor):
-                value += hashes.box_hash(part, tuple(first))
-                first[0] += len(part)
-                yield memory_of(part)
-            if value & hashes.MASK != seal.tree["parameters"][name][4][0]:
-                frozen.changed(name)
-                raise _changed(name)
-
+    def write_frozen(self, seal: SealFile) -> None:
+        left_out, self.left_out = self.left_out, None
+        if left_out is None:
+            return
         for role, file in ((WEIGHTS, "weights-{:05}-frozen"),
                            (STATE, "state-{:05}-frozen.safetensors")):
-            pieces = [item.piece(0)._replace(role=STATE) for item in items.values()
-                      if item.role == role]
+            pieces = [piece._replace(role=STATE) for piece in left_out.pieces(role)]
             if pieces:
                 write_safetensors(self.folder / (file.format(self.rank) + self.suffix),
-                                  self._header(seal, None), pieces, chunks)
+                                  self._header(seal, None), pieces, left_out.chunks)
+        left_out.rest()
 
     def write_sealed(self, seal: SealFile) -> None:
         """The state file comes last: it tells rank 0 that this rank is done."""
@@ -399,8 +372,3 @@ class Attempt:
                                  (STATE, _state_file(self.rank), seal.tree)):
             write_safetensors(self.folder / (name + self.suffix), self._header(seal, tree),
                               [piece for piece in seal.pieces if piece.role == role], seal.chunks)
-
-
-def _changed(name: str) -> ViaductError:
-    return ViaductError(f"the frozen parameter '{name}' has changed since that step. It is sealed "
-                        "from now on, so the next checkpoint will have it.")

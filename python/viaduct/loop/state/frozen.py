@@ -4,7 +4,7 @@ A restarted script builds them again. The seal has their hashes, to refuse other
 """
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 import torch
 
@@ -34,6 +34,7 @@ class Start:
     def __init__(self, parameter: torch.Tensor, value: int, sample: torch.Tensor) -> None:
         self.hash, self.version, self.sample = value, _version(parameter), sample.clone()
         self.doubted = False
+        self.copy: Callable[[], Iterator[torch.Tensor]] | None = None   # of frozen_copies.py
 
 
 class Frozen:
@@ -84,6 +85,10 @@ class Frozen:
             if start is not None:
                 start.version, self.live[name] = _version(parameter), parameter
         self.unchanged(parameters, True)
+
+    def drop_copies(self) -> None:
+        for start in list(self.starts.values()):
+            start.copy = None
 
     def changed(self, name: str) -> None:
         self.starts.pop(name, None)

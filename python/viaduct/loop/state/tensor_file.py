@@ -136,6 +136,11 @@ class TensorFile:
         if self._plain:
             self._plain.close()
 
+    def rest(self) -> None:
+        """Between two passes over an encrypted file, which would else end up in memory."""
+        if self._plain:
+            self._plain.rest()
+
     def _read(self, size_bytes: int, offset: int) -> bytes | bytearray:
         if not self._plain:
             return os.pread(self.fd, size_bytes, offset)

@@ -90,8 +90,8 @@ class Sealing:
 
     @timing.part("seals")
     def save(self) -> None:
-        self._manager.save(self._newest())
-        self._await_ranks()     # frozen parameters are written at once
+        self._manager.save(self._newest(), periodic=True)
+        self._await_ranks()     # a rank may have copied its frozen parameters
         self._progress.note_saved(self._progress.step)
         self._comm.note_saved()
 
