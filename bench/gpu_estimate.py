@@ -72,7 +72,8 @@ def added_s(parts: Mapping[str, Counts], settings: Settings, alone_s: float,
     """To a mean step, by cause."""
     from viaduct.loop.checkpoint import pace_policy
     from viaduct.loop.sync import drift, merge_watch
-    step = {key: sum(parts[name][key] for name in ("boundary", "backward", "average"))
+    hidden = {key: parts["average"][f"under link:{key}"] for key in PRICES}     # see simgpu/echo.py
+    step = {key: sum(parts[name][key] for name in ("boundary", "backward", "average")) - hidden[key]
             for key in PRICES}
     added = {"host": max(step["host_s"] - parts["backward alone"]["host_s"], 0),
              "calls and bytes": price_s({**step, "host_s": 0}, parts["backward alone"])}
@@ -84,7 +85,8 @@ def added_s(parts: Mapping[str, Counts], settings: Settings, alone_s: float,
         added["checks"] = price_s(parts["watch"]) * (1 / local.every + 1 / merge_watch.EVERY_STEPS)
         added["link"] = max(link_s - settings.overlap * alone_s, 0) / local.every
     elif settings.across:
-        added["link"], sum_bytes = link_s, int(given["to_device_pinned_bytes"])
+        added["link"] = max(link_s, price_s(hidden))
+        sum_bytes = int(given["to_device_pinned_bytes"])
     seal_s = price_s(parts["seal"])
     steps = pace_policy.interval([pace_policy.wish(pace_policy.Costs(
         seal_s, alone_s + sum(added.values()), int(parts["seal"]["to_host_pinned_bytes"]),

@@ -15,6 +15,8 @@ struct boxes {
     size_t bytes;          /* of each box */
     float *out, *in;
     uint32_t *out_used, *in_used; /* leading elements, by own block */
+    uint8_t *stores;              /* by own block, since boxes_begin; at most 2 */
+    const struct tensor_desc *first_held;
     bool raw;
     uint8_t *code;
     size_t *code_offset; /* by own block, and the end */
@@ -49,7 +51,8 @@ static int allocate(struct boxes *b, struct err *err)
     b->in_used = calloc(b->block_count, sizeof *b->in_used);
     b->code_offset = calloc(b->block_count + 1, sizeof *b->code_offset);
     b->is_encoded = calloc(b->tensor_count, sizeof *b->is_encoded);
-    if (!b->out_used || !b->in_used || !b->code_offset || !b->is_encoded)
+    b->stores = calloc(b->block_count, sizeof *b->stores);
+    if (!b->stores || !b->out_used || !b->in_used || !b->code_offset || !b->is_encoded)
         return err_set(err, ERR_NO_MEMORY, "no memory for %u blocks", b->block_count);
     b->out = map_box(b->bytes, err);
     b->in = b->out ? map_box(b->bytes, err) : NULL;
@@ -101,6 +104,7 @@ void boxes_close(struct boxes *b)
     free(b->is_encoded);
     free(b->out_used);
     free(b->in_used);
+    free(b->stores);
     free(b);
 }
 
@@ -143,8 +147,10 @@ uint8_t *boxes_codebox(const struct boxes *b, uint32_t tensor, uint64_t *size_by
 void boxes_begin(struct boxes *b, bool raw)
 {
     b->raw = raw;
-    if (b->block_count > 0)
-        memset(b->out_used, 0, b->block_count * sizeof *b->out_used);
+    if (b->block_count == 0)
+        return;
+    memset(b->out_used, 0, b->block_count * sizeof *b->out_used);
+    memset(b->stores, 0, b->block_count * sizeof *b->stores);
 }
 
 int boxes_use(struct boxes *b, uint64_t tensor, uint64_t elems, struct err *err)
@@ -179,7 +185,12 @@ int boxes_use_code(struct boxes *b, uint64_t tensor, uint64_t elems, struct err 
     return 0;
 }
 
-void boxes_pack(const struct boxes *b, struct sparse_range range, struct parcel *out)
+void boxes_hold_from(struct boxes *b, uint32_t tensor)
+{
+    b->first_held = own_tensor(b, tensor);
+}
+
+bool boxes_pack(const struct boxes *b, struct sparse_range range, struct parcel *out)
 {
     uint32_t present = 0, i = 0;
     size_t elems = 0;
@@ -190,6 +201,8 @@ void boxes_pack(const struct boxes *b, struct sparse_range range, struct parcel 
             continue;
         if (present == PARCEL_BLOCKS_MAX || elems + used > PARCEL_ELEMS_MAX)
             break;
+        if (b->first_held && range.first + i >= b->first_held->first_block)
+            return false;
         const struct block_desc *d = &b->layout->blocks[range.first + i];
         const float *from = b->out + (d->offset - b->first_offset);
         if ((b->raw || used < d->elems) && sparse_encoding(&range, i, used) != ENCODING_FLOAT32)
@@ -211,6 +224,7 @@ void boxes_pack(const struct boxes *b, struct sparse_range range, struct parcel 
     out->piece[0] = (struct bytes){out->table, sparse_table_bytes(present)};
     out->pieces = 1 + present;
     out->block_count = i;
+    return true;
 }
 
 /* ---- in ---- */
@@ -222,8 +236,10 @@ bool boxes_store(struct boxes *b, uint32_t first, uint32_t count, const uint8_t 
     struct sparse_block block;
     if (!sparse_open(&reader, range, payload, size) || reader.bytes != size)
         return false;
-    if (count > 0)
-        memset(b->in_used + (first - b->first_block), 0, count * sizeof *b->in_used);
+    for (uint32_t i = first - b->first_block; i < first - b->first_block + count; i++) {
+        b->in_used[i] = 0;
+        b->stores[i] = b->stores[i] ? 2 : 1;
+    }
     while (sparse_next(&reader, &block)) {
         const struct block_desc *d = &b->layout->blocks[first + block.block];
         memcpy(b->in + (d->offset - b->first_offset), block.data, block.bytes);
@@ -240,4 +256,13 @@ uint64_t boxes_received(const struct boxes *b, uint32_t tensor)
     for (uint32_t i = 0; t && i < t->block_count && elems == (uint64_t)i * BLOCK_ELEMS; i++)
         elems += b->in_used[t->first_block + i - b->first_block];
     return elems;
+}
+
+void boxes_stored_once(const struct boxes *b, bool *is_once)
+{
+    for (uint32_t t = 0; t < b->tensor_count; t++)
+        is_once[t] = true;
+    for (uint32_t i = 0; i < b->block_count; i++)
+        if (b->stores[i] != 1)
+            is_once[b->layout->blocks[b->first_block + i].tensor - b->first_tensor] = false;
 }

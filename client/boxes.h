@@ -37,12 +37,17 @@ void boxes_begin(struct boxes *b, bool raw);
 int boxes_use(struct boxes *b, uint64_t tensor, uint64_t elems, struct err *err);
 /* Likewise for a whole tensor in the codebox. */
 int boxes_use_code(struct boxes *b, uint64_t tensor, uint64_t elems, struct err *err);
-/* The leading own blocks of `range` that fit into one message; at least one, if it has any. */
-void boxes_pack(const struct boxes *b, struct sparse_range range, struct parcel *out);
+/* The caller still writes the own tensors from this one on. Any other tensor: it writes none. */
+void boxes_hold_from(struct boxes *b, uint32_t tensor);
+/* The leading own blocks of `range` that fit into one message; at least one, if it has any.
+ * False: one of them is held. */
+bool boxes_pack(const struct boxes *b, struct sparse_range range, struct parcel *out);
 
 /* A sum of own blocks. False: not a sound payload; nothing has changed. */
 bool boxes_store(struct boxes *b, uint32_t first, uint32_t count, const uint8_t *payload,
                  size_t size);
 uint64_t boxes_received(const struct boxes *b, uint32_t tensor);
+/* By own tensor: whether each of its blocks was stored exactly once since boxes_begin. */
+void boxes_stored_once(const struct boxes *b, bool *is_once);
 
 #endif

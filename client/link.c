@@ -245,6 +245,33 @@ int viaduct_link_give(struct viaduct_link *l, uint64_t round, const struct viadu
     return result(rc, &err, error);
 }
 
+void viaduct_link_hold_from(struct viaduct_link *l, uint32_t tensor)
+{
+    membership_lock(l->member);
+    boxes_hold_from(l->boxes, tensor);
+    l->is_filling = boxes_outbox(l->boxes, tensor) != NULL;
+    if (goes_on(l))
+        loop_post(l->is->loop, link_send_more, l); /* if not now, then at the next tick */
+    membership_unlock(l->member);
+}
+
+void viaduct_link_arrived_once(struct viaduct_link *l, bool *is_once)
+{
+    membership_lock(l->member);
+    boxes_stored_once(l->boxes, is_once);
+    membership_unlock(l->member);
+}
+
+uint64_t viaduct_link_peek(struct viaduct_link *l, uint32_t tensor, void *to, uint64_t room_bytes)
+{
+    membership_lock(l->member);
+    uint64_t size_bytes = boxes_received(l->boxes, tensor) * sizeof(float);
+    if (size_bytes && room_bytes)
+        memcpy(to, boxes_inbox(l->boxes, tensor), MIN(size_bytes, room_bytes));
+    membership_unlock(l->member);
+    return size_bytes;
+}
+
 /* ---- checkpoints and the end ---- */
 static bool has_order(const struct viaduct_link *l)
 {
@@ -333,7 +360,9 @@ bool viaduct_link_server(struct viaduct_link *l, uint32_t slot, struct viaduct_l
     const struct view_gang *gang = &is->view.gang[out->site];
     bool takes_part = gang->ranks == 0 || gang->lanes.lo < gang->lanes.hi;
     out->instance = is->view.slot[slot].instance;
-    out->is_public = slot < is->plan.shard_count; /* those of joined sites come last */
+    out->is_public = slot < is->plan.shard_count;       /* those of joined sites come last */
+    for (unsigned s = 0; s < is->view.shard_count; s++) /* a small model has fewer shards */
+        out->is_public = out->is_public || is->view.shard[s].copy[0].slot == slot;
     out->is_expected = goes_on(l) && (out->site == is->who.site || (out->is_public && takes_part));
     snprintf(out->site_name, sizeof out->site_name, "%s", is->plan.site_name[out->site]);
     snprintf(out->address, sizeof out->address, "%s",

@@ -63,6 +63,13 @@ VIADUCT_API int viaduct_link_give(struct viaduct_link *l, uint64_t round,
                                   const struct viaduct_link_totals *totals, bool raw,
                                   struct viaduct_error *error);
 
+VIADUCT_API void viaduct_link_hold_from(struct viaduct_link *l, uint32_t tensor);
+/* These two may be called while another thread waits. is_once: by own tensor. */
+VIADUCT_API void viaduct_link_arrived_once(struct viaduct_link *l, bool *is_once);
+/* Returns the bytes that the inbox has of a tensor, and copies at most room_bytes of them. */
+VIADUCT_API uint64_t viaduct_link_peek(struct viaduct_link *l, uint32_t tensor, void *to,
+                                       uint64_t room_bytes);
+
 /* False: the link has ended. */
 VIADUCT_API bool viaduct_link_order(struct viaduct_link *l, uint64_t *version, uint64_t *step);
 VIADUCT_API int viaduct_link_saved(struct viaduct_link *l, uint64_t step, bool final,

@@ -23,6 +23,7 @@ struct viaduct_link {
     /* For the grace, if `contributed`. lanes: 1 if the site trains; steps: 1 at a merge. */
     struct msg_progress given;
     bool is_given_told;
+    bool is_filling; /* the trainer still writes a part of the contribution */
     /* Contributions go out as fast as each link takes them, so no queue holds a copy of them. */
     struct {
         uint32_t shards;             /* bits: those that are not yet out whole */
@@ -38,6 +39,7 @@ struct viaduct_link {
 };
 
 extern const struct membership_ops link_membership_ops;
-void link_go_on(void *arg); /* by loop_post: the trainer waits, or has contributed */
+void link_go_on(void *arg);     /* by loop_post: the trainer waits, or has contributed */
+void link_send_more(void *arg); /* by loop_post: it holds less of its contribution */
 
 #endif

@@ -14,8 +14,8 @@ static void owe_nothing(struct viaduct_link *l)
         l->owed[slot].shards = 0;
 }
 
-/* The next message of that shard to that slot. */
-static void send_parcel(struct viaduct_link *l, uint8_t slot, unsigned shard)
+/* The next message of that shard to that slot. False: the trainer still writes it. */
+static bool send_parcel(struct viaduct_link *l, uint8_t slot, unsigned shard)
 {
     const struct rank_core *c = &l->core;
     const struct rank_piece *piece = &c->piece[shard];
@@ -23,7 +23,8 @@ static void send_parcel(struct viaduct_link *l, uint8_t slot, unsigned shard)
     struct sparse_range range = {&l->declaration.layout,
                                  c->config.shard[shard].first + piece->first + *sent,
                                  piece->count - *sent, (enum encoding)l->is->plan.encoding};
-    boxes_pack(l->boxes, range, &l->parcel);
+    if (!boxes_pack(l->boxes, range, &l->parcel))
+        return false;
     struct msg_contribute m = {.view = c->view.number,
                                .generation = c->view.generation,
                                .round = c->target - 1,
@@ -40,6 +41,7 @@ static void send_parcel(struct viaduct_link *l, uint8_t slot, unsigned shard)
                               l->parcel.pieces) ||
         *sent == piece->count)
         l->owed[slot].shards &= ~(1u << shard);
+    return true;
 }
 
 /* In turn, so that no copy waits for all of another's data. */
@@ -53,8 +55,7 @@ static void send_owed(struct viaduct_link *l)
             uint32_t owed = l->owed[slot].shards;
             if (!owed || ps_peers_full(membership_peers(l->member), slot))
                 continue;
-            send_parcel(l, slot, (unsigned)__builtin_ctz(owed));
-            more = true;
+            more = send_parcel(l, slot, (unsigned)__builtin_ctz(owed)) || more;
         }
     }
 }
@@ -82,6 +83,8 @@ static void execute(struct viaduct_link *l)
 /* The first rank speaks for its site. Any rank that waits without a lane needs a restart. */
 static void tell_given(struct viaduct_link *l)
 {
+    if (l->is_filling) /* a site whose GPU hangs now is late */
+        return;
     bool waits = l->core.contributed || l->core.phase == RANK_WAITING;
     if (l->given.contributed && waits && (l->is->who.index == 0 || rank_other_lanes(&l->core)))
         membership_send(l->member, MSG_PROGRESS, &l->given, NULL, 0);
@@ -97,6 +100,18 @@ void link_go_on(void *arg)
             tell_given(l);
         rank_on_trainer(&l->core, now_ms(l), &l->out);
         execute(l);
+    }
+    membership_unlock(l->member);
+}
+
+void link_send_more(void *arg)
+{
+    struct viaduct_link *l = arg;
+    membership_lock(l->member);
+    if (l->is->end.code == 0) {
+        if (!l->is_given_told)
+            tell_given(l);
+        send_owed(l);
     }
     membership_unlock(l->member);
 }

@@ -2,11 +2,15 @@
 
 The link commits each round at once, and every other site says what this one says. Seals, boxes and
 the journal have their sizes but no pages.
+
+A sum arrives in SLICES, from two servers at once. "under link:COUNTER" is the part of a count
+between a round's give() and its last slice, if the rank looks for slices.
 """
 import ctypes
 import itertools
 import mmap
 import os
+import time
 
 from viaduct.loop.mesh import transport_check
 from viaduct.loop.mesh.site import Site
@@ -17,7 +21,14 @@ from viaduct.loop.sync.journal import Journal
 from .meter import counts, timed
 
 MAP_NORESERVE = 0x4000
+SLICES = 32
 CODE_BITS = {"none": 32, "bf16": 16, "int8": 8.125, "int4": 4.25}
+
+
+def reading():
+    found = counts.copy()
+    found["host_s"] = time.thread_time() - found["inside_cpu_s"]
+    return found
 
 
 class Box:
@@ -36,6 +47,7 @@ class Link:
 
     def __init__(self, settings, codec, tensors, own):
         self._sites, self._version, self._used, self.before_free = settings.sites, 0, {}, []
+        self._own, self._slices, self._at_give = own, 0, None
         self.encoding, bits = ENCODINGS[codec], CODE_BITS[codec]
         self.outbox, self.inbox = (Box({i: 256 * -(-tensors[i][1] // 64) for i in own})
                                    for _ in range(2))
@@ -48,8 +60,28 @@ class Link:
     def received(self, tensor):
         return self._used.get(tensor, 0)
 
+    def give(self, *arguments):
+        self._commit(*arguments)
+        self._slices, self._at_give = 0, reading()
+
+    def bring_slice(self):
+        self._slices += 1
+        if self._slices == SLICES:
+            counts.update({f"under link:{key}": amount
+                           for key, amount in (reading() - self._at_give).items()})
+        return self._slices >= SLICES
+
+    def arrived_once(self):
+        sizes = [self.received(i) for i in self._own]
+        half = sum(sizes) / 2
+        return [(end - size) % half + size <= half * self._slices / SLICES or self._slices >= SLICES
+                for size, end in zip(sizes, itertools.accumulate(sizes))]
+
+    def peek(self, tensor):
+        return ctypes.string_at(self.inbox(tensor), 4 * self.received(tensor))
+
     @timed
-    def give(self, number, used, totals, raw=False, encoded=()):
+    def _commit(self, number, used, totals, raw=False, encoded=()):
         self._version, self._used, encoded = number + 1, dict(used), set(encoded)
         counts.update(rounds=1, link_bytes=sum(self.codebox(i).size_bytes if i in encoded else 4 * n
                                                for i, n in used.items()))
@@ -91,6 +123,7 @@ def install(settings, codec):
 
     Site.collective, Site.all_come, Journal.write = counted_collective, counted_vote, counted_write
     exchanges.Link = lambda tensors, own: Link(settings, codec, tensors, own)
+    exchanges.Exchanges.arrives = lambda self, _: self.link.bring_slice()
     os.posix_fallocate, mmap.MAP_POPULATE = lambda *_: None, 0
     # These two run once, and need values.
     duplicate_data.check = lambda _: None

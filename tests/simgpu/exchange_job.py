@@ -15,6 +15,8 @@ folder, site = Path(sys.argv[1]), os.environ["VIADUCT_SITE"]
 device, on_gpu = "cpu", site == "a" and sys.argv[2] == "gpu"
 if on_gpu:
     import simgpu
+    from viaduct.loop.mesh import batching
+    batching.BATCH_ELEMENTS = 1 << 10       # several for each rank
     device = simgpu.start()
 torch.manual_seed(ord(site))        # so the first weights cross too, without the codec
 model = torch.nn.ParameterList(torch.randn(shape) for shape in [(), (3,), (41, 101), (16, 128)])

@@ -10,6 +10,7 @@ import torch
 from loop import own_runs
 
 import simgpu
+from viaduct.loop.mesh import batching
 from viaduct.loop.mesh.site import Site
 from viaduct.loop.mesh.sums import Sums
 from viaduct.loop.native.link import ENCODINGS
@@ -74,6 +75,7 @@ def cost_of_exchange(device, codec, bits):
     chunk = box.view(torch.float32).split(each).__getitem__
     exchanges = SimpleNamespace(
         boxes=DeviceBoxes(), outbox=chunk, link=SimpleNamespace(encoding=ENCODINGS[codec]),
+        send_before=lambda *_: None,
         codebox=lambda index: box.data_ptr() + int(index * each * bits / 8))
     with simgpu.counted() as counts:
         dense_exchange.collect(sums, exchanges, values, scale=1, names=["0"], raw=False)
@@ -82,7 +84,8 @@ def cost_of_exchange(device, codec, bits):
     assert counts["beside:to_host_pinned_bytes"] == elements * bits / 8
     assert counts["to_device_pinned_bytes"] == 4 * elements
     assert not counts["to_host_pageable_bytes"] and not counts["to_device_pageable_bytes"]
-    assert counts["waits"] <= 4 and counts["copies"] <= 32 and counts["kernels"] <= 250, counts
+    assert counts["waits"] <= 3 + len(sums.batches(["0"]))
+    assert counts["copies"] <= 32 and counts["kernels"] <= 250, counts
     assert torch.sim.max_memory_allocated() - 4 * elements < 400e6
 
 
@@ -90,6 +93,36 @@ def cost_of_exchange(device, codec, bits):
                                              ("int4", 4.25)])
 def test_only_encoded_bytes_reach_the_host(codec, bits):
     simgpu.ranks(1, cost_of_exchange, codec, bits)
+
+
+def landed_when_sent(device, waits):
+    batching.BATCH_ELEMENTS = 1 << 14
+    sums, values = sums_of(device, 1 << 16)
+    values["0"].fill_(1)
+    box, each, found = new_box(4 << 16), sums.chunks[0][1], []
+
+    def send_before(chunk, _share):
+        found.append(set((ctypes.c_float * (chunk * each)).from_address(box.data_ptr())) == {1})
+
+    exchanges = SimpleNamespace(boxes=DeviceBoxes(), send_before=send_before,
+                                outbox=box.view(torch.float32).split(each).__getitem__,
+                                link=SimpleNamespace(encoding=ENCODINGS["none"]))
+    if not waits:
+        exchanges.boxes.wait = lambda _: None
+    dense_exchange.collect(sums, exchanges, values, scale=1, names=["0"], raw=False)
+    torch.sim.synchronize()
+    return found
+
+
+@pytest.mark.parametrize("waits", [True, False])
+def test_a_batch_goes_to_the_link_when_it_has_landed(waits):
+    assert simgpu.ranks(1, landed_when_sent, waits) == [[waits] * 3]
+
+
+def test_pieces_overlap_from_gpu_to_gpu_and_a_killed_round_leaves_nothing(workspace, forked):
+    own_runs.completed(own_runs.write_spec(
+        workspace, Path(__file__).with_name("overlap_job.py"), workspace, ranks=(2, 1)))
+    assert (workspace / "killed").exists() and not list(workspace.glob("wrong-*"))
 
 
 def refuse_damaged(device):

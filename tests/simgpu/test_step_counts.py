@@ -5,6 +5,7 @@ A site has two GPUs here. bench/gpu_estimate.py counts with eight.
 import pytest
 
 from simgpu.step_counts import count
+from viaduct.loop.mesh.batching import BATCH_ELEMENTS
 from viaduct.loop.settings import LocalSteps, Settings
 
 GPUS = 2
@@ -22,7 +23,9 @@ def counted(size, settings, codec, sealed_bytes_each):
     parts = count(size, settings, codec, gpus=GPUS)
     for name, part in parts.items():
         assert part["to_host_pageable_bytes"] + part["to_device_pageable_bytes"] < 1 << 16, name
-        assert part["waits"] <= 4 and not part["registered_bytes"], name
+        # The link gets each batch after a wait, during which the GPU has the next one to work on.
+        batches = 1.25 * PARAMETERS[size] / GPUS / BATCH_ELEMENTS if part["link_bytes"] > 1e6 else 0
+        assert part["waits"] <= 4 + batches and not part["registered_bytes"], name
     assert parts["seal"]["beside:to_host_pinned_bytes"] == share(size, sealed_bytes_each)
     assert parts["seal"]["kernels"] < 2000 and parts["compare"]["kernels"] < 3000
     return parts
@@ -48,6 +51,8 @@ def test_synchronous_sites(size):
     parts = counted(size, TWO_SITES, "none", 12)
     average = parts["average"]
     assert average["to_host_pinned_bytes"] == average["to_device_pinned_bytes"] == share(size, 4)
+    for way in ("to_host_pinned_bytes", "to_device_pinned_bytes"):
+        assert average[f"under link:{way}"] > 0.8 * average[way]
     assert average["kernels"] + average["copies"] + average["collectives"] < PARAMETERS[size] / 2e6
     assert parts["memory"]["extra_bytes"] < 1e9
 

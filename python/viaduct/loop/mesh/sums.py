@@ -290,10 +290,25 @@ class Sums:
         wanted = {*used, *(name + ROWS for name in used)}
         return [index for index in self.own if self._chunks[index].tensor in wanted]
 
+    def moving_chunks(self, used: Collection[str]) -> list[int]:
+        """What collect() will return. Not collective."""
+        return self.own_chunks(self._moving(tuple(used), True))
+
+    def turns(self, used: Collection[str], align: int) -> list[tuple[int, ...]]:
+        """This rank's chunks in each turn of deliver_batches(), after collect_batches().
+
+        Empty if one call must make all turns: a sparse gradient needs the flags of all its rows.
+        """
+        names = self._moving(tuple(used), True)
+        if any(name.endswith(ROWS) for name in names):
+            return []
+        by_table = self._site.size == 1 or self.may_use(transport_check.all_gather)
+        return [batch.chunks if batch else ()
+                for batch, _ in self._plans.turns(names, align, False, by_table)]
+
     def batches(self, used: Collection[str], align: int = 1) -> list[Batch]:
         """Those of collect_batches() and deliver_batches(). Not collective."""
-        return batching.batches_of(self.own_chunks(self._moving(tuple(used), True)), self._chunks,
-                                   align)
+        return batching.batches_of(self.moving_chunks(used), self._chunks, align)
 
     def _slots(self, batch: Batch | None, flat: Tensor) -> dict[int, Tensor]:
         return {index: flat[at:at + self._chunks[index].elements]
@@ -382,14 +397,15 @@ class Sums:
     @timing.part("sums")
     @torch.no_grad()
     def deliver_batches(self, fill: OnBatch, used: Collection[str], scale: float,
-                        into: Mapping[str, Tensor], align: int = 1) -> dict[str, Tensor]:
+                        into: Mapping[str, Tensor], align: int = 1,
+                        order: Iterable[int] | None = None) -> dict[str, Tensor]:
         """As deliver(), but fill() writes each batch into a new fp32 tensor on `device`. It may
-        wait for the link, and must make no collective."""
+        wait for the link, and must make no collective. order: only these turns, on all ranks."""
         names, scales = self._begin(f"deliver {align}", used, scale), _scales(scale)
 
         def write(target: reduce.Find) -> None:
             table, turns = self._plan(transport_check.all_gather, names, align, False)
-            for batch, plan in turns:
+            for batch, plan in turns if order is None else map(turns.__getitem__, order):
                 flat = torch.empty(batch.elements if batch else 0, dtype=torch.float32,
                                    device=self.device)
                 if batch:

@@ -88,6 +88,9 @@ _FUNCTIONS: dict[str, tuple[Any, list[Any]]] = {
     "received": (c.c_uint64, [_LINK, c.c_uint32]),
     "wait": (c.c_int, [_LINK, c.c_uint64, _OUT, _ERROR]),
     "give": (c.c_int, [_LINK, c.c_uint64, _OUT, c.c_uint32, c.POINTER(_Totals), c.c_bool, _ERROR]),
+    "hold_from": (None, [_LINK, c.c_uint32]),
+    "arrived_once": (None, [_LINK, c.c_void_p]),
+    "peek": (c.c_uint64, [_LINK, c.c_uint32, c.c_void_p, c.c_uint64]),
     "order": (c.c_bool, [_LINK, _OUT, _OUT]),
     "saved": (c.c_int, [_LINK, c.c_uint64, c.c_bool, c.c_char_p, c.c_char_p, _ERROR]),
     "finish": (c.c_int, [_LINK, _ERROR]),
@@ -256,6 +259,34 @@ class Link:
                                                 for n in (tensor, elements, tensor in in_codebox)))
         self._call(self._lib.viaduct_link_give, round, rows, len(used),
                    _Totals(**totals._asdict()), raw)
+
+    def hold_from(self, tensor: int) -> None:
+        """Before give() and after it: own tensors from this one on are not written yet.
+
+        The link sends those before it meanwhile. The last call names the end of `own`.
+        """
+        with self._held() as is_open:
+            if is_open:
+                self._lib.viaduct_link_hold_from(self._handle, tensor)
+
+    def arrived_once(self) -> bytes:
+        """By own tensor, also during a wait(): 1 if the inbox got it exactly once since give().
+
+        If that still holds after the wait, all that was read of it meanwhile is of that version.
+        """
+        found = c.create_string_buffer(len(self._own))
+        with self._held() as is_open:
+            if is_open:
+                self._lib.viaduct_link_arrived_once(self._handle, found)
+        return found.raw
+
+    def peek(self, tensor: int) -> bytes:
+        """A copy of what the inbox has of an own tensor, also during a wait()."""
+        with self._held():
+            peek = functools.partial(self._of_tensor, self._lib.viaduct_link_peek, tensor)
+            found = c.create_string_buffer(peek(None, 0))
+            size_bytes = peek(found, len(found))
+        return found.raw[:size_bytes]
 
     def order(self) -> tuple[int, int] | None:
         """Blocks until commits have ended and a seal must be saved: (version, step), each once.

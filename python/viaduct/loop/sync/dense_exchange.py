@@ -1,10 +1,12 @@
 """Values that cross whole, so that the servers add them up.
 
-On CPUs they lie in the outbox, and the link encodes them. A GPU encodes its own, batch by batch.
+On CPUs they lie in the outbox, and the link encodes them. A GPU encodes its own, batch by batch,
+and the link sends each batch while the next ones are summed and copied.
 """
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any
 
 import torch
 
@@ -25,6 +27,8 @@ def collect(sums: Sums, exchanges: Exchanges, values: Mapping[str, torch.Tensor]
     if not sums.on_gpus:
         return Share(sums.collect(values, scale, exchanges.outbox, names, first_only=raw))
     codec = "none" if raw else CODECS[exchanges.link.encoding]
+    share = Share(sums.moving_chunks(names), is_encoded=codec != "none")
+    copies: list[Any] = []      # that may not have landed
 
     def copy_of(chunk: int, offset: int) -> Copy:
         return Copy(exchanges.outbox(chunk).data_ptr() if codec == "none"
@@ -33,17 +37,21 @@ def collect(sums: Sums, exchanges: Exchanges, values: Mapping[str, torch.Tensor]
 
     @timing.part("link")
     def take(batch: Batch, flat: torch.Tensor) -> None:
-        exchanges.boxes.to_host(codecs.encode(codec, flat),
-                                map(copy_of, batch.chunks, batch.offsets), pins=not raw)
+        copies.append(exchanges.boxes.to_host(
+            codecs.encode(codec, flat), map(copy_of, batch.chunks, batch.offsets), pins=not raw))
+        if len(copies) > 1:     # the GPU has this batch to work on meanwhile
+            exchanges.boxes.wait(copies.pop(0))
+            exchanges.send_before(batch.chunks[0], share)
 
     with exchanges.boxes.copying(sums.device):
-        return Share(sums.collect_batches(values, scale, take, names, raw, codecs.ALIGN_ELEMENTS),
-                     is_encoded=codec != "none")
+        sums.collect_batches(values, scale, take, names, raw, codecs.ALIGN_ELEMENTS)
+    return share
 
 
 def deliver(sums: Sums, exchanges: Exchanges, total: Sum, *, into: Mapping[str, torch.Tensor],
-            scale: float, names: Collection[str], raw: bool) -> dict[str, torch.Tensor]:
-    """Collective. As Sums.deliver."""
+            scale: float, names: Collection[str], raw: bool,
+            order: Iterable[int] | None = None) -> dict[str, torch.Tensor]:
+    """Collective. As Sums.deliver and Sums.deliver_batches."""
     if not sums.on_gpus:
         return sums.deliver(total.chunk, names, scale, into)
 
@@ -58,4 +66,4 @@ def deliver(sums: Sums, exchanges: Exchanges, total: Sum, *, into: Mapping[str, 
                                   pins=total.is_in_inbox and not raw)
 
     with exchanges.boxes.copying(sums.device):
-        return sums.deliver_batches(fill, names, scale, into, codecs.ALIGN_ELEMENTS)
+        return sums.deliver_batches(fill, names, scale, into, codecs.ALIGN_ELEMENTS, order)

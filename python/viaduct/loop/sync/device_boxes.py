@@ -52,6 +52,7 @@ class DeviceBoxes:
         self._edges: list[int] = []                     # where one begins or ends, rising
         self._can_pin, self.is_used = True, False
         self._leaving: tuple[Any, torch.Tensor] | None = None   # the newest copy's end and source
+        self._before: Any = None        # the end of the script's kernels, until the host has waited
 
     def release(self) -> None:
         """Before the link frees its boxes."""
@@ -64,34 +65,42 @@ class DeviceBoxes:
 
     @contextlib.contextmanager
     def copying(self, device: torch.device) -> Iterator[None]:
-        """At its end all copies have landed. The host waits only there."""
+        """At its end all copies have landed."""
         self._device, self.is_used = device, True
         if not devices.is_gpu(device):      # the script has moved its model since the join
             yield
             return
-        before = self._stream().record_event()
+        self._before = self._stream().record_event()
         try:
             yield
         finally:
             self._let_go()
+            self.wait(self._stream())
+
+    def wait(self, work: Any) -> None:
+        """The host waits for a stream, or for what to_host() has returned."""
+        before, self._before = self._before, None
+        if before is not None:
             with timing.part(None):
                 before.synchronize()
+        if work is not None:
             with timing.part("link"):
-                self._stream().synchronize()
+                work.synchronize()
 
-    def to_host(self, source: torch.Tensor, copies: Iterable[Copy], pins: bool) -> None:
+    def to_host(self, source: torch.Tensor, copies: Iterable[Copy], pins: bool) -> Any:
         """Beside the kernels that make the next source. The caller leaves these bytes alone."""
         pairs = self._pairs(source, copies, pins)
         if not devices.is_gpu(self._device):
             for host, part in pairs:
                 host.copy_(part)
-            return
+            return None
         with devices.beside(self._device, "link") as stream:
             for host, part in pairs:
                 host.copy_(part, non_blocking=True)
             landed = stream.record_event()
         self._let_go()
         self._leaving = landed, source
+        return landed
 
     def _let_go(self) -> None:
         """The allocator may give the memory of a source to the very next kernel."""

@@ -6,6 +6,7 @@ With top-k, each chunk is followed by one code for each site (topk_exchange.py).
 from __future__ import annotations
 
 import ctypes
+import functools
 import json
 import mmap
 import threading
@@ -95,6 +96,7 @@ class Exchanges:
         self._elements = [elements for _, elements, _ in layout]
         self._own = range(self._tensor(own.start) if site.rank else 0, self._tensor(own.stop))
         self._fetch: Callable[[], int] | None = None        # of the round that is given
+        self._offer: Callable[[Share], None] | None = None  # until the link has that round
         self._arrival: Future[int] | None = None
         self.link_is_free = threading.Event()       # no merge of this rank is crossing
         self.link_is_free.set()
@@ -201,7 +203,7 @@ class Exchanges:
              raw: bool = False, coded: bool = False) -> None:
         """The first half of an exchange. A committed round does not call fill()."""
         assert self._fetch is None
-        number, name = self.round, self._names[self.link.site]
+        number = self.round
         if number == self.version:
             self.journal.drop_below(self.needed_from)       # all ranks have the seal by now
             if self.needed_from < number and number - 1 not in self.journal.rounds:
@@ -209,15 +211,10 @@ class Exchanges:
                     self._free_outbox()
                 with timing.part("seals"):
                     self.journal.write(number - 1, self._received(self._own))
+            self._offer = functools.partial(self._contribute, note, totals, raw, coded)
             share = fill() if fill else Share(())
-            given = [self._tensor(i, self.link.site if coded else -1) for i in share.chunks]
-            used = {tensor: self._elements[tensor] for tensor in given}
-            if self._site.rank == 0:
-                used[self.link.site] = self._put(Note({**note.fields, "site": name}, note.data))
-            encoded = given if share.is_encoded else ()
-            if self._has_quorum:
-                totals = totals._replace(has_quorum=True, merges=note.kind in notes.MERGES)
-            waiting(lambda: self.link.give(number, used, totals, raw, encoded))
+            if not self._offer_once(share):
+                self.link.hold_from(self._own.stop)
             self._fetch = lambda: self._await_version(number + 1)
             if note.kind in notes.MERGES:
                 self.link_is_free.clear()
@@ -227,6 +224,28 @@ class Exchanges:
             return self.link.wait(version)
         finally:
             self.link_is_free.set()
+
+    def send_before(self, chunk: int, share: Share) -> None:
+        """For fill(), which will return this share: its earlier chunks are written."""
+        self.link.hold_from(self._tensor(chunk))
+        self._offer_once(share)
+
+    def _offer_once(self, share: Share) -> bool:
+        offer, self._offer = self._offer, None
+        if offer:
+            offer(share)
+        return offer is not None
+
+    def _contribute(self, note: Note, totals: Totals, raw: bool, coded: bool, share: Share) -> None:
+        number, name = self.round, self._names[self.link.site]
+        given = [self._tensor(i, self.link.site if coded else -1) for i in share.chunks]
+        used = {tensor: self._elements[tensor] for tensor in given}
+        if self._site.rank == 0:
+            used[self.link.site] = self._put(Note({**note.fields, "site": name}, note.data))
+        encoded = given if share.is_encoded else ()
+        if self._has_quorum:
+            totals = totals._replace(has_quorum=True, merges=note.kind in notes.MERGES)
+        waiting(lambda: self.link.give(number, used, totals, raw, encoded))
 
     def drop_out(self) -> None:
         """Collective. The site misses the open round, and starts again without a state."""
@@ -243,6 +262,21 @@ class Exchanges:
     def arrives(self, wait_s: float) -> bool:
         """After fetch_meanwhile(): whether take() would return at once."""
         return not (self._arrival and wait([self._arrival], wait_s).not_done)
+
+    def arrived_once(self) -> Callable[[int], int]:
+        """Link.arrived_once at this moment, by chunk."""
+        found = self.link.arrived_once()
+        return lambda chunk: found[self._tensor(chunk) - self._own.start]
+
+    def early_notes(self) -> bytes:
+        """Rank 0: those of the open round, once they have come. The commit may bring others."""
+        count = len(self._names)
+        is_whole = all(self.link.arrived_once()[:count])
+        return b"".join(map(self.link.peek, range(count))) if is_whole else b""
+
+    def early_sum(self, told: Sequence[Note]) -> Sum:
+        """The inbox while it fills."""
+        return self._sum({note.fields["site"]: note for note in told}, {}, True)
 
     @timing.part("link")
     def take(self) -> Sum:

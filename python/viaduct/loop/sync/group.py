@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from ...errors import EXIT_AGAIN, exit_now
 from .. import timing
 from ..data import source_quotas
 from ..mesh.site import Site
@@ -19,6 +20,7 @@ from ..native.link import Totals
 from ..settings import Settings
 from ..tensors import devices
 from . import dense_exchange, notes
+from .early_delivery import EarlyDelivery
 from .exchanges import Exchanges, Share, Sum
 from .notes import FOLLOW, LEAVE, MEET, Members, Note, ReaderFields
 from .topk_exchange import CODED, TopKExchange
@@ -51,6 +53,25 @@ class Result(NamedTuple):
     def total_weight(self) -> float:
         """If all sites are faulty, the sum is zero, and so is its mean."""
         return sum(map(self.weight, self.readers)) or 1.0
+
+    @property
+    def divisor(self) -> float:
+        """Of a sum of gradients."""
+        counts = [fields.get("count") for fields in self.readers.values()]
+        if all(count is None for count in counts):
+            return self.total_weight
+        if any(count is None or not count >= 0 for count in counts):
+            raise ValueError("run.average: all ranks must give count=, a number from 0, or none "
+                             f"may; they gave {counts}.")
+        return sum(self.weight(who) * (count or 0)
+                   for who, count in zip(self.readers, counts)) or 1.0
+
+    @property
+    def weighting(self) -> object:
+        """While it stays the same, no sum has to be made again with other weights."""
+        return [(who, self.weight(who), each.get("count") is None,
+                 [loader.get("portion") for loader in each.get("loaders", ())])
+                for who, each in self.readers.items()]
 
     @property
     def faults(self) -> dict[str, tuple[str, bool]]:
@@ -87,6 +108,8 @@ class Group:
         self._across, self._sources = settings.across, settings.sources
         self._awaited_source = settings.awaited_source
         self._exchanges, self._topk = exchanges, topk
+        self._early: EarlyDelivery | None = None    # of gradients, from give() to mean()
+        self._weighting: object = None              # of the last such sum
         self.reader = f"{self.name}/{site.data_rank}"
         self.members: Members = []
         self.readers: list[str] = []
@@ -129,6 +152,10 @@ class Group:
 
         mine: "kind", "step", and ReaderFields. totals None: the exchange stays inside the site.
         """
+        early, self._early = self._early, None
+        if early and early.delivered and mine.kind == "average":    # the gradients are gone
+            print("viaduct: starts again: the sites' batches changed during a sum", flush=True)
+            exit_now(EXIT_AGAIN)
         used = sum(self._bit[name] for name in values)
         note = self._of_site(Note({**mine.fields, "reader": self.site.data_rank,
                                    "used": f"{used:x}"}, mine.data))
@@ -166,6 +193,9 @@ class Group:
             exchanges.give(note, totals, lambda: Share(chunks), coded=True)
         else:
             exchanges.give(note, totals, fill if names else None, raw=copies)
+        if (note.kind == "average" and names and self.sums.on_gpus
+                and exchanges.round == exchanges.version):
+            self._early = EarlyDelivery(self.site, self.sums, exchanges, values, names)
         return Pending(note, exchanges.round)
 
     def drop_out(self) -> None:
@@ -181,7 +211,16 @@ class Group:
         """Collective. Waits for the other sites."""
         if pending.round is None or self._exchanges is None:
             return self._result({self.name: pending.note}, None)
+        if self._early and self._weighting:
+            self._deliver_early(self._early)
         return self.result_of(self._exchanges.take())
+
+    def _deliver_early(self, early: EarlyDelivery) -> None:
+        if total := early.await_notes():
+            guess = self._result({name: each for name, each in total.notes.items()
+                                  if each.kind == "average"}, total)
+            if guess.weighting == self._weighting:
+                early.deliver(total, 1 / guess.divisor)
 
     def result_of(self, total: Sum) -> Result:
         sites = {name: each for name, each in total.notes.items()
@@ -209,6 +248,10 @@ class Group:
                        for name, note in result.sites.items()}
             return self._topk.deliver(self._exchanges, result.sum, readers, into=values,
                                       scale=1 / divisor, names=result.used)
+        early, self._early = self._early, None
+        if early:
+            self._weighting = result.weighting
+            return early.finish(result.sum, 1 / divisor, result.used)
         return dense_exchange.deliver(self.sums, self._exchanges, result.sum, into=values,
                                       scale=1 / divisor, names=result.used, raw=kind == "copy")
 
