@@ -154,6 +154,7 @@ void core_start(struct core *c, uint64_t now_ms, struct core_out *out)
     } else {
         own_restarted(c);
         view_again(c);
+        rounds_fit_view(c); /* the log may end with the plan */
     }
     for (unsigned s = 0; first && s < c->next.slot_count; s++)
         c->slot[s].deadline_ms = now_ms + c->config.relaunch_ms;

@@ -216,6 +216,8 @@ struct core *core_init(void *memory, const struct core_config *config);
 
 /* Of weights and optimizer state, as soon as it is known: some deadlines grow with it. */
 void core_set_state_bytes(struct core *c, uint64_t bytes);
+/* Of the parameters in fp32, before the first rank's join: a small model gets fewer shards. */
+void core_set_model_bytes(struct core *c, uint64_t bytes);
 
 /* Replay every entry of the log in order, then core_start once: it makes a new view. */
 void core_replay(struct core *c, const struct log_entry *entry);

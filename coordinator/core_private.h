@@ -214,9 +214,9 @@ struct core {
     /* ended: LOG_END is the newest entry; unstarted: a plan was logged and no view after it */
     bool started, ended, unstarted;
     uint64_t now_ms;
-    uint64_t state_bytes; /* 0: not known */
-    uint64_t ticked_ms;   /* the last tick */
-    bool stood;           /* and it came late */
+    uint64_t state_bytes, model_bytes; /* 0: not known */
+    uint64_t ticked_ms;                /* the last tick */
+    bool stood;                        /* and it came late */
 
     /* the log */
     uint64_t position; /* of the next entry */
@@ -413,6 +413,7 @@ const struct shard_report *rounds_open_report(const struct core *c, unsigned sha
 /* a line must wait until the log is on disk before it commits another round */
 bool rounds_ahead_of_log(const struct core *c);
 void rounds_forget_reached(struct core *c); /* another start */
+void rounds_fit_view(struct core *c);       /* to the plan's number of shards */
 void rounds_fill_plan(struct core *c, const struct msg_join *m, struct core_out *out);
 void rounds_replay(struct core *c, const struct record *record, uint64_t position);
 void rounds_reset(struct core *c, uint64_t base); /* a generation begins */

@@ -30,10 +30,28 @@ static bool keeps_pace(struct core *c, const struct msg_join *m, struct core_out
     return false;
 }
 
+void core_set_model_bytes(struct core *c, uint64_t bytes)
+{
+    c->model_bytes = bytes;
+}
+
+/* Servers open their shards when the plan comes, so those that go have never held anything. The
+ * others stay where they are, because a server may still have the older view then. */
+void rounds_fit_view(struct core *c)
+{
+    while (c->plan.own && c->next.shard_count > c->plan.shard_count) {
+        c->next.shard[--c->next.shard_count] = (struct view_shard){0};
+        c->dirty = true;
+    }
+}
+
 /* The script has its data and its pace to itself. */
 static void fill_own_plan(struct core *c, const struct msg_join *m, struct core_out *out)
 {
     c->plan.layout_hash = m->layout_hash;
+    if (c->config.placement.shards_per_server)
+        c->plan.shard_count = placement_shards(&c->config.placement, c->model_bytes);
+    rounds_fit_view(c);
     struct log_entry entry = {.kind = LOG_JOB, .u.job = c->plan};
     core_append(c, out, &entry, true);
     core_act(out, CORE_SEND_PLAN);

@@ -99,6 +99,7 @@ static int take_declaration(struct shell *s, const struct msg_join *m, const uin
     s->declaration = d;
     snprintf(s->declared_by, sizeof s->declared_by, "%s", who);
     shell_size_deadlines(s);
+    core_set_model_bytes(s->core, placement_model_bytes(&d.layout));
     return 0;
 }
 

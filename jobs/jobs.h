@@ -349,6 +349,8 @@ struct job {
 /* For a resume of the run in `dir`: while the sites keep their sizes, its numbers of servers stay
  * the default. So a new release changes nothing for pods that still run. */
 void job_keep_servers(struct job *job, const char *dir);
+/* Whether a script's sites have several servers each, and just as many as without ps_shards. */
+bool job_servers_follow_model(const struct job_spec *spec);
 
 /* Loads a spec file and overrides ("key.path=value"; YAML values). Returns 0 with job->spec
  * complete when there is no error-level problem, ERR_USAGE with job->problems filled otherwise (all

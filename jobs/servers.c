@@ -2,7 +2,8 @@
  *
  * A server has one thread, and one connection to each partner. Their number is fixed before a
  * script has built its model, and before a Slurm job or a joined site has a machine. So it follows
- * the largest node in the spec. Each site adds up the whole model, so all get the same number. */
+ * the largest node in the spec. Each site adds up the whole model, so all get the same number.
+ * The model later decides how many of them work (placement_shards). */
 #include <limits.h>
 #include <stdlib.h>
 
@@ -41,6 +42,19 @@ void choose_servers(struct job_spec *s, uint32_t open_sites)
     for (uint32_t i = 0; primaries && i < s->site_count; i++)
         if (open_sites >> i & 1)
             s->sites[i].ps_shards = MIN(each, primaries);
+}
+
+/* A stored spec has all numbers, so it does not show which of them its author gave. */
+bool job_servers_follow_model(const struct job_spec *spec)
+{
+    if (!spec->own_loop || spec->torchrun || job_training_sites(spec) < 2)
+        return false;
+    struct job_spec usual = *spec;
+    choose_servers(&usual, (1U << spec->site_count) - 1);
+    for (uint32_t i = 0; i < spec->site_count; i++)
+        if (spec->sites[i].ps_shards != usual.sites[i].ps_shards || spec->sites[i].ps_nodes > 1)
+            return false;
+    return spec->sites[0].ps_shards > 1;
 }
 
 static bool has_same_sizes(const struct job *job, const struct job_spec *was)

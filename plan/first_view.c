@@ -5,6 +5,9 @@
 #include "base/base.h"
 #include "plan/plan_private.h"
 
+/* Twice Linux's usual send buffer. More would cost one connection many round trips. */
+#define SERVER_BYTES ((uint64_t)8 << 20)
+
 /* ---- copies of shards ---- */
 static unsigned slots_at(const struct msg_plan *plan, unsigned site, uint8_t out[SLOTS_LIMIT])
 {
@@ -56,6 +59,9 @@ static void place(const struct placement *p, struct view *v)
     for (unsigned s = 0; s < p->plan.shard_count; s++) {
         struct view_shard *vs = &v->shard[s];
         unsigned own = stay ? s % stay : 0, start = s % home_count;
+        const unsigned group = p->shards_per_server;
+        if (group) /* the sites take turns, so that any leading groups load all links alike */
+            own = s % group * (p->plan.shard_count / group) + s / group;
         for (unsigned h = 0; h < home_count; h++)
             if (homes[h] == p->plan.slot_site[own])
                 start = h;
@@ -68,6 +74,8 @@ static void place(const struct placement *p, struct view *v)
                     best = slots[j];
             if (k == 0 && p->plan.slot_site[own] == site)
                 best = (uint8_t)own;
+            if (group)
+                best = slots[s / group];
             used[best]++;
             vs->copy[k].slot = best;
             vs->copy[k].role = k == 0                      ? COPY_PRIMARY
@@ -105,6 +113,21 @@ void placement_view(const struct placement *p, struct view *v)
         place_embedded(p, v);
     else
         place(p, v);
+}
+
+uint64_t placement_model_bytes(const struct layout *l)
+{
+    uint64_t elems = 0;
+    for (uint32_t t = 0; t < l->tensor_count; t++)
+        elems += l->tensors[t].kind == TENSOR_PARAMETER ? l->tensors[t].elems : 0;
+    return elems * sizeof(float);
+}
+
+uint8_t placement_shards(const struct placement *p, uint64_t model_bytes)
+{
+    uint64_t servers = model_bytes / SERVER_BYTES + (model_bytes % SERVER_BYTES != 0),
+             wanted = servers * p->shards_per_server;
+    return wanted && wanted < p->plan.shard_count ? (uint8_t)wanted : p->plan.shard_count;
 }
 
 /* ---- lanes ---- */

@@ -447,6 +447,7 @@ static int fill(struct run_plan *p, const struct job_spec *spec, const struct su
     TRY(machine_probe(&p->machine, err));
     p->shapes = s->shapes;
     place(spec, p->shapes.parameters > 0, placement, view);
+    view->shard_count = placement_shards(placement, placement_model_bytes(&s->layout));
     memcpy(p->slot_node, placement->slot_node, sizeof p->slot_node);
     snprintf(p->name, sizeof p->name, "%s", spec->name);
     p->script = s->graph ? NULL : spec->worker.program;

@@ -24,6 +24,9 @@ struct placement {
     bool hub;                       /* site 0 has no ranks, and all others visit */
     uint8_t copies;                 /* wanted of each shard: min(replica sites, COPIES_LIMIT) */
     uint8_t slot_node[SLOTS_LIMIT]; /* of its site; that node's agent starts it */
+    /* If the model decides how many servers work: so many consecutive shards lie in the first
+     * server of each site, as many in the second, and so on. Else 0. */
+    uint8_t shards_per_server;
 };
 static inline bool placement_visits(const struct placement *p, unsigned site)
 {
@@ -35,6 +38,11 @@ void placement_of(const struct job_spec *spec, struct placement *p);
 /* The first view of a run: counts, sites of slots, gangs, and where the copies of each shard begin.
  * Number, generation, base and instances are the coordinator's. */
 void placement_view(const struct placement *p, struct view *v);
+
+struct layout;
+uint64_t placement_model_bytes(const struct layout *l); /* of its parameters in fp32 */
+/* How many leading shards of that view stay in use. 0 bytes: the model is not known. */
+uint8_t placement_shards(const struct placement *p, uint64_t model_bytes);
 
 /* The newest division of the lanes among sites that were not planned so; all zero: none yet. */
 struct lane_cut {

@@ -217,14 +217,14 @@ static void on_plan(struct ps *p, const struct msg_plan *m, const uint8_t *paylo
 }
 
 /* Slots that hold other copies of the shards of which this one holds a copy. */
-static uint32_t partners(const struct ps *p)
+static uint32_t partners(const struct ps *p, bool with_vacant)
 {
     uint32_t slots = 0;
     for (unsigned s = 0; s < p->view.view.shard_count; s++) {
         const struct view_shard *vs = &p->view.view.shard[s];
         uint32_t holders = 0;
         for (unsigned i = 0; i < vs->copy_count; i++)
-            holders |= vs->copy[i].role == COPY_NONE ? 0 : 1u << vs->copy[i].slot;
+            holders |= vs->copy[i].role == COPY_NONE && !with_vacant ? 0 : 1u << vs->copy[i].slot;
         slots |= holders >> p->slot & 1 ? holders : 0;
     }
     return slots & ~(1u << p->slot);
@@ -245,7 +245,7 @@ static void heartbeat(void *arg, struct msg_heartbeat *m)
             m->wan_sent_bytes += sent;
         }
     struct msg_stuck stuck = {.who = p->hello.who};
-    stuck.slots = ps_peers_stuck(p->peers, partners(p), &stuck.ms);
+    stuck.slots = ps_peers_stuck(p->peers, partners(p, false), &stuck.ms);
     if (stuck.slots)
         ps_member_send(p->member, MSG_STUCK, p->view.view.number, &stuck, NULL, 0);
 }
@@ -272,6 +272,7 @@ static void on_coordinator(void *arg, enum msg_type type, void *m, const uint8_t
         p->view = *v;
         p->have_view = true;
         expect_ranks(p);
+        ps_peers_only(p->peers, partners(p, true));
         if (p->have_plan)
             show_view(p);
         else

@@ -113,7 +113,7 @@ def test_a_hub_resumes_with_its_servers_unless_the_spec_names_more(workspace, ke
     """As after an upgrade: earlier releases gave each site one server."""
     sites = [hub(ps_shards=1), *(site(name, 1, 1, via="join", threads=16, ps_shards=1)
                                  for name in "ab")]
-    run = StubRun(workspace, sites, (7, 100_000, 9), held=[3, 6], coordinator={"door": "hub"},
+    run = StubRun(workspace, sites, (7, 350_000, 9), held=[3, 6], coordinator={"door": "hub"},
                   sync={"between": {"wait": "forever", "codec": "int8"}})
     run.join_all()
     run.reach(3)
@@ -126,3 +126,21 @@ def test_a_hub_resumes_with_its_servers_unless_the_spec_names_more(workspace, ke
     run.wait_for(lambda: len(copies(run)) == len(harness.processes(workspace / "b", "ps")) == count)
     run.release(6)
     run.completes()
+
+
+@pytest.mark.parametrize(("elements", "keys", "working"), [
+    (100, {}, 1), (350_000, {}, 2), (100, {"ps_shards": 2}, 2)], ids=["small", "10MB", "key"])
+def test_the_model_decides_how_many_servers_work(workspace, elements, keys, working):
+    """The cores give each site three servers."""
+    run = StubRun(workspace, [site(name, 1, 1, threads=24, **keys) for name in "ab"],
+                  (7, elements, 6), held=[3])
+    run.reach(3)
+    run.wait_for(lambda: len(copies(run)) == 2 * working)
+    started = servers(run.dir)
+    wanted = {first + i for first in (0, len(started) // 2) for i in range(working)}
+    assert {slot for shard in copies(run) for slot in shard} == wanted
+    (coordinator, _), = harness.processes(run.dir, "coordinator")
+    harness.kill_together([coordinator, started[0][0], started[max(started)][0]])
+    run.release(3)
+    run.completes()
+    assert len(copies(run)) == 2 * working and not harness.events(run.dir, "rollback"), run.story()
