@@ -95,7 +95,7 @@ class Weights:
             fields["buffers"], data = self.buffers.pack() if gives else ([], b"")
             result = self._comm.exchange("average", fields=fields, data=data, values=gradients,
                                          between_sites=self.outer is None)
-            means = self._group.mean(result, gradients, _divisor(result))
+            means = self._group.mean(result, gradients, result.divisor)
         for name, mean in means.items():
             if mean is not gradients.get(name):
                 self.parameters[name].grad = mean
@@ -118,7 +118,7 @@ class Weights:
                                      between_sites=self.outer is None)
         known = (self._early.agree([each["value"] for each in result.readers.values()])
                  if self._early else None)
-        means = sums.average(gradients, readers / _divisor(result), result.used, known)
+        means = sums.average(gradients, readers / result.divisor, result.used, known)
         if given is not None:
             self.buffers.broadcast(result.sites[self._group.name].fields["buffers"], given,
                                    sums.device)
@@ -349,14 +349,3 @@ def _outer_of(settings: Settings, parameters: Tensors) -> Outer | None:
     if settings.overlap or settings.density or settings.quorum:
         return LateOuter(settings, parameters)
     return Outer(settings.local, parameters) if settings.local else None
-
-
-def _divisor(result: Result) -> float:
-    counts = [fields.get("count") for fields in result.readers.values()]
-    if all(count is None for count in counts):
-        return result.total_weight
-    if any(count is None or not count >= 0 for count in counts):
-        raise ValueError("run.average: all ranks must give count=, a number from 0, or none may; "
-                         f"they gave {counts}.")
-    return sum(result.weight(who) * (count or 0)
-               for who, count in zip(result.readers, counts)) or 1.0
