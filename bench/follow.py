@@ -12,6 +12,7 @@ import shutil
 import signal
 import statistics
 import subprocess
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -61,7 +62,8 @@ def measure(run: Run, periods: int, rounds: int) -> None:
         send(run.processes["goes"], fault)
         time.sleep(AWAY_S)
         replace(run, "goes")
-        steps_of(run, first, rounds)
+        if steps_of(run, first, rounds)[-ROUND_STEPS]["sites"] < 2:
+            sys.exit("the site was not back a round before its period ended; raise --rounds")
     whole = steps_of(run, 0, FIRST_ROUNDS + 2 * CALM_ROUNDS + periods * rounds)
     for first in firsts:
         whole[first]["is_disturbed"] = True
@@ -84,7 +86,7 @@ def measure(run: Run, periods: int, rounds: int) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--periods", type=int, default=2)
-    parser.add_argument("--rounds", type=int, default=11, help="of a period; each takes about 6 s")
+    parser.add_argument("--rounds", type=int, default=12, help="of a period; each takes about 6 s")
     parser.add_argument("--parameters", type=int, default=25_000_000)
     parser.add_argument("--keep", type=Path, help="an empty folder for the run")
     args = parser.parse_args()

@@ -30,7 +30,8 @@ struct viaduct_link_totals {
     uint32_t pass;
     bool meets, last;
     uint64_t offered;        /* see struct totals */
-    bool has_quorum, merges; /* sync.between.quorum is set; a round of local steps ends */
+    bool has_quorum; /* sync.between.quorum is set */
+    uint8_t merges;  /* 1: a round of local steps ends; 2: a check inside one has a grace too */
 };
 
 struct viaduct_link_used {

@@ -1,4 +1,4 @@
-"""As follow_job.py, with master weights: follow_state_job.py GATES COPY_STEPS [--pipeline] [--gpu].
+"""A script with master weights: follow_state_job.py GATES COPY_STEPS [--pipeline] [--gpu TESTS].
 
 Rounds find no room in memory. No checkpoint arrives while GATES/stall exists. The loss seems high
 after a site has entered, and from the step at which the site `cluster` finds GATES/spike.
@@ -48,7 +48,7 @@ def main() -> None:
     fetcher._Lines.take, room.spare_bytes = stalling, lambda *_: 0
     device, mesh, names = torch.device("cpu"), None, "ab"
     if "--gpu" in sys.argv:
-        sys.path.append(str(Path(__file__).parents[1]))
+        sys.path.append(sys.argv[-1])
         import simgpu
         device = simgpu.start(True)
     if "--pipeline" in sys.argv and os.environ["WORLD_SIZE"] == "2":

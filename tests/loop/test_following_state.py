@@ -80,7 +80,7 @@ def test_pipelines_follow(workspace: Path, ranks: tuple[int, int]) -> None:
 
 @pytest.mark.full
 def test_a_simulated_gpu_follows(workspace: Path) -> None:
-    follow_between_two_spikes(new_job(workspace, "4", "--gpu"))
+    follow_between_two_spikes(new_job(workspace, "4", "--gpu", str(Path(__file__).parents[1])))
 
 
 def test_a_follower_without_room_says_that_it_never_catches_up(

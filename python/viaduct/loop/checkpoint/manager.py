@@ -79,6 +79,7 @@ class CheckpointManager:
         self._newest: int | None = None
         self._kept: int | None = None    # the slot that must not be overwritten
         self.open_entry: Callable[[], Source] | None = None     # the state got by following
+        self._entered: Key | None = None    # of that state. No meeting may go back behind it.
         self.reached_step = 0       # of the newest boundary
         self._stopped_at: Label | None = None       # the seal that a stop has kept
         self._stop_note = Path(os.environ["VIADUCT_RUN"], "state", f"stopped-{settings.site}")
@@ -137,7 +138,7 @@ class CheckpointManager:
         slot = 1 if self._kept == 0 else 0
         kept = None if self._kept is None else self.slots[self._kept]
         with self._lock:
-            self.slots[slot], self._after[slot] = None, key_of(kept) if kept else None
+            self.slots[slot], self._after[slot] = None, key_of(kept) if kept else self._entered
             header: SealHeader = {"label": label, "start": os.environ["VIADUCT_INCARNATION"],
                                   "after": self._after[slot]}
             written = self._seals.write(slot, header, snapshot, may_add_file=True)
@@ -156,6 +157,7 @@ class CheckpointManager:
     def open(self, label: Label) -> Source:
         """A seal, or else a checkpoint, to restore from."""
         if self.open_entry:
+            self._entered = key_of(label)
             return self.open_entry()
         slot = self.slot_of(key_of(label))
         return self.checkpoints.open(label) if slot is None else self._seals.open(slot)

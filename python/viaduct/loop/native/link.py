@@ -46,7 +46,7 @@ class Totals(NamedTuple):
     lr: float = 0.0
     offered: int = 0    # with a hub, before the site trains: the newest step that it can read
     has_quorum: bool = False    # of the spec: the coordinator times the contributions
-    merges: bool = False        # a round of local steps ends
+    merges: int = 0             # 1: a round of local steps ends; 2: a check inside one
 
 
 class Stopped(Exception):
@@ -70,7 +70,7 @@ class _Totals(c.Structure):
     _fields_ = [("step", c.c_uint64), ("samples", c.c_uint64), ("loss_sum", c.c_double),
                 ("weight", c.c_double), ("lr", c.c_float), ("epoch", c.c_uint32),
                 ("meets", c.c_bool), ("last", c.c_bool), ("offered", c.c_uint64),
-                ("has_quorum", c.c_bool), ("merges", c.c_bool)]
+                ("has_quorum", c.c_bool), ("merges", c.c_uint8)]
 
 
 class _Server(c.Structure):
