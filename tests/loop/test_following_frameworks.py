@@ -35,4 +35,6 @@ def test_a_follower_has_the_counters_of_the_others(socket: str, workspace: Path,
     assert sorted(whole) == list(range(1, report["steps"] + 1)) and 6 < len(a) < len(whole)
     for site in (a, b):
         assert site == {step: whole[step] for step in site}
-    assert (report["ledger"]["missing"], report["ledger"]["duplicated"]) == (0, 0)
+    # Accelerate fills the last step of each of the 5 epochs, with up to 2 batches of 4.
+    filling = 5 * 2 * 4 if framework == "accelerate" else 0
+    assert report["ledger"]["missing"] == 0 and report["ledger"]["duplicated"] <= filling
