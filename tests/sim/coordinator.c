@@ -350,6 +350,11 @@ void coordinator_packet(struct world *w, struct proc *p, const struct packet *pa
     case MSG_PROGRESS:
         core_on_progress(c, now_ms, packet->from_id, &m->u.progress, w->core_out);
         break;
+    case MSG_FAILED:
+        if (m->u.failed.who.instance != core_view(c)->gang[m->u.failed.who.site].incarnation)
+            return; /* a copy of the message, which a stream would not bring */
+        core_on_failed(c, now_ms, &m->u.failed, w->core_out);
+        break;
     case MSG_STUCK: core_on_stuck(c, now_ms, &m->u.stuck, w->core_out); break;
     case MSG_READY: core_on_ready(c, now_ms, &m->u.ready, w->core_out); break;
     case MSG_LEAVE: core_on_leave(c, now_ms, &m->u.leave, w->core_out); break;

@@ -59,6 +59,7 @@ static void put_note(const struct note *note)
 {
     fprintf(out, "{\"meets\":%s,\"generation\":%u", truth(note->kind == NOTE_MEET),
             note->generation);
+    fprintf(out, ",\"hashes\":%s,\"base\":%u", truth(note->hashes != 0), note->base);
     put_key(",\"running\":", note->running);
     put_key(",\"ready\":", note->ready);
     fputs(",\"holds\":[", out);
@@ -83,7 +84,7 @@ void decided_agenda(const struct world *w, const struct node *sum, const struct 
     fputs("[\"agenda\",[{", out);
     for (unsigned site = 0, count = 0; site < w->k.sites; site++) {
         const struct note *note = script_note(w, sum, site);
-        if (!note)
+        if (!note || following_stays_out(w, sum, site))
             continue;
         fprintf(out, "%s\"%u\":", count++ ? "," : "", site);
         put_note(note);
@@ -114,6 +115,19 @@ void decided_wait(const struct restorer *r, struct key chosen, struct key held, 
                 held.generation, held.round, held.step, r->saved_step, truth(waits));
 }
 
+/* ---- faulty sites ---- */
+void decided_strikes(unsigned before, bool has_failed, bool another_has_passed, unsigned strikes, bool is_last)
+{
+    if (out)
+        fprintf(out, "[\"strikes\",[%u,%s,%s],[%u,%s]]\n", before, truth(has_failed), truth(another_has_passed), strikes, truth(is_last));
+}
+
+void decided_winner(const int drift[SCRIPT_SITES], int site)
+{
+    if (out)
+        fprintf(out, "[\"winner\",[%d,%d,%d],%d]\n", drift[0], drift[1], drift[2], site);
+}
+
 /* ---- a site by itself ---- */
 void decided_reach(struct world *w, const struct proc *p, uint64_t round, bool took_part,
                    bool reaches)
@@ -131,10 +145,11 @@ void decided_boundary(const struct world *w, const struct state *state, const st
         fprintf(out,
                 "[\"boundary\",[{\"step\":%lu,\"compared_step\":%lu,\"saved_step\":%lu,"
                 "\"seal_every\":%u,\"checkpoint_every\":%u,\"first\":%s,\"restored\":%s,"
-                "\"newcomers\":%s,\"pace\":%u,\"sealed_step\":%lu}],[%s,%s,%s,%s]]\n",
+                "\"newcomers\":%s,\"pace\":%u,\"sealed_step\":%lu,"
+"\"save_asked\":%s}],[%s,%s,%s,%s]]\n",
                 state->key.step, b->compared_step, state->saved_step, b->seal_every,
                 w->k.checkpoint_every, truth(b->first), truth(b->restored), truth(state->welcomes),
-                state->pace, b->sealed_step, truth(b->compares), truth(b->seals), truth(b->saves),
+                state->pace, b->sealed_step, truth(state->save_asked), truth(b->compares), truth(b->seals), truth(b->saves),
                 truth(b->meets));
 }
 

@@ -1,6 +1,7 @@
 /* Runs seeds of one kind, and prints a summary with the excuses that they needed. Exit 1: a
- * violation, whose seed is in the first line. Exit 3: too many excuses. Without arguments: TAP. */
+ * violation, whose seed is in the first line. Exit 3: too many excuses, or too few situations. Without arguments: TAP. */
 #include <inttypes.h>
+#include <malloc.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -11,12 +12,12 @@
 
 #define USAGE                                                                                  \
     "usage: sim [--seeds N] [--from S] [--lanes | --script | --hub | --takeover | --store |\n" \
-    "           --quorum] [--verbose] [--keep-going] [--decisions FILE]\n"
+    "           --quorum | --local] [--verbose] [--keep-going] [--decisions FILE]\n"
 
 enum { EXIT_VIOLATED = 1, EXIT_USAGE, EXIT_EXCUSES };
 
 static const char *const kind_flags[SIM_KINDS] = {"--lanes",    "--script", "--hub",
-                                                  "--takeover", "--store",  "--quorum"};
+                                                  "--takeover", "--store",  "--quorum", "--local"};
 
 struct campaign {
     uint64_t from, seeds;
@@ -25,19 +26,31 @@ struct campaign {
 };
 
 struct sums {
-    uint64_t seeds, events, rounds, faults, violated, excused[EXCUSES];
+    uint64_t seeds, events, rounds, faults, violated, excused[EXCUSES], seen[SITUATIONS];
 };
 
 /* D1, in some of the seeds: a digest says all that its entries say. */
 static void compare_with_whole_log(uint64_t seed, enum sim_kind kind, struct sim_result *r)
 {
     struct sim_result whole;
-    if (r->violated || seed % 7)
+    if (r->violated || seed % (kind == SIM_LOCAL ? 49 : 7))
         return;
-    sim_run(seed, kind, false, false, &whole);
+    sim_run(seed, kind, false, false, NULL, &whole);
     r->violated = whole.events != r->events || whole.rounds != r->rounds ||
                   whole.end_us != r->end_us || whole.violated;
     snprintf(r->text, sizeof r->text, "D1: the run goes another way without digests");
+}
+
+/* Q4, in some of the seeds: a second run gets the record in place of the faults. */
+static void replay(uint64_t seed, bool verbose, struct sim_result *r)
+{
+    struct sim_result again;
+    if (r->violated || seed % 5 || !record_can_be_replayed(&r->last))
+        return;
+    sim_run(seed, SIM_LOCAL, true, verbose, &r->last, &again);
+    r->seen |= again.seen & (1U << SEEN_REPLAY | 1U << SEEN_REPLAYED_ENTRY);
+    r->violated = again.violated || !again.last.final;
+    snprintf(r->text, sizeof r->text, "%.380s (replay)", again.violated ? again.text : "Q4: the run gives up");
 }
 
 static double now_s(void)
@@ -55,14 +68,17 @@ static int run_campaign(const struct campaign *c, const char *prefix)
         uint64_t seed = c->from + sums.seeds;
         struct sim_result r;
         decided_seed(seed);
-        sim_run(seed, c->kind, true, c->verbose, &r);
+        sim_run(seed, c->kind, true, c->verbose, NULL, &r);
         compare_with_whole_log(seed, c->kind, &r);
+        replay(seed, c->verbose, &r);
         sums.events += r.events;
         sums.rounds += r.rounds;
         sums.faults += r.faults;
         sums.violated += r.violated;
         for (unsigned i = 0; i < EXCUSES; i++)
             sums.excused[i] += r.excuses >> i & 1;
+        for (unsigned i = 0; i < SITUATIONS; i++)
+            sums.seen[i] += r.seen >> i & 1;
         if (r.violated)
             printf("%sseed %" PRIu64 ": %s\n", prefix, seed, r.text);
     }
@@ -70,6 +86,8 @@ static int run_campaign(const struct campaign *c, const char *prefix)
            " events, %.1f s\n",
            prefix, sums.seeds, sums.faults, sums.rounds, sums.events, now_s() - start_s);
     bool bounded = excuses_report(c->kind, sums.excused, sums.seeds, prefix);
+    if (c->kind == SIM_LOCAL)
+        bounded = local_report(sums.seen, sums.seeds, prefix) && bounded;
     return sums.violated ? EXIT_VIOLATED : bounded ? 0 : EXIT_EXCUSES;
 }
 
@@ -85,6 +103,7 @@ static int tap(void)
         {.kind = SIM_TAKEOVER, .from = fresh, .seeds = 300},
         {.kind = SIM_STORE, .from = fresh, .seeds = 400},
         {.kind = SIM_QUORUM, .from = fresh, .seeds = 400},
+        {.kind = SIM_LOCAL, .from = fresh, .seeds = 1000},
     };
     bool all_ok = true;
     printf("1..%zu\n", ARRAY_LEN(all));
@@ -112,6 +131,9 @@ int main(int argc, char **argv)
     struct campaign c = {.kind = SIM_LANES, .from = 1, .seeds = 1000};
     const char *decisions = NULL;
     setvbuf(stdout, NULL, _IOLBF, 0);
+    /* Else each seed gets new pages from the kernel, which takes a third of the time. */
+    mallopt(M_MMAP_THRESHOLD, 32 << 20);
+    mallopt(M_TRIM_THRESHOLD, 256 << 20);
     if (argc == 1)
         return tap();
     for (int i = 1; i < argc; i++) {

@@ -38,6 +38,7 @@ static void replace(struct world *w, const struct proc *p, unsigned site)
 {
     struct site *s = &w->site[site];
     trace(w, "a new machine is site %u", site);
+    local_saw(w, SEEN_REPLACED);
     for (int i = 1; i <= w->proc_count; i++)
         if (w->proc[i]->site == site) {
             w->proc[i]->killed_by_agent = true;
@@ -59,7 +60,7 @@ static void replace(struct world *w, const struct proc *p, unsigned site)
 
 void replacements_ask(struct world *w, struct proc *p, void (*run)(struct world *, struct proc *))
 {
-    if (!w->k.hub || w->seed % 8 != 4 || w->k.only_drains || w->calm || !p->alive ||
+    if (!w->k.hub || w->seed % 8 != (w->local.on ? 5 : 4) || w->k.only_drains || w->calm || !p->alive ||
         p->coordinator.owner != w->log.owner || !odds(w, 200))
         return;
     const struct stored *copy = w->store.on ? store_newest(w, UINT32_MAX) : NULL;

@@ -520,30 +520,7 @@ static void loop(struct world *w)
         violate(w, "L1: nothing happens any more");
 }
 
-static void world_free(struct world *w)
-{
-    struct event e;
-    while (next_event(w, &e))
-        free(e.packet);
-    procs_free(w);
-    while (w->nodes) {
-        struct node *n = w->nodes->next;
-        free(w->nodes);
-        w->nodes = n;
-    }
-    free(w->heap);
-    free(w->script.note);
-    free(w->log.entry);
-    free(w->shard_out);
-    free(w->core_out);
-    free(w->rank_out);
-    free(w->core_memory[0]);
-    free(w->core_memory[1]);
-    free(w->any);
-    free(w);
-}
-
-void sim_run(uint64_t seed, enum sim_kind kind, bool digests, bool verbose,
+void sim_run(uint64_t seed, enum sim_kind kind, bool digests, bool verbose, const struct state *recorded,
              struct sim_result *result)
 {
     struct world *w = calloc(1, sizeof *w);
@@ -551,6 +528,7 @@ void sim_run(uint64_t seed, enum sim_kind kind, bool digests, bool verbose,
     w->seed = seed;
     w->rng = hash2(seed, 99);
     w->verbose = verbose;
+    w->local.recorded = recorded;
     script_choose_kind(w, kind, seed);
     w->k.digests = digests;
     w->shard_out = malloc(sizeof *w->shard_out);
@@ -577,7 +555,7 @@ void sim_run(uint64_t seed, enum sim_kind kind, bool digests, bool verbose,
     w->coordinator_fresh = true;
     at(w, 0, EV_COORDINATOR, 0, 1, 0, 0);
     loop(w);
-    if (!w->violation[0] && !excused(w, EXCUSE_GAVE_UP, w->gave_up))
+    if (!w->violation[0] && !w->local.must_stop && !excused(w, EXCUSE_GAVE_UP, w->gave_up))
         (w->k.script ? script_end : truth_end)(w);
     if (w->violation[0])
         procs_describe(w);
@@ -586,7 +564,9 @@ void sim_run(uint64_t seed, enum sim_kind kind, bool digests, bool verbose,
                                   .faults = w->faults_done,
                                   .end_us = w->now_us,
                                   .violated = w->violation[0] != 0,
-                                  .excuses = w->excuses};
+                                  .seen = w->local.seen,
+.last = w->local.last,
+.excuses = w->excuses};
     if (result->violated) {
         snprintf(result->text, sizeof result->text, "%s", w->violation);
         for (unsigned i = w->trace_next > SIM_TRACE ? w->trace_next - SIM_TRACE : 0;

@@ -47,11 +47,15 @@
 /* below the coordinator's newest checkpoint, it waits for a store that it cannot read */
 #define RULE_STOREWAITS RULE(STOREWAITS)
 
+#define SCRIPT_FAILS "the script raised an exception"
+#define NOT_READY ((struct key){.generation = UINT32_MAX}) /* not even for the first state */
+#define OFFERS_ALL (LEADER_OFFERS_OWN / 2 * 3)             /* no hub holds such a round */
+
 enum {
     SCRIPT_SITES = 3,
     SCRIPT_SLOTS = 2,
     SCRIPT_CHECKPOINTS = 3, /* that a site keeps */
-    SCRIPT_HOLDS = SCRIPT_SLOTS + SCRIPT_CHECKPOINTS,
+    SCRIPT_HOLDS = SCRIPT_SLOTS + SCRIPT_CHECKPOINTS + 1, /* and what a follower has made */
     SCRIPT_EXCHANGES = 3, /* of one step at most */
     SCRIPT_JOURNAL = 64,
     SCRIPT_LETTERS = 8,
@@ -73,6 +77,46 @@ struct key {
     uint64_t round, step; /* round: the one that follows */
 };
 
+/* Samples have a bit each. */
+struct deal {
+    uint64_t done;
+    uint64_t given; /* for the checks: what the merges' notes were computed from */
+    uint8_t readers, samples, skipped;
+};
+
+/* What the weights really contain. */
+struct learned {
+    uint64_t samples;
+    uint8_t bad_steps; /* since the first bad data */
+    uint8_t drift;     /* enum drift */
+};
+
+/* To which a rollback can return. */
+struct point {
+    uint64_t chain;
+    struct learned learned;
+    uint8_t samples, tries;
+};
+
+struct health {
+    struct point point[2]; /* the older first */
+    bool has_points, needs_rollback;
+    uint8_t strikes, high_windows, copied_step;
+    uint8_t failures[SCRIPT_SITES]; /* for the checks: in a row, while another site passed */
+};
+
+enum { LINE_START = 100, LINE_RESUME, BASE_ALL };
+struct roster_line {
+    uint8_t step, kind, sites;  /* kind: also that of a note */
+    uint8_t base[SCRIPT_SITES]; /* of each site that enters */
+};
+
+struct roster {
+    uint32_t dropped[SCRIPT_SITES]; /* steps, a bit for each */
+    uint8_t count;
+    struct roster_line line[2 * SCRIPT_STEPS];
+};
+
 /* A seal or a checkpoint, and what a script has in memory. */
 struct state {
     struct key key;
@@ -86,6 +130,13 @@ struct state {
     uint8_t pace;     /* the agreed steps between two seals; 0 counts as 1 */
     uint64_t saved_step, compared_step;
     uint64_t chain, private_chain;
+    /* with --local */
+    bool save_asked;
+    bool was_called; /* for F2: since the last meeting, a site was ready for one */
+    struct deal ledger;
+    struct learned learned;
+    struct health health;
+    struct roster roster;
 };
 
 /* What a site knows of the store. */
@@ -98,7 +149,13 @@ struct restorer {
     struct key last_held; /* for the checks: the newest state in the round before */
 };
 
-enum note_kind { NOTE_STEP, NOTE_COMPARE, NOTE_MEET, NOTE_LEAVE };
+/* What a follower lacks of the state of the note. */
+struct rest {
+    uint8_t site_bit;
+    bool has_weights, is_refused;
+};
+
+enum note_kind { NOTE_STEP, NOTE_COMPARE, NOTE_MEET, NOTE_LEAVE, NOTE_FOLLOW, NOTE_COPY };
 struct note {
     enum note_kind kind;
     /* who gave it, and to which round */
@@ -116,11 +173,24 @@ struct note {
     uint8_t hold_count;
     struct state holds[SCRIPT_HOLDS]; /* only keys and members are read */
     struct state piece;               /* a checkpoint for those who lack it */
+    /* with --local */
+    int pid;
+    bool drops, enters, asks;
+    uint8_t admits;  /* in a replay: the sites of this meeting */
+    uint8_t base;    /* its step, once a follower has the rest */
+    uint64_t hashes; /* until then */
+    uint64_t sample;
+    struct rest rest;
     /* only for the checks */
     unsigned faults;     /* of the run until then */
     struct key received; /* from a donor, by this process */
     struct restorer restorer;
 };
+
+static inline bool note_trains(const struct note *note)
+{
+    return note && note->kind != NOTE_MEET && note->kind != NOTE_FOLLOW;
+}
 
 /* What follows from one round of a meeting. */
 struct agenda {
@@ -153,6 +223,29 @@ struct boundary {
 };
 
 typedef void script_next(struct world *w, struct proc *p);
+
+struct fetch {
+    bool on;
+    unsigned donor, rounds_left;
+    int donor_pid, step; /* step -1: any */
+    struct state copy;
+};
+
+struct follower {
+    struct key since;
+    struct fetch fetch;
+    bool asks, is_ready, has_entry;
+    unsigned step; /* of the others */
+    unsigned kept_count;
+    const struct node *kept[SCRIPT_STEPS];
+    struct state base; /* its chain goes on with the merges */
+    struct state entered;
+    script_next *then;
+    /* for the checks */
+    bool has_erred;
+    int leader_pid;
+    unsigned faults, calm_merges;
+};
 
 struct script {
     /* the link */
@@ -187,6 +280,12 @@ struct script {
     uint8_t met; /* the sites of the last one, a bit for each */
     script_next *after_meeting;
     struct restorer restorer;
+    const struct node *conclusion; /* its last round */
+    /* with --local */
+    struct follower follower;
+    struct rest rest;
+    int source;  /* of the weights that all take; -1: none */
+    int failure; /* the code of its exception */
 };
 
 /* What the checks know. */

@@ -9,7 +9,7 @@
 
 uint64_t grace_lateness_us(struct world *w)
 {
-    return w->k.quorum && !w->calm && odds(w, 60) ? LATE_US : 0;
+    return w->k.quorum && !w->calm && odds(w, w->local.on ? 15 : 60) ? LATE_US : 0;
 }
 
 /* As tell_given in client/link_rounds.c. */
@@ -24,7 +24,7 @@ void grace_tell(struct world *w, struct proc *p, unsigned rank)
     const struct msg_progress m = {.version = note->round,
                                    .generation = note->generation,
                                    .steps = note->kind == NOTE_STEP,
-                                   .lanes = note->kind != NOTE_MEET || note->totals.own.step > 0,
+                                   .lanes = note_trains(note) || note->totals.own.step > 0,
                                    .contributed = true};
     if (m.lanes && (site->gave.generation != m.generation || site->gave.round < m.version)) {
         site->gave = (struct key){.generation = m.generation, .round = m.version};
@@ -40,6 +40,7 @@ void grace_check(struct world *w, const struct proc *p, const struct core_action
         return;
     const uint64_t round = core_round(p->coordinator.core);
     unsigned waiting = 0;
+    local_saw(w, SEEN_GRACE);
     for (unsigned i = 0; i < w->k.sites; i++) {
         const struct script_site *s = &w->site[i].script;
         waiting += i != a->u.event.who.site && s->gave.generation &&

@@ -153,6 +153,7 @@ void script_exchange(struct world *w, struct proc *p, struct note note, script_n
         w->site[p->site].script.memory.journal[(s->round - 1) % SCRIPT_JOURNAL] = s->newest;
     note.generation = s->generation;
     note.round = s->round;
+    note.pid = p->pid;
     note.faults = w->faults_done;
     note.losses = w->site[p->site].script.losses;
     if (s->newest_slot >= 0)
@@ -160,6 +161,9 @@ void script_exchange(struct world *w, struct proc *p, struct note note, script_n
     note.attempt = name_attempt(p->site, p->instance, 1);
     note.totals.own.flags |= OWN_PRESENT;
     s->note = script_add_note(w, &note);
+    if (w->verbose)
+        trace(w, "site %u gives kind %d with step %lu to round %lu", p->site, note.kind,
+              note.state.key.step, note.round);
     s->after_wait = got_sum;
     s->waiting = (1U << p->gang.ranks) - 1;
     for (unsigned r = 0; r < p->gang.ranks; r++)
@@ -209,6 +213,7 @@ void script_linked(struct world *w, struct proc *p)
     unsigned count = p->script.letter_count;
     for (unsigned i = count - MIN(count, (unsigned)SCRIPT_LETTERS); i < count && p->linked_to; i++)
         send_to(w, p, 0, 0, p->linked_to, MSG_SAVED, &p->script.letter[i % SCRIPT_LETTERS], NULL);
+    health_tell_failure(w, p);
 }
 
 void script_message(struct world *w, struct proc *p, enum msg_type type, const struct msg_any *m)

@@ -35,13 +35,15 @@ static void heard(struct world *w, struct proc *p)
         const struct note *note = script_note(w, s->sum, site);
         if (note && note->pace > s->state.pace)
             s->state.pace = note->pace;
-        s->state.welcomes = s->state.welcomes || (note && note->kind == NOTE_MEET);
-        if (own->kind != NOTE_COMPARE && (!note || note->kind == NOTE_MEET))
+        s->state.welcomes |= note && !note_trains(note) && !following_stays_out(w, s->sum, site);
+        s->state.was_called |= note && (note->kind == NOTE_MEET || note->enters);
+        if ((own->kind == NOTE_STEP || own->kind == NOTE_LEAVE) && !note_trains(note))
             s->state.members &= (uint8_t) ~(1U << site);
         if (own->kind == NOTE_STEP && w->k.ranks[site] &&
-            (!note || note->kind == NOTE_MEET || note->state.other_batch))
+            (!note_trains(note) || note->state.other_batch))
             s->state.other_batch = true;
     }
+    record_hear(w, p);
     s->after_heard(w, p);
 }
 
@@ -53,6 +55,11 @@ static struct totals totals_of(const struct script *s, enum note_kind kind)
         .own = {.step = last ? s->state.key.step : s->sealed_step, .flags = last ? OWN_LAST : 0}};
 }
 
+static void dropped_out(struct world *w, struct proc *p)
+{
+    proc_kill(w, p, "the recorded run has lost this site here");
+}
+
 static void exchange(struct world *w, struct proc *p, enum note_kind kind, script_next *then)
 {
     struct script *s = &p->script;
@@ -61,7 +68,10 @@ static void exchange(struct world *w, struct proc *p, enum note_kind kind, scrip
     if (is_paced(w))
         s->said.pace = (uint8_t)(1 + chance(w, w->k.seal_every));
     s->after_heard = then;
-    script_exchange(w, p, s->said, heard);
+    if (record_lacks(w, &s->said))
+        script_exchange(w, p, (struct note){.kind = NOTE_FOLLOW, .totals.own.flags = OWN_MEETS}, dropped_out);
+    else if (!local_preempts(w, p) && (!w->local.on || kind != NOTE_STEP || health_give(w, p, &s->said)))
+        script_exchange(w, p, s->said, heard);
 }
 
 static void seal(struct world *w, struct proc *p, script_next *then)
@@ -75,9 +85,18 @@ static void seal(struct world *w, struct proc *p, script_next *then)
 /* ---- a step ---- */
 static void averaged(struct world *w, struct proc *p)
 {
+    if (w->local.on && !health_merged(w, p))
+        return;
+    p->script.state.save_asked |= following_hear(w, p->script.sum);
     script_apply(w, &p->script.state, p->script.sum->w);
     p->script.exchange++;
     script_pause(w, p, w->k.compute_us / SCRIPT_EXCHANGES, next_exchange);
+}
+
+static void end_step(struct world *w, struct proc *p)
+{
+    if (!w->local.rolls_back || health_window(w, p))
+        (p->script.state.key.step < w->k.rounds ? boundary : leave)(w, p);
 }
 
 static void next_exchange(struct world *w, struct proc *p)
@@ -89,7 +108,10 @@ static void next_exchange(struct world *w, struct proc *p)
     }
     s->exchange = 0;
     script_end_step(&s->state);
-    (s->state.key.step < w->k.rounds ? boundary : leave)(w, p);
+    if (w->local.rolls_back) /* for the losses of the window */
+        exchange(w, p, NOTE_COMPARE, end_step);
+    else
+        end_step(w, p);
 }
 
 static void begin_step(struct world *w, struct proc *p)
@@ -98,11 +120,20 @@ static void begin_step(struct world *w, struct proc *p)
 }
 
 /* ---- a boundary ---- */
+static void note_meeting(struct world *w, struct proc *p)
+{
+    struct state *state = &p->script.state;
+    state->welcomes = state->was_called = false;
+    state->pace = 0;
+    state->members = p->script.met;
+    health_met(state);
+    if (w->local.on)
+        record_met(w, p);
+}
+
 static void welcomed(struct world *w, struct proc *p)
 {
-    p->script.state.welcomes = false;
-    p->script.state.pace = 0;
-    p->script.state.members = p->script.met;
+    note_meeting(w, p);
     seal(w, p, begin_step);
 }
 
@@ -115,7 +146,7 @@ static void welcome(struct world *w, struct proc *p)
 static bool saves(const struct world *w, const struct state *state)
 {
     uint32_t every = w->k.checkpoint_every;
-    return every > 0 && state->key.step / every > state->saved_step / every;
+    return state->save_asked || (every > 0 && state->key.step / every > state->saved_step / every);
 }
 
 static void after_seal(struct world *w, struct proc *p)
@@ -127,6 +158,7 @@ static void after_seal(struct world *w, struct proc *p)
     if (s->boundary.saves) {
         seals_save(w, p, newest_seal(w, p), false);
         s->state.saved_step = s->state.key.step;
+        s->state.save_asked = false;
     }
     if (s->boundary.meets)
         exchange(w, p, NOTE_COMPARE, welcome);
@@ -138,6 +170,22 @@ static void compared(struct world *w, struct proc *p)
 {
     p->script.state.compared_step = p->script.state.key.step;
     seal(w, p, after_seal);
+}
+
+static void copied(struct world *w, struct proc *p)
+{
+    health_copied(w, p);
+    compared(w, p);
+}
+
+static void vote(struct world *w, struct proc *p)
+{
+    if (!health_vote(w, p))
+        return;
+    if (p->script.source < 0)
+        compared(w, p);
+    else
+        exchange(w, p, NOTE_COPY, copied);
 }
 
 static void boundary(struct world *w, struct proc *p)
@@ -153,11 +201,12 @@ static void boundary(struct world *w, struct proc *p)
     bool is_due = b->first || (s->state.pace > 1 ? step - s->sealed_step >= s->state.pace
                                                  : step % b->seal_every == 0);
     s->begun = true;
+    record_follow(w, &s->state);
     b->compares = saves(w, &s->state) && b->compared_step < s->state.key.step;
     b->seals =
         b->compares || (!b->restored && (is_due || saves(w, &s->state) || s->state.welcomes));
     if (b->compares)
-        exchange(w, p, NOTE_COMPARE, compared);
+        exchange(w, p, NOTE_COMPARE, vote);
     else if (b->seals)
         seal(w, p, after_seal);
     else
@@ -193,6 +242,7 @@ void loop_restore(struct world *w, struct proc *p, const struct state *from)
     struct script *s = &p->script;
     s->state = from ? *from : script_first_state(w, p->site);
     s->sealed_step = s->state.key.step;
+    health_restored(w, p);
     if (s->state.site != p->site) {
         script_took_others(w, p);
         s->state.site = p->site;
@@ -200,10 +250,9 @@ void loop_restore(struct world *w, struct proc *p, const struct state *from)
         s->state.private_chain = hash2(s->state.private_chain, p->site);
     }
     if (s->met) {
-        s->state.welcomes = false;
-        s->state.pace = 0;
+        note_meeting(w, p);
         s->state.saved_step = s->state.key.step;
-        s->state.members = s->met;
+        s->state.save_asked = false;
     }
     trace(w, "site %u goes on %s with step %lu in round %lu", p->site,
           s->met ? "after a meeting" : "by itself", s->state.key.step, s->round);

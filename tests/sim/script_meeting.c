@@ -3,9 +3,6 @@
 #include "base/base.h"
 #include "tests/sim/sim.h"
 
-#define NOT_READY ((struct key){.generation = UINT32_MAX}) /* not even for the first state */
-#define OFFERS_ALL (LEADER_OFFERS_OWN / 2 * 3)             /* no hub holds such a round */
-
 enum { STORE_PAUSE_US = 1000000 };
 
 static bool key_eq(struct key a, struct key b)
@@ -110,7 +107,7 @@ struct agenda meeting_agenda(const struct world *w, const struct node *sum)
     unsigned count = 0, ready = 0, lacking = 0;
     for (unsigned i = 0; sum && i < w->k.sites; i++) {
         const struct note *note = script_note(w, sum, i);
-        if (!note)
+        if (!note || following_stays_out(w, sum, i))
             continue;
         if (note->kind != NOTE_MEET)
             return a;
@@ -120,8 +117,9 @@ struct agenda meeting_agenda(const struct world *w, const struct node *sum)
     }
     a.chosen = choose(said, site, count);
     for (unsigned i = 0; i < count; i++) {
-        lacking += !holds(said[i], a.chosen);
-        if (key_eq(said[i]->ready, a.chosen) && ready++ == 0)
+        lacking += !said[i]->hashes && !holds(said[i], a.chosen);
+        ready += key_eq(said[i]->ready, a.chosen);
+        if (key_eq(said[i]->ready, a.chosen) && !said[i]->base && a.donor < 0)
             a.donor = site[i];
     }
     a.all_meet = count > 0;
@@ -161,12 +159,14 @@ static void round_is_over(struct world *w, struct proc *p)
 {
     struct script *s = &p->script;
     struct agenda a = meeting_agenda(w, s->sum);
+    following_drop_useless(w, p, &a);
     struct state held[SCRIPT_HOLDS];
     const struct state *own = find(held, seals_held(w, p, held), a.chosen);
     const struct note *donor = a.donor < 0 ? NULL : script_note(w, s->sum, (unsigned)a.donor);
     decided_agenda(w, s->sum, &a);
     s->kept_slot = s->newest_slot;
     s->piece = (struct state){0};
+    s->rest = (struct rest){0};
     script_drop_journal(w, p, s->round);
     const struct note *given = script_note(w, s->sum, p->site);
     if (given && given->kind == NOTE_LEAVE) /* before the restart */
@@ -176,17 +176,20 @@ static void round_is_over(struct world *w, struct proc *p)
     if (a.over && (own || !a.chosen.generation)) { /* else it has lost that since it was ready */
         s->met = a.sites;
         s->chosen = a.chosen;
+        s->conclusion = s->sum;
         s->after_meeting(w, p);
         return;
     }
     bool is_current = a.all_meet && (a.over || restore_update(w, p, a.chosen, own != NULL));
+    if (a.all_meet && !a.over)
+        following_trade_rest(w, p);
     if (a.all_meet && restore_is_pending(w, s->sum)) {
         script_pause(w, p, s->restorer.pending ? STORE_PAUSE_US : w->k.compute_us, next_round);
         return;
     }
     if (is_current && (own || !a.chosen.generation))
         s->ready = a.chosen;
-    if (is_current && donor && !own && a.chosen.generation && key_eq(donor->piece.key, a.chosen)) {
+    if (is_current && donor && !own && !s->follower.has_entry && a.chosen.generation && key_eq(donor->piece.key, a.chosen)) {
         seals_publish(w, p, &donor->piece);
         s->ready = s->received = a.chosen;
         script_tell(w, p, (struct msg_saved){.step = a.chosen.step, .ok = true});
@@ -208,7 +211,14 @@ static void next_round(struct world *w, struct proc *p)
                         .restores = s->restorer.pending,
                         .received = s->received,
                         .restorer = s->restorer,
-                        .piece = s->piece};
+                        .state = s->state,
+.admits = record_admits(w, s),
+.rest = s->rest,
+.piece = s->piece};
+    if (s->follower.entered.key.generation)
+        note.base = (uint8_t)s->follower.base.key.step;
+    else if (s->follower.has_entry)
+        note.hashes = s->follower.base.chain;
     note.hold_count = (uint8_t)seals_held(w, p, note.holds);
     if (w->k.hub && !s->running.generation)
         note.totals.offered =
@@ -233,6 +243,7 @@ static void go_on_from_chosen(struct world *w, struct proc *p)
     if (!state && p->script.chosen.generation)
         violate(w, "W1: site %u was ready for a state that it does not have", p->site);
     seals_go_on_from(w, p, seals_slot_of(w, p, p->script.chosen));
+    p->script.follower = (struct follower){0};
     loop_restore(w, p, state);
 }
 
@@ -250,16 +261,39 @@ static bool finds_conclusion(struct world *w, struct proc *p, bool took_part)
         return false;
     s->met = a.sites;
     s->chosen = a.chosen;
+    s->conclusion = script_stored(w, p, round);
     s->round = round + 1;
     s->needed_from = round;
     return true;
+}
+
+static void meet_others(struct world *w, struct proc *p)
+{
+    restore_begin(w, p);
+    meeting_begin(w, p, (struct key){0}, go_on_from_chosen);
+}
+
+static void has_followed(struct world *w, struct proc *p)
+{
+    if (script_note(w, p->script.sum, p->site)->kind == NOTE_LEAVE) /* before the restart */
+        answer_if_over(w, p);
+    if (p->alive)
+        meet_others(w, p);
+}
+
+static bool follows(const struct world *w, const struct proc *p)
+{
+    const struct script *s = &p->script;
+    if (w->local.recorded)
+        return s->version > 0 || !(record_admits(w, s) >> p->site & 1);
+    return w->local.on && s->newest->record.cover_count > 0;
 }
 
 void meeting_after_start(struct world *w, struct proc *p)
 {
     struct script *s = &p->script;
     const struct note *own = script_note(w, s->newest, p->site);
-    bool took_part = own && own->kind != NOTE_MEET;
+    bool took_part = note_trains(own);
     int slot = seals_to_resume(w, p, took_part);
     decided_resume(w, p, took_part, slot);
     if (slot >= 0) {
@@ -271,7 +305,9 @@ void meeting_after_start(struct world *w, struct proc *p)
         go_on_from_chosen(w, p);
     } else {
         answer_if_over(w, p);
-        restore_begin(w, p);
-        meeting_begin(w, p, (struct key){0}, go_on_from_chosen);
+        if (follows(w, p))
+            following_begin(w, p, has_followed);
+        else
+            meet_others(w, p);
     }
 }

@@ -49,6 +49,8 @@ unsigned seals_held(struct world *w, const struct proc *p, struct state out[SCRI
 {
     const struct state *checkpoint = w->site[p->site].script.checkpoint;
     unsigned count = 0;
+    if (p->script.follower.entered.key.generation)
+        out[count++] = p->script.follower.entered;
     for (int i = 0; i < SCRIPT_SLOTS; i++)
         if (seals_is_whole(p, &slots_of(w, p)[i]))
             out[count++] = slots_of(w, p)[i];

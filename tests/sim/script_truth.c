@@ -5,16 +5,15 @@
 #include "base/base.h"
 #include "tests/sim/sim.h"
 
-#define SCRIPT_FAILS "the script raised an exception"
-
 /* ---- knobs ---- */
 void script_choose_kind(struct world *w, enum sim_kind kind, uint64_t seed)
 {
     w->k.script = kind != SIM_LANES;
-    w->k.hub = kind == SIM_QUORUM ? seed % 2 : kind >= SIM_HUB;
+    w->k.hub = kind >= SIM_QUORUM ? seed % 2 : kind >= SIM_HUB;
     w->k.takeovers = kind == SIM_TAKEOVER || (kind == SIM_STORE && seed % 2);
     w->store.on = kind == SIM_STORE;
-    w->k.quorum = kind == SIM_QUORUM ? 1 + (seed % 6 == 0) : 0;
+    w->local.on = kind == SIM_LOCAL;
+    w->k.quorum = kind >= SIM_QUORUM ? 1 + (seed % 6 == 0) : 0;
 }
 
 void script_knobs(struct world *w)
@@ -44,6 +43,8 @@ void script_knobs(struct world *w)
     }
     if (k->hub)
         hub_knobs(w);
+    if (w->local.on)
+        local_knobs(w);
 }
 
 bool script_counts(const struct world *w, unsigned site)
@@ -92,7 +93,7 @@ void script_configure(struct world *w, struct core_config *c)
 unsigned script_exchanges(const struct world *w, uint64_t step)
 {
     uint64_t style = hash2(w->seed, 3131) % 3, draw = hash2(w->seed, 3200 + step);
-    return style == 0 || step == 0 ? 1
+    return style == 0 || step == 0 || w->local.on ? 1
            : style == 1            ? 1 + (unsigned)(draw % SCRIPT_EXCHANGES)
                                    : (unsigned)(draw % (SCRIPT_EXCHANGES + 1));
 }
@@ -106,7 +107,7 @@ struct state script_first_state(const struct world *w, unsigned site)
 
 uint64_t script_gradient(const struct note *note, unsigned block)
 {
-    return note->kind == NOTE_STEP
+    return note->kind == NOTE_STEP && !(note->drops && RULE_DROPZERO)
                ? hash2(hash2(note->state.chain, note->state.private_chain), block)
                : 0;
 }
@@ -282,13 +283,15 @@ void script_published(struct world *w, struct node *n, uint32_t generation)
             violate(w, "S3/S4: version %lu of generation %u is visible with two sums", n->version,
                     generation);
     n->visible = true;
+    if (w->local.on)
+        local_published(w, n);
     for (unsigned site = 0; site < w->k.sites; site++) {
         const struct note *note = script_note(w, n, site);
         if (note)
             w->script.named[site] = note->named;
-        else
+        if (!note || (note->kind == NOTE_FOLLOW && w->local.recorded))
             w->script.absent |= (uint8_t)(1U << site);
-        if (!note || note->kind == NOTE_MEET)
+        if (!note_trains(note))
             continue;
         first = first ? first : note;
         sites |= (uint8_t)(1U << site);
@@ -474,6 +477,8 @@ bool script_act(struct world *w, struct proc *p, const struct core_action *a)
 void script_end(struct world *w)
 {
     uint64_t chain = undisturbed_chain(w);
+    if (w->local.on)
+        record_end(w);
     for (unsigned site = 0; site < w->k.sites; site++) {
         const struct state *last = &w->site[site].script.checkpoint[0];
         if (last->final && last->chain != chain &&

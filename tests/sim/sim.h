@@ -25,6 +25,7 @@
 #include "tests/sim/decisions.h"
 #include "tests/sim/disks.h"
 #include "tests/sim/excuses.h"
+#include "tests/sim/local.h"
 #include "tests/sim/replacements.h"
 #include "tests/sim/script.h"
 #include "tests/sim/store.h"
@@ -303,6 +304,7 @@ struct world {
     struct sim_log log;
     struct node *nodes, *root;
     struct script_truth script;
+    struct local local;
     struct leaders leaders;
     struct sim_store store;
     struct node *visible[SIM_GENERATIONS][SIM_ROUNDS + 1];
@@ -369,6 +371,7 @@ struct msg_any {
         struct msg_stuck stuck;
         struct msg_progress progress;
         struct msg_saved saved;
+        struct msg_failed failed;
         struct msg_keep keep;
         struct msg_mirror mirror;
     } u;
@@ -395,7 +398,7 @@ struct proc *proc_new(struct world *w, uint8_t kind, uint8_t site, uint16_t inde
                       uint32_t instance);
 void proc_kill(struct world *w, struct proc *p, const char *why);
 void procs_describe(struct world *w); /* where everybody stands, for whoever reads a violation */
-void procs_free(struct world *w);
+void world_free(struct world *w);
 /* alive */
 struct proc *proc_find(struct world *w, uint8_t kind, uint8_t site, uint16_t index,
                        uint32_t instance);
@@ -487,12 +490,13 @@ void truth_end(struct world *w);
 /* run.c */
 struct sim_result {
     uint64_t events, rounds, faults, end_us;
-    uint32_t excuses;
+    uint32_t excuses, seen;
+    struct state last; /* with --local */
     bool violated;
     char text[400];
 };
-/* digests: coordinators read a part of the log as a digest */
-void sim_run(uint64_t seed, enum sim_kind kind, bool digests, bool verbose,
+/* digests: coordinators read a part of the log as a digest. recorded: for a replay, or NULL. */
+void sim_run(uint64_t seed, enum sim_kind kind, bool digests, bool verbose, const struct state *recorded,
              struct sim_result *result);
 void fault_at_message(struct world *w, enum msg_type type);
 void fault_strike(struct world *w, unsigned i);

@@ -214,12 +214,35 @@ void procs_describe(struct world *w)
     }
 }
 
-void procs_free(struct world *w)
+static void procs_free(struct world *w)
 {
     for (int i = 1; i <= w->proc_count; i++) {
         free_hosts(w->proc[i]);
         free(w->proc[i]);
     }
+}
+
+void world_free(struct world *w)
+{
+    struct event e;
+    while (next_event(w, &e))
+        free(e.packet);
+    procs_free(w);
+    while (w->nodes) {
+        struct node *n = w->nodes->next;
+        free(w->nodes);
+        w->nodes = n;
+    }
+    free(w->heap);
+    free(w->script.note);
+    free(w->log.entry);
+    free(w->shard_out);
+    free(w->core_out);
+    free(w->rank_out);
+    free(w->core_memory[0]);
+    free(w->core_memory[1]);
+    free(w->any);
+    free(w);
 }
 
 /* The link to the coordinator breaks: both ends notice, and the process dials again. */

@@ -1,0 +1,146 @@
+/* The record of who took part, and its replay: the model of loop/sync/roster.py, with Q4. */
+#include "base/base.h"
+#include "tests/sim/sim.h"
+
+/* A merge has the step that it ends. */
+unsigned record_step(const struct note *note)
+{
+    return (unsigned)note->state.key.step + (note->kind == NOTE_STEP);
+}
+
+static uint8_t present(const struct roster *r)
+{
+    return r->count ? r->line[r->count - 1].sites : 0;
+}
+
+static void add(struct roster *r, struct roster_line line)
+{
+    CHECK(r->count < ARRAY_LEN(r->line));
+    r->line[r->count++] = line;
+}
+
+void record_hear(struct world *w, struct proc *p)
+{
+    struct script *s = &p->script;
+    const struct roster_line line = {.step = (uint8_t)record_step(&s->said),
+                                     .kind = (uint8_t)s->said.kind,
+                                     .sites = following_leaders(w, s->sum)};
+    if (__builtin_popcount(line.sites) < __builtin_popcount(present(&s->state.roster)))
+        add(&s->state.roster, line);
+}
+
+void record_met(struct world *w, struct proc *p)
+{
+    struct script *s = &p->script;
+    struct roster *r = &s->state.roster;
+    struct roster_line line = {.step = (uint8_t)s->state.key.step, .sites = s->met};
+    if (following_leaders(w, s->conclusion)) {
+        line.kind = NOTE_MEET;
+        for (unsigned site = 0; site < w->k.sites; site++) {
+            const struct note *note = script_note(w, s->conclusion, site);
+            if (s->met >> site & 1)
+                line.base[site] = note->base ? note->base : present(r) >> site & 1 ? 0 : BASE_ALL;
+        }
+        add(r, line);
+    } else if (line.step == 0) {
+        line.kind = LINE_START;
+        *r = (struct roster){.count = 1, .line = {line}};
+    } else if (s->met != present(r)) {
+        line.kind = LINE_RESUME;
+        add(r, line);
+    }
+}
+
+/* ---- in a replay ---- */
+bool record_can_be_replayed(const struct state *last)
+{
+    for (unsigned i = 0; i < last->roster.count; i++)
+        if (last->roster.line[i].kind == LINE_RESUME)
+            return false;
+    return last->final;
+}
+
+static const struct roster *replayed(const struct world *w)
+{
+    static const struct roster none;
+    return w->local.recorded ? &w->local.recorded->roster : &none;
+}
+
+/* The first line behind the newest meeting. */
+static unsigned ahead(const struct roster *replay, const struct roster *own)
+{
+    unsigned passed = 0;
+    for (unsigned i = 0; i < replay->count; i++)
+        for (unsigned k = 0; k < own->count; k++)
+            if (own->line[k].kind == NOTE_MEET && replay->line[i].kind == NOTE_MEET &&
+                replay->line[i].step <= own->line[k].step)
+                passed = i;
+    return passed + 1;
+}
+
+void record_follow(const struct world *w, struct state *state)
+{
+    const struct roster *r = replayed(w);
+    const uint64_t step = state->key.step;
+    for (unsigned i = ahead(r, &state->roster); i < r->count; i++) {
+        state->welcomes |= r->line[i].kind == NOTE_MEET && r->line[i].step == step;
+        for (unsigned site = 0; site < w->k.sites; site++)
+            state->save_asked |= r->line[i].base[site] == step && state->saved_step < step;
+    }
+}
+
+bool record_lacks(const struct world *w, const struct note *note)
+{
+    const struct roster *r = replayed(w);
+    const unsigned site = note->state.site, step = record_step(note);
+    for (unsigned i = ahead(r, &note->state.roster); i < r->count && RULE_PLAYLACKS; i++) {
+        const struct roster_line *line = &r->line[i];
+        const unsigned missed = line->kind == NOTE_MEET ? NOTE_COMPARE : line->kind;
+        if (!(line->sites >> site & 1) || line->base[site])
+            return step > line->step || (step == line->step && note->kind == missed);
+        if (line->kind == NOTE_MEET)
+            break;
+    }
+    return false;
+}
+
+uint8_t record_admits(const struct world *w, const struct script *s)
+{
+    const struct roster *r = replayed(w);
+    if (!s->running.generation)
+        return s->generation > 1 || s->follower.then ? 0 : r->line[0].sites;
+    for (unsigned i = 0; i < r->count; i++)
+        if (r->line[i].kind == NOTE_MEET && r->line[i].step == s->running.step)
+            return r->line[i].sites;
+    return 0;
+}
+
+int record_next_base(const struct world *w, unsigned site, unsigned step)
+{
+    const struct roster *r = replayed(w);
+    for (unsigned i = 0; i < r->count && RULE_PLAYBASE; i++)
+        if (r->line[i].step >= step && r->line[i].base[site])
+            return r->line[i].base[site] == BASE_ALL ? -1 : r->line[i].base[site];
+    return -1;
+}
+
+void record_end(struct world *w)
+{
+    struct local *l = &w->local;
+    for (unsigned site = 0; site < w->k.sites; site++) {
+        const struct state *last = &w->site[site].script.checkpoint[0];
+        if (last->final && key_order(last->key, l->last.key) > 0)
+            l->last = *last;
+    }
+    for (unsigned i = 0; i < l->last.roster.count; i++) {
+        const struct roster_line *line = &l->last.roster.line[i];
+        trace(w, "record: step %u kind %u sites %x bases %u %u %u", line->step, line->kind,
+              line->sites, line->base[0], line->base[1], line->base[2]);
+    }
+    if (!l->recorded)
+        return;
+    local_saw(w, SEEN_REPLAY);
+    if (l->last.chain != l->recorded->chain ||
+        l->last.learned.samples != l->recorded->learned.samples)
+        violate(w, "Q4: the replay ends with other weights");
+}
