@@ -13,7 +13,7 @@
 #define RULE_FOLLOWSKIP RULE(FOLLOWSKIP)   /* it skips the kept rounds that the base contains */
 #define RULE_FOLLOWALONE RULE(FOLLOWALONE) /* it goes to a meeting when nobody trains */
 #define RULE_FOLLOWASKS RULE(FOLLOWASKS)   /* the others save a base when it asks */
-#define RULE_FOLLOWHEARD RULE(FOLLOWHEARD) /* it asks until a merge has that very note */
+#define RULE_FOLLOWHEARD RULE(FOLLOWHEARD) /* it begins anew if a sum has an older process's note */
 #define RULE_FOLLOWAGAIN RULE(FOLLOWAGAIN) /* a broken transfer begins again */
 /* ---- samples ---- */
 #define RULE_DEALAGAIN RULE(DEALAGAIN)   /* the samples of a site that a merge lacks stay open */
@@ -35,7 +35,10 @@
 /* ---- the record ---- */
 #define RULE_PLAYLACKS RULE(PLAYLACKS) /* in a replay, a site misses what the record says */
 #define RULE_PLAYBASE RULE(PLAYBASE)   /* it follows from the recorded base */
-#define RULE_PLAYDROPS RULE(PLAYDROPS) /* and it drops the recorded rounds */
+#define RULE_PLAYDONOR RULE(PLAYDONOR) /* which it gets from the recorded site */
+#define RULE_PLAYLATER RULE(PLAYLATER) /* so a base is never from before its site was missed */
+#define RULE_PLAYTAKEN RULE(PLAYTAKEN) /* the record names each site that takes another's state */
+#define RULE_PLAYDROPS RULE(PLAYDROPS) /* a replay drops the recorded rounds */
 
 /* A campaign fails if one of these has become too rare. */
 enum situation {
@@ -110,6 +113,7 @@ void record_follow(const struct world *w, struct state *state);
 bool record_lacks(const struct world *w, const struct note *note);
 uint8_t record_admits(const struct world *w, const struct script *s);
 int record_next_base(const struct world *w, unsigned site, unsigned step); /* -1: none */
+unsigned record_donor(const struct world *w, unsigned site, unsigned step); /* of that base */
 bool record_can_be_replayed(const struct state *last);
 void record_end(struct world *w);
 

@@ -52,6 +52,8 @@ static void renew_fetch(struct world *w, struct proc *p, uint8_t donors)
 {
     struct follower *f = &p->script.follower;
     const int step = record_next_base(w, p->site, f->step);
+    if (step >= 0 && RULE_PLAYDONOR)
+        donors = (uint8_t)(1U << record_donor(w, p->site, f->step));
     if (!donors)
         return;
     if (f->fetch.on && f->fetch.step == step) {
@@ -123,11 +125,9 @@ static bool has_obstacle(const struct world *w)
 static void keep_merge(struct world *w, struct proc *p, const struct note *first)
 {
     struct follower *f = &p->script.follower;
-    const struct note *own = script_note(w, p->script.sum, p->site);
     CHECK(f->kept_count < ARRAY_LEN(f->kept));
     f->kept[f->kept_count++] = p->script.sum;
-    /* The sum may have the note of the process before. */
-    f->asks = f->asks && !own->asks && RULE_FOLLOWHEARD;
+    f->asks = false;
     f->calm_merges = f->leader_pid == first->pid && f->faults == w->faults_done
                          ? f->calm_merges + 1
                          : 0;
@@ -164,6 +164,11 @@ static script_next give;
 static void heard(struct world *w, struct proc *p)
 {
     struct follower *f = &p->script.follower;
+    const struct note *own = script_note(w, p->script.sum, p->site);
+    if (own && own->pid != p->pid && !w->local.recorded && RULE_FOLLOWHEARD) {
+        f->fetch.on = false;
+        f->since.round = p->script.round + 1;
+    }
     if (f->fetch.on)
         go_on_fetching(w, p);
     if (f->base.key.generation)
@@ -194,6 +199,7 @@ void following_begin(struct world *w, struct proc *p, script_next *then)
     struct script *s = &p->script;
     trace(w, "site %u follows from round %lu", p->site, s->round);
     s->follower = (struct follower){.since = {s->generation, s->round, 0}, .then = then};
+    s->follower.since.round += !w->local.recorded && RULE_PLAYLATER;
     s->sum = s->newest;
     give(w, p);
 }

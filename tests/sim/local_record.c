@@ -34,21 +34,21 @@ void record_met(struct world *w, struct proc *p)
     struct script *s = &p->script;
     struct roster *r = &s->state.roster;
     struct roster_line line = {.step = (uint8_t)s->state.key.step, .sites = s->met};
-    if (following_leaders(w, s->conclusion)) {
-        line.kind = NOTE_MEET;
-        for (unsigned site = 0; site < w->k.sites; site++) {
-            const struct note *note = script_note(w, s->conclusion, site);
-            if (s->met >> site & 1)
-                line.base[site] = note->base ? note->base : present(r) >> site & 1 ? 0 : BASE_ALL;
-        }
-        add(r, line);
-    } else if (line.step == 0) {
-        line.kind = LINE_START;
-        *r = (struct roster){.count = 1, .line = {line}};
-    } else if (s->met != present(r)) {
-        line.kind = LINE_RESUME;
-        add(r, line);
+    bool has_takers = false;
+    for (unsigned site = 0; site < w->k.sites; site++) {
+        const struct note *note = script_note(w, s->conclusion, site);
+        if (!(s->met >> site & 1))
+            continue;
+        const bool takes = note->takes && RULE_PLAYTAKEN;
+        line.base[site] = note->base ? note->base : present(r) >> site & 1 && !takes ? 0 : BASE_ALL;
+        line.donor[site] = note->donor;
+        has_takers = has_takers || takes;
     }
+    line.kind = following_leaders(w, s->conclusion) ? NOTE_MEET : LINE_RESUME;
+    if (line.kind == LINE_RESUME && line.step == 0)
+        *r = (struct roster){.count = 1, .line = {{.kind = LINE_START, .sites = s->met}}};
+    if (line.kind == NOTE_MEET || has_takers || s->met != present(r))
+        add(r, line);
 }
 
 /* ---- in a replay ---- */
@@ -115,13 +115,24 @@ uint8_t record_admits(const struct world *w, const struct script *s)
     return 0;
 }
 
-int record_next_base(const struct world *w, unsigned site, unsigned step)
+static const struct roster_line *next_entry(const struct world *w, unsigned site, unsigned step)
 {
     const struct roster *r = replayed(w);
     for (unsigned i = 0; i < r->count && RULE_PLAYBASE; i++)
         if (r->line[i].step >= step && r->line[i].base[site])
-            return r->line[i].base[site] == BASE_ALL ? -1 : r->line[i].base[site];
-    return -1;
+            return &r->line[i];
+    return NULL;
+}
+
+int record_next_base(const struct world *w, unsigned site, unsigned step)
+{
+    const struct roster_line *line = next_entry(w, site, step);
+    return line && line->base[site] != BASE_ALL ? line->base[site] : -1;
+}
+
+unsigned record_donor(const struct world *w, unsigned site, unsigned step)
+{
+    return next_entry(w, site, step)->donor[site];
 }
 
 void record_end(struct world *w)

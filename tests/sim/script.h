@@ -109,6 +109,7 @@ enum { LINE_START = 100, LINE_RESUME, BASE_ALL };
 struct roster_line {
     uint8_t step, kind, sites;  /* kind: also that of a note */
     uint8_t base[SCRIPT_SITES]; /* of each site that enters */
+    uint8_t donor[SCRIPT_SITES];
 };
 
 struct roster {
@@ -176,9 +177,11 @@ struct note {
     /* with --local */
     int pid;
     bool drops, enters, asks;
+    bool takes; /* the state that it is ready for is another site's */
     uint8_t admits;  /* in a replay: the sites of this meeting */
     uint8_t base;    /* its step, once a follower has the rest */
-    uint64_t hashes; /* until then */
+    uint8_t donor; /* whose moments the base has */
+    uint64_t hashes; /* until it has the rest */
     uint64_t sample;
     struct rest rest;
     /* only for the checks */

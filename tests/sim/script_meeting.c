@@ -214,12 +214,15 @@ static void next_round(struct world *w, struct proc *p)
                         .state = s->state,
 .admits = record_admits(w, s),
 .rest = s->rest,
+.donor = s->follower.base.site,
 .piece = s->piece};
     if (s->follower.entered.key.generation)
         note.base = (uint8_t)s->follower.base.key.step;
     else if (s->follower.has_entry)
         note.hashes = s->follower.base.chain;
     note.hold_count = (uint8_t)seals_held(w, p, note.holds);
+    const struct state *ready = find(note.holds, note.hold_count, s->ready);
+    note.takes = ready && ready->site != p->site;
     if (w->k.hub && !s->running.generation)
         note.totals.offered =
             note.restores ? OFFERS_ALL : takeover_offer(s->generation, hub_newest_held(&note));
