@@ -279,7 +279,8 @@ bool own_needs_servers(const struct core *c)
 bool own_lost_last(const struct core *c)
 {
     const struct own *own = &c->own;
-    bool lost = false;
+    /* Or it was still catching up. No round follows in which it could get the state. */
+    bool lost = !has_hub(c) && own->last_meets && !relied_on(c, own->with_state) && RULE_OWNBEHIND;
     for (unsigned i = 0; i < c->next.site_count; i++)
         lost = lost || (relied_on(c, own->final) >> i & 1 && own->final_step[i] < own->step);
     return lost && own->last && !own->keeps && !c->stopping && !is_safe(c) && RULE_OWNREDO &&

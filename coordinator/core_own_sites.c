@@ -15,11 +15,15 @@ bool own_is_there(const struct core *c, unsigned site)
 }
 
 /* Its workers may be dead, but its machine is there, or may still come back. */
-static bool keeps_state(const struct core *c, unsigned site)
+static bool may_have_memory(const struct core *c, unsigned site)
 {
     const uint64_t silent_ms = c->agent[site].joined ? 0 : c->now_ms - c->agent[site].heard_ms;
-    return relied_on(c, c->own.with_state) >> site & 1 && own_has_lane(c, site) &&
-           silent_ms <= MAX(c->config.wait_ms, gang_ms(c));
+    return own_has_lane(c, site) && silent_ms <= MAX(c->config.wait_ms, gang_ms(c));
+}
+
+static bool keeps_state(const struct core *c, unsigned site)
+{
+    return relied_on(c, c->own.with_state) >> site & 1 && may_have_memory(c, site);
 }
 
 /* A site that has just got the state is in no record yet, but has reported it as a checkpoint. */
@@ -110,11 +114,12 @@ void own_lane_lost(struct core *c, struct core_out *out, unsigned site, const ch
         return;
     core_event(c, out, "lane lost", who,
                "%s; the other sites go on without it, with a smaller global batch", why);
-    if (alone_has_state(c, site) && !visiting(c, site))
+    if (alone_has_state(c, site) && !has_hub(c))
         core_event(c, out, "steps lost", who,
                    "no other site has step %llu; they repeat the steps since the newest state that "
-                   "they can read. With sync.between.wait: forever, they would wait instead",
-                   (unsigned long long)c->own.step);
+                   "they can read%s",
+                   (unsigned long long)c->own.step,
+                   c->agent[site].sent_away ? "" : ". With sync.between.wait: forever, they would wait instead");
     if (alone_has_state(c, site) && has_hub(c) && hub_newest_at(c, site) < c->own.step)
         core_event(c, out, "steps lost", who,
                    "no other site has step %llu; the run goes on from the newest checkpoint of any "
@@ -186,6 +191,13 @@ static bool reconnects(const struct core *c, unsigned site)
     return g->patience_ms < gang_ms(c) && c->now_ms - g->since_ms < c->config.lease_ms;
 }
 
+/* The permanent sites are still catching up with this one. */
+static bool is_needed_guest(const struct core *c, unsigned site)
+{
+    return !relied_on(c, 1U << site) && alone_has_state(c, site) && may_have_memory(c, site) &&
+           !c->agent[site].sent_away && RULE_OWNGUEST;
+}
+
 /* Only time counts in which another site could have gone on, and in which this process ran. */
 void own_wait(struct core *c, struct core_out *out)
 {
@@ -202,7 +214,7 @@ void own_wait(struct core *c, struct core_out *out)
             own->named &= (uint8_t) ~(1U << i);
         } else if (own_can_spare(c, i)) {
             own->away_ms[i] += passed_ms;
-            if (own->away_ms[i] > limit_ms(c, i) && !reconnects(c, i))
+            if (own->away_ms[i] > limit_ms(c, i) && !reconnects(c, i) && !is_needed_guest(c, i))
                 take_lane(c, out, i);
             else
                 name_away(c, out, i);

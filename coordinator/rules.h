@@ -85,6 +85,8 @@
 #define RULE_OWNSTATE RULE(OWNSTATE) /* and so does the last one that has the state */
 #define RULE_OWNCOPY RULE(OWNCOPY)   /* a durable checkpoint is at a permanent site */
 #define RULE_OWNREDO RULE(OWNREDO)   /* a last step that all have lost is made again */
+#define RULE_OWNBEHIND RULE(OWNBEHIND) /* and one that only joined sites have made */
+#define RULE_OWNGUEST RULE(OWNGUEST) /* a joined site that alone has the state may restart */
 #define RULE_OWNSAVE RULE(OWNSAVE)   /* the sites save before a stop or a failure */
 /* a script may take any time between two exchanges */
 #define RULE_OWNSLOW RULE(OWNSLOW)

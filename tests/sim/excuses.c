@@ -14,6 +14,7 @@ static const struct {
     [EXCUSE_ONE_SEAL] = {"W3: one seal back", {0, 5, 20, 20, 15, 15}},
     [EXCUSE_NO_SEALS] = {"W3: all seals lost", {0, 120, 190, 210, 1200, 160}},
     [EXCUSE_LEFT_OUT] = {"W3: site left out", {0, 3, 3, 40, 10, 3}},
+    [EXCUSE_SENT_AWAY] = {"W3: site sent away", {0, 0, 0, 0, 0, 0}},
     [EXCUSE_MISSED_STEP] = {"W7: missed step", {0, 2700, 7100, 5900, 5700, 5550}},
     [EXCUSE_TOOK_STATE] = {"W7: state taken", {0, 1450, 4800, 4750, 4700, 3300}},
     [EXCUSE_FAILED_END] = {"W8: failed end", {0, 0, 3, 3, 15, 3}},

@@ -18,9 +18,11 @@ static const struct {
     [SEEN_REFUSAL] = {"its rest is refused", 0},
     [SEEN_DONOR_LOST] = {"it loses its donor", 0},
     [SEEN_LEFT_ALONE] = {"it loses all who train", 0},
+    [SEEN_FOLLOWED_BACK] = {"it sees a rollback", 0},
     [SEEN_REPLACED] = {"a machine is replaced", 0},
     [SEEN_DEALT_AGAIN] = {"samples are dealt again", 0},
     [SEEN_DROP] = {"a round is dropped", 0},
+    [SEEN_VOID] = {"a round is void", 0},
     [SEEN_SENT_AWAY] = {"a third round fails", 0},
     [SEEN_ALL_FAIL] = {"all sites fail", 0},
     [SEEN_OUTVOTED] = {"a site is outvoted", 0},
@@ -63,6 +65,7 @@ static void choose_hardware_faults(struct world *w)
     const uint32_t everywhere = odds(w, l->rolls_back ? 200 : 20) ? stretch(w, 3) : 0;
     for (unsigned site = 0; site < w->k.sites; site++)
         l->faulty[site] = everywhere | (odds(w, 150) ? stretch(w, 4) : 0);
+    l->explodes = odds(w, 400) ? (uint32_t)chance(w, 1U << SCRIPT_STEPS) : 0;
     if (odds(w, w->k.sites - w->k.hub > 2 ? 300 : 50)) {
         l->drift.size = odds(w, 500) ? DRIFT_NEAR : DRIFT_FAR;
         l->drift.site = (unsigned)chance(w, w->k.sites);

@@ -15,6 +15,9 @@
 #define RULE_FOLLOWASKS RULE(FOLLOWASKS)   /* the others save a base when it asks */
 #define RULE_FOLLOWHEARD RULE(FOLLOWHEARD) /* it begins anew if a sum has an older process's note */
 #define RULE_FOLLOWAGAIN RULE(FOLLOWAGAIN) /* a broken transfer begins again */
+#define RULE_FOLLOWBACK RULE(FOLLOWBACK) /* after a rollback it needs a new base */
+#define RULE_FOLLOWVOID RULE(FOLLOWVOID) /* it applies no sum that the others have voided */
+#define RULE_FOLLOWAFTER RULE(FOLLOWAFTER) /* its first seal names the state that it entered with */
 /* ---- samples ---- */
 #define RULE_DEALAGAIN RULE(DEALAGAIN)   /* the samples of a site that a merge lacks stay open */
 #define RULE_DEALANEW RULE(DEALANEW)     /* after a meeting, all its sites get samples */
@@ -22,7 +25,8 @@
 #define RULE_BACKCOUNTS RULE(BACKCOUNTS) /* and those since the copy of a rollback */
 /* ---- faulty sites ---- */
 #define RULE_DROPZERO RULE(DROPZERO)   /* a faulty site gives a change of zero */
-#define RULE_DROPTHIRD RULE(DROPTHIRD) /* it leaves in its third faulty round in a row */
+#define RULE_DROPVOID RULE(DROPVOID) /* nobody applies a sum in which one site has exploded */
+#define RULE_DROPTHIRD RULE(DROPTHIRD) /* a site leaves in its third faulty round in a row */
 #define RULE_DROPALL RULE(DROPALL)     /* a round in which all fail counts against none */
 #define RULE_DROPOWN RULE(DROPOWN)     /* a site does not take another's strikes with its state */
 #define RULE_VOTEMOST RULE(VOTEMOST)   /* the weights of the majority win */
@@ -49,9 +53,11 @@ enum situation {
     SEEN_REFUSAL,
     SEEN_DONOR_LOST,
     SEEN_LEFT_ALONE,
+    SEEN_FOLLOWED_BACK,
     SEEN_REPLACED,
     SEEN_DEALT_AGAIN,
     SEEN_DROP,
+    SEEN_VOID,
     SEEN_SENT_AWAY,
     SEEN_ALL_FAIL,
     SEEN_OUTVOTED,
@@ -68,7 +74,8 @@ enum drift { DRIFT_NONE, DRIFT_NEAR, DRIFT_FAR }; /* far: a different model */
 struct local {
     bool on, rolls_back;
     uint32_t faulty[SCRIPT_SITES]; /* steps in which its machine computes NaN, a bit for each */
-    uint32_t bad_data;             /* likewise */
+    uint32_t explodes; /* of those: the weights stay finite */
+    uint32_t bad_data;             /* steps too */
     unsigned unseen_steps;         /* until the loss shows them */
     struct {
         enum drift size;
@@ -95,9 +102,10 @@ void following_begin(struct world *w, struct proc *p, script_next *then);
 void following_drop_useless(struct world *w, struct proc *p, const struct agenda *a);
 void following_trade_rest(struct world *w, struct proc *p);
 
-/* local_health.c. False: the script has raised an exception. */
+/* local_health.c. With a process, false means that its script has raised an exception. */
 bool health_give(struct world *w, struct proc *p, struct note *note);
 bool health_merged(struct world *w, struct proc *p);
+bool health_is_void(const struct world *w, const struct node *sum);
 void health_met(struct state *state);
 void health_restored(struct world *w, struct proc *p); /* before the state becomes the site's own */
 bool health_vote(struct world *w, struct proc *p);     /* sets script.source */

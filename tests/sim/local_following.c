@@ -102,7 +102,8 @@ static void apply_kept(struct world *w, struct follower *f)
     for (unsigned i = 0; i < f->kept_count; i++) {
         if (f->kept[i]->record.round < f->base.key.round && RULE_FOLLOWSKIP)
             continue;
-        script_apply(w, &f->base, f->kept[i]->w);
+        const bool is_void = health_is_void(w, f->kept[i]) && RULE_FOLLOWVOID;
+        script_apply(w, &f->base, is_void ? NULL : f->kept[i]->w);
         if (!w->calm && odds(w, 30)) {
             f->base.chain++;
             f->has_erred = true;
@@ -117,9 +118,18 @@ static bool is_idle(const struct world *w, const struct proc *p)
     return w->local.recorded && (base < 0 || p->script.follower.step < (unsigned)base);
 }
 
-static bool has_obstacle(const struct world *w)
+static void hear_rollbacks(struct world *w, struct script *s, const struct note *first)
 {
-    return w->local.rolls_back && !w->local.recorded;
+    struct follower *f = &s->follower;
+    const int before = f->rollbacks;
+    f->rollbacks = first->state.health.rollbacks;
+    if (before < 0 || before == f->rollbacks || w->local.recorded || !RULE_FOLLOWBACK)
+        return;
+    local_saw(w, SEEN_FOLLOWED_BACK);
+    f->since.round = s->round;
+    f->base = (struct state){0};
+    f->fetch.on = false;
+    f->kept_count = f->calm_merges = 0;
 }
 
 static void keep_merge(struct world *w, struct proc *p, const struct note *first)
@@ -151,11 +161,13 @@ static bool goes_on(struct world *w, struct proc *p)
         return (admitted(w, s->sum) && !is_admitted) || (f->step && !RULE_FOLLOWALONE);
     const struct note *first = script_note(w, s->sum, (unsigned)__builtin_ctz(leaders));
     f->step = record_step(first);
-    if (has_obstacle(w) || first->kind == NOTE_LEAVE || (is_admitted && is_idle(w, p)))
+    if (first->kind == NOTE_LEAVE || (is_admitted && is_idle(w, p)))
         return false;
     f->has_entry = first->kind == NOTE_MEET && f->is_ready && (is_admitted || !w->local.recorded);
     if (first->kind == NOTE_STEP && !is_idle(w, p))
         keep_merge(w, p, first);
+    if (note_trains(first))
+        hear_rollbacks(w, s, first);
     return !f->has_entry;
 }
 
@@ -182,7 +194,7 @@ static void give(struct world *w, struct proc *p)
     struct script *s = &p->script;
     struct follower *f = &s->follower;
     f->is_ready = f->base.key.generation != 0;
-    if (!f->is_ready && !has_obstacle(w) && !is_idle(w, p))
+    if (!f->is_ready && !is_idle(w, p))
         renew_fetch(w, p, following_leaders(w, s->sum) & ~(1U << p->site));
     struct note note = {.kind = NOTE_FOLLOW,
                         .enters = f->is_ready && !w->local.recorded,
@@ -198,7 +210,7 @@ void following_begin(struct world *w, struct proc *p, script_next *then)
 {
     struct script *s = &p->script;
     trace(w, "site %u follows from round %lu", p->site, s->round);
-    s->follower = (struct follower){.since = {s->generation, s->round, 0}, .then = then};
+    s->follower = (struct follower){.since = {s->generation, s->round, 0}, .rollbacks = -1, .then = then};
     s->follower.since.round += !w->local.recorded && RULE_PLAYLATER;
     s->sum = s->newest;
     give(w, p);

@@ -79,14 +79,15 @@ static void commit_samples(struct world *w, struct state *state, const struct no
 {
     struct deal *l = &state->ledger;
     const struct deal dealt = *l;
+    const bool is_void = health_is_void(w, sum);
     for (unsigned site = 0; site < w->k.sites; site++) {
         const struct note *note = script_note(w, sum, site);
         if (note_trains(note)) {
             l->done |= sample_of(&dealt, site);
             l->samples++;
-            l->skipped += note->drops && RULE_DROPCOUNTS;
+            l->skipped += (note->drops || is_void) && RULE_DROPCOUNTS;
             l->given |= note->sample;
-            state->learned.samples |= script_gradient(note, 0) ? note->sample : 0;
+            state->learned.samples |= script_gradient(note, 0) && !is_void ? note->sample : 0;
         } else if (l->readers >> site & 1) {
             local_saw(w, SEEN_DEALT_AGAIN);
             l->done |= RULE_DEALAGAIN ? 0 : sample_of(&dealt, site);
@@ -97,23 +98,12 @@ static void commit_samples(struct world *w, struct state *state, const struct no
 }
 
 /* ---- a round ---- */
-bool health_give(struct world *w, struct proc *p, struct note *note)
+/* uncounted: faulty rounds that no merge has shown yet */
+static bool stays(struct world *w, struct proc *p, unsigned uncounted)
 {
-    const struct local *l = &w->local;
-    const struct state *state = &note->state;
-    const bool has_others = __builtin_popcount(state->members) > 1;
-    note->sample = sample_of(&state->ledger, p->site);
-    if (l->recorded) {
-        note->drops = l->recorded->roster.dropped[p->site] >> state->key.step & 1 && RULE_PLAYDROPS;
-        return true;
-    }
-    note->drops = l->faulty[p->site] >> state->key.step & 1;
-    if (note->drops && !has_others && !l->rolls_back)
-        return fail(w, p, ERR_CORRUPT);
-    if (!note->drops || !has_others)
-        return true;
-    const bool leaves = state->health.strikes + 1 >= MOST_STRIKES && RULE_DROPTHIRD;
-    const unsigned failures = state->health.failures[p->site] + 1;
+    const struct health *h = &p->script.state.health;
+    const bool leaves = h->strikes + uncounted >= MOST_STRIKES && RULE_DROPTHIRD;
+    const unsigned failures = h->failures[p->site] + uncounted;
     if (leaves != (failures >= MOST_STRIKES))
         violate(w, "G5: site %u %s in its faulty round number %u", p->site,
                 leaves ? "leaves" : "stays", failures);
@@ -122,30 +112,65 @@ bool health_give(struct world *w, struct proc *p, struct note *note)
     return !leaves || fail(w, p, ERR_CORRUPT);
 }
 
+bool health_give(struct world *w, struct proc *p, struct note *note)
+{
+    const struct local *l = &w->local;
+    const struct state *state = &note->state;
+    const bool has_others = __builtin_popcount(state->members) > 1;
+    note->sample = sample_of(&state->ledger, p->site);
+    if (l->recorded) {
+        note->drops = l->recorded->roster.dropped[p->site] >> state->key.step & 1 && RULE_PLAYDROPS;
+        note->grown = l->recorded->roster.voided[p->site] >> state->key.step & 1;
+        return true;
+    }
+    note->drops = (l->faulty[p->site] & ~l->explodes) >> state->key.step & 1;
+    note->grown = (l->faulty[p->site] & l->explodes) >> state->key.step & 1 && has_others;
+    if (note->drops && !has_others && !l->rolls_back)
+        return fail(w, p, ERR_CORRUPT);
+    return !note->drops || !has_others || stays(w, p, 1);
+}
+
+/* If all have grown, the script has meant that. */
+bool health_is_void(const struct world *w, const struct node *sum)
+{
+    bool has_grown = false, has_other = false;
+    for (unsigned site = 0; site < w->k.sites; site++) {
+        const struct note *note = script_note(w, sum, site);
+        if (note_trains(note))
+            *(note->grown ? &has_grown : &has_other) = true;
+    }
+    return has_grown && has_other && RULE_DROPVOID;
+}
+
 /* Returns whether some site has passed. */
 static bool hear_faults(struct world *w, struct proc *p)
 {
     struct state *state = &p->script.state;
     struct health *h = &state->health;
-    unsigned failed = 0, passed = 0;
+    const bool is_void = health_is_void(w, p->script.sum);
+    unsigned failed = 0, passed = 0, grown = 0;
     for (unsigned site = 0; site < w->k.sites; site++) {
         const struct note *note = script_note(w, p->script.sum, site);
         if (note_trains(note))
-            *(note->drops ? &failed : &passed) |= 1U << site;
+            *(note->drops || (note->grown && is_void) ? &failed : &passed) |= 1U << site;
+        grown |= note && note->grown ? 1U << site : 0;
         if (note && note->drops && script_gradient(note, 0))
             violate(w, "G1: the NaN of site %u is in the common weights", site);
     }
     for (unsigned site = 0; site < w->k.sites; site++) {
         h->failures[site] = failed >> site & 1 ? h->failures[site] + (passed != 0) : 0;
-        state->roster.dropped[site] |= (failed >> site & 1) << state->key.step;
+        state->roster.dropped[site] |= ((failed & ~grown) >> site & 1) << state->key.step;
+        state->roster.voided[site] |= ((failed & grown) >> site & 1) << state->key.step;
     }
+    if (passed & grown && passed & ~grown)
+        violate(w, "G1: weights that have exploded at one site are in the common weights");
     const unsigned before = h->strikes;
     h->strikes = failed >> p->site & 1 ? h->strikes + (passed || !RULE_DROPALL) : 0;
     decided_strikes(before, failed >> p->site & 1, passed != 0, h->strikes,
                     h->strikes + 1 >= MOST_STRIKES);
     state->other_batch = state->other_batch || failed;
     if (failed >> p->site & 1) {
-        local_saw(w, passed ? SEEN_DROP : SEEN_ALL_FAIL);
+        local_saw(w, !passed ? SEEN_ALL_FAIL : is_void ? SEEN_VOID : SEEN_DROP);
         state->private_chain = hash2(state->private_chain, 0); /* its optimizer begins again */
     }
     return passed != 0;
@@ -156,10 +181,13 @@ bool health_merged(struct world *w, struct proc *p)
     const struct local *l = &w->local;
     struct state *state = &p->script.state;
     const bool has_sound = hear_faults(w, p);
-    if (!has_sound && !l->rolls_back)
+    /* If a site has just gone, the next round shows whether the fault lasts. */
+    if (!has_sound && !l->rolls_back && state->members == p->script.said.state.members)
         return fail(w, p, ERR_JOB);
+    if (!l->recorded && !stays(w, p, 0))
+        return false;
     commit_samples(w, state, p->script.sum);
-    state->health.needs_rollback = !has_sound;
+    state->health.needs_rollback = !has_sound && l->rolls_back;
     if (state->learned.bad_steps || l->bad_data >> state->key.step & 1)
         state->learned.bad_steps++;
     if (l->drift.size && l->drift.site == p->site && l->drift.step == state->key.step)
@@ -269,6 +297,7 @@ static bool go_back(struct world *w, struct state *state)
     h->copied_step = (uint8_t)state->key.step;
     h->high_windows = HIGH_WINDOWS - 1;
     h->needs_rollback = false;
+    h->rollbacks++;
     check_ledger(w, state);
     return true;
 }

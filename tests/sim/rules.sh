@@ -11,6 +11,7 @@ hub="HUBWAITS HUBSAVES HUBFETCH NEXTLIVES NEXTSTARTS NEXTONLY NEXTDISK"
 takeover="TAKEABOVE TAKEWAITS TAKEMIRROR TAKEFORK TAKESTEPS TAKEHEARD SEALAFTER HUBSEALS HUBAGAIN HUBLATE"
 store="STOREASKS STOREANY STOREWAITS LATECOMER"
 quorum="OWNFAULTY GRACEQUORUM GRACETRAINS GRACEWAITS"
+local="OWNBEHIND OWNGUEST $(sed -n 's/^#define RULE_\([A-Z]*\) .*/\1/p' tests/sim/local.h)"
 shard="OUTRUN WHOLE KEEP NEST DIFFER"
 shard_copies="SAID INST WIPE LAG STAB CHAIN INFER2 INFERV LASTREC WINDOW SEEDCOPY"
 host="NEEDSEED"
@@ -22,7 +23,7 @@ core_deaths="PROGRESS SNAPSHOT CKDEATH NEWINST SAYFAIL JOINFREE"
 core_rules="CHAIN VIEWSYNC PROMOTE PLANFIRST BEHIND RAMEND ASLEEP REBEAT HEAD"
 core_own="OWNCOVER OWNMEETS OWNSTEPS OWNBASE OWNWAIT OWNSTAYS OWNSLOW OWNFINITE GRACEUSUAL GRACEENDS"
 core_own_end="OWNFAULTY OWNLAST OWNKEEP OWNLOG OWNAGAIN OWNCOPY OWNSAVE OWNREDO"
-core_hub="HUBKNOWS NEXTSTATE NEXTENDS OWNHEARS"
+core_hub="HUBKNOWS NEXTSTATE NEXTENDS NEXTLAST NEXTCOPY OWNHEARS"
 rank="EPPULL GENPULL VOID STILL LEVEL LASTW NEWEST OVER AGAIN TURN BACK"
 declare -A known
 while read -r _ rule seed; do known[$rule]=$seed; done < <(grep -v '^#' tests/sim/seeds.txt)
@@ -36,7 +37,7 @@ report() {    # what was taken out; what noticed, or nothing
     [ -n "$2" ]
     ok $? "$1: ${2:-nothing goes wrong}"
 }
-for kind in lanes script hub takeover store quorum; do
+for kind in lanes script hub takeover store quorum local; do
     if [ "$kind" = lanes ] || [ "$kind" = script ]; then seeds=1000; else seeds=200; fi
     simulate "" "$seeds" >/dev/null
     ok $? "with all rules the simulator finds nothing with --$kind"
@@ -69,7 +70,7 @@ for name in $(printf '%s\n' "${named[@]}" | uniq -d); do
     [[ " $shard $shard_copies $host " == *" $name "* && " $core $core_deaths $core_rules " == *" $name "* ]]
     ok $? "$name is taken out of each folder that has it"
 done
-mapfile -t tried < <(printf '%s\n' $lanes $script $hub $takeover $store $quorum $shard $shard_copies $host $host_own $core $core_copies $core_deaths $core_rules $core_own $core_own_end $core_hub $ckpt_core $rank | sort -u)
+mapfile -t tried < <(printf '%s\n' $lanes $script $hub $takeover $store $quorum $local $shard $shard_copies $host $host_own $core $core_copies $core_deaths $core_rules $core_own $core_own_end $core_hub $ckpt_core $rank | sort -u)
 [ "$(printf '%s\n' "${named[@]}" | uniq)" = "$(printf '%s\n' "${tried[@]}")" ]
 ok $? "every rule is taken out, ${#tried[@]} names in all"
 echo "1..$n"

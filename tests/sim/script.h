@@ -101,7 +101,7 @@ struct point {
 struct health {
     struct point point[2]; /* the older first */
     bool has_points, needs_rollback;
-    uint8_t strikes, high_windows, copied_step;
+    uint8_t strikes, rollbacks, high_windows, copied_step;
     uint8_t failures[SCRIPT_SITES]; /* for the checks: in a row, while another site passed */
 };
 
@@ -113,7 +113,7 @@ struct roster_line {
 };
 
 struct roster {
-    uint32_t dropped[SCRIPT_SITES]; /* steps, a bit for each */
+    uint32_t dropped[SCRIPT_SITES], voided[SCRIPT_SITES]; /* steps, a bit for each */
     uint8_t count;
     struct roster_line line[2 * SCRIPT_STEPS];
 };
@@ -176,7 +176,7 @@ struct note {
     struct state piece;               /* a checkpoint for those who lack it */
     /* with --local */
     int pid;
-    bool drops, enters, asks;
+    bool drops, grown, enters, asks;
     bool takes; /* the state that it is ready for is another site's */
     uint8_t admits;  /* in a replay: the sites of this meeting */
     uint8_t base;    /* its step, once a follower has the rest */
@@ -239,6 +239,7 @@ struct follower {
     struct fetch fetch;
     bool asks, is_ready, has_entry;
     unsigned step; /* of the others */
+    int rollbacks; /* that their notes have shown; -1: no note so far */
     unsigned kept_count;
     const struct node *kept[SCRIPT_STEPS];
     struct state base; /* its chain goes on with the merges */
@@ -286,6 +287,7 @@ struct script {
     const struct node *conclusion; /* its last round */
     /* with --local */
     struct follower follower;
+    struct key entered_key;
     struct rest rest;
     int source;  /* of the weights that all take; -1: none */
     int failure; /* the code of its exception */
@@ -302,6 +304,7 @@ struct script_truth {
     struct key named[SCRIPT_SITES];    /* by the newest visible contribution of each site */
     uint8_t absent;   /* sites that have missed a round, and have not trained from a seal since */
     uint8_t left_out; /* of `committed_at`: silent for too long, or given up by the user */
+    uint8_t sent_away; /* without a hub: drained or faulty, and in no meeting since */
     bool stale_met;   /* since that version, a site has met after it lost its lane or its seals */
     struct key abandoned[SCRIPT_STEPS + 1]; /* states of each step up to this key */
     unsigned faults_healed;                 /* other than `ends`, when the run was last whole */
@@ -380,7 +383,7 @@ bool script_act(struct world *w, struct proc *p, const struct core_action *a); /
 void script_to_ranks(struct world *w, struct proc *p, const struct core_action *a);
 unsigned script_exchanges(const struct world *w, uint64_t step);
 uint64_t script_gradient(const struct note *note, unsigned block);
-/* The state after an exchange with that sum. */
+/* The state after an exchange with that sum; NULL: with zeros. */
 void script_apply(const struct world *w, struct state *state, const uint64_t *sum);
 void script_choose_kind(struct world *w, enum sim_kind kind, uint64_t seed);
 void script_end_step(struct state *state);

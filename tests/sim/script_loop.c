@@ -88,7 +88,7 @@ static void averaged(struct world *w, struct proc *p)
     if (w->local.on && !health_merged(w, p))
         return;
     p->script.state.save_asked |= following_hear(w, p->script.sum);
-    script_apply(w, &p->script.state, p->script.sum->w);
+    script_apply(w, &p->script.state, health_is_void(w, p->script.sum) ? NULL : p->script.sum->w);
     p->script.exchange++;
     script_pause(w, p, w->k.compute_us / SCRIPT_EXCHANGES, next_exchange);
 }

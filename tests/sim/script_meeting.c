@@ -246,6 +246,8 @@ static void go_on_from_chosen(struct world *w, struct proc *p)
     if (!state && p->script.chosen.generation)
         violate(w, "W1: site %u was ready for a state that it does not have", p->site);
     seals_go_on_from(w, p, seals_slot_of(w, p, p->script.chosen));
+    if (RULE_FOLLOWAFTER)
+        p->script.entered_key = p->script.follower.entered.key;
     p->script.follower = (struct follower){0};
     loop_restore(w, p, state);
 }

@@ -108,7 +108,7 @@ void seals_write(struct world *w, struct proc *p, script_next *then)
     s->state.key.round = s->round;
     s->state.ranks = (uint8_t)p->gang.ranks;
     s->writing = s->state;
-    s->writing.after = s->kept_slot < 0 ? (struct key){0} : slots_of(w, p)[s->kept_slot].key;
+    s->writing.after = s->kept_slot < 0 ? s->entered_key : slots_of(w, p)[s->kept_slot].key;
     s->writing_slot = s->kept_slot == 0 && RULE_SEALKEPT ? 1 : 0;
     struct key old = slots_of(w, p)[s->writing_slot].key;
     if (old.generation == s->generation && key_order(old, w->script.named[p->site]) == 0)

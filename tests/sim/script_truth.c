@@ -115,7 +115,7 @@ uint64_t script_gradient(const struct note *note, unsigned block)
 void script_apply(const struct world *w, struct state *state, const uint64_t *sum)
 {
     for (unsigned b = w->k.sites; b < w->k.blocks; b++)
-        state->chain = hash2(state->chain, sum[b]);
+        state->chain = hash2(state->chain, sum ? sum[b] : 0);
 }
 
 void script_end_step(struct state *state)
@@ -230,7 +230,8 @@ static bool may_go_back(struct world *w, uint64_t step)
      * that one too. */
     return excused(w, EXCUSE_NO_SEALS, !with_step && !w->k.only_drains) ||
            excused(w, EXCUSE_LEFT_OUT, !(with_step & ~t->left_out) && !w->k.only_drains) ||
-           excused(w, EXCUSE_ONE_SEAL, t->stale_met && step >= t->step_before);
+           excused(w, EXCUSE_ONE_SEAL, t->stale_met && step >= t->step_before) ||
+ excused(w, EXCUSE_SENT_AWAY, !(with_step & ~(t->left_out | t->sent_away)));
 }
 
 /* with_seals: those of `sites` that have not lost their memory since they gave to the round */
@@ -256,8 +257,10 @@ static void follow_meeting(struct world *w, const struct node *sum)
 {
     struct agenda a = meeting_agenda(w, sum);
     w->script.stale_met = w->script.stale_met || a.sites & script_stale(w);
-    if (a.over)
-        floor_check(w, sum, a.chosen);
+    if (!a.over)
+        return;
+    w->script.sent_away &= (uint8_t)~a.sites;
+    floor_check(w, sum, a.chosen);
 }
 
 /* All sites train, no fault is under way, and none has struck since they gave to that round. */
@@ -339,6 +342,8 @@ void script_lose_memory(struct world *w, unsigned site)
 static void check_given_up(struct world *w, unsigned site)
 {
     uint64_t silent_ms = (w->now_us - w->site[site].script.heard_us) / 1000 + 1;
+    if (w->script.sent_away >> site & 1)
+        return;
     if (silent_ms < MAX(w->k.wait_ms, (uint64_t)w->k.relaunch_ms))
         violate(w, "W3: the steps of site %u are given up after %lu ms of silence", site,
                 silent_ms);
@@ -350,6 +355,8 @@ static void check_given_up(struct world *w, unsigned site)
 bool script_is_stranded(const struct world *w)
 {
     uint8_t sites = w->script.committed_at & (uint8_t)~w->script.left_out;
+    if (w->script.sent_away)
+        sites = (sites ? sites : all_that_train(w)) & (uint8_t)~w->script.sent_away;
     if (!w->k.script || __builtin_popcount(sites) != 1)
         return false;
     const struct view *v = core_view(w->proc[w->coordinator_pid]->coordinator.core);
@@ -462,6 +469,9 @@ bool script_act(struct world *w, struct proc *p, const struct core_action *a)
                 a->u.checkpoint.step);
     if (w->k.hub && w->log.owner == p->coordinator.owner && hub_act(w, a))
         return true;
+    if (a->kind == CORE_EVENT && !w->k.hub &&
+        (strcmp(a->u.event.kind, "site failed") == 0 || strstr(a->u.event.text, "drained on")))
+        w->script.sent_away |= (uint8_t)(1U << a->u.event.who.site);
     if (a->kind == CORE_EVENT && strcmp(a->u.event.kind, "steps lost") == 0)
         check_given_up(w, a->u.event.who.site);
     if (a->kind == CORE_FAIL && script_is_stranded(w) && strstr(a->u.text, "can continue alone")) {
