@@ -119,7 +119,9 @@ void own_lane_lost(struct core *c, struct core_out *out, unsigned site, const ch
                    "no other site has step %llu; they repeat the steps since the newest state that "
                    "they can read%s",
                    (unsigned long long)c->own.step,
-                   c->agent[site].sent_away ? "" : ". With sync.between.wait: forever, they would wait instead");
+                   c->agent[site].sent_away
+                       ? ""
+                       : ". With sync.between.wait: forever, they would wait instead");
     if (alone_has_state(c, site) && has_hub(c) && hub_newest_at(c, site) < c->own.step)
         core_event(c, out, "steps lost", who,
                    "no other site has step %llu; the run goes on from the newest checkpoint of any "

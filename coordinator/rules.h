@@ -72,22 +72,22 @@
 #define RULE_CKPRUNED RULE(CKPRUNED)
 
 /* ---- own-loop runs ---- */
-#define RULE_OWNCOVER RULE(OWNCOVER) /* a cover has the lanes of the view, and no others */
-#define RULE_OWNLAST RULE(OWNLAST)   /* no round follows RECORD_LAST */
-#define RULE_OWNKEEP RULE(OWNKEEP)   /* no round follows MSG_KEEP */
-#define RULE_OWNLOG RULE(OWNLOG)     /* MSG_KEEP and MSG_SAVED are synced before they are sent */
-#define RULE_OWNAGAIN RULE(OWNAGAIN) /* a rank that joins later gets them, too */
-#define RULE_OWNMEETS RULE(OWNMEETS) /* a meeting takes no step back */
-#define RULE_OWNSTEPS RULE(OWNSTEPS) /* only a new step is progress between deaths */
-#define RULE_OWNBASE RULE(OWNBASE)   /* a rollback takes no round back */
-#define RULE_OWNWAIT RULE(OWNWAIT)   /* a site that is away keeps its lane for the wait */
-#define RULE_OWNSTAYS RULE(OWNSTAYS) /* the last permanent site keeps its lane */
-#define RULE_OWNSTATE RULE(OWNSTATE) /* and so does the last one that has the state */
-#define RULE_OWNCOPY RULE(OWNCOPY)   /* a durable checkpoint is at a permanent site */
-#define RULE_OWNREDO RULE(OWNREDO)   /* a last step that all have lost is made again */
+#define RULE_OWNCOVER RULE(OWNCOVER)   /* a cover has the lanes of the view, and no others */
+#define RULE_OWNLAST RULE(OWNLAST)     /* no round follows RECORD_LAST */
+#define RULE_OWNKEEP RULE(OWNKEEP)     /* no round follows MSG_KEEP */
+#define RULE_OWNLOG RULE(OWNLOG)       /* MSG_KEEP and MSG_SAVED are synced before they are sent */
+#define RULE_OWNAGAIN RULE(OWNAGAIN)   /* a rank that joins later gets them, too */
+#define RULE_OWNMEETS RULE(OWNMEETS)   /* a meeting takes no step back */
+#define RULE_OWNSTEPS RULE(OWNSTEPS)   /* only a new step is progress between deaths */
+#define RULE_OWNBASE RULE(OWNBASE)     /* a rollback takes no round back */
+#define RULE_OWNWAIT RULE(OWNWAIT)     /* a site that is away keeps its lane for the wait */
+#define RULE_OWNSTAYS RULE(OWNSTAYS)   /* the last permanent site keeps its lane */
+#define RULE_OWNSTATE RULE(OWNSTATE)   /* and so does the last one that has the state */
+#define RULE_OWNCOPY RULE(OWNCOPY)     /* a durable checkpoint is at a permanent site */
+#define RULE_OWNREDO RULE(OWNREDO)     /* a last step that all have lost is made again */
 #define RULE_OWNBEHIND RULE(OWNBEHIND) /* and one that only joined sites have made */
-#define RULE_OWNGUEST RULE(OWNGUEST) /* a joined site that alone has the state may restart */
-#define RULE_OWNSAVE RULE(OWNSAVE)   /* the sites save before a stop or a failure */
+#define RULE_OWNGUEST RULE(OWNGUEST)   /* a joined site that alone has the state may restart */
+#define RULE_OWNSAVE RULE(OWNSAVE)     /* the sites save before a stop or a failure */
 /* a script may take any time between two exchanges */
 #define RULE_OWNSLOW RULE(OWNSLOW)
 /* a job whose steps are never finite ends */

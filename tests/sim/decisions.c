@@ -116,10 +116,12 @@ void decided_wait(const struct restorer *r, struct key chosen, struct key held, 
 }
 
 /* ---- faulty sites ---- */
-void decided_strikes(unsigned before, bool has_failed, bool another_has_passed, unsigned strikes, bool is_last)
+void decided_strikes(unsigned before, bool has_failed, bool another_has_passed, unsigned strikes,
+                     bool is_last)
 {
     if (out)
-        fprintf(out, "[\"strikes\",[%u,%s,%s],[%u,%s]]\n", before, truth(has_failed), truth(another_has_passed), strikes, truth(is_last));
+        fprintf(out, "[\"strikes\",[%u,%s,%s],[%u,%s]]\n", before, truth(has_failed),
+                truth(another_has_passed), strikes, truth(is_last));
 }
 
 void decided_winner(const int drift[SCRIPT_SITES], int site)
@@ -146,11 +148,11 @@ void decided_boundary(const struct world *w, const struct state *state, const st
                 "[\"boundary\",[{\"step\":%lu,\"compared_step\":%lu,\"saved_step\":%lu,"
                 "\"seal_every\":%u,\"checkpoint_every\":%u,\"first\":%s,\"restored\":%s,"
                 "\"newcomers\":%s,\"pace\":%u,\"sealed_step\":%lu,"
-"\"save_asked\":%s}],[%s,%s,%s,%s]]\n",
+                "\"save_asked\":%s}],[%s,%s,%s,%s]]\n",
                 state->key.step, b->compared_step, state->saved_step, b->seal_every,
                 w->k.checkpoint_every, truth(b->first), truth(b->restored), truth(state->welcomes),
-                state->pace, b->sealed_step, truth(state->save_asked), truth(b->compares), truth(b->seals), truth(b->saves),
-                truth(b->meets));
+                state->pace, b->sealed_step, truth(state->save_asked), truth(b->compares),
+                truth(b->seals), truth(b->saves), truth(b->meets));
 }
 
 static void begin_slots(const char *function, const struct world *w, const struct proc *p)

@@ -14,7 +14,8 @@ void decided_reach(struct world *w, const struct proc *p, uint64_t round, bool t
                    bool reaches);
 void decided_wait(const struct restorer *r, struct key chosen, struct key held, bool waits);
 void decided_boundary(const struct world *w, const struct state *state, const struct boundary *b);
-void decided_strikes(unsigned before, bool has_failed, bool another_has_passed, unsigned strikes, bool is_last);
+void decided_strikes(unsigned before, bool has_failed, bool another_has_passed, unsigned strikes,
+                     bool is_last);
 void decided_winner(const int drift[SCRIPT_SITES], int site); /* -1: none */
 /* slot -1: none */
 void decided_resume(struct world *w, const struct proc *p, bool took_part, int slot);

@@ -4,26 +4,26 @@
 
 #include "tests/sim/sim.h"
 
-/* Seeds of 10,000, for lanes, script, hub, takeover, store and quorum. Each is a little above the
+/* Seeds of 10,000, for lanes, script, hub, takeover, store, quorum and local. Each is a little above the
  * count in a long campaign. Raise one only for a new kind of fault, never for a changed product. */
 static const struct {
     const char *text;
     unsigned bound[SIM_KINDS];
 } excuses[EXCUSES] = {
-    [EXCUSE_OTHER_BATCH] = {"W2: other batch", {0, 2700, 7100, 6400, 5700, 5500}},
-    [EXCUSE_ONE_SEAL] = {"W3: one seal back", {0, 5, 20, 20, 15, 15}},
-    [EXCUSE_NO_SEALS] = {"W3: all seals lost", {0, 120, 190, 210, 1200, 160}},
-    [EXCUSE_LEFT_OUT] = {"W3: site left out", {0, 3, 3, 40, 10, 3}},
-    [EXCUSE_SENT_AWAY] = {"W3: site sent away", {0, 0, 0, 0, 0, 0}},
-    [EXCUSE_MISSED_STEP] = {"W7: missed step", {0, 2700, 7100, 5900, 5700, 5550}},
-    [EXCUSE_TOOK_STATE] = {"W7: state taken", {0, 1450, 4800, 4750, 4700, 3300}},
-    [EXCUSE_FAILED_END] = {"W8: failed end", {0, 0, 3, 3, 15, 3}},
-    [EXCUSE_UNSAVED_STOP] = {"W8: unsaved stop", {0, 10, 10, 10, 40, 10}},
-    [EXCUSE_PARTIAL] = {"W10: partial checkpoint", {0, 50, 20, 30, 120, 35}},
-    [EXCUSE_AWAY] = {"W10: site away", {0, 5, 20, 70, 20, 15}},
-    [EXCUSE_LATE_COPY] = {"W10: late copy", {0, 0, 0, 0, 15, 0}},
-    [EXCUSE_STORE_DOWN] = {"W10: store down", {0, 0, 0, 0, 25, 0}},
-    [EXCUSE_GAVE_UP] = {"L1: gave up", {240, 60, 10, 10, 10, 35}},
+    [EXCUSE_OTHER_BATCH] = {"W2: other batch", {0, 2700, 7100, 6400, 5700, 5500, 7200}},
+    [EXCUSE_ONE_SEAL] = {"W3: one seal back", {0, 5, 20, 20, 15, 15, 15}},
+    [EXCUSE_NO_SEALS] = {"W3: all seals lost", {0, 120, 190, 210, 1200, 160, 1450}},
+    [EXCUSE_LEFT_OUT] = {"W3: site left out", {0, 3, 3, 40, 10, 3, 3}},
+    [EXCUSE_SENT_AWAY] = {"W3: site sent away", {0, 0, 0, 0, 0, 0, 15}},
+    [EXCUSE_MISSED_STEP] = {"W7: missed step", {0, 2700, 7100, 5900, 5700, 5550, 7000}},
+    [EXCUSE_TOOK_STATE] = {"W7: state taken", {0, 1450, 4800, 4750, 4700, 3300, 4600}},
+    [EXCUSE_FAILED_END] = {"W8: failed end", {0, 0, 3, 3, 15, 3, 5}},
+    [EXCUSE_UNSAVED_STOP] = {"W8: unsaved stop", {0, 10, 10, 10, 40, 10, 40}},
+    [EXCUSE_PARTIAL] = {"W10: partial checkpoint", {0, 50, 20, 30, 120, 35, 60}},
+    [EXCUSE_AWAY] = {"W10: site away", {0, 5, 20, 70, 20, 15, 20}},
+    [EXCUSE_LATE_COPY] = {"W10: late copy", {0, 0, 0, 0, 15, 0, 0}},
+    [EXCUSE_STORE_DOWN] = {"W10: store down", {0, 0, 0, 0, 25, 0, 0}},
+    [EXCUSE_GAVE_UP] = {"L1: gave up", {240, 60, 10, 10, 10, 35, 25}},
 };
 
 bool excused(struct world *w, enum excuse excuse, bool applies)

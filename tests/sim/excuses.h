@@ -6,7 +6,16 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-enum sim_kind { SIM_LANES, SIM_SCRIPT, SIM_HUB, SIM_TAKEOVER, SIM_STORE, SIM_QUORUM, SIM_LOCAL, SIM_KINDS };
+enum sim_kind {
+    SIM_LANES,
+    SIM_SCRIPT,
+    SIM_HUB,
+    SIM_TAKEOVER,
+    SIM_STORE,
+    SIM_QUORUM,
+    SIM_LOCAL,
+    SIM_KINDS
+};
 
 enum excuse {
     EXCUSE_OTHER_BATCH,

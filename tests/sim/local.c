@@ -11,26 +11,26 @@ static const struct {
     const char *text;
     unsigned least;
 } situations[SITUATIONS] = {
-    [SEEN_GRACE] = {"a grace ends", 0},
-    [SEEN_ENTRY] = {"a follower enters", 0},
-    [SEEN_TWO_FOLLOWERS] = {"two sites follow", 0},
-    [SEEN_MISTAKE] = {"its hashes differ", 0},
-    [SEEN_REFUSAL] = {"its rest is refused", 0},
-    [SEEN_DONOR_LOST] = {"it loses its donor", 0},
-    [SEEN_LEFT_ALONE] = {"it loses all who train", 0},
-    [SEEN_FOLLOWED_BACK] = {"it sees a rollback", 0},
-    [SEEN_REPLACED] = {"a machine is replaced", 0},
-    [SEEN_DEALT_AGAIN] = {"samples are dealt again", 0},
-    [SEEN_DROP] = {"a round is dropped", 0},
-    [SEEN_VOID] = {"a round is void", 0},
-    [SEEN_SENT_AWAY] = {"a third round fails", 0},
-    [SEEN_ALL_FAIL] = {"all sites fail", 0},
-    [SEEN_OUTVOTED] = {"a site is outvoted", 0},
-    [SEEN_NO_MAJORITY] = {"no majority", 0},
-    [SEEN_ROLLBACK] = {"a rollback", 0},
-    [SEEN_LAST_ROLLBACK] = {"too many rollbacks", 0},
-    [SEEN_REPLAY] = {"a replay", 0},
-    [SEEN_REPLAYED_ENTRY] = {"a replay with a follower", 0},
+    [SEEN_GRACE] = {"a grace ends", 420},
+    [SEEN_ENTRY] = {"a follower enters", 1490},
+    [SEEN_TWO_FOLLOWERS] = {"two sites follow", 180},
+    [SEEN_MISTAKE] = {"its hashes differ", 120},
+    [SEEN_REFUSAL] = {"its rest is refused", 50},
+    [SEEN_DONOR_LOST] = {"it loses its donor", 250},
+    [SEEN_LEFT_ALONE] = {"it loses all who train", 300},
+    [SEEN_FOLLOWED_BACK] = {"it sees a rollback", 130},
+    [SEEN_REPLACED] = {"a machine is replaced", 340},
+    [SEEN_DEALT_AGAIN] = {"samples are dealt again", 2020},
+    [SEEN_DROP] = {"a round is dropped", 600},
+    [SEEN_VOID] = {"a round is void", 170},
+    [SEEN_SENT_AWAY] = {"a third round fails", 230},
+    [SEEN_ALL_FAIL] = {"all sites fail", 230},
+    [SEEN_OUTVOTED] = {"a site is outvoted", 40},
+    [SEEN_NO_MAJORITY] = {"no majority", 40},
+    [SEEN_ROLLBACK] = {"a rollback", 600},
+    [SEEN_LAST_ROLLBACK] = {"too many rollbacks", 60},
+    [SEEN_REPLAY] = {"a replay", 790},
+    [SEEN_REPLAYED_ENTRY] = {"a replay with a follower", 240},
 };
 
 void local_saw(struct world *w, enum situation situation)
@@ -106,7 +106,8 @@ void local_knobs(struct world *w)
 /* It is back at once, so that the run is long enough to follow. */
 bool local_preempts(struct world *w, struct proc *p)
 {
-    if (!w->local.on || w->calm || w->k.only_drains || !odds(w, 20))
+    if (!w->local.on || w->calm || w->k.only_drains ||
+        !odds(w, p->script.said.kind == NOTE_COPY ? 200 : 20))
         return false;
     w->faults_done++;
     script_lose_memory(w, p->site);

@@ -15,8 +15,8 @@
 #define RULE_FOLLOWASKS RULE(FOLLOWASKS)   /* the others save a base when it asks */
 #define RULE_FOLLOWHEARD RULE(FOLLOWHEARD) /* it begins anew if a sum has an older process's note */
 #define RULE_FOLLOWAGAIN RULE(FOLLOWAGAIN) /* a broken transfer begins again */
-#define RULE_FOLLOWBACK RULE(FOLLOWBACK) /* after a rollback it needs a new base */
-#define RULE_FOLLOWVOID RULE(FOLLOWVOID) /* it applies no sum that the others have voided */
+#define RULE_FOLLOWBACK RULE(FOLLOWBACK)   /* after a rollback it needs a new base */
+#define RULE_FOLLOWVOID RULE(FOLLOWVOID)   /* it applies no sum that the others have voided */
 #define RULE_FOLLOWAFTER RULE(FOLLOWAFTER) /* its first seal names the state that it entered with */
 /* ---- samples ---- */
 #define RULE_DEALAGAIN RULE(DEALAGAIN)   /* the samples of a site that a merge lacks stay open */
@@ -25,7 +25,7 @@
 #define RULE_BACKCOUNTS RULE(BACKCOUNTS) /* and those since the copy of a rollback */
 /* ---- faulty sites ---- */
 #define RULE_DROPZERO RULE(DROPZERO)   /* a faulty site gives a change of zero */
-#define RULE_DROPVOID RULE(DROPVOID) /* nobody applies a sum in which one site has exploded */
+#define RULE_DROPVOID RULE(DROPVOID)   /* nobody applies a sum in which one site has exploded */
 #define RULE_DROPTHIRD RULE(DROPTHIRD) /* a site leaves in its third faulty round in a row */
 #define RULE_DROPALL RULE(DROPALL)     /* a round in which all fail counts against none */
 #define RULE_DROPOWN RULE(DROPOWN)     /* a site does not take another's strikes with its state */
@@ -74,7 +74,7 @@ enum drift { DRIFT_NONE, DRIFT_NEAR, DRIFT_FAR }; /* far: a different model */
 struct local {
     bool on, rolls_back;
     uint32_t faulty[SCRIPT_SITES]; /* steps in which its machine computes NaN, a bit for each */
-    uint32_t explodes; /* of those: the weights stay finite */
+    uint32_t explodes;             /* of those: the weights stay finite */
     uint32_t bad_data;             /* steps too */
     unsigned unseen_steps;         /* until the loss shows them */
     struct {
@@ -120,7 +120,7 @@ void record_met(struct world *w, struct proc *p);
 void record_follow(const struct world *w, struct state *state);
 bool record_lacks(const struct world *w, const struct note *note);
 uint8_t record_admits(const struct world *w, const struct script *s);
-int record_next_base(const struct world *w, unsigned site, unsigned step); /* -1: none */
+int record_next_base(const struct world *w, unsigned site, unsigned step);  /* -1: none */
 unsigned record_donor(const struct world *w, unsigned site, unsigned step); /* of that base */
 bool record_can_be_replayed(const struct state *last);
 void record_end(struct world *w);

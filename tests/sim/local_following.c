@@ -137,10 +137,11 @@ static void keep_merge(struct world *w, struct proc *p, const struct note *first
     struct follower *f = &p->script.follower;
     CHECK(f->kept_count < ARRAY_LEN(f->kept));
     f->kept[f->kept_count++] = p->script.sum;
+    if (f->fetch.on && f->asks && !script_note(w, p->script.sum, p->site)->asks)
+        violate(w, "F5: site %u waits for a base, but nobody has heard it ask", p->site);
     f->asks = false;
-    f->calm_merges = f->leader_pid == first->pid && f->faults == w->faults_done
-                         ? f->calm_merges + 1
-                         : 0;
+    f->calm_merges =
+        f->leader_pid == first->pid && f->faults == w->faults_done ? f->calm_merges + 1 : 0;
     f->leader_pid = first->pid;
     f->faults = w->faults_done;
     if (f->calm_merges > MOST_MERGES && !w->local.recorded)
@@ -210,7 +211,8 @@ void following_begin(struct world *w, struct proc *p, script_next *then)
 {
     struct script *s = &p->script;
     trace(w, "site %u follows from round %lu", p->site, s->round);
-    s->follower = (struct follower){.since = {s->generation, s->round, 0}, .rollbacks = -1, .then = then};
+    s->follower =
+        (struct follower){.since = {s->generation, s->round, 0}, .rollbacks = -1, .then = then};
     s->follower.since.round += !w->local.recorded && RULE_PLAYLATER;
     s->sum = s->newest;
     give(w, p);

@@ -52,10 +52,11 @@ void record_met(struct world *w, struct proc *p)
 }
 
 /* ---- in a replay ---- */
+/* Sound hardware causes no copy that a site could miss. */
 bool record_can_be_replayed(const struct state *last)
 {
     for (unsigned i = 0; i < last->roster.count; i++)
-        if (last->roster.line[i].kind == LINE_RESUME)
+        if (last->roster.line[i].kind == LINE_RESUME || last->roster.line[i].kind == NOTE_COPY)
             return false;
     return last->final;
 }

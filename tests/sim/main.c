@@ -16,8 +16,8 @@
 
 enum { EXIT_VIOLATED = 1, EXIT_USAGE, EXIT_EXCUSES };
 
-static const char *const kind_flags[SIM_KINDS] = {"--lanes",    "--script", "--hub",
-                                                  "--takeover", "--store",  "--quorum", "--local"};
+static const char *const kind_flags[SIM_KINDS] = {"--lanes", "--script", "--hub",  "--takeover",
+                                                  "--store", "--quorum", "--local"};
 
 struct campaign {
     uint64_t from, seeds;
@@ -50,7 +50,8 @@ static void replay(uint64_t seed, bool verbose, struct sim_result *r)
     sim_run(seed, SIM_LOCAL, true, verbose, &r->last, &again);
     r->seen |= again.seen & (1U << SEEN_REPLAY | 1U << SEEN_REPLAYED_ENTRY);
     r->violated = again.violated || !again.last.final;
-    snprintf(r->text, sizeof r->text, "%.380s (replay)", again.violated ? again.text : "Q4: the run gives up");
+    snprintf(r->text, sizeof r->text, "%.380s (replay)",
+             again.violated ? again.text : "Q4: the run gives up");
 }
 
 static double now_s(void)

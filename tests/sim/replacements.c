@@ -60,8 +60,8 @@ static void replace(struct world *w, const struct proc *p, unsigned site)
 
 void replacements_ask(struct world *w, struct proc *p, void (*run)(struct world *, struct proc *))
 {
-    if (!w->k.hub || w->seed % 8 != (w->local.on ? 5 : 4) || w->k.only_drains || w->calm || !p->alive ||
-        p->coordinator.owner != w->log.owner || !odds(w, 200))
+    if (!w->k.hub || w->seed % 8 != (w->local.on ? 5 : 4) || w->k.only_drains || w->calm ||
+        !p->alive || p->coordinator.owner != w->log.owner || !odds(w, 200))
         return;
     const struct stored *copy = w->store.on ? store_newest(w, UINT32_MAX) : NULL;
     const struct applicant a = {.site = (uint8_t)(1 + chance(w, w->k.sites - 1)),

@@ -520,8 +520,8 @@ static void loop(struct world *w)
         violate(w, "L1: nothing happens any more");
 }
 
-void sim_run(uint64_t seed, enum sim_kind kind, bool digests, bool verbose, const struct state *recorded,
-             struct sim_result *result)
+void sim_run(uint64_t seed, enum sim_kind kind, bool digests, bool verbose,
+             const struct state *recorded, struct sim_result *result)
 {
     struct world *w = calloc(1, sizeof *w);
     CHECK(w);
@@ -565,8 +565,8 @@ void sim_run(uint64_t seed, enum sim_kind kind, bool digests, bool verbose, cons
                                   .end_us = w->now_us,
                                   .violated = w->violation[0] != 0,
                                   .seen = w->local.seen,
-.last = w->local.last,
-.excuses = w->excuses};
+                                  .last = w->local.last,
+                                  .excuses = w->excuses};
     if (result->violated) {
         snprintf(result->text, sizeof result->text, "%s", w->violation);
         for (unsigned i = w->trace_next > SIM_TRACE ? w->trace_next - SIM_TRACE : 0;

@@ -54,9 +54,9 @@
 enum {
     SCRIPT_SITES = 3,
     SCRIPT_SLOTS = 2,
-    SCRIPT_CHECKPOINTS = 3, /* that a site keeps */
+    SCRIPT_CHECKPOINTS = 3,                               /* that a site keeps */
     SCRIPT_HOLDS = SCRIPT_SLOTS + SCRIPT_CHECKPOINTS + 1, /* and what a follower has made */
-    SCRIPT_EXCHANGES = 3, /* of one step at most */
+    SCRIPT_EXCHANGES = 3,                                 /* of one step at most */
     SCRIPT_JOURNAL = 64,
     SCRIPT_LETTERS = 8,
     SCRIPT_STEPS = 16,
@@ -177,10 +177,10 @@ struct note {
     /* with --local */
     int pid;
     bool drops, grown, enters, asks;
-    bool takes; /* the state that it is ready for is another site's */
+    bool takes;      /* the state that it is ready for is another site's */
     uint8_t admits;  /* in a replay: the sites of this meeting */
     uint8_t base;    /* its step, once a follower has the rest */
-    uint8_t donor; /* whose moments the base has */
+    uint8_t donor;   /* whose moments the base has */
     uint64_t hashes; /* until it has the rest */
     uint64_t sample;
     struct rest rest;
@@ -302,10 +302,10 @@ struct script_truth {
     uint64_t committed_step, step_before; /* step_before: that was committed before it */
     uint8_t committed_at, lost_memory; /* sites that gave to it; that have lost their seals since */
     struct key named[SCRIPT_SITES];    /* by the newest visible contribution of each site */
-    uint8_t absent;   /* sites that have missed a round, and have not trained from a seal since */
-    uint8_t left_out; /* of `committed_at`: silent for too long, or given up by the user */
+    uint8_t absent;    /* sites that have missed a round, and have not trained from a seal since */
+    uint8_t left_out;  /* of `committed_at`: silent for too long, or given up by the user */
     uint8_t sent_away; /* without a hub: drained or faulty, and in no meeting since */
-    bool stale_met;   /* since that version, a site has met after it lost its lane or its seals */
+    bool stale_met;    /* since that version, a site has met after it lost its lane or its seals */
     struct key abandoned[SCRIPT_STEPS + 1]; /* states of each step up to this key */
     unsigned faults_healed;                 /* other than `ends`, when the run was last whole */
     bool complete;

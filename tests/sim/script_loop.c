@@ -69,8 +69,10 @@ static void exchange(struct world *w, struct proc *p, enum note_kind kind, scrip
         s->said.pace = (uint8_t)(1 + chance(w, w->k.seal_every));
     s->after_heard = then;
     if (record_lacks(w, &s->said))
-        script_exchange(w, p, (struct note){.kind = NOTE_FOLLOW, .totals.own.flags = OWN_MEETS}, dropped_out);
-    else if (!local_preempts(w, p) && (!w->local.on || kind != NOTE_STEP || health_give(w, p, &s->said)))
+        script_exchange(w, p, (struct note){.kind = NOTE_FOLLOW, .totals.own.flags = OWN_MEETS},
+                        dropped_out);
+    else if (!local_preempts(w, p) &&
+             (!w->local.on || kind != NOTE_STEP || health_give(w, p, &s->said)))
         script_exchange(w, p, s->said, heard);
 }
 

@@ -189,7 +189,8 @@ static void round_is_over(struct world *w, struct proc *p)
     }
     if (is_current && (own || !a.chosen.generation))
         s->ready = a.chosen;
-    if (is_current && donor && !own && !s->follower.has_entry && a.chosen.generation && key_eq(donor->piece.key, a.chosen)) {
+    if (is_current && donor && !own && !s->follower.has_entry && a.chosen.generation &&
+        key_eq(donor->piece.key, a.chosen)) {
         seals_publish(w, p, &donor->piece);
         s->ready = s->received = a.chosen;
         script_tell(w, p, (struct msg_saved){.step = a.chosen.step, .ok = true});
@@ -212,10 +213,10 @@ static void next_round(struct world *w, struct proc *p)
                         .received = s->received,
                         .restorer = s->restorer,
                         .state = s->state,
-.admits = record_admits(w, s),
-.rest = s->rest,
-.donor = s->follower.base.site,
-.piece = s->piece};
+                        .admits = record_admits(w, s),
+                        .rest = s->rest,
+                        .donor = s->follower.base.site,
+                        .piece = s->piece};
     if (s->follower.entered.key.generation)
         note.base = (uint8_t)s->follower.base.key.step;
     else if (s->follower.has_entry)

@@ -94,8 +94,8 @@ unsigned script_exchanges(const struct world *w, uint64_t step)
 {
     uint64_t style = hash2(w->seed, 3131) % 3, draw = hash2(w->seed, 3200 + step);
     return style == 0 || step == 0 || w->local.on ? 1
-           : style == 1            ? 1 + (unsigned)(draw % SCRIPT_EXCHANGES)
-                                   : (unsigned)(draw % (SCRIPT_EXCHANGES + 1));
+           : style == 1                           ? 1 + (unsigned)(draw % SCRIPT_EXCHANGES)
+                                                  : (unsigned)(draw % (SCRIPT_EXCHANGES + 1));
 }
 
 struct state script_first_state(const struct world *w, unsigned site)
@@ -231,7 +231,7 @@ static bool may_go_back(struct world *w, uint64_t step)
     return excused(w, EXCUSE_NO_SEALS, !with_step && !w->k.only_drains) ||
            excused(w, EXCUSE_LEFT_OUT, !(with_step & ~t->left_out) && !w->k.only_drains) ||
            excused(w, EXCUSE_ONE_SEAL, t->stale_met && step >= t->step_before) ||
- excused(w, EXCUSE_SENT_AWAY, !(with_step & ~(t->left_out | t->sent_away)));
+           excused(w, EXCUSE_SENT_AWAY, !(with_step & ~(t->left_out | t->sent_away)));
 }
 
 /* with_seals: those of `sites` that have not lost their memory since they gave to the round */
@@ -274,6 +274,14 @@ static bool is_whole(const struct world *w, const struct node *sum)
     return whole;
 }
 
+/* A replay says so, or the site has restarted in a meeting, whose rounds no journal has. */
+static bool follows_by_rule(const struct world *w, const struct node *sum)
+{
+    const uint8_t leaders = following_leaders(w, sum);
+    return w->local.recorded ||
+           (leaders && !note_trains(script_note(w, sum, (unsigned)__builtin_ctz(leaders))));
+}
+
 void script_published(struct world *w, struct node *n, uint32_t generation)
 {
     const struct note *first = NULL;
@@ -292,7 +300,7 @@ void script_published(struct world *w, struct node *n, uint32_t generation)
         const struct note *note = script_note(w, n, site);
         if (note)
             w->script.named[site] = note->named;
-        if (!note || (note->kind == NOTE_FOLLOW && w->local.recorded))
+        if (!note || (note->kind == NOTE_FOLLOW && follows_by_rule(w, n)))
             w->script.absent |= (uint8_t)(1U << site);
         if (!note_trains(note))
             continue;

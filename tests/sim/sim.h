@@ -496,8 +496,8 @@ struct sim_result {
     char text[400];
 };
 /* digests: coordinators read a part of the log as a digest. recorded: for a replay, or NULL. */
-void sim_run(uint64_t seed, enum sim_kind kind, bool digests, bool verbose, const struct state *recorded,
-             struct sim_result *result);
+void sim_run(uint64_t seed, enum sim_kind kind, bool digests, bool verbose,
+             const struct state *recorded, struct sim_result *result);
 void fault_at_message(struct world *w, enum msg_type type);
 void fault_strike(struct world *w, unsigned i);
 /* everything died: resume from the newest published checkpoint */

@@ -14,14 +14,17 @@ import pytest
 
 from viaduct.loop.checkpoint import restart_policy, restore
 from viaduct.loop.stepping import boundary
+from viaduct.loop.sync import drift, health_policy
 from viaduct.loop.sync.notes import MEET
 
 HERE = Path(__file__).resolve().parent
 SIM = HERE.parents[1] / "build/release/tests/sim/sim"
-SEEDS = {"script": 300, "hub": 100, "takeover": 150, "store": 150}
-MODULE_OF = {"boundary": boundary, "reason_to_wait": restore, **dict.fromkeys(
+SEEDS = {"script": 300, "hub": 100, "takeover": 150, "store": 150, "local": 300}
+MODULE_OF = {"boundary": boundary, "reason_to_wait": restore, "strikes": health_policy,
+             "winner": drift} | dict.fromkeys(
     ["agenda", "offered", "reaches", "slot_to_resume", "committed_slot", "slot_to_save"],
-    restart_policy)}
+    restart_policy)
+DRIFTED_NORMS = 1.0, 1.01, 2.0      # by enum drift
 
 # Wrong versions of the Python code. They show that the seeds reach each of these conditions.
 MUTATIONS = {restart_policy: [
@@ -47,6 +50,13 @@ MUTATIONS = {restart_policy: [
     ("first <= k[0] and ", ""),
     ("len(ready) == len(notes), None", "bool(ready), None"),
     ("for site in ready if", "for site in ready[::-1] if"),
+    ('"hashes" not in note', "True"),
+], health_policy: [
+    ("self.strikes + another_has_passed", "self.strikes + 1"),
+    ("self.strikes + 1 >= MOST_STRIKES", "self.strikes >= MOST_STRIKES"),
+], drift: [
+    ("> len(digests)),", ">= len(digests)),"),
+    ("(-1.0, NEAR, FAR)", "(-1.0, NEAR)"),
 ], restore: [
     ("chosen[2] < saved_step", "False"),
     ("held[2] < saved_step", "held[2] <= saved_step"),
@@ -97,6 +107,7 @@ def note_of(policy: ModuleType, model: Mapping[str, Any]) -> dict[str, object]:
             "running": model["running"], "ready": model["ready"],
             "holds": [policy.offer(label) for label in model["holds"]],
             "after": [label["after"] for label in model["holds"] if label["after"]],
+            **{key: model[key] for key in ("hashes", "base") if model[key]},
             **({"inherits": [1, first]} if first else {})}
 
 
@@ -123,6 +134,13 @@ def agrees(module: ModuleType, decision: Decision) -> bool:
     elif function == "boundary":
         result = actions_of(module, *arguments)
         expected = list(itertools.compress(["COMPARE", "SEAL", "SAVE", "MEET"], expected))
+    elif function == "strikes":
+        record = module.Record(strikes=arguments[0])
+        record.note_merge(*arguments[1:])
+        result = record.strikes, record.is_last_strike
+    elif function == "winner":
+        result = int(module.winner({str(site): {"weight": (str(size), DRIFTED_NORMS[size])}
+                                    for site, size in enumerate(arguments) if size >= 0}) or -1)
     elif function == "reason_to_wait":
         failed, is_empty, chosen, held, saved_step = arguments
         answer = module.Answer(is_empty=is_empty, error="no answer" if failed else "")
