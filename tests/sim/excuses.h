@@ -32,6 +32,8 @@ enum excuse {
     EXCUSE_LATE_COPY,
     EXCUSE_STORE_DOWN,
     EXCUSE_GAVE_UP,
+    EXCUSE_NO_LINE,
+    EXCUSE_OTHER_DONOR,
     EXCUSES
 };
 

@@ -31,6 +31,7 @@ static const struct {
     [SEEN_LAST_ROLLBACK] = {"too many rollbacks", 60},
     [SEEN_REPLAY] = {"a replay", 790},
     [SEEN_REPLAYED_ENTRY] = {"a replay with a follower", 240},
+    [SEEN_REPLAYED_RESUME] = {"a replay with a resume", 40},
 };
 
 void local_saw(struct world *w, enum situation situation)
@@ -112,6 +113,12 @@ bool local_preempts(struct world *w, struct proc *p)
     w->faults_done++;
     script_lose_memory(w, p->site);
     proc_kill(w, p, "preempted");
+    /* The site that has just entered has only one seal for the meeting that this causes. */
+    const struct script *s = &p->script;
+    const bool has_met = s->running.generation && s->running.step + 1 >= s->state.key.step;
+    for (int i = 1; i <= w->proc_count && has_met; i++)
+        if (w->proc[i]->kind == ROLE_PS)
+            proc_kill(w, w->proc[i], "fault");
     return true;
 }
 

@@ -13,11 +13,11 @@
 #define RULE_FOLLOWSKIP RULE(FOLLOWSKIP)   /* it skips the kept rounds that the base contains */
 #define RULE_FOLLOWALONE RULE(FOLLOWALONE) /* it goes to a meeting when nobody trains */
 #define RULE_FOLLOWASKS RULE(FOLLOWASKS)   /* the others save a base when it asks */
-#define RULE_FOLLOWHEARD RULE(FOLLOWHEARD) /* it begins anew if a sum has an older process's note */
+#define RULE_FOLLOWHEARD RULE(FOLLOWHEARD) /* it asks again if a sum has its older note */
 #define RULE_FOLLOWAGAIN RULE(FOLLOWAGAIN) /* a broken transfer begins again */
 #define RULE_FOLLOWBACK RULE(FOLLOWBACK)   /* after a rollback it needs a new base */
-#define RULE_FOLLOWVOID RULE(FOLLOWVOID)   /* it applies no sum that the others have voided */
-#define RULE_FOLLOWAFTER RULE(FOLLOWAFTER) /* its first seal names the state that it entered with */
+#define RULE_FOLLOWVOID RULE(FOLLOWVOID)   /* and after a round that may be void */
+#define RULE_FOLLOWAFTER RULE(FOLLOWAFTER) /* its first seal names the state of its entry */
 /* ---- samples ---- */
 #define RULE_DEALAGAIN RULE(DEALAGAIN)   /* the samples of a site that a merge lacks stay open */
 #define RULE_DEALANEW RULE(DEALANEW)     /* after a meeting, all its sites get samples */
@@ -39,9 +39,8 @@
 /* ---- the record ---- */
 #define RULE_PLAYLACKS RULE(PLAYLACKS) /* in a replay, a site misses what the record says */
 #define RULE_PLAYBASE RULE(PLAYBASE)   /* it follows from the recorded base */
-#define RULE_PLAYDONOR RULE(PLAYDONOR) /* which it gets from the recorded site */
-#define RULE_PLAYLATER RULE(PLAYLATER) /* so a base is never from before its site was missed */
-#define RULE_PLAYTAKEN RULE(PLAYTAKEN) /* the record names each site that takes another's state */
+#define RULE_PLAYLATER RULE(PLAYLATER) /* a base is never from before its site was missed */
+#define RULE_PLAYTAKEN RULE(PLAYTAKEN) /* the record names who takes another's open round */
 #define RULE_PLAYDROPS RULE(PLAYDROPS) /* a replay drops the recorded rounds */
 
 /* A campaign fails if one of these has become too rare. */
@@ -66,6 +65,7 @@ enum situation {
     SEEN_LAST_ROLLBACK,
     SEEN_REPLAY,
     SEEN_REPLAYED_ENTRY,
+    SEEN_REPLAYED_RESUME,
     SITUATIONS
 };
 
@@ -120,8 +120,7 @@ void record_met(struct world *w, struct proc *p);
 void record_follow(const struct world *w, struct state *state);
 bool record_lacks(const struct world *w, const struct note *note);
 uint8_t record_admits(const struct world *w, const struct script *s);
-int record_next_base(const struct world *w, unsigned site, unsigned step);  /* -1: none */
-unsigned record_donor(const struct world *w, unsigned site, unsigned step); /* of that base */
+int record_next_base(const struct world *w, unsigned site, unsigned step); /* -1: none */
 bool record_can_be_replayed(const struct state *last);
 void record_end(struct world *w);
 

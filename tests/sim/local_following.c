@@ -4,8 +4,9 @@
 #include "tests/sim/sim.h"
 
 enum {
-    TRANSFER_ROUNDS = 3, /* fewer than that */
-    MOST_MERGES = 8,     /* without a fault, until a follower has its base */
+    TRANSFER_ROUNDS = 3,  /* fewer than that */
+    MOST_IDLE_MERGES = 3, /* with a broken transfer */
+    MOST_MERGES = 8,      /* without a fault, until a follower has its base */
 };
 
 /* ---- what all sites read in a sum ---- */
@@ -52,8 +53,6 @@ static void renew_fetch(struct world *w, struct proc *p, uint8_t donors)
 {
     struct follower *f = &p->script.follower;
     const int step = record_next_base(w, p->site, f->step);
-    if (step >= 0 && RULE_PLAYDONOR)
-        donors = (uint8_t)(1U << record_donor(w, p->site, f->step));
     if (!donors)
         return;
     if (f->fetch.on && f->fetch.step == step) {
@@ -62,6 +61,7 @@ static void renew_fetch(struct world *w, struct proc *p, uint8_t donors)
         local_saw(w, SEEN_DONOR_LOST);
     }
     f->asks = !w->local.recorded;
+    f->idle_merges = 0;
     f->fetch = (struct fetch){.on = true,
                               .donor = (unsigned)__builtin_ctz(donors),
                               .step = step,
@@ -102,8 +102,7 @@ static void apply_kept(struct world *w, struct follower *f)
     for (unsigned i = 0; i < f->kept_count; i++) {
         if (f->kept[i]->record.round < f->base.key.round && RULE_FOLLOWSKIP)
             continue;
-        const bool is_void = health_is_void(w, f->kept[i]) && RULE_FOLLOWVOID;
-        script_apply(w, &f->base, is_void ? NULL : f->kept[i]->w);
+        script_apply(w, &f->base, f->kept[i]->w);
         if (!w->calm && odds(w, 30)) {
             f->base.chain++;
             f->has_erred = true;
@@ -118,17 +117,30 @@ static bool is_idle(const struct world *w, const struct proc *p)
     return w->local.recorded && (base < 0 || p->script.follower.step < (unsigned)base);
 }
 
-static void hear_rollbacks(struct world *w, struct script *s, const struct note *first)
+static bool needs_new_base(struct world *w, struct proc *p, const struct note *first)
+{
+    struct follower *f = &p->script.follower;
+    const int before = f->rollbacks;
+    bool has_grown = false;
+    for (unsigned site = 0; site < w->k.sites; site++) {
+        const struct note *note = script_note(w, p->script.sum, site);
+        has_grown = has_grown || (note && note->grown);
+    }
+    f->rollbacks = note_trains(first) ? first->state.health.rollbacks : before;
+    const bool went_back = before >= 0 && before != f->rollbacks;
+    const bool is_unheard = script_note(w, p->script.sum, p->site)->pid != p->pid;
+    if (went_back)
+        local_saw(w, SEEN_FOLLOWED_BACK);
+    return (went_back && RULE_FOLLOWBACK) || (has_grown && RULE_FOLLOWVOID) ||
+           (is_unheard && RULE_FOLLOWHEARD);
+}
+
+static void begin_again(struct script *s)
 {
     struct follower *f = &s->follower;
-    const int before = f->rollbacks;
-    f->rollbacks = first->state.health.rollbacks;
-    if (before < 0 || before == f->rollbacks || w->local.recorded || !RULE_FOLLOWBACK)
-        return;
-    local_saw(w, SEEN_FOLLOWED_BACK);
-    f->since.round = s->round;
+    f->since.round = s->round + 1;
     f->base = (struct state){0};
-    f->fetch.on = false;
+    f->fetch.on = f->asks = false;
     f->kept_count = f->calm_merges = 0;
 }
 
@@ -137,6 +149,9 @@ static void keep_merge(struct world *w, struct proc *p, const struct note *first
     struct follower *f = &p->script.follower;
     CHECK(f->kept_count < ARRAY_LEN(f->kept));
     f->kept[f->kept_count++] = p->script.sum;
+    f->idle_merges = f->fetch.on && is_broken(w, &f->fetch) ? f->idle_merges + 1 : 0;
+    if (f->idle_merges > MOST_IDLE_MERGES)
+        violate(w, "F5: site %u waits for a donor that is gone", p->site);
     if (f->fetch.on && f->asks && !script_note(w, p->script.sum, p->site)->asks)
         violate(w, "F5: site %u waits for a base, but nobody has heard it ask", p->site);
     f->asks = false;
@@ -165,10 +180,10 @@ static bool goes_on(struct world *w, struct proc *p)
     if (first->kind == NOTE_LEAVE || (is_admitted && is_idle(w, p)))
         return false;
     f->has_entry = first->kind == NOTE_MEET && f->is_ready && (is_admitted || !w->local.recorded);
-    if (first->kind == NOTE_STEP && !is_idle(w, p))
+    if (!w->local.recorded && needs_new_base(w, p, first))
+        begin_again(s);
+    else if (first->kind == NOTE_STEP && !is_idle(w, p))
         keep_merge(w, p, first);
-    if (note_trains(first))
-        hear_rollbacks(w, s, first);
     return !f->has_entry;
 }
 
@@ -177,11 +192,6 @@ static script_next give;
 static void heard(struct world *w, struct proc *p)
 {
     struct follower *f = &p->script.follower;
-    const struct note *own = script_note(w, p->script.sum, p->site);
-    if (own && own->pid != p->pid && !w->local.recorded && RULE_FOLLOWHEARD) {
-        f->fetch.on = false;
-        f->since.round = p->script.round + 1;
-    }
     if (f->fetch.on)
         go_on_fetching(w, p);
     if (f->base.key.generation)
@@ -204,6 +214,8 @@ static void give(struct world *w, struct proc *p)
                         .totals.own.step = RULE_FOLLOWLACKS ? 0 : f->base.key.step,
                         .totals.own.flags = OWN_MEETS | (w->k.hub ? OWN_OFFERS : 0)};
     s->needed_from = s->round;
+    if (!w->calm && !w->k.only_drains && odds(w, 20)) /* its note outlives it */
+        at(w, 3 * w->k.delay_us, EV_SCRIPT, p->pid, SCRIPT_KILL, 0, 0);
     script_exchange(w, p, note, heard);
 }
 
@@ -215,7 +227,7 @@ void following_begin(struct world *w, struct proc *p, script_next *then)
         (struct follower){.since = {s->generation, s->round, 0}, .rollbacks = -1, .then = then};
     s->follower.since.round += !w->local.recorded && RULE_PLAYLATER;
     s->sum = s->newest;
-    give(w, p);
+    script_pause(w, p, w->k.compute_us, give);
 }
 
 /* ---- in the meeting ---- */

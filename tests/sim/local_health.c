@@ -118,6 +118,8 @@ bool health_give(struct world *w, struct proc *p, struct note *note)
     const struct state *state = &note->state;
     const bool has_others = __builtin_popcount(state->members) > 1;
     note->sample = sample_of(&state->ledger, p->site);
+    if (state->health.strikes > state->health.failures[p->site])
+        violate(w, "G5: a round counts against site %u, which has not spoiled it", p->site);
     if (l->recorded) {
         note->drops = l->recorded->roster.dropped[p->site] >> state->key.step & 1 && RULE_PLAYDROPS;
         note->grown = l->recorded->roster.voided[p->site] >> state->key.step & 1;

@@ -33,30 +33,50 @@ void record_met(struct world *w, struct proc *p)
 {
     struct script *s = &p->script;
     struct roster *r = &s->state.roster;
-    struct roster_line line = {.step = (uint8_t)s->state.key.step, .sites = s->met};
-    bool has_takers = false;
+    struct roster_line line = {.step = (uint8_t)s->state.key.step,
+                               .kind = NOTE_MEET,
+                               .sites = s->met,
+                               .resumes = !following_leaders(w, s->conclusion)};
+    const bool is_open = line.resumes && s->state.compared_step < line.step;
+    bool has_entries = false;
+    if (line.resumes && line.step == 0) {
+        r->count = 0;
+        add(r, (struct roster_line){.kind = LINE_START, .sites = s->met});
+    }
     for (unsigned site = 0; site < w->k.sites; site++) {
         const struct note *note = script_note(w, s->conclusion, site);
         if (!(s->met >> site & 1))
             continue;
-        const bool takes = note->takes && RULE_PLAYTAKEN;
-        line.base[site] = note->base ? note->base : present(r) >> site & 1 && !takes ? 0 : BASE_ALL;
-        line.donor[site] = note->donor;
-        has_takers = has_takers || takes;
+        const bool takes = note->owner != site;
+        if (note->base || !(present(r) >> site & 1) || (takes && is_open && RULE_PLAYTAKEN)) {
+            line.base[site] = note->base ? note->base : BASE_ALL;
+            r->donors =
+                hash2(hash2(r->donors, note->owner), note->base ? note->donor : note->owner);
+            has_entries = true;
+        } else if (takes && !is_open) {
+            r->lacks_taker = true;
+        }
     }
-    line.kind = following_leaders(w, s->conclusion) ? NOTE_MEET : LINE_RESUME;
-    if (line.kind == LINE_RESUME && line.step == 0)
-        *r = (struct roster){.count = 1, .line = {{.kind = LINE_START, .sites = s->met}}};
-    if (line.kind == NOTE_MEET || has_takers || s->met != present(r))
+    if (!line.resumes || has_entries || s->met != present(r))
         add(r, line);
 }
 
 /* ---- in a replay ---- */
-/* Sound hardware causes no copy that a site could miss. */
+static bool can_repeat(const struct roster *r, const struct roster_line *line)
+{
+    unsigned meetings = 0, keepers = 0;
+    for (unsigned i = 0; i < r->count; i++)
+        meetings += r->line[i].kind == NOTE_MEET && r->line[i].step == line->step;
+    for (unsigned site = 0; site < SCRIPT_SITES; site++)
+        keepers += line->sites >> site & 1 && !line->base[site];
+    /* Sound hardware causes no copy that a site could miss. */
+    return line->resumes ? keepers && meetings == 1 : line->kind != NOTE_COPY;
+}
+
 bool record_can_be_replayed(const struct state *last)
 {
     for (unsigned i = 0; i < last->roster.count; i++)
-        if (last->roster.line[i].kind == LINE_RESUME || last->roster.line[i].kind == NOTE_COPY)
+        if (!can_repeat(&last->roster, &last->roster.line[i]))
             return false;
     return last->final;
 }
@@ -131,11 +151,6 @@ int record_next_base(const struct world *w, unsigned site, unsigned step)
     return line && line->base[site] != BASE_ALL ? line->base[site] : -1;
 }
 
-unsigned record_donor(const struct world *w, unsigned site, unsigned step)
-{
-    return next_entry(w, site, step)->donor[site];
-}
-
 void record_end(struct world *w)
 {
     struct local *l = &w->local;
@@ -152,7 +167,13 @@ void record_end(struct world *w)
     if (!l->recorded)
         return;
     local_saw(w, SEEN_REPLAY);
-    if (l->last.chain != l->recorded->chain ||
-        l->last.learned.samples != l->recorded->learned.samples)
+    const struct roster *r = replayed(w);
+    for (unsigned i = 0; i < r->count; i++)
+        if (r->line[i].resumes)
+            local_saw(w, SEEN_REPLAYED_RESUME);
+    if (l->last.learned.samples != l->recorded->learned.samples)
+        violate(w, "Q4: the replay trains other samples");
+    if (l->last.chain != l->recorded->chain && !excused(w, EXCUSE_NO_LINE, r->lacks_taker) &&
+        !excused(w, EXCUSE_OTHER_DONOR, r->donors != l->last.roster.donors))
         violate(w, "Q4: the replay ends with other weights");
 }

@@ -48,7 +48,9 @@ static void replay(uint64_t seed, bool verbose, struct sim_result *r)
     if (r->violated || seed % 5 || !record_can_be_replayed(&r->last))
         return;
     sim_run(seed, SIM_LOCAL, true, verbose, &r->last, &again);
-    r->seen |= again.seen & (1U << SEEN_REPLAY | 1U << SEEN_REPLAYED_ENTRY);
+    r->seen |=
+        again.seen & (1U << SEEN_REPLAY | 1U << SEEN_REPLAYED_ENTRY | 1U << SEEN_REPLAYED_RESUME);
+    r->excuses |= again.excuses & (1U << EXCUSE_NO_LINE | 1U << EXCUSE_OTHER_DONOR);
     r->violated = again.violated || !again.last.final;
     snprintf(r->text, sizeof r->text, "%.380s (replay)",
              again.violated ? again.text : "Q4: the run gives up");

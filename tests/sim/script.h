@@ -105,15 +105,18 @@ struct health {
     uint8_t failures[SCRIPT_SITES]; /* for the checks: in a row, while another site passed */
 };
 
-enum { LINE_START = 100, LINE_RESUME, BASE_ALL };
+enum { LINE_START = 100, BASE_ALL };
 struct roster_line {
     uint8_t step, kind, sites;  /* kind: also that of a note */
     uint8_t base[SCRIPT_SITES]; /* of each site that enters */
-    uint8_t donor[SCRIPT_SITES];
+    bool resumes;               /* no site was training; a replay makes a meeting of it */
 };
 
 struct roster {
     uint32_t dropped[SCRIPT_SITES], voided[SCRIPT_SITES]; /* steps, a bit for each */
+    /* for the checks: what the product's record lacks */
+    uint64_t donors;  /* a hash of whose base and whose state each site has entered with */
+    bool lacks_taker; /* a site has taken another's state without a line */
     uint8_t count;
     struct roster_line line[2 * SCRIPT_STEPS];
 };
@@ -177,7 +180,7 @@ struct note {
     /* with --local */
     int pid;
     bool drops, grown, enters, asks;
-    bool takes;      /* the state that it is ready for is another site's */
+    uint8_t owner;   /* of the state that it is ready for */
     uint8_t admits;  /* in a replay: the sites of this meeting */
     uint8_t base;    /* its step, once a follower has the rest */
     uint8_t donor;   /* whose moments the base has */
@@ -248,7 +251,7 @@ struct follower {
     /* for the checks */
     bool has_erred;
     int leader_pid;
-    unsigned faults, calm_merges;
+    unsigned faults, calm_merges, idle_merges;
 };
 
 struct script {
@@ -314,7 +317,7 @@ struct script_truth {
     uint64_t logged_step;          /* ... and the step of its newest record */
 };
 
-enum script_event { SCRIPT_PAUSE, SCRIPT_GIVE, SCRIPT_SEALED, SCRIPT_SAVED };
+enum script_event { SCRIPT_PAUSE, SCRIPT_GIVE, SCRIPT_SEALED, SCRIPT_SAVED, SCRIPT_KILL };
 
 /* script_link.c: exchanges over the ranks' cores */
 void script_start(struct world *w, struct proc *p);

@@ -193,6 +193,10 @@ void script_event(struct world *w, struct proc *p, const struct event *e)
         rank_waits(w, p, (unsigned)e->b);
         grace_tell(w, p, (unsigned)e->b);
         break;
+    case SCRIPT_KILL:
+        w->faults_done++;
+        proc_kill(w, p, "fault");
+        break;
     case SCRIPT_SEALED: seals_written(w, p); break;
     case SCRIPT_SAVED: seals_saved(w, p, e->b); break;
     }

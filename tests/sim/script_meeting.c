@@ -223,7 +223,7 @@ static void next_round(struct world *w, struct proc *p)
         note.hashes = s->follower.base.chain;
     note.hold_count = (uint8_t)seals_held(w, p, note.holds);
     const struct state *ready = find(note.holds, note.hold_count, s->ready);
-    note.takes = ready && ready->site != p->site;
+    note.owner = ready ? ready->site : p->site;
     if (w->k.hub && !s->running.generation)
         note.totals.offered =
             note.restores ? OFFERS_ALL : takeover_offer(s->generation, hub_newest_held(&note));

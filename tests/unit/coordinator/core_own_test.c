@@ -284,6 +284,20 @@ static void test_no_site_is_given_up_for_one_that_has_just_lost_its_state(void *
     assert_non_null(strstr(events, "[lane lost][steps lost]"));
 }
 
+static void test_a_joined_site_that_alone_has_the_state_may_restart(void **state)
+{
+    (void)state;
+    b_visits();
+    trains(1);
+    assert_true(shards_hold(3, true, (struct totals){.with_state = 2, .own.step = 2}, 0));
+    rank_dies(1);
+    pass(3 * WAIT_MS);
+    assert_true(has_lane(1) && !strstr(events, "[steps lost]"));
+    silent = 2;
+    pass(GANG_MS + WAIT_MS);
+    assert_non_null(strstr(events, "[lane lost][steps lost]"));
+}
+
 /* ---- with a quorum ---- */
 static void gives(uint8_t site, uint8_t merges)
 {
@@ -375,6 +389,7 @@ int main(void)
         OWN_TEST(test_a_check_inside_a_round_has_the_grace_and_its_own_usual_delay),
         OWN_TEST(test_the_only_reader_of_a_source_may_be_late),
         OWN_TEST(test_the_only_site_with_the_state_is_given_up_late_and_aloud),
+        OWN_TEST(test_a_joined_site_that_alone_has_the_state_may_restart),
         OWN_TEST(test_no_site_is_given_up_for_one_that_has_just_lost_its_state),
         OWN_TEST(test_a_record_says_what_the_totals_say),
         OWN_TEST(test_a_cover_without_a_working_site_is_not_committed),
