@@ -165,13 +165,14 @@ tsan-builds:
 .PHONY: test-all test-list test-gpu quick-packages all-packages all-tools other-builds \
     tiers test-prepare test-costs lint-when-installed test-builds asan-builds tsan-builds
 
-#: sim-campaign   100,000 seeds of the protocol's simulator, and 50,000 own-loop runs each without a hub, with one and with a store, and 300,000 with takeovers
+#: sim-campaign   100,000 seeds of the protocol's simulator, and 50,000 own-loop runs each without a hub, with one and with a store, 300,000 with takeovers, and 100,000 with local steps
 sim-campaign: $B/tests/sim/sim
 	@$B/tests/sim/sim --seeds 100000
 	@$B/tests/sim/sim --seeds 50000 --script
 	@$B/tests/sim/sim --seeds 50000 --hub
 	@$B/tests/sim/sim --seeds 300000 --takeover
 	@$B/tests/sim/sim --seeds 50000 --store
+	@$B/tests/sim/sim --seeds 100000 --local
 .PHONY: sim-campaign
 
 # Each script and pytest file in tests/long is a test, except for these parts of others.

@@ -15,6 +15,7 @@ static const struct {
     [EXCUSE_NO_SEALS] = {"W3: all seals lost", {0, 120, 190, 210, 1200, 160, 1450}},
     [EXCUSE_LEFT_OUT] = {"W3: site left out", {0, 3, 3, 40, 10, 3, 3}},
     [EXCUSE_SENT_AWAY] = {"W3: site sent away", {0, 0, 0, 0, 0, 0, 15}},
+    [EXCUSE_SPARED] = {"W3: lane lost first", {[SIM_LOCAL] = 5}},
     [EXCUSE_MISSED_STEP] = {"W7: missed step", {0, 2700, 7100, 5900, 5700, 5550, 7000}},
     [EXCUSE_TOOK_STATE] = {"W7: state taken", {0, 1450, 4800, 4750, 4700, 3300, 4600}},
     [EXCUSE_FAILED_END] = {"W8: failed end", {0, 0, 3, 3, 15, 3, 5}},

@@ -308,6 +308,7 @@ struct script_truth {
     uint8_t absent;    /* sites that have missed a round, and have not trained from a seal since */
     uint8_t left_out;  /* of `committed_at`: silent for too long, or given up by the user */
     uint8_t sent_away; /* without a hub: drained or faulty, and in no meeting since */
+    uint8_t spared;    /* likewise: without a lane, for a site that seemed to have the state */
     bool stale_met;    /* since that version, a site has met after it lost its lane or its seals */
     struct key abandoned[SCRIPT_STEPS + 1]; /* states of each step up to this key */
     unsigned faults_healed;                 /* other than `ends`, when the run was last whole */

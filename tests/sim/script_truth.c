@@ -231,7 +231,8 @@ static bool may_go_back(struct world *w, uint64_t step)
     return excused(w, EXCUSE_NO_SEALS, !with_step && !w->k.only_drains) ||
            excused(w, EXCUSE_LEFT_OUT, !(with_step & ~t->left_out) && !w->k.only_drains) ||
            excused(w, EXCUSE_ONE_SEAL, t->stale_met && step >= t->step_before) ||
-           excused(w, EXCUSE_SENT_AWAY, !(with_step & ~(t->left_out | t->sent_away)));
+           excused(w, EXCUSE_SENT_AWAY, !(with_step & ~(t->left_out | t->sent_away))) ||
+           excused(w, EXCUSE_SPARED, !(with_step & ~(t->left_out | t->sent_away | t->spared)));
 }
 
 /* with_seals: those of `sites` that have not lost their memory since they gave to the round */
@@ -260,6 +261,7 @@ static void follow_meeting(struct world *w, const struct node *sum)
     if (!a.over)
         return;
     w->script.sent_away &= (uint8_t)~a.sites;
+    w->script.spared &= (uint8_t)~a.sites;
     floor_check(w, sum, a.chosen);
 }
 
@@ -464,12 +466,28 @@ void script_to_ranks(struct world *w, struct proc *p, const struct core_action *
     }
 }
 
+static bool another_seems_to_train(const struct world *w, unsigned site)
+{
+    unsigned passed = 1U << site;
+    for (size_t i = w->script.note_count; i > 0; i--) {
+        const struct note *note = &w->script.note[i - 1];
+        const unsigned bit = 1U << w->proc[note->pid]->site;
+        if (!(passed & bit) && (note_trains(note) || note->running.generation))
+            return true;
+        passed |= bit;
+    }
+    return false;
+}
+
 bool script_act(struct world *w, struct proc *p, const struct core_action *a)
 {
     const struct log_entry *e = &a->u.entry;
     bool appends = (a->kind == CORE_APPEND || a->kind == CORE_APPEND_SYNC) &&
                    w->log.owner == p->coordinator.owner;
     grace_check(w, p, a);
+    if (w->local.on && a->kind == CORE_EVENT && strcmp(a->u.event.kind, "lane lost") == 0 &&
+        another_seems_to_train(w, a->u.event.who.site))
+        w->script.spared |= (uint8_t)(1U << a->u.event.who.site);
     if (appends && e->kind == LOG_END)
         check_end(w, p->coordinator.core, (enum stop_why)e->u.end.why);
     if (a->kind == CORE_DURABLE && !w->kept[a->u.checkpoint.step])
