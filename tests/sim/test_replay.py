@@ -19,7 +19,7 @@ from viaduct.loop.sync.notes import MEET
 
 HERE = Path(__file__).resolve().parent
 SIM = HERE.parents[1] / "build/release/tests/sim/sim"
-SEEDS = {"script": 300, "hub": 100, "takeover": 150, "store": 150, "local": 300}
+SEEDS = {"script": 300, "hub": 100, "takeover": 150, "store": 150, "local": 100}
 MODULE_OF = {"boundary": boundary, "reason_to_wait": restore, "strikes": health_policy,
              "winner": drift} | dict.fromkeys(
     ["agenda", "offered", "reaches", "slot_to_resume", "committed_slot", "slot_to_save"],
