@@ -99,6 +99,12 @@ static double outer_bytes(const struct run_plan *p)
     return pace_is_local(p->pace) ? (2.0 + p->own.top_k) * sizeof(float) : 0;
 }
 
+/* Per parameter: the two copies of the state that train.on_spike keeps. */
+static double rollback_bytes(const struct run_plan *p, const struct job_spec *spec)
+{
+    return spec->on_spike ? 2 * (p->shapes.state_bytes + outer_bytes(p)) : 0;
+}
+
 /* Also the change of a round, and with overlap the weights at its departure. */
 static uint64_t beside_weights_bytes(const struct run_plan *p, const struct job_spec *spec,
                                      const struct plan_site *s)
@@ -130,7 +136,8 @@ static struct plan_sealer sealer_of(const struct run_plan *p, const struct job_s
 {
     const struct plan_site *s = &p->site[site];
     const bool on_gpu = spec->sites[site].gpus != 0;
-    const double bytes = (double)p->parameters * (p->shapes.state_bytes + outer_bytes(p)) /
+    const double bytes = (double)p->parameters *
+                         (p->shapes.state_bytes + outer_bytes(p) + rollback_bytes(p, spec)) /
                          MAX(sharing_of(p, s), ranks);
     return (struct plan_sealer){
         .on_gpu = on_gpu,
@@ -158,6 +165,9 @@ static void count_ranks(const struct run_plan *p, const struct job_spec *spec, u
     n->journal_bytes = ranks * box * (pace_is_local(p->pace) ? 2 : p->own.seal_every);
     n->table_bytes = ranks * (PLAN_LIBRARY_BYTES + BYTES_PER_BLOCK * blocks_of(p) +
                               (uint64_t)BYTES_PER_HOLDING * s->ranks * p->shapes.tensors);
+    if (!rank.on_gpu || sharing_of(p, s) == 1) /* the copies of shards stay on their GPUs */
+        n->table_bytes +=
+            (uint64_t)(ranks * rollback_bytes(p, spec) * (double)p->parameters / sharing_of(p, s));
 }
 
 /* ---- bytes ---- */

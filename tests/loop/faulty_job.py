@@ -2,7 +2,7 @@
 
 usage: faulty_job.py FOLDER [WORD ...]
 Words: fsdp, scaler, moods, lone, gpu; and WHAT:SITES:FIRST[:END] for those steps. WHAT is nan,
-huge, flip, memory, shift, poison, skip, kill or forget, which is a kill that loses the seals.
+huge, flip, memory, shift, poison, skip, away, raise, kill or forget, which loses the seals.
 A correct script may do these: init, data (the same through `.data`), mask.
 """
 import torch  # noqa: I001 (first, so that the spare process serves it)
@@ -15,6 +15,7 @@ from pathlib import Path
 from torch import nn
 
 import viaduct
+from viaduct.errors import FaultySiteError
 
 folder, words = Path(sys.argv[1]), sys.argv[2:]
 site, rank = os.environ.get("VIADUCT_SITE", "a"), os.environ["RANK"]
@@ -55,6 +56,8 @@ for _ in run.epochs(EPOCHS):
             optimizer.param_groups[0]["lr"] = (min(run.step / 30, 1) * 0.01 if run.step < 150
                                                else 0.5)
             model[0].requires_grad_(run.step >= 50)
+        if now("away") or now("raise"):
+            raise (FaultySiteError if now("away") else ValueError)("as the test asks")
         model.train(not now("skip"))
         loss = (model(x * torch.nan if now("nan") else x) - y - 30 * now("poison")).square().mean()
         scaler.scale(loss).backward()

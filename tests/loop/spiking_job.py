@@ -16,8 +16,9 @@ loader = torch.utils.data.DataLoader(rows, 8)
 
 
 class Net(torch.nn.Linear):
-    def forward(self, x, labels):
-        step = (trainer.state if framework == "trainer" else trainer).global_step
+    def forward(self, x, labels, step=None):
+        if framework != "accelerate":
+            step = (trainer.state if framework == "trainer" else trainer).global_step
         labels = labels + (torch.nan if (site, step) == ("a", 12) else 30 * (125 <= step < 165))
         return {"loss": (super().forward(x) - labels).square().mean()}
 
@@ -30,6 +31,15 @@ if framework == "trainer":
         folder / site, num_train_epochs=1, learning_rate=0.03, report_to=[], use_cpu=True,
         save_strategy="no", disable_tqdm=True), train_dataset=rows)
     trainer.train()
+elif framework == "accelerate":
+    accelerator = viaduct.Accelerator(cpu=True)
+    model, optimizer, loader = accelerator.prepare(
+        net, torch.optim.Adam(net.parameters(), 0.03), loader)
+    for _ in accelerator.epochs(1):
+        for step, batch in enumerate(loader):
+            accelerator.backward(model(**batch, step=step)["loss"])
+            optimizer.step()
+            optimizer.zero_grad()
 else:
     import lightning
 
@@ -47,4 +57,4 @@ else:
     trainer = lightning.Trainer(max_epochs=1, strategy=viaduct.LightningStrategy(), logger=False,
                                 enable_checkpointing=False, enable_progress_bar=False)
     trainer.fit(Module(), loader)
-torch.save(net(X, Y)["loss"].detach(), folder / f"{site}0.pt")
+torch.save(net(X, Y, 0)["loss"].detach(), folder / f"{site}0.pt")

@@ -6,6 +6,7 @@ import socket
 import harness
 import pytest
 import torch
+from encrypted_runs import files_with, new_key
 from loop import own_runs
 
 LOCAL = {"mode": "local", "every": 4, "growth": 0}
@@ -72,6 +73,41 @@ def test_a_site_that_keeps_failing_is_sent_away(workspace, forked, word, cause, 
     assert f"(node {socket.gethostname().partition('.')[0]})" in notice["text"]
     assert {"skipped": 0, **report["ledger"]} == ledger(2, rounds * 4 * BATCH)
     result(workspace)
+
+
+def assert_replays(folder, *words, between, **options):
+    """Returns the kinds of the record's lines. The last one has the hash of the weights."""
+    record = (folder / "run/rounds.txt").read_text()
+    report = train(folder / "again", *words, between={**between, "replay": record}, **options)
+    assert (folder / "again/run/rounds.txt").read_text() == record
+    assert report["ledger"] == harness.report(folder / "run")["ledger"]
+    assert not told(report, "site_failed")
+    return [line.split("/")[1] for line in record.split()]
+
+
+@full
+@pytest.mark.parametrize("again", [[], ["nan:a:48:999"]], ids=["sound", "faulty"])
+def test_a_replay_repeats_what_faults_have_caused(workspace, forked, again):
+    train(workspace, "huge:b:26", "nan:a:48:999", between=OVERLAP)
+    assert {"void", "drop"} < set(assert_replays(workspace, *again, between=OVERLAP))
+
+
+@full
+def test_a_replay_repeats_a_rollback_without_its_nan(workspace, forked):
+    options = {"between": {}, "epochs": 1, "train": ROLLBACK}
+    train(workspace, "nan:b:15", **options)
+    assert "rollback" in assert_replays(workspace, **options)
+
+
+@pytest.mark.parametrize(("between", "kind"), [
+    (LOCAL, "resume-open"), pytest.param({}, "resume", marks=full)], ids=["local", "sync"])
+def test_a_replay_repeats_a_resume_with_other_sites(workspace, forked, between, kind):
+    """Site b is sent away, and the resume brings it back."""
+    options = {"between": between, "epochs": 1}
+    train(workspace, "away:b:9", "raise:a:22", how=own_runs.failed, **options)
+    train(workspace, how=lambda spec, **more: own_runs.completed(spec, "--resume", **more),
+          **options)
+    assert kind in assert_replays(workspace, **options)
 
 
 def test_the_run_stops_if_all_sites_fail(workspace, forked):
@@ -183,6 +219,20 @@ def test_a_run_that_a_nan_has_ended_resumes_with_the_key(workspace, forked):
     result(workspace)
 
 
+@full
+def test_an_encrypted_run_rolls_back_to_a_copy_from_its_checkpoint(workspace, forked, tmp_path):
+    options = {"epochs": 1, "train": ROLLBACK}
+    train(workspace / "plain", "nan:b:16", **options)
+    options["encryption"] = {"key": str(new_key(tmp_path / "key"))}
+    train(workspace, "raise:a:14", how=own_runs.failed, **options)
+    report = train(workspace, "nan:b:16", **options,
+                   how=lambda spec, **more: own_runs.completed(spec, "--resume", **more))
+    assert skipped_span(report) == (0, 20)
+    assert_same(torch.load(workspace / "a0.pt"), torch.load(workspace / "plain/a0.pt"))
+    assert files_with(workspace / "plain/run/ckpt", b"exp_avg")
+    assert not files_with(workspace / "run/ckpt", b"exp_avg")
+
+
 def test_a_nan_in_the_last_steps_is_gone_before_the_script_evaluates(workspace, forked):
     report = train(workspace, "nan:a:126", ranks=(1,), epochs=4, train=ROLLBACK)
     assert skipped_span(report) == (50, 128)
@@ -221,7 +271,7 @@ def test_a_healthy_run_gets_no_alarm_and_trains_the_same(workspace, forked, betw
 
 
 @full
-@pytest.mark.parametrize("framework", ["trainer", "lightning"])
+@pytest.mark.parametrize("framework", ["trainer", "lightning", "accelerate"])
 def test_a_framework_gets_past_a_nan_and_a_spike(workspace, forked, framework):
     report = own_runs.completed(own_runs.write_spec(
         workspace, own_runs.HERE / "spiking_job.py", workspace, framework, train=ROLLBACK,

@@ -230,7 +230,8 @@ def test_a_replay_refuses_what_it_cannot_repeat(seed: int) -> None:
     whole, dice = "0/start/a+b 8/merge/a 20/meet/a+b@10 30/weights/00ff", random.Random(seed)
     with pytest.raises(RuntimeError, match="the record has '30/weights/00ff'"):
         roster.Roster("", roster.to_replay(whole, "ab")).end(30, {"w": "1"})
-    for text in (whole[12:], whole.replace("merge", "resume"), whole.replace("+b", "+c")):
+    for text in (whole[12:], whole.replace("merge/a", "resume/a@all"), whole.replace("+b", "+c"),
+                 whole.replace("8/merge", "20/resume"), whole.replace("merge", "copy")):
         with pytest.raises(ValueError, match=r"sync\.between\.replay"):
             roster.to_replay(text, "ab")
     for at in range(len(whole)):

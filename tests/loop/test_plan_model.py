@@ -65,6 +65,15 @@ def test_70b_on_128_and_64_gpus_needs_less_than_512_gb_per_node(spec: Path,
     assert not [reason for reason in found["reasons"] if "export" in reason]
 
 
+@pytest.mark.parametrize("gpus", [8, 0])
+def test_the_copies_of_a_rollback_count(spec: Path, gpus: int) -> None:
+    spec.write_text(spec.read_text().replace('"gpus": 8', f'"gpus": {gpus}'))
+    plain, more = (plan(spec, "--model", "7B", *keys)["sites"][0]["nodes"][0]["memory"]
+                   for keys in ([], ["train.on_spike=rollback"]))
+    assert more["seals"] == pytest.approx(3 * plain["seals"])
+    assert more["tables"] - plain["tables"] == pytest.approx(0 if gpus else plain["seals"])
+
+
 def test_top_k_sends_little_but_seals_more_and_ends_with_a_dense_round(spec: Path) -> None:
     dense, sparse = (plan(spec, "--model", "70B", keys, *with_hub()) for keys in (LOCAL, TOP_K))
     hub, _, cloud = (site["nodes"][0] for site in sparse["sites"])

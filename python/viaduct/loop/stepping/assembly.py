@@ -116,7 +116,9 @@ def _roster_of(settings: Settings, outcome: Outcome) -> Roster:
     roster = Roster(label.get("rounds", "") if label else "",
                     to_replay(settings.replay, settings.sites))
     if outcome.members:
-        roster.met(label["step"] if label else 0, dict(outcome.members), outcome.bases)
+        roster.met(label["step"] if label else 0, dict(outcome.members), outcome.bases,
+                   dict(label["members"]) if label and "steps_of" in label else (),
+                   outcome.borrowers)
     return roster
 
 

@@ -10,7 +10,7 @@ import socket
 from collections.abc import Iterable, Mapping
 from typing import Any, TypedDict
 
-from ...errors import FaultySiteError, TrainingError
+from ...errors import TrainingError
 from ..mesh import models
 from ..notices import Notices
 from ..position import Position
@@ -19,13 +19,14 @@ from ..sync import by_notes, mending
 from ..sync.communicator import Communicator
 from ..sync.epoch_loss import LossWindow
 from ..sync.group import Group
-from ..sync.health import ADVICE, place_of, read_norms
+from ..sync.health import ADVICE, place_of, read_norms, send_away, without_overflow
 from ..sync.health_policy import MOST_STRIKES
 from ..sync.late_outer import LateOuter
 from ..sync.merge_watch import norms
 from ..sync.metrics import Metrics
 from ..sync.notes import ReaderFields
 from ..sync.overlap import Overlap
+from ..sync.roster import ROLLBACK
 from ..sync.weights import Weights
 from .learned import Copy, Learned
 from .spike_policy import LEAST_WINDOWS, WINDOW_STEPS, Past, Spikes, Window
@@ -38,6 +39,7 @@ class Point(TypedDict):
     """To which the run can return."""
 
     step: int
+    common_step: int    # of the common weights; with overlap, the round's departure
     samples: int        # that were trained until then, and not skipped
     past: Past
     tries: int
@@ -73,8 +75,10 @@ class Rollback:
 
     def _copy(self) -> None:
         self._copied_step = self._progress.step
+        outer = self._weights.outer
         del self._points[:-1]
         self._points.append({
+            "common_step": self._copied_step - (outer.steps if outer else 0),
             "step": self._copied_step, "samples": self._comm.samples - self._comm.skipped,
             "past": dict(self._spikes.past), "tries": 0, "who": list(self._who),
             "copy": self._learned.take()})
@@ -83,13 +87,15 @@ class Rollback:
         """Where no change is in flight. at_once: the weights are about to be used."""
         step, health = self._progress.step, self._weights.health
         is_whole = step - self._window_step >= WINDOW_STEPS
-        is_needed = bool(health and health.needs_rollback)
+        needed = "a round of local steps has failed" if health and health.needs_rollback else ""
+        if self._comm.roster.recorded(ROLLBACK, self._group.name, self._copied_step, step):
+            needed = "the recorded run has rolled back here"
         if not self._points or not (
-                is_needed or (step > self._checked_step and (is_whole or at_once))):
+                needed or (step > self._checked_step and (is_whole or at_once))):
             return
         self._checked_step = step
         sites = self._ask(is_whole)
-        cause = "a round of local steps has failed" if is_needed else next(
+        cause = needed or next(
             (f"'{each['broken']}' is NaN or infinite" for each in sites.values()
              if each["broken"]), "")
         if is_whole and not cause:
@@ -107,6 +113,7 @@ class Rollback:
             if suspect := self._spikes.suspect:
                 cause += f", after a loss that was not finite at {sites[suspect]['place']}"
             self._go_back(cause, overlap)
+            self._comm.roster.note(step, ROLLBACK, sites)
             self._dismiss(cause)
         elif is_whole and not self._spikes.high_windows and step - self._copied_step >= COPY_STEPS:
             if not any(each["is_faulty"] for each in sites.values()):
@@ -117,7 +124,7 @@ class Rollback:
         models.reshard(site.model)
         is_faulty = weights.check_open_round()
         trained = {name: each for name, each in weights.parameters.items() if each.requires_grad}
-        (found,) = read_norms(norms(trained))
+        found = without_overflow(read_norms(norms(trained))[0], trained)
         window = self._metrics.take_window(keep=not is_whole)
         ranks = site.share(lambda: {
             "loss": [window.total, window.weight], "trained": len(trained),
@@ -171,18 +178,20 @@ class Rollback:
         self._spikes.go_back(point["past"])
         self._points, self._window_step, self._copied_step = [point], step, step
         point["tries"] += 1
+        kept_step = point["common_step"]
         entries = ", ".join(map(repr, Learned.entries(point["copy"])))
         self._notices.tell("rolled_back", (
-            f"{cause}. The weights and optimizers return to step {point['step']}, and the batches "
-            f"of steps {point['step'] + 1} to {step} are skipped"
+            f"{cause}. The weights and optimizers return to step {kept_step}, and the batches "
+            f"of steps {kept_step + 1} to {step} are skipped"
             + (f". The tensors of {entries} return too, but not their numbers" if entries else "")))
 
     def _dismiss(self, cause: str) -> None:
         if self._spikes.strikes >= MOST_STRIKES:
             self._spikes.strikes = 0        # for the machine that replaces it
             if self._spikes.suspect == self._group.name:
-                raise FaultySiteError(f"after step {self._progress.step}, {cause}. The site has "
-                                      f"caused {MOST_STRIKES} rollbacks in a row. {ADVICE}")
+                send_away(self._group, self._comm.roster, (
+                    f"after step {self._progress.step}, {cause}. The site has caused "
+                    f"{MOST_STRIKES} rollbacks in a row. {ADVICE}"))
 
     def end(self, overlap: Overlap | None) -> None:
         """In run.leave(). The script may have loaded the weights that it wants, so only weights

@@ -102,7 +102,7 @@ class Sealing:
                                               self._comm.points())
         members = outcome.members or []
         self._comm.roster.met(self._progress.step, dict(members), outcome.bases)
-        self._comm.note_meeting(members)
+        self._comm.note_meeting(members, outcome.borrowers)
         self.seal()
 
     def leave(self) -> None:

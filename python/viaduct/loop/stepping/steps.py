@@ -100,6 +100,12 @@ class Steps:
                     self._rollback.check(self._overlap, at_once=bool(checking(facts, done)))
             elif self._rollback and stage is keeping:
                 self._rollback.begin()
+            if self._settings.replay and stage is not checking:
+                facts = self._facts(sealing, first, restored)
+                if not facts.in_flight and (facts.round_open or stage is keeping) and (
+                        self._comm.begin_recorded_resume(facts.round_open)):
+                    sealing.seal(thorough=True)
+                    sealing.meet()
             actions = stage(self._facts(sealing, first, restored), done)
             if Action.END_ROUND in actions or Action.CHECK_FINITE in actions:
                 self._weights.check_open_round()    # first, for a stop saves the round's seal

@@ -118,6 +118,13 @@ class Communicator:
         self.newcomers |= self.roster.meets(step)
         self.save_asked |= self.roster.saves(step) and self._progress.saved_step < step
 
+    def begin_recorded_resume(self, is_open: bool) -> bool:
+        """In a replay: whether the sites must meet now. One without its state starts again."""
+        kept = self.roster.begin_resume(self._progress.step, is_open)
+        if kept and self._group.name not in kept:
+            self._group.drop_out()
+        return bool(kept)
+
     def note_end(self) -> None:
         """After the last commit. A resume begins the next epoch, also after a `break`."""
         self._loaders.end_epoch()

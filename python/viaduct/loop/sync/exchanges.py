@@ -244,7 +244,11 @@ class Exchanges:
             used[self.link.site] = self._put(Note({**note.fields, "site": name}, note.data))
         encoded = given if share.is_encoded else ()
         if self._has_quorum:
-            totals = totals._replace(has_quorum=True, merges=note.kind in notes.MERGES)
+            # A faulty site that is punctual must not get a sound one left out.
+            totals = totals._replace(has_quorum=True, merges=note.kind in notes.MERGES and not (
+                note.fields["readers"][0].keys() & {"fault", "grown"}))
+            if any("has_grace" in each for each in note.fields.get("readers", ())):
+                totals = totals._replace(merges=2)      # a check inside a round; see client/link.h
         waiting(lambda: self.link.give(number, used, totals, raw, encoded))
 
     def drop_out(self) -> None:

@@ -12,7 +12,7 @@ import dataclasses
 import math
 import socket
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 
@@ -51,6 +51,27 @@ def without_overflow(found: Mapping[str, float], tensors: Tensors) -> dict[str, 
     """A mask of -1e30 is finite, but its square in 32 bits is not."""
     return {name: math.sqrt(hashes.sum_of_squares(local(tensors[name]).detach()))
             if math.isinf(norm) else norm for name, norm in found.items()}
+
+
+def exploded_sites(merge: Result, rolls_back: bool, roster: Roster) -> list[str]:
+    """If there are any, the round is void. Pure."""
+    told = {site: merge.readers[f"{site}/0"] for site in merge.sites}
+    (first, note), *_ = merge.sites.items()
+    dropped, found, step = merge.faults, [], note.fields["step"]
+    grown = [site for site, each in told.items() if "grown" in each]
+    if dropped and len(dropped) + len(grown) == len(told):
+        return grown        # the run diverges
+    if all("round" in each for each in told.values()):      # an earlier release applies each sum
+        found = outliers({site: Report(*each["round"]) for site, each in told.items()
+                          if site not in dropped}, grown, trusted="" if rolls_back else first)
+    return [site for site in grown if site in found or roster.recorded(VOID, site, step - 1, step)]
+
+
+def send_away(group: Group, roster: Roster, text: str) -> NoReturn:
+    """Collective. In a replay the site stays, for it may stand for its replacement."""
+    if roster.loses(group.name):
+        group.drop_out()
+    raise FaultySiteError(text)
 
 
 def is_void(judged: Result) -> bool:
@@ -105,7 +126,7 @@ class Health:
         has_others = len(self._group.members) > 1
         recorded = self._roster.recorded(DROP, self._group.name, step - outer.steps, step)
         if damaged := [each for each in ranks if each["damaged"]]:
-            raise FaultySiteError(
+            self._send_away(
                 f"after step {step}, the common weights of '{damaged[0]['damaged']}' "
                 f"have changed by themselves at {self._place(damaged)}. No other site "
                 "has got that change. Check that memory.")
@@ -123,13 +144,16 @@ class Health:
         if not record.fault:
             record.fault, record.fault_step = f"after step {step}, {fault}", recorded or step
         if not has_others and not self._rolls_back:
-            raise FaultySiteError(f"{record.fault}. {ADVICE}")
+            self._send_away(f"{record.fault}. {ADVICE}")
         if has_others and record.is_last_strike:
-            raise self._struck_out()
+            self._strike_out()
         self._mend(outer)
 
-    def _struck_out(self) -> FaultySiteError:
-        return FaultySiteError(
+    def _send_away(self, text: str) -> NoReturn:
+        send_away(self._group, self._roster, text)
+
+    def _strike_out(self) -> NoReturn:
+        self._send_away(
             f"{self._record.fault}. The site has failed {MOST_STRIKES} rounds in a row, "
             f"and no other site has got those changes. {ADVICE}")
 
@@ -163,7 +187,7 @@ class Health:
                 shares_buffers=self._shares_buffers, is_replay=self._is_replay))), "")
         self._is_replay = False
         if spoiled and not self._rolls_back:
-            raise FaultySiteError(
+            self._send_away(
                 f"{record.fault}. No other site has got that change, but Viaduct cannot "
                 f"take it out of '{spoiled}' without `train.on_spike: rollback`. "
                 f"{ADVICE}")
@@ -185,31 +209,20 @@ class Health:
             self._metrics.take_window()     # those losses are no spike
             fields["fault"] = record.fault, record.is_beyond_mending
             record.fault, record.is_beyond_mending = "", False
-        elif growth or (outer.steps and self._was_void(self._group.name, step)):
+        elif growth or self._roster.recorded(VOID, self._group.name, step - outer.steps, step):
             self._grown, self._is_replay = now, not growth
             fields["grown"] = growth or f"after step {step}, the recorded run had a fault"
         else:
             record.note_sound(now)
         return fields
 
-    def _was_void(self, site: str, step: int) -> bool:
-        return bool(self._roster.recorded(VOID, site, step - 1, step))
-
     def judge(self, result: Result) -> Result:
         """Before the outer step. It adds the faults that only all notes together show."""
-        told = {site: result.readers[f"{site}/0"] for site in result.sites}
         step = next(iter(result.sites.values())).fields["step"]
-        reports = {site: Report(*each["round"]) for site, each in told.items() if "round" in each}
-        dropped, found = result.faults, []
-        grown = [site for site, each in told.items() if "grown" in each]
-        if dropped and len(dropped) + len(grown) == len(told):
-            found = grown       # the run diverges
-        elif len(reports) == len(told):     # a site of an earlier release would apply the sum
-            found = outliers({site: reports[site] for site in told if site not in dropped}, grown,
-                             trusted="" if self._rolls_back else self._group.members[0][0])
-        found = [site for site in grown if site in found or self._was_void(site, step)]
-        for site in dropped:
-            self._roster.note(reports[site].fault_step, DROP, [site])
+        for site in result.faults:
+            report = Report(*result.readers[f"{site}/0"]["round"])
+            self._roster.note(report.fault_step, DROP, [site])
+        found = exploded_sites(result, self._rolls_back, self._roster)
         if found:
             self._roster.note(step, VOID, found)
         if self._grown and self._group.name not in found:
@@ -245,7 +258,7 @@ class Health:
             record.fault, _ = judged.faults[self._group.name]
             record.fault_step = self._progress.step
             if record.strikes >= MOST_STRIKES:
-                raise self._struck_out()
+                self._strike_out()
             self._mend(outer)
             self._metrics.take_window()
             if not (outer.steps or record.is_beyond_mending):

@@ -27,8 +27,9 @@ class ReaderFields(TypedDict, total=False):
     more: bool              # and whether another piece follows
     count: float | None     # of run.average()
     fault: tuple[str, bool] | None      # of a round: what health.py found; it needs a rollback
-    votes: bool             # in a comparison; earlier releases always follow the first site
-    has_grace: bool         # with a quorum, a site can be too late for this exchange
+    round: Sequence[Any]    # at the end of one: a Report of health_policy.py
+    grown: str              # the site's weights have exploded, unless the script meant that
+    votes: Sequence[Any]    # in a comparison: a Witness of drift.py. Earlier releases tell none
     # These two arrive in the note of the site.
     buffers: BufferList
     first: object           # taken from rank 0 only
