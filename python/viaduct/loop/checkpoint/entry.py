@@ -18,7 +18,7 @@ import torch
 from ...safetensors_header import MAX_HEADER_BYTES
 from ..mesh.site import Site
 from ..state.reader import Held, Source
-from ..state.tensor_file import DTYPE_NAMES, DTYPES, ELSEWHERE, TensorFile
+from ..state.tensor_file import DTYPE_NAMES, DTYPES, ELSEWHERE, TensorFile, damaged
 from ..sync import notes
 from ..sync.outer import Outer
 from ..tensors.hashes import MASK, box_hashes
@@ -26,6 +26,7 @@ from ..tensors.local_shards import box_of, local
 from .records import Label
 from .stand_ins import StandIns, moments, point_path
 
+REST_NAME = "the state that another site sends"
 REST_BYTES_MAX = 24 << 20
 Tensors = Mapping[str, torch.Tensor]
 
@@ -86,7 +87,7 @@ class RestFile(TensorFile):
         with open(os.memfd_create("viaduct-rest"), "wb") as file:
             file.write(data)
             file.flush()
-            super().__init__("the state that another site sends", file.fileno())
+            super().__init__(REST_NAME, file.fileno())
 
     def locate(self) -> tuple[str | bytes, int, int]:
         end = 8 + int.from_bytes(self._read(8, 0), "little")
@@ -111,6 +112,15 @@ def _base_key(file: RestFile, key: str) -> str:
     return str(file.header.get("base_keys", {}).get(key, key))
 
 
+def _origins(file: RestFile) -> dict[str, tuple[str, str]]:
+    """Of what the follower has itself: the key of its tensor, and another dtype or ""."""
+    found = {**{key: (key, "") for key in file.header["equal"]}, **file.header.get("made", {})}
+    for origin, dtype in found.values():
+        if type(origin) is not str or (dtype and dtype not in DTYPES):
+            raise ValueError("a tensor has no origin")
+    return found
+
+
 class Entry:
     """What a follower brings to its meeting."""
 
@@ -122,11 +132,17 @@ class Entry:
 
     def take(self, rest: bytes) -> str:
         """Returns why the parts make no whole state, or nothing."""
-        self._rest = notes.decode(rest)
+        try:
+            self._rest = notes.decode(rest)
+        except ValueError as why:
+            raise damaged(REST_NAME, why) from None
+        if not self._rest:
+            raise damaged(REST_NAME, "it is empty")
         base = self._open_base()
         try:
             for file in (RestFile(each.data) for each in self._rest):
                 with file.parsing():
+                    _origins(file)
                     then = _frozen(base.trees[file.rank]) if file.rank in base.trees else {}
                     lacking = [name for name, _ in _frozen(file.tree).items() - then.items()]
                     lacking += [key for key, (dtype, shape) in file.header["older"].items()
@@ -147,8 +163,7 @@ class Entry:
             frozen = (f"parameters/{name}" for name in _frozen(file.tree))
             for key in (*file.header["older"], *frozen):
                 source.borrow(key, base, _base_key(file, key))
-            own.update({key: (key, "") for key in file.header["equal"]})
-            own.update(file.header.get("made", {}))
+            own.update(_origins(file))
         for key, (origin, other_dtype) in own.items():
             if (each := self._tensors.get(origin)) is not None:     # else of another stage
                 dtype = other_dtype or DTYPE_NAMES[each.dtype]

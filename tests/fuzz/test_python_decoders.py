@@ -1,0 +1,167 @@
+"""Damaged forms of what own loops read from other sites: each is refused, or keeps a rule."""
+import json
+import math
+import random
+import zlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import harness
+import pytest
+import torch
+
+from viaduct.errors import TrainingError, ViaductError
+from viaduct.loop.checkpoint import fetcher, transfer
+from viaduct.loop.checkpoint.entry import Entry
+from viaduct.loop.sync import notes, roster
+from viaduct.loop.sync.group import Result
+from viaduct.loop.sync.health import Health, is_void
+
+TRIES = 20000 if harness.FULL else 1500
+ODD = (None, True, -1, 0, 1, 1 << 70, 1.5, math.nan, math.inf, "", "x", "../x", "\0", "\ud800",
+       "float32", "n" * 300, [], [[]], [1, 2], ["x", "y"], {}, {"x": 1})
+LABEL = {"generation": 1, "round": 5, "step": 8}
+
+
+def changed(value: Any, dice: random.Random) -> Any:
+    """A copy of a JSON value, with one node removed or replaced."""
+    if not isinstance(value, (dict, list)) or not value or dice.random() < 0.2:
+        return dice.choice(ODD)
+    copy = value.copy()
+    key = dice.choice(list(value if isinstance(value, dict) else range(len(value))))
+    if dice.random() < 0.15:
+        del copy[key]
+    else:
+        copy[key] = changed(value[key], dice)
+    return copy
+
+
+def spliced(data: bytes, dice: random.Random) -> bytes:
+    at, other = dice.randrange(len(data)), dice.randrange(len(data))
+    new = dice.choice((b"", dice.randbytes(1), data[other:other + dice.randrange(12)]))
+    return data[:at] + new + data[at + dice.choice((0, 1, len(new), 9)):]
+
+
+def forms(value: Any, seed: int, wrap: Callable[[bytes], bytes] = bytes) -> Iterator[bytes]:
+    dice = random.Random(seed)
+    yield wrap(b"[" * 100_000)
+    for _ in range(TRIES):
+        if dice.random() < 0.7:
+            yield wrap(json.dumps(changed(value, dice)).encode())
+        else:
+            yield spliced(wrap(json.dumps(value).encode()), dice)
+
+
+def feed(inputs: Iterator[Any], target: Callable[[Any], None],
+         refusal: type[Exception] = ViaductError) -> None:
+    outcomes = set()
+    for each in inputs:
+        try:
+            target(each)
+            outcomes.add("taken")
+        except refusal:
+            outcomes.add("refused")
+    assert outcomes == {"taken", "refused"}
+
+
+def with_length(text: bytes) -> bytes:
+    return len(text).to_bytes(8, "little") + text
+
+
+def test_the_head_of_a_fetch_names_the_checkpoint_that_was_asked_for(seed: int) -> None:
+    def target(data: bytes) -> None:
+        label, total, mark = fetcher.read_head(data, {"donor": "a", "since": (1, 4, 6), "step": 8})
+        assert (label["generation"], label["step"]) == (1, 8) and label["round"] >= 4
+        assert type(total) is int and total > 0 and len(mark) <= 64
+
+    feed(forms({"label": LABEL, "total": 9, "mark": "ab"}, seed), target)
+
+
+def test_the_pieces_of_a_fetch_stay_in_their_folder(seed: int, tmp_path: Path) -> None:
+    def target(data: bytes) -> None:
+        unpacker = transfer.Unpacker(tmp_path / "in", LABEL, len(data) + 1, "")
+        try:
+            assert not any(unpacker.take(data[at:at + 50]) for at in range(0, len(data), 50))
+        finally:
+            assert list(tmp_path.iterdir()) == [unpacker.folder]
+            assert all(transfer.NAME.fullmatch(each.name) for each in unpacker.folder.iterdir())
+
+    files = [["part-0a.h5", 3], ["state-0.safetensors", 2], ["manifest.json", 2]]
+    feed(forms(files, seed, lambda text: with_length(text) + b"abcde{"), target)
+
+
+def test_a_rest_that_is_taken_also_opens(seed: int) -> None:
+    tree = {"parameters": {"w": ["float32", [2], [0], [2], None], "f": [0, 0, 0, 0, [7]]}}
+    header = {"format": 1, "rank": 0, "size": 1, "site": "a", "label": LABEL, "tree": tree,
+              "tensors": [["x", "uint8", [2], [0], [2], "state", 0]], "equal": ["parameters/w"],
+              "older": {"m": ["float32", [2]]}, "base_keys": {"m": "n"},
+              "made": {"copy": ["parameters/w", "float32"]}}
+    base = SimpleNamespace(trees={0: tree}, close=lambda: None, _held={},
+                           has=lambda *kind: kind == ("n", "float32", (2,)))
+
+    def wrap(text: bytes) -> bytes:
+        data = with_length(zlib.compress(text)) + b"\7\11"
+        return notes.encode([notes.Note({"kind": "rest"}, data)])
+
+    def target(data: bytes) -> None:
+        entry = Entry(SimpleNamespace(rank=0, size=1), LABEL, lambda: base,
+                      tensors={"parameters/w": torch.ones(2)}, hashes={}, base_points=[])
+        if not entry.take(data):
+            source = entry.open()
+            for file in source.files:
+                assert all(len(b"".join(file.chunks(piece))) == piece.size_bytes
+                           for piece in file.pieces)
+            source.close()
+
+    feed(forms(header, seed, wrap), target)
+    with pytest.raises(ViaductError):
+        target(b"")
+
+
+def test_a_record_of_rounds_means_what_it_says(seed: int) -> None:
+    whole = b"0/start/a+b 4/drop/b 8/merge/a 20/meet/a+b@10 24/void/a 30/weights/00ff"
+    dice = random.Random(seed)
+
+    def target(text: str) -> None:
+        lines = roster.to_replay(text, "ab")
+        assert roster.parse(" ".join(map(str, lines))) == lines
+        replay = roster.Roster("", lines)
+        for step in 0, 8, 20:
+            base = roster.next_base(lines, "b", step)
+            assert base is None or str(base) in text
+            assert not replay.meets(step) or f"{step}/meet/" in text
+            assert not replay.lacks("b", step, "merge") or any(
+                line.step <= step and line.sites.get("b") != "" for line in lines)
+
+    feed((spliced(whole, dice).decode("latin-1") for _ in range(TRIES)), target, ValueError)
+
+
+def test_all_sites_draw_one_verdict_from_any_fault_notes(seed: int) -> None:
+    """A faulty site tells any numbers, but its program still gives them the right form."""
+    dice, sites, unused = random.Random(seed), "abc", mock.Mock()
+
+    def note() -> notes.Note:
+        norm = dice.choice((0.0, -1.0, 1.0, 4.0, 1e300, math.inf, math.nan))
+        told = dice.choice(({}, {"grown": "text"}, {"fault": ["text", dice.random() < 0.5]}))
+        told["round"] = [norm, dice.randrange(2), dice.randrange(9)]
+        is_of_release = dice.random() < 0.1     # those tell none of this
+        return notes.Note({"kind": "merge", "step": 8, **({} if is_of_release else told)})
+
+    def verdict(site: str, result: Result) -> tuple[object, ...]:
+        record = roster.Roster("0/start/a+b+c")
+        group = SimpleNamespace(name=site, members=[(name, 1) for name in sites], site=unused)
+        judged = Health(SimpleNamespace(rolls_back=False), {}, {}, group=group, progress=unused,
+                        notices=unused, metrics=unused, roster=record, writes=unused,
+                        shares_buffers=False).judge(result)
+        assert all({"fault", "grown"} & result.sites[each].fields.keys() for each in judged.faults)
+        return judged.faults, is_void(judged), roster.parse(record.text)
+
+    def target(data: bytes) -> None:
+        told = dict(zip(sites, notes.decode(data)))
+        result = Result(told, {f"{site}/0": each.fields for site, each in told.items()}, [], None)
+        assert verdict("a", result) == verdict("b", result) == verdict("c", result)
+
+    feed((notes.encode([note() for _ in sites]) for _ in range(TRIES)), target, TrainingError)
