@@ -106,7 +106,7 @@ class Conductor:
         self.stage.write_settings(it, self.samples)
         self._start("run", self.dir / "spec.yaml", "--dir", self.dir, "--resume",
                     f"sync.between={json.dumps(between(it))}", *words)
-        if new_spec and it.layout == "joined":      # as docs/manual/join.md asks
+        if new_spec and (it.layout, it.token) == ("joined", "single-use"):      # as join.md asks
             for site in it.joining:
                 self.stage.ends(self.stage.start("user", "token", self.dir, "--site", site))
                 self.homes[site] = self.homes[site].with_name(f"{self.homes[site].name}-new")
@@ -155,6 +155,22 @@ class Conductor:
     def _return(self, event, _held):
         self._join(event.site)
         self._come_in({event.site})
+
+    def _replace(self, event, _held):
+        self._site_names()
+        command = self.commands.pop(event.site)
+        if event.detail == "drained":
+            command.send_signal(signal.SIGTERM)
+            self.stage.ends(command)
+        self.stage.cut_power(event.site)
+        command.wait()
+        shutil.rmtree(self.homes[event.site])
+        self.stage.wipe(event.site)
+        self._join(event.site)
+        self._wait("the new machine is accepted",
+                   (self.homes[event.site] / f"state/agent-{event.site}.accepted").exists)
+        if self.it.ported:
+            self._come_in({event.site})
 
     def _resume(self, event, _held):
         names = self._site_names()

@@ -61,9 +61,10 @@ def _is_among_last(event, line):
     open_steps = it.seal_every if it.mode == "sync" else ROUND_STEPS + 1
     if not it.ported or line["step"] < event["step"] - open_steps:
         return False
-    if event["kind"] == "drain":
+    if event["kind"] in ("drain", "replace"):
         return event["site"] == line["site"]
-    new_folder = it.layout == "joined" and event["detail"] in ("mode", "codec")
+    new_folder = ((it.layout, it.token) == ("joined", "single-use")
+                  and event["detail"] in ("mode", "codec"))
     return event["kind"] == "resume" and (event["detail"] == "ranks" or new_folder)
 
 

@@ -13,7 +13,8 @@ def _differing(one, other):
 
 def _is_always_whole(it):
     """All sites take part in each step."""
-    return not it.ported or not (it.has("late") or (it.has("drain") and len(it.sites) > 1))
+    return not it.ported or not (it.has("late") or it.has("replace")
+                                 or (it.has("drain") and len(it.sites) > 1))
 
 
 def _is_unchanged(it):
@@ -54,7 +55,8 @@ def sites_end_equal(history):
 def no_false_alarm(history):
     """The scripts make none of these mistakes. Equal ends may come from a repair of drift."""
     for kind in sorted(history.kinds & {"weights_drifted", "site_outvoted", "rank_counts_site",
-                                        "copy_not_named"}):
+                                        "copy_not_named", "rolled_back", "ends_in_spike",
+                                        "round_dropped", "given_up"}):
         yield f"the run has the notice {kind}"
 
 

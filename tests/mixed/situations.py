@@ -33,6 +33,14 @@ CHOICES = {
     "frozen": (False, False, True),
     "clamp": (False, False, False, True),
 }
+# These are drawn last, and only above KEPT_SEEDS. So they change nothing else that a seed draws.
+ADDED_CHOICES = {
+    "token": ("single-use", "reusable", "reusable"),
+    "on_spike": ("continue", "continue", "rollback"),
+    "quorum": (0, 0, 1, 1, 2),
+}
+CHOICES |= ADDED_CHOICES
+KEPT_SEEDS = 16
 DETAILS = {
     "crash": ("rank",),     # after its optimizer's step; all other events come before a step
     "kill": ("rank", "ps", "agent", "coordinator", "site"),
@@ -43,6 +51,7 @@ DETAILS = {
                "back", "store"),
     "refuse": ("live", "spec", "shape", "back"),
     "takeover": ("hub",),
+    "replace": ("killed", "drained"),       # by a machine with an empty disk; also drawn last
 }
 # Of a kind or a detail; else 1. Most of these are seldom possible.
 WEIGHTS = {"late": 14, "drain": 4, "return": 80, "takeover": 6, "crash": 2, "site": 3,
@@ -134,6 +143,7 @@ def _is_refused(it):
     """By design: see "Which modes combine" in docs/limits.md."""
     return (it.codec == "top-k" and it.mode == "sync") or not it.ported and (
         it.mode == "overlap" or it.codec == "top-k" or it.seal_every > 1
+        or it.quorum or it.on_spike != "continue"
         or (it.mode == "local" and it.optimizer == "master"))
 
 
@@ -141,6 +151,8 @@ def _has_no_program(it):
     """The choice means nothing here, or scripts/ does not have it for this framework."""
     own = it.framework == "own"
     return any((
+        it.token == "reusable" and not it.joining,
+        it.quorum and (it.mode == "sync" or len(it.ranks) == 1),
         len(it.ranks) == 1 and (it.layout == "joined" or it.last_site != "equal"),
         not (own and it.ported) and (it.schedule == "progress" or it.loader == "shards"
                                      or it.wrapped),
@@ -179,6 +191,8 @@ def _can_happen(it, event, away):
         "refuse": event.detail in ("live", "spec") or (it.ported and it.layout == "local" and (
             event.detail == "shape" or event.step > 2 * CHECKPOINT_STEPS)),
         "takeover": it.layout == "hub" and here,
+        "replace": here and it.token == "reusable" and event.site in it.joining
+        and len(away) + 1 < len(it.sites),
     }[event.kind]
 
 
@@ -203,24 +217,44 @@ def is_possible(situation):
         before, away = away, away_after(it, event, away)
         # A site comes in after the exchange that has told the others of it.
         entry_steps = 3 if it.mode == then.mode == "sync" else 2 * ROUND_STEPS + 2
-        earliest = event.step + (entry_steps if event.kind == "late" or before - away else 2)
+        enters = event.kind in ("late", "replace") or before - away
+        dies = event.detail in ("rank", "site", "agent") and it.quorum < len(it.sites)
+        if it.quorum and (enters or dies):      # nobody waits for it, so the run may end first
+            return False
+        earliest = event.step + (entry_steps if enters else 2)
     return earliest < STEPS
 
 
-def draw(seed, **fixed):
+def _choose(it, chance, names):
     """Takes one choice after the other, each among those that are still possible."""
-    chance = random.Random(seed)
-    it = Situation(**fixed)
-    for name in (name for name in CHOICES if name not in fixed):
+    for name in names:
         it = chance.choice([each for value in CHOICES[name]
                             if is_possible(each := it.but(**{name: value}))])
+    return it
+
+
+def _lose_disk(it, chance):
+    events = [Event(step, "replace", detail, site)
+              for step in range(STEPS) for detail in DETAILS["replace"] for site in it.joining]
+    found = [each for event in events
+             if is_possible(each := it.but(events=tuple(sorted((*it.events, event)))))]
+    return chance.choice(found) if found and chance.random() < 0.75 else it
+
+
+def draw(seed, **fixed):
+    chance = random.Random(seed)
+    it = _choose(Situation(**fixed), chance,
+                 [name for name in CHOICES if name not in {*fixed, *ADDED_CHOICES}])
     for step in sorted(chance.sample(range(2, STEPS - 2), chance.choice((0, 1, 1, 2, 2, 3, 3)))):
-        events = [Event(step, kind, detail, site)
-                  for kind in DETAILS for detail in DETAILS[kind] for site in it.sites]
+        events = [Event(step, kind, detail, site) for kind in DETAILS if kind != "replace"
+                  for detail in DETAILS[kind] for site in it.sites]
         if events := [each for each in events if is_possible(it.but(events=(*it.events, each)))]:
             weights = [WEIGHTS.get(each.kind, WEIGHTS.get(each.detail, 1)) for each in events]
             it = it.but(events=(*it.events, *chance.choices(events, weights)))
-    return it
+    if seed <= KEPT_SEEDS:
+        return it
+    return _lose_disk(_choose(it, chance, [name for name in ADDED_CHOICES if name not in fixed]),
+                      chance)
 
 
 def _simpler(it):

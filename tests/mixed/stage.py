@@ -3,6 +3,7 @@ import contextlib
 import json
 import os
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -44,7 +45,7 @@ def script_of(it):
 def between(it):
     local = {"mode": "local", "every": ROUND_STEPS, "growth": 0}
     return {**{"sync": {}, "local": local, "overlap": {**local, "overlap": 1}}[it.mode],
-            "codec": it.codec, "wait": "forever",
+            "codec": it.codec, "wait": "forever", **({"quorum": it.quorum} if it.quorum else {}),
             **({"density": 0.25} if it.codec == "top-k" else {})}
 
 
@@ -84,8 +85,12 @@ class Stage:
         sites = [{"name": name, "ranks": ranks, "gpus": 0,
                   "via": "join" if name in it.joining else "local"}
                  for name, ranks in zip(it.sites, it.ranks)]
+        for site in sites:
+            if it.token == "reusable" and site["name"] in it.joining:
+                site["token"] = it.token
         sites[:0] = [{"name": "hub", "ranks": 0}] if it.layout == "hub" else []
-        coordinator = {"silence_seconds": 120}      # a loaded machine is no event
+        # A loaded machine is no event. But a replacement waits for this long.
+        coordinator = {"silence_seconds": 20 if it.has("replace", "killed") else 120}
         if it.joining:
             sites[0]["door"], coordinator["door"] = new_address(), sites[0]["name"]
         words = [str(script_of(it)), str(self.folder / "drawn.json")]
@@ -102,6 +107,7 @@ class Stage:
         path.write_text(json.dumps({
             "viaduct": "v1", "name": "mixed", "parallel": it.parallel, "worker": worker,
             "sites": sites, "coordinator": coordinator, "sync": {"between": between(it)},
+            **({"train": {"on_spike": it.on_spike}} if it.on_spike != "continue" else {}),
             "checkpoint": {**checkpoint, "keep": 10}, "export": None}))
         return path
 
@@ -141,6 +147,13 @@ class Stage:
                     with contextlib.suppress(ProcessLookupError):
                         os.kill(pid, number)
             harness.wait_for(lambda: all(map(harness.has_exited, pids)))
+
+    def wipe(self, site):
+        """What its machine has outside the site's folder."""
+        shutil.rmtree(self.folder / "work" / site)
+        (self.folder / "work" / site).mkdir()
+        for path in Path(self._memory.name).glob(f"viaduct-*-{site}-*"):
+            path.unlink()
 
     def log(self):
         """The script's own."""

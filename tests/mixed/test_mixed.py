@@ -21,6 +21,9 @@ MENDED = {
         events=(Event(15, "drain", "signal", "b"),)),
     "a longer LambdaLR counts from the first step of a resume": Situation(
         schedule="linear", loop="steps", events=(Event(13, "resume", "longer"),)),
+    "an epoch's loss lacks the short last step of the epoch before": Situation(
+        ranks=(1, 1), layout="hub", mode="local", accumulate=2, token="reusable",
+        events=(Event(8, "replace", "drained", "b"),)),
 }
 # Faults of release 22b4dc13: the invariant, its text, and what the situation has.
 RELEASED_FAULTS = {
@@ -96,8 +99,10 @@ def test_it_finds_the_faults_of_a_release(tools):
     tools("store")
     found = {}
     with Trials(releases.release("22b4dc13").program) as trials:
-        # That release has no unchanged programs, and no run.progress.
-        drawn = (situations.draw(seed, framework="own", parallel="script") for seed in range(1, 61))
+        # That release has no unchanged programs, no run.progress, and none of the added keys.
+        plain = {name: values[0] for name, values in situations.ADDED_CHOICES.items()}
+        drawn = (situations.draw(seed, framework="own", parallel="script", **plain)
+                 for seed in range(1, 61))
         for it in (each for each in drawn if each.schedule != "progress"):
             broken = campaign.attempt(trials, it, only="none")
             for name, (invariant, text, needs) in RELEASED_FAULTS.items():

@@ -66,7 +66,16 @@ class Metrics:
     def end_step(self, epoch: int) -> None:
         if epoch != self._step_epoch:
             self._step_epoch, self._epoch_end = epoch, self._step_end
+            self._forget_earlier_epoch()
         self._step_end = _Mark(self._open, len(self._unread))
+
+    def _forget_earlier_epoch(self) -> None:
+        """A short last step reads beyond its pass, so its loss comes after that epoch's merge."""
+        step_weight = self._open[2] - self._step_end.sums[2]
+        if self._epoch and 0 < step_weight < self._epoch.own_weight:
+            self._read_losses()
+            self._epoch.own_sum = self._open[1] - self._step_end.sums[1]
+            self._epoch.own_weight = step_weight
 
     def end_pass(self) -> None:
         """A loader has given its last batch. The script may have skipped that one."""
