@@ -7,6 +7,7 @@ import tempfile
 from pathlib import Path
 
 import harness
+import pytest
 from access_runs import Run, ends_as_revoked, has_expired, spawn
 
 
@@ -59,6 +60,7 @@ def test_one_machine_at_a_time_until_the_revocation(workspace: Path) -> None:
     assert code_of(first) == 0
 
 
+@pytest.mark.full       # a stall of the first machine would let the copy in
 def test_copies_of_a_folder_never_work_as_one_site(workspace: Path) -> None:
     run = Run(workspace, edge={"token": "reusable"}, VIADUCT_LEASE_MS="10000")
     first = run.join("edge", "first")
@@ -76,8 +78,7 @@ def test_copies_of_a_folder_never_work_as_one_site(workspace: Path) -> None:
             _, said = process.communicate(timeout=harness.TIMEOUT_S)
             assert process.returncode == 5 and f"a copy of this folder {text}" in said, said
 
-        if harness.FULL:        # a stall of the first machine would let it in
-            is_refused(clone(), "works as site edge")
+        is_refused(clone(), "works as site edge")
         with run.paused("first"):
             worked = len(run.events("site works"))
             second = clone("--token", workspace / "edge.token")
