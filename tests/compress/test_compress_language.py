@@ -129,6 +129,21 @@ def test_folders_of_two_formats_are_compared_on_stored_inputs(run, base):
         math.exp(loss), rel=1e-3)
 
 
+def test_a_table_without_its_last_line_is_made_again(run, monkeypatch):
+    path = run[0] / "export/gguf/model.gguf"
+    windows = llama_cpp.Windows(path, evaluation.load(run[0] / "export/evaluation").text)
+    tables, run_tool = [], llama_cpp.run_tool
+    monkeypatch.setattr(llama_cpp, "run_tool",
+                        lambda *args, **more: tables.append(run_tool(*args, **more)) or tables[-1])
+    value = windows.score_file(path).value
+    cut = tables[-1].rstrip().rpartition("\n")[0]
+    answers = iter([cut, tables[-1]])
+    monkeypatch.setattr(llama_cpp, "run_tool", lambda *_, **__: next(answers, cut))
+    assert windows.score_file(path).value == value
+    with pytest.raises(ExportError, match=r"reported \d+ of \d+ windows"):
+        windows.score_file(path)
+
+
 def test_another_tokenizer_is_noticed(run, tmp_path):
     export = run[0] / "export"
     wrong = shutil.copytree(export / "huggingface", tmp_path / "wrong")

@@ -27,6 +27,7 @@ from .speed import speed
 BITS = {"Q8_0": 8.5, "Q4_K_M": 4.9, "Q5_K_M": 5.7, "Q6_K": 6.6}
 SLOW_BUILD = "llama.cpp without AVX2"
 SAME_TOKENS = 0.95      # two tokenizers of one model differ in rare characters only
+PERPLEXITY_TRIES = 5    # it can end before its logging thread has written the last lines
 
 
 def convert(source: Path, out: Path) -> None:
@@ -135,16 +136,23 @@ class Windows:
             say(f"the speed of {path.name} is not measured: {why}")
             return None
 
-    def score_file(self, path: Path) -> Scores:
-        window, count = str(self.text.window), len(self.tokens) // self.text.window
+    def _mean_losses(self, path: Path, count: int) -> list[str]:
+        window = str(self.text.window)
         table = run_tool("llama-perplexity", [
             llama("llama-perplexity"), "-m", str(path), "-f", str(self.text.path), "-c", window,
             "-b", window, "--no-escape", "--ppl-output-type", "1", "--no-warmup",
             "--chunks", str(count), "-t", str(torch.get_num_threads())],
             read_log=self._notice_slow_build)
         # A line for each window: its start, then perplexity, mean loss and error up to its end.
-        rows = re.findall(r"(?m)(?:^|\s)\d+ +\S+ +(-?(?:\d+\.\d{6}|nan|inf)) +\S+$", table)
-        if len(rows) != count:
+        return re.findall(r"(?m)(?:^|\s)\d+ +\S+ +(-?(?:\d+\.\d{6}|nan|inf)) +\S+$", table)
+
+    def score_file(self, path: Path) -> Scores:
+        count = len(self.tokens) // self.text.window
+        for _ in range(PERPLEXITY_TRIES):
+            rows = self._mean_losses(path, count)
+            if len(rows) == count:
+                break
+        else:
             raise ExportError(f"llama-perplexity reported {len(rows)} of {count} windows")
         sums = torch.tensor([0.0] + [float(mean) * (i + 1) for i, mean in enumerate(rows)],
                             dtype=torch.float64)
