@@ -268,6 +268,7 @@ struct job_spec {
         uint32_t every;      /* local: most steps of a round */
         uint32_t growth;     /* local: of rounds, see base/pace.h */
         bool span_epochs;    /* local */
+        bool auto_outer;     /* own loop: `outer: auto` */
         double lr, momentum; /* local: outer optimizer */
         uint32_t wait_s;     /* own loop: for a site that is away; or WAIT_FOREVER */
         uint32_t codec;      /* enum encoding, or CODEC_TOP_K */

@@ -372,8 +372,9 @@ const struct key keys[] = {
     {"sync.between.overlap", KEY_INT, 1, PACE_EVERY_MAX, SPEC(between.overlap), .of = "local",
      .doc = "local, with `parallel: script`: steps that a site trains on while its change "
             "crosses, at most 3/4 of `every`; default: it stands still"},
-    {"sync.between.outer", KEY_MAP, .of = "local",
-     .doc = "local: how the mean change is applied, by SGD with Nesterov momentum"},
+    {"sync.between.outer", KEY_MAP, .word = "auto", .of = "local",
+     .doc = "local: how the mean change is applied, by SGD with Nesterov momentum; auto, with "
+            "`parallel: script`: long epochs and loops end with the mean of the sites' weights"},
     {"sync.between.outer.lr", KEY_NUMBER, 0, 10, .exclusive_min = true, .fallback = "0.7",
      SPEC(between.lr),
      .doc = "learning rate; lr / (1 - momentum) is best between 1 and 1.75, but top-k with overlap "

@@ -1,5 +1,5 @@
-/* sync.between.overlap, its quorum, and the codec top-k. They need state at a site between rounds,
- * which only the seals of an own loop keep. */
+/* sync.between.overlap, its quorum, `outer: auto`, and the codec top-k. They need state at a site
+ * between rounds, which only the seals of an own loop keep. */
 #include <string.h>
 
 #include "base/base.h"
@@ -9,6 +9,7 @@
 #define OVERLAP "sync.between.overlap"
 #define QUORUM "sync.between.quorum"
 #define REPLAY "sync.between.replay"
+#define OUTER "sync.between.outer"
 #define CODEC "sync.between.codec"
 #define DENSITY "sync.between.density"
 
@@ -58,6 +59,20 @@ static void read_replay(struct job *job, const struct tree *root)
                    "this is no record of a run from its start");
 }
 
+static void read_outer(struct job *job, const struct tree *root)
+{
+    struct job_spec *s = &job->spec;
+    const struct tree *t = tree_at(root, OUTER);
+    if (!t || !scalar_is(t, "auto") || s->between.mode != BETWEEN_LOCAL)
+        return;
+    s->between.auto_outer = true;
+    if (!s->own_loop || s->torchrun)
+        problem_at(job, t, OUTER, "remove it", "auto is for `parallel: script`");
+    else if (s->between.codec == CODEC_TOP_K)
+        problem_at(job, t, OUTER, "remove it, or use int4",
+                   "auto ends with the mean of the sites' weights, and top-k sends only a part");
+}
+
 static void read_top_k(struct job *job, const struct tree *root)
 {
     struct job_spec *s = &job->spec;
@@ -79,6 +94,7 @@ void read_overlap(struct job *job, const struct tree *root)
     check_overlap(job, root);
     check_quorum(job, root);
     read_replay(job, root);
+    read_outer(job, root);
     if (s->codec == ENCODING_BFLOAT16 && !s->own_loop)
         problem_at(job, tree_at(root, CODEC), CODEC, own_loop_or(job, root, "use int8"),
                    "bf16 is for `parallel: script` or `torchrun`, not for a run with lanes");

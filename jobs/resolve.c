@@ -220,6 +220,12 @@ static unsigned add_keys(struct text *t, const char *path, const void *from, con
             added++;
             continue;
         }
+        if (strcmp(child[i]->path, "sync.between.outer") == 0 &&
+            ((const struct job_spec *)from)->between.auto_outer) {
+            add(t, "auto");
+            added++;
+            continue;
+        }
         add(t, "{");
         if (add_keys(t, child[i]->path, from, ", ") > 0)
             added++;

@@ -443,6 +443,10 @@ static void check_value(struct job *job, const struct key *k, const struct tree 
                    job_text(job, "%s, %s, %s or a map of keys", k->modes[0], k->modes[1], k->word));
         return;
     }
+    if (k->type == KEY_MAP && k->word && t->kind == TREE_SCALAR) {
+        wrong_type(job, t, path, job_text(job, "%s or a map of keys", k->word));
+        return;
+    }
     switch (k->type) {
     case KEY_MAP: check_map(job, t, path, k->path); break;
     case KEY_LIST: check_list(job, k, t, path); break;

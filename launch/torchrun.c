@@ -94,6 +94,8 @@ char *loop_settings(const struct job_spec *s)
             s->between.growth, lr, momentum);
     if (job_training_sites(s) > 1 && s->between.overlap)
         fprintf(f, ", \"overlap\": %u", s->between.overlap);
+    if (job_training_sites(s) > 1 && s->between.auto_outer)
+        fprintf(f, ", \"ends_in_mean\": true");
     if (job_training_sites(s) > 1 && s->between.quorum)
         fprintf(f, ", \"quorum\": %u", s->between.quorum);
     if (job_training_sites(s) > 1 && s->between.replay)

@@ -94,6 +94,43 @@ def test_with_overlap_a_site_keeps_what_it_has_not_sent_and_sends_it_later():
     assert torch.equal(outer.common["w"], weight)
 
 
+@pytest.mark.parametrize("in_flight", [False, True])
+def test_a_long_pass_ends_with_the_mean_of_the_weights_also_at_a_follower(in_flight):
+    settings = Settings(local=LocalSteps(10, 0, 0.7, 0.6), overlap=5, ends_in_mean=True)
+    weights = [torch.zeros(4, requires_grad=True) for _ in range(3)]
+    *sites, follower = (LateOuter(settings, {"w": each}) for each in weights)
+
+    def train(steps):
+        for index, outer in enumerate(sites):
+            outer.track(["w"])
+            outer.steps += steps
+            weights[index].data += torch.arange(4.0) ** (index + 1)
+        return (weights[0] + weights[1]).detach() / 2
+
+    def merge(overlap, plain):
+        follower.room_for(["w"])
+        follower.skip_round(sites[0].steps)
+        mean = sum(outer.depart(bool(overlap), False)["w"] for outer in sites) / 2
+        reached = train(overlap) if overlap else None
+        follower.apply({"w": mean.clone()}, False, plain and not overlap)
+        for outer in sites:
+            outer.apply({"w": mean.clone()}, False, plain)
+        return reached
+
+    train(10)
+    merge(5, plain=False)
+    expected = train(5)
+    if in_flight:
+        expected = merge(2, plain=True)
+    merge(0, plain=True)
+    torch.testing.assert_close(weights[0].data, expected)
+    assert all(torch.equal(weights[0], each) for each in weights)
+    sites[0].begin_pass(100)
+    follower.load_state_dict(sites[0].state_dict())
+    assert [follower.wants_mean(step) for step in (139, 140)] == [False, True]
+    assert not LateOuter(settings._replace(ends_in_mean=False), {}).wants_mean(140)
+
+
 def test_a_pass_that_ends_right_after_a_departure_leaves_the_common_weights():
     settings = Settings(local=LocalSteps(4, 0, 1.0, 0.0), overlap=3, density=0.25)
     weight = torch.zeros(4, requires_grad=True)

@@ -54,6 +54,7 @@ class Settings(NamedTuple):
     quorum: int = 0                 # of local steps at several sites; 0: all wait for each other
     replay: str = ""                # the record of sync/roster.py that the run repeats
     rolls_back: bool = False        # train.on_spike
+    ends_in_mean: bool = False      # `outer: auto` at several sites
 
     @property
     def restricts(self) -> bool:
@@ -75,6 +76,7 @@ class Settings(NamedTuple):
         late = [self.overlap, self.density] if self.overlap or self.density else []
         late += [True] if self.quorum else []
         late += [-1] if self.rolls_back else []
+        late += [-2] if self.ends_in_mean else []
         return json.dumps([self.sites, self.seed, self.checkpoint_every, self.seal_every,
                            self.local, *late, *self.sources])
 
@@ -100,6 +102,7 @@ def from_environment() -> Settings:
                     overlap=between.get("overlap", 0), density=between.get("density", 0.0),
                     quorum=between.get("quorum", 0), replay=between.get("replay", ""),
                     rolls_back=train.get("on_spike") == "rollback",
+                    ends_in_mean=between.get("ends_in_mean", False),
                     paced=not checkpoint["ram_every"], ranks=tuple(spec.get("ranks", ())),
                     hub=spec.get("ranks", [1])[0] == 0, home=spec.get("home", ""),
                     sources=tuple(DataSource(each["name"], each["share"], tuple(each["residency"]),

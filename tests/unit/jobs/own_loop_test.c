@@ -219,6 +219,15 @@ static void overlap_and_top_k_need_local_steps_of_an_own_loop(void **state)
                    "more than three quarters");
     expect_refused(own, "sync.between={mode: local, density: 0.1}", "sync.between.density",
                    "top-k");
+    expect_refused(lanes, "sync.between={mode: local, outer: auto}", "sync.between.outer",
+                   "`parallel: script`");
+    expect_refused(own, "sync.between={mode: local, outer: auto, codec: top-k}",
+                   "sync.between.outer", "top-k");
+    expect_refused(own, "sync.between={mode: local, outer: 1}", "sync.between.outer", "auto or");
+    load_resolved("sync.between={mode: local, outer: auto}", NULL);
+    assert_true(a.spec.between.auto_outer && strstr(a.resolved_yaml, "outer: auto"));
+    assert_true(a.spec.between.lr > 0 && a.spec.between.momentum > 0);
+    job_fini(&a);
     load_resolved("sync.between={mode: local, every: 7, overlap: 5, codec: top-k}", NULL);
     assert_true(a.spec.between.overlap == 5 && a.spec.between.density == TOP_K_DENSITY);
     assert_true(a.spec.between.momentum > 0);

@@ -22,6 +22,7 @@ from ..sync.exchanges import Exchanges, Sum
 from ..sync.group import Group
 from ..sync.late_outer import LateOuter
 from ..sync.notes import FOLLOW, LEAVE, MEET, MERGES, Note
+from ..sync.overlap import is_plain
 from ..tensors.local_shards import is_distributed
 from . import entry, room
 from .fetcher import POLL_S, Fetch
@@ -254,7 +255,7 @@ class Following:
         outer.skip_round(step - self._departed_step)
         self._departed_step = step
         outer.apply(self._group.mean(result, outer.room_for(result.used), result.total_weight),
-                    False)
+                    False, is_plain(result))
 
     @torch.no_grad()
     def _entry(self) -> entry.Entry:

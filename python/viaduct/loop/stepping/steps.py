@@ -52,7 +52,7 @@ class Steps:
         if self._weights.outer:     # else a rank that evaluates alone may come here
             self._last_epoch = None
         if self._overlap:
-            self._overlap.settle()
+            self._overlap.end_pass()
         else:
             self._weights.merge(last=False)
         self._weights.settle()

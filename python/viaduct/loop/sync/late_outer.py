@@ -18,6 +18,7 @@ from .outer import Outer, OuterState, as_held
 
 RESIDUAL_DECAY = 0.95       # per round
 KEPT_SHARE = 0.98           # of what stays in the weights; it bounds how far the sites drift apart
+LONG_PASS_ROUNDS = 4        # more frequent means would take away what the momentum gains
 
 
 class LateOuter(Outer):
@@ -29,6 +30,7 @@ class LateOuter(Outer):
         self._overlap, self._has_residual = settings.overlap, bool(settings.density)
         self.merged_steps = 0       # `steps` at the newest merge
         self.checked_step = 0       # a note has had the hashes of the common weights
+        self._ends_in_mean, self._pass_began_step = settings.ends_in_mean, 0
         self.unsettled = False      # the open round must end with all sites standing still
         self._residual: dict[str, torch.Tensor] = {}
         self._sent: dict[str, torch.Tensor] | None = None   # the weights at the departure
@@ -55,6 +57,15 @@ class LateOuter(Outer):
         """Of a change that departs before this step. The site needs a quarter of the next round to
         react to the merge, or the weights would oscillate. pace_overlap_max has the same rule."""
         return 0 if self.unsettled else min(self._overlap, 3 * self.length(step) // 4)
+
+    def wants_mean(self, step: int) -> bool:
+        """Whether an epoch or a loop that ends here leaves the plain mean of the sites' weights.
+        The outer step overshoots. Further steps mend that, but an evaluation would see it."""
+        return self._ends_in_mean and (
+            step - self._pass_began_step >= LONG_PASS_ROUNDS * self._settings.every)
+
+    def begin_pass(self, step: int) -> None:
+        self._pass_began_step = step
 
     @timing.part("link")
     @torch.no_grad()
@@ -94,26 +105,38 @@ class LateOuter(Outer):
 
     @timing.part("link")
     @torch.no_grad()
-    def apply(self, mean: Mapping[str, torch.Tensor], last: bool) -> None:
-        """Each product is rounded before it is added, so all hardware gets the same bits."""
+    def apply(self, mean: Mapping[str, torch.Tensor], last: bool, plain: bool = False) -> None:
+        """Each product is rounded before it is added, so all hardware gets the same bits.
+
+        plain: the weights move by the mean change alone. For a change that was in flight, the
+        common weights still make their usual step, which a site that follows has made already.
+        """
         lr, momentum = self.rates(self._sent_steps, last)
         if self._sent is not None:      # these began to train after the departure
             self._sent.update({name: local(common).clone() for name, common in self.common.items()
                                if name not in self._sent})
+        sent = self._sent
+        keeps_first = plain and bool(self.steps)
+        if sent is not None and keeps_first:
+            self._keep_steps(sent)
+            for weights, change in tensor_lists.columns(
+                    (self._parameters[name], mean[name]) for name in self.common if name in mean):
+                torch._foreach_sub_(weights, change)
+        lr, lead = (1.0, 0.0) if plain and sent is None else (lr, momentum)
         for trains in (True, False):
             for common, memory, change in self._columns(mean, trains):
                 if trains:
                     torch._foreach_mul_(memory, momentum)
                     torch._foreach_add_(memory, change)
-                    torch._foreach_add_(change, torch._foreach_mul(memory, momentum))
+                    torch._foreach_add_(change, torch._foreach_mul(memory, lead))
                 else:
                     torch._foreach_zero_(memory)
                 torch._foreach_mul_(change, lr)
                 torch._foreach_sub_(common, change)
-        if self._sent is None:
+        if sent is None:
             self.drop_steps()
-        else:
-            self._keep_steps(self._sent)
+        elif not keeps_first:
+            self._keep_steps(sent)
         self._sent, self.merged_steps = None, self.steps
 
     def _keep_steps(self, sent: Mapping[str, torch.Tensor]) -> None:
@@ -144,7 +167,7 @@ class LateOuter(Outer):
         assert self._sent is None       # no seal lies between a departure and its merge
         return {**super().state_dict(), "residual": self._residual, "unsettled": self.unsettled,
                 "merged_steps": self.merged_steps, "checked_step": self.checked_step,
-                "trained": sorted(self._trained)}
+                "trained": sorted(self._trained), "pass_began_step": self._pass_began_step}
 
     def load_state_dict(self, state: OuterState) -> None:
         """Also of a run that had no `overlap` so far."""
@@ -153,4 +176,5 @@ class LateOuter(Outer):
         self.unsettled = state.get("unsettled", False)
         self.merged_steps = state.get("merged_steps", 0)
         self.checked_step = state.get("checked_step", 0)
+        self._pass_began_step = state.get("pass_began_step", 0)
         self._trained = set(state.get("trained", ()))

@@ -30,6 +30,7 @@ class ReaderFields(TypedDict, total=False):
     round: Sequence[Any]    # at the end of one: a Report of health_policy.py
     grown: str              # the site's weights have exploded, unless the script meant that
     votes: Sequence[Any]    # in a comparison: a Witness of drift.py. Earlier releases tell none
+    plain: bool             # of a round: the weights move by the mean change alone
     # These two arrive in the note of the site.
     buffers: BufferList
     first: object           # taken from rank 0 only

@@ -31,6 +31,7 @@ class _LateState(TypedDict, total=False):
     unsettled: bool
     merged_steps: int
     checked_step: int
+    pass_began_step: int
     trained: list[str]
 
 

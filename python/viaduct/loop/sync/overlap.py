@@ -31,6 +31,11 @@ WAYS_OUT = {
     "agree": "Give run.loader a lookahead of more batches than those steps take"}
 
 
+def is_plain(merge: Result) -> bool:
+    """By the notes, so that a site that follows makes the same outer step."""
+    return any(each.get("plain") for each in merge.readers.values())
+
+
 @dataclasses.dataclass
 class Flight:
     """A change between its departure and its merge."""
@@ -78,18 +83,23 @@ class Overlap:
         else:
             self._exchange(self._kind, last=False)
 
-    def merge(self) -> None:
+    def merge(self, plain: bool = False) -> None:
         """The change that is in flight, if there is one."""
         if flight := self._flight:
             result, self._flight = self._group.again(flight.pending, self._land(flight)), None
             models.reshard(self._group.site.model)
-            self._apply(result, False, flight.look, flight.buffers)
+            self._apply(result, False, flight.look, flight.buffers, plain)
 
-    def settle(self) -> None:
-        """Afterwards all sites have the common weights."""
-        self.merge()
+    def settle(self, plain: bool = False) -> None:
+        """Afterwards all sites have the common weights. plain: as in LateOuter.apply()."""
+        self.merge(plain)
         if self._outer.is_open:
-            self._exchange(self._kind, last=False)
+            self._exchange(self._kind, last=False, plain=plain)
+
+    def end_pass(self) -> None:
+        """After an epoch or a loop, where the script may evaluate or save its model."""
+        self.settle(self._outer.wants_mean(self._progress.step))
+        self._outer.begin_pass(self._progress.step)
 
     def settle_last(self) -> None:
         """The plain mean of the weights, which the script may have loaded. It has what a change
@@ -126,20 +136,23 @@ class Overlap:
         models.reshard(self._group.site.model)
         return self._weights.buffers.pack(whole=True) if self._group.leads else ([], b"")
 
-    def _exchange(self, kind: str, last: bool) -> None:
+    def _exchange(self, kind: str, last: bool, plain: bool = False) -> None:
         listed, data = self._buffers()
         look, fields = self._weights.end_round(self._outer, last)
+        if plain:
+            fields["plain"] = True
         changes = self._outer.depart(trains_on=False, coded=kind == CODED, last=last)
         result = self._comm.exchange(kind, fields={**fields, "buffers": listed},
                                      data=data, values=changes)
         del changes
-        self._apply(result, last, look, {})
+        self._apply(result, last, look, {}, is_plain(result))
         self._outer.unsettled = False
 
-    def _apply(self, result: Result, last: bool, look: Look, buffers: dict[str, int]) -> None:
+    def _apply(self, result: Result, last: bool, look: Look, buffers: dict[str, int],
+               plain: bool) -> None:
         room = self._outer.room_for(result.used)
         with self._weights.merging(self._outer, look, result) as judged:
-            self._outer.apply(self._weights.mean_change(judged, room), last)
+            self._outer.apply(self._weights.mean_change(judged, room), last, plain)
             del room
             if not self._outer.steps:
                 self._weights.take_buffers(judged)

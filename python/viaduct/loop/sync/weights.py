@@ -346,6 +346,6 @@ class Weights:
 
 
 def _outer_of(settings: Settings, parameters: Tensors) -> Outer | None:
-    if settings.overlap or settings.density or settings.quorum:
+    if settings.overlap or settings.density or settings.quorum or settings.ends_in_mean:
         return LateOuter(settings, parameters)
     return Outer(settings.local, parameters) if settings.local else None
