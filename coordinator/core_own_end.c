@@ -311,8 +311,7 @@ static uint64_t patience_ms(const struct core *c, unsigned site)
         /* It may never have got the state, and without a lane it does not get the last sum. */
         if (!own->keeps && (own->last_meets || !own_has_lane(c, site)) && is_safe(c))
             return MEETING_LEASES * config->lease_ms;
-        if (has_hub(c) && !hurries && own->last_meets && !(own->with_state >> site & 1) &&
-            RULE_HUBLATE) {
+        if (!hurries && own->last_meets && !(own->with_state >> site & 1) && RULE_HUBLATE) {
             /* It cannot save, so not even `wait: forever` waits for it. */
             const uint64_t wait_ms = MIN(config->wait_ms, SAVE_LEASES * config->lease_ms);
             return MAX(wait_ms, gang_ms(c));

@@ -99,11 +99,19 @@ bool own_site_gone(struct core *c, struct core_out *out, unsigned site)
     return true;
 }
 
+/* After a meeting, before a record shows it. */
+static bool says_it_trains(const struct core *c, unsigned site)
+{
+    const struct msg_progress *told = &c->own.grace.site[site].told;
+    return told->lanes && told->generation == c->view.generation && told->version == core_round(c);
+}
+
 static bool alone_has_state(const struct core *c, unsigned site)
 {
     bool elsewhere = false;
     for (unsigned i = 0; i < c->next.site_count; i++)
-        elsewhere = elsewhere || (i != site && has_got_state(c, i) && own_has_lane(c, i));
+        elsewhere = elsewhere || (i != site && (has_got_state(c, i) || says_it_trains(c, i)) &&
+                                  own_has_lane(c, i));
     return c->own.trained && c->own.step > 0 && c->own.with_state >> site & 1 && !elsewhere;
 }
 

@@ -192,6 +192,9 @@ static script_next give;
 static void heard(struct world *w, struct proc *p)
 {
     struct follower *f = &p->script.follower;
+    const struct note *own = script_note(w, p->script.sum, p->site);
+    if (own && own->running.generation) /* it has restarted in a meeting */
+        w->script.absent |= (uint8_t)(1U << p->site);
     if (f->fetch.on)
         go_on_fetching(w, p);
     if (f->base.key.generation)

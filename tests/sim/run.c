@@ -183,7 +183,7 @@ static void lose_site(struct world *w, unsigned site)
     s->up = false;
     s->back_us = w->now_us + between(w, 200, 3 * w->k.relaunch_ms) * 1000;
     s->gone_for_good = site > 0 && w->k.copies > 1 && !w->site[1].gone_for_good &&
-                       w->k.wait_ms != WAIT_FOREVER_MS && odds(w, 300);
+                       w->k.wait_ms != WAIT_FOREVER_MS && odds(w, 300) && !w->script.sent_away;
     script_lose_memory(w, site);
     if (w->k.hub)
         hub_site_lost(w, site);

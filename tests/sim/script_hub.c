@@ -171,7 +171,7 @@ bool hub_act(struct world *w, const struct core_action *a)
         check_meeting(w, &a->u.record);
         follow_record(w, &a->u.record);
     }
-    if (a->kind == CORE_FAIL && strstr(a->u.text, "no site saved the last step") &&
+    if (a->kind == CORE_FAIL && strstr(a->u.text, "site saved the last step") &&
         excused(w, EXCUSE_FAILED_END, has_lost_last_step(w))) {
         w->finished = true; /* its person resumes it */
         return true;

@@ -493,12 +493,14 @@ bool script_act(struct world *w, struct proc *p, const struct core_action *a)
     if (a->kind == CORE_DURABLE && !w->kept[a->u.checkpoint.step])
         violate(w, "W9: step %lu is called durable, but no permanent site saved it",
                 a->u.checkpoint.step);
-    if (w->k.hub && w->log.owner == p->coordinator.owner && hub_act(w, a))
+    if ((w->k.hub || (w->local.on && a->kind == CORE_FAIL)) &&
+        w->log.owner == p->coordinator.owner && hub_act(w, a))
         return true;
     if (a->kind == CORE_EVENT && !w->k.hub &&
         (strcmp(a->u.event.kind, "site failed") == 0 || strstr(a->u.event.text, "drained on")))
         w->script.sent_away |= (uint8_t)(1U << a->u.event.who.site);
-    if (a->kind == CORE_EVENT && strcmp(a->u.event.kind, "steps lost") == 0)
+    if (a->kind == CORE_EVENT && strcmp(a->u.event.kind, "steps lost") == 0 &&
+        w->log.owner == p->coordinator.owner)
         check_given_up(w, a->u.event.who.site);
     if (a->kind == CORE_FAIL && script_is_stranded(w) && strstr(a->u.text, "can continue alone")) {
         check_stranded(w);
