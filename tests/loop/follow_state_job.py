@@ -70,7 +70,8 @@ def main() -> None:
                                   "state": model[names[0]].double().sum().item(),
                                   "updates": [int(each["step"]) for each in slots.values()][:1]}),
                       file=log)
-                while run.step % 4 == 3 and (GATES / f"hold-{run.site}").exists():
+                # Inside the overlap, so the site is late for the check of the loss.
+                while run.step % 4 == 1 and (GATES / f"hold-{run.site}").exists():
                     time.sleep(0.05)
                 time.sleep(0 if (GATES / "hurry").exists() else STEP_S / (1.05 - run.progress) ** 3)
                 entered = run.step if entered is None else entered
