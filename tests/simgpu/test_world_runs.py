@@ -61,6 +61,12 @@ def test_a_local_step_stays_on_the_gpus(run, kind, ranks):
         assert result["copied"][4] == {"pinned": 0, "pageable": 0}
 
 
+@pytest.mark.full
+def test_fsdp_with_bf16_trains_as_on_cpus(run):
+    runs.assert_close(run("gpus", (2, 2), {}, kind="fsdp", bf16=True),
+                      run("cpus", (2, 2), {}, kind="fsdp", bf16=True, cpu="ab"))
+
+
 def test_only_codes_reach_the_host_of_a_gpu_site_beside_a_cpu_site(run):
     found = run("mixed", (2, 1), {"codec": "int4"}, kind="ddp", cpu="b")
     code_bytes = 0.54 * len(found["a0"]["weights"])

@@ -43,7 +43,7 @@ if "--resume" in sys.argv:
 for step in range(first, 8):
     words, labels = (each.to(device) for each in jobs.DATA[step * size + rank::64])
     with simgpu.counted() as counts:
-        torch.nn.functional.cross_entropy(model(words), labels).backward()
+        torch.nn.functional.cross_entropy(model(words).float(), labels).backward()
         optimizer.step()
         optimizer.zero_grad()
     copied.append({kind: counts[f"to_host_{kind}_bytes"] + counts[f"to_device_{kind}_bytes"]
