@@ -115,6 +115,7 @@ static void without_driver_no_plugin_is_loaded(void)
     if (gpu_library(GPU_DRIVER, 0))
         _exit(SKIPPED);
     FAILS(open_all(), ERR_NOT_FOUND, "cuda:0: no NVIDIA driver");
+    EXPECT(strstr(e.text, "on GKE, set LD_LIBRARY_PATH=/usr/local/nvidia/lib64") != NULL);
 }
 
 /* The toolkit's stub has the symbols of the real driver, and each function returns an error. */

@@ -7,6 +7,7 @@ import harness
 
 sys.path.insert(0, str(harness.ROOT / "python"))
 from viaduct.loop.checkpoint import manager  # noqa: E402
+from viaduct.loop.stepping.sealing import Sealing  # noqa: E402
 
 
 def test_a_last_seal_is_final_only_for_a_script_that_leaves(monkeypatch, tmp_path):
@@ -49,3 +50,17 @@ def test_no_checkpoint_is_due_by_time_while_one_is_written(monkeypatch, tmp_path
     kept = manager.CheckpointManager(mock.Mock(site="a"), site, mock.Mock(), None)
     for seals.has_readers in (True, False):
         assert kept.is_save_due != seals.has_readers
+
+
+def test_ranks_meet_outside_nccl_after_each_seal_until_all_have_saved():
+    parts = {name: mock.MagicMock() for name in (
+        "settings", "exchanges", "manager", "new_meeting", "snapshots", "position", "progress",
+        "group", "comm", "metrics", "loaders")}
+    parts["manager"].is_saving, gather = False, parts["group"].site.gather
+    sealing = Sealing(**parts, outer=None, pace=None, gpus=())
+    for action, other_rank, meetings in ((sealing.seal, b"", 0), (sealing.save, b"1", 1),
+                                         (sealing.seal, b"1", 2), (sealing.seal, b"", 3),
+                                         (sealing.seal, b"", 3)):
+        gather.return_value = [b"", other_rank]
+        action()
+        assert gather.call_count == meetings

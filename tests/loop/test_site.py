@@ -22,7 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 PYTHON = str(Path(__file__).resolve().parents[2] / "python")
 sys.path.insert(0, PYTHON)
 from viaduct.loop.mesh import models, nccl, transport_check  # noqa: E402
-from viaduct.loop.mesh.site import ROOM_BYTES, Site, lost_peer  # noqa: E402
+from viaduct.loop.mesh.site import ROOM_BYTES, Site, _start, lost_peer  # noqa: E402
 from viaduct.loop.tensors import local_shards  # noqa: E402
 
 
@@ -256,3 +256,15 @@ def check_wire_proof():
 
 def test_all_ranks_leave_a_wire_that_delivers_wrong_data(ranks):
     ranks(check_wire_proof)
+
+
+@pytest.mark.parametrize("in_run", [True, False])
+def test_in_a_run_nccl_waits_for_weeks(monkeypatch, in_run):
+    monkeypatch.setenv("VIADUCT_RUN", "run" * in_run)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(dist, "is_nccl_available", lambda: True)
+    with mock.patch.object(dist, "init_process_group") as init:
+        _start()
+    (backend,), wait = init.call_args.args, init.call_args.kwargs["timeout"]
+    assert "cuda:nccl" in backend
+    assert (timedelta(weeks=2) < wait < timedelta(milliseconds=1 << 31)) if in_run else wait is None
