@@ -220,12 +220,6 @@ static unsigned add_keys(struct text *t, const char *path, const void *from, con
             added++;
             continue;
         }
-        if (strcmp(child[i]->path, "sync.between.outer") == 0 &&
-            ((const struct job_spec *)from)->between.auto_outer) {
-            add(t, "auto");
-            added++;
-            continue;
-        }
         add(t, "{");
         if (add_keys(t, child[i]->path, from, ", ") > 0)
             added++;
@@ -373,7 +367,9 @@ static void add_own_loop(struct text *t, const struct job_spec *s)
         if (!has_value(child[i], s) || strcmp(key_last(child[i]), "span_epochs") == 0)
             continue;
         add(t, "%s: ", key_last(child[i]));
-        if (child[i]->type == KEY_MAP) {
+        if (s->between.auto_outer && strcmp(key_last(child[i]), "outer") == 0) {
+            add(t, "auto");
+        } else if (child[i]->type == KEY_MAP) {
             add(t, "{");
             add_keys(t, child[i]->path, s, ", ");
             add(t, "}");

@@ -77,15 +77,23 @@ class Reference:
         self.crossing, self.round_began = (mean, self.step - self.round_began), self.step
 
     @torch.no_grad()
-    def merge(self):
+    def merge(self, plain=False):
         trained_on = self.step > self.round_began
         (mean, steps), self.crossing = self.crossing, None
-        lr, beta = self.between["outer"]["lr"], self.between["outer"]["momentum"]
+        outer = self.between["outer"]
+        lr, beta = (0.7, 0.6) if outer == "auto" else (outer["lr"], outer["momentum"])
         if steps < 10:
             lr, beta = lr + beta / 3, beta / 2
         self.momentum = [beta * m + g for m, g in zip(self.momentum, mean)]
+        if plain and not trained_on:
+            lr, beta = 1, 0
+        before = self.common
         self.common = [c - lr * (g + beta * m) for c, g, m in zip(self.common, mean, self.momentum)]
         for site in self.sites:
+            if plain:
+                for weight, sent, c, g in zip(site.weights, site.sent_weights, before, mean):
+                    weight.copy_(c + (weight - sent) - g)
+                continue
             for weight, sent, common, residual in zip(site.weights, site.sent_weights, self.common,
                                                       site.residuals):
                 unsent = residual.clone() if trained_on else 0
@@ -95,7 +103,7 @@ class Reference:
     def train(self, means=()):
         """What each rank of the job saves."""
         seen, size = {"means": [], "evaluations": []}, job.BATCH * self.readers
-        for _ in range(job.EPOCHS):
+        for epoch in range(job.EPOCHS):
             for first in range(0, job.SAMPLES, size):
                 if self.step - self.round_began == self.round_length():
                     self.send()
@@ -109,10 +117,12 @@ class Reference:
                 if self.step in means:
                     seen["means"].append(sum(losses) / len(losses))
                 self.step += 1
+            plain = self.between["outer"] == "auto" and (
+                epoch + 1 == job.EPOCHS or self.step >= 4 * self.between["every"] * (epoch + 1))
             if self.crossing:
-                self.merge()
+                self.merge(plain)
             self.send()
-            self.merge()
+            self.merge(plain)
             with torch.no_grad():
                 seen["evaluations"].append([F.cross_entropy(site.model(self.x), self.y).item()
                                             for site in self.sites for _ in site.readers])

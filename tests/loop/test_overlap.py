@@ -22,6 +22,14 @@ def test_sites_train_on_and_neither_kills_nor_a_stop_change_a_bit(program, works
     overlap_runs.assert_as_the_reference(workspace, ranks, between, faults, means)
 
 
+def test_with_auto_each_long_epoch_ends_with_the_mean_also_after_kills(program, workspace, forked):
+    # An epoch has 23 steps, so it ends while a change crosses.
+    between = {"every": 5, "growth": 0, "overlap": 3, "outer": "auto"}
+    faults = ["b/0:backward:21", "a/0:evaluated:22"]
+    own_runs.completed(overlap_runs.spec_of(workspace, (1, 1), between, faults=faults))
+    overlap_runs.assert_as_the_reference(workspace, (1, 1), between, faults)
+
+
 @pytest.mark.parametrize("lr, codec, warns", [
     (5, {"codec": "int4"}, True), (5, {"codec": "top-k"}, True), (2, {}, False),
     (5, {"codec": "top-k", "density": 1 / 128}, False)])

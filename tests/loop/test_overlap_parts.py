@@ -125,10 +125,11 @@ def test_a_long_pass_ends_with_the_mean_of_the_weights_also_at_a_follower(in_fli
     merge(0, plain=True)
     torch.testing.assert_close(weights[0].data, expected)
     assert all(torch.equal(weights[0], each) for each in weights)
-    sites[0].begin_pass(100)
+    sites[0].passes = 2
     follower.load_state_dict(sites[0].state_dict())
-    assert [follower.wants_mean(step) for step in (139, 140)] == [False, True]
-    assert not LateOuter(settings._replace(ends_in_mean=False), {}).wants_mean(140)
+    assert [follower.wants_mean(step, False) for step in (119, 120)] == [False, True]
+    assert follower.wants_mean(30, is_last=True)
+    assert not LateOuter(settings._replace(ends_in_mean=False), {}).wants_mean(120, True)
 
 
 def test_a_pass_that_ends_right_after_a_departure_leaves_the_common_weights():

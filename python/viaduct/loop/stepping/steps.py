@@ -52,7 +52,8 @@ class Steps:
         if self._weights.outer:     # else a rank that evaluates alone may come here
             self._last_epoch = None
         if self._overlap:
-            self._overlap.end_pass()
+            count = self._position.count
+            self._overlap.end_pass(is_last=count is not None and self._position.at + 1 >= count)
         else:
             self._weights.merge(last=False)
         self._weights.settle()

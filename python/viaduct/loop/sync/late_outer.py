@@ -30,7 +30,8 @@ class LateOuter(Outer):
         self._overlap, self._has_residual = settings.overlap, bool(settings.density)
         self.merged_steps = 0       # `steps` at the newest merge
         self.checked_step = 0       # a note has had the hashes of the common weights
-        self._ends_in_mean, self._pass_began_step = settings.ends_in_mean, 0
+        self._ends_in_mean = settings.ends_in_mean
+        self.passes = 0             # epochs and loops that have ended a round
         self.unsettled = False      # the open round must end with all sites standing still
         self._residual: dict[str, torch.Tensor] = {}
         self._sent: dict[str, torch.Tensor] | None = None   # the weights at the departure
@@ -58,14 +59,11 @@ class LateOuter(Outer):
         react to the merge, or the weights would oscillate. pace_overlap_max has the same rule."""
         return 0 if self.unsettled else min(self._overlap, 3 * self.length(step) // 4)
 
-    def wants_mean(self, step: int) -> bool:
+    def wants_mean(self, step: int, is_last: bool) -> bool:
         """Whether an epoch or a loop that ends here leaves the plain mean of the sites' weights.
         The outer step overshoots. Further steps mend that, but an evaluation would see it."""
         return self._ends_in_mean and (
-            step - self._pass_began_step >= LONG_PASS_ROUNDS * self._settings.every)
-
-    def begin_pass(self, step: int) -> None:
-        self._pass_began_step = step
+            is_last or step >= LONG_PASS_ROUNDS * self._settings.every * (self.passes + 1))
 
     @timing.part("link")
     @torch.no_grad()
@@ -167,7 +165,7 @@ class LateOuter(Outer):
         assert self._sent is None       # no seal lies between a departure and its merge
         return {**super().state_dict(), "residual": self._residual, "unsettled": self.unsettled,
                 "merged_steps": self.merged_steps, "checked_step": self.checked_step,
-                "trained": sorted(self._trained), "pass_began_step": self._pass_began_step}
+                "trained": sorted(self._trained), "passes": self.passes}
 
     def load_state_dict(self, state: OuterState) -> None:
         """Also of a run that had no `overlap` so far."""
@@ -176,5 +174,5 @@ class LateOuter(Outer):
         self.unsettled = state.get("unsettled", False)
         self.merged_steps = state.get("merged_steps", 0)
         self.checked_step = state.get("checked_step", 0)
-        self._pass_began_step = state.get("pass_began_step", 0)
+        self.passes = state.get("passes", 0)
         self._trained = set(state.get("trained", ()))

@@ -31,7 +31,7 @@ class _LateState(TypedDict, total=False):
     unsettled: bool
     merged_steps: int
     checked_step: int
-    pass_began_step: int
+    passes: int
     trained: list[str]
 
 

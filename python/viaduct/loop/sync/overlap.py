@@ -96,10 +96,11 @@ class Overlap:
         if self._outer.is_open:
             self._exchange(self._kind, last=False, plain=plain)
 
-    def end_pass(self) -> None:
+    def end_pass(self, is_last: bool) -> None:
         """After an epoch or a loop, where the script may evaluate or save its model."""
-        self.settle(self._outer.wants_mean(self._progress.step))
-        self._outer.begin_pass(self._progress.step)
+        if self._outer.is_open:
+            self.settle(self._outer.wants_mean(self._progress.step, is_last))
+            self._outer.passes += 1
 
     def settle_last(self) -> None:
         """The plain mean of the weights, which the script may have loaded. It has what a change
