@@ -151,10 +151,22 @@ bool own_awaits_servers(const struct core *c)
     return awaits;
 }
 
+/* Nobody trains, and only the end of the meeting shows who still has the committed step. */
+static bool may_bring_state(const struct core *c, unsigned site)
+{
+    const struct record *r = line_record(&c->line[0], core_round(c) - 1);
+    bool trains = r && r->totals.with_state;
+    for (unsigned i = 0; i < c->next.site_count; i++)
+        trains = trains || says_it_trains(c, i);
+    return c->config.quorum && !trains && c->own.step > 0 && c->own.with_state >> site & 1 &&
+           !c->agent[site].sent_away && RULE(OWNBRINGS);
+}
+
 /* A script that starts at all sites at once is not away where it takes longer. */
 static uint64_t limit_ms(const struct core *c, unsigned site)
 {
-    bool starts = c->own.starting >> site & 1 && c->agent[site].joined;
+    bool starts =
+        (c->own.starting >> site & 1 || may_bring_state(c, site)) && c->agent[site].joined;
     return starts ? MAX(own_wait_ms(c, site), gang_ms(c)) : own_wait_ms(c, site);
 }
 

@@ -98,13 +98,16 @@ struct gaps {
     uint8_t with[SITES_LIMIT];    /* bit per site: no data passes between the two */
     uint32_t ms;                  /* of the oldest */
     struct process_id who, shard; /* the ends of the oldest */
+    bool is_overdue;              /* a gap has just closed, or its report is late */
 };
 
 static void add_gaps(const struct core *c, const struct stuck *s, struct process_id who,
                      struct gaps *g)
 {
-    if (c->now_ms - s->heard_ms > c->config.lease_ms / 2)
+    if (c->now_ms - s->heard_ms > c->config.lease_ms / 2) {
+        g->is_overdue |= s->slots && c->now_ms - s->heard_ms <= c->config.lease_ms;
         return; /* told each second as long as it is so */
+    }
     for (unsigned k = 0; k < c->next.slot_count; k++) {
         uint8_t site = c->next.slot[k].site;
         if (!(s->slots >> k & 1))
@@ -452,7 +455,7 @@ void silence_tick(struct core *c, struct core_out *out)
         return;
     if (saves)
         judge_checkpoint(c, out);
-    else if (!closed)
+    else if (!closed && !(c->plan.own && g.is_overdue)) /* that would restart the gap's deadline */
         judge_workers(c, out, waited);
 }
 

@@ -18,6 +18,7 @@
 #define RULE_FOLLOWBACK RULE(FOLLOWBACK)   /* after a rollback it needs a new base */
 #define RULE_FOLLOWVOID RULE(FOLLOWVOID)   /* and after a round that may be void */
 #define RULE_FOLLOWAFTER RULE(FOLLOWAFTER) /* its first seal names the state of its entry */
+#define RULE_FOLLOWMET RULE(FOLLOWMET)     /* it goes on if its older note has ended a meeting */
 /* ---- samples ---- */
 #define RULE_DEALAGAIN RULE(DEALAGAIN)   /* the samples of a site that a merge lacks stay open */
 #define RULE_DEALANEW RULE(DEALANEW)     /* after a meeting, all its sites get samples */

@@ -179,6 +179,7 @@ static void pause_any(struct world *w, uint8_t kind)
 static void lose_site(struct world *w, unsigned site)
 {
     struct site *s = &w->site[site];
+    const bool was_gone = s->gone_for_good;
     trace(w, "FAULT site %u", site);
     s->up = false;
     s->back_us = w->now_us + between(w, 200, 3 * w->k.relaunch_ms) * 1000;
@@ -187,6 +188,7 @@ static void lose_site(struct world *w, unsigned site)
     script_lose_memory(w, site);
     if (w->k.hub)
         hub_site_lost(w, site);
+    s->gone_for_good |= was_gone; /* nothing would start its agent again */
     memset(s->ram, 0, sizeof s->ram);
     memset(&s->snapshots, 0, sizeof s->snapshots);
     if (site == 0)

@@ -253,14 +253,20 @@ static void go_on_from_chosen(struct world *w, struct proc *p)
     loop_restore(w, p, state);
 }
 
-/* Of a meeting after which the site had not yet sealed. */
-static bool finds_conclusion(struct world *w, struct proc *p, bool took_part)
+static uint64_t oldest_stored_round(struct world *w, struct proc *p)
 {
-    struct script *s = &p->script;
-    struct state held[SCRIPT_HOLDS];
+    const struct script *s = &p->script;
     uint64_t round = s->version - 1;
     for (uint64_t back = 1; back <= MIN(s->version, (uint64_t)SCRIPT_JOURNAL); back++)
         round = script_journal(w, p, s->version - back) ? s->version - back : round;
+    return round;
+}
+
+/* Of a meeting after which the site had not yet sealed. */
+static bool finds_conclusion(struct world *w, struct proc *p, uint64_t round, bool took_part)
+{
+    struct script *s = &p->script;
+    struct state held[SCRIPT_HOLDS];
     struct agenda a = meeting_agenda(w, script_stored(w, p, round));
     if (!a.over || !(a.sites >> p->site & 1) || !seals_reach(w, p, round + 1, took_part) ||
         (a.chosen.generation && !find(held, seals_held(w, p, held), a.chosen)))
@@ -283,7 +289,9 @@ static void has_followed(struct world *w, struct proc *p)
 {
     if (script_note(w, p->script.sum, p->site)->kind == NOTE_LEAVE) /* before the restart */
         answer_if_over(w, p);
-    if (p->alive)
+    if (p->alive && RULE_FOLLOWMET && finds_conclusion(w, p, p->script.version - 1, false))
+        go_on_from_chosen(w, p);
+    else if (p->alive)
         meet_others(w, p);
 }
 
@@ -307,7 +315,7 @@ void meeting_after_start(struct world *w, struct proc *p)
         seals_go_on_from(w, p, slot);
         s->round = s->needed_from = seal->key.round;
         loop_restore(w, p, seal);
-    } else if (RULE_CONCLUDED && finds_conclusion(w, p, took_part)) {
+    } else if (RULE_CONCLUDED && finds_conclusion(w, p, oldest_stored_round(w, p), took_part)) {
         go_on_from_chosen(w, p);
     } else {
         answer_if_over(w, p);
