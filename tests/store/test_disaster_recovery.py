@@ -103,7 +103,8 @@ def test_the_run_continues_after_the_loss_of_every_disk(workspace, s3, forked, m
     machines.succeeds(machines.start("hub", init))
     # This short script would end before the first checkpoint, and before the second site joins.
     spec = machines.hub / "train.yaml"
-    spec.write_text(spec.read_text().replace("every: 30m", f"every: {SAVED_STEP} steps")
+    synchronous = re.sub(r"(?m)^sync: .*\n", "", spec.read_text())      # each step has a loss
+    spec.write_text(synchronous.replace("every: 30m", f"every: {SAVED_STEP} steps")
                     + "sync: {between: {wait: forever}}\n")
     machines.succeeds(machines.start("hub", keep))
 
