@@ -147,7 +147,7 @@ class Hooks:
         return self._run._schedules.moved_place()
 
     def expect_steps(self, count: int) -> None:
-        """Tells the terminal and the plan how long the run will be.
+        """Tells the terminal, the plan and `outer: auto` how long the run will be.
 
         Args:
             count: All steps, including those before a restart.
@@ -158,6 +158,7 @@ class Hooks:
             ```
         """
         self._parts.notices.expect(count)
+        self._parts.position.last_step = count
 
     def end_round(self) -> None:
         """Ends the step after `optimizer.step()`. With local steps, the sites merge their weights.

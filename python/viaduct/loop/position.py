@@ -33,6 +33,7 @@ class Position:
         self.loop = 0                       # counts the loops that the script has entered
         self.count: int | None = None
         self.at = 0
+        self.last_step: int | None = None   # where a framework will end its loop
         self.broke = False                  # the script has left the last loop early
         self.first_steps: list[int] = []    # of each loop
         self._in_body = False               # behind the first batch of an epoch, or in a step
@@ -77,6 +78,10 @@ class Position:
     def end(self, at: int, broke: bool = False) -> None:
         """at: the index with which a longer run would go on."""
         self.kind, self.at, self.broke, self._in_body = None, at, broke, False
+
+    def is_last(self, step: int) -> bool:
+        """Whether no epoch or step of the loop follows the present one."""
+        return step == self.last_step or (self.count is not None and self.at + 1 >= self.count)
 
     def _scope(self) -> str | None:
         return "outside" if self.kind is None else None if self._in_body else "epoch"

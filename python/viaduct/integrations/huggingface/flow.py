@@ -127,7 +127,10 @@ class Flow(transformers.TrainerCallback):
         args = self.trainer.args
         left = (args.num_train_epochs - (state.epoch or 0)) * math.ceil(
             length / args.gradient_accumulation_steps)
+        before = state.max_steps
         state.max_steps = state.global_step + max(math.ceil(left - 1e-9), 0)
+        if state.max_steps != before:
+            world().hooks.expect_steps(state.max_steps)
 
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl,
                      **_: object) -> None:

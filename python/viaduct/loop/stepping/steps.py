@@ -52,8 +52,7 @@ class Steps:
         if self._weights.outer:     # else a rank that evaluates alone may come here
             self._last_epoch = None
         if self._overlap:
-            count = self._position.count
-            self._overlap.end_pass(is_last=count is not None and self._position.at + 1 >= count)
+            self._overlap.end_pass(self._position.is_last(self._progress.step))
         else:
             self._weights.merge(last=False)
         self._weights.settle()

@@ -1,0 +1,34 @@
+"""`sync.between.outer: auto` through a resume, and in a Trainer. test_overlap.py has more."""
+import pytest
+import torch
+from loop import forks, overlap_runs, own_runs
+
+RANKS, RATES = (1, 1), {"lr": 0.7, "momentum": 0.7}     # those of auto
+ROUNDS = {"every": 3, "growth": 0, "overlap": 2}    # an epoch ends while a change crosses
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("first, then, mean_step", [("auto", RATES, 23), (RATES, "auto", 46)])
+def test_a_resume_may_change_it(program, workspace, forked, monkeypatch, first, then, mean_step):
+    merge = overlap_runs.Reference.merge
+    monkeypatch.setattr(overlap_runs.Reference, "merge",
+                        lambda self, *_: merge(self, plain=self.step == mean_step))
+    faults = ["a/0:backward:40:until-never", "b/0:backward:40:until-never",
+              f"b/0:merged:{mean_step - 1}", f"a/0:sent:{mean_step - 1}"]
+    spec = overlap_runs.spec_of(workspace, RANKS, {**ROUNDS, "outer": first}, faults=faults)
+    overlap_runs.stop(spec, overlap_runs.start_until(spec, "fault-0", "fault-1"))
+    spec = overlap_runs.spec_of(workspace, RANKS, {**ROUNDS, "outer": then}, faults=faults)
+    own_runs.completed(spec, "--resume")
+    overlap_runs.assert_as_the_reference(workspace, RANKS, {**ROUNDS, "outer": RATES}, faults)
+
+
+@pytest.mark.full
+def test_a_trainer_that_saves_often_ends_with_the_mean(program, workspace, frameworks):
+    with forks.server("transformers.trainer") as socket:
+        own_runs.completed(own_runs.write_spec(
+            workspace, forks.PRELOADED, socket, own_runs.HERE / "auto_trainer_job.py", workspace,
+            ranks=RANKS, sync={"between": {"mode": "local", **ROUNDS, "every": 4, "outer": "auto"}}
+        ), VIADUCT_SPARE="off")
+    a, b = (torch.load(workspace / f"{site}.pt") for site in "ab")
+    assert torch.equal(a["final"], b["final"]) and not torch.equal(a["own"], b["own"])
+    torch.testing.assert_close(a["final"], (a["own"] + b["own"]) / 2)
