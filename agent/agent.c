@@ -374,7 +374,8 @@ static void end_refused(struct agent *a, const char *why)
 
 static void on_failed(struct agent *a, const struct msg_failed *m)
 {
-    enum { TAKEN_MS = 15000 }; /* by then, a visit that has died counts as silent */
+    /* With a large model, a visit that has died counts as silent only after SILENCE_MAX_MS / 2. */
+    enum { TAKEN_MS = 40000 };
     const uint64_t now_ms = loop_now_ms(a->loop);
     if (m->code != VISIT_TAKEN)
         log_error(&a->log, "coordinator: %s", m->text);

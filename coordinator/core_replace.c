@@ -83,7 +83,8 @@ static uint64_t saved_elsewhere(const struct core *c, const struct applicant *a,
 /* A disk image has the key, but lacks the later checkpoints. */
 static bool is_same_machine(const struct core *c, const struct applicant *a)
 {
-    bool is_older = !c->config.torchrun && hub_newest_at(c, a->site) > saved_elsewhere(c, a, true);
+    bool is_older = has_hub(c) && !c->config.torchrun &&
+                    hub_newest_at(c, a->site) > saved_elsewhere(c, a, true);
     return a->changes_over || (a->is_holder && !(is_older && RULE_NEXTCOPY));
 }
 
@@ -211,7 +212,7 @@ void core_on_admitted(struct core *c, uint64_t now_ms, const struct applicant *a
     c->now_ms = now_ms;
     if (core_over(c))
         return;
-    if (!a->is_holder && !a->changes_over)
+    if (!is_same_machine(c, a))
         forget_predecessor(c, out, a);
     reserve(c, a->site);
     site_gone(c, out, a->site,

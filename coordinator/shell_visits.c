@@ -38,8 +38,10 @@ static void end_earlier_visit(struct shell *s, const struct member *me, const st
     } else if (m->alive_count || me->brings || !twin_of(s, me, ROLE_WORKER)) {
         return;
     }
-    core_on_admitted(s->core, loop_now_ms(s->loop),
-                     &(struct applicant){.site = me->who.site, .is_holder = true}, s->out);
+    /* A JOIN does not name the folder's checkpoints, so all of them still count. */
+    const struct applicant a = {
+        .site = me->who.site, .is_holder = true, .brought_step = UINT32_MAX};
+    core_on_admitted(s->core, loop_now_ms(s->loop), &a, s->out);
     shell_run(s);
 }
 

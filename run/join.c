@@ -83,6 +83,12 @@ static void end_by_signal(int signo)
     _exit(128 + signo);
 }
 
+void join_end_at_sigterm(const struct join_request *q)
+{
+    if (q->managed)
+        sigaction(SIGTERM, &(struct sigaction){.sa_handler = end_by_signal}, NULL);
+}
+
 static const char *what_others_do(const struct joining *j)
 {
     return j->torchrun   ? "all ranks restart when it is back, or after sync.between.wait"
@@ -535,8 +541,7 @@ int joining_visit(const struct join_request *q, bool second, bool *interrupted)
                         .parent_pipe = {-1, -1},
                         .patience.longest_ms = q->patience_ms};
     snprintf(j.agent_name, sizeof j.agent_name, q->node ? "%.64s.%u" : "%.64s", j.site, q->node);
-    if (q->managed)
-        sigaction(SIGTERM, &(struct sigaction){.sa_handler = end_by_signal}, NULL);
+    join_end_at_sigterm(q);
     if ((q->node ? settle_beside(&j, &err) : settle_in(&j, &err)) < 0) {
         nodes_close(j.nodes);
         joining_end_steps(&j, false);

@@ -11,6 +11,7 @@
 #include "run/joining.h"
 
 enum { PATH_BYTES = PATH_MAX + 64, PATIENCE_MS = 600000, EARLY_MS = 3000, ANSWER_MS = 15000 };
+enum { QUIET_TRIES = 10 };
 
 struct part {
     struct enrol_token token;
@@ -67,7 +68,11 @@ static int find_run(const struct join_request *q, const struct part part[2], boo
     TRY(routes_check(q->address, err));
     if (!part[0].token.reusable || strcmp(part[0].token.job, part[1].token.job) == 0)
         return 0;
-    for (; clock_now_ms() < until_ms; sleep(1)) {
+    join_end_at_sigterm(q);
+    for (unsigned tries = 0; clock_now_ms() < until_ms; sleep(1)) {
+        if (++tries == QUIET_TRIES)
+            fprintf(stderr, "no coordinator of this token answers at %s yet; this machine waits\n",
+                    q->address);
         if (answers(&part[0], q->address))
             return 0;
         *is_late = answers(&part[1], q->address);

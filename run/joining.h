@@ -79,6 +79,8 @@ int joining_take_spec(struct joining *j, struct err *err);
 int joining_ask(struct joining *j, const struct identity *identity, struct err *err);
 /* An eviction waits from the use of a single-use token until the folder has the answer. */
 void joining_hold_sigterm(const struct joining *j, int how);
+/* Before any wait. The first process of a container would ignore that signal. */
+void join_end_at_sigterm(const struct join_request *q);
 
 /* ---- join_late.c, join_teacher.c: a new machine with a reusable token, in a recovery run ---- */
 /* *is_late: that run has begun, and `dir` now has its token. */

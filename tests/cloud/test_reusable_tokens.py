@@ -7,7 +7,6 @@ import tempfile
 from pathlib import Path
 
 import harness
-import pytest
 from access_runs import Run, ends_as_revoked, has_expired, spawn
 
 
@@ -60,7 +59,6 @@ def test_one_machine_at_a_time_until_the_revocation(workspace: Path) -> None:
     assert code_of(first) == 0
 
 
-@pytest.mark.full       # a stall of the first machine would let the copy in
 def test_copies_of_a_folder_never_work_as_one_site(workspace: Path) -> None:
     run = Run(workspace, edge={"token": "reusable"}, VIADUCT_LEASE_MS="10000")
     first = run.join("edge", "first")
@@ -78,11 +76,12 @@ def test_copies_of_a_folder_never_work_as_one_site(workspace: Path) -> None:
             _, said = process.communicate(timeout=harness.TIMEOUT_S)
             assert process.returncode == 5 and f"a copy of this folder {text}" in said, said
 
-        is_refused(clone(), "works as site edge")
+        if harness.FULL:        # a stall of the first machine would let it in
+            is_refused(clone(), "works as site edge")
         with run.paused("first"):
-            worked = len(run.events("site works"))
             second = clone("--token", workspace / "edge.token")
-            run.wait_for(lambda: len(run.events("site works")) > worked)
+            # The event "site works" may come from the last gradient of the paused machine.
+            assert any("has joined as site edge" in line for line in second.stderr)
             (coordinator, _), = harness.processes(run.dir, "coordinator")
             os.kill(coordinator, signal.SIGKILL)
         is_refused(first, "has replaced this one")

@@ -263,7 +263,18 @@ static void test_an_older_copy_of_the_folder_does_not_displace_it(void **state)
     silent = 2;
     assert_true(asks_for(a, 10 * LEASE_MS) == UINT64_MAX);
     a.brought_step = 4;
-    assert_true(asks_for(a, HOUR_MS) == 0);
+    assert_true(asks_for(a, HOUR_MS) == 0 && !strstr(events, "[given up]"));
+}
+
+static void test_an_older_copy_that_goes_on_from_a_store_reports_the_loss(void **state)
+{
+    (void)state;
+    const struct applicant a = {.site = 1, .is_holder = true, .stored_step = 2};
+    b_trains(7);
+    saves(1, 4, false, true);
+    silent = 2;
+    assert_true(asks_for(a, HOUR_MS) < HOUR_MS);
+    assert_true(strstr(events, "[given up]") && core_own_checkpoint(core).step < 4);
 }
 
 static void test_after_a_kill_a_store_does_not_stand_in_for_seals(void **state)
@@ -333,6 +344,7 @@ int main(void)
         OWN_TEST(test_a_run_ends_rather_than_lose_its_only_checkpoints),
         OWN_TEST(test_an_empty_machine_never_displaces_unsaved_steps),
         OWN_TEST(test_an_older_copy_of_the_folder_does_not_displace_it),
+        OWN_TEST(test_an_older_copy_that_goes_on_from_a_store_reports_the_loss),
         OWN_TEST(test_after_a_kill_a_store_does_not_stand_in_for_seals),
         OWN_TEST(test_an_older_disk_does_not_displace_the_newest_checkpoint),
         OWN_TEST(test_a_store_that_fell_behind_does_not_stand_in),
