@@ -9,11 +9,13 @@ from unittest import mock
 
 import harness
 import pytest
+import torch
 from encrypted_runs import new_key
 from test_following import EVERY, Job
 
-from viaduct.loop.checkpoint import following
+from viaduct.loop.checkpoint import following, stand_ins
 from viaduct.loop.settings import Settings
+from viaduct.loop.state.tensor_file import STATE, Piece
 from viaduct.loop.sync.notes import Note
 
 
@@ -81,6 +83,17 @@ def test_pipelines_follow(workspace: Path, ranks: tuple[int, int]) -> None:
 @pytest.mark.full
 def test_a_simulated_gpu_follows(workspace: Path) -> None:
     follow_between_two_spikes(new_job(workspace, "4", "--gpu", str(Path(__file__).parents[1])))
+
+
+def test_the_master_of_a_weight_that_differs_from_the_common_one_crosses() -> None:
+    master, common = torch.randn(1 << 15), "run/outer/common/w"
+    seal = mock.Mock(
+        tree={"optimizers": {}}, elements=lambda _, first, count: master[first:first + count],
+        pieces=[Piece("state/master", "float32", (len(master),), (0,), (len(master),), STATE, 0)])
+    found = [stand_ins.find(seal, mock.Mock(share=lambda own: [own()]), {"w": master.bfloat16()},
+                            [], [], equal=equal).followed
+             for equal in ({common, "parameters/w"}, {common})]
+    assert found == [{"state/master": common}, {}]
 
 
 def test_a_follower_without_room_says_that_it_never_catches_up(

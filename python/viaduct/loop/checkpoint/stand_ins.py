@@ -75,13 +75,15 @@ def find(seal: TensorFile, site: Site, parameters: Mapping[str, torch.Tensor],
     by_end: dict[str, str] = {}
     for key, end in usual.items():
         by_end[end] = "" if end in by_end else key      # two optimizers may share a weight
+    # Any other weight is not the rounded common one, so that would be a wrong master for it.
+    merged = {name: each for name, each in parameters.items() if f"parameters/{name}" in equal}
     followed, older = {}, {}
     for piece in seal.pieces:
         key = piece.key
         if piece.role == ELSEWHERE or key in equal or key in usual:
             continue
         if key.startswith(("state/", "parameters/state/")):
-            followed[key] = f"run/outer/common/{_weight_of(seal, piece, parameters)}"
+            followed[key] = f"run/outer/common/{_weight_of(seal, piece, merged)}"
         for index, point in enumerate(points):
             path, weights = point_path(index), point["copy"]["tensors"]
             if not key.startswith(path) or key.startswith(f"{path}outer/"):
