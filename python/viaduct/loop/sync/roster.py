@@ -134,7 +134,11 @@ class Roster:
         for recorded in (each for each in self._replay if each.kind == WEIGHTS and each != line):
             raise RuntimeError(
                 f"the replay ends with '{line}', but the record has '{recorded}'. Equal bits need "
-                "the same spec, script, data and hardware, and deterministic kernels.")
+                "the same spec, script, data and hardware, and deterministic kernels." + (
+                    " With three or more sites, one that entered may also have got its state from "
+                    "another site this time; the record does not name that site."
+                    if any(len(each.sites) > 2 for each in self._replay)
+                    and any(each.kind == MEET for each in self._replay) else ""))
 
     # ---- in a replay ----
     def recorded(self, kind: str, site: str, after_step: int, last_step: int) -> int:
