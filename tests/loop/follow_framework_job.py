@@ -96,6 +96,8 @@ def accelerate() -> None:
             schedule.step()
             optimizer.zero_grad()
             my["steps"] += 1
+            with (FOLDER / "rows.jsonl").open("a") as rows:
+                print(json.dumps([SITE, my["steps"], batch["x"][:, 0].tolist()]), file=rows)
             end_step(my["steps"], optimizer.param_groups[0]["lr"], epoch)
 
 

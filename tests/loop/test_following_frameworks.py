@@ -1,6 +1,7 @@
 """One of three sites behind gateways follows, and enters the loop of a framework."""
 from __future__ import annotations
 
+import collections
 import json
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,6 +15,19 @@ from loop import forks
 def socket(frameworks: None) -> Iterator[str]:
     with forks.server("transformers.trainer", "lightning.pytorch") as path:
         yield path
+
+
+def repeated_rows(folder: Path) -> int:
+    """132 rows fill the steps of three sites. In an epoch of two, Accelerate repeats 4."""
+    record = next(folder.rglob("rounds.txt")).read_text()
+    missed_step = int(record.split()[1].partition("/")[0])
+    lines = map(json.loads, (folder / "rows.jsonl").read_text().splitlines())
+    counts = collections.Counter(row for site, step, rows in lines for row in rows
+                                 if site != "a" or not missed_step - 4 < step <= 6)
+    repeated = sum(counts.values()) - 5 * 132
+    assert len(counts) == 132 and min(counts.values()) == 5, record
+    assert repeated in range(0, 17, 4), record
+    return repeated
 
 
 @pytest.mark.parametrize("framework", [
@@ -35,6 +49,5 @@ def test_a_follower_has_the_counters_of_the_others(socket: str, workspace: Path,
     assert sorted(whole) == list(range(1, report["steps"] + 1)) and 6 < len(a) < len(whole)
     for site in (a, b):
         assert site == {step: whole[step] for step in site}
-    # Accelerate fills the last step of each of the 5 epochs, with up to 2 batches of 4.
-    filling = 5 * 2 * 4 if framework == "accelerate" else 0
-    assert report["ledger"]["missing"] == 0 and report["ledger"]["duplicated"] <= filling
+    repeated = repeated_rows(workspace) if framework == "accelerate" else 0
+    assert (report["ledger"]["missing"], report["ledger"]["duplicated"]) == (0, repeated)
