@@ -170,6 +170,17 @@ static uint64_t limit_ms(const struct core *c, unsigned site)
     return starts ? MAX(own_wait_ms(c, site), gang_ms(c)) : own_wait_ms(c, site);
 }
 
+/* Then the grace ends the wait for it. */
+static bool others_are_a_quorum(const struct core *c, unsigned site)
+{
+    unsigned sites = 0;
+    for (unsigned i = 0; i < c->next.site_count; i++)
+        sites += i != site && own_has_lane(c, i) && own_is_there(c, i) &&
+                 c->own.grace.site[i].incarnation == c->next.gang[i].incarnation &&
+                 c->own.grace.site[i].told.lanes;
+    return c->config.quorum && sites >= c->config.quorum;
+}
+
 static void name_away(struct core *c, struct core_out *out, unsigned site)
 {
     const struct process_id who = {.role = ROLE_AGENT, .site = (uint8_t)site};
@@ -182,6 +193,11 @@ static void name_away(struct core *c, struct core_out *out, unsigned site)
         core_event(c, out, "waiting", who,
                    "site %s is away; the others wait until it is back, because they may not read "
                    "its data (data.sources[].away: wait)",
+                   c->plan.site_name[site]);
+    else if (others_are_a_quorum(c, site))
+        core_event(c, out, "waiting", who,
+                   "site %s is away; the others go on without it after their round and a grace "
+                   "(sync.between.quorum)",
                    c->plan.site_name[site]);
     else if (c->config.wait_ms == WAIT_FOREVER_MS)
         core_event(c, out, "waiting", who,
@@ -253,7 +269,8 @@ struct site_wait core_site_wait(const struct core *c, unsigned site)
     }
     w.away = w.has_lane && !own_is_there(c, site);
     w.awaited = w.away || (w.has_lane && silence_lags(c, site)) || hub_awaited(c) >> site & 1;
-    if (w.away && own_can_spare(c, site) && own_wait_ms(c, site) != WAIT_FOREVER_MS)
+    if (w.away && own_can_spare(c, site) && own_wait_ms(c, site) != WAIT_FOREVER_MS &&
+        !others_are_a_quorum(c, site))
         w.left_ms = limit_ms(c, site) - MIN(limit_ms(c, site), c->own.away_ms[site]);
     return w;
 }

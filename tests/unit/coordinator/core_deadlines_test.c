@@ -96,6 +96,19 @@ static void test_a_site_that_is_away_is_named_with_its_key(void **state)
     assert_true(says_within(WAIT_MS, "site b is away; the others wait up to 20 s for it (sync."));
 }
 
+static void test_with_a_quorum_no_long_wait_is_announced(void **state)
+{
+    (void)state;
+    config.quorum = 1;
+    both_sites_join();
+    const struct msg_progress m = {.version = core_round(core), .lanes = 1, .contributed = true};
+    core_on_progress(core, now, rank_of(0), &m, out);
+    took();
+    assert_true(exchange(1, 0));
+    silent = 2;
+    assert_true(says_within(WAIT_MS, "site b is away; the others go on without it"));
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -106,6 +119,7 @@ int main(void)
         OWN_TEST(test_silence_follows_the_size_of_the_model),
         OWN_TEST(test_silence_follows_its_key),
         OWN_TEST(test_a_site_that_is_away_is_named_with_its_key),
+        OWN_TEST(test_with_a_quorum_no_long_wait_is_announced),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
