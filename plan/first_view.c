@@ -120,7 +120,9 @@ uint64_t placement_model_bytes(const struct layout *l)
     uint64_t elems = 0;
     for (uint32_t t = 0; t < l->tensor_count; t++)
         elems += l->tensors[t].kind == TENSOR_PARAMETER ? l->tensors[t].elems : 0;
-    return elems * sizeof(float);
+    /* Shards divide the whole layout evenly, also the nearly empty room for the sites' notes.
+     * If that room did not count, a model of a few servers would lie in the last shard alone. */
+    return (elems * sizeof(float) > SERVER_BYTES ? l->elems : elems) * sizeof(float);
 }
 
 uint8_t placement_shards(const struct placement *p, uint64_t model_bytes)

@@ -125,6 +125,18 @@ def test_pieces_overlap_from_gpu_to_gpu_and_a_killed_round_leaves_nothing(worksp
     assert (workspace / "killed").exists() and not list(workspace.glob("wrong-*"))
 
 
+@pytest.mark.full
+def test_a_sum_with_new_weights_never_takes_gradients_that_an_early_one_replaced(workspace, forked):
+    own_runs.completed(own_runs.write_spec(
+        workspace, Path(__file__).with_name("reweighted_job.py"), workspace))
+    for site, starts in ("a", [0, 7]), ("b", [0]):
+        lines = [line.split(maxsplit=2) for line in (workspace / site).read_text().splitlines()]
+        assert {(int(step), mean) for _, step, mean in lines} == {
+            (step, "14.0" if 3 <= step < 7 else "12.0") for step in range(9)}
+        first_by = {int(step): pid for pid, step, _ in reversed(lines)}
+        assert [step for step in range(9) if first_by[step] != first_by.get(step - 1)] == starts
+
+
 def refuse_damaged(device):
     sums, values = sums_of(device, 100)
     exchange = TopKExchange(sums, 0.1)

@@ -195,11 +195,25 @@ static void in_an_own_loop_a_lane_is_a_site(void **state)
     job_fini(&job);
 }
 
+static void notes_crowd_no_model_into_one_shard(void **state)
+{
+    const struct placement c = {.plan.shard_count = 16, .shards_per_server = 2};
+    struct tensor_desc tensors[] = {{.kind = TENSOR_STATE, .elems = 16 << 20},
+                                    {.kind = TENSOR_PARAMETER, .elems = 2 << 20}};
+    struct layout l = {.tensor_count = 2, .elems = 18 << 20, .tensors = tensors};
+    (void)state;
+    assert_int_equal(placement_shards(&c, placement_model_bytes(&l)), 2);
+    tensors[1].elems += 2 << 20;
+    l.elems += 2 << 20;
+    assert_int_equal(placement_shards(&c, placement_model_bytes(&l)), 16);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {cmocka_unit_test(two_sites),
                                        cmocka_unit_test(embedded),
                                        cmocka_unit_test(uneven),
+                                       cmocka_unit_test(notes_crowd_no_model_into_one_shard),
                                        cmocka_unit_test(in_an_own_loop_a_lane_is_a_site),
                                        cmocka_unit_test(every_rank_of_a_script_has_a_lane),
                                        cmocka_unit_test(a_wide_site_leaves_a_lane_to_the_others),
