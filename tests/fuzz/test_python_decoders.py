@@ -153,7 +153,8 @@ def test_all_sites_draw_one_verdict_from_any_fault_notes(seed: int) -> None:
     def verdict(site: str, result: Result) -> tuple[object, ...]:
         record = roster.Roster("0/start/a+b+c")
         group = SimpleNamespace(name=site, members=[(name, 1) for name in sites], site=unused)
-        judged = Health(SimpleNamespace(rolls_back=False), {}, {}, group=group, progress=unused,
+        settings = SimpleNamespace(rolls_back=False, overrules=True)
+        judged = Health(settings, {}, {}, group=group, progress=unused,
                         notices=unused, metrics=unused, roster=record, writes=unused,
                         shares_buffers=False).judge(result)
         assert all({"fault", "grown"} & result.sites[each].fields.keys() for each in judged.faults)

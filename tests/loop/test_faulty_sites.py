@@ -12,6 +12,7 @@ from loop import own_runs
 LOCAL = {"mode": "local", "every": 4, "growth": 0}
 OVERLAP = {**LOCAL, "overlap": 2, "codec": "int8"}
 TOP_K = {**LOCAL, "overlap": 2, "codec": "top-k", "density": 0.25}
+QUORUM = {"quorum": 2}      # growth can be a fault, but nobody is left out
 ROLLBACK = {"on_spike": "rollback"}
 BATCH, GOOD_LOSS = 8, 0.15
 full = pytest.mark.full
@@ -52,7 +53,7 @@ def ledger(passes, skipped):
     (LOCAL, (1, 1), []), (OVERLAP, (1, 1), []), pytest.param(TOP_K, (1, 1), [], marks=full),
     pytest.param(LOCAL, (2, 2), ["fsdp"], marks=full)], ids=["plain", "overlap", "top-k", "fsdp"])
 def test_a_bad_round_reaches_nobody_also_with_kills(workspace, forked, between, ranks, words):
-    options = {"between": between, "ranks": ranks, "checkpoint": {"every": "12 steps"}}
+    options = {"between": between | QUORUM, "ranks": ranks, "checkpoint": {"every": "12 steps"}}
     words = [*words, "nan:a:12", "huge:b:42", "nan:a:63"]
     report = train(workspace / "calm", *words, **options)
     sites = "abba" if "overlap" in between else "aba"   # a round has begun before b's verdict
@@ -88,8 +89,9 @@ def assert_replays(folder, *words, between, **options):
 @full
 @pytest.mark.parametrize("again", [[], ["nan:a:48:999"]], ids=["sound", "faulty"])
 def test_a_replay_repeats_what_faults_have_caused(workspace, forked, again):
-    train(workspace, "huge:b:26", "nan:a:48:999", between=OVERLAP)
-    assert {"void", "drop"} < set(assert_replays(workspace, *again, between=OVERLAP))
+    train(workspace, "huge:b:26", "nan:a:48:999", between=OVERLAP, train=ROLLBACK)
+    assert {"void", "drop"} < set(assert_replays(workspace, *again, between=OVERLAP,
+                                                 train=ROLLBACK))
 
 
 @full
@@ -118,7 +120,7 @@ def test_the_run_stops_if_all_sites_fail(workspace, forked):
 @pytest.mark.parametrize(("ranks", "word"), [
     ((1, 1, 1), "flip"), ((1, 1), "huge"), pytest.param((1, 1, 1), "huge", marks=full)])
 def test_a_faulty_first_site_gets_the_weights_of_the_others(workspace, forked, ranks, word):
-    options = {"checkpoint": {"every": "20 steps"}, "epochs": 1, "ranks": ranks}
+    options = {"checkpoint": {"every": "20 steps"}, "epochs": 1, "ranks": ranks, "train": ROLLBACK}
     train(workspace / "calm", **options)
     (notice,) = told(train(workspace, f"{word}:a:19", "kill:a:10", **options), "site_outvoted")
     assert "at site a" in notice["text"] and "those of site b" in notice["text"]
@@ -133,24 +135,26 @@ def test_with_rollbacks_a_tie_stops_the_run(workspace, forked):
 
 @pytest.mark.parametrize("ranks", [(1, 1, 1), pytest.param((1, 1), marks=full)])
 def test_weights_that_the_script_sets_at_the_first_site_reach_all(workspace, forked, ranks):
-    report = train(workspace, "data:a:9", "mask:a:14", "kill:a:17", ranks=ranks, epochs=1,
-                   checkpoint={"every": "10 steps"})
+    report = train(workspace, "data:a:9", "mask:a:14", "kill:a:17", "flip:a:29", ranks=ranks,
+                   epochs=1, checkpoint={"every": "10 steps"})
     found = torch.load(workspace / "b0.pt")
     assert kinds(report) == {"weights_drifted"}
     assert found["0.weight"].std() > 5 and found["1.bias"][0] == -1e30
 
 
-@pytest.mark.parametrize(("between", "words"), [
-    (LOCAL, ["data:ab:42", "mask:b:48", "kill:b:50"]), (OVERLAP, ["data:a:42"]),
-    pytest.param(TOP_K, ["init:b:42"], marks=full)], ids=["all", "first", "second"])
-def test_weights_that_the_script_sets_are_merged(workspace, forked, between, words):
+@pytest.mark.parametrize(("between", "words", "notices"), [
+    (LOCAL, ["data:ab:42", "mask:b:48", "kill:b:50"], set()),
+    (OVERLAP, ["data:b:42"], {"weights_grew"}),
+    pytest.param(TOP_K | QUORUM, ["init:b:42"], set(), marks=full)], ids=["all", "unseen", "seen"])
+def test_weights_that_the_script_sets_are_merged(workspace, forked, between, words, notices):
     report = train(workspace, *words, between=between)
-    assert not kinds(report) and "skipped" not in report["ledger"]
+    assert kinds(report) == notices and "skipped" not in report["ledger"]
     assert torch.load(workspace / "b0.pt")["0.weight"].std() > 2
 
 
 def test_no_majority_undoes_an_average_that_only_the_first_site_keeps(workspace, forked):
-    options = {"checkpoint": {"every": "20 steps"}, "epochs": 1, "ranks": (1, 1, 1)}
+    options = {"checkpoint": {"every": "20 steps"}, "epochs": 1, "ranks": (1, 1, 1),
+               "train": ROLLBACK}
     train(workspace / "all", **options)
     assert kinds(train(workspace, "lone", "kill:b:20", **options)) == {"weights_drifted"}
     assert_same(torch.load(workspace / "a0.pt"), torch.load(workspace / "all/a0.pt"))

@@ -41,10 +41,10 @@ def test_small_weights_may_grow_many_times(norms, push):
 
 @pytest.mark.parametrize(("norms", "writes", "grown", "wanted"), [
     ((1, 9), (5, 5), "b", "b"), ((1, 9), (5, 6), "b", ""), ((9, 99), (5, 5), "ab", ""),
-    ((2.9, 3.1), (5, 5), "b", ""), ((9, 1), (5, 5), "a", ""), ((1e4, 1), (5, 5), "a", "a")])
+    ((2.9, 3.1), (5, 5), "b", ""), ((9, 1), (6, 5), "a", ""), ((9, 1), (5, 5), "a", "a")])
 def test_growth_is_a_fault_beside_a_calm_site_with_as_many_writes(norms, writes, grown, wanted):
     reports = {site: Report(norm, count, 0) for site, norm, count in zip("ab", norms, writes)}
-    assert outliers(reports, grown, trusted="a") == list(wanted)
+    assert outliers(reports, grown) == list(wanted)
 
 
 def test_strikes_count_in_a_row_and_only_while_others_pass():

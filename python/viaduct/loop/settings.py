@@ -66,6 +66,12 @@ class Settings(NamedTuple):
         """Whether several sites may train."""
         return len(self.sites) - self.hub > 1
 
+    @property
+    def overrules(self) -> bool:
+        """Whether finite weights can be a fault. A write through `.data` looks the same, and
+        released specs may rely on one."""
+        return self.rolls_back or bool(self.quorum)
+
     def awaited_source(self, sites: Collection[str]) -> str:
         """One with `away: wait` that none of these sites may read; or nothing."""
         return next((source.name for source in self.sources

@@ -16,7 +16,6 @@ EVERY_STEPS = 100
 # Differences of norms, as shares of the model's norm.
 NEAR = 1e-3     # rounding explains it
 FAR = 0.1       # these are different models
-FEW = 4         # tensors, and elements of one, that bad memory changes between two comparisons
 
 
 class Witness(NamedTuple):
@@ -48,7 +47,8 @@ def _gap(one: Digest, other: Digest) -> float:
 
 
 def norm_of(digest: Digest) -> float:
-    return math.hypot(*(norm for _, norm in digest.values()))
+    """Without frozen masks of -inf."""
+    return math.hypot(*(norm for _, norm in digest.values() if math.isfinite(norm)))
 
 
 def exploded(digests: Mapping[str, Digest], witnesses: Mapping[str, Witness]) -> list[str]:
@@ -56,20 +56,6 @@ def exploded(digests: Mapping[str, Digest], witnesses: Mapping[str, Witness]) ->
     least = min(map(norm_of, digests.values()))
     return [site for site, each in digests.items()
             if norm_of(each) > GROSS_GROWTH * max(witnesses[site].norm, least, 1)]
-
-
-def suspect(first: Digest, other: Digest, names: Collection[str]) -> str | None:
-    """Of `names`, the tensor that would show bad memory at the first site. None: all is rounding,
-    or the script's."""
-    names = [name for name in names if name in other and first[name][0] != other[name][0]]
-    if len(names) > FEW and _gap({name: first[name] for name in names}, other) <= NEAR:
-        return None
-    return max(names, key=lambda name: abs(first[name][1] - other[name][1]), default=None)
-
-
-def is_damage(changed: int, elements: int) -> bool:
-    """Bad memory changes single elements, and a script whole rows or tensors."""
-    return 0 < changed <= min(FEW, elements // 16)
 
 
 def winner(digests: Mapping[str, Digest]) -> str | None:
@@ -124,7 +110,7 @@ def describe(digests: Mapping[str, Digest], names: list[str]) -> str:
     return (f"the sites' weights differ in {len(names)} tensors, most in '{name}' at site {site} "
             f"({share:.1e} of its norm). All go on with those of site {leader}. Different hardware "
             "causes small differences; large ones come from a script that changes weights or "
-            "learning rates by values of its own rank.")
+            "learning rates by values of its own rank, or from a faulty GPU.")
 
 
 def not_finite(digest: Digest, trained: set[str]) -> str | None:

@@ -53,17 +53,16 @@ def without_overflow(found: Mapping[str, float], tensors: Tensors) -> dict[str, 
             if math.isinf(norm) else norm for name, norm in found.items()}
 
 
-def exploded_sites(merge: Result, rolls_back: bool, roster: Roster) -> list[str]:
+def exploded_sites(merge: Result, overrules: bool, roster: Roster) -> list[str]:
     """If there are any, the round is void. Pure."""
     told = {site: merge.readers[f"{site}/0"] for site in merge.sites}
-    (first, note), *_ = merge.sites.items()
-    dropped, found, step = merge.faults, [], note.fields["step"]
+    dropped, found, step = merge.faults, [], next(iter(merge.sites.values())).fields["step"]
     grown = [site for site, each in told.items() if "grown" in each]
     if dropped and len(dropped) + len(grown) == len(told):
         return grown        # the run diverges
-    if all("round" in each for each in told.values()):      # an earlier release applies each sum
+    if overrules and all("round" in each for each in told.values()):    # no earlier release
         found = outliers({site: Report(*each["round"]) for site, each in told.items()
-                          if site not in dropped}, grown, trusted="" if rolls_back else first)
+                          if site not in dropped}, grown)
     return [site for site in grown if site in found or roster.recorded(VOID, site, step - 1, step)]
 
 
@@ -95,7 +94,7 @@ class Health:
     def __init__(self, settings: Settings, named: Mapping[str, object], parameters: Tensors, *,
                  group: Group, progress: Progress, notices: Notices, metrics: Metrics,
                  roster: Roster, writes: Writes, shares_buffers: bool) -> None:
-        self._roster, self._writes = roster, writes
+        self._roster, self._writes, self._overrules = roster, writes, settings.overrules
         self._rolls_back, self._named, self._parameters = settings.rolls_back, named, parameters
         self._group, self._progress, self._notices = group, progress, notices
         self._metrics, self._shares_buffers = metrics, shares_buffers
@@ -222,10 +221,11 @@ class Health:
         for site in result.faults:
             report = Report(*result.readers[f"{site}/0"]["round"])
             self._roster.note(report.fault_step, DROP, [site])
-        found = exploded_sites(result, self._rolls_back, self._roster)
+        found = exploded_sites(result, self._overrules, self._roster)
         if found:
             self._roster.note(step, VOID, found)
         if self._grown and self._group.name not in found:
+            self._tell_doubt(result)
             self._record.note_sound(self._grown)
             self._grown = None
         result = result._replace(readers={
@@ -233,6 +233,15 @@ class Health:
             else each for who, each in result.readers.items()})
         self._hear(result)
         return result
+
+    def _tell_doubt(self, result: Result) -> None:
+        """Of this site's growth, which counts."""
+        name = self._group.name
+        if self._group.site.rank == 0 and name in exploded_sites(result, True, self._roster):
+            self._notices.tell("weights_grew", (
+                f"{result.readers[f'{name}/0']['grown']}. All sites merge that change. Unless the "
+                "script has made it, check the site's GPUs, and resume from an earlier checkpoint "
+                "with `train.on_spike: rollback`"))
 
     def _hear(self, result: Result) -> None:
         faults = result.faults

@@ -33,15 +33,11 @@ class Report(NamedTuple):
     fault_step: int     # after which it has found its fault, if it has one
 
 
-def outliers(reports: Mapping[str, Report], grown: Collection[str], trusted: str) -> list[str]:
-    """Of the sites whose weights have grown, those at which the script has not meant that.
-
-    trusted: a site whose script may have loaded weights unseen.
-    """
+def outliers(reports: Mapping[str, Report], grown: Collection[str]) -> list[str]:
+    """Of the sites whose weights have grown, those at which no seen write explains that."""
     calm = [each for site, each in reports.items() if site not in grown]
     return [site for site in grown if calm and all(
-        reports[site].writes <= each.writes
-        and reports[site].norm > (GROSS_GROWTH if site == trusted else MOST_GROWTH) * each.norm
+        reports[site].writes <= each.writes and reports[site].norm > MOST_GROWTH * each.norm
         for each in calm)]
 
 

@@ -10,7 +10,6 @@ from ...errors import TrainingError
 from ..mesh import models, transport_check
 from ..settings import Settings
 from ..state.capture import State
-from ..tensors.local_shards import local
 from . import by_notes, drift, duplicate_data
 from .beginning import Beginning
 from .buffers import Buffers
@@ -38,7 +37,7 @@ class Weights:
                  watch: MergeWatch | None, health: Health | None, writes: Writes) -> None:
         self.health, self._writes = health, writes
         self._compared_norm = 0.0
-        self._trusts_first = not settings.rolls_back
+        self._overrules = settings.overrules
         self.before_step: Callable[[Iterable[str]], None] | None = None     # gets what will change
         self._beginning, self._followers, self._watch = beginning, followers, watch
         self._state, self._group, self._comm = state, group, comm
@@ -279,6 +278,8 @@ class Weights:
         """
         witnesses = {site: drift.Witness(*result.readers[f"{site}/0"]["votes"]) for site in digests}
         (first, *others), names = digests, drift.differing(digests)
+        if not self._overrules:
+            return {first: names}, drift.has_outvoted(digests, first)
         sources = drift.sources(digests, self._untrained(digests[self._group.name]))
         source = next(iter(sources), None)
         if source == first:
@@ -288,32 +289,9 @@ class Weights:
         exploded = drift.exploded(digests, witnesses)
         if exploded and (source is None or source in exploded):
             return {next(site for site in digests if site not in exploded): names}, True
-        if source and (first in exploded or not self._trusts_first):
-            return sources, drift.has_outvoted(digests, source)
-        if source and self._is_damaged(
-                drift.suspect(digests[first], digests[source], sources[source]), first, source):
-            return sources, True
-        if not self._trusts_first:
+        if source is None:
             raise TrainingError(drift.no_majority(digests, step))
-        return {first: names}, False
-
-    @torch.no_grad()
-    def _is_damaged(self, name: str | None, site: str, source: str) -> bool:
-        """Whether single elements of that site's parameter differ from those of `source`."""
-        if name is None:
-            return False
-        group, own = self._group, self.parameters.get(name)
-        held = {} if own is None else {name: own.detach().clone()}
-        result = self._comm.exchange("copy", values=held if source == group.name else {})
-        if source not in result.sites:
-            return False
-        group.mean(result, held, 1)
-        gaps = torch.zeros(0) if own is None else local(held[name]).sub_(local(own)).abs()
-        largest = max(group.site.share(lambda: float(gaps.max()) if gaps.numel() else 0.0))
-        is_damage = drift.is_damage(*map(max, zip(*group.site.share(
-            lambda: [int((gaps > drift.NEAR * largest).count_nonzero()), gaps.numel()]))))
-        result = self._comm.exchange("compare", fields={"value": is_damage})
-        return bool(by_notes.values_of(result).get(site))
+        return sources, drift.has_outvoted(digests, source)
 
     def _untrained(self, digest: drift.Digest) -> set[str]:
         """Those that no optimizer of any site has. With local steps, the digest has none."""
