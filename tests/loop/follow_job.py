@@ -1,6 +1,7 @@
 """A script for runs with a quorum: follow_job.py GATES [--fsdp] [--average] [--no-relay].
 
 Each step adds a line to GATES/SITE-RANK.jsonl. A site stands still while GATES/hold-SITE exists.
+With GATES/fault-STEP, cluster computes NaN in that step, and cloud is late.
 Steps are slow until GATES/hurry exists, so that the data last for all that a test does.
 """
 from __future__ import annotations
@@ -18,7 +19,7 @@ from viaduct.loop.checkpoint import entry, fetcher
 from viaduct.loop.state import frozen
 from viaduct.loop.tensors.local_shards import local
 
-SAMPLES, BATCH, STEP_S = 3200, 8, 0.2
+SAMPLES, BATCH, STEP_S, LATE_S = 3200, 8, 0.2, 15
 
 
 def main() -> None:
@@ -54,6 +55,9 @@ def main() -> None:
                 time.sleep(0 if (gates / "hurry").exists() else
                            STEP_S / (1.05 - run.progress) ** 2)
                 loss = (model(x[batch])[:, :256] - x[batch]).square().mean()
+                if (gates / f"fault-{run.step}").exists():
+                    time.sleep(LATE_S * (run.site == "cloud"))
+                    loss = loss * (torch.nan if run.site == "cluster" else 1)
                 loss.backward()
                 run.average(loss=loss)
                 optimizer.step()

@@ -109,6 +109,19 @@ def test_a_late_site_enters_again_and_a_replay_has_the_same_bits(workspace: Path
     job.check_replay(workspace / "second")
 
 
+@pytest.mark.full
+def test_a_faulty_site_gets_no_late_one_left_out(workspace: Path) -> None:
+    job = Job(workspace)
+    processes = job.run(), job.join("cluster"), job.join("cloud")
+    job.trains("cloud", 2, steps=5 * EVERY)
+    step = job.lines("cloud")[-1]["step"] + 5 * EVERY
+    (job.gates / f"fault-{step}").touch()
+    job.wait_for(lambda: job.lines("cluster")[-1]["step"] > step + EVERY)
+    assert job.finish(*processes)["ledger"]["skipped"] == EVERY * 8
+    record = roster.parse((job.dir / "rounds.txt").read_text())
+    assert [line.kind for line in record if step < line.step <= step + EVERY] == ["drop"]
+
+
 def test_the_first_site_is_lost_with_its_encrypted_disk(workspace: Path, tmp_path: Path) -> None:
     job = Job(workspace, between={"codec": "top-k"},
               encryption={"key": str(new_key(tmp_path / "key"))})
