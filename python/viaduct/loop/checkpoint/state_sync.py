@@ -124,6 +124,9 @@ class StateSync:
             self._answer_if_over(exchanges.stored(version - 1))
             if self._replay or (self._settings.quorum and notes):
                 self._follow(new_group())
+                # Its note from before the restart may have ended a meeting meanwhile.
+                outcome = self._last_conclusion(set(), took_part=False)
+        if outcome is None:
             is_start = (exchanges.link.generation, version) == (1, 0)
             if self._site.rank == 0 and not (is_start or self._entry):
                 self._restorer.begin()
