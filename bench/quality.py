@@ -3,6 +3,7 @@
 Only synchronous training is tuned, and each local run gets its script. `changes` alters one thing
 per run, with the tuning's seed. Its best setting with overlap and int4 is the candidate. `seeds`,
 `four`, `fine-tuning`, `cnn` and `muon` try the candidate on what the tuning never saw.
+`proposals` has the longer rounds that `viaduct plan --link` may propose.
 
 The same command continues, also inside a stopped run. The machine may be busy with other work.
 After a change of Viaduct's arithmetic, use a new --folder.
@@ -25,29 +26,30 @@ from quality_runs import ROOT, Enough, Job, Json, Runs
 IMAGES = "/usr/share/datasets/fashion-mnist"
 SIZES = {       # `lr` is where the search begins
     "full": Job(steps=6000, batch=32, context=64, width=128, layers=3, held_back=8192, lr=3e-3),
-    "small": Job(steps=4500, batch=16, context=32, width=64, layers=2, held_back=8192, lr=4e-3),
+    "small": Job(steps=4500, batch=16, context=32, width=64, layers=2, held_back=8192, lr=8e-3),
     "trial": Job(steps=60, batch=16, context=32, width=16, layers=1, held_back=256, lr=4e-3)}
 UNUSED_SEEDS = 11, 12, 13
 FINE_TUNING_STEPS = 600
 
-# A setting has keys of sync.between. `rate_share` scales the script's learning rate, and `at_four`
-# has the keys that differ at four sites. Defaults are written out, so old results stay true.
+# A setting has keys of sync.between, and `rate_share` scales the script's learning rate. Defaults
+# are written out, so old results stay true.
 PLAIN: Json = {"mode": "local", "every": 30, "growth": 16, "outer": {"lr": 0.7, "momentum": 0.6}}
 SLOW_LINK: Json = {**PLAIN, "overlap": 15, "codec": "int4"}
-RECIPE: Json = {**SLOW_LINK, "outer": {"lr": 0.5, "momentum": 0.9}, "rate_share": 0.5,
-                "at_four": {"outer": {"lr": 0.6, "momentum": 0.9}}}
-CHANGES: dict[str, Json] = {        # the most telling first
-    "default, overlap, int4": SLOW_LINK,
-    "recipe": RECIPE,
+AUTO: Json = {**SLOW_LINK, "outer": "auto"}
+CHANGES: dict[str, Json] = {
     "default": PLAIN,
-    "default, overlap, int4, share 0.5": {**SLOW_LINK, "rate_share": 0.5},
-    "default, overlap": {**PLAIN, "overlap": 15},
-    "recipe, overlap 5": {**RECIPE, "overlap": 5},
-    "recipe, share 0.35": {**RECIPE, "rate_share": 0.35},
-    "recipe, share 0.7": {**RECIPE, "rate_share": 0.7},
-    "recipe, growth 0": {**RECIPE, "growth": 0},
-    "plain mean, overlap, int4": {**SLOW_LINK, "outer": {"lr": 1, "momentum": 0}},
-    "default, overlap, int4, rounds of 50": {**SLOW_LINK, "every": 50, "overlap": 25}}
+    "overlap": {**PLAIN, "overlap": 15},
+    "overlap, int4": SLOW_LINK,
+    "momentum 0.7": {**SLOW_LINK, "outer": {"lr": 0.7, "momentum": 0.7}},
+    "auto": AUTO,
+    "half the rate": {**SLOW_LINK, "rate_share": 0.5},
+    "half the rate, momentum 0.9": {**SLOW_LINK, "outer": {"lr": 0.5, "momentum": 0.9},
+                                    "rate_share": 0.5},
+    "plain mean": {**SLOW_LINK, "outer": {"lr": 1, "momentum": 0}}}
+PROPOSALS: dict[str, Json] = {      # those of plan/losses.c, besides AUTO
+    "auto, rounds of 100": {**AUTO, "every": 100, "overlap": 50},
+    "auto, rounds of 200": {**AUTO, "every": 200, "overlap": 100},
+    "top-k, rounds of 100": {**SLOW_LINK, "every": 100, "overlap": 50, "codec": "top-k"}}
 
 
 def dictionary(name: str) -> str:
@@ -83,8 +85,6 @@ class Benchmark:
 
     def _above(self, name: str, job: Job, setting: Json, sites: int = 2) -> float:
         base, between = self._loss(job), dict(setting)
-        at_four = between.pop("at_four", {})
-        between.update(at_four if sites == 4 else {})
         job = job._replace(sites=sites, rate_share=float(between.pop("rate_share", 1)))
         result = self._runs.result(job, between)
         above = float(result["loss"] / base - 1)
@@ -117,6 +117,10 @@ class Benchmark:
 
     def changes(self) -> None:
         for name, setting in ({"candidate": self._setting} if self._setting else CHANGES).items():
+            self._above(name, self._tuned, setting)
+
+    def proposals(self) -> None:
+        for name, setting in PROPOSALS.items():
             self._above(name, self._tuned, setting)
 
     def alone(self) -> None:
@@ -156,7 +160,7 @@ class Benchmark:
 
 
 def main() -> None:
-    parts = ["changes", "seeds", "alone", "fine-tuning", "cnn", "four", "muon"]
+    parts = ["changes", "seeds", "proposals", "alone", "fine-tuning", "cnn", "four", "muon"]
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("parts", nargs="*", default=parts, help=", ".join(parts))
     parser.add_argument("--size", choices=SIZES, default="full",

@@ -5,7 +5,7 @@ are scaled to the model: one fp32 exchange takes as long as 100 steps on `slow`,
 `thin`, which also loses 1 % of its packets. Each setting runs over its link and over a fast one.
 Its loss is compared with synchronous training of the same seed, at that training's best rate. The
 part `rivals` compares the time to the same loss on `slow` with torchft and hivemind. The part
-`proposals` has the losses of settings that `viaduct plan --link` proposes.
+`proposals` has the losses of settings with the default outer step.
 
 Each finished run is a line of --results, and is not repeated. So the same command continues.
 """

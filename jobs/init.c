@@ -167,6 +167,21 @@ static void print_hub(FILE *out, const char *address)
     fprintf(out, "}\n");
 }
 
+/* Sites that join are often far away, and may vanish. The setting is the first of plan/losses.c. */
+static void print_local_steps(FILE *out, const struct job_init *w)
+{
+    const unsigned sites = w->sites + (w->relay != NULL);
+    if (!w->script || !w->own_loop || w->torchrun || sites < 2)
+        return;
+    const bool is_far = w->hub || w->relay || w->via == VIA_JOIN;
+    fprintf(out,
+            "# Local steps suit slow links, and sites that come and go. They change the loss a "
+            "little.\n# With a quorum, call run.mean() after long work at one site, or that site "
+            "counts as late.\n%ssync: {between: {mode: local, every: 30, overlap: 15, codec: int4, "
+            "outer: auto, quorum: %u}}\n",
+            is_far ? "" : "# ", (sites + 1) / 2);
+}
+
 static void print_store_and_key(FILE *out, const struct job_init *w)
 {
     if (w->store && !w->torchrun) {
@@ -214,5 +229,6 @@ void job_init_print(FILE *out, const struct job_init *w)
     if (w->relay)
         fprintf(out, "  - {name: cloud, via: join, ranks: %u%s}\n", w->ranks,
                 token_of(w, VIA_JOIN));
+    print_local_steps(out, w);
     print_store_and_key(out, w);
 }

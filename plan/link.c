@@ -17,9 +17,6 @@
 #define HOPS 4
 #define OVERLAP_RESERVE 2 /* for the same reason */
 #define ENTRY_ROUNDS 3    /* in which a site asks for a checkpoint, and for its meeting */
-/* With overlap, shorter rounds than the default gain nothing. Only longer ones than these are a
- * reason for top-k, which costs more loss than int4. */
-enum { OVERLAP_EVERY_MIN = 50, OVERLAP_EVERY_MAX = 400 };
 
 /* ---- "100Mbit/s,50ms" ---- */
 static bool rate_of(const char *text, const char *end, double *bytes_per_second)
@@ -112,8 +109,6 @@ static struct plan_way best_of(const struct run_plan *p)
             return w;
     }
     uint32_t lo = 2, hi = PACE_EVERY_MAX;
-    if (p->own.on) /* its rounds end with their epoch */
-        hi = (uint32_t)MAX(MIN(hi, ledger_epoch_steps(p->ledger)), lo);
     while (lo < hi) {
         uint32_t every = (lo + hi) / 2;
         if (way_of(p, every, ENCODING_INT4).share <= SHARE_MAX)
@@ -133,15 +128,10 @@ static double unhidden_ms(const struct run_plan *p, const struct plan_way *w, ui
 }
 
 /* Nothing hides the exchange at the end of an epoch. */
-static struct plan_way overlapped(const struct run_plan *p, bool top_k)
+static struct plan_way overlapped(const struct run_plan *p, struct plan_way w)
 {
-    struct plan_way w = {.every = OVERLAP_EVERY_MIN,
-                         .encoding = top_k ? ENCODING_FLOAT32 : ENCODING_INT4,
-                         .top_k = top_k};
     w.exchange_ms = transfer_ms(p, &w) + HOPS * p->link.delay_ms;
-    w.overlap =
-        (uint32_t)MIN(ceil(OVERLAP_RESERVE * w.exchange_ms / compute_ms(p)), PACE_EVERY_MAX / 2.0);
-    w.every = MAX(w.every, 2 * w.overlap);
+    w.hiding_steps = (uint32_t)MIN(ceil(w.exchange_ms / compute_ms(p)), (double)UINT32_MAX);
     uint64_t epoch = ledger_epoch_steps(p->ledger), rounds = (epoch + w.every - 1) / w.every;
     double standing_ms =
         w.exchange_ms + (double)(MAX(rounds, (uint64_t)1) - 1) * unhidden_ms(p, &w, w.every);
@@ -149,18 +139,21 @@ static struct plan_way overlapped(const struct run_plan *p, bool top_k)
     return w;
 }
 
-/* Only where that makes the rounds shorter, or where no length is enough without it. */
-static struct plan_way with_overlap(const struct run_plan *p, struct plan_way standing)
+/* The measured setting with the lowest loss that hides an exchange, or else the fastest. */
+static struct plan_way with_overlap(const struct run_plan *p)
 {
-    struct plan_way w = overlapped(p, false);
+    struct plan_way w = overlapped(p, plan_measured[0]);
+    for (unsigned i = 1; i + 1 < PLAN_MEASURED && w.hiding_steps > w.overlap / OVERLAP_RESERVE &&
+                         w.every < ledger_epoch_steps(p->ledger);
+         i++)
+        w = overlapped(p, plan_measured[i]);
     /* Top-k does not make up for short epochs, whose ends no overlap hides. */
-    if (w.every > OVERLAP_EVERY_MAX && !p->with_codec[CODEC_TOP_K].too_large) {
-        struct plan_way sparse = overlapped(p, true);
-        w = sparse.exchange_ms < w.exchange_ms / 2 ? sparse : w; /* else the delay is to blame */
-    }
-    if (standing.share > SHARE_MAX)
-        return w.every <= standing.every && w.share < standing.share ? w : standing;
-    return w.every < standing.every && w.share <= SHARE_MAX ? w : standing;
+    if (w.hiding_steps <= plan_measured[PLAN_MEASURED - 2].overlap ||
+        p->with_codec[CODEC_TOP_K].too_large)
+        return w;
+    struct plan_way sparse = overlapped(p, plan_measured[PLAN_MEASURED - 1]);
+    /* Otherwise the delay is to blame. */
+    return sparse.exchange_ms < w.exchange_ms / 2 ? sparse : w;
 }
 
 /* Of the whole run. Its first rounds are too short to hide much. */
@@ -223,7 +216,9 @@ int run_plan_link(struct run_plan *p, const char *text, struct err *err)
     snprintf(p->link.text, sizeof p->link.text, "%s", text);
     p->link.step_ms = step_ms_of_spec(p);
     p->link.sync = way_of(p, 1, ENCODING_FLOAT32);
-    p->link.best = p->own.on ? with_overlap(p, best_of(p)) : best_of(p);
+    p->link.best = best_of(p);
+    if (p->own.on && p->link.best.every > 1)
+        p->link.best = with_overlap(p);
     const struct plan_way *best = &p->link.best;
     struct pace pace = {
         .every = best->every, .growth = p->link.growth, .span_epochs = best->span_epochs};

@@ -1,34 +1,26 @@
-/* The losses that `bench/slow_links.py proposals` has measured. docs/benchmarks.md has the method,
- * and a test compares both tables. */
-#include <math.h>
+/* The local steps that a plan may propose for an own loop: those whose loss `bench/quality.py
+ * proposals` has measured. A test compares this table with that of docs/benchmarks.md. */
+#include <stdio.h>
 
 #include "base/base.h"
 #include "plan/plan_private.h"
 
-static const struct measured {
-    uint32_t every, overlap;
-    bool top_k;
-    double above_sync_percent;
-} measured[] = {{50, 25, false, 4.0}, {200, 100, false, 4.8}, {50, 25, true, 4.3}};
-
-static double distance(const struct measured *m, const struct plan_way *w)
-{
-    return m->top_k == w->top_k ? fabs(log((double)m->every / w->every)) : (double)INFINITY;
-}
+const struct plan_way plan_measured[PLAN_MEASURED] = {
+    {.every = 30, .overlap = 15, .encoding = ENCODING_INT4, .above_sync_percent = -0.3},
+    {.every = 100, .overlap = 50, .encoding = ENCODING_INT4, .above_sync_percent = 0.0},
+    {.every = 200, .overlap = 100, .encoding = ENCODING_INT4, .above_sync_percent = 0.4},
+    {.every = 100, .overlap = 50, .top_k = true, .above_sync_percent = 6.5}};
 
 void plan_print_loss(const struct plan_way *w, FILE *out)
 {
-    const struct measured *m = measured;
-    for (unsigned i = 1; i < ARRAY_LEN(measured); i++)
-        if (distance(&measured[i], w) < distance(m, w))
-            m = &measured[i];
-    bool same = m->every == w->every && m->overlap == w->overlap;
     fprintf(out,
-            "    loss against synchronous training: %+.1f %% with %s (every %u, overlap %u, %s)\n"
-            "    that is for a small GPT in 3,000 steps, so compare a short run of your own; "
-            "docs/manual/overlap.md shows how to lower it\n",
-            m->above_sync_percent, same ? "this setting" : "the nearest measured setting", m->every,
-            m->overlap, m->top_k ? "top-k" : "int4");
-    if (w->every > 2 * m->every)
-        fprintf(out, "    expect more loss than that: these rounds are much longer\n");
+            "    loss against synchronous training: %+.1f %% with this setting\n"
+            "    that is for a tiny GPT at two sites, in one long epoch; other models can lose "
+            "more (docs/benchmarks.md), so compare a run of your own\n",
+            w->above_sync_percent);
+    if (w->hiding_steps > w->overlap)
+        fprintf(out,
+                "    an exchange takes %u steps, and so long an overlap has no measured loss; "
+                "more gradient accumulation also hides it\n",
+                w->hiding_steps);
 }

@@ -102,8 +102,13 @@ struct plan_way {
     enum encoding encoding;
     bool top_k;                /* at its default density, instead of `encoding` */
     uint32_t overlap;          /* steps */
+    uint32_t hiding_steps;     /* the overlap that would hide an exchange */
     double exchange_ms, share; /* share: of the time, once rounds have their full length */
+    double above_sync_percent; /* of the loss; with overlap only */
 };
+
+enum { PLAN_MEASURED = 4 };
+extern const struct plan_way plan_measured[PLAN_MEASURED]; /* by rising length; top-k is the last */
 
 /* What a plan from shapes would be with local steps and another codec. */
 struct plan_variant {

@@ -162,6 +162,8 @@ static void print_setting(const struct run_plan *p, FILE *out)
     else if (best->every > 1 && best->span_epochs)
         fprintf(out, "span_epochs: true, ");
     fprintf(out, "codec: %s", codec_of(best));
+    if (best->overlap && !best->top_k)
+        fprintf(out, ", outer: auto");
     if (p->own.quorum && best->every > 1)
         fprintf(out, ", quorum: %u", p->own.quorum);
     if (p->own.on && p->own.wait_s == WAIT_FOREVER)
@@ -209,7 +211,7 @@ static void print_link(const struct run_plan *p, FILE *out)
     if (best->top_k)
         fprintf(out, "    int4 would need very long rounds here, but top-k costs more loss, above "
                      "all in a run of few rounds\n");
-    if (best->every > LONG_ROUND_STEPS)
+    if (best->every > LONG_ROUND_STEPS && !best->overlap)
         fprintf(
             out,
             "    long rounds can raise the loss; compare with a run that has a smaller `every`\n");
@@ -408,9 +410,10 @@ static void json_way(const struct plan_way *w, FILE *out)
 {
     fprintf(out,
             "{\"mode\":\"%s\",\"every\":%u,\"codec\":\"%s\",\"exchange_seconds\":%.6g,"
-            "\"share\":%.4g,\"span_epochs\":%s,\"overlap\":%u}",
+            "\"share\":%.4g,\"span_epochs\":%s,\"overlap\":%u%s}",
             w->every > 1 ? "local" : "sync", w->every, codec_of(w), w->exchange_ms / 1e3, w->share,
-            w->span_epochs ? "true" : "false", w->overlap);
+            w->span_epochs ? "true" : "false", w->overlap,
+            w->overlap && !w->top_k ? ",\"outer\":\"auto\"" : "");
 }
 
 static void json_own_steps(const struct run_plan *p, FILE *out)

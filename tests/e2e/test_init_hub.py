@@ -128,6 +128,7 @@ def test_an_existing_key_stays_and_a_named_hub_listens_everywhere(tmp_path: Path
     assert made.returncode == 0 and (tmp_path / "run.key").read_bytes() == key
     assert 'door: "0.0.0.0:7443", door_address: "hub.example.org:7443"' in spec
     assert spec.count("via: join, ranks: 8, gpus: 8") == 7
+    assert re.search(r"(?m)^sync: .*mode: local, .*outer: auto, quorum: 4", spec)
 
 
 @pytest.mark.parametrize(("line", "code", "error"), [

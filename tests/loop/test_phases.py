@@ -88,7 +88,7 @@ def test_plan_counts_steps_and_the_bytes_of_trained_parameters(tmp_path):
     assert site["rank_memory_bytes"]["boxes"] == pytest.approx(4 * TRAINED, rel=0.01)
     assert site["shared_memory_bytes"] > 2 * 3 * 4 * TRAINED      # two seals with Adam's moments
     assert plan["link"]["synchronous"]["exchange_seconds"] > 4 * TRAINED / 125e3
-    assert plan["link"]["proposed"]["every"] == 3       # an epoch
+    assert plan["link"]["proposed"]["every"] in (30, 100)      # measured settings
     assert not (tmp_path / "epochs.txt").exists()
 
 

@@ -187,16 +187,20 @@ def test_a_proposal_keeps_the_wait_and_names_its_memory(spec: Path, wait: str) -
     assert "does NOT fit" not in text  # the hub is another machine
 
 
-@pytest.mark.parametrize("rate, nearest", [
-    ("1000Gbit/s", ("50", "25", "int4")), ("10Gbit/s", ("200", "100", "int4")),
-    ("1Gbit/s", ("50", "25", "top-k"))])
-def test_a_proposal_names_the_loss_of_the_benchmark(spec: Path, rate: str,
-                                                    nearest: tuple[str, ...]) -> None:
-    text = text_of(spec, LOCAL, "--link", rate, "--step-time", "2")
-    (loss, *setting), = re.findall(r"training: (\S+ %) with the nearest measured setting "
-                                   r"\(every (\d+), overlap (\d+), (\S+)\)", text)
-    assert tuple(setting) == nearest
-    assert f"| {' | '.join(setting)} | {loss} |" in (
+@pytest.mark.parametrize("rate, step_s, measured", [
+    ("10Gbit/s", 40, ("30", "15", "int4")), ("10Gbit/s", 8, ("100", "50", "int4")),
+    ("10Gbit/s", 2, ("200", "100", "int4")), ("1Gbit/s", 2, ("100", "50", "top-k")),
+    ("10Mbit/s", 2, ("100", "50", "top-k"))])
+def test_a_proposal_is_valid_and_has_the_loss_of_the_benchmark(
+        spec: Path, rate: str, step_s: int, measured: tuple[str, ...]) -> None:
+    text = text_of(spec, LOCAL, "--link", rate, "--step-time", str(step_s))
+    (setting,), (loss,) = (re.findall(each, text) for each in (
+        r"use sync: (\{.*\}):", r"training: (\S+ %) with this setting"))
+    assert "every: {}, overlap: {}, codec: {}".format(*measured) in setting
+    assert ("outer: auto" in setting) == ("int4" in measured)
+    assert ("has no measured loss" in text) == (rate == "10Mbit/s")
+    assert harness.viaduct("validate", spec, f"sync={setting}").returncode == 0
+    assert f"| {' | '.join(measured)} | {loss} |" in (
         harness.ROOT / "docs/benchmarks.md").read_text()
 
 

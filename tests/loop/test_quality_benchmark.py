@@ -14,7 +14,8 @@ def test_it_tunes_only_the_synchronous_run_and_repeats_no_run(workspace, monkeyp
     def train(_, job, between):
         made.append((job, between))
         loss = 2 + math.log(job.lr / 0.02) ** 2 + 1 / job.batch
-        return {"loss": loss * (1.01 + abs(job.rate_share - 0.7) if between else 1), "notices": {}}
+        above = 1.01 + (between["outer"] != "auto") if between else 1
+        return {"loss": loss * above, "notices": {}}
 
     def work(most_new):
         benchmark = quality.Benchmark(types.SimpleNamespace(size="small", setting=None),
@@ -31,6 +32,6 @@ def test_it_tunes_only_the_synchronous_run_and_repeats_no_run(workspace, monkeyp
     assert len(set(map(repr, made))) == len(made)
     assert {(job.lr, job.batch, job.steps) for job, between in made if between} == {
         (0.023, 32, 2250)}
-    assert {(job.sites, job.rate_share, between["outer"]["lr"]) for job, between in made
-            if between and job.seed in quality.UNUSED_SEEDS} == {(2, 0.7, 0.5), (4, 0.7, 0.6)}
+    assert {(job.sites, between["outer"]) for job, between in made
+            if between and job.seed in quality.UNUSED_SEEDS} == {(2, "auto"), (4, "auto")}
     assert "unused seeds at 4 sites: +1.00%" in capsys.readouterr().out
