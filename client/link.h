@@ -29,9 +29,9 @@ struct viaduct_link_totals {
     float lr;
     uint32_t pass;
     bool meets, last;
-    uint64_t offered;        /* see struct totals */
-    bool has_quorum; /* sync.between.quorum is set */
-    uint8_t merges;  /* 1: a round of local steps ends; 2: a check inside one has a grace too */
+    uint64_t offered; /* see struct totals */
+    bool has_quorum;  /* sync.between.quorum is set */
+    uint8_t merges;   /* 1: a round of local steps ends; 2: a check inside one has a grace too */
 };
 
 struct viaduct_link_used {

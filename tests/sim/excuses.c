@@ -4,8 +4,9 @@
 
 #include "tests/sim/sim.h"
 
-/* Seeds of 10,000, for lanes, script, hub, takeover, store, quorum and local. Each is a little above the
- * count in a long campaign. Raise one only for a new kind of fault, never for a changed product. */
+/* Seeds of 10,000, for lanes, script, hub, takeover, store, quorum and local. Each is a little
+ * above the count in a long campaign. Raise one only for a new kind of fault, never for a changed
+ * product. */
 static const struct {
     const char *text;
     unsigned bound[SIM_KINDS];

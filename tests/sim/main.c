@@ -1,5 +1,6 @@
 /* Runs seeds of one kind, and prints a summary with the excuses that they needed. Exit 1: a
- * violation, whose seed is in the first line. Exit 3: too many excuses, or too few situations. Without arguments: TAP. */
+ * violation, whose seed is in the first line. Exit 3: too many excuses, or too few situations.
+ * Without arguments: TAP. */
 #include <inttypes.h>
 #include <malloc.h>
 #include <stdio.h>
