@@ -133,7 +133,7 @@ class Rented(Run):
         spans = re.findall(r"batches of steps (\d+) to (\d+)",
                            (self.folder / "hub/events.jsonl").read_text())
         undone = {step for first, last in spans for step in range(int(first) - 1, int(last))}
-        samples = collections.defaultdict(list)
+        samples: dict[str, list[int]] = collections.defaultdict(list)
         for site, fates in self.fates(steps).items():
             for step, line in {each["step"]: each for each in self.steps(site)}.items():
                 is_undone = step in undone and fates[step] != "lost"

@@ -6,6 +6,7 @@ But they have the values of the start, so one copy serves all checkpoints of a p
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import shutil
 from collections.abc import Callable, Iterator, Mapping
@@ -44,7 +45,8 @@ class Wanted(NamedTuple):
     rows: Rows
 
 
-class StoredRows(NamedTuple):
+@dataclasses.dataclass(frozen=True)
+class StoredRows:
     file: TensorFile
     piece: Piece
 
