@@ -69,7 +69,7 @@ def to_replay(text: str, sites: Collection[str]) -> list[Line]:
                              "the sites copied weights that differed.")
         if line.resume and (all(line.sites.values()) or met_steps.count(line.step) > 1):
             raise ValueError(f"sync.between.replay cannot repeat '{line}'. One site must keep its "
-                             "own state in a resume, and no other meeting may have the same step.")
+                             "own state in a resume, and no other entry may have the same step.")
         if line.kind != WEIGHTS and (unknown := line.sites.keys() - set(sites)):
             raise ValueError(f"sync.between.replay names the site '{min(unknown)}', which the "
                              "spec lacks. Use the spec of the recorded run.")
