@@ -6,8 +6,8 @@ import socket
 import harness
 import pytest
 import torch
-from encrypted_runs import files_with, new_key
 from loop import own_runs
+from loop.encrypted_runs import files_with, new_key
 
 LOCAL = {"mode": "local", "every": 4, "growth": 0}
 OVERLAP = {**LOCAL, "overlap": 2, "codec": "int8"}
