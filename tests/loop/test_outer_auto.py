@@ -7,7 +7,6 @@ RANKS, RATES = (1, 1), {"lr": 0.7, "momentum": 0.7}     # those of auto
 ROUNDS = {"every": 3, "growth": 0, "overlap": 2}    # an epoch ends while a change crosses
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("first, then, mean_step", [("auto", RATES, 23), (RATES, "auto", 46)])
 def test_a_resume_may_change_it(program, workspace, forked, monkeypatch, first, then, mean_step):
     merge = overlap_runs.Reference.merge
