@@ -84,10 +84,8 @@ FOUND_TESTS := $(filter-out $(NOT_TESTS),$(wildcard tests/*/*.sh) \
     $(shell find tests -name 'test_*.py' -o -name '*_test.py' -o -name '*_test.sh'))
 # It has one thread, and takes a minute with this sanitizer. `make check-all` runs it.
 LONG_UNITS := build/tsan/tests/unit/ckpt/crash_test
-# CI has no time for these on a slow CPU. `make oracle` and `make check-all` run them.
-LONG_ORACLES := $(patsubst %,tests/oracle/%.sh,gpu_bench gpu_script int8 parallel pytorch_gpu scripts)
-TESTS := $(filter-out $(LONG_UNITS) $(LONG_ORACLES),$(sort $(FOUND_TESTS) $(SIM_TESTS) \
-    $(KERNEL_CHECKS) $(UNITS) $(UNITS:$B/%=build/asan/%) $(TSAN_UNITS:$B/%=build/tsan/%)))
+TESTS := $(filter-out $(LONG_UNITS),$(sort $(FOUND_TESTS) $(SIM_TESTS) $(KERNEL_CHECKS) $(UNITS) \
+    $(UNITS:$B/%=build/asan/%) $(TSAN_UNITS:$B/%=build/tsan/%)))
 # These do more with TEST_FULL=1, or start real interpreters in place of forks.
 FULLER_TESTS = $(shell grep -lE 'mark\.full|, forked\b|forking_path|forks\.path' \
     $(filter-out tests/spare/%,$(filter %.py,$(FOUND_TESTS)))) \
@@ -139,7 +137,7 @@ test-list:
 #: oracle         the tests that compare with PyTorch, ONNX Runtime, Triton, TensorBoard and Grafana
 oracle:
 	@$(MAKE) $(IN_PARALLEL) all-packages all-tools $(ORACLE) bundle fakes $B/tests/unit/optim/pytorch_test
-	@$(RUN_TESTS) $(filter tests/oracle/%,$(TESTS)) $(LONG_ORACLES)
+	@$(RUN_TESTS) $(filter tests/oracle/%,$(TESTS))
 #: test-gpu       the tests about CUDA, NCCL and RDMA that need neither a GPU nor PyTorch
 test-gpu: test-builds
 	@$(RUN_TESTS) $(shell printf '%s\n' $(filter-out tests/oracle/%,$(TESTS)) | \
@@ -188,4 +186,4 @@ check-all: export TEST_TIMEOUT_S ?= 7200
 check-all:
 	@$(MAKE) --no-print-directory test-prepare TIERS=test-all
 	@TEST_FULL=1 FUZZ_SECONDS=60 TEST_RESULTS=build/results/$@.jsonl exec tests/run.sh --continue \
-	    $(sort $(FULLER_TESTS) $(LONG_UNITS) $(LONG_ORACLES) $(LONG_TESTS) $(RANDOM_TESTS))
+	    $(sort $(FULLER_TESTS) $(LONG_UNITS) $(LONG_TESTS) $(RANDOM_TESTS))

@@ -67,12 +67,6 @@ def test_check_all_finds_the_long_tests(root):
     assert all(os.access(root / word, os.X_OK) for word in words if word.endswith(".sh"))
 
 
-def test_check_all_has_the_oracles_that_ci_lacks(root, tiers):
-    lacking = set(planned(root, "oracle")[1]) - {program for _, program in tiers}
-    assert "tests/oracle/parallel.sh" in lacking
-    assert lacking <= set(planned(root, "check-all")[1])
-
-
 GOOD = 'echo "2 passed, 0 failed, 1 skipped"'
 
 
