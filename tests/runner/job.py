@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import subprocess
 import time
 from pathlib import Path
@@ -11,11 +12,27 @@ from tables import ROOT
 from tap import Output
 
 PYTHON = ROOT / "build/venv-oracle/bin/python"
+# Lines of a pytest file, and the module that its process then needs.
+PRELOADS = {
+    rb"(?m)^ *(import|from) (torch|transformers|simgpu|viaduct\.loop)\b": "torch._dynamo",
+    rb"(?m)^(import|from) transformers\b": "transformers.trainer",
+}
 
 
 def is_pytest(program: str) -> bool:
     path = Path(program.split("::")[0])
     return path.name.startswith("test_") and path.suffix == ".py"
+
+
+def interpreter(program: str) -> list[str]:
+    """A pytest file that imports PyTorch runs in a fork of a process that has done so."""
+    modules = []
+    with contextlib.suppress(OSError):      # pytest reports it
+        source = Path(program.split("::")[0]).read_bytes()
+        modules = [module for line, module in PRELOADS.items() if re.search(line, source)]
+    if not modules or os.environ.get("TEST_FULL"):
+        return [str(PYTHON)]
+    return [str(PYTHON), str(ROOT / "tests/loop/forks.py"), ",".join(modules)]
 
 
 def tree_cpu_s(pid: int) -> float:
@@ -38,18 +55,21 @@ class Job:
         self.loads: list[float] = []
         # Files, not pipes: a process that a test leaves behind would keep a pipe open.
         self._out, self._err = folder / "out", folder / "err"
+        self._fork_times = folder / "fork-times"
+        self._fork_times.touch()
         self._bytes_read = 0
         self._began_s = time.monotonic()
         with self._out.open("ab") as out, self._err.open("ab") as err:
             command, stdout = [program], out
             if is_pytest(program):
                 stdout = err
-                command = [str(PYTHON), "-m", "pytest", "-q", "-c", str(ROOT / "pytest.ini"),
+                command = [*interpreter(program), "-m", "pytest", "-q", f"-c{ROOT}/pytest.ini",
                            "-p", "runner.pytest_tap", f"--tap-file={self._out}", program]
             # timeout(1) passes signals on to the program's whole process group.
             self._process = subprocess.Popen(
                 ["timeout", "--kill-after=10", timeout_s, *command], stdin=subprocess.DEVNULL,
-                stdout=stdout, stderr=err, env=dict(os.environ, CMOCKA_MESSAGE_OUTPUT="TAP"))
+                stdout=stdout, stderr=err, env=dict(os.environ, CMOCKA_MESSAGE_OUTPUT="TAP",
+                                                    TEST_FORK_TIMES=str(self._fork_times)))
 
     def has_ended(self) -> bool:
         pid, status, usage = os.wait4(self._process.pid, os.WNOHANG)
@@ -57,7 +77,7 @@ class Job:
             self._read_lines(ended=False)
             return False
         code = self._process.returncode = os.waitstatus_to_exitcode(status)
-        cpu_s = usage.ru_utime + usage.ru_stime
+        cpu_s = usage.ru_utime + usage.ru_stime + self._forks_cpu_s()
         self._read_lines(ended=True, cpu_s=cpu_s)
         self.wall_s, self.cpu_s = time.monotonic() - self._began_s, cpu_s
         self.stderr = self._err.read_text(errors="replace")
@@ -77,6 +97,12 @@ class Job:
     def wait(self) -> None:
         self._process.wait()
 
+    def _forks_cpu_s(self) -> float:
+        """Of the scripts that tests/loop/fork_server.py has started for this program."""
+        times = dict(re.findall(r"(\d+) (\S+)\n", self._fork_times.read_text()))
+        return sum(tree_cpu_s(int(pid)) if text == "running" else float(text)
+                   for pid, text in times.items())
+
     def _read_lines(self, ended: bool, cpu_s: float = 0.0) -> None:
         """A test is charged with the time since the result before it."""
         with self._out.open("rb") as out:
@@ -91,7 +117,8 @@ class Job:
                 self.output.read(line)
         if len(self.output.tests) > known:
             wall_s = time.monotonic() - self._began_s
-            cpu_s = max(self.cpu_s, cpu_s if ended else tree_cpu_s(self._process.pid))
+            cpu_s = max(self.cpu_s, cpu_s if ended else
+                        tree_cpu_s(self._process.pid) + self._forks_cpu_s())
             test = self.output.tests[known]
             test.wall_s, test.cpu_s = wall_s - self.wall_s, cpu_s - self.cpu_s
             self.wall_s, self.cpu_s = wall_s, cpu_s

@@ -49,6 +49,8 @@ def prepare_environment(seed: str) -> None:
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     # Programs share cores. An OpenMP thread that spins takes the core of the one it waits for.
     os.environ.setdefault("OMP_WAIT_POLICY", "passive")
+    # So does OpenBLAS, for a tenth of a second after each import of NumPy.
+    os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
     if seed == "fresh":
         seed = str(random.randrange(2, 2**31))
         print(f"to repeat this run: VIADUCT_TEST_SEED={seed}")
@@ -129,6 +131,7 @@ def main(words: list[str]) -> int:
     pool = Pool([Entry(p, costs.of(table_name(p)), must_be_alone(p)) for p in programs], cores)
     began_s = time.monotonic()
     with path.open("w") as results, tempfile.TemporaryDirectory(prefix="viaduct-run-") as folder:
+        os.environ["TEST_FORKS"] = f"{os.getpid()}:{folder}"     # see tests/loop/forks.py
         report = Report(results)
         if progress:
             print(json.dumps({"inputs": progress.inputs, "seed": os.environ["VIADUCT_TEST_SEED"]}),
