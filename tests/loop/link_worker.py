@@ -39,6 +39,11 @@ def tell(**what):
         file.write(json.dumps(what) + "\n")
 
 
+def has_told(rank, **what):
+    path = OUT / f"{os.environ['VIADUCT_SITE']}-{rank}.jsonl"
+    return path.exists() and json.dumps(what) in path.read_text()
+
+
 def given(site, round, tensor):
     """The leading elements that a site gives."""
     name, elements, exact = TENSORS[tensor]
@@ -111,6 +116,9 @@ def save(link, step, final):
 def keep(link):
     while order := link.order():
         tell(keep=order)
+        # Real ranks save together. Else the run might end before another has taken its order.
+        while RANK == 0 and not all(has_told(rank, keep=order) for rank in range(RANKS)):
+            time.sleep(0.01)
         save(link, order[1], final=False)
 
 
