@@ -16,8 +16,9 @@ from loop import forks   # noqa: E402
 
 STEPS = 12
 SHORT = {       # what cuts the script short, and what it prints at its end (a model may write a line break first)
-    "gpt": ((("default=1800", f"default={STEPS}"),), r"---\nYou may(?s:.)"),
-    "resnet": ((('data = load("train")', f'data = TensorDataset(*load("train")[:{STEPS * 128}])'),), r"accuracy on 10,000 test images: 0\.\d+"),
+    "gpt": ((("default=1800", f"default={STEPS}"), ("[0], 200)", "[0], 60)")), r"---\nYou may(?s:.)"),
+    "resnet": ((('data = load("train")', f'data = TensorDataset(*load("train")[:{STEPS * 128}])'),
+                ('load("t10k")', 'TensorDataset(*load("t10k")[:1000])')), r"accuracy on 10,000 test images: 0\.\d+"),
     "huggingface": ((("max_steps=200", f"max_steps={STEPS}"),), r"This License(?s:.)"),
     "lora": ((("num_train_epochs=2, per_device_train_batch_size=8", "max_steps=4, per_device_train_batch_size=2"),),
              r"Debian package: bash-doc\nDescription:(?s:.)"),
@@ -30,7 +31,6 @@ train: {{steps: {STEPS}, batch: 16, lanes: 2}}
 sites: [{{name: onprem, via: local, ranks: 1}}, {{name: cloud, via: local, ranks: 1}}]
 export: null
 """
-FRESH_PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
 SLOW = "worker-reduce:slow:1000"
 ONE_SITE = ("sites=[{name: onprem, via: local, ranks: 2}]", "checkpoint.replicas=1")
 
@@ -77,7 +77,7 @@ def try_earlier_interface(folder):
 
 
 def kill_a_rank(title, directory, job, settings, wanted, *more):
-    running = start(job, directory, *settings, *more, failpoint=SLOW, PATH=FRESH_PATH)
+    running = start(job, directory, *settings, *more, failpoint=SLOW)
     wait_for(lambda: step_of(directory) >= 3)
     os.kill(max(script_ranks(directory, "train.py")), signal.SIGKILL)
     hurry(directory, SLOW)

@@ -65,8 +65,9 @@ def main():
     spec = re.search(r"```yaml\n(.*?)```", page, re.S).group(1)
     diffs = re.findall(r"## From an? [^\n]*(DDP|Accelerate|Trainer).*?```diff\n(.*?)```", page, re.S)
     test("the page has a script of each kind", [name for name, _ in diffs] == list(BEFORE), diffs)
-    with forks.path("transformers.trainer", "transformers.models.gpt2.modeling_gpt2") as path, workspace() as directory:
-        os.environ["PATH"] = path       # the python3 that runs the workers
+    with forks.python("transformers.trainer", "transformers.models.gpt2.modeling_gpt2") as forking, workspace() as directory:
+        # the python3 that runs the workers, also those of torchrun
+        os.environ.update(PATH=f"{Path(forking).parent}:{os.environ['PATH']}", PYTHON_EXEC=forking)
         for name, diff in diffs:
             if not importlib.util.find_spec(NEEDS[name]):
                 skip(f"{name}: the script runs", f"{NEEDS[name]} could not be installed")

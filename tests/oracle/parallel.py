@@ -18,12 +18,13 @@ from net import Switch, inside, reason_not      # noqa: E402
 from pytorch_device import DEVICE               # noqa: E402
 
 SCRIPT = ROOT / "tests/oracle/parallel_train.py"
-ENV = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-FORKED = {}     # the same for forked ranks, which cannot enter a namespace
 FAKES = ROOT / "build/release/fake"
 LIMIT = 300
 # Samples of the data and of a step, and steps that go into a second pass. 4 lanes have 8 or 7 samples each.
-EVEN, UNEVEN = (512, 32, 20), (500, 30, 20) if FULL else (260, 30, 12)
+EVEN, UNEVEN = ((512, 32, 20), (500, 30, 20)) if FULL else ((288, 32, 10), (115, 30, 6))
+CHECKPOINT_EVERY, KILL_STEP = (5, 7) if FULL else (2, 3)
+# The third snapshot of lane 1 in the second round, which the short pass cuts to 4 steps.
+KILL_SNAPSHOT = 28 if FULL else 27
 LOCAL = {"between": {"mode": "local", "every": 5, "growth": 0}}
 # NCCL needs a GPU for each rank that holds a part of a model.
 MODEL_RANKS = torch.cuda.device_count() if DEVICE.type == "cuda" else int(os.environ.get("MODEL_RANKS", 8))
@@ -44,7 +45,8 @@ host=$((VIADUCT_RANK * 2 / VIADUCT_RANKS)) memory={work}/memory
 export VIADUCT_HOST_INDEX=$host VIADUCT_HOST_ADDRESS=10.78.0.$((host + 1)) VIADUCT_SHM_DIR=$memory$host
 mkdir -p "$VIADUCT_SHM_DIR"
 [ $host = 0 ] && net={first} || net={second}
-exec nsenter --net=/run/netns/$net python3 "$@"
+export TEST_NETWORK=/run/netns/$net
+exec nsenter --net=$TEST_NETWORK python3 "$@"
 '''
 
 
@@ -53,14 +55,18 @@ def train(w, name, sites, kill=None, worker=None, host=None, kind="parallel", sy
     """What went wrong, and the final weights by name. kill: which rank of the first site. host: network namespace and address of the run."""
     samples, batch, steps = EVEN if sync else UNEVEN
     directory, spec = w / name, w / f"{name}.yaml"
-    spec.write_text(json.dumps({"viaduct": "v1", "name": "parallel", "worker": worker or {"program": str(SCRIPT)}, "export": None, "checkpoint": {"every": 5, "ram_every": 1},
+    spec.write_text(json.dumps({"viaduct": "v1", "name": "parallel", "worker": worker or {"program": str(SCRIPT)}, "export": None, "checkpoint": {"every": 5 if sync else CHECKPOINT_EVERY, "ram_every": 1},
                                 "sites": sites, "coordinator": {"listen": f"{host[1] if host else '127.0.0.1'}:0"},
                                 "train": {"steps": steps, "batch": batch, "lanes": 4}, "sync": sync, **({"parallel": parallel} if parallel else {})}))
-    p = start(spec, directory, failpoint=failpoint, KIND=kind, SLOW="0" if kill is None else "0.1", SAMPLES=str(samples), SIZE="8" if sync else "4", within=inside(host[0]) if host else (), **(ENV if host else FORKED), **(env or {}))
+    hold = w / f"{name}.hold-{KILL_STEP + 1}"
     if kill is not None:
-        wait_for(lambda: step_of(directory) >= 7 or p.poll() is not None, LIMIT)
+        hold.touch()
+    p = start(spec, directory, failpoint=failpoint, KIND=kind, SLOW="0" if kill is None else "0.1", SAMPLES=str(samples), SIZE="8" if sync else "4", within=inside(host[0]) if host else (), **(env or {}))
+    if kill is not None:
+        wait_for(lambda: step_of(directory) >= KILL_STEP or p.poll() is not None, LIMIT)
         os.kill(next(pid for pid in script_ranks(directory, SCRIPT) if {f"VIADUCT_RANK={kill}", f"VIADUCT_SITE={sites[0]['name']}"}
                      <= set((Path("/proc") / str(pid) / "environ").read_text().split("\0"))), signal.SIGKILL)
+        hold.unlink()
     out, err = p.communicate(timeout=LIMIT)
     wrong = complete(directory, subprocess.CompletedProcess([], p.returncode, out, err))
     if kill is not None and not report(directory).get("restarts"):
@@ -115,7 +121,7 @@ def local_steps(w, one, pair, four):
             skip(f"local steps, {name}", f"needs {ranks} GPUs, one for each rank; there are {MODEL_RANKS}")
             continue
         wrong, got = train(w, f"local-{ranks}", [site], sync=LOCAL,
-                           failpoint="worker-snapshot:kill:28", **parallel)
+                           failpoint=f"worker-snapshot:kill:{KILL_SNAPSHOT}", **parallel)
         said = viaduct("logs", w / f"local-{ranks}").stdout
         test(f"local steps, {name}, a rank killed in its snapshot: all load the one before",
              said.count("lane 1 continues from its snapshot of step 7") == ranks, said[-2000:])
@@ -153,7 +159,7 @@ def refusals():
 def main():
     one, pair, four = ({"name": "a", "via": "local", "ranks": n} for n in (1, 2, 4))
     with forking_path("torch.distributed.fsdp", "torch.distributed.tensor.parallel") as path, workspace() as name:
-        w, FORKED["PATH"] = Path(name), path
+        w, os.environ["PATH"] = Path(name), path
         wrong, wanted = train(w, "plain", [one], kind="plain")
         test("a model in one rank", not wrong and len(wanted) == 18, wrong)
         for least, most, title, sites, kill, parallel in (

@@ -1,5 +1,6 @@
 """A small network as a plain model, or over the ranks of a site by FSDP and tensor parallelism. KIND: plain or parallel;
 SAMPLES and SIZE: of the data and of a micro-batch. DEFAULT_MESH: FSDP makes its own mesh, without names."""
+import ctypes
 import os
 import time
 
@@ -12,6 +13,9 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 import viaduct
 from pytorch_device import DEVICE
 
+if "TEST_NETWORK" in os.environ:     # a fork begins in the namespace of its server
+    with open(os.environ["TEST_NETWORK"], "rb") as network:
+        assert ctypes.CDLL(None).setns(network.fileno(), 0) == 0
 SAMPLES = int(os.environ["SAMPLES"])
 torch.set_num_threads(1)
 torch.manual_seed(3)
@@ -60,6 +64,8 @@ evaluate()
 run = viaduct.join(model, optimizer, samples=SAMPLES)
 for x, y in run.loader(data, batch_size=int(os.environ["SIZE"])):
     time.sleep(float(os.environ.get("SLOW", 0)))
+    while os.path.exists(f"{os.environ.get('VIADUCT_RUN')}.hold-{run.step}"):      # until a kill
+        time.sleep(0.05)
     F.cross_entropy(model(x.to(DEVICE)), y.to(DEVICE)).backward()
     run.clip_grad_norm_(1.0)
     optimizer.step()

@@ -20,7 +20,7 @@ from harness import ROOT, complete, environment, events, finish, logs, processes
 PYTHON = Path(sys.executable).parent
 SCRIPT = ROOT / "tests/oracle/pytorch_train.py"
 ENV = {"PATH": f"{PYTHON}:{os.environ['PATH']}", "BATCH": "8"}
-FORKED = dict(ENV)      # for runs without signals: main() changes its PATH
+FORKED = dict(ENV)      # unless the script's own end is the subject: main() changes its PATH
 LIMIT = 300
 TWO = [{"name": "a", "via": "local", "ranks": 2, "ps_shards": 1}, {"name": "b", "via": "local", "ranks": 2, "ps_shards": 1}]
 
@@ -69,7 +69,7 @@ def trains(w, kind, sites, lanes=4, size=8):
 def deaths(w, wanted):
     """A rank, a shard and the coordinator, one after the other, in one run."""
     directory = w / "killed"
-    p = start(job(w, TWO), directory, KIND="gpt", SLOW="0.3", **ENV)
+    p = start(job(w, TWO), directory, KIND="gpt", SLOW="0.3", **FORKED)
     for role, step in (("rank", 3), ("ps", 8), ("coordinator", 13)):
         wait_for(lambda: step_of(directory) >= step or p.poll() is not None, LIMIT)
         found = script_ranks(directory, SCRIPT) if role == "rank" else [pid for pid, _ in processes(directory, role)]
@@ -97,9 +97,9 @@ def stopped(w, wanted):
 
 def local_steps(w):
     """Rounds of up to 4 local steps: lanes do not care who computes them. With a codec they must stay at their sites."""
-    env = dict(ENV, KIND="gpt", EVERY="4")
+    env = dict(FORKED, KIND="gpt", EVERY="4")
     first = w / "local"
-    wrong = complete(first, run(job(w, one(1), batch=32, steps=40), first, timeout=LIMIT, **env | FORKED))
+    wrong = complete(first, run(job(w, one(1), batch=32, steps=40), first, timeout=LIMIT, **env))
     wanted, seen = hashes(first), losses(first)
     test("local steps: the loss goes down", not wrong and 20 < len(seen) < 40 and seen[-1] < 0.7 * seen[0], f"{wrong}\n{seen}")
     killed = w / "local-killed"
@@ -123,7 +123,7 @@ def bug(w):
 
 
 def main():
-    with forking_path("transformers.models.gpt2.modeling_gpt2") as path, workspace() as name:
+    with forking_path("transformers.trainer", "transformers.models.gpt2.modeling_gpt2") as path, workspace() as name:
         w, FORKED["PATH"] = Path(name), path
         first, wrong = trains(w, "gpt", one(1))
         expected = alone(w, "gpt")

@@ -27,7 +27,7 @@ os.environ["USE_HUB_KERNELS"] = "NO"        # of transformers: nothing is fetche
 DRIVER = ROOT / "build/release/tests/oracle/script_driver"
 viaduct = functools.partial(viaduct, timeout=300)      # torch alone takes seconds to import
 SCRIPTS = ROOT / "tests/oracle/scripts"
-FRESH = dict(os.environ)        # for scripts that are not forks
+FRESH = dict(os.environ)        # for scripts whose memory is measured
 PACKAGE = {"PYTHONPATH": str(ROOT / "python"), "VIADUCT_LIBRARY": str(ROOT / "libviaduct.so")}
 NAMES = {torch.float32: "fp32", torch.bfloat16: "bf16", torch.float16: "fp16", torch.int64: "int64"}
 
@@ -188,7 +188,7 @@ def whole_run(w):
     spec = {"viaduct": "v1", "name": "pruned", "worker": worker, "train": {"steps": 48, "batch": 32, "lanes": 2},
             "sites": [{"name": "one", "via": "local", "ranks": 1}], "export": {"prune": {"sparsity": 0.5, "epochs": 1}, "to": ["onnx", "safetensors"], "gate": {"max_total_drop": 0.2}}}
     job.write_text(json.dumps(spec))
-    p = viaduct("run", job, "--dir", w / "pruned", env=FRESH)
+    p = viaduct("run", job, "--dir", w / "pruned")
     if not test("a script trains, is pruned and exported in one run", p.returncode == 0, f"{p.stderr[-3000:]}"):
         return
     asked = [e for e in events(w / "pruned") if e["event"] == "export failed"]
@@ -209,7 +209,7 @@ def whole_run(w):
     (w / "lacking").mkdir()
     (w / "lacking/sitecustomize.py").write_text("import importlib.util as u\nfind = u.find_spec\nu.find_spec = lambda n, p=None: None if n == 'onnx' else find(n, p)\n")
     job.write_text(json.dumps({**spec, "worker": {**spec["worker"], "env": {"PYTHONPATH": str(w / "lacking")}}}))
-    p = viaduct("run", job, "--dir", w / "lacks", env=FRESH)
+    p = viaduct("run", job, "--dir", w / "lacks", env={**os.environ, "TEST_SITECUSTOMIZE": "1"})
     steps = (w / "lacks/metrics.jsonl").read_text() if (w / "lacks/metrics.jsonl").exists() else ""
     test("a missing package ends the run before its first step, with the command that installs it", p.returncode == 3 and "-m pip install onnx" in p.stderr
          and not steps, f"{p.returncode} {p.stderr[-2000:]} {steps[:300]}")
@@ -221,7 +221,8 @@ def errors(w):
             "    def forward(self, x): return torch.special.airy_ai(x)\n"
             "x = (torch.ones(2, 3),); net = export.Outputs(Net(), x); net(*x)\n"
             f"export.write_onnx(net, x, '{w}/airy.onnx')")
-    p = subprocess.run([sys.executable, "-c", code], env=os.environ | PACKAGE, capture_output=True, text=True)
+    (w / "airy.py").write_text(code)
+    p = subprocess.run(["python3", w / "airy.py"], env=os.environ | PACKAGE, capture_output=True, text=True)
     test("an operator that ONNX lacks is named",
          re.search("cannot be written as ONNX: .*airy_ai", p.stderr), p.stderr[-3000:])
     run = make_run(w, "broken", fit(w, "classifier", "again"), "classifier", ["broken"], to=["onnx"])
@@ -236,7 +237,8 @@ def errors(w):
          re.search(r"evaluate it: ValueError: (a |sentence )+\.\.\.\n", p.stderr), p.stderr[-3000:])
 
 
-LOADED = "onnxscript", "torch.distributed.fsdp", "transformers.models.gpt2.modeling_gpt2"
+LOADED = ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2",
+          "onnxscript.function_libs.torch_lib.ops", "torch.onnx._internal.exporter._compat")
 with forks.path(*LOADED) as path, workspace() as w, ThreadPoolExecutor(2) as pool:
     os.environ["PATH"] = path
     scenarios = [pool.submit(f, Path(w)) for f in (classifier, language_models, split_model, split_plan, whole_run, errors)]
