@@ -2,17 +2,21 @@
 from __future__ import annotations
 
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 
 import harness
 from public_compare import compare_files, compare_losses
+from public_forks import forking
 from public_inputs import write_inputs
 from public_programs import PROGRAMS
 from public_sites import run_over_sites
 from public_trial import Trial, run_oracle
 
 
-def check(name: str, folder: Path, ranks: int = 2, faults: int = 0) -> None:
+def check(name: str, folder: Path, ranks: int = 2, faults: int = 0,
+          preloaded: tuple[str, ...] = ()) -> None:
+    """preloaded: most processes are forks of one that has imported these modules."""
     program, inputs = PROGRAMS[name], folder / "inputs"
     subprocess.run(["bash", "tests/oracle/venv.sh", program.packages or "frameworks"],
                    cwd=harness.ROOT, check=True)
@@ -20,7 +24,8 @@ def check(name: str, folder: Path, ranks: int = 2, faults: int = 0) -> None:
     oracle = Trial(program, inputs, folder / "torchrun", ranks,
                    0 if program.resumes_exactly else faults)
     trial = Trial(program, inputs, folder / "viaduct", ranks, faults)
-    run_oracle(oracle)
-    run_over_sites(trial)
+    with forking(trial, preloaded) as commands:
+        run_oracle(replace(oracle, commands=commands))
+        run_over_sites(replace(trial, commands=commands))
     compare_losses(trial, oracle)
     compare_files(trial, oracle)

@@ -56,6 +56,7 @@ def run_over_sites(trial: Trial) -> None:
     joined = trial.faults > 1
     world = runs.World(trial.folder, *words(program.command, trial.inputs, trial.ranks),
                        ranks=(trial.ranks - 1, 1), hub=joined, saves=program.folder or None,
+                       forking=str(trial.commands[0] / "python3") if trial.commands else None,
                        resume_args=program.resume_args.split() if program.folder else None)
     run = world.start(**environment)
     try:

@@ -4,7 +4,6 @@ from __future__ import annotations
 import os
 import re
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -12,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Callable
 
+import harness
 from public_programs import HERE, Program, words
 
 PACKAGES = Path(sys.prefix)
@@ -26,6 +26,7 @@ class Trial:
     folder: Path
     ranks: int
     faults: int = 0
+    commands: tuple[Path, ...] = ()     # folders that come first on the PATH
 
     def prepare(self) -> None:
         (self.folder / "probe").mkdir(parents=True)
@@ -34,7 +35,8 @@ class Trial:
 
     def environment(self) -> dict[str, str]:
         packages = [PACKAGES / self.program.packages] if self.program.packages else []
-        commands = [*(path / "bin" for path in packages), Path(sys.executable).parent]
+        commands = [*self.commands, *(path / "bin" for path in packages),
+                    Path(sys.executable).parent]
         return {
             "PYTHONPATH": ":".join(map(str, [HERE / "probe", HERE / "programs", *packages])),
             "PATH": ":".join([*map(str, commands), os.environ["PATH"]]),
@@ -79,18 +81,14 @@ def by_hand(word: str, work: Path) -> str:
     return str(step if word.startswith("{") else newest.relative_to(work))
 
 
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
-
-
 def run_oracle(trial: Trial) -> None:
     """After each fault, torchrun is started again with the program's arguments for a resume."""
     trial.prepare()
     work, program = trial.folder / "work", trial.program
     work.mkdir(exist_ok=True)
     for start in range(trial.faults + 1):
-        command = [sys.executable, "-m", "torch.distributed.run", f"--master-port={free_port()}",
+        command = ["python3", "-m", "torch.distributed.run",
+                   f"--master-port={harness.free_ports(1)[0]}",
                    f"--nproc-per-node={trial.ranks}", "--no-python", "--",
                    *words(program.oracle_command or program.command, trial.inputs, trial.ranks)]
         if start:

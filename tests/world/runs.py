@@ -21,6 +21,14 @@ own={folder}/sites/$VIADUCT_SITE
 MOUNT = ("exec unshare -rm sh -c 'mount --bind \"$0\" \"$PWD\" && cd \"$PWD\" && exec \"$@\"' "
          '"$own"')
 CHANGE = 'cd "$own" && exec'
+# The same if programs are forks, which would not see a mount.
+FORKING = """#!/bin/sh
+case "$1 $2" in "-m viaduct.world") shift 2 ;; *) exec {forking} "$@" ;; esac
+cd {folder}/sites/"$VIADUCT_SITE" || exit
+export TEST_SITECUSTOMIZE=1 TEST_PASS_SIGNALS=1
+case "$VIADUCT_SITE$LOCAL_RANK $1" in "{fresh} "*) ;; *.py) set -- {forking} "$@" ;; esac
+exec {python} -m viaduct.world "$@"
+"""
 
 
 @functools.cache
@@ -34,10 +42,16 @@ class World:
 
     saves: checkpoint.folder. hub: the sites come by join(). `top` replaces keys of the spec, but
     adds to `worker` and `checkpoint`.
+
+    With `forking`, a path of forks.python(), Viaduct's hook finds PyTorch imported. The rank
+    `fresh`, such as "a0", still has the usual order.
     """
 
+    forking = None
+
     def __init__(self, folder, program, *args, ranks=(1, 1), saves=None, resume_args=None,
-                 hub=False, **top):
+                 hub=False, forking=None, fresh="", **top):
+        self.forking = forking or self.forking
         self.folder = Path(folder)
         self.dir, self.spec = self.folder / "run", self.folder / "spec.yaml"
         sites = [{"name": NAMES[i], "via": "join" if hub else "local", "ranks": count, "threads": 1}
@@ -59,8 +73,9 @@ class World:
         spec["worker"].setdefault("folder", str(self.folder / "work"))
         self.spec.write_text(json.dumps(spec))
         python = self.folder / "bin/python3"
-        python.write_text(PYTHON.format(
+        python.write_text((FORKING if self.forking else PYTHON).format(
             python=shlex.quote(sys.executable), folder=shlex.quote(str(self.folder)),
+            forking=shlex.quote(self.forking or ""), fresh=fresh,
             enter=MOUNT if _can_mount() else CHANGE))
         python.chmod(0o755)
 

@@ -17,7 +17,7 @@ if dist.get_rank() == 0:
 """
 
 
-def test_a_resume_whose_program_fails_is_undone(workspace):
+def test_a_resume_whose_program_fails_is_undone(workspace, forked):
     (workspace / "train.py").write_text(PROGRAM)
     world = World(workspace, workspace / "train.py", 2, ranks=(1,), saves="out", resume_args=[])
     world.completed()
@@ -30,7 +30,7 @@ def test_a_resume_whose_program_fails_is_undone(workspace):
     assert "begins at 4" in world.output("a")
 
 
-def test_a_site_with_an_earlier_program_is_named(workspace):
+def test_a_site_with_an_earlier_program_is_named(workspace, forked):
     script, gate = workspace / "code/train.py", workspace / "go"
     script.parent.mkdir()
     script.write_text(f"{PROGRAM}import time\nopen('{workspace}/waits', 'w').close()\n"

@@ -5,7 +5,7 @@ from folder_runs import Saving
 from world.runs import World
 
 
-def test_a_kill_inside_a_save(workspace):
+def test_a_kill_inside_a_save(workspace, forked):
     world = Saving(workspace, "wait-13", "kill-15", script="saves.py")
     process = world.start()
     world.await_copies(10)
@@ -17,7 +17,7 @@ def test_a_kill_inside_a_save(workspace):
     assert torn.stat().st_size == 1000
 
 
-def test_a_lone_program_without_group_and_optimizer(workspace):
+def test_a_lone_program_without_group_and_optimizer(workspace, forked):
     world = World(workspace, Path(__file__).parent / "scripts/saves_by_hand.py", ranks=[1],
                   saves="out", resume_args=["--resume"])
     assert world.completed()["steps"] == 10

@@ -11,6 +11,7 @@ from viaduct.world.gradients.codec import Rounding
 
 PROGRAMS = Path(__file__).parent / "slow_links"
 LOCAL = {"mode": "local", "every": 3, "growth": 0}
+pytestmark = pytest.mark.usefixtures("forked")
 
 
 def world_of(workspace, program, *args, between=None, **options):
@@ -62,7 +63,7 @@ def test_codec(workspace, args=(), ranks=(1, 1)):
 
 
 def test_local_steps(workspace, args=()):
-    world = world_of(workspace, "local_steps.py", *args, between=LOCAL, ranks=(2, 1))
+    world = world_of(workspace, "local_steps.py", *args, between=LOCAL, ranks=(2, 1), fresh="a0")
     world.completed()
     assert not world.notices(), "\n".join(world.notices())
 

@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from runs import World
+from world.runs import World
 
 from viaduct.world import place
 
@@ -13,9 +13,9 @@ SCRIPTS = Path(__file__).with_name("scripts")
 BYPASS = "That would bypass Viaduct, and not reach the other sites."
 
 
-def test_calls(workspace):
+def test_calls(workspace, forked):
     script = SCRIPTS / "calls.py"
-    World(workspace, script, workspace, ranks=(2, 2)).completed()
+    World(workspace, script, workspace, ranks=(2, 2), fresh="a0").completed()
     checks = re.findall(r"^def (check_\w+)", script.read_text(), re.MULTILINE)
     for rank in range(4):
         assert (workspace / f"rank{rank}").read_text() == "".join(f"{n} passed\n" for n in checks)
@@ -40,8 +40,8 @@ def test_bypass():
         "allowed", "quiet so far"]
 
 
-def test_sudden_exit(workspace):
-    world = World(workspace, SCRIPTS / "sudden_exit.py")
+def test_sudden_exit(workspace, forked):
+    world = World(workspace, SCRIPTS / "sudden_exit.py", fresh="b0")
     world.completed()
     assert "received 3000000.0" in world.output("a")
     assert not world.notices()

@@ -14,7 +14,6 @@ from typing import Any, Callable
 
 
 def watched(backward: Callable[..., None]) -> Callable[..., None]:
-    folder = Path(os.environ["PROBE_FOLDER"])
     start = passes = 0
 
     def call(loss: Any, *args: Any, **kwargs: Any) -> None:
@@ -22,7 +21,7 @@ def watched(backward: Callable[..., None]) -> Callable[..., None]:
         if isinstance(loss, list) or loss.is_meta:    # recomputation, or a count of operations
             backward(loss, *args, **kwargs)
             return
-        rank = os.environ["RANK"]
+        folder, rank = Path(os.environ["PROBE_FOLDER"]), os.environ["RANK"]
         if passes == 0:
             start = len(list(folder.glob(f"losses-*-{rank}")))
         hold = folder / f"hold-{start}"
