@@ -1,11 +1,14 @@
 """Formats of language models, written and judged by the real llama.cpp and llm-compressor."""
+import contextlib
 import copy
 import json
 import math
+import os
 import shutil
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import export_rig
 import harness
@@ -14,6 +17,7 @@ import tiny_llama
 import torch
 import transformers
 from export_rig import answer_of, fit, published
+from loop import forks
 from safetensors.torch import load_file
 from serve_rig import Models, Served
 
@@ -24,7 +28,21 @@ from viaduct.compress.needs import ExportError
 
 
 @pytest.fixture(scope="module")
-def base(tools, tmp_path_factory):
+def python():
+    """Its forks have transformers, offline as the export's tools have it."""
+    with contextlib.ExitStack() as stack:
+        with mock.patch.dict(os.environ, HF_HUB_OFFLINE="1", HF_DATASETS_OFFLINE="1"):
+            path = stack.enter_context(forks.python(
+                "transformers.trainer", "transformers.models.llama.modeling_llama"))
+        yield path
+
+
+def path_with(python):
+    return f"{Path(python).parent}{os.pathsep}{os.environ['PATH']}"
+
+
+@pytest.fixture(scope="module")
+def base(python, tools, tmp_path_factory):
     """A folder with a model that has begun to learn the sentences."""
     tools("llama")
     export_rig.install("converter", "llmcompressor")
@@ -39,7 +57,7 @@ def base(tools, tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def run(base, program):
+def run(base, program, python):
     """The folder of a run that trained adapters, and its terminal's text."""
     with harness.workspace() as top:
         spec = Path(top) / "job.yaml"
@@ -50,7 +68,8 @@ def run(base, program):
             "export": {"to": ["huggingface", "gguf"], "quantize": {"scheme": "auto"},
                        "gate": {"max_drop": 0.1}},
             "serve": {"limits": {"p99_ms": 1e6, "memory_mib": 100_000}}}))
-        done = harness.run(spec, Path(top) / "run", timeout=300,
+        done = harness.run(spec, Path(top) / "run", timeout=300, PATH=path_with(python),
+                           VIADUCT_SPARE="off",
                            VIADUCT_EXPORT_TRIAL="on" if harness.FULL else "off")
         assert done.returncode == 0, done.stderr + harness.logs(Path(top) / "run")
         yield Path(top) / "run", done.stdout + done.stderr
@@ -158,7 +177,8 @@ def test_another_tokenizer_is_noticed(run, tmp_path):
         llama_cpp.Windows(export / "gguf/model.gguf", text)
 
 
-def test_the_registry_serves_the_gguf_and_keeps_it_against_a_wrong_tokenizer(run, workspace, tools):
+def test_the_registry_serves_the_gguf_and_keeps_it_against_a_wrong_tokenizer(
+        run, workspace, tools, python):
     tools("traefik")
     models, wrong = Models(workspace / "models", "chat"), workspace / "wrong/export"
     models("promote", "chat", models.register(run[0]))
@@ -169,7 +189,9 @@ def test_the_registry_serves_the_gguf_and_keeps_it_against_a_wrong_tokenizer(run
     card = json.loads((wrong / "card/model-card.json").read_text())
     card["export"]["served"] = card["export"]["models"][1]
     (wrong / "card/model-card.json").write_text(json.dumps(card))
-    assert "tokenizer" in models("promote", "chat", models.register(wrong.parent), code=3).stderr
+    with mock.patch.dict(os.environ, PATH=path_with(python)):
+        refused = models("promote", "chat", models.register(wrong.parent), code=3)
+    assert "tokenizer" in refused.stderr
     assert [v["format"] for v in models.shown()["versions"]] == ["gguf", "huggingface"]
     with Served(models, workspace / "work") as served:
         status, version, text = served.complete("the")
@@ -185,9 +207,10 @@ def test_the_command_for_the_registry_answers_in_one_line(run, tmp_path):
 
 
 @pytest.fixture(scope="module")
-def source(base, tmp_path_factory):
+def source(base, python, tmp_path_factory):
     path = tmp_path_factory.mktemp("converted") / "f16.gguf"
-    llama_cpp.convert(base, path)
+    with mock.patch.object(sys, "executable", python):
+        llama_cpp.convert(base, path)
     return path
 
 
@@ -245,7 +268,9 @@ def test_a_trained_head_beside_adapters_is_merged(base):
     torch.testing.assert_close(inner(tokens).logits, before, rtol=1e-3, atol=1e-3)
 
 
-def test_compressed_tensors_has_packed_weights_and_the_tokenizer(base, tmp_path):
+def test_compressed_tensors_has_packed_weights_and_the_tokenizer(base, python, tmp_path,
+                                                                 monkeypatch):
+    monkeypatch.setenv("VIADUCT_LLMCOMPRESSOR_PYTHON", python)
     words = transformers.AutoTokenizer.from_pretrained(base)
     answer = answer_of(tmp_path, pretrained.load(base), tiny_llama.samples(words),
                        ["compressed-tensors"],
