@@ -3,7 +3,7 @@
 # bundle as in a minimal container: PATH has a shell, a few basic tools, and a Python that has only
 # PyTorch and its dependencies.
 version=$(sed -n 's/^#define VIADUCT_VERSION "\(.*\)"/\1/p' base/base.h)
-mkdir "${dir:?}/bundle" && python3 -m venv --without-pip "$dir/venv" &&
+mkdir "${dir:?}/bundle" && build/venv-oracle/bin/python -m venv --without-pip "$dir/venv" &&
     tar --zstd -xf build/bundle/viaduct-"$version"-*.tar.zst -C "$dir/bundle" --strip-components=1 ||
     exit 1
 for tool in bash sh env dirname realpath sed grep mktemp rm seq; do

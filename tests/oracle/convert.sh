@@ -2,7 +2,6 @@
 # `viaduct ckpt convert` against the safetensors package and PyTorch. Prints TAP.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
-python=$PWD/build/venv-oracle/bin/python
 bash tests/oracle/venv.sh >&2 || exit 1
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -10,4 +9,4 @@ trap 'rm -rf "$work"' EXIT
 for options in "" "--dtype fp16" "--dtype bf16"; do
     ./viaduct ckpt convert "$work/ckpt" "$work/${options##* }.safetensors" $options >&2 || echo "not ok - viaduct ckpt convert $options"
 done
-"$python" tests/oracle/convert_check.py "$work" || echo "not ok - tests/oracle/convert_check.py died"
+tests/oracle/forked tests/oracle/convert_check.py "$work" || echo "not ok - tests/oracle/convert_check.py died"

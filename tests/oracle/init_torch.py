@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "e2e"))
+from forking import forking_path  # noqa: E402
 from harness import ROOT, complete, finish, report, run, test, viaduct, workspace  # noqa: E402
 
 PARAMETERS = 2 * 64 + 64 + 64 * 64 + 64 + 64 * 3 + 3
@@ -17,7 +18,7 @@ def accuracy(text: str) -> float:
     return float(found[-1]) if found else 0.0
 
 
-with workspace() as w:
+with forking_path() as forked, workspace() as w:
     folder = Path(w) / "Spirals 2"
     made = viaduct("init", "--torch", folder, "--sites", "2")
     test("init --torch writes a spec and a script", made.returncode == 0 and sorted(p.name for p in folder.iterdir()) == ["train.py", "train.yaml"], made.stderr)
@@ -42,6 +43,6 @@ with workspace() as w:
     test("... which learned", report(folder / "run").get("steps") == 400 and report(folder / "run")["final"]["train_loss"] < 0.2, report(folder / "run").get("final"))
 
     alone = subprocess.run(["python3", "train.py"], cwd=folder, capture_output=True, text=True, timeout=300,
-                           env=dict(os.environ, PYTHONPATH=str(ROOT / "python"), VIADUCT_LIBRARY=str(ROOT / "libviaduct.so"), OMP_NUM_THREADS="1"))
+                           env=dict(os.environ, PATH=forked, PYTHONPATH=str(ROOT / "python"), VIADUCT_LIBRARY=str(ROOT / "libviaduct.so"), OMP_NUM_THREADS="1"))
     test("the same script trains alone", alone.returncode == 0 and accuracy(alone.stdout) > 0.9, alone.stderr[-1500:])
 finish()

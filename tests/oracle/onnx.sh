@@ -2,9 +2,8 @@
 # Exported models against onnx.checker, ONNX Runtime and safetensors. Prints TAP.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
-python=$PWD/build/venv-oracle/bin/python
 bash tests/oracle/venv.sh >&2 || exit 1
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 "${ONNX_DRIVER:-build/release/tests/oracle/onnx_driver}" "$work" || { echo "not ok 1 - onnx_driver"; exit 1; }
-"$python" tests/oracle/onnx_check.py "$work" || echo "not ok - tests/oracle/onnx_check.py died"
+tests/oracle/forked tests/oracle/onnx_check.py "$work" || echo "not ok - tests/oracle/onnx_check.py died"

@@ -6,7 +6,7 @@ bash tests/oracle/venv.sh >&2 || exit 1
 seed=${VIADUCT_TEST_SEED:-1}
 numbers=$(mktemp)
 trap 'rm -f "$numbers"' EXIT
-build/venv-oracle/bin/python tests/oracle/optimizers.py "$seed" >"$numbers" || { echo "not ok 1 - optimizers.py $seed"; exit 1; }
+tests/oracle/forked tests/oracle/optimizers.py "$seed" >"$numbers" || { echo "not ok 1 - optimizers.py $seed"; exit 1; }
 if said=$(VIADUCT_OPTIMIZERS=$numbers build/release/tests/unit/optim/pytorch_test 2>&1); then
     echo "ok 1 - Adam, AdamW and SGD step as PyTorch's (seed $seed)"
 else

@@ -8,4 +8,4 @@ trap 'rm -rf "$out"' EXIT
 batch=32 steps=20 lr=1e-3
 sed "s/lr: [0-9.e-]*/lr: $lr/" jobs/examples/fashion-mnist.yaml >"$out/spec.yaml"
 build/release/tests/oracle/engine_driver "$out/spec.yaml" "$out" $batch $steps || { echo "not ok 1 - engine_driver"; exit 1; }
-build/venv-oracle/bin/python tests/oracle/parity.py "$out" $batch $steps $lr
+tests/oracle/forked tests/oracle/parity.py "$out" $batch $steps $lr

@@ -3,4 +3,4 @@
 set -u
 cd "$(dirname "$0")/../.." || exit 1
 bash tests/oracle/venv.sh torch >&2 || exit 1
-exec build/venv-oracle/bin/python tests/oracle/pytorch_staging.py
+exec tests/oracle/forked tests/oracle/pytorch_staging.py

@@ -3,4 +3,4 @@
 set -u
 cd "$(dirname "$0")/../.." || exit 1
 bash tests/oracle/venv.sh >&2 || exit 1
-PATH=$PWD/build/venv-oracle/bin:$PATH exec python3 tests/oracle/scripts.py
+PATH=$PWD/build/venv-oracle/bin:$PATH exec tests/oracle/forked --transformers tests/oracle/scripts.py
