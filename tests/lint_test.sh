@@ -6,7 +6,9 @@ if bash tests/lint.sh; then echo "ok 1 - lint"; else echo "not ok 1 - lint"; fi
 copy=$(mktemp -d)
 trap 'rm -rf "$copy"' EXIT
 mapfile -t folders < <(MAKEFLAGS='' make -s --no-print-directory layers | cut -d: -f1)
-cp -r "${folders[@]}" Makefile packaging tests "$copy"/ 2>/dev/null
+# Without the sources that the first test has read.
+tar -c --exclude='*.c' --exclude='*.cu' --exclude=__pycache__ "${folders[@]}" Makefile packaging tests |
+    tar -x -C "$copy"
 printf '#include "engine/engine.h"\n#include "data/idx.h"\n' >>"$copy/client/wrong.c"
 printf 'bool down(const struct err *err)\n{\n    return strstr(err->text, "contact");\n}\n' >"$copy/base/wrong.c"
 { printf 'void f(void)\n{\n'; yes '    g();' | head -n 71; printf '}\n'; yes '' | head -n 550; } >"$copy/base/long.c"

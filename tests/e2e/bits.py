@@ -14,6 +14,8 @@ from harness import (PROGRAM, ROOT, complete, environment, events, exported, fin
 
 FULL = "--full" in sys.argv
 TIMEOUT_S = 900 if FULL else 60
+TRAIN = {"steps": 60, "batch": 32, "lanes": 8, "seed": 7, "deterministic": True,
+         "optimizer": {"name": "adamw", "lr": 0.01, "schedule": "cosine", "final": 0.01, "warmup": 10}}
 LAYOUTS = [("1 rank", one_site(1)), ("2 ranks", one_site(2)), ("3 ranks", one_site(3)), ("4 ranks", one_site(4)), ("1 rank of 2 threads", one_site(1, 2)),
            ("sites of 1 + 1", two_sites(1, 1)), ("sites of 2 + 1", two_sites(2, 1)), ("sites of 2 + 2", two_sites(2, 2))]
 
@@ -26,7 +28,7 @@ def overrides(sites):
 def job_in(w, name):
     folder = Path(w) / name.replace(" ", "-")
     folder.mkdir()
-    return (ROOT / "jobs/examples/fashion-mnist.yaml" if FULL else spec(folder)), folder / "run"
+    return (ROOT / "jobs/examples/fashion-mnist.yaml" if FULL else spec(folder, evaluate=200, train=TRAIN)), folder / "run"
 
 
 def same_checkpoints(directory):

@@ -16,7 +16,7 @@ from harness import (complete, events, finish, kill_all, logs, one_site, paced, 
                      workspace)
 
 PATIENCE = {"VIADUCT_LEASE_MS": "4000", "VIADUCT_RELAUNCH_MS": "2000"}
-TRAIN = {"steps": 300, "batch": 128, "lanes": 8, "seed": 7, "deterministic": True,
+TRAIN = {"steps": 300, "batch": 32, "lanes": 8, "seed": 7, "deterministic": True,
          "optimizer": {"name": "adamw", "lr": 0.01, "schedule": "cosine", "final": 0.01, "warmup": 10}}
 PIDFD_GETFD = 438
 
@@ -30,7 +30,7 @@ class Run:
         keys.setdefault("checkpoint", {"every": "40 steps", "keep": 3})
         job = write(folder, train=TRAIN, export=None, **keys)
         self.directory = folder / "run"
-        self.process = start(job, self.directory, failpoint=paced(failpoint, 5), **PATIENCE)
+        self.process = start(job, self.directory, failpoint=paced(failpoint, 6), **PATIENCE)
         wait_for(lambda: step_of(self.directory) >= 100 or self.process.poll() is not None)
 
     def pids(self, role, site=None):
@@ -166,7 +166,7 @@ def broken_links(w):
     """With the larger model, whose messages fill several TLS records: a cut can leave half a frame."""
     (Path(w) / "uncut").mkdir()
     wanted = reference(harness.spec(Path(w) / "uncut", train=TRAIN, export=None))
-    r = Run(w, "links", paced(lane_ms=2), harness.spec, sites=two_sites(2, 1))
+    r = Run(w, "links", paced(lane_ms=5), harness.spec, sites=two_sites(2, 1))
     count = 0
     for _ in range(5):
         for pid in r.pids("worker") + r.pids("ps"):

@@ -147,7 +147,7 @@ def driver(name):
     """A program of tests/e2e, built when it is not there or older than its source: asked of make once, as a run that is attacked does not wait for it."""
     path = f"build/release/tests/e2e/{name}"
     env = {k: v for k, v in os.environ.items() if not k.startswith("MAKE") and k != "MFLAGS"}   # of the make that runs this
-    subprocess.run(["make", "-s", path], cwd=ROOT, check=True, env=env)
+    subprocess.run(["make", "-rs", path], cwd=ROOT, check=True, env=env)
     return ROOT / path
 
 
@@ -196,14 +196,16 @@ def report(directory):
         return {}
 
 
-def json_lines(path):
+def json_lines(path, having=b""):
     """The complete lines of a file that a run may be appending to."""
-    return [json.loads(line) for line in Path(path).read_bytes().split(b"\n")[:-1]]
+    lines = Path(path).read_bytes().split(b"\n")[:-1]
+    return [json.loads(line) for line in lines if having in line]
 
 
 def events(directory, kind=None):
     try:
-        found = json_lines(Path(directory) / "events.jsonl")
+        # Tests poll this, so it parses only the lines that may be of that kind.
+        found = json_lines(Path(directory) / "events.jsonl", (kind or "").encode())
     except OSError:
         return []
     return [e for e in found if kind is None or e["event"] == kind]

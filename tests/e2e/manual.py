@@ -15,13 +15,23 @@ import time
 from pathlib import Path
 from xml.etree import ElementTree
 
-from harness import PROGRAM, ROOT, finish, skip, test, viaduct, workspace
+from harness import FULL, PROGRAM, ROOT, finish, paced, skip, test, viaduct, workspace
 
 BIN = str(Path(PROGRAM).parent)
 PAGES = sorted((ROOT / "docs/manual").glob("*.md"))
 # tests/packaging/test_install.py follows first-run.md and first-port.md, from a wheel.
 RUNNABLE = ["built-in-models", "lanes-operation"]
 WAIT_S = 240
+# In CI, the specs for two sites get narrow layers. Sleeps make the run last that a page disturbs.
+NARROW = f"""viaduct() (
+    set -o pipefail
+    case "$*" in
+        "init "*" --sites 2") command viaduct "$@" | sed 's/family: cnn/&, channels: [4, 4], hidden: [32]/' ;;
+        "run kill.yaml "*) VIADUCT_FAILPOINT={paced(lane_ms=40)} command viaduct "$@" ;;
+        *) command viaduct "$@" ;;
+    esac
+)
+"""
 
 
 def environment(**more):
@@ -42,7 +52,7 @@ class Page(threading.Thread):
         self.folder.mkdir()
 
     def run(self):
-        text = sh_blocks(ROOT / "docs/manual" / f"{self.name}.md")
+        text = ("" if FULL else NARROW) + sh_blocks(ROOT / "docs/manual" / f"{self.name}.md")
         p = subprocess.Popen(["bash", "-e", "-c", text], cwd=self.folder, env=environment(), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
                              errors="replace", start_new_session=True)
         try:

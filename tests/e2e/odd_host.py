@@ -10,13 +10,14 @@ import time
 from pathlib import Path
 
 import slurm_cluster
-from harness import (PROGRAM, ROOT, complete, driver, environment, events, finish, kill_all, logs, one_site, processes, report, run, skip, spec, start, step_of, test, viaduct, wait_for,
+from harness import (PROGRAM, ROOT, complete, driver, environment, events, finish, kill_all, logs, one_site, paced, processes, report, run, skip, spec, start, step_of, test, viaduct, wait_for,
                      workspace)
 from hide import hide
 from net import Switch, inside, reason_not
 
 TRAIN = {"steps": 40, "batch": 32, "lanes": 2, "seed": 7, "deterministic": True, "optimizer": {"name": "sgd", "lr": 0.05}}
 MANY = dict(TRAIN, steps=1_000_000)
+SLOW = paced(lane_ms=25)
 MODEL = {"family": "mlp", "classes": 10, "input": [1, 28, 28], "hidden": 16}
 
 
@@ -50,7 +51,7 @@ def stopped(p, run_dir):
 # ---- /tmp ----
 def swept(w):
     job, run_dir = small(w / "swept", train=MANY)
-    p = start(job, run_dir)
+    p = start(job, run_dir, failpoint=SLOW)
     wait_for(lambda: step_of(run_dir) > 5)
     sockets = Path(f"/tmp/viaduct-{os.geteuid()}") / job_id(run_dir)[:12]
     had = sorted(f.name for f in sockets.iterdir())
@@ -111,7 +112,7 @@ def segments(*run_dirs):
 def memory(w):
     job, run_dir = small(w / "killed", train=MANY)
     other_job, other = small(w / "lives", train=MANY)
-    runs = [start(job, run_dir), start(other_job, other)]
+    runs = [start(job, run_dir, failpoint=SLOW), start(other_job, other, failpoint=SLOW)]
     wait_for(lambda: min(step_of(run_dir), step_of(other)) > 5)
     had = segments(run_dir)
     for _ in range(2):
@@ -169,7 +170,7 @@ def joined(w, name, where, coordinator, home):
 
     def on(i, *words):
         return inside(where[i][0], "unshare", "-m", "sh", "-ec", f'mount --bind "{hosts[i]}" /etc/hosts; exec "$@"', "sh", PROGRAM, *words)
-    p = subprocess.Popen(on(0, "run", job, "--dir", run_dir), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=environment(), cwd=ROOT, start_new_session=True)
+    p = subprocess.Popen(on(0, "run", job, "--dir", run_dir), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=environment(SLOW), cwd=ROOT, start_new_session=True)
     token = run_dir / "state/tokens/edge.token"
     wait_for(lambda: step_of(run_dir) > 3 or p.poll() is not None, 30)
     address = coordinator.get("address") or f"{home['door']}/coordinator.{job_id(run_dir)}"

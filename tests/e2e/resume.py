@@ -17,7 +17,8 @@ from harness import (PROGRAM, ROOT, complete, driver, environment, events, finis
                      viaduct, wait_for, workspace)
 
 AS_ROOT = "--allow-run-as-root " if os.geteuid() == 0 else ""   # what Open MPI demands
-LONG = {"steps": 150, "batch": 128, "lanes": 8, "seed": 7, "deterministic": True,
+SLOW = paced(lane_ms=5)
+LONG = {"steps": 150, "batch": 32, "lanes": 8, "seed": 7, "deterministic": True,
         "optimizer": {"name": "adamw", "lr": 0.01, "schedule": "cosine", "final": 0.01, "warmup": 10}}
 
 
@@ -29,7 +30,7 @@ def folder(w, name, **keys):
 
 def stop_and_resume(w, wanted):
     job, run_dir = folder(w, "stop", sites=two_sites(1, 1))
-    p = start(job, run_dir, failpoint=paced())
+    p = start(job, run_dir, failpoint=SLOW)
     wait_for(lambda: step_of(run_dir) >= 30)
     status = viaduct("status", run_dir, "--json")
     test("status tells the step of a running run", status.returncode == 0 and json.loads(status.stdout).get("step", 0) > 0, status.stdout + status.stderr)
@@ -46,7 +47,7 @@ def stop_and_resume(w, wanted):
     changed = [name for name in kept if (run_dir / name).read_bytes() != kept[name]]
     test("and leaves the report and the spec of what was trained", not changed, changed)
     other = run(job, run_dir, "--resume", "train.batch=64")
-    test("a resume with another batch is refused with both values", other.returncode == 2 and "train.batch was 128 and is 64 now" in other.stderr, other.stderr)
+    test("a resume with another batch is refused with both values", other.returncode == 2 and "train.batch was 32 and is 64 now" in other.stderr, other.stderr)
     result = run(job, run_dir, "--resume", "sites=" + json.dumps(one_site(3)))
     wrong = complete(run_dir, result, wanted) or ("is 150 now" in result.stderr and "it says that the length has changed")
     test("resumed at one site with 3 ranks: the same weights", not wrong, wrong)
@@ -215,7 +216,7 @@ def rates_after_restart(w):
 
 def power_cut(w, wanted):
     job, run_dir = folder(w, "power", sites=two_sites(2, 1))
-    p = start(job, run_dir, failpoint=paced())
+    p = start(job, run_dir, failpoint=SLOW)
     wait_for(lambda: step_of(run_dir) >= 70)
     kill_all(run_dir)
     p.communicate(timeout=60)
@@ -229,7 +230,7 @@ def power_cut(w, wanted):
 
 def damaged(w, wanted):
     job, run_dir = folder(w, "damage", sites=two_sites(1, 1))
-    p = start(job, run_dir, failpoint=paced())
+    p = start(job, run_dir, failpoint=SLOW)
     wait_for(lambda: step_of(run_dir) >= 70)
     kill_all(run_dir)
     p.communicate(timeout=60)
@@ -247,7 +248,7 @@ def damaged(w, wanted):
 
 def only_copy(w):
     job, run_dir = folder(w, "only", sites=one_site(1))
-    p = start(job, run_dir, failpoint=paced())
+    p = start(job, run_dir, failpoint=SLOW)
     wait_for(lambda: step_of(run_dir) >= 70)
     kill_all(run_dir)
     p.communicate(timeout=60)
@@ -259,7 +260,7 @@ def only_copy(w):
 
 def supervisor_killed(w, wanted):
     job, run_dir = folder(w, "supervisor", sites=two_sites(1, 1))
-    p = start(job, run_dir, failpoint=paced())
+    p = start(job, run_dir, failpoint=SLOW)
     wait_for(lambda: step_of(run_dir) >= 30)
     os.kill(p.pid, signal.SIGKILL)
     p.communicate(timeout=30)
@@ -297,7 +298,7 @@ def log_tail_lost(w, wanted):
 def log_damaged(w, wanted):
     """decisions.db cannot be read any more: the newest checkpoint is enough."""
     job, run_dir = folder(w, "log", sites=two_sites(1, 1))
-    p = start(job, run_dir, failpoint=paced())
+    p = start(job, run_dir, failpoint=SLOW)
     wait_for(lambda: step_of(run_dir) >= 70)
     kill_all(run_dir)
     p.communicate(timeout=60)
@@ -315,7 +316,7 @@ def mpi_rank_killed(w, wanted):
         return
     job, run_dir = folder(w, "mpi", sites=one_site(2))
     command = ["mpirun", "-n", "2", PROGRAM, "run", job, "--dir", str(run_dir)]
-    env = environment(paced(), OMPI_ALLOW_RUN_AS_ROOT="1", OMPI_ALLOW_RUN_AS_ROOT_CONFIRM="1", OMPI_MCA_rmaps_base_oversubscribe="1", OMPI_MCA_btl_tcp_if_include="lo",
+    env = environment(SLOW, OMPI_ALLOW_RUN_AS_ROOT="1", OMPI_ALLOW_RUN_AS_ROOT_CONFIRM="1", OMPI_MCA_rmaps_base_oversubscribe="1", OMPI_MCA_btl_tcp_if_include="lo",
                       OMPI_MCA_oob_tcp_if_include="lo", VIADUCT_LEASE_MS="2000")
     p = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=env, cwd=ROOT, start_new_session=True)
     wait_for(lambda: step_of(run_dir) >= 50)
@@ -383,7 +384,7 @@ def own_trainer(w):
 def export_again(w, wanted):
     """`viaduct export RUN`: the stage after training alone; what is missing comes back, byte for byte."""
     job, run_dir = folder(w, "export", sites=two_sites(1, 1))
-    p = start(job, run_dir, failpoint=paced())
+    p = start(job, run_dir, failpoint=SLOW)
     wait_for(lambda: step_of(run_dir) >= 30)
     busy = viaduct("export", run_dir)
     test("export of a running run is refused", busy.returncode == 6 and "is running" in busy.stderr, busy.stderr)

@@ -247,7 +247,7 @@ def test_a_library_that_goes_bad_ends_the_run(built_in):
 
 
 # ---- a script of the earlier interface ----
-def test_a_script_steps_down_to_its_own_copies(work):
+def test_a_script_steps_down_to_its_own_copies(work, forked):
     job = work / "script.yaml"
     job.write_text(json.dumps({
         "viaduct": "v1", "name": "script", "export": None, "sites": [{"name": "a"}],
