@@ -3,6 +3,7 @@
 Each step adds a line to GATES/SITE-RANK.jsonl. A site stands still while GATES/hold-SITE exists.
 With GATES/fault-STEP, cluster computes NaN in that step, and cloud is late.
 Steps are slow until GATES/hurry exists, so that the data last for all that a test does.
+$FOLLOW_SAMPLES is their number.
 """
 from __future__ import annotations
 
@@ -19,7 +20,7 @@ from viaduct.loop.checkpoint import entry, fetcher
 from viaduct.loop.state import frozen
 from viaduct.loop.tensors.local_shards import local
 
-SAMPLES, BATCH, STEP_S, LATE_S = 3200, 8, 0.2, 15
+SAMPLES, BATCH, STEP_S, LATE_S = int(os.environ.get("FOLLOW_SAMPLES", "3200")), 8, 0.2, 15
 
 
 def main() -> None:

@@ -14,7 +14,7 @@ MODULES = ("transformers.trainer", "transformers.models.bert.modeling_bert",
 @contextlib.contextmanager
 def preloading():
     """The path of a socket at which preloaded.py serves."""
-    with forks.server(*MODULES) as socket, pytest.MonkeyPatch.context() as patch:
+    with forks.server(*MODULES, "warm_loop") as socket, pytest.MonkeyPatch.context() as patch:
         patch.setenv("VIADUCT_SPARE", "off")
         yield socket
 

@@ -4,6 +4,7 @@ import torch
 
 JOB = own_runs.HERE / "lightning_job.py"
 RANKS = (2, 1)
+MODULES = "lightning.pytorch", "torch.distributed.checkpoint", "warm_loop"
 
 
 def spec_of(folder, case, *args, faults=(), ranks=RANKS, **top):
@@ -17,7 +18,7 @@ def results(folder, case):
 
 def oracle(folder, *cases, ranks=3):
     """By case, the result of rank 0 under torchrun with Lightning's DDP."""
-    own_runs.torchrun(ranks, JOB, folder, *cases, "--oracle")
+    own_runs.torchrun(ranks, JOB, folder, *cases, "--oracle", preloaded=MODULES)
     return {case: results(folder, case)[0] for case in cases}
 
 

@@ -2,10 +2,10 @@
 import json
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import harness
+from loop import forks
 
 HERE = Path(__file__).resolve().parent
 TIMEOUT_S = 300
@@ -47,13 +47,15 @@ def failed(spec, *args, **environment):
     return " ".join(result.stderr.split())
 
 
-def torchrun(ranks, script, *args, cwd=None):
-    """The real torchrun, on loopback."""
-    result = subprocess.run(
-        [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}",
-         "--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1", script,
-         *map(str, args)], capture_output=True, text=True, timeout=TIMEOUT_S, cwd=cwd, check=False,
-        env={**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo",
-             "PYTHONPATH": str(harness.ROOT / "python")})
+def torchrun(ranks, script, *args, cwd=None, preloaded=()):
+    """The real torchrun, on loopback. With `preloaded` modules, its ranks are forks too."""
+    with forks.python(*preloaded) as python:
+        result = subprocess.run(
+            [python, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}",
+             "--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1", script,
+             *map(str, args)], capture_output=True, text=True, timeout=TIMEOUT_S, cwd=cwd,
+            check=False, env={**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo",
+                              "PYTHONPATH": str(harness.ROOT / "python"),
+                              **({"PYTHON_EXEC": python} if preloaded else {})})
     assert result.returncode == 0, result.stderr[-3000:]
     return result.stdout

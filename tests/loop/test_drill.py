@@ -203,13 +203,14 @@ def test_the_sites_of_a_hub_run_on_this_machine(workspace, forked):
     assert verdict(job.dir / "ckpt/hub", "sites=[{name: cloud, ranks: 1}]")[0] == "loaded"
 
 
-SOURCES = """import torch, viaduct
+SOURCES = """import time, torch, viaduct
 torch.manual_seed(1)
 data, model = torch.randn(64, 4), torch.nn.Linear(4, 1)
 optimizer = torch.optim.AdamW(model.parameters(), 0.01)
 run = viaduct.join(model, state={"optimizer": optimizer})
 batches = iter(run.sources({"own": lambda: data, "web": lambda: data + 1}, batch_size=8))
 for _ in run.steps(100000):
+    time.sleep(0.1)     # it runs while the test waits
     loss = (model(next(batches)) - torch.randn(1)).square().mean()
     loss.backward()
     run.average(loss=loss)

@@ -25,6 +25,13 @@ pytestmark = pytest.mark.usefixtures("forked")
 EVERY = 4
 
 
+@pytest.fixture
+def short(forked: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Half the data, for a test in which a site enters only once."""
+    if not harness.FULL:
+        monkeypatch.setenv("FOLLOW_SAMPLES", "1600")
+
+
 class Job(Hub):
     def __init__(self, folder: Path, *words: str, between: object = (), **top: object) -> None:
         folder.mkdir(exist_ok=True)
@@ -91,6 +98,7 @@ class Job(Hub):
         return report
 
 
+@pytest.mark.usefixtures("short")
 def test_a_late_site_enters_again_and_a_replay_has_the_same_bits(workspace: Path) -> None:
     job = Job(workspace / "first", between={"overlap": 2, "codec": "int4"})
     processes = job.run(), job.join("cluster"), job.join("cloud")
@@ -122,6 +130,7 @@ def test_a_faulty_site_gets_no_late_one_left_out(workspace: Path) -> None:
     assert [line.kind for line in record if step < line.step <= step + EVERY] == ["drop"]
 
 
+@pytest.mark.usefixtures("short")
 def test_the_first_site_is_lost_with_its_encrypted_disk(workspace: Path, tmp_path: Path) -> None:
     job = Job(workspace, between={"codec": "top-k"},
               encryption={"key": str(new_key(tmp_path / "key"))})
@@ -204,6 +213,7 @@ def test_a_run_without_a_hub_leaves_out_its_first_site(workspace: Path) -> None:
     assert not harness.events(job.dir, "rollback")
 
 
+@pytest.mark.usefixtures("short")
 def test_synchronous_steps_begin_with_equal_counts_after_following(workspace: Path) -> None:
     job = Job(workspace, coordinator=None)
     spec = {**json.loads(job.spec.read_text()),
@@ -226,7 +236,10 @@ def test_synchronous_steps_begin_with_equal_counts_after_following(workspace: Pa
 
 
 @pytest.mark.parametrize("mode", ["local", "sync"])
-def test_a_site_that_came_late_is_replayed(workspace: Path, mode: str) -> None:
+def test_a_site_that_came_late_is_replayed(workspace: Path, mode: str,
+                                           monkeypatch: pytest.MonkeyPatch) -> None:
+    if not harness.FULL:
+        monkeypatch.setenv("FOLLOW_SAMPLES", "800")
     between = {"mode": "local", "every": EVERY, "quorum": 1} if mode == "local" else {}
     job = Job(workspace / "first", sync={"between": between})
     run, cloud = job.run(), job.join("cloud")

@@ -16,7 +16,7 @@ def without_spare(monkeypatch):
     monkeypatch.setenv("VIADUCT_SPARE", "off")
 
 
-def test_both_sites_leave_and_no_step_is_lost(workspace):
+def test_both_sites_leave_and_no_step_is_lost(workspace, forked):
     job = Hub(workspace, holds=(3, 7))
     run = job.run()
     # One typed address needs the coordinator's name at the gateway, which the token has.
@@ -108,7 +108,7 @@ def test_a_resume_ignores_how_the_ranks_of_the_stopped_run_ended(workspace, monk
     assert harness.report(job.dir)["steps"] == 12
 
 
-def test_a_site_that_trains_an_earlier_script_is_named(workspace):
+def test_a_site_that_trains_an_earlier_script_is_named(workspace, forked):
     script, text = workspace / "train.py", (own_runs.HERE / "hub_job.py").read_text()
     script.write_text(text)
     job = Hub(workspace, holds=(7,), names=["cloud"],

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 @pytest.fixture(scope="module")
 def path(frameworks):
-    with forks.path("lightning.pytorch", "torch.distributed.checkpoint") as made:
+    with forks.path(*lightning_runs.MODULES) as made:
         yield made
 
 

@@ -5,7 +5,7 @@ from hub_runs import Hub
 from loop import overlap_runs, own_runs
 
 
-def test_sites_train_on_and_neither_kills_nor_a_stop_change_a_bit(program, workspace):
+def test_sites_train_on_and_neither_kills_nor_a_stop_change_a_bit(program, workspace, forked):
     # Changes depart before the steps 6, 12, 21 and 27, and an epoch has 15 steps.
     ranks, means = (2, 1), (7, 10)
     between = {"every": 6, "growth": 0, "overlap": 3, "codec": "top-k", "density": 0.1,

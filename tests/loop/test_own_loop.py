@@ -1,5 +1,4 @@
 """The contract of a script with its own loop: torchrun's result, and the same bits after faults."""
-import os
 import tempfile
 from pathlib import Path
 
@@ -41,22 +40,23 @@ def notices(report):
     return [notice["kind"] for notice in report.get("notices") or []]
 
 
-def undisturbed(path=None, **top):
+def undisturbed(path, **top):
     with harness.workspace() as folder:
-        report = own_runs.completed(spec_of(Path(folder), **top), PATH=path or os.environ["PATH"])
+        report = own_runs.completed(spec_of(Path(folder), **top), PATH=path,
+                                    TEST_SITECUSTOMIZE="1")     # the hook could give notices
         metrics = harness.json_lines(Path(folder, "run/metrics.jsonl"))
         return report, results(Path(folder)), metrics
 
 
 @pytest.fixture(scope="module")
-def calm():
-    return undisturbed()
+def calm(forking_path):
+    return undisturbed(forking_path)
 
 
 @pytest.fixture(scope="module")
 def oracle():
     with tempfile.TemporaryDirectory() as folder:
-        own_runs.torchrun(3, JOB, folder, "--oracle")
+        own_runs.torchrun(3, JOB, folder, "--oracle", preloaded=["torch._dynamo"])
         return results(Path(folder))
 
 
@@ -71,9 +71,9 @@ def test_two_sites_compute_what_torchrun_computes(calm, oracle):
         (step + 1, step // 4 + 1, 24) for step in range(STEPS)]
 
 
-def test_one_site_in_ddp_has_torchruns_result_and_keeps_its_bits(workspace, oracle, forking_path):
+def test_one_site_in_ddp_has_torchruns_result_and_keeps_its_bits(workspace, oracle, forked):
     calm_folder, faults = workspace / "calm", ["a/2:between:2", "a/0:validation:8"]
-    own_runs.completed(spec_of(calm_folder, "--ddp", ranks=[3]), PATH=forking_path)
+    own_runs.completed(spec_of(calm_folder, "--ddp", ranks=[3]))
     assert_same(calm_folder, oracle, 1e-5)
     own_runs.completed(spec_of(workspace, "--ddp", faults=faults, ranks=[3]))
     assert_all_happened(workspace, faults)
@@ -81,6 +81,7 @@ def test_one_site_in_ddp_has_torchruns_result_and_keeps_its_bits(workspace, orac
 
 
 def test_a_kill_at_any_point_changes_no_bit(workspace, calm):
+    """With the real spare process."""
     faults = ["b/0:summed-join:0", "a/0:summed-scale:0", "b/0:between:0", "a/1:sent-critic:1",
               "b/0:summed-critic:2", "b/0:sent-model:3", "a/0:update:3", "b/0:validation:4",
               "a/0:sent-validation:4", "b/0:epoch:4", "a/1:between:5", "b/0:summed-model:6",
@@ -137,16 +138,14 @@ def test_a_stop_saves_while_the_script_is_busy_and_a_resume_has_the_same_bits(
     assert_same(workspace, calm[1])
 
 
-def test_an_exception_saves_the_steps_and_a_completed_run_can_be_extended(
-        workspace, calm, forking_path):
+def test_an_exception_saves_the_steps_and_a_completed_run_can_be_extended(workspace, calm, forked):
     faults = ["a/1:between:5:raise"]
     spec = spec_of(workspace, "--epochs", 2, faults=faults)
     assert "OSError: the disk is on fire" in own_runs.failed(spec)
     assert harness.report(workspace / "run")["checkpoint"]["step"] == 5
     (workspace / "fault-0").touch()
-    assert own_runs.completed(spec, "--resume", PATH=forking_path)["steps"] == 8
-    assert own_runs.completed(spec_of(workspace, faults=faults), "--resume",
-                              PATH=forking_path)["steps"] == STEPS
+    assert own_runs.completed(spec, "--resume")["steps"] == 8
+    assert own_runs.completed(spec_of(workspace, faults=faults), "--resume")["steps"] == STEPS
     assert_same(workspace, calm[1])
 
 
@@ -171,7 +170,7 @@ def test_sites_begin_with_the_first_ones_weights_and_a_drift_is_mended(workspace
     torch.testing.assert_close(other["weights"], first["weights"], rtol=0, atol=0)
 
 
-def test_local_steps_learn_and_keep_their_bits(workspace, forking_path):
+def test_local_steps_learn_and_keep_their_bits(workspace, forking_path, forked):
     local = {"between": {"mode": "local", "every": 3, "growth": 0}}
     calm_report, wanted, _ = undisturbed(forking_path, sync=local)
     assert wanted[0]["my"]["validation"][-1] < wanted[0]["my"]["validation"][0]

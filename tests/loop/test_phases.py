@@ -74,7 +74,8 @@ def test_a_part_of_the_model_is_not_exported_as_the_whole(trained):
         check_whole(net, folder)
 
 
-def test_plan_counts_steps_and_the_bytes_of_trained_parameters(tmp_path):
+def test_plan_counts_steps_and_the_bytes_of_trained_parameters(tmp_path, forked, monkeypatch):
+    monkeypatch.setenv("VIADUCT_OVERLAY", "off")        # a fork is outside of its namespace
     spec = spec_in(tmp_path, "ddp", ranks=(2, 2))
     done = harness.viaduct("plan", spec, "--json", "--link", "1Mbit/s,50ms",
                            timeout=own_runs.TIMEOUT_S)

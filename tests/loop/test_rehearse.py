@@ -5,6 +5,9 @@ import harness
 import pytest
 from loop.rehearsals import hints, rehearse, verdict
 
+# test_scratch.py rehearses with real interpreters.
+pytestmark = pytest.mark.usefixtures("forked")
+
 
 def test_a_right_script_is_the_same_whatever_its_spec_would_start(workspace):
     with socket.create_server(("127.0.0.1", 0)) as taken:

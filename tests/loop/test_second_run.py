@@ -5,7 +5,7 @@ import harness
 from second_runs import STEPS, Pruned
 
 
-def test_a_joined_machine_follows_through_a_stop_into_the_registry(workspace):
+def test_a_joined_machine_follows_through_a_stop_into_the_registry(workspace, forked):
     job = Pruned.with_edge(workspace, {}, {}, ())
     registry, join = workspace / "models", ("join", *job.way_in())
     keys = f"export.registry={registry}", "export.to=[onnx]"
