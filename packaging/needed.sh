@@ -9,8 +9,8 @@ mkdir -p "$licences"
 
 of_debian() {
     local package
-    # Debian lists some files by where /lib used to be.
-    package=$(dpkg-query -S "$1" "${1#/usr}" 2>/dev/null | sed -n '1s/:.*//p')
+    package=$(awk -F ': ' -v new="$1" -v old="${1#/usr}" \
+        '$2 == new || $2 == old {sub(/:.*/, ""); print; exit}' <<<"$owners")
     [ -n "$package" ] || { echo "- -"; return; }
     install -m 644 "/usr/share/doc/$package/copyright" "$licences/$package"
     dpkg-query -W -f='${Package} ${Version}\n' "$package" | head -1
@@ -33,7 +33,11 @@ of_conda() {
 glibc='^(ld-linux.*|lib(c|m|dl|rt|pthread|resolv|util|anl|mvec|nss_.*|BrokenLocale)\.so.*)$'
 loaded=$(LD_LIBRARY_PATH=${BUNDLE_LIBS:-${LD_LIBRARY_PATH:-}} ldd "$@")
 if grep 'not found' <<<"$loaded" >&2; then exit 1; fi
-sed -n 's|^\s*\(\S*\) => \(/.*\) (0x.*|\1 \2|p' <<<"$loaded" | sort -u -k1,1 |
+libraries() { sed -n 's|^\s*\(\S*\) => \(/.*\) (0x.*|\1 \2|p' <<<"$loaded" | sort -u -k1,1; }
+# One search, since each reads all of dpkg's lists. They have some files by where /lib used to be.
+owners=$(libraries | cut -d' ' -f2- | xargs -rd '\n' realpath | sed 'p; s|^/usr||' |
+    xargs -rd '\n' dpkg-query -S 2>/dev/null) || true
+libraries |
     while read -r soname path; do
         ! [[ $soname =~ $glibc ]] || continue
         real=$(realpath "$path")

@@ -8,12 +8,13 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from harness import ROOT, complete, environment, events, finish, one_site, report, skip, spec, test, two_sites, workspace
+from harness import ROOT, complete, environment, events, finish, one_site, report, skip, test, tiny_spec, two_sites, workspace
 
 BUNDLE_LIMIT = 40 << 20
 OWN_BUNDLE = "BUNDLE=build/bundle-test"     # other tests read build/bundle meanwhile
 FAKES = ROOT / "build/release/fake"
 ON_FAKES = {"PATH": "/usr/bin:/bin", "VIADUCT_CUDA_LIBRARIES": str(FAKES)}
+ON_ONE_FAKE = dict(ON_FAKES, FAKE_CUDA_GPUS="1")    # doctor takes a second for each
 UNIT_SCORE_LIMIT = 2.0
 GLIBC = ["ld-linux-x86-64.so.2", "libc.so.6", "libm.so.6", "libdl.so.2", "libpthread.so.0", "librt.so.1", "libresolv.so.2"]
 INSTALLED = ["bin/viaduct", "include/viaduct/viaduct.h", "lib/multi/libviaduct.so", "lib/multi/libviaduct.so.1", "lib/multi/pkgconfig/viaduct.pc",
@@ -28,10 +29,10 @@ def call(*words, timeout=300, **more):
     return subprocess.run([str(w) for w in words], capture_output=True, text=True, errors="backslashreplace", timeout=timeout, **more)
 
 
-def make(*words, within=(), **more):
+def make(*words, **more):
     """Not as a part of the make that runs the tests."""
     plain = {k: v for k, v in environment().items() if k not in ("MAKEFLAGS", "MFLAGS", "MAKELEVEL", "MODE", "LIBDIR", "PREFIX", "DESTDIR")}
-    return call(*within, "make", "--no-print-directory", *words, cwd=ROOT, env=plain, **more)
+    return call("make", "--no-print-directory", *words, cwd=ROOT, env=plain, **more)
 
 
 def both(r):
@@ -59,7 +60,7 @@ def installed(w):
     names = [line.split()[-1] for line in call("nm", "-D", "--defined-only", prefix / "lib/multi/libviaduct.so").stdout.splitlines()]
     test("the library is libviaduct.so.1 and shows viaduct_ names only", "[libviaduct.so.1]" in soname and names and all(n.startswith("viaduct_") for n in names), names)
     bare = {"PATH": f"{prefix}/bin:/usr/bin:/bin", "HOME": str(w)}
-    job = spec(w)
+    job = tiny_spec(w)
     r = call("viaduct", "run", job, "--dir", run, env=bare, cwd="/")
     test("the installed program trains over two sites", not complete(run, r), complete(run, r))
 
@@ -145,7 +146,7 @@ def bare_root(w, bundle):
         folder = "lib64" if name.startswith("ld-") else multiarch
         shutil.copy(f"/{folder}/{name}", root / folder / name)
     bundle.rename(root / "viaduct")
-    job = json.loads(Path(spec(w)).read_text())
+    job = json.loads(Path(tiny_spec(w)).read_text())
     for part in job["data"].values():
         for key in ("images", "labels"):
             shutil.copy(part[key], root / "data")
@@ -194,7 +195,7 @@ def finds_gpus(name, program):
     if not (FAKES / "libcuda.so.1").exists():
         skip(f"{name} finds the CUDA plugin", "needs nvcc")
         return False
-    r = call(program, "doctor", "--json", env=ON_FAKES, cwd="/")
+    r = call(program, "doctor", "--json", env=ON_ONE_FAKE, cwd="/")
     return test(f"{name} finds the CUDA plugin", json.loads(r.stdout)["gpus"], both(r))
 
 
@@ -209,16 +210,16 @@ def absent_helpers(bundle):
 
 def gpu_tests(w, bundle):
     """tests/gpu/run.sh of the unpacked bundle, on the fakes. `make test` runs the other parts."""
-    def rehearse(only, patience):
+    def rehearse(only, patience, env=ON_FAKES):
         return call(bundle / "tests/gpu/run.sh", "--only", only, "--patience", patience,
-                    "--out", "table.md", env=ON_FAKES, cwd=w, timeout=800)
+                    "--out", "table.md", env=env, cwd=w, timeout=800)
 
     absent = absent_helpers(bundle)
     test("the bundle has the modules that its GPU tests import", not absent, absent)
     if not finds_gpus("the bundle", bundle / "bin/viaduct"):
         return
     r = call(bundle / "bench/gpu.sh", "--rehearsal", "--only", "kernels,staging", "--patience", 10,
-             "--out", "bench.md", env=ON_FAKES, cwd=w, timeout=800)
+             "--out", "bench.md", env=ON_ONE_FAKE, cwd=w, timeout=800)
     test("bench/gpu.sh runs from the bundle",
          r.returncode == 0 and (w / "bench.md").read_text().count("| rehearsed |") == 9, both(r))
     r = rehearse("device_test|rdma_test|runs.py", 10)
@@ -234,33 +235,9 @@ def gpu_tests(w, bundle):
         "0.2 | bad: hangs | /bin/sleep 100\n60 | bad: silent | /bin/true\n"
         "60 | bad: absent | absent\n60 | bad: short | /usr/bin/printf '1..2\\nok 1 - a'\n"
         "60 | bad: fails | /usr/bin/printf '1..1\\nnot ok 1 - a'\n")
-    r = rehearse("bad:", 1)
+    r = rehearse("bad:", 1, ON_ONE_FAKE)
     test("... a part fails if it hangs, prints nothing, is absent or ends early",
          r.returncode == 1 and "1 passed, 5 failed" in r.stderr, both(r))
-
-
-def wheel(w, needs):
-    """Into an empty virtual environment, without an index: no compiler, no torch, no other package."""
-    r = make("wheel", OWN_BUNDLE, within=("flock", "build/venv-packaging.lock"), timeout=900)
-    found = re.search(r"(\S+manylinux_(\d+)_(\d+)_\S+\.whl): (\d+) bytes", r.stdout)
-    if not test("make wheel says its size; its tag is the glibc that the bundle needs", r.returncode == 0 and found
-                and needs == f"GLIBC_{found[2]}.{found[3]}" and f"glibc {found[2]}.{found[3]} or newer" in r.stdout and int(found[4]) <= BUNDLE_LIMIT, both(r)):
-        return
-    call("python3", "-m", "venv", w / "venv")
-    r = call(w / "venv/bin/pip", "install", "--no-index", ROOT / found[1])
-    test("pip installs it into an empty environment", r.returncode == 0, both(r))
-    r = call(w / "venv/bin/viaduct", "run", spec(w), "--dir", w / "by-wheel", "export=null", env={"PATH": "/usr/bin:/bin", "HOME": str(w)}, cwd="/")
-    test("its command trains over two sites", not complete(w / "by-wheel", r), complete(w / "by-wheel", r))
-    finds_gpus("its command", w / "venv/bin/viaduct")
-    path = w / "by-wheel/report.json"
-    path.write_text(path.read_text().replace('"completed"', '"stopped"'))
-    r = call(w / "venv/bin/viaduct", "stop", w / "by-wheel", env={"PATH": "/usr/bin:/bin", "HOME": str(w)}, cwd="/")
-    test("... and names itself in the commands that it prints", f"resume with: {w}/venv/bin/viaduct run" in r.stderr, both(r))
-    code = ("import ssl, viaduct.library as v; print(viaduct.__version__, sorted(v.order(1, 9, 0, 0, 9))); "
-            "print(*sorted({line.split()[-1] for line in open('/proc/self/maps') if '/libssl' in line}))")
-    r = call(w / "venv/bin/python", "-c", f"import viaduct; {code}", cwd="/", env={"PATH": "/usr/bin:/bin"})
-    test("`import viaduct` finds its library, beside the OpenSSL of Python's own", r.returncode == 0 and "[0, 1, 2, 3, 4, 5, 6, 7, 8]" in r.stdout
-         and "viaduct.libs/libssl-" in r.stdout and "/libssl.so" in r.stdout, both(r))
 
 
 def unit(w):
@@ -294,9 +271,6 @@ def main():
         bundle = bundled(w)
         if bundle:
             moved(w, bundle)
-            needs = (bundle / "share/doc/viaduct/glibc").read_text().strip()
-            (w / "wheel").mkdir()
-            wheel(w / "wheel", needs)
             gpu_tests(w, bundle)
             in_bare_root(w, bundle, wanted)
         uninstalled(w)

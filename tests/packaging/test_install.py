@@ -1,26 +1,38 @@
 """The three ways to install with pip. Each trains over two sites after its checkout is gone."""
+import json
 import os
 import re
 import runpy
+import shlex
 import shutil
+import subprocess
 import sys
 import sysconfig
 import zipfile
 from email import message_from_bytes
 
+import harness
 import pytest
 from installing import ROOT, call, copy_job, copy_sources, ranks_output
+from loop import forks
 
-# Only the install from git compiles everything. tests/e2e/packaging.py checks the CUDA plugin.
+# Only the install from git compiles everything. Only the wheel has the CUDA plugin.
 NO_CUDA = {"NVCC": ""}
+WHEEL_BYTES_MAX = 40 << 20
+
+
+def install_alone(folder, source, **variables):
+    """A new environment without any other package."""
+    venv = folder / "venv"
+    call(sys.executable, "-m", "venv", "--without-pip", venv)
+    call(sys.executable, "-m", "pip", "--python", venv / "bin/python", "install", "--no-cache-dir",
+         "--no-compile", source, cwd=variables.pop("cwd", folder), **variables)
+    return venv
 
 
 def install(folder, source, **variables):
     """A new environment that sees the tests' PyTorch."""
-    venv = folder / "venv"
-    call(sys.executable, "-m", "venv", "--without-pip", venv)
-    call(sys.executable, "-m", "pip", "--python", venv / "bin/python", "install", "--no-cache-dir",
-         source, cwd=variables.pop("cwd", folder), **variables)
+    venv = install_alone(folder, source, **variables)
     packages, of_tests = next(venv.glob("lib/*/site-packages")), sysconfig.get_path("purelib")
     (packages / "torch.pth").write_text(of_tests)
     shutil.copy(f"{of_tests}/quick_python.pth", packages)
@@ -50,15 +62,71 @@ def wheel(tmp_path_factory, program):
     """Of `make wheel`, on a machine whose cmocka.h is of no use."""
     folder = tmp_path_factory.mktemp("wheel")
     checkout = built_checkout(folder)
+    if (ROOT / "build/cuda").exists():
+        shutil.copytree(ROOT / "build/cuda", checkout / "build/cuda")
     tools = ROOT / "build/venv-packaging"
     (folder / "cmocka.h").write_text("#error the wheel must not need cmocka\n")
-    call("flock", f"{tools}.lock", "make", "wheel", cwd=checkout, CPATH=folder,
-         PACKAGING_VENV=tools, **NO_CUDA)
+    result = call("flock", f"{tools}.lock", "make", "wheel", cwd=checkout, CPATH=folder,
+                  PACKAGING_VENV=tools)
+    (folder / "printed").write_text(result.stdout)
     made, = (checkout / "build/wheel").iterdir()
     kept = folder / made.name
     made.rename(kept)
     shutil.rmtree(checkout)
     return kept
+
+
+@pytest.fixture(scope="module")
+def venv(tmp_path_factory, wheel):
+    return install(tmp_path_factory.mktemp("with-torch"), wheel, PIP_NO_INDEX=1)
+
+
+@pytest.fixture(scope="module")
+def alone(tmp_path_factory, wheel):
+    return install_alone(tmp_path_factory.mktemp("alone"), wheel, PIP_NO_INDEX=1)
+
+
+def call_bare(*words, **more):
+    return call("env", "-i", "PATH=/usr/bin:/bin", *words, cwd="/", timeout=300, **more)
+
+
+def test_make_wheel_says_its_size_and_its_tag_is_the_glibc_of_the_bundle(wheel):
+    printed = wheel.with_name("printed").read_text()
+    major, minor, size = re.search(r"manylinux_(\d+)_(\d+)_\S+\.whl: (\d+) bytes", printed).groups()
+    assert f"glibc {major}.{minor} or newer" in printed and int(size) <= WHEEL_BYTES_MAX
+    needs = ROOT / f"build/bundle/viaduct-{wheel.name.split('-')[1]}/share/doc/viaduct/glibc"
+    if not needs.exists():
+        call("make", "bundle")
+    assert needs.read_text().strip() == f"GLIBC_{major}.{minor}"
+
+
+def test_the_wheel_alone_trains_over_two_sites_and_names_its_command(workspace, alone):
+    command, run = (f"HOME={workspace}", alone / "bin/viaduct"), workspace / "run"
+    result = call_bare(*command, "run", harness.tiny_spec(workspace), "--dir", run, "export=null")
+    assert not harness.complete(run, result)
+    report = run / "report.json"
+    report.write_text(report.read_text().replace('"completed"', '"stopped"'))
+    said = call_bare(*command, "stop", run, check=False).stdout
+    assert f"resume with: {alone}/bin/viaduct run" in said
+
+
+def test_the_wheel_finds_its_cuda_plugin(alone):
+    fakes = ROOT / "build/release/fake"
+    if not (fakes / "libcuda.so.1").exists():
+        pytest.skip("needs nvcc")
+    result = subprocess.run(
+        [alone / "bin/viaduct", "doctor", "--json"], cwd="/", capture_output=True, check=False,
+        env={"PATH": "/usr/bin:/bin", "VIADUCT_CUDA_LIBRARIES": str(fakes), "FAKE_CUDA_GPUS": "1"},
+        timeout=300)
+    assert json.loads(result.stdout)["gpus"], result.stderr
+
+
+def test_the_package_finds_its_library_beside_the_openssl_of_python(alone):
+    printed = call_bare(alone / "bin/python", "-c", """import viaduct, ssl, viaduct.library as v
+print(viaduct.__version__, sorted(v.order(1, 9, 0, 0, 9)))
+print(*{line.split()[-1] for line in open('/proc/self/maps') if '/libssl' in line})""").stdout
+    assert "[0, 1, 2, 3, 4, 5, 6, 7, 8]" in printed
+    assert "viaduct.libs/libssl-" in printed and "/libssl.so" in printed
 
 
 def test_pip_installs_from_a_folder(workspace, program):
@@ -83,8 +151,7 @@ def test_pip_installs_from_git_although_the_compiler_warns(workspace):
     assert_trains(venv, workspace)
 
 
-def test_pip_installs_the_wheel(workspace, wheel):
-    venv = install(workspace, wheel, PIP_NO_INDEX=1)
+def test_pip_installs_the_wheel(workspace, venv):
     assert_trains(venv, workspace)
     loaded = call("ldd", next(venv.glob("lib/*/site-packages/viaduct/bundle/bin/viaduct"))).stdout
     for library in ("libuv", "libssl", "libsqlite3", "libhdf5", "libhwloc", "libyaml"):
@@ -112,10 +179,29 @@ def follow(name, venv, folder):
     return printed
 
 
-def test_the_first_pages_of_the_manual_run_from_the_wheel(workspace, wheel):
+@pytest.fixture
+def forking(workspace, wheel):
+    """An environment whose scripts are forks: a rehearsal would import PyTorch a dozen times."""
     venv = install(workspace, wheel, PIP_NO_INDEX=1)
+    with forks.python() as fork:
+        if not harness.FULL:
+            python = venv / "bin/python3"
+            packages, real = (shlex.quote(str(next(venv.glob(pattern))))
+                              for pattern in ("lib/*/site-packages", "bin/python"))
+            (venv / "bin/python").unlink()      # it may be a link to python3
+            (venv / "bin/python").symlink_to(os.path.realpath(sys.executable))
+            python.unlink()
+            python.write_text(f"""#!/bin/sh
+case "$1" in *.py) PYTHONPATH=$PYTHONPATH:{packages} exec {shlex.quote(fork)} "$@" ;; esac
+exec {real} "$@"
+""")
+            python.chmod(0o755)
+        yield venv
+
+
+def test_the_first_pages_of_the_manual_run_from_the_wheel(workspace, venv, forking):
     assert "rank 1 of 2" in follow("first-run.md", venv, workspace / "unchanged")
-    printed = follow("first-port.md", venv, workspace / "ported")
+    printed = follow("first-port.md", forking, workspace / "ported")
     assert re.search("^same", printed, re.M), printed
 
 

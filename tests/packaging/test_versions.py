@@ -24,7 +24,7 @@ def test_versions_compare_as_numbers(version, is_older):
     assert VERSIONS["older"](version, "2.4") == is_older
 
 
-def test_a_run_whose_torch_cannot_export_ends_before_its_first_step(workspace, program):
+def test_a_run_whose_torch_cannot_export_ends_before_its_first_step(workspace, program, forked):
     spec = copy_job(workspace)
     script = spec.with_name("train.py")
     script.write_text(script.read_text().replace(
