@@ -29,6 +29,9 @@ WITH_OWN_LOOPS = list(RELEASES)[2:]
 MAKE = ["make", "-s", "viaduct", "libviaduct.so", "CFLAGS_release=-pipe", "WARN=-w", "NVCC=",
         "CFLAGS=-O0 '-D__builtin_cpu_supports(feature)=0'"]
 TIMEOUT_S = 300
+# What the server of forks imports for the scripts of releases.
+FRAMEWORKS = ("transformers.trainer", "transformers.models.llama.modeling_llama",
+              "trl.trainer.sft_trainer", "lightning.pytorch")
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ from pathlib import Path
 import harness
 import pytest
 from loop import encrypted_runs, forks
-from releases import TIMEOUT_S, TODAY, WITH_OWN_LOOPS, release
+from releases import FRAMEWORKS, TIMEOUT_S, TODAY, WITH_OWN_LOOPS, release
 
 JOB = Path(__file__).with_name("own_loop_job.py")
 SITES = [{"name": name, "via": "local", "ranks": 1, "threads": 1} for name in "ab"]
@@ -19,8 +19,7 @@ LOCAL = {"mode": "local", "every": 3, "growth": 0}
 
 @pytest.fixture(scope="module")
 def forking_path(frameworks):
-    with forks.path("transformers.trainer", "transformers.models.llama.modeling_llama",
-                    "trl.trainer.sft_trainer", "lightning.pytorch") as path:
+    with forks.path(*FRAMEWORKS) as path:
         yield path
 
 

@@ -6,11 +6,11 @@ import inspect
 import json
 import shutil
 import subprocess
-import sys
 
 import harness
 import pytest
-from releases import TODAY, WITH_OWN_LOOPS, WITH_PYTHON, release
+from loop import forks
+from releases import FRAMEWORKS, TODAY, WITH_OWN_LOOPS, WITH_PYTHON, release
 from stored import lose_checkpoints_after
 
 each_release = pytest.mark.parametrize("name", WITH_PYTHON)
@@ -18,7 +18,9 @@ each_release = pytest.mark.parametrize("name", WITH_PYTHON)
 
 @each_release
 @pytest.mark.parametrize("script", ["init", "gpt"])
-def test_script_continues_its_checkpoint_to_the_same_weights(name, script, workspace):
+def test_script_continues_its_checkpoint_to_the_same_weights(name, script, workspace, request):
+    if (name, script) != (WITH_PYTHON[0], "init"):      # this one starts from today's spare process
+        request.getfixturevalue("forked")
     # Later examples have their own loop: see test_compat_own_loops.py.
     old, author = release(name), release(WITH_PYTHON[0])
     if script == "init":
@@ -134,13 +136,14 @@ print(json.dumps({name: [[p.name, p.kind, p.default is not p.empty or "VAR" in p
 
 @functools.cache
 def public_names(build):
-    return json.loads(subprocess.check_output(
-        [sys.executable, "-c", PUBLIC_NAMES],
-        env={**build.environment(), "PYTHONPATH": str(build.tree / "python")}))
+    with forks.python(*FRAMEWORKS) as python:
+        return json.loads(subprocess.check_output(
+            [python, "-c", PUBLIC_NAMES],
+            env={**build.environment(), "PYTHONPATH": str(build.tree / "python")}))
 
 
 @pytest.mark.parametrize("name", WITH_OWN_LOOPS)
-def test_the_public_names_of_own_loops_stay(name):
+def test_the_public_names_of_own_loops_stay(name, frameworks):
     old, new = public_names(release(name)), public_names(TODAY)
     assert {"Run.average", "loader.enumerate", "Accelerator.epochs", "Shards.__init__"} <= set(old)
     assert set(old) - set(new) == set()

@@ -16,7 +16,7 @@ from harness import (PROGRAM, ROOT, complete, driver, events, finish, free_ports
                      logs, paced, processes, reference, report, run, start, step_of, test,
                      tiny_spec, two_sites, wait_for, workspace)
 
-TRAIN = {"steps": 300, "batch": 128, "lanes": 8, "seed": 7, "deterministic": True,
+TRAIN = {"steps": 300, "batch": 32, "lanes": 8, "seed": 7, "deterministic": True,
          "optimizer": {"name": "adamw", "lr": 0.01, "schedule": "cosine", "final": 0.01, "warmup": 10}}
 SHORT = dict(TRAIN, steps=40)
 SLOW = paced(lane_ms=25)                  # until Run.end()

@@ -137,7 +137,7 @@ def test_what_cannot_be_merged_leaves_nothing(workspace, run):
         assert sorted(workspace.iterdir()) == before
 
 
-def test_an_own_loop_exports_the_average_with_its_buffers(workspace):
+def test_an_own_loop_exports_the_average_with_its_buffers(workspace, forked):
     (workspace / "train.py").write_text(SCRIPT)
     spec = own_runs.write_spec(workspace, workspace / "train.py", ranks=(1,),
                                checkpoint={"every": 1, "keep": 9})
