@@ -23,7 +23,7 @@ class Trials(contextlib.ExitStack):
 
     def _socket(self, it):
         """A fork costs by the size of its parent, so own loops have one without the frameworks."""
-        modules = ("warm", *(() if it.framework == "own" else FRAMEWORKS))
+        modules = ("warm", *(() if it.framework == "own" else FRAMEWORKS), "warm_loop")
         with self._lock:
             if modules not in self._sockets:
                 self._sockets[modules] = self.enter_context(forks.server(

@@ -2,6 +2,7 @@
 import ctypes
 import fcntl
 import hashlib
+import os
 import subprocess
 from pathlib import Path
 
@@ -9,19 +10,25 @@ import torch
 
 DEVICES = 8
 SOURCE = Path(__file__).resolve().with_suffix(".cpp")
+ROOT = SOURCE.parents[2]
 
 
 def _built():
     digest = hashlib.sha256(SOURCE.read_bytes() + torch.__version__.encode()).hexdigest()[:16]
     # Beside the environment whose PyTorch it fits.
-    folder = (SOURCE.parents[2] / "build/venv-oracle").resolve().with_name("simgpu")
+    folder = (ROOT / "build/venv-oracle").resolve().with_name("simgpu")
     folder.mkdir(parents=True, exist_ok=True)
     path, home = folder / f"{digest}.so", Path(torch.__file__).parent
     with path.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not path.exists():
-            subprocess.run(["g++", "-std=c++20", "-O1", "-DNDEBUG", "-shared", "-fPIC", "-isystem",
-                            home / "include", SOURCE, "-o", path.with_suffix(".new"),
+            # With relative paths, all clones share the object.
+            subprocess.run(["tests/ccache.sh", "g++", "-std=c++20", "-O1", "-DNDEBUG", "-fPIC",
+                            "-isystem", os.path.relpath(home / "include", ROOT),
+                            "-c", SOURCE.relative_to(ROOT), "-o", path.with_suffix(".o")],
+                           cwd=ROOT, check=True)
+            subprocess.run(["g++", "-shared", path.with_suffix(".o"),
+                            "-o", path.with_suffix(".new"),
                             f"-L{home}/lib", "-lc10", "-ltorch_cpu"], check=True)
             path.with_suffix(".new").rename(path)
     return path

@@ -25,9 +25,13 @@ WIDENED = ("layer_norm", "softmax.int", "log_softmax.int", "cross_entropy_loss",
 
 
 def tensors_in(value):
-    if isinstance(value, (list, tuple)):
-        return [tensor for each in value for tensor in tensors_in(each)]
-    return [value] if isinstance(value, torch.Tensor) else []
+    found = []
+    for each in value if isinstance(value, (list, tuple)) else (value,):
+        if isinstance(each, torch.Tensor):
+            found.append(each)
+        elif isinstance(each, (list, tuple)):
+            found += tensors_in(each)
+    return found
 
 
 def mapped(change, value):
@@ -69,10 +73,10 @@ def _launches(schema, given):
                math.ceil(sum(map(torch.numel, first)) / LAUNCH_ELEMENTS))
 
 
-def _device(schema, given, tensors):
+def _device(schema, given, tensors, written):
     devices = {each.device for each in tensors if not each.is_cpu or (
         schema.name not in INDEXING and (each.dim() or schema.name.startswith("_fused_")))}
-    devices.update(each.device for name in schema.written for each in tensors_in(given.get(name)))
+    devices.update([each.device for each in written])
     if len(devices) > 1:
         raise RuntimeError("Expected all tensors to be on the same device, but "
                            f"{schema.name} got {sorted(map(str, devices))}")
@@ -108,10 +112,9 @@ def _store(tensor, result):
     return tensor
 
 
-def _result(op, schema, given, device, made):
+def _result(op, schema, given, tensors, written, device, made):
     """Appends the tensors that it allocates to `made`."""
-    written = tensors_in([given.get(name) for name in schema.written])
-    is_hollow = any(map(memory.is_hollow, tensors_in(list(given.values()))))
+    is_hollow = any(map(memory.is_hollow, tensors))
     if is_hollow:
         if schema.name in ("_local_scalar_dense", "equal"):
             return schema.name == "equal" or torch.zeros((), dtype=given["self"].dtype).item()
@@ -120,8 +123,10 @@ def _result(op, schema, given, device, made):
                 memory.twin(tensor).zero_()
         if not schema.allocates and all(map(torch.numel, written)):
             return written[0] if schema.results == 1 else tuple(written[:schema.results]) or None
-    twins = {id(each): (each, (_hollow if is_hollow else memory.twin)(each))
-             for each in tensors_in(list(given.values()))}
+    twins = {}
+    for each in tensors:
+        if id(each) not in twins:
+            twins[id(each)] = each, (_hollow if is_hollow else memory.twin)(each)
     lowered = {name: mapped(lambda each: twins[id(each)][1], value)
                for name, value in given.items()}
     for name in schema.boxed:
@@ -161,11 +166,11 @@ def run(op, /, *arguments, **keywords):
         return None
     if name == "div" and (product := _as_product(given)):
         op, given = aten.mul.out, product
-    device = _device(schema, given, tensors)
-    stream, made = backend.current_stream(device.index), []
     written = tensors_in([given.get(each) for each in schema.written])
+    device = _device(schema, given, tensors, written)
+    stream, made = backend.current_stream(device.index), []
     order.need(stream, order.queue(name, stream, tensors, written))
-    result = _result(op, schema, given, device, made)
+    result = _result(op, schema, given, tensors, written, device, made)
     if made:
         order.queue(name, stream, [], made)
     if name != "_local_scalar_dense":

@@ -1,4 +1,5 @@
 """The host memory behind the device's addresses."""
+import ctypes
 from typing import NamedTuple
 
 import torch
@@ -17,7 +18,8 @@ class Block:
         self.address, self.size_bytes, self.stream = address, size_bytes, stream
         self.storage = None
         if size_bytes <= switches.stored_bytes:
-            self.storage = torch.UntypedStorage(size_bytes).fill_(GARBAGE)
+            self.storage = torch.UntypedStorage(size_bytes)
+            ctypes.memset(self.storage.data_ptr(), GARBAGE, size_bytes)
         self.uses = {}          # stream: {(Span, writes): (tick, name)}, the newest last
         self.kept_for = set()   # the streams of record_stream
 
@@ -68,9 +70,11 @@ def twin(tensor):
         return tensor
     if not tensor.numel():
         return torch.empty(tensor.shape, dtype=tensor.dtype, device=CPU)
-    with torch.inference_mode(False):
-        made = torch.empty(0, dtype=tensor.dtype, device=CPU).set_(
-            block_of(tensor).storage, tensor.storage_offset(), tensor.shape, tensor.stride())
+    if torch.is_inference_mode_enabled():
+        with torch.inference_mode(False):
+            return twin(tensor)
+    made = torch.empty(0, dtype=tensor.dtype, device=CPU).set_(
+        block_of(tensor).storage, tensor.storage_offset(), tensor.shape, tensor.stride())
     made = made.conj() if tensor.is_conj() else made
     return made._neg_view() if tensor.is_neg() else made
 

@@ -134,7 +134,9 @@ def queue(name, stream, reads, writes):
             if tensor.is_cpu:
                 continue
             block = memory.block_of(tensor)
-            for other, its_span, its_write, its_name in _unordered(block, stream):
+            is_alone = len(block.uses) == 1 and block.stream == stream
+            for other, its_span, its_write, its_name in (
+                    () if is_alone else _unordered(block, stream)):
                 if (is_write or its_write) and span.shares_bytes(its_span):
                     race(f"{name} on stream {stream} {'writes' if is_write else 'reads'} a tensor "
                          f"{list(tensor.shape)} without waiting for {its_name} on stream {other}")
@@ -154,11 +156,20 @@ def need(stream, spans):
         _land(clocks[stream], spans)
 
 
+def _any_meet(spans, others):
+    """Span.meets without its calls, of which a seal would make millions."""
+    for low, high, _ in spans:
+        for other_low, other_high, _ in others:
+            if low < other_high and other_low < high:
+                return True
+    return False
+
+
 def _land(clock, spans=None):
     due, rest, needed = [], [], set(spans or ())
     for work in reversed(late):
         if work.clock[work.stream] <= clock.get(work.stream, 0) and (
-                spans is None or any(one.meets(two) for one in work.spans for two in needed)):
+                spans is None or _any_meet(work.spans, needed)):
             due.append(work)
             needed.update(work.spans)
         else:

@@ -9,7 +9,7 @@ pytestmark = pytest.mark.usefixtures("forked")
 
 @pytest.fixture(scope="module")
 def forking_path():
-    with forks.path(*runs.PRELOADED) as path:
+    with forks.path(*runs.PRELOADED, "warm_loop") as path:
         yield path
 
 

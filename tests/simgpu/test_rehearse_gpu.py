@@ -5,9 +5,16 @@ from pathlib import Path
 
 import harness
 import pytest
-from loop import own_runs
+from loop import forks, own_runs
 
 SCRIPT = Path(__file__).with_name("rehearsed_job.py")
+
+
+@pytest.fixture(scope="module")
+def forking_path():
+    """torchrun is a fork too."""
+    with forks.python("warm_loop") as python:
+        yield str(Path(python).parent)
 
 
 def output_of(verb, folder, word, ranks, *options):

@@ -19,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import simgpu
 import viaduct
+import viaduct.loop.joining  # once here, and not in each rank
 from simgpu import llama, runs
 from viaduct.loop.mesh import buckets, models, site, transport_check
 from viaduct.loop.mesh.sums import Sums
