@@ -24,7 +24,6 @@ install_converter() {
 
 # It asks for older versions of torch and transformers, but works with ours.
 install_llmcompressor() {
-    bash tests/oracle/venv.sh frameworks
     add_packages "$1" llmcompressor==0.15.0 compressed-tensors==0.20.1 auto-round==0.16.1 \
         py-cpuinfo==9.0.0 loguru==0.8.0 nvidia-ml-py==13.620.70
 }
@@ -37,6 +36,11 @@ for tool in "$@"; do
     [ -e "$mark" ] && continue
     echo "viaduct: installing into build/compress/$tool" >&2
     rm -rf "${tools:?}/$tool"
-    "install_$tool" "$tools/$tool"
+    [ "$tool" != llmcompressor ] || bash tests/oracle/venv.sh frameworks
+    inputs=$(declare -f add_packages "install_$tool"; "$python" -VV; uname -m)
+    if ! "$python" tests/runner/cache.py restore venv "$tools/$tool" <<<"$inputs"; then
+        "install_$tool" "$tools/$tool"
+        "$python" tests/runner/cache.py save venv "$tools/$tool" <<<"$inputs"
+    fi
     touch "$mark"
 done
