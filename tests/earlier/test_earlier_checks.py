@@ -6,7 +6,6 @@ import math
 
 import pytest
 import torch
-import transformers
 from earlier_rig import BATCH, DATA, SAMPLES, Run, Script, X, fake, script, servers
 from torch import nn
 from torch.nn import functional as fn
@@ -418,6 +417,7 @@ class Classifier(nn.Linear):
     (None, {"data_seed": 7}, ["ignored_seed"]), ("on_epoch_end", {}, ["ignored_stop"]),
     ("on_step_end", {}, ["ignored_stop"])])
 def test_trainer(stops, options, wanted, tmp_path, monkeypatch):
+    transformers = importlib.import_module("transformers")
     callback = importlib.import_module("viaduct.huggingface").TrainerCallback
     trainer, arguments = transformers.Trainer, transformers.TrainingArguments
     gc.freeze()
@@ -435,6 +435,7 @@ def test_trainer(stops, options, wanted, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("every", ["steps", "epoch"])
 def test_early_stopping_is_ignored_and_the_script_ends_as_usual(every, tmp_path, monkeypatch):
+    transformers = importlib.import_module("transformers")
     callback = importlib.import_module("viaduct.huggingface").TrainerCallback
     monkeypatch.setenv("VIADUCT_RUN", "in this process")
     fake.serve(served := servers())

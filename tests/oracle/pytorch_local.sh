@@ -3,4 +3,4 @@
 set -u
 cd "$(dirname "$0")/../.." || exit 1
 bash tests/oracle/venv.sh >&2 || exit 1
-exec tests/oracle/forked --transformers tests/oracle/pytorch_local.py
+exec tests/oracle/forked tests/oracle/pytorch_local.py

@@ -4,6 +4,8 @@ A lane's contribution must not depend on which lanes its rank has, nor on restar
 the others' from the record, and one that is made again must have the same bits."""
 import ctypes
 import math
+import traceback
+import types
 
 import torch
 
@@ -11,6 +13,10 @@ from viaduct import library
 from viaduct.parts import spread, steps_of_pass
 
 STATE, FROZEN = 1, 4
+# torch.manual_seed formats the stack for each kind of device that is not in use, for a later error
+# message. A run seeds twice per micro-batch, and that costs more than a tiny model does.
+for _device in filter(None, (getattr(torch, name, None) for name in ("cuda", "xpu", "mtia"))):
+    _device.traceback = types.SimpleNamespace(**{**vars(traceback), "format_stack": list})
 
 
 class Servers:
