@@ -23,7 +23,8 @@ FULL = bool(os.environ.get("TEST_FULL"))
 PRELOADED = Path(__file__).resolve().with_name("preloaded.py")
 CLIENT = runpy.run_path(str(PRELOADED))
 # These differ between tests, and no import reads them.
-UNREAD_NAMES = ("_", "OLDPWD", "PWD", "SHLVL", "TEST_FORK_TIMES", "VIADUCT_SPARE")
+UNREAD_NAMES = ("_", "OLDPWD", "PWD", "SHLVL", "TEST_FORK_TIMES", "VIADUCT_EXPORT_TRIAL",
+                "VIADUCT_SPARE")
 UNREAD_PREFIXES = ("PYTEST_", "RCLONE_")
 PYTHON = """#!/bin/sh
 if [ "$1" = -u ]; then first=$2; else first=$1; fi

@@ -43,7 +43,7 @@ def prepare_environment(seed: str) -> None:
     # These tests expect the weights of a CPU. tests/gpu/run.sh tests real GPUs.
     if os.path.exists("/dev/nvidiactl"):
         os.environ.setdefault("VIADUCT_DEVICE", "cpu")
-    os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
+    os.environ.update(HF_HUB_DISABLE_TELEMETRY="1", ORT_DISABLE_TELEMETRY="1", USE_HUB_KERNELS="NO")
     # Both shorten the start and the exit of PyTorch: see tests/oracle/venv.sh.
     os.environ["TEST_QUICK_PYTHON"] = "1"
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
