@@ -122,7 +122,7 @@ def test_a_rest_that_is_taken_also_opens(seed: int) -> None:
 
 
 def test_a_record_of_rounds_means_what_it_says(seed: int) -> None:
-    whole = b"0/start/a+b 4/drop/b 8/merge/a 20/meet/a+b@10 24/void/a 30/weights/00ff"
+    whole = b"0/start/a+b 4/drop/b 8/merge/a 20/meet/a+b@10:a:a 24/void/a 30/weights/00ff"
     dice = random.Random(seed)
 
     def target(text: str) -> None:

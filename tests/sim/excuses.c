@@ -26,8 +26,6 @@ static const struct {
     [EXCUSE_LATE_COPY] = {"W10: late copy", {0, 0, 0, 0, 15, 0, 0}},
     [EXCUSE_STORE_DOWN] = {"W10: store down", {0, 0, 0, 0, 25, 0, 0}},
     [EXCUSE_GAVE_UP] = {"L1: gave up", {240, 60, 10, 10, 10, 35, 25}},
-    [EXCUSE_NO_LINE] = {"Q4: no line", {[SIM_LOCAL] = 35}},
-    [EXCUSE_OTHER_DONOR] = {"Q4: other donor", {[SIM_LOCAL] = 45}},
 };
 
 bool excused(struct world *w, enum excuse excuse, bool applies)

@@ -33,8 +33,6 @@ enum excuse {
     EXCUSE_LATE_COPY,
     EXCUSE_STORE_DOWN,
     EXCUSE_GAVE_UP,
-    EXCUSE_NO_LINE,
-    EXCUSE_OTHER_DONOR,
     EXCUSES
 };
 

@@ -41,7 +41,11 @@
 #define RULE_PLAYLACKS RULE(PLAYLACKS) /* in a replay, a site misses what the record says */
 #define RULE_PLAYBASE RULE(PLAYBASE)   /* it follows from the recorded base */
 #define RULE_PLAYLATER RULE(PLAYLATER) /* a base is never from before its site was missed */
-#define RULE_PLAYTAKEN RULE(PLAYTAKEN) /* the record names who takes another's open round */
+#define RULE_PLAYTAKEN RULE(PLAYTAKEN) /* the record names who takes another's state */
+#define RULE_PLAYDONOR RULE(PLAYDONOR) /* in a replay, that site gives it */
+#define RULE_PLAYWHOSE RULE(PLAYWHOSE) /* and the base is of the recorded site too */
+#define RULE_PLAYSAVED RULE(PLAYSAVED) /* which has saved it before it is lost */
+#define RULE_PLAYFRESH RULE(PLAYFRESH) /* a site that must take a state forgets its own */
 #define RULE_PLAYDROPS RULE(PLAYDROPS) /* a replay drops the recorded rounds */
 
 /* A campaign fails if one of these has become too rare. */
@@ -122,6 +126,8 @@ void record_follow(const struct world *w, struct state *state);
 bool record_lacks(const struct world *w, const struct note *note);
 uint8_t record_admits(const struct world *w, const struct script *s);
 int record_next_base(const struct world *w, unsigned site, unsigned step); /* -1: none */
+int record_base_donor(const struct world *w, unsigned site, unsigned step);
+int record_donor(const struct world *w, const struct node *meeting, unsigned site); /* or -1 */
 bool record_can_be_replayed(const struct state *last);
 void record_end(struct world *w);
 

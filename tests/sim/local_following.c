@@ -43,6 +43,14 @@ bool following_hear(const struct world *w, const struct node *sum)
     return false;
 }
 
+/* The first of these sites. In some seeds it is the last, which stands for a store or a shared
+ * folder: those may have the copy of any site. */
+static int pick_donor(const struct world *w, uint8_t sites)
+{
+    const bool is_last = w->seed % 30 == 10 && !w->local.recorded;
+    return is_last ? 31 - __builtin_clz(sites) : __builtin_ctz(sites);
+}
+
 /* ---- the base ---- */
 static bool is_broken(const struct world *w, const struct fetch *fetch)
 {
@@ -53,8 +61,11 @@ static void renew_fetch(struct world *w, struct proc *p, uint8_t donors)
 {
     struct follower *f = &p->script.follower;
     const int step = record_next_base(w, p->site, f->step);
+    const int recorded = record_base_donor(w, p->site, f->step);
     if (!donors)
         return;
+    if (recorded >= 0)
+        donors = (uint8_t)(1U << recorded);
     if (f->fetch.on && f->fetch.step == step) {
         if ((donors >> f->fetch.donor & 1 && !is_broken(w, &f->fetch)) || !RULE_FOLLOWAGAIN)
             return;
@@ -63,7 +74,7 @@ static void renew_fetch(struct world *w, struct proc *p, uint8_t donors)
     f->asks = !w->local.recorded;
     f->idle_merges = 0;
     f->fetch = (struct fetch){.on = true,
-                              .donor = (unsigned)__builtin_ctz(donors),
+                              .donor = (unsigned)pick_donor(w, donors),
                               .step = step,
                               .rounds_left = (unsigned)chance(w, TRANSFER_ROUNDS)};
 }
@@ -85,9 +96,11 @@ static void go_on_fetching(struct world *w, struct proc *p)
         fetch->donor_pid = donor->pid;
     if (!fetch->donor_pid || is_broken(w, fetch))
         return;
-    for (unsigned i = 0; i < SCRIPT_CHECKPOINTS && !fetch->copy.key.generation; i++)
-        if (fits(f, w->site[fetch->donor].script.checkpoint[i].key))
-            fetch->copy = w->site[fetch->donor].script.checkpoint[i];
+    for (unsigned i = 0; i < SCRIPT_CHECKPOINTS && !fetch->copy.key.generation; i++) {
+        const struct state *saved = &w->site[fetch->donor].script.checkpoint[i];
+        if (fits(f, saved->key) && (!w->local.recorded || saved->site == fetch->donor))
+            fetch->copy = *saved;
+    }
     if (!fetch->copy.key.generation || fetch->rounds_left-- > 0)
         return;
     f->base = fetch->copy;
@@ -281,9 +294,12 @@ void following_trade_rest(struct world *w, struct proc *p)
         if (s->follower.has_entry && note->rest.site_bit >> p->site & 1)
             take_rest(w, p, note);
     }
-    if (!(asking & ~answered) || !leaders || __builtin_ctz(leaders) != p->site)
+    if (!(asking & ~answered) || !leaders)
         return;
     const unsigned site = (unsigned)__builtin_ctz(asking & ~answered);
+    const int recorded = record_donor(w, s->sum, site);
+    if ((recorded < 0 ? pick_donor(w, leaders) : recorded) != p->site)
+        return;
     s->rest.site_bit = (uint8_t)(1U << site);
     s->rest.has_weights = script_note(w, s->sum, site)->hashes != s->state.chain && RULE_FOLLOWHASH;
     s->rest.is_refused = s->rest.has_weights && hash2(w->seed, 4201) % 2; /* a large model */

@@ -25,7 +25,8 @@ void record_hear(struct world *w, struct proc *p)
     const struct roster_line line = {.step = (uint8_t)record_step(&s->said),
                                      .kind = (uint8_t)s->said.kind,
                                      .sites = following_leaders(w, s->sum)};
-    if (__builtin_popcount(line.sites) < __builtin_popcount(present(&s->state.roster)))
+    if (__builtin_popcount(line.sites) < __builtin_popcount(present(&s->state.roster)) &&
+        !s->said.opens_meeting)
         add(&s->state.roster, line);
 }
 
@@ -37,24 +38,18 @@ void record_met(struct world *w, struct proc *p)
                                .kind = NOTE_MEET,
                                .sites = s->met,
                                .resumes = !following_leaders(w, s->conclusion)};
-    const bool is_open = line.resumes && s->state.compared_step < line.step;
     bool has_entries = false;
-    if (line.resumes && line.step == 0) {
-        r->count = 0;
+    if (!r->count)
         add(r, (struct roster_line){.kind = LINE_START, .sites = s->met});
-    }
     for (unsigned site = 0; site < w->k.sites; site++) {
         const struct note *note = script_note(w, s->conclusion, site);
         if (!(s->met >> site & 1))
             continue;
-        const bool takes = note->owner != site;
-        if (note->base || !(present(r) >> site & 1) || (takes && is_open && RULE_PLAYTAKEN)) {
+        if (note->base || !(present(r) >> site & 1) || (note->owner != site && RULE_PLAYTAKEN)) {
             line.base[site] = note->base ? note->base : BASE_ALL;
-            r->donors =
-                hash2(hash2(r->donors, note->owner), note->base ? note->donor : note->owner);
+            line.base_donor[site] = note->donor;
+            line.donor[site] = note->owner;
             has_entries = true;
-        } else if (takes && !is_open) {
-            r->lacks_taker = true;
         }
     }
     if (!line.resumes || has_entries || s->met != present(r))
@@ -68,7 +63,10 @@ static bool can_repeat(const struct roster *r, const struct roster_line *line)
     for (unsigned i = 0; i < r->count; i++)
         meetings += r->line[i].kind == NOTE_MEET && r->line[i].step == line->step;
     for (unsigned site = 0; site < SCRIPT_SITES; site++)
-        keepers += line->sites >> site & 1 && !line->base[site];
+        keepers |= line->base[site] ? 0 : line->sites & 1U << site;
+    for (unsigned site = 0; site < SCRIPT_SITES; site++)
+        if (line->base[site] && !(keepers >> line->donor[site] & 1))
+            return false;
     /* Sound hardware causes no copy that a site could miss. */
     return line->resumes ? keepers && meetings == 1 : line->kind != NOTE_COPY;
 }
@@ -116,9 +114,9 @@ bool record_lacks(const struct world *w, const struct note *note)
     const unsigned site = note->state.site, step = record_step(note);
     for (unsigned i = ahead(r, &note->state.roster); i < r->count && RULE_PLAYLACKS; i++) {
         const struct roster_line *line = &r->line[i];
-        const unsigned missed = line->kind == NOTE_MEET ? NOTE_COMPARE : line->kind;
+        const bool is_missed = note->opens_meeting || note->kind == line->kind;
         if (!(line->sites >> site & 1) || line->base[site])
-            return step > line->step || (step == line->step && note->kind == missed);
+            return step > line->step || (step == line->step && is_missed);
         if (line->kind == NOTE_MEET)
             break;
     }
@@ -151,6 +149,24 @@ int record_next_base(const struct world *w, unsigned site, unsigned step)
     return line && line->base[site] != BASE_ALL ? line->base[site] : -1;
 }
 
+int record_base_donor(const struct world *w, unsigned site, unsigned step)
+{
+    const struct roster_line *line = next_entry(w, site, step);
+    return line && RULE_PLAYWHOSE ? line->base_donor[site] : -1;
+}
+
+int record_donor(const struct world *w, const struct node *meeting, unsigned site)
+{
+    const uint8_t leaders = w->local.recorded ? following_leaders(w, meeting) : 0;
+    if (!leaders)
+        return -1;
+    const struct key key = script_note(w, meeting, (unsigned)__builtin_ctz(leaders))->running;
+    const struct roster_line *line = next_entry(w, site, (unsigned)key.step);
+    if (!key.generation || !line || line->step != key.step)
+        return -1;
+    return RULE_PLAYDONOR ? line->donor[site] : __builtin_ctz(leaders);
+}
+
 void record_end(struct world *w)
 {
     struct local *l = &w->local;
@@ -173,7 +189,6 @@ void record_end(struct world *w)
             local_saw(w, SEEN_REPLAYED_RESUME);
     if (l->last.learned.samples != l->recorded->learned.samples)
         violate(w, "Q4: the replay trains other samples");
-    if (l->last.chain != l->recorded->chain && !excused(w, EXCUSE_NO_LINE, r->lacks_taker) &&
-        !excused(w, EXCUSE_OTHER_DONOR, r->donors != l->last.roster.donors))
+    if (l->last.chain != l->recorded->chain)
         violate(w, "Q4: the replay ends with other weights");
 }

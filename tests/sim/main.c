@@ -51,7 +51,6 @@ static void replay(uint64_t seed, bool verbose, struct sim_result *r)
     sim_run(seed, SIM_LOCAL, true, verbose, &r->last, &again);
     r->seen |=
         again.seen & (1U << SEEN_REPLAY | 1U << SEEN_REPLAYED_ENTRY | 1U << SEEN_REPLAYED_RESUME);
-    r->excuses |= again.excuses & (1U << EXCUSE_NO_LINE | 1U << EXCUSE_OTHER_DONOR);
     r->violated = again.violated || !again.last.final;
     snprintf(r->text, sizeof r->text, "%.380s (replay)",
              again.violated ? again.text : "Q4: the run gives up");

@@ -109,14 +109,13 @@ enum { LINE_START = 100, BASE_ALL };
 struct roster_line {
     uint8_t step, kind, sites;  /* kind: also that of a note */
     uint8_t base[SCRIPT_SITES]; /* of each site that enters */
-    bool resumes;               /* no site was training; a replay makes a meeting of it */
+    /* whose base, and whose state or rest */
+    uint8_t base_donor[SCRIPT_SITES], donor[SCRIPT_SITES];
+    bool resumes; /* no site was training; a replay makes a meeting of it */
 };
 
 struct roster {
     uint32_t dropped[SCRIPT_SITES], voided[SCRIPT_SITES]; /* steps, a bit for each */
-    /* for the checks: what the product's record lacks */
-    uint64_t donors;  /* a hash of whose base and whose state each site has entered with */
-    bool lacks_taker; /* a site has taken another's state without a line */
     uint8_t count;
     struct roster_line line[2 * SCRIPT_STEPS];
 };
@@ -179,7 +178,7 @@ struct note {
     struct state piece;               /* a checkpoint for those who lack it */
     /* with --local */
     int pid;
-    bool drops, grown, enters, asks;
+    bool drops, grown, enters, asks, opens_meeting;
     uint8_t owner;   /* of the state that it is ready for */
     uint8_t admits;  /* in a replay: the sites of this meeting */
     uint8_t base;    /* its step, once a follower has the rest */
@@ -283,6 +282,7 @@ struct script {
     script_next *after_heard;
     /* a meeting */
     struct key running, ready, chosen, received;
+    struct key forgotten; /* a checkpoint that it does not offer */
     struct state piece;
     uint8_t met; /* the sites of the last one, a bit for each */
     script_next *after_meeting;
@@ -347,6 +347,7 @@ void seals_written(struct world *w, struct proc *p);
 void seals_save(struct world *w, struct proc *p, const struct state *state, bool final);
 void seals_saved(struct world *w, struct proc *p, uint64_t index);
 void seals_publish(struct world *w, struct proc *p, const struct state *state);
+void seals_forget(struct world *w, struct proc *p, struct key key);
 void seals_obey(struct world *w, struct proc *p);
 unsigned seals_held(struct world *w, const struct proc *p, struct state out[SCRIPT_HOLDS]);
 

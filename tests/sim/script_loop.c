@@ -3,7 +3,7 @@
 #include "base/base.h"
 #include "tests/sim/sim.h"
 
-static script_next boundary, next_exchange, leave;
+static script_next boundary, next_exchange, welcome, leave;
 
 static const struct state *newest_seal(struct world *w, const struct proc *p)
 {
@@ -67,6 +67,7 @@ static void exchange(struct world *w, struct proc *p, enum note_kind kind, scrip
         .kind = kind, .totals = totals_of(s, kind), .state = s->state, .exchange = s->exchange};
     if (is_paced(w))
         s->said.pace = (uint8_t)(1 + chance(w, w->k.seal_every));
+    s->said.opens_meeting = then == welcome;
     s->after_heard = then;
     if (record_lacks(w, &s->said))
         script_exchange(w, p, (struct note){.kind = NOTE_FOLLOW, .totals.own.flags = OWN_MEETS},
@@ -159,6 +160,8 @@ static void after_seal(struct world *w, struct proc *p)
     decided_boundary(w, &s->state, &s->boundary);
     if (s->boundary.saves) {
         seals_save(w, p, newest_seal(w, p), false);
+        if (w->local.recorded && s->state.save_asked && RULE_PLAYSAVED)
+            seals_publish(w, p, newest_seal(w, p));
         s->state.saved_step = s->state.key.step;
         s->state.save_asked = false;
     }

@@ -155,6 +155,14 @@ static void answer_if_over(struct world *w, struct proc *p)
                     (struct msg_saved){.step = ok ? last->key.step : 0, .final = true, .ok = ok});
 }
 
+/* Of a site that lacks the chosen state; -1: none. */
+static int donor_of(const struct world *w, const struct node *sum, const struct agenda *a,
+                    unsigned site)
+{
+    const int recorded = a->donor < 0 ? -1 : record_donor(w, sum, site);
+    return recorded < 0 ? a->donor : recorded;
+}
+
 static void round_is_over(struct world *w, struct proc *p)
 {
     struct script *s = &p->script;
@@ -162,7 +170,8 @@ static void round_is_over(struct world *w, struct proc *p)
     following_drop_useless(w, p, &a);
     struct state held[SCRIPT_HOLDS];
     const struct state *own = find(held, seals_held(w, p, held), a.chosen);
-    const struct note *donor = a.donor < 0 ? NULL : script_note(w, s->sum, (unsigned)a.donor);
+    const int from = donor_of(w, s->sum, &a, p->site);
+    const struct note *donor = from < 0 ? NULL : script_note(w, s->sum, (unsigned)from);
     decided_agenda(w, s->sum, &a);
     s->kept_slot = s->newest_slot;
     s->piece = (struct state){0};
@@ -193,10 +202,12 @@ static void round_is_over(struct world *w, struct proc *p)
         key_eq(donor->piece.key, a.chosen)) {
         seals_publish(w, p, &donor->piece);
         s->ready = s->received = a.chosen;
+        s->forgotten = (struct key){0};
         script_tell(w, p, (struct msg_saved){.step = a.chosen.step, .ok = true});
     }
-    if (own && a.donor == p->site)
-        s->piece = *own;
+    for (unsigned site = 0; site < w->k.sites && own; site++)
+        if (donor_of(w, s->sum, &a, site) == p->site)
+            s->piece = *own;
     script_pause(w, p, w->k.compute_us, s->piece.key.generation ? offer_piece : next_round);
 }
 
@@ -287,6 +298,9 @@ static void meet_others(struct world *w, struct proc *p)
 
 static void has_followed(struct world *w, struct proc *p)
 {
+    const int donor = record_donor(w, p->script.sum, p->site);
+    if (donor >= 0 && RULE_PLAYFRESH)
+        seals_forget(w, p, script_note(w, p->script.sum, (unsigned)donor)->running);
     if (script_note(w, p->script.sum, p->site)->kind == NOTE_LEAVE) /* before the restart */
         answer_if_over(w, p);
     if (p->alive && RULE_FOLLOWMET && finds_conclusion(w, p, p->script.version - 1, false))

@@ -55,12 +55,21 @@ unsigned seals_held(struct world *w, const struct proc *p, struct state out[SCRI
         if (seals_is_whole(p, &slots_of(w, p)[i]))
             out[count++] = slots_of(w, p)[i];
     for (int i = 0; i < SCRIPT_CHECKPOINTS; i++)
-        if (checkpoint[i].key.generation && seals_slot_of(w, p, checkpoint[i].key) < 0)
+        if (checkpoint[i].key.generation && seals_slot_of(w, p, checkpoint[i].key) < 0 &&
+            key_order(checkpoint[i].key, p->script.forgotten) != 0)
             out[count++] = checkpoint[i];
     return count;
 }
 
 /* ---- after a start ---- */
+void seals_forget(struct world *w, struct proc *p, struct key key)
+{
+    const int slot = seals_slot_of(w, p, key);
+    if (slot >= 0)
+        slots_of(w, p)[slot] = (struct state){0};
+    p->script.forgotten = key;
+}
+
 bool seals_reach(struct world *w, const struct proc *p, uint64_t round, bool took_part)
 {
     uint64_t lacking = round;
@@ -155,7 +164,8 @@ void seals_save(struct world *w, struct proc *p, const struct state *state, bool
     unsigned index = p->script.saving_count++ % SCRIPT_LETTERS;
     p->script.saving[index] = *state;
     p->script.saving_final[index] = final;
-    at(w, 1000 + chance(w, 200000), EV_SCRIPT, p->pid, SCRIPT_SAVED, index, 0);
+    const uint64_t most_us = w->local.recorded && !final ? 2000000 : 200000; /* other disks */
+    at(w, 1000 + chance(w, most_us), EV_SCRIPT, p->pid, SCRIPT_SAVED, index, 0);
 }
 
 /* It replaces one of the same step. The one with the lowest key gives way, but never a new one that

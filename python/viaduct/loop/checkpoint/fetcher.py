@@ -93,13 +93,15 @@ class Fetch:
     """One attempt, in a thread of rank 0. The checkpoint becomes one of this site."""
 
     def __init__(self, link: Link, settings: Settings, checkpoints: Checkpoints, donor: str, *,
-                 since: Key, step: int | None) -> None:
+                 since: Key, step: int | None, only_own: bool = False) -> None:
         """Of the donor's newest checkpoint from `since` on. step: only one of that step."""
         self._link, self._settings, self._checkpoints = link, settings, checkpoints
         self.ask: Ask = {
             "donor": donor, "ticket": secrets.randbits(63), "since": since, "step": step,
             "servers": [each["slot"] for each in json.loads(link.servers())["servers"]
                         if each["public"] and each["address"]]}
+        if only_own:
+            self.ask["own"] = True
         if part := checkpoints.unfinished:
             self.ask["has"] = key_of(part.label), part.mark, part.offset
         self._label: Label | None = None
@@ -168,7 +170,8 @@ def _first_byte(ask: Ask, mark: str) -> int:
 
 def _fits(label: Label, ask: Ask) -> bool:
     return (label["generation"] == ask["since"][0] and key_of(label) >= tuple(ask["since"])
-            and ask["step"] in (None, label["step"]))
+            and ask["step"] in (None, label["step"])
+            and ("own" not in ask or label.get("site") == ask["donor"]))
 
 
 class Donor:

@@ -183,6 +183,9 @@ class Following:
     def _renew_fetch(self, training: list[str]) -> None:
         fetch, link = self._fetch, self._exchanges.link
         donors = [site for site in training if site != self._settings.site]
+        recorded = roster.base_donor(self._replay, self._settings.site, self._step)
+        if donors and recorded:
+            donors = [recorded]     # it also sends while it follows
         if self._download and (not self._download.done() or self._downloaded()):
             return
         if not donors or (fetch and fetch.ask["step"] == self._base_step and (
@@ -201,7 +204,7 @@ class Following:
                 return
         self._asks = not (self._replay or goes_on)
         self._fetch = Fetch(link, self._settings, self._manager.checkpoints, donors[0],
-                            since=self._since, step=self._base_step)
+                            since=self._since, step=self._base_step, only_own=bool(recorded))
 
     def _downloaded(self) -> Label | None:
         key = self._download.result() if self._download and self._download.done() else None

@@ -19,6 +19,7 @@ Offer = tuple[Sequence[int], Sequence[str], bool]
 class _LabelOptions(TypedDict, total=False):
     steps_of: str       # inside a round of local steps: the site whose open steps the state has
     rounds: str         # with several sites: the record of sync/roster.py
+    site: str           # likewise: the one that has sealed it, whose moments and buffers it has
 
 
 class Label(_LabelOptions):
@@ -44,6 +45,7 @@ class SealHeader(TypedDict):
 
 class _AskOptions(TypedDict, total=False):
     has: tuple[Sequence[int], str, int]     # of a broken transfer: its key, mark and bytes
+    own: bool       # in a replay: no checkpoint that the donor has, or sees, of a third site
 
 
 class Ask(_AskOptions):
@@ -74,6 +76,7 @@ class _MeetOptions(TypedDict, total=False):
     points: list[int]       # with those: the steps of the rollback points in its base
     rest: Rest
     base: int               # it has the state by following, from a checkpoint of this step
+    donors: list[str]       # the other sites that have sealed that base, if any, and its state
 
 
 class MeetFields(_MeetOptions):

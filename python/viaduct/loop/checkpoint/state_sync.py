@@ -41,6 +41,7 @@ class Outcome(NamedTuple):
     # By site, the hashes of the script's first tensors. Sites that train come first.
     tables: Mapping[str, Any] = {}
     bases: Mapping[str, int] | None = None      # of sites that have followed; None: none trained
+    donors: roster.Donors = {}      # of sites that go on from another's state
 
 
 def _fields(result: Sum) -> dict[str, MeetFields]:
@@ -50,6 +51,12 @@ def _fields(result: Sum) -> dict[str, MeetFields]:
     if any(note.fields.get("running") or "admits" in note.fields for note in notes.values()):
         notes = without_followers(notes)
     return {site: cast(MeetFields, note.fields) for site, note in notes.items()}
+
+
+def _running(result: Sum) -> Key | None:
+    """The state of the sites that train, if they meet."""
+    keys = (note.fields.get("running") for note in result.notes.values())
+    return next(((key[0], key[1], key[2]) for key in keys if key), None)
 
 
 def _agenda(result: Sum) -> Agenda | None:
@@ -154,6 +161,15 @@ class StateSync:
         if newest.notes[self._settings.site].kind == LEAVE:     # given before the restart
             self._answer_if_over(newest)
         self._list_checkpoints()
+        if (key := _running(newest)) and self._settings.site in self._recorded_donors(newest):
+            self._stored.pop(key, None)     # only that donor's values give the same bits
+            if (slot := self._manager.slot_of(key)) is not None:
+                self._manager.slots[slot] = None
+
+    def _recorded_donors(self, result: Sum) -> dict[str, str]:
+        """In a replay: by the sites that enter in this meeting."""
+        key = _running(result)
+        return roster.state_donors(self._replay, key[2]) if key else {}
 
     def welcome(self, sealed: Label, totals: Totals, outer: Outer | None,
                 points: Sequence[Any]) -> Outcome:
@@ -211,13 +227,22 @@ class StateSync:
     def _outcome(self, agenda: Agenda, result: Sum) -> Outcome:
         label = self._held().get(agenda.chosen) if agenda.chosen else None
         notes = _fields(result)
+        donors = {site: note["donors"] for site, note in notes.items() if "donors" in note}
+        if self._donors(label) != donors.get(self._settings.site, []):
+            label = None        # since a restart it has other values than the others count on
         return Outcome(json.loads(self._site.broadcast(json.dumps(label).encode())),
                        [(site, note["size"]) for site, note in notes.items()],
                        tuple(site for site, note in notes.items() if "borrows" in note),
                        {site: result.notes[site].fields.get("table", {})
                         for site in sorted(notes, key=lambda site: not notes[site]["running"])},
                        {site: note["base"] for site, note in notes.items() if "base" in note}
-                       if any(note["running"] for note in notes.values()) else None)
+                       if any(note["running"] for note in notes.values()) else None, donors)
+
+    def _donors(self, label: Label | None) -> list[str]:
+        """Of a state that this site holds. A label of an earlier release names no site."""
+        parts = [self._entry.base, label] if self._entry and self._entered else [label]
+        names = [each.get("site", "") if each else "" for each in parts]
+        return names if all(names) and names != [self._settings.site] else []
 
     def _borrows(self) -> bool:
         """Open steps count only if all readers that made them are here to commit them."""
@@ -247,6 +272,8 @@ class StateSync:
             fields["hashes"], fields["points"] = self._entry.hashes, self._entry.base_points
         if self._restorer.is_pending:
             fields["restores"] = True
+        if self._ready and (donors := self._donors(self._held().get(self._ready))):
+            fields["donors"] = donors
         if self._borrows():
             fields["borrows"] = True
         generation = self._exchanges.link.generation
@@ -276,8 +303,8 @@ class StateSync:
             totals = totals._replace(samples=0, loss_sum=0.0, weight=0.0)
             agenda = _agenda(result)
             rest, data = None, b""
-            if self._answers(result) and any(
-                    note.fields.get("enters") for note in result.notes.values()):
+            if any(note.fields.get("enters") and self._answers(result, site)
+                   for site, note in result.notes.items()):
                 self._own_hashes()      # while the follower makes its own
             if agenda is None:
                 continue
@@ -292,10 +319,11 @@ class StateSync:
             self._take_rest(result)
             if any("restores" in note for note in _fields(result).values()):
                 continue        # a hub has not checked whether a site that is away has more
+            recorded = self._recorded_donors(result)
             if is_current:
-                self._go_on_fetching(agenda)
+                self._go_on_fetching(agenda, recorded.get(self._settings.site))
                 self._verify(agenda.chosen)
-            if agenda.donor == self._settings.site:
+            if agenda.donor and self._settings.site in (agenda.donor, *recorded.values()):
                 self._save(agenda.chosen)
             rest, data = self._next_rest(result)
 
@@ -355,18 +383,21 @@ class StateSync:
             self._entry = self._entered = self._manager.open_entry = None
             self._ready = NOT_READY
 
-    def _go_on_fetching(self, agenda: Agenda) -> None:
+    def _go_on_fetching(self, agenda: Agenda, recorded: str | None) -> None:
         if not (agenda.donor and agenda.chosen) or agenda.chosen in self._held() or self._entry:
             return
         if not self._fetch:
             self._fetch = Fetch(self._exchanges.link, self._settings, self._manager.checkpoints,
-                                agenda.donor, since=agenda.chosen, step=agenda.chosen[2])
+                                recorded or agenda.donor, since=agenda.chosen,
+                                step=agenda.chosen[2], only_own=bool(recorded))
         elif label := self._fetch.result(FETCH_ROUND_S):
             self._stored[key_of(label)] = label
             self._fetch, self._ready = None, key_of(label)
 
-    def _answers(self, result: Sum) -> bool:
+    def _answers(self, result: Sum, follower: str) -> bool:
         running = [site for site, note in result.notes.items() if note.fields.get("running")]
+        if (recorded := self._recorded_donors(result).get(follower)) in running:
+            return recorded == self._settings.site
         return running[:1] == [self._settings.site]
 
     def _own_hashes(self) -> Mapping[str, str]:
@@ -382,7 +413,7 @@ class StateSync:
         notes, label = _fields(result), self._manager.newest
         answered = [note["rest"]["site"] for note in notes.values() if "rest" in note]
         asking = [site for site, note in notes.items() if "hashes" in note and site not in answered]
-        if not (asking and self._answers(result)):
+        if not (asking and self._answers(result, asking[0])):
             return None, b""
         assert label
         asked, parameters = notes[asking[0]], self._state.parameters()

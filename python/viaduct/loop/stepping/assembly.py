@@ -117,8 +117,8 @@ def _roster_of(settings: Settings, outcome: Outcome) -> Roster:
                     to_replay(settings.replay, settings.sites))
     if outcome.members:
         roster.met(label["step"] if label else 0, dict(outcome.members), outcome.bases,
-                   dict(label["members"]) if label and "steps_of" in label else (),
-                   outcome.borrowers)
+                   outcome.donors, borrowers=outcome.borrowers,
+                   open_readers=dict(label["members"]) if label and "steps_of" in label else ())
     return roster
 
 

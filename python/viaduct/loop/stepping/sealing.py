@@ -90,18 +90,21 @@ class Sealing:
 
     @timing.part("seals")
     def save(self) -> None:
-        self._manager.save(self._newest(), periodic=True)
+        saving = self._manager.save(self._newest(), periodic=True)
+        if self._comm.roster.saves(self._progress.step):
+            saving.result()     # a replay may lose this site at once, and still needs its base
         self._await_ranks()     # a rank may have copied its frozen parameters
         self._progress.note_saved(self._progress.step)
         self._comm.note_saved()
 
     def meet(self) -> None:
+        self._comm.roster.begin_meeting()
         self._comm.exchange("compare")      # a meeting would not tell the losses of the seal
         totals = self._comm.totals()._replace(meets=True)
         outcome = self._new_meeting().welcome(self._newest(), totals, self._outer,
                                               self._comm.points())
         members = outcome.members or []
-        self._comm.roster.met(self._progress.step, dict(members), outcome.bases)
+        self._comm.roster.met(self._progress.step, dict(members), outcome.bases, outcome.donors)
         self._comm.note_meeting(members, outcome.borrowers)
         self.seal()
 
@@ -145,5 +148,5 @@ class Sealing:
         if self._outer and self._outer.is_open:
             label["steps_of"] = self._group.name
         if self._across:
-            label["rounds"] = self._comm.roster.text
+            label["rounds"], label["site"] = self._comm.roster.text, self._group.name
         return label

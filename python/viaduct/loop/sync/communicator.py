@@ -120,7 +120,7 @@ class Communicator:
 
     def begin_recorded_resume(self, is_open: bool) -> bool:
         """In a replay: whether the sites must meet now. One without its state starts again."""
-        kept = self.roster.begin_resume(self._progress.step, is_open)
+        kept = self.roster.keepers_of_resume(self._progress.step, is_open)
         if kept and self._group.name not in kept:
             self._group.drop_out()
         return bool(kept)
