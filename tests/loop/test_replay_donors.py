@@ -9,7 +9,7 @@ import pytest
 from loop import own_runs
 from loop.test_faulty_sites import LOCAL, assert_replays, train
 
-from viaduct.loop.checkpoint import fetcher, state_sync
+from viaduct.loop.checkpoint import fetcher, manager, state_sync
 from viaduct.loop.checkpoint.restart_policy import Agenda
 from viaduct.loop.settings import Settings
 from viaduct.loop.sync import roster
@@ -88,3 +88,16 @@ def test_a_restart_goes_on_only_from_the_state_that_its_note_named(
                                    mock.Mock(), mock.Mock(slots=[label]), {}, state=None)
     last = mock.Mock(notes={"a": Note({"kind": MEET, "size": 1, "running": None})})
     assert bool(meeting._outcome(Agenda((1, 2, 3), True, None), last).label) == counts
+
+
+def test_the_first_seal_names_the_checkpoint_that_a_site_has_entered_with(
+        monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("VIADUCT_RUN", str(tmp_path))
+    monkeypatch.setenv("VIADUCT_INCARNATION", "1")
+    for name in ("Seals", "Checkpoints", "threading"):
+        monkeypatch.setattr(manager, name, mock.MagicMock())
+    site = mock.Mock(rank=0, share=lambda _: [[None, None]])
+    kept = manager.CheckpointManager(Settings(site="a"), site, mock.Mock(), None)
+    kept.open({"generation": 1, "round": 10, "step": 8})
+    kept.seal({"generation": 1, "round": 17, "step": 8}, None)
+    assert kept.after == [(1, 10, 8)]

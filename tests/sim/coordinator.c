@@ -334,8 +334,9 @@ void coordinator_packet(struct world *w, struct proc *p, const struct packet *pa
     struct core *c = p->coordinator.core;
     uint64_t now_ms = w->now_us / 1000;
     bool is_sign_of_life = packet->type == MSG_JOIN || packet->type == MSG_HEARTBEAT;
+    /* HEAD: other nodes may outlive the first for ever, and cannot bring its seals back. */
     if (is_sign_of_life && w->proc[packet->from]->kind == ROLE_AGENT &&
-        p->coordinator.owner == w->log.owner)
+        w->proc[packet->from]->index == 0 && p->coordinator.owner == w->log.owner)
         w->site[w->proc[packet->from]->site].script.heard_us = w->now_us;
     switch (packet->type) {
     case MSG_JOIN:

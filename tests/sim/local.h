@@ -18,6 +18,7 @@
 #define RULE_FOLLOWBACK RULE(FOLLOWBACK)   /* after a rollback it needs a new base */
 #define RULE_FOLLOWVOID RULE(FOLLOWVOID)   /* and after a round that may be void */
 #define RULE_FOLLOWAFTER RULE(FOLLOWAFTER) /* its first seal names the state of its entry */
+#define RULE_SEALFROM RULE(SEALFROM)       /* also if that is a checkpoint, which it may replace */
 #define RULE_FOLLOWMET RULE(FOLLOWMET)     /* it goes on if its older note has ended a meeting */
 /* ---- samples ---- */
 #define RULE_DEALAGAIN RULE(DEALAGAIN)   /* the samples of a site that a merge lacks stay open */
@@ -42,6 +43,7 @@
 #define RULE_PLAYBASE RULE(PLAYBASE)   /* it follows from the recorded base */
 #define RULE_PLAYLATER RULE(PLAYLATER) /* a base is never from before its site was missed */
 #define RULE_PLAYTAKEN RULE(PLAYTAKEN) /* the record names who takes another's state */
+#define RULE_PLAYNAMED RULE(PLAYNAMED) /* a restart goes on only from the state so named */
 #define RULE_PLAYDONOR RULE(PLAYDONOR) /* in a replay, that site gives it */
 #define RULE_PLAYWHOSE RULE(PLAYWHOSE) /* and the base is of the recorded site too */
 #define RULE_PLAYSAVED RULE(PLAYSAVED) /* which has saved it before it is lost */

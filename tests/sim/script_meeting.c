@@ -163,6 +163,14 @@ static int donor_of(const struct world *w, const struct node *sum, const struct 
     return recorded < 0 ? a->donor : recorded;
 }
 
+/* After a restart, a site may hold the chosen state with other moments than its note has named. */
+static bool is_as_named(const struct proc *p, const struct note *note, const struct state *state)
+{
+    const bool has_entered = p->script.follower.entered.key.generation != 0;
+    return state &&
+           ((note->owner == state->site && (note->base != 0) == has_entered) || !RULE_PLAYNAMED);
+}
+
 static void round_is_over(struct world *w, struct proc *p)
 {
     struct script *s = &p->script;
@@ -182,7 +190,8 @@ static void round_is_over(struct world *w, struct proc *p)
         answer_if_over(w, p);
     if (!p->alive)
         return;
-    if (a.over && (own || !a.chosen.generation)) { /* else it has lost that since it was ready */
+    /* Else it has lost that state since it was ready. */
+    if (a.over && (!a.chosen.generation || (given && is_as_named(p, given, own)))) {
         s->met = a.sites;
         s->chosen = a.chosen;
         s->conclusion = s->sum;
@@ -260,6 +269,8 @@ static void go_on_from_chosen(struct world *w, struct proc *p)
     seals_go_on_from(w, p, seals_slot_of(w, p, p->script.chosen));
     if (RULE_FOLLOWAFTER)
         p->script.entered_key = p->script.follower.entered.key;
+    if (!p->script.follower.entered.key.generation && RULE_SEALFROM)
+        p->script.entered_key = p->script.chosen;
     p->script.follower = (struct follower){0};
     loop_restore(w, p, state);
 }
@@ -278,13 +289,15 @@ static bool finds_conclusion(struct world *w, struct proc *p, uint64_t round, bo
 {
     struct script *s = &p->script;
     struct state held[SCRIPT_HOLDS];
-    struct agenda a = meeting_agenda(w, script_stored(w, p, round));
+    const struct node *sum = script_stored(w, p, round);
+    struct agenda a = meeting_agenda(w, sum);
     if (!a.over || !(a.sites >> p->site & 1) || !seals_reach(w, p, round + 1, took_part) ||
-        (a.chosen.generation && !find(held, seals_held(w, p, held), a.chosen)))
+        (a.chosen.generation && !is_as_named(p, script_note(w, sum, p->site),
+                                             find(held, seals_held(w, p, held), a.chosen))))
         return false;
     s->met = a.sites;
     s->chosen = a.chosen;
-    s->conclusion = script_stored(w, p, round);
+    s->conclusion = sum;
     s->round = round + 1;
     s->needed_from = round;
     return true;

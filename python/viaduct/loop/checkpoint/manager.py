@@ -79,7 +79,8 @@ class CheckpointManager:
         self._newest: int | None = None
         self._kept: int | None = None    # the slot that must not be overwritten
         self.open_entry: Callable[[], Source] | None = None     # the state got by following
-        self._entered: Key | None = None    # of that state. No meeting may go back behind it.
+        # Of that state, or of the checkpoint that was restored. No meeting may go back behind it.
+        self._entered: Key | None = None
         self.reached_step = 0       # of the newest boundary
         self._stopped_at: Label | None = None       # the seal that a stop has kept
         self._stop_note = Path(os.environ["VIADUCT_RUN"], "state", f"stopped-{settings.site}")
@@ -160,7 +161,10 @@ class CheckpointManager:
             self._entered = key_of(label)
             return self.open_entry()
         slot = self.slot_of(key_of(label))
-        return self.checkpoints.open(label) if slot is None else self._seals.open(slot)
+        if slot is not None:
+            return self._seals.open(slot)
+        self._entered = key_of(label)       # a checkpoint of the first seal would replace it
+        return self.checkpoints.open(label)
 
     def save(self, label: Label, final: bool = False, periodic: bool = False) -> Future[None]:
         """Writes a seal as a checkpoint in the background, and tells the coordinator.
