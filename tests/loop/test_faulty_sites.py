@@ -194,6 +194,22 @@ def test_local_steps_roll_back_to_the_same_bits_whatever_was_skipped(workspace, 
     assert_same(result(workspace), result(workspace / "calm"))
 
 
+@pytest.mark.parametrize(("ranks", "words"), [
+    ((1, 1), []), pytest.param((2, 2), ["fsdp", "raise:a:22"], marks=full)], ids=["seen", "raised"])
+def test_a_nan_of_synchronous_steps_is_traced_and_never_saved(workspace, forked, ranks, words):
+    options = {"ranks": ranks, "checkpoint": {"every": "12 steps"}}
+    train(workspace, "nan:b:14", *words, how=own_runs.failed, **options)
+    assert {int(each.name[5:]) for each in workspace.glob("run/ckpt/*/step-*")} <= {12}
+    report = harness.report(workspace / "run")
+    origin = "In step 15, the loss was NaN or infinite only at site b."
+    assert origin in told(report, "nan_spread")[0]["text"]
+    assert words or origin in report["error"]
+    if harness.FULL:
+        train(workspace, "nan:b:14", *words[:1], train=ROLLBACK, **options,
+              how=lambda spec, **more: own_runs.completed(spec, "--resume", **more))
+        result(workspace)
+
+
 def test_with_synchronous_steps_the_site_that_causes_each_nan_is_sent_away(workspace, forked):
     report = train(workspace, "nan:b:15:999", epochs=3, train=ROLLBACK)
     assert [each["site"] for each in told(report, "site_failed")] == ["b"]

@@ -11,7 +11,7 @@ from viaduct.loop.settings import LocalSteps
 from viaduct.loop.stepping.learned import Learned
 from viaduct.loop.stepping.spike_policy import Spikes, Window
 from viaduct.loop.sync import drift, mending
-from viaduct.loop.sync.health_policy import Record, Report, Round, outliers
+from viaduct.loop.sync.health_policy import NanOrigin, Record, Report, Round, outliers
 from viaduct.loop.sync.outer import Outer
 
 CALM = Round(norm=10.1, common_norm=10, tensors=4, push=1)
@@ -160,3 +160,13 @@ def test_masters_averages_and_a_scaler_are_mended_but_unknown_state_is_named():
     assert not mend(model, named, {"state/own/state/weight/master": "weight"})
     assert torch.equal(master, model.weight) and torch.equal(named["average"][1], model.bias)
     assert scaler.get_scale() == 65536
+
+
+@pytest.mark.parametrize(("bad_sites", "notices"), [
+    (["b", *["ab"] * 9], 1), (["b", "ab", "ab", ""] * 9, 0), (["b"] * 9, 0),
+    (["b", "", *["ab"] * 9], 0)], ids=["spreads", "skipped", "stays", "diverges"])
+def test_only_a_nan_that_spreads_and_lasts_is_traced(bad_sites, notices):
+    origin = NanOrigin()
+    assert notices == sum(
+        origin.hear(step, [(site, math.nan if site in bad else 1) for site in "ab"])
+        + origin.hear(step, []) for step, bad in enumerate(bad_sites))

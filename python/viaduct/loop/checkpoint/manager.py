@@ -59,6 +59,7 @@ class CheckpointManager:
     def __init__(self, settings: Settings, site: Site, link: Coordinator, frozen: Frozen) -> None:
         """Collective."""
         self._site, self._link = site, link
+        self._resume_mends_nan = bool(settings.local or settings.rolls_back)
         self._seals = Seals(memory_prefix(link, settings), site, settings.site, frozen)
         self._folder = Path(os.environ["VIADUCT_RUN"], "ckpt", settings.site)
         self.checkpoints = Checkpoints(self._folder, site, settings.site, settings.checkpoint_keep,
@@ -166,7 +167,8 @@ class CheckpointManager:
         self._entered = key_of(label)       # a checkpoint of the first seal would replace it
         return self.checkpoints.open(label)
 
-    def save(self, label: Label, final: bool = False, periodic: bool = False) -> Future[None]:
+    def save(self, label: Label, final: bool = False, periodic: bool = False,
+             only_finite: bool = False) -> Future[None]:
         """Writes a seal as a checkpoint in the background, and tells the coordinator.
 
         final: the script leaves. A last seal that a meeting hands on, or a stop saves, ends no run.
@@ -178,7 +180,8 @@ class CheckpointManager:
             self._timer.reset()
         if final:
             self._seals.frozen.drop_copies()
-        saving = self.checkpoints.save(self._seals, slot, label, label["summary"], periodic)
+        saving = self.checkpoints.save(self._seals, slot, label, label["summary"], periodic,
+                                       only_finite)
         if final:
             self._last_saving.set_result(saving)
         if self._site.rank == 0:
@@ -198,7 +201,8 @@ class CheckpointManager:
             slot = restart_policy.slot_to_save(self.slots, self._link.generation, version, step,
                                                leaves=self._last_step is not None)
             label = None if slot is None else self.slots[slot]
-            saving = self.save(label) if label else None
+            # No boundary has checked this seal, and a resume would prefer it to a sound checkpoint.
+            saving = self.save(label, only_finite=not self._resume_mends_nan) if label else None
         self._note_stop(slot)
         if not saving and step == self._last_step:       # the script's thread is saving that
             saving = self._last_saving.result()

@@ -20,13 +20,23 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Protocol, TypedDict
 
+import torch
+
 from ...errors import ViaductError
 from ..mesh.site import Site
 from ..native import encrypted, hdf5
 from ..state import joined_model
 from ..state.frozen import Frozen
 from ..state.reader import Source
-from ..state.tensor_file import MALFORMED, STATE, WEIGHTS, TensorFile, damaged, write_safetensors
+from ..state.tensor_file import (
+    DTYPES,
+    MALFORMED,
+    STATE,
+    WEIGHTS,
+    TensorFile,
+    damaged,
+    write_safetensors,
+)
 from . import transfer
 from .board import FAILED, Abandoned, Board
 from .directory import NEW, Directory, folder_name, label_of, same
@@ -43,6 +53,19 @@ def _state_file(rank: int) -> str:
 
 def _rank_of(state_file: str) -> int:
     return int(state_file.partition(".")[0].split("-")[1])
+
+
+def _check_finite(seal: SealFile) -> None:
+    """Of the trained parameters that this rank writes."""
+    trained = {f"parameters/{name}": name
+               for name, (_, _, is_trained, *_) in seal.tree["parameters"].items() if is_trained}
+    for piece in seal.pieces:
+        dtype = DTYPES[piece.dtype]
+        # Most types of 8 bits have no isfinite().
+        if piece.key in trained and piece.role in (STATE, WEIGHTS) and dtype.itemsize > 1:
+            for data in seal.chunks(piece):
+                if not torch.frombuffer(data, dtype=dtype).isfinite().all():
+                    raise ViaductError(f"'{trained[piece.key]}' is NaN or infinite")
 
 
 class Order(TypedDict):
@@ -162,10 +185,12 @@ class Checkpoints:
                 shutil.rmtree(folder, ignore_errors=True)
 
     def save(self, seals: SealSource, slot: int, label: Label,
-             summary: Mapping[str, object], periodic: bool = False) -> Future[None]:
+             summary: Mapping[str, object], periodic: bool = False,
+             only_finite: bool = False) -> Future[None]:
         """Returns when large frozen parameters are taken, which the script may change next.
 
         periodic: the seal has just hashed them, and more checkpoints will follow.
+        only_finite: the future fails if a trained weight is not finite.
         """
         text = json.dumps(label, sort_keys=True)
         with self._lock:
@@ -197,7 +222,7 @@ class Checkpoints:
                 except BaseException:
                     seals.release(slot)
                     raise
-                self._queues[0].put(lambda: self._write(attempt, seal, seals, slot))
+                self._queues[0].put(lambda: self._write(attempt, seal, seals, slot, only_finite))
         return done
 
     def _take_frozen(self, attempt: Attempt, seal: SealFile, frozen: Frozen,
@@ -211,12 +236,15 @@ class Checkpoints:
             attempt.make_folder()
             attempt.write_frozen(seal)
 
-    def _write(self, attempt: Attempt, seal: SealFile, seals: SealSource, slot: int) -> None:
+    def _write(self, attempt: Attempt, seal: SealFile, seals: SealSource, slot: int,
+               only_finite: bool) -> None:
         with attempt.guarded():
             try:
                 attempt.make_folder()
                 with attempt.board.blaming():
                     attempt.write_frozen(seal)
+                    if only_finite:
+                        _check_finite(seal)
                     attempt.write_sealed(seal)
             finally:
                 seals.release(slot)

@@ -20,6 +20,7 @@ from ..settings import Settings
 from . import rates
 from .balance import Balance
 from .group import Group, Pending, Result, Tensors
+from .health_policy import NanOrigin
 from .metrics import Metrics
 from .notes import LEAVE, Members, Note, ReaderFields
 from .roster import Roster
@@ -93,6 +94,7 @@ class Communicator:
         self._balance = Balance(settings, loaders, notices)
         self._was_cut = False       # by a resume, since the last commit
         self.points: Callable[[], Sequence[Any]] = list     # of stepping/rollback.py
+        self.nan_origin = NanOrigin()       # only for messages, so no seal has it
         # What the exchanges have shown, so it is equal on all ranks.
         self.roster = Roster()
         self.samples = 0
@@ -237,6 +239,10 @@ class Communicator:
             site: group.weight_of(site) for site, _ in group.members}
         self._metrics.hear(self._progress.epoch if kind == LEAVE else self.totals().epoch, [
             (each, factors.get(who.rpartition("/")[0])) for who, each in result.readers.items()])
+        losses = [(portions.site_of(who), loss[0]) for who, each in result.readers.items()
+                  if (loss := each.get("loss"))]
+        if not self._settings.rolls_back and self.nan_origin.hear(self.totals().step, losses):
+            self._notices.tell("nan_spread", f"no site has a finite loss. {self.nan_origin.text}")
 
     @property
     def must_commit(self) -> bool:

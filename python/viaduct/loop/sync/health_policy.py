@@ -1,4 +1,4 @@
-"""Judges a site's round of local steps from a few norms. Pure.
+"""Judges a site's round of local steps from a few norms, and finds where a NaN began. Pure.
 
 A false alarm would change what a healthy run trains. So only weights that have exploded count, and
 only if nothing in the script explains that.
@@ -6,6 +6,7 @@ only if nothing in the script explains that.
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
@@ -14,6 +15,7 @@ CALM_GROWTH, CALM_ROUNDS = 1.2, 5       # before that counts; weights may begin 
 MOST_PUSH = 2.0         # of steps times rate, to that of the newest sound round
 GROSS_GROWTH = 1000.0   # more than new or loaded weights bring
 MOST_STRIKES = 3        # faulty rounds in a row
+LASTING_NANS = 5        # seals in a row, at all sites; a script may skip a few bad batches
 
 
 class Round(NamedTuple):
@@ -39,6 +41,28 @@ def outliers(reports: Mapping[str, Report], grown: Collection[str]) -> list[str]
     return [site for site in grown if calm and all(
         reports[site].writes <= each.writes and reports[site].norm > MOST_GROWTH * each.norm
         for each in calm)]
+
+
+class NanOrigin:
+    """With synchronous steps, a NaN shows in its own site's loss one step before the others'."""
+
+    def __init__(self) -> None:
+        self.text = ""      # empty: not known
+        self._spread_seals = 0
+
+    def hear(self, step: int, losses: Collection[tuple[str, float]]) -> bool:
+        """Of the readers, each with its site. True once, when that NaN has come to stay."""
+        sites = {site for site, _ in losses}
+        bad = {site for site, loss in losses if not math.isfinite(loss)}
+        if bad != sites:
+            self._spread_seals = 0
+            self.text = (f"In step {step}, the loss was NaN or infinite only at site "
+                         f"{' and '.join(sorted(bad))}. Check the data and GPUs there, and resume "
+                         "with `train.on_spike: rollback`") if bad else ""
+        elif bad and self.text:
+            self._spread_seals += 1
+            return self._spread_seals == LASTING_NANS
+        return False
 
 
 @dataclasses.dataclass

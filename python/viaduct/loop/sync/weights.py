@@ -224,8 +224,9 @@ class Weights:
         trained = {name for name, parameter in self.parameters.items() if parameter.requires_grad}
         broken = drift.not_finite(digest, trained)
         if broken and step:     # a checkpoint of these would replace a good one
-            raise RuntimeError(f"after step {step}, '{broken}' is NaN or infinite. Start a new run "
-                               "with a lower learning rate, or with gradient clipping.")
+            advice = self._comm.nan_origin.text or (
+                "Start a new run with a lower learning rate, or with gradient clipping")
+            raise RuntimeError(f"after step {step}, '{broken}' is NaN or infinite. {advice}.")
         return digest
 
     def compare(self, step: int, last: bool) -> tuple[str, str] | None:
