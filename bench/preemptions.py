@@ -164,9 +164,16 @@ def main() -> None:
         run.train(lambda: run.disturb(args.preemptions, random.Random(args.seed)))
         print("run", json.dumps(found := run.audit()), flush=True)
         replay.train(lambda: None, replay=run.record)
-        print("replay", json.dumps(replay.audit()))
-        if not (found["each_once"] and found["ledger_agrees"] and replay.record == run.record):
-            sys.exit("the samples or the replay differ")
+        print("replay", json.dumps(again := replay.audit()))
+        checks = {"each sample counts once": found["each_once"] and found["ledger_agrees"],
+                  "each new machine has entered": found["entries"] > args.preemptions,
+                  "rounds with NaN were dropped": found["dropped_rounds"],
+                  "no poisoned sample was trained": not found["poisoned_trained"],
+                  "the replay counts each sample once": (
+                      again["each_once"] and again["ledger_agrees"]),
+                  "the replay has the same rounds and weights": replay.record == run.record}
+        if failed := [claim for claim, holds in checks.items() if not holds]:
+            sys.exit(f"not true: {'; '.join(failed)}")
 
 
 if __name__ == "__main__":
