@@ -3,13 +3,15 @@
 usage: faulty_job.py FOLDER [WORD ...]
 Words: fsdp, scaler, moods, lone, gpu; and WHAT:SITES:FIRST[:END] for those steps. WHAT is nan,
 huge, flip, memory, shift, poison, skip, away, raise, kill or forget, which loses the seals.
-A correct script may do these: init, data (the same through `.data`), mask.
+A correct script may do these: init, data (the same through `.data`), mask, and saved, which
+waits for a checkpoint.
 """
 import torch  # noqa: I001 (first, so that the spare process serves it)
 import copy
 import os
 import signal
 import sys
+import time
 from pathlib import Path
 
 from torch import nn
@@ -56,6 +58,8 @@ for _ in run.epochs(EPOCHS):
             optimizer.param_groups[0]["lr"] = (min(run.step / 30, 1) * 0.01 if run.step < 150
                                                else 0.5)
             model[0].requires_grad_(run.step >= 50)
+        while now("saved") and not any(folder.glob(f"run/ckpt/{site}/step-*[0-9]/manifest.json")):
+            time.sleep(0.05)
         if now("away") or now("raise"):
             raise (FaultySiteError if now("away") else ValueError)("as the test asks")
         model.train(not now("skip"))

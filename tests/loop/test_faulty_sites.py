@@ -195,11 +195,12 @@ def test_local_steps_roll_back_to_the_same_bits_whatever_was_skipped(workspace, 
 
 
 @pytest.mark.parametrize(("ranks", "words"), [
-    ((1, 1), []), pytest.param((2, 2), ["fsdp", "raise:a:22"], marks=full)], ids=["seen", "raised"])
+    ((1, 1), []), ((1, 1), ["forget:b:21"]),
+    pytest.param((2, 2), ["fsdp", "raise:a:22"], marks=full)], ids=["seen", "met", "raised"])
 def test_a_nan_of_synchronous_steps_is_traced_and_never_saved(workspace, forked, ranks, words):
     options = {"ranks": ranks, "checkpoint": {"every": "12 steps"}}
-    train(workspace, "nan:b:14", *words, how=own_runs.failed, **options)
-    assert {int(each.name[5:]) for each in workspace.glob("run/ckpt/*/step-*")} <= {12}
+    train(workspace, "saved:ab:13", "nan:b:14", *words, how=own_runs.failed, **options)
+    assert {int(each.name[5:]) for each in workspace.glob("run/ckpt/*/step-*")} == {12}
     report = harness.report(workspace / "run")
     origin = "In step 15, the loss was NaN or infinite only at site b."
     assert origin in told(report, "nan_spread")[0]["text"]

@@ -191,6 +191,10 @@ class CheckpointManager:
                 label["step"], final, str(done.exception() or ""), summary))
         return saving
 
+    def save_if_finite(self, label: Label) -> Future[None]:
+        """For a seal that no boundary has checked. A resume prefers it to a sound checkpoint."""
+        return self.save(label, only_finite=label["step"] > 0 and not self._resume_mends_nan)
+
     def _obey(self) -> None:
         order = self._link.order()
         if order is None:       # a checkpoint may have the committed seal already
@@ -201,8 +205,7 @@ class CheckpointManager:
             slot = restart_policy.slot_to_save(self.slots, self._link.generation, version, step,
                                                leaves=self._last_step is not None)
             label = None if slot is None else self.slots[slot]
-            # No boundary has checked this seal, and a resume would prefer it to a sound checkpoint.
-            saving = self.save(label, only_finite=not self._resume_mends_nan) if label else None
+            saving = self.save_if_finite(label) if label else None
         self._note_stop(slot)
         if not saving and step == self._last_step:       # the script's thread is saving that
             saving = self._last_saving.result()

@@ -366,7 +366,7 @@ class StateSync:
         """For the Donor, which sends only checkpoints."""
         slot = self._manager.slot_of(key)
         if slot is not None and (label := self._manager.slots[slot]) and key != self._saved:
-            self._manager.save(label).result()
+            self._manager.save_if_finite(label).result()
             self._saved = key
 
     def _drop_useless(self, agenda: Agenda, result: Sum) -> None:
