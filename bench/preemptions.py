@@ -157,6 +157,8 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--keep", type=Path, help="a folder for the runs")
     args = parser.parse_args()
+    if args.preemptions < 1:
+        parser.error("--preemptions must be at least 1")
     with tempfile.TemporaryDirectory() as scratch:
         folder = (args.keep or Path(scratch)).resolve() / f"{args.preemptions}-{args.seed}"
         run, replay = (Rented(folder / name, 400 + 60 * args.preemptions)

@@ -1,7 +1,7 @@
 """Saves a test the import of PyTorch in each run: its scripts are forks of fork_server.py.
 
 The agent then sees a stand-in (preloaded.py), which any signal kills, and has no spare process.
-So this is not for tests of stops, signals, memory or namespaces.
+So this is not for tests of a script's own signal handlers, memory or namespaces.
 
 All programs of a runner share the servers, in the folder $TEST_FORKS. Each environment has its own,
 because imports read variables.

@@ -19,12 +19,14 @@ def forking_path(frameworks, root, tmp_path_factory):
 
 
 @pytest.mark.usefixtures("forked")
-def test_a_kill_changes_no_bit(workspace, root):
+@pytest.mark.parametrize(("ranks", "clips"), [((2, 1), False), ((1, 1), True)])
+def test_a_kill_changes_no_bit(workspace, root, ranks, clips):
+    """The last bit of a norm depends on the shards, so unequal sites may drift if they clip."""
     subprocess.run(["python3", runs.HERE / "titan_job.py", workspace / "calm", '{"prepares": 1}'],
                    check=True, env={**os.environ, "VIADUCT_SITE": "a", "LOCAL_RANK": "0",
                                     "PYTHONPATH": f"{root}/python:{root}/tests"})
 
     def run(name, *faults):     # torchtitan has a loader of its own
-        return runs.run(workspace / name, "titan_job.py", (2, 1), notices=["samples_not_counted"],
-                        faults=faults)
-    runs.assert_same(run("calm"), run("killed", "a1:kill:3"))
+        return runs.run(workspace / name, "titan_job.py", ranks, notices=["samples_not_counted"],
+                        faults=faults, clips=clips)
+    runs.assert_same(run("calm"), run("killed", f"a{ranks[0] - 1}:kill:3"))

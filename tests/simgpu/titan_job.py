@@ -22,8 +22,8 @@ on_cpu.convert(config)      # the simulated GPU has the CPU's kernels
 del config.optim.optimizer.optimizers[0]    # Muon computes in bf16, which is slow on many CPUs
 config.dump_folder, config.debug.seed = str(jobs.FOLDER / "outputs"), 1
 config.debug.enable_structured_logging, config.training.steps = False, 4
-# The last bit of the norm depends on the shards, so unequal sites would drift if it clipped.
-config.optim.max_norm = 1e9
+if not jobs.OPTIONS["clips"]:
+    config.optim.max_norm = 1e9
 trainer = viaduct.torchtitan(config).build()
 model, = trainer.engine.model_parts
 model.register_forward_pre_hook(lambda *_: jobs.fault(trainer.engine.num_completed_steps))
