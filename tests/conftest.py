@@ -79,6 +79,7 @@ def s3(s3_server, monkeypatch):
             monkeypatch.delenv(name)
     for name, value in s3_server.variables().items():
         monkeypatch.setenv(name, value)
+    monkeypatch.setenv("GOGC", "400")   # collections take a fifth of each start of rclone
     s3_server.start()
     return s3_server
 

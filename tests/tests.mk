@@ -91,8 +91,8 @@ FULLER_TESTS = $(shell grep -lE 'mark\.full|, forked\b|"forked"|forking_path|for
     $(filter-out tests/spare/%,$(filter %.py,$(FOUND_TESTS)))) \
     tests/compress/test_compress_language.py tests/e2e/slurm.sh tests/e2e/manual.sh \
     tests/packaging/test_install.py tests/compat/test_compat_python.py \
-    $(patsubst %,tests/oracle/%.sh,examples gpu_bench manual_pytorch parallel pytorch pytorch_gpu \
-    scripts)
+    $(patsubst %,tests/oracle/%.sh,examples gpu_bench int8 manual_pytorch parallel pytorch \
+    pytorch_gpu scripts)
 
 # `make test` runs these. They need only the release build. `make test-all` runs all others.
 QUICK := $(UNITS) $(PYTHON_UNITS) build/release/tests/sim/sim tests/run_test.sh tests/spare/% \

@@ -105,6 +105,8 @@ class Job:
 
     def _read_lines(self, ended: bool, cpu_s: float = 0.0) -> None:
         """A test is charged with the time since the result before it."""
+        if self._out.stat().st_size == self._bytes_read:
+            return
         with self._out.open("rb") as out:
             out.seek(self._bytes_read)
             data = out.read()

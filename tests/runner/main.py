@@ -23,7 +23,7 @@ from report import Report
 from results import progress_in
 from tables import ROOT, AcceptedSkips, Costs
 
-POLL_S = 0.04
+POLL_S = 0.08
 
 
 def must_be_alone(program: str) -> bool:

@@ -30,9 +30,8 @@ class Pool:
         if self.running[0].alone or len(self.running) >= PROGRAMS_PER_CORE * self.cores:
             return None
         free = self.cores - sum(entry.cost.cores for entry in self.running) + 1e-9
-        shared = [entry for entry in self.waiting if not entry.alone]
-        for entry in shared:
-            if entry.cost.cores <= free:
+        for entry in self.waiting:
+            if entry.cost.cores <= free and not entry.alone:
                 return self._begin(entry)
         return None
 
