@@ -72,9 +72,13 @@ struct setting {
     uint64_t open_timeout_ms;
 };
 
+/* Mixed in registers: a sanitizer would spend most of the test on the state of Philox. */
 static inline float value(unsigned lane, uint64_t i, unsigned round)
 {
-    return philox_unit(philox4x32(lane * 1000 + round, (uint32_t)i, 0, 0, 0).v[0]) - 0.5f;
+    uint64_t bits = i << 32 | (lane * 1000 + round + 1);
+    for (unsigned k = 0; k < 3; k++)
+        bits = (bits ^ bits >> 31) * 0x9e3779b97f4a7c15;
+    return philox_unit((uint32_t)(bits >> 32)) - 0.5f;
 }
 
 static inline void meet_fate(struct coll *k, const struct setting *s, struct board *b,
@@ -110,7 +114,7 @@ static inline int rounds(struct coll *k, const struct setting *s, struct board *
         for (unsigned l = mine.lo; l < mine.hi; l++) {
             float *g = coll_lane_buffer(k, l);
             unsigned together = s->together ? s->together : 1;
-            for (uint64_t i = rank % together; i < layout.elems; i += together)
+            for (uint64_t i = rank % together, end = layout.elems; i < end; i += together)
                 g[i] = i % 97 == 0 ? -0.0f
                        : i % 5     ? (float)((l + 3) * (i % 97)) / 7
                                    : value(l, i, round);
@@ -123,11 +127,12 @@ static inline int rounds(struct coll *k, const struct setting *s, struct board *
         for (unsigned i = 0; i < 1u + s->twice; i++)
             TRY(coll_reduce(k, totals, &sums, err));
         float *w = coll_weights(k);
-        for (uint64_t i = 0; i < sums.elems; i++) {
+        const unsigned count = sums.count;
+        for (uint64_t i = 0, first = sums.first_offset, end = sums.elems; i < end; i++) {
             float total = -0.0f; /* changes nothing that is added to it */
-            for (unsigned n = 0; n < sums.count; n++)
+            for (unsigned n = 0; n < count; n++)
                 total += sums.sum[n][i];
-            w[sums.first_offset + i] = total;
+            w[first + i] = total;
         }
         b->result[rank].loss = 0;
         for (unsigned n = 0; n < sums.count; n++)
