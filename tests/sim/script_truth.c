@@ -348,22 +348,10 @@ void script_lose_memory(struct world *w, unsigned site)
     w->site[site].script.losses++;
 }
 
-/* Without a hub, the steps of a joined site count only if it hands them over. Its heartbeats do not
- * help if it can never reach a primary again: a resume would begin without those steps too. */
-static uint64_t last_contact_us(const struct world *w, unsigned site)
-{
-    const struct script_site *s = &w->site[site].script;
-    const struct view *v = core_view(w->proc[w->coordinator_pid]->coordinator.core);
-    for (unsigned i = 0; i < v->shard_count && !script_counts(w, site); i++)
-        if (hole_between(w, site, v->slot[v->shard[i].copy[0].slot].site))
-            return MIN(s->heard_us, MAX(w->k.hole.from_us, s->gave_us));
-    return s->heard_us;
-}
-
 /* Nobody can tell a site that is cut off from one that is gone for good. */
 static void check_given_up(struct world *w, unsigned site)
 {
-    uint64_t silent_ms = (w->now_us - last_contact_us(w, site)) / 1000 + 1;
+    uint64_t silent_ms = (w->now_us - w->site[site].script.heard_us) / 1000 + 1;
     if (w->script.sent_away >> site & 1)
         return;
     if (silent_ms < MAX(w->k.wait_ms, (uint64_t)w->k.relaunch_ms))
