@@ -6,6 +6,7 @@ import os
 import pty
 import re
 import select
+import shlex
 import shutil
 import signal
 import struct
@@ -15,6 +16,7 @@ import time
 from pathlib import Path
 from xml.etree import ElementTree
 
+import harness
 from harness import FULL, PROGRAM, ROOT, finish, paced, skip, test, viaduct, workspace
 
 BIN = str(Path(PROGRAM).parent)
@@ -22,11 +24,24 @@ PAGES = sorted((ROOT / "docs/manual").glob("*.md"))
 # tests/packaging/test_install.py follows first-run.md and first-port.md, from a wheel.
 RUNNABLE = ["built-in-models", "lanes-operation"]
 WAIT_S = 240
-# In CI, the specs for two sites get narrow layers. Sleeps make the run last that a page disturbs.
+
+
+def fewer(part, count):
+    """Options of sed that put the first images of that part into a spec."""
+    return " ".join("-e " + shlex.quote(f"s|{harness.SOURCE}/{kind}-ubyte.gz|"
+                                        f'"{harness.cut(kind, count, dims)}"|')
+                    for kind, dims in ((f"{part}-images-idx3", 3), (f"{part}-labels-idx1", 1)))
+
+
+# In CI, the specs get narrow layers and less data; the one with a gate keeps its test set.
+# Sleeps make the run last that a page disturbs.
 NARROW = f"""viaduct() (
     set -o pipefail
     case "$*" in
-        "init "*" --sites 2") command viaduct "$@" | sed 's/family: cnn/&, channels: [4, 4], hidden: [32]/' ;;
+        "init "*" --sites 2") command viaduct "$@" | sed {fewer("train", 4000)} {fewer("t10k", 200)} \\
+            -e 's/family: cnn/&, channels: [4, 4], hidden: [32]/; s/batch: 256/batch: 32/' ;;
+        "init small") command viaduct "$@" | sed {fewer("train", 4000)} \\
+            -e 's/family: cnn/&, channels: [8, 8], hidden: [32]/; s/batch: 256/batch: 64/' ;;
         "run kill.yaml "*) VIADUCT_FAILPOINT={paced(lane_ms=40)} command viaduct "$@" ;;
         *) command viaduct "$@" ;;
     esac

@@ -4,17 +4,21 @@ import os
 import subprocess
 from pathlib import Path
 
-from harness import (ROOT, TINY_CNN, complete, finish, one_site, reference, test, tiny_spec, two_sites,
-                     workspace)
+from harness import (FULL, ROOT, TINY_CNN, complete, finish, one_site, reference, test, tiny_spec,
+                     two_sites, workspace)
 
 DOORS = [dict(site, door="127.0.0.1:0") for site in two_sites(1, 1)]
 BUILDS = [("tsan", "TSAN_OPTIONS", two_sites(2, 1, 2), None), ("tsan", "TSAN_OPTIONS", one_site(2, 2), None),
           ("asan", "ASAN_OPTIONS", DOORS, "ps-apply:kill:20,coordinator-commit:kill:30,agent-manifest:kill"),
           ("asan", "ASAN_OPTIONS", one_site(2, 2), "worker-contribute:kill:9")]
+BATCH = 128 if FULL else 32
+TRAIN = {"steps": 60, "batch": BATCH, "lanes": 8, "seed": 7, "deterministic": True, "optimizer": {
+    "name": "adamw", "lr": 0.01, "schedule": "cosine", "final": 0.01, "warmup": 10}}
 
 with workspace() as w:
     # The wide layer makes messages of several TLS records.
-    job = tiny_spec(w, model=dict(TINY_CNN, hidden=[512]),
+    job = tiny_spec(w, model=dict(TINY_CNN, hidden=[512]), train=TRAIN,
+                    images=4000 if FULL else 1000, evaluate=1000 if FULL else 300,
                     export={"to": ["onnx", "safetensors"], "prune": {"sparsity": 0.8, "epochs": 0.5}, "gate": {"max_total_drop": 1}})
     wanted = reference(job)
     for i, (mode, variable, sites, failpoint) in enumerate(BUILDS):
