@@ -104,6 +104,7 @@ def large_shards(w):
     folder = Path(w) / "large"
     folder.mkdir()
     job = spec(folder, model={"family": "mlp", "classes": 10, "input": [1, 28, 28], "hidden": [5800, 5800]}, export=None, sites=two_sites(2, 1),
+               images=100, evaluate=16,
                train={"steps": 3, "batch": 16, "lanes": 4, "seed": 7, "deterministic": True, "optimizer": {"name": "sgd", "lr": 0.01, "momentum": 0.9}})
     wrong = complete(folder / "run", run(job, folder / "run", timeout=300), reference(job, timeout=300))
     test("shards larger than a frame: complete, one hash", not wrong, wrong)
