@@ -51,7 +51,9 @@ wheel-files: $(MOVABLE)
 	@rm -rf build/$@
 	@install -D -m 755 $(BUNDLE)/made/viaduct build/$@/bin/viaduct
 	@install -D -m 755 $(BUNDLE)/made/libviaduct.so build/$@/lib/$(SONAME)
-	@for f in $$(find python/viaduct -name '*.py' -o -name py.typed); do install -D -m 644 $$f build/$@/lib/viaduct/$$f || exit; done
+	@mkdir build/$@/lib/viaduct
+	@umask 022 && cp --parents --no-preserve=mode -t build/$@/lib/viaduct \
+	    $$(find python/viaduct -name '*.py' -o -name py.typed)
 	@for plugin in $(notdir $(PLUGINS)); do install -m 644 $(BUNDLE)/made/$$plugin build/$@/lib/viaduct || exit; done
 
 #: wheel          build/wheel/viaduct-VERSION-*.whl: the Python package, the program and its libraries, for `pip install`

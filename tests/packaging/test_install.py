@@ -1,4 +1,5 @@
 """The three ways to install with pip. Each trains over two sites after its checkout is gone."""
+import contextlib
 import json
 import os
 import re
@@ -37,6 +38,30 @@ def install(folder, source, **variables):
     (packages / "torch.pth").write_text(of_tests)
     shutil.copy(f"{of_tests}/quick_python.pth", packages)
     return venv
+
+
+@contextlib.contextmanager
+def forking(venv):
+    """Its python3 makes forks that have imported PyTorch, and find its own packages."""
+    if harness.FULL:
+        yield
+        return
+    python, real = venv / "bin/python3", os.path.realpath(sys.executable)
+    packages = shlex.quote(str(next(venv.glob("lib/*/site-packages"))))
+    (venv / "bin/python").unlink()      # it may be a link to python3
+    (venv / "bin/python").symlink_to(real)
+    with forks.python() as fork:
+        python.unlink()
+        python.write_text(f"""#!/bin/sh
+case "$1" in *.py | -m) PYTHONPATH=$PYTHONPATH:{packages} exec {shlex.quote(fork)} "$@" ;; esac
+exec {shlex.quote(str(venv / "bin/python"))} "$@"
+""")
+        python.chmod(0o755)
+        try:
+            yield
+        finally:
+            python.unlink()
+            python.symlink_to(real)
 
 
 def assert_trains(venv, folder):
@@ -133,7 +158,8 @@ def test_pip_installs_from_a_folder(workspace, program):
     checkout = built_checkout(workspace)
     venv = install(workspace, ".", cwd=checkout, **NO_CUDA)
     shutil.rmtree(checkout)
-    assert_trains(venv, workspace)
+    with forking(venv):
+        assert_trains(venv, workspace)
 
 
 def test_pip_installs_from_git_although_the_compiler_warns(workspace):
@@ -148,7 +174,8 @@ def test_pip_installs_from_git_although_the_compiler_warns(workspace):
     compiler.chmod(0o755)
     venv = install(workspace, f"git+{checkout.as_uri()}", CC=compiler, **NO_CUDA)
     shutil.rmtree(checkout)
-    assert_trains(venv, workspace)
+    with forking(venv):
+        assert_trains(venv, workspace)
 
 
 def test_pip_installs_the_wheel(workspace, venv):
@@ -179,29 +206,10 @@ def follow(name, venv, folder):
     return printed
 
 
-@pytest.fixture
-def forking(workspace, wheel):
-    """An environment whose scripts are forks: a rehearsal would import PyTorch a dozen times."""
-    venv = install(workspace, wheel, PIP_NO_INDEX=1)
-    with forks.python() as fork:
-        if not harness.FULL:
-            python = venv / "bin/python3"
-            packages, real = (shlex.quote(str(next(venv.glob(pattern))))
-                              for pattern in ("lib/*/site-packages", "bin/python"))
-            (venv / "bin/python").unlink()      # it may be a link to python3
-            (venv / "bin/python").symlink_to(os.path.realpath(sys.executable))
-            python.unlink()
-            python.write_text(f"""#!/bin/sh
-case "$1" in *.py) PYTHONPATH=$PYTHONPATH:{packages} exec {shlex.quote(fork)} "$@" ;; esac
-exec {real} "$@"
-""")
-            python.chmod(0o755)
-        yield venv
-
-
-def test_the_first_pages_of_the_manual_run_from_the_wheel(workspace, venv, forking):
+def test_the_first_pages_of_the_manual_run_from_the_wheel(workspace, venv):
     assert "rank 1 of 2" in follow("first-run.md", venv, workspace / "unchanged")
-    printed = follow("first-port.md", forking, workspace / "ported")
+    with forking(venv):     # a rehearsal would import PyTorch a dozen times
+        printed = follow("first-port.md", venv, workspace / "ported")
     assert re.search("^same", printed, re.M), printed
 
 
