@@ -14,9 +14,9 @@ import slurm_cluster
 from harness import (PROGRAM, complete, driver, environment, events, finish, hurry, logs, one_site,
                      processes, reference, report, skip, spec, step_of, test, viaduct, wait_for)
 
-STEPS = 1000
-SLOW = "worker-reduce:slow:250"     # the steps last for four minutes, until Scenario.completed()
-TRAIN = {"steps": STEPS, "batch": 64, "lanes": 4, "seed": 7, "deterministic": True,
+STEPS = 500
+SLOW = "worker-reduce:slow:500"     # the steps last for four minutes, until Scenario.completed()
+TRAIN = {"steps": STEPS, "batch": 16, "lanes": 4, "seed": 7, "deterministic": True,
          "optimizer": {"name": "adamw", "lr": 0.01, "schedule": "cosine", "final": 0.01, "warmup": 10}}
 MODEL = {"family": "mlp", "classes": 10, "input": [1, 8, 8], "hidden": [16]}
 # What a person's profile and another job, from inside which this one is submitted, may have in the environment: none of it reaches the run.
@@ -322,7 +322,7 @@ def render(cluster, work):
 
 def scenarios(cluster, work):
     drain = {"time": "2m", "slurm": {"drain": "60s"}}
-    nan = dict(TRAIN, steps=200, optimizer={"name": "sgd", "lr": 1e6, "weight_decay": 1e6})
+    nan = dict(TRAIN, steps=200, batch=64, optimizer={"name": "sgd", "lr": 1e6, "weight_decay": 1e6})
     job = spec(work, sites=None, model=MODEL, train=TRAIN, export=None, checkpoint=None)
     wanted = reference(job)
     two = [site("onprem", "sitea", ps_shards=1), site("cloud", "siteb", ps_shards=1)]

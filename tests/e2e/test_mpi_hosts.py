@@ -17,6 +17,8 @@ BOTH, IDS = [CLUSTER, {"name": "other", "ranks": 1}], ["one site", "two sites"]
 SITES = pytest.mark.parametrize("sites", [[CLUSTER], BOTH], ids=IDS)
 SITES_OF_SCRIPTS = pytest.mark.parametrize(
     "sites", [pytest.param([CLUSTER], marks=pytest.mark.full), BOTH], ids=IDS)
+# No rank of the scripts restarts, and each spare process would import PyTorch.
+NO_SPARE = {} if harness.FULL else {"VIADUCT_SPARE": "off"}
 SLOW = harness.paced(lane_ms=100)
 
 
@@ -66,7 +68,7 @@ def test_earlier_interface(hosts, workspace, sites):
     spec = spec_of(workspace, sites, model=None, data=None,
                    worker={"program": str(script), "args": [str(workspace)]},
                    train={"epochs": 12, "batch": 6, "lanes": 3})
-    hosts.ends(hosts.mpirun([1, 1], spec, "--dir", workspace / "run"))
+    hosts.ends(hosts.mpirun([1, 1], spec, "--dir", workspace / "run", **NO_SPARE))
     weights = [float(path.read_text()) for path in workspace.glob("w-*")]
     assert weights == [pytest.approx(2.5 * (1 - 0.875 ** 12), abs=1e-5)] * (1 + len(sites))
 
@@ -74,7 +76,7 @@ def test_earlier_interface(hosts, workspace, sites):
 @SITES_OF_SCRIPTS
 def test_own_loop(hosts, workspace, sites):
     job = Job(workspace, sites, (3,))
-    world = hosts.mpirun([1, 1], job.spec, "--dir", job.dir)
+    world = hosts.mpirun([1, 1], job.spec, "--dir", job.dir, **NO_SPARE)
     ranks = job.ranks_at(3, 2)
     assert places(ranks) == [(0, 2, 0, 1, 0, 2), (1, 2, 0, 1, 1, 2)]
     assert {rank["env"]["MASTER_ADDR"] for rank in ranks} == {"10.78.0.1"}
