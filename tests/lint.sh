@@ -105,7 +105,8 @@ fi
 package=$(find python tests/unit/python -name '*.py')
 while read -r hit; do say "line of more than 100 columns: $hit"; done < <(awk 'length > 100 {print FILENAME ":" FNR}' $(find python -name '*.py'))
 while read -r hit; do say "$hit"; done < <(python3 - $package <<'END'
-import ast, sys
+import ast, gc, sys
+gc.disable()
 for path in sys.argv[1:]:
     text = open(path, encoding="utf-8").read()
     try:
@@ -113,9 +114,10 @@ for path in sys.argv[1:]:
     except SyntaxError as why:
         print(f"{path}:{why.lineno}: {why.msg} (Python 3.9)")
         continue
-    used = {n.id for n in ast.walk(tree) if isinstance(n, ast.Name)} | {n.value.id for n in ast.walk(tree) if isinstance(n, ast.Attribute) and isinstance(n.value, ast.Name)}
-    for node in ast.walk(tree):
-        names = [a.asname or a.name.split(".")[0] for a in node.names] if isinstance(node, (ast.Import, ast.ImportFrom)) else []
+    nodes = list(ast.walk(tree))
+    used = {n.id for n in nodes if isinstance(n, ast.Name)}
+    for node in [n for n in nodes if isinstance(n, (ast.Import, ast.ImportFrom))]:
+        names = [a.asname or a.name.split(".")[0] for a in node.names]
         for name in names:
             if name not in used and name != "annotations" and f'"{name}"' not in text and f'"{name}.' not in text:
                 print(f"{path}:{node.lineno}: {name} is imported and not used")

@@ -7,14 +7,15 @@ copy=$(mktemp -d)
 trap 'rm -rf "$copy"' EXIT
 mapfile -t folders < <(MAKEFLAGS='' make -s --no-print-directory layers | cut -d: -f1)
 # Without the sources that the first test has read.
-tar -c --exclude='*.c' --exclude='*.cu' --exclude=__pycache__ "${folders[@]}" Makefile packaging tests |
-    tar -x -C "$copy"
+tar -c --exclude='*.[ch]' --exclude='*.cu' --exclude='*_test.py' --exclude=__pycache__ \
+    "${folders[@]}" Makefile packaging tests | tar -x -C "$copy"
+cp --parents base/base.h device/cuda/probe.h "$copy"    # the Makefile reads them
 printf '#include "engine/engine.h"\n#include "data/idx.h"\n' >>"$copy/client/wrong.c"
 printf 'bool down(const struct err *err)\n{\n    return strstr(err->text, "contact");\n}\n' >"$copy/base/wrong.c"
 { printf 'void f(void)\n{\n'; yes '    g();' | head -n 71; printf '}\n'; yes '' | head -n 550; } >"$copy/base/long.c"
 printf '/* cudaStream_t */\nint n = cuInit(0);\n' >"$copy/engine/wrong.c"
 printf '#include "net/net.h"\n' >"$copy/device/cuda/wrong.cu"
-found=$(cd "$copy" && bash tests/lint.sh 2>&1)
+found=$(cd "$copy" && bash tests/lint.sh 2>&1 </dev/null)
 long=$found
 grep -q 'client/ may not include engine/' <<<"$found" && grep -q 'data/idx.h' <<<"$found"
 if [ $? = 0 ]; then echo "ok 2 - lint catches includes that go the wrong way"; else echo "not ok 2 - lint missed a wrong include"; fi

@@ -4,6 +4,7 @@
 Looks at Markdown pages and at the texts of help, man pages and the table of keys. Prints one line
 per finding and exits with 1.
 """
+import os
 import pathlib
 import re
 import sys
@@ -87,23 +88,28 @@ def sentences(text):
 
 def check(path, parts):
     banned = {**BANNED, **NOT_IN_MANUAL} if re.fullmatch(MANUAL, path) else BANNED
+    any_banned = re.compile(rf"\b(?:{'|'.join(banned)})\b", re.I)
     for line, text in parts:
         text = plain(text)
         for sentence in sentences(text):
             words = len(re.findall(r"[^\s]*\w[^\s]*", sentence))
             if words > WORDS_MAX:
                 yield f"{path}:{line}: a sentence of {words} words; write two, and keep the nouns: {sentence.strip()[:60]}..."
-        for pattern, instead in banned.items():
+        for pattern, instead in banned.items() if any_banned.search(text) else ():
             match = re.search(rf"\b(?:{pattern})\b", text, re.I)
             if match:
                 yield f"{path}:{line}: '{match.group()}': write: {instead}"
 
 
+def all_pages():
+    for folder, below, files in os.walk(ROOT):
+        below[:] = [name for name in below if name not in ("build", "fixtures")]
+        yield from (pathlib.Path(folder, n) for n in files if n.endswith(".md") and n != "STYLE.md")
+
+
 def main():
     names = sys.argv[1:]
-    pages = [ROOT / n for n in names if n.endswith(".md")] if names else sorted(
-        p for p in ROOT.glob("**/*.md") if "build" not in p.relative_to(ROOT).parts
-        and "fixtures" not in p.parts and p.name != "STYLE.md")
+    pages = [ROOT / n for n in names if n.endswith(".md")] if names else sorted(all_pages())
     sources = [ROOT / n for n in (names or STRINGS) if n.endswith(".c")]
     bad = 0
     for path in pages + sources:

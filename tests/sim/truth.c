@@ -156,15 +156,18 @@ static void check_exact_cover(struct world *w, const struct record *r)
 /* The lowest edge above the n-th smallest magnitude, by looking at the weights themselves. */
 static float threshold_of(const struct world *w, const uint64_t *weights, double share)
 {
-    unsigned total = 0, below = 0;
-    uint32_t edge = 0;
+    unsigned total = 0;
+    uint32_t edge = 0, last = 2 * MAGNITUDE_BINS; /* its edge is far above each weight */
     for (unsigned b = 0; b < w->k.blocks; b++)
         total += truth_prunable(b);
-    while (share > 0 && (double)below < share * total) {
-        below = 0;
-        edge++;
+    while (edge < last) { /* finds the lowest edge with enough weights below it */
+        uint32_t middle = (edge + last) / 2, below = 0;
         for (unsigned b = 0; b < w->k.blocks; b++)
-            below += truth_prunable(b) && truth_weight(weights[b]) < magnitude_edge(edge);
+            below += truth_prunable(b) && truth_weight(weights[b]) < magnitude_edge(middle);
+        if ((double)below < share * total)
+            edge = middle + 1;
+        else
+            last = middle;
     }
     return magnitude_edge(edge);
 }

@@ -7,5 +7,5 @@ bool rule_holds(const char *name)
     static const char *off;
     if (!off && !(off = getenv("RULE_OFF")))
         off = "";
-    return strcmp(name, off) != 0;
+    return name[0] != off[0] || strcmp(name, off) != 0;
 }
