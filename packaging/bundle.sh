@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # bundle.sh: lays BUNDLE/viaduct-VERSION out as a prefix of its own, adds every shared library that is not glibc's with its licence, and packs it: the
 # same bytes from the same sources and libraries. SOURCE_DATE_EPOCH: the date of all files, else the last commit's.
+# BUNDLE_LEVEL: zstd's level of compression.
 set -eu
 name=viaduct-$VERSION packed=$BUNDLE/viaduct-$VERSION-$(uname -m).tar.zst
 root=$BUNDLE/$name
@@ -27,5 +28,5 @@ done <<<"$needed" >"$root/share/doc/viaduct/libraries"
 needs=$(find "$root/bin" "$root/lib" -type f -exec objdump -T {} + 2>/dev/null | grep -oE 'GLIBC_[0-9.]+' | sort -uV | tail -1)
 echo "$needs" >"$root/share/doc/viaduct/glibc"
 date=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || stat -c %Y base/base.h)}
-tar -C "$BUNDLE" --format=gnu --sort=name --mtime="@$date" --owner=0 --group=0 --numeric-owner --mode=u=rwX,go=rX -cf - "$name" | zstd -q -T1 -12 -f -o "$packed"
+tar -C "$BUNDLE" --format=gnu --sort=name --mtime="@$date" --owner=0 --group=0 --numeric-owner --mode=u=rwX,go=rX -cf - "$name" | zstd -q -T1 "-${BUNDLE_LEVEL:-12}" -f -o "$packed"
 echo "$packed: $(stat -c %s "$packed") bytes, $(wc -l <"$root/share/doc/viaduct/libraries") libraries; the host needs glibc ${needs#GLIBC_} or newer"

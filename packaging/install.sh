@@ -59,17 +59,34 @@ put() {
     fi
 }
 
+# Most lines are Python files and pages. Those of one folder take one process.
+put_all() {
+    local mode source target folder sources
+    local -A into=()
+    while read -r mode source target; do
+        if [[ $mode = 644 && $source =~ \.(py|md|yaml)$ && ${source##*/} = "${target##*/}" ]]; then
+            into[${target%/*}]+=" $source"
+        else
+            put "$mode" "$source" "$DESTDIR$target"
+        fi
+    done
+    for folder in "${!into[@]}"; do
+        read -ra sources <<<"${into[$folder]}"
+        install -D -m 644 -t "$DESTDIR$folder" "${sources[@]}"
+    done
+}
+
 case $1 in
     install)
         mkdir -p "$made"
         make_texts
-        files | while read -r mode source target; do put "$mode" "$source" "$DESTDIR$target"; done
+        files | put_all
         [ -n "$DESTDIR" ] || ldconfig 2>/dev/null || true
         echo "installed into $DESTDIR$PREFIX: bin/viaduct, ${LIBDIR#"$PREFIX"/}/$SONAME, include/viaduct/viaduct.h" ;;
     uninstall)
         files | while read -r _ _ target; do
-            rm -f "$DESTDIR$target"
-        done
+            printf '%s\0' "$DESTDIR$target"
+        done | xargs -0 rm -f
         mapfile -t packages < <(find python/viaduct -depth -type d ! -name __pycache__)
         for d in "${packages[@]}"; do rm -rf "$DESTDIR$PREFIX/lib/viaduct/$d/__pycache__"; done   # made by whoever imported it
         for d in "${packages[@]/#/lib/viaduct/}" lib/viaduct/python lib/viaduct include/viaduct share/viaduct/examples share/viaduct/monitoring share/viaduct share/doc/viaduct/docs/manual share/doc/viaduct/docs share/doc/viaduct; do   # the others are not ours

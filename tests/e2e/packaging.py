@@ -12,6 +12,7 @@ from harness import ROOT, complete, environment, events, finish, one_site, repor
 
 BUNDLE_LIMIT = 40 << 20
 OWN_BUNDLE = "BUNDLE=build/bundle-test"     # other tests read build/bundle meanwhile
+QUICK_LEVEL = "BUNDLE_LEVEL=2"              # its archive is larger than the usual one
 FAKES = ROOT / "build/release/fake"
 ON_FAKES = {"PATH": "/usr/bin:/bin", "VIADUCT_CUDA_LIBRARIES": str(FAKES)}
 ON_ONE_FAKE = dict(ON_FAKES, FAKE_CUDA_GPUS="1")    # doctor takes a second for each
@@ -122,14 +123,14 @@ def bundled(w):
     if not shutil.which("zstd"):
         skip("make bundle", "no zstd (apt-get install zstd)")
         return None
-    r = make("bundle", OWN_BUNDLE, umask=0o022)
+    r = make("bundle", OWN_BUNDLE, QUICK_LEVEL, umask=0o022)
     found = re.search(r"(\S+\.tar\.zst): (\d+) bytes, (\d+) libraries; the host needs glibc ([0-9.]+) or newer", r.stdout)
     if not test("make bundle says its size and the glibc that it needs", r.returncode == 0 and found, both(r)):
         return None
     packed = ROOT / found[1]
     test(f"at most 40 MB: {int(found[2])} bytes", packed.stat().st_size == int(found[2]) <= BUNDLE_LIMIT)
     first = hashlib.sha256(packed.read_bytes()).hexdigest()
-    r = make("bundle", OWN_BUNDLE, umask=0o077)
+    r = make("bundle", OWN_BUNDLE, QUICK_LEVEL, umask=0o077)
     test("made again under another umask: the same bytes", r.returncode == 0 and hashlib.sha256(packed.read_bytes()).hexdigest() == first, both(r))
     call("tar", "-C", w, "--zstd", "-xf", packed)
     return next(w.glob("viaduct-*"), None)
