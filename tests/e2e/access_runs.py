@@ -1,5 +1,6 @@
 """A slow run with two joined sites and people, for test_access.py and bench/revoke.py."""
 import contextlib
+import functools
 import http.client
 import json
 import os
@@ -35,9 +36,14 @@ def openssl(*words):
                           check=False)
 
 
+@functools.cache    # tests poll has_expired
+def end_of(pem):
+    line = subprocess.check_output(["openssl", "x509", "-noout", "-enddate"], input=pem, text=True)
+    return ssl.cert_time_to_seconds(line.strip().split("=")[1])
+
+
 def has_expired(certificate):
-    end = openssl("x509", "-in", certificate, "-noout", "-enddate").stdout.strip().split("=")[1]
-    return ssl.cert_time_to_seconds(end) + 1.1 < time.time()
+    return end_of(Path(certificate).read_text()) + 1.1 < time.time()
 
 
 def sign_again(certificate, authority, days):

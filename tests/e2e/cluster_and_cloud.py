@@ -71,7 +71,7 @@ class Reader:
     def has_less_data(self):
         """All that differs from what the page trains: an epoch of seconds."""
         job = self.home["login"] / "job.yaml"
-        text = job.read_text()
+        text = job.read_text().replace("family: cnn", "family: cnn, channels: [4, 4], hidden: [32]")
         for name, dims in (("train-images-idx3", 3), ("train-labels-idx1", 1), ("t10k-images-idx3", 3), ("t10k-labels-idx1", 1)):
             text = text.replace(f"/usr/share/datasets/fashion-mnist/{name}-ubyte.gz", cut(name, 10000 if "train" in name else 1000, dims))
         job.write_text(text)

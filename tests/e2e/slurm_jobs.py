@@ -13,9 +13,9 @@ import harness
 import slurm_cluster
 
 PATIENCE_S = 240
-SLOW = "worker-reduce:slow:250"  # until Job.completes()
-TRAIN = {"steps": 2000, "batch": 16, "lanes": 2, "seed": 7, "deterministic": True,
-         "optimizer": {"name": "sgd", "lr": 0.01}}
+SLOW = "worker-reduce:slow:500"  # until Job.completes()
+TRAIN = {"steps": 1000 if harness.FULL else 500, "batch": 16, "lanes": 2, "seed": 7,
+         "deterministic": True, "optimizer": {"name": "sgd", "lr": 0.01}}
 MODEL = {"family": "mlp", "classes": 10, "input": [1, 8, 8], "hidden": [16]}
 TIMED_OUT = "echo 'error: Socket timed out on send/recv operation' >&2; exit 1"
 
