@@ -12,15 +12,24 @@ from typing import Any, Callable, Dict, List, Tuple
 
 import torch
 
+# These give the functions no names of their own. A look at all their values would make a forked
+# rank copy most pages of the spare process.
+NO_ALIASES = {"torch", "sympy", "mpmath", "numpy"}
 
-def _replace_everywhere(old: Any, new: Any) -> List[Tuple[Dict[str, Any], str]]:
-    """In every module that has the function under some name; returns where."""
+
+def _replace_everywhere(old: Dict[str, Any],
+                        new: Dict[str, Any]) -> List[Tuple[Dict[str, Any], str, Any]]:
+    """In every module that has one of the functions under some name; returns where, and which."""
+    wrappers = {id(each): functools.wraps(each)(new[name]) for name, each in old.items()}
+    usual = {*old, *(f"_{name}" for name in old)}
     places = []
-    for module in list(sys.modules.values()):
+    for title, module in list(sys.modules.items()):
         names = getattr(module, "__dict__", {})
-        for name in [n for n, value in list(names.items()) if value is old]:
-            names[name] = new
-            places.append((names, name))
+        for name in usual if title.partition(".")[0] in NO_ALIASES else list(names):
+            value = names.get(name)
+            if id(value) in wrappers:
+                names[name] = wrappers[id(value)]
+                places.append((names, name, value))
     return places
 
 
@@ -40,7 +49,6 @@ class Listener:
             backward(loss, *args, **kwargs)
             done()
 
-        self._undo: List[Tuple[Dict[str, Any], str, Any]] = []
         torch.Tensor.backward = listening       # type: ignore[method-assign]
         def ours(parameters: Any) -> Tuple[List[torch.Tensor], bool]:
             given = [parameters] if torch.is_tensor(parameters) else list(parameters)
@@ -78,9 +86,7 @@ class Listener:
         new = {"clip_grad_norm_": norm, "clip_grads_with_norm_": with_norm,
                "clip_grad_value_": value}
         old = {name: getattr(torch.nn.utils, name) for name in new if hasattr(torch.nn.utils, name)}
-        for name, function in old.items():
-            places = _replace_everywhere(function, functools.wraps(function)(new[name]))
-            self._undo += [(names, key, function) for names, key in places]
+        self._undo = _replace_everywhere(old, new)
 
     def stop(self) -> None:
         torch.Tensor.backward = self._backward      # type: ignore[method-assign]

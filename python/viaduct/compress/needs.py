@@ -1,7 +1,6 @@
 """The packages and programs that each format needs, and where they are."""
 from __future__ import annotations
 
-import importlib.metadata
 import importlib.util
 import math
 import os
@@ -94,9 +93,10 @@ def _has_compressor() -> bool:
 def _torch_version() -> str | None:
     if "torch" in sys.modules:
         return str(sys.modules["torch"].__version__)
+    from importlib import metadata  # slow, and the parent of each rank imports this module
     try:
-        return importlib.metadata.version("torch")
-    except importlib.metadata.PackageNotFoundError:
+        return metadata.version("torch")
+    except metadata.PackageNotFoundError:
         return None
 
 
@@ -105,8 +105,9 @@ def missing(formats: Iterable[str]) -> list[str]:
 
     The word imatrix stands for the optional importance matrix of GGUF.
     """
-    words, lacks, torch = list(formats), [], _torch_version()
-    if "onnx" in words and torch and versions.older(torch, versions.TORCH_FOR_ONNX):
+    words, lacks = list(formats), []
+    torch = _torch_version() if "onnx" in words else None
+    if torch and versions.older(torch, versions.TORCH_FOR_ONNX):
         lacks.append(f"the export to ONNX needs torch {versions.TORCH_FOR_ONNX} or newer; this is "
                      f"{torch}. {versions.upgrade('torch', versions.TORCH_FOR_ONNX)}")
     needed = dict.fromkeys(name for word in words for name in PACKAGES.get(word, ()))
