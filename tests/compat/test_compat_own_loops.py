@@ -17,16 +17,20 @@ SITES = [{"name": name, "via": "local", "ranks": 1, "threads": 1} for name in "a
 LOCAL = {"mode": "local", "every": 3, "growth": 0}
 
 
-@pytest.fixture(scope="module")
-def forking_path(frameworks):
+@pytest.fixture(scope="module", params=WITH_OWN_LOOPS)
+def old(request):
+    with forks.path("warm_loop") as path, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PATH", path)
+        patch.delenv("PYTHONPATH", raising=False)       # each build brings its own package
+        yield release(request.param)
+
+
+@pytest.fixture
+def trainers(old, frameworks, monkeypatch):
+    """Larger forks, which cost more."""
     with forks.path(*FRAMEWORKS) as path:
-        yield path
-
-
-@pytest.fixture(params=WITH_OWN_LOOPS)
-def old(request, forked, monkeypatch):
-    monkeypatch.delenv("PYTHONPATH", raising=False)     # each build brings its own package
-    return release(request.param)
+        monkeypatch.setenv("PATH", path)
+        yield
 
 
 def write_job(folder, script, *args, **top):
@@ -105,17 +109,17 @@ def test_own_loop(old, workspace, data, between):
                            "arguments": {"max_steps": 7}}),
     ("hf_accelerate_job.py", {"faults": ["b/0:batch:5:hold"]})],
     ids=["Trainer", "TRL", "Accelerate"])
-def test_hugging_face(old, workspace, script, options):
+def test_hugging_face(old, trainers, workspace, script, options):
     check_resume(old, workspace, old.tree / "tests/loop" / script, json.dumps(options))
 
 
-def test_lightning(old, workspace):
+def test_lightning(old, trainers, workspace):
     check_resume(old, workspace, old.tree / "tests/loop/lightning_job.py", "classifier",
                  "--faults", "b/0:forward:5:hold")
 
 
 @pytest.mark.full
-def test_torchtitan(old, workspace, root, monkeypatch):
+def test_torchtitan(old, frameworks, workspace, root, monkeypatch):
     subprocess.run(["bash", "tests/oracle/venv.sh", "rare_frameworks"], cwd=root, check=True)
     monkeypatch.setenv("HF_HOME", str(workspace / "cache"))
     script = old.tree / "tests/long/titan_job.py"
@@ -142,12 +146,8 @@ def start_hub(build, folder, *words):
                                folder / site, cwd=folder) for site in "ab")]
 
 
-@pytest.mark.parametrize("lost", [(), ("run", "a", "b")], ids=["disks kept", "disks lost"])
-def test_hub_with_a_store_and_encryption(old, workspace, tools, monkeypatch, lost):
-    tools("store")
-    monkeypatch.setenv("RCLONE_CONFIG_STORE_TYPE", "local")
-    wanted = undisturbed(old, workspace, JOB, "rows", 10)
-    store, key = f"rclone://store/{workspace}/bucket", encrypted_runs.new_key(workspace / "key")
+def stop_a_hub(old, workspace, store):
+    key = encrypted_runs.new_key(workspace / "key")
     (workspace / "bucket").mkdir()
     folder = write_job(
         workspace / "stopped", JOB, "rows", 10, coordinator={"door": "hub"},
@@ -158,6 +158,32 @@ def test_hub_with_a_store_and_encryption(old, workspace, tools, monkeypatch, los
     step = stop_when_held(old, folder, start_hub(old, folder))
     assert list((workspace / "bucket").rglob("*.age"))
     TODAY.call("ckpt", "verify", store, cwd=folder)
+    return step
+
+
+@pytest.fixture(scope="module")
+def stopped_hub(old, tools):
+    """A folder, its copy, the store in it, the step of the stop, and an undisturbed report."""
+    tools("store")
+    with harness.workspace() as top, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("RCLONE_CONFIG_STORE_TYPE", "local")
+        patch.setenv("GOGC", "400")     # rclone then starts faster
+        workspace, copy = Path(top, "work"), Path(top, "copy")
+        workspace.mkdir()
+        store = f"rclone://store/{workspace}/bucket"
+        step = stop_a_hub(old, workspace, store)
+        assert harness.wait_for(lambda: not harness.below(top))
+        workspace.rename(copy)
+        yield workspace, copy, store, step, undisturbed(old, Path(top), JOB, "rows", 10)
+
+
+@pytest.mark.parametrize("lost", [(), ("run", "a", "b")], ids=["disks kept", "disks lost"])
+def test_hub_with_a_store_and_encryption(stopped_hub, lost):
+    workspace, copy, store, step, wanted = stopped_hub
+    assert harness.wait_for(lambda: not harness.below(workspace))
+    shutil.rmtree(workspace, ignore_errors=True)
+    subprocess.run(["cp", "-aT", copy, workspace], check=True)
+    folder = workspace / "stopped"
     for name in lost:
         shutil.rmtree(folder / name)
     for process in start_hub(TODAY, folder, "--resume"):

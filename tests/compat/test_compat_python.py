@@ -4,11 +4,14 @@ import functools
 import importlib.util
 import inspect
 import json
+import os
 import shutil
 import subprocess
+import sys
 
 import harness
 import pytest
+import torch
 from loop import forks
 from releases import FRAMEWORKS, TODAY, WITH_OWN_LOOPS, WITH_PYTHON, release
 from stored import lose_checkpoints_after
@@ -18,9 +21,8 @@ each_release = pytest.mark.parametrize("name", WITH_PYTHON)
 
 @each_release
 @pytest.mark.parametrize("script", ["init", "gpt"])
-def test_script_continues_its_checkpoint_to_the_same_weights(name, script, workspace, request):
-    if (name, script) != (WITH_PYTHON[0], "init"):      # this one starts from today's spare process
-        request.getfixturevalue("forked")
+def test_script_continues_its_checkpoint_to_the_same_weights(name, script, workspace, forked,
+                                                             monkeypatch):
     # Later examples have their own loop: see test_compat_own_loops.py.
     old, author = release(name), release(WITH_PYTHON[0])
     if script == "init":
@@ -28,12 +30,17 @@ def test_script_continues_its_checkpoint_to_the_same_weights(name, script, works
         (workspace / "train.yaml").rename(workspace / "job.yaml")
     else:
         example = author.tree / "jobs/examples" / script
-        shutil.copy(example / "train.py", workspace)
+        text = (example / "train.py").read_text()
+        if not harness.FULL:    # the letters that it writes after the training
+            text = text.replace("in start], 200)", "in start], 5)")
+        (workspace / "train.py").write_text(text)
         shutil.copy(example / "spec.yaml", workspace / "job.yaml")
-    small = ["train={steps: 4, batch: 4, lanes: 2}", "sites=[{name: onprem}]", "export=null",
-             "checkpoint={every: 2 steps}"]
+    small = ["train={steps: 4, batch: 4, lanes: 2}", "sites=[{name: onprem, threads: 1}]",
+             "export=null", "checkpoint={every: 2 steps}"]
     wanted = old.train(workspace, *small)["weights_sha256"]
     lose_checkpoints_after(workspace / "run", 2)
+    if (name, script) == (WITH_PYTHON[0], "init"):      # this one starts from today's spare process
+        monkeypatch.setenv("PATH", os.path.dirname(sys.executable), prepend=os.pathsep)
     assert TODAY.train(workspace, "--resume", *small)["weights_sha256"] == wanted
     assert harness.events(workspace / "run", "resumed")[0]["step"] == 2
 
@@ -108,7 +115,6 @@ def test_the_export_module_offers_all_that_it_did(name, monkeypatch):
             added = list(inspect.signature(after).parameters.values())[len(words):]
             assert all(p.default is not p.empty or p.kind is p.VAR_KEYWORD for p in added), before
 
-    torch = old.torch
     data = [(torch.linspace(-2, 2, 24).reshape(8, 3).sin(), torch.arange(8) % 3)]
 
     def judged(module):

@@ -15,11 +15,14 @@ from harness import FULL, complete, finish, hurry, report, run, script_ranks, sk
 from loop import forks   # noqa: E402
 
 STEPS = 12
+WIDTH, LAYERS = (128, 4) if FULL else (32, 1)
 SHORT = {       # what cuts the script short, and what it prints at its end (a model may write a line break first)
-    "gpt": ((("default=1800", f"default={STEPS}"), ("[0], 200)", "[0], 60)")), r"---\nYou may(?s:.)"),
+    "gpt": ((("default=1800", f"default={STEPS}"), ("[0], 200)", "[0], 60)"),
+             ("HEADS = 128, 4, 4", f"HEADS = {WIDTH}, {LAYERS}, 4")), r"---\nYou may(?s:.)"),
     "resnet": ((('data = load("train")', f'data = TensorDataset(*load("train")[:{STEPS * 128}])'),
                 ('load("t10k")', 'TensorDataset(*load("t10k")[:1000])')), r"accuracy on 10,000 test images: 0\.\d+"),
-    "huggingface": ((("max_steps=200", f"max_steps={STEPS}"),), r"This License(?s:.)"),
+    "huggingface": ((("max_steps=200", f"max_steps={STEPS}"),
+                     ("n_embd=128, n_layer=4", f"n_embd={WIDTH}, n_layer={LAYERS}")), r"This License(?s:.)"),
     "lora": ((("num_train_epochs=2, per_device_train_batch_size=8", "max_steps=4, per_device_train_batch_size=2"),),
              r"Debian package: bash-doc\nDescription:(?s:.)"),
 }
@@ -118,9 +121,9 @@ def load_adapter(folder, base):
 
 def main():
     loaded = "transformers.trainer", "transformers.models.gpt2.modeling_gpt2", "transformers.models.llama.modeling_llama"
-    with forks.path(*loaded) as path, workspace() as directory:
-        os.environ["PATH"] = path       # the python3 that runs the workers
+    with forks.path(*loaded, "warm_loop") as large, forks.path("warm_loop") as small, workspace() as directory:
         for name in SHORT:
+            os.environ["PATH"] = large if name in ("huggingface", "lora") else small
             why = lacking(name)
             if why:
                 skip(f"{name}: trains over two sites", why)
@@ -131,6 +134,7 @@ def main():
                 kill_a_rank("gpt: the same weights where a rank is killed", Path(directory) / "killed", *trained)
             if name == "lora":
                 load_adapter(Path(directory) / name / "run/export/float", model)
+        os.environ["PATH"] = small
         kill_a_rank("the same weights at one site, where a rank is killed", Path(directory) / "one",
                     *try_earlier_interface(Path(directory) / "earlier"), *ONE_SITE)
     finish()

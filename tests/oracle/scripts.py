@@ -237,8 +237,7 @@ def errors(w):
          re.search(r"evaluate it: ValueError: (a |sentence )+\.\.\.\n", p.stderr), p.stderr[-3000:])
 
 
-LOADED = ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2",
-          "onnxscript.function_libs.torch_lib.ops", "torch.onnx._internal.exporter._compat")
+LOADED = ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2", "warm_onnx")
 with forks.path(*LOADED) as path, workspace() as w, ThreadPoolExecutor(2) as pool:
     os.environ["PATH"] = path
     scenarios = [pool.submit(f, Path(w)) for f in (classifier, language_models, split_model, split_plan, whole_run, errors)]
