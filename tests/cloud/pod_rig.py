@@ -20,7 +20,8 @@ class Cluster:
         self.before = before
         self.folder, self.config = folder, folder / "kubeconfig"
         self.env = {"KUBECONFIG": str(self.config), "KUBECACHEDIR": str(folder / "cache"),
-                    "KUBERC": "off", "KUBERNETES_SERVICE_HOST": "", "KUBERNETES_MASTER": ""}
+                    "KUBERC": "off", "KUBERNETES_SERVICE_HOST": "", "KUBERNETES_MASTER": "",
+                    "GOGC": "400"}      # collections are much of a start of these programs
 
     def __call__(self, *words, text=None, check=True):
         result = subprocess.run([*self.before, "kubectl", *map(str, words)], input=text, text=True,
@@ -71,11 +72,12 @@ def cluster(folder, before=()):
          "--service-account-issuer=https://127.0.0.1", "--service-cluster-ip-range=10.0.0.0/24",
          "--watch-cache=false"]]
     with (folder / "cluster.log").open("w") as log:
-        processes = [subprocess.Popen([*before, *words], cwd=folder, stdout=log, stderr=log)
-                     for words in commands]
+        processes = [subprocess.Popen([*before, *words], cwd=folder, stdout=log, stderr=log,
+                                      env={**os.environ, **kubectl.env}) for words in commands]
     try:
-        def is_ready():
-            return kubectl("get", "--raw=/readyz", check=False) == "ok"
+        def is_ready():     # a start of kubectl is dear
+            return ("Serving securely" in (folder / "cluster.log").read_text()
+                    and kubectl("get", "--raw=/readyz", check=False) == "ok")
         harness.wait_for(lambda: any(p.poll() is not None for p in processes) or is_ready(),
                          300, every=1)
         assert is_ready(), (folder / "cluster.log").read_text()[-2000:]

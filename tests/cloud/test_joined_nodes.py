@@ -4,14 +4,19 @@ from cloud.node_rig import kill_node, start_node
 from loop.test_own_launchers import Job, places
 
 
-def test_two_nodes_train_as_one_site_and_one_comes_back_for_its_seals(workspace, program):
+def test_two_nodes_train_as_one_site_and_one_comes_back_for_its_seals(workspace, program,
+                                                                      monkeypatch):
+    if not harness.FULL:    # each spare process imports PyTorch; only node 0 uses its own
+        monkeypatch.setenv("VIADUCT_SPARE", "off")
     job = Job.with_edge(workspace, {}, {"nodes": 2, "ranks": 2}, (3,))
     run = job.run()
     job.wait_for(job.takes_joins)
     stale = workspace / "edge/state/gang-edge.store.0"    # of the run's start before a resume
     stale.parent.mkdir(parents=True)
     stale.write_text("1 127.0.0.1 1 \n")
-    nodes = {0: start_node(job, 0)}
+    with monkeypatch.context() as patch:
+        patch.setenv("VIADUCT_SPARE", "auto")
+        nodes = {0: start_node(job, 0)}
     job.wait_for(lambda: "waiting for node 1" in job.output.read_text())
     assert not harness.events(job.dir, "site joined") and not stale.exists()
     for words, cause in (((2,), "has nodes 0 to 1"), (("one",), "--node takes"),

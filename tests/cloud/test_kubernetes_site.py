@@ -44,7 +44,7 @@ class Run:
             process = subprocess.Popen(
                 [harness.PROGRAM, "run", self.spec, "--dir", self.dir, *words], stdout=output,
                 stderr=output,
-                env=harness.environment(harness.paced(lane_ms=25), **self.kubectl.env))
+                env=harness.environment(harness.paced(lane_ms=60), **self.kubectl.env))
         self.wait_for(lambda: self.said().count("site cloud: submitted") > before)
         return process
 
