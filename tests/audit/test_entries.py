@@ -54,13 +54,15 @@ def test_the_life_of_a_run(workspace):
     assert "revocation of site edge is missing" in Audit(run).said("access", "attention")
 
 
-def test_sources_and_ports_of_an_own_loop(workspace):
+def test_sources_and_ports_of_an_own_loop(workspace, forking_path, monkeypatch):
     worker = {"program": str(Path(__file__).with_name("sources_job.py")),
               "args": [str(workspace / "gates")], "env": {"API_KEY": "first0secret0value"}}
     job = Hub(workspace, (2,), ("clinic", "cloud"), worker=worker, export=None, data={"sources": [
         {"name": "patients", "share": 0.25, "residency": ["clinic"]},
         {"name": "web", "share": 0.75}]})
-    processes = job.run(), job.join("clinic"), job.join("cloud")
+    processes = [job.run(), job.join("cloud")]      # its audit must find the rank itself
+    monkeypatch.setenv("PATH", forking_path)
+    processes.append(job.join("clinic"))
     port = job.at(2, "cloud")
     open_ports = Audit(workspace / "cloud").said("ports", "attention").splitlines()
     assert len(open_ports) == 1 and f"0.0.0.0:{port}." in open_ports[0]

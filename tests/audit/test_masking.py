@@ -56,7 +56,7 @@ def test_a_joined_site_prints_dies_and_fails(workspace):
                    for words in ("last words", "bad rows", "too long")), path
 
 
-def test_masks_outlive_the_agent_and_reach_the_export(workspace):
+def test_masks_outlive_the_agent_and_reach_the_export(workspace, forked):
     job = Job(workspace, [{"name": "home"}], (2,), worker=leaky(workspace), log=MASK,
               export={"to": ["safetensors"], "script": "start"})
     run = job.run()
@@ -78,13 +78,14 @@ def test_the_terminal_of_mpirun(workspace):
     assert files_with(workspace, b"in pieces [email]") and not files_with(workspace, b"patient4")
 
 
-def test_the_example_trains_on_masked_text(workspace, root):
+def test_the_example_trains_on_masked_text(workspace, root, forked):
     subprocess.run(["bash", "tests/oracle/venv.sh", "presidio"], cwd=root, check=True)
     example = shutil.copytree(root / "jobs/examples/masking", workspace / "example")
     (workspace / "sitecustomize.py").write_text(
         "import os, sys\n"
         "sys.addaudithook(lambda event, _: event == 'socket.getaddrinfo' and os._exit(9))\n")
-    env = {"PYTHONPATH": f"{workspace}:{root}/build/venv-oracle/presidio"}
+    env = {"PYTHONPATH": f"{workspace}:{root}/build/venv-oracle/presidio",
+           "TEST_SITECUSTOMIZE": "1"}
     call("run", example / "spec.yaml", "--dir", workspace / "run", f"worker.env={json.dumps(env)}",
          "sites=[{name: onprem}]")
     report = harness.report(workspace / "run")

@@ -1,5 +1,6 @@
 """The gate and the ONNX files of a script's model."""
 import copy
+import importlib
 import itertools
 import json
 import math
@@ -7,6 +8,7 @@ import os
 import random
 import shutil
 
+import harness
 import onnx
 import pytest
 import torch
@@ -22,6 +24,9 @@ from viaduct.compress.needs import ExportError, missing
 from viaduct.compress.questions import Questions
 from viaduct.compress.scores import Metric, Question, Scores, decide, evaluate
 from viaduct.compress.search import Gate, References, Way
+
+if not harness.FULL:
+    importlib.import_module("loop.warm_onnx")
 
 WORDS, WIDTH = 256, 64
 

@@ -14,3 +14,21 @@ typing_extensions.py,sympy,mpmath,filelock,jinja2,markupsafe,networkx,fsspec,qui
     "$dir"/venv/lib/python3*/site-packages
 unset CC CXX PYTHONPATH VIADUCT_PROGRAM VIADUCT_LIBRARY VIADUCT_PLUGINS
 bare() { (cd "$dir/bundle" && PATH=$dir/venv/bin "$@"); }
+
+# fork_scripts PATTERN MODULE: such scripts become forks of a bare Python that has this module.
+fork_scripts() {
+    [ -z "${TEST_FULL:-}" ] || return 0
+    local real
+    real=$(realpath "$dir/venv/bin/python")
+    bare env OMP_NUM_THREADS=1 python3 "$PWD/tests/loop/fork_server.py" $$ "$dir/forks" \
+        "$2" | cat >&2    # the pipe closes when it listens
+    rm "$dir/venv/bin/python3"
+    cat >"$dir/venv/bin/python3" <<END
+#!$BASH
+case \$* in $1 | "-c import torch"*)
+    exec ${real@Q} -I -S ${PWD@Q}/tests/loop/preloaded.py ${dir@Q}/forks "\$@" ;;
+esac
+exec -a "\$0" ${real@Q} "\$@"
+END
+    chmod +x "$dir/venv/bin/python3"
+}

@@ -9,21 +9,7 @@ dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT
 . tests/oracle/bare.sh
 export VIADUCT_CUDA_LIBRARIES=$PWD/build/release/fake
 plain_python=$(python3 -c 'import sys; print(sys.executable)')    # has no PyTorch to wait for
-# The scripts with PyTorch are forks of one process of the bare Python. It ends with this test.
-if [ -z "${TEST_FULL:-}" ]; then
-    real=$(realpath "$dir/venv/bin/python")
-    bare env OMP_NUM_THREADS=1 python3 "$PWD/tests/loop/fork_server.py" $$ "$dir/forks" \
-        torch._dynamo | cat >&2    # the pipe closes when it listens
-    rm "$dir/venv/bin/python3"
-    cat >"$dir/venv/bin/python3" <<END
-#!$BASH
-case \$* in *bench/gpt2.py* | *bench/overlap.py | bench/peer_train.py* | "-c import torch"*)
-    exec ${real@Q} -I -S ${PWD@Q}/tests/loop/preloaded.py ${dir@Q}/forks "\$@" ;;
-esac
-exec -a "\$0" ${real@Q} "\$@"
-END
-    chmod +x "$dir/venv/bin/python3"
-fi
+fork_scripts '*bench/gpt2.py* | *bench/overlap.py | bench/peer_train.py*' warm_compiler
 n=0 failed=0
 check() {   # name, status
     n=$((n + 1))

@@ -5,6 +5,7 @@ cd "$(dirname "$0")/../.." || exit 1
 bash tests/oracle/venv.sh torch >&2 || exit 1
 dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT
 . tests/oracle/bare.sh
+fork_scripts '*tests/oracle/*.py' torch._dynamo
 n=0 failed=0
 check() {   # name, status, what to show when it is not 0
     n=$((n + 1))

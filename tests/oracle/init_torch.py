@@ -18,7 +18,7 @@ def accuracy(text: str) -> float:
     return float(found[-1]) if found else 0.0
 
 
-with forking_path() as forked, workspace() as w:
+with forking_path("warm_loop") as forked, workspace() as w:
     folder = Path(w) / "Spirals 2"
     made = viaduct("init", "--torch", folder, "--sites", "2")
     test("init --torch writes a spec and a script", made.returncode == 0 and sorted(p.name for p in folder.iterdir()) == ["train.py", "train.yaml"], made.stderr)
@@ -36,7 +36,7 @@ with forking_path() as forked, workspace() as w:
     test("... and says what is known of one that it cannot measure", without.returncode == 0 and "parameters" in told and told["parameters"] is None
          and told["sites"][0]["lanes"] == [0, 1] and "could not measure" in str(told["reasons"]), f"{without.stderr}\n{without.stdout[:1500]}")
 
-    result = run(folder / "train.yaml", folder / "run", timeout=400)
+    result = run(folder / "train.yaml", folder / "run", timeout=400, PATH=forked)
     said = "".join(p.read_text() for p in (folder / "run" / "log").glob("worker-*.out"))
     test("run trains it over both sites", not complete(folder / "run", result), complete(folder / "run", result))
     test("... and the code behind its loop has the trained model", accuracy(said) > 0.95 and said.count("accuracy") == 1, said[-2000:])

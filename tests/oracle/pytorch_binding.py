@@ -271,14 +271,14 @@ test("GradScaler: overflow in one lane skips the step everywhere, and the scale 
 # ---- passes ----
 def by_pass(before=None, until=None):
     """A schedule that steps at the end of each pass of 20 steps. Returns the servers and the rates that steps had."""
-    s = before or servers(steps=50)
+    s = before or servers(steps=50, lanes=2)
     serve(s)
     model, optimizer = make(GPT, adamw)
     schedule = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
     data, rates = Text(), {}
     run = Run(model, optimizer, len(data))
     for epoch in run.epochs():
-        for x, y in run.loader(data, 8, num_workers=1):
+        for x, y in run.loader(data, 16, num_workers=1):
             if run.step == until:
                 run._let_go()
                 return s, rates
@@ -619,14 +619,14 @@ test("buffers with -inf, and one that the model replaces: as plain PyTorch's", n
 
 def averaged(before=None, until=None, **options):
     """A GPT with an average of its weights, and another one by pass. Returns the servers, the averages, and a weight at each step."""
-    s = before or servers(steps=25, **options)
+    s = before or servers(steps=25, lanes=2, **options)
     serve(s)
     model, optimizer = make(GPT, adamw)
     each, by_pass = ema = nn.ModuleList([AveragedModel(model), AveragedModel(model)])
     run = Run(model, optimizer, SAMPLES, ema=ema)
     seen = {}
     for _ in run.epochs():
-        for x, y in run.loader(Text(), 8):
+        for x, y in run.loader(Text(), 16):
             if run.step == until:
                 run._let_go()
                 return s, each, by_pass, seen

@@ -1,9 +1,12 @@
 """Small models and data for the tests of python/viaduct: a second of training each."""
+import os
+
 import torch
 import torch.nn as nn
 import torch.nn.functional as F
 
 SAMPLES, CONTEXT, WORDS = 640, 16, 61
+BLOCKS = 2 if os.environ.get("TEST_FULL") else 1
 
 
 class Text(torch.utils.data.Dataset):
@@ -46,7 +49,7 @@ class GPT(nn.Module):
     def __init__(self, width=24, dropout=0.0):
         super().__init__()
         self.words, self.places = nn.Embedding(WORDS, width), nn.Embedding(CONTEXT, width)
-        self.blocks, self.drop = nn.ModuleList(Block(width) for _ in range(2)), nn.Dropout(dropout)
+        self.blocks, self.drop = nn.ModuleList(Block(width) for _ in range(BLOCKS)), nn.Dropout(dropout)
         self.norm, self.head = nn.LayerNorm(width), nn.Linear(width, WORDS, bias=False)
         self.head.weight = self.words.weight
         self.places.weight.requires_grad_(False)

@@ -1,6 +1,6 @@
 """Saves most processes of a trial the imports of their program.
 
-The first start of rank 0 under Viaduct is no fork, so there the hook comes before all imports.
+The first command of rank 0 under Viaduct is no fork, so there the hook comes before all imports.
 """
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from loop import forks
 from public_trial import Trial
 
 COMMAND = """#!/bin/sh
-[ "$VIADUCT_SITE $RANK $TORCHELASTIC_RESTART_COUNT" != "a 0 0" ] || exec {fresh} "$@"
 export PYTHON_EXEC={python} TEST_PASS_SIGNALS=1
+[ "$VIADUCT_SITE $RANK $TORCHELASTIC_RESTART_COUNT" != "a 0 0" ] || exec {fresh} "$@"
 exec {forked} "$@"
 """
 # The hook reads the name of the command.

@@ -55,10 +55,13 @@ def test_a_command_of_another_environment_gets_the_variables_of_the_world(worksp
         assert words in said
 
 
-def test_torchrun_in_a_shell_script_runs_as_the_ranks(workspace):
+def test_torchrun_in_a_shell_script_runs_as_the_ranks(workspace, forked):
+    """Site a has fresh interpreters."""
     (workspace / "total.py").write_text(SUM)
     world = World(workspace, executable(workspace / "train.sh", f"""#!/bin/sh
 export MASTER_PORT=29500 PYTHONPATH={workspace}:$PYTHONPATH
+export PYTHON_EXEC=python3
+[ $VIADUCT_SITE = b ] || {{ unset PYTHON_EXEC; PATH="{sys.prefix}/bin:$PATH"; }}
 python3 -m torch.distributed.run --standalone --nproc-per-node 2 -m total"""))
     world.completed()
     assert [world.output(site).count("sum 3") for site in "ab"] == [1, 1]

@@ -26,7 +26,7 @@ def test_a_lone_program_without_group_and_optimizer(workspace, forked):
     assert "save of step 5; it repeats 2 steps" in notice
 
 
-def test_a_wrong_folder(workspace):
+def test_a_wrong_folder(workspace, forked):
     code = """import torch
 weight = torch.ones(1, requires_grad=True)
 optimizer = torch.optim.SGD([weight])

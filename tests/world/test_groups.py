@@ -5,6 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from loop import forks
 from world.runs import World
 
 from viaduct.world import place
@@ -13,9 +14,11 @@ SCRIPTS = Path(__file__).with_name("scripts")
 BYPASS = "That would bypass Viaduct, and not reach the other sites."
 
 
-def test_calls(workspace, forked):
+def test_calls(workspace):
     script = SCRIPTS / "calls.py"
-    World(workspace, script, workspace, ranks=(2, 2), fresh="a0").completed()
+    with forks.python("warm_compiler") as python:
+        World(workspace, script, workspace, ranks=(2, 2), forking=None if forks.FULL else python,
+              fresh="a0").completed()
     checks = re.findall(r"^def (check_\w+)", script.read_text(), re.MULTILINE)
     for rank in range(4):
         assert (workspace / f"rank{rank}").read_text() == "".join(f"{n} passed\n" for n in checks)
