@@ -18,7 +18,8 @@ python=() shell=() c=()
 declare -A typed=()    # source files by folder, because scripts of two folders may share a name
 while IFS= read -r file; do
     [ -f "$file" ] || continue
-    case "$file:$(head -n 1 "$file" | tr -d '\0')" in
+    IFS= read -r first_line <"$file"
+    case "$file:$first_line" in
         *.py:* | *.pyi:* | *:'#!'*python*)
             python+=("$file")
             case "$file" in

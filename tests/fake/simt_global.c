@@ -7,6 +7,8 @@
 #include <sys/mman.h>
 
 #define WORD 4u
+/* Later threads take the next words, in more places at once than the CPU follows by itself. */
+#define AHEAD_WORDS 24
 
 /* A stamp has an epoch and the numbers of two threads, which are equal if only one thread came.
  * Epochs only grow, so a launch need not clear the stamps of earlier launches. */
@@ -144,6 +146,7 @@ INLINE void *access_bytes(const struct simt_argument *a, uintptr_t at, size_t si
     while (byte < end) {
         size_t word = a->first_word + byte / WORD;
         struct simt_cell *whole = &h->cells[word];
+        __builtin_prefetch(whole + AHEAD_WORDS, 1);
         if (whole->stamp[SIMT_WRITE] != split && byte % WORD == 0 && end - byte >= WORD) {
             visit(whole, a, byte, mine, now);
             byte += WORD;

@@ -1,9 +1,40 @@
 /* Checkpoints on a file system that stops at any call: complete or not there. */
 #include <errno.h>
 #include <fcntl.h>
+#include <ftw.h>
 #include <unistd.h>
 
 #include "tests/unit/ckpt/folder.h"
+
+static int remove_entry(const char *path, const struct stat *status, int kind, struct FTW *place)
+{
+    (void)status, (void)kind, (void)place;
+    return remove(path);
+}
+
+static void remove_tree(const char *path)
+{
+    assert_int_equal(nftw(path, remove_entry, 8, FTW_DEPTH | FTW_PHYS), 0);
+}
+
+/* Each image is hashed several times. So with ASan two short tensors replace the two blocks of the
+ * first. The other builds keep them, because their files take a few more calls. */
+static int crash_sample_open(struct sample *s, uint64_t step, struct err *e)
+{
+    TRY(sample_open(s, step, e));
+#ifdef __SANITIZE_ADDRESS__
+    const struct tensor_desc t[] = {
+        {.name = "fc/weight", .kind = TENSOR_PARAMETER, .dim_count = 2, .dims = {7, 101}},
+        {.name = "fc/bias", .kind = TENSOR_PARAMETER, .dim_count = 1, .dims = {7}},
+        s->l.tensors[1],
+        s->l.tensors[2],
+        s->l.tensors[3]};
+    assert_int_equal(s->l.block_count, ARRAY_LEN(t));
+    layout_fini(&s->l);
+    TRY(layout_init(&s->l, t, ARRAY_LEN(t), e));
+#endif
+    return 0;
+}
 
 /* ---- a file system that stops at its n-th call, and then loses what was not synced ---- */
 enum loss { LOSE_NOTHING, LOSE_UNSYNCED, TEAR_UNSYNCED, LOSSES };
@@ -206,7 +237,7 @@ static void lose(struct crash_fs *c, enum loss loss)
         else if (k->kind == LINKED)
             unlink(k->to);
         else if (k->kind == MADE && loss == LOSE_UNSYNCED && unlink(k->path) < 0 && errno == EISDIR)
-            shell("rm -rf %s", k->path);
+            remove_tree(k->path);
     }
 }
 
@@ -220,7 +251,7 @@ static unsigned first_call(const struct sample *s, const char *dir, enum lack la
     c = (struct crash_fs){.at = UINT32_MAX, .lack = lack};
     struct fs fs = crash_table(&c);
     assert_ok(sample_write(s, &fs, dir, &e));
-    shell("rm -rf %s", dir);
+    remove_tree(dir);
     return lack == LACKS_NOTHING ? 1 : c.link_at;
 }
 
@@ -232,8 +263,8 @@ static void crash_at_every_call(enum lack lack)
     char dir[128], old[128];
     snprintf(dir, sizeof dir, "%s/onprem/step-00000400", root);
     snprintf(old, sizeof old, "%s/onprem/step-00000200", root);
-    assert_ok(sample_open(&s, 400, &e));
-    assert_ok(sample_open(&older, 200, &e));
+    assert_ok(crash_sample_open(&s, 400, &e));
+    assert_ok(crash_sample_open(&older, 200, &e));
     assert_ok(sample_write(&older, &fs_real, old, &e));
     unsigned images = 0, total = 0, from = first_call(&s, dir, lack);
     bool over = false;
@@ -262,7 +293,7 @@ static void crash_at_every_call(enum lack lack)
             if (sample_write(&s, &real, dir, &again) < 0)
                 fail_msg("after a crash at call %u: %s", at, again.text);
             check_right(dir, &s);
-            shell("rm -rf %s", dir);
+            remove_tree(dir);
             images++;
             total = c.calls;
         }
@@ -358,8 +389,8 @@ static void test_a_paused_writer_replaces_nothing(void **state)
     char dir[128];
     unsigned won = 0, lost = 0;
     snprintf(dir, sizeof dir, "%s/onprem/step-00000400", root);
-    assert_ok(sample_open(&slow, 400, &e));
-    assert_ok(sample_open(&other, 400, &e));
+    assert_ok(crash_sample_open(&slow, 400, &e));
+    assert_ok(crash_sample_open(&other, 400, &e));
     other.weights[0] += 1;
     other.meta.log_position++;
     /* of the paused one's calls: before it publishes */
@@ -375,7 +406,7 @@ static void test_a_paused_writer_replaces_nothing(void **state)
             fs.mkdir = held_mkdir, fs.unlink = held_unlink;
             int rc = sample_write(&slow, &fs, dir, &e);
             if (held.calls < held.at) { /* it was through before the other one came */
-                shell("rm -rf %s", dir);
+                remove_tree(dir);
                 break;
             }
             assert_int_equal(rc, held.rc == 0 ? ERR_CONFLICT : 0);
@@ -388,7 +419,7 @@ static void test_a_paused_writer_replaces_nothing(void **state)
             struct fs again = crash_table(&c);
             assert_ok(sample_write(&slow, &again, dir, &e));
             check_right(dir, &slow);
-            shell("rm -rf %s", dir);
+            remove_tree(dir);
         }
     fprintf(stderr, "# %u times first, %u times second\n", won, lost);
     assert_true(won >= 3 && lost > 20);
@@ -406,7 +437,7 @@ static void test_one_failing_call(void **state)
     struct sample s;
     char dir[128];
     snprintf(dir, sizeof dir, "%s/onprem/step-00000400", root);
-    assert_ok(sample_open(&s, 400, &e));
+    assert_ok(crash_sample_open(&s, 400, &e));
     static const int codes[] = {ENOSPC, EIO, EDQUOT};
     bool over = false;
     for (unsigned at = 1; !over; at++)
@@ -430,7 +461,7 @@ static void test_one_failing_call(void **state)
                 check_right(dir, &s);
             }
             assert_ok(sample_write(&s, &real, dir, &e));
-            shell("rm -rf %s", dir);
+            remove_tree(dir);
         }
     sample_close(&s);
 }

@@ -100,7 +100,11 @@ static void tied_weights_have_both_names(void **state)
 static void thousands_of_tensors(void **state)
 {
     (void)state;
+#ifdef __SANITIZE_THREAD__ /* It checks each byte that HDF5 moves. */
+    there_and_back(2000, 240000);
+#else
     there_and_back(5000, 600000);
+#endif
 }
 
 int main(void)

@@ -21,11 +21,21 @@ static int set_up(void **state)
 {
     (void)state;
     struct err e = ERR_INIT;
+#ifdef __SANITIZE_THREAD__ /* It pays for each element: as many blocks, but short ones. */
+    static const struct tensor_desc t[] = {
+        {.name = "a", .kind = TENSOR_PARAMETER, .dim_count = 2, .dims = {64, 128}},
+        {.name = "b", .kind = TENSOR_PARAMETER, .dim_count = 1, .dims = {8192}},
+        {.name = "c", .kind = TENSOR_PARAMETER, .dim_count = 1, .dims = {2366}},
+        {.name = "d", .kind = TENSOR_PARAMETER, .dim_count = 1, .dims = {33}},
+        {.name = "e", .kind = TENSOR_STATE, .dim_count = 1, .dims = {8192}},
+        {.name = "f", .kind = TENSOR_STATE, .dim_count = 1, .dims = {559}}};
+#else
     static const struct tensor_desc t[] = {
         {.name = "a", .kind = TENSOR_PARAMETER, .dim_count = 2, .dims = {300, 500}},
         {.name = "b", .kind = TENSOR_PARAMETER, .dim_count = 1, .dims = {33}},
         {.name = "c", .kind = TENSOR_STATE, .dim_count = 1, .dims = {70001}}};
-    return layout_init(&layout, t, 3, &e);
+#endif
+    return layout_init(&layout, t, ARRAY_LEN(t), &e);
 }
 
 static struct coll_config config(unsigned rank, unsigned ranks, unsigned lanes,

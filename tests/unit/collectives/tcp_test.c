@@ -8,6 +8,35 @@ static const struct {
 } splits[] = {{4, {0, 0, 1, 1}}, {3, {0, 1, 2}}, {4, {0, 1, 1, 1}},   {4, {5, 5, 5, 2}},
               {3, {0, 1, 0}},    {2, {1, 1}},    {5, {0, 1, 1, 2, 2}}};
 
+/* A sanitizer pays for each element. So there most cases have short blocks, and only some have the
+ * large layout, whose shares take several messages. The release build has it in all cases. */
+static void choose_layout(bool large)
+{
+#if defined __SANITIZE_THREAD__ || defined __SANITIZE_ADDRESS__
+    static const uint64_t elems[] = {4096, 4096, 1183, 33, 4096, 4096, 4096, 4096, 491};
+    static struct layout other;
+    static bool is_large = true;
+    if (!other.tensors) {
+        struct err e = ERR_INIT;
+        struct tensor_desc t[ARRAY_LEN(elems)];
+        for (unsigned i = 0; i < ARRAY_LEN(t); i++)
+            t[i] = (struct tensor_desc){.name = {(char)('a' + i)},
+                                        .kind = i < 4 ? TENSOR_PARAMETER : TENSOR_STATE,
+                                        .dim_count = 1,
+                                        .dims = {elems[i]}};
+        assert_ok(layout_init(&other, t, ARRAY_LEN(t), &e));
+    }
+    if (large != is_large) {
+        struct layout before = layout;
+        layout = other;
+        other = before;
+        is_large = large;
+    }
+#else
+    (void)large;
+#endif
+}
+
 /* ---- the same bits, and what crosses ---- */
 static void test_same_bits_for_any_split_over_hosts(void **state)
 {
@@ -18,11 +47,15 @@ static void test_same_bits_for_any_split_over_hosts(void **state)
     } cases[] = {{8, {0, 8}}, {7, {1, 6}}, {8, {4, 4}}, {5, {2, 4}}};
     for (unsigned k = 0; k < ARRAY_LEN(cases); k++) {
         struct result one[RANKS_LIMIT], many[RANKS_LIMIT];
-        struct setting s = {
-            .ranks = 1, .lanes = cases[k].lanes, .gang = cases[k].gang, .rounds = 3};
-        gang(&s, one);
-        assert_string_equal(one[0].text, "");
+        uint64_t elems_of_one = 0;
         for (unsigned i = 0; i < ARRAY_LEN(splits); i++) {
+            struct setting s = {
+                .ranks = 1, .lanes = cases[k].lanes, .gang = cases[k].gang, .rounds = 3};
+            choose_layout(k == 1 && i < 3);
+            if (elems_of_one != layout.elems)
+                gang(&s, one);
+            elems_of_one = layout.elems;
+            assert_string_equal(one[0].text, "");
             s.ranks = splits[i].ranks;
             s.in_weights = i % 2;
             s.at_once = i % 3;
@@ -41,7 +74,7 @@ static void test_same_bits_for_any_split_over_hosts(void **state)
 static void test_model_over_several_ranks(void **state)
 {
     (void)state;
-    struct result one[RANKS_LIMIT], many[RANKS_LIMIT];
+    struct result of_layout[2], many[RANKS_LIMIT];
     struct setting s = {.ranks = 1, .lanes = 7, .gang = {1, 6}, .rounds = 3};
     static const struct {
         unsigned ranks, together;
@@ -56,8 +89,14 @@ static void test_model_over_several_ranks(void **state)
                  {6, 2, {0, 1, 1, 1, 1, 0}},
                  {8, 2, {0, 0, 0, 0, 0, 1, 1, 1}},
                  {8, 4, {0, 0, 0, 1, 1, 1, 2, 2}}};
-    gang(&s, one);
+    for (unsigned large = 0; large < 2; large++) {
+        choose_layout(large);
+        gang(&s, &of_layout[large]);
+    }
     for (unsigned i = 0; i < ARRAY_LEN(split); i++) {
+        bool large = i % 5 == 0;
+        const struct result *one = &of_layout[large];
+        choose_layout(large);
         s.ranks = split[i].ranks;
         s.together = split[i].together;
         s.in_weights = i % 2;
@@ -76,6 +115,7 @@ static void test_two_reduces_in_a_row(void **state)
     (void)state;
     struct result one[RANKS_LIMIT], twice[RANKS_LIMIT];
     struct setting s = {.ranks = 1, .lanes = 6, .gang = {0, 6}, .rounds = 3};
+    choose_layout(true);
     gang(&s, one);
     s.ranks = 3;
     s.host[0] = 1;
@@ -98,6 +138,7 @@ static void test_only_bytes_that_must_cross(void **state)
         memcpy(where.host, s.host, sizeof s.host);
         struct coll_config c = {
             .where = &where, .ranks = s.ranks, .lanes = s.lanes, .gang = s.gang, .layout = &layout};
+        choose_layout(i == 0);
         gang(&s, r);
         for (unsigned from = 0; from <= 5; from++)
             for (unsigned to = 0; to <= 5; to++) {
@@ -127,6 +168,7 @@ static void test_only_bytes_that_must_cross(void **state)
     struct msg_gang two = {.rank_count = 4, .host = {0, 0, 1, 1}};
     struct coll_config c = {
         .where = &two, .ranks = 4, .lanes = 8, .gang = {0, 8}, .layout = &layout};
+    choose_layout(true);
     uint64_t both = coll_round_bytes(&c, 0, 1) + coll_round_bytes(&c, 1, 0);
     assert_true(both <= 2 * layout.elems * sizeof(float) + 8 * sizeof(struct lane_totals));
     assert_true(both > 2 * (layout.elems - 4 * LAYOUT_ALIGN) * sizeof(float));
@@ -154,6 +196,7 @@ static void test_a_killed_rank_ends_the_gang_and_is_named(void **state)
         memcpy(s.host, cases[k].host, sizeof cases[k].host);
         snprintf(name, sizeof name, "rank %d (host", s.victim);
         snprintf(host, sizeof host, "(host %u,", s.host[s.victim]);
+        choose_layout(k == 0);
         uint64_t begin = clock_now_ms();
         gang(&s, r);
         assert_true(clock_now_ms() - begin < 15000); /* not by the deadline */
@@ -183,6 +226,7 @@ static void test_a_paused_rank_meets_the_deadline(void **state)
                         .victim = 2,
                         .fate = PAUSE,
                         .timeout_ms = 1500};
+    choose_layout(true);
     gang(&s, r);
     for (int i = 0; i < 4; i++) {
         if (i == 2)
@@ -204,6 +248,7 @@ static void test_an_abort_reaches_every_host(void **state)
                         .host = {0, 0, 1, 2},
                         .victim = 1,
                         .fate = ABORT};
+    choose_layout(true);
     gang(&s, r);
     for (int i = 0; i < 4; i++) {
         assert_int_equal(r[i].code, ERR_ABORTED);

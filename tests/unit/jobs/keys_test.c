@@ -2,6 +2,8 @@
  * are not its default. What every process of a run reads must give the same struct. */
 #include "tests/unit/unit.h"
 
+#include <sys/prctl.h>
+
 #include "jobs/keys.h"
 
 #define TRAINS(more) "viaduct: v1\nname: job\ntrain: {lanes: 16, " more "}\n"
@@ -255,5 +257,6 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {cmocka_unit_test(every_key_reaches_every_process),
                                        cmocka_unit_test(long_texts_are_kept)};
+    prctl(PR_SET_THP_DISABLE, 1, 0, 0, 0); /* each load would clear a huge page */
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

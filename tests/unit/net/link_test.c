@@ -433,7 +433,11 @@ static void killed_peer_tls(void **state)
 
 /* ---- speed: printed, not asserted ---- */
 #define RACE_BYTES ((size_t)1 << 20)
+#if defined __SANITIZE_THREAD__ || defined __SANITIZE_ADDRESS__
+#define RACE_COUNT 30u /* the speed means nothing here */
+#else
 #define RACE_COUNT 300u
+#endif
 
 static void race_opened(void *arg, struct link *link, const struct msg_hello *peer)
 {

@@ -14,8 +14,12 @@ static bool random_message(struct test_random *r, enum msg_type type, void *m, u
 {
     for (int turn = 0; turn < 200; turn++) {
         size_t n = test_u32(r) % 4000;
-        for (size_t i = 0; i < n; i++)
-            bytes[i] = (uint8_t)(test_u32(r) % 8 ? test_u32(r) % 3 : test_u32(r));
+        uint64_t stream = test_u32(r); /* Philox for each byte would take most of the time */
+        for (size_t i = 0; i < n; i++) {
+            stream = stream * 6364136223846793005u + 1442695040888963407u;
+            uint16_t drawn = (uint16_t)(stream >> 40);
+            bytes[i] = (uint8_t)(stream >> 61 ? drawn % 3 : drawn);
+        }
         struct reader whole = reader_over(bytes, n);
         if (msg_decode(type, &whole, m)) {
             *size = n;

@@ -4,6 +4,7 @@
 
 #include <stdatomic.h>
 #include <unistd.h>
+#include <zlib.h>
 
 #include "worker/pool.h"
 #include "worker/worker.h"
@@ -38,12 +39,47 @@ static void test_pool(void **state)
     }
 }
 
+#define FASHION "/usr/share/datasets/fashion-mnist/t10k-"
+enum { SAMPLES = 2000, PIXELS = 28 * 28 };
+static char folder[] = "/tmp/viaduct-worker-XXXXXX";
+
+static void copy_first_samples(const char *from, const char *to, unsigned size_bytes)
+{
+    static uint8_t bytes[16 + SAMPLES * PIXELS];
+    gzFile in = gzopen(from, "rb");
+    if (!in)
+        return; /* the tests skip */
+    assert_int_equal(gzread(in, bytes, size_bytes), size_bytes);
+    gzclose(in);
+    bytes[6] = SAMPLES / 256, bytes[7] = SAMPLES % 256;
+    FILE *out = fopen(to, "wb");
+    assert_true(out && fwrite(bytes, size_bytes, 1, out) == 1 && fclose(out) == 0);
+}
+
+static int set_up(void **state)
+{
+    (void)state;
+    assert_true(mkdtemp(folder) && chdir(folder) == 0);
+    copy_first_samples(FASHION "images-idx3-ubyte.gz", "images", 16 + SAMPLES * PIXELS);
+    copy_first_samples(FASHION "labels-idx1-ubyte.gz", "labels", 8 + SAMPLES);
+    return 0;
+}
+
+static int tear_down(void **state)
+{
+    (void)state;
+    if (chdir(folder) != 0)
+        return -1;
+    unlink("images");
+    unlink("labels");
+    return rmdir(folder);
+}
+
 static const char spec[] =
     "viaduct: v1\nname: t\nmodel: {family: mlp, classes: 10, input: [1, 28, 28], hidden: "
     "[8]}\ndata:\n"
-    "  train: {images: /usr/share/datasets/fashion-mnist/t10k-images-idx3-ubyte.gz,\n"
-    "          labels: /usr/share/datasets/fashion-mnist/t10k-labels-idx1-ubyte.gz}\n"
-    "train: {steps: 45, batch: 250, lanes: 7, optimizer: {lr: 1e-2, clip: 0.5}}\n";
+    "  train: {images: images, labels: labels}\n"
+    "train: {steps: 45, batch: 50, lanes: 7, optimizer: {lr: 1e-2, clip: 0.5}}\n";
 
 static void train(const char *override, unsigned threads, uint64_t steps, float **weights,
                   size_t *bytes, int want, struct err *e)
@@ -112,5 +148,5 @@ int main(void)
     const struct CMUnitTest tests[] = {cmocka_unit_test(test_pool),
                                        cmocka_unit_test(test_threads_do_not_change_bits),
                                        cmocka_unit_test(test_divergence_is_named)};
-    return cmocka_run_group_tests_name("worker", tests, NULL, NULL);
+    return cmocka_run_group_tests_name("worker", tests, set_up, tear_down);
 }
