@@ -24,7 +24,11 @@ run 2 "the options of this command: --dir, --resume, --from, --site, --coordinat
 ! grep -q external "$work/out"; ok $? "an option between its own processes is not offered"
 run 0 "RUN/ckpt/SITE/step-" ./viaduct ckpt --help
 for word in "ls RUN" "show CKPT" "verify CKPT|RUN"; do run 0 "$word|ADDRESS [--json]" ./viaduct ckpt "${word% *}" --help; done
-for target in all clean help test demo sim sim-rules; do run 0 "$target " make --no-print-directory help; done
+make --no-print-directory help >"$work/out" 2>&1; code=$?
+for target in all clean help test demo sim sim-rules; do
+    [ "$code" = 0 ] && grep -qF -- "$target " "$work/out"
+    ok $? "make --no-print-directory help -> 0, says '$target '"
+done
 run 0 "valid" ./viaduct validate $demo
 run 0 "[]" ./viaduct validate $demo --json
 run 2 "did you mean 'batch'?" ./viaduct validate $demo train.bacth=3
@@ -85,7 +89,9 @@ head -c 3000000 /usr/share/datasets/fashion-mnist/train-images-idx3-ubyte.gz >"$
 run 3 "is truncated or damaged" ./viaduct bench train $demo --steps 1 data.train.images="$work/cut.gz"
 
 # One hash for 1, 2 and 3 threads; another for another seed.
-hash() { ./viaduct bench train $demo --steps 20 "$@" --json | python3 -c 'import json,sys; print(json.load(sys.stdin)["weights_sha256"])'; }
+size=(--steps 4 train.batch=64 data.eval=null export=null)
+[ -z "${TEST_FULL:-}" ] || size=(--steps 20)
+hash() { ./viaduct bench train $demo "${size[@]}" "$@" --json | python3 -c 'import json,sys; print(json.load(sys.stdin)["weights_sha256"])'; }
 a=$(hash --threads 1) b=$(hash --threads 2) c=$(hash --threads 3) d=$(hash --threads 1 train.seed=2)
 [ -n "$a" ] && [ "$a" = "$b" ] && [ "$b" = "$c" ]; ok $? "one weights_sha256 for 1, 2 and 3 threads"
 [ "$a" != "$d" ]; ok $? "another seed gives other weights"

@@ -75,10 +75,13 @@ def mutate(spec):
 cross = ("need at least", "needs at least", "need a batch", "need as many", "needs a limit", "this key is for", "may not read", "halve", "not both", "cannot open",
          "is not an IDX", "has images", "the minimum is 2 minutes", "of limits: 1 to 4", "channels; allowed", "is also the name of", "nesterov needs", "there is no site", "cannot connect to", "HOST has at most", "has no gateway", "the site has none", "could connect to", "means any free port", "accepts no connections",
          "has no effect")
-disagree = []
+disagree, seen = [], set()
 with tempfile.TemporaryDirectory() as folder:
     for turn in range(count):
         spec, kind, path = mutate(random.choice([full, behind, short, slurm, scripted]))
+        if (text := json.dumps(spec)) in seen:
+            continue
+        seen.add(text)
         name = f"{folder}/spec.yaml"
         json.dump(spec, open(name, "w"))
         found = subprocess.run([program, "validate", name, "--json"], capture_output=True, text=True)

@@ -201,7 +201,7 @@ def test_host_names_of_253_characters(workspace, program, with_door):
     spec = small(workspace, steps=10**7, coordinator=coordinator,
                  sites=[home, {"name": "edge", "via": "join", "ranks": 1, "ps_shards": 1}])
     run = workspace / "run"
-    started = harness.start(spec, run, within=within)
+    started = harness.start(spec, run, within=within, failpoint=harness.paced(lane_ms=25))
     assert harness.wait_for(lambda: harness.step_of(run) > 0), harness.logs(run)
     token = workspace / "token"         # as it arrives by way of a Windows machine
     token.write_bytes((run / "state/tokens/edge.token").read_bytes().replace(b"\n", b"\r\n"))

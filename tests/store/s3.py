@@ -51,7 +51,8 @@ class Server:
                 ["nice", f"-n{self.nice}", "setpriv", "--pdeathsig=KILL", "weed", "-logtostderr",
                  *args, "-ip=127.0.0.1", "-ip.bind=127.0.0.1"],
                 cwd=self.folder, stdout=log, stderr=log, start_new_session=bool(self.nice),
-                env={"PATH": os.environ["PATH"], "WEED_MASTER_VOLUME_GROWTH_COPY_1": "1"})
+                env={"PATH": os.environ["PATH"], "WEED_MASTER_VOLUME_GROWTH_COPY_1": "1",
+                     "GOGC": "400"})
 
     def start(self):
         """Returns when the server takes files. It keeps its data and ports over a kill."""
@@ -69,7 +70,7 @@ class Server:
             "-s3.port.iceberg=0", "-s3.config=s3.json", "-s3.localSocket=s3.sock",
             "-filer.localSocket=filer.sock",
             *(f"-{name}={port}" for name, port in zip(names, self.ports)))
-        assert harness.wait_for(self._takes_files, 120, 0.1), (self.folder / "log").read_text()
+        assert harness.wait_for(self._takes_files, 120, 0.5), (self.folder / "log").read_text()
         if is_first:
             time.sleep(WARM_UP_S)
 
@@ -100,7 +101,8 @@ class Server:
     def rclone(self, *args, data=None, check=True):
         """The bare tool, straight to the server."""
         env = {"PATH": os.environ["PATH"], **self.variables(), "RCLONE_S3_PROVIDER": "Other",
-               "RCLONE_S3_ENV_AUTH": "true", "RCLONE_S3_ENDPOINT": f"http://127.0.0.1:{self.port}"}
+               "RCLONE_S3_ENV_AUTH": "true", "RCLONE_S3_ENDPOINT": f"http://127.0.0.1:{self.port}",
+               "GOGC": "400"}
         done = subprocess.run(["rclone", *map(str, args)], env=env, input=data,
                               capture_output=True, check=False)
         assert not check or done.returncode == 0, done.stderr.decode()

@@ -59,9 +59,9 @@ class Machines:
     def succeeds(self, process):
         assert process.wait(PATIENCE_S) == 0, self.output.read_text()
 
-    def wait_for(self, condition, processes):
+    def wait_for(self, condition, processes, every_s=0.05):
         harness.wait_for(lambda: condition() or any(p.poll() is not None for p in processes),
-                         PATIENCE_S, 0.05)
+                         PATIENCE_S, every_s)
         assert condition(), self.output.read_text()
 
     def train(self, at_the_hub, joins):
@@ -111,7 +111,7 @@ def test_the_run_continues_after_the_loss_of_every_disk(workspace, s3, forked, m
     processes = machines.train(start, joins)
     repeated = range(SAVED_STEP + 1, HELD_STEP - 2)
     machines.wait_for(lambda: repeated[-1] in machines.losses() and sum(
-        name.endswith("/verified") for name in s3.names(bucket)) == len(SITES), processes)
+        name.endswith("/verified") for name in s3.names(bucket)) == len(SITES), processes, 2)
     for site in SITES:      # a real hub cannot see the scripts of its sites
         shutil.rmtree(machines.disks / site / f"train-{site}/script")
     mark = next(name for name in s3.names(bucket) if name.endswith("/verified"))

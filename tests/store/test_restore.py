@@ -38,6 +38,7 @@ class Job:
 def job(tools, workspace, monkeypatch):
     tools("store")
     monkeypatch.setenv("RCLONE_CONFIG", os.devnull)
+    monkeypatch.setenv("GOGC", "400")   # as in the fixture s3
     for name in "ONE", "TWO":
         monkeypatch.setenv(f"RCLONE_CONFIG_{name}_TYPE", "local")
     return Job(workspace)
