@@ -6,22 +6,25 @@ import importlib.util
 import json
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
 import time
 from pathlib import Path
+from unittest import mock
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "e2e"))        # has a packaging.py
 
 from forking import forking_path                # noqa: E402
-from harness import ROOT, complete, environment, events, finish, logs, processes, report, run, script_ranks, skip, start, step_of, test, wait_for, workspace    # noqa: E402
+from harness import FULL, ROOT, complete, environment, events, finish, logs, processes, report, run, script_ranks, skip, start, step_of, test, wait_for, workspace    # noqa: E402
 
 PYTHON = Path(sys.executable).parent
 SCRIPT = ROOT / "tests/oracle/pytorch_train.py"
 ENV = {"PATH": f"{PYTHON}:{os.environ['PATH']}", "BATCH": "8"}
 FORKED = dict(ENV)      # unless the script's own end is the subject: main() changes its PATH
 LIMIT = 300
+GPT2 = "transformers.trainer", "transformers.models.gpt2.modeling_gpt2"
 TWO = [{"name": "a", "via": "local", "ranks": 2, "ps_shards": 1}, {"name": "b", "via": "local", "ranks": 2, "ps_shards": 1}]
 
 
@@ -114,8 +117,16 @@ def local_steps(w):
 
 def bug(w):
     directory = w / "bug"
+    python = w / "python3"      # the rank with the bug is a real interpreter, the others are forks
+    python.write_text(f"""#!/bin/sh
+[ "$VIADUCT_SITE/$VIADUCT_RANK" != b/1 ] || exec {shlex.quote(sys.executable)} "$@"
+export WRONG= PATH="${{PATH#*:}}"
+exec python3 "$@"
+""")
+    python.chmod(0o755)
+    env = ENV if FULL else dict(FORKED, PATH=f"{w}:{FORKED['PATH']}")
     began = time.time()
-    r = run(job(w, TWO), directory, timeout=LIMIT, KIND="gpt", WRONG="5", **ENV)
+    r = run(job(w, TWO), directory, timeout=LIMIT, KIND="gpt", WRONG="5", **env)
     said = report(directory).get("error") or ""
     restarted = [e for e in events(directory) if e["event"] == "restarted"]
     test(f"a bug in the loop ends the job at once, with its text, place, rank and site: {said[:120]}", r.returncode == 3 and "Error" in said
@@ -123,7 +134,7 @@ def bug(w):
 
 
 def main():
-    with forking_path("transformers.trainer", "transformers.models.gpt2.modeling_gpt2") as path, workspace() as name:
+    with forking_path() as path, workspace() as name:
         w, FORKED["PATH"] = Path(name), path
         first, wrong = trains(w, "gpt", one(1))
         expected = alone(w, "gpt")
@@ -139,8 +150,9 @@ def main():
             if kind == "hf" and not importlib.util.find_spec("transformers"):
                 skip(f"{text}: 20 losses as alone", "transformers is not installed")
                 continue
-            directory, wrong = trains(w, kind, sites, lanes, 32 // lanes)       # batch norm sees what the model sees at once
-            expected = alone(w, kind)
+            with forking_path(*GPT2 * (kind == "hf")) as own, mock.patch.dict(FORKED, PATH=own):
+                directory, wrong = trains(w, kind, sites, lanes, 32 // lanes)       # batch norm sees what the model sees at once
+                expected = alone(w, kind)
             test(f"{text}: 20 losses as alone", not wrong and near(expected, losses(directory)), f"{wrong}\n{expected}\n{losses(directory)}")
         local_steps(w)
         bug(w)
