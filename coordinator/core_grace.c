@@ -107,6 +107,18 @@ void grace_committed(struct core *c, uint64_t round)
     }
 }
 
+/* A site that doubts its own round reports no merge. It must not get a sound site left out. */
+static bool sound_quorum_has_waited(const struct core *c, uint64_t wait_ms)
+{
+    unsigned sites = 0;
+    for (unsigned i = 0; i < c->next.site_count; i++) {
+        const struct grace_site *g = &c->own.grace.site[i];
+        const bool doubts = g->told.lanes && !g->told.steps;
+        sites += counts(c, i, core_round(c)) && !doubts && c->now_ms - g->given_ms > wait_ms;
+    }
+    return sites >= (RULE_GRACEQUORUM ? c->config.quorum : 1U);
+}
+
 static bool is_late(const struct core *c, unsigned site, const struct quorum *q)
 {
     const struct grace_site *g = &c->own.grace.site[site];
@@ -116,7 +128,7 @@ static bool is_late(const struct core *c, unsigned site, const struct quorum *q)
     for (unsigned k = 0; k < GRACE_DELAYS && k < g->checks && q->checks; k++)
         usual_ms = MAX(usual_ms, g->check_ms[k]);
     return (q->merges || q->checks) && g->merges >= GRACE_DELAYS &&
-           !has_given(c, site, core_round(c)) && c->now_ms - q->since_ms > q->grace_ms + usual_ms;
+           !has_given(c, site, core_round(c)) && sound_quorum_has_waited(c, q->grace_ms + usual_ms);
 }
 
 /* A late script may be writing a file of its own, so it runs on until its next exchange. */
@@ -166,6 +178,8 @@ void grace_tick(struct core *c, struct core_out *out)
         if (is_gone(c, i, q.grace_ms))
             leave_out(c, out, i, "it was away for longer than the grace (sync.between.quorum)");
         else if (is_late(c, i, &q))
-            leave_out(c, out, i, "it was later than the grace allows (sync.between.quorum)");
+            leave_out(c, out, i,
+                      "it was later than the grace allows (sync.between.quorum; if it evaluates "
+                      "alone, call run.mean after that)");
     }
 }

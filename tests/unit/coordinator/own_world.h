@@ -97,7 +97,7 @@ static inline void pass(uint64_t ms)
 {
     for (uint64_t end = now + ms; now < end && core_phase(core) < CORE_DONE;) {
         now += TICK_MS;
-        for (uint8_t i = 0; i < 2; i++) {
+        for (uint8_t i = 0; i < config.placement.plan.site_count; i++) {
             if (silent >> i & 1)
                 continue;
             beat(core, now, ROLE_AGENT, i, 0, 0);
@@ -125,7 +125,7 @@ static inline bool shards_hold(uint64_t sites, bool covers, struct totals totals
                               .totals = totals,
                               .nonfinite = nonfinite};
     m.totals.own.flags |= OWN_PRESENT;
-    for (uint16_t i = 0; i < 2; i++)
+    for (uint16_t i = 0; i < config.placement.plan.site_count; i++)
         if (sites >> i & 1)
             m.name[m.name_count++] = (struct name){
                 {i, (uint16_t)(i + 1)}, name_attempt((uint8_t)i, rank_of((uint8_t)i).instance, 1)};
@@ -144,12 +144,12 @@ static inline bool exchange(uint64_t step, uint8_t flags)
                        (struct totals){.own = {.step = step, .flags = flags}}, 0);
 }
 
-/* Both sites take part, and so many steps are committed. */
+/* All sites take part, and so many steps are committed. */
 static inline void trains(uint64_t steps)
 {
     core = start();
-    site_joins(0);
-    site_joins(1);
+    for (uint8_t i = 0; i < config.placement.plan.site_count; i++)
+        site_joins(i);
     pass(2000);
     assert_true(has_lane(0) && has_lane(1));
     assert_true(exchange(steps, 0));
