@@ -224,6 +224,8 @@ int joining_ask(struct joining *j, const struct identity *identity, struct err *
     loop_run(j->loop);
     if (j->answered)
         return 0;
+    if (j->token.reusable && !j->opened && j->err.code)
+        return err_set(err, j->err.code, "%s (" JOIN_TAKEOVER_HINT ")", j->err.text);
     *err = j->err;
     return err->code ? err->code : err_set(err, ERR_TEMPORARY, "%s does not answer", j->address);
 }

@@ -79,8 +79,9 @@ static int find_run(const struct join_request *q, const struct part part[2], boo
         if (*is_late)
             return 0;
     }
-    return q->managed ? err_set(err, ERR_TEMPORARY, "no coordinator of this token answers at %s",
-                                q->address)
+    return q->managed ? err_set(err, ERR_TEMPORARY,
+                                "no coordinator of this token answers at %s (%s)", q->address,
+                                JOIN_TAKEOVER_HINT)
                       : 0;
 }
 

@@ -82,6 +82,9 @@ void joining_hold_sigterm(const struct joining *j, int how);
 /* Before any wait. The first process of a container would ignore that signal. */
 void join_end_at_sigterm(const struct join_request *q);
 
+/* For a reusable token that finds no coordinator of its own. */
+#define JOIN_TAKEOVER_HINT "after a takeover, give the scheduler the new hub's token"
+
 /* ---- join_late.c, join_teacher.c: a new machine with a reusable token, in a recovery run ---- */
 /* *is_late: that run has begun, and `dir` now has its token. */
 int join_is_late(const struct join_request *q, const char *dir, bool *is_late, struct err *err);

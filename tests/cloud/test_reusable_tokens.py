@@ -134,5 +134,8 @@ def test_a_token_keeps_its_kind_and_a_folder_keeps_its_overrides(workspace: Path
     machine = run.join("edge", new_token=False)
     run.call("stop")
     assert code_of(machine) == 0
+    code_of(run.process)
+    _, said = run.start_join("edge", "lost").communicate(timeout=harness.TIMEOUT_S)
+    assert "no coordinator answers" in said and "after a takeover" in " ".join(said.split())
     refused = harness.viaduct("plan", run.spec, "sites.0.token=reusable")
     assert refused.returncode == 2 and "have a token" in refused.stderr
