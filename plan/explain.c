@@ -77,10 +77,11 @@ static void explain_bytes(struct run_plan *p)
         without_copy += p->site[i].names > 1;
     if (sites_there(p) > 1)
         reason(p,
-               "%.2f MB per %s between sites: %.2f MB sums to primaries, %.2f MB copies "
-               "to replicas, %.2f MB weights from other sites; %s",
-               MB(plan_wan_bytes(p)), pace_is_local(p->pace) ? "round" : "step",
-               MB(p->wan.contributed), MB(p->wan.replicated), MB(p->wan.pulled),
+               "%s per %s between sites: %s sums to primaries, %s copies "
+               "to replicas, %s weights from other sites; %s",
+               BYTES_TEXT(plan_wan_bytes(p)), pace_is_local(p->pace) ? "round" : "step",
+               BYTES_TEXT(p->wan.contributed), BYTES_TEXT(p->wan.replicated),
+               BYTES_TEXT(p->wan.pulled),
                p->encoding || p->own.top_k
                    ? "gradients are compressed (sync.between.codec)"
                    : "`sync: {between: {codec: int8}}` compresses the sums 4 times");
@@ -248,9 +249,9 @@ static void explain_rank_memory(struct run_plan *p)
                MB(p->probe.engine_bytes));
     else
         reason(p,
-               "memory per rank: activations of one lane per thread, the data set (%.1f MB), and "
+               "memory per rank: activations of one lane per thread, the data set (%s), and "
                "its share of the site's gradients and weights in shared memory",
-               MB(p->data_bytes));
+               BYTES_TEXT(p->data_bytes));
 }
 
 static void explain_own_sites(struct run_plan *p, const struct job_spec *spec)
@@ -262,11 +263,11 @@ static void explain_own_sites(struct run_plan *p, const struct job_spec *spec)
         if (s->ranks == 0)
             continue;
         reason(p,
-               "memory of a rank of %s: %.0f MB for the script in plain PyTorch (measured), %.0f "
-               "MB for two seals of its state, %.0f MB for sums that it sends and receives, and "
-               "at times %.0f MB for sums that it keeps for a restart",
-               s->name, MB(m->plain_bytes), MB(m->seal_bytes), MB(m->box_bytes),
-               MB(m->journal_bytes));
+               "memory of a rank of %s: %.0f MB for the script in plain PyTorch (measured), %s "
+               "for two seals of its state, %s for sums that it sends and receives, and "
+               "at times %s for sums that it keeps for a restart",
+               s->name, MB(m->plain_bytes), BYTES_TEXT(m->seal_bytes), BYTES_TEXT(m->box_bytes),
+               BYTES_TEXT(m->journal_bytes));
         if (s->measured_ranks != s->ranks)
             reason(p,
                    "limit: %s has %u ranks, but one was measured alone, with the whole state. "
@@ -316,9 +317,9 @@ static void explain_shapes_site(struct run_plan *p, const struct job_site *from,
                s->name);
     if (s->beside_weights_bytes)
         reason(p,
-               "local steps also take %.2f GB per rank of %s beside its weights, so on its GPU if "
+               "local steps also take %s per rank of %s beside its weights, so on its GPU if "
                "it has one",
-               (double)s->beside_weights_bytes / 1e9, s->name);
+               BYTES_TEXT(s->beside_weights_bytes), s->name);
 }
 
 static void explain_shapes(struct run_plan *p, const struct job_spec *spec)
@@ -343,9 +344,9 @@ static void explain_shapes(struct run_plan *p, const struct job_spec *spec)
            TLS_BYTES_PER_SECOND / 1e9);
     if (spec->has_export && job_export_starts_script(spec))
         reason(p,
-               "the export starts the script as one process with the whole model, at least %.2f GB "
+               "the export starts the script as one process with the whole model, at least %s "
                "in fp32; `export: {to: [safetensors], script: skip}` avoids that",
-               4e-9 * (double)p->parameters);
+               BYTES_TEXT(p->parameters * sizeof(float)));
     for (uint32_t i = 0; i < p->site_count; i++)
         explain_shapes_site(p, &spec->sites[i], &p->site[i]);
 }
@@ -395,9 +396,9 @@ void plan_explain(struct run_plan *p, const struct job_spec *spec, const char *w
         explain_pruning(p, spec);
         explain_rank_memory(p);
         reason(p,
-               "memory of checkpoints: %.1f MB more while a checkpoint is written, for copies of "
+               "memory of checkpoints: %s more while a checkpoint is written, for copies of "
                "weights and optimizer state",
-               MB(p->checkpoint_memory_bytes));
+               BYTES_TEXT(p->checkpoint_memory_bytes));
     } else if (why)
         reason(p, "limit: could not measure %s: %s", p->script, why);
     else if (spec->torchrun)

@@ -10,6 +10,17 @@
 
 _Static_assert(PLAN_RANKS_MAX == RANKS_MAX, "each rank of a site can be measured");
 
+void plan_own_settings(struct run_plan *p, const struct job_spec *spec)
+{
+    p->own.on = spec->own_loop;
+    p->own.torchrun = spec->torchrun;
+    p->own.overlap = spec->between.overlap;
+    p->own.wait_s = spec->between.wait_s;
+    p->own.quorum = spec->between.quorum;
+    p->own.auto_outer = spec->between.auto_outer;
+    p->own.density = spec->between.density;
+}
+
 void plan_own_endless(struct run_plan *p)
 {
     p->ledger.batch = 1;

@@ -455,11 +455,7 @@ static int fill(struct run_plan *p, const struct job_spec *spec, const struct su
     p->optimizer_slots =
         s->script ? s->script->optimizer_slots : optim_slots(&spec->optimizer.config);
     p->moments = s->script ? moments_of(s->script) : p->optimizer_slots;
-    p->own.on = spec->own_loop;
-    p->own.torchrun = spec->torchrun;
-    p->own.overlap = spec->between.overlap;
-    p->own.wait_s = spec->between.wait_s;
-    p->own.quorum = spec->between.quorum;
+    plan_own_settings(p, spec);
     p->pace.every = s->script ? s->script->every : job_every(spec);
     if (p->own.on)
         p->pace.every = spec->between.mode == BETWEEN_LOCAL ? spec->between.every : 0;

@@ -132,7 +132,8 @@ struct run_plan {
         bool paced;                   /* seals come by time */
         uint32_t wait_s, quorum;
         uint64_t dense_sent_bytes, dense_pulled_bytes; /* of `wan`, as they are without top-k */
-        bool top_k;
+        bool top_k, auto_outer;
+        double density; /* of top-k; 0: another codec */
         unsigned codes; /* that a rank without a replica fetches: one of each site with ranks */
     } own;
     struct plan_shapes shapes;                      /* parameters 0: it is no plan from shapes */
@@ -202,6 +203,12 @@ struct run_plan {
 /* own.c: of the bytes of fp32, those that top-k sends */
 double plan_top_k_share(double density);
 
+void plan_own_settings(struct run_plan *p, const struct job_spec *spec); /* copies them */
+
+/* print.c: with a unit that suits the number. BYTES_TEXT lasts until the end of its block. */
+const char *plan_bytes_text(uint64_t n, char out[32]);
+#define BYTES_TEXT(n) plan_bytes_text(n, (char[32]){0})
+
 /* plan.c */
 uint64_t plan_wan_bytes(const struct run_plan *p); /* a round */
 /* steps that a round has on average */
@@ -218,8 +225,8 @@ void plan_own_endless(struct run_plan *p); /* instead, if nothing is known of th
 void plan_own_costs(struct run_plan *p, const struct job_spec *spec, const struct plan_loop *loop);
 void plan_own_servers(struct run_plan *p);               /* the memory of each shard */
 void plan_own_top_k(struct run_plan *p, double density); /* corrects the bytes of a round */
-/* losses.c: what the benchmark has measured for this way with overlap, or for the nearest one */
-void plan_print_loss(const struct plan_way *w, FILE *out);
+/* losses.c: what the benchmark has measured for the proposal, which has an overlap */
+void plan_print_loss(const struct run_plan *p, FILE *out);
 /* seals.c: fills seal_every, paced and seal_ms, from the busiest rank of each site */
 struct plan_sealer {
     bool on_gpu;

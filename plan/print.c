@@ -6,9 +6,11 @@
 #include "engine/engine.h"
 #include "plan/plan_private.h"
 
-static const char *bytes_text(uint64_t n, char out[32])
+const char *plan_bytes_text(uint64_t n, char out[32])
 {
-    if (n < 1000000)
+    if (n < 1000)
+        snprintf(out, 32, "%" PRIu64 " B", n);
+    else if (n < 1000000)
         snprintf(out, 32, "%.1f kB", (double)n / 1e3);
     else if (n < 1000000000)
         snprintf(out, 32, "%.1f MB", (double)n / 1e6);
@@ -74,7 +76,7 @@ static void print_nodes(const struct run_plan *p, const struct plan_site *s, FIL
                            : "no lanes, ",
                  lo, hi - 1);
         fprintf(out, "    node %-4u ranks %u-%u, %s%s%s\n", n, from, end - 1, lanes,
-                p->measured ? bytes_text(s->node_memory_bytes[n], memory) : "memory unknown",
+                p->measured ? plan_bytes_text(s->node_memory_bytes[n], memory) : "memory unknown",
                 duties_of(s, n));
     }
 }
@@ -88,17 +90,17 @@ static void print_gpus(const struct plan_gpus *g, FILE *out)
     if (*g->smallest.name)
         fprintf(out, ", %s", g->smallest.name);
     if (g->needed_bytes)
-        fprintf(out, "; memory per GPU: about %s", bytes_text(g->needed_bytes, bytes));
+        fprintf(out, "; memory per GPU: about %s", plan_bytes_text(g->needed_bytes, bytes));
     if (g->needed_bytes && g->smallest.memory_bytes)
-        fprintf(out, " of %s", bytes_text(g->smallest.memory_bytes, bytes));
+        fprintf(out, " of %s", plan_bytes_text(g->smallest.memory_bytes, bytes));
     if (g->sums_bytes)
         fprintf(out, "\n    sums on the GPUs take up to %s more per GPU, with NCCL's own buffers",
-                bytes_text(g->sums_bytes, bytes));
+                plan_bytes_text(g->sums_bytes, bytes));
     if (g->optimizer_bytes)
         fprintf(
             out,
             "\n    the optimizer takes %s more per GPU if twice that is free; else it runs on CPUs",
-            bytes_text(g->optimizer_bytes, bytes));
+            plan_bytes_text(g->optimizer_bytes, bytes));
     fprintf(out, "\n");
 }
 
@@ -109,8 +111,8 @@ static void print_shards(const struct run_plan *p, FILE *out)
             p->embedded ? "stored at" : "primary, replicas");
     for (uint32_t s = 0; s < p->shard_count && s < 8; s++) {
         const struct plan_shard *shard = &p->shard[s];
-        fprintf(out, "  %-10u %6u %9s %9s  ", s, shard->blocks, bytes_text(shard->bytes, bytes),
-                bytes_text(shard->memory_bytes, memory));
+        fprintf(out, "  %-10u %6u %9s %9s  ", s, shard->blocks,
+                plan_bytes_text(shard->bytes, bytes), plan_bytes_text(shard->memory_bytes, memory));
         for (unsigned k = 0; k < shard->copy_count; k++)
             fprintf(out, p->embedded ? "%srank %s/%u" : "%s%s/%u", k ? ", " : "",
                     p->site[p->slot_site[shard->slot[k]]].name, shard->slot[k]);
@@ -150,10 +152,24 @@ static const char *codec_of(const struct plan_way *w)
 
 #define DEFAULT_WAIT_S 600
 
+static bool spec_has(const struct run_plan *p, const struct plan_way *w)
+{
+    if (w->every != MAX(p->pace.every, 1U) || w->overlap != p->own.overlap)
+        return false;
+    if (w->top_k || p->own.density > 0)
+        return w->top_k && p->own.density == TOP_K_DENSITY;
+    return w->encoding == p->encoding &&
+           (w->overlap ? p->own.auto_outer : w->span_epochs == p->pace.span_epochs);
+}
+
 /* The line replaces that of the spec, so it repeats the spec's `quorum` and `wait`. */
 static void print_setting(const struct run_plan *p, FILE *out)
 {
     const struct plan_way *best = &p->link.best;
+    if (spec_has(p, best)) {
+        fprintf(out, "    keep sync.between as the spec has it: ");
+        return;
+    }
     fprintf(out, "    use sync: {between: {");
     if (best->every > 1)
         fprintf(out, "mode: local, every: %u, ", best->every);
@@ -181,10 +197,10 @@ static void print_following(const struct run_plan *p, FILE *out)
                 duration_text(p->link.follow_ms / 1e3, time));
     else
         fprintf(out,
-                "    a site that returns trains again after about %s; it never catches up without "
-                "%s of free memory or disk\n",
+                "    a site that returns trains again after about %s; until then it uses %s of "
+                "memory or disk for the rounds that it misses\n",
                 duration_text(p->link.follow_ms / 1e3, time),
-                bytes_text((uint64_t)p->link.kept_bytes, bytes));
+                plan_bytes_text((uint64_t)p->link.kept_bytes, bytes));
 }
 
 static void print_link(const struct run_plan *p, FILE *out)
@@ -216,7 +232,7 @@ static void print_link(const struct run_plan *p, FILE *out)
             out,
             "    long rounds can raise the loss; compare with a run that has a smaller `every`\n");
     if (best->overlap)
-        plan_print_loss(best, out);
+        plan_print_loss(p, out);
 }
 
 static void print_costs(const struct run_plan *p, FILE *out)
@@ -230,8 +246,9 @@ static void print_costs(const struct run_plan *p, FILE *out)
     fprintf(out, "\n");
     if (pace_is_local(p->pace) && p->steps)
         fprintf(out, "  rounds: %" PRIu64 ", of %u steps at most\n", p->rounds, p->pace.every);
-    fprintf(out, "  between sites: %s per %s; total memory: %s\n", bytes_text(plan_wan_bytes(p), a),
-            pace_is_local(p->pace) ? "round" : "step", bytes_text(p->memory_bytes, b));
+    fprintf(out, "  between sites: %s per %s; total memory: %s\n",
+            plan_bytes_text(plan_wan_bytes(p), a), pace_is_local(p->pace) ? "round" : "step",
+            plan_bytes_text(p->memory_bytes, b));
 }
 
 static void print_own_sizes(const struct run_plan *p, FILE *out)
@@ -273,12 +290,12 @@ static void print_sites(const struct run_plan *p, FILE *out)
         const struct plan_site *s = &p->site[i];
         fprintf(out, "  %-10s %-*s %5u %7u", s->name, via_width, s->via, s->ranks, s->threads);
         if (p->measured)
-            fprintf(out, " %9s", bytes_text(s->memory_per_rank_bytes, a));
+            fprintf(out, " %9s", plan_bytes_text(s->memory_per_rank_bytes, a));
         if (!p->own.on) {
             fputs("  ", out);
             print_lanes(s, out);
         } else if (p->measured) {
-            fprintf(out, "  %s", bytes_text(s->shared_memory_bytes, a));
+            fprintf(out, "  %s", plan_bytes_text(s->shared_memory_bytes, a));
         }
         fprintf(out, "\n");
         print_gpus(&s->gpus, out);

@@ -46,7 +46,7 @@ void plan_shapes_print(const struct run_plan *p, FILE *out)
             "exchange");
     for (uint32_t i = 0; i < p->site_count; i++)
         print_site(&p->site[i], out);
-    fprintf(out, "  between sites: %.2f GB per %s\n", GB(plan_wan_bytes(p)),
+    fprintf(out, "  between sites: %s per %s\n", BYTES_TEXT(plan_wan_bytes(p)),
             pace_is_local(p->pace) ? "round" : "step");
     if (p->own.paced && p->own.seal_every > 1 && !(p->shapes.step_ms > 0)) {
         fprintf(out, "  seals: as often as 1 %% of the time allows; see --step-time\n");

@@ -93,6 +93,13 @@ def test_plan_counts_steps_and_the_bytes_of_trained_parameters(tmp_path, forked,
     assert not (tmp_path / "epochs.txt").exists()
 
 
+def test_the_plan_of_a_small_run_has_small_units_and_doubts_the_loss(tmp_path, forked):
+    text = harness.viaduct("plan", spec_in(tmp_path, "ddp"), "--link", "1Mbit/s,5000ms",
+                           timeout=own_runs.TIMEOUT_S).stdout
+    assert "kB sums to primaries" in text and "0.00 MB" not in text
+    assert "its epochs of 4 steps" in text and "not hold for a run of 12 steps" in text, text
+
+
 # ---- how the model is called ----
 X, Y = torch.randn(2, 8), torch.tensor([0, 1])
 

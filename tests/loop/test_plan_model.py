@@ -173,6 +173,7 @@ def test_a_plan_with_a_quorum_says_how_long_a_return_takes(spec: Path) -> None:
     assert "codec: top-k, quorum: 1" in text
     hours = re.findall(r"returns trains again after about ([\d.]+) h", text)
     assert 3 <= float(hours[0]) < 6, text       # 1.4 TB alone take 3.1 h
+    assert "never" not in text
 
 
 @pytest.mark.parametrize("wait", ["forever", "90s"])
@@ -200,6 +201,9 @@ def test_a_proposal_is_valid_and_has_the_loss_of_the_benchmark(
     assert ("outer: auto" in setting) == ("int4" in measured)
     assert ("has no measured loss" in text) == (rate == "10Mbit/s")
     assert harness.viaduct("validate", spec, f"sync={setting}").returncode == 0
+    again = f"sync={setting}", "--link", rate, "--step-time", str(step_s)
+    assert "keep sync.between" in text_of(spec, *again) and "does not hold" not in text
+    assert "use sync" in text_of(spec, *again, "sync.between.overlap=3")
     assert f"| {' | '.join(measured)} | {loss} |" in (
         harness.ROOT / "docs/benchmarks.md").read_text()
 
