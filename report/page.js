@@ -54,13 +54,29 @@ const notices = () => (R.notices || []).length ? section('Notices', h('div', { c
   R.notices.map((n) => [grouped(n.step), n.site || '–', n.text]), 'Notices', 'scroll rows tall'))) : null;
 
 /* ---- learning ---- */
-const INCIDENTS = new Map([['round_dropped', ['between', 'round dropped']], ['site_failed', ['checkpoint', 'site sent away']],
-  ['site_outvoted', ['data', 'site outvoted']], ['rolled_back', ['inside', 'rolled back']]]);
+const INCIDENTS = new Map([
+  ['round_dropped', ['between', 'round dropped', 'A site\u2019s local steps went wrong, and no other site got them.']],
+  ['site_failed', ['checkpoint', 'site sent away', 'A site failed, and had to leave the run.']],
+  ['site_outvoted', ['data', 'site outvoted', 'A site\u2019s weights differed and looked damaged, so it got those of the others.']],
+  ['weights_drifted', ['soft', 'weights differed', 'The weights were not the same everywhere, and no site was found faulty.']],
+  ['weights_grew', ['ink', 'weights grew', 'A site\u2019s weights exploded, and all sites merged them.']],
+  ['rolled_back', ['inside', 'rolled back', 'The weights returned to the start of the shaded steps, whose batches are skipped. A spike there may leave the chart.']]]);
+const STEPS_NAMED = 6;
+function incidentWords(all) {
+  const place = (one) => one.from < one.step ? `steps ${grouped(one.from + 1)} to ${grouped(one.step)}`
+    : `step ${grouped(one.step)}${one.site ? ` (site ${one.site})` : ''}`;
+  return [...INCIDENTS.values()].map(([colour, name, meaning]) => {
+    const own = all.filter((one) => one.name === name), more = own.length - STEPS_NAMED;
+    return own.length ? h('p', { class: 'soft incident-words' }, swatch(colour), h('b', {}, name),
+      `: ${own.slice(0, STEPS_NAMED).map(place).join(', ')}${more > 0 ? ` and ${more} more` : ''}. ${meaning}`) : null;
+  });
+}
 function incidents() {
   const found = new Map();             // of several rollbacks to one step, the last covers the others
   (R.notices || []).filter((n) => INCIDENTS.has(n.kind) && is(n.step)).forEach((n, i) => {
     const [colour, name] = INCIDENTS.get(n.kind), back = n.kind === 'rolled_back' && /return to step (\d+)/.exec(n.text);
-    found.set(back ? back[0] : i, { colour, name, from: back ? Number(back[1]) : n.step, step: n.step, text: n.text });
+    const site = /^(round_dropped|site_failed)$/.test(n.kind) ? n.site : null;      // else it is only the site that tells
+    found.set(back ? back[0] : i, { colour, name, site, from: back ? Number(back[1]) : n.step, step: n.step, text: n.text });
   });
   return [...found.values()];
 }
@@ -68,7 +84,7 @@ function learning() {
   if (!X.length) return section('Learning', h('div', { class: 'card soft' }, 'No step was finished, so there is nothing to draw.'));
   const f = R.final || {};
   const loss = S.loss && curve({ key: 'loss', title: 'Loss', name: 'loss', colour: 'compute', show: (v) => number(v), text: tick,
-    level: f.eval_loss, incidents: incidents(),
+    level: f.eval_loss, incidents: incidents(), below: incidentWords(incidents()),
     levelName: 'evaluation', range: (e) => [Math.min(e[0], 0), e[1]], more: (i) => S.lr ? [[null, 'learning rate', number(S.lr[i], 3)]] : [] });
   const accuracy = S.accuracy && curve({ key: 'accuracy', title: 'Accuracy', name: 'on each step\u2019s samples', colour: 'inside', show: (v) => percent(v),
     text: (v) => `${Math.round(v * 100)} %`,
@@ -295,6 +311,7 @@ function events() {
       is(r.seconds) ? span(r.seconds) : 'not yet']);
     out.push(h('div', { class: 'card' }, h('div', { class: 'chart-head' }, h('h3', {}, plural(anyRestart, 'restart'))), table([keep('Who'), right('At step'),
       wide('Cause'), right('Steps lost'), right('Back after')], rows, 'Restarts', 'scroll rows tall'),
+      R.samples_counted === false ? null : small('\u201cBack after\u201d is the time until the process was connected again, not a pause of the run.'),
       anyRestart > restarts.length ? h('p', { class: 'soft' }, `The newest ${restarts.length}; all stand in report.json.`) : null));
   }
   if (list.length) {

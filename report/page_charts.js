@@ -218,7 +218,7 @@ function chart(c) {
   for (let i = X.length - 1; i >= 0; i -= every) sample.unshift(i);
   const names = c.rows(X.length - 1).map((r) => r[1]);
   return h('div', { class: 'card' }, h('div', { class: 'chart-head' }, h('h3', {}, c.title), c.side || (c.legend ? h('ul', { class: 'legend' },
-    c.legend) : null)), plot,
+    c.legend) : null)), plot, c.below,
     h('details', {}, h('summary', {}, 'As numbers'),
       table([right('step'), ...names.map((n) => right(n))], sample.map((i) => [grouped(X[i]), ...c.rows(i).map((r) => r[2])]), c.title)));
 }
