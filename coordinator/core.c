@@ -243,6 +243,7 @@ static void join_agent(struct core *c, struct core_out *out, const struct msg_jo
     if (site >= c->next.site_count)
         return;
     c->agent[site].joined = true;
+    c->agent[site].is_cut_off = false;
     c->agent[site].heard_ms = c->now_ms;
     c->agent[site].sent_away = false;
     site_arrived(c, out, site);
@@ -323,6 +324,8 @@ static void unlink_process(struct core *c, const struct process_id *who)
 void core_on_gone(struct core *c, uint64_t now_ms, struct process_id who, struct core_out *out)
 {
     begin(c, now_ms, out);
+    if (is_head(&who))
+        c->agent[who.site].is_cut_off = true;
     unlink_process(c, &who);
     settle(c, out);
 }

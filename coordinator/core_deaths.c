@@ -12,6 +12,7 @@
 #include <stdio.h>
 
 #include "base/base.h"
+#include "base/patience.h"
 
 /* The steps of other sites say nothing of a visitor whose workers have no part in them. */
 static void forget_gang(struct core *c, unsigned site)
@@ -125,4 +126,16 @@ void deaths_not_joined(struct core *c, struct core_out *out, unsigned site, uint
                    "need longer, raise coordinator.start_seconds",
                    c->plan.site_name[site], (unsigned long long)age_ms / 1000);
     gang_died(c, out, site, ran, "did not join in time");
+}
+
+const char *deaths_silent(bool is_cut_off)
+{
+    return is_cut_off ? "no heartbeat in time, and no connection: killed, crashed or disconnected"
+                      : "no heartbeat in time; " PATIENCE_ADVICE;
+}
+
+const char *deaths_absent(bool is_cut_off)
+{
+    return is_cut_off ? "did not join in time, and its site has no connection"
+                      : "did not join in time; " PATIENCE_ADVICE;
 }

@@ -102,6 +102,7 @@ struct aside {
 /* sent away: until it joins again; heard: also of one that is gone, when it was */
 struct agent_state {
     bool joined, sent_away;
+    bool is_cut_off; /* its connection has ended, which mere silence does not show */
     uint64_t heard_ms;
 };
 
@@ -449,6 +450,8 @@ void deaths_saved(struct core *c, struct process_id who, uint64_t round, uint32_
 void deaths_durable(struct core *c);
 void deaths_too_many(struct core *c, struct core_out *out, unsigned site, const char *why);
 void deaths_not_joined(struct core *c, struct core_out *out, unsigned site, uint64_t age_ms);
+const char *deaths_silent(bool is_cut_off); /* the cause, for an event */
+const char *deaths_absent(bool is_cut_off);
 void deaths_one(struct core *c, struct core_out *out, struct process_id who, const char *why);
 
 /* core_ckpt.c */

@@ -6,7 +6,6 @@
 #include <string.h>
 
 #include "base/base.h"
-#include "base/patience.h"
 
 bool view_in_sync(uint8_t role)
 {
@@ -446,8 +445,6 @@ void view_promote(struct core *c, unsigned shard, uint8_t complete_mask)
 }
 
 /* ---- silence ---- */
-#define SILENT "no heartbeat in time; " PATIENCE_ADVICE
-
 static bool has_role(const struct core *c, unsigned slot)
 {
     for (unsigned s = 0; s < c->next.shard_count; s++)
@@ -461,12 +458,12 @@ static void slot_lease(struct core *c, struct core_out *out, unsigned slot)
 {
     struct slot_state *s = &c->slot[slot];
     if (s->joined && c->now_ms - s->heard_ms > silence_ms(c))
-        slot_died(c, out, slot, true, SILENT);
+        slot_died(c, out, slot, true, deaths_silent(!s->linked));
     else if (!s->joined && own_awaits_servers(c))
         s->deadline_ms = c->now_ms + c->config.relaunch_ms;
     else if (!s->joined && c->now_ms > s->deadline_ms + silence_ms(c) - c->config.lease_ms &&
              (s->offered || has_role(c, slot)))
-        slot_died(c, out, slot, false, "did not join in time; " PATIENCE_ADVICE);
+        slot_died(c, out, slot, false, deaths_absent(c->agent[c->next.slot[slot].site].is_cut_off));
 }
 
 static bool another_gang_works(const struct core *c, unsigned site)
@@ -484,7 +481,7 @@ static void gang_lease(struct core *c, struct core_out *out, unsigned site)
         return;
     for (unsigned r = 0; r < c->next.gang[site].ranks; r++)
         if (rank_set_has(&g->joined, r) && c->now_ms - g->rank[r].heard_ms > silence_ms(c)) {
-            gang_died(c, out, site, true, SILENT);
+            gang_died(c, out, site, true, deaths_silent(!rank_set_has(&g->linked, r)));
             return;
         }
     uint64_t age = c->now_ms - g->since_ms;
@@ -532,7 +529,7 @@ void view_leases(struct core *c, struct core_out *out)
             continue;
         c->agent[i].joined = false;
         if (!own_has_lane(c, i) || !RULE_OWNWAIT)
-            site_left(c, out, i, SILENT);
+            site_left(c, out, i, deaths_silent(c->agent[i].is_cut_off));
     }
     for (unsigned s = 0; s < c->next.slot_count && !c->plan.embedded && !core_over(c); s++)
         slot_lease(c, out, s);

@@ -90,10 +90,12 @@ void visitors_work(struct core *c, struct core_out *out, const struct record *re
             gang_unpark(c, i);
         if (!visiting(c, i) || c->gang[i].parked || !has_lanes_of(record, c->view.gang[i].lanes))
             continue;
+        bool has_state = !c->plan.own || record->totals.with_state >> i & 1;
         if (!c->gang[i].works)
             core_event(c, out, "site works",
-                       (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)i},
-                       "this site contributes to a step for the first time");
+                       (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)i}, "%s",
+                       has_state ? "this site contributes to the steps"
+                                 : "this site is connected, and trains once it has the state");
         c->gang[i].works = true;
         if (quick)
             copies_come(c, i);

@@ -324,10 +324,16 @@ static void on_committed(struct shell *s, const struct record *r)
 static void on_own_durable(struct shell *s, const struct checkpoint_entry *e)
 {
     char text[64];
+    const int sites = __builtin_popcountll(e->site_mask >> job_has_hub(&s->job.spec));
     shell_own_checkpoint(s);
-    snprintf(text, sizeof text, "saved at %d of %u sites",
-             __builtin_popcountll(e->site_mask >> job_has_hub(&s->job.spec)),
-             job_training_sites(&s->job.spec));
+    /* A hub's copy adds no site. Nor does the last checkpoint, if it replaces one of its step. */
+    if (e->step == s->told_saved.step && e->generation == s->told_saved.generation &&
+        sites <= s->told_saved.sites)
+        return;
+    s->told_saved.step = e->step;
+    s->told_saved.generation = e->generation;
+    s->told_saved.sites = sites;
+    snprintf(text, sizeof text, "saved at %d of %u sites", sites, job_training_sites(&s->job.spec));
     shell_event_at(s, "checkpoint", "coordinator", e->step, text);
 }
 

@@ -310,6 +310,12 @@ struct shell {
         char path[256];
         struct summary summary; /* own loop: from its manifest */
     } saved;
+    /* own loop: the newest event `checkpoint` */
+    struct {
+        uint64_t step;
+        uint32_t generation;
+        int sites;
+    } told_saved;
     char kernels[64]; /* instruction sets that ranks have computed with, as in struct report */
     struct restarts *restarts;
     char last_wait[TEXT_LIMIT], last_death[TEXT_LIMIT]; /* the newest events, for `status` */

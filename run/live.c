@@ -1,5 +1,6 @@
 #include "run/live.h"
 
+#include <limits.h>
 #include <math.h>
 #include <stdlib.h>
 #include <string.h>
@@ -302,6 +303,35 @@ static void print_number(FILE *out, const char *label, double v, const char *for
     fputc('\n', out);
 }
 
+/* In the last line of metrics.jsonl; NAN: it has no such value. */
+static double last_logged(const char *run_dir, const char *name)
+{
+    char path[PATH_MAX + 64];
+    struct metric last;
+    struct metric_values values;
+    snprintf(path, sizeof path, "%s/metrics.jsonl", run_dir);
+    FILE *f = fopen(path, "re");
+    if (!f)
+        return NAN;
+    bool found = metrics_find(f, UINT64_MAX, &last, &values) > 0;
+    fclose(f);
+    for (unsigned i = 0; found && i < values.count; i++)
+        if (strcmp(values.at[i].name, name) == 0)
+            return values.at[i].value;
+    return NAN;
+}
+
+/* A script's own figure may be of other weights, samples or units, so `final` never has it. */
+static void print_evaluation(FILE *out, const char *label, const char *run_dir, const json_t *final,
+                             const char *key)
+{
+    if (isnan(number(final, key)))
+        print_number(out, label, last_logged(run_dir, key),
+                     "%.4f, as the script logged it; see metrics.jsonl");
+    else
+        print_number(out, label, number(final, key), "%.4f");
+}
+
 static void print_steps(FILE *out, const json_t *r)
 {
     double steps = number(r, "steps"), planned = number(r, "planned_steps");
@@ -449,8 +479,8 @@ void live_summary(const char *run_dir, FILE *out)
     print_number(out, "samples/s", number(r, "samples_per_second"), "%.0f");
     print_number(out, "duration in s", number(r, "wall_seconds"), "%.1f");
     print_number(out, "train loss", number(final, "train_loss"), "%.4f");
-    print_number(out, "eval loss", number(final, "eval_loss"), "%.4f");
-    print_number(out, "eval accuracy", number(final, "eval_accuracy"), "%.4f");
+    print_evaluation(out, "eval loss", run_dir, final, "eval_loss");
+    print_evaluation(out, "eval accuracy", run_dir, final, "eval_accuracy");
     print_ledger(out, r, ledger);
     print_number(out, "MB between sites", number(wan, "bytes_sent") / 1e6, "%.1f");
     print_number(out, "restarts", (double)report_restart_count(r), "%.0f");

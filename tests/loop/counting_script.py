@@ -1,6 +1,7 @@
 """An own loop without PyTorch, for tests of the coordinator. Its state is its number of steps.
 
-Arguments: steps, then words: `quiet` (no loss, samples or ledger), `fail` (at step 5), and
+Arguments: steps, then words: `quiet` (no loss, samples or ledger), `fail` (at step 5),
+`twice` (the last step also gets a regular checkpoint), and
 `hold=N` (before it seals step N, it waits for the file that $GO names).
 """
 import ctypes
@@ -79,10 +80,10 @@ def train():
         link.value("square", step * step, step - 1)
         told = {} if QUIET else {"samples": BATCH, "loss_sum": 1 / step, "weight": 1, "lr": 0.5}
         version = exchange(version, Totals(step=step, epoch=(step - 1) // 10, **told))
-        if step % EVERY == 0 and step < STEPS:
+        if step % EVERY == 0 and (step < STEPS or "twice" in WORDS):
             save(step, False)
     time.sleep(0.4)     # the last line is written by then
-    link.value("final", 7, STEPS)
+    link.value("eval_accuracy", 7, STEPS)
     exchange(version, Totals(step=STEPS, last=True))
     save(STEPS, True)
     link.finish()

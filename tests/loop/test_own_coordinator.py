@@ -67,7 +67,9 @@ def test_a_run_tells_steps_values_and_notices_through_a_killed_coordinator(works
     assert [(line["step"], line["epoch"], line["samples"]) for line in lines(workspace)] == [
         (step, 1 + (step > 10), 6) for step in range(1, 13)]
     assert [line["values"] for line in lines(workspace)[:2]] == [{"square": 1}, {"square": 4}]
-    assert lines(workspace)[-1]["values"] == {"square": 144, "final": 7}
+    assert lines(workspace)[-1]["values"] == {"square": 144, "eval_accuracy": 7}
+    summary = harness.viaduct("status", workspace / "run").stdout
+    assert "7.0000, as the script logged it" in summary and "eval loss" not in summary
     assert {key: report[key] for key in ("steps", "epochs", "samples", "batch", "ledger")} == {
         "steps": 12, "epochs": 1.2, "samples": 1012, "batch": 3,
         "ledger": {"passes": 2, "missing": 0, "duplicated": 1}}
@@ -164,3 +166,9 @@ def test_the_others_wait_for_a_joined_site_and_then_say_that_they_go_on(workspac
     assert {"lane_lost", "few_copies"} <= set(kinds(report))
     assert "smaller global batch" in terminal
     assert "(1 of 2 copies)" in terminal
+
+
+def test_a_last_checkpoint_that_replaces_one_of_its_step_is_no_news(workspace):
+    own_runs.completed(own_runs.write_spec(workspace, SCRIPT, 4, "twice"))
+    assert [each["text"] for each in harness.events(workspace / "run", "checkpoint")] == [
+        "saved at 2 of 2 sites"]

@@ -381,9 +381,57 @@ static void test_the_only_reader_of_a_source_may_be_late(void **state)
     assert_true(has_lane(1));
 }
 
+static unsigned events_with(const char *words)
+{
+    unsigned count = 0;
+    for (unsigned i = 0; i < out->count; i++)
+        count += out->action[i].kind == CORE_EVENT && strstr(out->action[i].u.event.text, words);
+    return count;
+}
+
+static void test_a_visitor_without_the_state_is_not_said_to_contribute(void **state)
+{
+    (void)state;
+    b_visits();
+    for (uint8_t with_state = 1; with_state <= 3; with_state += 2) {
+        log_count = 0;
+        now = 1;
+        core = start();
+        site_joins(0);
+        site_joins(1);
+        pass(2000);
+        assert_true(shards_hold(3, true, (struct totals){.with_state = with_state}, 0));
+        assert_int_equal(events_with("contributes"), with_state == 3);
+        assert_int_equal(events_with("once it has the state"), with_state == 1);
+    }
+}
+
+static void test_only_a_process_with_a_connection_may_be_slow(void **state)
+{
+    unsigned slow = 0, cut_off = 0;
+    (void)state;
+    trains(4);
+    core_on_gone(core, now, rank_of(1), out);
+    core_on_gone(core, now, (struct process_id){ROLE_PS, 1, 1, core_view(core)->slot[1].instance},
+                 out);
+    for (uint64_t end = now + 2 * LEASE_MS; now < end; now += TICK_MS) {
+        beat(core, now, ROLE_PS, 0, 0, core_view(core)->slot[0].instance);
+        slow += events_with("only slow");
+        cut_off += events_with("no connection");
+        core_on_tick(core, now, out);
+        took();
+        slow += events_with("only slow");
+        cut_off += events_with("no connection");
+    }
+    assert_int_equal(slow, 1); /* the rank of site a */
+    assert_int_equal(cut_off, 2);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        OWN_TEST(test_a_visitor_without_the_state_is_not_said_to_contribute),
+        OWN_TEST(test_only_a_process_with_a_connection_may_be_slow),
         OWN_TEST(test_a_late_site_loses_its_lane_and_restarts_at_its_next_exchange),
         OWN_TEST(test_other_exchanges_wait_for_a_late_site_but_not_for_a_dead_one),
         OWN_TEST(test_a_check_inside_a_round_has_the_grace_and_its_own_usual_delay),
