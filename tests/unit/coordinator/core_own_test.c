@@ -427,6 +427,30 @@ static void test_only_a_process_with_a_connection_may_be_slow(void **state)
     assert_int_equal(cut_off, 2);
 }
 
+static void test_a_faulty_site_is_no_part_of_the_quorum_against_a_late_one(void **state)
+{
+    (void)state;
+    struct msg_plan *plan = &config.placement.plan;
+    plan->lanes = plan->slot_count = plan->site_count = 3;
+    plan->slot_site[2] = 2;
+    config.placement.gang[2] = (struct view_gang){.lanes = {2, 3}, .ranks = 1};
+    config.quorum = 2;
+    trains(1);
+    for (uint64_t step = 2; step < 8; step++) {
+        const bool is_faulty = step == 7;
+        gives(0, !is_faulty);
+        gives(1, true);
+        pass(is_faulty ? 5000 : 0);
+        assert_true(has_lane(2));
+        gives(2, true);
+        assert_true(shards_hold(7, true, (struct totals){.own.step = step, .with_state = 7}, 0));
+    }
+    gives(0, true);
+    gives(1, true);
+    pass(10000);
+    assert_false(has_lane(2));
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -435,6 +459,7 @@ int main(void)
         OWN_TEST(test_a_late_site_loses_its_lane_and_restarts_at_its_next_exchange),
         OWN_TEST(test_other_exchanges_wait_for_a_late_site_but_not_for_a_dead_one),
         OWN_TEST(test_a_check_inside_a_round_has_the_grace_and_its_own_usual_delay),
+        OWN_TEST(test_a_faulty_site_is_no_part_of_the_quorum_against_a_late_one),
         OWN_TEST(test_the_only_reader_of_a_source_may_be_late),
         OWN_TEST(test_the_only_site_with_the_state_is_given_up_late_and_aloud),
         OWN_TEST(test_a_joined_site_that_alone_has_the_state_may_restart),
