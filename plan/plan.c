@@ -59,63 +59,6 @@ static void take_sites(struct run_plan *p, const struct job_spec *spec, const st
     }
 }
 
-static unsigned names_of_round(const struct run_plan *p)
-{
-    unsigned n = 0;
-    for (uint32_t i = 0; i < p->site_count; i++)
-        n += p->site[i].names;
-    return n;
-}
-
-static int take_shards(struct run_plan *p, const struct view *v, const struct layout *l,
-                       struct err *err)
-{
-    uint32_t *owner = calloc(l->block_count, sizeof *owner);
-    if (!owner)
-        return err_set(err, ERR_NO_MEMORY, "no memory for the block table");
-    double now = 0, model[PLAN_ENCODINGS] = {0}, moments[PLAN_ENCODINGS] = {0};
-    p->shard_count = v->shard_count;
-    layout_shards(l, v->shard_count, owner);
-    for (uint32_t b = 0; b < l->block_count; b++) {
-        p->shard[owner[b]].blocks++;
-        p->shard[owner[b]].bytes += l->blocks[b].elems * sizeof(float);
-        if (layout_block_frozen(l, b))
-            continue;
-        p->shard[owner[b]].moving_bytes += l->blocks[b].elems * sizeof(float);
-        p->shard[owner[b]].sum_bytes +=
-            encoding_bytes(layout_block_encoding(l, b, p->encoding), l->blocks[b].elems);
-        now += (double)encoding_bytes(layout_block_encoding(l, b, p->encoding), l->blocks[b].elems);
-        const struct tensor_desc *t = &l->tensors[l->blocks[b].tensor];
-        for (enum encoding e = ENCODING_FLOAT32; e <= ENCODING_BFLOAT16; e++) {
-            if (!(t->rules & TENSOR_ROUNDED))
-                model[e] +=
-                    (double)encoding_bytes(layout_block_encoding(l, b, e), l->blocks[b].elems);
-            if (t->kind == TENSOR_PARAMETER)
-                moments[e] +=
-                    p->moments * (double)encoding_bytes(e ? ENCODING_SIGN : e, l->blocks[b].elems);
-        }
-    }
-    for (unsigned e = 0; e < PLAN_ENCODINGS; e++) {
-        p->size_as[e] = now > 0 ? model[e] / now : 1;
-        p->moments_as[e] = now > 0 ? moments[e] / now : 0;
-    }
-    free(owner);
-    for (uint32_t s = 0; s < p->shard_count; s++) {
-        struct plan_shard *to = &p->shard[s];
-        for (unsigned k = 0; k < v->shard[s].copy_count; k++)
-            if (!p->site[v->slot[v->shard[s].copy[k].slot].site].later)
-                to->slot[to->copy_count++] = v->shard[s].copy[k].slot;
-        to->state_bytes = to->bytes * (1 + p->optimizer_slots);
-        to->memory_bytes = to->state_bytes + to->bytes + to->sum_bytes * names_of_round(p);
-        if (p->embedded)
-            /* the two newest versions, for ranks that are started again */
-            to->memory_bytes += 2 * to->state_bytes;
-    }
-    for (unsigned s = 0; s < v->slot_count; s++)
-        p->slot_site[s] = v->slot[s].site;
-    return 0;
-}
-
 /* ---- bytes ---- */
 static void count_bytes(struct run_plan *p)
 {
@@ -131,7 +74,7 @@ static void count_bytes(struct run_plan *p)
             unsigned at = p->slot_site[shard->slot[k]];
             p->inside.contributed += p->site[at].names * shard->sum_bytes;
             *(at == home ? &p->inside.contributed : &p->wan.replicated) +=
-                (names_of_round(p) - p->site[at].names) * shard->sum_bytes;
+                (plan_names_of_round(p) - p->site[at].names) * shard->sum_bytes;
         }
         for (uint32_t i = 0; i < p->site_count; i++) {
             uint64_t contributed = p->site[i].names * shard->sum_bytes,
@@ -396,7 +339,7 @@ static int fill_costs(struct run_plan *p, const struct job_spec *spec, const str
         TRY(take_data(p, spec, err));
     take_model(p, &s->layout);
     const struct layout *held = s->held.tensor_count ? &s->held : &s->layout;
-    TRY(take_shards(p, view, held, err));
+    TRY(plan_shards(p, view, held, err));
     TRY(measure(p, spec, s, err));
     count_bytes(p);
     count_memory(p, held);
@@ -408,7 +351,7 @@ static int fill_own_costs(struct run_plan *p, const struct job_spec *spec, const
                           const struct view *view, struct err *err)
 {
     plan_own_steps(p, s->script);
-    TRY(take_shards(p, view, &s->layout, err));
+    TRY(plan_shards(p, view, &s->layout, err));
     TRY(plan_probe_link(&p->probe, err));
     count_bytes(p);
     plan_own_costs(p, spec, s->script->loop);
@@ -421,7 +364,7 @@ static int fill_shapes(struct run_plan *p, const struct job_spec *spec, const st
     p->parameters = p->shapes.parameters;
     p->moments = 0;
     plan_own_endless(p);
-    TRY(take_shards(p, view, &s->layout, err));
+    TRY(plan_shards(p, view, &s->layout, err));
     count_bytes(p);
     plan_shapes_costs(p, spec);
     return 0;

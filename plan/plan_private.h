@@ -254,4 +254,8 @@ void plan_explain_gpus(struct run_plan *p); /* replaces the reasons about GPUs *
 /* gpus.c: fills `gpus` of each site */
 void plan_gpus(struct run_plan *p, const struct job_spec *spec);
 
+/* ---- shards.c ---- */
+unsigned plan_names_of_round(const struct run_plan *p);
+int plan_shards(struct run_plan *p, const struct view *v, const struct layout *l, struct err *err);
+
 #endif
