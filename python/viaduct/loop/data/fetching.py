@@ -35,7 +35,10 @@ def seed_host(seed: int) -> None:
 
 def _states() -> tuple[Any, Any, Any]:
     numpy = _numpy_random()
-    return random.getstate(), torch.get_rng_state(), numpy.get_state() if numpy else None
+    state = numpy.get_state() if numpy else None
+    if isinstance(state, tuple):    # NumPy restores a list several times faster than its array
+        state = state[0], state[1].tolist(), *state[2:]
+    return random.getstate(), torch.get_rng_state(), state
 
 
 def _restore(states: tuple[Any, Any, Any]) -> None:

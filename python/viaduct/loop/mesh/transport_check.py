@@ -23,8 +23,8 @@ notices = devices.fallbacks
 def _pattern(site: Site, key: int) -> torch.Tensor:
     """Small whole numbers, whose sums are exact in any order."""
     length = min(MESSAGE_ELEMENTS, TOTAL_ELEMENTS // site.size)
-    keys = torch.arange(length, dtype=torch.int64, device="cpu") + (key + 1) * 104729
-    return (keys * 48271 % 2147483647 % 255 + 1).float()
+    return torch.randint(1, 256, (length,), generator=torch.Generator("cpu").manual_seed(key),
+                         dtype=torch.float32, device="cpu")
 
 
 def _table(site: Site, first: int, step: int) -> torch.Tensor:
