@@ -87,7 +87,7 @@ LONG_UNITS := build/tsan/tests/unit/ckpt/crash_test
 TESTS := $(filter-out $(LONG_UNITS),$(sort $(FOUND_TESTS) $(SIM_TESTS) $(KERNEL_CHECKS) $(UNITS) \
     $(UNITS:$B/%=build/asan/%) $(TSAN_UNITS:$B/%=build/tsan/%)))
 # These do more with TEST_FULL=1, or start real interpreters in place of forks.
-FULLER_TESTS = $(shell grep -lE 'mark\.full|, forked\b|"forked"|forking_path|forks\.(path|python)' \
+FULLER_TESTS = $(shell grep -lE 'mark\.full|, forked|"forked"|forking_path|forks\.(path|python)' \
     $(filter-out tests/spare/%,$(filter %.py,$(FOUND_TESTS)))) \
     tests/compress/test_compress_language.py tests/e2e/slurm.sh tests/e2e/manual.sh \
     tests/packaging/test_install.py tests/compat/test_compat_python.py \
@@ -118,6 +118,7 @@ TIERS := $(or $(sort $(filter test test-all,$(MAKECMDGOALS))),test test-all)
 if_tier = $(if $(filter $1,$(TIERS)),$2,$3)
 test test-all: tiers
 	@:
+tiers: export TEST_PREPARED = 1
 tiers: test-prepare
 	@$(RUN_TESTS) $(sort $(call if_tier,test,$(QUICK_TESTS)) $(call if_tier,test-all,$(OTHER_TESTS)))
 #: test-prepare   the installs, lint and builds of both tiers, without the tests

@@ -146,6 +146,8 @@ def environment(failpoint=None, **more):
 def driver(name):
     """A program of tests/e2e, built when it is not there or older than its source: asked of make once, as a run that is attacked does not wait for it."""
     path = f"build/release/tests/e2e/{name}"
+    if os.environ.get("TEST_PREPARED") and (ROOT / path).exists():     # by `make test`
+        return ROOT / path
     env = {k: v for k, v in os.environ.items() if not k.startswith("MAKE") and k != "MFLAGS"}   # of the make that runs this
     subprocess.run(["make", "-rs", path], cwd=ROOT, check=True, env=env)
     return ROOT / path

@@ -6,8 +6,11 @@ A fork can also become a server with one more module. A server ends with its own
 """
 import atexit
 import contextlib
+import ctypes
+import functools
 import gc
 import importlib
+import io
 import marshal
 import os
 import runpy
@@ -16,9 +19,9 @@ import signal
 import socket
 import sys
 import tempfile
-import threading
 import traceback
 import types
+import weakref
 from pathlib import Path
 
 OWNER = Path("/proc", sys.argv[1])
@@ -37,10 +40,23 @@ def interpret(words):
         runpy.run_path(words[0], run_name="__main__")
 
 
-def run_script(words, folder, environment, group):
+def enter_mounts(pid):
+    """The fork sees the files as that process does, such as through the overlay of a rehearsal."""
+    for kind in ("user", "mnt"):
+        if not os.path.samefile(f"/proc/{pid}/ns/{kind}", f"/proc/self/ns/{kind}"):
+            with open(f"/proc/{pid}/ns/{kind}", "rb") as namespace:
+                if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):
+                    raise OSError(ctypes.get_errno(), f"cannot enter {namespace.name}")
+    os.chdir(f"/proc/{pid}/cwd")
+
+
+def run_script(words, folder, environment, group, stand_in):
     if group:
         os.setpgid(0, group)
-    os.chdir(folder)
+    if environment.get("TEST_ENTER_MOUNTS"):
+        enter_mounts(stand_in)
+    else:
+        os.chdir(folder)
     os.environ.clear()
     os.environ.update(environment)
     tempfile.tempdir = None
@@ -71,73 +87,108 @@ def run_script(words, folder, environment, group):
     os._exit(code)
 
 
-def note_cpu_time(environment, text):
-    """For tests/runner/job.py, since a fork does not descend from the test that asked for it."""
-    with contextlib.suppress(KeyError, OSError), open(environment["TEST_FORK_TIMES"], "a") as file:
-        file.write(f"{os.getpid()} {text}\n")
+class Script:
+    """A fork and the link to its stand-in. The two end together."""
+
+    def __init__(self, pid, link, environment):
+        self.pid, self.link, self._times = pid, link, environment.get("TEST_FORK_TIMES", os.devnull)
+        self._note_cpu_time("running")
+
+    def _note_cpu_time(self, text):
+        """For tests/runner/job.py: a fork does not descend from the test that asked for it."""
+        with contextlib.suppress(OSError), open(self._times, "a") as file:
+            file.write(f"{self.pid} {text}\n")
+
+    def ended(self, status, usage):
+        self._note_cpu_time(usage.ru_utime + usage.ru_stime)
+        with contextlib.suppress(OSError):      # the stand-in was killed
+            self.link.send(b"%d" % os.waitstatus_to_exitcode(status))
 
 
-def attend(link, request):
-    """The script and its stand-in end together."""
-    child = os.fork()
-    if not child:
-        link.close()
-        run_script(**request)
-    note_cpu_time(request["environment"], "running")
-    reaping = threading.Lock()      # no kill once the child's number may be another's
-    threading.Thread(target=signal_child, args=(link, child, reaping), daemon=True).start()
-    os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
-    reaping.acquire()
-    code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
-    note_cpu_time(request["environment"], sum(os.times()[:4]))
-    with contextlib.suppress(OSError):      # the stand-in was killed
-        link.send(b"%d" % code)
+class Server:
+    """It attends to all its scripts itself, because each fork of so large a process is slow."""
 
+    def __init__(self, path):
+        self._path, self._scripts = path, {}
+        self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._listener.bind(path)
+        self._listener.listen()
+        self._handlers = {self._listener: self._accept}     # by the file that they wait for
 
-def signal_child(link, child, reaping):
-    while number := link.recv(1):
-        with reaping:
-            os.kill(child, number[0])
-    with reaping:
-        os.kill(child, signal.SIGKILL)
+    def run(self):
+        while self._scripts or (OWNER.exists() and os.path.exists(self._path)):
+            for file in select.select(list(self._handlers), [], [], 1)[0]:
+                if file in self._handlers:
+                    self._handlers[file](file)
 
+    def _close(self, file):
+        self._handlers.pop(file, None)
+        file.close()
 
-def answer(link):
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    data, streams, *_ = socket.recv_fds(link, 1 << 20, 3)
-    request = marshal.loads(data)
-    for number, stream in enumerate(streams):
+    def _accept(self, listener):
+        self._handlers[listener.accept()[0]] = self._answer
+
+    def _answer(self, link):
+        data, streams, *_ = socket.recv_fds(link, 1 << 20, 3)
+        if not data:
+            self._close(link)
+            return
+        request = marshal.loads(data)
+        if not (pid := os.fork()):
+            for file in self._handlers.keys() - {link}:
+                file.close()
+            become(request, link, streams)
+        for stream in streams:
+            os.close(stream)
+        self._handlers[io.FileIO(os.pidfd_open(pid))] = functools.partial(self._reap, pid)
         if "words" in request:
-            os.dup2(stream, number)
-        os.close(stream)
-    if "words" in request:
-        attend(link, request)
-    else:
+            self._scripts[pid] = Script(pid, link, request["environment"])
+            self._handlers[link] = functools.partial(self._pass_signal, pid)
+        else:
+            self._close(link)
+
+    def _pass_signal(self, pid, link):
+        number = link.recv(1)
+        os.kill(pid, number[0] if number else signal.SIGKILL)
+        if not number:
+            self._close(link)
+
+    def _reap(self, pid, watch):
+        self._close(watch)
+        _, status, usage = os.wait4(pid, 0)
+        if script := self._scripts.pop(pid, None):
+            script.ended(status, usage)
+            self._close(script.link)
+
+
+def become(request, link, streams):
+    """A script, or a server with one more module. It never returns."""
+    try:
+        for number, stream in enumerate(streams):
+            if "words" in request:
+                os.dup2(stream, number)
+            os.close(stream)
+        if "words" in request:
+            link.close()
+            run_script(**request)
         serve(request["socket"], request["module"], link.close)
+    except BaseException:  # noqa: BLE001 (a fork never returns into the loop)
+        traceback.print_exc()
+    finally:
+        os._exit(1)     # an error of our own is no success of the script
 
 
 def serve(path, module, tell_ready):
     importlib.import_module(module)
     sys.stdout.flush()
+    # These would unregister thousands of PyTorch's operators at the end of each script.
+    for finalizer, entry in list(weakref.finalize._registry.items()):
+        if getattr(entry.func, "__module__", "") == "torch.library":
+            finalizer.atexit = False
     gc.freeze()     # a collection would copy the pages of these objects in each fork
-    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    listener.bind(path)
-    listener.listen()
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    server = Server(path)
     tell_ready()
-    while OWNER.exists() and os.path.exists(path):
-        if not select.select([listener], [], [], 1)[0]:
-            continue
-        link, _ = listener.accept()
-        if not os.fork():
-            try:
-                listener.close()
-                answer(link)
-            except BaseException:  # noqa: BLE001 (a fork never returns into the loop)
-                traceback.print_exc()
-            finally:
-                os._exit(1)     # an error of our own is no success of the script
-        link.close()
+    server.run()
 
 
 # The server outlives the test that started it, and is neither its child nor in its group.

@@ -1,7 +1,8 @@
 """Saves a test the import of PyTorch in each run: its scripts are forks of fork_server.py.
 
 The agent then sees a stand-in (preloaded.py), which any signal kills, and has no spare process.
-So this is not for tests of a script's own signal handlers, memory or namespaces.
+So this is not for tests of a script's own signal handlers, memory or namespaces. Only with
+$TEST_ENTER_MOUNTS, a fork has the mounts of its stand-in.
 
 All programs of a runner share the servers, in the folder $TEST_FORKS. Each environment has its own,
 because imports read variables.
@@ -24,7 +25,8 @@ PRELOADED = Path(__file__).resolve().with_name("preloaded.py")
 CLIENT = runpy.run_path(str(PRELOADED))
 # These differ between tests, and no import reads them.
 UNREAD_NAMES = ("_", "OLDPWD", "PWD", "SHLVL", "TEST_FORK_TIMES", "VIADUCT_EXPORT_TRIAL",
-                "VIADUCT_SPARE")
+                "VIADUCT_SPARE", "GOGC", "TEST_ENTER_MOUNTS", "TEST_PASS_SIGNALS",
+                "TEST_SITECUSTOMIZE")
 UNREAD_PREFIXES = ("PYTEST_", "RCLONE_")
 PYTHON = """#!/bin/sh
 if [ "$1" = -u ]; then first=$2; else first=$1; fi

@@ -29,7 +29,7 @@ def pass_on(link, number):
 def stand_in(path, *words, group=None):
     """With a `group`, the script joins that process group, and gets its signals from there."""
     link = ask(path, words=list(words), folder=os.getcwd(), environment=dict(os.environ),
-               group=group)
+               group=group, stand_in=os.getpid())
     caught = ()
     if group or os.environ.get("TEST_PASS_SIGNALS"):    # the last one is viaduct.ending.END_SIGNAL
         caught = signal.SIGTERM, signal.SIGINT, signal.SIGRTMIN + 6

@@ -78,7 +78,7 @@ def test_a_site_counts_by_its_ranks_and_is_as_fast_as_the_slowest(told):
 
 @pytest.fixture(scope="module")
 def socket(frameworks):
-    with forks.server(*hf_runs.MODULES[:3], "lightning") as path, (
+    with forks.server(*hf_runs.MODULES[:3], "lightning", "warm_loop") as path, (
             pytest.MonkeyPatch.context()) as patch:
         patch.setenv("VIADUCT_SPARE", "off")
         yield path

@@ -132,7 +132,7 @@ def train_script(folder, *words, keys=(), **top):
     return work / "run"
 
 
-def test_an_own_loop_is_repeated_bitwise_and_its_files_stay(workspace):
+def test_an_own_loop_is_repeated_bitwise_and_its_files_stay(workspace, forked_in_overlay):
     run = train_script(workspace, ranks=(1,), keys=["worker.env={API_TOKEN: k3y-0f-th3-t3st}"])
     before = files(workspace)
     assert verdict(run / "ckpt/a/step-00000010", "--steps", 10) == ("same", [(10, 20, 10, True)])

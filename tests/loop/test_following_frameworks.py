@@ -13,7 +13,7 @@ from loop import forks
 
 @pytest.fixture(scope="module")
 def socket(frameworks: None) -> Iterator[str]:
-    with forks.server("transformers.trainer", "lightning.pytorch") as path:
+    with forks.server("transformers.trainer", "lightning.pytorch", "warm_loop") as path:
         yield path
 
 

@@ -19,7 +19,7 @@ from viaduct.loop.checks.carried import Source
 
 @pytest.fixture(scope="module")
 def path(frameworks):
-    with forks.path("lightning.pytorch", "transformers.trainer") as made:
+    with forks.path("transformers.trainer", "lightning.pytorch", "warm_loop") as made:
         yield made
 
 

@@ -22,7 +22,8 @@ pytestmark = pytest.mark.usefixtures("forked")
 def forking_path(frameworks, root):
     if harness.FULL:        # for TensorBoard
         subprocess.run(["bash", "tests/oracle/venv.sh", "tools"], cwd=root, check=True)
-    with forks.path("transformers.trainer", "transformers.models.llama.modeling_llama") as path:
+    with forks.path("transformers.trainer", "transformers.models.llama.modeling_llama",
+                    "warm_loop") as path:
         yield path
 
 

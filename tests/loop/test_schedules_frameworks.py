@@ -9,7 +9,7 @@ from loop import forks
 
 @pytest.fixture(scope="module")
 def socket(frameworks):
-    with forks.server(*hf_runs.MODULES[:3], "lightning") as path, (
+    with forks.server(*hf_runs.MODULES[:3], "lightning", "warm_loop") as path, (
             pytest.MonkeyPatch.context()) as patch:
         patch.setenv("VIADUCT_SPARE", "off")
         yield path

@@ -41,7 +41,7 @@ def viaduct(folder, *args, **env):
     return done
 
 
-def test_a_rehearsal_changes_no_file(workspace):
+def test_a_rehearsal_changes_no_file(workspace, forked_in_overlay):
     """Needs the right to mount an overlay."""
     spec = project(workspace / "home")
     before = files(spec.parent)

@@ -51,6 +51,8 @@ def prepare_environment(seed: str) -> None:
     os.environ.setdefault("OMP_WAIT_POLICY", "passive")
     # So does OpenBLAS, for a tenth of a second after each import of NumPy.
     os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
+    # hwloc would load the libraries of X11 and OpenCL in each process that counts the cores.
+    os.environ.setdefault("HWLOC_PLUGINS_BLACKLIST", "hwloc_gl,hwloc_opencl")
     if seed == "fresh":
         seed = str(random.randrange(2, 2**31))
         print(f"to repeat this run: VIADUCT_TEST_SEED={seed}")

@@ -67,6 +67,20 @@ def test_scripts_and_modules_get_their_arguments_and_streams(imports, tmp_path):
             assert result.stdout == "__main__ ['-c'] in\n", result.stderr
 
 
+def test_a_fork_dies_with_its_stand_in_and_others_live_on(imports):
+    code = "import os; print(os.getpid()); input()"
+    with forks.server("one") as socket:
+        first, second = (subprocess.Popen(
+            [sys.executable, forks.PRELOADED, socket, "-c", code],
+            stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) for _ in range(2))
+        with first, second:
+            pids = [int(each.stdout.readline()) for each in (first, second)]
+            first.kill()
+            assert harness.wait_for(lambda: has_ended(pids[0])) and not has_ended(pids[1])
+            second.communicate("\n", timeout=harness.TIMEOUT_S)
+        assert second.returncode == 0
+
+
 @pytest.mark.parametrize("modules", [["absent"], ["one", "absent"]])
 def test_a_failed_import_is_told(imports, modules):
     with pytest.raises(AssertionError, match="No module named 'absent'"), forks.server(*modules):

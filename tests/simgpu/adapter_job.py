@@ -7,7 +7,9 @@ import simgpu
 import viaduct
 from simgpu import frameworks, jobs
 from simgpu.jobs import OPTIONS
+from viaduct.loop.mesh import transport_check
 
+transport_check.MESSAGE_ELEMENTS = 1000     # the other scripts have the real size
 cross_entropy = torch.nn.functional.cross_entropy
 
 

@@ -6,7 +6,9 @@ import simgpu
 import viaduct
 from simgpu import jobs
 from simgpu.jobs import OPTIONS
+from viaduct.loop.mesh import transport_check
 
+transport_check.MESSAGE_ELEMENTS = 1000     # the other scripts have the real size
 device = simgpu.start(jobs.ON_GPU)
 if OPTIONS.get("no_set_device"):
     torch.sim.set_device(0)

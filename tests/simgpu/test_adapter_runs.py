@@ -10,7 +10,7 @@ LOCAL = {"sync": {"between": {"mode": "local", "every": 3, "growth": 0}}}
 @pytest.fixture(scope="module")
 def forking_path(frameworks):
     with forks.path(*runs.PRELOADED, "lightning", "transformers.trainer",
-                    "transformers.models.llama.modeling_llama") as path:
+                    "transformers.models.llama.modeling_llama", "warm_loop") as path:
         yield path
 
 
