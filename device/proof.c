@@ -147,13 +147,14 @@ struct sheet {
  * of these values are exact in double precision. */
 static void fill_sheet(struct sheet *t)
 {
+    static const float scale[] = {0x1p-24f, 0x1p-25f, 0x1p-26f, 0x1p-27f, 0x1p-28f};
+    static const float sign[] = {1, -1}; /* a branch would be mispredicted half of the time */
     uint64_t offset = 0;
     memset(t, 0, sizeof *t);
     for (uint32_t a = 0; a < ARRAYS; a++)
         for (uint32_t i = 0; i < FLOATS; i++) {
             uint32_t word = word_at(a * FLOATS + i);
-            float x = (float)(word >> 8 | 1) * 0x1p-24f / (float)(1u << i % 5);
-            t->x[a][i] = word & 1 && a + 1 < ARRAYS ? -x : x;
+            t->x[a][i] = (float)(word >> 8 | 1) * scale[i % 5] * sign[word & (a + 1 < ARRAYS)];
         }
     for (unsigned i = 0; i < ROWS; i++) {
         t->row[i] = shapes[i];

@@ -6,7 +6,7 @@
 const struct key *key_find(const char *path)
 {
     for (const struct key *k = keys; k->path; k++)
-        if (strcmp(k->path, path) == 0)
+        if (k->path[0] == path[0] && strcmp(k->path, path) == 0)
             return k;
     return NULL;
 }
@@ -34,7 +34,8 @@ unsigned key_children(const char *path, const struct key **out, unsigned max)
     for (const struct key *k = keys; k->path && n < max; k++) {
         const char *rest = k->path;
         if (length) {
-            if (strncmp(k->path, path, length) != 0 || k->path[length] != '.')
+            if (k->path[0] != path[0] || strncmp(k->path, path, length) != 0 ||
+                k->path[length] != '.')
                 continue;
             rest += length + 1;
         }
