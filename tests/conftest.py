@@ -57,6 +57,8 @@ def tools():
     """tools("llama", ...) installs groups of tests/oracle/tools.sh and puts them on the PATH."""
     def install(*groups):
         subprocess.run(["bash", "tests/oracle/tools.sh", *groups], cwd=ROOT, check=True)
+        if "store" in groups:       # collections take a third of each start of rclone
+            os.environ["GOGC"] = "400"
         folder = str(ROOT / "build/tools/bin")
         if folder not in os.environ["PATH"].split(os.pathsep):
             os.environ["PATH"] = f"{folder}{os.pathsep}{os.environ['PATH']}"
@@ -79,7 +81,6 @@ def s3(s3_server, monkeypatch):
             monkeypatch.delenv(name)
     for name, value in s3_server.variables().items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setenv("GOGC", "400")   # collections take a fifth of each start of rclone
     s3_server.start()
     return s3_server
 
