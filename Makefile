@@ -135,6 +135,8 @@ $B/%.inc: %
 	@sed -e 's/\\/\\\\/g' -e 's/"/\\"/g' -e 's/^/"/' -e 's/$$/\\n"/' $< >$@
 $B/report/page.o: $B/report/page.html.inc $B/report/page.css.inc $B/report/page_charts.js.inc $B/report/page.js.inc
 
+# Without this, make searches its built-in rules for each of these files, which takes a second.
+%.d: ;
 # Makes for other modes and for clang-tidy run beside this one, and must not read half a file.
 ifneq ($(filter-out layers lint tidy/%,$(or $(MAKECMDGOALS),all)),)
 -include $(shell find $B $(if $(filter release,$(MODE)),build/fuzz) -name '*.d' 2>/dev/null)
