@@ -79,10 +79,10 @@ static int find_run(const struct join_request *q, const struct part part[2], boo
         if (*is_late)
             return 0;
     }
-    return q->managed ? err_set(err, ERR_TEMPORARY,
-                                "no coordinator of this token answers at %s (%s)", q->address,
-                                JOIN_TAKEOVER_HINT)
-                      : 0;
+    return q->managed
+               ? err_set(err, ERR_TEMPORARY, "no coordinator of this token answers at %s (%s)",
+                         q->address, JOIN_TAKEOVER_HINT)
+               : 0;
 }
 
 int join_is_late(const struct join_request *q, const char *dir, bool *is_late, struct err *err)
