@@ -407,9 +407,6 @@ static struct CMUnitTest waiting_case(const char *name, CMUnitTestFunction test)
 
 int main(int argc, char **argv)
 {
-#ifdef __SANITIZE_ADDRESS__ /* The release build searches the same launches for races. */
-    setenv("FAKE_CUDA_RACES", "0", 0);
-#endif
     const struct CMUnitTest tests[] = {
         CASE(one_rank_has_the_bits_of_the_cpu),
         CASE(two_ranks_have_the_bits_of_the_cpu),

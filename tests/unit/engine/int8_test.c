@@ -87,9 +87,6 @@ static void untrain(struct trained *t)
 }
 
 /* ---- the twin ---- */
-/* Its inner loop runs while no engine is open. */
-#define ONE_THREAD __attribute__((no_sanitize("thread")))
-
 struct value {
     float *f;
     uint8_t *q;
@@ -106,7 +103,7 @@ static int32_t saturate(float v, int32_t zero)
 }
 
 /* In float, whichever form the value has. */
-ONE_THREAD static double real(const struct value *v, const struct quant_value *q, size_t i)
+static double real(const struct value *v, const struct quant_value *q, size_t i)
 {
     return q->on ? (double)((float)(v->q[i] - q->zero) * q->scale) : (double)v->f[i];
 }
@@ -129,8 +126,7 @@ static void give(const struct quant_value *q, struct value *v)
 }
 
 /* Input `i` of output (c, y, x); -1 outside. */
-ONE_THREAD static long input_of(const struct value *x, bool conv, uint32_t i, uint32_t py,
-                                uint32_t px)
+static long input_of(const struct value *x, bool conv, uint32_t i, uint32_t py, uint32_t px)
 {
     if (!conv)
         return i;
@@ -138,8 +134,8 @@ ONE_THREAD static long input_of(const struct value *x, bool conv, uint32_t i, ui
     return y < 0 || at < 0 || y >= x->h || at >= x->w ? -1 : (c * x->h + y) * x->w + at;
 }
 
-ONE_THREAD static void layer_twin(const struct quantized_model *m, const struct quant_layer *l,
-                                  const struct value *x, struct value *y, bool relu, uint16_t out)
+static void layer_twin(const struct quantized_model *m, const struct quant_layer *l,
+                       const struct value *x, struct value *y, bool relu, uint16_t out)
 {
     const struct node *n = &m->graph->node[l->node];
     const struct quant_value *qx = &m->value[n->in[0]], *qy = &m->value[out];

@@ -12,15 +12,6 @@ enum { TENSORS = LAYOUT_TENSORS_MAX, EACH = 700000, SHARDS = 32 };
 static struct declaration d;
 static uint64_t since_ms;
 
-#ifdef __SANITIZE_THREAD__
-/* There is one thread, so the gigabytes that libc copies and compares here cannot race. */
-__attribute__((visibility("default"))) const char *__tsan_default_options(void);
-__attribute__((no_sanitize("thread"))) const char *__tsan_default_options(void)
-{
-    return "ignore_interceptors_accesses=1";
-}
-#endif
-
 /* Generous: sanitizers are slow. */
 static void took(const char *what, unsigned at_most_ms)
 {
