@@ -103,6 +103,9 @@ include device/cuda/cuda.mk
 help:
 	@sed -n 's/^#: //p' Makefile device/cuda/cuda.mk tests/tests.mk tests/fake/*.mk tests/sim/sim.mk packaging/packaging.mk
 
+# gold links the hundreds of unit tests in a quarter of the time.
+UNIT_LINKER := $(if $(filter yes,$(STRICT)),$(if $(wildcard /usr/bin/ld.gold),-fuse-ld=gold))
+
 define FOLDER_RULES
 SRC_$1 := $$(filter-out $$(wildcard $1/*_plugin.c) $$(OTHER_ARCH_SRC),$$(wildcard $1/*.c $$(SUBFOLDER_$1:%=$1/%/*.c)))
 OBJ_$1 := $$(SRC_$1:%.c=$$B/%.o)
@@ -110,7 +113,7 @@ $$B/lib/$1.a: $$(OBJ_$1)
 	@mkdir -p $$(@D) && rm -f $$@ && ar rcsD $$@ $$^
 UNIT_$1 := $$(patsubst tests/unit/$1/%.c,$$B/tests/unit/$1/%,$$(wildcard tests/unit/$1/*_test.c))
 $$(UNIT_$1): $$B/%: $$B/%.o $$(foreach f,$$(CLOSURE_$1),$$B/lib/$$f.a)
-	@mkdir -p $$(@D) && $$(CC) $$(ALL_LDFLAGS) -o $$@ $$< -Wl,--start-group $$(filter %.a,$$^) -Wl,--end-group $$(LIBS) -lcmocka
+	@mkdir -p $$(@D) && $$(CC) $$(ALL_LDFLAGS) $$(UNIT_LINKER) -o $$@ $$< -Wl,--start-group $$(filter %.a,$$^) -Wl,--end-group $$(LIBS) -lcmocka
 .PHONY: unit-$1
 unit-$1: $$(UNIT_$1)
 	@tests/run.sh $$(UNIT_$1)
