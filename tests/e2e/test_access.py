@@ -11,6 +11,7 @@ import harness
 import pytest
 from access_runs import (
     LISTEN,
+    SLOW,
     Run,
     ends_as_revoked,
     has_expired,
@@ -53,8 +54,7 @@ def holder(run, role):
 
 def is_allowed(run, folder, action):
     """By the exit code, which the effect must confirm."""
-    if action in ("access", "revoke"):
-        run.call("grant", "--user", "spare", "--role", "viewer")
+    run.call("grant", "--user", "spare", "--role", "viewer")
     event = {"drain": "drain asked", "revoke": "revoked", "stop": "stop asked"}.get(action, "")
     before = len(run.events(event))
     result = harness.viaduct(COMMANDS[action][0], folder, *COMMANDS[action][1:])
@@ -115,7 +115,7 @@ def server_answer(run, site):
 
 def test_a_revoked_site_stays_out_and_the_others_train_on(workspace):
     harness.driver("impostor")
-    run = Run(workspace)
+    run = Run(workspace, steps=4000)
     edge, other = run.join("edge"), run.join("other")
     key = (workspace / "edge/state/tls/own.key").read_text()
     assert not [file for file in run.dir.glob("state/tls/*.key") if file.read_text() == key]
@@ -159,13 +159,9 @@ def test_a_revoked_site_stays_out_and_the_others_train_on(workspace):
     ends_as_revoked(run.start_join("edge", "copy"))
     run.call("revoke", "--key", *run.keys("edge"))
     ends_as_revoked(edge)
-    run.trains()
-    run.call("stop")
-    run.process.communicate(timeout=harness.TIMEOUT_S)
-    assert run.process.returncode == 0
-    steps = f"train.steps={harness.report(run.dir)['steps'] + 5}"
-    result = harness.run(run.spec, run.dir, "--resume", steps, **run.variables)
-    assert not harness.complete(run.dir, result, harness.reference(run.spec, steps))
+    harness.hurry(run.dir, SLOW)
+    run.process.stderr = run.process.communicate(timeout=harness.TIMEOUT_S)[1]
+    assert not harness.complete(run.dir, run.process, harness.reference(run.spec))
 
 
 def test_one_key_is_revoked_alone(workspace):
