@@ -31,7 +31,8 @@ class Pool:
             return None
         free = self.cores - sum(entry.cost.cores for entry in self.running) + 1e-9
         for entry in self.waiting:
-            if entry.cost.cores <= free and not entry.alone:
+            # Cores come free one at a time, so a program that waited for more would begin last.
+            if min(entry.cost.cores, 1) <= free and not entry.alone:
                 return self._begin(entry)
         return None
 

@@ -146,6 +146,16 @@ def test_pool_fills_the_cores_with_the_longest_programs_first(root, monkeypatch)
     assert begun("waits") == ["alone"]
 
 
+def test_short_programs_do_not_overtake_a_wide_one(root, monkeypatch):
+    monkeypatch.syspath_prepend(root / "tests/runner")
+    from pool import Entry, Pool
+    from tables import Cost
+
+    pool = Pool([Entry("long", Cost(1, 99)), Entry("wide", Cost(1.5, 50)),
+                 Entry("short", Cost(1, 1))], cores=2)
+    assert [entry.program for entry in iter(pool.take, None)] == ["long", "wide"]
+
+
 def test_an_idle_core_gets_one_more_program(root, monkeypatch):
     monkeypatch.syspath_prepend(root / "tests/runner")
     from pool import Entry, Pool
