@@ -50,8 +50,8 @@ static struct quorum quorum_of(const struct core *c, uint64_t round)
             sites += counts(c, k, round) && grace->site[k].given_ms <= g->given_ms;
         if (counts(c, i, round) && (sites >= c->config.quorum || !RULE_GRACEQUORUM))
             q = (struct quorum){.is_met = true,
-                                .merges = g->told.steps == GIVES_MERGE,
-                                .checks = g->told.steps == GIVES_CHECK,
+                                .merges = q.merges || g->told.steps == GIVES_MERGE,
+                                .checks = q.checks || g->told.steps == GIVES_CHECK,
                                 .since_ms = MIN(q.since_ms, g->given_ms)};
     }
     uint64_t round_ms = q.merges && grace->merged_ms ? q.since_ms - grace->merged_ms : 0;
@@ -179,7 +179,7 @@ void grace_tick(struct core *c, struct core_out *out)
             leave_out(c, out, i, "it was away for longer than the grace (sync.between.quorum)");
         else if (is_late(c, i, &q))
             leave_out(c, out, i,
-                      "it was later than the grace allows (sync.between.quorum; if it evaluates "
-                      "alone, call run.mean after that)");
+                      "it was later than the grace allows (sync.between.quorum); if it evaluates "
+                      "alone, call run.mean after that");
     }
 }

@@ -427,15 +427,35 @@ static void test_only_a_process_with_a_connection_may_be_slow(void **state)
     assert_int_equal(cut_off, 2);
 }
 
-static void test_a_faulty_site_is_no_part_of_the_quorum_against_a_late_one(void **state)
+static void three_sites_train(uint8_t quorum)
 {
-    (void)state;
     struct msg_plan *plan = &config.placement.plan;
     plan->lanes = plan->slot_count = plan->site_count = 3;
     plan->slot_site[2] = 2;
     config.placement.gang[2] = (struct view_gang){.lanes = {2, 3}, .ranks = 1};
-    config.quorum = 2;
+    config.quorum = quorum;
     trains(1);
+}
+
+static void test_a_faulty_site_does_not_make_a_sound_quorum_wait(void **state)
+{
+    (void)state;
+    three_sites_train(1);
+    for (uint64_t step = 2; step < 7; step++) {
+        for (unsigned site = 0; site < 3; site++)
+            gives(site, true);
+        assert_true(shards_hold(7, true, (struct totals){.own.step = step, .with_state = 7}, 0));
+    }
+    gives(0, true);
+    gives(1, false);
+    pass(10000);
+    assert_true(has_lane(0) && has_lane(1) && !has_lane(2));
+}
+
+static void test_a_faulty_site_is_no_part_of_the_quorum_against_a_late_one(void **state)
+{
+    (void)state;
+    three_sites_train(2);
     for (uint64_t step = 2; step < 8; step++) {
         const bool is_faulty = step == 7;
         gives(0, !is_faulty);
@@ -460,6 +480,7 @@ int main(void)
         OWN_TEST(test_other_exchanges_wait_for_a_late_site_but_not_for_a_dead_one),
         OWN_TEST(test_a_check_inside_a_round_has_the_grace_and_its_own_usual_delay),
         OWN_TEST(test_a_faulty_site_is_no_part_of_the_quorum_against_a_late_one),
+        OWN_TEST(test_a_faulty_site_does_not_make_a_sound_quorum_wait),
         OWN_TEST(test_the_only_reader_of_a_source_may_be_late),
         OWN_TEST(test_the_only_site_with_the_state_is_given_up_late_and_aloud),
         OWN_TEST(test_a_joined_site_that_alone_has_the_state_may_restart),
