@@ -87,12 +87,11 @@ LONG_UNITS := build/tsan/tests/unit/ckpt/crash_test
 TESTS := $(filter-out $(LONG_UNITS),$(sort $(FOUND_TESTS) $(SIM_TESTS) $(KERNEL_CHECKS) $(UNITS) \
     $(UNITS:$B/%=build/asan/%) $(TSAN_UNITS:$B/%=build/tsan/%)))
 # These do more with TEST_FULL=1, or start real interpreters in place of forks.
-FULLER_TESTS = $(shell grep -lE 'mark\.full|, forked|"forked"|forking_path|forks\.(path|python)' \
+FULLER_TESTS = $(shell grep -lE 'mark\.full|FULL|, forked|"forked"|forking_path|forks\.(path|python)' \
     $(filter-out tests/spare/%,$(filter %.py,$(FOUND_TESTS)))) \
-    tests/compress/test_compress_language.py tests/e2e/slurm.sh tests/e2e/manual.sh \
-    tests/packaging/test_install.py tests/compat/test_compat_python.py \
+    tests/e2e/test_slurm_answers.py $(patsubst %,tests/e2e/%.sh,bits cli manual sanitized slurm) \
     $(patsubst %,tests/oracle/%.sh,examples gpu_bench int8 manual_pytorch parallel pytorch \
-    pytorch_gpu scripts)
+    gpu_script init_torch pytorch_binding pytorch_gpu pytorch_local pytorch_trainer scripts)
 
 # `make test` runs these. They need only the release build. `make test-all` runs all others.
 QUICK := $(UNITS) $(PYTHON_UNITS) build/release/tests/sim/sim tests/run_test.sh tests/spare/% \

@@ -50,13 +50,9 @@ def enter_mounts(pid):
     os.chdir(f"/proc/{pid}/cwd")
 
 
-def run_script(words, folder, environment, group, stand_in):
+def run_script(words, folder, environment, group):
     if group:
         os.setpgid(0, group)
-    if environment.get("TEST_ENTER_MOUNTS"):
-        enter_mounts(stand_in)
-    else:
-        os.chdir(folder)
     os.environ.clear()
     os.environ.update(environment)
     tempfile.tempdir = None
@@ -116,10 +112,12 @@ class Server:
         self._handlers = {self._listener: self._accept}     # by the file that they wait for
 
     def run(self):
+        """Returns in each fork, with its request and link."""
         while self._scripts or (OWNER.exists() and os.path.exists(self._path)):
             for file in select.select(list(self._handlers), [], [], 1)[0]:
-                if file in self._handlers:
-                    self._handlers[file](file)
+                if file in self._handlers and (asked := self._handlers[file](file)):
+                    return asked
+        os._exit(0)
 
     def _close(self, file):
         self._handlers.pop(file, None)
@@ -132,20 +130,24 @@ class Server:
         data, streams, *_ = socket.recv_fds(link, 1 << 20, 3)
         if not data:
             self._close(link)
-            return
+            return None
         request = marshal.loads(data)
         if not (pid := os.fork()):
             for file in self._handlers.keys() - {link}:
                 file.close()
-            become(request, link, streams)
+            for number, stream in enumerate(streams if "words" in request else ()):
+                os.dup2(stream, number)
         for stream in streams:
             os.close(stream)
+        if not pid:
+            return request, link
         self._handlers[io.FileIO(os.pidfd_open(pid))] = functools.partial(self._reap, pid)
         if "words" in request:
             self._scripts[pid] = Script(pid, link, request["environment"])
             self._handlers[link] = functools.partial(self._pass_signal, pid)
         else:
             self._close(link)
+        return None
 
     def _pass_signal(self, pid, link):
         number = link.recv(1)
@@ -161,23 +163,6 @@ class Server:
             self._close(script.link)
 
 
-def become(request, link, streams):
-    """A script, or a server with one more module. It never returns."""
-    try:
-        for number, stream in enumerate(streams):
-            if "words" in request:
-                os.dup2(stream, number)
-            os.close(stream)
-        if "words" in request:
-            link.close()
-            run_script(**request)
-        serve(request["socket"], request["module"], link.close)
-    except BaseException:  # noqa: BLE001 (a fork never returns into the loop)
-        traceback.print_exc()
-    finally:
-        os._exit(1)     # an error of our own is no success of the script
-
-
 def serve(path, module, tell_ready):
     importlib.import_module(module)
     sys.stdout.flush()
@@ -188,11 +173,30 @@ def serve(path, module, tell_ready):
     gc.freeze()     # a collection would copy the pages of these objects in each fork
     server = Server(path)
     tell_ready()
-    server.run()
+    return server.run()
+
+
+def await_script():
+    """A rehearsal compares the variables of a script's callers, so the server is none of them."""
+    request, link = serve(*sys.argv[2:], lambda: os.dup2(2, 1))
+    while "words" not in request:
+        request, link = serve(request["socket"], request["module"], link.close)
+    link.close()
+    stand_in = request.pop("stand_in")
+    if request["environment"].get("TEST_ENTER_MOUNTS"):
+        enter_mounts(stand_in)
+    else:
+        os.chdir(request["folder"])
+    return request
 
 
 # The server outlives the test that started it, and is neither its child nor in its group.
 if not os.fork():
     os.setpgid(0, 0)
-    serve(*sys.argv[2:], lambda: os.dup2(2, 1))
+    try:
+        run_script(**await_script())
+    except BaseException:  # noqa: BLE001 (as the interpreter does)
+        traceback.print_exc()
+    finally:
+        os._exit(1)     # an error of our own is no success of the script
 os._exit(0)

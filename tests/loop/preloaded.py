@@ -35,7 +35,10 @@ def stand_in(path, *words, group=None):
         caught = signal.SIGTERM, signal.SIGINT, signal.SIGRTMIN + 6
     for each in caught:
         signal.signal(each, signal.SIG_IGN if group else lambda number, _: pass_on(link, number))
-    code = int(link.recv(16))
+    try:
+        code = int(link.recv(16))
+    except ConnectionResetError:    # a signal came too late to be read; the code is still there
+        code = int(link.recv(16))
     if -code in caught:
         signal.signal(-code, signal.SIG_DFL)
     if code < 0:

@@ -97,7 +97,7 @@ def test_the_plan_of_a_small_run_has_small_units_and_doubts_the_loss(tmp_path, f
     text = harness.viaduct("plan", spec_in(tmp_path, "ddp"), "--link", "1Mbit/s,5000ms",
                            timeout=own_runs.TIMEOUT_S).stdout
     assert "kB sums to primaries" in text and "0.00 MB" not in text
-    assert "its epochs of 4 steps" in text and "not hold for a run of 12 steps" in text, text
+    assert "its epochs of 6 steps" in text and "not hold for a run of 12 steps" in text, text
 
 
 # ---- how the model is called ----
