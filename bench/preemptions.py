@@ -108,19 +108,17 @@ class Rented(Run):
     def fates(self, steps: int) -> dict[str, list[str]]:
         """Of each site's steps, by the record: trained, skipped, or lost with the machine."""
         fates = {site: ["lost"] * steps for site in SITES}
-        first = 0       # step of some round; the later ones are whole
+        # Some rounds after a meeting are short, so their ends cannot be computed.
+        ends = [0, *(json.loads(line)["step"] for line in
+                     (self.folder / "hub/metrics.jsonl").read_text().splitlines())]
         for line in self.record.split()[:-1]:
             number, kind, names = line.split("/")
             step, sites = int(number), [each.partition("@")[0] for each in names.split("+")]
-            begin = step - (kind in ("merge", "drop"))
-            begin -= (begin - first) % ROUND_STEPS
-            if kind == "rollback":
-                first = step
-            elif kind == "drop":
-                fates[names][begin:begin + ROUND_STEPS] = ["skipped"] * ROUND_STEPS
-            else:
-                if kind == "meet":      # one step shows the batch of a new site
-                    first = step + any("trained" not in fates[site] for site in sites)
+            begin = max(end for end in ends if end <= step - (kind in ("merge", "drop")))
+            if kind == "drop":
+                end = min(end for end in ends if end > begin)
+                fates[names][begin:end] = ["skipped"] * (end - begin)
+            elif kind != "rollback":
                 for site, fate in fates.items():
                     if (fate[-1] == "lost") == (site in sites):
                         fate[begin:] = ["trained" if site in sites else "lost"] * (steps - begin)
