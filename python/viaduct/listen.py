@@ -12,21 +12,15 @@ from typing import Any, Callable, Dict, List, Tuple
 
 import torch
 
-# These give the functions no names of their own. A look at all their values would make a forked
-# rank copy most pages of the spare process.
-NO_ALIASES = {"torch", "sympy", "mpmath", "numpy"}
-
 
 def _replace_everywhere(old: Dict[str, Any],
                         new: Dict[str, Any]) -> List[Tuple[Dict[str, Any], str, Any]]:
     """In every module that has one of the functions under some name; returns where, and which."""
     wrappers = {id(each): functools.wraps(each)(new[name]) for name, each in old.items()}
-    usual = {*old, *(f"_{name}" for name in old)}
     places = []
-    for title, module in list(sys.modules.items()):
+    for module in list(sys.modules.values()):
         names = getattr(module, "__dict__", {})
-        for name in usual if title.partition(".")[0] in NO_ALIASES else list(names):
-            value = names.get(name)
+        for name, value in list(names.items()):
             if id(value) in wrappers:
                 names[name] = wrappers[id(value)]
                 places.append((names, name, value))

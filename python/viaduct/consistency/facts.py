@@ -53,12 +53,8 @@ def script_paths() -> dict[str, str]:
         return {}
     folder = os.path.dirname(os.path.abspath(main)) + os.sep
     paths = {"the-script": main}
-    # Libraries have thousands of modules, and a forked rank copies the pages of each that it reads.
-    names = list(sys.modules)
-    installed = {name for name in names if "." not in name and "-packages" not in folder
-                 and "-packages" in file_of(sys.modules.get(name))}
-    for name in sorted(name for name in names if name.partition(".")[0] not in installed):
-        path = file_of(sys.modules.get(name))
+    for name, module in sorted(sys.modules.copy().items()):
+        path = file_of(module)
         if path.startswith(folder) and path != main and path.endswith(".py") and (
                 "-packages" not in path[len(folder):] and name.partition(".")[0] != "viaduct"):
             paths[path[len(folder):]] = path
