@@ -15,6 +15,8 @@ wanted="$build"
 [ "${1:-build}" = pytorch ] && wanted="$build python3 python3-venv"
 [ "${1:-build}" = walk ] && wanted="$build curl"
 [ "${1:-build}" = bench ] && wanted="$build age cmake python3-doc"
+[ "${1:-build}" = long ] && wanted="$build debootstrap lintian debhelper systemd-container
+ qemu-system-x86 busybox-static cpio kmod"
 # What tests skip without, each line by itself; none of it is run as a service: shells and readers of man pages (tests/e2e/manual.py), a Slurm (slurm.py), a
 # Prometheus (metrics.py), systemd-analyze (packaging.py), exFAT (filesystems.py). Only a user who is not root may lack them.
 optional=()

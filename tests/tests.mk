@@ -187,5 +187,6 @@ check-all: export VIADUCT_TEST_SEED ?= fresh
 check-all: export TEST_TIMEOUT_S ?= 7200
 check-all:
 	@$(MAKE) --no-print-directory test-prepare TIERS=test-all
-	@TEST_FULL=1 FUZZ_SECONDS=60 TEST_RESULTS=build/results/$@.jsonl exec tests/run.sh --continue \
+	@bash tests/deps.sh long
+	@export TEST_FULL=1 FUZZ_SECONDS=60; $(RUN_TESTS) --continue \
 	    $(sort $(FULLER_TESTS) $(LONG_UNITS) $(LONG_TESTS) $(RANDOM_TESTS))

@@ -10,12 +10,13 @@ no_chroot() {
 }
 
 # What debootstrap calls minbase: apt and what apt needs; no make, no compiler, no git.
-make_base() {
+make_base() (
+    mkdir -p "${base%/*}" && exec 9>"$base.lock" && flock 9 || return    # tests run side by side
     [ -e "$base.done" ] && return
     rm -rf "$base"
     mkdir -p "$base"
     debootstrap --variant=minbase bookworm "$base" >"$base.log" 2>&1 && touch "$base.done"
-}
+)
 
 # DIR [COMMAND...]: an own copy of the base.
 copy_base() {

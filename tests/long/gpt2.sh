@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# See gpt2.py. Needs 16 GB of memory, and downloads the model (0.5 GB) from Hugging Face.
+# See gpt2.py. Downloads the model (0.5 GB) from Hugging Face.
+# alone: it needs 16 GB of memory
 set -u
 cd "$(dirname "$0")/../.." || exit 1
 skip() { echo "ok 1 - GPT-2 on fake GPUs # SKIP $1"; echo "1..1"; exit 0; }

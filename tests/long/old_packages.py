@@ -1,4 +1,5 @@
 """Environments with the oldest supported versions of torch and transformers."""
+import fcntl
 import runpy
 import sys
 
@@ -9,10 +10,13 @@ VERSIONS = runpy.run_path(ROOT / "python/viaduct/versions.py")
 
 def environment(name, *packages):
     venv = ROOT / "build" / name
-    if not (venv / "bin/python").exists():
-        call(sys.executable, "-m", "venv", "--without-pip", venv)
-    call(sys.executable, "-m", "pip", "--python", venv / "bin/python", "install", "--no-compile",
-         *(package.format_map(VERSIONS) for package in packages), PIP_CONSTRAINT="")
+    with open(f"{venv}.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)    # tests run side by side
+        if not (venv / "bin/python").exists():
+            call(sys.executable, "-m", "venv", "--without-pip", venv)
+        call(sys.executable, "-m", "pip", "--python", venv / "bin/python", "install",
+             "--no-compile", *(package.format_map(VERSIONS) for package in packages),
+             PIP_CONSTRAINT="")
     return venv
 
 

@@ -25,9 +25,14 @@ class Cost:
     wall_s: float = 5.0
 
 
+# The table has only programs of CI. Those of tests/long begin before them.
+LONG_COSTS = [("tests/long/test_*", Cost(1, 500)), ("tests/long/*", Cost(1, 400))]
+
+
 class Costs:
     def __init__(self, path: Path = ROOT / "tests/costs.txt") -> None:
         self.rows = [(glob, Cost(float(cores), float(s))) for glob, cores, s in rows(path, 3)]
+        self.rows += LONG_COSTS
 
     def of(self, program: str) -> Cost:
         return next((cost for glob, cost in self.rows if fnmatchcase(program, glob)), Cost())
