@@ -40,6 +40,30 @@ static bool has_saved_loss(const struct shell *s)
     return s->saved.summary.have_loss && s->saved.summary.steps == s->history.own_step;
 }
 
+static bool has_undone_losses(const struct shell *s)
+{
+    const struct summary *saved = &s->saved.summary;
+    if (saved->have_ledger && saved->steps == s->history.own_step && !saved->skipped)
+        return false; /* a resume from before the fault keeps its notice */
+    return notices_have(s->restarts, "rolled_back") ||
+           (notices_have(s->restarts, "round_dropped") && !has_saved_loss(s));
+}
+
+static double train_loss(const struct shell *s, bool is_running)
+{
+    const struct job_spec *spec = &s->job.spec;
+    const struct metric_sums *sums = &shell_metrics_steps(s)->sums;
+    double mean = sums->weight > 0 ? sums->loss_sum / sums->weight : NAN;
+    if (has_saved_loss(s))
+        mean = s->saved.summary.train_loss;
+    if (!has_undone_losses(s))
+        return mean;
+    if (is_running) /* no step may wait while all lines are read */
+        return NAN;
+    metrics_kept_loss(s->run.path, (uint64_t)spec->between.every + spec->between.overlap, &mean);
+    return mean;
+}
+
 /* The script's own count is in its checkpoints. Between them, the lines of the steps add up, if
  * this directory has all of them. */
 void shell_fill_own(const struct shell *s, struct report *r)
@@ -63,9 +87,7 @@ void shell_fill_own(const struct shell *s, struct report *r)
     r->missing = saved->missing;
     r->duplicated = saved->duplicated;
     r->skipped = saved->skipped;
-    r->train_loss = st->sums.weight > 0 ? st->sums.loss_sum / st->sums.weight : NAN;
-    if (has_saved_loss(s))
-        r->train_loss = saved->train_loss;
+    r->train_loss = train_loss(s, strcmp(r->status, "running") == 0);
     for (unsigned i = 0; s->core && i < r->site_count; i++)
         if (shell_visits(s, i) &&
             core_view(s->core)->gang[i].wanted) /* an MPI job has its own size */

@@ -8,7 +8,7 @@ const since = R.measured_from_step ? ` since step ${grouped(R.measured_from_step
 const measuredSteps = Math.max(R.steps - (R.measured_from_step || 0), 0);
 function head() {
   const [tone, word] = STATUS[R.status] || ['', R.status || 'unknown'];
-  const facts = [`${plural(R.steps, 'step')}${is(R.epochs) ? ` (${R.epochs < 1000 ? Number(R.epochs.toPrecision(3)) : grouped(R.epochs)} epochs)` : ''}${since ? ',' : ' in'} ${span(R.wall_seconds)}${since}`,
+  const facts = [`${plural(R.steps, 'step')}${is(R.epochs) ? ` (${R.epochs < 1000 ? Number(R.epochs.toPrecision(3)) : grouped(R.epochs)} epoch${R.epochs.toPrecision(3) === '1.00' ? '' : 's'})` : ''}${since ? ',' : ' in'} ${span(R.wall_seconds)}${since}`,
     `${plural(world.sites.length, 'site')}, ${plural(world.ranks, 'rank')}${is(world.lanes) ? `, ${plural(world.lanes, 'lane')}` : ''}`,
     ...(is(R.batch) ? [`global batch ${grouped(R.batch)}`] : []),
     `${R.status === 'running' ? 'as of' : 'ended'} ${when(D.events.length && R.status !== 'running' ? D.events[D.events.length - 1].time : D.made)}`];
@@ -24,7 +24,8 @@ function tiles() {
     under ? h('p', { class: 'under' }, under) : null));
   if (is(f.eval_accuracy)) tile('Accuracy', (f.eval_accuracy * 100).toFixed(2), '%', 'whole evaluation set');
   if (is(f.eval_loss)) tile('Evaluation loss', number(f.eval_loss), null, is(f.train_loss) ? `training ${number(f.train_loss)}, last pass` : null);
-  else if (is(f.train_loss)) tile('Training loss', number(f.train_loss), null, 'mean of the last pass');
+  else if (is(f.train_loss)) tile('Training loss', number(f.train_loss), null,
+    `mean of the last pass${R.ledger && R.ledger.skipped ? ', without skipped steps' : ''}`);
   if (is(R.samples_per_second)) tile('Throughput', grouped(R.samples_per_second), 'samples/s', is(R.samples) ? `${grouped(R.samples)} samples` : null);
   if (R.samples_counted === false) tile('Sample ledger', 'none', null, 'Viaduct did not count the samples');
   if (R.ledger) {

@@ -81,12 +81,12 @@ function ticks(low, high, about) {
   for (let v = Math.ceil(low / step - 1e-9) * step; v <= high + step * 1e-6; v += step) out.push(Math.abs(v) < step * 1e-9 ? 0 : v);
   return out;
 }
-function smooth(values) {            // a centred mean, narrower towards the ends
+function smooth(values, part = []) { // a centred mean within each part, narrower towards the ends
   const reach = Math.max(1, Math.round(values.length / 80)), out = [];
   for (let i = 0; i < values.length; i++) {
     let sum = 0, n = 0;
     const near = Math.min(reach, i, values.length - 1 - i);
-    for (let k = i - near; k <= i + near; k++) if (is(values[k])) { sum += values[k]; n++; }
+    for (let k = i - near; k <= i + near; k++) if (is(values[k]) && part[k] === part[i]) { sum += values[k]; n++; }
     out.push(n ? sum / n : null);
   }
   return out;
@@ -233,9 +233,10 @@ function incidentMark(one, box) {
     s('path', { d: `M${at - 5} ${box.top - 6}h10l-4.5 8V${box.bottom}h-1V${box.top + 2}Z` }));
 }
 function curve(o) {
-  const values = S[o.key], low = S[`${o.key}_min`], high = S[`${o.key}_max`], soft = smooth(values), noisy = X.length > 60;
+  const values = S[o.key], low = S[`${o.key}_min`], high = S[`${o.key}_max`], noisy = X.length > 60;
   // A spike that was rolled back would flatten the rest of the curve.
-  const kept = values.filter((_, i) => !(o.incidents || []).some((one) => one.from < one.step && one.from < X[i] && X[i - 1] <= one.step));
+  const undone = X.map((at, i) => (o.incidents || []).some((one) => one.from < one.step && one.from < at && (X[i - 1] || 0) <= one.step));
+  const kept = values.filter((_, i) => !undone[i]), soft = smooth(values, undone);
   return chart({
     ...o, height: o.height || 230, describe: `from ${o.show(values.find(is))} to ${o.show([...values].reverse().find(is))} over ${plural(lastStep, 'step')}`,
     range: () => o.range ? o.range(extent([kept.some(is) ? kept : values])) : extent([values]),

@@ -244,6 +244,25 @@ static json_t *notice_of(const struct notice *n)
                      "site", text_or_null(n->site), "text", text_of(n->text));
 }
 
+static const char *kind_at(const struct restarts *b, size_t i)
+{
+    const char *kind = json_string_value(json_object_get(json_array_get(b->notices, i), "kind"));
+    return kind ? kind : "";
+}
+
+static size_t count_from(const struct restarts *b, size_t first, const char *kind)
+{
+    size_t count = 0;
+    for (size_t i = first; i < json_array_size(b->notices); i++)
+        count += strcmp(kind_at(b, i), kind) == 0;
+    return count;
+}
+
+bool notices_have(const struct restarts *b, const char *kind)
+{
+    return count_from(b, 0, kind) > 0;
+}
+
 bool notices_add(struct restarts *b, const struct notice *n)
 {
     json_t *entry = notice_of(n), *old;
@@ -256,19 +275,24 @@ bool notices_add(struct restarts *b, const struct notice *n)
             return false;
         }
     }
-    if (json_array_size(b->notices) >= NOTICES_MAX)
-        json_array_remove(b->notices, NOTICES_MAX / 2);
+    if (json_array_size(b->notices) >= NOTICES_MAX) {
+        size_t most = 0, oldest = 0; /* many preemptions must not push out one rollback */
+        for (i = NOTICES_MAX / 2; i + most < NOTICES_MAX; i++) {
+            size_t count = count_from(b, i, kind_at(b, i));
+            oldest = count > most ? i : oldest;
+            most = MAX(most, count);
+        }
+        json_array_remove(b->notices, oldest);
+    }
     json_array_append_new(b->notices, entry);
     return true;
 }
 
 void notices_drop(struct restarts *b, const char *kind)
 {
-    for (size_t i = json_array_size(b->notices); i-- > 0;) {
-        const char *its = json_string_value(json_object_get(json_array_get(b->notices, i), "kind"));
-        if (its && strcmp(its, kind) == 0)
+    for (size_t i = json_array_size(b->notices); i-- > 0;)
+        if (strcmp(kind_at(b, i), kind) == 0)
             json_array_remove(b->notices, i);
-    }
 }
 
 void report_notice(FILE *f, const char *who, const struct notice *n)

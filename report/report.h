@@ -116,9 +116,10 @@ struct notice {
     const char *kind, *site, *text; /* site: NULL for the run as a whole */
     uint64_t step;
 };
-/* False: the book has one of that kind, step and text. A full book keeps its first half and the
- * newest ones. */
+/* False: the book has one of that kind, step and text. A full book keeps its first half. Of the
+ * others it drops the oldest of the most frequent kind. */
 bool notices_add(struct restarts *b, const struct notice *n);
+bool notices_have(const struct restarts *b, const char *kind);
 void notices_drop(struct restarts *b, const char *kind);              /* they no longer hold */
 void report_notice(FILE *f, const char *who, const struct notice *n); /* a line of events.jsonl */
 /* Where the events of that directory end now. */
@@ -277,6 +278,11 @@ struct metric_sums {
 };
 void metric_sums_add(struct metric_sums *sums, const struct metric *m);
 struct metric_sums metrics_sums(const char *run_dir);
+
+/* ---- kept_loss.c. It reads all metrics and events. ---- */
+/* False: no step of the newest epoch was undone, and *mean stays. NAN: all were.
+ * round_steps: the most from the start of a round to its merge. */
+bool metrics_kept_loss(const char *run_dir, uint64_t round_steps, double *mean);
 
 /* ---- TensorBoard: RUN/tb ---- */
 struct tb;

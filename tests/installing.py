@@ -29,7 +29,7 @@ def apt_install(*packages):
     if state.stdout.split() != ["installed"] * len(packages):
         call("apt-get", "update", "-qq", check=False)
         call("apt-get", "install", "-y", "-qq", "--no-install-recommends", *packages,
-             DEBIAN_FRONTEND="noninteractive")
+             "-o", "DPkg::Lock::Timeout=600", DEBIAN_FRONTEND="noninteractive")
 
 
 def copy_sources(folder):

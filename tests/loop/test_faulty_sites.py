@@ -175,6 +175,9 @@ def test_a_rollback_equals_a_run_that_skips_those_batches(workspace, forked, ran
     first, end = skipped_span(report)
     assert (first, end) == (50, 130 if "nan" in words[-1] else 170)
     assert report["ledger"] == ledger(6, (end - first) * BATCH * sum(ranks))
+    lines = map(json.loads, (workspace / "run/metrics.jsonl").read_text().splitlines())
+    kept = [line["loss"] for line in lines if line["epoch"] == 6 and line["step"] > end]
+    assert report["final"]["train_loss"] == pytest.approx(sum(kept) / len(kept), rel=1e-4)
     train(workspace / "skips", *words[:-1], f"skip:ab:{first}:{end}", ranks=ranks, epochs=6)
     assert_same(result(workspace), result(workspace / "skips"))
 
@@ -256,7 +259,7 @@ def test_an_encrypted_run_rolls_back_to_a_copy_from_its_checkpoint(workspace, fo
 
 def test_a_nan_in_the_last_steps_is_gone_before_the_script_evaluates(workspace, forked):
     report = train(workspace, "nan:a:126", ranks=(1,), epochs=4, train=ROLLBACK)
-    assert skipped_span(report) == (50, 128)
+    assert skipped_span(report) == (50, 128) and report["final"]["train_loss"] is None
     result(workspace)
 
 
@@ -299,4 +302,5 @@ def test_a_framework_gets_past_a_nan_and_a_spike(workspace, forked, framework):
         sync={"between": {**LOCAL, "every": 5}}), HF_HUB_OFFLINE="1", HF_HUB_DISABLE_TELEMETRY="1")
     assert len(told(report, "round_dropped")) == 1 and skipped_span(report) == (50, 170)
     assert report["ledger"] == ledger(1, (5 + 2 * 120) * BATCH)
+    assert report["final"]["train_loss"] < 1
     assert torch.load(workspace / "a0.pt") == torch.load(workspace / "b0.pt") < 0.03

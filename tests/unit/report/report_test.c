@@ -331,7 +331,11 @@ static void notices_count_once_and_are_bounded(void **state)
     b = restarts_open(dir, true);
     assert_false(notices_add(b, &(struct notice){"drift", "b", "caf\xe9", 0}));
     assert_false(notices_add(b, &(struct notice){"drift", NULL, "caf\xe9", 999}));
+    assert_false(notices_have(b, "other"));
     assert_true(notices_add(b, &(struct notice){"other", "a", "caf\xe9", 0}));
+    for (uint64_t step = 0; step < NOTICES_MAX; step++)
+        assert_true(notices_add(b, &(struct notice){step % 2 ? "gone" : "back", "a", "", step}));
+    assert_true(notices_have(b, "other"));
     restarts_close(b);
     json_t *all = read_file("report.json");
     assert_int_equal(json_array_size(json_object_get(all, "notices")), NOTICES_MAX);

@@ -174,7 +174,7 @@ class Rollback:
         if weights.health:
             weights.health.note_rollback()
         self._comm.skipped = self._comm.samples - point["samples"]
-        self._metrics.take_window()
+        self._metrics.note_rollback()
         self._spikes.go_back(point["past"])
         self._points, self._window_step, self._copied_step = [point], step, step
         point["tries"] += 1

@@ -118,6 +118,13 @@ class Metrics:
         window, self.window = self.window, self.window if keep else LossWindow()
         return window
 
+    def note_rollback(self) -> None:
+        """The epoch's sums have undone steps, so the report takes its mean from the lines."""
+        self.take_window()
+        self._sealed_loss.is_whole = False
+        if self._epoch:
+            self._epoch.is_whole = False
+
     def _rate(self) -> float | None:
         rate = self._optimizers[0].param_groups[0].get("lr") if self._optimizers else None
         if isinstance(rate, torch.Tensor) and devices.is_gpu(rate.device):
