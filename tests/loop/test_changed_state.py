@@ -104,6 +104,12 @@ def test_a_later_checkpoint_that_the_script_loads_moves_no_counter(resume, words
     assert "new_value_counts" not in told
 
 
+def test_a_file_of_the_script_counts_under_a_librarys_name(monkeypatch, tmp_path):
+    for name, file in ("__main__", "train.py"), ("torch.patched", "patched.py"):
+        monkeypatch.setitem(sys.modules, name, types.SimpleNamespace(__file__=str(tmp_path / file)))
+    assert set(facts.script_paths()) == {"the-script", "patched.py"}
+
+
 def test_what_an_unchanged_script_does_only_at_its_first_start_stays(resume, monkeypatch, tmp_path):
     (tmp_path / "train.py").write_text("if not run.resumed: find_rate(); freeze()")
     monkeypatch.setattr(facts, "script_paths", lambda: {"the-script": tmp_path / "train.py"})

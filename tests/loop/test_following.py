@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import random
 import re
@@ -128,6 +129,40 @@ def test_a_faulty_site_gets_no_late_one_left_out(workspace: Path) -> None:
     assert job.finish(*processes)["ledger"]["skipped"] == EVERY * 8
     record = roster.parse((job.dir / "rounds.txt").read_text())
     assert [line.kind for line in record if step < line.step <= step + EVERY] == ["drop"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("quorum", [1, 2])
+def test_of_three_sites_only_a_sound_quorum_leaves_the_late_one_out(workspace: Path,
+                                                                    quorum: int) -> None:
+    names = "cluster", "cloud", "third"
+    job = Job(workspace, between={"quorum": quorum}, names=names)
+    processes = job.run(), *map(job.join, names)
+    job.trains("cloud", 3, steps=5 * EVERY)
+    step = job.lines("cloud")[-1]["step"] + 3 * EVERY
+    (job.gates / f"fault-{step}").touch()
+    job.wait_for(lambda: job.lines("third")[-1]["step"] > step + EVERY)
+    assert job.finish(*processes)["ledger"]["skipped"] == EVERY * 8
+    record = roster.parse((job.dir / "rounds.txt").read_text())
+    assert {line.kind for line in record if step < line.step <= step + EVERY} == (
+        {"drop"} if quorum == 2 else {"drop", "merge"})
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("between", [{}, {"mode": "local", "every": 40, "growth": 0}],
+                         ids=["sync", "local"])
+def test_a_hub_that_is_stopped_just_after_a_nan_resumes(workspace: Path, between: dict) -> None:
+    job = Job(workspace, sync={"between": {**between, "wait": "forever"}},
+              checkpoint={"every": "40 steps"})
+    (job.gates / "fault-50").touch()
+    processes = job.run(), job.join("cluster"), job.join("cloud")
+    job.wait_for(lambda: len(job.lines("cluster")) > 53)
+    harness.viaduct("stop", job.dir)
+    job.wait_for(lambda: all(each.poll() is not None for each in processes))
+    assert harness.report(job.dir)["status"] == "stopped", job.story()
+    (job.gates / "fault-50").unlink()
+    job.finish(job.run("--resume"), job.join("cluster"), job.join("cloud"))
+    assert all(map(math.isfinite, job.lines("cluster")[-1]["state"]))
 
 
 @pytest.mark.usefixtures("short")
