@@ -42,6 +42,8 @@ static void add_folder(struct scratch_folders *f, const char *path, bool may_wid
     struct stat st;
     if (!realpath(path, real) || stat(real, &st) < 0)
         return;
+    if (S_ISSOCK(st.st_mode) || S_ISFIFO(st.st_mode)) /* an overlay would cut off the other end */
+        return;
     if (!S_ISDIR(st.st_mode))
         *strrchr(real, '/') = '\0';
     if (!*real || is_kept(f, real) || f->count == SCRATCH_FOLDERS_MAX)
