@@ -2,6 +2,7 @@
 
 Needs root, and Linux 6.7 or newer: see emulated.sh.
 """
+# alone: with other load, emulated programs miss the deadlines of their tests
 import os
 import shutil
 
