@@ -73,18 +73,22 @@ def _produce(recipe: Recipe, deal: Deal, name: str, run_seed: int) -> Iterator[R
     rows, draws = _Rows(recipe, deal), Draws(seed)
     reader, first = deal.readers.index(name), deal.taken(name)
     own, (_, width, columns) = deal.batch * deal.turn, deal.columns(reader)
-    group = -(-own // width) * columns      # rows of one turn
 
-    def probed(index: int) -> list[int]:
-        return [deal.place(index * group + group * i // PROBES) for i in range(PROBES)]
+    def depth(turns: int) -> int:
+        """Of the columns. After a resume with another batch size, a turn may end between two."""
+        return -(-turns * own // width)
+
+    def probed(turn: int) -> list[int]:
+        return [deal.place(depth(turn) * columns + depth(1) * columns * i // PROBES)
+                for i in range(PROBES)]
 
     for index in itertools.count(first):
         # The rule for the tail needs to see one batch further. The last batch borrows rows.
         turn = index // deal.turn
-        coming = range(max(0, turn - 1) * own, (turn + 2) * own)
+        coming = range(max(0, turn - 1) * own, depth(turn + 2) * width)
         with draws.active():
-            rows.read(deal.place((turn + 2) * group - 1) + 1, set(deal.places_of(coming, reader)),
-                      {*probed(turn), *probed(turn + 1)})
+            rows.read(deal.place(depth(turn + 2) * columns - 1) + 1,
+                      set(deal.places_of(coming, reader)), {*probed(turn), *probed(turn + 1)})
         if not deal.has(index):
             yield Read(None, 0, deal.size, None)
             return
