@@ -37,6 +37,10 @@ static bool has_got_state(const struct core *c, unsigned site)
 static bool lacks_state(const struct core *c, unsigned site)
 {
     bool anywhere = false;
+    /* A killed hub may have missed this site's checkpoint. The meeting shows what it has, and
+     * hub_awaited() protects the checkpoints of the others. */
+    if (c->hub.began_saved && !c->own.trained && c->own.step > 0)
+        return false;
     for (unsigned i = 0; i < c->next.site_count; i++)
         anywhere = anywhere || keeps_state(c, i);
     return anywhere && !has_got_state(c, site) && RULE_OWNSTATE;

@@ -142,6 +142,22 @@ static void test_a_site_that_has_just_got_the_state_does_not_wait_for_its_donor(
     assert_true(!has_lane(1) && !strstr(events, "[steps lost]"));
 }
 
+static void test_a_resume_asks_a_site_whose_checkpoint_it_has_missed(void **state)
+{
+    (void)state;
+    b_visits();
+    config.placement.hub = true; /* site a keeps its rank, and stands for a second one that joins */
+    trains(2);
+    saves(1, 2, false, true);
+    silent = 2;
+    restart(true);
+    site_joins(0);
+    pass(WAIT_MS + (3 * LEASE_MS));
+    assert_false(has_lane(1));
+    assert_false(shards_hold(1, true, (struct totals){.offered = 1}, 0));
+    assert_true(core_site_wait(core, 1).awaited);
+}
+
 /* Site b got the last round but not the state, and the only site with the state could not save. */
 static void waits_for_newcomer(uint64_t wait_ms, uint64_t bound_ms)
 {
@@ -339,6 +355,7 @@ static void test_machines_that_start_slowly_get_more_time(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        OWN_TEST(test_a_resume_asks_a_site_whose_checkpoint_it_has_missed),
         OWN_TEST(test_an_agent_that_restarts_hears_of_the_end),
         OWN_TEST(test_the_end_waits_only_briefly_for_a_lost_agent),
         OWN_TEST(test_a_run_ends_rather_than_lose_its_only_checkpoints),
