@@ -30,6 +30,7 @@
 #define RULE_FIRST RULE(FIRST)
 /* a site that restarts right after a meeting goes on from its conclusion */
 #define RULE_CONCLUDED RULE(CONCLUDED)
+#define RULE_ANYROUND RULE(ANYROUND) /* also if the journal still has rounds from before it */
 /* a site that cannot reach the last round says so, for no meeting will follow */
 #define RULE_TOOLATE RULE(TOOLATE)
 /* MSG_KEEP saves the seal that the last commit named, not the newest */

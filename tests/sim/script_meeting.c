@@ -275,15 +275,6 @@ static void go_on_from_chosen(struct world *w, struct proc *p)
     loop_restore(w, p, state);
 }
 
-static uint64_t oldest_stored_round(struct world *w, struct proc *p)
-{
-    const struct script *s = &p->script;
-    uint64_t round = s->version - 1;
-    for (uint64_t back = 1; back <= MIN(s->version, (uint64_t)SCRIPT_JOURNAL); back++)
-        round = script_journal(w, p, s->version - back) ? s->version - back : round;
-    return round;
-}
-
 /* Of a meeting after which the site had not yet sealed. */
 static bool finds_conclusion(struct world *w, struct proc *p, uint64_t round, bool took_part)
 {
@@ -301,6 +292,20 @@ static bool finds_conclusion(struct world *w, struct proc *p, uint64_t round, bo
     s->round = round + 1;
     s->needed_from = round;
     return true;
+}
+
+static bool finds_any_conclusion(struct world *w, struct proc *p, bool took_part)
+{
+    const uint64_t version = p->script.version;
+    for (uint64_t round = version - MIN(version, SCRIPT_JOURNAL); round < version; round++) {
+        if (!script_stored(w, p, round))
+            continue;
+        if (finds_conclusion(w, p, round, took_part))
+            return true;
+        if (!RULE_ANYROUND)
+            break;
+    }
+    return false;
 }
 
 static void meet_others(struct world *w, struct proc *p)
@@ -342,7 +347,7 @@ void meeting_after_start(struct world *w, struct proc *p)
         seals_go_on_from(w, p, slot);
         s->round = s->needed_from = seal->key.round;
         loop_restore(w, p, seal);
-    } else if (RULE_CONCLUDED && finds_conclusion(w, p, oldest_stored_round(w, p), took_part)) {
+    } else if (RULE_CONCLUDED && finds_any_conclusion(w, p, took_part)) {
         go_on_from_chosen(w, p);
     } else {
         answer_if_over(w, p);

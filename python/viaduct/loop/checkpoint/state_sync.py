@@ -181,17 +181,18 @@ class StateSync:
     def _last_conclusion(self, journal: set[int], took_part: bool) -> Outcome | None:
         """Of a meeting after which the site had not yet sealed."""
         exchanges = self._exchanges
-        number = min(journal, default=exchanges.version - 1)
-        result = exchanges.stored(number)
-        agenda = _agenda(result)
-        if not (agenda and agenda.over and self._settings.site in _fields(result)
-                and restart_policy.reaches(number + 1, journal, exchanges.version, took_part)):
-            return None
-        outcome = self._outcome(agenda, result)
-        if agenda.chosen and not outcome.label:
-            return None
-        exchanges.repeat_from(number + 1, needed_from=number)
-        return outcome
+        # If the site died in the meeting's only round, the journal still has earlier rounds.
+        for number in sorted({*journal, exchanges.version - 1}):
+            if not restart_policy.reaches(number + 1, journal, exchanges.version, took_part):
+                continue
+            result = exchanges.stored(number)
+            agenda = _agenda(result)
+            if agenda and agenda.over and self._settings.site in _fields(result):
+                outcome = self._outcome(agenda, result)
+                if outcome.label or not agenda.chosen:
+                    exchanges.repeat_from(number + 1, needed_from=number)
+                    return outcome
+        return None
 
     def _answer_if_over(self, newest: Sum) -> None:
         """No round follows run.leave(), so the coordinator must not wait for a meeting."""
