@@ -40,11 +40,19 @@ static bool has_saved_loss(const struct shell *s)
     return s->saved.summary.have_loss && s->saved.summary.steps == s->history.own_step;
 }
 
+void shell_forget_skips(struct shell *s, uint64_t after_step)
+{
+    const bool had_rollback = notices_drop(s->restarts, "rolled_back", after_step + 1);
+    if (notices_drop(s->restarts, "round_dropped", after_step + 1) || had_rollback)
+        shell_event_at(s, EVENT_STEPS_REPEATED, "coordinator", after_step,
+                       "rollbacks and dropped rounds after this step no longer count");
+}
+
 static bool has_undone_losses(const struct shell *s)
 {
     const struct summary *saved = &s->saved.summary;
     if (saved->have_ledger && saved->steps == s->history.own_step && !saved->skipped)
-        return false; /* a resume from before the fault keeps its notice */
+        return false; /* the notice is of a step that was never sealed */
     return notices_have(s->restarts, "rolled_back") ||
            (notices_have(s->restarts, "round_dropped") && !has_saved_loss(s));
 }
@@ -115,7 +123,7 @@ void shell_tell_partial_loss(struct shell *s, bool has_final_loss)
              "directory has no earlier losses",
              (unsigned long long)after);
     if (has_whole_loss(s))
-        notices_drop(s->restarts, notice.kind);
+        notices_drop(s->restarts, notice.kind, 0);
     else if (after && has_final_loss && notices_add(s->restarts, &notice))
         report_notice(s->events, "coordinator", &notice);
 }

@@ -242,13 +242,19 @@ void shell_metrics_replayed(struct shell *s, const struct record *r)
     s->metrics->last = r->flags & RECORD_LAST;
 }
 
-void shell_metrics_go_back(struct shell *s, uint64_t step)
+static void cut_lines_after(struct shell *s, uint64_t step)
 {
     struct err err = ERR_INIT;
     steps_move_to(&s->metrics->steps, step);
     s->metrics->kept_values.count = 0;
     if (shell_metrics_cut(s, &err) < 0)
         log_warn(&s->log, "%s", err.text);
+}
+
+void shell_metrics_go_back(struct shell *s, uint64_t step)
+{
+    shell_forget_skips(s, step);
+    cut_lines_after(s, step);
 }
 
 /* With local steps, the record that shows a way back already ends a repeated round. */
@@ -262,7 +268,7 @@ static void go_back_with(struct shell *s, const struct record *r, double seconds
         return;
     struct metric_values kept = to->newest_values;
     kept.count = to->steps.written.step == step ? kept.count : 0;
-    shell_metrics_go_back(s, step - 1);
+    cut_lines_after(s, step - 1);
     to->kept_values = kept;
     (void)steps_record(&to->steps, r, seconds, now_ms);
 }

@@ -23,9 +23,8 @@ static FILE *open_in(const char *run_dir, const char *name)
 }
 
 /* Empty for all other events. */
-static struct span span_of(const char *line, uint64_t round_steps)
+static struct span span_of(json_t *event, uint64_t round_steps)
 {
-    json_t *event = json_loads(line, 0, NULL);
     const char *kind = "", *text = "";
     json_int_t step = 0;
     struct span s = {0};
@@ -37,8 +36,21 @@ static struct span span_of(const char *line, uint64_t round_steps)
         else if (strcmp(kind, "round_dropped") == 0)
             s.after -= MIN(s.last, round_steps);
     }
-    json_decref(event);
     return s;
+}
+
+/* Returns how many are left. */
+static size_t drop_repeated(json_t *event, struct span *spans, size_t count)
+{
+    const char *name = "";
+    json_int_t step = 0;
+    if (json_unpack(event, "{s:s, s:I}", "event", &name, "step", &step) != 0 ||
+        strcmp(name, EVENT_STEPS_REPEATED) != 0)
+        return count;
+    for (size_t i = count; i-- > 0;)
+        if (spans[i].last > (uint64_t)step)
+            spans[i] = spans[--count];
+    return count;
 }
 
 static int by_start(const void *one, const void *other)
@@ -55,7 +67,10 @@ static size_t read_spans(const char *run_dir, uint64_t round_steps, struct span 
     if (!f)
         return 0;
     while (fgets(line, sizeof line, f)) {
-        const struct span s = span_of(line, round_steps);
+        json_t *event = json_loads(line, 0, NULL);
+        const struct span s = span_of(event, round_steps);
+        count = drop_repeated(event, *out, count);
+        json_decref(event);
         if (s.after >= s.last)
             continue;
         struct span *more = realloc(*out, (count + 1) * sizeof s);

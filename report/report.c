@@ -288,11 +288,15 @@ bool notices_add(struct restarts *b, const struct notice *n)
     return true;
 }
 
-void notices_drop(struct restarts *b, const char *kind)
+bool notices_drop(struct restarts *b, const char *kind, uint64_t from_step)
 {
-    for (size_t i = json_array_size(b->notices); i-- > 0;)
-        if (strcmp(kind_at(b, i), kind) == 0)
+    const size_t count = json_array_size(b->notices);
+    for (size_t i = count; i-- > 0;) {
+        const json_t *step = json_object_get(json_array_get(b->notices, i), "step");
+        if (strcmp(kind_at(b, i), kind) == 0 && (uint64_t)json_integer_value(step) >= from_step)
             json_array_remove(b->notices, i);
+    }
+    return json_array_size(b->notices) < count;
 }
 
 void report_notice(FILE *f, const char *who, const struct notice *n)

@@ -120,7 +120,8 @@ struct notice {
  * others it drops the oldest of the most frequent kind. */
 bool notices_add(struct restarts *b, const struct notice *n);
 bool notices_have(const struct restarts *b, const char *kind);
-void notices_drop(struct restarts *b, const char *kind);              /* they no longer hold */
+/* They no longer hold. True: there were some. */
+bool notices_drop(struct restarts *b, const char *kind, uint64_t from_step);
 void report_notice(FILE *f, const char *who, const struct notice *n); /* a line of events.jsonl */
 /* Where the events of that directory end now. */
 long notices_end(const char *run_dir);
@@ -280,6 +281,7 @@ void metric_sums_add(struct metric_sums *sums, const struct metric *m);
 struct metric_sums metrics_sums(const char *run_dir);
 
 /* ---- kept_loss.c. It reads all metrics and events. ---- */
+#define EVENT_STEPS_REPEATED "steps repeated" /* cancels the notices of later steps before it */
 /* False: no step of the newest epoch was undone, and *mean stays. NAN: all were.
  * round_steps: the most from the start of a round to its merge. */
 bool metrics_kept_loss(const char *run_dir, uint64_t round_steps, double *mean);

@@ -182,6 +182,24 @@ def test_a_rollback_equals_a_run_that_skips_those_batches(workspace, forked, ran
     assert_same(result(workspace), result(workspace / "skips"))
 
 
+@full
+def test_a_resume_from_before_a_rollback_counts_its_steps_again(workspace, forked):
+    def resumed(spec, **env):
+        return own_runs.completed(spec, "--resume", "--from", 160, **env)
+
+    options = {"ranks": (1,), "epochs": 8, "train": ROLLBACK,
+               "checkpoint": {"every": "80 steps", "keep": 9}}
+    faulty = train(workspace, "nan:a:65", "nan:a:235", **options)
+    assert len(told(faulty, "rolled_back")) == 2
+    mended = train(workspace, "nan:a:65", how=resumed, **options)
+    assert told(mended, "rolled_back") == told(faulty, "rolled_back")[:1]
+    last = [line["loss"] for line in harness.json_lines(workspace / "run/metrics.jsonl")][-32:]
+    assert mended["final"]["train_loss"] == pytest.approx(sum(last) / 32, rel=1e-4)
+    again = train(workspace, "nan:a:65", "nan:a:235", how=resumed, **options)
+    assert told(again, "rolled_back") == told(faulty, "rolled_back")
+    assert again["final"]["train_loss"] == pytest.approx(faulty["final"]["train_loss"])
+
+
 @pytest.mark.parametrize("between", [OVERLAP, pytest.param(LOCAL, marks=full)],
                          ids=["late", "plain"])
 def test_local_steps_roll_back_to_the_same_bits_whatever_was_skipped(workspace, forked, between):

@@ -61,9 +61,22 @@ static void each_line_with_an_undone_step_is_left_out(void **state)
     assert_true(isnan(loss_after("rolled_back", 90, "return to step 0, and")));
 }
 
+static void steps_that_a_resume_repeats_count_again(void **state)
+{
+    (void)state;
+    loss_after("rolled_back", 70, "return to step 60, and");
+    assert_true(loss_after("rolled_back", 100, "return to step 80, and") == (60 + 80) / 2.0);
+    FILE *f = fopen(events, "ae");
+    report_event(f, EVENT_STEPS_REPEATED, "coordinator", 70, "");
+    fclose(f);
+    assert_true(loss_after("other", 0, "") == (60 + 80 + 90 + 100) / 4.0);
+    assert_true(loss_after("round_dropped", 100, "") == (60 + 80 + 90) / 3.0);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        cmocka_unit_test_setup_teardown(steps_that_a_resume_repeats_count_again, set_up, tear_down),
         cmocka_unit_test_setup_teardown(other_notices_and_earlier_epochs_change_nothing, set_up,
                                         tear_down),
         cmocka_unit_test_setup_teardown(each_line_with_an_undone_step_is_left_out, set_up,
