@@ -55,6 +55,8 @@ def begin(code: int) -> None:
 
 def stopped() -> SystemExit:
     """To raise when the run has ended early. The code after the loop expects a trained model."""
+    if os.environ.get("VIADUCT_REHEARSAL"):     # a `finally` block might replace the real model
+        exit_now(0)
     begin(0)
     return SystemExit(0)
 

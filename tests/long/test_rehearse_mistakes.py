@@ -11,7 +11,7 @@ from loop.rehearsals import SCRIPT, hints, rehearse, verdict
 @pytest.mark.parametrize(("word", "after", "step", "kind", "name", "hint"), [
     ("hidden", "kill", 6, "loss", "loss", "hidden"),
     ("noise", "kill", 6, "input", "argument[0]", "noise"),
-    ("prefetch", "kill", 6, "batch", "batch[0]", None),
+    ("augment", "kill", 6, "batch", "batch[0]", None),
     ("scaler", "kill", 5, "unnamed", "scaler (GradScaler)", None),
     ("schedule", "kill", 5, "unnamed", "schedule (StepLR)", None),
     ("average", "kill", 5, "unnamed", "average (Sequential)", None),
@@ -21,6 +21,10 @@ def test_the_first_difference_is_near_the_cause(workspace, word, after, step, ki
     found = said["difference"]
     assert (said["after"], found["step"], found["kind"], found["name"]) == (after, step, kind, name)
     assert hint is None or hint in hints(said)
+
+
+def test_reading_ahead_is_no_mistake(workspace):
+    verdict(workspace, "prefetch", "same")
 
 
 def test_a_seed_from_the_clock_is_not_blamed_on_the_restart(workspace):

@@ -3,6 +3,7 @@
 usage: rehearsed_script.py FOLDER [WORD ...]
 """
 import torch  # noqa: I001 (first, so that the spare process serves it)
+import atexit
 import copy
 import os
 import sys
@@ -31,7 +32,16 @@ my = {"seconds": 0.0, "epochs": 0}
 state = {"optimizer": optimizer, "schedule": schedule, "scaler": scaler, "noise": noise,
          "average": average, "my": my}
 run = viaduct.join(model, state={name: state[name] for name in state if name not in words})
-loader = run.loader(TensorDataset(X, Y), 24 // run.world_size, shuffle=True)
+jitter = torch.Generator().manual_seed(2) if "augment" in words else None
+
+
+def augmented(rows):
+    x, y = torch.utils.data.default_collate(rows)
+    return x + 0.1 * torch.randn(x.shape, generator=jitter), y
+
+
+loader = run.loader(TensorDataset(X, Y), 24 // run.world_size, shuffle=True,
+                    collate_fn=augmented if "augment" in words else None)
 
 
 def prefetched(batches):
@@ -43,6 +53,8 @@ def prefetched(batches):
     yield ahead
 
 
+if "break" in words:
+    atexit.register((folder / "model.pt").touch)
 it = epochs_done = 0
 for epoch in run.epochs(2 if "short" in words else 50):
     began, hidden = time.monotonic(), torch.zeros(3)

@@ -36,9 +36,9 @@ def test_a_counter_that_is_not_named_is_found(workspace):
 
 
 def test_a_counter_that_acts_only_after_the_rehearsal_is_found(workspace):
-    found = verdict(workspace, "limit", "differs")["difference"]
+    found = verdict(workspace, "limit break", "differs")["difference"]
     assert [found[key] for key in ("kind", "name", "undisturbed", "found")] == [
-        "carried", "it", "6", "1"]
+        "carried", "it", "3", "1"]
 
 
 @pytest.mark.parametrize(("args", "top", "words"), [

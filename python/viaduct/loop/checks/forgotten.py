@@ -108,13 +108,15 @@ class Script:
         variables = self._variables()
         return any(_source(path).acts(name, variables) for path in self._files)
 
-    def lasting(self) -> dict[str, str]:
+    def lasting(self, unchanged: Mapping[str, str]) -> dict[str, str]:
         """For a rehearsal: texts of the unsaved values that may act after its few steps."""
         acts = functools.cache(self.acts)
         found = {name: digest(value) if isinstance(value, unsaved.CONTAINERS) else text_of(value)
                  for name, value in self.carried().items() if acts(name)}
         variables = self._variables()
         for path, value in self.values(self.of_step).items():
+            if unchanged.get(path) == value.text:
+                continue
             is_state = hasattr(value.holder, "state_dict") and (
                 "torchmetrics" not in str(value.holder))
             if (is_state or value.root not in variables or acts(value.root)) and (

@@ -10,12 +10,14 @@ import os
 import signal
 import threading
 import time
+import traceback
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import torch
 
 from ... import patches
+from ...ending import exit_now
 from ..mesh.site import Site
 from ..position import EPOCHS, Position
 from ..progress import Progress
@@ -46,6 +48,8 @@ class Rehearsal:
         self._path = Path(fields["folder"], f"{site_name}-{site.rank}.{life}")
         self._step: int | None = None
         self._counts: collections.Counter[str] = collections.Counter()
+        self._first_texts: dict[str, str] = {}
+        self._resumed = resumed
         steps.observe(self.boundary)
         self._is_timed = bool(fields.get("timed"))      # then no step writes down anything
         if not self._is_timed:
@@ -94,9 +98,14 @@ class Rehearsal:
         if not self._is_timed:
             self._write_state()
             if has_stepped:     # by now, a restart has made again what each step overwrites
-                self._write("carried", self._script.lasting(), at_boundary=True)
+                self._write("carried", self._script.lasting(self._first_texts), at_boundary=True)
         if self._step >= self._halt_step:
             self.halt()
+
+    def _texts_before_loop(self) -> dict[str, str]:
+        """A restart cannot lose what the undisturbed loop never changes, like a list of files."""
+        return {} if self._resumed else {
+            path: value.text for path, value in self._script.values(()).items()}
 
     def _write_state(self) -> None:
         """Causes come before their effects, because the first difference is reported."""
@@ -137,11 +146,16 @@ class Rehearsal:
     def watch(self, loop: Iterator[int]) -> Iterator[int]:
         """What stands behind a loop must not run: it would save a half-trained model."""
         self._script.loop_begins()
+        self._first_texts = self._texts_before_loop()
         try:
             yield from loop
         except GeneratorExit:
             if rehearsal_values.breaks() and (self._step or self._progress.averaged):
-                self.end()
+                try:
+                    self.end()
+                except BaseException:  # noqa: BLE001 (Python would ignore it, and go on)
+                    traceback.print_exc()
+                    exit_now(1)
             raise
         if self._step is not None:
             self.end()
