@@ -8,6 +8,7 @@ why=$(no_chroot)
 for c in lintian dh systemd-nspawn; do command -v $c >/dev/null || why="$c is missing: apt-get install debootstrap lintian debhelper systemd-container"; done
 [ -z "$why" ] || { echo "ok 1 - Debian packages # SKIP $why"; echo "1..1"; exit 0; }
 root=$PWD/build/chroot/debian.$$ log=$PWD/build/chroot/debian.$$.log
+mkdir -p build/chroot
 trap 'rm -rf "$root" "$log"' EXIT
 n=0
 ok() {

@@ -141,8 +141,9 @@ def test_the_example_plans_trains_and_exports(workspace, shared):
     shutil.copytree(harness.ROOT / "jobs/examples/torchtitan", folder)
     subprocess.run([sys.executable, "recipe.py"], cwd=folder, check=True,
                    env={**os.environ, "PYTHONPATH": str(harness.ROOT / "python")})
-    planned = harness.viaduct("plan", folder / "spec.yaml")
+    there = f"worker.folder={folder}"       # where its README starts it
+    planned = harness.viaduct("plan", folder / "spec.yaml", there)
     assert planned.returncode == 0, planned.stderr
-    assert own_runs.completed(folder / "spec.yaml")["steps"] == 30
+    assert own_runs.completed(folder / "spec.yaml", there)["steps"] == 30
     assert losses(folder)[-1] < losses(folder)[0] - 1
     assert (folder / "run/export/float/model.safetensors").exists()
