@@ -107,6 +107,38 @@ def test_each_sample_counts_once_whatever_happens():
             sites.begin()
 
 
+def finish_pass(sites):
+    while sites.step():
+        sites.commit()
+    assert all(next(sites.iterators[name], None) is None for name in sites.loaders)
+    sites.commit()
+
+
+def test_a_stream_resumes_with_a_batch_that_does_not_fill_its_columns():
+    sites = Sites(Rows(400), {"a": (1, 8, 1), "b": (1, 3, 1)})
+    sites.step()
+    sites.commit()
+    sites.start({"a": (1, 3, 3), "b": (1, 3, 1)})
+    finish_pass(sites)
+    assert sites.seen == dict.fromkeys(range(400), 1)
+
+
+@pytest.mark.parametrize("data", [
+    range(48), Rows(48), Shards([[0, 24], [24, 48]], lambda each, _: range(*each))])
+def test_a_loop_that_counts_gets_the_last_batch_of_a_lost_site_in_its_next_pass(data):
+    sites = Sites(data, {"a": (1, 4, 1), "b": (1, 4, 1)})
+    for step in range(6):
+        sites.step()
+        sites.commit(without="b" * (step == 5))
+    sites.iterators.clear()
+    sites.loaders["a/0"].end()
+    assert sites.loaders["a/0"].ledger() == {"passes": 1, "missing": 4, "duplicated": 0}
+    sites.begin()
+    finish_pass(sites)
+    assert sites.seen == dict.fromkeys(range(48), 2)
+    assert sites.loaders["a/0"].ledger() == {"passes": 2, "missing": 0, "duplicated": 0}
+
+
 def test_a_stream_whose_order_follows_the_batch_size_needs_the_same_everywhere():
     rows = Rows(99)
     rows.orders_by_batch_size = True

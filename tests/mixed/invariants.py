@@ -97,7 +97,11 @@ def schedule_ends_with_training(history):
         it.loader in ("stream", "shards") and it.loop == "epochs" and not _is_unchanged(it))
     if it.schedule == "constant" or (unknown and history.tells("schedule")):
         return
-    if not 0 <= rates[-1] <= 0.11 or rates[-3] <= 0:
+    last = history.last
+    planned = last.epochs * math.ceil(it.samples / (last.batch * last.accumulate * sum(last.ranks)))
+    # After a resume with larger batches, a line may have so few points that its last is higher.
+    highest = max(0.11, round(1 / planned, 6) if it.schedule == "linear" else 0)
+    if not 0 <= rates[-1] <= highest or rates[-3] <= 0:
         yield f"the last of {len(rates)} rates are {rates[-5:]} of the peak"
     newest = {}
     for line in (line for line in history.lines if line["step"] > rates.index(max(rates))):

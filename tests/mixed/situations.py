@@ -188,8 +188,9 @@ def _can_happen(it, event, away):
         "return": not here,
         "resume": _can_resume(it, event, event == it.events[-1]),
         # With joining sites, such a script is sent away, and no command is refused.
+        # Before the first committed seal, there is no checkpoint that another shape could miss.
         "refuse": event.detail in ("live", "spec") or (it.ported and it.layout == "local" and (
-            event.detail == "shape" or event.step > 2 * CHECKPOINT_STEPS)),
+            event.step > (it.seal_every if event.detail == "shape" else 2 * CHECKPOINT_STEPS))),
         "takeover": it.layout == "hub" and here,
         "replace": here and it.token == "reusable" and event.site in it.joining
         and len(away) + 1 < len(it.sites),

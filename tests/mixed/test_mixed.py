@@ -25,6 +25,17 @@ MENDED = {
         ranks=(1, 1), layout="hub", mode="local", accumulate=2, token="reusable",
         events=(Event(8, "replace", "drained", "b"),)),
 }
+MENDED_FULL = {
+    "Lightning makes up for a site that is lost in an epoch's last step": Situation(
+        framework="lightning", ranks=(1, 1), layout="joined",
+        events=(Event(6, "drain", "command", "b"),)),
+    "or tells of its samples, in the last epoch": Situation(
+        framework="lightning", ranks=(1, 1), layout="joined",
+        events=(Event(20, "drain", "command", "b"),)),
+    "an unequal site enters while an earlier pass owes samples": Situation(
+        ranks=(1, 1), layout="joined", mode="local", accumulate=2, last_site="smaller",
+        token="reusable", events=(Event(5, "replace", "killed", "b"),)),
+}
 # Faults of release 22b4dc13: the invariant, its text, and what the situation has.
 RELEASED_FAULTS = {
     "master weights undo a merge": ("merges_last", "", '"master"'),
@@ -57,9 +68,20 @@ def test_a_drawn_situation_keeps_the_invariants(trials, seed, index):
     assert not broken, f"to shrink it: tests/mixed/campaign.py --replay '{it}'"
 
 
-@pytest.mark.parametrize("name", MENDED)
+@pytest.mark.parametrize("name", [
+    *MENDED, *(pytest.param(name, marks=pytest.mark.full) for name in MENDED_FULL)])
 def test_a_situation_that_has_failed_keeps_the_invariants(trials, name):
-    assert not campaign.attempt(trials, MENDED[name])
+    assert not campaign.attempt(trials, (MENDED | MENDED_FULL)[name])
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("mode", "step"), [("local", 34), ("overlap", 34), ("sync", 35)])
+def test_an_unequal_site_may_come_at_the_end_of_an_epoch(trials, monkeypatch, mode, step):
+    for module in ("situations", "stage", "invariants"):
+        monkeypatch.setattr(f"{module}.EPOCH_STEPS", 25)
+    assert not campaign.attempt(trials, Situation(
+        ranks=(1, 1), layout="joined", mode=mode, accumulate=2, last_site="smaller",
+        events=(Event(step, "late", "others", "a"),)))
 
 
 def test_a_campaign_draws_each_choice_and_each_event():

@@ -26,6 +26,8 @@ from .streams import StreamFeed
 Feed = Union[IndexedFeed, StreamFeed, ShardedFeed, MixedFeed]
 PORTIONED = (Dealer, Sharer)        # books in which sites may have their own batches
 SHARDS = "checksum of the shards' names, order and seed"
+MISSING = ("A pass left out some samples. Its last ones were too few to give each rank a batch, or "
+           "a lost site held them when the pass ended. The report counts them.")
 
 
 class Host(Protocol):
@@ -406,9 +408,15 @@ class Loader:
                 "Each rank reads the whole stream and keeps its share. To let each read only its "
                 "shards, remove take, skip, repeat, interleave_datasets and with_indices."))
         if self._book.missing:
-            self._tell("samples_missing", (
-                "A pass left out some samples. Its last ones were too few to give each rank a "
-                "batch, or a lost site held them when the pass ended. The report counts them."))
+            self._tell("samples_missing", MISSING)
+
+    def end(self) -> None:
+        """No pass follows that could make up for a lost site."""
+        self._notice_break()
+        if isinstance(self._book, PORTIONED):
+            counts = self._book.ledger()
+            if counts["missing"] > counts["duplicated"]:
+                self._tell("samples_missing", MISSING)
 
     def _tell(self, kind: str, text: str) -> None:
         if kind not in self._told:

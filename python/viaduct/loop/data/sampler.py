@@ -226,6 +226,8 @@ class Dealer:
         self.awaits_commit = False      # confirm() has seen portions that it cannot deal
         self.number = -1        # of the newest pass
         self._trains = False    # a commit came in the middle of a pass; not so in validation
+        # A reader was lost after the open pass's last batch. A script that counts will not ask.
+        self._has_grown = False
         self._counts = {"passes": 0, "missing": 0, "duplicated": 0}
 
     @property
@@ -241,8 +243,9 @@ class Dealer:
 
     def close(self) -> None:
         if self.is_open:
-            deal = self.deals[-1]
-            deal.status = LEFT if deal.has(deal.taken(self.reader)) else ENDED
+            deal, unread = self.deals[-1], OWED if self._has_grown and self._trains else LEFT
+            deal.status = unread if deal.has(deal.taken(self.reader)) else ENDED
+        self._has_grown = False
 
     def current(self) -> Deal | None:
         """The deal of the next batch. None: the open pass has no more."""
@@ -253,6 +256,7 @@ class Dealer:
 
     def take(self, deal: Deal) -> None:
         deal.ahead += 1
+        self._has_grown = False
         if deal.status == OWED and not deal.has(deal.taken(self.reader)):
             deal.status = ENDED
 
@@ -308,13 +312,21 @@ class Dealer:
         for deal in list(self.deals):
             entries = {name: entry for name, note in notes.items() for entry in note["deals"]
                        if entry["pass"] == deal.number}
-            if len(entries) == len(notes) and len({e["over"] for e in entries.values()}) == 1 and (
+            # Unequal readers finish what an earlier pass owes them at different steps.
+            ends_alike = len({entry["over"] for entry in entries.values()}) == 1 or all(
+                note["pass"] > deal.number for note in notes.values())
+            if len(entries) == len(notes) and ends_alike and (
                     changed or (counted and _is_out_of_step(deal, entries))):
                 if not deals_again:
                     self.awaits_commit = True
                     return
                 self._deal_by_portions(deal, entries, found)
                 continue
+            if changed and not ends_alike and len({e["mark"] for e in entries.values()}) > 1:
+                raise DataError(
+                    f"the sites have ended pass {deal.number} in different steps, because their "
+                    "own batch sizes first showed so near its end. Resume --from an earlier "
+                    "checkpoint, or let the new site join in the next epoch.")
             self._count(deal, entries)
             over = [name for name, entry in entries.items() if entry["over"]]
             idle = [name for name, note in notes.items() if note["pass"] < deal.number]
@@ -346,9 +358,9 @@ class Dealer:
                        list(entries), self._batch)
         deal.share_out(found, self.reader)
         self._trains |= deal.status == OPEN
-        if deal.status == ENDED and self._trains and deal.has(0):
-            deal.status = OWED
-        elif deal.status in (ENDED, LEFT):
+        if deal.status in (ENDED, OWED):
+            deal.status = OWED if self._trains and deal.has(0) else ENDED
+        if deal.status in (ENDED, LEFT):
             self._retire(deal, deal.done)
 
     def _compare(self, deal: Deal, entries: Mapping[str, PassNote]) -> None:
@@ -392,6 +404,8 @@ class Dealer:
         if deal.status in (ENDED, LEFT) and not owed:
             self._retire(deal, batches)
             return
+        if deal.status == OPEN and deal.has(min(batches)) and not deal.has(max(batches)):
+            self._has_grown = True
         deal.cut(batches, readers, self._batch)
         deal.share_out(self.portions, self.reader)
         if deal.status != OPEN:
@@ -436,7 +450,7 @@ class Dealer:
         return {"readers": list(self.readers), "number": self.number, "trains": self._trains,
                 "counts": dict(self._counts), "deals": [deal.copy() for deal in self.deals],
                 "portions": dict(self.portions), "portion": [self._batch, self.step_batches],
-                "awaits_commit": self.awaits_commit, "skips": self.skips}
+                "awaits_commit": self.awaits_commit, "skips": self.skips, "grown": self._has_grown}
 
     def load(self, state: Json) -> None:
         self.readers, self.number = list(state["readers"]), state["number"]
@@ -445,7 +459,7 @@ class Dealer:
         self.portions = dict(state.get("portions", {}))
         self.step_batches = state.get("portion", (0, 0))[1]
         self.awaits_commit = state.get("awaits_commit", False)
-        self.skips = state.get("skips", False)
+        self.skips, self._has_grown = state.get("skips", False), state.get("grown", False)
         for deal in list(self.deals):
             if deal.shares and self.reader in deal.readers:     # it may be another site's state
                 _, deal.batch, turn = deal.shares[deal.readers.index(self.reader)]

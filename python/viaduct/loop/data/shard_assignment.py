@@ -72,6 +72,7 @@ class Sharer:
         self.step_batches = 0       # that the newest step took; 0: not known
         self._in_turn = 0           # this reader's batches
         self._trains = False        # a commit came in the middle of a pass
+        self._has_grown = False     # as in Dealer
         self._counts = {"passes": 0, "missing": 0, "duplicated": 0}
 
     @property
@@ -107,11 +108,14 @@ class Sharer:
     def close(self) -> None:
         if not self.is_open:
             return
-        self._counts = self.ledger()
-        for share in self.shares.values():
-            share.loose, share.skip = share.loose + share.skip, 0
-            share.replace([])
-        self.is_open, self._tail, self._in_turn = False, None, 0
+        if self._has_grown and self._trains and self.remaining() != 0:
+            self._counts["passes"] += 1     # the next one gives the rest
+        else:
+            self._counts = self.ledger()
+            for share in self.shares.values():
+                share.loose, share.skip = share.loose + share.skip, 0
+                share.replace([])
+        self.is_open, self._tail, self._in_turn, self._has_grown = False, None, 0, False
 
     def remaining(self) -> int | None:
         turn = self.portion(self.reader)[1]
@@ -124,6 +128,7 @@ class Sharer:
 
     def take(self) -> int:
         """Returns the rows of this reader's batch."""
+        self._has_grown = False
         if self.portions:
             return self._take_of_turn()
         self._taken += 1
@@ -267,6 +272,7 @@ class Sharer:
         `lost`."""
         if list(readers) == self.readers and not lost:
             return
+        self._has_grown |= self.remaining() == 0
         orphans: list[Span] = []
         for name, share in self.shares.items():
             if name not in readers or name in lost:
@@ -330,7 +336,7 @@ class Sharer:
         return {"number": self.number, "open": self.is_open, "taken": self._taken,
                 "tail": self._tail, "trains": self._trains, "counts": dict(self._counts),
                 "portions": dict(self.portions), "portion": [self._batch, self.step_batches],
-                "in_turn": self._in_turn,
+                "in_turn": self._in_turn, "grown": self._has_grown,
                 "shares": [[name, {**vars(share), "spans": _listed(share.spans),
                                    "used": _listed(share.used)}]
                            for name, share in self.shares.items()]}
@@ -339,6 +345,7 @@ class Sharer:
         self.number, self.is_open, self._taken = state["number"], state["open"], state["taken"]
         self._trains, self._counts = state["trains"], dict(state["counts"])
         self.portions = dict(state.get("portions", {}))
+        self._has_grown = state.get("grown", False)
         self._in_turn = state.get("in_turn", 0) % self.portion(self.reader)[1]
         self.step_batches, tail = state.get("portion", (0, 0))[1], state["tail"]
         self._tail = tail if tail and (self.portions or tail[3] == self._batch) else None

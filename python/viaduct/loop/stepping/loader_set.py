@@ -11,7 +11,7 @@ import torch
 
 from ..data import changes
 from ..data.loader import Loader
-from ..data.portions import Portions, site_of
+from ..data.portions import Portions, is_near_end, site_of
 from ..sync.grad_hooks import flat
 from .read_ahead import ReadAhead
 from .schedule_policy import Track
@@ -78,6 +78,8 @@ class LoaderSet(list[Loader]):
         course, ending = self.course, self[len(self.lasting):]
         if self.lead is not None:
             course.batch_size, course.portions = self.lead.batch_size, self.lead.portions
+        for each in ending:
+            each.end()
         if ending:
             course.ledger = _added([course.ledger, *(each.ledger() for each in ending)])
         self[:], self._of_epoch, self.expected, self.lead = self.lasting, 0, 0, None
@@ -116,6 +118,14 @@ class LoaderSet(list[Loader]):
 
     def doubt_portions(self, step: int) -> None:
         self.course.doubted_step = step
+
+    def delays_entry(self, sites: Collection[str], global_batch: int | None) -> bool:
+        """Until the next pass. sites: all that may train."""
+        if not (self and global_batch) or set(sites) <= set(self.course.alike):
+            return False
+        loader = self[0] if self.lead is None else self.lead
+        fraction = loader.fraction()
+        return fraction is not None and is_near_end(fraction, loader.pass_samples() / global_batch)
 
     def must_commit(self, step: int) -> bool:
         doubted = self.course.doubted_step

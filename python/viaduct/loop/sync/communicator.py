@@ -67,6 +67,8 @@ class Loaders(Protocol):
 
     def end_epoch(self) -> None: ...
 
+    def delays_entry(self, sites: Collection[str], global_batch: int | None) -> bool: ...
+
     def tell_lost(self) -> int: ...
 
     def count_missing(self, samples: int) -> None: ...
@@ -130,6 +132,8 @@ class Communicator:
     def note_end(self) -> None:
         """After the last commit. A resume begins the next epoch, also after a `break`."""
         self._loaders.end_epoch()
+        for loader in self._loaders:
+            loader.end()
 
     def note_meeting(self, members: Members, borrowers: Collection[str] = ()) -> None:
         """The batches that `borrowers` had taken since their last commit are dealt again."""
@@ -248,6 +252,12 @@ class Communicator:
     def must_commit(self) -> bool:
         """Whether the loaders need the end of a round now, to learn the sites' portions."""
         return self._loaders.must_commit(self._progress.step)
+
+    @property
+    def admits_newcomers(self) -> bool:
+        """Whether some site waits for a meeting, and this is a good place for it."""
+        return self.newcomers and (bool(self._settings.replay) or not self._loaders.delays_entry(
+            self._settings.sites[self._settings.hub:], self.global_batch()))
 
     def totals(self) -> Totals:
         """The steps that the next contribution commits."""
