@@ -24,7 +24,7 @@ if ! { make_base && copy_base "$root"; }; then echo "not ok $((n + 1)) - deboots
 
 apt="DEBIAN_FRONTEND=noninteractive apt-get -y -qq --no-install-recommends"
 inside "apt-get update -qq && $apt install dataset-fashion-mnist systemd >/dev/null && dpkg-query -W -f='\${Package}\n' | sort >/before"
-inside "$apt install /mnt/viaduct_*.deb"
+inside "$apt install /mnt/viaduct_*.deb /mnt/libviaduct1_*.deb"
 ok $? "apt installs the program"
 inside "! dpkg-query -W -f='\${Package}\n' | grep -E 'openmpi|slurm|python|gcc-[0-9]*\$|-dev\$'"
 ok $? "... without MPI, Slurm, Python or a compiler"
