@@ -115,6 +115,10 @@ def test_a_late_site_enters_again_and_a_replay_has_the_same_bits(workspace: Path
     later = job.lines("cluster") + job.lines("cloud")[len(held):]
     assert set(held[-1]["samples"]) <= {sample for each in later for sample in each["samples"]}
     job.check_entry("cloud", "cluster")
+    ends = [each["step"] for each in harness.json_lines(job.dir / "metrics.jsonl")]
+    (entry, *_) = (each["step"] for each in harness.events(job.dir, "notice")
+                   if each["kind"] == "site_caught_up" and each["step"] > held[-1]["step"])
+    assert entry + 1 not in ends, "a known site needs no round of one step"
     job.check_replay(workspace / "second")
 
 

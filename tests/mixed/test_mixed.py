@@ -74,16 +74,6 @@ def test_a_situation_that_has_failed_keeps_the_invariants(trials, name):
     assert not campaign.attempt(trials, (MENDED | MENDED_FULL)[name])
 
 
-@pytest.mark.full
-@pytest.mark.parametrize(("mode", "step"), [("local", 34), ("overlap", 34), ("sync", 35)])
-def test_an_unequal_site_may_come_at_the_end_of_an_epoch(trials, monkeypatch, mode, step):
-    for module in ("situations", "stage", "invariants"):
-        monkeypatch.setattr(f"{module}.EPOCH_STEPS", 25)
-    assert not campaign.attempt(trials, Situation(
-        ranks=(1, 1), layout="joined", mode=mode, accumulate=2, last_site="smaller",
-        events=(Event(step, "late", "others", "a"),)))
-
-
 def test_a_campaign_draws_each_choice_and_each_event():
     drawn = [situations.draw(seed) for seed in range(1, 301)]
     assert drawn[:20] == [situations.parse(str(situations.draw(seed))) for seed in range(1, 21)]

@@ -38,12 +38,6 @@ def told(notes: Notes, known: Portions) -> tuple[Portions, bool]:
     return among(found, notes), counted
 
 
-def is_near_end(fraction: float, batches: float) -> bool:
-    """Of a pass with so many batches of all readers. A site that came in now, with a portion that
-    nobody knows, might end the pass in another step than the others."""
-    return batches >= 64 and 0 < (1 - fraction) * batches <= min(batches / 16, 256)
-
-
 def widths(portions: Iterable[Sequence[int]]) -> list[int]:
     """The smallest whole numbers in the ratio of the samples."""
     shares = [batch * count for batch, count in portions]

@@ -11,7 +11,7 @@ import torch
 
 from ..data import changes
 from ..data.loader import Loader
-from ..data.portions import Portions, is_near_end, site_of
+from ..data.portions import Portions, site_of
 from ..sync.grad_hooks import flat
 from .read_ahead import ReadAhead
 from .schedule_policy import Track
@@ -119,14 +119,6 @@ class LoaderSet(list[Loader]):
     def doubt_portions(self, step: int) -> None:
         self.course.doubted_step = step
 
-    def delays_entry(self, sites: Collection[str], global_batch: int | None) -> bool:
-        """Until the next pass. sites: all that may train."""
-        if not (self and global_batch) or set(sites) <= set(self.course.alike):
-            return False
-        loader = self[0] if self.lead is None else self.lead
-        fraction = loader.fraction()
-        return fraction is not None and is_near_end(fraction, loader.pass_samples() / global_batch)
-
     def must_commit(self, step: int) -> bool:
         doubted = self.course.doubted_step
         return any(each.awaits_commit or (
@@ -139,6 +131,11 @@ class LoaderSet(list[Loader]):
         course.doubted_step = None
         before, course.were_unequal = course.were_unequal, course.were_unequal or not course.alike
         return course.were_unequal and not before
+
+    def confirmed(self, sites: Collection[str]) -> None:
+        """With overlap, a site may be lost before any commit. Its return needs no extra round."""
+        if not (self.portions or any(each.awaits_commit for each in self)):
+            self.course.alike = sorted({*self.course.alike, *sites})
 
     def readers_changed(self, before: Collection[str], now: Collection[str], step: int) -> None:
         """One that has gone takes the batches with it that it had read ahead."""

@@ -121,7 +121,7 @@ class Steps:
             saved_step=progress.saved_step, seal_every=settings.seal_every,
             checkpoint_every=settings.checkpoint_every, across=settings.across,
             first=first, restored=restored,
-            save_asked=self._comm.save_asked, newcomers=self._comm.admits_newcomers,
+            save_asked=self._comm.save_asked, newcomers=self._comm.newcomers,
             pace=sealing.pace, sealed_step=sealing.sealed_step,
             epoch_ended=self._epoch() != self._last_epoch,
             round_left=outer.length(progress.step - outer.steps) - outer.steps if outer else 0,

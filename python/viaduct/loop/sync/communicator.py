@@ -67,7 +67,7 @@ class Loaders(Protocol):
 
     def end_epoch(self) -> None: ...
 
-    def delays_entry(self, sites: Collection[str], global_batch: int | None) -> bool: ...
+    def confirmed(self, sites: Collection[str]) -> None: ...
 
     def tell_lost(self) -> int: ...
 
@@ -182,6 +182,12 @@ class Communicator:
                 + " to ".join(f"{count * batch} at {site}"
                               for site, (batch, count) in self._loaders.portions.items())))
 
+    def confirm(self, result: Result, marks: Sequence[Any]) -> None:
+        """Counts the samples of an exchange that the readers have gone on from."""
+        for i, (loader, mark) in enumerate(zip(self._loaders, marks)):
+            loader.confirm({who: each["loaders"][i] for who, each in result.readers.items()}, mark)
+        self._loaders.confirmed(result.sites)
+
     def _weigh(self) -> None:
         group, found = self._group, self._loaders.portions
         group.sample_weights = portions.weights(found, group.readers)
@@ -252,12 +258,6 @@ class Communicator:
     def must_commit(self) -> bool:
         """Whether the loaders need the end of a round now, to learn the sites' portions."""
         return self._loaders.must_commit(self._progress.step)
-
-    @property
-    def admits_newcomers(self) -> bool:
-        """Whether some site waits for a meeting, and this is a good place for it."""
-        return self.newcomers and (bool(self._settings.replay) or not self._loaders.delays_entry(
-            self._settings.sites[self._settings.hub:], self.global_batch()))
 
     def totals(self) -> Totals:
         """The steps that the next contribution commits."""

@@ -35,9 +35,13 @@ def norms(tensors: Tensors, order: float = 2) -> Measured:
     found = []
     for some in alike.values():
         parts = list(some.values())
-        sizes = (torch._foreach_norm(parts, order) if parts[0].element_size() > 2 else
-                 torch._foreach_norm(parts, order, dtype=torch.float32))
-        found.append((list(some), torch.stack(sizes)))
+        dtype = {} if parts[0].element_size() > 2 else {"dtype": torch.float32}
+        if order == torch.inf and parts[0].is_cpu:      # where that norm has no vector kernel
+            ends = torch.stack([end for each in parts for end in torch.aminmax(each)])
+            sizes = ends.view(-1, 2).abs().amax(1).to(**dtype)
+        else:
+            sizes = torch.stack(torch._foreach_norm(parts, order, **dtype))
+        found.append((list(some), sizes))
     return found
 
 

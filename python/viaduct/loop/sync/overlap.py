@@ -180,8 +180,7 @@ class Overlap:
         if flight.result:
             return flight.result
         result = flight.result = self._comm.finish(flight.pending)
-        for i, (loader, mark) in enumerate(zip(self._loaders, flight.marks)):
-            loader.confirm({who: each["loaders"][i] for who, each in result.readers.items()}, mark)
+        self._comm.confirm(result, flight.marks)
         digests = {site: note.fields["first"] or {} for site, note in result.sites.items()}
         if drift.differing(digests) or any(name not in digests for name, _ in self._group.members):
             self._outer.unsettled = True
