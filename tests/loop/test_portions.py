@@ -133,10 +133,19 @@ def test_a_loop_that_counts_gets_the_last_batch_of_a_lost_site_in_its_next_pass(
     sites.iterators.clear()
     sites.loaders["a/0"].end()
     assert sites.loaders["a/0"].ledger() == {"passes": 1, "missing": 4, "duplicated": 0}
+    assert not isinstance(data, range) or len(sites.loaders["a/0"]) == 13
     sites.begin()
     finish_pass(sites)
     assert sites.seen == dict.fromkeys(range(48), 2)
     assert sites.loaders["a/0"].ledger() == {"passes": 2, "missing": 0, "duplicated": 0}
+
+
+def test_sizes_that_first_show_at_the_end_of_a_pass_are_named():
+    sites = Sites(range(12), {"a": (1, 8, 1), "b": (1, 2, 1)})
+    sites.step()
+    assert next(sites.iterators["a/0"], None) is None
+    with pytest.raises(DataError, match="ended pass 0 in different steps"):
+        sites.commit()
 
 
 def test_a_stream_whose_order_follows_the_batch_size_needs_the_same_everywhere():

@@ -35,10 +35,11 @@ def test_a_counter_that_is_not_named_is_found(workspace):
     assert "run.step" in result.stdout
 
 
-def test_a_counter_that_acts_only_after_the_rehearsal_is_found(workspace):
-    found = verdict(workspace, "limit break", "differs")["difference"]
+@pytest.mark.parametrize(("words", "count"), [("limit", "6"), ("limit break", "3")])
+def test_a_counter_that_acts_only_after_the_rehearsal_is_found(workspace, words, count):
+    found = verdict(workspace, words, "differs")["difference"]
     assert [found[key] for key in ("kind", "name", "undisturbed", "found")] == [
-        "carried", "it", "3", "1"]
+        "carried", "it", count, "1"]
 
 
 @pytest.mark.parametrize(("args", "top", "words"), [

@@ -166,9 +166,12 @@ class Loader:
         remaining = self._book.remaining() if self._in_group() and self._book.is_open else None
         if remaining is not None and not self._recipe.is_stream:
             return self.position + remaining
-        if isinstance(self._book, Dealer) and self._book.portions:
-            return self._book.length(self._units())
-        return self._feed.length()
+        if not isinstance(self._book, Dealer):
+            return self._feed.length()
+        length = self._book.length(self._units()) if self._book.portions else self._feed.length()
+        if self._in_group() and not self._book.is_open:
+            length += self._book.remaining() or 0       # what a lost site has left of the last one
+        return length
 
     def _units(self) -> int:
         recipe = self._recipe

@@ -272,7 +272,6 @@ class Sharer:
         `lost`."""
         if list(readers) == self.readers and not lost:
             return
-        self._has_grown |= self.remaining() == 0
         orphans: list[Span] = []
         for name, share in self.shares.items():
             if name not in readers or name in lost:
@@ -280,6 +279,7 @@ class Sharer:
                 late = [span for span in share.used if not self._trains
                         and (span.number != self.number or not self.is_open)]
                 self._counts["missing"] += share.loose + row_count(late)
+                self._has_grown |= bool(share.used) and self.remaining() == 0
                 orphans += [span for span in share.used if span not in late] + share.spans
         self.shares = {name: self.shares[name] if name in self.shares and name not in lost
                        else Share() for name in readers}
