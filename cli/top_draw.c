@@ -249,7 +249,10 @@ static void draw_loss(struct canvas *c, const struct top_state *s)
     heading(c, "loss");
     print(c, "  %.4g", s->tail[s->tail_count - 1].loss);
     style(c, DIM);
-    print(c, "   %.4g to %.4g over the last %u %s", low, high, s->tail_count,
+    /* A script's line may have several steps. */
+    const uint64_t steps = s->tail[s->tail_count - 1].step - s->tail[0].step + 1;
+    print(c, "   %.4g to %.4g over the last %llu %s", low, high,
+          (unsigned long long)(s->tail[0].round ? s->tail_count : steps),
           s->tail[0].round ? "rounds" : "steps");
     end_line(c);
     style(c, PART_0);

@@ -45,6 +45,26 @@ static void check_quorum(struct job *job, const struct tree *root)
                    "only %u sites train", sites);
 }
 
+/* At a hub, the ranks' own check would come only after somebody has rented their machines. */
+static void check_first_sites(struct job *job, const struct tree *root, const char *names)
+{
+    for (bool more = true; more;) {
+        const size_t length = strcspn(names, "+@ \t\r\n");
+        bool is_known = false;
+        for (uint32_t i = 0; i < job->spec.site_count; i++) {
+            const char *name = job->spec.sites[i].name;
+            is_known |= name && strlen(name) == length && strncmp(name, names, length) == 0;
+        }
+        if (!is_known) {
+            problem_at(job, tree_at(root, REPLAY), REPLAY, "use the spec of the recorded run",
+                       "the spec lacks the site '%.*s'", (int)MIN(length, (size_t)64), names);
+            return;
+        }
+        more = names[length] == '+';
+        names += length + more;
+    }
+}
+
 /* The ranks read its lines. Only they decide who is missing, so the coordinator awaits all. */
 static void read_replay(struct job *job, const struct tree *root)
 {
@@ -58,6 +78,8 @@ static void read_replay(struct job *job, const struct tree *root)
     else if (strncmp(s->between.replay, "0/start/", 8) != 0)
         problem_at(job, tree_at(root, REPLAY), REPLAY, "use " REPLAY "=\"$(cat RUN/rounds.txt)\"",
                    "this is no record of a run from its start");
+    else
+        check_first_sites(job, root, s->between.replay + 8);
 }
 
 static void read_outer(struct job *job, const struct tree *root)

@@ -236,11 +236,12 @@ function curve(o) {
   const values = S[o.key], low = S[`${o.key}_min`], high = S[`${o.key}_max`], noisy = X.length > 60;
   // A spike that was rolled back would flatten the rest of the curve.
   const undone = X.map((at, i) => (o.incidents || []).some((one) => one.from < one.step && one.from < at && (X[i - 1] || 0) <= one.step));
-  const kept = values.filter((_, i) => !undone[i]), soft = smooth(values, undone);
+  // The bold line has a gap there, because a mean would spread the spike over sound steps.
+  const kept = values.filter((_, i) => !undone[i]), soft = smooth(values, undone).map((v, i) => undone[i] ? null : v);
   return chart({
     ...o, height: o.height || 230, describe: `from ${o.show(values.find(is))} to ${o.show([...values].reverse().find(is))} over ${plural(lastStep, 'step')}`,
     range: () => o.range ? o.range(extent([kept.some(is) ? kept : values])) : extent([values]),
-    dots: (i) => [[o.colour, noisy ? soft[i] : values[i]]],
+    dots: (i) => [[o.colour, noisy && !undone[i] ? soft[i] : values[i]]],
     draw: (x, y, g, box) => {
       const clip = `clip-${o.key}`;
       g.append(s('clipPath', { id: clip }, s('rect', { x: box.left - EDGE, y: box.top - EDGE, width: box.right - box.left + 2 * EDGE,

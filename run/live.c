@@ -374,7 +374,7 @@ static void print_ledger(FILE *out, const json_t *r, const json_t *ledger)
     else
         fprintf(out, "  %-18s %.0f epoch%s", "ledger", passes, passes == 1 ? "" : "s");
     if (number(ledger, "skipped") > 0)
-        fprintf(out, ", of which %.0f samples were skipped", number(ledger, "skipped"));
+        fprintf(out, ", %.0f samples skipped", number(ledger, "skipped"));
     fprintf(out, ", %.0f samples missing, %.0f duplicated%s\n", number(ledger, "missing"),
             number(ledger, "duplicated"),
             data_differ(r) ? " (not reliable: the training data differ, see the notices)" : "");

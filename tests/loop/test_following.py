@@ -315,3 +315,9 @@ def test_a_damaged_rest_is_refused(seed: int) -> None:
         for data in (whole[:at], whole[:at] + dice.randbytes(8) + whole[at + 8:]):
             with pytest.raises(ViaductError, match="damaged"):
                 RestFile(data)
+
+
+def test_a_record_of_other_sites_is_refused_before_any_joins(workspace: Path) -> None:
+    job = Job(workspace)
+    done = harness.run(job.spec, job.dir, "sync.between.replay=0/start/cloud+mars 8/merge/cloud")
+    assert done.returncode == 2 and "the spec lacks the site 'mars'" in done.stderr
