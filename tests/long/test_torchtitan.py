@@ -142,7 +142,7 @@ def test_the_example_plans_trains_and_exports(workspace, shared):
     subprocess.run([sys.executable, "recipe.py"], cwd=folder, check=True,
                    env={**os.environ, "PYTHONPATH": str(harness.ROOT / "python")})
     there = f"worker.folder={folder}"       # where its README starts it
-    planned = harness.viaduct("plan", folder / "spec.yaml", there)
+    planned = harness.viaduct("plan", folder / "spec.yaml", there, timeout=own_runs.TIMEOUT_S)
     assert planned.returncode == 0, planned.stderr
     assert own_runs.completed(folder / "spec.yaml", there)["steps"] == 30
     assert losses(folder)[-1] < losses(folder)[0] - 1

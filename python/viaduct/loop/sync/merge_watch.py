@@ -38,7 +38,7 @@ def norms(tensors: Tensors, order: float = 2) -> Measured:
         dtype = {} if parts[0].element_size() > 2 else {"dtype": torch.float32}
         if order == torch.inf and parts[0].is_cpu:      # where that norm has no vector kernel
             ends = torch.stack([end for each in parts for end in torch.aminmax(each)])
-            sizes = ends.view(-1, 2).abs().amax(1).to(**dtype)
+            sizes = ends.view(-1, 2).abs().amax(1).to(dtype.get("dtype", ends.dtype))
         else:
             sizes = torch.stack(torch._foreach_norm(parts, order, **dtype))
         found.append((list(some), sizes))
