@@ -372,7 +372,7 @@ void shell_metrics_free(struct shell_metrics *m);
 /* At a start and at a rollback: cuts void steps, and adds those that only the log has. */
 int shell_metrics_cut(struct shell *s, struct err *err);
 void shell_forget_skips(struct shell *s, uint64_t after_step); /* the run has gone back to it */
-void shell_metrics_sync(struct shell *s); /* the lines so far are on disk */
+void shell_metrics_sync(struct shell *s);                      /* the lines so far are on disk */
 void shell_metrics_committed(struct shell *s, uint64_t round);
 /* own loop: a record from the log; a new one, which returns by how many steps it moves */
 void shell_metrics_replayed(struct shell *s, const struct record *r);
