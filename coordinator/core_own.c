@@ -25,7 +25,8 @@ static void own_begin(struct core *c, const struct own_entry *e)
         memcpy(next.copies, c->own.copies, sizeof next.copies);
         next.copies_count = c->own.copies_count;
     }
-    if (has_hub(c) && c->own.step > e->step && RULE_HUBSEALS)
+    bool has_seals = c->own.step > e->step || (c->own.step == e->step && e->ok && RULE_HUBEQUAL);
+    if (has_hub(c) && has_seals && RULE_HUBSEALS)
         next.with_state |= c->own.with_state;
     c->own = next;
 }

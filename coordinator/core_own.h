@@ -85,6 +85,8 @@ void own_committed(struct core *c, const struct record *r); /* also in a replay 
 bool own_has_lane(const struct core *c, unsigned site);
 bool own_is_there(const struct core *c, unsigned site); /* all its ranks have a link */
 bool own_can_spare(const struct core *c, unsigned site);
+/* It has joined, and the permanent sites are still catching up with it. */
+bool own_needs_guest(const struct core *c, unsigned site);
 /* It is the last site with a lane that may read a source for which the run waits. */
 bool own_holds_source(const struct core *c, unsigned site);
 uint64_t own_wait_ms(const struct core *c, unsigned site);

@@ -233,8 +233,7 @@ static bool reconnects(const struct core *c, unsigned site)
     return g->patience_ms < gang_ms(c) && c->now_ms - g->since_ms < c->config.lease_ms;
 }
 
-/* The permanent sites are still catching up with this one. */
-static bool is_needed_guest(const struct core *c, unsigned site)
+bool own_needs_guest(const struct core *c, unsigned site)
 {
     return !relied_on(c, 1U << site) && alone_has_state(c, site) && may_have_memory(c, site) &&
            !c->agent[site].sent_away && RULE_OWNGUEST;
@@ -256,7 +255,7 @@ void own_wait(struct core *c, struct core_out *out)
             own->named &= (uint8_t) ~(1U << i);
         } else if (own_can_spare(c, i)) {
             own->away_ms[i] += passed_ms;
-            if (own->away_ms[i] > limit_ms(c, i) && !reconnects(c, i) && !is_needed_guest(c, i))
+            if (own->away_ms[i] > limit_ms(c, i) && !reconnects(c, i) && !own_needs_guest(c, i))
                 take_lane(c, out, i);
             else
                 name_away(c, out, i);

@@ -201,6 +201,7 @@ struct silence {
     uint8_t awaited;   /* ... and the reason held at the last tick */
     bool between;      /* no step is under way: a checkpoint comes first, or workers are missing */
     bool gap;          /* data did not pass between some processes in this round */
+    bool has_detour;   /* ... and primaries have moved for that */
     uint64_t moved_ms; /* the last commit, piece of a checkpoint part or published checkpoint */
 };
 struct rollback_base {

@@ -88,7 +88,7 @@ void silence_moved(struct core *c, bool commit)
     if (commit) {
         c->silence.waits_ms = c->now_ms;
         c->silence.named = c->silence.awaited = 0;
-        c->silence.gap = false;
+        c->silence.gap = c->silence.has_detour = false;
     }
     c->silence.moved_ms = c->now_ms;
 }
@@ -145,6 +145,21 @@ static struct gaps find_gaps(const struct core *c)
 }
 
 /* ---- a site is set aside ---- */
+static bool shards_are_elsewhere(const struct core *c, unsigned site, bool in_sync)
+{
+    for (unsigned s = 0; s < c->next.shard_count; s++) {
+        bool held = false;
+        for (unsigned i = 0; i < c->next.shard[s].copy_count; i++) {
+            uint8_t at = c->next.slot[c->next.shard[s].copy[i].slot].site;
+            held = held || (at != site && !visiting(c, at) && !c->aside[at].on &&
+                            (!in_sync || view_in_sync(c->next.shard[s].copy[i].role)));
+        }
+        if (!held)
+            return false;
+    }
+    return true;
+}
+
 /* whole: without losing a step. Else they go back to the newest checkpoint, with replicas that are
  * there or will be. */
 static bool others_can_go_on(const struct core *c, unsigned site, bool whole)
@@ -152,16 +167,7 @@ static bool others_can_go_on(const struct core *c, unsigned site, bool whole)
     bool works = c->plan.own ? own_can_spare(c, site) : !gang_needed(c, site);
     for (unsigned i = 0; i < c->next.site_count && !c->plan.own; i++)
         works = works || (i != site && gives_lanes(c, i));
-    for (unsigned s = 0; s < c->next.shard_count; s++) {
-        bool held = false;
-        for (unsigned i = 0; i < c->next.shard[s].copy_count; i++) {
-            uint8_t at = c->next.slot[c->next.shard[s].copy[i].slot].site;
-            held = held || (at != site && !visiting(c, at) && !c->aside[at].on &&
-                            (!whole || view_in_sync(c->next.shard[s].copy[i].role)));
-        }
-        works = works && held;
-    }
-    return works;
+    return works && shards_are_elsewhere(c, site, whole);
 }
 
 bool silence_can_spare(const struct core *c, unsigned site)
@@ -208,6 +214,21 @@ static void set_aside(struct core *c, struct core_out *out, unsigned site, const
     copies_leave(c, site);
     c->silence.waits_ms = c->silence.moved_ms = c->now_ms; /* the others get the same patience */
     c->dirty = true;
+}
+
+/* Steps would be lost with this site, so it first gets primaries at a third one. Only once in a
+ * round: it may not reach that one either. */
+static bool makes_detour(struct core *c, unsigned site, const struct gaps *g)
+{
+    const unsigned other = (unsigned)__builtin_ctz(g->with[site] & ~(1U << site));
+    if (c->silence.has_detour || !own_needs_guest(c, site) || visiting(c, other) ||
+        c->aside[other].on || !shards_are_elsewhere(c, other, true) || !RULE_OWNDETOUR)
+        return false;
+    copies_leave(c, other);
+    copies_come(c, other);
+    c->silence.has_detour = true;
+    c->silence.waits_ms = c->silence.moved_ms = c->now_ms;
+    return true;
 }
 
 /* Sites that hold shards only have no workers that could say so. */
@@ -353,6 +374,8 @@ static bool judge_gap(struct core *c, struct core_out *out, int site, const stru
     bool awaited = c->plan.own && RULE_OWNWAIT && (site < 0 || own_has_lane(c, (unsigned)site));
     uint64_t wait_ms = site < 0 ? c->config.wait_ms : own_wait_ms(c, (unsigned)site);
     uint64_t limit_ms = awaited ? MAX(aside_ms(c), wait_ms) : aside_ms(c);
+    if (site >= 0 && MIN(waited, g->ms) >= aside_ms(c) && makes_detour(c, (unsigned)site, g))
+        return true;
     if (site >= 0 && g->ms >= limit_ms && waited >= limit_ms)
         set_aside(c, out, (unsigned)site, g);
     else if (site < 0 && g->ms >= limit_ms && too_long(c, waited))

@@ -87,6 +87,7 @@
 #define RULE_OWNREDO RULE(OWNREDO)     /* a last step that all have lost is made again */
 #define RULE_OWNBEHIND RULE(OWNBEHIND) /* and one that only joined sites have made */
 #define RULE_OWNGUEST RULE(OWNGUEST)   /* a joined site that alone has the state may restart */
+#define RULE_OWNDETOUR RULE(OWNDETOUR) /* and primaries that it cannot reach move to a third site */
 #define RULE_OWNSAVE RULE(OWNSAVE)     /* the sites save before a stop or a failure */
 /* a script may take any time between two exchanges */
 #define RULE_OWNSLOW RULE(OWNSLOW)
@@ -111,6 +112,8 @@
 #define RULE_HUBFETCH RULE(HUBFETCH) /* the run ends only when the hub has its last checkpoint */
 /* after a kill, a resume expects the sites whose seals may be ahead of the checkpoints */
 #define RULE_HUBSEALS RULE(HUBSEALS)
+/* or equal to the newest, whose only copy may be lost */
+#define RULE_HUBEQUAL RULE(HUBEQUAL)
 /* a rollback does not let the last site leave without its save */
 #define RULE_HUBAGAIN RULE(HUBAGAIN)
 /* the end does not wait for ever for a site that came too late to get the state */

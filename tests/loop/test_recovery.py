@@ -220,6 +220,8 @@ def test_what_an_earlier_leader_trained_again_replaces_no_later_steps():
     assert choose(a, alone(60)) == choose(a, alone(60, generation=1)) == (1, 100, 100)
     # b has got the state, and only a has sealed since
     assert choose([a[1], label(100, 4, first + 1)], [a[1], *alone(60)]) == (1, 100, 100)
+    for back, key in enumerate([(1, 100, 100), (2, 260, 60)]):      # b has got it, and a has left
+        assert recovery.choose({"b": meets(a[1], *alone(60), inherits=[back + 1, first])}) == key
     assert choose(a, alone(101)) == (2, 301, 101)
     assert choose(a, alone(60), back=1) == (2, 260, 60)
     for generation in (9 * recovery.LEADER_SPAN + 1, first + 1):        # of later leaders

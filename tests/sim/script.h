@@ -35,6 +35,8 @@
 #define RULE_TOOLATE RULE(TOOLATE)
 /* MSG_KEEP saves the seal that the last commit named, not the newest */
 #define RULE_KEEPNAMED RULE(KEEPNAMED)
+/* and leaves the last step to the script only if the last round is committed */
+#define RULE_KEEPLEFT RULE(KEEPLEFT)
 /* a last seal that a meeting hands on does not tell the coordinator that the site has ended */
 #define RULE_ENDSHERE RULE(ENDSHERE)
 /* in a meeting, the states of a site that the same round follows count as one */
@@ -43,6 +45,7 @@
 #define RULE_SEALAFTER RULE(SEALAFTER)
 /* what an earlier leader trained without a site does not replace later steps of that site */
 #define RULE_TAKESTEPS RULE(TAKESTEPS)
+#define RULE_TAKECOPY RULE(TAKECOPY)   /* also if that site has handed them on, and left */
 #define RULE_STOREASKS RULE(STOREASKS) /* a site asks the store before it gets ready */
 #define RULE_STOREANY RULE(STOREANY) /* it takes another site's copy of a state that nobody holds */
 /* below the coordinator's newest checkpoint, it waits for a store that it cannot read */
@@ -275,9 +278,10 @@ struct script {
     struct state state;
     uint64_t sealed_step;
     uint8_t exchange;
-    bool begun;     /* it has passed a boundary */
-    bool leaves;    /* it has begun its last exchange */
-    bool uncounted; /* no commit has the samples of the sealed step */
+    bool begun;          /* it has passed a boundary */
+    bool leaves;         /* it has begun its last exchange */
+    uint64_t last_round; /* of that exchange */
+    bool uncounted;      /* no commit has the samples of the sealed step */
     struct boundary boundary;
     struct note said;
     script_next *after_heard;

@@ -233,6 +233,7 @@ static void left(struct world *w, struct proc *p)
 static void say_last(struct world *w, struct proc *p)
 {
     p->script.leaves = true;
+    p->script.last_round = p->script.round;
     exchange(w, p, NOTE_LEAVE, left);
 }
 

@@ -60,10 +60,11 @@ static struct key furthest(const struct note *const *said, const uint8_t *site, 
     if (!state || leader == said[0]->generation / LEADER_SPAN || !RULE_TAKESTEPS)
         return chosen;
     for (unsigned i = 0; i < count; i++)
-        for (unsigned k = 0; k < said[i]->hold_count && !(state->members >> site[i] & 1); k++) {
+        for (unsigned k = 0; k < said[i]->hold_count; k++) {
             struct key key = said[i]->holds[k].key;
-            if (key.generation / LEADER_SPAN == leader && key_order(key, chosen) < 0 &&
-                key.step >= best.step)
+            unsigned sites = 1U << site[i] | (RULE_TAKECOPY ? said[i]->holds[k].members : 0);
+            if (sites & ~(unsigned)state->members && key.generation / LEADER_SPAN == leader &&
+                key_order(key, chosen) < 0 && key.step >= best.step)
                 best = key.step > best.step ? key : newer(key, best);
         }
     return best;

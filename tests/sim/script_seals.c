@@ -234,8 +234,9 @@ void seals_obey(struct world *w, struct proc *p)
         seals_save(w, p, &slots_of(w, p)[slot], false);
         return;
     }
-    if (s->leaves && s->state.key.step == p->keep.step) /* the script's thread saves that */
-        return;
+    if (s->leaves && s->state.key.step == p->keep.step &&
+        (s->last_round < p->keep.version || !RULE_KEEPLEFT))
+        return; /* the script's thread saves that */
     struct msg_saved m = {.step = p->keep.step};
     for (unsigned i = 0; i < SCRIPT_CHECKPOINTS; i++) {
         const struct key *key = &w->site[p->site].script.checkpoint[i].key;

@@ -48,6 +48,7 @@ MUTATIONS = {restart_policy: [
     ("(chosen and chosen[2])", "chosen"),
     ("lambda key: (key[2], key)", "lambda key: key"),
     ("first <= k[0] and ", ""),
+    ("{site, *names}", "{site}"),
     ("len(ready) == len(notes), None", "bool(ready), None"),
     ("for site in ready if", "for site in ready[::-1] if"),
     ('"hashes" not in note', "True"),

@@ -76,6 +76,7 @@ class CheckpointManager:
             for slot, header in enumerate(found[0])]
         self._after = [header.get("after") if header else None for header in found[0]]
         self._last_step: int | None = None       # set when the script leaves
+        self._last_round = 0
         self._last_saving: Future[Future[None]] = Future()
         self._newest: int | None = None
         self._kept: int | None = None    # the slot that must not be overwritten
@@ -152,8 +153,9 @@ class CheckpointManager:
         """A round that named the newest seal is committed."""
         self._kept = self._newest
 
-    def leaves_at(self, step: int) -> None:
-        """The script is in run.leave(), and will save this step itself."""
+    def leaves_at(self, step: int, last_round: int) -> None:
+        """The script is in run.leave(). It saves this step itself, if that round is committed."""
+        self._last_round = last_round
         self._last_step = step
 
     def open(self, label: Label) -> Source:
@@ -207,8 +209,8 @@ class CheckpointManager:
             label = None if slot is None else self.slots[slot]
             saving = self.save_if_finite(label) if label else None
         self._note_stop(slot)
-        if not saving and step == self._last_step:       # the script's thread is saving that
-            saving = self._last_saving.result()
+        if not saving and step == self._last_step and self._last_round < version:
+            saving = self._last_saving.result()     # of the script's thread
         if saving and self._site.rank:      # rank 0 sees the files of all
             wait([saving])
         elif saving:

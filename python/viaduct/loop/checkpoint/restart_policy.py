@@ -102,8 +102,9 @@ def _furthest(notes: Notes, chosen: Key, members: Collection[str]) -> Key:
     if not spans or chosen[0] >= spans[0][1]:
         return chosen
     first = max(chosen[0] - chosen[0] % LEADER_SPAN, *(span[0] for span in spans))
-    left_out = [(k[0], k[1], k[2]) for site, note in notes.items() if site not in members
-                for k, *_ in note["holds"] if first <= k[0] and tuple(k) < chosen]
+    # That site may have handed its state on in this meeting, and left.
+    left_out = [(k[0], k[1], k[2]) for site, note in notes.items() for k, names, _ in note["holds"]
+                if first <= k[0] and tuple(k) < chosen and {site, *names}.difference(members)]
     return max([chosen, *left_out], key=lambda key: (key[2], key))
 
 

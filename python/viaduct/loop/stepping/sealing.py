@@ -111,9 +111,9 @@ class Sealing:
     def leave(self) -> None:
         """Commits the last step. It returns when this site's checkpoint of it is published."""
         self._metrics.seal()
-        self._manager.leaves_at(self._progress.step)
         if not self._across:
             self._skip_repeated_rounds()
+        self._manager.leaves_at(self._progress.step, self._exchanges.round)
         self._comm.exchange(LEAVE)
         self.seal(thorough=True, final=True)
         failure = self._manager.save(self._newest(), True).exception()
