@@ -170,8 +170,10 @@ static void free_while_open(void **state)
     struct link *extra;
     listen_as(b, true, b->ps, ROLE_PS, "job-a");
     dial_as(b, b->worker, &h);
-    timer_start(b->loop, 300, 0, (void (*)(void *))loop_stop, b->loop);
-    run(b);
+    for (unsigned ms = 0; ms < LIMIT_MS && !(b->dialer.opened && b->server.opened); ms += 20) {
+        timer_start(b->loop, 20, 0, (void (*)(void *))loop_stop, b->loop);
+        run(b);
+    }
     assert_int_equal(b->dialer.opened, 1);
     send_numbered(&b->dialer, b->dialer.link, 9);
     assert_ok(net_dial(b->loop, listener_address(b->listener), b->worker, &h, &bench_ops,
@@ -431,13 +433,9 @@ static void killed_peer_tls(void **state)
     killed_peer(*state, true);
 }
 
-/* ---- speed: printed, not asserted ---- */
+/* ---- large messages, four in flight ---- */
 #define RACE_BYTES ((size_t)1 << 20)
-#if defined __SANITIZE_THREAD__ || defined __SANITIZE_ADDRESS__
-#define RACE_COUNT 30u /* the speed means nothing here */
-#else
-#define RACE_COUNT 300u
-#endif
+#define RACE_COUNT 30u
 
 static void race_opened(void *arg, struct link *link, const struct msg_hello *peer)
 {
@@ -487,21 +485,16 @@ static void race(struct bench *b, bool tls)
                          &b->listener, &e));
     assert_ok(net_dial(b->loop, listener_address(b->listener), tls ? b->worker : NULL, &h, &dialer,
                        &b->dialer, &b->dialer.link, &e));
-    uint64_t start = clock_now_ns();
     run(b);
-    double seconds = (double)(clock_now_ns() - start) * 1e-9;
-    fprintf(stderr, "# %s: %u messages of 1 MiB in %.3f s, both ends in one thread: %.0f MB/s\n",
-            tls ? "tls" : "unix", RACE_COUNT, seconds,
-            (double)RACE_COUNT * RACE_BYTES / seconds * 1e-6);
     assert_int_equal(b->dialer.messages, RACE_COUNT);
 }
 
-static void speed_local(void **state)
+static void pipelined_local(void **state)
 {
     race(*state, false);
 }
 
-static void speed_tls(void **state)
+static void pipelined_tls(void **state)
 {
     race(*state, true);
 }
@@ -526,8 +519,8 @@ int main(void)
         T(largest),
         T(killed_peer_local),
         T(killed_peer_tls),
-        T(speed_local),
-        T(speed_tls),
+        T(pipelined_local),
+        T(pipelined_tls),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
