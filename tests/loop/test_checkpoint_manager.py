@@ -4,6 +4,7 @@ from concurrent.futures import Future
 from unittest import mock
 
 import harness
+import pytest
 
 sys.path.insert(0, str(harness.ROOT / "python"))
 from viaduct.loop.checkpoint import manager  # noqa: E402
@@ -23,6 +24,22 @@ def test_a_last_seal_is_final_only_for_a_script_that_leaves(monkeypatch, tmp_pat
     kept.save(label)        # for a meeting
     kept.save(label, final=True)
     assert [call.args[:3] for call in link.saved.call_args_list] == [(6, False, ""), (6, True, "")]
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_a_stop_waits_for_the_script_only_after_its_last_round(monkeypatch, tmp_path, is_committed):
+    site = mock.Mock(rank=0, **{"share.return_value": [[None, None]]})
+    link = mock.Mock(**{"order.return_value": (3 + is_committed, 6)})
+    monkeypatch.setenv("VIADUCT_RUN", str(tmp_path))
+    for name in ("Seals", "Checkpoints", "threading", "Future"):
+        monkeypatch.setattr(manager, name, mock.MagicMock())
+    kept = manager.CheckpointManager(mock.Mock(site="a", checkpoint_every_s=0), site, link, None)
+    kept.checkpoints.labels.return_value = [{"step": 6}]
+    kept._show_progress = mock.Mock()
+    kept.leaves_at(6, 3)
+    kept._obey()
+    assert kept._show_progress.called == is_committed
+    assert link.saved.call_args == (None if is_committed else mock.call(6, False, ""))
 
 
 def test_local_steps_after_a_stop_count_as_repeated(monkeypatch, tmp_path):

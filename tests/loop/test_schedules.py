@@ -102,6 +102,22 @@ def test_a_schedule_by_epochs_stays_and_one_that_follows_can_be_saved():
     assert (slow.last_epoch, quick.last_epoch, quick.state_dict().keys()) == (3, 90, keys)
 
 
+@pytest.mark.parametrize("keeps_iterator", [False, True])
+@pytest.mark.parametrize(("away", "fewer", "missing"), [(0, 0, 0), (1, 0, 180), (1, 5, 0)])
+def test_epochs_that_count_to_an_outdated_length_leave_samples_missing(away, fewer, missing,
+                                                                       keeps_iterator):
+    with alone(away) as job:
+        count = len(job.loader) - fewer
+        for _ in job.run.epochs(3):
+            batches = iter(job.loader)
+            for _ in range(count):
+                job.step(next(batches))
+            if not keeps_iterator:
+                del batches
+            job.run.mean(1.0)
+    assert (job.missing, "as missing" in job.told) == (missing, missing > 0)
+
+
 @pytest.mark.parametrize("away", [0, 1])
 def test_planned_steps_that_end_the_loop_leave_samples_missing(away):
     with alone(away) as job:

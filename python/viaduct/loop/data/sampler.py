@@ -247,6 +247,14 @@ class Dealer:
             deal.status = unread if deal.has(deal.taken(self.reader)) else ENDED
         self._has_grown = False
 
+    def unread(self) -> int:
+        """The samples of the open pass that close() would give up."""
+        deal = self.deals[-1]
+        if self._has_grown and self._trains:
+            return 0
+        places = deal.unused([deal.taken(self.reader)] * len(deal.readers), deal.batches() or 0)
+        return self._weigh(deal.number, places) if places else 0
+
     def current(self) -> Deal | None:
         """The deal of the next batch. None: the open pass has no more."""
         for deal in self.deals:

@@ -15,6 +15,7 @@ import torch
 
 from ..data.indexed import IndexedFeed
 from ..data.loader import Loader
+from ..data.sampler import Dealer
 from ..notices import Notices
 from ..position import EPOCHS, MANUAL, Position
 from ..progress import Progress
@@ -89,6 +90,8 @@ class Feeds:
         if text and self.progress.averaged:     # else an adapter has ended the round
             self.after_leftover = str
             self.notices.tell("round_left_open", text)
+        if isinstance(self._lead, RunLoader):
+            self._lead.end_epoch()
         if self._lead is not None and not self._ended and not self._told:
             self._told = True
             self.notices.tell("epoch_left_early", (
@@ -340,6 +343,10 @@ class RunLoader(Loader):
         self._taken = self._early = self._again = 0
         self._asker: CodeType | None = None
         self._recent: collections.deque[Any] = collections.deque(maxlen=HELD_MAX)
+        # What len() has said: with all sites, and in this epoch.
+        self._planned = 0
+        self._lengths: set[int] = set()
+        self._unread = 0        # samples of the pass that was closed in this epoch
         super().__init__(self._run_host, data, **options)
 
     def __getattr__(self, name: str) -> Any:
@@ -358,9 +365,33 @@ class RunLoader(Loader):
         loaders = self._feeds.loaders
         if self._feeds.position.kind is None or loaders.is_planning:
             loaders.length_asked = True
-            return self.length_for(self._feeds.peers.group.planned_readers)
+            self._planned = self.length_for(self._feeds.peers.group.planned_readers)
+            return self._planned
         loaders.length_followed = True
-        return super().__len__()
+        self._lengths.add(length := super().__len__())
+        return length
+
+    def _behind_length(self) -> int:
+        """The samples that remain, if the script is in the last step of an outdated len()."""
+        book = self._book
+        if not (isinstance(book, Dealer) and book.is_open and self is self._feeds.loaders.lead):
+            return 0
+        reach = min(max(book.step_batches, 1), book.remaining() or 0)
+        lengths = self._planned, *self._lengths
+        return book.unread() if any(0 <= each - self.position < reach for each in lengths) else 0
+
+    def _close(self) -> None:
+        self._unread += self._behind_length()
+        super()._close()
+
+    def end_epoch(self) -> None:
+        """Counts the samples that the script has left out because it counts to len()."""
+        samples, self._unread, self._lengths = self._unread + self._behind_length(), 0, set()
+        if samples:
+            self._feeds.loaders.count_missing(samples)
+            self._tell("samples_missing", (
+                "the script ends an epoch after len(loader) batches, but with fewer ranks the pass "
+                "has more. The report counts the rest as missing. Write `for batch in loader`"))
 
     @property
     def _trains(self) -> bool:
