@@ -102,20 +102,24 @@ def test_a_schedule_by_epochs_stays_and_one_that_follows_can_be_saved():
     assert (slow.last_epoch, quick.last_epoch, quick.state_dict().keys()) == (3, 90, keys)
 
 
-@pytest.mark.parametrize("keeps_iterator", [False, True])
-@pytest.mark.parametrize(("away", "fewer", "missing"), [(0, 0, 0), (1, 0, 180), (1, 5, 0)])
-def test_epochs_that_count_to_an_outdated_length_leave_samples_missing(away, fewer, missing,
-                                                                       keeps_iterator):
+@pytest.mark.parametrize("way", ["next", "zip", "break"])
+@pytest.mark.parametrize(("away", "fewer"), [(0, 0), (0, 1), (1, 0), (1, 5)])
+def test_an_epoch_that_counts_to_an_outdated_length_is_named(away, fewer, way):
     with alone(away) as job:
         count = len(job.loader) - fewer
-        for _ in job.run.epochs(3):
+        for _ in job.run.epochs(2):
+            if way == "zip":
+                for x, _ in zip(job.loader, range(count)):
+                    job.step(x)
+                job.run.mean(1.0)
+                continue
             batches = iter(job.loader)
             for _ in range(count):
                 job.step(next(batches))
-            if not keeps_iterator:
-                del batches
-            job.run.mean(1.0)
-    assert (job.missing, "as missing" in job.told) == (missing, missing > 0)
+            if way == "break":
+                break
+        job.run._parts.comm.note_end()      # as run.leave() does in a run
+    assert ("has left an epoch" in job.told) == ((away, fewer) == (1, 0))
 
 
 @pytest.mark.parametrize("away", [0, 1])
@@ -320,3 +324,28 @@ run.leave()
     report = own_runs.completed(own_runs.write_spec(workspace, script, ranks=(1, 1)))
     assert "sites_weighted" not in kinds(report)
     assert (report["samples"], report["ledger"]) == (32, {**WHOLE, "passes": 0})
+
+
+@pytest.mark.parametrize("between", [{}, LOCAL])
+def test_a_length_that_one_rank_prints_moves_the_schedules_of_all(forked, workspace, between):
+    script = workspace / "prints.py"
+    script.write_text("""import torch
+import viaduct
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+run = viaduct.join(model, state={"optimizer": optimizer, "schedule": schedule})
+run._parts.group._planned = {**run._parts.group._planned, "away": 2}
+loader = run.loader(torch.ones(48, 1), 2)
+if run.rank == 0:
+    print(len(loader))
+for epoch in run.epochs(1):
+    for x in loader:
+        model(x).mean().backward()
+        run.average()
+        optimizer.step(), schedule.step()
+assert run.mean(float(schedule.last_epoch)) == schedule.last_epoch < 12
+run.leave()
+""")
+    spec = own_runs.write_spec(workspace, script, ranks=(1, 1), sync={"between": between})
+    assert own_runs.completed(spec)["steps"] == 12

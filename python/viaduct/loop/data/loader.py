@@ -413,6 +413,9 @@ class Loader:
         if self._book.missing:
             self._tell("samples_missing", MISSING)
 
+    def end_epoch(self) -> None:
+        """Of an epoch that this loader has led. The script may still hold its iterator."""
+
     def end(self) -> None:
         """No pass follows that could make up for a lost site."""
         self._notice_break()

@@ -234,6 +234,11 @@ class Dealer:
     def is_open(self) -> bool:
         return bool(self.deals) and self.deals[-1].status == OPEN
 
+    @property
+    def owes_rest(self) -> bool:
+        """The next pass gives what the script leaves of this one."""
+        return self._has_grown and self._trains
+
     def begin(self) -> None:
         self.close()
         self.number += 1
@@ -243,17 +248,9 @@ class Dealer:
 
     def close(self) -> None:
         if self.is_open:
-            deal, unread = self.deals[-1], OWED if self._has_grown and self._trains else LEFT
+            deal, unread = self.deals[-1], OWED if self.owes_rest else LEFT
             deal.status = unread if deal.has(deal.taken(self.reader)) else ENDED
         self._has_grown = False
-
-    def unread(self) -> int:
-        """The samples of the open pass that close() would give up."""
-        deal = self.deals[-1]
-        if self._has_grown and self._trains:
-            return 0
-        places = deal.unused([deal.taken(self.reader)] * len(deal.readers), deal.batches() or 0)
-        return self._weigh(deal.number, places) if places else 0
 
     def current(self) -> Deal | None:
         """The deal of the next batch. None: the open pass has no more."""

@@ -90,8 +90,6 @@ class Feeds:
         if text and self.progress.averaged:     # else an adapter has ended the round
             self.after_leftover = str
             self.notices.tell("round_left_open", text)
-        if isinstance(self._lead, RunLoader):
-            self._lead.end_epoch()
         if self._lead is not None and not self._ended and not self._told:
             self._told = True
             self.notices.tell("epoch_left_early", (
@@ -346,7 +344,6 @@ class RunLoader(Loader):
         # What len() has said: with all sites, and in this epoch.
         self._planned = 0
         self._lengths: set[int] = set()
-        self._unread = 0        # samples of the pass that was closed in this epoch
         super().__init__(self._run_host, data, **options)
 
     def __getattr__(self, name: str) -> Any:
@@ -371,27 +368,26 @@ class RunLoader(Loader):
         self._lengths.add(length := super().__len__())
         return length
 
-    def _behind_length(self) -> int:
-        """The samples that remain, if the script is in the last step of an outdated len()."""
+    def _check_length(self) -> None:
+        """Where the script leaves a pass. It counts nothing, for one rank alone may ask len()."""
         book = self._book
         if not (isinstance(book, Dealer) and book.is_open and self is self._feeds.loaders.lead):
-            return 0
-        reach = min(max(book.step_batches, 1), book.remaining() or 0)
-        lengths = self._planned, *self._lengths
-        return book.unread() if any(0 <= each - self.position < reach for each in lengths) else 0
+            return
+        trained, rest = self.position - self._taken, book.remaining() or 0
+        reach = 0 if book.owes_rest else min(max(book.step_batches, 1), rest)
+        if any(0 <= each - trained < reach for each in {self._planned, *self._lengths} - {0}):
+            self._tell("epoch_cut_short", (
+                f"the script has left an epoch after {trained} of {self.position + rest} batches, "
+                "which len(loader) gave with more ranks. If it counts to that length, it skips "
+                "samples, and the report does not count them. Write `for batch in loader`"))
 
     def _close(self) -> None:
-        self._unread += self._behind_length()
+        self._check_length()
         super()._close()
 
     def end_epoch(self) -> None:
-        """Counts the samples that the script has left out because it counts to len()."""
-        samples, self._unread, self._lengths = self._unread + self._behind_length(), 0, set()
-        if samples:
-            self._feeds.loaders.count_missing(samples)
-            self._tell("samples_missing", (
-                "the script ends an epoch after len(loader) batches, but with fewer ranks the pass "
-                "has more. The report counts the rest as missing. Write `for batch in loader`"))
+        self._check_length()
+        self._lengths.clear()
 
     @property
     def _trains(self) -> bool:

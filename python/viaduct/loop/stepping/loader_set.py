@@ -22,6 +22,7 @@ class Course:
     """What a seal keeps about all loaders and schedules. The fields are a stored format."""
 
     off_plan: bool = False      # some step has had other sites or batches than planned
+    length_heard: bool = False      # an exchange has said that some rank asked for a length
     # At the newest boundary, for schedules.py:
     loop: int = 0
     epochs: float = 0
@@ -77,6 +78,7 @@ class LoaderSet(list[Loader]):
         """Its own loaders leave only their counts."""
         course, ending = self.course, self[len(self.lasting):]
         if self.lead is not None:
+            self.lead.end_epoch()
             course.batch_size, course.portions = self.lead.batch_size, self.lead.portions
         for each in ending:
             each.end()
@@ -112,6 +114,13 @@ class LoaderSet(list[Loader]):
     def tell_lost(self) -> int:
         lost, self.course.lost = self.course.lost, 0
         return lost
+
+    def tell_length(self) -> bool:
+        """A script may print len(loader) on one rank, but all must treat its schedules alike."""
+        return self.length_asked and not self.course.length_heard
+
+    def hear_length(self) -> None:
+        self.length_asked = self.course.length_heard = True
 
     def count_missing(self, samples: int) -> None:
         self.course.missing += samples
@@ -159,6 +168,7 @@ class LoaderSet(list[Loader]):
         self.course, self.expected = Course(**fields), len(state.get("loaders", ()))
         if list(state.get("who", ()))[:2] != list(who)[:2]:
             self.course.held, self.course.lost = [], 0
+        self.length_asked |= self.course.length_heard
         self.course.off_plan |= any(each.rebatched and each.step_batches for each in self)
 
     def restore(self, *, open_batches: Mapping[str, int], counted: bool) -> None:

@@ -260,7 +260,7 @@ class Schedules:
         if (position.broke or position.kind) and any(map(self._ends_at_total, course.tracks)):
             read, wanted, samples = course.read, course.epochs, course.samples
         elif (position.last_kind == STEPS and position.loop == 1 and not position.broke
-              and loaders.length_asked and loaders and loaders[0].fraction() is not None):
+              and course.length_heard and loaders and loaders[0].fraction() is not None):
             read = loaders[0].epoch + (loaders[0].fraction() or 0)
             samples = loaders[0].pass_samples()
             wanted = position.at / self._epoch_steps(loaders[0])[0]

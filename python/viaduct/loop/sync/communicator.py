@@ -71,6 +71,10 @@ class Loaders(Protocol):
 
     def tell_lost(self) -> int: ...
 
+    def tell_length(self) -> bool: ...
+
+    def hear_length(self) -> None: ...
+
     def count_missing(self, samples: int) -> None: ...
 
     def readers_changed(self, before: Collection[str], now: Collection[str], step: int) -> None: ...
@@ -229,6 +233,8 @@ class Communicator:
             self._hear_losses(pending.note.kind, result)
         self.newcomers |= result.newcomers
         self._loaders.count_missing(sum(each.get("lost", 0) for each in result.readers.values()))
+        if any("length" in each for each in result.readers.values()):
+            self._loaders.hear_length()
         if pending.note.kind in COMMITS_SAMPLES:
             self._check_sources(result)
             if self._settings.across and self._group.site.rank == 0 and self._group.leads:
@@ -294,6 +300,8 @@ class Communicator:
             fields["points"] = [[each["step"], each["tries"]] for each in points]
         if lost := self._loaders.tell_lost():
             fields["lost"] = lost
+        if self._loaders.tell_length():
+            fields["length"] = True
         if kind == "average" and self._loaders.portions and (
                 self._group.reader == self._group.readers[0]):
             fields["rates"] = rates.of(self._loaders.groups())

@@ -40,6 +40,7 @@ class ReaderFields(TypedDict, total=False):
     taken: int
     batch: int | None       # before the first step: its size
     lost: int               # samples that were read ahead before a restart
+    length: bool            # the script has asked for that of a loader, outside its loop
     rates: list[dict[str, Any]]     # of the first reader's groups, if the sites' batches differ
     save: bool
     points: list[list[int]]     # for sites that follow: the step and tries of each rollback point
