@@ -130,16 +130,33 @@ void hub_lost_state(struct core *c, unsigned site)
         c->own.with_state &= (uint8_t) ~(1U << site);
 }
 
-bool hub_depends_on(const struct core *c, unsigned site)
+static bool is_only_holder(const struct core *c, unsigned site)
 {
     const struct own *own = &c->own;
-    if (!has_hub(c) || !own->trained || own->step == 0 || !(own->with_state >> site & 1) ||
-        !own_has_lane(c, site) || own->saved)
+    if (!has_hub(c) || !(own->with_state >> site & 1) || !own_has_lane(c, site) || own->saved)
         return false;
     for (unsigned i = 0; i < c->next.site_count; i++)
         if (i != site && own->with_state >> i & 1 && own_has_lane(c, i) && answers(c, i))
             return false;
     return true;
+}
+
+bool hub_depends_on(const struct core *c, unsigned site)
+{
+    return c->own.trained && c->own.step > 0 && is_only_holder(c, site);
+}
+
+/* After a kill, only the first step of the resume shows which seal the drained site must save. */
+static bool meets_first(const struct core *c, unsigned site)
+{
+    return !c->own.trained && !c->hub.began_saved && is_only_holder(c, site) && answers(c, site) &&
+           !hub_awaited(c) && c->now_ms - c->hub.drained_ms < c->config.relaunch_ms &&
+           RULE_HUBMEETS;
+}
+
+static bool must_stay(const struct core *c, unsigned site)
+{
+    return own_closed(c) ? own_awaits(c, site) : meets_first(c, site);
 }
 
 /* Sites that are not there, and without whose checkpoints the run cannot go on. */
@@ -171,7 +188,9 @@ bool hub_drains(struct core *c, struct core_out *out, unsigned site)
         return false;
     if (!own_closed(c) && depends)
         own_keep(c, out, STOP_DRAINED, 0, "");
-    if (own_closed(c) && own_awaits(c, site))
+    if (!c->hub.leaving)
+        c->hub.drained_ms = c->now_ms;
+    if (must_stay(c, site))
         c->hub.leaving |= (uint8_t)(1U << site);
     return c->hub.leaving >> site & 1;
 }
@@ -184,14 +203,14 @@ bool hub_pauses(const struct core *c)
 static void let_go(struct core *c, struct core_out *out, bool all)
 {
     for (unsigned i = 0; i < c->next.site_count; i++)
-        if (c->hub.leaving >> i & 1 && (all || !own_closed(c) || !own_awaits(c, i))) {
+        if (c->hub.leaving >> i & 1 && (all || !must_stay(c, i))) {
             c->hub.leaving &= (uint8_t) ~(1U << i);
             send_away(c, out, i, STOP_DRAINED, "drained on request");
             view_settle(c, out);
         }
 }
 
-/* A rollback has ended the save that a drained site was waiting for. */
+/* A rollback has ended the save that a drained site was waiting for, or none could begin. */
 static void save_again(struct core *c, struct core_out *out)
 {
     for (unsigned i = 0; i < c->next.site_count && !own_closed(c) && RULE_HUBAGAIN; i++)

@@ -10,10 +10,12 @@ enum { HUB_SITE = 0 };
 /* Nothing here is logged. Sets of sites have a bit for each. */
 struct hub {
     uint64_t started_ms; /* of this coordinator */
+    uint64_t drained_ms; /* of the first site in `leaving` */
     uint8_t leaving;     /* they were drained, and save first */
     uint8_t named;       /* an event has said that the run waits for their checkpoints */
     uint8_t bad_copies;  /* of the last checkpoint, that could not be fetched */
     bool has_begun;      /* after a takeover, the step was compared with the mirror */
+    bool saw_step;       /* own.step is of a commit that this coordinator has made */
     bool began_saved;    /* this start began with a checkpoint of the committed step */
     struct succession succession[SITES_LIMIT]; /* also without a hub */
 };

@@ -160,6 +160,7 @@ void own_committed(struct core *c, const struct record *r)
         }
         own->step = step;
         own->trained = true;
+        c->hub.saw_step = c->started && c->phase != CORE_RECOVERING;
     }
     if (r->totals.with_state)
         own->with_state = r->totals.with_state;

@@ -324,7 +324,9 @@ static uint64_t patience_ms(const struct core *c, unsigned site)
         return restarts ? gang_ms(c) : config->relaunch_ms;
     if (is_safe(c))
         return restarts ? gang_ms(c) : MIN(config->wait_ms, gang_ms(c));
-    return MAX(config->wait_ms, gang_ms(c));
+    /* A rank needs a lease to give up on a coordinator that hangs. */
+    bool searches = c->gang[site].since_ms <= c->hub.started_ms && RULE_OWNFINDS;
+    return MAX(config->wait_ms, gang_ms(c) + (searches ? config->lease_ms : 0));
 }
 
 static bool waits(const struct core *c)

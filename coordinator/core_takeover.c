@@ -62,11 +62,18 @@ void takeover_name(struct core *c, struct core_out *out, unsigned site)
                c->plan.site_name[site]);
 }
 
+/* The log of a coordinator that has restarted may have lost its end. */
+static bool knows_step(const struct core *c)
+{
+    return c->own.trained &&
+           (c->hub.saw_step || own_closed(c) || !c->config.takeover.leader || !RULE_TAKESURE);
+}
+
 /* In any generation: the hub may have been started again while it waited. */
 void takeover_progress(struct core *c, struct core_out *out)
 {
     const struct takeover *t = &c->config.takeover;
-    if (!t->leader || !c->own.trained || c->hub.has_begun)
+    if (!t->leader || !knows_step(c) || c->hub.has_begun)
         return;
     c->hub.has_begun = true;
     if (c->own.step < t->step)
@@ -100,5 +107,5 @@ bool core_mirror(const struct core *c, struct msg_mirror *out)
     bool is_sealed = r && own_record_is_firm(r) && !(r->flags & RECORD_LAST);
     *out = (struct msg_mirror){.generation = c->view.generation,
                                .step = is_sealed ? r->totals.own.step : 0};
-    return c->plan.own && c->own.trained;
+    return c->plan.own && knows_step(c);
 }

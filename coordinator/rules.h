@@ -88,6 +88,7 @@
 #define RULE_OWNBEHIND RULE(OWNBEHIND) /* and one that only joined sites have made */
 #define RULE_OWNGUEST RULE(OWNGUEST)   /* a joined site that alone has the state may restart */
 #define RULE_OWNDETOUR RULE(OWNDETOUR) /* and primaries that it cannot reach move to a third site */
+#define RULE_OWNFINDS RULE(OWNFINDS)   /* the wait for the last step allows for a new coordinator */
 #define RULE_OWNSAVE RULE(OWNSAVE)     /* the sites save before a stop or a failure */
 /* a script may take any time between two exchanges */
 #define RULE_OWNSLOW RULE(OWNSLOW)
@@ -116,6 +117,7 @@
 #define RULE_HUBEQUAL RULE(HUBEQUAL)
 /* a rollback does not let the last site leave without its save */
 #define RULE_HUBAGAIN RULE(HUBAGAIN)
+#define RULE_HUBMEETS RULE(HUBMEETS) /* nor does a resume whose sites have not met yet */
 /* the end does not wait for ever for a site that came too late to get the state */
 #define RULE_HUBLATE RULE(HUBLATE)
 
@@ -128,5 +130,6 @@
 /* a state of an earlier leader does not stand in for a checkpoint of this one */
 #define RULE_TAKEFORK RULE(TAKEFORK)
 #define RULE_TAKEHEARD RULE(TAKEHEARD) /* the mirror of each site that joins counts */
+#define RULE_TAKESURE RULE(TAKESURE)   /* a log that has lost its end shows no lost steps */
 
 #endif
