@@ -13,7 +13,7 @@ static const struct {
 } excuses[EXCUSES] = {
     [EXCUSE_OTHER_BATCH] = {"W2: other batch", {0, 2700, 7100, 6400, 5700, 5500, 7200}},
     [EXCUSE_ONE_SEAL] = {"W3: one seal back", {0, 5, 20, 20, 15, 15, 15}},
-    [EXCUSE_NO_SEALS] = {"W3: all seals lost", {0, 120, 190, 210, 1200, 160, 1450}},
+    [EXCUSE_NO_SEALS] = {"W3: all seals lost", {0, 120, 190, 230, 1200, 160, 1450}},
     [EXCUSE_LEFT_OUT] = {"W3: site left out", {0, 3, 3, 40, 10, 3, 3}},
     [EXCUSE_SENT_AWAY] = {"W3: site sent away", {0, 0, 0, 0, 0, 0, 15}},
     [EXCUSE_SPARED] = {"W3: lane lost first", {[SIM_LOCAL] = 5}},
