@@ -1,7 +1,7 @@
 """A simulated GPU: see README.md. The import makes "sim" the accelerator of this process."""
 import torch
 
-from . import kernels, llama, module, nccl
+from . import llama, module, nccl, operators
 from .meter import counted, counts, switch, switched
 from .order import Race
 from .processes import pretend, ranks, start
@@ -12,5 +12,5 @@ DEVICE = torch.device("sim", 0)
 
 torch._register_device_module("sim", module)
 torch.utils.generate_methods_for_privateuse1_backend(for_storage=True)
-kernels.install()
+operators.install()
 nccl.install()

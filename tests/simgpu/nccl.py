@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import _create_work_from_future
 
 from . import backend, memory, module, order
-from .kernels import tensors_in
+from .operators import tensors_in
 from .meter import count, switches, timed
 
 OP = dist.ReduceOp.RedOpType
