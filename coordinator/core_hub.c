@@ -150,8 +150,7 @@ bool hub_depends_on(const struct core *c, unsigned site)
 static bool meets_first(const struct core *c, unsigned site)
 {
     return !c->own.trained && !c->hub.began_saved && is_only_holder(c, site) && answers(c, site) &&
-           !hub_awaited(c) && c->now_ms - c->hub.drained_ms < c->config.relaunch_ms &&
-           RULE_HUBMEETS;
+           !hub_awaited(c) && c->now_ms - c->hub.drained_ms < gang_ms(c) && RULE_HUBMEETS;
 }
 
 static bool must_stay(const struct core *c, unsigned site)

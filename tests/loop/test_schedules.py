@@ -118,8 +118,26 @@ def test_an_epoch_that_counts_to_an_outdated_length_is_named(away, fewer, way):
                 job.step(next(batches))
             if way == "break":
                 break
-        job.run._parts.comm.note_end()      # as run.leave() does in a run
-    assert ("has left an epoch" in job.told) == ((away, fewer) == (1, 0))
+    assert ("has left an epoch" in job.told) == ((away, fewer) == (1, 0) and way != "break")
+
+
+def test_asking_for_a_length_changes_no_count():
+    with alone(0) as job:
+        for _ in job.run.steps(1):
+            job.step(DATA)
+            assert len(list(zip(range(5), job.loader))) == 5
+            before = job.loader.feed.book.state()
+            assert (len(job.loader), job.loader.feed.book.state()) == (60, before)
+
+
+def test_a_progress_that_is_only_shown_hides_no_negative_rate():
+    with alone(1) as job:
+        for _ in job.run.epochs(3):
+            for x in job.loader:
+                assert 0 <= job.run.progress <= 1
+                job.optimizer.param_groups[0]["lr"] = 1 - job.run.step / 90
+                job.step(x)
+    assert "from run.progress" in job.told
 
 
 @pytest.mark.parametrize("away", [0, 1])
@@ -326,7 +344,7 @@ run.leave()
     assert (report["samples"], report["ledger"]) == (32, {**WHOLE, "passes": 0})
 
 
-@pytest.mark.parametrize("between", [{}, LOCAL])
+@pytest.mark.parametrize("between", [{}, {**LOCAL, "every": 4}])
 def test_a_length_that_one_rank_prints_moves_the_schedules_of_all(forked, workspace, between):
     script = workspace / "prints.py"
     script.write_text("""import torch
@@ -337,6 +355,9 @@ schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
 run = viaduct.join(model, state={"optimizer": optimizer, "schedule": schedule})
 run._parts.group._planned = {**run._parts.group._planned, "away": 2}
 loader = run.loader(torch.ones(48, 1), 2)
+for step in run.steps(4):
+    model(torch.ones(1) + run.rank).backward()
+    run.average()
 if run.rank == 0:
     print(len(loader))
 for epoch in run.epochs(1):
@@ -344,8 +365,8 @@ for epoch in run.epochs(1):
         model(x).mean().backward()
         run.average()
         optimizer.step(), schedule.step()
-assert run.mean(float(schedule.last_epoch)) == schedule.last_epoch < 12
+assert run.mean(float(schedule.last_epoch)) == schedule.last_epoch == 6
 run.leave()
 """)
     spec = own_runs.write_spec(workspace, script, ranks=(1, 1), sync={"between": between})
-    assert own_runs.completed(spec)["steps"] == 12
+    assert own_runs.completed(spec)["steps"] == 16

@@ -11,8 +11,8 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import _create_work_from_future
 
 from . import backend, memory, module, order
-from .operators import tensors_in
 from .meter import count, switches, timed
+from .operators import tensors_in
 
 OP = dist.ReduceOp.RedOpType
 COMBINE = {OP.SUM: torch.add, OP.AVG: torch.add, OP.PRODUCT: torch.mul, OP.MIN: torch.minimum,

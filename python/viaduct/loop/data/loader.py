@@ -162,15 +162,16 @@ class Loader:
             print(f"batch {loader.position} of {len(loader)}")
             ```
         """
-        self._notice_break()
-        remaining = self._book.remaining() if self._in_group() and self._book.is_open else None
+        # One rank alone may ask, so this closes no pass.
+        is_open = self._book.is_open and not self._is_abandoned()
+        remaining = self._book.remaining() if self._in_group() and is_open else None
         if remaining is not None and not self._recipe.is_stream:
             return self.position + remaining
         if not isinstance(self._book, Dealer):
             return self._feed.length()
         length = self._book.length(self._units()) if self._book.portions else self._feed.length()
-        if self._in_group() and not self._book.is_open:
-            length += self._book.remaining() or 0       # what a lost site has left of the last one
+        if self._in_group() and not is_open:
+            length += self._book.owed()
         return length
 
     def _units(self) -> int:
@@ -311,8 +312,11 @@ class Loader:
     def _open_iterator(self) -> Pass | None:
         return self._iterator() if self._iterator else None
 
+    def _is_abandoned(self) -> bool:
+        return self._book.is_open and not self._restored and self._open_iterator() is None
+
     def _notice_break(self) -> None:
-        if self._book.is_open and not self._restored and self._open_iterator() is None:
+        if self._is_abandoned():
             self._close()
 
     def _close(self) -> None:
@@ -412,9 +416,6 @@ class Loader:
                 "shards, remove take, skip, repeat, interleave_datasets and with_indices."))
         if self._book.missing:
             self._tell("samples_missing", MISSING)
-
-    def end_epoch(self) -> None:
-        """Of an epoch that this loader has led. The script may still hold its iterator."""
 
     def end(self) -> None:
         """No pass follows that could make up for a lost site."""

@@ -267,9 +267,16 @@ class Dealer:
 
     def remaining(self) -> int | None:
         """The batches that the open pass will still give, if that is known."""
+        return self._batches_in((OPEN, OWED))
+
+    def owed(self) -> int:
+        """The batches of lost readers with which a new pass would begin."""
+        return self._batches_in((OPEN, OWED) if self.owes_rest else (OWED,)) or 0
+
+    def _batches_in(self, statuses: Collection[str]) -> int | None:
         total = 0
         for deal in self.deals:
-            if deal.status in (OPEN, OWED):
+            if deal.status in statuses:
                 batches = deal.batches()
                 if batches is None:
                     return None

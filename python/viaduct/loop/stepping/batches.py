@@ -90,6 +90,8 @@ class Feeds:
         if text and self.progress.averaged:     # else an adapter has ended the round
             self.after_leftover = str
             self.notices.tell("round_left_open", text)
+        if isinstance(self._lead, RunLoader):
+            self._lead.end_epoch()
         if self._lead is not None and not self._ended and not self._told:
             self._told = True
             self.notices.tell("epoch_left_early", (
@@ -344,6 +346,7 @@ class RunLoader(Loader):
         # What len() has said: with all sites, and in this epoch.
         self._planned = 0
         self._lengths: set[int] = set()
+        self._doubt = ""        # the notice for the end of this epoch
         super().__init__(self._run_host, data, **options)
 
     def __getattr__(self, name: str) -> Any:
@@ -376,17 +379,20 @@ class RunLoader(Loader):
         trained, rest = self.position - self._taken, book.remaining() or 0
         reach = 0 if book.owes_rest else min(max(book.step_batches, 1), rest)
         if any(0 <= each - trained < reach for each in {self._planned, *self._lengths} - {0}):
-            self._tell("epoch_cut_short", (
+            self._doubt = (
                 f"the script has left an epoch after {trained} of {self.position + rest} batches, "
                 "which len(loader) gave with more ranks. If it counts to that length, it skips "
-                "samples, and the report does not count them. Write `for batch in loader`"))
+                "samples, and the report does not count them. Write `for batch in loader`")
 
     def _close(self) -> None:
         self._check_length()
         super()._close()
 
     def end_epoch(self) -> None:
+        """A script that leaves its loop instead has a limit of its own."""
         self._check_length()
+        if self._doubt:
+            self._tell("epoch_cut_short", self._doubt)
         self._lengths.clear()
 
     @property
@@ -459,6 +465,7 @@ class RunLoader(Loader):
         early = self._feeds.position.kind is None     # iter() may precede run.steps()
         if not early:
             self._feeds.opened(self)
+        self._doubt = ""
         return _Batches(self._counted(super().__iter__(), early), self)
 
     def _counted(self, batches: Iterator[Batch], early: bool) -> Generator[Batch, None, None]:

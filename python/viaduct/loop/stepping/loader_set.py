@@ -78,7 +78,6 @@ class LoaderSet(list[Loader]):
         """Its own loaders leave only their counts."""
         course, ending = self.course, self[len(self.lasting):]
         if self.lead is not None:
-            self.lead.end_epoch()
             course.batch_size, course.portions = self.lead.batch_size, self.lead.portions
         for each in ending:
             each.end()
@@ -120,7 +119,11 @@ class LoaderSet(list[Loader]):
         return self.length_asked and not self.course.length_heard
 
     def hear_length(self) -> None:
+        """With local steps, a schedule may be judged before this. The next step judges again."""
         self.length_asked = self.course.length_heard = True
+        for track in self.course.tracks:
+            if not track.per_epoch:
+                track.streak = min(track.streak, 1)
 
     def count_missing(self, samples: int) -> None:
         self.course.missing += samples

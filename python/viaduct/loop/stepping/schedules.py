@@ -39,7 +39,7 @@ class Schedules:
         self._declared: tuple[float, int] | None = None
         self._is_first = True       # boundary of this loop in this process
         self._rate: object = None
-        self._rate_is_known = False     # to be right, or the user has heard of it
+        self._reads_progress = self._has_told = False
 
     def declare(self, epochs: float, steps: int) -> None:
         """A framework's length. epochs 0: steps decide. steps 0: it has not planned them."""
@@ -69,7 +69,7 @@ class Schedules:
         if not count:
             raise RuntimeError("run.progress needs a loop with a count: run.epochs(N) or "
                                "run.steps(N).")
-        self._rate_is_known = True
+        self._reads_progress = True
         if position.kind != EPOCHS or self._loaders.lead is None:
             return min(position.at / count, 1.0)
         place = self.place() if self._progress.due else course.place
@@ -109,7 +109,7 @@ class Schedules:
             self._watch(scheduler, track, lead, in_pass)
             if course.off_plan and track.per_epoch and (track.total or not course.step_limit):
                 scheduler.take_over(functools.partial(self._step, index))
-        if course.off_plan and not self._rate_is_known:
+        if course.off_plan and not self._has_told:
             self._check_own_rate(lead, in_pass)
 
     def _without_length(self, in_pass: bool) -> None:
@@ -127,9 +127,11 @@ class Schedules:
                 each.take_over(each.step_until_end)
 
     def _rate_moves(self, in_pass: bool) -> bool:
+        """By steps. A script that reads the progress may only print it."""
         before = self._rate
         self._rate = rate = self._optimizer and self._optimizer.param_groups[0].get("lr")
-        return in_pass and isinstance(rate, float) and isinstance(before, float) and rate != before
+        return (in_pass and isinstance(rate, float) and isinstance(before, float) and rate != before
+                and (rate < 0 or not self._reads_progress))
 
     def _begin(self, lead: Loader) -> None:
         course, self._is_first = self._loaders.course, False
@@ -167,7 +169,7 @@ class Schedules:
             track.streak, track.calls = (track.streak + 1, calls) if calls > 0 else (0, 1)
             if track.streak:
                 track.size(scheduler.sizes(), scheduler.end, self._epochs, self._epoch_steps(lead),
-                           self._loaders.length_asked)
+                           course.length_heard or self._declared is not None)
         if track.resized and track.per_epoch:
             track.resized = False
             if not course.step_limit:
@@ -207,7 +209,7 @@ class Schedules:
 
     def _check_own_rate(self, lead: Loader, in_pass: bool) -> None:
         loaders, course = self._loaders, self._loaders.course
-        if (not self._rate_moves(in_pass) or course.step_limit
+        if (not self._rate_moves(in_pass) or course.step_limit or loaders.tell_length()
                 or any(track.per_epoch or track.streak == 1 for track in course.tracks)
                 or (loaders.length_followed and not loaders.length_asked)):
             return
@@ -221,8 +223,8 @@ class Schedules:
                 "Compute the rate from run.progress"))
 
     def _tell_once(self, kind: str, text: str) -> None:
-        if not self._rate_is_known:
-            self._rate_is_known = True
+        if not self._has_told:
+            self._has_told = True
             self._notices.tell(kind, text)
 
     def leave(self) -> None:
