@@ -344,7 +344,7 @@ class RunLoader(Loader):
         self._asker: CodeType | None = None
         self._recent: collections.deque[Any] = collections.deque(maxlen=HELD_MAX)
         # What len() has said: with all sites, and in this epoch.
-        self._planned = 0
+        self._full_length = 0
         self._lengths: set[int] = set()
         self._doubt = ""        # the notice for the end of this epoch
         super().__init__(self._run_host, data, **options)
@@ -365,8 +365,8 @@ class RunLoader(Loader):
         loaders = self._feeds.loaders
         if self._feeds.position.kind is None or loaders.is_planning:
             loaders.length_asked = True
-            self._planned = self.length_for(self._feeds.peers.group.planned_readers)
-            return self._planned
+            self._full_length = self.length_for(self._feeds.peers.group.planned_readers)
+            return self._full_length
         loaders.length_followed = True
         self._lengths.add(length := super().__len__())
         return length
@@ -378,7 +378,7 @@ class RunLoader(Loader):
             return
         trained, rest = self.position - self._taken, book.remaining() or 0
         reach = 0 if book.owes_rest else min(max(book.step_batches, 1), rest)
-        if any(0 <= each - trained < reach for each in {self._planned, *self._lengths} - {0}):
+        if any(0 <= each - trained < reach for each in {self._full_length, *self._lengths} - {0}):
             self._doubt = (
                 f"the script has left an epoch after {trained} of {self.position + rest} batches, "
                 "which len(loader) gave with more ranks. If it counts to that length, it skips "
