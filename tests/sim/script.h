@@ -277,11 +277,11 @@ struct script {
     /* the loop */
     struct state state;
     uint64_t sealed_step;
+    uint64_t last_round; /* in which it leaves */
     uint8_t exchange;
-    bool begun;          /* it has passed a boundary */
-    bool leaves;         /* it has begun its last exchange */
-    uint64_t last_round; /* of that exchange */
-    bool uncounted;      /* no commit has the samples of the sealed step */
+    bool begun;     /* it has passed a boundary */
+    bool leaves;    /* it has begun its last exchange */
+    bool uncounted; /* no commit has the samples of the sealed step */
     struct boundary boundary;
     struct note said;
     script_next *after_heard;
