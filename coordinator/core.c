@@ -525,7 +525,7 @@ void core_on_enrolled(struct core *c, uint64_t now_ms, uint8_t site, struct core
 {
     begin(c, now_ms, out);
     if (!core_over(c) && site < c->next.site_count)
-        site_gone(c, out, site, "another machine replaced it");
+        site_enrolled(c, out, site, "another machine replaced it");
     hub_lost_state(c, site);
     settle(c, out);
 }

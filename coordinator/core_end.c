@@ -240,7 +240,7 @@ void end_progress(struct core *c, struct core_out *out)
     }
     if (c->end_ms == 0)
         c->end_ms = c->now_ms + c->config.lease_ms;
-    if (ckpt_copies_pending(c) && !c->stopping)
+    if ((ckpt_copies_pending(c) || visitor_is_due(c)) && !c->stopping)
         return;
     if (gangs_finished(c) || c->plan.embedded || c->stopping || waited_for_gangs(c))
         end_run(c, out, STOP_FINISHED, "finished");

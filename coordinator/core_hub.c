@@ -25,6 +25,11 @@ bool hub_remembers(const struct core *c, const struct own_copies *k)
     return false;
 }
 
+uint64_t hub_sealed_step(const struct core *c)
+{
+    return !c->own.trained && c->own.unsaved && RULE(HUBTWICE) ? c->own.unsaved : c->own.step;
+}
+
 struct own_entry hub_beginning(struct core *c)
 {
     struct own_entry e = {.what = OWN_BEGAN};
@@ -34,7 +39,7 @@ struct own_entry hub_beginning(struct core *c)
         if (sites)
             e = (struct own_entry){.what = OWN_BEGAN, .sites = sites, .step = k->step, .ok = true};
     }
-    c->hub.began_saved = e.step >= c->own.step;
+    c->hub.began_saved = e.step >= hub_sealed_step(c);
     return e;
 }
 

@@ -26,6 +26,9 @@ bool hub_remembers(const struct core *c, const struct own_copies *k); /* it is s
 struct own_entry hub_beginning(struct core *c);                       /* of a fresh start */
 void hub_forget(struct core *c, const struct own_entry *e);           /* OWN_GONE */
 
+/* The committed step. Until a resume has made one, that of the start before it. */
+uint64_t hub_sealed_step(const struct core *c);
+
 /* Sites without a lane for whose checkpoints the open round must wait. */
 uint8_t hub_awaited(const struct core *c);
 /* Sites with the last checkpoint, while the hub lacks it. */

@@ -25,9 +25,11 @@ static void own_begin(struct core *c, const struct own_entry *e)
         memcpy(next.copies, c->own.copies, sizeof next.copies);
         next.copies_count = c->own.copies_count;
     }
-    bool has_seals = c->own.step > e->step || (c->own.step == e->step && e->ok && RULE_HUBEQUAL);
+    const uint64_t sealed = hub_sealed_step(c);
+    bool has_seals = sealed > e->step || (sealed == e->step && e->ok && RULE_HUBEQUAL);
     if (has_hub(c) && has_seals && RULE_HUBSEALS)
         next.with_state |= c->own.with_state;
+    next.unsaved = has_hub(c) && sealed > e->step ? sealed : 0;
     c->own = next;
 }
 

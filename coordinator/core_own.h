@@ -31,6 +31,7 @@ struct grace {
 struct own {
     uint64_t step;    /* committed */
     uint64_t reached; /* the most of this start */
+    uint64_t unsaved; /* with a hub: the step of a killed start that only seals have; 0: none */
     /* steps in a row with a sum that is not finite, before the open one; the open one has one */
     uint32_t bad_steps;
     bool bad;

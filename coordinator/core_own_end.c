@@ -393,17 +393,9 @@ static void end_finished(struct core *c, struct core_out *out)
     }
 }
 
-/* The gateway ends with the run. So a joined site whose agent is just restarting would never hear
- * of the end, and wait for its whole patience. */
 static bool awaits_agent(const struct core *c)
 {
-    for (unsigned i = 0; i < c->next.site_count && RULE(OWNHEARS); i++) {
-        const struct agent_state *a = &c->agent[i];
-        if (visiting(c, i) && !a->joined && !a->sent_away && a->heard_ms > c->hub.started_ms &&
-            c->now_ms - a->heard_ms < MIN(c->config.lease_ms / 2, (uint64_t)LEAVE_WAIT_MS))
-            return !hub_pauses(c) || c->stopping;
-    }
-    return false;
+    return visitor_is_due(c) && (!hub_pauses(c) || c->stopping);
 }
 
 void own_end_progress(struct core *c, struct core_out *out)

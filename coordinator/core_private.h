@@ -104,6 +104,7 @@ struct agent_state {
     bool joined, sent_away;
     bool is_cut_off; /* its connection has ended, which mere silence does not show */
     uint64_t heard_ms;
+    uint64_t due_ms; /* its machine has enrolled, and it should join by then; 0: it has joined */
 };
 
 struct shard_report { /* the newest PREPARED of this view */
@@ -377,6 +378,9 @@ void view_settle(struct core *c, struct core_out *out);
 void site_brings(struct core *c, struct core_out *out, unsigned site, uint16_t ranks);
 /* a visiting one: its gang is launched, lanes come when it is ready */
 void site_arrived(struct core *c, struct core_out *out, unsigned site);
+/* a visiting one: a machine has used its token; why: for the one that was there */
+void site_enrolled(struct core *c, struct core_out *out, unsigned site, const char *why);
+bool visitor_is_due(const struct core *c);       /* the end of the run waits for its agent */
 void copies_come(struct core *c, unsigned site); /* its shard processes that are up begin to copy */
 /* a round was committed: first lanes, then copies */
 void visitors_work(struct core *c, struct core_out *out, const struct record *record);

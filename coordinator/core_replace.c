@@ -215,8 +215,8 @@ void core_on_admitted(struct core *c, uint64_t now_ms, const struct applicant *a
     if (!is_same_machine(c, a))
         forget_predecessor(c, out, a);
     reserve(c, a->site);
-    site_gone(c, out, a->site,
-              a->is_holder ? "its machine starts again" : "another machine replaced it");
+    site_enrolled(c, out, a->site,
+                  a->is_holder ? "its machine starts again" : "another machine replaced it");
     view_settle(c, out);
     end_progress(c, out);
 }

@@ -38,6 +38,7 @@ void site_brings(struct core *c, struct core_out *out, unsigned site, uint16_t r
 void site_arrived(struct core *c, struct core_out *out, unsigned site)
 {
     struct view_gang *gang = &c->next.gang[site];
+    c->agent[site].due_ms = 0;
     if (!visiting(c, site) || gang->wanted || gang->ranks == 0 || !gang_needed(c, site))
         return;
     gang->incarnation++;
@@ -120,6 +121,36 @@ void site_gone(struct core *c, struct core_out *out, unsigned site, const char *
 {
     if (visiting(c, site) && !own_site_gone(c, out, site))
         site_left(c, out, site, why);
+}
+
+static uint64_t agent_start_ms(const struct core *c)
+{
+    return MIN(c->config.lease_ms / 2, (uint64_t)LEAVE_WAIT_MS);
+}
+
+void site_enrolled(struct core *c, struct core_out *out, unsigned site, const char *why)
+{
+    c->agent[site].due_ms = RULE(NEWHEARS) ? c->now_ms + agent_start_ms(c) : 0;
+    site_gone(c, out, site, why);
+}
+
+static bool agent_reconnects(const struct core *c, unsigned site)
+{
+    const struct agent_state *a = &c->agent[site];
+    bool was_there =
+        a->heard_ms > c->hub.started_ms || (!c->config.fresh && c->next.gang[site].wanted);
+    return was_there && !a->joined && !a->sent_away &&
+           c->now_ms - a->heard_ms < agent_start_ms(c) && RULE(OWNHEARS);
+}
+
+/* The gateway ends with the run. So an agent that is just starting would never hear of the end,
+ * and its machine would wait for its whole patience. */
+bool visitor_is_due(const struct core *c)
+{
+    for (unsigned i = 0; i < c->next.site_count; i++)
+        if (visiting(c, i) && (c->now_ms < c->agent[i].due_ms || agent_reconnects(c, i)))
+            return true;
+    return false;
 }
 
 static bool is_last_of_hub(const struct core *c, unsigned site)

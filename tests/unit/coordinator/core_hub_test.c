@@ -221,6 +221,99 @@ static void test_the_end_waits_only_briefly_for_a_lost_agent(void **state)
     assert_ended(STOP_REQUESTED, "on request");
 }
 
+/* Site b has left, and the hub could end at once. */
+static void stops_after_enrolment(bool is_reusable)
+{
+    b_trains(0);
+    drains();
+    core_on_gone(core, now, (struct process_id){.role = ROLE_AGENT, .site = 1}, out);
+    silent = 2;
+    pass(2 * LEASE_MS);
+    if (is_reusable)
+        core_on_admitted(core, now, &(struct applicant){.site = 1}, out);
+    else
+        core_on_enrolled(core, now, 1, out);
+    took();
+    core_on_stop(core, now, out);
+    took();
+    assert_true(core_phase(core) < CORE_DONE);
+}
+
+static void test_a_machine_that_has_just_enrolled_hears_of_the_end(void **state)
+{
+    (void)state;
+    static const struct msg_join agent = {.who = {ROLE_AGENT, 1}};
+    stops_after_enrolment(false);
+    core_on_join(core, now, &agent, out);
+    took();
+    assert_non_null(find(CORE_SEND_STOP));
+    assert_ended(STOP_REQUESTED, "on request");
+}
+
+static void test_the_end_waits_only_briefly_for_an_admitted_machine(void **state)
+{
+    (void)state;
+    stops_after_enrolment(true);
+    pass(LEASE_MS);
+    assert_ended(STOP_REQUESTED, "on request");
+}
+
+static void test_a_coordinator_that_restarts_at_the_end_waits_for_the_agents(void **state)
+{
+    (void)state;
+    stops_without_agent();
+    restart(false);
+    site_joins(0);
+    assert_true(core_phase(core) < CORE_DONE);
+    join(core, now, ROLE_AGENT, 1, 0, 0);
+    assert_ended(STOP_REQUESTED, "on request");
+}
+
+static void drains_after_a_kill(uint64_t saved_step)
+{
+    b_trains(7);
+    saves(1, saved_step, false, true);
+    restart(true);
+    restart(true); /* a resume without a step changes nothing */
+    site_joins(0);
+    site_joins(1);
+    drains();
+}
+
+static void test_a_site_that_leaves_with_the_steps_of_a_killed_run_is_reported(void **state)
+{
+    (void)state;
+    drains_after_a_kill(4);
+    pass(2 * GANG_MS);
+    assert_true(!has_lane(1) && strstr(events, "[not saved]"));
+}
+
+static void test_a_site_that_had_saved_before_the_kill_is_not_reported(void **state)
+{
+    (void)state;
+    drains_after_a_kill(7);
+    pass(2 * GANG_MS);
+    assert_true(!has_lane(1) && !strstr(events, "[not saved]"));
+}
+
+static void test_a_site_that_saves_the_steps_of_a_killed_run_is_not_reported(void **state)
+{
+    (void)state;
+    drains_after_a_kill(4);
+    assert_true(shards_hold(2, true, (struct totals){.with_state = 2, .own.step = 7}, 0));
+    saves(1, 7, false, true);
+    assert_true(!has_lane(1) && !strstr(events, "[not saved]"));
+}
+
+static void test_a_second_resume_without_a_checkpoint_still_waits_for_the_seals(void **state)
+{
+    (void)state;
+    b_trains(7);
+    restart(true);
+    restart(true);
+    assert_true(has_lane(1));
+}
+
 /* ---- reusable tokens ---- */
 static const struct applicant empty = {.site = 1, .has_predecessor = true};
 
@@ -358,6 +451,13 @@ int main(void)
         OWN_TEST(test_a_resume_asks_a_site_whose_checkpoint_it_has_missed),
         OWN_TEST(test_an_agent_that_restarts_hears_of_the_end),
         OWN_TEST(test_the_end_waits_only_briefly_for_a_lost_agent),
+        OWN_TEST(test_a_machine_that_has_just_enrolled_hears_of_the_end),
+        OWN_TEST(test_the_end_waits_only_briefly_for_an_admitted_machine),
+        OWN_TEST(test_a_coordinator_that_restarts_at_the_end_waits_for_the_agents),
+        OWN_TEST(test_a_site_that_leaves_with_the_steps_of_a_killed_run_is_reported),
+        OWN_TEST(test_a_site_that_had_saved_before_the_kill_is_not_reported),
+        OWN_TEST(test_a_site_that_saves_the_steps_of_a_killed_run_is_not_reported),
+        OWN_TEST(test_a_second_resume_without_a_checkpoint_still_waits_for_the_seals),
         OWN_TEST(test_a_run_ends_rather_than_lose_its_only_checkpoints),
         OWN_TEST(test_an_empty_machine_never_displaces_unsaved_steps),
         OWN_TEST(test_an_older_copy_of_the_folder_does_not_displace_it),

@@ -362,6 +362,29 @@ static void test_a_visitors_manifest_makes_nothing_durable(void **state)
     (void)state;
 }
 
+static void test_the_end_waits_for_a_machine_that_has_just_enrolled(void **state)
+{
+    (void)state;
+    config.placement.visiting = 2;
+    config.placement.plan.shard_count = 1;
+    config.has_export = false;
+    struct core *c = start();
+    join(c, 1, ROLE_AGENT, 0, 0, 0);
+    join(c, 1, ROLE_PS, 0, 0, 1);
+    join(c, 1, ROLE_WORKER, 0, 0, 1);
+    for (uint64_t round = 0; round < 4; round++)
+        round_with(c, 10, round, 1);
+    core_on_enrolled(c, 11, 1, out);
+    core_on_leave(c, 11, &(struct msg_leave){.who = {ROLE_WORKER, 0, 0, 1}}, out);
+    core_on_part(c, 12, &(struct msg_part){.generation = 1, .step = 4}, out);
+    keep_log();
+    core_on_published(c, 12, &(struct msg_published){.generation = 1, .step = 4, .ok = true}, out);
+    keep_log();
+    assert_int_equal(core_phase(c), CORE_FINISHING);
+    join(c, 13, ROLE_AGENT, 1, 0, 0);
+    assert_int_equal(core_phase(c), CORE_DONE);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -387,6 +410,8 @@ int main(void)
                                         teardown),
         cmocka_unit_test_setup_teardown(test_a_visitors_manifest_makes_nothing_durable, setup,
                                         teardown),
+        cmocka_unit_test_setup_teardown(test_the_end_waits_for_a_machine_that_has_just_enrolled,
+                                        setup, teardown),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
