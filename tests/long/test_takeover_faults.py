@@ -101,7 +101,7 @@ def test_lost_steps_are_named_that_only_another_site_has_heard_of(workspace):
 
 
 def test_a_site_that_trained_is_lost_and_returns_on_another_machine(workspace):
-    job = Lost(workspace, holds=(4, 8), names=["cloud"], hub={"name": "home", "ranks": 1},
+    job = Lost(workspace, holds=(4, 8, 11), names=["cloud"], hub={"name": "home", "ranks": 1},
                coordinator={"door": "home"})
     run, cloud = job.run(), job.join("cloud")
     job.at(4, "cloud")
@@ -116,7 +116,10 @@ def test_a_site_that_trained_is_lost_and_returns_on_another_machine(workspace):
     job.at(8, "cloud")
     home = job.join("home")
     job.wait_for(lambda: len(harness.events(job.dir, "site joined")) == 1)
+    job.enters("home")
     job.release(8)
+    job.at(11, "home")
+    job.release(11)
     job.ends(hub)
     job.ends(home)
     job.check_result()

@@ -45,6 +45,14 @@ class Hub(Job):
         path = self.gates / f"at-{step}-{site}"
         return int(self.wait_for(lambda: path.exists() and path.read_text()))
 
+    def enters(self, site):
+        """Waits until the run counts on a site that it could have finished without."""
+        def has_lane():
+            status = json.loads(harness.viaduct("status", self.dir, "--json").stdout or "{}")
+            return any(each["name"] == site and each.get("takes_part")
+                       for each in status.get("sites", ()))
+        self.wait_for(has_lane)
+
     def notices(self, kind):
         return [each["text"] for each in harness.events(self.dir, "notice")
                 if each["kind"] == kind]

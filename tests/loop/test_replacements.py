@@ -158,7 +158,9 @@ def test_a_hub_that_took_over_admits_replacements(workspace: Path) -> None:
     job.says(NEEDED)
     assert harness.viaduct("drain", job.dir, "--site", "cloud", "--give-up").returncode == 0
     job.wait_for((workspace / "cloud-2/state/agent-cloud.accepted").exists)
+    job.enters("cloud")
     job.release(4)
+    job.at(8, "cloud")
     job.release(8)
     for process in hub, cluster, new:
         job.ends(process)

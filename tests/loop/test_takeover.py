@@ -165,8 +165,11 @@ def test_an_old_hub_that_returns_does_no_harm(workspace, monkeypatch):
     hub = job.start("run", new_dir / "spec.yaml", "--resume", "--dir", new_dir)
     job.wait_for(lambda: len(harness.events(job.dir, "started")) == 2)
     job.ends(job.join("cluster"))
-    job.release(10)
+    job.enters("cluster")
     cloud = job.join("cloud")
+    job.at(10, "cloud")
+    job.at(10, "cluster")
+    job.release(10)
     for process in (hub, cluster, cloud):
         job.ends(process)
     job.check_result()
