@@ -30,7 +30,12 @@ uint64_t hub_sealed_step(const struct core *c)
     return !c->own.trained && c->own.unsaved && RULE(HUBTWICE) ? c->own.unsaved : c->own.step;
 }
 
-struct own_entry hub_beginning(struct core *c)
+uint8_t hub_holders(const struct core *c)
+{
+    return c->own.trained ? c->own.with_state : c->own.with_state & (uint8_t)~c->own.behind;
+}
+
+struct own_entry hub_beginning(const struct core *c)
 {
     struct own_entry e = {.what = OWN_BEGAN};
     for (unsigned i = 0; i < c->own.copies_count; i++) {
@@ -39,7 +44,6 @@ struct own_entry hub_beginning(struct core *c)
         if (sites)
             e = (struct own_entry){.what = OWN_BEGAN, .sites = sites, .step = k->step, .ok = true};
     }
-    c->hub.began_saved = e.step >= hub_sealed_step(c);
     return e;
 }
 
@@ -52,6 +56,8 @@ void hub_forget(struct core *c, const struct own_entry *e)
         k->durable = k->durable && k->saved;
     }
     own->saved &= (uint8_t)~e->sites;
+    if (e->step == 0 && !c->started) /* it was given up, and send_away logs nothing of its seals */
+        own->with_state &= (uint8_t)~e->sites;
     for (unsigned i = 0; i < SITES_LIMIT; i++)
         if (e->sites >> i & 1)
             own->final_step[i] = 0;
@@ -137,11 +143,11 @@ void hub_lost_state(struct core *c, unsigned site)
 
 static bool is_only_holder(const struct core *c, unsigned site)
 {
-    const struct own *own = &c->own;
-    if (!has_hub(c) || !(own->with_state >> site & 1) || !own_has_lane(c, site) || own->saved)
+    const uint8_t holders = hub_holders(c);
+    if (!has_hub(c) || !(holders >> site & 1) || !own_has_lane(c, site) || c->own.saved)
         return false;
     for (unsigned i = 0; i < c->next.site_count; i++)
-        if (i != site && own->with_state >> i & 1 && own_has_lane(c, i) && answers(c, i))
+        if (i != site && holders >> i & 1 && own_has_lane(c, i) && answers(c, i))
             return false;
     return true;
 }
@@ -154,7 +160,7 @@ bool hub_depends_on(const struct core *c, unsigned site)
 /* After a kill, only the first step of the resume shows which seal the drained site must save. */
 static bool meets_first(const struct core *c, unsigned site)
 {
-    return !c->own.trained && !c->hub.began_saved && is_only_holder(c, site) && answers(c, site) &&
+    return !c->own.trained && c->own.unsaved && is_only_holder(c, site) && answers(c, site) &&
            !hub_awaited(c) && c->now_ms - c->hub.drained_ms < gang_ms(c) && RULE_HUBMEETS;
 }
 
@@ -248,10 +254,25 @@ static void name_missing(struct core *c, struct core_out *out)
     c->hub.named = sites;
 }
 
+/* A run with torchrun has no seals, and always goes back to a checkpoint. */
+static void compare_first_step(struct core *c, struct core_out *out)
+{
+    struct own *own = &c->own;
+    if (!own->trained)
+        return;
+    if (own->step < own->unsaved && !c->config.torchrun)
+        core_event(c, out, "not saved", (struct process_id){.role = ROLE_COORDINATOR},
+                   "the run had reached step %llu before this resume, but the sites that are here "
+                   "have only step %llu; they repeat the rest",
+                   (unsigned long long)own->unsaved, (unsigned long long)own->step);
+    own->unsaved = 0;
+}
+
 void hub_progress(struct core *c, struct core_out *out)
 {
     if (!has_hub(c))
         return;
+    compare_first_step(c, out);
     save_again(c, out);
     let_go(c, out, false);
     takeover_progress(c, out);

@@ -16,18 +16,18 @@ struct hub {
     uint8_t bad_copies;  /* of the last checkpoint, that could not be fetched */
     bool has_begun;      /* after a takeover, the step was compared with the mirror */
     bool saw_step;       /* own.step is of a commit that this coordinator has made */
-    bool began_saved;    /* this start began with a checkpoint of the committed step */
     struct succession succession[SITES_LIMIT]; /* also without a hub */
 };
 
 /* Step of the site's newest checkpoint; 0: none. */
 uint64_t hub_newest_at(const struct core *c, unsigned site);
 bool hub_remembers(const struct core *c, const struct own_copies *k); /* it is some site's newest */
-struct own_entry hub_beginning(struct core *c);                       /* of a fresh start */
+struct own_entry hub_beginning(const struct core *c);                 /* of a fresh start */
 void hub_forget(struct core *c, const struct own_entry *e);           /* OWN_GONE */
 
 /* The committed step. Until a resume has made one, that of the start before it. */
 uint64_t hub_sealed_step(const struct core *c);
+uint8_t hub_holders(const struct core *c); /* sites that have that step */
 
 /* Sites without a lane for whose checkpoints the open round must wait. */
 uint8_t hub_awaited(const struct core *c);

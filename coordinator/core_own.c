@@ -29,7 +29,10 @@ static void own_begin(struct core *c, const struct own_entry *e)
     bool has_seals = sealed > e->step || (sealed == e->step && e->ok && RULE_HUBEQUAL);
     if (has_hub(c) && has_seals && RULE_HUBSEALS)
         next.with_state |= c->own.with_state;
-    next.unsaved = has_hub(c) && sealed > e->step ? sealed : 0;
+    if (has_hub(c) && sealed > e->step) {
+        next.unsaved = sealed;
+        next.behind = RULE(HUBBEHIND) ? e->sites & (uint8_t)~hub_holders(c) : 0;
+    }
     c->own = next;
 }
 
@@ -162,6 +165,8 @@ void own_committed(struct core *c, const struct record *r)
         }
         own->step = step;
         own->trained = true;
+        if (!c->started) /* else hub_progress compares it first */
+            own->unsaved = 0;
         c->hub.saw_step = c->started && c->phase != CORE_RECOVERING;
     }
     if (r->totals.with_state)

@@ -31,7 +31,7 @@ struct grace {
 struct own {
     uint64_t step;    /* committed */
     uint64_t reached; /* the most of this start */
-    uint64_t unsaved; /* with a hub: the step of a killed start that only seals have; 0: none */
+    uint64_t unsaved; /* until a hub's resume trains: the step that only seals have; 0: none */
     /* steps in a row with a sum that is not finite, before the open one; the open one has one */
     uint32_t bad_steps;
     bool bad;
@@ -42,6 +42,7 @@ struct own {
     uint64_t counted_ms;           /* when away_ms last rose */
     uint8_t starting;              /* their gangs have not been whole in this generation */
     uint8_t with_state;            /* they have the committed steps; 0: not known */
+    uint8_t behind;                /* of those, with `unsaved`: they have only the checkpoint */
     uint8_t named;                 /* an event has said that they are away */
     struct grace grace;
 

@@ -39,7 +39,7 @@ static bool lacks_state(const struct core *c, unsigned site)
     bool anywhere = false;
     /* A killed hub may have missed this site's checkpoint. The meeting shows what it has, and
      * hub_awaited() protects the checkpoints of the others. */
-    if (c->hub.began_saved && !c->own.trained && c->own.step > 0)
+    if (has_hub(c) && !c->own.unsaved && !c->own.trained && c->own.step > 0)
         return false;
     for (unsigned i = 0; i < c->next.site_count; i++)
         anywhere = anywhere || keeps_state(c, i);
@@ -110,18 +110,13 @@ static bool says_it_trains(const struct core *c, unsigned site)
     return told->lanes && told->generation == c->view.generation && told->version == core_round(c);
 }
 
-static bool is_only_with_state(const struct core *c, unsigned site)
+static bool alone_has_state(const struct core *c, unsigned site)
 {
     bool elsewhere = false;
     for (unsigned i = 0; i < c->next.site_count; i++)
         elsewhere = elsewhere || (i != site && (has_got_state(c, i) || says_it_trains(c, i)) &&
                                   own_has_lane(c, i));
-    return c->own.with_state >> site & 1 && !elsewhere;
-}
-
-static bool alone_has_state(const struct core *c, unsigned site)
-{
-    return c->own.trained && c->own.step > 0 && is_only_with_state(c, site);
+    return c->own.trained && c->own.step > 0 && c->own.with_state >> site & 1 && !elsewhere;
 }
 
 void own_lane_lost(struct core *c, struct core_out *out, unsigned site, const char *why)
@@ -144,11 +139,6 @@ void own_lane_lost(struct core *c, struct core_out *out, unsigned site, const ch
                    "no other site has step %llu; the run goes on from the newest checkpoint of any "
                    "site. With sync.between.wait: forever, it would wait instead",
                    (unsigned long long)c->own.step);
-    if (!c->own.trained && c->own.unsaved && is_only_with_state(c, site))
-        core_event(c, out, "not saved", who,
-                   "it had step %llu when the run was killed, and has left before the resume could "
-                   "save that; the run may go back to step %llu",
-                   (unsigned long long)c->own.unsaved, (unsigned long long)c->own.step);
 }
 
 bool own_awaits_servers(const struct core *c)
@@ -172,7 +162,7 @@ static bool may_bring_state(const struct core *c, unsigned site)
     bool trains = r && r->totals.with_state;
     for (unsigned i = 0; i < c->next.site_count; i++)
         trains = trains || says_it_trains(c, i);
-    return c->config.quorum && !trains && c->own.step > 0 && c->own.with_state >> site & 1 &&
+    return c->config.quorum && !trains && hub_sealed_step(c) > 0 && c->own.with_state >> site & 1 &&
            !c->agent[site].sent_away && RULE(OWNBRINGS);
 }
 

@@ -100,7 +100,7 @@ static bool may_lose_steps(const struct core *c, const struct applicant *a)
         return may_have_seals(c, a->site) && c->own.step > safe_step;
     /* Whoever restores a hub from a store has given up the disks. */
     bool took_over = c->config.takeover.leader % LEADER_SITES != HUB_SITE;
-    return (may_have_seals(c, a->site) && !c->hub.began_saved) ||
+    return (may_have_seals(c, a->site) && c->own.unsaved) ||
            (took_over && takeover_needs(c, safe_step) >> a->site & 1);
 }
 
@@ -149,7 +149,7 @@ static void end_without_disk(struct core *c, struct core_out *out, unsigned site
     if (waited_ms <= MAX(c->config.wait_ms, ONLY_COPY_LEASES * c->config.lease_ms) ||
         c->own.keeps || !RULE_NEXTENDS)
         return;
-    const uint64_t step = MAX(hub_newest_at(c, site), c->own.step);
+    const uint64_t step = MAX(hub_newest_at(c, site), hub_sealed_step(c));
     core_give_up(c, out,
                  "only the earlier machine of site %s has the state, up to step %llu, and it did "
                  "not come back. Resume the run, and join with that machine's --dir. If its disk "

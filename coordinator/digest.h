@@ -10,6 +10,8 @@
 
 /* digest_core.c. Of a core that has only replayed; into one that core_init has just made. */
 void digest_core(struct codec *c, struct core *core);
+/* False: the core has state that a digest lacks, so the log must keep its entries for now. */
+bool digest_can_hold(const struct core *core);
 
 /* log_entry.c */
 void log_code_checkpoint(struct codec *c, struct checkpoint_entry *k);

@@ -64,6 +64,11 @@ static void digest_own(struct codec *c, struct own *own)
     digest_own_end(c, own);
 }
 
+bool digest_can_hold(const struct core *core)
+{
+    return core->own.unsaved == 0;
+}
+
 void digest_core(struct codec *c, struct core *core)
 {
     struct msg_plan plan = c->w ? core->plan : (struct msg_plan){0};

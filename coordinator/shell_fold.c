@@ -96,7 +96,7 @@ static int fold(struct shell *s, uint64_t last, struct err *err)
     r.core = core_init(memory, &config);
     int rc = decision_log_sqlite.replay(s->db, visit, &r, err);
     if (rc == 1)
-        rc = write_digest(s, &r, err);
+        rc = digest_can_hold(r.core) ? write_digest(s, &r, err) : 0;
     history_free(r.history);
     free(r.history);
     free(r.declaration);

@@ -7,7 +7,7 @@ import harness
 import own_runs
 import pytest
 from hub_runs import Forwarder, Hub
-from takeover_runs import processes_of
+from takeover_runs import kill_all, processes_of
 
 
 @pytest.fixture(autouse=True)
@@ -42,6 +42,25 @@ def test_both_sites_leave_and_no_step_is_lost(workspace, forked):
         job.ends(process)
     job.check_result()
     assert not harness.events(job.dir, "went back")
+
+
+@pytest.mark.parametrize("has_seals", [True, False])
+def test_a_resume_after_a_kill_says_whether_it_repeats_steps(workspace, forked, has_seals):
+    job = Hub(workspace, holds=(7,), names=["cloud"])
+    run, cloud = job.run(), job.join("cloud")
+    job.at(7, "cloud")
+    job.wait_for(lambda: harness.step_of(job.dir) >= 5)
+    for folder, process in ((job.dir, run), (workspace / "cloud", cloud)):
+        kill_all(folder)
+        process.wait()
+    for path in () if has_seals else job.seals("cloud"):
+        path.unlink()
+    job.release(7)
+    for process in job.run("--resume"), job.join("cloud"):
+        job.ends(process)
+    job.check_result()
+    told = job.notices("not_saved")
+    assert ["before this resume" in text for text in told] == ([] if has_seals else [True])
 
 
 def test_a_site_changes_over_to_another_address(workspace, monkeypatch):

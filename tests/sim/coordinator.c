@@ -279,25 +279,30 @@ static void run(struct world *w, struct proc *p)
     }
 }
 
-/* Makes a core that has the first `count` entries from a digest, as shell_fold.c writes it. */
+/* Makes a core that has the first `count` entries from a digest, as shell_fold.c writes it.
+ * Sets `count` to 0 where that writes none. */
 static struct core *core_from_digest(struct world *w, void *memory,
-                                     const struct core_config *config, size_t count)
+                                     const struct core_config *config, size_t *count)
 {
     static uint8_t bytes[1 << 20];
     struct core_config folding = *config;
     struct writer out = writer_over(bytes, sizeof bytes);
-    if (count == 0)
+    if (*count == 0)
         return core_init(memory, config);
     folding.fresh = false;
     struct core *c = core_init(memory, &folding);
-    for (size_t i = 0; i < count; i++)
+    for (size_t i = 0; i < *count; i++)
         core_replay(c, &w->log.entry[i]);
+    if (!digest_can_hold(c)) {
+        *count = 0;
+        return core_init(memory, config);
+    }
     digest_core(&(struct codec){.w = &out}, c);
     struct reader in = reader_over(bytes, out.pos);
     c = core_init(memory, config);
     digest_core(&(struct codec){.r = &in}, c);
     if (out.bad || !reader_done(&in))
-        violate(w, "D1: the digest of %zu entries cannot be read", count);
+        violate(w, "D1: the digest of %zu entries cannot be read", *count);
     return c;
 }
 
@@ -316,7 +321,7 @@ void coordinator_start(struct world *w, bool fresh)
     /* in half of the starts, the digest has all entries */
     size_t folded = w->k.digests ? hash2(w->seed, (uint64_t)p->pid) % (2 * w->log.count + 1) : 0;
     folded = folded < w->log.count ? folded : w->log.count;
-    p->coordinator.core = core_from_digest(w, w->core_memory[place], &config, folded);
+    p->coordinator.core = core_from_digest(w, w->core_memory[place], &config, &folded);
     p->coordinator.owner = ++w->log.owner;
     /* The log is opened: what the old one had not synced may be lost only with the host; it is
      * durable once opened and synced anew. */

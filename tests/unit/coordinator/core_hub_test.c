@@ -269,49 +269,85 @@ static void test_a_coordinator_that_restarts_at_the_end_waits_for_the_agents(voi
     assert_ended(STOP_REQUESTED, "on request");
 }
 
-static void drains_after_a_kill(uint64_t saved_step)
+/* ---- resumes after a kill ---- */
+static void resumes_twice(uint64_t saved_step)
 {
     b_trains(7);
-    saves(1, saved_step, false, true);
+    if (saved_step)
+        saves(1, saved_step, false, true);
     restart(true);
-    restart(true); /* a resume without a step changes nothing */
+    restart(true);
+    assert_true(has_lane(1));
     site_joins(0);
     site_joins(1);
+}
+
+static void b_goes_on_from(uint64_t step)
+{
+    assert_true(shards_hold(2, true, (struct totals){.with_state = 2, .own.step = step}, 0));
+}
+
+static void test_a_resume_that_lacks_committed_steps_says_so_once(void **state)
+{
+    (void)state;
+    resumes_twice(4);
+    b_goes_on_from(4);
+    assert_non_null(strstr(events, "[not saved]"));
+    events[0] = '\0';
+    b_goes_on_from(5);
+    restart(false);
+    pass(LEASE_MS);
+    assert_null(strstr(events, "[not saved]"));
+}
+
+static void test_a_drained_site_saves_the_steps_of_a_killed_run(void **state)
+{
+    (void)state;
+    resumes_twice(4);
     drains();
-}
-
-static void test_a_site_that_leaves_with_the_steps_of_a_killed_run_is_reported(void **state)
-{
-    (void)state;
-    drains_after_a_kill(4);
-    pass(2 * GANG_MS);
-    assert_true(!has_lane(1) && strstr(events, "[not saved]"));
-}
-
-static void test_a_site_that_had_saved_before_the_kill_is_not_reported(void **state)
-{
-    (void)state;
-    drains_after_a_kill(7);
-    pass(2 * GANG_MS);
-    assert_true(!has_lane(1) && !strstr(events, "[not saved]"));
-}
-
-static void test_a_site_that_saves_the_steps_of_a_killed_run_is_not_reported(void **state)
-{
-    (void)state;
-    drains_after_a_kill(4);
-    assert_true(shards_hold(2, true, (struct totals){.with_state = 2, .own.step = 7}, 0));
+    b_goes_on_from(7);
     saves(1, 7, false, true);
     assert_true(!has_lane(1) && !strstr(events, "[not saved]"));
 }
 
-static void test_a_second_resume_without_a_checkpoint_still_waits_for_the_seals(void **state)
+static void test_a_site_that_had_saved_leaves_at_once(void **state)
 {
     (void)state;
+    resumes_twice(7);
+    restart(false);
+    site_joins(0);
+    site_joins(1);
+    drains();
+    assert_false(has_lane(1));
+}
+
+static void test_a_resume_does_not_wait_for_seals_that_were_given_up(void **state)
+{
+    (void)state;
+    resumes_twice(0);
+    core_on_given_up(core, now, 1, out);
+    took();
+    restart(true);
+    assert_false(has_lane(1));
+}
+
+static void test_an_older_checkpoint_does_not_stand_in_for_a_drained_site(void **state)
+{
+    (void)state;
+    struct msg_plan *plan = &config.placement.plan;
     b_trains(7);
+    log_entries[log_count] = (struct log_entry){
+        LOG_OWN, log_count, .u.own = {.what = OWN_SAVED, .sites = 4, .step = 4, .ok = true}};
+    log_count++;
+    plan->lanes = plan->slot_count = plan->site_count = 3;
+    plan->slot_site[2] = 2;
+    config.placement.visiting = 6;
+    config.placement.gang[2] = (struct view_gang){.lanes = {2, 3}, .ranks = 1};
     restart(true);
-    restart(true);
-    assert_true(has_lane(1));
+    for (uint8_t site = 0; site < 3; site++)
+        site_joins(site);
+    drains();
+    assert_true(has_lane(1) && has_lane(2));
 }
 
 /* ---- reusable tokens ---- */
@@ -454,10 +490,11 @@ int main(void)
         OWN_TEST(test_a_machine_that_has_just_enrolled_hears_of_the_end),
         OWN_TEST(test_the_end_waits_only_briefly_for_an_admitted_machine),
         OWN_TEST(test_a_coordinator_that_restarts_at_the_end_waits_for_the_agents),
-        OWN_TEST(test_a_site_that_leaves_with_the_steps_of_a_killed_run_is_reported),
-        OWN_TEST(test_a_site_that_had_saved_before_the_kill_is_not_reported),
-        OWN_TEST(test_a_site_that_saves_the_steps_of_a_killed_run_is_not_reported),
-        OWN_TEST(test_a_second_resume_without_a_checkpoint_still_waits_for_the_seals),
+        OWN_TEST(test_a_resume_that_lacks_committed_steps_says_so_once),
+        OWN_TEST(test_a_drained_site_saves_the_steps_of_a_killed_run),
+        OWN_TEST(test_a_site_that_had_saved_leaves_at_once),
+        OWN_TEST(test_a_resume_does_not_wait_for_seals_that_were_given_up),
+        OWN_TEST(test_an_older_checkpoint_does_not_stand_in_for_a_drained_site),
         OWN_TEST(test_a_run_ends_rather_than_lose_its_only_checkpoints),
         OWN_TEST(test_an_empty_machine_never_displaces_unsaved_steps),
         OWN_TEST(test_an_older_copy_of_the_folder_does_not_displace_it),
