@@ -143,7 +143,8 @@ void hub_lost_state(struct core *c, unsigned site)
 
 static bool is_only_holder(const struct core *c, unsigned site)
 {
-    const uint8_t holders = hub_holders(c);
+    /* A site that is behind may have the best seal that is left. */
+    const uint8_t holders = hub_holders(c) >> site & 1 ? hub_holders(c) : c->own.with_state;
     if (!has_hub(c) || !(holders >> site & 1) || !own_has_lane(c, site) || c->own.saved)
         return false;
     for (unsigned i = 0; i < c->next.site_count; i++)

@@ -149,7 +149,8 @@ static void end_without_disk(struct core *c, struct core_out *out, unsigned site
     if (waited_ms <= MAX(c->config.wait_ms, ONLY_COPY_LEASES * c->config.lease_ms) ||
         c->own.keeps || !RULE_NEXTENDS)
         return;
-    const uint64_t step = MAX(hub_newest_at(c, site), hub_sealed_step(c));
+    const uint64_t sealed = hub_holders(c) >> site & 1 ? hub_sealed_step(c) : c->own.step;
+    const uint64_t step = MAX(hub_newest_at(c, site), sealed);
     core_give_up(c, out,
                  "only the earlier machine of site %s has the state, up to step %llu, and it did "
                  "not come back. Resume the run, and join with that machine's --dir. If its disk "

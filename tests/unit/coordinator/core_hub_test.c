@@ -331,9 +331,9 @@ static void test_a_resume_does_not_wait_for_seals_that_were_given_up(void **stat
     assert_false(has_lane(1));
 }
 
-static void test_an_older_checkpoint_does_not_stand_in_for_a_drained_site(void **state)
+/* Site b has step 7 in its seals, and a third site has a checkpoint of step 4. */
+static void resumes_with_a_site_behind(void)
 {
-    (void)state;
     struct msg_plan *plan = &config.placement.plan;
     b_trains(7);
     log_entries[log_count] = (struct log_entry){
@@ -346,8 +346,23 @@ static void test_an_older_checkpoint_does_not_stand_in_for_a_drained_site(void *
     restart(true);
     for (uint8_t site = 0; site < 3; site++)
         site_joins(site);
+}
+
+static void test_an_older_checkpoint_does_not_stand_in_for_a_drained_site(void **state)
+{
+    (void)state;
+    resumes_with_a_site_behind();
     drains();
     assert_true(has_lane(1) && has_lane(2));
+}
+
+static void test_a_site_that_is_behind_saves_if_no_other_is_left(void **state)
+{
+    (void)state;
+    resumes_with_a_site_behind();
+    core_on_given_up(core, now, 1, out);
+    core_on_drain(core, now, 2, out);
+    assert_true(!has_lane(1) && has_lane(2));
 }
 
 /* ---- reusable tokens ---- */
@@ -495,6 +510,7 @@ int main(void)
         OWN_TEST(test_a_site_that_had_saved_leaves_at_once),
         OWN_TEST(test_a_resume_does_not_wait_for_seals_that_were_given_up),
         OWN_TEST(test_an_older_checkpoint_does_not_stand_in_for_a_drained_site),
+        OWN_TEST(test_a_site_that_is_behind_saves_if_no_other_is_left),
         OWN_TEST(test_a_run_ends_rather_than_lose_its_only_checkpoints),
         OWN_TEST(test_an_empty_machine_never_displaces_unsaved_steps),
         OWN_TEST(test_an_older_copy_of_the_folder_does_not_displace_it),
