@@ -170,6 +170,7 @@ void core_start(struct core *c, uint64_t now_ms, struct core_out *out)
 /* What every event ends with: a round, a view or the end may have become possible. */
 static void settle(struct core *c, struct core_out *out)
 {
+    visitors_drain(c, out);
     view_settle(c, out);
     end_progress(c, out);
 }
@@ -535,8 +536,7 @@ void core_on_drain(struct core *c, uint64_t now_ms, uint8_t site, struct core_ou
     begin(c, now_ms, out);
     if (core_over(c) || site >= c->next.site_count || !visiting(c, site))
         return;
-    if (!hub_drains(c, out, site))
-        send_away(c, out, site, STOP_DRAINED, "drained on request");
+    c->agent[site].owes_drain = true;
     settle(c, out);
 }
 

@@ -27,12 +27,12 @@ bool hub_remembers(const struct core *c, const struct own_copies *k)
 
 uint64_t hub_sealed_step(const struct core *c)
 {
-    return !c->own.trained && c->own.unsaved && RULE(HUBTWICE) ? c->own.unsaved : c->own.step;
+    return c->own.unsaved && RULE(HUBTWICE) ? c->own.unsaved : c->own.step;
 }
 
 uint8_t hub_holders(const struct core *c)
 {
-    return c->own.trained ? c->own.with_state : c->own.with_state & (uint8_t)~c->own.behind;
+    return c->own.with_state & (uint8_t)~c->own.behind;
 }
 
 struct own_entry hub_beginning(const struct core *c)
@@ -161,8 +161,8 @@ bool hub_depends_on(const struct core *c, unsigned site)
 /* After a kill, only the first step of the resume shows which seal the drained site must save. */
 static bool meets_first(const struct core *c, unsigned site)
 {
-    return !c->own.trained && c->own.unsaved && is_only_holder(c, site) && answers(c, site) &&
-           !hub_awaited(c) && c->now_ms - c->hub.drained_ms < gang_ms(c) && RULE_HUBMEETS;
+    return c->own.unsaved && is_only_holder(c, site) && answers(c, site) && !hub_awaited(c) &&
+           c->now_ms - c->hub.drained_ms < gang_ms(c) && RULE_HUBMEETS;
 }
 
 static bool must_stay(const struct core *c, unsigned site)
@@ -255,25 +255,10 @@ static void name_missing(struct core *c, struct core_out *out)
     c->hub.named = sites;
 }
 
-/* A run with torchrun has no seals, and always goes back to a checkpoint. */
-static void compare_first_step(struct core *c, struct core_out *out)
-{
-    struct own *own = &c->own;
-    if (!own->trained)
-        return;
-    if (own->step < own->unsaved && !c->config.torchrun)
-        core_event(c, out, "not saved", (struct process_id){.role = ROLE_COORDINATOR},
-                   "the run had reached step %llu before this resume, but the sites that are here "
-                   "have only step %llu; they repeat the rest",
-                   (unsigned long long)own->unsaved, (unsigned long long)own->step);
-    own->unsaved = 0;
-}
-
 void hub_progress(struct core *c, struct core_out *out)
 {
     if (!has_hub(c))
         return;
-    compare_first_step(c, out);
     save_again(c, out);
     let_go(c, out, false);
     takeover_progress(c, out);

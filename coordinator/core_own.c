@@ -165,8 +165,8 @@ void own_committed(struct core *c, const struct record *r)
         }
         own->step = step;
         own->trained = true;
-        if (!c->started) /* else hub_progress compares it first */
-            own->unsaved = 0;
+        own->unsaved = 0;
+        own->behind = 0;
         c->hub.saw_step = c->started && c->phase != CORE_RECOVERING;
     }
     if (r->totals.with_state)

@@ -131,6 +131,7 @@ static uint64_t agent_start_ms(const struct core *c)
 void site_enrolled(struct core *c, struct core_out *out, unsigned site, const char *why)
 {
     c->agent[site].due_ms = RULE(NEWHEARS) ? c->now_ms + agent_start_ms(c) : 0;
+    c->agent[site].owes_drain = false; /* it was meant for the machine before */
     site_gone(c, out, site, why);
 }
 
@@ -151,6 +152,20 @@ bool visitor_is_due(const struct core *c)
         if (visiting(c, i) && (c->now_ms < c->agent[i].due_ms || agent_reconnects(c, i)))
             return true;
     return false;
+}
+
+/* An agent that has not yet found a new coordinator would miss its STOP, and train on. */
+void visitors_drain(struct core *c, struct core_out *out)
+{
+    bool is_new = c->now_ms - c->hub.started_ms < agent_start_ms(c) && RULE(DRAINHEARD);
+    for (unsigned i = 0; i < c->next.site_count && !core_over(c); i++) {
+        struct agent_state *a = &c->agent[i];
+        if (!a->owes_drain || (is_new && !a->joined && !a->sent_away))
+            continue;
+        a->owes_drain = false;
+        if (!hub_drains(c, out, i))
+            send_away(c, out, i, STOP_DRAINED, "drained on request");
+    }
 }
 
 static bool is_last_of_hub(const struct core *c, unsigned site)

@@ -59,8 +59,7 @@ def test_a_resume_after_a_kill_says_whether_it_repeats_steps(workspace, forked, 
     for process in job.run("--resume"), job.join("cloud"):
         job.ends(process)
     job.check_result()
-    told = job.notices("not_saved")
-    assert ["before this resume" in text for text in told] == ([] if has_seals else [True])
+    assert len(harness.events(job.dir, "went back")) == (0 if has_seals else 1)
 
 
 def test_a_site_changes_over_to_another_address(workspace, monkeypatch):

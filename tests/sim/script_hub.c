@@ -185,8 +185,6 @@ bool hub_act(struct world *w, const struct core_action *a)
         takeover_check_loss(w);
         return true;
     }
-    if (strstr(a->u.event.text, "before this resume") && !script_stale(w) && !w->excuses)
-        violate(w, "W3: a resume reports lost steps, though all sites have their seals");
     /* A site that was drained or lost is not only silent. */
     if (strcmp(a->u.event.kind, "steps lost") != 0 || !(w->script.lost_memory >> site & 1))
         return false;

@@ -287,17 +287,32 @@ static void b_goes_on_from(uint64_t step)
     assert_true(shards_hold(2, true, (struct totals){.with_state = 2, .own.step = step}, 0));
 }
 
-static void test_a_resume_that_lacks_committed_steps_says_so_once(void **state)
+static void drains_before_the_agent_is_back(void)
+{
+    b_trains(7);
+    restart(true);
+    site_joins(0);
+    drains();
+}
+
+static void test_a_drain_reaches_an_agent_that_reconnects(void **state)
 {
     (void)state;
-    resumes_twice(4);
-    b_goes_on_from(4);
-    assert_non_null(strstr(events, "[not saved]"));
-    events[0] = '\0';
-    b_goes_on_from(5);
-    restart(false);
+    drains_before_the_agent_is_back();
+    site_joins(1);
+    b_goes_on_from(7);
+    assert_non_null(find(CORE_SEND_KEEP));
+    saves(1, 7, false, true);
+    assert_int_equal(find(CORE_SEND_STOP)->u.stop.why, STOP_DRAINED);
+}
+
+static void test_a_drain_waits_only_briefly_for_a_lost_agent(void **state)
+{
+    (void)state;
+    drains_before_the_agent_is_back();
+    silent = 2;
     pass(LEASE_MS);
-    assert_null(strstr(events, "[not saved]"));
+    assert_false(has_lane(1));
 }
 
 static void test_a_drained_site_saves_the_steps_of_a_killed_run(void **state)
@@ -505,7 +520,8 @@ int main(void)
         OWN_TEST(test_a_machine_that_has_just_enrolled_hears_of_the_end),
         OWN_TEST(test_the_end_waits_only_briefly_for_an_admitted_machine),
         OWN_TEST(test_a_coordinator_that_restarts_at_the_end_waits_for_the_agents),
-        OWN_TEST(test_a_resume_that_lacks_committed_steps_says_so_once),
+        OWN_TEST(test_a_drain_reaches_an_agent_that_reconnects),
+        OWN_TEST(test_a_drain_waits_only_briefly_for_a_lost_agent),
         OWN_TEST(test_a_drained_site_saves_the_steps_of_a_killed_run),
         OWN_TEST(test_a_site_that_had_saved_leaves_at_once),
         OWN_TEST(test_a_resume_does_not_wait_for_seals_that_were_given_up),
