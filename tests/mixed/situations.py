@@ -179,6 +179,8 @@ def _can_resume(it, event, is_last):
 
 def _can_happen(it, event, away):
     here = event.site not in away
+    has_rounds = it.mode != "sync" and len(it.sites) > 1
+    uncommitted = max(it.seal_every, ROUND_STEPS - 1 if has_rounds else 0)
     return event.site in it.sites and {
         "crash": here,
         "kill": here and (event.detail != "site" or event.site in it.joining),
@@ -190,7 +192,7 @@ def _can_happen(it, event, away):
         # With joining sites, such a script is sent away, and no command is refused.
         # Before the first committed seal, there is no checkpoint that another shape could miss.
         "refuse": event.detail in ("live", "spec") or (it.ported and it.layout == "local" and (
-            event.step > (it.seal_every if event.detail == "shape" else 2 * CHECKPOINT_STEPS))),
+            event.step > (uncommitted if event.detail == "shape" else 2 * CHECKPOINT_STEPS))),
         "takeover": it.layout == "hub" and here,
         "replace": here and it.token == "reusable" and event.site in it.joining
         and len(away) + 1 < len(it.sites),
