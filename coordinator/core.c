@@ -525,8 +525,10 @@ void core_on_brings(struct core *c, uint64_t now_ms, uint8_t site, uint16_t rank
 void core_on_enrolled(struct core *c, uint64_t now_ms, uint8_t site, struct core_out *out)
 {
     begin(c, now_ms, out);
-    if (!core_over(c) && site < c->next.site_count)
+    if (!core_over(c) && site < c->next.site_count) {
+        c->agent[site].owes_drain = false;
         site_enrolled(c, out, site, "another machine replaced it");
+    }
     hub_lost_state(c, site);
     settle(c, out);
 }

@@ -131,7 +131,6 @@ static uint64_t agent_start_ms(const struct core *c)
 void site_enrolled(struct core *c, struct core_out *out, unsigned site, const char *why)
 {
     c->agent[site].due_ms = RULE(NEWHEARS) ? c->now_ms + agent_start_ms(c) : 0;
-    c->agent[site].owes_drain = false; /* it was meant for the machine before */
     site_gone(c, out, site, why);
 }
 

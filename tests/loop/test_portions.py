@@ -140,6 +140,34 @@ def test_a_loop_that_counts_gets_the_last_batch_of_a_lost_site_in_its_next_pass(
     assert sites.loaders["a/0"].ledger() == {"passes": 2, "missing": 0, "duplicated": 0}
 
 
+@pytest.mark.parametrize("count", [56, 61, 64])
+@pytest.mark.parametrize("shape", [(1, 2, 2), (1, 4, 3), (2, 3, 2)])
+def test_an_accumulation_may_first_show_when_all_see_the_end_of_their_shards(count, shape):
+    shards = Shards([[first, count, 4] for first in range(4)], lambda each, _: range(*each))
+    sites = Sites(shards, {"a": (1, 4, 1)})
+    sites.step()
+    sites.commit()
+    sites.start({**sites.shapes, "b": shape})
+    finish_pass(sites)
+    assert sites.seen == dict.fromkeys(range(count), 1)
+    for loader in sites.loaders.values():
+        assert loader.ledger() == {"passes": 1, "missing": 0, "duplicated": 0}
+
+
+def test_a_resume_with_a_larger_batch_keeps_the_last_rows_of_the_shards():
+    shards = Shards([[first, 66, 4] for first in range(4)], lambda each, _: range(*each))
+    for steps in range(1, 6):
+        sites = Sites(shards, {"a": (1, 8, 1), "b": (1, 2, 1)})
+        for _ in range(steps):
+            sites.step()
+            sites.commit()
+        if sites.loaders["a/0"]._book.remaining():
+            break
+    sites.start({"a": (1, 32, 1), "b": (1, 2, 1)})
+    finish_pass(sites)
+    assert sites.seen == dict.fromkeys(range(66), 1)
+
+
 def test_sizes_that_first_show_at_the_end_of_a_pass_are_named():
     sites = Sites(range(12), {"a": (1, 8, 1), "b": (1, 2, 1)})
     sites.step()

@@ -24,8 +24,14 @@ MENDED = {
     "an epoch's loss lacks the short last step of the epoch before": Situation(
         ranks=(1, 1), layout="hub", mode="local", accumulate=2, token="reusable",
         events=(Event(8, "replace", "drained", "b"),)),
+    "unequal sites keep one rate when the first site is lost": Situation(
+        framework="accelerate", ranks=(1, 1, 1), layout="hub", schedule="cosine",
+        last_site="smaller", token="reusable", events=(Event(3, "replace", "killed", "a"),)),
 }
 MENDED_FULL = {
+    "a site that accumulates returns near the end of the shards": Situation(
+        ranks=(1, 1), layout="joined", mode="local", loader="shards", last_site="accumulates",
+        events=(Event(5, "drain", "signal", "b"), Event(9, "return", "same-folder", "b"))),
     "Lightning makes up for a site that is lost in an epoch's last step": Situation(
         framework="lightning", ranks=(1, 1), layout="joined",
         events=(Event(6, "drain", "command", "b"),)),

@@ -26,6 +26,7 @@ LoaderNote = TypedDict("LoaderNote", {
     "pass": int, "deals": list[PassNote], "portion": list[int],
     # of sharded streams
     "place": list[int], "report": Optional[ShardReport], "row": Optional[Checksum],
+    "rest": list[list[Any]],        # its spans, near the end of a pass
     # of data.sources
     "dealt": int, "identities": dict[str, list[object]], "starts": dict[str, list[int]],
 }, total=False)

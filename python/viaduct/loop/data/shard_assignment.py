@@ -240,11 +240,25 @@ class Sharer:
         self._tail = [0, batches, rows, self._batch]
 
     def note(self) -> LoaderNote:
-        moved = self.shares[self.reader].skip > 0
-        return {"place": self.place(), "report": self._report() if moved else None,
-                "portion": [self._batch, self.step_batches]}
+        own = self.shares[self.reader]
+        note: LoaderNote = {"place": self.place(), "report": self._report() if own.skip else None,
+                            "portion": [self._batch, self.step_batches]}
+        if self.remaining():
+            note["rest"] = _listed(own.spans)
+        return note
+
+    def _undo_tail(self, notes: Notes) -> None:
+        """If it was dealt for other portions than the readers have shown since."""
+        found, _ = portions.told(notes, self.portions)
+        is_out_of_step = any(note["place"] != self.place() for note in notes.values())
+        if is_out_of_step and found != portions.among(self.portions, notes) and all(
+                "rest" in notes.get(name, {}) for name in self.shares):
+            self._tail = None
+            for name, share in self.shares.items():
+                share.replace(_spans(notes[name]["rest"]))
 
     def commit(self, notes: Notes) -> None:
+        self._undo_tail(notes)
         self.check_places(notes)
         for name, note in notes.items():
             share = self.shares[name]

@@ -103,6 +103,11 @@ class LoaderSet(list[Loader]):
         return next((each.portions for each in self if each.step_batches), self.course.portions)
 
     @property
+    def were_unequal(self) -> bool:
+        """Their schedules stay apart while `portions` is empty, as after a site has come in."""
+        return self.course.were_unequal or bool(self.portions)
+
+    @property
     def batch_size(self) -> int | None:
         return self[0].batch_size if self else self.course.batch_size
 

@@ -61,6 +61,9 @@ class Loaders(Protocol):
     def portions(self) -> portions.Portions: ...
 
     @property
+    def were_unequal(self) -> bool: ...
+
+    @property
     def batch_size(self) -> int | None: ...
 
     def groups(self) -> rates.Groups: ...
@@ -171,8 +174,9 @@ class Communicator:
                     for site, note in result.sites.items()})
             result = self.finish(self._give(kind, fields or {}, data, values or {}))
             self._commit(result)
-        if told := next(iter(result.readers.values())).get("rates"):
-            rates.take(self._loaders.groups(), told)
+        first, told = next(iter(result.readers.items()))
+        if "rates" in told and portions.site_of(first) != self._group.name:
+            rates.take(self._loaders.groups(), told["rates"])
         return result
 
     def _commit(self, result: Result) -> None:
@@ -302,8 +306,9 @@ class Communicator:
             fields["lost"] = lost
         if self._loaders.tell_length():
             fields["length"] = True
-        if kind == "average" and self._loaders.portions and (
-                self._group.reader == self._group.readers[0]):
+        # Each site tells them, because the first may be lost in this exchange.
+        if kind == "average" and self._loaders.were_unequal and (
+                self._group.reader == f"{self._group.name}/0"):
             fields["rates"] = rates.of(self._loaders.groups())
         fields.update(self._metrics.tell())
         if pacer:
