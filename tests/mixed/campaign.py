@@ -98,6 +98,8 @@ def main():
     add("--replay", nargs="+", default=[], help="seeds or printed situations; keeps their files")
     add("--no-shrink", action="store_true")
     options = parser.parse_args()
+    if "ranks" in options.fix:      # JSON has no tuples
+        options.fix["ranks"] = tuple(options.fix["ranks"])
     sys.path += [str(TESTS), str(TESTS / "e2e")]
     results, failed = options.results.resolve(), False
     with importlib.import_module("trial").Trials(options.tree.resolve() / "viaduct") as trials:
