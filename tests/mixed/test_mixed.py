@@ -80,6 +80,15 @@ def test_a_situation_that_has_failed_keeps_the_invariants(trials, name):
     assert not campaign.attempt(trials, (MENDED | MENDED_FULL)[name])
 
 
+def test_lightning_makes_a_whole_step_with_the_state_of_a_site_that_does_not_accumulate(trials):
+    it = Situation(framework="lightning", ranks=(1, 1), layout="hub", mode="local",
+                   last_site="accumulates", events=(Event(7, "late", "others", "a"),))
+    broken = campaign.attempt(trials, it)
+    # docs/limits.md: the loss of the round in which the site enters is a mean over batches.
+    known = "the steps 10 to 10 have the loss"
+    assert not {name: text for name, text in broken.items() if not text.startswith(known)}
+
+
 def test_a_campaign_draws_each_choice_and_each_event():
     drawn = [situations.draw(seed) for seed in range(1, 301)]
     assert drawn[:20] == [situations.parse(str(situations.draw(seed))) for seed in range(1, 21)]

@@ -30,6 +30,7 @@ class Fit:
         self._epochs: Iterator[int] | None = None
         self._epoch_count: int | None = None
         self._entered = False       # the epoch that Lightning is about to begin
+        self._accumulation = trainer.accumulate_grad_batches
         self._batches: Any = None
         self._has_drawn = self._has_reloaded = self._is_stale = False
         self._validates_as: tuple[int, int] | None = None
@@ -92,13 +93,28 @@ class Fit:
         return self
 
     def __next__(self) -> Any:
+        is_first = self._batches is None
         if self._batches is None:
             with torch.random.fork_rng(devices=[], enabled=self._has_drawn):
                 self._batches = iter(self._loader)
             self._has_drawn = False
         batch = next(self._batches)
+        if is_first:
+            self._begin_whole_step()
         self._follow_length()
         return batch
+
+    def _begin_whole_step(self) -> None:
+        """Lightning steps by its count of batches, which may be that of a site with another
+        accumulation. If the script has changed its own, a short step is right."""
+        trainer = self._trainer
+        if trainer.accumulate_grad_batches != self._accumulation:
+            return
+        counts = trainer.fit_loop.epoch_loop.batch_progress.current
+        extra = counts.ready % self._accumulation
+        for name in ("ready", "started", "processed", "completed"):
+            setattr(counts, name, getattr(counts, name) - extra)
+        self._loader.position -= extra
 
     def _follow_length(self) -> None:
         """An epoch's length changes when sites go or come, and a stream shows it at its end."""
