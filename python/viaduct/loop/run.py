@@ -536,6 +536,7 @@ class Run:
         self._logged_loss.averages(has_loss=loss is not None)
         if loss is not None:
             self._parts.metrics.add_loss(loss, 1.0 if amount is None else amount)
+            self._parts.metrics.counted = amount is not None
         if self._link:
             self._link.progress()
         self._feeds.check_average()

@@ -88,9 +88,13 @@ class Counter:
 
     def state_dict(self) -> dict[str, Any]:
         return {"step": self._owner.step, "held": self._held.save(),
-                "trigger": self._owner.flag_tensor}
+                "trigger": self._owner.flag_tensor,
+                "batches": self._owner.gradient_accumulation_steps}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._held.load(state.get("held", {}))
         self._owner.flag_tensor = state.get("trigger")
-        self._owner.step = state["step"]
+        # Another site, or the script before a resume, may have had another accumulation.
+        batches = self._owner.gradient_accumulation_steps
+        saved = state.get("batches", batches)
+        self._owner.step = state["step"] if saved == batches else state["step"] // saved * batches

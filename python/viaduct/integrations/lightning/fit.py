@@ -111,10 +111,10 @@ class Fit:
         if trainer.accumulate_grad_batches != self._accumulation:
             return
         counts = trainer.fit_loop.epoch_loop.batch_progress.current
-        extra = counts.ready % self._accumulation
+        self._loader.position -= (self._loader.position - 1) % self._accumulation
+        extra = counts.ready - (self._loader.position - 1)
         for name in ("ready", "started", "processed", "completed"):
             setattr(counts, name, getattr(counts, name) - extra)
-        self._loader.position -= extra
 
     def _follow_length(self) -> None:
         """An epoch's length changes when sites go or come, and a stream shows it at its end."""

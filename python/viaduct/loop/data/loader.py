@@ -15,7 +15,7 @@ import torch
 from ..errors import DataError
 from .indexed import IndexedFeed
 from .options import UNSET, Recipe, attributes_of, recipe_of
-from .portions import Portions, among, site_of
+from .portions import FirstStep, Portions, among, guessed, remembered, site_of
 from .records import LoaderNote, Notes
 from .sampler import Dealer, Json, batch_count
 from .shard_assignment import Sharer
@@ -137,7 +137,8 @@ class Loader:
         self._restored = False  # and no iterator has gone on from there
         self._changes = 0
         self._is_new = True
-        self.rebatched = False  # the restored position is of another batch size
+        self._saved_portion = [recipe.units, 0]     # of the reader whose position was restored
+        self._last_portions: Portions = {}          # also of sites that are away
         self._told: set[str] = set()
 
     def _feed_of(self, recipe: Recipe, host: Host) -> Feed:
@@ -208,6 +209,24 @@ class Loader:
         return self._book.portions if isinstance(self._book, PORTIONED) else {}
 
     @property
+    def rebatched(self) -> bool:
+        """The restored position is of another batch size."""
+        return self._saved_portion[0] != self._recipe.units
+
+    def take_over(self, donor: str) -> FirstStep | None:
+        """With the state of another site, which counts in its own batches. After regroup()."""
+        book, own = self._book, site_of(self._host.reader)
+        known = self._last_portions if {own, donor} <= self._last_portions.keys() else {}
+        count, donor_count = (known[site][1] if known else 1 for site in (own, donor))
+        self.position = self.position * count // donor_count
+        batch = known[own][0] if known else self._saved_portion[0]
+        batches = self._saved_portion[1] * count // donor_count
+        if not (isinstance(self._feed, IndexedFeed) and book.is_open and self.position and batches):
+            return None
+        left = self._feed.book.remaining_with(batch)
+        return FirstStep(batch, batches, left) if left or book.remaining() else None
+
+    @property
     def awaits_commit(self) -> bool:
         return isinstance(self._book, Dealer) and self._book.awaits_commit
 
@@ -227,6 +246,7 @@ class Loader:
         self._book.number = epoch - 1
         if isinstance(self._book, PORTIONED):
             self._book.portions = among(found, self._book.readers)
+            self._last_portions = self._book.portions
 
     def __iter__(self) -> Iterator[Any]:
         """Begins the next pass, and ends any earlier one.
@@ -377,6 +397,7 @@ class Loader:
         _compare(self._host, self._setup, notes)
         self._feed.compare(notes)
         self._book.commit(notes)
+        self._last_portions = remembered(self._last_portions, among(self.portions, notes), notes)
         self._changes += 1
         self._report()
 
@@ -403,7 +424,12 @@ class Loader:
         """Deals what remains to the present readers. lost: those that are here, but whose batches
         since the last commit are in no weights."""
         self._notice_break()
-        self._book.regroup(self._host.readers, lost)
+        book, readers = self._book, self._host.readers
+        if isinstance(book, PORTIONED) and set(map(site_of, readers)).difference(
+                map(site_of, book.readers)):
+            self._last_portions = guessed(self._last_portions, book.readers[0], readers)
+            book.portions = self._last_portions
+        book.regroup(readers, lost)
         self._changes += 1
         self._report()
 
@@ -444,7 +470,8 @@ class Loader:
 
     def state_dict(self) -> dict[str, Any]:
         self._notice_break()
-        return {"data": self._data(), "position": self.position, "book": self._book.state()}
+        return {"data": self._data(), "position": self.position, "book": self._book.state(),
+                **({"portions": dict(self._last_portions)} if self._last_portions else {})}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         for key, own in self._data().items():
@@ -455,6 +482,7 @@ class Loader:
         self._book.load(state["book"])
         self.position, self._restored = state["position"], True
         self._is_new = self._book.number < 0
-        self.rebatched = state["book"].get("portion", [self._recipe.units])[0] != self._recipe.units
+        self._saved_portion = state["book"].get("portion", [self._recipe.units, 0])
+        self._last_portions = dict(state.get("portions", self.portions))
         self._changes += 1
         self._feed.drop()

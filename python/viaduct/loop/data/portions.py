@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 from .records import Notes
 
@@ -24,6 +25,37 @@ def among(portions: Mapping[str, Sequence[int]], readers: Iterable[str]) -> Port
         return {}
     common = math.gcd(*(portions[site][1] for site in sites))
     return {site: [portions[site][0], portions[site][1] // common] for site in sites}
+
+
+def remembered(last: Portions, present: Portions, notes: Notes) -> Portions:
+    """Also those of sites that are away, while the others keep theirs."""
+    keeps = bool(last) and among(last, notes) == present and all(
+        last.get(site_of(name), ())[:1] == note.get("portion", [0])[:1]
+        for name, note in notes.items())
+    return last if keeps else present
+
+
+def guessed(last: Portions, first_reader: str, readers: Sequence[str]) -> Portions:
+    """A site that returns has its last portion, and a new one that of the first site."""
+    first = last.get(site_of(first_reader))
+    return {**dict.fromkeys(map(site_of, readers), first), **last} if first else {}
+
+
+class FirstStep(NamedTuple):
+    """What the others expect of a site that enters inside a pass."""
+
+    batch: int
+    batches: int    # in a step
+    left: int       # in the pass
+
+    def is_apart(self, batch: int, taken: int, left: int | None) -> bool:
+        """Whether the pass may end elsewhere for this site, before any commit can prevent that.
+
+        left None: the site has asked for a batch behind the end.
+        """
+        fits = batch == self.batch and taken == min(self.batches, self.left) and (
+            left is not None or self.left < self.batches)
+        return not fits and (not left or self.left <= self.batches)
 
 
 def told(notes: Notes, known: Portions) -> tuple[Portions, bool]:

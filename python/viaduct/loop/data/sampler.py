@@ -283,6 +283,13 @@ class Dealer:
                 total += batches - deal.taken(self.reader)
         return total
 
+    def remaining_with(self, batch: int) -> int:
+        """If this reader had another batch size. Right after a cut, with known sizes."""
+        deals = [replace(deal, batch=batch) for deal in self.deals if deal.status in (OPEN, OWED)]
+        for deal in deals:
+            deal.share_out(self.portions, self.reader)
+        return sum(deal.batches() or 0 for deal in deals)
+
     def length(self, units: int) -> int:
         """The batches of a new pass."""
         deal = Deal(0, self.readers, self._batch, self._drop_last, self._even, [], size=units)

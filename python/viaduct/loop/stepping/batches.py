@@ -408,8 +408,19 @@ class RunLoader(Loader):
         super().load_state_dict(state)
         self._taken = state.get("taken", 0)
 
+    def _check_first_step(self) -> None:
+        """Collective. The others cannot know the portion of a site that enters, so it gives way."""
+        expected = self._feeds.loaders.first_steps.pop(self, None)
+        left = self._book.remaining() if self._book.is_open else None
+        if expected and expected.is_apart(self._recipe.units, self._taken, left):
+            self._feeds.peers.group.drop_out(
+                "this site has its own batches, and the pass is too near its end to deal them")
+
     def end_step(self, hooks: GradHooks) -> None:
         """At each average."""
+        if self._taken:
+            self._check_first_step()
+        self._feeds.loaders.first_steps.pop(self, None)
         taken, early, again = self._taken, self._early, self._again
         self._taken = self._early = self._again = 0
         if not taken:
@@ -485,4 +496,5 @@ class RunLoader(Loader):
                     self.position += 1
                 self._feeds.delivered(batch)
                 yield batch
+        self._check_first_step()
         self._feeds.ended(self)

@@ -11,7 +11,7 @@ import torch
 
 from ..data import changes
 from ..data.loader import Loader
-from ..data.portions import Portions, site_of
+from ..data.portions import FirstStep, Portions, site_of
 from ..sync.grad_hooks import flat
 from .read_ahead import ReadAhead
 from .schedule_policy import Track
@@ -64,6 +64,7 @@ class LoaderSet(list[Loader]):
         self.is_planning = False
         self._of_epoch = 0          # so many of the last loaders end with their epoch
         self.expected = 0           # and so many are in the restored state
+        self.first_steps: dict[Loader, FirstStep] = {}      # of a site that has just entered
 
     @property
     def lasting(self) -> list[Loader]:
@@ -178,6 +179,12 @@ class LoaderSet(list[Loader]):
             self.course.held, self.course.lost = [], 0
         self.length_asked |= self.course.length_heard
         self.course.off_plan |= any(each.rebatched and each.step_batches for each in self)
+
+    def take_over(self, donor: str, enters: bool) -> None:
+        """The state is another site's. enters: that site trains, and this one did not."""
+        expected = {each: step for each in self if (step := each.take_over(donor))}
+        is_doubted = self.course.doubted_step is not None and not self.course.ahead.held
+        self.first_steps = expected if enters and is_doubted else {}
 
     def restore(self, *, open_batches: Mapping[str, int], counted: bool) -> None:
         self.open_batches, self.counted = dict(open_batches), counted

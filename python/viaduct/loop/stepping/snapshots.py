@@ -113,6 +113,11 @@ class Snapshots:
             changes.load(loader, state)
         return None
 
+    def take_over(self, saved: LoopState, enters: bool) -> None:
+        """After a meeting, when the loaders have their present readers."""
+        if (donor := str(saved["who"][0])) != self._who[0]:
+            self._loaders.take_over(donor, enters)
+
     def load(self, saved: LoopState, pending: Collection[str], borrows: bool) -> None:
         """pending: gradients that the seal had. borrows: its open steps are of other readers."""
         counters, loaders, outer = saved["progress"], self._loaders, self._weights.outer

@@ -19,6 +19,7 @@ from ..progress import Progress
 from ..settings import Settings
 from . import rates
 from .balance import Balance
+from .epoch_loss import Readers
 from .group import Group, Pending, Result, Tensors
 from .health_policy import NanOrigin
 from .metrics import Metrics
@@ -102,6 +103,7 @@ class Communicator:
         self._make_way: Callable[[str], None] | None = None
         self._balance = Balance(settings, loaders, notices)
         self._was_cut = False       # by a resume, since the last commit
+        self._all_tell_portions = True      # one of an earlier release weighs each loss with 1
         self.points: Callable[[], Sequence[Any]] = list     # of stepping/rollback.py
         self.nan_origin = NanOrigin()       # only for messages, so no seal has it
         # What the exchanges have shown, so it is equal on all ranks.
@@ -176,7 +178,7 @@ class Communicator:
             self._commit(result)
         first, told = next(iter(result.readers.items()))
         if "rates" in told and portions.site_of(first) != self._group.name:
-            rates.take(self._loaders.groups(), told["rates"])
+            rates.take(self._loaders.groups(), told["rates"], self._group.stage)
         return result
 
     def _commit(self, result: Result) -> None:
@@ -199,7 +201,11 @@ class Communicator:
     def _weigh(self) -> None:
         group, found = self._group, self._loaders.portions
         group.sample_weights = portions.weights(found, group.readers)
-        group.turn_samples = math.prod(found.get(group.name, ()))
+        own = group.sample_weights.get(group.name)
+        group.loss_samples = math.prod(found[group.name]) / own if own else 0
+        # A round tells its losses in the very exchange that shows new portions.
+        if self._settings.local and self._settings.across and self._all_tell_portions:
+            group.loss_samples = 1
 
     def _has_other_weights(self, kind: str, result: Result) -> bool:
         """Whether the notes have shown other batches than the sum was weighted for."""
@@ -244,7 +250,10 @@ class Communicator:
             if self._settings.across and self._group.site.rank == 0 and self._group.leads:
                 self._balance.hear(result.readers)
             readers = result.readers.values()
-            self._metrics.hear_round([each for each in readers if "fault" not in each])
+            self._metrics.hear_round([each for each in self._with_factors(result)
+                                      if "fault" not in each[0]])
+            self._all_tell_portions = all("portion" in loader for each in readers
+                                          for loader in each["loaders"])
             self.skipped += sum(each["taken"] for each in readers if "fault" in each)
             self.save_asked |= result.base_asked
             self.save_asked |= any("save" in each for each in result.readers.values())
@@ -253,12 +262,13 @@ class Communicator:
             self.samples += sum(each.get("taken", 0) for each in result.readers.values())
         return result
 
+    def _with_factors(self, result: Result) -> Readers:
+        return [(each, self._group.loss_factor(site, each))
+                for site, note in result.sites.items() for each in note.fields["readers"]]
+
     def _hear_losses(self, kind: str, result: Result) -> None:
-        group = self._group
-        factors = {} if group.sample_weights else {
-            site: group.weight_of(site) for site, _ in group.members}
-        self._metrics.hear(self._progress.epoch if kind == LEAVE else self.totals().epoch, [
-            (each, factors.get(who.rpartition("/")[0])) for who, each in result.readers.items()])
+        self._metrics.hear(self._progress.epoch if kind == LEAVE else self.totals().epoch,
+                           self._with_factors(result))
         losses = [(portions.site_of(who), loss[0]) for who, each in result.readers.items()
                   if (loss := each.get("loss"))]
         if not self._settings.rolls_back and self.nan_origin.hear(self.totals().step, losses):
@@ -292,8 +302,7 @@ class Communicator:
             fields["taken"] = self._metrics.tell_taken()
             if self._settings.across:
                 self._balance.tell(progress.step, fields)
-            fields.update(self._metrics.tell_round(kind != "average", progress.epoch,
-                                                   self._group.weight_of(self._group.name)))
+            fields.update(self._metrics.tell_round(kind != "average", progress.epoch))
             if self._sealer and self._sealer.is_save_due and not (pacer and pacer.must_not_ask):
                 fields["save"] = True
         elif kind == LEAVE:
@@ -309,7 +318,7 @@ class Communicator:
         # Each site tells them, because the first may be lost in this exchange.
         if kind == "average" and self._loaders.were_unequal and (
                 self._group.reader == f"{self._group.name}/0"):
-            fields["rates"] = rates.of(self._loaders.groups())
+            fields["rates"] = {self._group.stage: rates.of(self._loaders.groups())}
         fields.update(self._metrics.tell())
         if pacer:
             fields.update(pacer.tell(self.pace, fields["loss"]))

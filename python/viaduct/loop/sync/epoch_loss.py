@@ -8,8 +8,12 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 from dataclasses import dataclass
+from typing import Optional
 
 from .notes import ReaderFields
+
+# Each comes with the factor of its loss. None: it counts by its samples.
+Readers = Collection[tuple[ReaderFields, Optional[float]]]
 
 
 @dataclass
@@ -23,23 +27,27 @@ class EpochLoss:
     total: float = 0.0
     weight: float = 0.0
 
-    def tell(self, epoch: int, factor: float) -> list[float]:
+    def tell(self, epoch: int) -> list[float]:
         if self.epoch not in (None, epoch):
             self.is_whole, self.total, self.weight = True, 0.0, 0.0
         self.epoch = epoch
-        told = [factor * self.own_sum, factor * self.own_weight]
+        told = [self.own_sum, self.own_weight]
         self.own_sum = self.own_weight = 0.0
         return told
 
-    def hear(self, readers: Collection[ReaderFields]) -> None:
+    def hear(self, readers: Readers) -> None:
         """A round counts by its samples, as a line of the metrics does."""
-        told = [each["round_loss"] for each in readers if "round_loss" in each]
+        told = []
+        for fields, factor in readers:
+            if loss := fields.get("round_loss"):
+                scale = (fields["taken"] / loss[1] or 1.0) if factor is None else factor
+                told.append([scale * each for each in loss])
         if not told:
             return
         weight = sum(each[1] for each in told)
         self.is_whole &= len(told) == len(readers)      # a rank may not know its losses
         if weight and math.isfinite(mean := sum(each[0] for each in told) / weight):
-            share = sum(each["taken"] for each in readers) or weight
+            share = sum(each["taken"] for each, _ in readers) or weight
             self.total += mean * share
             self.weight += share
 
@@ -58,8 +66,7 @@ class SealedLoss:
     total: float = 0.0
     weight: float = 0.0
 
-    def hear(self, epoch: int, readers: Collection[tuple[ReaderFields, float | None]]) -> None:
-        """Each reader comes with the factor of its loss. None: it counts by its samples."""
+    def hear(self, epoch: int, readers: Readers) -> None:
         if self.epoch not in (None, epoch):
             self.is_whole, self.differs, self.total, self.weight = True, False, 0.0, 0.0
         self.epoch = epoch

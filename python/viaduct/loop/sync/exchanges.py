@@ -251,10 +251,10 @@ class Exchanges:
                 totals = totals._replace(merges=2)      # a check inside a round; see client/link.h
         waiting(lambda: self.link.give(number, used, totals, raw, encoded))
 
-    def drop_out(self) -> None:
+    def drop_out(self, why: str) -> None:
         """Collective. The site misses the open round, and starts again without a state."""
         self.exchange(Note({"kind": notes.FOLLOW, "enters": False}), Totals(meets=True))
-        print("viaduct: starts again: the recorded run has lost this site here", flush=True)
+        print(f"viaduct: starts again: {why}", flush=True)
         exit_now(EXIT_AGAIN)
 
     def fetch_meanwhile(self) -> None:

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import json
 import math
+import zlib
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
@@ -114,10 +115,11 @@ class Group:
         self.members: Members = []
         self.readers: list[str] = []
         self.sample_weights: Mapping[str, float] = {}       # by site, if their batches differ
-        self.turn_samples = 1       # then: those of this reader's portion
+        self.loss_samples = 0.0     # that give a loss the weight 1. 0: each loss has that weight
         self._planned = {name: size for name, size in zip(settings.sites, settings.ranks) if size}
         self.set_members(members)
         held = site.gather(json.dumps(list(names)).encode())
+        self.stage = f"{zlib.crc32(held[site.rank]):x}"     # equal where the parameters are
         self._names = sorted({name for each in held for name in json.loads(each)})
         self._bit = {name: 1 << i for i, name in enumerate(self._names)}
 
@@ -147,6 +149,18 @@ class Group:
             return self.sample_weights.get(site, 1.0)
         return float(source_quotas.parts(self._sources, self.members)[site].weight)
 
+    def loss_factor(self, site: str, fields: ReaderFields) -> float | None:
+        """Of a reader's losses. None: their mean counts by its samples."""
+        if self._sources:
+            return self.weight_of(site) if site in dict(self.members) else None
+        return None if self.loss_samples and "counted" not in fields else 1.0
+
+    def _weighted_loss(self, fields: ReaderFields) -> tuple[float, float]:
+        total, weight = fields.get("loss") or (0.0, 0.0)
+        if (factor := self.loss_factor(self.name, fields)) is None:
+            factor = fields["samples"] / self.loss_samples / weight or 1.0
+        return factor * total, factor * weight
+
     def give(self, mine: Note, values: Tensors, totals: Totals | None) -> Pending:
         """Collective. Of the kind CODED, `values` keep what does not cross.
 
@@ -170,13 +184,10 @@ class Group:
             weight = 0.0
         if weight != 1 and note.kind in WEIGHTED:
             note = Note({**note.fields, "weight": weight}, note.data)
-        losses = [fields["loss"] for fields in readers if fields.get("loss") and weight]
-        if self.sample_weights and "count" not in readers[0]:   # one may tell more, smaller ones
-            turns = [each["samples"] / self.turn_samples for each in readers if each.get("loss")]
-            losses = [[total / count * n, n] for (total, count), n in zip(losses, turns)]
+        losses = [self._weighted_loss(each) for each in readers if each.get("loss") and weight]
         totals = totals._replace(samples=sum(fields.get("samples", 0) for fields in readers),
-                                 loss_sum=weight * sum(loss[0] for loss in losses),
-                                 weight=weight * sum(loss[1] for loss in losses),
+                                 loss_sum=sum(loss[0] for loss in losses),
+                                 weight=sum(loss[1] for loss in losses),
                                  lr=readers[0].get("lr", math.nan))
         if not self._across:     # the round only commits the step
             exchanges.exchange(Note({"kind": note.kind}), totals)
@@ -198,9 +209,9 @@ class Group:
             self._early = EarlyDelivery(self.site, self.sums, exchanges, values, names)
         return Pending(note, exchanges.round)
 
-    def drop_out(self) -> None:
+    def drop_out(self, why: str = "the recorded run has lost this site here") -> None:
         assert self._exchanges
-        self._exchanges.drop_out()
+        self._exchanges.drop_out(why)
 
     def fetch_meanwhile(self) -> None:
         """After give(): the sum arrives while the script computes."""
@@ -268,6 +279,8 @@ class Group:
             if fields.get("pace") and "pace" in reader:     # each rank has limits of its own
                 wanted, most = zip(reader["pace"], fields["pace"])
                 reader["pace"] = [max(wanted), min(most)]
+            if "rates" in fields:
+                reader["rates"] = {**fields["rates"], **reader.get("rates", {})}
             # Of a pipeline, only the last stage knows the loss.
             for key, value in fields.items():
                 if value is not None and key not in ("kind", "step", "first"):

@@ -1,13 +1,13 @@
 """A rank's samples, losses and learning rate, on their way into the commit records."""
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import Any, TypedDict
 
 import torch
 
 from ..tensors import devices
-from .epoch_loss import EpochLoss, LossWindow, SealedLoss
+from .epoch_loss import EpochLoss, LossWindow, Readers, SealedLoss
 from .notes import ReaderFields
 
 MOST_UNREAD = 1024      # losses; outside a run, no seal reads them
@@ -17,6 +17,7 @@ class _LaterState(TypedDict, total=False):
     epoch_loss: dict[str, Any]      # absent: not known
     sealed_loss: dict[str, Any]
     step_epoch: int
+    counted: bool
     in_epoch: list[float]           # the part of "sealed" that steps of that epoch have trained
 
 
@@ -52,6 +53,7 @@ class Metrics:
         self._step_epoch, self._in_epoch, self._sealed_loss = 0, _nothing(), SealedLoss()
         self._step_end = _Mark(_nothing())
         self._epoch_end: _Mark | None = None    # None: no epoch has begun since the seal
+        self.counted = False            # the losses' weights are from run.average(count=)
         self.window = LossWindow()      # rollback.py seals it
 
     def follow(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
@@ -150,12 +152,14 @@ class Metrics:
         part, self._in_epoch = self._in_epoch, _nothing()
         fields: ReaderFields = {"samples": samples, "loss": [total, weight] if weight else None,
                                 "lr": self._rate()}
+        if self.counted:
+            fields["counted"] = True
         if (part[0], part[2]) != (samples, weight):
             fields["epoch_samples"] = part[0]
             fields["epoch_loss"] = part[1:] if weight else None
         return fields
 
-    def hear(self, epoch: int, readers: Collection[tuple[ReaderFields, float | None]]) -> None:
+    def hear(self, epoch: int, readers: Readers) -> None:
         """What tell() gave at all readers. epoch: of the newest sealed step."""
         self._sealed_loss.hear(epoch, readers)
 
@@ -172,17 +176,17 @@ class Metrics:
         self._sealed = [max(self._sealed[0] - self._taken, 0), *self._sealed[1:]]
         return passed
 
-    def tell_round(self, merges: bool, epoch: int, factor: float) -> ReaderFields:
-        """For a note that commits samples. factor: the weight of this rank among all."""
+    def tell_round(self, merges: bool, epoch: int) -> ReaderFields:
+        """For a note that commits samples."""
         if not merges:
             self._epoch = None
             return {}
         self._read_losses()
         self._epoch = self._epoch or EpochLoss(is_whole=False)
-        told = self._epoch.tell(epoch, factor)
+        told = self._epoch.tell(epoch)
         return {"round_loss": told} if told[1] else {}      # of a pipeline, one stage knows it
 
-    def hear_round(self, readers: Collection[ReaderFields]) -> None:
+    def hear_round(self, readers: Readers) -> None:
         if self._epoch:
             self._epoch.hear(readers)
 
@@ -195,7 +199,8 @@ class Metrics:
         self._read_losses()
         state: MetricsState = {"open": self._open, "sealed": self._sealed, "taken": self._taken,
                                "step_epoch": self._step_epoch, "in_epoch": self._in_epoch,
-                               "sealed_loss": dict(vars(self._sealed_loss))}
+                               "sealed_loss": dict(vars(self._sealed_loss)),
+                               "counted": self.counted}
         if self._epoch:
             state["epoch_loss"] = dict(vars(self._epoch))
         return state
@@ -205,7 +210,7 @@ class Metrics:
         self._epoch = EpochLoss(**state["epoch_loss"]) if state and "epoch_loss" in state else None
         state = state or {"open": _nothing(), "sealed": _nothing(), "taken": 0}
         self._sealed_loss = SealedLoss(**state.get("sealed_loss", {"is_whole": False}))
-        self._step_epoch = state.get("step_epoch", 0)
+        self._step_epoch, self.counted = state.get("step_epoch", 0), state.get("counted", False)
         self._in_epoch = state.get("in_epoch", state["sealed"])
         self._step_end, self._epoch_end = _Mark(state["open"]), None
         self._unread, self._gpu_rate, self._passed = [], None, 0

@@ -41,11 +41,12 @@ class ReaderFields(TypedDict, total=False):
     batch: int | None       # before the first step: its size
     lost: int               # samples that were read ahead before a restart
     length: bool            # the script has asked for that of a loader, outside its loop
-    rates: list[dict[str, Any]]     # of the first reader's groups, if the sites' batches differ
+    rates: dict[str, list[dict[str, Any]]]      # by stage, if the sites' batches differ
     save: bool
     points: list[list[int]]     # for sites that follow: the step and tries of each rollback point
     samples: float
     loss: list[float] | None    # its sum and its weight
+    counted: bool               # that weight is from run.average(count=)
     round_loss: list[float]     # likewise, of a round of local steps
     epoch_samples: float        # these two, if the newest epoch's steps had only a part of those
     epoch_loss: list[float] | None
