@@ -10,6 +10,7 @@ from readers import Host, Waits, through_json
 from viaduct import Shards
 from viaduct.loop.data.loader import Loader
 from viaduct.loop.errors import DataError
+from viaduct.loop.sync import rates
 
 
 class Rows(tud.IterableDataset):
@@ -174,6 +175,51 @@ def test_sizes_that_first_show_at_the_end_of_a_pass_are_named():
     assert next(sites.iterators["a/0"], None) is None
     with pytest.raises(DataError, match="ended pass 0 in different steps"):
         sites.commit()
+
+
+@pytest.mark.parametrize("steps", range(9))
+@pytest.mark.parametrize("shape", [(1, 2, 1), (1, 2, 3), (2, 8, 1)])
+def test_a_site_that_returns_has_its_portion_and_its_count_of_batches(shape, steps):
+    sites = Sites(range(96), {"a": (1, 4, 2), "b": shape})
+    for step in range(2 + steps):
+        sites.step()
+        sites.commit(without="b" * (step == 1))
+    sites.start({**sites.shapes, "b": shape})
+    loader = sites.loaders["b/0"]
+    assert loader.portions == {"a": [4, 2], "b": list(shape[1:])}
+    loader.take_over("a")
+    assert loader.position == (2 + steps) * shape[2]
+    finish_pass(sites)
+    assert set(sites.seen.values()) == {1}
+    assert len(sites.seen) == 96 - loader.ledger()["missing"] > 90
+
+
+@pytest.mark.parametrize("shape", [(1, 4, 2), (1, 2, 2), (1, 4, 1), (1, 4, 3), (1, 16, 1)])
+def test_a_new_site_gives_way_if_its_pass_would_end_in_another_step(shape):
+    gave_way = []
+    for steps in range(1, 12):
+        sites = Sites(range(96), {"a": (1, 4, 2)})
+        for _ in range(steps):
+            sites.step()
+            sites.commit()
+        sites.start({**sites.shapes, "b": shape})
+        (first, new), taken = sites.loaders.values(), dict.fromkeys(sites.loaders, 0)
+        expected = new.take_over("a")
+        assert not any(sites.waits(name, taken) for name in taken)
+        left = new._book.remaining() if taken["b/0"] == shape[2] else None
+        gave_way.append(expected.is_apart(shape[1], taken["b/0"], left))
+        assert gave_way[-1] or first.has_next() == new.has_next()
+    assert not any(gave_way[:7]) and any(gave_way) == (shape != (1, 4, 2))
+
+
+def test_each_stage_of_a_pipeline_takes_the_rates_of_that_stage():
+    def taken(stage, **told):
+        groups = [{"lr": 9}]
+        rates.take(groups, {name: [{"lr": rate}] for name, rate in told.items()}, stage)
+        return groups[0]["lr"]
+
+    assert [taken(stage, x=1, y=2) for stage in "xyz"] == [1, 2, 9]
+    assert taken("z", x=1, y=1) == 1
 
 
 def test_a_stream_whose_order_follows_the_batch_size_needs_the_same_everywhere():

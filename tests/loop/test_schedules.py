@@ -225,6 +225,15 @@ def test_the_rest_of_an_accumulation_and_a_skipped_batch_are_not_read_ahead():
             job.optimizer.zero_grad()
 
 
+def test_a_step_that_spans_two_passes_is_not_read_ahead():
+    with alone(0, DATA[:14]) as job:
+        batches = (x for _ in range(9) for x in job.loader)
+        for _ in job.run.steps(9):
+            (0 * job.model(next(batches))).sum().backward()
+            job.step(next(batches))
+        assert not job.run._parts.loaders.course.ahead.varies
+
+
 def test_a_restart_keeps_the_count_of_batches_behind_the_last_average():
     with alone(0) as job:
         batches = iter(job.loader)

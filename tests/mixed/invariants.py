@@ -56,7 +56,8 @@ def no_false_alarm(history):
     """The scripts make none of these mistakes. Equal ends may come from a repair of drift."""
     for kind in sorted(history.kinds & {"weights_drifted", "site_outvoted", "rank_counts_site",
                                         "copy_not_named", "rolled_back", "ends_in_spike",
-                                        "round_dropped", "weights_grew", "given_up"}):
+                                        "round_dropped", "weights_grew", "given_up",
+                                        "batches_held"}):
         yield f"the run has the notice {kind}"
 
 

@@ -27,8 +27,14 @@ MENDED = {
     "unequal sites keep one rate when the first site is lost": Situation(
         framework="accelerate", ranks=(1, 1, 1), layout="hub", schedule="cosine",
         last_site="smaller", token="reusable", events=(Event(3, "replace", "killed", "a"),)),
+    **{f"{name} makes a whole step with the state of a site that does not accumulate": Situation(
+        framework=name, ranks=(1, 1), layout="hub", mode="local", last_site="accumulates",
+        events=(Event(7, "late", "others", "a"),)) for name in ("lightning", "accelerate")},
 }
 MENDED_FULL = {
+    "an unequal site returns in a pass's last step": Situation(
+        ranks=(1, 1), layout="hub", loop="steps", last_site="accumulates", token="reusable",
+        events=(Event(13, "replace", "killed", "b"),)),
     "a site that accumulates returns near the end of the shards": Situation(
         ranks=(1, 1), layout="joined", mode="local", loader="shards", last_site="accumulates",
         events=(Event(5, "drain", "signal", "b"), Event(9, "return", "same-folder", "b"))),
@@ -78,15 +84,6 @@ def test_a_drawn_situation_keeps_the_invariants(trials, seed, index):
     *MENDED, *(pytest.param(name, marks=pytest.mark.full) for name in MENDED_FULL)])
 def test_a_situation_that_has_failed_keeps_the_invariants(trials, name):
     assert not campaign.attempt(trials, (MENDED | MENDED_FULL)[name])
-
-
-def test_lightning_makes_a_whole_step_with_the_state_of_a_site_that_does_not_accumulate(trials):
-    it = Situation(framework="lightning", ranks=(1, 1), layout="hub", mode="local",
-                   last_site="accumulates", events=(Event(7, "late", "others", "a"),))
-    broken = campaign.attempt(trials, it)
-    # docs/limits.md: the loss of the round in which the site enters is a mean over batches.
-    known = "the steps 10 to 10 have the loss"
-    assert not {name: text for name, text in broken.items() if not text.startswith(known)}
 
 
 def test_a_campaign_draws_each_choice_and_each_event():

@@ -341,6 +341,7 @@ class RunLoader(Loader):
         self.epoch_only = feeds.position.kind == EPOCHS
         # Since the last average: all batches, those before a backward pass, and those given again.
         self._taken = self._early = self._again = 0
+        self._computed_before = False       # in this step, on batches of the last pass
         self._asker: CodeType | None = None
         self._recent: collections.deque[Any] = collections.deque(maxlen=HELD_MAX)
         # What len() has said: with all sites, and in this epoch.
@@ -423,6 +424,7 @@ class RunLoader(Loader):
         self._feeds.loaders.first_steps.pop(self, None)
         taken, early, again = self._taken, self._early, self._again
         self._taken = self._early = self._again = 0
+        self._computed_before = False
         if not taken:
             return
         course = self._feeds.loaders.course
@@ -487,7 +489,7 @@ class RunLoader(Loader):
                 self._feeds.took(self.samples - self._run_host.samples)
                 again = [] if index else self._held(resumes=self.position > 1)
                 self._taken += 1
-                self._early += not self._feeds.has_computed
+                self._early += not (self._feeds.has_computed or self._computed_before)
                 if isinstance(self._feed, IndexedFeed):
                     self._recent.append(self._feed.newest)
                 self.position -= len(again)
@@ -497,4 +499,5 @@ class RunLoader(Loader):
                 self._feeds.delivered(batch)
                 yield batch
         self._check_first_step()
+        self._computed_before |= self._feeds.has_computed and self._feeds.position.kind != EPOCHS
         self._feeds.ended(self)
