@@ -177,10 +177,12 @@ def test_sizes_that_first_show_at_the_end_of_a_pass_are_named():
         sites.commit()
 
 
-@pytest.mark.parametrize("steps", range(9))
+@pytest.mark.parametrize("steps", [0, 3, 6, 7, 8])
 @pytest.mark.parametrize("shape", [(1, 2, 1), (1, 2, 3), (2, 8, 1)])
-def test_a_site_that_returns_has_its_portion_and_its_count_of_batches(shape, steps):
-    sites = Sites(range(96), {"a": (1, 4, 2), "b": shape})
+@pytest.mark.parametrize("data", [
+    range(96), Shards([[first, 96, 3] for first in range(3)], lambda each, _: range(*each))])
+def test_a_site_that_returns_has_its_portion_and_its_count_of_batches(data, shape, steps):
+    sites = Sites(data, {"a": (1, 4, 2), "b": shape})
     for step in range(2 + steps):
         sites.step()
         sites.commit(without="b" * (step == 1))

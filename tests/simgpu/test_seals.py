@@ -114,7 +114,7 @@ def test_the_loss_of_an_epoch_that_begins_between_seals_needs_no_wait():
         for epoch, loss in zip((0, 1, 2, 2), losses):
             own.add_samples(2)
             own.add_loss(loss, 1.0)
-            own.tell_round(False, epoch, 1.0)
+            own.tell_round(False, epoch)
             own.end_step(epoch)
     assert counts["waits"] == 0
     own.seal()

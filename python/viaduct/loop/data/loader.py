@@ -138,7 +138,7 @@ class Loader:
         self._changes = 0
         self._is_new = True
         self._saved_portion = [recipe.units, 0]     # of the reader whose position was restored
-        self._last_portions: Portions = {}          # also of sites that are away
+        self.last_portions: Portions = {}           # also of sites that are away
         self._told: set[str] = set()
 
     def _feed_of(self, recipe: Recipe, host: Host) -> Feed:
@@ -216,11 +216,13 @@ class Loader:
     def take_over(self, donor: str) -> FirstStep | None:
         """With the state of another site, which counts in its own batches. After regroup()."""
         book, own = self._book, site_of(self._host.reader)
-        known = self._last_portions if {own, donor} <= self._last_portions.keys() else {}
+        known = self.last_portions if {own, donor} <= self.last_portions.keys() else {}
         count, donor_count = (known[site][1] if known else 1 for site in (own, donor))
         self.position = self.position * count // donor_count
         batch = known[own][0] if known else self._saved_portion[0]
         batches = self._saved_portion[1] * count // donor_count
+        if known and isinstance(book, PORTIONED):
+            book.step_batches = batches
         if not (isinstance(self._feed, IndexedFeed) and book.is_open and self.position and batches):
             return None
         left = self._feed.book.remaining_with(batch)
@@ -245,8 +247,7 @@ class Loader:
         """For the loader of one epoch, which must not repeat the order of the last."""
         self._book.number = epoch - 1
         if isinstance(self._book, PORTIONED):
-            self._book.portions = among(found, self._book.readers)
-            self._last_portions = self._book.portions
+            self._book.portions, self.last_portions = among(found, self._book.readers), found
 
     def __iter__(self) -> Iterator[Any]:
         """Begins the next pass, and ends any earlier one.
@@ -397,7 +398,7 @@ class Loader:
         _compare(self._host, self._setup, notes)
         self._feed.compare(notes)
         self._book.commit(notes)
-        self._last_portions = remembered(self._last_portions, among(self.portions, notes), notes)
+        self.last_portions = remembered(self.last_portions, among(self.portions, notes), notes)
         self._changes += 1
         self._report()
 
@@ -427,8 +428,8 @@ class Loader:
         book, readers = self._book, self._host.readers
         if isinstance(book, PORTIONED) and set(map(site_of, readers)).difference(
                 map(site_of, book.readers)):
-            self._last_portions = guessed(self._last_portions, book.readers[0], readers)
-            book.portions = self._last_portions
+            self.last_portions = guessed(self.last_portions, book.readers[0], readers)
+            book.portions = self.last_portions
         book.regroup(readers, lost)
         self._changes += 1
         self._report()
@@ -471,7 +472,7 @@ class Loader:
     def state_dict(self) -> dict[str, Any]:
         self._notice_break()
         return {"data": self._data(), "position": self.position, "book": self._book.state(),
-                **({"portions": dict(self._last_portions)} if self._last_portions else {})}
+                **({"portions": dict(self.last_portions)} if self.last_portions else {})}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         for key, own in self._data().items():
@@ -483,6 +484,6 @@ class Loader:
         self.position, self._restored = state["position"], True
         self._is_new = self._book.number < 0
         self._saved_portion = state["book"].get("portion", [self._recipe.units, 0])
-        self._last_portions = dict(state.get("portions", self.portions))
+        self.last_portions = dict(state.get("portions", self.portions))
         self._changes += 1
         self._feed.drop()

@@ -39,6 +39,7 @@ class Course:
     ledger: dict[str, int] | None = None
     batch_size: int | None = None
     portions: Portions = dataclasses.field(default_factory=dict)
+    last_portions: Portions = dataclasses.field(default_factory=dict)
     # Of the sites' portions:
     alike: list[str] = dataclasses.field(default_factory=list)      # sites that had equal ones
     were_unequal: bool = False
@@ -71,7 +72,8 @@ class LoaderSet(list[Loader]):
         return self[:len(self) - self._of_epoch]
 
     def add_for_epoch(self, loader: Loader, epoch: int) -> None:
-        loader.begin_at(epoch, {} if self._of_epoch else self.course.portions)
+        course = self.course
+        loader.begin_at(epoch, {} if self._of_epoch else course.last_portions or course.portions)
         self.append(loader)
         self._of_epoch += 1
 
@@ -80,6 +82,7 @@ class LoaderSet(list[Loader]):
         course, ending = self.course, self[len(self.lasting):]
         if self.lead is not None:
             course.batch_size, course.portions = self.lead.batch_size, self.lead.portions
+            course.last_portions = self.lead.last_portions
         for each in ending:
             each.end()
         if ending:
@@ -180,11 +183,14 @@ class LoaderSet(list[Loader]):
         self.length_asked |= self.course.length_heard
         self.course.off_plan |= any(each.rebatched and each.step_batches for each in self)
 
-    def take_over(self, donor: str, enters: bool) -> None:
+    def take_over(self, donor: str, enters: bool, may_differ: bool) -> None:
         """The state is another site's. enters: that site trains, and this one did not."""
         expected = {each: step for each in self if (step := each.take_over(donor))}
-        is_doubted = self.course.doubted_step is not None and not self.course.ahead.held
-        self.first_steps = expected if enters and is_doubted else {}
+        is_doubted = enters and self.course.doubted_step is not None
+        # Equal sites may all take other batches than in the saved step.
+        is_steady = not (may_differ or self.course.ahead.held or self.course.ahead.varies)
+        self.first_steps = {each: step for each, step in expected.items()
+                            if is_doubted and (is_steady or each.portions)}
 
     def restore(self, *, open_batches: Mapping[str, int], counted: bool) -> None:
         self.open_batches, self.counted = dict(open_batches), counted

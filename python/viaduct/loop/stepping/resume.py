@@ -107,9 +107,8 @@ class Resume(Start):
             self._group.set_members(label["members"])       # as the restored loaders know them
             self._comm.note_meeting(self._members, self._borrowers)
             before = dict(label["members"]).keys()
-            self._snapshots.take_over(saved, enters=(
-                not self._may_differ and settings.site not in before
-                and not before.isdisjoint(dict(self._members))))
+            enters = settings.site not in before and not before.isdisjoint(dict(self._members))
+            self._snapshots.take_over(saved, enters, self._may_differ)
         news = loaders.follow() if loaders else []
         if arrived and not source.mine:
             self._tell_copies()

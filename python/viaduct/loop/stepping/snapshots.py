@@ -113,10 +113,10 @@ class Snapshots:
             changes.load(loader, state)
         return None
 
-    def take_over(self, saved: LoopState, enters: bool) -> None:
+    def take_over(self, saved: LoopState, enters: bool, may_differ: bool) -> None:
         """After a meeting, when the loaders have their present readers."""
         if (donor := str(saved["who"][0])) != self._who[0]:
-            self._loaders.take_over(donor, enters)
+            self._loaders.take_over(donor, enters, may_differ)
 
     def load(self, saved: LoopState, pending: Collection[str], borrows: bool) -> None:
         """pending: gradients that the seal had. borrows: its open steps are of other readers."""
