@@ -86,6 +86,14 @@ def test_a_situation_that_has_failed_keeps_the_invariants(trials, name):
     assert not campaign.attempt(trials, (MENDED | MENDED_FULL)[name])
 
 
+@pytest.mark.parametrize(("last_site", "step"), [("smaller", 7), ("equal", 10)])
+def test_only_an_unequal_site_gives_way_in_an_epochs_last_step(trials, workspace, last_site, step):
+    it = Situation(ranks=(1, 1), layout="joined", mode="local", last_site=last_site,
+                   events=(Event(step, "late", "others", "a"),))
+    assert not trials.run(it, workspace)
+    assert ("too near its end" in (workspace / "drawn/b.out").read_text()) == (last_site != "equal")
+
+
 def test_a_campaign_draws_each_choice_and_each_event():
     drawn = [situations.draw(seed) for seed in range(1, 301)]
     assert drawn[:20] == [situations.parse(str(situations.draw(seed))) for seed in range(1, 21)]

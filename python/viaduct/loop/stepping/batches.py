@@ -415,7 +415,8 @@ class RunLoader(Loader):
         left = self._book.remaining() if self._book.is_open else None
         if expected and expected.is_apart(self._recipe.units, self._taken, left):
             self._feeds.peers.group.drop_out(
-                "this site has its own batches, and the pass is too near its end to deal them")
+                "this site has its own batches, and the pass is too near its end to deal them. "
+                "The site enters again by itself")
 
     def end_step(self, hooks: GradHooks) -> None:
         """At each average."""
