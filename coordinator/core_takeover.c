@@ -62,11 +62,12 @@ void takeover_name(struct core *c, struct core_out *out, unsigned site)
                c->plan.site_name[site]);
 }
 
-/* The log of a coordinator that has restarted may have lost its end. */
+/* The log of a coordinator that has restarted may have lost its end. A stop only repeats the step
+ * of that log. */
 static bool knows_step(const struct core *c)
 {
     return c->own.trained &&
-           (c->hub.saw_step || own_closed(c) || !c->config.takeover.leader || !RULE_TAKESURE);
+           (c->hub.saw_step || c->own.last || !c->config.takeover.leader || !RULE_TAKESURE);
 }
 
 /* In any generation: the hub may have been started again while it waited. */

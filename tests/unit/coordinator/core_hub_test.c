@@ -65,6 +65,21 @@ static void test_a_stop_while_the_last_site_saves_ends_the_run(void **state)
     assert_ended(STOP_REQUESTED, "on request");
 }
 
+static void test_a_stop_does_not_judge_a_takeover_by_a_log_that_may_lack_its_end(void **state)
+{
+    (void)state;
+    config.takeover = (struct takeover){.leader = 1, .step = 7};
+    b_trains(7);
+    config.takeover.step = 9; /* of a site that joined later */
+    restart(false);
+    core_on_stop(core, now, out);
+    took();
+    pass(2000);
+    assert_null(strstr(events, "[steps lost]"));
+    saves(1, 9, false, true);
+    assert_null(strstr(events, "[steps lost]"));
+}
+
 static void test_an_error_of_the_last_site_saves_and_fails_the_run(void **state)
 {
     (void)state;
@@ -542,6 +557,7 @@ int main(void)
         OWN_TEST(test_a_site_that_has_just_got_the_state_does_not_wait_for_its_donor),
         OWN_TEST(test_the_last_site_saves_before_it_leaves_and_the_run_stays),
         OWN_TEST(test_a_stop_while_the_last_site_saves_ends_the_run),
+        OWN_TEST(test_a_stop_does_not_judge_a_takeover_by_a_log_that_may_lack_its_end),
         OWN_TEST(test_an_error_of_the_last_site_saves_and_fails_the_run),
         OWN_TEST(test_the_export_waits_for_the_last_checkpoint_however_long),
         OWN_TEST(test_a_last_checkpoint_that_is_gone_is_made_again),
