@@ -146,7 +146,8 @@ static bool is_empty(const char *dir)
     DIR *d = opendir(dir);
     for (struct dirent *e; d && empty && (e = readdir(d));)
         empty = strcmp(e->d_name, ".") == 0 || strcmp(e->d_name, "..") == 0 ||
-                (begun && (strcmp(e->d_name, "state") == 0 || strstr(e->d_name, "spec.yaml")));
+                (begun && (strcmp(e->d_name, "state") == 0 || strcmp(e->d_name, "script") == 0 ||
+                           strstr(e->d_name, "spec.yaml")));
     if (d)
         closedir(d);
     return empty;
@@ -259,6 +260,7 @@ static int store_spec(struct taking *t, struct err *err)
     TRY(fs_mkdirs(&fs_real, path, err));
     TRY(fs_make_private(path, NULL, err));
     TRY(load_spec(t->site_dir.path, &t->hub, NULL, err));
+    TRY(takeover_copy_script(&t->hub, t->site_dir.path, t->run, err));
     TRY(job_for_takeover(&t->hub, t->q->door, t->q->door_address, err));
     TRY(job_store(&t->hub, t->run, "spec.yaml", err));
     TRY(load_spec(t->run, &t->hub, t->q, err));

@@ -9,6 +9,12 @@
 /* Whether the coordinator that the site in `dir` follows answers at any of its addresses. */
 bool takeover_coordinator_answers(const struct rundir *dir, const char *site, unsigned index);
 
+struct job;
+/* Gives a hub outside the site's folder a copy of the script that the site got when it joined, and
+ * names that in hub->spec. site_dir: without symbolic links. */
+int takeover_copy_script(struct job *hub, const char *site_dir, const char *run_dir,
+                         struct err *err);
+
 struct job_spec;
 /* Before a resume. ERR_CONFLICT: a later hub has the run. A new hub tells export.registry. */
 int takeover_fence(const char *dir, const struct job_spec *spec, struct err *err);

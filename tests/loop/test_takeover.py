@@ -1,6 +1,7 @@
 """`viaduct takeover`. tests/long/test_takeover_faults.py has more of what can go wrong."""
 import json
 import os
+import shutil
 import signal
 import time
 from pathlib import Path
@@ -100,6 +101,36 @@ def test_an_old_coordinator_on_the_same_host_leaves_seals_and_sockets(workspace,
     job.check_result()
     assert harness.json_lines(job.dir / "metrics.jsonl")[0]["step"] >= 4
     assert not job.seals() and not sockets()
+
+
+@pytest.mark.usefixtures("forked")
+def test_a_hub_outlives_the_folder_of_the_site_that_took_over(workspace):
+    job, site = Lost(workspace, holds=(5,)), workspace / "cloud"
+    run, cluster, cloud = begin(job, 5)
+    (site / "script/settings").mkdir()
+    (site / "script/settings/model.json").write_text("{}")
+    (site / "script/gates").symlink_to("../../gates")
+    job.lose_hub(run)
+    hub = job.take_over("cloud", into="elsewhere/hub")
+    job.wait_for(lambda: job.follows("cloud"))
+    job.ends(job.start("stop", job.dir))
+    job.ends(hub)
+    kill_all(site)
+    cloud.wait()
+    shutil.rmtree(site)
+    assert str(site) not in (job.dir / "spec.yaml").read_text()
+
+    job.release(5)
+    job.spec = job.dir / "spec.yaml"
+    hub = job.run("--resume")
+    job.ends(job.start("token", job.dir, "--site", "cloud"))
+    cloud = job.join("cloud", folder="new")
+    job.ends(job.join("cluster"))
+    for process in (hub, cluster, cloud):
+        job.ends(process)
+    job.check_result()
+    assert (job.dir / "script/settings/model.json").read_text() == "{}"
+    assert (job.dir / "script/gates").samefile(job.gates)
 
 
 def test_what_cannot_be_taken_over_is_refused_with_the_way_out(workspace):
