@@ -5,9 +5,11 @@ from unittest import mock
 
 import harness
 import pytest
+from state_rig import WAIT_S, Rig, net
 
 sys.path.insert(0, str(harness.ROOT / "python"))
 from viaduct.loop.checkpoint import manager  # noqa: E402
+from viaduct.loop.settings import Settings  # noqa: E402
 from viaduct.loop.stepping.sealing import Sealing  # noqa: E402
 
 
@@ -40,6 +42,63 @@ def test_a_stop_waits_for_the_script_only_after_its_last_round(monkeypatch, tmp_
     kept._obey()
     assert kept._show_progress.called == is_committed
     assert link.saved.call_args == (None if is_committed else mock.call(6, False, ""))
+
+
+@pytest.fixture
+def stopping(monkeypatch, tmp_path):
+    """A real manager, with the committed seal before a merge and the seal after it."""
+    for name in ("VIADUCT_RUN", "VIADUCT_SHM_DIR", "VIADUCT_INCARNATION"):
+        monkeypatch.setenv(name, str(tmp_path))
+    monkeypatch.setattr(manager, "threading", mock.MagicMock())
+    rig = Rig(tmp_path, net())
+    link = mock.Mock(job="job", generation=1, **{"order.return_value": (58, 12)})
+    kept = manager.CheckpointManager(Settings(site="a"), rig.site, link, rig.state.frozen)
+    monkeypatch.delenv("VIADUCT_RUN")       # it has no spec to name keys
+    for number in (50, 58):
+        kept.committed()
+        kept.seal({"generation": 1, "round": number, "step": 12, "final": False,
+                   "summary": {"samples": number}}, rig.state.capture(None, ()))
+    return kept, link
+
+
+def test_a_stop_keeps_a_later_checkpoint_of_its_step(stopping):
+    kept, link = stopping
+    kept.save(kept.newest, periodic=True).result(WAIT_S)
+    kept._obey()
+    assert kept.checkpoints.labels() == [kept.newest]
+    step, _, error, summary = link.saved.call_args.args
+    assert (step, error) == (12, "") and '"samples": 58' in summary
+
+
+@pytest.mark.parametrize("why", ["damage", "meeting"])
+def test_the_earlier_seal_replaces_it_where_that_is_needed(stopping, tmp_path, why):
+    kept, _ = stopping
+    kept.save(kept.newest, periodic=True).result(WAIT_S)
+    if why == "damage":
+        file, = tmp_path.glob("ckpt/a/step-*/state-*")
+        file.write_bytes(bytes(file.stat().st_size))
+        kept._obey()
+    else:
+        kept.save_if_finite(kept.slots[0]).result(WAIT_S)
+    assert kept.checkpoints.labels() == [kept.slots[0]]
+
+
+def test_a_stop_waits_for_a_checkpoint_that_the_script_begins_meanwhile(stopping):
+    kept, link = stopping
+    periodic = Future()
+
+    def await_saving(saving):
+        if saving is periodic:
+            assert not link.saved.called
+            periodic.set_result(None)
+            return
+        saving.result(WAIT_S)
+        with mock.patch.object(kept.checkpoints, "save", return_value=periodic):
+            kept.save(kept.newest, periodic=True)
+
+    kept._show_progress = await_saving
+    kept._obey()
+    assert periodic.done() and link.saved.called
 
 
 def test_local_steps_after_a_stop_count_as_repeated(monkeypatch, tmp_path):

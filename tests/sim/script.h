@@ -271,7 +271,7 @@ struct script {
     uint64_t needed_from; /* the newest seal does not contain this round */
     int newest_slot, kept_slot, writing_slot;
     struct state writing, saving[SCRIPT_LETTERS];
-    bool saving_final[SCRIPT_LETTERS];
+    bool saving_final[SCRIPT_LETTERS], saving_committed[SCRIPT_LETTERS];
     unsigned saving_count;
     bool obeyed; /* MSG_KEEP */
     /* the loop */

@@ -164,6 +164,7 @@ void seals_save(struct world *w, struct proc *p, const struct state *state, bool
     unsigned index = p->script.saving_count++ % SCRIPT_LETTERS;
     p->script.saving[index] = *state;
     p->script.saving_final[index] = final;
+    p->script.saving_committed[index] = false;
     const uint64_t most_us = w->local.recorded && !final ? 2000000 : 200000; /* other disks */
     at(w, 1000 + chance(w, most_us), EV_SCRIPT, p->pid, SCRIPT_SAVED, index, 0);
 }
@@ -192,10 +193,21 @@ void seals_publish(struct world *w, struct proc *p, const struct state *state)
     trace(w, "site %u has a checkpoint of step %lu", p->site, state->key.step);
 }
 
+static bool has_later_of_step(const struct world *w, const struct proc *p, struct key key)
+{
+    for (unsigned i = 0; i < SCRIPT_CHECKPOINTS; i++) {
+        const struct key found = w->site[p->site].script.checkpoint[i].key;
+        if (found.generation == key.generation && found.step == key.step && found.round > key.round)
+            return true;
+    }
+    return false;
+}
+
 void seals_saved(struct world *w, struct proc *p, uint64_t index)
 {
     const struct state *state = &p->script.saving[index];
-    seals_publish(w, p, state);
+    if (!p->script.saving_committed[index] || !has_later_of_step(w, p, state->key))
+        seals_publish(w, p, state);
     script_tell(w, p,
                 (struct msg_saved){
                     .step = state->key.step, .final = p->script.saving_final[index], .ok = true});
@@ -232,6 +244,8 @@ void seals_obey(struct world *w, struct proc *p)
     decided_save(w, p, slot);
     if (slot >= 0 && (RULE_KEEPNAMED || slots_of(w, p)[slot].key.step == p->keep.step)) {
         seals_save(w, p, &slots_of(w, p)[slot], false);
+        s->saving_committed[(s->saving_count - 1) % SCRIPT_LETTERS] =
+            slots_of(w, p)[slot].key.step == p->keep.step;
         return;
     }
     if (s->leaves && s->state.key.step == p->keep.step &&

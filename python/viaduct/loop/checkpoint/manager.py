@@ -16,6 +16,7 @@ from ..state.frozen import Frozen
 from ..state.reader import Source
 from ..state.tensor_file import Snapshot
 from . import restart_policy
+from .directory import folder_name, label_of
 from .records import Key, Label, SealHeader
 from .restart_policy import key_of
 from .seals import Seals, Written
@@ -78,6 +79,7 @@ class CheckpointManager:
         self._last_step: int | None = None       # set when the script leaves
         self._last_round = 0
         self._last_saving: Future[Future[None]] = Future()
+        self._periodic_saving: Future[None] | None = None       # the newest
         self._newest: int | None = None
         self._kept: int | None = None    # the slot that must not be overwritten
         self.open_entry: Callable[[], Source] | None = None     # the state got by following
@@ -186,16 +188,23 @@ class CheckpointManager:
                                        only_finite)
         if final:
             self._last_saving.set_result(saving)
+        if periodic:
+            self._periodic_saving = saving
         if self._site.rank == 0:
-            # A hub has no manifest. The counts of the sources would not fit the message.
-            summary = json.dumps({"summary": {**label["summary"], "sources": None}})
-            saving.add_done_callback(lambda done: self._link.saved(
-                label["step"], final, str(done.exception() or ""), summary))
+            saving.add_done_callback(lambda done: self._tell_saved(label, final, done))
         return saving
+
+    def _tell_saved(self, label: Label, final: bool, done: Future[None]) -> None:
+        # A hub has no manifest. The counts of the sources would not fit the message.
+        summary = json.dumps({"summary": {**label["summary"], "sources": None}})
+        self._link.saved(label["step"], final, str(done.exception() or ""), summary)
 
     def save_if_finite(self, label: Label) -> Future[None]:
         """For a seal that no boundary has checked. A resume prefers it to a sound checkpoint."""
-        return self.save(label, only_finite=label["step"] > 0 and not self._resume_mends_nan)
+        return self.save(label, only_finite=self._must_be_finite(label))
+
+    def _must_be_finite(self, label: Label) -> bool:
+        return label["step"] > 0 and not self._resume_mends_nan
 
     def _obey(self) -> None:
         order = self._link.order()
@@ -207,7 +216,13 @@ class CheckpointManager:
             slot = restart_policy.slot_to_save(self.slots, self._link.generation, version, step,
                                                leaves=self._last_step is not None)
             label = None if slot is None else self.slots[slot]
-            saving = self.save_if_finite(label) if label else None
+            saving = None
+            if slot is not None and label:
+                if self._timer:
+                    self._timer.reset()
+                saving = self.checkpoints.save(
+                    self._seals, slot, label, label["summary"],
+                    only_finite=self._must_be_finite(label), committed=label["step"] == step)
         self._note_stop(slot)
         if not saving and step == self._last_step and self._last_round < version:
             saving = self._last_saving.result()     # of the script's thread
@@ -215,10 +230,18 @@ class CheckpointManager:
             wait([saving])
         elif saving:
             self._show_progress(saving)
+            if label:
+                self._answer_stop(label, saving)
         elif self._site.rank == 0:
             saved = any(found["step"] == step for found in self.checkpoints.labels(True))
             self._link.saved(step, False, "" if saved else
                              "this site had not finished that step, so it saved nothing")
+
+    def _answer_stop(self, label: Label, done: Future[None]) -> None:
+        """The answer may end the run, and other sites may have only the periodic checkpoint."""
+        if self._periodic_saving:
+            self._show_progress(self._periodic_saving)
+        self._tell_saved(label_of(self._folder / folder_name(label)) or label, False, done)
 
     def _note_stop(self, slot: int | None) -> None:
         """run/resume_line.c tells from this file how many steps a resume repeats."""

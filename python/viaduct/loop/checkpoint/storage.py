@@ -186,11 +186,12 @@ class Checkpoints:
 
     def save(self, seals: SealSource, slot: int, label: Label,
              summary: Mapping[str, object], periodic: bool = False,
-             only_finite: bool = False) -> Future[None]:
+             only_finite: bool = False, committed: bool = False) -> Future[None]:
         """Returns when large frozen parameters are taken, which the script may change next.
 
         periodic: the seal has just hashed them, and more checkpoints will follow.
         only_finite: the future fails if a trained weight is not finite.
+        committed: a stop saves the seal of the committed step.
         """
         text = json.dumps(label, sort_keys=True)
         with self._lock:
@@ -207,7 +208,7 @@ class Checkpoints:
             mark = hashlib.sha256(f"{self._attempts[text]}{text}".encode()).hexdigest()[:16]
             attempt = Attempt(self._directory.folder / f"{NEW}{self._token}-{mark}",
                               self._site.rank, json.loads(text), summary, done,
-                              has_helpers=len(self._writers) > 1)
+                              has_helpers=len(self._writers) > 1, committed=committed)
             if not self._queues:
                 # Two, so that a seal is released while rank 0 still publishes the one before.
                 # Daemons, so that one that waits for a dead rank lets the process end.
@@ -297,7 +298,7 @@ class Checkpoints:
         with attempt.guarded():
             files = [_state_file(rank) + attempt.suffix for rank in range(self._site.size)]
             attempt.board.wait(files)
-            if not self._is_published(label):
+            if not self._is_published(label, or_later=attempt.committed):
                 order: Order = {
                     "files": files + sorted(path.name for path in folder.glob("state-*-frozen.*")),
                     "weights": sorted(path.name for path in folder.glob("weights-*")),
@@ -315,12 +316,17 @@ class Checkpoints:
             shutil.rmtree(folder, ignore_errors=True)
             attempt.done.set_result(None)
 
-    def _is_published(self, label: Label) -> bool:
-        """By an earlier start of the ranks."""
+    def _is_published(self, label: Label, or_later: bool) -> bool:
+        """By an earlier start of the ranks.
+
+        or_later: a later seal of that step will do. Other sites and the stores may have only that.
+        """
         with self._locked() as directory:
             final = directory.folder / folder_name(label)
         try:
-            if same(label_of(final), label):
+            found = label_of(final)
+            if same(found, label) or (or_later and found and found["round"] > label["round"]
+                                      and found["generation"] == label["generation"]):
                 hdf5.verify(final)
                 return True
         except ViaductError:
@@ -337,8 +343,8 @@ class Attempt:
     """One rank's files of one checkpoint."""
 
     def __init__(self, folder: Path, rank: int, label: Label, summary: Mapping[str, object],
-                 done: Future[None], *, has_helpers: bool) -> None:
-        self.folder, self.rank = folder.absolute(), rank
+                 done: Future[None], *, has_helpers: bool, committed: bool) -> None:
+        self.folder, self.rank, self.committed = folder.absolute(), rank, committed
         self.label, self.summary, self.done = label, summary, done
         self.board, self.has_helpers = Board(self.folder, rank), has_helpers
         self.left_out: LeftOut | None = None    # until it is written
@@ -377,7 +383,8 @@ class Attempt:
                     path.unlink(missing_ok=True)
 
     def _header(self, seal: SealFile, tree: object) -> dict[str, object]:
-        return {**seal.header, "label": self.label, "tree": tree}
+        return {**seal.header, "label": self.label, "tree": tree,
+                **({"committed": True} if self.committed else {})}
 
     def make_folder(self) -> None:
         self.folder.mkdir(parents=True, exist_ok=True)
