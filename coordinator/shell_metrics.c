@@ -263,8 +263,10 @@ static void go_back_with(struct shell *s, const struct record *r, double seconds
     struct shell_metrics *to = s->metrics;
     const uint64_t step = r->totals.own.step;
     shell_metrics_go_back(s, step);
-    if (s->job.spec.between.mode != BETWEEN_LOCAL || s->job.spec.torchrun ||
-        step <= to->measured_from || !(r->totals.samples || r->totals.weight > 0))
+    const bool keeps_line =
+        s->job.spec.between.mode != BETWEEN_LOCAL && to->steps.newest.step == step;
+    if (keeps_line || s->job.spec.torchrun || step <= to->measured_from ||
+        !(r->totals.samples || r->totals.weight > 0))
         return;
     struct metric_values kept = to->newest_values;
     kept.count = to->steps.written.step == step ? kept.count : 0;

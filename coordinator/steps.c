@@ -30,6 +30,8 @@ void steps_move_to(struct steps *st, uint64_t step)
     st->base = MIN(st->base, step); /* the sites may have less than this start expected */
     while (st->count > 0 && due_at(st, st->count - 1)->metric.step > step)
         st->count--;
+    if (st->count > 0)
+        st->newest = due_at(st, st->count - 1)->metric;
 }
 
 int64_t steps_record(struct steps *st, const struct record *r, double seconds, uint64_t now_ms)
@@ -48,13 +50,15 @@ int64_t steps_record(struct steps *st, const struct record *r, double seconds, u
     steps_move_to(st, step);
     /* A run may have ended between a checkpoint and the exchange that tells its step's loss. */
     bool is_late = st->newest.step && (r->totals.samples > 0 || r->totals.weight > 0);
-    if (moved <= 0 || (step <= st->base && !is_late))
+    /* With local steps, the sites may have gone back to a step between two lines. */
+    bool lacks_line = is_late && st->newest.step < step;
+    if (!lacks_line && (moved <= 0 || step <= st->base))
         return MIN(moved, (int64_t)0);
     st->base = 0;
     if (st->count == STEPS_DUE)
         steps_next(st);
     st->newest = metric_of(&r->totals, seconds);
-    st->newest.samples += st->skipped_samples;
+    st->newest.samples += moved > 0 ? st->skipped_samples : 0;
     st->skipped_samples = 0;
     st->is_unbroken = !meets;
     *due_at(st, st->count++) = (struct due_line){st->newest, now_ms};

@@ -8,6 +8,7 @@ import harness
 import own_runs
 import pytest
 from takeover_runs import Lost, kill_all
+from test_own_launchers import Job
 
 pytestmark = pytest.mark.usefixtures("forked")
 SCRIPT = own_runs.HERE / "records_job.py"
@@ -91,3 +92,37 @@ def test_repeated_rounds_of_local_steps_replace_their_lines(workspace, monkeypat
         assert (reports[-1]["samples"], reports[-1]["ledger"]) == (48, WHOLE)
         assert "measured_from_step" not in reports[-1]
     assert reports[1]["step_seconds"]["steps"] >= reports[0]["step_seconds"]["steps"]
+
+
+def test_a_round_that_a_resume_makes_longer_tells_no_step_twice(workspace, monkeypatch):
+    monkeypatch.setenv("VIADUCT_SPARE", "off")
+    job = Job(workspace, [{"name": "a"}, {"name": "b"}], (2,), export=None,
+              sync={"between": {"mode": "local", "every": 2, "growth": 0}},
+              worker={"program": str(SCRIPT), "args": [str(workspace / "gates")]})
+    run = job.run()
+    job.wait_for(lambda: len(list(job.gates.glob("at-2-*"))) == 2)
+    job.ends(job.start("stop", job.dir))
+    job.ends(run)
+    job.release(2)
+    job.ends(job.run("--resume", "sync.between.every=4"))
+    lines = harness.json_lines(job.dir / "metrics.jsonl")
+    assert [(line["step"], line["samples"]) for line in lines[:2]] == [(2, 8), (3, 4)]
+
+
+def test_a_checkpoint_before_a_meeting_tells_no_step_twice(workspace, monkeypatch):
+    monkeypatch.setenv("VIADUCT_SPARE", "off")
+    job = Lost(workspace, (5,), "b", {"name": "a", "ranks": 1}, export=None,
+               coordinator={"door": "a"}, checkpoint={"every": "8 steps"},
+               sync={"between": {"mode": "local", "every": 20, "growth": 0, "wait": "10m"}},
+               worker={"program": str(SCRIPT), "args": [str(workspace / "gates")]})
+    run = job.run()
+    job.at(5, "a")
+    late = job.join("b")        # it enters after step 8, which ends the first epoch
+    job.enters("b")
+    job.release(5)
+    job.ends(run)
+    job.ends(late)
+    job.ends(job.run("--resume", "--from", 8, "sync.between.wait=1s"))
+    lines = harness.json_lines(job.dir / "metrics.jsonl")
+    assert 8 in [line["step"] for line in lines]
+    assert sum(line["samples"] for line in lines) == harness.report(job.dir)["samples"] == 48

@@ -99,6 +99,26 @@ static void test_skipped_batches_count_once_in_the_next_line(void **state)
     assert_true(tell(3, 4) == 4 && tell(4, 4) == 4);
 }
 
+static void test_a_checkpoint_between_two_lines_gets_its_own_when_it_is_told(void **state)
+{
+    (void)state;
+    st = (struct steps){.base = 7};
+    steps_move_to(&st, 7);
+    assert_int_equal(cut_five(), 5);
+    assert_true(commit(7, 0) == 0 && !steps_due(&st));
+    assert_true(tell(7, 4) == 4 && steps_due(&st)->metric.step == 7);
+    assert_true(tell(10, 6) == 6 && steps_samples(&st) == 20);
+}
+
+static void test_the_log_alone_gives_that_line_too(void **state)
+{
+    (void)state;
+    st = (struct steps){0};
+    assert_true(tell(5, 2) == 2 && tell(10, 10) == 10 && tell(7, 4) == 4);
+    assert_int_equal(cut_five(), 5);
+    assert_true(st.count == 1 && steps_due(&st)->metric.step == 7);
+}
+
 static void test_an_entry_comes_back_whole_or_is_refused(void **state)
 {
     uint8_t bytes[1024];
@@ -127,6 +147,8 @@ int main(void)
         cmocka_unit_test(test_the_checkpoint_of_a_start_has_no_line_and_memory_is_bounded),
         cmocka_unit_test(test_steps_below_the_expected_start_get_lines),
         cmocka_unit_test(test_skipped_batches_count_once_in_the_next_line),
+        cmocka_unit_test(test_a_checkpoint_between_two_lines_gets_its_own_when_it_is_told),
+        cmocka_unit_test(test_the_log_alone_gives_that_line_too),
         cmocka_unit_test(test_an_entry_comes_back_whole_or_is_refused),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

@@ -101,6 +101,8 @@ class Resume(Start):
                 source.close()      # an encrypted one holds processes and memory
             loaders = self._snapshots.load_loaders(saved, self._may_differ)
             self._snapshots.load(saved, pending, borrows=settings.site in self._borrowers)
+        if settings.local and source.is_committed:      # the next exchange may name a later seal
+            self._snapshots.drop_sealed_losses()
         if self._members:
             self._progress.note_saved(label["step"])
             self._comm.note_saved()
@@ -116,6 +118,9 @@ class Resume(Start):
             self._tell_changes(news, source.is_checkpoint)
             self._position.reach_goal()
             self._follow_mode(saved["outer"])
+            if (self._may_differ and settings.local and saved["outer"] and not label["final"]
+                    and saved["progress"]["newcomers"] and "steps_of" not in label):
+                self._comm.exchange("compare")      # as Sealing.meet() did after this seal
 
     def _tell_changes(self, of_data: list[str], is_checkpoint: bool) -> None:
         changes, self._changes = self._changes, None

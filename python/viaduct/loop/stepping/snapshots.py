@@ -129,6 +129,7 @@ class Snapshots:
         self._comm.restore(samples=counters["samples"], save_asked=counters["save_asked"],
                            newcomers=counters["newcomers"], pace=counters.get("pace", 1))
         self._metrics.restore(saved["tally"] if tuple(saved["who"]) == self._who else None)
+        self._metrics.follow(self._state.optimizers())      # an exchange may precede the boundary
         self._weights.hooks.restore(saved["gradients"], pending)
         self._comm.skipped = counters.get("skipped", 0)
         if health := self._weights.health:
@@ -142,3 +143,7 @@ class Snapshots:
             if borrows:
                 self._weights.drop_steps()
         self._weights.restore_witness(Witness(*saved.get("witness", (0, 0.0))))
+
+    def drop_sealed_losses(self) -> None:
+        """After load(), if metrics.jsonl has them already."""
+        self._metrics.tell()
