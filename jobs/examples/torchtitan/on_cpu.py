@@ -33,9 +33,25 @@ if not torch.accelerator.is_available():
     utils.get_local_device = lambda: torch.device("cpu")
     torch.nn.modules.module.register_module_forward_pre_hook(_use_plain_sums)
 
-from torchtitan.models.common.attention import InnerAttention  # noqa: E402 (after the device)
+from torchtitan.distributed.flex_shard import dist_muon  # noqa: E402 (after the device)
+from torchtitan.models.common.attention import InnerAttention  # noqa: E402
 
 OPTIONS: dict[str, Any] = {"kw_only": True, "slots": True}
+NEWTON_SCHULZ = dist_muon._zeropower_via_newtonschulz
+
+
+class FloatProducts(torch.overrides.TorchFunctionMode):
+    """Multiplies matrices in float32. Many CPUs are very slow in bfloat16, which Muon uses."""
+
+    def __torch_function__(self, func: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func.__name__ not in ("matmul", "addmm", "baddbmm"):
+            return func(*args, **kwargs or {})
+        return func(*(each.float() for each in args), **kwargs or {}).to(args[0].dtype)
+
+
+def _newton_schulz(*args: Any, **options: Any) -> Any:
+    with FloatProducts():
+        return NEWTON_SCHULZ(*args, **options)
 
 
 class MaskedAttention(InnerAttention):
@@ -59,6 +75,7 @@ class MaskedAttention(InnerAttention):
 
 def convert(config: Any) -> None:
     """Changes a Trainer.Config to kernels that a CPU has."""
+    dist_muon._zeropower_via_newtonschulz = _newton_schulz
     config.model.local_compile_regions = []
     config.training.mixed_precision_param = "float32"
     config.training.disable_cuda_graphs = True
