@@ -135,6 +135,15 @@ static void on_redial(void *arg)
         loop_stop(j->loop);
 }
 
+static void tell_silence(struct joining *j)
+{
+    if (!j->token.reusable || j->second || j->put_off || j->told_silence ||
+        loop_now_ms(j->loop) - j->asked_ms < EARLY_MS)
+        return;
+    j->told_silence = true;
+    fprintf(stderr, JOIN_SILENCE_TEXT, j->address);
+}
+
 static void on_closed(void *arg, struct link *link, const struct err *why)
 {
     struct joining *j = arg;
@@ -160,6 +169,7 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
     bool early =
         why->code == ERR_TEMPORARY || (j->second && loop_now_ms(j->loop) - j->asked_ms < FIRST_MS);
     if (!j->opened && early && loop_now_ms(j->loop) - j->asked_ms < early_ms(j)) {
+        tell_silence(j);
         timer_start(j->loop, REDIAL_MS, 0, on_redial, j);
         return;
     }

@@ -71,8 +71,7 @@ static int find_run(const struct join_request *q, const struct part part[2], boo
     join_end_at_sigterm(q);
     for (unsigned tries = 0; clock_now_ms() < until_ms; sleep(1)) {
         if (++tries == QUIET_TRIES)
-            fprintf(stderr, "no coordinator of this token answers at %s yet; this machine waits\n",
-                    q->address);
+            fprintf(stderr, JOIN_SILENCE_TEXT, q->address);
         if (answers(&part[0], q->address))
             return 0;
         *is_late = answers(&part[1], q->address);

@@ -35,6 +35,7 @@ struct joining {
     /* with a reusable token */
     bool returns;           /* see ENROL_RETURNS */
     bool put_off;           /* the coordinator has told it to wait */
+    bool told_silence;      /* it has printed that no coordinator answers */
     bool is_dismissed;      /* the run has ended meanwhile */
     struct link *idle_link; /* it is open, and no question is under way */
     char waits_for[TEXT_LIMIT];
@@ -83,7 +84,12 @@ void joining_hold_sigterm(const struct joining *j, int how);
 void join_end_at_sigterm(const struct join_request *q);
 
 /* For a reusable token that finds no coordinator of its own. */
-#define JOIN_TAKEOVER_HINT "after a takeover, give the scheduler the new hub's token"
+#define JOIN_TAKEOVER_HINT                                                                    \
+    "after a takeover, or for a recovery run that was added later, give the scheduler a new " \
+    "token: viaduct token RUN --site NAME"
+#define JOIN_SILENCE_TEXT                                                                         \
+    "no coordinator of this token answers at %s yet; this machine waits (" JOIN_TAKEOVER_HINT ")" \
+                                                                                              "\n"
 
 /* ---- join_late.c, join_teacher.c: a new machine with a reusable token, in a recovery run ---- */
 /* *is_late: that run has begun, and `dir` now has its token. */

@@ -1,5 +1,6 @@
 """`token: reusable`: who gets the site's one valid key."""
 import os
+import select
 import shutil
 import signal
 import subprocess
@@ -137,5 +138,11 @@ def test_a_token_keeps_its_kind_and_a_folder_keeps_its_overrides(workspace: Path
     code_of(run.process)
     _, said = run.start_join("edge", "lost").communicate(timeout=harness.TIMEOUT_S)
     assert "no coordinator answers" in said and "after a takeover" in " ".join(said.split())
+    managed = spawn("join", "--managed", "--token", workspace / "edge.token",
+                    "--dir", workspace / "lost")
+    assert select.select([managed.stderr], [], [], harness.TIMEOUT_S)[0]
+    assert "this machine waits (after a takeover" in managed.stderr.readline()
+    managed.terminate()
+    code_of(managed)
     refused = harness.viaduct("plan", run.spec, "sites.0.token=reusable")
     assert refused.returncode == 2 and "have a token" in refused.stderr
