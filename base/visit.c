@@ -10,7 +10,7 @@
 
 #define OWN_FILE "%s/state/visit"
 #define LIST_DIR "%s/state/visits"
-#define LIST_FILE LIST_DIR "/%.64s"
+#define LIST_FILE LIST_DIR "/%.80s"
 enum { VISITS_MAX = 1024, PATH_BYTES = PATH_MAX + 100 };
 
 struct visits {
@@ -61,6 +61,16 @@ int visit_find(const char *run_dir, const char *key, uint64_t visit, enum visit_
     for (size_t i = 0; i < list.count; i++)
         if (list.number[i] == visit)
             *out = i ? VISIT_OLDER : VISIT_NEWEST;
+    return 0;
+}
+
+int visit_newest(const char *run_dir, const char *key, uint64_t *out, struct err *err)
+{
+    char path[PATH_BYTES];
+    struct visits list;
+    snprintf(path, sizeof path, LIST_FILE, run_dir, key);
+    TRY(read_list(path, &list, err));
+    *out = list.count ? list.number[0] : 0;
     return 0;
 }
 

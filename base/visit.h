@@ -21,6 +21,7 @@ uint64_t visit_read(const char *dir); /* 0: none */
 enum visit_age { VISIT_UNKNOWN, VISIT_NEWEST, VISIT_OLDER };
 int visit_find(const char *run_dir, const char *key, uint64_t visit, enum visit_age *out,
                struct err *err);
+int visit_newest(const char *run_dir, const char *key, uint64_t *out, struct err *err); /* or 0 */
 int visit_add(const char *run_dir, const char *key, uint64_t visit, struct err *err);
 
 #endif

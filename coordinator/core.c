@@ -244,9 +244,9 @@ static void join_agent(struct core *c, struct core_out *out, const struct msg_jo
     if (site >= c->next.site_count)
         return;
     c->agent[site].joined = true;
-    c->agent[site].is_cut_off = false;
+    c->agent[site].is_cut_off = c->agent[site].sent_away = false;
     c->agent[site].heard_ms = c->now_ms;
-    c->agent[site].sent_away = false;
+    c->hub.succession[site].has_trained = false;
     site_arrived(c, out, site);
     agent_has_slots(c, out, m);
     if (c->export_running)

@@ -158,6 +158,14 @@ bool hub_depends_on(const struct core *c, unsigned site)
     return c->own.trained && c->own.step > 0 && is_only_holder(c, site);
 }
 
+bool core_site_is_alone(const struct core *c, unsigned site)
+{
+    for (unsigned i = HUB_SITE + 1; i < c->next.site_count; i++)
+        if (i != site && answers(c, i))
+            return false;
+    return is_only_holder(c, site) && hub_sealed_step(c) > 0;
+}
+
 /* After a kill, only the first step of the resume shows which seal the drained site must save. */
 static bool meets_first(const struct core *c, unsigned site)
 {

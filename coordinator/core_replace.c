@@ -66,7 +66,8 @@ static bool another_has_state(const struct core *c, unsigned site)
 {
     for (unsigned i = 0; i < c->next.site_count && c->own.trained; i++)
         if (i != site && may_have_seals(c, i) && own_has_lane(c, i) && core_site_answers(c, i) &&
-            (c->gang[i].works || !c->hub.succession[i].has_restarted))
+            (c->gang[i].works || c->hub.succession[i].has_trained ||
+             !c->hub.succession[i].has_restarted))
             return true;
     return false;
 }
@@ -126,6 +127,11 @@ static bool is_last_holder(const struct core *c, const struct applicant *a)
     return may_have_seals(c, a->site) && a->stored_step == 0 && RULE_NEXTLAST;
 }
 
+bool core_holder_stays(const struct core *c, const struct applicant *a)
+{
+    return has_only_checkpoints(c, a) || is_last_holder(c, a);
+}
+
 static void note_question(struct core *c, struct core_out *out, unsigned site)
 {
     struct succession *s = &c->hub.succession[site];
@@ -170,7 +176,7 @@ enum admission core_on_applicant(struct core *c, uint64_t now_ms, const struct a
         return ADMIT_TAKEN;
     if (!may_lose_steps(c, a))
         return ADMIT_NOW;
-    bool is_only = has_only_checkpoints(c, a) || is_last_holder(c, a);
+    bool is_only = core_holder_stays(c, a);
     if (!is_only && (silent_ms(c, a->site) > MAX(c->config.wait_ms, gang_ms(c)) || !RULE_NEXTSTATE))
         return ADMIT_NOW;
     note_question(c, out, a->site);

@@ -37,17 +37,24 @@ enum admission {
 /* A machine asks again every second or so, until it is admitted. */
 enum admission core_on_applicant(struct core *c, uint64_t now_ms, const struct applicant *a,
                                  struct core_out *out);
+/* After ADMIT_LATER: the deadline ends the run, and does not admit the machine. */
+bool core_holder_stays(const struct core *c, const struct applicant *a);
 /* After ADMIT_NOW, once no other key of the site works. */
 void core_on_admitted(struct core *c, uint64_t now_ms, const struct applicant *a,
                       struct core_out *out);
 
 bool core_site_answers(const struct core *c, unsigned site);
+bool core_site_has_left(const struct core *c, unsigned site);
+/* Only this site can save a hub's newest steps, and no other site waits for it. */
+bool core_site_is_alone(const struct core *c, unsigned site);
+bool core_is_new(const struct core *c); /* agents are still on their way to this coordinator */
 
 /* Of one site, inside the core. Not logged: the next coordinator waits anew. */
 struct succession {
     uint64_t admitted_ms, reserved_ms; /* reserved: how long that machine may take to join */
     uint64_t first_asked_ms, asked_ms; /* of machines that wait because of the state */
     bool has_restarted;                /* so it may have lost its seals */
+    bool has_trained; /* since its agent joined; those seals outlive a restart of its ranks */
 };
 
 #endif

@@ -98,6 +98,7 @@ void visitors_work(struct core *c, struct core_out *out, const struct record *re
                        has_state ? "this site contributes to the steps"
                                  : "this site is connected, and trains once it has the state");
         c->gang[i].works = true;
+        c->hub.succession[i].has_trained |= has_state && gang_whole(c, i);
         if (quick)
             copies_come(c, i);
     }
@@ -153,10 +154,20 @@ bool visitor_is_due(const struct core *c)
     return false;
 }
 
+bool core_is_new(const struct core *c)
+{
+    return c->now_ms - c->hub.started_ms < agent_start_ms(c);
+}
+
+bool core_site_has_left(const struct core *c, unsigned site)
+{
+    return c->agent[site].sent_away || !c->next.gang[site].wanted;
+}
+
 /* An agent that has not yet found a new coordinator would miss its STOP, and train on. */
 void visitors_drain(struct core *c, struct core_out *out)
 {
-    bool is_new = c->now_ms - c->hub.started_ms < agent_start_ms(c) && RULE(DRAINHEARD);
+    bool is_new = core_is_new(c) && RULE(DRAINHEARD);
     for (unsigned i = 0; i < c->next.site_count && !core_over(c); i++) {
         struct agent_state *a = &c->agent[i];
         if (!a->owes_drain || (is_new && !a->joined && !a->sent_away))

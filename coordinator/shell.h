@@ -250,6 +250,10 @@ struct shell {
     uint16_t place_of_link[MEMBER_HINTS], place_of_process[MEMBER_HINTS];
     unsigned pulses; /* links with FEATURE_PULSE; they take no place among the members */
     uint64_t links;  /* that ever opened */
+    struct {
+        bool waits;   /* for a sign of life from the site */
+        bool is_back; /* the first node of the drained visit has dialled again */
+    } drain[SITES_LIMIT];
     struct log_few refused, strangers;
     struct {
         struct process_id one, other;

@@ -45,6 +45,7 @@ static int use_once(struct shell *s, struct question *q, struct err *err)
             ? enrol_spend_keeping_spec(s->run.path, q->m->site, q->m->secret, err)
             : enrol_spend(s->run.path, q->m->site, q->m->secret, err));
     TRY(answer(s, q, err));
+    shell_forget_drain(s, q->site, false);
     core_on_enrolled(s->core, loop_now_ms(s->loop), q->site, s->out);
     shell_run(s);
     return 0;
@@ -93,6 +94,19 @@ static int put_off(const struct question *q, int code, const char *why, struct e
     return link_send(q->link, MSG_FAILED, 0, &m, NULL, 0, err);
 }
 
+static int put_off_for_state(const struct question *q, int code, bool holder_stays, struct err *err)
+{
+    char why[400];
+    snprintf(why, sizeof why,
+             "waits for its earlier machine, which may have steps that nobody else has. %s. To "
+             "keep those steps, join that machine again with its --dir. If its disk is lost, run "
+             "`viaduct drain RUN --site %.64s --give-up` at the hub",
+             holder_stays ? "A new machine never replaces it without your decision"
+                          : "A new machine replaces it after sync.between.wait",
+             q->m->site);
+    return put_off(q, code, why, err);
+}
+
 /* The list changes first, so no crash leaves two machines with valid keys. */
 static int admit(struct shell *s, struct question *q, const struct applicant *a, struct err *err)
 {
@@ -100,6 +114,7 @@ static int admit(struct shell *s, struct question *q, const struct applicant *a,
         s->run.path, access_entry_of(q->m->site, q->key.id, ACCESS_SITE, "a reusable token"), err));
     shell_access_look(s);
     TRY(access_check(loop_access(s->loop), q->m->site, q->key.id, err));
+    shell_forget_drain(s, q->site, a->is_holder);
     core_on_admitted(s->core, loop_now_ms(s->loop), a, s->out);
     shell_run(s);
     if (!a->changes_over)
@@ -109,8 +124,6 @@ static int admit(struct shell *s, struct question *q, const struct applicant *a,
 
 static int use_again(struct shell *s, struct question *q, struct err *err)
 {
-    static const char needed[] =
-        "waits for its earlier machine, which may have steps that nobody else has";
     struct pem pems;
     TRY(enrol_check_secret(s->run.path, q->m->site, q->m->secret, err));
     if (q->says & ENROL_RETURNS && enrol_is_outdated(s->run.path, q->m->site))
@@ -121,8 +134,9 @@ static int use_again(struct shell *s, struct question *q, struct err *err)
     shell_run(s);
     switch (admission) {
     case ADMIT_TAKEN: return put_off(q, ENROL_WAIT, "has another machine", err);
-    case ADMIT_LATER: return put_off(q, ENROL_WAIT_BOUNDED, needed, err);
-    case ADMIT_NEEDED: return put_off(q, ENROL_WAIT, needed, err);
+    case ADMIT_LATER:
+        return put_off_for_state(q, ENROL_WAIT_BOUNDED, core_holder_stays(s->core, &a), err);
+    case ADMIT_NEEDED: return put_off_for_state(q, ENROL_WAIT, true, err);
     case ADMIT_OVER: dismiss(s, q->link); return 0;
     case ADMIT_NOW: break;
     }

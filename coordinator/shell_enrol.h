@@ -14,4 +14,13 @@ void shell_send_teacher(struct shell *s, const struct member *to, const struct m
 /* shell_visits.c. False: the link is closed, because a copy of that agent's folder is the site. */
 bool shell_admits_visit(struct shell *s, const struct member *me, const struct msg_join *m);
 
+/* ---- shell_drains.c ---- */
+void shell_drain_visit(struct shell *s, const struct msg_drain *m); /* a person has asked */
+/* At a JOIN. True: that agent has missed its drain, and was now told to end. */
+bool shell_ends_visit(struct shell *s, struct member *me, const struct msg_join *m);
+/* The site begins another visit, for which no earlier drain was meant. */
+void shell_forget_drain(struct shell *s, unsigned site, bool is_same_machine);
+/* After the core has handled a JOIN or a heartbeat of `heard`. */
+void shell_follow_drains(struct shell *s, struct process_id heard);
+
 #endif

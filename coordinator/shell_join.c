@@ -254,7 +254,7 @@ bool shell_join(struct shell *s, struct member *me, const struct msg_join *m,
             shell_refuse(s, me->link, err.text);
         return fails;
     }
-    if (!shell_admits_visit(s, me, m))
+    if (!shell_admits_visit(s, me, m) || shell_ends_visit(s, me, m))
         return false;
     admit(s, me, m);
     shell_access_tell(s, me); /* before any view */

@@ -323,9 +323,12 @@ void shell_drain(struct shell *s, const struct msg_drain *m, const char *person)
                                          .site = site,
                                          .text = m->gives_up ? "its checkpoints are given up" : "",
                                          .once = !person});
-    (m->gives_up ? core_on_given_up : core_on_drain)(s->core, loop_now_ms(s->loop), m->site,
-                                                     s->out);
-    shell_run(s);
+    if (person) {
+        shell_drain_visit(s, m);
+    } else {
+        core_on_drain(s->core, loop_now_ms(s->loop), m->site, s->out);
+        shell_run(s);
+    }
     if (m->gives_up)
         shell_keep_takeover(s);
 }
@@ -334,7 +337,8 @@ static void drain(struct shell *s, const struct member *me, const struct msg_dra
 {
     char user[AUDIT_WHO_BYTES];
     if (me->who.role == ROLE_AGENT && me->who.site == m->site && !m->gives_up) {
-        shell_drain(s, m, NULL);
+        if (!me->left) /* else another machine may be the site */
+            shell_drain(s, m, NULL);
     } else if (may(s, me, m->gives_up ? ACTION_GIVE_UP : ACTION_DRAIN)) {
         audit_user(geteuid(), user);
         shell_drain(s, m, user);
@@ -474,11 +478,12 @@ static void on_work(struct shell *s, struct member *me, enum msg_type type, void
         shell_refuse(s, me->link, "does not encrypt with the key of the run");
         return;
     }
+    const struct process_id who = me->who;
     if (type == MSG_JOIN) {
-        struct process_id who = me->who;
         if (shell_join(s, me, m, payload, size)) {
             shell_run(s);
             shell_tell_gang(s, who);
+            shell_follow_drains(s, who);
         }
         return;
     }
@@ -497,6 +502,8 @@ static void on_work(struct shell *s, struct member *me, enum msg_type type, void
     if (type == MSG_HEARTBEAT)
         shell_wan_heard(s, me->who, ((struct msg_heartbeat *)m)->wan_sent_bytes);
     shell_run(s);
+    if (type == MSG_HEARTBEAT)
+        shell_follow_drains(s, who);
 }
 
 static void on_message(void *arg, struct link *link, enum msg_type type, void *m,

@@ -77,7 +77,7 @@ class Forwarder(threading.Thread):
         super().__init__(daemon=True)
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
-        self.target, self.open = None, True
+        self.target, self.open, self.is_cut = None, True, False
 
     def __enter__(self):
         self.start()
@@ -108,7 +108,8 @@ class Forwarder(threading.Thread):
                 for key, _ in sockets.select(0.05):
                     if key.data is None:
                         self._accept(sockets)
-                    elif key.fileobj.fileno() >= 0 and not _pass_on(key.fileobj, key.data):
+                    elif key.fileobj.fileno() >= 0 and (self.is_cut
+                                                        or not _pass_on(key.fileobj, key.data)):
                         for end in (key.fileobj, key.data):
                             sockets.unregister(end)
                             end.close()

@@ -95,6 +95,8 @@ def test_the_last_holder_stays_and_its_token_outlives_a_resume(workspace: Path) 
     with job.frozen("cloud-1", 4):
         new = job.rent("cloud-2")
         job.says(NEEDED)
+        job.says("never replaces it without your decision")
+        job.says("--site cloud --give-up` at the hub")
     job.release(4)
     job.at(8, "cloud")
     assert harness.viaduct("stop", job.dir).returncode == 0

@@ -526,6 +526,37 @@ static void test_machines_that_start_slowly_get_more_time(void **state)
         assert_in_range(asks_for(empty, HOUR_MS), ms, ms + LEASE_MS);
 }
 
+/* Site b is killed, and the ranks of a third site restart before the next step. */
+static void loses_b_while_ranks_restart(void)
+{
+    config.wait_ms = WAIT_FOREVER_MS;
+    resumes_with_a_site_behind();
+    core_on_admitted(core, now, &(struct applicant){2, .is_holder = true, .brought_step = 4}, out);
+    took();
+    site_joins(2);
+    pass(2000);
+    assert_true(shards_hold(6, true, (struct totals){.with_state = 6, .own.step = 8}, 0));
+    silent = 2;
+    rank_dies(2);
+}
+
+static void test_ranks_that_restart_elsewhere_do_not_keep_a_new_machine_out(void **state)
+{
+    (void)state;
+    loses_b_while_ranks_restart();
+    rank_joins(2);
+    assert_true(asks_for(empty, 10 * LEASE_MS) <= 2 * LEASE_MS);
+    assert_null(strstr(events, "[given up]"));
+}
+
+static void test_a_machine_that_restarts_elsewhere_may_have_lost_its_seals(void **state)
+{
+    (void)state;
+    loses_b_while_ranks_restart();
+    site_joins(2);
+    assert_true(asks_for(empty, 10 * LEASE_MS) == UINT64_MAX);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -550,6 +581,8 @@ int main(void)
         OWN_TEST(test_an_older_disk_does_not_displace_the_newest_checkpoint),
         OWN_TEST(test_a_store_that_fell_behind_does_not_stand_in),
         OWN_TEST(test_a_preemption_during_an_upload_needs_no_person),
+        OWN_TEST(test_ranks_that_restart_elsewhere_do_not_keep_a_new_machine_out),
+        OWN_TEST(test_a_machine_that_restarts_elsewhere_may_have_lost_its_seals),
         OWN_TEST(test_machines_that_start_slowly_get_more_time),
         OWN_TEST(test_a_late_site_without_state_gets_the_time_of_a_start),
         OWN_TEST(test_a_late_site_without_state_gets_a_longer_wait),

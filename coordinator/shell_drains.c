@@ -1,0 +1,139 @@
+/* A machine that is cut off misses its STOP. So a person's drain is stored for the site's newest
+ * visit, and ends that visit whenever it is back. */
+#include "base/visit.h"
+#include "coordinator/core_replace.h"
+#include "coordinator/shell_enrol.h"
+
+/* Lists of a site's visits, beside those of each key. */
+#define JOINED "joined"
+#define DRAINED "drained"
+enum { LIST_NAME_BYTES = 80 };
+
+static const char *list_name(const struct shell *s, unsigned site, const char *list,
+                             char out[LIST_NAME_BYTES])
+{
+    snprintf(out, LIST_NAME_BYTES, "%.64s.%s", s->job.spec.sites[site].name, list);
+    return out;
+}
+
+static void warn(struct shell *s, unsigned site, const struct err *err)
+{
+    log_warn(&s->log, "site %s can miss a drain while it is cut off: %s",
+             s->job.spec.sites[site].name, err->text);
+}
+
+static uint64_t newest_visit(struct shell *s, unsigned site)
+{
+    char name[LIST_NAME_BYTES];
+    struct err err = ERR_INIT;
+    uint64_t visit = 0;
+    if (visit_newest(s->run.path, list_name(s, site, JOINED, name), &visit, &err) < 0)
+        warn(s, site, &err);
+    return visit;
+}
+
+static bool is_drained(struct shell *s, unsigned site, uint64_t visit)
+{
+    char name[LIST_NAME_BYTES];
+    struct err err = ERR_INIT;
+    enum visit_age age = VISIT_UNKNOWN;
+    if (visit_find(s->run.path, list_name(s, site, DRAINED, name), visit, &age, &err) < 0)
+        warn(s, site, &err);
+    return age != VISIT_UNKNOWN;
+}
+
+static void add_visit(struct shell *s, unsigned site, const char *list, uint64_t visit)
+{
+    char name[LIST_NAME_BYTES];
+    struct err err = ERR_INIT;
+    if (visit_add(s->run.path, list_name(s, site, list, name), visit, &err) < 0)
+        warn(s, site, &err);
+}
+
+static void carry_out(struct shell *s, uint8_t site, bool gives_up)
+{
+    s->drain[site].waits = false;
+    (gives_up ? core_on_given_up : core_on_drain)(s->core, loop_now_ms(s->loop), site, s->out);
+    shell_run(s);
+}
+
+void shell_drain_visit(struct shell *s, const struct msg_drain *m)
+{
+    if (m->site >= s->job.spec.site_count || !shell_visits(s, m->site))
+        return;
+    const uint64_t visit = newest_visit(s, m->site);
+    if (visit && !is_drained(s, m->site, visit))
+        add_visit(s, m->site, DRAINED, visit);
+    /* If it is cut off, its save would time out, and it would leave with the only state. */
+    if (!m->gives_up && core_site_is_alone(s->core, m->site))
+        s->drain[m->site].waits = true;
+    else
+        carry_out(s, m->site, m->gives_up);
+}
+
+void shell_follow_drains(struct shell *s, struct process_id heard)
+{
+    if (heard.role != ROLE_AGENT || heard.index != 0)
+        return;
+    for (uint8_t i = 0; i < s->job.spec.site_count && !s->ending; i++)
+        if (s->drain[i].waits && (i == heard.site || !core_site_is_alone(s->core, i)))
+            carry_out(s, i, false);
+}
+
+/* As in the core: a join that began with a resume may arrive after the drain that followed it. */
+void shell_forget_drain(struct shell *s, unsigned site, bool is_same_machine)
+{
+    s->drain[site].waits &= is_same_machine && core_is_new(s->core);
+    s->drain[site].is_back = false;
+}
+
+static void send_stop(const struct member *to)
+{
+    struct err lost = ERR_INIT; /* it dials again */
+    (void)link_send(to->link, MSG_STOP, 0, &(struct msg_stop){.why = STOP_DRAINED}, NULL, 0, &lost);
+}
+
+static void stop_other_nodes(const struct shell *s, unsigned site)
+{
+    for (const struct member *m = s->member; m < s->member + s->member_end; m++)
+        if (m->link && m->joined && m->who.site == site)
+            send_stop(m);
+}
+
+/* False: it joins, because the run still counts on the site, which may have to save. */
+static bool drained_node_is_back(struct shell *s, const struct msg_join *m)
+{
+    const unsigned site = m->who.site;
+    const bool has_left = core_site_has_left(s->core, site);
+    /* A node of the next visit has this number too, if it starts before the first node. */
+    if (m->who.index != 0)
+        return has_left && (m->alive_count || s->drain[site].is_back);
+    s->drain[site].is_back = true;
+    s->drain[site].waits = !has_left;
+    if (has_left)
+        stop_other_nodes(s, site);
+    return has_left;
+}
+
+bool shell_ends_visit(struct shell *s, struct member *me, const struct msg_join *m)
+{
+    const uint64_t visit = m->layout_hash;
+    const unsigned site = m->who.site;
+    if (m->who.role != ROLE_AGENT || !shell_visits(s, site) || !visit || me->joined)
+        return false;
+    const bool is_newest = visit == newest_visit(s, site);
+    if (!is_drained(s, site, visit)) {
+        if (!is_newest && m->who.index == 0) {
+            add_visit(s, site, JOINED, visit);
+            shell_forget_drain(s, site, true);
+        }
+        return false;
+    }
+    if (is_newest && !drained_node_is_back(s, m))
+        return false;
+    log_info(&s->log, "node %u of site %s was drained while it was away, and ends now",
+             m->who.index, s->job.spec.sites[site].name);
+    send_stop(me);
+    me->left = true;
+    return true;
+}
