@@ -159,6 +159,8 @@ int cli_check_authority(const char *dir, struct err *err);
 /* After a change of the access list. True: the coordinator has applied it. */
 bool cli_announce_access(const struct rundir *run);
 void cli_print_status(const char *status, bool json); /* the coordinator's answer */
+/* Asks for the status, and waits for a coordinator that starts. json NULL: stops the run. */
+int cli_reach(const struct rundir *run, uint64_t wait_ms, char **json, struct err *err);
 /* What `viaduct status` says of a run that no coordinator answers for, on stdout. */
 int cli_status_of_ended(const char *dir, bool json, struct err *err);
 /* The same for the folder of a joined site, in any state. */

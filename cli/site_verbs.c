@@ -9,6 +9,7 @@
 #include "base/security/audit.h"
 #include "base/base.h"
 #include "cli/cli.h"
+#include "cli/top.h"
 #include "run/run.h"
 #include "coordinator/coordinator.h"
 
@@ -96,20 +97,55 @@ static int make_token(const struct args *a, const struct rundir *run, const stru
     return 0;
 }
 
+static bool has_ranks(const char *status, unsigned site)
+{
+    struct top_state *s = calloc(1, sizeof *s);
+    CHECK(s != NULL);
+    top_take_status(status, s);
+    bool has = site < s->site_count && s->site[site].up > 0;
+    free(s);
+    return has;
+}
+
+static int explain_silence(const char *dir, struct err *err)
+{
+    char status[32];
+    struct holder owner;
+    rundirs_end_status(dir, status, sizeof status);
+    if (!unanswered_lives(dir, &(uint64_t){0}))
+        return err_set(err, ERR_CONFLICT, "%s is not running (%s)", dir, status);
+    if (unanswered_elsewhere(dir, &owner))
+        return err_set(err, ERR_TEMPORARY,
+                       "%s runs on host %s; run `viaduct drain` there, or use `viaduct login`", dir,
+                       owner.host);
+    if (err->code == ERR_DENIED)
+        return err->code;
+    return err_set(
+        err, ERR_TEMPORARY,
+        "the coordinator of %s does not answer, so the drain is not confirmed. The run may be "
+        "starting or ending; try again when `viaduct status` shows that it trains",
+        dir);
+}
+
 static int drain_site(const struct args *a, const struct rundir *run, const struct job *job,
                       unsigned site, struct err *err)
 {
-    char status[32];
+    char *status = NULL;
     bool gives_up = args_value(a, "--give-up") != NULL, hub = job_has_hub(&job->spec);
     if (gives_up && !hub)
         return err_set(err, ERR_USAGE,
                        "--give-up is for runs with a hub; this run never waits for the checkpoints "
                        "of a joined site, so leave it out");
-    int rc = live_drain(run, (uint8_t)site, gives_up, ANSWER_MS, err);
-    rundirs_end_status(run->path, status, sizeof status);
-    if (rc < 0 && !unanswered_lives(run->path, &(uint64_t){0}))
-        return err_set(err, ERR_CONFLICT, "%s is not running (%s)", run->path, status);
-    TRY(rc);
+    if (cli_reach(run, ANSWER_MS, &status, err) < 0)
+        return explain_silence(run->path, err);
+    const bool is_away = !gives_up && !has_ranks(status, site);
+    free(status);
+    if (live_drain(run, (uint8_t)site, gives_up, ANSWER_MS, err) < 0)
+        return explain_silence(run->path, err);
+    if (is_away) {
+        fprintf(stderr, DRAIN_AWAY_TEXT, job->spec.sites[site].name);
+        return 0;
+    }
     fprintf(stderr, "site %s leaves the run; %s\n", job->spec.sites[site].name,
             gives_up             ? "the run no longer waits for its checkpoints"
             : job->spec.torchrun ? "all ranks restart when it is back, or after sync.between.wait"

@@ -138,12 +138,22 @@ static int full_screen(const struct rundir *run, struct top_state *s, struct err
 }
 
 /* ---- without a terminal ---- */
+static bool may_answer_later(const char *dir)
+{
+    struct holder owner;
+    return rundirs_lives(dir) && !rundirs_has_joined(dir) && !unanswered_elsewhere(dir, &owner) &&
+           !lease_suspended_owner(dir);
+}
+
 static int plain_lines(const struct rundir *run)
 {
-    char *json = NULL, line[512], last[512] = "";
+    char *json = NULL, line[512] = "", last[512] = "";
     struct err err = ERR_INIT;
-    while (live_ask(run, PLAIN_MS, &json, &err) == 0) {
-        live_line(json, 0, line, sizeof line);
+    while (live_ask(run, PLAIN_MS, &json, &err) == 0 || may_answer_later(run->path)) {
+        if (json)
+            live_line(json, 0, line, sizeof line);
+        else if (!last[0])
+            snprintf(line, sizeof line, "waiting for the coordinator");
         free(json);
         json = NULL;
         if (strcmp(line, last) != 0 && (puts(line) < 0 || fflush(stdout) != 0))

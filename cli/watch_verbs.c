@@ -31,16 +31,14 @@ static int open_run(const char *verb, struct args *a, struct rundir *run, char s
     return rc;
 }
 
-/* A coordinator that is being started again answers soon; of a run that is over none ever will.
- * *json: NULL to stop it. */
-static int reach(const struct rundir *run, const char *dir, char **json, struct err *err)
+int cli_reach(const struct rundir *run, uint64_t wait_ms, char **json, struct err *err)
 {
     int rc;
     struct holder owner;
-    bool here = !unanswered_elsewhere(dir, &owner);
-    uint64_t until = clock_now_ms() + ANSWER_MS;
-    while ((rc = json ? live_ask(run, ANSWER_MS, json, err) : live_stop(run, ANSWER_MS, err)) < 0 &&
-           here && rundirs_lives(dir) && clock_now_ms() < until)
+    bool here = !unanswered_elsewhere(run->path, &owner);
+    uint64_t until = clock_now_ms() + wait_ms;
+    while ((rc = json ? live_ask(run, wait_ms, json, err) : live_stop(run, wait_ms, err)) < 0 &&
+           here && rundirs_lives(run->path) && clock_now_ms() < until)
         nanosleep(&(struct timespec){0, AGAIN_MS}, NULL);
     return rc;
 }
@@ -184,7 +182,7 @@ int verb_status(int argc, char **argv)
                 "the training is over; this is its recovery run, in %s\n", dir);
     char *json = NULL;
     struct holder owner;
-    rc = reach(&run, dir, &json, &err);
+    rc = cli_reach(&run, ANSWER_MS, &json, &err);
     if (rc == 0) {
         cli_print_status(json, args_value(&a, "--json") != NULL);
         if (!args_value(&a, "--json"))
@@ -309,7 +307,7 @@ int verb_stop(int argc, char **argv)
     wake(a.positional[0]);
     if (rundirs_has_joined(a.positional[0]))
         return leave(a.positional[0], &err) < 0 ? err_print("stop", &err) : 0;
-    if (reach(&run, a.positional[0], NULL, &err) < 0 && !stop_by_signal(a.positional[0])) {
+    if (cli_reach(&run, ANSWER_MS, NULL, &err) < 0 && !stop_by_signal(a.positional[0])) {
         not_running(a.positional[0], &err);
         return err_print("stop", &err);
     }

@@ -30,7 +30,11 @@ static int take_folder(struct join_request *q, struct join_known *known, struct 
     if (q->address)
         return 0;
     TRY(rundir_look(&run, known->dir, err));
-    TRY(rundir_coordinator(&run, "tls", address, err));
+    if (rundir_coordinator(&run, "tls", address, err) < 0)
+        return err_set(err, ERR_TEMPORARY,
+                       "%s does not have the run's address yet, because a `viaduct join` is "
+                       "starting there or was interrupted. Repeat that command with its --token",
+                       known->dir);
     routes_stored(&run, known->address, &(unsigned){0});
     if (!known->address[0])
         snprintf(known->address, sizeof known->address, "%s", address + strlen("tls:"));
