@@ -87,9 +87,9 @@ void join_end_at_sigterm(const struct join_request *q);
 #define JOIN_TAKEOVER_HINT                                                                    \
     "after a takeover, or for a recovery run that was added later, give the scheduler a new " \
     "token: viaduct token RUN --site NAME"
-#define JOIN_SILENCE_TEXT                                                                         \
-    "no coordinator of this token answers at %s yet; this machine waits (" JOIN_TAKEOVER_HINT ")" \
-                                                                                              "\n"
+#define JOIN_SILENCE_TEXT                                                 \
+    "no coordinator of this token answers at %s yet; this machine waits " \
+    "(" JOIN_TAKEOVER_HINT ")\n"
 
 /* ---- join_late.c, join_teacher.c: a new machine with a reusable token, in a recovery run ---- */
 /* *is_late: that run has begun, and `dir` now has its token. */
