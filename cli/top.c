@@ -149,7 +149,8 @@ static int plain_lines(const struct rundir *run)
 {
     char *json = NULL, line[512] = "", last[512] = "";
     struct err err = ERR_INIT;
-    while (live_ask(run, PLAIN_MS, &json, &err) == 0 || may_answer_later(run->path)) {
+    while (live_ask(run, PLAIN_MS, &json, &err) == 0 ||
+           (err.code != ERR_DENIED && may_answer_later(run->path))) {
         if (json)
             live_line(json, 0, line, sizeof line);
         else if (!last[0])

@@ -220,6 +220,7 @@ static void agent_has_slots(struct core *c, struct core_out *out, const struct m
 {
     const uint32_t slots = slots_of_agent(c, &m->who);
     c->hosted |= is_head(&m->who) ? 0 : slots;
+    core_doubt_seals(c, &m->who);
     /* A shard process that may have run and is not among the living must never be launched again
      * under its old instance. */
     for (unsigned s = 0; s < c->next.slot_count && !c->plan.embedded; s++) {
@@ -246,7 +247,6 @@ static void join_agent(struct core *c, struct core_out *out, const struct msg_jo
     c->agent[site].joined = true;
     c->agent[site].is_cut_off = c->agent[site].sent_away = false;
     c->agent[site].heard_ms = c->now_ms;
-    c->hub.succession[site].has_trained = false;
     site_arrived(c, out, site);
     agent_has_slots(c, out, m);
     if (c->export_running)
@@ -320,6 +320,7 @@ static void unlink_process(struct core *c, const struct process_id *who)
         c->agent[who->site].joined = false;
     else if (who->role == ROLE_AGENT)
         c->hosted &= ~slots_of_agent(c, who);
+    core_doubt_seals(c, who);
 }
 
 void core_on_gone(struct core *c, uint64_t now_ms, struct process_id who, struct core_out *out)
@@ -536,9 +537,8 @@ void core_on_enrolled(struct core *c, uint64_t now_ms, uint8_t site, struct core
 void core_on_drain(struct core *c, uint64_t now_ms, uint8_t site, struct core_out *out)
 {
     begin(c, now_ms, out);
-    if (core_over(c) || site >= c->next.site_count || !visiting(c, site))
-        return;
-    c->agent[site].owes_drain = true;
+    if (!core_over(c) && site < c->next.site_count && visiting(c, site))
+        c->agent[site].owes_drain = true;
     settle(c, out);
 }
 

@@ -72,6 +72,25 @@ static bool another_has_state(const struct core *c, unsigned site)
     return false;
 }
 
+void core_doubt_seals(struct core *c, const struct process_id *who)
+{
+    if (who->role == ROLE_AGENT && who->site < SITES_LIMIT)
+        c->hub.succession[who->site].has_trained = false;
+}
+
+bool core_site_is_awaited(const struct core *c, unsigned site)
+{
+    return (hub_awaited(c) | hub_needs(c)) >> site & 1;
+}
+
+bool core_site_hands_over(const struct core *c, unsigned site)
+{
+    bool is_alone = true;
+    for (unsigned i = HUB_SITE + 1; i < c->next.site_count; i++)
+        is_alone &= i == site || !core_site_answers(c, i);
+    return core_site_is_awaited(c, site) || !(is_alone || another_has_state(c, site));
+}
+
 static uint64_t saved_elsewhere(const struct core *c, const struct applicant *a, bool also_away)
 {
     uint64_t step = MAX(a->brought_step, a->stored_step);

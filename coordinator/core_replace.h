@@ -47,6 +47,9 @@ bool core_site_answers(const struct core *c, unsigned site);
 bool core_site_has_left(const struct core *c, unsigned site);
 /* Only this site can save a hub's newest steps, and no other site waits for it. */
 bool core_site_is_alone(const struct core *c, unsigned site);
+bool core_site_is_awaited(const struct core *c, unsigned site);      /* for its checkpoint */
+bool core_site_hands_over(const struct core *c, unsigned site);      /* somebody still lacks it */
+void core_doubt_seals(struct core *c, const struct process_id *who); /* it has come or gone */
 bool core_is_new(const struct core *c); /* agents are still on their way to this coordinator */
 
 /* Of one site, inside the core. Not logged: the next coordinator waits anew. */
@@ -54,7 +57,7 @@ struct succession {
     uint64_t admitted_ms, reserved_ms; /* reserved: how long that machine may take to join */
     uint64_t first_asked_ms, asked_ms; /* of machines that wait because of the state */
     bool has_restarted;                /* so it may have lost its seals */
-    bool has_trained; /* since its agent joined; those seals outlive a restart of its ranks */
+    bool has_trained; /* with its present agents; seals outlive a restart of its ranks */
 };
 
 #endif

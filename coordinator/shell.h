@@ -251,8 +251,10 @@ struct shell {
     unsigned pulses; /* links with FEATURE_PULSE; they take no place among the members */
     uint64_t links;  /* that ever opened */
     struct {
-        bool waits;   /* for a sign of life from the site */
-        bool is_back; /* the first node of the drained visit has dialled again */
+        bool waits;             /* for a sign of life from the site */
+        bool is_known;          /* else only the stored lists show whether it waits */
+        bool hands_over;        /* it was let in again, because the run needed its checkpoint */
+        uint64_t back_until_ms; /* the first node of the drained visit has just dialled again */
     } drain[SITES_LIMIT];
     struct log_few refused, strangers;
     struct {

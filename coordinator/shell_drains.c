@@ -7,7 +7,7 @@
 /* Lists of a site's visits, beside those of each key. */
 #define JOINED "joined"
 #define DRAINED "drained"
-enum { LIST_NAME_BYTES = 80 };
+enum { LIST_NAME_BYTES = 80, NODES_APART_MS = 10000 };
 
 static const char *list_name(const struct shell *s, unsigned site, const char *list,
                              char out[LIST_NAME_BYTES])
@@ -52,7 +52,8 @@ static void add_visit(struct shell *s, unsigned site, const char *list, uint64_t
 
 static void carry_out(struct shell *s, uint8_t site, bool gives_up)
 {
-    s->drain[site].waits = false;
+    s->drain[site].waits = s->drain[site].hands_over = false;
+    s->drain[site].is_known = true;
     (gives_up ? core_on_given_up : core_on_drain)(s->core, loop_now_ms(s->loop), site, s->out);
     shell_run(s);
 }
@@ -71,20 +72,41 @@ void shell_drain_visit(struct shell *s, const struct msg_drain *m)
         carry_out(s, m->site, m->gives_up);
 }
 
+/* Of an earlier coordinator. A new visit that began with this one has joined by then. */
+static void recall_drain(struct shell *s, unsigned site)
+{
+    if (s->drain[site].is_known || core_is_new(s->core) || !shell_visits(s, site))
+        return;
+    s->drain[site].is_known = true;
+    s->drain[site].waits |=
+        !core_site_has_left(s->core, site) && is_drained(s, site, newest_visit(s, site));
+}
+
+static bool is_due(const struct shell *s, unsigned site, unsigned heard_site)
+{
+    if (s->drain[site].hands_over && core_site_hands_over(s->core, site))
+        return false;
+    return s->drain[site].waits && (site == heard_site || !core_site_is_alone(s->core, site));
+}
+
 void shell_follow_drains(struct shell *s, struct process_id heard)
 {
     if (heard.role != ROLE_AGENT || heard.index != 0)
         return;
-    for (uint8_t i = 0; i < s->job.spec.site_count && !s->ending; i++)
-        if (s->drain[i].waits && (i == heard.site || !core_site_is_alone(s->core, i)))
+    for (uint8_t i = 0; i < s->job.spec.site_count && !s->ending; i++) {
+        recall_drain(s, i);
+        if (is_due(s, i, heard.site))
             carry_out(s, i, false);
+    }
 }
 
 /* As in the core: a join that began with a resume may arrive after the drain that followed it. */
 void shell_forget_drain(struct shell *s, unsigned site, bool is_same_machine)
 {
     s->drain[site].waits &= is_same_machine && core_is_new(s->core);
-    s->drain[site].is_back = false;
+    s->drain[site].is_known = true;
+    s->drain[site].hands_over = false;
+    s->drain[site].back_until_ms = 0;
 }
 
 static void send_stop(const struct member *to)
@@ -104,11 +126,13 @@ static void stop_other_nodes(const struct shell *s, unsigned site)
 static bool drained_node_is_back(struct shell *s, const struct msg_join *m)
 {
     const unsigned site = m->who.site;
-    const bool has_left = core_site_has_left(s->core, site);
+    const bool is_awaited = core_site_is_awaited(s->core, site);
+    const bool has_left = core_site_has_left(s->core, site) && !is_awaited;
     /* A node of the next visit has this number too, if it starts before the first node. */
     if (m->who.index != 0)
-        return has_left && (m->alive_count || s->drain[site].is_back);
-    s->drain[site].is_back = true;
+        return has_left && (m->alive_count || loop_now_ms(s->loop) < s->drain[site].back_until_ms);
+    s->drain[site].back_until_ms = loop_now_ms(s->loop) + NODES_APART_MS;
+    s->drain[site].hands_over |= is_awaited;
     s->drain[site].waits = !has_left;
     if (has_left)
         stop_other_nodes(s, site);

@@ -15,10 +15,11 @@ def test_commands_wait_for_the_coordinator_or_say_what_to_do(workspace: Path) ->
     assert early.returncode == 75 and "may be starting" in " ".join(early.stderr.split())
     assert "waiting for the coordinator" in top.stdout.readline()
 
-    drain = spawn("drain", run.dir, "--site", "edge")
     for words in (("token", "--site", "other"), ("revoke", "--site", "other"), ("access",),
-                  ("grant", "--user", "ada", "--role", "viewer"), ("top", "--once")):
+                  ("grant", "--user", "ada", "--role", "viewer")):
         run.call(*words)
+    drain = spawn("drain", run.dir, "--site", "edge")
+    run.call("top", "--once")
     hidden.rename(address)
     assert "step" in top.stdout.readline()
     for process in drain, edge:

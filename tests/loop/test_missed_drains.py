@@ -125,3 +125,20 @@ def test_the_last_site_of_a_hub_saves_when_it_is_back(workspace: Path) -> None:
     finish(job, job.join("cloud"), run)
     job.check_result()
     assert not harness.events(job.dir, "not saved")
+
+
+@pytest.mark.full
+def test_a_drained_site_first_hands_over_a_checkpoint_that_the_run_awaits(workspace: Path) -> None:
+    job = Hub(workspace, holds=(5, 8), checkpoint={"every": 2}, sync={"between": {"wait": "1s"}})
+    run = job.run()
+    with Cable(job) as cable:
+        cloud = job.join("cloud", cable.address)
+        job.at(5, "cloud")
+        job.wait_for(lambda: any(e["step"] == 4 for e in harness.events(job.dir, "checkpoint")))
+        cable.drain_while_cut()
+        cluster = job.join("cluster")
+        job.wait_for(lambda: job.notices("site_needed"))
+        job.release(5)
+        cable.comes_back_and_leaves(cloud)
+    finish(job, cluster, run)
+    job.check_result()
