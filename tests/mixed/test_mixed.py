@@ -95,6 +95,16 @@ def test_only_an_unequal_site_gives_way_in_an_epochs_last_step(trials, workspace
     assert ("too near its end" in (workspace / "drawn/b.out").read_text()) == (last_site != "equal")
 
 
+@pytest.mark.parametrize("step", [5, 8])
+def test_a_notice_says_what_a_lost_site_takes_from_the_batch_and_metrics(trials, workspace, step):
+    it = Situation(ranks=(1, 1), layout="hub", mode="local", last_site="accumulates",
+                   events=(Event(step, "drain", "signal", "a"),))
+    assert not trials.run(it, workspace)
+    told = (workspace / "drawn/run/report.json").read_text()
+    assert "has 4 samples instead of 8" in told
+    assert ("may lack the last merged losses" in told) == (step == 8)
+
+
 def test_a_campaign_draws_each_choice_and_each_event():
     drawn = [situations.draw(seed) for seed in range(1, 301)]
     assert drawn[:20] == [situations.parse(str(situations.draw(seed))) for seed in range(1, 21)]

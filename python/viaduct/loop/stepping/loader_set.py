@@ -107,6 +107,11 @@ class LoaderSet(list[Loader]):
         return next((each.portions for each in self if each.step_batches), self.course.portions)
 
     @property
+    def last_portions(self) -> Portions:
+        """Also of sites that are away."""
+        return self[0].last_portions if self else self.course.last_portions
+
+    @property
     def were_unequal(self) -> bool:
         """Their schedules stay apart while `portions` is empty, as after a site has come in."""
         return self.course.were_unequal or bool(self.portions)

@@ -62,6 +62,9 @@ class Loaders(Protocol):
     def portions(self) -> portions.Portions: ...
 
     @property
+    def last_portions(self) -> portions.Portions: ...
+
+    @property
     def were_unequal(self) -> bool: ...
 
     @property
@@ -104,6 +107,8 @@ class Communicator:
         self._balance = Balance(settings, loaders, notices)
         self._was_cut = False       # by a resume, since the last commit
         self._all_tell_portions = True      # one of an earlier release weighs each loss with 1
+        self._told_portions: portions.Portions = {}     # a first step may have been short
+        self._untold: set[str] = set()      # sites with merged steps whose losses no seal had
         self.points: Callable[[], Sequence[Any]] = list     # of stepping/rollback.py
         self.nan_origin = NanOrigin()       # only for messages, so no seal has it
         # What the exchanges have shown, so it is equal on all ranks.
@@ -185,12 +190,16 @@ class Communicator:
         for i, loader in enumerate(self._loaders):
             loader.commit({who: each["loaders"][i] for who, each in result.readers.items()})
         self._regroup([member for member in self._group.members if member[0] in result.sites])
+        found, told = self._loaders.portions, self._told_portions
+        ratio = "The samples per rank and step have the ratio " + " to ".join(
+            f"{count * batch} at {site}" for site, (batch, count) in found.items())
         if self._loaders.committed(result.sites):
+            self._told_portions = found
             self._notices.tell("sites_weighted", (
-                "the sites have their own batches, and each counts by its samples. The samples "
-                "per rank and step have the ratio "
-                + " to ".join(f"{count * batch} at {site}"
-                              for site, (batch, count) in self._loaders.portions.items())))
+                f"the sites have their own batches, and each counts by its samples. {ratio}"))
+        elif told and told.keys() == found.keys() and told != found:
+            self._told_portions = {}
+            self._notices.tell("sites_weighted", f"the sites' steps have changed. {ratio}")
 
     def confirm(self, result: Result, marks: Sequence[Any]) -> None:
         """Counts the samples of an exchange that the readers have gone on from."""
@@ -247,6 +256,9 @@ class Communicator:
             self._loaders.hear_length()
         if pending.note.kind in COMMITS_SAMPLES:
             self._check_sources(result)
+            self._untold.difference_update(result.sites)
+            if self.totals().step < pending.note.fields["step"]:
+                self._untold.update(result.sites)
             if self._settings.across and self._group.site.rank == 0 and self._group.leads:
                 self._balance.hear(result.readers)
             readers = result.readers.values()
@@ -287,6 +299,8 @@ class Communicator:
     def global_batch(self) -> int | None:
         """Samples in one batch of all readers, if run.loader makes them."""
         size, found = self._loaders.batch_size, self._loaders.portions
+        if dict(self._group.members).keys() <= self._loaders.last_portions.keys():
+            found = self._loaders.last_portions     # so a site's part stays when others go
         if size and found:
             return sum(math.prod(found.get(site, [size])) * ranks
                        for site, ranks in self._group.members)
@@ -361,9 +375,12 @@ class Communicator:
                   "loader must divide the samples by run.rank and run.world_size")
         if batch and set(dict(members)) - set(dict(before)):      # their batches are not known yet
             effect = "The global batch changes with them"
-        if self._progress.begun and not self._settings.local and (
-                gone := sorted(dict(before).keys() - dict(members).keys())):
-            effect += (f". The metrics may lack the last losses and samples of {', '.join(gone)}, "
-                       "but the weights have them")
+        gone = sorted(site for site in dict(before).keys() - dict(members).keys()
+                      if site in self._untold or not self._settings.local)
+        self._untold.difference_update(gone)
+        if self._progress.begun and gone:
+            which = "last merged" if self._settings.local else "last"
+            effect += (f". The metrics may lack the {which} losses and samples of "
+                       f"{', '.join(gone)}, but the weights have them")
         self._notices.tell("global_batch_changed", (
             f"the sites and their data ranks were {ranks[0]} and are now {ranks[1]}. {effect}"))
