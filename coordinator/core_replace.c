@@ -72,6 +72,15 @@ static bool another_has_state(const struct core *c, unsigned site)
     return false;
 }
 
+static uint64_t saved_elsewhere(const struct core *c, const struct applicant *a, bool also_away)
+{
+    uint64_t step = MAX(a->brought_step, a->stored_step);
+    for (unsigned i = 0; i < c->next.site_count; i++)
+        if (i != a->site && (also_away || core_site_answers(c, i)))
+            step = MAX(step, hub_newest_at(c, i));
+    return step;
+}
+
 void core_doubt_seals(struct core *c, const struct process_id *who)
 {
     if (who->role == ROLE_AGENT && who->site < SITES_LIMIT)
@@ -88,16 +97,12 @@ bool core_site_hands_over(const struct core *c, unsigned site)
     bool is_alone = true;
     for (unsigned i = HUB_SITE + 1; i < c->next.site_count; i++)
         is_alone &= i == site || !core_site_answers(c, i);
-    return core_site_is_awaited(c, site) || !(is_alone || another_has_state(c, site));
-}
-
-static uint64_t saved_elsewhere(const struct core *c, const struct applicant *a, bool also_away)
-{
-    uint64_t step = MAX(a->brought_step, a->stored_step);
-    for (unsigned i = 0; i < c->next.site_count; i++)
-        if (i != a->site && (also_away || core_site_answers(c, i)))
-            step = MAX(step, hub_newest_at(c, i));
-    return step;
+    /* A world has no seals, only checkpoints. */
+    const bool has_arrived = c->config.torchrun
+                                 ? saved_elsewhere(c, &(struct applicant){.site = (uint8_t)site},
+                                                   false) >= hub_newest_at(c, site)
+                                 : another_has_state(c, site);
+    return core_site_is_awaited(c, site) || !(is_alone || has_arrived);
 }
 
 /* A disk image has the key, but lacks the later checkpoints. */

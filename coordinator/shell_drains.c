@@ -7,6 +7,7 @@
 /* Lists of a site's visits, beside those of each key. */
 #define JOINED "joined"
 #define DRAINED "drained"
+#define DONE "done" /* the core has got their drain */
 enum { LIST_NAME_BYTES = 80, NODES_APART_MS = 10000 };
 
 static const char *list_name(const struct shell *s, unsigned site, const char *list,
@@ -32,12 +33,12 @@ static uint64_t newest_visit(struct shell *s, unsigned site)
     return visit;
 }
 
-static bool is_drained(struct shell *s, unsigned site, uint64_t visit)
+static bool is_listed(struct shell *s, unsigned site, const char *list, uint64_t visit)
 {
     char name[LIST_NAME_BYTES];
     struct err err = ERR_INIT;
     enum visit_age age = VISIT_UNKNOWN;
-    if (visit_find(s->run.path, list_name(s, site, DRAINED, name), visit, &age, &err) < 0)
+    if (visit_find(s->run.path, list_name(s, site, list, name), visit, &age, &err) < 0)
         warn(s, site, &err);
     return age != VISIT_UNKNOWN;
 }
@@ -52,6 +53,9 @@ static void add_visit(struct shell *s, unsigned site, const char *list, uint64_t
 
 static void carry_out(struct shell *s, uint8_t site, bool gives_up)
 {
+    const uint64_t visit = newest_visit(s, site);
+    if (visit && !is_listed(s, site, DONE, visit))
+        add_visit(s, site, DONE, visit);
     s->drain[site].waits = s->drain[site].hands_over = false;
     s->drain[site].is_known = true;
     (gives_up ? core_on_given_up : core_on_drain)(s->core, loop_now_ms(s->loop), site, s->out);
@@ -63,7 +67,7 @@ void shell_drain_visit(struct shell *s, const struct msg_drain *m)
     if (m->site >= s->job.spec.site_count || !shell_visits(s, m->site))
         return;
     const uint64_t visit = newest_visit(s, m->site);
-    if (visit && !is_drained(s, m->site, visit))
+    if (visit && !is_listed(s, m->site, DRAINED, visit))
         add_visit(s, m->site, DRAINED, visit);
     /* If it is cut off, its save would time out, and it would leave with the only state. */
     if (!m->gives_up && core_site_is_alone(s->core, m->site))
@@ -78,8 +82,9 @@ static void recall_drain(struct shell *s, unsigned site)
     if (s->drain[site].is_known || core_is_new(s->core) || !shell_visits(s, site))
         return;
     s->drain[site].is_known = true;
-    s->drain[site].waits |=
-        !core_site_has_left(s->core, site) && is_drained(s, site, newest_visit(s, site));
+    const uint64_t visit = newest_visit(s, site);
+    s->drain[site].waits |= !core_site_has_left(s->core, site) &&
+                            is_listed(s, site, DRAINED, visit) && !is_listed(s, site, DONE, visit);
 }
 
 static bool is_due(const struct shell *s, unsigned site, unsigned heard_site)
@@ -146,7 +151,7 @@ bool shell_ends_visit(struct shell *s, struct member *me, const struct msg_join 
     if (m->who.role != ROLE_AGENT || !shell_visits(s, site) || !visit || me->joined)
         return false;
     const bool is_newest = visit == newest_visit(s, site);
-    if (!is_drained(s, site, visit)) {
+    if (!is_listed(s, site, DRAINED, visit)) {
         if (!is_newest && m->who.index == 0) {
             add_visit(s, site, JOINED, visit);
             shell_forget_drain(s, site, true);

@@ -142,3 +142,20 @@ def test_a_drained_site_first_hands_over_a_checkpoint_that_the_run_awaits(worksp
         cable.comes_back_and_leaves(cloud)
     finish(job, cluster, run)
     job.check_result()
+
+
+@pytest.mark.full
+def test_a_resume_does_not_repeat_a_drain(workspace: Path) -> None:
+    job, (run,) = two_sites(workspace, False)
+    cloud = job.join("cloud")
+    job.at(4, "cloud")
+    job.ends(job.start("drain", job.dir, "--site", "cloud"))
+    job.ends(cloud)
+    job.ends(job.start("stop", job.dir))
+    job.ends(run)
+    job.release(4)
+    run = job.start("run", job.spec, "--dir", job.dir, "--resume", "sync.between.wait=forever")
+    with pytest.raises(subprocess.TimeoutExpired):
+        run.wait(15)        # a coordinator recalls drains after 5 s
+    assert harness.step_of(job.dir) <= 4, "the run has not waited for the site"
+    finish(job, job.join("cloud"), run)

@@ -109,7 +109,10 @@ class LoaderSet(list[Loader]):
     @property
     def last_portions(self) -> Portions:
         """Also of sites that are away."""
-        return self[0].last_portions if self else self.course.last_portions
+        if self.lead is not None:
+            return self.lead.last_portions
+        return next((each.last_portions for each in self if each.step_batches),
+                    self.course.last_portions)
 
     @property
     def were_unequal(self) -> bool:
@@ -194,8 +197,8 @@ class LoaderSet(list[Loader]):
         is_doubted = enters and self.course.doubted_step is not None
         # Equal sites may all take other batches than in the saved step.
         is_steady = not (may_differ or self.course.ahead.held or self.course.ahead.varies)
-        self.first_steps = {each: step for each, step in expected.items()
-                            if is_doubted and (is_steady or each.portions)}
+        self.first_steps = {each: step for each, step in expected.items() if is_doubted and (
+            is_steady or each.portions or (each.rebatched and not may_differ))}
 
     def restore(self, *, open_batches: Mapping[str, int], counted: bool) -> None:
         self.open_batches, self.counted = dict(open_batches), counted
