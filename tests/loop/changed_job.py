@@ -42,11 +42,13 @@ for step in run.steps(given["steps"]):
     schedule.step()
     if given["ema"]:
         state["ema"].update_parameters(model)
-(folder / f"result-{run.site}.json").write_text(json.dumps({
+own = folder / f"rank-{run.rank}.json"      # the ranks of a site have read different samples
+own.write_text(json.dumps({
     "read": read, "rate": optimizer.param_groups[0]["lr"],
     "thawed": not torch.equal(first, model[0].weight),
     "averaged": int(state["ema"].n_averaged) if given["ema"] else 0,
     "average": state["ema"].module[2].bias.item() if given["ema"] else None,
     "moments": [optimizer.state[p]["exp_avg_sq"].tolist()
                 for p in optimizer.param_groups[0]["params"]]}))
+own.replace(folder / f"result-{run.site}.json")
 run.leave()
