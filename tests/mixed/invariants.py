@@ -134,9 +134,7 @@ def _counted(history):
     it, least, most = history.last, history.uses(False), history.uses(True)
     low = high = it.epochs
     if it.loop == "steps":      # its last pass may be open
-        # A pass can begin while the one before still owes the samples of a lost site.
-        owed = (history.report.get("ledger") or {}).get("missing", 0)
-        low, high = sum(least) // len(least), math.ceil((sum(most) + owed) / len(most))
+        low, high = sum(least) // len(least), math.ceil(sum(most) / len(most))
     return {"missing": [sum(max(low - n, 0) for n in uses) for uses in (most, least)],
             "duplicated": [sum(max(n - high, 0) for n in uses) for uses in (least, most)]}
 
