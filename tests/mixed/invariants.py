@@ -135,6 +135,9 @@ def _counted(history):
     low = high = it.epochs
     if it.loop == "steps":      # its last pass may be open
         low, high = sum(least) // len(least), math.ceil(sum(most) / len(most))
+        # A pass can begin while the one before still owes the samples of a lost site.
+        high = max(high, 1 + sum(min((line["ends"] for line in lines), default=0)
+                                 for lines in history.steps))
     return {"missing": [sum(max(low - n, 0) for n in uses) for uses in (most, least)],
             "duplicated": [sum(max(n - high, 0) for n in uses) for uses in (least, most)]}
 

@@ -55,7 +55,7 @@ loader = new_loader()
 if DRAWN.schedule != "progress":
     run.state["schedule"] = parts.new_schedule(optimizer, parts.steps_of(loader))
 if DRAWN.loop == "steps":
-    batches = itertools.chain.from_iterable(itertools.repeat(loader))
+    batches = witness.passes_over(loader)
     for _ in run.steps(DRAWN.steps):
         update([backward(next(batches)) for _ in range(ACCUMULATE)], None)
 else:

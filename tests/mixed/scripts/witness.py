@@ -9,7 +9,7 @@ from pathlib import Path
 from parts import DRAWN, RANK, SITE
 
 FOLDER = Path(DRAWN.folder)
-_step = {}
+_step, _ends = {}, []
 
 
 def write(what, **facts):
@@ -27,6 +27,13 @@ def weights(net, average):
     if average:
         tensors.update(average["ema"].state_dict(prefix="ema."))
     return {name: numbers(each) for name, each in tensors.items()}
+
+
+def passes_over(loader):
+    """Without an end. The line of a step tells how many passes have ended in it."""
+    while True:
+        yield from loader
+        _ends.append(True)
 
 
 def before_batch(net, step):
@@ -56,7 +63,8 @@ def after_step(net, optimizer, epoch):
     gradient = numbers(net.head.weight.grad)
     write("step", **_step, epoch=epoch, rate=optimizer.param_groups[0]["lr"], gradient=gradient,
           after=numbers(net.head.weight), probe=net.probe.grad.item(),
-          body=zlib.crc32(repr(numbers(net.body.weight)).encode()))
+          body=zlib.crc32(repr(numbers(net.body.weight)).encode()), ends=len(_ends))
+    _ends.clear()
     crash = FOLDER / f"crash-{_step['step']}-{RANK}"
     _step.clear()
     if crash.exists():
