@@ -371,6 +371,19 @@ static void end_kept(struct core *c, struct core_out *out)
         end_run(c, out, STOP_REQUESTED, "stopped on request");
 }
 
+/* The sites with the last step have vanished before they saved it. As earlier in the run, another
+ * site can repeat their steps, and a hub can wait for one. A disk would only refuse again. */
+static bool can_repeat(const struct core *c)
+{
+    bool can = has_hub(c);
+    for (unsigned i = 0; i < c->next.site_count; i++)
+        can = can || (relied_on(c, 1U << i) && own_is_there(c, i));
+    for (unsigned i = 0; i < c->next.site_count; i++)
+        if (relied_on(c, c->own.final) >> i & 1 && c->own.final_step[i] >= c->own.step)
+            return false;
+    return can && !c->config.torchrun && RULE_OWNREPEAT;
+}
+
 static void end_finished(struct core *c, struct core_out *out)
 {
     struct own *own = &c->own;
@@ -380,6 +393,9 @@ static void end_finished(struct core *c, struct core_out *out)
         return;
     if (c->stopping && (exports || !is_safe(c) || hub_needs(c))) {
         end_run(c, out, STOP_REQUESTED, "stopped on request, before the export was done");
+    } else if (!is_safe(c) && can_repeat(c)) {
+        view_roll_back(c, out);
+        view_settle(c, out);
     } else if (!is_safe(c)) {
         snprintf(text, sizeof text, "no %s saved the last step, %llu: %.400s", which_site(c),
                  (unsigned long long)own->step,

@@ -86,6 +86,7 @@
 #define RULE_OWNCOPY RULE(OWNCOPY)     /* a durable checkpoint is at a permanent site */
 #define RULE_OWNREDO RULE(OWNREDO)     /* a last step that all have lost is made again */
 #define RULE_OWNBEHIND RULE(OWNBEHIND) /* and one that only joined sites have made */
+#define RULE_OWNREPEAT RULE(OWNREPEAT) /* and one whose sites do not come back */
 #define RULE_OWNGUEST RULE(OWNGUEST)   /* a joined site that alone has the state may restart */
 #define RULE_OWNDETOUR RULE(OWNDETOUR) /* and primaries that it cannot reach move to a third site */
 #define RULE_OWNFINDS RULE(OWNFINDS)   /* the wait for the last step allows for a new coordinator */

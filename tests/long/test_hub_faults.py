@@ -57,6 +57,28 @@ def test_the_other_site_trains_on_and_a_stopped_run_resumes(workspace):
     assert job.notices("lane_lost")
 
 
+@pytest.mark.parametrize("between", [
+    {}, {"mode": "local", "every": 2, "outer": {"lr": 1, "momentum": 0}}], ids=["sync", "local"])
+def test_another_site_repeats_a_last_step_that_was_never_saved(workspace, between):
+    job = Hub(workspace, holds=(1, 10, "save"), checkpoint={"every": 7},
+              coordinator={"door": "hub", "start_seconds": 40},
+              sync={"between": {"wait": "1s", **between}})
+    run, cluster, cloud = job.run(), job.join("cluster"), job.join("cloud")
+    job.at(1, "cluster")
+    job.enters("cloud")
+    job.release(1)
+    job.wait_for(lambda: (workspace / "cloud/ckpt/cloud/step-00000007").exists())
+    kill_site(job, "cloud", cloud, job.at(10, "cloud"))
+    job.release(10)
+    kill_site(job, "cluster", cluster, job.at("save", "cluster"))
+    job.release("save")
+    cloud = job.join("cloud")
+    job.ends(run)
+    job.ends(cloud)
+    job.check_result()
+    assert job.notices("steps_lost")
+
+
 def test_a_lost_site_is_given_up_only_on_request(workspace):
     job = Hub(workspace, holds=(5,), checkpoint={"every": 2}, sync={"between": {"wait": "1s"}})
     run, cloud = job.run(), job.join("cloud")

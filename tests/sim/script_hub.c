@@ -154,15 +154,6 @@ static void follow_entry(struct world *w, const struct log_entry *e)
     }
 }
 
-static bool has_lost_last_step(const struct world *w)
-{
-    unsigned lost = w->script.lost_memory;
-    /* Nobody can tell a site that is cut off from the hub from one that is gone. */
-    if (w->cut.on && (w->cut.a == 0 || w->cut.b == 0) && w->k.wait_ms != WAIT_FOREVER_MS)
-        lost |= 1U << (w->cut.a + w->cut.b);
-    return !(w->script.committed_at & ~lost) && !w->k.only_drains;
-}
-
 bool hub_act(struct world *w, const struct core_action *a)
 {
     if (a->kind == CORE_APPEND || a->kind == CORE_APPEND_SYNC)
@@ -170,11 +161,6 @@ bool hub_act(struct world *w, const struct core_action *a)
     if (a->kind == CORE_COMMITTED) {
         check_meeting(w, &a->u.record);
         follow_record(w, &a->u.record);
-    }
-    if (a->kind == CORE_FAIL && strstr(a->u.text, "site saved the last step") &&
-        excused(w, EXCUSE_FAILED_END, has_lost_last_step(w))) {
-        w->finished = true; /* its person resumes it */
-        return true;
     }
     if (a->kind != CORE_EVENT)
         return false;

@@ -122,6 +122,26 @@ static void test_the_first_copy_of_the_last_step_may_take_hours_but_not_fail(voi
     assert_ended(STOP_FAILED, "no permanent site saved the last step, 5: disk full");
 }
 
+static void test_a_hub_outlives_the_only_site_with_the_last_step(void **state)
+{
+    (void)state;
+    const struct totals last = {.with_state = 2, .own = {.step = 5, .flags = OWN_LAST}};
+    b_visits();
+    config.placement.hub = true;
+    config.placement.gang[0].ranks = 0;
+    no_ranks = 1;
+    core = start();
+    site_joins(0);
+    site_joins(1);
+    pass(2000);
+    assert_true(shards_hold(2, true, last, 0));
+    silent = 2;
+    pass(GANG_MS - LEASE_MS);
+    assert_true(core_phase(core) == CORE_FINISHING && core_view(core)->generation == 1);
+    pass(HOUR_MS);
+    assert_true(core_phase(core) < CORE_DONE && core_view(core)->generation == 2);
+}
+
 static void test_lost_sums_take_the_end_back_until_it_is_saved(void **state)
 {
     (void)state;
@@ -306,6 +326,7 @@ int main(void)
         OWN_TEST(test_the_end_needs_each_sites_answer_and_then_the_export),
         OWN_TEST(test_the_end_goes_on_without_a_site_that_stays_away),
         OWN_TEST(test_the_first_copy_of_the_last_step_may_take_hours_but_not_fail),
+        OWN_TEST(test_a_hub_outlives_the_only_site_with_the_last_step),
         OWN_TEST(test_lost_sums_take_the_end_back_until_it_is_saved),
         OWN_TEST(test_a_stop_ends_the_commits_and_waits_for_the_seals),
         OWN_TEST(test_a_stop_with_nothing_to_save_ends_at_once),
