@@ -29,7 +29,8 @@ SIZES = {       # `lr` is where the search begins
     "small": Job(steps=4500, batch=16, context=32, width=64, layers=2, held_back=8192, lr=8e-3),
     "trial": Job(steps=60, batch=16, context=32, width=16, layers=1, held_back=256, lr=4e-3)}
 UNUSED_SEEDS = 11, 12, 13
-FINE_TUNING_STEPS = 600
+# By dictionary. The first has shown that `auto` must raise its momentum late; the second tries it.
+FINE_TUNING_STEPS = {"foldoc": 600, "wn": 1300}
 
 # A setting has keys of sync.between, and `rate_share` scales the script's learning rate. Defaults
 # are written out, so old results stay true.
@@ -146,9 +147,10 @@ class Benchmark:
 
     def fine_tuning(self) -> None:
         job = self._tuned
-        self._unseen("fine-tuning", job._replace(
-            data=dictionary("foldoc"), steps=min(FINE_TUNING_STEPS, job.steps), lr=job.lr / 2,
-            first_weights=str(self._runs.folder_of(job, {}) / "weights.pt")))
+        for name, steps in FINE_TUNING_STEPS.items():
+            self._unseen("fine-tuning", job._replace(
+                data=dictionary(name), steps=min(steps, job.steps), lr=job.lr / 2,
+                first_weights=str(self._runs.folder_of(job, {}) / "weights.pt")))
 
     def cnn(self) -> None:
         job = self._first

@@ -12,7 +12,6 @@
 #define OUTER "sync.between.outer"
 #define CODEC "sync.between.codec"
 #define DENSITY "sync.between.density"
-#define AUTO_MOMENTUM 0.7 /* by bench/quality.py */
 
 static void check_overlap(struct job *job, const struct tree *root)
 {
@@ -89,7 +88,6 @@ static void read_outer(struct job *job, const struct tree *root)
     if (!t || !scalar_is(t, "auto") || s->between.mode != BETWEEN_LOCAL)
         return;
     s->between.auto_outer = true;
-    s->between.momentum = AUTO_MOMENTUM;
     if (!s->own_loop || s->torchrun)
         problem_at(job, t, OUTER, "remove it", "auto is for `parallel: script`");
     else if (s->between.codec == CODEC_TOP_K)

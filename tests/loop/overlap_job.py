@@ -83,6 +83,7 @@ def main():
     parser.add_argument("--faults", default="")
     parser.add_argument("--means", default="", help="steps that call run.mean before backward")
     parser.add_argument("--load-at", type=int, help="breaks there, and loads the first weights")
+    parser.add_argument("--epochs", type=int, default=EPOCHS)
     parser.add_argument("--fsdp", action="store_true")
     args = parser.parse_args()
     faults = Faults(args.folder, args.faults)
@@ -97,7 +98,7 @@ def main():
     seen = {"means": [], "evaluations": []}
     run = viaduct.join(model, state={"optimizer": optimizer, "seen": seen})
     loader = run.loader(torch.utils.data.TensorDataset(x, y), BATCH)
-    for _ in run.epochs(EPOCHS):
+    for _ in run.epochs(args.epochs):
         for inputs, labels in loader:
             if run.step == args.load_at:
                 break

@@ -81,7 +81,10 @@ class Reference:
         trained_on = self.step > self.round_began
         (mean, steps), self.crossing = self.crossing, None
         outer = self.between["outer"]
-        lr, beta = (0.7, 0.7) if outer == "auto" else (outer["lr"], outer["momentum"])
+        if outer == "auto":
+            is_long = self.round_began > 32 * self.between["every"]
+            outer = {"lr": 0.7, "momentum": 0.7 if is_long else 0.6}
+        lr, beta = outer["lr"], outer["momentum"]
         if steps < 10:
             lr, beta = lr + beta / 3, beta / 2
         self.momentum = [beta * m + g for m, g in zip(self.momentum, mean)]

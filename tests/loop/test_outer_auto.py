@@ -3,7 +3,7 @@ import pytest
 import torch
 from loop import forks, overlap_runs, own_runs
 
-RANKS, RATES = (1, 1), {"lr": 0.7, "momentum": 0.7}     # those of auto
+RANKS, RATES = (1, 1), {"lr": 0.7, "momentum": 0.6}     # those of auto in a short run
 ROUNDS = {"every": 3, "growth": 0, "overlap": 2}    # an epoch ends while a change crosses
 
 
@@ -19,6 +19,14 @@ def test_a_resume_may_change_it(program, workspace, forked, monkeypatch, first, 
     spec = overlap_runs.spec_of(workspace, RANKS, {**ROUNDS, "outer": then}, faults=faults)
     own_runs.completed(spec, "--resume")
     overlap_runs.assert_as_the_reference(workspace, RANKS, {**ROUNDS, "outer": RATES}, faults)
+
+
+def test_a_long_run_gets_more_momentum(program, workspace, forked, monkeypatch):
+    monkeypatch.setattr(overlap_runs.job, "EPOCHS", 4)
+    between, faults = {**ROUNDS, "every": 2, "overlap": 1, "outer": "auto"}, ["b/0:backward:66"]
+    own_runs.completed(
+        overlap_runs.spec_of(workspace, RANKS, between, "--epochs", 4, faults=faults))
+    overlap_runs.assert_as_the_reference(workspace, RANKS, between, faults)
 
 
 @pytest.mark.full

@@ -97,9 +97,9 @@ class Outer:
         """Whether the open round ends before this step."""
         return self.steps >= self.length(step - self.steps)
 
-    def rates(self, steps: int, last: bool) -> tuple[float, float]:
+    def rates(self, steps: int, last: bool, momentum: float | None = None) -> tuple[float, float]:
         """The learning rate and the momentum for a round of so many steps."""
-        lr, momentum = self._settings.lr, self._settings.momentum
+        lr, momentum = self._settings.lr, momentum or self._settings.momentum
         if last:
             return 1.0, 0.0
         return (lr + momentum / 3, momentum / 2) if steps < SHORT_ROUND_STEPS else (lr, momentum)

@@ -36,6 +36,11 @@ def is_plain(merge: Result) -> bool:
     return any(each.get("plain") for each in merge.readers.values())
 
 
+def departed_step(merge: Result) -> int:
+    """By the notes too."""
+    return int(next(iter(merge.sites.values())).fields["step"])
+
+
 @dataclasses.dataclass
 class Flight:
     """A change between its departure and its merge."""
@@ -153,7 +158,8 @@ class Overlap:
                plain: bool) -> None:
         room = self._outer.room_for(result.used)
         with self._weights.merging(self._outer, look, result) as judged:
-            self._outer.apply(self._weights.mean_change(judged, room), last, plain)
+            self._outer.apply(self._weights.mean_change(judged, room), last, plain,
+                              departed_step(result))
             del room
             if not self._outer.steps:
                 self._weights.take_buffers(judged)
