@@ -138,12 +138,12 @@ static int drain_site(const struct args *a, const struct rundir *run, const stru
                        "of a joined site, so leave it out");
     if (cli_reach(run, ANSWER_MS, &status, err) < 0)
         return explain_silence(run->path, err);
-    const bool is_away = !gives_up && !has_ranks(status, site);
+    const bool is_away = !has_ranks(status, site);
     free(status);
     if (live_drain(run, (uint8_t)site, gives_up, ANSWER_MS, err) < 0)
         return explain_silence(run->path, err);
     if (is_away) {
-        fprintf(stderr, DRAIN_AWAY_TEXT, job->spec.sites[site].name);
+        drain_print_away(run->path, job->spec.sites[site].name, gives_up, stderr);
         return 0;
     }
     fprintf(stderr, "site %s leaves the run; %s\n", job->spec.sites[site].name,

@@ -39,9 +39,7 @@ void authority_print(const struct access *list, bool json, FILE *out);
 
 /* ---- machines that become a site (`via: join`) ---- */
 /* The answer to a drain, if no rank of the site is connected. */
-#define DRAIN_AWAY_TEXT                                                                            \
-    "site %s is away or still starts. If its `viaduct join` has joined before, it leaves when it " \
-    "reaches the run; a new one is not drained\n"
+void drain_print_away(const char *run_dir, const char *site, bool gives_up, FILE *out);
 /* What a visitor writes behind `viaduct join`: coordinator.address and other_addresses, with the
  * coordinator's name when it stands behind a front door. out: ADDRESS_LIMIT. */
 const char *enrol_address(const struct job_spec *spec, const char *job, char *out);

@@ -76,6 +76,21 @@ void shell_drain_visit(struct shell *s, const struct msg_drain *m)
         carry_out(s, m->site, m->gives_up);
 }
 
+/* A hub that has taken over knows no earlier visit. Nor did release 0.2.0 list them. */
+void drain_print_away(const char *run_dir, const char *site, bool gives_up, FILE *out)
+{
+    char name[LIST_NAME_BYTES];
+    uint64_t visit = 0;
+    snprintf(name, sizeof name, "%.64s." DRAINED, site);
+    (void)visit_newest(run_dir, name, &visit, &(struct err)ERR_INIT);
+    fprintf(out, "site %s is away or still starts%s. %s\n", site,
+            gives_up ? ", and the run no longer waits for its checkpoints" : "",
+            visit ? "If its `viaduct join` has joined before, it leaves when it reaches the run; a "
+                    "new one is not drained"
+                  : "This coordinator knows no `viaduct join` of it, so its machine may train when "
+                    "it arrives. End the join there, or drain the site again once it is here");
+}
+
 /* Of an earlier coordinator. A new visit that began with this one has joined by then. */
 static void recall_drain(struct shell *s, unsigned site)
 {

@@ -132,9 +132,12 @@ static int drain(struct shell *s, const struct msg_command *m, const char *who, 
                        m->name);
     if (gives_up && !s->config.placement.hub)
         return err_set(err, ERR_USAGE, "--give-up is for runs with a hub, so leave it out");
-    const bool is_away = !gives_up && !shell_site_up(s, site).ranks;
+    const bool is_away = !shell_site_up(s, site).ranks;
     shell_drain(s, &(struct msg_drain){(uint8_t)site, gives_up}, who);
-    fprintf(out, is_away ? DRAIN_AWAY_TEXT : "site %s leaves the run\n", m->name);
+    if (is_away)
+        drain_print_away(s->run.path, m->name, gives_up, out);
+    else
+        fprintf(out, "site %s leaves the run\n", m->name);
     return 0;
 }
 

@@ -36,6 +36,8 @@ def test_a_lost_hub_costs_no_step(workspace):
     hub = job.take_over("cloud")
     job.wait_for(lambda: job.follows("cloud"))
     job.release(7)
+    said = harness.viaduct("drain", job.dir, "--site", "cluster").stderr
+    assert "may train when it arrives" in said and "leaves" not in said
     job.ends(job.join("cluster"))       # it only hands the token to the command that runs
     for process in (hub, cluster, cloud):
         job.ends(process)
