@@ -170,7 +170,6 @@ void core_start(struct core *c, uint64_t now_ms, struct core_out *out)
 /* What every event ends with: a round, a view or the end may have become possible. */
 static void settle(struct core *c, struct core_out *out)
 {
-    visitors_drain(c, out);
     view_settle(c, out);
     end_progress(c, out);
 }
@@ -526,10 +525,8 @@ void core_on_brings(struct core *c, uint64_t now_ms, uint8_t site, uint16_t rank
 void core_on_enrolled(struct core *c, uint64_t now_ms, uint8_t site, struct core_out *out)
 {
     begin(c, now_ms, out);
-    if (!core_over(c) && site < c->next.site_count) {
-        c->agent[site].owes_drain = false;
+    if (!core_over(c) && site < c->next.site_count)
         site_enrolled(c, out, site, "another machine replaced it");
-    }
     hub_lost_state(c, site);
     settle(c, out);
 }
@@ -537,8 +534,9 @@ void core_on_enrolled(struct core *c, uint64_t now_ms, uint8_t site, struct core
 void core_on_drain(struct core *c, uint64_t now_ms, uint8_t site, struct core_out *out)
 {
     begin(c, now_ms, out);
-    if (!core_over(c) && site < c->next.site_count && visiting(c, site))
-        c->agent[site].owes_drain = true;
+    if (!core_over(c) && site < c->next.site_count && visiting(c, site) &&
+        !hub_drains(c, out, site))
+        send_away(c, out, site, STOP_DRAINED, "drained on request");
     settle(c, out);
 }
 

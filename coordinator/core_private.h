@@ -103,7 +103,6 @@ struct aside {
 struct agent_state {
     bool joined, sent_away;
     bool is_cut_off; /* its connection has ended, which mere silence does not show */
-    bool owes_drain; /* that came before it could reach this coordinator */
     uint64_t heard_ms;
     uint64_t due_ms; /* its machine has enrolled, and it should join by then; 0: it has joined */
 };
@@ -381,8 +380,6 @@ void site_brings(struct core *c, struct core_out *out, unsigned site, uint16_t r
 void site_arrived(struct core *c, struct core_out *out, unsigned site);
 /* a visiting one: a machine has used its token; why: for the one that was there */
 void site_enrolled(struct core *c, struct core_out *out, unsigned site, const char *why);
-/* Carries out each `owes_drain` that need not wait for its agent. */
-void visitors_drain(struct core *c, struct core_out *out);
 bool visitor_is_due(const struct core *c);       /* the end of the run waits for its agent */
 void copies_come(struct core *c, unsigned site); /* its shard processes that are up begin to copy */
 /* a round was committed: first lanes, then copies */

@@ -234,7 +234,6 @@ static void forget_predecessor(struct core *c, struct core_out *out, const struc
         own_log(c, out, &gone);
     hub_lost_state(c, a->site);
     c->hub.leaving &= (uint8_t)~gone.sites; /* the drain was meant for that machine */
-    c->agent[a->site].owes_drain = false;
 }
 
 void core_on_admitted(struct core *c, uint64_t now_ms, const struct applicant *a,

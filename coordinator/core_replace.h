@@ -45,6 +45,8 @@ void core_on_admitted(struct core *c, uint64_t now_ms, const struct applicant *a
 
 bool core_site_answers(const struct core *c, unsigned site);
 bool core_site_has_left(const struct core *c, unsigned site);
+/* Its agent has not yet found this new coordinator, and would miss a STOP. */
+bool core_site_reconnects(const struct core *c, unsigned site);
 /* Only this site can save a hub's newest steps, and no other site waits for it. */
 bool core_site_is_alone(const struct core *c, unsigned site);
 bool core_site_is_awaited(const struct core *c, unsigned site);      /* for its checkpoint */

@@ -164,18 +164,10 @@ bool core_site_has_left(const struct core *c, unsigned site)
     return c->agent[site].sent_away || !c->next.gang[site].wanted;
 }
 
-/* An agent that has not yet found a new coordinator would miss its STOP, and train on. */
-void visitors_drain(struct core *c, struct core_out *out)
+bool core_site_reconnects(const struct core *c, unsigned site)
 {
-    bool is_new = core_is_new(c) && RULE(DRAINHEARD);
-    for (unsigned i = 0; i < c->next.site_count && !core_over(c); i++) {
-        struct agent_state *a = &c->agent[i];
-        if (!a->owes_drain || (is_new && !a->joined && !a->sent_away))
-            continue;
-        a->owes_drain = false;
-        if (!hub_drains(c, out, i))
-            send_away(c, out, i, STOP_DRAINED, "drained on request");
-    }
+    return core_is_new(c) && !c->agent[site].joined && !c->agent[site].sent_away &&
+           RULE(DRAINHEARD);
 }
 
 static bool is_last_of_hub(const struct core *c, unsigned site)

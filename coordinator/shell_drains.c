@@ -54,7 +54,7 @@ static void add_visit(struct shell *s, unsigned site, const char *list, uint64_t
 static void carry_out(struct shell *s, uint8_t site, bool gives_up)
 {
     const uint64_t visit = newest_visit(s, site);
-    if (visit && !is_listed(s, site, DONE, visit))
+    if (is_listed(s, site, DRAINED, visit) && !is_listed(s, site, DONE, visit))
         add_visit(s, site, DONE, visit);
     s->drain[site].waits = s->drain[site].hands_over = false;
     s->drain[site].is_known = true;
@@ -62,15 +62,17 @@ static void carry_out(struct shell *s, uint8_t site, bool gives_up)
     shell_run(s);
 }
 
-void shell_drain_visit(struct shell *s, const struct msg_drain *m)
+/* A site's own drain is not stored: after an eviction, its nodes return with the same visit. */
+void shell_drain_visit(struct shell *s, const struct msg_drain *m, bool by_person)
 {
     if (m->site >= s->job.spec.site_count || !shell_visits(s, m->site))
         return;
     const uint64_t visit = newest_visit(s, m->site);
-    if (visit && !is_listed(s, m->site, DRAINED, visit))
+    if (by_person && visit && !is_listed(s, m->site, DRAINED, visit))
         add_visit(s, m->site, DRAINED, visit);
     /* If it is cut off, its save would time out, and it would leave with the only state. */
-    if (!m->gives_up && core_site_is_alone(s->core, m->site))
+    const bool must_answer = by_person && core_site_is_alone(s->core, m->site);
+    if (!m->gives_up && (must_answer || core_site_reconnects(s->core, m->site)))
         s->drain[m->site].waits = true;
     else
         carry_out(s, m->site, m->gives_up);
@@ -106,7 +108,8 @@ static bool is_due(const struct shell *s, unsigned site, unsigned heard_site)
 {
     if (s->drain[site].hands_over && core_site_hands_over(s->core, site))
         return false;
-    return s->drain[site].waits && (site == heard_site || !core_site_is_alone(s->core, site));
+    return s->drain[site].waits && !core_site_reconnects(s->core, site) &&
+           (site == heard_site || !core_site_is_alone(s->core, site));
 }
 
 void shell_follow_drains(struct shell *s, struct process_id heard)
@@ -120,7 +123,7 @@ void shell_follow_drains(struct shell *s, struct process_id heard)
     }
 }
 
-/* As in the core: a join that began with a resume may arrive after the drain that followed it. */
+/* A join that began with a resume may arrive after the drain that followed it. */
 void shell_forget_drain(struct shell *s, unsigned site, bool is_same_machine)
 {
     s->drain[site].waits &= is_same_machine && core_is_new(s->core);
@@ -153,6 +156,8 @@ static bool drained_node_is_back(struct shell *s, const struct msg_join *m)
         return has_left && (m->alive_count || loop_now_ms(s->loop) < s->drain[site].back_until_ms);
     s->drain[site].back_until_ms = loop_now_ms(s->loop) + NODES_APART_MS;
     s->drain[site].hands_over |= is_awaited;
+    if (has_left && s->drain[site].waits)
+        carry_out(s, m->who.site, false);
     s->drain[site].waits = !has_left;
     if (has_left)
         stop_other_nodes(s, site);

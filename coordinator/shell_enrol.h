@@ -15,7 +15,7 @@ void shell_send_teacher(struct shell *s, const struct member *to, const struct m
 bool shell_admits_visit(struct shell *s, const struct member *me, const struct msg_join *m);
 
 /* ---- shell_drains.c ---- */
-void shell_drain_visit(struct shell *s, const struct msg_drain *m); /* a person has asked */
+void shell_drain_visit(struct shell *s, const struct msg_drain *m, bool by_person);
 /* At a JOIN. True: that agent has missed its drain, and was now told to end. */
 bool shell_ends_visit(struct shell *s, struct member *me, const struct msg_join *m);
 /* The site begins another visit, for which no earlier drain was meant. */

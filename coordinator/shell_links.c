@@ -323,12 +323,7 @@ void shell_drain(struct shell *s, const struct msg_drain *m, const char *person)
                                          .site = site,
                                          .text = m->gives_up ? "its checkpoints are given up" : "",
                                          .once = !person});
-    if (person) {
-        shell_drain_visit(s, m);
-    } else {
-        core_on_drain(s->core, loop_now_ms(s->loop), m->site, s->out);
-        shell_run(s);
-    }
+    shell_drain_visit(s, m, person != NULL);
     if (m->gives_up)
         shell_keep_takeover(s);
 }

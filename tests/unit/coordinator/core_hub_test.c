@@ -302,19 +302,15 @@ static void b_goes_on_from(uint64_t step)
     assert_true(shards_hold(2, true, (struct totals){.with_state = 2, .own.step = step}, 0));
 }
 
-static void drains_before_the_agent_is_back(void)
-{
-    b_trains(7);
-    restart(true);
-    site_joins(0);
-    drains();
-}
-
 static void test_a_drain_reaches_an_agent_that_reconnects(void **state)
 {
     (void)state;
-    drains_before_the_agent_is_back();
+    b_trains(7);
+    restart(true);
+    site_joins(0);
+    assert_true(core_site_reconnects(core, 1));
     site_joins(1);
+    drains();
     b_goes_on_from(7);
     assert_non_null(find(CORE_SEND_KEEP));
     saves(1, 7, false, true);
@@ -324,9 +320,13 @@ static void test_a_drain_reaches_an_agent_that_reconnects(void **state)
 static void test_a_drain_waits_only_briefly_for_a_lost_agent(void **state)
 {
     (void)state;
-    drains_before_the_agent_is_back();
+    b_trains(7);
+    restart(true);
+    site_joins(0);
     silent = 2;
     pass(LEASE_MS);
+    assert_false(core_site_reconnects(core, 1));
+    drains();
     assert_false(has_lane(1));
 }
 

@@ -8,6 +8,7 @@
 #include <sys/un.h>
 #include <unistd.h>
 
+#include "base/visit.h"
 #include "coordinator/shell.h"
 
 enum { HOME, GUEST };
@@ -19,6 +20,7 @@ struct peer {
     struct room *room;
     struct link *link;
     struct process_id who;
+    uint64_t visit;
     bool opened, closed;
     unsigned heard[MSG_TYPES];
 };
@@ -138,6 +140,7 @@ static void join(struct room *r, struct peer *p, const char *data)
     size_t size = 0;
     memset(r->join, 0, sizeof *r->join);
     r->join->who = p->who;
+    r->join->layout_hash = p->visit;
     r->join->samples_per_pass = 20;
     if (data) {
         assert_ok(layout_init(&d.layout, &tensor, 1, &e));
@@ -287,6 +290,31 @@ static void a_visitor_does_not_stop_the_run(void **state)
     say(home, MSG_STOP, &stop);
     settled(r, home);
     assert_true(rundir_stop_asked(r->s->run.path, who));
+}
+
+static struct peer *visitor(struct room *r, uint64_t number)
+{
+    struct peer *p = dial(r, ROLE_AGENT, GUEST, 0);
+    p->visit = number << 1 | VISIT_IN_SLURM;
+    join(r, p, NULL);
+    return p;
+}
+
+/* Only a person's drain also ends that visit when it returns. */
+static void an_early_drain_waits_for_the_first_agent(void **state)
+{
+    struct room *r = *state;
+    struct peer *home = agent(r, HOME);
+    shell_drain(r->s, &(struct msg_drain){.site = GUEST}, NULL);
+    say(home, MSG_HEARTBEAT, &(struct msg_heartbeat){.who = home->who});
+    settled(r, home);
+    assert_int_equal(visitor(r, 1)->heard[MSG_STOP], 1);
+    assert_int_equal(visitor(r, 1)->heard[MSG_STOP], 0);
+    shell_drain(r->s, &(struct msg_drain){.site = GUEST}, NULL);
+    assert_int_equal(visitor(r, 1)->heard[MSG_STOP], 0);
+    shell_drain(r->s, &(struct msg_drain){.site = GUEST}, "ada");
+    assert_int_equal(visitor(r, 1)->heard[MSG_STOP], 1);
+    assert_int_equal(visitor(r, 2)->heard[MSG_STOP], 0);
 }
 
 /* A rank tells its last times in a thread that knows nothing of its leaving. */
@@ -470,6 +498,8 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test_setup_teardown(a_visitor_declares_nothing, set_up, tear_down),
         cmocka_unit_test_setup_teardown(a_visitor_does_not_stop_the_run, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(an_early_drain_waits_for_the_first_agent, set_up,
+                                        tear_down),
         cmocka_unit_test_setup_teardown(what_comes_after_a_leave_is_no_fault, set_up, tear_down),
         cmocka_unit_test_setup_teardown(bytes_that_nobody_has_told_are_unknown, set_up, tear_down),
         cmocka_unit_test_setup_teardown(a_site_stores_no_last_words_of_another, set_up, tear_down),
