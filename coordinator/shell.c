@@ -442,6 +442,9 @@ static bool act(struct shell *s, const struct core_action *a)
     case CORE_SEND_SAVED: send_ranks(s, a->to, a->u.saved.site, MSG_SAVED, &a->u.saved); break;
     case CORE_DISOWN:
         m = shell_member(s, a->to);
+        /* Its agent does not kill such a rank, which must first end its program. */
+        if (s->config.torchrun && a->to.role == ROLE_WORKER)
+            send_to(s, m, MSG_STOP, &(struct msg_stop){.why = STOP_FAILED}, NULL);
         if (m)
             link_close(m->link);
         break;
