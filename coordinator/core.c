@@ -476,8 +476,10 @@ void core_on_saved(struct core *c, uint64_t now_ms, struct process_id from,
                    const struct msg_saved *m, struct core_out *out)
 {
     begin(c, now_ms, out);
-    if (c->plan.own && !core_over(c) && rank_is(c, &from))
+    if (c->plan.own && !core_over(c) && rank_is(c, &from)) {
+        c->hub.succession[from.site].saved_by = m->ok ? from.instance : 0;
         own_saved(c, out, from.site, m);
+    }
     settle(c, out);
 }
 

@@ -92,16 +92,25 @@ bool core_site_is_awaited(const struct core *c, unsigned site)
     return (hub_awaited(c) | hub_needs(c)) >> site & 1;
 }
 
+/* The log may still credit a site with what its earlier machine had. So it must show it. */
+static bool has_taken_over(const struct core *c, unsigned site, unsigned from)
+{
+    if (c->config.torchrun) /* a world has no seals, only checkpoints */
+        return c->hub.succession[site].saved_by == c->next.gang[site].incarnation &&
+               hub_newest_at(c, site) >= hub_newest_at(c, from);
+    return c->hub.succession[site].has_trained && another_has_state(c, from);
+}
+
 bool core_site_hands_over(const struct core *c, unsigned site)
 {
-    bool is_alone = true;
-    for (unsigned i = HUB_SITE + 1; i < c->next.site_count; i++)
-        is_alone &= i == site || !core_site_answers(c, i);
-    /* A world has no seals, only checkpoints. */
-    const bool has_arrived = c->config.torchrun
-                                 ? saved_elsewhere(c, &(struct applicant){.site = (uint8_t)site},
-                                                   false) >= hub_newest_at(c, site)
-                                 : another_has_state(c, site);
+    bool is_alone = true, has_arrived = false;
+    for (unsigned i = HUB_SITE + 1; i < c->next.site_count; i++) {
+        if (i == site)
+            continue;
+        const bool answers = core_site_answers(c, i);
+        is_alone &= !answers && !(core_site_reconnects(c, i) && c->next.gang[i].wanted);
+        has_arrived |= answers && has_taken_over(c, i, site);
+    }
     return core_site_is_awaited(c, site) || !(is_alone || has_arrived);
 }
 

@@ -58,6 +58,7 @@ bool core_is_new(const struct core *c); /* agents are still on their way to this
 struct succession {
     uint64_t admitted_ms, reserved_ms; /* reserved: how long that machine may take to join */
     uint64_t first_asked_ms, asked_ms; /* of machines that wait because of the state */
+    uint32_t saved_by;                 /* the launch of its ranks that last reported a checkpoint */
     bool has_restarted;                /* so it may have lost its seals */
     bool has_trained; /* with its present agents; seals outlive a restart of its ranks */
 };

@@ -7,7 +7,8 @@
 /* Lists of a site's visits, beside those of each key. */
 #define JOINED "joined"
 #define DRAINED "drained"
-#define DONE "done" /* the core has got their drain */
+#define DONE "done"     /* the core has got their drain */
+#define NEEDED "needed" /* they were let in again for their checkpoint */
 enum { LIST_NAME_BYTES = 80, NODES_APART_MS = 10000 };
 
 static const char *list_name(const struct shell *s, unsigned site, const char *list,
@@ -155,13 +156,22 @@ static bool drained_node_is_back(struct shell *s, const struct msg_join *m)
     if (m->who.index != 0)
         return has_left && (m->alive_count || loop_now_ms(s->loop) < s->drain[site].back_until_ms);
     s->drain[site].back_until_ms = loop_now_ms(s->loop) + NODES_APART_MS;
-    s->drain[site].hands_over |= is_awaited;
+    if (is_awaited && !is_listed(s, site, NEEDED, m->layout_hash))
+        add_visit(s, site, NEEDED, m->layout_hash);
+    s->drain[site].hands_over |= is_awaited || is_listed(s, site, NEEDED, m->layout_hash);
     if (has_left && s->drain[site].waits)
         carry_out(s, m->who.site, false);
     s->drain[site].waits = !has_left;
     if (has_left)
         stop_other_nodes(s, site);
     return has_left;
+}
+
+/* A new hub learns from the other sites whether they lack its checkpoint. */
+static bool is_back_too_early(const struct core *c, unsigned site)
+{
+    return core_is_new(c) && core_site_has_left(c, site) && !core_site_is_awaited(c, site) &&
+           core_site_hands_over(c, site);
 }
 
 bool shell_ends_visit(struct shell *s, struct member *me, const struct msg_join *m)
@@ -177,6 +187,10 @@ bool shell_ends_visit(struct shell *s, struct member *me, const struct msg_join 
             shell_forget_drain(s, site, true);
         }
         return false;
+    }
+    if (is_newest && s->config.placement.hub && is_back_too_early(s->core, site)) {
+        link_close(me->link); /* it dials again */
+        return true;
     }
     if (is_newest && !drained_node_is_back(s, m))
         return false;

@@ -16,7 +16,7 @@ bool shell_admits_visit(struct shell *s, const struct member *me, const struct m
 
 /* ---- shell_drains.c ---- */
 void shell_drain_visit(struct shell *s, const struct msg_drain *m, bool by_person);
-/* At a JOIN. True: that agent has missed its drain, and was now told to end. */
+/* At a JOIN. True: that agent has missed its drain, and does not join. */
 bool shell_ends_visit(struct shell *s, struct member *me, const struct msg_join *m);
 /* The site begins another visit, for which no earlier drain was meant. */
 void shell_forget_drain(struct shell *s, unsigned site, bool is_same_machine);

@@ -35,7 +35,7 @@ class Cable(Forwarder):
         for node in nodes:
             self.job.ends(node)
         assert DRAINED in self.job.output.read_text()
-        assert "site cloud is away" in self.said
+        assert "site cloud is away" in self.said and "it leaves" in self.said
 
 
 def two_sites(workspace: Path, has_hub: bool, **cloud: int) -> tuple[Hub, list[subprocess.Popen]]:
@@ -47,6 +47,11 @@ def two_sites(workspace: Path, has_hub: bool, **cloud: int) -> tuple[Hub, list[s
         spec["coordinator"]["door"] = "cluster"
     job.spec.write_text(json.dumps(spec))
     return job, [job.run(), job.join("cluster")] if has_hub else [job.run()]
+
+
+def kill_coordinator(job: Hub) -> None:
+    (coordinator, _), = harness.processes(job.dir, "coordinator")
+    os.kill(coordinator, signal.SIGKILL)
 
 
 def finish(job: Hub, *processes: subprocess.Popen) -> None:
@@ -67,8 +72,7 @@ def test_the_drain_outlives_the_coordinator_and_spares_the_next_join(
         cable.drain_while_cut()
         job.release(4)
         job.at(8, "cluster")
-        (coordinator, _), = harness.processes(job.dir, "coordinator")
-        os.kill(coordinator, signal.SIGKILL)
+        kill_coordinator(job)
         cable.comes_back_and_leaves(cloud)
     cloud = job.join("cloud")
     job.enters("cloud")
@@ -118,8 +122,7 @@ def test_the_last_site_of_a_hub_saves_when_it_is_back(workspace: Path) -> None:
         job.wait_for(lambda: harness.step_of(job.dir) == 7)
         cable.drain_while_cut()
         job.wait_for(lambda: harness.events(job.dir, "dead"))
-        (coordinator, _), = harness.processes(job.dir, "coordinator")
-        os.kill(coordinator, signal.SIGKILL)
+        kill_coordinator(job)
         cable.comes_back_and_leaves(cloud)
     assert [path.name for path in workspace.glob("cloud/ckpt/*/step-*")] == ["step-00000007"]
     finish(job, job.join("cloud"), run)
@@ -139,6 +142,10 @@ def test_a_drained_site_first_hands_over_a_checkpoint_that_the_run_awaits(worksp
         cluster = job.join("cluster")
         job.wait_for(lambda: job.notices("site_needed"))
         job.release(5)
+        joins = len(harness.events(job.dir, "site joined"))
+        cable.is_cut = False
+        job.wait_for(lambda: len(harness.events(job.dir, "site joined")) > joins)
+        kill_coordinator(job)
         cable.comes_back_and_leaves(cloud)
     finish(job, cluster, run)
     job.check_result()
@@ -159,3 +166,37 @@ def test_a_resume_does_not_repeat_a_drain(workspace: Path) -> None:
         run.wait(15)        # a coordinator recalls drains after 5 s
     assert harness.step_of(job.dir) <= 4, "the run has not waited for the site"
     finish(job, job.join("cloud"), run)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("has_hub", [False, True])
+def test_the_drain_outlives_a_stop(workspace: Path, has_hub: bool) -> None:
+    job, others = two_sites(workspace, has_hub)
+    with Cable(job) as cable:
+        cloud = job.join("cloud", cable.address)
+        job.at(4, "cloud")
+        cable.drain_while_cut()
+        job.release(4)
+        job.at(8, "cluster")
+        for process in job.start("stop", job.dir), *others:
+            job.ends(process)
+        others = [job.run("--resume"), *([job.join("cluster")] if has_hub else [])]
+        cable.comes_back_and_leaves(cloud)
+    finish(job, *others)
+
+
+@pytest.mark.full
+def test_the_next_coordinator_does_not_wait_for_a_drained_site(workspace: Path) -> None:
+    job, (run, cluster) = two_sites(workspace, True)
+    with Cable(job) as cable:
+        job.join("cloud", cable.address)
+        job.at(4, "cloud")
+        job.ends(job.start("drain", job.dir, "--site", "cluster"))
+        job.ends(cluster)
+        job.release(4)
+        job.at(8, "cloud")
+        cable.drain_while_cut()
+        harness.kill_all(workspace / "cloud")
+    kill_coordinator(job)
+    finish(job, job.join("cluster"), run)
+    job.check_result()

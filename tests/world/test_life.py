@@ -222,6 +222,53 @@ def test_a_hub_waits_for_all_sites_and_for_a_new_machine_of_the_first(workspace,
     assert report["checkpoint"]["path"] == f"ckpt/hub/step-{STEPS:08}"
 
 
+def test_a_drained_site_hands_over_the_only_copy_while_coordinators_die(workspace):
+    def send(pids, number):
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, number)
+
+    def restart_coordinator():
+        before = len(harness.events(world.dir, "restarted"))
+        os.kill(world.pid("coordinator"), signal.SIGKILL)
+        world.wait_for(lambda: len(harness.events(world.dir, "restarted")) > before)
+
+    # With this grace, a rank from before the drain has to end by itself.
+    world = Living(workspace, [8], hub=True, sync={"between": {"wait": "1s"}},
+                   worker={"grace": "2h"})
+    run, first, second = world.start(), world.join("a"), world.join("b")
+    world.at(8, 0)
+    world.copied(5)
+    send(away := world.pids_of("a"), signal.SIGSTOP)
+    world.lose("b", second)
+    restart_coordinator()       # no link is left for the STOP
+    for verb, site in ("drain", "a"), ("token", "b"):
+        assert world.viaduct(verb, world.dir, "--site", site).wait() == 0, world.story()
+    second = world.join("b")
+    world.wait_for(lambda: world.notices("site_needed"))
+
+    # Site a reaches a coordinator that cannot know yet what site b lacks.
+    send(server := [world.pid("ps")], signal.SIGSTOP)
+    restart_coordinator()
+    log = workspace / "join-a/log/agent-a.jsonl"
+    losses = log.read_text().count('"coordinator: ')
+    send(away, signal.SIGCONT)
+    world.wait_for(lambda: log.read_text().count('"coordinator: ') > losses + 1)
+    works = len(harness.events(world.dir, "site works"))
+    send(server, signal.SIGCONT)
+
+    # The next one finds it in the middle of the handover.
+    world.wait_for((world.dir / "state/visits/a.needed").exists)
+    send(late := world.pids_of("b"), signal.SIGSTOP)
+    world.wait_for(lambda: len(harness.events(world.dir, "site works")) > works)
+    restart_coordinator()
+    send(late, signal.SIGCONT)
+    world.wait_for(lambda: first.poll() == 0)
+    world.release(8)
+    world.ends(run)
+    assert second.wait() == 0 and "rank 0 of 1 after step 5" in world.output("b"), world.story()
+
+
 def test_a_smaller_world_starts_after_the_wait_and_grows_at_a_restart(workspace):
     world = Living(workspace, [8, 13], hub=True, sync={"between": {"wait": "5s"}})
     run, first, second = world.start(), world.join("a"), world.join("b")

@@ -9,7 +9,7 @@
 #include <unistd.h>
 
 #include "base/visit.h"
-#include "coordinator/shell.h"
+#include "coordinator/shell_enrol.h"
 
 enum { HOME, GUEST };
 #define PEERS_MAX (MEMBERS_LEAST + 16)
@@ -317,6 +317,21 @@ static void an_early_drain_waits_for_the_first_agent(void **state)
     assert_int_equal(visitor(r, 2)->heard[MSG_STOP], 0);
 }
 
+static void a_stored_drain_is_recalled_without_its_site(void **state)
+{
+    struct room *r = *state;
+    struct shell *s = r->s;
+    struct err e = ERR_INIT;
+    const struct peer *home = agent(r, HOME), *guest = visitor(r, 1);
+    assert_ok(visit_add(s->run.path, "guest.drained", guest->visit, &e));
+    memset(s->drain, 0, sizeof s->drain); /* as after a restart */
+    core_on_tick(s->core, loop_now_ms(s->loop) + 6000, s->out);
+    shell_run(s);
+    assert_true(wanted(r, GUEST));
+    shell_follow_drains(s, home->who);
+    assert_false(wanted(r, GUEST));
+}
+
 /* A rank tells its last times in a thread that knows nothing of its leaving. */
 static void what_comes_after_a_leave_is_no_fault(void **state)
 {
@@ -499,6 +514,8 @@ int main(void)
         cmocka_unit_test_setup_teardown(a_visitor_declares_nothing, set_up, tear_down),
         cmocka_unit_test_setup_teardown(a_visitor_does_not_stop_the_run, set_up, tear_down),
         cmocka_unit_test_setup_teardown(an_early_drain_waits_for_the_first_agent, set_up,
+                                        tear_down),
+        cmocka_unit_test_setup_teardown(a_stored_drain_is_recalled_without_its_site, set_up,
                                         tear_down),
         cmocka_unit_test_setup_teardown(what_comes_after_a_leave_is_no_fault, set_up, tear_down),
         cmocka_unit_test_setup_teardown(bytes_that_nobody_has_told_are_unknown, set_up, tear_down),
