@@ -144,7 +144,7 @@ static void leave_out(struct core *c, struct core_out *out, unsigned site, const
     c->aside[site].until_ms = 0;
     g->merges = 0;
     if (c->agent[site].sent_away) {
-        site_left(c, out, site, "its ranks have failed");
+        site_left(c, out, site, "its ranks have ended");
     } else if (g->incarnation == c->next.gang[site].incarnation) {
         g->late_incarnation = g->incarnation;
         g->late_ms = c->now_ms;

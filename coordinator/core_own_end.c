@@ -376,12 +376,13 @@ static void end_kept(struct core *c, struct core_out *out)
 static bool can_repeat(const struct core *c)
 {
     bool can = has_hub(c);
-    for (unsigned i = 0; i < c->next.site_count; i++)
-        can = can || (relied_on(c, 1U << i) && own_is_there(c, i));
-    for (unsigned i = 0; i < c->next.site_count; i++)
+    for (unsigned i = 0; i < c->next.site_count; i++) {
         if (relied_on(c, c->own.final) >> i & 1 && c->own.final_step[i] >= c->own.step)
             return false;
-    return can && !c->config.torchrun && RULE_OWNREPEAT;
+        bool can_start = c->agent[i].joined && c->next.gang[i].wanted && !(c->own.asked >> i & 1);
+        can = can || (relied_on(c, 1U << i) && (own_is_there(c, i) || can_start));
+    }
+    return can && !c->config.torchrun && c->deaths.rollbacks < RELAUNCH_LIMIT && RULE_OWNREPEAT;
 }
 
 static void end_finished(struct core *c, struct core_out *out)
@@ -394,6 +395,10 @@ static void end_finished(struct core *c, struct core_out *out)
     if (c->stopping && (exports || !is_safe(c) || hub_needs(c))) {
         end_run(c, out, STOP_REQUESTED, "stopped on request, before the export was done");
     } else if (!is_safe(c) && can_repeat(c)) {
+        core_event(c, out, "not saved", (struct process_id){.role = ROLE_COORDINATOR},
+                   "no %s saved the last step, %llu. The run repeats it once a site is there. To "
+                   "end the run instead: viaduct stop RUN",
+                   which_site(c), (unsigned long long)own->step);
         view_roll_back(c, out);
         view_settle(c, out);
     } else if (!is_safe(c)) {

@@ -218,7 +218,7 @@ static void take_lane(struct core *c, struct core_out *out, unsigned site)
     own_lane_lost(c, out, site, "it was away for longer than sync.between.wait");
     gang_enter(c, site, GANG_PARKED);
     if (c->agent[site].sent_away)
-        site_left(c, out, site, "its ranks have failed");
+        site_left(c, out, site, "its ranks have ended");
     else if (has_hub(c) && !c->agent[site].joined) /* rounds would still wait for its replicas */
         site_left(c, out, site, "its machine does not answer");
     /* Ranks that have only lost their links would be whole at once, and get the lane again. */

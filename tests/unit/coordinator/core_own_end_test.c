@@ -140,6 +140,20 @@ static void test_a_hub_outlives_the_only_site_with_the_last_step(void **state)
     assert_true(core_phase(core) == CORE_FINISHING && core_view(core)->generation == 1);
     pass(HOUR_MS);
     assert_true(core_phase(core) < CORE_DONE && core_view(core)->generation == 2);
+    assert_non_null(strstr(events, "[not saved]"));
+}
+
+static void test_a_site_that_was_left_out_repeats_a_last_step_that_is_lost(void **state)
+{
+    (void)state;
+    const struct totals last = {.with_state = 2, .own = {.step = 5, .flags = OWN_LAST}};
+    trains(4);
+    rank_dies(0);
+    pass(WAIT_MS + LEASE_MS);
+    assert_true(!has_lane(0) && shards_hold(2, true, last, 0));
+    for (silent = 2; core_phase(core) == CORE_FINISHING;)
+        pass(LEASE_MS);
+    assert_true(core_phase(core) < CORE_DONE && strstr(events, "[not saved][rollback]"));
 }
 
 static void test_lost_sums_take_the_end_back_until_it_is_saved(void **state)
@@ -327,6 +341,7 @@ int main(void)
         OWN_TEST(test_the_end_goes_on_without_a_site_that_stays_away),
         OWN_TEST(test_the_first_copy_of_the_last_step_may_take_hours_but_not_fail),
         OWN_TEST(test_a_hub_outlives_the_only_site_with_the_last_step),
+        OWN_TEST(test_a_site_that_was_left_out_repeats_a_last_step_that_is_lost),
         OWN_TEST(test_lost_sums_take_the_end_back_until_it_is_saved),
         OWN_TEST(test_a_stop_ends_the_commits_and_waits_for_the_seals),
         OWN_TEST(test_a_stop_with_nothing_to_save_ends_at_once),
