@@ -257,14 +257,16 @@ void shell_metrics_go_back(struct shell *s, uint64_t step)
     cut_lines_after(s, step);
 }
 
-/* With local steps, the record that shows a way back already ends a repeated round. */
+/* The record that shows a way back tells the step of a restored state, maybe without some sites.
+ * But if a single site with local steps has no state, that record already ends a repeated round. */
 static void go_back_with(struct shell *s, const struct record *r, double seconds, uint64_t now_ms)
 {
     struct shell_metrics *to = s->metrics;
     const uint64_t step = r->totals.own.step;
     shell_metrics_go_back(s, step);
-    const bool keeps_line =
-        s->job.spec.between.mode != BETWEEN_LOCAL && to->steps.newest.step == step;
+    const bool may_repeat =
+        s->job.spec.between.mode == BETWEEN_LOCAL && job_training_sites(&s->job.spec) == 1;
+    const bool keeps_line = !may_repeat && to->steps.newest.step == step;
     if (keeps_line || s->job.spec.torchrun || step <= to->measured_from ||
         !(r->totals.samples || r->totals.weight > 0))
         return;

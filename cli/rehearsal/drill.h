@@ -65,6 +65,8 @@ int drill_train(const struct drill *d, struct trial *t, struct ckpt_manifest *m,
 /* On GPUs, a line of the run's metrics has the mean loss since the last seal. Returns the steps of
  * those seals, and moves the goal on to one. NULL: the run has a line for each step. */
 json_t *drill_follow_seals(const struct drill *d, struct trial *t);
+/* Whether a line of the run has steps from both sides of the checkpoint. The drill's must too. */
+bool drill_is_between_lines(const struct drill *d, const struct trial *t);
 int drill_compare(const struct drill *d, struct trial *t, struct err *err);
 bool trial_is_compared(const struct trial *t);
 /* Prints the result. ERR_JOB: the drill has failed. ERR_NOT_FOUND: it has proved nothing. */

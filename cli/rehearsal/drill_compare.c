@@ -74,6 +74,22 @@ json_t *drill_follow_seals(const struct drill *d, struct trial *t)
     return steps;
 }
 
+bool drill_is_between_lines(const struct drill *d, const struct trial *t)
+{
+    char path[DRILL_PATH_BYTES];
+    FILE *f = open_metrics(d->run);
+    if (!f)
+        return false;
+    snprintf(path, sizeof path, "%s/report.json", d->run);
+    json_t *report = json_load_file(path, 0, NULL);
+    uint64_t before = (uint64_t)json_integer_value(json_object_get(report, "measured_from_step"));
+    json_decref(report);
+    for (struct metric m; next_metric(f, &m) && m.step <= t->step;)
+        before = m.step;
+    fclose(f);
+    return before < t->step;
+}
+
 static int compare_losses(const struct drill *d, struct trial *t, const char *drilled,
                           struct err *err)
 {

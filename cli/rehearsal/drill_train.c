@@ -312,8 +312,9 @@ static int start(const struct training *g, pid_t *pid, struct err *err)
          *export = assignment("export", export_of(g)),
          *orders = assignment(
              "VIADUCT_REHEARSAL",
-             json_pack("{sssssisisIsbsO*}", "folder", g->t->folder, "output", output, "life", 0,
-                       "kill", 0, "halt", (json_int_t)goal, "drill", 1, "seals", g->seals));
+             json_pack("{sssssisisIsbsO*sb}", "folder", g->t->folder, "output", output, "life", 0,
+                       "kill", 0, "halt", (json_int_t)goal, "drill", 1, "seals", g->seals,
+                       "between_lines", drill_is_between_lines(g->d, g->t)));
     const char *argv[13] = {"run",  spec,       "--dir",           g->run, "--resume", sites,
                             export, checkpoint, "coordinator=null"};
     if (g->job.spec.own_loop) {

@@ -81,6 +81,7 @@ def test_repeated_rounds_of_local_steps_replace_their_lines(workspace, monkeypat
     run, reports = workspace / "run", []
     for target, words in (1, ()), (2, ("--resume", "--from", 4)), (3, ("--resume",)):
         (workspace / "target").write_text(str(target))
+        (workspace / "means").write_text("4" * (target == 1))     # that gives step 4 a line
         if target == 3:     # nobody has asked for this way back
             (run / "report.json").unlink()
             for folder in (*run.glob("ckpt/*/step-*08"), *run.glob("ckpt/*/step-*11")):
@@ -89,6 +90,7 @@ def test_repeated_rounds_of_local_steps_replace_their_lines(workspace, monkeypat
         # A round counts by its samples, and the last has a skipped batch.
         lines = check_lines(run, workspace, last_steps=(9, 10, 11, 11))
         assert {line["values"]["target"] for line in lines if line["step"] > 4} == {target}
+        assert [line["samples"] for line in lines if line["step"] in (4, 6)] == [4, 8]
         assert (reports[-1]["samples"], reports[-1]["ledger"]) == (48, WHOLE)
         assert "measured_from_step" not in reports[-1]
     assert reports[1]["step_seconds"]["steps"] >= reports[0]["step_seconds"]["steps"]

@@ -42,6 +42,7 @@ class Outcome(NamedTuple):
     tables: Mapping[str, Any] = {}
     bases: Mapping[str, int] | None = None      # of sites that have followed; None: none trained
     donors: roster.Donors = {}      # of sites that go on from another's state
+    retells: bool = False       # all sites know the exchange RETELL
 
 
 def _fields(result: Sum) -> dict[str, MeetFields]:
@@ -237,7 +238,8 @@ class StateSync:
                        {site: result.notes[site].fields.get("table", {})
                         for site in sorted(notes, key=lambda site: not notes[site]["running"])},
                        {site: note["base"] for site, note in notes.items() if "base" in note}
-                       if any(note["running"] for note in notes.values()) else None, donors)
+                       if any(note["running"] for note in notes.values()) else None, donors,
+                       all("retells" in note for note in notes.values()))
 
     def _donors(self, label: Label | None) -> list[str]:
         """Of a state that this site holds. A label of an earlier release names no site."""
@@ -260,7 +262,7 @@ class StateSync:
             "holds": [restart_policy.offer(label, key not in self._foreign)
                       for key, label in self._held().items()],
             "after": self._manager.after, "damaged": self._damaged[:1], "ready": self._ready,
-            "back": back, "spec": self._settings.shared()}
+            "back": back, "spec": self._settings.shared(), "retells": True}
         if admits := self._admits(running):
             fields["admits"] = admits
         if self._fetch:

@@ -383,8 +383,7 @@ class Attempt:
                     path.unlink(missing_ok=True)
 
     def _header(self, seal: SealFile, tree: object) -> dict[str, object]:
-        return {**seal.header, "label": self.label, "tree": tree,
-                **({"committed": True} if self.committed else {})}
+        return {**seal.header, "label": self.label, "tree": tree}
 
     def make_folder(self) -> None:
         self.folder.mkdir(parents=True, exist_ok=True)

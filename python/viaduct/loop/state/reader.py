@@ -38,11 +38,6 @@ class Source:
                 self.add(piece.key, Held(file.rank, piece.dtype, piece.shape, piece.box,
                                          functools.partial(file.elements, piece)))
 
-    @property
-    def is_committed(self) -> bool:
-        """Whether an exchange has surely told its losses. Only a stop's checkpoint knows that."""
-        return any(file.header.get("committed") for file in self.files)
-
     def add(self, key: str, held: Held) -> None:
         self._held.setdefault(key, []).append(held)
 

@@ -215,7 +215,7 @@ class Parts:
         if label["step"]:
             prepared.duplicates.close()
         return Resume(
-            self.settings, label, outcome.members, outcome.borrowers,
+            self.settings, label, outcome,
             open_state=joined.manager.open, link=joined.exchanges.link, state=prepared.state,
             named=prepared.named, snapshots=self.snapshots, position=self.position,
             progress=self._progress, group=self.group, comm=self.comm, notices=self.notices,

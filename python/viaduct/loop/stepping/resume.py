@@ -3,16 +3,17 @@ from __future__ import annotations
 
 import contextlib
 import zlib
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 from ...errors import WITHHELD, may_leave_site
 from ..checkpoint.records import Label
+from ..checkpoint.state_sync import Outcome
 from ..errors import DataError
 from ..native.link import Link
 from ..notices import Notices
 from ..position import Position
 from ..progress import Progress
-from ..settings import Settings
+from ..settings import Settings, rehearsal_orders
 from ..state.capture import State
 from ..state.changes import Changes
 from ..state.edits import OtherScriptError
@@ -21,7 +22,6 @@ from ..sync.communicator import Communicator
 from ..sync.followers import Followers
 from ..sync.grad_hooks import draws, flat
 from ..sync.group import Group
-from ..sync.notes import Members
 from ..sync.outer import Outer, OuterState
 from .change_notices import notices_of
 from .reunion import reunite
@@ -49,17 +49,18 @@ class Start:
 
 
 class Resume(Start):
-    """members: those of the meeting that chose the state, if there was one."""
+    """outcome: of the meeting that chose the state, if there was one."""
 
     resumed = True
 
-    def __init__(self, settings: Settings, label: Label, members: Members | None,
-                 borrowers: Collection[str], *, open_state: Callable[[Label], Source], link: Link,
+    def __init__(self, settings: Settings, label: Label, outcome: Outcome, *,
+                 open_state: Callable[[Label], Source], link: Link,
                  state: State, named: Mapping[str, object], snapshots: Snapshots,
                  position: Position, progress: Progress, group: Group, comm: Communicator,
                  notices: Notices, followers: Followers) -> None:
         self._settings, self._label, self._open = settings, label, open_state
-        self._members, self._borrowers, self.repeats = members, borrowers, not members
+        self._outcome, self._members, self._borrowers = outcome, outcome.members, outcome.borrowers
+        self.repeats = not outcome.members
         self._state, self._named, self._snapshots = state, named, snapshots
         self._position, self._progress, self._followers = position, progress, followers
         self._link, self._group, self._comm, self._notices = link, group, comm, notices
@@ -101,8 +102,6 @@ class Resume(Start):
                 source.close()      # an encrypted one holds processes and memory
             loaders = self._snapshots.load_loaders(saved, self._may_differ)
             self._snapshots.load(saved, pending, borrows=settings.site in self._borrowers)
-        if settings.local and source.is_committed:      # the next exchange may name a later seal
-            self._snapshots.drop_sealed_losses()
         if self._members:
             self._progress.note_saved(label["step"])
             self._comm.note_saved()
@@ -117,10 +116,17 @@ class Resume(Start):
         if arrived:
             self._tell_changes(news, source.is_checkpoint)
             self._position.reach_goal()
+            if settings.local:
+                self._tell_sealed_losses()
             self._follow_mode(saved["outer"])
-            if (self._may_differ and settings.local and saved["outer"] and not label["final"]
-                    and saved["progress"]["newcomers"] and "steps_of" not in label):
-                self._comm.exchange("compare")      # as Sealing.meet() did after this seal
+
+    def _tell_sealed_losses(self) -> None:
+        """Collective. Only the coordinator knows whether they have a line already. So they must
+        come with their own step, and the next round may name a later one."""
+        if self._outcome.bases is not None:     # Sealing.meet() has told them
+            self._snapshots.drop_sealed_losses()
+        elif self._outcome.retells and not rehearsal_orders().get("between_lines"):
+            self._comm.retell()
 
     def _tell_changes(self, of_data: list[str], is_checkpoint: bool) -> None:
         changes, self._changes = self._changes, None
@@ -143,7 +149,6 @@ class Resume(Start):
             self._notices.tell("sync_changed", "the run no longer uses top-k, and loses the part "
                                "of its changes that top-k has held back")
         if settings.local and not outer:
-            self._comm.exchange("compare")      # else the first round tells the seal's losses again
             self._notices.tell("sync_changed", "the run continues with local steps. Their outer "
                                "momentum begins at zero")
         elif outer and not settings.local:

@@ -23,7 +23,7 @@ from .epoch_loss import Readers
 from .group import Group, Pending, Result, Tensors
 from .health_policy import NanOrigin
 from .metrics import Metrics
-from .notes import LEAVE, Members, Note, ReaderFields
+from .notes import LEAVE, RETELL, Members, Note, ReaderFields
 from .roster import Roster
 from .topk_exchange import CODED
 
@@ -126,6 +126,10 @@ class Communicator:
     def note_cut_round(self) -> None:
         """After a resume. Only the end of this round shows the sites' batches."""
         self._was_cut = self.samples > 0
+
+    def retell(self) -> None:
+        """Collective. Commits the restored step, with its losses."""
+        self.exchange(RETELL)
 
     def note_saved(self) -> None:
         self.save_asked = False
@@ -243,7 +247,8 @@ class Communicator:
         """Waits for the other sites. The caller tells the loaders."""
         result = self._group.take(pending)
         self._make_way = None
-        self.roster.hear(pending.note.fields["step"], pending.note.kind, result.sites)
+        if pending.note.kind != RETELL:     # a replay lacks it; the next one shows a loss too
+            self.roster.hear(pending.note.fields["step"], pending.note.kind, result.sites)
         if self._sealer:
             self._sealer.committed()
         if self._pacer:

@@ -23,7 +23,7 @@ from ..tensors import devices
 from . import dense_exchange, notes
 from .early_delivery import EarlyDelivery
 from .exchanges import Exchanges, Share, Sum
-from .notes import FOLLOW, LEAVE, MEET, Members, Note, ReaderFields
+from .notes import FOLLOW, LEAVE, MEET, RETELL, Members, Note, ReaderFields
 from .topk_exchange import CODED, TopKExchange
 
 Tensors = Mapping[str, torch.Tensor]
@@ -32,7 +32,7 @@ WEIGHTED = ("average", "merge", CODED)      # kinds whose sums have the shares o
 CALLS = {"first": "calls run.average()", "average": "calls run.average()",
          "gather": "calls run.mean() or run.gather()", "agree": "asks for a batch",
          "merge": "ends a round of local steps", CODED: "ends a round of local steps",
-         "compare": "is at the start",
+         "compare": "is at the start", RETELL: "is at the start",
          "copy": "is at the start", "last": "calls run.leave()", LEAVE: "calls run.leave()"}
 
 
