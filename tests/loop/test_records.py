@@ -5,6 +5,7 @@ import statistics
 import struct
 
 import harness
+import overlap_runs
 import own_runs
 import pytest
 from takeover_runs import Lost, kill_all
@@ -109,6 +110,15 @@ def test_a_round_that_a_resume_makes_longer_tells_no_step_twice(workspace, monke
     job.ends(job.run("--resume", "sync.between.every=4"))
     lines = harness.json_lines(job.dir / "metrics.jsonl")
     assert [(line["step"], line["samples"]) for line in lines[:2]] == [(2, 8), (3, 4)]
+
+
+def test_a_resume_with_more_ranks_counts_the_open_round(workspace, monkeypatch):
+    monkeypatch.setenv("VIADUCT_SPARE", "off")
+    spec = overlap_runs.rows_spec(workspace, "map", "holds:10", overlap=0)
+    overlap_runs.stop(spec, overlap_runs.start_until(spec, "fault"))
+    report = own_runs.completed(spec, "--resume", "sites.0.ranks=2")
+    lines = harness.json_lines(workspace / "run/metrics.jsonl")
+    assert sum(line["samples"] for line in lines) == report["samples"] == 120
 
 
 def test_a_checkpoint_before_a_meeting_tells_no_step_twice(workspace, monkeypatch):

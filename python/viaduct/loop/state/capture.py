@@ -16,7 +16,7 @@ from ..native import hdf5
 from ..tensors import generators, hashes
 from ..tensors.inventory import Inventory
 from ..tensors.local_shards import box_of, local
-from . import joined_model, optimizer_state
+from . import joined_model, optimizer_state, stages
 from .changes import Changes
 from .edits import Edits
 from .first_values import FirstValues, Survey
@@ -226,6 +226,15 @@ class State:
             return (reader.read(source.own(self.parameters()), None, "run", True),
                     {name for tree in source.trees.values()
                      for name, row in tree["parameters"].items() if row[2]})
+        except MALFORMED as why:
+            raise damaged(source.name, repr(why)) from why
+
+    def read_of_ranks(self, source: Source, key: str) -> list[Any]:
+        """One entry of that `own`, from each saved rank. It must have no tensors."""
+        try:
+            reader = Reader(source, source.rank, self._inventory(), Origins(), Edits())
+            return [reader.read(stages.entry_of(tree, key), None, f"run/{key}", True)
+                    for tree in source.trees.values()]
         except MALFORMED as why:
             raise damaged(source.name, repr(why)) from why
 

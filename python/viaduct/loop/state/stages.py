@@ -18,6 +18,11 @@ def _children(node: Any) -> dict[Any, Any]:
     return dict(zip(node[1][::2], node[1][1::2]) if node[0] == "dict" else enumerate(node[1]))
 
 
+def entry_of(tree: Any, key: str) -> Any:
+    """The node of one entry in a rank's own state."""
+    return _children(tree["own"])[key]
+
+
 def own_of(trees: Sequence[Any], names: Collection[str]) -> Any:
     """trees: the preferred rank's first. names: of this rank's parameters."""
     if all(tree["parameters"].keys() == set(names) for tree in trees):

@@ -101,7 +101,10 @@ class Resume(Start):
             if source.is_checkpoint:
                 source.close()      # an encrypted one holds processes and memory
             loaders = self._snapshots.load_loaders(saved, self._may_differ)
-            self._snapshots.load(saved, pending, borrows=settings.site in self._borrowers)
+            borrows = settings.site in self._borrowers
+            self._snapshots.load(saved, pending, borrows)
+        if saved["outer"] and saved["who"][0] == settings.site and not borrows:
+            self._snapshots.share_tallies(source, self._group.site)
         if self._members:
             self._progress.note_saved(label["step"])
             self._comm.note_saved()

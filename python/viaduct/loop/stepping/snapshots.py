@@ -5,14 +5,16 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any, TypedDict
 
 from ..data import changes
+from ..mesh.site import Site
 from ..notices import Notices
 from ..progress import Progress
 from ..state.capture import State
+from ..state.reader import Source
 from ..state.tensor_file import Snapshot
 from ..sync.communicator import Communicator
 from ..sync.drift import Witness
 from ..sync.late_outer import LateOuter
-from ..sync.metrics import Metrics, MetricsState
+from ..sync.metrics import Metrics, MetricsState, share_of
 from ..sync.outer import OuterState
 from ..sync.weights import Weights
 from .loader_set import LoaderSet
@@ -143,6 +145,14 @@ class Snapshots:
             if borrows:
                 self._weights.drop_steps()
         self._weights.restore_witness(Witness(*saved.get("witness", (0, 0.0))))
+
+    def share_tallies(self, source: Source, site: Site) -> None:
+        """After load() of this site's own steps. If it had other ranks, the present ones tell
+        their samples and losses."""
+        readers_then = dict(source.label["members"])[self._who[0]]
+        if not source.mine or readers_then != site.data_size:
+            self._metrics.restore(share_of(self._state.read_of_ranks(source, "tally"),
+                                           readers_then, site.data_rank, site.data_size))
 
     def drop_sealed_losses(self) -> None:
         """After load(), if metrics.jsonl has them already."""

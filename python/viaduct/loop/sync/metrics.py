@@ -33,6 +33,21 @@ def _nothing() -> list[float]:
     return [0, 0.0, 0.0]
 
 
+def share_of(ranks: Sequence[MetricsState], readers_then: int, reader: int,
+             readers: int) -> MetricsState:
+    """One reader's part of what a site has not told, if it had other ranks then."""
+    def part(counts: Sequence[float]) -> int:
+        each, more = divmod(round(sum(counts) * readers_then / len(ranks)), readers)
+        return each + (reader < more)
+
+    sealed = [each["sealed"] for each in ranks]
+    known = [each for each in sealed if each[2]] or sealed      # of a pipeline, by one stage
+    losses = [sum(each[i] for each in known) / len(known) * readers_then / readers for i in (1, 2)]
+    return {"open": _nothing(), "sealed": [part([each[0] for each in sealed]), *losses],
+            "taken": part([each["taken"] for each in ranks]),
+            "counted": any(each.get("counted") for each in ranks)}
+
+
 class _Mark:
     """The open sums at the end of a step. They lack the first `unread` of the unread losses."""
 
