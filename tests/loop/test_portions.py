@@ -1,5 +1,6 @@
 """Sites with their own batch size or accumulation read each sample once, in equally many steps."""
 import collections
+import math
 import random
 
 import harness
@@ -113,6 +114,42 @@ def finish_pass(sites):
         sites.commit()
     assert all(next(sites.iterators[name], None) is None for name in sites.loaders)
     sites.commit()
+
+
+@pytest.mark.parametrize("later_steps", [0, 1])
+@pytest.mark.parametrize("shape", [(1, 2, 1), (2, 3, 2)])
+@pytest.mark.parametrize("data", [range(200), Rows(200)])
+def test_a_site_is_lost_after_a_resume_has_dealt_around_its_open_round(data, shape, later_steps):
+    sites = Sites(data, {"a": (1, 2, 1), "b": (1, 2, 1), "c": shape})
+    sites.step()
+    sites.commit()
+    sites.step()
+    del sites.open["b/0"]       # it resumes from the checkpoint of a
+    for loader in sites.loaders.values():
+        loader.regroup(["b/0"])
+    sites.start(sites.shapes)
+    ends_round = {loader.awaits_commit for loader in sites.loaders.values()}
+    for _ in range(later_steps):
+        sites.step()
+    sites.commit(without="c")
+    finish_pass(sites)
+    missing = later_steps * math.prod(shape)
+    assert list(sites.seen.values()) == [1] * (200 - missing) and ends_round == {True}
+    for loader in sites.loaders.values():
+        assert loader.ledger() == {"passes": 1, "missing": missing, "duplicated": 0}
+        assert ("samples_missing" in loader._told) == bool(missing)
+
+
+def test_that_open_round_may_have_ended_a_pass():
+    sites = Sites(range(16), {"a": (1, 4, 1), "b": (1, 4, 1)})
+    sites.step()
+    sites.commit()
+    sites.step()
+    sites.begin()
+    sites.start({**sites.shapes, "a": (2, 4, 1)})
+    sites.commit(without="b")
+    finish_pass(sites)
+    assert sites.seen == dict.fromkeys(range(16), 2)
 
 
 def test_a_stream_resumes_with_a_batch_that_does_not_fill_its_columns():

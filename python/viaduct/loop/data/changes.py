@@ -131,7 +131,7 @@ def _follow_samples(loader: Loader, feed: IndexedFeed, deal: Deal, saved: Saved)
     feed.drop()
     count = len(feed.order(deal.number).units)
     if count < kept:
-        deal.cuts, used = [[min(used, count)]], min(used, count)
+        deal.cuts, deal.unsure, used = [[min(used, count)]], [], min(used, count)
     deal.size, deal.order = count, order.mark
     what = "another order" if len(recipe.dataset) == before.length else (
         f"{len(recipe.dataset)} samples instead of {before.length}")

@@ -27,7 +27,7 @@ Feed = Union[IndexedFeed, StreamFeed, ShardedFeed, MixedFeed]
 PORTIONED = (Dealer, Sharer)        # books in which sites may have their own batches
 SHARDS = "checksum of the shards' names, order and seed"
 MISSING = ("A pass left out some samples. Its last ones were too few to give each rank a batch, or "
-           "a lost site held them when the pass ended. The report counts them.")
+           "a lost site held them when the pass ended or resumed. The report counts them.")
 
 
 class Host(Protocol):

@@ -58,6 +58,10 @@ def uncut(index: int, used: Sequence[int]) -> int:
     return levels[-1] * len(used) + index
 
 
+def _by_column(units: int, width: int) -> list[int]:
+    return [(units + width - 1 - column) // width for column in range(width)]
+
+
 @functools.lru_cache(maxsize=8)
 def _unequal(left: int, shares: tuple[tuple[int, ...], ...], drops: bool) -> tuple[list[int], int]:
     """Each reader's units, and the turns."""
@@ -84,6 +88,9 @@ class Deal:
     # With unequal portions:
     shares: tuple[tuple[int, ...], ...] = ()    # per reader: columns, batch size, batches in a turn
     turn: int = 1               # this reader's batches in a turn
+    # Where a cut has batches that no commit has counted: the reader, the cut, its first column,
+    # and the counted units of its columns.
+    unsure: list[Json] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self.shares = tuple(map(tuple, self.shares))
@@ -165,8 +172,29 @@ class Deal:
 
     def cut(self, batches: Sequence[int], readers: Sequence[str], batch: int) -> None:
         """Deals all but each reader's first `batches` to `readers`."""
-        self.cut_units([self.before(count, reader) for reader, count in enumerate(batches)],
-                       readers, batch)
+        used = [self.before(count, reader) for reader, count in enumerate(batches)]
+        for reader, name in enumerate(self.readers):
+            if (counted := self.before(self.done[reader], reader)) < used[reader]:
+                first, width, _ = self.columns(reader)
+                self.unsure = [*self.unsure,
+                               [name, len(self.cuts), first, _by_column(counted, width)]]
+        self.cut_units(used, readers, batch)
+
+    def take_back(self, staying: Collection[str]) -> list[int]:
+        """Returns to the queue what other readers have left uncounted in the last cut. Later
+        batches depend on that cut: if there are any, it returns the places that are lost."""
+        lost: list[int] = []
+        for _, index, first, counted in (each for each in self.unsure if each[0] not in staying):
+            used = self.cuts[index]
+            if index == len(self.cuts) - 1 and not (self.ahead or any(self.done)):
+                self.cuts = [*self.cuts[:-1], used[:first] + counted + used[first + len(counted):]]
+            else:
+                earlier = replace(self, cuts=self.cuts[:index])
+                lost += [earlier.place(row * len(used) + column)
+                         for column, start in enumerate(counted, first)
+                         for row in range(start, used[column])]
+        self.unsure = [each for each in self.unsure if each[0] in staying]
+        return lost
 
     def counted_units(self, batches: int, reader: int) -> list[int]:
         """The number of cuts, a reader's units in the last one, and those in `batches` since."""
@@ -176,8 +204,8 @@ class Deal:
 
     def cut_units(self, used: list[int], readers: Sequence[str], batch: int) -> None:
         if self.shares:
-            used = [(units + width - 1 - column) // width
-                    for units, (width, _, _) in zip(used, self.shares) for column in range(width)]
+            used = [count for units, (width, _, _) in zip(used, self.shares)
+                    for count in _by_column(units, width)]
         self.shares, self.turn = (), 1
         if any(used):
             self.cuts = [*self.cuts, used]
@@ -199,6 +227,8 @@ class Deal:
         fields = {**vars(self), "readers": list(self.readers), "done": list(self.done)}
         if not self.shares:
             del fields["shares"], fields["turn"]
+        if not self.unsure:
+            del fields["unsure"]
         return fields
 
 
@@ -223,7 +253,7 @@ class Dealer:
         self.portions: portions.Portions = {}
         self.step_batches = 0   # that the newest step took; 0: not known
         self.skips = False      # it has dropped or packed some, so they show no accumulation
-        self.awaits_commit = False      # confirm() has seen portions that it cannot deal
+        self.awaits_commit = False      # for new portions, or for the batches in a cut
         self.number = -1        # of the newest pass
         self._trains = False    # a commit came in the middle of a pass; not so in validation
         # A reader was lost after the open pass's last batch. A script that counts will not ask.
@@ -331,6 +361,7 @@ class Dealer:
         for deal in list(self.deals):
             entries = {name: entry for name, note in notes.items() for entry in note["deals"]
                        if entry["pass"] == deal.number}
+            deal.unsure = [each for each in deal.unsure if each[0] not in notes]
             # Unequal readers finish what an earlier pass owes them at different steps.
             ends_alike = len({entry["over"] for entry in entries.values()}) == 1 or all(
                 note["pass"] > deal.number for note in notes.values())
@@ -368,6 +399,7 @@ class Dealer:
                           found: portions.Portions) -> None:
         """Each reader has taken from its own columns, at a pace that only it knew."""
         self._compare(deal, entries)
+        self._take_back(deal, entries)
         units = [entries[name]["units"] if name in entries else deal.counted_units(done, reader)
                  for reader, (name, done) in enumerate(zip(deal.readers, deal.done))]
         # A reader that resumed with another batch size has made a cut by itself.
@@ -415,11 +447,19 @@ class Dealer:
         for deal in list(self.deals):
             if deal.readers != self.readers or lost:
                 self._deal_again(deal, [name for name in readers if name not in lost], readers)
+                if deal.unsure and len(set(map(portions.site_of, readers))) > 1:
+                    self.awaits_commit = True       # before a batch makes take_back() too late
+
+    def _take_back(self, deal: Deal, staying: Collection[str]) -> None:
+        if places := deal.take_back(staying):
+            self._counts["missing"] += self._weigh(deal.number, places)
 
     def _deal_again(self, deal: Deal, staying: Sequence[str], readers: Sequence[str]) -> None:
+        self._take_back(deal, staying)
         batches = [count + deal.ahead * (name in staying)
                    for name, count in zip(deal.readers, deal.done)]
-        owed = deal.status == ENDED and self._trains and deal.has(min(batches))
+        sure = batches if list(readers) == deal.readers else deal.done
+        owed = deal.status == ENDED and self._trains and deal.has(min(sure))
         if deal.status in (ENDED, LEFT) and not owed:
             self._retire(deal, batches)
             return
