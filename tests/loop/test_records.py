@@ -138,3 +138,23 @@ def test_a_checkpoint_before_a_meeting_tells_no_step_twice(workspace, monkeypatc
     lines = harness.json_lines(job.dir / "metrics.jsonl")
     assert 8 in [line["step"] for line in lines]
     assert sum(line["samples"] for line in lines) == harness.report(job.dir)["samples"] == 48
+
+
+@pytest.mark.parametrize("rows", [27, 13])
+def test_a_new_site_may_begin_with_a_short_step(workspace, monkeypatch, rows):
+    """A whole round after it would reach the end of 27 rows, and a whole step that of 13."""
+    monkeypatch.setenv("VIADUCT_SPARE", "off")
+    job = Lost(workspace, (2,), "b", {"name": "a", "ranks": 1}, export=None,
+               coordinator={"door": "a"},
+               sync={"between": {"mode": "local", "every": 5, "growth": 0, "wait": "10m"}},
+               worker={"program": str(own_runs.HERE / "position_job.py"),
+                       "args": [str(workspace / "gates"), rows]})
+    run = job.run()
+    job.at(2, "a")
+    job.join("b")       # it enters after step 5
+    job.enters("b")
+    job.release(2)
+    job.ends(run)
+    report = harness.report(job.dir)
+    assert (report["samples"], report["ledger"]) == (rows, {**WHOLE, "passes": 1})
+    assert len(job.notices("short_step")) == (rows == 27)

@@ -248,6 +248,21 @@ def test_a_restart_keeps_the_count_of_batches_behind_the_last_average():
     assert again.loader.step_batches == job.loader.step_batches == 2
 
 
+@pytest.mark.parametrize(("position", "by_position"), [(4, True), (4, False), (3, True)])
+def test_a_short_step_after_another_accumulation_is_named(position, by_position):
+    with alone(0) as job:
+        batches = iter(job.loader)
+        job.loader.position = position
+        job.run._parts.snapshots.take_over({"who": [""]}, enters=False, may_differ=True)
+        for _ in job.run.steps(3):
+            for count, x in enumerate(batches, 1):
+                if (job.loader.position if by_position else count) % 3 == 0:
+                    break
+                (0 * job.model(x)).sum().backward()
+            job.step(x)
+    assert "2 batches instead of 3" in job.told if by_position and position == 4 else not job.told
+
+
 @pytest.mark.parametrize("ahead", [False, True])
 def test_a_restart_names_what_was_read_ahead_of_the_scripts_loader(ahead):
     with alone(0) as job:

@@ -15,6 +15,7 @@ import torch
 
 from ..data.indexed import IndexedFeed
 from ..data.loader import Loader
+from ..data.portions import FirstStep
 from ..data.sampler import Dealer
 from ..notices import Notices
 from ..position import EPOCHS, MANUAL, Position
@@ -348,6 +349,9 @@ class RunLoader(Loader):
         self._full_length = 0
         self._lengths: set[int] = set()
         self._doubt = ""        # the notice for the end of this epoch
+        # Of this process: its steps, the batches of the first, and whether the others doubt them.
+        self._steps_made = self._first_batches = 0
+        self._is_doubted = False
         super().__init__(self._run_host, data, **options)
 
     def __getattr__(self, name: str) -> Any:
@@ -418,9 +422,30 @@ class RunLoader(Loader):
                 "this site has its own batches, and the pass is too near its end to deal them. "
                 "The site enters again by itself")
 
+    def _expect_second_step(self) -> None:
+        """With its first batch. The others take the first step for a whole one."""
+        self._is_doubted = False
+        if self.position > 1:
+            self._feeds.loaders.first_steps[self] = FirstStep(
+                self._recipe.units, self._first_batches, (self._book.remaining() or 0) + 1)
+
+    def _check_short_step(self, taken: int, skips: bool) -> None:
+        """Only the script knows by what it divides its loss, so nothing can mend such a step."""
+        self._steps_made += 1
+        if self._steps_made == 1:
+            self._first_batches = taken
+        elif (self._steps_made == 2 and self._feeds.loaders.has_other_count and not skips
+              and self._first_batches < taken < self.position and not self.position % taken):
+            self._host.notice("short_step", (
+                f"site {self._feeds.peers.group.name} began with a step of {self._first_batches} "
+                f"batches instead of {taken}. If the script divides its loss by {taken}, their "
+                "samples have counted too little. A restored position may be of another "
+                "accumulation: count the batches since the last step"))
+
     def end_step(self, hooks: GradHooks) -> None:
         """At each average."""
         if self._taken:
+            self._is_doubted = not self._steps_made and self in self._feeds.loaders.first_steps
             self._check_first_step()
         self._feeds.loaders.first_steps.pop(self, None)
         taken, early, again = self._taken, self._early, self._again
@@ -445,7 +470,9 @@ class RunLoader(Loader):
             course.held = list(self._recent)[-held:] if 0 < held <= len(self._recent) else []
             if course.ahead.usual is None and not again and taken > held:
                 taken -= held       # a wrapper has filled up
-        self.count_step(taken, skips=hooks.has_fewer_passes(taken))
+        skips = hooks.has_fewer_passes(taken)
+        self._check_short_step(taken, skips)
+        self.count_step(taken, skips=skips)
 
     def _doubt_wrapper(self) -> None:
         """After a restart inside a pass, if the steps do not show what a wrapper holds."""
@@ -489,6 +516,8 @@ class RunLoader(Loader):
             for index, batch in enumerate(batches):
                 self._feeds.took(self.samples - self._run_host.samples)
                 again = [] if index else self._held(resumes=self.position > 1)
+                if self._is_doubted:
+                    self._expect_second_step()
                 self._taken += 1
                 self._early += not (self._feeds.has_computed or self._computed_before)
                 if isinstance(self._feed, IndexedFeed):

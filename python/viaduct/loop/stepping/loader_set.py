@@ -44,6 +44,7 @@ class Course:
     alike: list[str] = dataclasses.field(default_factory=list)      # sites that had equal ones
     were_unequal: bool = False
     doubted_step: int | None = None     # this step shows new ones
+    doubted_steps: int = 1              # with those that follow it
     # Of batches that the script reads ahead:
     ahead: ReadAhead = dataclasses.field(default_factory=ReadAhead)
     held: list[Any] = dataclasses.field(default_factory=list)       # by this rank
@@ -66,6 +67,7 @@ class LoaderSet(list[Loader]):
         self._of_epoch = 0          # so many of the last loaders end with their epoch
         self.expected = 0           # and so many are in the restored state
         self.first_steps: dict[Loader, FirstStep] = {}      # of a site that has just entered
+        self.has_other_count = False    # of batches: it is from another site, or before a resume
 
     @property
     def lasting(self) -> list[Loader]:
@@ -145,20 +147,22 @@ class LoaderSet(list[Loader]):
     def count_missing(self, samples: int) -> None:
         self.course.missing += samples
 
-    def doubt_portions(self, step: int) -> None:
-        self.course.doubted_step = step
+    def doubt_portions(self, step: int, steps: int = 1) -> None:
+        self.course.doubted_step, self.course.doubted_steps = step, steps
 
     def must_commit(self, step: int) -> bool:
         doubted = self.course.doubted_step
         return any(each.awaits_commit or (
             each.step_batches and doubted is not None and step > doubted) for each in self)
 
-    def committed(self, sites: Collection[str]) -> bool:
-        """Returns whether this commit is the first with unequal portions."""
+    def committed(self, sites: Collection[str], step: int) -> bool:
+        """Returns whether this commit is the first with unequal portions. step: those in it."""
         course = self.course
-        course.alike = [] if self.portions else sorted({*course.alike, *sites})
-        course.doubted_step = None
-        before, course.were_unequal = course.were_unequal, course.were_unequal or not course.alike
+        if course.doubted_step is None or step >= course.doubted_step + course.doubted_steps:
+            course.alike, course.doubted_step = sorted({*course.alike, *sites}), None
+        if self.portions:
+            course.alike = []
+        before, course.were_unequal = course.were_unequal, self.were_unequal
         return course.were_unequal and not before
 
     def confirmed(self, sites: Collection[str]) -> None:
@@ -170,7 +174,7 @@ class LoaderSet(list[Loader]):
         """One that has gone takes the batches with it that it had read ahead."""
         self.course.off_plan |= len(before) != len(now)
         if set(map(site_of, now)) - {*map(site_of, before), *self.course.alike}:
-            self.doubt_portions(step)
+            self.doubt_portions(step, 2)    # with another's count of batches, one may be short
         gone = len(set(before) - set(now))
         self.count_missing(gone * self.course.ahead.held * (self.batch_size or 1))
 

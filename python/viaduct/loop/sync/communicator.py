@@ -90,7 +90,7 @@ class Loaders(Protocol):
 
     def must_commit(self, step: int) -> bool: ...
 
-    def committed(self, sites: Collection[str]) -> bool: ...
+    def committed(self, sites: Collection[str], step: int) -> bool: ...
 
 
 class Communicator:
@@ -197,7 +197,8 @@ class Communicator:
         found, told = self._loaders.portions, self._told_portions
         ratio = "The samples per rank and step have the ratio " + " to ".join(
             f"{count * batch} at {site}" for site, (batch, count) in found.items())
-        if self._loaders.committed(result.sites):
+        # A synchronous step commits before it is counted.
+        if self._loaders.committed(result.sites, self._progress.step + (not self._settings.local)):
             self._told_portions = found
             self._notices.tell("sites_weighted", (
                 f"the sites have their own batches, and each counts by its samples. {ratio}"))
