@@ -125,14 +125,25 @@ def test_a_script_that_follows_the_advice_waits_no_more(socket, workspace, kind,
 @pytest.mark.parametrize("between, cut_steps", [
     ({}, 0), (LOCAL, 0), ({**LOCAL, "overlap": 2, "growth": 0}, 0), ({**LOCAL, "growth": 0}, 3)])
 def test_a_resume_takes_a_batch_size_per_site(socket, workspace, between, cut_steps):
-    """A round of local steps with both sizes counts by the new ones, and a notice says so."""
+    """No round of local steps has both sizes."""
     own_runs.failed(spec_of(socket, workspace, "own", 6, 1, 35, *["mean"] * bool(cut_steps),
                             between=between))
     size = '{"a": 8, "b": 4}[os.getenv("VIADUCT_SITE")]'
     report = own_runs.completed(spec_of(socket, workspace, "own", size, 1, between=between),
                                 "--resume")
-    assert_even(report, workspace, but=12 * cut_steps)
-    assert ("the resume has changed the ratio" in str(report["notices"])) == bool(cut_steps)
+    assert_even(report, workspace)
+    assert not re.search("the resume has changed the ratio|short_step", str(report["notices"]))
+
+
+@pytest.mark.full
+def test_a_round_that_departs_before_new_accumulations_show_is_named(socket, workspace):
+    between = {**LOCAL, "overlap": 2, "growth": 0}
+    own_runs.failed(spec_of(socket, workspace, "own", 2, 3, 35, between=between))
+    count = '{"a": 4, "b": 2}[os.getenv("VIADUCT_SITE")]'
+    report = own_runs.completed(spec_of(socket, workspace, "own", 2, count, between=between),
+                                "--resume")
+    assert_even(report, workspace, but=48)
+    assert "the resume has changed the ratio" in str(report["notices"])
 
 
 @pytest.mark.full

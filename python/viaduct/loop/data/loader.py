@@ -213,6 +213,11 @@ class Loader:
         """The restored position is of another batch size."""
         return self._saved_portion[0] != self._recipe.units
 
+    @property
+    def batch_growth(self) -> float:
+        """The batch size, divided by that of the restored position."""
+        return self._recipe.units / self._saved_portion[0] if self.rebatched else 1.0
+
     def take_over(self, donor: str) -> FirstStep | None:
         """With the state of another site, which counts in its own batches. After regroup()."""
         book, own = self._book, site_of(self._host.reader)

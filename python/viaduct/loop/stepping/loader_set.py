@@ -45,6 +45,7 @@ class Course:
     were_unequal: bool = False
     doubted_step: int | None = None     # this step shows new ones
     doubted_steps: int = 1              # with those that follow it
+    ends_round: bool = False            # a resume has brought new batch sizes
     # Of batches that the script reads ahead:
     ahead: ReadAhead = dataclasses.field(default_factory=ReadAhead)
     held: list[Any] = dataclasses.field(default_factory=list)       # by this rank
@@ -150,14 +151,18 @@ class LoaderSet(list[Loader]):
     def doubt_portions(self, step: int, steps: int = 1) -> None:
         self.course.doubted_step, self.course.doubted_steps = step, steps
 
+    def end_round_soon(self) -> None:
+        self.course.ends_round = True
+
     def must_commit(self, step: int) -> bool:
         doubted = self.course.doubted_step
-        return any(each.awaits_commit or (
+        return self.course.ends_round or any(each.awaits_commit or (
             each.step_batches and doubted is not None and step > doubted) for each in self)
 
     def committed(self, sites: Collection[str], step: int) -> bool:
         """Returns whether this commit is the first with unequal portions. step: those in it."""
         course = self.course
+        course.ends_round = False
         if course.doubted_step is None or step >= course.doubted_step + course.doubted_steps:
             course.alike, course.doubted_step = sorted({*course.alike, *sites}), None
         if self.portions:

@@ -103,7 +103,8 @@ class Resume(Start):
             loaders = self._snapshots.load_loaders(saved, self._may_differ)
             borrows = settings.site in self._borrowers
             self._snapshots.load(saved, pending, borrows)
-        if saved["outer"] and saved["who"][0] == settings.site and not borrows:
+        is_own = saved["who"][0] == settings.site
+        if saved["outer"] and is_own and not borrows:
             self._snapshots.share_tallies(source, self._group.site)
         if self._members:
             self._progress.note_saved(label["step"])
@@ -120,16 +121,16 @@ class Resume(Start):
             self._tell_changes(news, source.is_checkpoint)
             self._position.reach_goal()
             if settings.local:
-                self._tell_sealed_losses()
+                self._tell_sealed_losses(is_own)
             self._follow_mode(saved["outer"])
 
-    def _tell_sealed_losses(self) -> None:
+    def _tell_sealed_losses(self, is_own: bool) -> None:
         """Collective. Only the coordinator knows whether they have a line already. So they must
         come with their own step, and the next round may name a later one."""
         if self._outcome.bases is not None:     # Sealing.meet() has told them
             self._snapshots.drop_sealed_losses()
         elif self._outcome.retells and not rehearsal_orders().get("between_lines"):
-            self._comm.retell()
+            self._comm.retell(is_own)
 
     def _tell_changes(self, of_data: list[str], is_checkpoint: bool) -> None:
         changes, self._changes = self._changes, None
@@ -146,7 +147,9 @@ class Resume(Start):
         settings = self._settings
         if self._may_differ and settings.local and outer and (outer["steps"] or settings.overlap):
             made = outer["steps"]
-            if made < Outer(settings.local, {}).length(self._progress.step - made):
+            # A change that is in flight cannot be sent again with other weights.
+            if settings.overlap or made < Outer(settings.local, {}).length(
+                    self._progress.step - made):
                 self._comm.note_cut_round()
         if outer and outer.get("residual") and not settings.density:
             self._notices.tell("sync_changed", "the run no longer uses top-k, and loses the part "

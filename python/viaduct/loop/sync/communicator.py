@@ -88,6 +88,8 @@ class Loaders(Protocol):
 
     def doubt_portions(self, step: int) -> None: ...
 
+    def end_round_soon(self) -> None: ...
+
     def must_commit(self, step: int) -> bool: ...
 
     def committed(self, sites: Collection[str], step: int) -> bool: ...
@@ -127,9 +129,15 @@ class Communicator:
         """After a resume. Only the end of this round shows the sites' batches."""
         self._was_cut = self.samples > 0
 
-    def retell(self) -> None:
-        """Collective. Commits the restored step, with its losses."""
-        self.exchange(RETELL)
+    def retell(self, is_own: bool) -> None:
+        """Collective. Commits the restored step, with its losses. is_own: this site sealed it.
+
+        A round has one weight per site, so it ends before batch sizes in a new ratio begin.
+        """
+        growth = [each.batch_growth for each in self._loaders] if is_own else None
+        told = self.exchange(RETELL, fields={"value": growth}).readers.values()
+        if len({tuple(each["value"]) for each in told if "value" in each}) > 1:
+            self._loaders.end_round_soon()
 
     def note_saved(self) -> None:
         self.save_asked = False
@@ -176,7 +184,7 @@ class Communicator:
         if (fields or {}).get("count") is None and self._has_other_weights(kind, result):
             if was_cut:
                 self._notices.tell("sites_weighted", (
-                    "the resume has changed the ratio of the sites' batches. In its first round of "
+                    "the resume has changed the ratio of the sites' batches. In one round of "
                     "local steps, some samples may count more than others. Later rounds are exact"))
             if kind == CODED:       # each site's code arrives by itself
                 return result._replace(sites={
