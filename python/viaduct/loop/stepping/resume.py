@@ -105,7 +105,8 @@ class Resume(Start):
             self._snapshots.load(saved, pending, borrows)
         is_own = saved["who"][0] == settings.site
         if saved["outer"] and is_own and not borrows:
-            self._snapshots.share_tallies(source, self._group.site)
+            self._snapshots.share_tallies(source, self._group.site,
+                                          dict(label["members"])[settings.site])
         if self._members:
             self._progress.note_saved(label["step"])
             self._comm.note_saved()

@@ -148,10 +148,9 @@ class Snapshots:
                 self._weights.drop_steps()
         self._weights.restore_witness(Witness(*saved.get("witness", (0, 0.0))))
 
-    def share_tallies(self, source: Source, site: Site) -> None:
+    def share_tallies(self, source: Source, site: Site, readers_then: int) -> None:
         """After load() of this site's own steps. If it had other ranks, the present ones tell
         their samples and losses."""
-        readers_then = dict(source.label["members"])[self._who[0]]
         if not source.mine or readers_then != site.data_size:
             self._metrics.restore(share_of(self._state.read_of_ranks(source, "tally"),
                                            readers_then, site.data_rank, site.data_size))
