@@ -21,8 +21,8 @@ START = "0/start/a+b+c"
 @pytest.mark.usefixtures("forked")
 def test_a_replay_takes_the_recorded_donors(workspace: Path) -> None:
     """Site b gives a base and goes. In the last meeting, a has a seal that it must not use."""
-    record = [START, "4/merge/a+b", "12/merge/a", "16/meet/a+c@8:b:a", "25/meet/a+b@21:a:c+c",
-              "29/meet/a@all:c+b+c"]        # the first round of c has one step
+    record = [START, "4/merge/a+b", "12/merge/a", "16/meet/a+c@8:b:a", "26/meet/a+b@22:a:c+c",
+              "30/meet/a@all:c+b+c"]        # the first two rounds of c have one step
     train(workspace, ranks=(1, 1, 1), epochs=1,
           between={**LOCAL, "quorum": 1, "replay": " ".join(record)})
     assert (workspace / "run/rounds.txt").read_text().split()[:-1] == record
