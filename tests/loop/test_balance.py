@@ -136,11 +136,12 @@ def test_a_resume_takes_a_batch_size_per_site(socket, workspace, between, cut_st
 
 
 @pytest.mark.full
-def test_a_round_that_departs_before_new_accumulations_show_is_named(socket, workspace):
+@pytest.mark.parametrize("then", [{"a": (2, 4), "b": (2, 2)}, {"a": (2, 3), "b": (1, 6)}])
+def test_a_round_that_departs_before_new_accumulations_show_is_named(socket, workspace, then):
     between = {**LOCAL, "overlap": 2, "growth": 0}
     own_runs.failed(spec_of(socket, workspace, "own", 2, 3, 35, between=between))
-    count = '{"a": 4, "b": 2}[os.getenv("VIADUCT_SITE")]'
-    report = own_runs.completed(spec_of(socket, workspace, "own", 2, count, between=between),
+    size, count = (f'{then}[os.getenv("VIADUCT_SITE")][{i}]' for i in (0, 1))
+    report = own_runs.completed(spec_of(socket, workspace, "own", size, count, between=between),
                                 "--resume")
     assert_even(report, workspace, but=48)
     assert "the resume has changed the ratio" in str(report["notices"])

@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 from loop import own_runs
-from loop.test_faulty_sites import LOCAL, assert_replays, train
+from loop.test_faulty_sites import LOCAL, OVERLAP, assert_replays, train
 
 from viaduct.loop.checkpoint import fetcher, manager, state_sync
 from viaduct.loop.checkpoint.restart_policy import Agenda
@@ -30,15 +30,18 @@ def test_a_replay_takes_the_recorded_donors(workspace: Path) -> None:
 
 @pytest.mark.full
 @pytest.mark.usefixtures("forked")
-def test_a_replay_repeats_a_resume_without_the_disk_of_one_site(workspace: Path) -> None:
-    options = {"between": LOCAL, "epochs": 1, "checkpoint": {"every": "12 steps"}}
+@pytest.mark.parametrize(("between", "step", "kind"), [
+    (LOCAL, 12, "resume"), (OVERLAP, 14, "resume-open")], ids=["plain", "overlap"])
+def test_a_replay_repeats_a_resume_without_the_disk_of_one_site(
+        workspace: Path, between: dict, step: int, kind: str) -> None:
+    options = {"between": between, "epochs": 1, "checkpoint": {"every": "12 steps"}}
     train(workspace, "raise:a:18", how=own_runs.failed, **options)
     for folder in workspace.glob("run/ckpt/*/step-*"):
-        if folder != workspace / "run/ckpt/a/step-00000012":
+        if folder != workspace / f"run/ckpt/a/step-{step:08}":
             shutil.rmtree(folder)
     train(workspace, how=lambda spec, **more: own_runs.completed(spec, "--resume", **more),
           **options)
-    assert assert_replays(workspace, **options) == ["start", "resume", "weights"]
+    assert assert_replays(workspace, **options) == ["start", kind, "weights"]
 
 
 @pytest.mark.parametrize(("step", "bases", "donors", "lines"), [

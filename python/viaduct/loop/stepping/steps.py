@@ -93,6 +93,7 @@ class Steps:
         if self._settings.replay:
             self._comm.follow_record()
         done: list[Action] = []
+        has_met_late = False
         for stage in STAGES:
             if self._rollback and stage is checking:
                 facts = self._facts(sealing, first, restored)
@@ -106,12 +107,16 @@ class Steps:
                         self._comm.begin_recorded_resume(facts.round_open)):
                     sealing.seal(thorough=True)
                     sealing.meet()
+                    has_met_late = stage is keeping
             actions = stage(self._facts(sealing, first, restored), done)
             if Action.END_ROUND in actions or Action.CHECK_FINITE in actions:
                 self._weights.check_open_round()    # first, for a stop saves the round's seal
             for action in actions:
                 self._act(action, sealing)
                 done.append(action)
+        # The recorded resume began with a whole boundary, which may have ended the round.
+        if has_met_late and self._facts(sealing, False, False).round_due:
+            self._decide_and_act(sealing, False)
 
     def _facts(self, sealing: Sealing, first: bool, restored: bool) -> Facts:
         settings, progress = self._settings, self._progress

@@ -180,7 +180,9 @@ class Communicator:
                 self._loaders.doubt_portions(self._progress.step)
             return result
         self._commit(result)
-        was_cut, self._was_cut = self._was_cut, False
+        was_cut = self._was_cut
+        # New accumulations show only after a step, when the next change may have departed.
+        self._was_cut &= self._settings.overlap > 0 and self._progress.step == self._started_at[0]
         if (fields or {}).get("count") is None and self._has_other_weights(kind, result):
             if was_cut:
                 self._notices.tell("sites_weighted", (
@@ -238,8 +240,8 @@ class Communicator:
             return False
         # A resume may bring new batches to a round that has made all its steps with the old ones.
         taken = [each["taken"] / before.get(portions.site_of(who), 1)
-                 for who, each in result.readers.items()]
-        return kind == "average" or not (min(taken) and math.isclose(min(taken), max(taken)))
+                 for who, each in result.readers.items() if each["taken"]]
+        return kind == "average" or not (taken and math.isclose(min(taken), max(taken)))
 
     def begin(self, kind: str, *, fields: ReaderFields, data: bytes, values: Tensors,
               make_way: Callable[[str], None]) -> Pending:
