@@ -78,14 +78,16 @@ class Faults:
 
 def main():
     import viaduct
+    from viaduct.loop.sync import late_outer
     parser = argparse.ArgumentParser()
     parser.add_argument("folder", type=Path)
     parser.add_argument("--faults", default="")
     parser.add_argument("--means", default="", help="steps that call run.mean before backward")
     parser.add_argument("--load-at", type=int, help="breaks there, and loads the first weights")
-    parser.add_argument("--epochs", type=int, default=EPOCHS)
+    parser.add_argument("--long-run", type=int, default=late_outer.LONG_RUN_STEPS)
     parser.add_argument("--fsdp", action="store_true")
     args = parser.parse_args()
+    late_outer.LONG_RUN_STEPS = args.long_run
     faults = Faults(args.folder, args.faults)
     faults.inside_exchanges()
     x, y, model = problem()
@@ -98,7 +100,7 @@ def main():
     seen = {"means": [], "evaluations": []}
     run = viaduct.join(model, state={"optimizer": optimizer, "seen": seen})
     loader = run.loader(torch.utils.data.TensorDataset(x, y), BATCH)
-    for _ in run.epochs(args.epochs):
+    for _ in run.epochs(EPOCHS):
         for inputs, labels in loader:
             if run.step == args.load_at:
                 break

@@ -82,7 +82,7 @@ class Reference:
         (mean, steps), self.crossing = self.crossing, None
         outer = self.between["outer"]
         if outer == "auto":
-            is_long = self.round_began > 32 * self.between["every"]
+            is_long = self.round_began > self.between.get("long_run", 960)
             outer = {"lr": 0.7, "momentum": 0.7 if is_long else 0.6}
         lr, beta = outer["lr"], outer["momentum"]
         if steps < 10:

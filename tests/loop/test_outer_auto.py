@@ -21,12 +21,12 @@ def test_a_resume_may_change_it(program, workspace, forked, monkeypatch, first, 
     overlap_runs.assert_as_the_reference(workspace, RANKS, {**ROUNDS, "outer": RATES}, faults)
 
 
-def test_a_long_run_gets_more_momentum(program, workspace, forked, monkeypatch):
-    monkeypatch.setattr(overlap_runs.job, "EPOCHS", 4)
-    between, faults = {**ROUNDS, "every": 2, "overlap": 1, "outer": "auto"}, ["b/0:backward:66"]
+def test_a_long_run_gets_more_momentum(program, workspace, forked):
+    """The change that departs at step 12 is merged after step 13."""
+    between, faults = {**ROUNDS, "outer": "auto"}, ["b/0:backward:16"]
     own_runs.completed(
-        overlap_runs.spec_of(workspace, RANKS, between, "--epochs", 4, faults=faults))
-    overlap_runs.assert_as_the_reference(workspace, RANKS, between, faults)
+        overlap_runs.spec_of(workspace, RANKS, between, "--long-run", 13, faults=faults))
+    overlap_runs.assert_as_the_reference(workspace, RANKS, {**between, "long_run": 13}, faults)
 
 
 @pytest.mark.full

@@ -493,8 +493,7 @@ bool script_act(struct world *w, struct proc *p, const struct core_action *a)
     if (a->kind == CORE_DURABLE && !w->kept[a->u.checkpoint.step])
         violate(w, "W9: step %lu is called durable, but no permanent site saved it",
                 a->u.checkpoint.step);
-    if ((w->k.hub || (w->local.on && a->kind == CORE_FAIL)) &&
-        w->log.owner == p->coordinator.owner && hub_act(w, a))
+    if (w->k.hub && w->log.owner == p->coordinator.owner && hub_act(w, a))
         return true;
     if (a->kind == CORE_EVENT && !w->k.hub &&
         (strcmp(a->u.event.kind, "site failed") == 0 || strstr(a->u.event.text, "drained on")))

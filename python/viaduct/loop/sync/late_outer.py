@@ -19,8 +19,8 @@ from .outer import Outer, OuterState, as_held
 RESIDUAL_DECAY = 0.95       # per round
 KEPT_SHARE = 0.98           # of what stays in the weights; it bounds how far the sites drift apart
 LONG_PASS_ROUNDS = 4        # more frequent means would take away what the momentum gains
-# `outer: auto` raises the momentum after so many full rounds. Earlier, that harms short runs.
-LONG_RUN_ROUNDS, LONG_RUN_MOMENTUM = 32, 0.7
+# `outer: auto` raises the momentum after so many steps. Earlier, that harms short runs.
+LONG_RUN_STEPS, LONG_RUN_MOMENTUM = 960, 0.7
 
 
 class LateOuter(Outer):
@@ -112,7 +112,7 @@ class LateOuter(Outer):
         plain: the weights move by the mean change alone. For a change that was in flight, the
         common weights still make their usual step, which a site that follows has made already.
         """
-        is_long = self._ends_in_mean and departed_step > LONG_RUN_ROUNDS * self._settings.every
+        is_long = self._ends_in_mean and departed_step > LONG_RUN_STEPS
         lr, momentum = self.rates(self._sent_steps, last, LONG_RUN_MOMENTUM if is_long else None)
         if self._sent is not None:      # these began to train after the departure
             self._sent.update({name: local(common).clone() for name, common in self.common.items()
