@@ -306,6 +306,17 @@ static void note_completed(struct agent *a)
         log_warn(&a->log, "%s", err.text);
 }
 
+/* For python/viaduct/loop/checkpoint/manager.py, so it outlives the next `viaduct join`. */
+static void note_drained(struct agent *a)
+{
+    struct err err = ERR_INIT;
+    char path[PATH_MAX];
+    snprintf(path, sizeof path, "%s/state/drained-%s", a->run.path,
+             a->job.spec.sites[a->site_index].name);
+    if (fs_publish_file(&fs_real, path, "", 0, &err) < 0)
+        log_warn(&a->log, "%s", err.text);
+}
+
 /* How the run ended, the coordinator's own exit says; but a visitor is its own. It waits for the
  * next start of a stopped run where that is the usual course: when the run, or the visitor itself,
  * is a Slurm job. */
@@ -315,6 +326,8 @@ static void stop_asked(struct agent *a, enum stop_why why)
                  (slurm_first_site(&a->job.spec) >= 0 || slurm_environment_read().inside);
     if (agent_is_visiting() && why == STOP_FINISHED && a->job.spec.own_loop)
         note_completed(a);
+    if (why == STOP_DRAINED && a->node == 0 && job_has_hub(&a->job.spec))
+        note_drained(a);
     if (agent_is_visiting() && !a->stopping && why != STOP_DRAINED)
         note_state(a, why == STOP_FINISHED ? "finished"
                       : why == STOP_FAILED ? "failed"

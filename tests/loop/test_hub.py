@@ -44,6 +44,33 @@ def test_both_sites_leave_and_no_step_is_lost(workspace, forked):
     assert not harness.events(job.dir, "went back")
 
 
+@pytest.mark.parametrize("between", [{}, pytest.param(
+    {"mode": "local", "every": 2, "growth": 0, "outer": {"lr": 1, "momentum": 0}},
+    marks=pytest.mark.full)], ids=["sync", "local"])
+def test_sites_that_leave_together_go_on_from_the_save_of_the_last(workspace, forked, between):
+    """The cluster took part in that step, but has only the checkpoint before it."""
+    job = Hub(workspace, holds=(7,), checkpoint={"every": 4},
+              sync={"between": {"wait": "forever", **between}})
+    run, sites = job.run(), {name: job.join(name) for name in ("cluster", "cloud")}
+    for name in sites:
+        job.at(7, name)
+        job.wait_for((workspace / name / "ckpt" / name / "step-00000004").exists)
+    for name, process in sites.items():
+        process.send_signal(signal.SIGINT)
+        job.ends(process)
+        (job.gates / f"at-7-{name}").unlink()
+    (job.gates / "hold-7").rename(job.gates / "hold-5")
+    cluster = job.join("cluster")
+    job.wait_for(lambda: job.notices("site_needed"))
+    cloud = job.join("cloud")
+    job.wait_for(lambda: run.poll() is not None or [*job.gates.glob("at-5-*")])
+    assert not [*job.gates.glob("at-5-*")], "a saved step is repeated"
+    for process in (run, cluster, cloud):
+        job.ends(process)
+    job.check_result()
+    assert not [*workspace.glob("*/state/drained-*")]
+
+
 @pytest.mark.parametrize("has_seals", [True, False])
 def test_a_resume_after_a_kill_says_whether_it_repeats_steps(workspace, forked, has_seals):
     job = Hub(workspace, holds=(7,), names=["cloud"])

@@ -60,6 +60,7 @@ static void put_note(const struct note *note)
     fprintf(out, "{\"meets\":%s,\"generation\":%u", truth(note->kind == NOTE_MEET),
             note->generation);
     fprintf(out, ",\"hashes\":%s,\"base\":%u", truth(note->hashes != 0), note->base);
+    fprintf(out, ",\"drained\":%s", truth(note->drained));
     put_key(",\"running\":", note->running);
     put_key(",\"ready\":", note->ready);
     fputs(",\"holds\":[", out);

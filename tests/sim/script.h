@@ -26,6 +26,7 @@
 /* otherwise one that all its sites still hold, though some have a newer one */
 #define RULE_COMMON RULE(COMMON)
 #define RULE_LATECOMER RULE(LATECOMER) /* if the sites of the newest state hold it too */
+#define RULE_DRAINSAVE RULE(DRAINSAVE) /* and if no drained site has a newer one */
 /* or the first state of the script, in place of a seal of step 0 that only some hold */
 #define RULE_FIRST RULE(FIRST)
 /* a site that restarts right after a meeting goes on from its conclusion */
@@ -176,7 +177,7 @@ struct note {
     uint8_t pace;       /* that its site wants */
     /* of a meeting */
     struct key running, ready;
-    bool restores;
+    bool restores, drained;
     uint8_t hold_count;
     struct state holds[SCRIPT_HOLDS]; /* only keys and members are read */
     struct state piece;               /* a checkpoint for those who lack it */
@@ -221,6 +222,7 @@ struct script_site {
     uint64_t heard_us;                           /* from its agent, by the coordinator */
     struct key gave; /* the newest round that it has told of while it had the state */
     uint64_t gave_us;
+    bool drained; /* a file on its disk, until its next seal */
 };
 
 /* How a script has come to a boundary, and what it does there. */

@@ -50,6 +50,7 @@ void hub_site_lost(struct world *w, unsigned site)
 void hub_lose_disk(struct world *w, unsigned site)
 {
     trace(w, "site %u loses its disk", site);
+    w->site[site].script.drained = false;
     memset(w->site[site].script.checkpoint, 0, sizeof w->site[site].script.checkpoint);
 }
 
@@ -70,6 +71,7 @@ void hub_agent_stopped(struct world *w, const struct proc *agent, uint8_t why)
             proc_kill(w, w->proc[i], "its site has left");
     if (!takeover_keeps_seals(w, agent))
         script_lose_memory(w, site);
+    s->script.drained = s->script.drained || why == STOP_DRAINED;
     s->up = false;
     s->back_us = w->now_us + (1000 * chance(w, 2 * w->k.relaunch_ms));
 }

@@ -46,7 +46,7 @@ static struct key before_newest_round(const struct note *note)
     for (unsigned i = 0; i < note->hold_count && RULE_SEALAFTER; i++)
         if (!same_round(note->holds[i].after, first))
             second = newer(second, note->holds[i].after);
-    return second;
+    return note->drained && RULE_DRAINSAVE ? newer(first, second) : second;
 }
 
 static struct key furthest(const struct note *const *said, const uint8_t *site, unsigned count,
@@ -242,6 +242,7 @@ static void next_round(struct world *w, struct proc *p)
         note.base = (uint8_t)s->follower.base.key.step;
     else if (s->follower.has_entry)
         note.hashes = s->follower.base.chain;
+    note.drained = w->site[p->site].script.drained;
     note.hold_count = (uint8_t)seals_held(w, p, note.holds);
     const struct state *ready = find(note.holds, note.hold_count, s->ready);
     note.owner = ready ? ready->site : p->site;

@@ -145,6 +145,7 @@ void seals_written(struct world *w, struct proc *p)
     struct script *s = &p->script;
     if (dies_at_seal(w, p))
         return;
+    w->site[p->site].script.drained = false;
     trace(w, "site %u seals step %lu before round %lu in slot %d", p->site, s->writing.key.step,
           s->writing.key.round, s->writing_slot);
     if (s->newest_slot >= 0 && s->newest_slot == s->kept_slot)

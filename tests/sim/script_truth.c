@@ -231,8 +231,10 @@ static bool may_go_back(struct world *w, uint64_t step)
     return excused(w, EXCUSE_NO_SEALS, !with_step && !w->k.only_drains) ||
            excused(w, EXCUSE_LEFT_OUT, !(with_step & ~t->left_out) && !w->k.only_drains) ||
            excused(w, EXCUSE_ONE_SEAL, t->stale_met && step >= t->step_before) ||
-           excused(w, EXCUSE_SENT_AWAY, !(with_step & ~(t->left_out | t->sent_away))) ||
-           excused(w, EXCUSE_SPARED, !(with_step & ~(t->left_out | t->sent_away | t->spared)));
+           excused(w, EXCUSE_SENT_AWAY,
+                   t->sent_away && !(with_step & ~(t->left_out | t->sent_away))) ||
+           excused(w, EXCUSE_SPARED,
+                   t->spared && !(with_step & ~(t->left_out | t->sent_away | t->spared)));
 }
 
 /* with_seals: those of `sites` that have not lost their memory since they gave to the round */

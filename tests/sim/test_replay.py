@@ -42,6 +42,7 @@ MUTATIONS = {restart_policy: [
     ('.get("after", ())', '.get("none", ())'),
     ("key[:2] < keys[0][:2]", "key < keys[0]"),
     ("key >= oldest and ", ""),
+    (' or "drained" in notes[site]', ""),
     ("chosen not in held[site]", "False"),
     ("max(whole or members", "max(members"),
     ("max(whole or members", "min(whole or members"),
@@ -108,7 +109,7 @@ def note_of(policy: ModuleType, model: Mapping[str, Any]) -> dict[str, object]:
             "running": model["running"], "ready": model["ready"],
             "holds": [policy.offer(label) for label in model["holds"]],
             "after": [label["after"] for label in model["holds"] if label["after"]],
-            **{key: model[key] for key in ("hashes", "base") if model[key]},
+            **{key: model[key] for key in ("hashes", "base", "drained") if model[key]},
             **({"inherits": [1, first]} if first else {})}
 
 

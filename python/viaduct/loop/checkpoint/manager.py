@@ -90,6 +90,8 @@ class CheckpointManager:
         self._stop_note = Path(os.environ["VIADUCT_RUN"], "state", f"stopped-{settings.site}")
         if site.rank == 0:
             self._stop_note.unlink(missing_ok=True)
+        self._drain_note = self._stop_note.with_name(f"drained-{settings.site}")    # of the agent
+        self.was_drained = site.rank == 0 and self._drain_note.exists()     # until the next seal
         threading.Thread(target=self._obey, name="viaduct-keeper", daemon=True).start()
 
     @property
@@ -149,6 +151,9 @@ class CheckpointManager:
             written = self._seals.write(slot, header, snapshot, may_add_file=True)
             self.slots[slot], self._newest = label, slot
         self.open_entry = None
+        if self.was_drained:
+            self.was_drained = False
+            self._drain_note.unlink(missing_ok=True)
         return written
 
     def committed(self) -> None:

@@ -124,9 +124,10 @@ def choose(notes: Notes) -> Key | None:
     members = {(k[0], k[1], k[2]): names for note in notes.values()
                for k, names, _ in note["holds"]}
     # A kill may have torn the older seal of a site, so the newer one names it.
+    # The save of a drain must count, although the sites that left just before it have made none.
     oldest = max((key for site, keys in held.items() if keys
                   for key in [*keys, *((k[0], k[1], k[2]) for k in notes[site].get("after", ()))]
-                  if key[:2] < keys[0][:2]), default=(0, 0, 0))
+                  if key[:2] < keys[0][:2] or "drained" in notes[site]), default=(0, 0, 0))
     whole = [key for key, names in members.items()
              if key >= oldest and all(key in held[site] for site in names if site in held)]
     chosen = max(whole or members, default=None)

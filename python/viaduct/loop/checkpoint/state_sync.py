@@ -265,6 +265,8 @@ class StateSync:
             "back": back, "spec": self._settings.shared(), "retells": True}
         if admits := self._admits(running):
             fields["admits"] = admits
+        if self._manager.was_drained:
+            fields["drained"] = True
         if self._fetch:
             fields["fetch"] = self._fetch.ask
         if rest:
