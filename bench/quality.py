@@ -29,7 +29,7 @@ SIZES = {       # `lr` is where the search begins
     "small": Job(steps=4500, batch=16, context=32, width=64, layers=2, held_back=8192, lr=8e-3),
     "trial": Job(steps=60, batch=16, context=32, width=16, layers=1, held_back=256, lr=4e-3)}
 UNUSED_SEEDS = 11, 12, 13
-# By dictionary. The first has shown that `auto` must raise its momentum late; the second tries it.
+# By dictionary. The first has shown that `auto` needs less momentum; the second tries that.
 FINE_TUNING_STEPS = {"foldoc": 600, "wn": 1300}
 
 # A setting has keys of sync.between, and `rate_share` scales the script's learning rate. Defaults

@@ -57,9 +57,12 @@ class Hub(Job):
         return [each["text"] for each in harness.events(self.dir, "notice")
                 if each["kind"] == kind]
 
-    def check_result(self, steps=STEPS):
-        weight = velocity = 0.0
+    def check_result(self, steps=STEPS, halved=(0, 0)):
+        """halved: where a round begins and ends in which one of two sites has lost its change."""
+        weight = velocity = common = 0.0
         for step in range(steps):
+            common = weight if step == halved[0] else common
+            weight = (weight + common) / 2 if step == halved[1] else weight
             velocity = 0.5 * velocity + weight - step
             weight -= 0.125 * velocity
         report = harness.report(self.dir)

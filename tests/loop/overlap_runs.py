@@ -82,8 +82,7 @@ class Reference:
         (mean, steps), self.crossing = self.crossing, None
         outer = self.between["outer"]
         if outer == "auto":
-            is_long = self.round_began > self.between.get("long_run", 960)
-            outer = {"lr": 0.7, "momentum": 0.7 if is_long else 0.6}
+            outer = {"lr": 0.7, "momentum": 0.7 if self.round_began < 8 else 0.6}
         lr, beta = outer["lr"], outer["momentum"]
         if steps < 10:
             lr, beta = lr + beta / 3, beta / 2

@@ -67,7 +67,7 @@ def test_sites_that_leave_together_go_on_from_the_save_of_the_last(workspace, fo
     assert not [*job.gates.glob("at-5-*")], "a saved step is repeated"
     for process in (run, cluster, cloud):
         job.ends(process)
-    job.check_result()
+    job.check_result(halved=(4, 6) if between else (0, 0))
     assert not [*workspace.glob("*/state/drained-*")]
 
 

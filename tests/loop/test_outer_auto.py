@@ -3,7 +3,8 @@ import pytest
 import torch
 from loop import forks, overlap_runs, own_runs
 
-RANKS, RATES = (1, 1), {"lr": 0.7, "momentum": 0.6}     # those of auto in a short run
+RANKS, RATES = (1, 1), {"lr": 0.7, "momentum": 0.7}     # those of auto in a long run
+LONG = "--long-run", 45     # the job has 46 steps
 ROUNDS = {"every": 3, "growth": 0, "overlap": 2}    # an epoch ends while a change crosses
 
 
@@ -14,19 +15,18 @@ def test_a_resume_may_change_it(program, workspace, forked, monkeypatch, first, 
                         lambda self, *_: merge(self, plain=self.step == mean_step))
     faults = ["a/0:backward:40:until-never", "b/0:backward:40:until-never",
               f"b/0:merged:{mean_step - 1}", f"a/0:sent:{mean_step - 1}"]
-    spec = overlap_runs.spec_of(workspace, RANKS, {**ROUNDS, "outer": first}, faults=faults)
+    spec = overlap_runs.spec_of(workspace, RANKS, {**ROUNDS, "outer": first}, *LONG, faults=faults)
     overlap_runs.stop(spec, overlap_runs.start_until(spec, "fault-0", "fault-1"))
-    spec = overlap_runs.spec_of(workspace, RANKS, {**ROUNDS, "outer": then}, faults=faults)
+    spec = overlap_runs.spec_of(workspace, RANKS, {**ROUNDS, "outer": then}, *LONG, faults=faults)
     own_runs.completed(spec, "--resume")
     overlap_runs.assert_as_the_reference(workspace, RANKS, {**ROUNDS, "outer": RATES}, faults)
 
 
-def test_a_long_run_gets_more_momentum(program, workspace, forked):
-    """The change that departs at step 12 is merged after step 13."""
-    between, faults = {**ROUNDS, "outer": "auto"}, ["b/0:backward:16"]
-    own_runs.completed(
-        overlap_runs.spec_of(workspace, RANKS, between, "--long-run", 13, faults=faults))
-    overlap_runs.assert_as_the_reference(workspace, RANKS, {**between, "long_run": 13}, faults)
+def test_early_restarts_do_not_change_the_momentum_of_a_short_run(program, workspace, forked):
+    between = {**ROUNDS, "growth": 4, "outer": "auto"}
+    faults = [f"{site}/0:backward:{step}" for site in "ab" for step in (1, 9)]
+    own_runs.completed(overlap_runs.spec_of(workspace, RANKS, between, faults=faults))
+    overlap_runs.assert_as_the_reference(workspace, RANKS, between, faults)
 
 
 @pytest.mark.full

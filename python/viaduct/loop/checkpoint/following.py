@@ -22,7 +22,7 @@ from ..sync.exchanges import Exchanges, Sum
 from ..sync.group import Group
 from ..sync.late_outer import LateOuter
 from ..sync.notes import FOLLOW, LEAVE, MEET, MERGES, Note
-from ..sync.overlap import departed_step, is_plain
+from ..sync.overlap import is_long, is_plain
 from ..tensors.local_shards import is_distributed
 from . import entry, room
 from .fetcher import POLL_S, Fetch
@@ -253,12 +253,12 @@ class Following:
         assert outer and self._base
         if number < self._base["round"]:
             return
-        step = departed_step(result)
+        step = next(iter(result.sites.values())).fields["step"]
         self._copy_points(_points(total.notes))
         outer.skip_round(step - self._departed_step)
         self._departed_step = step
         outer.apply(self._group.mean(result, outer.room_for(result.used), result.total_weight),
-                    False, is_plain(result), step)
+                    False, is_plain(result), is_long(result))
 
     @torch.no_grad()
     def _entry(self) -> entry.Entry:

@@ -42,6 +42,8 @@ class Steps:
         """Counts the step, if there was one."""
         if self._progress.averaged:
             self._progress.count_step()
+            if self._overlap:
+                self._overlap.note_length(self._position.last_step or self._notices.expected_steps)
             self._metrics.end_step(self._progress.epoch)
             if self._weights.outer:
                 self._weights.outer.count_step()

@@ -19,8 +19,9 @@ from .outer import Outer, OuterState, as_held
 RESIDUAL_DECAY = 0.95       # per round
 KEPT_SHARE = 0.98           # of what stays in the weights; it bounds how far the sites drift apart
 LONG_PASS_ROUNDS = 4        # more frequent means would take away what the momentum gains
-# `outer: auto` raises the momentum after so many steps. Earlier, that harms short runs.
-LONG_RUN_STEPS, LONG_RUN_MOMENTUM = 960, 0.7
+# Of `outer: auto`. A shorter run does better with the default momentum.
+LONG_RUN_STEPS, LONG_RUN_MOMENTUM = 2250, 0.7
+PLANNING_STEPS = 8          # the length shows after two steps, or later if a restart comes between
 
 
 class LateOuter(Outer):
@@ -34,6 +35,7 @@ class LateOuter(Outer):
         self.checked_step = 0       # a note has had the hashes of the common weights
         self._ends_in_mean = settings.ends_in_mean
         self.passes = 0             # epochs and loops that have ended a round
+        self.planned_steps = 0      # the first estimate, which a restart could not repeat; 0: none
         self.unsettled = False      # the open round must end with all sites standing still
         self._residual: dict[str, torch.Tensor] = {}
         self._sent: dict[str, torch.Tensor] | None = None   # the weights at the departure
@@ -60,6 +62,11 @@ class LateOuter(Outer):
         """Of a change that departs before this step. The site needs a quarter of the next round to
         react to the merge, or the weights would oscillate. pace_overlap_max has the same rule."""
         return 0 if self.unsettled else min(self._overlap, 3 * self.length(step) // 4)
+
+    def is_long_run(self, step: int) -> bool:
+        """Whether the round that ends here asks for more momentum."""
+        return self._ends_in_mean and (step < PLANNING_STEPS or not self.planned_steps
+                                       or max(self.planned_steps, step) >= LONG_RUN_STEPS)
 
     def wants_mean(self, step: int, is_last: bool) -> bool:
         """Whether an epoch or a loop that ends here leaves the plain mean of the sites' weights.
@@ -106,13 +113,12 @@ class LateOuter(Outer):
     @timing.part("link")
     @torch.no_grad()
     def apply(self, mean: Mapping[str, torch.Tensor], last: bool, plain: bool = False,
-              departed_step: int = 0) -> None:
+              is_long: bool = False) -> None:
         """Each product is rounded before it is added, so all hardware gets the same bits.
 
         plain: the weights move by the mean change alone. For a change that was in flight, the
         common weights still make their usual step, which a site that follows has made already.
         """
-        is_long = self._ends_in_mean and departed_step > LONG_RUN_STEPS
         lr, momentum = self.rates(self._sent_steps, last, LONG_RUN_MOMENTUM if is_long else None)
         if self._sent is not None:      # these began to train after the departure
             self._sent.update({name: local(common).clone() for name, common in self.common.items()
@@ -169,7 +175,8 @@ class LateOuter(Outer):
         assert self._sent is None       # no seal lies between a departure and its merge
         return {**super().state_dict(), "residual": self._residual, "unsettled": self.unsettled,
                 "merged_steps": self.merged_steps, "checked_step": self.checked_step,
-                "trained": sorted(self._trained), "passes": self.passes}
+                "trained": sorted(self._trained), "passes": self.passes,
+                "planned_steps": self.planned_steps}
 
     def load_state_dict(self, state: OuterState) -> None:
         """Also of a run that had no `overlap` so far."""
@@ -178,5 +185,5 @@ class LateOuter(Outer):
         self.unsettled = state.get("unsettled", False)
         self.merged_steps = state.get("merged_steps", 0)
         self.checked_step = state.get("checked_step", 0)
-        self.passes = state.get("passes", 0)
+        self.passes, self.planned_steps = state.get("passes", 0), state.get("planned_steps", 0)
         self._trained = set(state.get("trained", ()))

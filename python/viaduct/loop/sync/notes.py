@@ -32,6 +32,7 @@ class ReaderFields(TypedDict, total=False):
     grown: str              # the site's weights have exploded, unless the script meant that
     votes: Sequence[Any]    # in a comparison: a Witness of drift.py. Earlier releases tell none
     plain: bool             # of a round: the weights move by the mean change alone
+    long_run: bool          # and its outer step has the momentum of a long run
     has_grace: bool         # with a quorum, a site can be too late for this exchange
     # These two arrive in the note of the site.
     buffers: BufferList

@@ -32,6 +32,7 @@ class _LateState(TypedDict, total=False):
     merged_steps: int
     checked_step: int
     passes: int
+    planned_steps: int
     trained: list[str]
 
 

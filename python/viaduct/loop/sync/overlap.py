@@ -36,9 +36,9 @@ def is_plain(merge: Result) -> bool:
     return any(each.get("plain") for each in merge.readers.values())
 
 
-def departed_step(merge: Result) -> int:
-    """By the notes too."""
-    return int(next(iter(merge.sites.values())).fields["step"])
+def is_long(merge: Result) -> bool:
+    """Likewise. The estimates of unequal sites may differ, and some ranks may have none."""
+    return all(each.get("long_run") for each in merge.readers.values())
 
 
 @dataclasses.dataclass
@@ -78,6 +78,10 @@ class Overlap:
     def has_just_merged(self) -> bool:
         """The weights are as near to the common ones as they get."""
         return not self._flight and self._outer.steps == self._outer.merged_steps
+
+    def note_length(self, steps: int | None) -> None:
+        """After a step, before its seal. steps: of the whole run, if they are known."""
+        self._outer.planned_steps = self._outer.planned_steps or int(steps or 0)
 
     def end_due_round(self) -> None:
         """At a boundary, after its seal. Sites go and come only where all have equal weights."""
@@ -145,6 +149,8 @@ class Overlap:
     def _exchange(self, kind: str, last: bool, plain: bool = False) -> None:
         listed, data = self._buffers()
         look, fields = self._weights.end_round(self._outer, last)
+        if self._outer.is_long_run(self._progress.step):
+            fields["long_run"] = True
         if plain:
             fields["plain"] = True
         changes = self._outer.depart(trains_on=False, coded=kind == CODED, last=last)
@@ -158,8 +164,7 @@ class Overlap:
                plain: bool) -> None:
         room = self._outer.room_for(result.used)
         with self._weights.merging(self._outer, look, result) as judged:
-            self._outer.apply(self._weights.mean_change(judged, room), last, plain,
-                              departed_step(result))
+            self._outer.apply(self._weights.mean_change(judged, room), last, plain, is_long(result))
             del room
             if not self._outer.steps:
                 self._weights.take_buffers(judged)
@@ -173,6 +178,8 @@ class Overlap:
         listed, data = self._buffers()
         look, fields = self._weights.end_round(outer)
         fields["buffers"] = listed
+        if outer.is_long_run(progress.step):
+            fields["long_run"] = True
         if drift.is_due(progress.step, max(progress.compared_step, outer.checked_step)):
             fields["first"] = self._weights.sound_digest(progress.step, outer.common)
             outer.checked_step = progress.step
