@@ -3,6 +3,9 @@ import pytest
 import torch
 from loop import forks, overlap_runs, own_runs
 
+from viaduct.loop.settings import LocalSteps, Settings
+from viaduct.loop.sync.late_outer import LateOuter
+
 RANKS, RATES = (1, 1), {"lr": 0.7, "momentum": 0.7}     # those of auto in a long run
 LONG = "--long-run", 45     # the job has 46 steps
 ROUNDS = {"every": 3, "growth": 0, "overlap": 2}    # an epoch ends while a change crosses
@@ -27,6 +30,17 @@ def test_early_restarts_do_not_change_the_momentum_of_a_short_run(program, works
     faults = [f"{site}/0:backward:{step}" for site in "ab" for step in (1, 9)]
     own_runs.completed(overlap_runs.spec_of(workspace, RANKS, between, faults=faults))
     overlap_runs.assert_as_the_reference(workspace, RANKS, between, faults)
+
+
+@pytest.mark.parametrize("plans, is_long", [
+    ([(1, 0, False), (2, 600, False), (50, 3000, False)], False),       # a site has gone
+    ([(8, 0, False), (50, 600, False)], True),      # only a restart has made an estimate
+    ([(1, 20, True), (21, 50_000, True)], True)])   # a second loop
+def test_which_run_is_long(plans, is_long):
+    outer = LateOuter(Settings(local=LocalSteps(10, 0, 0.7, 0.6), ends_in_mean=True), {})
+    for plan in plans:
+        outer.plan(*plan)
+    assert outer.is_long_run(60) == is_long and outer.is_long_run(2250)
 
 
 @pytest.mark.full

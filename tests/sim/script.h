@@ -222,7 +222,7 @@ struct script_site {
     uint64_t heard_us;                           /* from its agent, by the coordinator */
     struct key gave; /* the newest round that it has told of while it had the state */
     uint64_t gave_us;
-    bool drained; /* a file on its disk, until its next seal */
+    bool drained; /* a file on its disk, until its next checkpoint */
 };
 
 /* How a script has come to a boundary, and what it does there. */

@@ -243,6 +243,8 @@ static void next_round(struct world *w, struct proc *p)
     else if (s->follower.has_entry)
         note.hashes = s->follower.base.chain;
     note.drained = w->site[p->site].script.drained;
+    for (unsigned i = 0; i < SCRIPT_SLOTS; i++)
+        note.drained = note.drained && !w->site[p->site].script.memory.slot[i].key.generation;
     note.hold_count = (uint8_t)seals_held(w, p, note.holds);
     const struct state *ready = find(note.holds, note.hold_count, s->ready);
     note.owner = ready ? ready->site : p->site;

@@ -145,7 +145,6 @@ void seals_written(struct world *w, struct proc *p)
     struct script *s = &p->script;
     if (dies_at_seal(w, p))
         return;
-    w->site[p->site].script.drained = false;
     trace(w, "site %u seals step %lu before round %lu in slot %d", p->site, s->writing.key.step,
           s->writing.key.round, s->writing_slot);
     if (s->newest_slot >= 0 && s->newest_slot == s->kept_slot)
@@ -207,6 +206,8 @@ static bool has_later_of_step(const struct world *w, const struct proc *p, struc
 void seals_saved(struct world *w, struct proc *p, uint64_t index)
 {
     const struct state *state = &p->script.saving[index];
+    struct script_site *site = &w->site[p->site].script;
+    site->drained = site->drained && state->key.step <= site->checkpoint[0].key.step;
     if (!p->script.saving_committed[index] || !has_later_of_step(w, p, state->key))
         seals_publish(w, p, state);
     script_tell(w, p,

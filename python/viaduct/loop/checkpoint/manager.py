@@ -91,13 +91,17 @@ class CheckpointManager:
         if site.rank == 0:
             self._stop_note.unlink(missing_ok=True)
         self._drain_note = self._stop_note.with_name(f"drained-{settings.site}")    # of the agent
-        self.was_drained = site.rank == 0 and self._drain_note.exists()     # until the next seal
         threading.Thread(target=self._obey, name="viaduct-keeper", daemon=True).start()
 
     @property
     def newest(self) -> Label | None:
         """The seal that the next contribution names."""
         return None if self._newest is None else self.slots[self._newest]
+
+    @property
+    def was_drained(self) -> bool:
+        """And has neither a seal nor a periodic checkpoint since. Only rank 0 knows."""
+        return not any(self.slots) and self._drain_note.exists()
 
     @property
     def sealed_at(self) -> tuple[int, int] | None:
@@ -151,9 +155,6 @@ class CheckpointManager:
             written = self._seals.write(slot, header, snapshot, may_add_file=True)
             self.slots[slot], self._newest = label, slot
         self.open_entry = None
-        if self.was_drained:
-            self.was_drained = False
-            self._drain_note.unlink(missing_ok=True)
         return written
 
     def committed(self) -> None:
@@ -197,7 +198,13 @@ class CheckpointManager:
             self._periodic_saving = saving
         if self._site.rank == 0:
             saving.add_done_callback(lambda done: self._tell_saved(label, final, done))
+        if self._site.rank == 0 and periodic and self._drain_note.exists():
+            saving.add_done_callback(self._forget_drain)
         return saving
+
+    def _forget_drain(self, done: Future[None]) -> None:
+        if not done.exception():
+            self._drain_note.unlink(missing_ok=True)
 
     def _tell_saved(self, label: Label, final: bool, done: Future[None]) -> None:
         # A hub has no manifest. The counts of the sources would not fit the message.

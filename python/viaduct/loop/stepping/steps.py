@@ -4,7 +4,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ..notices import Notices
-from ..position import EPOCHS, Position
+from ..position import EPOCHS, STEPS, Position
 from ..progress import Progress
 from ..settings import Settings
 from ..state.capture import State
@@ -43,7 +43,8 @@ class Steps:
         if self._progress.averaged:
             self._progress.count_step()
             if self._overlap:
-                self._overlap.note_length(self._position.last_step or self._notices.expected_steps)
+                self._overlap.note_length(self._position.last_step or self._notices.expected_steps,
+                                          is_exact=self._position.kind == STEPS)
             self._metrics.end_step(self._progress.epoch)
             if self._weights.outer:
                 self._weights.outer.count_step()

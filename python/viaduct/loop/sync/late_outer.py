@@ -35,7 +35,7 @@ class LateOuter(Outer):
         self.checked_step = 0       # a note has had the hashes of the common weights
         self._ends_in_mean = settings.ends_in_mean
         self.passes = 0             # epochs and loops that have ended a round
-        self.planned_steps = 0      # the first estimate, which a restart could not repeat; 0: none
+        self.planned_steps = 0      # 0: not known yet
         self.unsettled = False      # the open round must end with all sites standing still
         self._residual: dict[str, torch.Tensor] = {}
         self._sent: dict[str, torch.Tensor] | None = None   # the weights at the departure
@@ -62,6 +62,13 @@ class LateOuter(Outer):
         """Of a change that departs before this step. The site needs a quarter of the next round to
         react to the merge, or the weights would oscillate. pace_overlap_max has the same rule."""
         return 0 if self.unsettled else min(self._overlap, 3 * self.length(step) // 4)
+
+    def plan(self, step: int, steps: int, is_exact: bool) -> None:
+        """Of estimates, only an early first one counts, because each restart makes a new one."""
+        if is_exact or not self.planned_steps:
+            self.planned_steps = max(self.planned_steps, steps)
+        if not self.planned_steps and step >= PLANNING_STEPS:
+            self.planned_steps = LONG_RUN_STEPS
 
     def is_long_run(self, step: int) -> bool:
         """Whether the round that ends here asks for more momentum."""

@@ -79,9 +79,9 @@ class Overlap:
         """The weights are as near to the common ones as they get."""
         return not self._flight and self._outer.steps == self._outer.merged_steps
 
-    def note_length(self, steps: int | None) -> None:
+    def note_length(self, steps: int | None, is_exact: bool) -> None:
         """After a step, before its seal. steps: of the whole run, if they are known."""
-        self._outer.planned_steps = self._outer.planned_steps or int(steps or 0)
+        self._outer.plan(self._progress.step, int(steps or 0), is_exact)
 
     def end_due_round(self) -> None:
         """At a boundary, after its seal. Sites go and come only where all have equal weights."""
