@@ -19,6 +19,7 @@ static const struct {
     [EXCUSE_SPARED] = {"W3: lane lost first", {[SIM_LOCAL] = 5}},
     [EXCUSE_MISSED_STEP] = {"W7: missed step", {0, 2700, 7100, 5900, 5700, 5550, 7000}},
     [EXCUSE_TOOK_STATE] = {"W7: state taken", {0, 1450, 4800, 4750, 4700, 3300, 4600}},
+    [EXCUSE_LOST_END] = {"W8: lost end", {0, 0, 3, 3, 15, 3, 5}},
     [EXCUSE_UNSAVED_STOP] = {"W8: unsaved stop", {0, 10, 10, 10, 40, 10, 40}},
     [EXCUSE_PARTIAL] = {"W10: partial checkpoint", {0, 50, 20, 30, 120, 35, 60}},
     [EXCUSE_AWAY] = {"W10: site away", {0, 5, 20, 70, 20, 15, 20}},

@@ -377,6 +377,7 @@ void hub_agent_stopped(struct world *w, const struct proc *agent, uint8_t why);
 bool hub_fetches(struct world *w, struct proc *p); /* true: the core has actions */
 struct key hub_newest_held(const struct note *note);
 bool hub_act(struct world *w, const struct core_action *a); /* true: done */
+void hub_check_repeat(struct world *w);
 
 /* script_floor.c */
 void floor_check(struct world *w, const struct node *sum, struct key from); /* its sites go on */

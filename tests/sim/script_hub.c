@@ -156,6 +156,16 @@ static void follow_entry(struct world *w, const struct log_entry *e)
     }
 }
 
+void hub_check_repeat(struct world *w)
+{
+    unsigned lost = script_stale(w);
+    /* Nobody can tell a site that is cut off from the hub from one that is gone. */
+    if (w->cut.on && (w->cut.a == 0 || w->cut.b == 0) && w->k.wait_ms != WAIT_FOREVER_MS)
+        lost |= 1U << (w->cut.a + w->cut.b);
+    if (!excused(w, EXCUSE_LOST_END, !(w->script.committed_at & ~lost) && !w->k.only_drains))
+        violate(w, "W8: the last step is repeated, but a site could have saved it");
+}
+
 bool hub_act(struct world *w, const struct core_action *a)
 {
     if (a->kind == CORE_APPEND || a->kind == CORE_APPEND_SYNC)

@@ -495,6 +495,9 @@ bool script_act(struct world *w, struct proc *p, const struct core_action *a)
     if (a->kind == CORE_DURABLE && !w->kept[a->u.checkpoint.step])
         violate(w, "W9: step %lu is called durable, but no permanent site saved it",
                 a->u.checkpoint.step);
+    if (a->kind == CORE_EVENT && strstr(a->u.event.text, "The run repeats it") &&
+        w->log.owner == p->coordinator.owner)
+        hub_check_repeat(w);
     if (w->k.hub && w->log.owner == p->coordinator.owner && hub_act(w, a))
         return true;
     if (a->kind == CORE_EVENT && !w->k.hub &&
