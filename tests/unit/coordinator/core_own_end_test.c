@@ -286,6 +286,7 @@ static void test_a_last_step_that_all_have_lost_is_made_again(void **state)
     saves(1, 0, true, false);
     assert_int_equal(core_view(core)->generation, 2);
     assert_int_equal(core_phase(core), CORE_RUNNING);
+    assert_null(strstr(events, "[not saved]")); /* the sites have said so themselves */
 }
 
 static void test_a_last_step_that_all_disks_refuse_is_not_made_again(void **state)
