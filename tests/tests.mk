@@ -167,14 +167,15 @@ tsan-builds:
 .PHONY: test-all test-list test-gpu quick-packages all-packages all-tools other-builds \
     tiers test-prepare test-costs lint-when-installed test-builds asan-builds tsan-builds
 
-#: sim-campaign   100,000 seeds of the protocol's simulator, and 50,000 own-loop runs each without a hub, with one and with a store, 300,000 with takeovers, and 100,000 with local steps
+#: sim-campaign   100,000 seeds of the protocol's simulator, and 50,000 own-loop runs each without a hub, with one, with a store and with a quorum, 300,000 with takeovers, and 100,000 with local steps
 sim-campaign: $B/tests/sim/sim
 	@$B/tests/sim/sim --seeds 100000
 	@$B/tests/sim/sim --seeds 50000 --script
 	@$B/tests/sim/sim --seeds 50000 --hub
-	@$B/tests/sim/sim --seeds 300000 --takeover
 	@$B/tests/sim/sim --seeds 50000 --store
+	@$B/tests/sim/sim --seeds 50000 --quorum
 	@$B/tests/sim/sim --seeds 100000 --local
+	@$B/tests/sim/sim --seeds 300000 --takeover
 .PHONY: sim-campaign
 
 # Each script and pytest file in tests/long is a test, except for these parts of others.
@@ -184,7 +185,7 @@ RANDOM_TESTS := $(foreach f,$(FOLDERS),$(UNIT_$f)) $(PYTHON_UNITS) $B/tests/sim/
     tests/e2e/schema.sh tests/e2e/kills.sh tests/oracle/optimizers.sh tests/fuzz/smoke.sh
 #: check-all      tests/long, the full forms of tests, and the random tests with a fresh seed; continues where it was stopped
 check-all: export VIADUCT_TEST_SEED ?= fresh
-check-all: export TEST_TIMEOUT_S ?= 7200
+check-all: export TEST_TIMEOUT_S ?= 14400
 check-all:
 	@$(MAKE) --no-print-directory test-prepare TIERS=test-all
 	@bash tests/deps.sh long

@@ -26,7 +26,8 @@ class Cost:
 
 
 # The table has only programs of CI. Those of tests/long begin before them.
-LONG_COSTS = [("tests/long/test_*", Cost(1, 500)), ("tests/long/*", Cost(1, 400))]
+LONG_COSTS = [("tests/long/sim_campaign.sh", Cost(1, 6000)),
+              ("tests/long/test_*", Cost(1, 500)), ("tests/long/*", Cost(1, 400))]
 
 
 class Costs:
