@@ -10,6 +10,7 @@
 
 #include <errno.h>
 #include <signal.h>
+#include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -252,14 +253,24 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
         agent_ask_to_end(a);
 }
 
+/* An empty file in the run directory, for other processes. */
+__attribute__((format(printf, 2, 3))) static void mark(struct agent *a, const char *format, ...)
+{
+    struct err err = ERR_INIT;
+    char name[NAME_MAX], path[PATH_MAX];
+    va_list args;
+    va_start(args, format);
+    vsnprintf(name, sizeof name, format, args);
+    va_end(args);
+    snprintf(path, sizeof path, "%s/%s", a->run.path, name);
+    if (fs_publish_file(&fs_real, path, "", 0, &err) < 0)
+        log_warn(&a->log, "%s", err.text);
+}
+
 /* `viaduct join` looks for these files. */
 static void note_state(struct agent *a, const char *state)
 {
-    struct err err = ERR_INIT;
-    char path[700];
-    snprintf(path, sizeof path, "%s/state/agent-%s.%s", a->run.path, a->name, state);
-    if (fs_publish_file(&fs_real, path, "", 0, &err) < 0)
-        log_warn(&a->log, "%s", err.text);
+    mark(a, "state/agent-%s.%s", a->name, state);
 }
 
 /* Servers on the other nodes are behind this node's gateway too. */
@@ -296,27 +307,6 @@ static void on_view(struct agent *a, const struct msg_view *m)
     status_ask(a);
 }
 
-/* `viaduct join` may then follow into the recovery run. */
-static void note_completed(struct agent *a)
-{
-    struct err err = ERR_INIT;
-    char path[700];
-    snprintf(path, sizeof path, "%s/" ENROL_COMPLETED_FILE, a->run.path);
-    if (fs_publish_file(&fs_real, path, "", 0, &err) < 0)
-        log_warn(&a->log, "%s", err.text);
-}
-
-/* For python/viaduct/loop/checkpoint/manager.py, so it outlives the next `viaduct join`. */
-static void note_drained(struct agent *a)
-{
-    struct err err = ERR_INIT;
-    char path[PATH_MAX];
-    snprintf(path, sizeof path, "%s/state/drained-%s", a->run.path,
-             a->job.spec.sites[a->site_index].name);
-    if (fs_publish_file(&fs_real, path, "", 0, &err) < 0)
-        log_warn(&a->log, "%s", err.text);
-}
-
 /* How the run ended, the coordinator's own exit says; but a visitor is its own. It waits for the
  * next start of a stopped run where that is the usual course: when the run, or the visitor itself,
  * is a Slurm job. */
@@ -325,9 +315,10 @@ static void stop_asked(struct agent *a, enum stop_why why)
     bool waits = agent_is_visiting() && why == STOP_REQUESTED &&
                  (slurm_first_site(&a->job.spec) >= 0 || slurm_environment_read().inside);
     if (agent_is_visiting() && why == STOP_FINISHED && a->job.spec.own_loop)
-        note_completed(a);
+        mark(a, ENROL_COMPLETED_FILE); /* `viaduct join` may then follow into the recovery run */
+    /* For python/viaduct/loop/checkpoint/manager.py, so it outlives the next `viaduct join`. */
     if (why == STOP_DRAINED && a->node == 0 && job_has_hub(&a->job.spec))
-        note_drained(a);
+        mark(a, "state/drained-%s", a->job.spec.sites[a->site_index].name);
     if (agent_is_visiting() && !a->stopping && why != STOP_DRAINED)
         note_state(a, why == STOP_FINISHED ? "finished"
                       : why == STOP_FAILED ? "failed"
