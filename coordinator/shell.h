@@ -385,6 +385,8 @@ void shell_metrics_replayed(struct shell *s, const struct record *r);
 int64_t shell_metrics_step(struct shell *s, const struct record *r);
 void shell_metrics_go_back(struct shell *s, uint64_t step); /* own loop: later lines are void */
 uint64_t shell_measured_from(const struct shell *s);        /* as in struct report */
+/* Whether the step that the sites have restored had a line already, or needs none. */
+bool shell_metrics_were_told(const struct shell *s, uint64_t step);
 const struct steps *shell_metrics_steps(const struct shell *s);
 const struct time_book *shell_metrics_time_book(const struct shell *s);
 uint64_t shell_planned_steps(const struct shell *s); /* 0: not known */

@@ -19,6 +19,8 @@
 
 struct shell_metrics {
     FILE *file;             /* metrics.jsonl */
+    bool has_met;           /* in the newest record */
+    uint64_t told_step;     /* restored, and its losses are not needed again; 0: none */
     uint64_t written;       /* rounds that have their line */
     uint64_t measured_from; /* as in struct report */
     uint64_t led_ms;
@@ -277,6 +279,22 @@ static void go_back_with(struct shell *s, const struct record *r, double seconds
     (void)steps_record(&to->steps, r, seconds, now_ms);
 }
 
+/* The first record after a meeting has that step. seconds: of a line that this record has made. */
+static void note_restored_step(struct shell_metrics *m, const struct record *r, double seconds)
+{
+    const struct metric *line = &m->steps.newest;
+    const uint64_t step = r->totals.own.step;
+    const bool had_line = line->step == step && line->seconds != seconds;
+    if (m->has_met)
+        m->told_step = had_line || step <= m->measured_from ? step : 0;
+    m->has_met = r->totals.own.flags & OWN_MEETS;
+}
+
+bool shell_metrics_were_told(const struct shell *s, uint64_t step)
+{
+    return s->metrics->told_step == step;
+}
+
 uint64_t shell_measured_from(const struct shell *s)
 {
     return s->metrics->file ? s->metrics->measured_from : restarts_measured_from(s->restarts);
@@ -299,6 +317,7 @@ int64_t shell_metrics_step(struct shell *s, const struct record *r)
                            (seconds - before) / (double)moved);
     if (moved < 0)
         go_back_with(s, r, seconds, now);
+    note_restored_step(s->metrics, r, seconds);
     write_own(s, false);
     return moved;
 }

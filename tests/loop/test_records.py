@@ -112,6 +112,34 @@ def test_a_round_that_a_resume_makes_longer_tells_no_step_twice(workspace, monke
     assert [(line["step"], line["samples"]) for line in lines[:2]] == [(2, 8), (3, 4)]
 
 
+@pytest.mark.parametrize(("mode", "lost", "hold"), [
+    ("local", "b", 4), ("sync", "b", 4), ("local", "", 4), ("sync", "b", 6)])
+def test_a_notice_names_the_site_that_a_line_lacks(workspace, monkeypatch, mode, lost, hold):
+    """The run stops after step `hold`. Only a later step tells the losses of step 4."""
+    monkeypatch.setenv("VIADUCT_SPARE", "off")
+    between = {"mode": "local", "every": 2, "growth": 0} if mode == "local" else {}
+    job = Job(workspace, [{"name": "a"}, {"name": "b"}], (hold,), export=None,
+              sync={"between": between}, checkpoint={"every": "4 steps", "ram_every": 1},
+              worker={"program": str(SCRIPT), "args": [str(workspace / "gates")]})
+    run = job.run()
+    job.wait_for(lambda: len(list(job.gates.glob(f"at-{hold}-*"))) == 2
+                 and harness.events(job.dir, "checkpoint"))
+    job.ends(job.start("stop", job.dir))
+    job.ends(run)
+    if lost:
+        shutil.rmtree(job.dir / "ckpt" / lost)
+    job.release(hold)
+    job.ends(job.run("--resume", "--from", 4))
+    report, lines = harness.report(job.dir), harness.json_lines(job.dir / "metrics.jsonl")
+    told = [each["text"] for each in report["notices"] if each["kind"] == "partial_line"]
+    assert (report["samples"], report["ledger"]) == (48, WHOLE)
+    if lost and hold == 4:
+        assert sum(line["samples"] for line in lines) < 48
+        assert len(told) == 1 and "samples of b up to step 4" in told[0]
+    else:
+        assert sum(line["samples"] for line in lines) == 48 and not told
+
+
 def test_a_resume_with_more_ranks_counts_the_open_round(workspace, monkeypatch):
     monkeypatch.setenv("VIADUCT_SPARE", "off")
     spec = overlap_runs.rows_spec(workspace, "map", "holds:10", overlap=0)

@@ -1,5 +1,6 @@
 """Schedules end with the samples; sites with their own batches; wrapped and renewed loaders."""
 import contextlib
+import itertools
 import json
 import math
 import pickle
@@ -261,6 +262,32 @@ def test_a_short_step_after_another_accumulation_is_named(position, by_position)
                 (0 * job.model(x)).sum().backward()
             job.step(x)
     assert "2 batches instead of 3" in job.told if by_position and position == 4 else not job.told
+
+
+@pytest.mark.parametrize("by_position", [True, False])
+@pytest.mark.parametrize("rows", [14, 40], ids=["the pass ends", "the pass goes on"])
+def test_a_short_step_is_named_across_restarts(rows, by_position):
+    """Each step begins from a saved state. The fifth is the first that accumulates."""
+    saved, told = None, ""
+    for step in range(8):
+        with alone(0, DATA[:rows]) as job:
+            loaders = job.run._parts.loaders
+            if saved:
+                job.loader.load_state_dict(saved[0])
+                loaders.load_state_dict(saved[1], ())
+            if step == 4:
+                job.run._parts.snapshots.take_over({"who": [""]}, enters=False, may_differ=True)
+            batches = itertools.chain(job.loader, job.loader)
+            for _ in job.run.steps(1):
+                for count, x in enumerate(batches, 1):
+                    at = job.loader.position
+                    if step < 4 or at == rows // 2 or (at if by_position else count) % 3 == 0:
+                        break
+                    (0 * job.model(x)).sum().backward()
+                job.step(x)
+            saved = job.loader.state_dict(), loaders.state_dict(())
+        told += job.told
+    assert told.count("2 batches instead of 3") == 1 if by_position else not told
 
 
 @pytest.mark.parametrize("ahead", [False, True])

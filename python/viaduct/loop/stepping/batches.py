@@ -350,7 +350,7 @@ class RunLoader(Loader):
         self._lengths: set[int] = set()
         self._doubt = ""        # the notice for the end of this epoch
         # Of this process: its steps, the batches of the first, and whether the others doubt them.
-        self._steps_made = self._first_batches = 0
+        self._first_batches = 0     # of the first step in this process
         self._is_doubted = False
         super().__init__(self._run_host, data, **options)
 
@@ -405,6 +405,10 @@ class RunLoader(Loader):
         loaders = self._feeds.loaders
         return self is (loaders[0] if loaders and loaders.lead is None else loaders.lead)
 
+    @property
+    def _has_more(self) -> bool:
+        return self._book.is_open and self._book.remaining() != 0
+
     def state_dict(self) -> dict[str, Any]:
         """Batches behind the last average count for the next step, also at a restarted site."""
         return {**super().state_dict(), **({"taken": self._taken} if self._taken else {})}
@@ -431,13 +435,21 @@ class RunLoader(Loader):
 
     def _check_short_step(self, taken: int, skips: bool) -> None:
         """Only the script knows by what it divides its loss, so nothing can mend such a step."""
-        self._steps_made += 1
-        if self._steps_made == 1:
-            self._first_batches = taken
-        elif (self._steps_made == 2 and self._feeds.loaders.has_other_count and not skips
-              and self._first_batches < taken < self.position and not self.position % taken):
+        course = self._feeds.loaders.course
+        if not (course.has_other_count and self._trains):
+            return
+        if not course.first_batches:
+            course.first_batches, course.first_end = taken, self.position
+            course.has_other_count = taken < self.position and self._has_more
+            return
+        is_aligned = taken <= self.position and not self.position % taken
+        was_short = (is_aligned and not skips and course.first_batches < taken
+                     and not course.first_end % taken)
+        # A step at the border of two passes does not show the accumulation.
+        course.has_other_count = not was_short and (not self._has_more or taken > self.position)
+        if was_short:
             self._host.notice("short_step", (
-                f"site {self._feeds.peers.group.name} began with a step of {self._first_batches} "
+                f"site {self._feeds.peers.group.name} began with a step of {course.first_batches} "
                 f"batches instead of {taken}. If the script divides its loss by {taken}, their "
                 "samples have counted too little. A restored position may be of another "
                 "accumulation: count the batches since the last step"))
@@ -445,7 +457,7 @@ class RunLoader(Loader):
     def end_step(self, hooks: GradHooks) -> None:
         """At each average."""
         if self._taken:
-            self._is_doubted = not self._steps_made and self in self._feeds.loaders.first_steps
+            self._is_doubted = not self._first_batches and self in self._feeds.loaders.first_steps
             self._check_first_step()
         self._feeds.loaders.first_steps.pop(self, None)
         taken, early, again = self._taken, self._early, self._again
@@ -454,7 +466,7 @@ class RunLoader(Loader):
         if not taken:
             return
         course = self._feeds.loaders.course
-        if self._trains and self._book.is_open and self._book.remaining() != 0:
+        if self._trains and self._has_more:
             wrapped = course.ahead.usual is None and self is self._feeds.loaders.lead and not any(
                 frame.f_code is self._asker for frame in _frames())
             if lost := course.ahead.step(taken + again, early + again, wrapped):
@@ -471,6 +483,7 @@ class RunLoader(Loader):
             if course.ahead.usual is None and not again and taken > held:
                 taken -= held       # a wrapper has filled up
         skips = hooks.has_fewer_passes(taken)
+        self._first_batches = self._first_batches or taken
         self._check_short_step(taken, skips)
         self.count_step(taken, skips=skips)
 

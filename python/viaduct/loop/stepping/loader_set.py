@@ -46,6 +46,10 @@ class Course:
     doubted_step: int | None = None     # this step shows new ones
     doubted_steps: int = 1              # with those that follow it
     ends_round: bool = False            # a resume has brought new batch sizes
+    # A position from another site, or from before a resume, may cut the first step short:
+    has_other_count: bool = False       # until a whole step has shown that
+    first_batches: int = 0              # of that step; 0 before it
+    first_end: int = 0                  # the position after it
     # Of batches that the script reads ahead:
     ahead: ReadAhead = dataclasses.field(default_factory=ReadAhead)
     held: list[Any] = dataclasses.field(default_factory=list)       # by this rank
@@ -68,7 +72,6 @@ class LoaderSet(list[Loader]):
         self._of_epoch = 0          # so many of the last loaders end with their epoch
         self.expected = 0           # and so many are in the restored state
         self.first_steps: dict[Loader, FirstStep] = {}      # of a site that has just entered
-        self.has_other_count = False    # of batches: it is from another site, or before a resume
 
     @property
     def lasting(self) -> list[Loader]:

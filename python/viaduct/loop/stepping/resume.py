@@ -104,7 +104,8 @@ class Resume(Start):
             borrows = settings.site in self._borrowers
             self._snapshots.load(saved, pending, borrows)
         is_own = saved["who"][0] == settings.site
-        if saved["outer"] and is_own and not borrows:
+        shares = bool(saved["outer"]) and is_own and not borrows
+        if shares:
             self._snapshots.share_tallies(source, self._group.site,
                                           dict(label["members"])[settings.site])
         if self._members:
@@ -121,9 +122,15 @@ class Resume(Start):
         if arrived:
             self._tell_changes(news, source.is_checkpoint)
             self._position.reach_goal()
+            if self._members and self._outcome.bases is None and any(saved["tally"]["sealed"]):
+                self._note_unrestored(has_losses=shares or (is_own and source.mine))
             if settings.local:
                 self._tell_sealed_losses(is_own)
             self._follow_mode(saved["outer"])
+
+    def _note_unrestored(self, has_losses: bool) -> None:
+        present = dict(self._members).keys() - ([] if has_losses else [self._settings.site])
+        self._comm.note_unrestored(dict(self._label["members"]).keys() - present)
 
     def _tell_sealed_losses(self, is_own: bool) -> None:
         """Collective. Only the coordinator knows whether they have a line already. So they must

@@ -119,8 +119,9 @@ class Snapshots:
         """After a meeting, when the loaders have their present readers."""
         if (donor := str(saved["who"][0])) != self._who[0]:
             self._loaders.take_over(donor, enters, may_differ)
-        self._loaders.has_other_count = (
-            may_differ or donor != self._who[0]) and not self._loaders.course.ahead.varies
+        if may_differ or donor != self._who[0]:
+            course = self._loaders.course
+            course.has_other_count, course.first_batches = not course.ahead.varies, 0
 
     def load(self, saved: LoopState, pending: Collection[str], borrows: bool) -> None:
         """pending: gradients that the seal had. borrows: its open steps are of other readers."""
