@@ -153,6 +153,7 @@ struct steps {     /* zeroed: none yet */
     struct due_line due[STEPS_DUE];
     unsigned first, count;
     struct metric newest, written; /* step 0: none */
+    uint64_t step_before;          /* of the line before the one that a record has just made */
     struct metric_sums sums;       /* of the written lines */
     bool is_unbroken;              /* no meeting since the newest line, so nothing is told twice */
     uint64_t skipped_samples;      /* told since the newest line, without a step */
@@ -385,8 +386,8 @@ void shell_metrics_replayed(struct shell *s, const struct record *r);
 int64_t shell_metrics_step(struct shell *s, const struct record *r);
 void shell_metrics_go_back(struct shell *s, uint64_t step); /* own loop: later lines are void */
 uint64_t shell_measured_from(const struct shell *s);        /* as in struct report */
-/* Whether the step that the sites have restored had a line already, or needs none. */
-bool shell_metrics_were_told(const struct shell *s, uint64_t step);
+/* Whether the state of the newest meeting has this step, while no line had it. */
+bool shell_metrics_lacked(const struct shell *s, uint64_t step);
 const struct steps *shell_metrics_steps(const struct shell *s);
 const struct time_book *shell_metrics_time_book(const struct shell *s);
 uint64_t shell_planned_steps(const struct shell *s); /* 0: not known */

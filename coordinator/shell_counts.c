@@ -43,6 +43,7 @@ static bool has_saved_loss(const struct shell *s)
 void shell_forget_skips(struct shell *s, uint64_t after_step)
 {
     const bool had_rollback = notices_drop(s->restarts, "rolled_back", after_step + 1);
+    notices_drop(s->restarts, "partial_line", after_step + 1);
     if (notices_drop(s->restarts, "round_dropped", after_step + 1) || had_rollback)
         shell_event_at(s, EVENT_STEPS_REPEATED, "coordinator", after_step,
                        "rollbacks and dropped rounds after this step no longer count");

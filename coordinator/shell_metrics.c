@@ -20,7 +20,8 @@
 struct shell_metrics {
     FILE *file;             /* metrics.jsonl */
     bool has_met;           /* in the newest record */
-    uint64_t told_step;     /* restored, and its losses are not needed again; 0: none */
+    uint64_t restored_step; /* by the newest meeting */
+    uint64_t lined_step;    /* the lines had reached it then */
     uint64_t written;       /* rounds that have their line */
     uint64_t measured_from; /* as in struct report */
     uint64_t led_ms;
@@ -282,17 +283,18 @@ static void go_back_with(struct shell *s, const struct record *r, double seconds
 /* The first record after a meeting has that step. seconds: of a line that this record has made. */
 static void note_restored_step(struct shell_metrics *m, const struct record *r, double seconds)
 {
-    const struct metric *line = &m->steps.newest;
-    const uint64_t step = r->totals.own.step;
-    const bool had_line = line->step == step && line->seconds != seconds;
-    if (m->has_met)
-        m->told_step = had_line || step <= m->measured_from ? step : 0;
+    const struct steps *st = &m->steps;
+    if (m->has_met) {
+        const uint64_t lined = st->newest.seconds == seconds ? st->step_before : st->newest.step;
+        m->lined_step = MAX(lined, m->measured_from);
+        m->restored_step = r->totals.own.step;
+    }
     m->has_met = r->totals.own.flags & OWN_MEETS;
 }
 
-bool shell_metrics_were_told(const struct shell *s, uint64_t step)
+bool shell_metrics_lacked(const struct shell *s, uint64_t step)
 {
-    return s->metrics->told_step == step;
+    return s->metrics->lined_step < step && step <= s->metrics->restored_step;
 }
 
 uint64_t shell_measured_from(const struct shell *s)

@@ -63,7 +63,7 @@ void shell_notice(struct shell *s, struct process_id from, const struct msg_noti
     const struct notice notice = {m->kind, at_site ? s->job.spec.sites[from.site].name : NULL,
                                   patterns_mask_text(s->log.mask, masked.text), m->step};
     if (is_source_read(s, notice.site, m) ||
-        (strcmp(m->kind, "partial_line") == 0 && shell_metrics_were_told(s, m->step)))
+        (strcmp(m->kind, "partial_line") == 0 && !shell_metrics_lacked(s, m->step)))
         return;
     if ((at_site && shell_facts(s, from, m)) || !notices_add(s->restarts, &notice))
         return;

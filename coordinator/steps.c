@@ -57,6 +57,7 @@ int64_t steps_record(struct steps *st, const struct record *r, double seconds, u
     st->base = 0;
     if (st->count == STEPS_DUE)
         steps_next(st);
+    st->step_before = st->newest.step;
     st->newest = metric_of(&r->totals, seconds);
     st->newest.samples += moved > 0 ? st->skipped_samples : 0;
     st->skipped_samples = 0;

@@ -33,13 +33,18 @@ def test_early_restarts_do_not_change_the_momentum_of_a_short_run(program, works
 
 
 @pytest.mark.parametrize("plans, is_long", [
-    ([(1, 0, False), (2, 600, False), (50, 3000, False)], False),       # a site has gone
-    ([(8, 0, False), (50, 600, False)], True),      # only a restart has made an estimate
-    ([(1, 20, True), (21, 50_000, True)], True)])   # a second loop
+    ([(0, False), (600, False), *[(3000, False)] * 6], False),       # a site has gone
+    ([*[(0, False)] * 8, (600, False)], True),      # only a restart has made an estimate
+    ([(600, False)] * 7, True),     # a restarted site may still lack its estimate
+    ([*[(20, True)] * 20, (50_000, True)], True)])   # a second loop
 def test_which_run_is_long(plans, is_long):
-    outer = LateOuter(Settings(local=LocalSteps(10, 0, 0.7, 0.6), ends_in_mean=True), {})
+    """Each step restarts, and the first resumes a run of plain local steps."""
+    saved = {"steps": 0, "common": {}, "momentum": {}}
     for plan in plans:
+        outer = LateOuter(Settings(local=LocalSteps(10, 0, 0.7, 0.6), ends_in_mean=True), {})
+        outer.load_state_dict(saved)
         outer.plan(*plan)
+        saved = outer.state_dict()
     assert outer.is_long_run(60) == is_long and outer.is_long_run(2250)
 
 

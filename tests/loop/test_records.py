@@ -113,23 +113,32 @@ def test_a_round_that_a_resume_makes_longer_tells_no_step_twice(workspace, monke
 
 
 @pytest.mark.parametrize(("mode", "lost", "hold"), [
-    ("local", "b", 4), ("sync", "b", 4), ("local", "", 4), ("sync", "b", 6)])
+    ("local", "b", 4), ("sync", "b", 4), ("sync", "b", 6), ("local", "b", 3),
+    pytest.param("local", "", 4, marks=pytest.mark.full)])
 def test_a_notice_names_the_site_that_a_line_lacks(workspace, monkeypatch, mode, lost, hold):
-    """The run stops after step `hold`. Only a later step tells the losses of step 4."""
+    """The run stops after step `hold`. Only a later step tells the losses of step 4.
+
+    Step 3 is in an open round, which is dealt again.
+    """
     monkeypatch.setenv("VIADUCT_SPARE", "off")
     between = {"mode": "local", "every": 2, "growth": 0} if mode == "local" else {}
-    job = Job(workspace, [{"name": "a"}, {"name": "b"}], (hold,), export=None,
+    job = Job(workspace, [{"name": "a"}, {"name": "b"}], (hold, 9), export=None,
               sync={"between": between}, checkpoint={"every": "4 steps", "ram_every": 1},
               worker={"program": str(SCRIPT), "args": [str(workspace / "gates")]})
     run = job.run()
     job.wait_for(lambda: len(list(job.gates.glob(f"at-{hold}-*"))) == 2
-                 and harness.events(job.dir, "checkpoint"))
+                 and (hold < 4 or harness.events(job.dir, "checkpoint")))
     job.ends(job.start("stop", job.dir))
     job.ends(run)
     if lost:
         shutil.rmtree(job.dir / "ckpt" / lost)
     job.release(hold)
-    job.ends(job.run("--resume", "--from", 4))
+    run = job.run("--resume", *(("--from", 4) if hold >= 4 else ()))
+    job.wait_for(lambda: len(list(job.gates.glob("at-9-*"))) == 2)
+    # The ranks tell all their notices to the next coordinator.
+    harness.kill_together([pid for pid, _ in harness.processes(job.dir, "coordinator")])
+    job.release(9)
+    job.ends(run)
     report, lines = harness.report(job.dir), harness.json_lines(job.dir / "metrics.jsonl")
     told = [each["text"] for each in report["notices"] if each["kind"] == "partial_line"]
     assert (report["samples"], report["ledger"]) == (48, WHOLE)

@@ -22,11 +22,11 @@ class Notices:
             text = text.replace(own, other)
         return text
 
-    def tell(self, kind: str, text: str) -> None:
-        """For the terminal and the report."""
+    def tell(self, kind: str, text: str, step: int | None = None) -> None:
+        """For the terminal and the report. step: if it is not the present one."""
         text = self.reworded(text)
         if self._link:
-            self._link.notice(kind, self._progress.step, text)
+            self._link.notice(kind, self._progress.step if step is None else step, text)
         elif self._rank == 0:
             warnings.warn(text, stacklevel=2)
 

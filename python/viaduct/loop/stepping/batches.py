@@ -349,8 +349,8 @@ class RunLoader(Loader):
         self._full_length = 0
         self._lengths: set[int] = set()
         self._doubt = ""        # the notice for the end of this epoch
-        # Of this process: its steps, the batches of the first, and whether the others doubt them.
-        self._first_batches = 0     # of the first step in this process
+        # Of this process: the batches of its first step, and whether the others doubt them.
+        self._first_batches = 0
         self._is_doubted = False
         super().__init__(self._run_host, data, **options)
 
@@ -436,11 +436,15 @@ class RunLoader(Loader):
     def _check_short_step(self, taken: int, skips: bool) -> None:
         """Only the script knows by what it divides its loss, so nothing can mend such a step."""
         course = self._feeds.loaders.course
-        if not (course.has_other_count and self._trains):
+        if not course.has_other_count:
             return
+        index = self._feeds.loaders.index(self)
         if not course.first_batches:
+            course.first_loader = index
             course.first_batches, course.first_end = taken, self.position
             course.has_other_count = taken < self.position and self._has_more
+            return
+        if index != course.first_loader:
             return
         is_aligned = taken <= self.position and not self.position % taken
         was_short = (is_aligned and not skips and course.first_batches < taken

@@ -49,7 +49,8 @@ class Course:
     # A position from another site, or from before a resume, may cut the first step short:
     has_other_count: bool = False       # until a whole step has shown that
     first_batches: int = 0              # of that step; 0 before it
-    first_end: int = 0                  # the position after it
+    first_loader: int = 0
+    first_end: int = 0                  # its position after that step
     # Of batches that the script reads ahead:
     ahead: ReadAhead = dataclasses.field(default_factory=ReadAhead)
     held: list[Any] = dataclasses.field(default_factory=list)       # by this rank

@@ -123,14 +123,15 @@ class Resume(Start):
             self._tell_changes(news, source.is_checkpoint)
             self._position.reach_goal()
             if self._members and self._outcome.bases is None and any(saved["tally"]["sealed"]):
-                self._note_unrestored(has_losses=shares or (is_own and source.mine))
+                self._note_unrestored(saved["outer"], has_losses=shares or (is_own and source.mine))
             if settings.local:
                 self._tell_sealed_losses(is_own)
             self._follow_mode(saved["outer"])
 
-    def _note_unrestored(self, has_losses: bool) -> None:
+    def _note_unrestored(self, outer: OuterState | None, has_losses: bool) -> None:
         present = dict(self._members).keys() - ([] if has_losses else [self._settings.site])
-        self._comm.note_unrestored(dict(self._label["members"]).keys() - present)
+        merged_step = self._label["step"] - (outer["steps"] if outer else 0)
+        self._comm.note_unrestored(merged_step, dict(self._label["members"]).keys() - present)
 
     def _tell_sealed_losses(self, is_own: bool) -> None:
         """Collective. Only the coordinator knows whether they have a line already. So they must

@@ -119,8 +119,8 @@ class Snapshots:
         """After a meeting, when the loaders have their present readers."""
         if (donor := str(saved["who"][0])) != self._who[0]:
             self._loaders.take_over(donor, enters, may_differ)
-        if may_differ or donor != self._who[0]:
-            course = self._loaders.course
+        course = self._loaders.course
+        if donor != self._who[0] or (may_differ and not course.has_other_count):
             course.has_other_count, course.first_batches = not course.ahead.varies, 0
 
     def load(self, saved: LoopState, pending: Collection[str], borrows: bool) -> None:

@@ -111,7 +111,7 @@ class Communicator:
         self._all_tell_portions = True      # one of an earlier release weighs each loss with 1
         self._told_portions: portions.Portions = {}     # a first step may have been short
         self._untold: set[str] = set()      # sites with merged steps whose losses no seal had
-        self._unrestored: list[str] = []    # sites whose sealed losses a resume has not found
+        self._unrestored: tuple[int, list[str]] = 0, []
         self.points: Callable[[], Sequence[Any]] = list     # of stepping/rollback.py
         self.nan_origin = NanOrigin()       # only for messages, so no seal has it
         # What the exchanges have shown, so it is equal on all ranks.
@@ -140,17 +140,18 @@ class Communicator:
         if len({tuple(each["value"]) for each in told if "value" in each}) > 1:
             self._loaders.end_round_soon()
 
-    def note_unrestored(self, sites: Collection[str]) -> None:
-        self._unrestored = sorted(sites)
+    def note_unrestored(self, step: int, sites: Collection[str]) -> None:
+        """A resume has not found their sealed losses. step: their last that the weights have."""
+        self._unrestored = step, sorted(sites)
 
     def _tell_unrestored(self) -> None:
-        """After the first exchange, by which the coordinator knows whether the step had a line."""
-        sites, self._unrestored = self._unrestored, []
-        if sites and self._progress.step == self._started_at[0]:
+        """After the first exchange. The coordinator drops the notice if a line had that step."""
+        (step, sites), self._unrestored = self._unrestored, (0, [])
+        if sites:
             self._notices.tell("partial_line", (
                 f"the metrics lack the last losses and samples of {', '.join(sites)} up to step "
-                f"{self._progress.step}, because the ranks that had them did not resume with "
-                "their own state. The report counts the samples"))
+                f"{step}, because the ranks that had them did not resume with their own state. "
+                "The weights have them"), step)
 
     def note_saved(self) -> None:
         self.save_asked = False

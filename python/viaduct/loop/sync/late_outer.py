@@ -36,6 +36,7 @@ class LateOuter(Outer):
         self._ends_in_mean = settings.ends_in_mean
         self.passes = 0             # epochs and loops that have ended a round
         self.planned_steps = 0      # 0: not known yet
+        self._planning_steps = PLANNING_STEPS       # left; a resume can begin this at any step
         self.unsettled = False      # the open round must end with all sites standing still
         self._residual: dict[str, torch.Tensor] = {}
         self._sent: dict[str, torch.Tensor] | None = None   # the weights at the departure
@@ -63,16 +64,17 @@ class LateOuter(Outer):
         react to the merge, or the weights would oscillate. pace_overlap_max has the same rule."""
         return 0 if self.unsettled else min(self._overlap, 3 * self.length(step) // 4)
 
-    def plan(self, step: int, steps: int, is_exact: bool) -> None:
+    def plan(self, steps: int, is_exact: bool) -> None:
         """Of estimates, only an early first one counts, because each restart makes a new one."""
         if is_exact or not self.planned_steps:
             self.planned_steps = max(self.planned_steps, steps)
-        if not self.planned_steps and step >= PLANNING_STEPS:
+        self._planning_steps = max(self._planning_steps - 1, 0)
+        if not (self.planned_steps or self._planning_steps):
             self.planned_steps = LONG_RUN_STEPS
 
     def is_long_run(self, step: int) -> bool:
         """Whether the round that ends here asks for more momentum."""
-        return self._ends_in_mean and (step < PLANNING_STEPS or not self.planned_steps
+        return self._ends_in_mean and (self._planning_steps > 0
                                        or max(self.planned_steps, step) >= LONG_RUN_STEPS)
 
     def wants_mean(self, step: int, is_last: bool) -> bool:
@@ -183,7 +185,7 @@ class LateOuter(Outer):
         return {**super().state_dict(), "residual": self._residual, "unsettled": self.unsettled,
                 "merged_steps": self.merged_steps, "checked_step": self.checked_step,
                 "trained": sorted(self._trained), "passes": self.passes,
-                "planned_steps": self.planned_steps}
+                "planned_steps": self.planned_steps, "planning_steps": self._planning_steps}
 
     def load_state_dict(self, state: OuterState) -> None:
         """Also of a run that had no `overlap` so far."""
@@ -193,4 +195,5 @@ class LateOuter(Outer):
         self.merged_steps = state.get("merged_steps", 0)
         self.checked_step = state.get("checked_step", 0)
         self.passes, self.planned_steps = state.get("passes", 0), state.get("planned_steps", 0)
+        self._planning_steps = state.get("planning_steps", PLANNING_STEPS)
         self._trained = set(state.get("trained", ()))

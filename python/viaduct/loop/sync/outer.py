@@ -33,6 +33,7 @@ class _LateState(TypedDict, total=False):
     checked_step: int
     passes: int
     planned_steps: int
+    planning_steps: int
     trained: list[str]
 
 

@@ -81,7 +81,7 @@ class Overlap:
 
     def note_length(self, steps: int | None, is_exact: bool) -> None:
         """After a step, before its seal. steps: of the whole run, if they are known."""
-        self._outer.plan(self._progress.step, int(steps or 0), is_exact)
+        self._outer.plan(int(steps or 0), is_exact)
 
     def end_due_round(self) -> None:
         """At a boundary, after its seal. Sites go and come only where all have equal weights."""
