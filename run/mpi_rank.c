@@ -24,8 +24,10 @@
 /* mpirun kills the ranks this long after its SIGTERM; Open MPI 5 after 250 ms */
 #define TERM_MS 1000
 #define INVITATION_MS 500 /* between two looks for another start */
-#define NOTICE_MS 1500    /* for a script to notice that the run has failed */
 #define LEFTOVER_MS 2000  /* from SIGTERM to SIGKILL */
+/* for a script to notice that the run has failed, and to clean up if it has only lost a peer:
+ * LINGER_S of python/viaduct/ending.py */
+#define NOTICE_MS (1500 + 5000)
 
 struct life {
     struct mpi_rank *r;

@@ -33,6 +33,8 @@ def exit_soon(code: int) -> NoReturn:
     limit = threading.Timer(LINGER_S, exit_now, [code])
     limit.daemon = True
     limit.start()
+    if END_SIGNAL:      # its usual exception would cut a handler short
+        signal.signal(END_SIGNAL, lambda *_: begin(code))
     atexit._run_exitfuncs()
     exit_now(code)
 

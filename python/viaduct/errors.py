@@ -74,7 +74,15 @@ def ends_only_process(why: Optional[BaseException]) -> bool:
     or the GPU failed."""
     if isinstance(why, ViaductError) and why.code == GANG_OVER:
         return True
-    return _gpu_failed(why) or (isinstance(why, RuntimeError) and bool(LOADER_DIED.match(str(why))))
+    return _gpu_failed(why) or _lost_batch(why) or (
+        isinstance(why, RuntimeError) and bool(LOADER_DIED.match(str(why))))
+
+
+def _lost_batch(why: Optional[BaseException]) -> bool:
+    """A dying loader process hands over no memory. PyTorch names it only once it is gone."""
+    return isinstance(why, (ConnectionError, EOFError)) and {
+        "_try_get_data", "rebuild_storage_fd"} <= {
+            frame.f_code.co_name for frame, _ in traceback.walk_tb(why.__traceback__)}
 
 
 def _gpu_failed(why: Optional[BaseException]) -> bool:
@@ -114,8 +122,12 @@ def describe(kind: Type[BaseException], value: Optional[BaseException],
         places += re.findall(r'File "(.*)", line (\d+)', inner)
         text = re.split(r"\n(?=\S)", inner, maxsplit=1)[-1]
     text = " ".join(text.split())
+    if _lost_batch(value):
+        text = f"a DataLoader worker has died: {text}"
+    standard = os.path.dirname(os.__file__) + os.sep, "<frozen "
     own = [place for place in places if "site-packages" not in place[0]
-           and "dist-packages" not in place[0] and not _is_ours(place[0])]
+           and "dist-packages" not in place[0] and not _is_ours(place[0])
+           and not place[0].startswith(standard)]
     if short and len(text) > TEXT_MAX and not (places and _is_ours(places[-1][0])):
         text = f"{text[:TEXT_MAX * 2 // 3]} ... {text[-TEXT_MAX // 3:]}"
     where = (own or places)[-1:]

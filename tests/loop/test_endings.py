@@ -1,5 +1,6 @@
 """However a script ends, its steps are saved, its clean-up runs, and the cause is told."""
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -154,3 +155,31 @@ def test_iterators_that_outlive_an_error_add_nothing_to_it(workspace):
                           cwd=workspace, check=False,
                           env=harness.environment(PYTHONPATH=str(harness.ROOT / "python")))
     assert done.stderr.endswith("ValueError: mine\n"), done.stderr
+
+
+def test_a_loader_process_that_dies_while_it_hands_over_a_batch_is_named(monkeypatch):
+    def reset(_self):
+        raise ConnectionResetError(104, "Connection reset by peer")
+
+    monkeypatch.setattr("multiprocessing.resource_sharer.DupFd.detach", reset)
+    with pytest.raises(ConnectionResetError) as lost:
+        list(torch.utils.data.DataLoader(torch.ones(1), num_workers=1))
+    with pytest.raises(ConnectionResetError) as other:
+        reset(None)
+    assert errors.ends_only_process(lost.value) and not errors.ends_only_process(other.value)
+    assert "DataLoader worker" in errors.describe(lost.type, lost.value, lost.tb)
+
+
+def test_an_error_of_the_standard_library_names_the_scripts_line():
+    with pytest.raises(KeyError) as caught:
+        os.environ["NO_SUCH_VARIABLE"]
+    assert "(test_endings.py:" in errors.describe(caught.type, caught.value, caught.tb)
+
+
+def test_the_end_of_a_run_lets_a_rank_that_has_lost_its_peer_clean_up():
+    script = ("import atexit, signal; from viaduct import ending; ending.listen(); "
+              "atexit.register(lambda: (signal.raise_signal(ending.END_SIGNAL), print('whole'))); "
+              "ending.exit_soon(75)")
+    result = subprocess.run([sys.executable, "-c", script], cwd=harness.ROOT / "python",
+                            capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stdout) == (75, "whole\n")
