@@ -80,9 +80,10 @@ def ends_only_process(why: Optional[BaseException]) -> bool:
 
 def _lost_batch(why: Optional[BaseException]) -> bool:
     """A dying loader process hands over no memory. PyTorch names it only once it is gone."""
-    return isinstance(why, (ConnectionError, EOFError)) and {
-        "_try_get_data", "rebuild_storage_fd"} <= {
-            frame.f_code.co_name for frame, _ in traceback.walk_tb(why.__traceback__)}
+    if not isinstance(why, (ConnectionError, EOFError)):
+        return False
+    names = {frame.f_code.co_name for frame, _ in traceback.walk_tb(why.__traceback__)}
+    return "rebuild_storage_fd" in names and bool(names & {"_try_get_data", "_pin_memory_loop"})
 
 
 def _gpu_failed(why: Optional[BaseException]) -> bool:

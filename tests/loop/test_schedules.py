@@ -275,7 +275,7 @@ def test_a_short_step_is_named_across_restarts(rows, by_position):
             if saved:
                 job.loader.load_state_dict(saved[0])
                 loaders.load_state_dict(saved[1], ())
-            if step in (4, 5):
+            if step in (3, 4, 5):
                 job.run._parts.snapshots.take_over({"who": [""]}, enters=False, may_differ=True)
             batches = itertools.chain(job.loader, job.loader)
             for _ in job.run.steps(1):

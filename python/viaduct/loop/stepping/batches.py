@@ -436,27 +436,26 @@ class RunLoader(Loader):
     def _check_short_step(self, taken: int, skips: bool) -> None:
         """Only the script knows by what it divides its loss, so nothing can mend such a step."""
         course = self._feeds.loaders.course
-        if not course.has_other_count:
+        if not (course.before_first or course.maybe_short):
             return
         index = self._feeds.loaders.index(self)
-        if not course.first_batches:
-            course.first_loader = index
-            course.first_batches, course.first_end = taken, self.position
-            course.has_other_count = taken < self.position and self._has_more
-            return
-        if index != course.first_loader:
-            return
         is_aligned = taken <= self.position and not self.position % taken
-        was_short = (is_aligned and not skips and course.first_batches < taken
-                     and not course.first_end % taken)
-        # A step at the border of two passes does not show the accumulation.
-        course.has_other_count = not was_short and (not self._has_more or taken > self.position)
-        if was_short:
-            self._host.notice("short_step", (
-                f"site {self._feeds.peers.group.name} began with a step of {course.first_batches} "
-                f"batches instead of {taken}. If the script divides its loss by {taken}, their "
-                "samples have counted too little. A restored position may be of another "
-                "accumulation: count the batches since the last step"))
+        for step in [each for each in course.maybe_short if each[0] == index]:
+            _, batches, end = step
+            was_short = is_aligned and not skips and batches < taken and not end % taken
+            # A step at the border of two passes does not show the accumulation.
+            if was_short or (self._has_more and taken <= self.position):
+                course.maybe_short.remove(step)
+            if was_short:
+                self._host.notice("short_step", (
+                    f"site {self._feeds.peers.group.name} began with a step of {batches} batches "
+                    f"instead of {taken}. If the script divides its loss by {taken}, their "
+                    "samples have counted too little. A restored position may be of another "
+                    "accumulation: count the batches since the last step"))
+        if index in course.before_first:
+            course.before_first.remove(index)
+            if taken < self.position and self._has_more:
+                course.maybe_short.append([index, taken, self.position])
 
     def end_step(self, hooks: GradHooks) -> None:
         """At each average."""

@@ -47,10 +47,9 @@ class Course:
     doubted_steps: int = 1              # with those that follow it
     ends_round: bool = False            # a resume has brought new batch sizes
     # A position from another site, or from before a resume, may cut the first step short:
-    has_other_count: bool = False       # until a whole step has shown that
-    first_batches: int = 0              # of that step; 0 before it
-    first_loader: int = 0
-    first_end: int = 0                  # its position after that step
+    before_first: list[int] = dataclasses.field(default_factory=list)       # these loaders
+    # The loader, the batches and the last position of each such step, until a whole one follows:
+    maybe_short: list[list[int]] = dataclasses.field(default_factory=list)
     # Of batches that the script reads ahead:
     ahead: ReadAhead = dataclasses.field(default_factory=ReadAhead)
     held: list[Any] = dataclasses.field(default_factory=list)       # by this rank

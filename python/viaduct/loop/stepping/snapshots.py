@@ -120,8 +120,10 @@ class Snapshots:
         if (donor := str(saved["who"][0])) != self._who[0]:
             self._loaders.take_over(donor, enters, may_differ)
         course = self._loaders.course
-        if donor != self._who[0] or (may_differ and not course.has_other_count):
-            course.has_other_count, course.first_batches = not course.ahead.varies, 0
+        if donor != self._who[0]:
+            course.maybe_short = []
+        if (may_differ or donor != self._who[0]) and not course.ahead.varies:
+            course.before_first = list(range(len(self._loaders)))
 
     def load(self, saved: LoopState, pending: Collection[str], borrows: bool) -> None:
         """pending: gradients that the seal had. borrows: its open steps are of other readers."""

@@ -195,5 +195,6 @@ class LateOuter(Outer):
         self.merged_steps = state.get("merged_steps", 0)
         self.checked_step = state.get("checked_step", 0)
         self.passes, self.planned_steps = state.get("passes", 0), state.get("planned_steps", 0)
-        self._planning_steps = state.get("planning_steps", PLANNING_STEPS)
+        self._planning_steps = state.get("planning_steps", 0 if self.planned_steps
+                                         else PLANNING_STEPS)
         self._trained = set(state.get("trained", ()))
