@@ -129,7 +129,7 @@ class Resume(Start):
             self._follow_mode(saved["outer"])
 
     def _note_unrestored(self, outer: OuterState | None, has_losses: bool) -> None:
-        present = dict(self._members).keys() - ([] if has_losses else [self._settings.site])
+        present = dict(self._members or ()).keys() - ([] if has_losses else [self._settings.site])
         merged_step = self._label["step"] - (outer["steps"] if outer else 0)
         self._comm.note_unrestored(merged_step, dict(self._label["members"]).keys() - present)
 
