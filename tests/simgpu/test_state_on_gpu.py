@@ -123,6 +123,17 @@ def test_hashes_are_the_cpus_after_one_wait(monkeypatch, dtype, stacked):
     assert counts["waits"] == 1 and bits(on_gpu.cpu()) == bits(values)
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.int8, torch.bool], ids=str)
+def test_numpy_changes_no_hash_and_no_storage(monkeypatch, dtype):
+    monkeypatch.setattr(hashes, "ROWS_CHUNK_ELEMENTS", 100)
+    values = (torch.randn(6, 10, 50) * 30).to(dtype)
+    boxes = [(values, (1, 2, 3)), (values[2, 3:], (7, 0)), (values.view(20, 150), (0, 9))]
+    assert hashes.HAS_NUMPY
+    found = hashes.box_hashes(boxes)
+    monkeypatch.setattr(hashes, "HAS_NUMPY", False)
+    assert hashes.box_hashes(boxes) == found and values.untyped_storage().resizable()
+
+
 def test_a_hash_is_that_of_earlier_releases():
     """Seals store the hashes of frozen parameters."""
     values = torch.arange(-6.0, 6).view(3, 4)

@@ -10,8 +10,15 @@ from typing import Any
 
 import torch
 
+try:
+    import numpy
+    HAS_NUMPY = True
+except ImportError:     # PyTorch runs without it
+    HAS_NUMPY = False
+
 MASK = (1 << 64) - 1
 CHUNK_ELEMENTS = 1 << 17        # for a CPU's cache
+ROWS_CHUNK_ELEMENTS = 1 << 21   # of _row_sums, which copies nothing
 GPU_CHUNK_ELEMENTS = 1 << 24    # 128 MiB as int64 or float64
 STACKED_ELEMENTS, OPEN_ELEMENTS = 1 << 14, 1 << 20      # see _GpuSums: of one tensor, and of all
 SAMPLE_ELEMENTS = 256
@@ -40,13 +47,34 @@ def _weights(dim: int, first: int, count: int, device: torch.device) -> torch.Te
 _cpu_weights = functools.lru_cache(maxsize=64)(_weights)
 
 
+def _is_usual(tensor: torch.Tensor) -> bool:
+    return (tensor.element_size() < 8 and tensor.dim() > 1
+            and 16 <= tensor.shape[-1] <= CHUNK_ELEMENTS)
+
+
+def _suits_numpy(bits: torch.Tensor) -> bool:
+    return (HAS_NUMPY and bits.is_cpu and type(bits) is torch.Tensor and bits.is_contiguous()
+            and _is_usual(bits))
+
+
+def _array(bits: torch.Tensor) -> Any:
+    """After Tensor.numpy(), FSDP could no longer resize the storage."""
+    memory = (ctypes.c_char * bits.nbytes).from_address(bits.data_ptr())
+    return numpy.frombuffer(memoryview(memory), str(bits.dtype).removeprefix("torch."))
+
+
+def _row_sums(bits: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
+    """In one pass. PyTorch needs three on a CPU, while all sites may wait."""
+    sums = weights.new_empty(bits.shape[:-1])
+    numpy.einsum("ij,j", _array(bits).reshape(-1, len(weights)), _array(weights), out=_array(sums))
+    return sums
+
+
 def _chunk_elements(tensor: torch.Tensor) -> int:
     if tensor.is_cpu:
         return CHUNK_ELEMENTS
     # Other tensors need several temporaries of a chunk's size at once.
-    is_usual = (tensor.element_size() < 8 and tensor.dim() > 1
-                and 16 <= tensor.shape[-1] <= CHUNK_ELEMENTS)
-    return GPU_CHUNK_ELEMENTS if is_usual else GPU_CHUNK_ELEMENTS // 4
+    return GPU_CHUNK_ELEMENTS if _is_usual(tensor) else GPU_CHUNK_ELEMENTS // 4
 
 
 def _chunks(tensor: torch.Tensor, first: Index, most: int) -> Iterator[tuple[torch.Tensor, Index]]:
@@ -59,10 +87,18 @@ def _chunks(tensor: torch.Tensor, first: Index, most: int) -> Iterator[tuple[tor
         yield tensor, first
 
 
+def _bit_chunks(tensor: torch.Tensor, first: Index) -> Iterator[tuple[torch.Tensor, Index]]:
+    bits = _bits(tensor)
+    most = ROWS_CHUNK_ELEMENTS if _suits_numpy(bits) else _chunk_elements(tensor)
+    return _chunks(bits, (*first, 0), most)
+
+
 def _sum_last(x: torch.Tensor, dim: int, first: Index, cached: Weights,
               is_bits: bool) -> torch.Tensor:
     """Weighted, over the last dimension, which is `dim` of the box. Overwrites all but bits."""
     count, bits = x.shape[-1], x if is_bits else None
+    if is_bits and _suits_numpy(x):
+        return _row_sums(x, cached(dim, first[dim], count, x.device))
     if is_bits and (x.is_cpu or x.dtype == torch.int64):    # a GPU widens inside the product
         x = _wide(x)
     weights = (cached if count <= CHUNK_ELEMENTS else _weights)(dim, first[dim], count, x.device)
@@ -143,13 +179,12 @@ def measure(boxes: Sequence[tuple[torch.Tensor, Index]], hashes: bool = True,
     pending: Pending = []
     on_gpus = _GpuSums()
     for i, (tensor, first) in enumerate(boxes):
-        most = _chunk_elements(tensor)
-        for chunk, at in _chunks(_bits(tensor), (*first, 0), most) if hashes else ():
+        for chunk, at in _bit_chunks(tensor, first) if hashes else ():
             if chunk.is_cpu:
                 words[i].append(int(_weighted_sum(chunk, chunk.dim(), at, _cpu_weights, True)))
             else:
                 on_gpus.add(words[i], chunk, at)
-        for chunk, _ in _chunks(tensor, first, most) if squares else ():
+        for chunk, _ in _chunks(tensor, first, _chunk_elements(tensor)) if squares else ():
             if chunk.is_cpu:
                 sums[i].append(_squares(chunk).item())
             else:
