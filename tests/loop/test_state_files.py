@@ -118,6 +118,19 @@ def test_a_rank_waits_for_the_deleted_seal_of_another(tmp_path):
     assert [file.rank for file in both[0].open(0).files] == [0, 1]
 
 
+@pytest.mark.parametrize("has_room", [True, False])
+def test_only_an_empty_slot_gets_its_pages_early(tmp_path, monkeypatch, has_room):
+    monkeypatch.setattr(seals.room, "spare_bytes", lambda *_: has_room << 30)
+    site = types.SimpleNamespace(rank=0, size=1, local_rank=0, local_size=1)
+    both = seals.Seals(f"{tmp_path}/seal", site, "a")
+    both.write(0, label(4), None)
+    both.prepare(1 << 20)
+    large = [each.name for each in tmp_path.iterdir() if each.stat().st_blocks * 512 > 1 << 20]
+    assert large == ["seal-state-0-1"] * has_room and both.labels() == [label(4), None]
+    both.write(1, label(5), None)
+    assert both.labels() == [label(4), label(5)]
+
+
 def test_a_forked_process_holds_no_seal(tmp_path):
     def holds():
         opened = [os.path.realpath(path) for path in Path("/proc/self/fd").iterdir()]

@@ -235,6 +235,7 @@ class Following:
     def _load(self, base: Label) -> None:
         with contextlib.closing(self._manager.checkpoints.open(base)) as source:
             saved, trained = self._state.read_own(source)
+            self._manager.prepare_seals(source)     # after the entry, the others would wait
         parameters = self._state.parameters()
         # The common weights stand in for the parameters.
         self._outer = LateOuter(self._settings._replace(density=0.0), {

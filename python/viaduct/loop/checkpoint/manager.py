@@ -127,6 +127,12 @@ class CheckpointManager:
     def spare_bytes(self) -> int:
         return self._seals.spare_bytes()
 
+    def prepare_seals(self, like: Source) -> None:
+        """For a state like this one. The ranks of a site keep each tensor at least once."""
+        frozen = {f"parameters/{name}" for tree in like.trees.values()
+                  for name, row in tree["parameters"].items() if row[4]}
+        self._seals.prepare(like.size_bytes(without=frozen) // self._site.size)
+
     @property
     def after(self) -> list[Key]:
         """For each seal, the one that was committed when it was written."""

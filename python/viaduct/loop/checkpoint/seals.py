@@ -310,6 +310,13 @@ class Seals:
             target.memory[:MARK.size] = MARK.pack(MAGIC, at, len(text), zlib.crc32(text))
         return Written(size_bytes, slot_s)
 
+    def prepare(self, size_bytes: int) -> None:
+        """Gets the pages of empty slots ahead of time, for they cost more than several seals."""
+        with self._free, contextlib.suppress(ViaductError):     # write() will say why
+            for slot, label in zip(self._slots, self.labels()):
+                if label is None and 0 < size_bytes <= self.spare_bytes():
+                    slot.reserve(size_bytes, None)
+
     def _has_room_for_third(self, size_bytes: int) -> bool:
         """Never a fourth: a disk that is slower than checkpoint.every must hold the run back."""
         return not any(slot.left for slot in self._slots) and size_bytes <= self.spare_bytes()

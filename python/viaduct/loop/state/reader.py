@@ -12,7 +12,7 @@ from ...errors import ViaductError
 from ..mesh.site import Site
 from ..tensors.local_shards import Box, intersect
 from . import stages
-from .tensor_file import DTYPE_NAMES, TensorFile, copy_box
+from .tensor_file import DTYPE_NAMES, DTYPES, TensorFile, copy_box
 
 
 class Held(NamedTuple):
@@ -51,6 +51,12 @@ class Source:
     def elements(self, key: str) -> int:
         """That the files really have of a tensor, whatever its shape claims."""
         return sum(math.prod(held.box.count) for held in self._held.get(key, ()))
+
+    def size_bytes(self, without: Collection[str]) -> int:
+        """Replicas count once."""
+        return sum(math.prod(box.count) * DTYPES[dtype].itemsize
+                   for key, some in self._held.items() if key not in without
+                   for box, dtype in {held.box: held.dtype for held in some}.items())
 
     def ranks(self) -> list[int]:
         """Those that have a tree, the one whose state this rank takes first."""
