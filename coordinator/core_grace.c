@@ -135,7 +135,7 @@ static bool is_late(const struct core *c, unsigned site, const struct quorum *q)
 static void leave_out(struct core *c, struct core_out *out, unsigned site, const char *why)
 {
     struct grace_site *g = &c->own.grace.site[site];
-    own_lane_lost(c, out, site, why);
+    own_lane_lost(c, out, site, c->agent[site].sent_away ? "its ranks have ended" : why);
     if (silence_can_spare(c, site)) /* else the round would wait for its replicas */
         copies_leave(c, site);
     gang_enter(c, site, GANG_PARKED);

@@ -457,13 +457,16 @@ static bool has_role(const struct core *c, unsigned slot)
 static void slot_lease(struct core *c, struct core_out *out, unsigned slot)
 {
     struct slot_state *s = &c->slot[slot];
+    const unsigned site = c->next.slot[slot].site;
+    if (!s->joined && visiting(c, site) && core_site_has_left(c, site))
+        s->offered = false; /* nobody will start it */
     if (s->joined && c->now_ms - s->heard_ms > silence_ms(c))
         slot_died(c, out, slot, true, deaths_silent(!s->linked));
     else if (!s->joined && own_awaits_servers(c))
         s->deadline_ms = c->now_ms + c->config.relaunch_ms;
     else if (!s->joined && c->now_ms > s->deadline_ms + silence_ms(c) - c->config.lease_ms &&
              (s->offered || has_role(c, slot)))
-        slot_died(c, out, slot, false, deaths_absent(c->agent[c->next.slot[slot].site].is_cut_off));
+        slot_died(c, out, slot, false, deaths_absent(c->agent[site].is_cut_off));
 }
 
 static bool another_gang_works(const struct core *c, unsigned site)

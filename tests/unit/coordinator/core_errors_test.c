@@ -239,6 +239,27 @@ static void test_steps_of_others_do_not_excuse_a_visitor_that_always_dies(void *
     assert_true(exchange(5, 0));
 }
 
+static void test_no_server_dies_at_a_site_that_has_left(void **state)
+{
+    (void)state;
+    b_visits();
+    core = start();
+    site_joins(0);
+    site_joins(1);
+    assert_true(exchange(1, 0));
+    core_on_failed(core, now, &(struct msg_failed){.who = rank_of(1), .code = ERR_JOB}, out);
+    took();
+    silent = 2;
+    for (int starts = 0; starts < 2; starts++) {
+        events[0] = 0;
+        pass(GANG_MS + LEASE_MS);
+        assert_false(core_view(core)->gang[1].wanted);
+        assert_null(strstr(events, "[dead]"));
+        restart(false);
+        site_joins(0);
+    }
+}
+
 static void test_a_slow_start_names_its_key(void **state)
 {
     (void)state;
@@ -269,6 +290,7 @@ int main(void)
         OWN_TEST(test_a_hang_is_named_before_the_key_ends_it),
         OWN_TEST(test_the_key_also_limits_a_script_that_computes),
         OWN_TEST(test_steps_of_others_do_not_excuse_a_visitor_that_always_dies),
+        OWN_TEST(test_no_server_dies_at_a_site_that_has_left),
         OWN_TEST(test_a_slow_start_names_its_key),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

@@ -446,5 +446,5 @@ class StateSync:
                 tell_of_pause(self._exchanges, name, label["step"], refusal)
             elif self._site.rank == 0:
                 self._exchanges.link.notice("site_caught_up", label["step"], (
-                    f"site {name} has followed the others since step {base_step}, and trains "
-                    "again. Its optimizers begin with the moments of that step"))
+                    f"site {name} has followed the others since step {base_step}, and enters "
+                    "now. Its optimizers begin with the moments of that step"))
