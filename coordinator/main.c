@@ -519,6 +519,8 @@ static void tell_end(struct shell *s)
                *status = strcmp(outcome, "running") == 0 ? "stopped" : outcome;
     uint64_t steps = s->history.count, kept = s->saved.have ? s->saved.step : 0;
     bool failed = strcmp(status, "failed") == 0;
+    if (!s->superseded && strcmp(status, "completed") == 0)
+        shell_check_lines(s);
     if (!s->superseded)
         shell_event(s, status, "coordinator", steps, "%s",
                     failed             ? s->error

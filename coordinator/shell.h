@@ -496,6 +496,7 @@ uint64_t shell_saved_step(const struct shell *s);
 void shell_recall_summary(struct shell *s);
 void shell_hear_summary(struct shell *s, struct process_id who, const struct msg_saved *m);
 void shell_fill_own(const struct shell *s, struct report *r);
+void shell_check_lines(struct shell *s);
 void shell_tell_partial_loss(struct shell *s, bool has_final_loss);
 
 /* shell_report.c */

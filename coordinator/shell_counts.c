@@ -128,3 +128,25 @@ void shell_tell_partial_loss(struct shell *s, bool has_final_loss)
     else if (after && has_final_loss && notices_add(s->restarts, &notice))
         report_notice(s->events, "coordinator", &notice);
 }
+
+/* The ranks name the site that a line lacks, but a kill can lose their notice. Nor can they know
+ * that a line has samples which they deal again. */
+void shell_check_lines(struct shell *s)
+{
+    char text[280];
+    const struct summary *saved = &s->saved.summary;
+    const uint64_t lined = steps_samples(shell_metrics_steps(s));
+    const struct notice notice = {"partial_line", NULL, text, saved->steps};
+    if (!s->history.own || s->job.spec.torchrun || shell_measured_from(s) || !saved->samples ||
+        saved->steps != s->history.own_step || lined == saved->samples)
+        return;
+    snprintf(text, sizeof text,
+             "up to step %llu, metrics.jsonl has %llu samples, and the report has %llu. %s. Take "
+             "the totals from the report",
+             (unsigned long long)saved->steps, (unsigned long long)lined,
+             (unsigned long long)saved->samples,
+             lined < saved->samples ? "A line can lack some after a resume or the loss of a site"
+                                    : "Samples that are dealt again can be in two lines");
+    if (notices_add(s->restarts, &notice))
+        report_notice(s->events, "coordinator", &notice);
+}

@@ -78,7 +78,7 @@ def test_a_run_tells_steps_values_and_notices_through_a_killed_coordinator(works
                                     "verified_sites": ["a", "b"]}
     assert report["world"]["lanes"] is None
     assert len(report["weights_sha256"]) == 64
-    assert kinds(report) == ["greeting"]
+    assert kinds(report) == ["greeting", "partial_line"]    # the script's summary adds 1000
     assert terminal.count("from the script") == 1
     assert "\x1b" not in terminal
     with contextlib.closing(sqlite3.connect(workspace / "run/log/decisions.db")) as log:

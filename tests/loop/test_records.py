@@ -144,9 +144,25 @@ def test_a_notice_names_the_site_that_a_line_lacks(workspace, monkeypatch, mode,
     assert (report["samples"], report["ledger"]) == (48, WHOLE)
     if lost and hold == 4:
         assert sum(line["samples"] for line in lines) < 48
-        assert len(told) == 1 and "samples of b up to step 4" in told[0]
+        assert len(told) == 2 and "samples of b up to step 4" in told[0]
+        assert "the report has 48. A line can lack" in told[1] and told[1] in job.output.read_text()
+    elif hold == 3:
+        assert sum(line["samples"] for line in lines) == 52
+        assert len(told) == 1 and "has 52 samples, and the report has 48" in told[0]
     else:
-        assert sum(line["samples"] for line in lines) == 48 + 4 * (hold == 3) and not told
+        assert sum(line["samples"] for line in lines) == 48 and not told
+
+
+@pytest.mark.parametrize("loop", ["epochs", pytest.param("steps", marks=pytest.mark.full)])
+def test_a_longer_run_does_not_count_the_batch_of_a_break(workspace, monkeypatch, loop):
+    monkeypatch.setenv("VIADUCT_SPARE", "off")
+    job = Job(workspace, [{"name": "a"}], (), export=None,
+              worker={"program": str(own_runs.HERE / "break_job.py"), "args": [loop, 3]})
+    job.ends(job.run())
+    job.ends(job.run("--resume", f"worker.args=[{loop}, 5]"))
+    report, lines = harness.report(job.dir), harness.json_lines(job.dir / "metrics.jsonl")
+    assert sum(line["samples"] for line in lines) == report["samples"] == 2 * report["steps"] == 10
+    assert "partial_line" not in str(report["notices"])
 
 
 def test_a_resume_with_more_ranks_counts_the_open_round(workspace, monkeypatch):

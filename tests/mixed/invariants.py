@@ -59,6 +59,8 @@ def no_false_alarm(history):
                                         "round_dropped", "weights_grew", "given_up",
                                         "batches_held"}):
         yield f"the run has the notice {kind}"
+    if "partial_line" in history.kinds and not history.situation.events:
+        yield "an undisturbed run has the notice partial_line"
 
 
 def merges_last(history):

@@ -11,7 +11,7 @@ from .. import timing
 from ..checkpoint.manager import CheckpointManager
 from ..checkpoint.records import Label
 from ..checkpoint.state_sync import StateSync
-from ..position import Position
+from ..position import EPOCHS, Position
 from ..progress import Progress
 from ..settings import Settings, rehearsal_orders
 from ..sync.communicator import Communicator
@@ -115,6 +115,9 @@ class Sealing:
             self._skip_repeated_rounds()
         self._manager.leaves_at(self._progress.step, self._exchanges.round)
         self._comm.exchange(LEAVE)
+        # A loop over steps may have read the batch of its next step.
+        if self._position.broke or self._position.last_kind == EPOCHS:
+            self._metrics.drop_untrained()
         self.seal(thorough=True, final=True)
         failure = self._manager.save(self._newest(), True).exception()
         if failure and self._group.site.rank:       # rank 0 has told the coordinator of its own

@@ -191,6 +191,10 @@ class Metrics:
         self._sealed = [max(self._sealed[0] - self._taken, 0), *self._sealed[1:]]
         return passed
 
+    def drop_untrained(self) -> None:
+        """After the last note, if a longer run will not train that batch either."""
+        self._taken = 0
+
     def tell_round(self, merges: bool, epoch: int) -> ReaderFields:
         """For a note that commits samples."""
         if not merges:
