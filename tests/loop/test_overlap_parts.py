@@ -132,6 +132,20 @@ def test_a_long_pass_ends_with_the_mean_of_the_weights_also_at_a_follower(in_fli
     assert not LateOuter(settings._replace(ends_in_mean=False), {}).wants_mean(120, True)
 
 
+def test_an_outer_step_in_parts_gives_the_same_bits(monkeypatch):
+    change, found = torch.randn(37, 41), []
+    for most in (7, 1 << 20):
+        monkeypatch.setattr("viaduct.loop.sync.tensor_lists.CACHED_ELEMENTS", most)
+        weights = {"w": torch.ones(37, 41), "transposed": torch.ones(41, 37).T}
+        outer = LateOuter(Settings(local=LocalSteps(4, 0, 0.7, 0.6)),
+                          {name: each.requires_grad_() for name, each in weights.items()})
+        outer.track(weights)
+        for _ in range(3):
+            outer.apply({name: change.clone() for name in weights}, last=False)
+        found += weights.values()
+    assert all(torch.equal(each, found[-1]) for each in found) and found[-1].ne(1).any()
+
+
 def test_a_pass_that_ends_right_after_a_departure_leaves_the_common_weights():
     settings = Settings(local=LocalSteps(4, 0, 1.0, 0.0), overlap=3, density=0.25)
     weight = torch.zeros(4, requires_grad=True)

@@ -141,7 +141,7 @@ class LateOuter(Outer):
                 torch._foreach_sub_(weights, change)
         lr, lead = (1.0, 0.0) if plain and sent is None else (lr, momentum)
         for trains in (True, False):
-            for common, memory, change in self._columns(mean, trains):
+            for common, memory, change in tensor_lists.cache_sized(self._columns(mean, trains)):
                 if trains:
                     torch._foreach_mul_(memory, momentum)
                     torch._foreach_add_(memory, change)

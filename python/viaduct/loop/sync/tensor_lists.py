@@ -9,6 +9,7 @@ from ..tensors.devices import is_gpu
 from ..tensors.local_shards import local
 
 MOST_ELEMENTS = 1 << 25     # of a list on a GPU; it bounds the temporaries
+CACHED_ELEMENTS = 1 << 16   # for each thread of a CPU
 Row = Sequence[torch.Tensor]
 
 
@@ -43,6 +44,21 @@ def _cut(row: Row) -> Iterator[Row]:
     else:
         for inner in zip(*(tensor.unbind() for tensor in row)):
             yield from _cut(inner)
+
+
+def cache_sized(lists: Iterable[list[list[torch.Tensor]]]) -> Iterator[list[list[torch.Tensor]]]:
+    """Cuts what columns() gives on a CPU, so that a temporary needs no new pages.
+
+    Not for parameters: their versions would count the parts, and writes.py compares those.
+    """
+    most = CACHED_ELEMENTS * torch.get_num_threads()
+    for some in lists:
+        row = [column[0] for column in some]
+        if row[0].numel() > most and all(each.is_cpu and each.is_contiguous() for each in row):
+            for parts in zip(*(each.view(-1).split(most) for each in row)):
+                yield [[part] for part in parts]
+        else:
+            yield some
 
 
 def copy(pairs: Iterable[Row]) -> None:
