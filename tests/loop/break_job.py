@@ -1,4 +1,7 @@
-"""Leaves its loop with a batch that it has not trained: break_job.py epochs|steps STEPS."""
+"""Leaves its loop with a batch that it has not trained: break_job.py LOOP STEPS.
+
+LOOP is `epochs`, `steps`, or `gradients`, which has made that batch's backward pass.
+"""
 import os
 import sys
 
@@ -13,9 +16,10 @@ loader = run.loader(torch.ones(40, 1), batch_size=2)
 
 
 def trains(batch):
+    if run.step < steps or loop == "gradients":
+        model(batch).sum().backward()
     if run.step == steps:
         return False
-    model(batch).sum().backward()
     run.average()
     with torch.no_grad():
         model.bias -= model.bias.grad
@@ -23,7 +27,7 @@ def trains(batch):
     return True
 
 
-if loop == "epochs":
+if loop != "steps":
     for _ in run.epochs(steps // 2):
         for batch in loader:
             if not trains(batch):

@@ -153,7 +153,8 @@ def test_a_notice_names_the_site_that_a_line_lacks(workspace, monkeypatch, mode,
         assert sum(line["samples"] for line in lines) == 48 and not told
 
 
-@pytest.mark.parametrize("loop", ["epochs", pytest.param("steps", marks=pytest.mark.full)])
+@pytest.mark.parametrize("loop", [
+    "epochs", *(pytest.param(each, marks=pytest.mark.full) for each in ("steps", "gradients"))])
 def test_a_longer_run_does_not_count_the_batch_of_a_break(workspace, monkeypatch, loop):
     monkeypatch.setenv("VIADUCT_SPARE", "off")
     job = Job(workspace, [{"name": "a"}], (), export=None,
@@ -161,8 +162,9 @@ def test_a_longer_run_does_not_count_the_batch_of_a_break(workspace, monkeypatch
     job.ends(job.run())
     job.ends(job.run("--resume", f"worker.args=[{loop}, 5]"))
     report, lines = harness.report(job.dir), harness.json_lines(job.dir / "metrics.jsonl")
-    assert sum(line["samples"] for line in lines) == report["samples"] == 2 * report["steps"] == 10
-    assert "partial_line" not in str(report["notices"])
+    assert sum(line["samples"] for line in lines) == 2 * report["steps"] == 10
+    assert report["samples"] == (12 if loop == "gradients" else 10)     # step 4 has applied them
+    assert ("partial_line" in str(report["notices"])) == (loop == "gradients")
 
 
 def test_a_resume_with_more_ranks_counts_the_open_round(workspace, monkeypatch):

@@ -11,7 +11,7 @@ from .. import timing
 from ..checkpoint.manager import CheckpointManager
 from ..checkpoint.records import Label
 from ..checkpoint.state_sync import StateSync
-from ..position import EPOCHS, Position
+from ..position import Position
 from ..progress import Progress
 from ..settings import Settings, rehearsal_orders
 from ..sync.communicator import Communicator
@@ -108,16 +108,18 @@ class Sealing:
         self._comm.note_meeting(members, outcome.borrowers)
         self.seal()
 
-    def leave(self) -> None:
-        """Commits the last step. It returns when this site's checkpoint of it is published."""
+    def leave(self, has_gradients: bool) -> None:
+        """Commits the last step. It returns when this site's checkpoint of it is published.
+
+        has_gradients: of batches behind that step, which a longer run would still apply.
+        """
+        untrained = 0 if has_gradients else self._metrics.samples_since_step
         self._metrics.seal()
         if not self._across:
             self._skip_repeated_rounds()
         self._manager.leaves_at(self._progress.step, self._exchanges.round)
         self._comm.exchange(LEAVE)
-        # A loop over steps may have read the batch of its next step.
-        if self._position.broke or self._position.last_kind == EPOCHS:
-            self._metrics.drop_untrained()
+        self._metrics.drop_untrained(untrained)
         self.seal(thorough=True, final=True)
         failure = self._manager.save(self._newest(), True).exception()
         if failure and self._group.site.rank:       # rank 0 has told the coordinator of its own

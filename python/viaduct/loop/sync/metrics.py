@@ -191,9 +191,14 @@ class Metrics:
         self._sealed = [max(self._sealed[0] - self._taken, 0), *self._sealed[1:]]
         return passed
 
-    def drop_untrained(self) -> None:
-        """After the last note, if a longer run will not train that batch either."""
-        self._taken = 0
+    @property
+    def samples_since_step(self) -> int:
+        """Without those that the newest step has read ahead. A seal resets it."""
+        return int(self._open[0] - self._step_end.sums[0])
+
+    def drop_untrained(self, samples: int) -> None:
+        """After the last note: a longer run will not train these either."""
+        self._taken = max(self._taken - samples, 0)
 
     def tell_round(self, merges: bool, epoch: int) -> ReaderFields:
         """For a note that commits samples."""
