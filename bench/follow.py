@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import shutil
 import signal
 import statistics
@@ -25,16 +24,6 @@ STEP_S, ROUND_STEPS, AWAY_S = 0.5, 10, 5
 FIRST_ROUNDS, CALM_ROUNDS = 3, 3        # the first ones fill new pages of memory
 BETWEEN = {"every": ROUND_STEPS, "overlap": 7, "codec": "int4", "quorum": 1, "wait": "forever"}
 FAULTS = ("killed", signal.SIGKILL), ("silent", signal.SIGSTOP)
-
-
-class NiceRun(Run):
-    """Other machines would take no CPU time from the site that stays."""
-
-    def _start(self, *words: str) -> subprocess.Popen[bytes]:
-        process = super()._start(*words)
-        if "stays" not in words:
-            os.setpriority(os.PRIO_PGRP, process.pid, 19)
-        return process
 
 
 def steps_of(run: Run, first: int, rounds: int) -> list[Any]:
@@ -100,13 +89,10 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=12, help="of a period; each takes about 6 s")
     parser.add_argument("--parameters", type=int, default=25_000_000)
     parser.add_argument("--keep", type=Path, help="an empty folder for the run")
-    parser.add_argument("--nice", action="store_true",
-                        help="the hub and the lost site get the lowest priority")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
-        run = (NiceRun if args.nice else Run)(
-            (args.keep or Path(scratch)).resolve() / "follow", 1_000_000,
-            script=(STEP_S, args.parameters), between=BETWEEN)
+        run = Run((args.keep or Path(scratch)).resolve() / "follow", 1_000_000,
+                  script=(STEP_S, args.parameters), between=BETWEEN)
         try:
             measure(run, args.periods, args.rounds)
         finally:
