@@ -148,8 +148,7 @@ class Parts:
         if settings.across:
             self.comm.roster = _roster_of(settings, outcome)
         self._begin_equal(joined)
-        watch = (MergeWatch(prepared.parameters, progress, self.notices,
-                            watched_steps=(outcome.bases or {}).get(settings.site, 0))
+        watch = (MergeWatch(prepared.parameters, progress, self.notices)
                  if settings.local else None)
         self.followers = Followers(
             settings, prepared.named, prepared.parameters, frozen=state.frozen, check=check_state,

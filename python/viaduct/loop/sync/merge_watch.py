@@ -59,13 +59,11 @@ def not_finite(site: str, step: int, name: str) -> str:
 class MergeWatch:
     """Nothing here is collective."""
 
-    def __init__(self, parameters: Tensors, progress: Progress, notices: Notices,
-                 watched_steps: int = 0) -> None:
-        """watched_steps: by the sites that this one has followed. They would wait for it."""
+    def __init__(self, parameters: Tensors, progress: Progress, notices: Notices) -> None:
         self._parameters = parameters
         self._progress, self._notices = progress, notices
         self._names = {id(each): name for name, each in parameters.items()}
-        self._steps = watched_steps
+        self._steps = 0
         self._stepped: dict[str, Measured] = {}     # the norms after this step's optimizers
         self._changes: Measured = []                # of those norms, until the step's end
         self.undoing, self.constraints = Undoing(), Constraints()
