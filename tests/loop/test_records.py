@@ -153,18 +153,23 @@ def test_a_notice_names_the_site_that_a_line_lacks(workspace, monkeypatch, mode,
         assert sum(line["samples"] for line in lines) == 48 and not told
 
 
-@pytest.mark.parametrize("loop", [
-    "epochs", *(pytest.param(each, marks=pytest.mark.full) for each in ("steps", "gradients"))])
-def test_a_longer_run_does_not_count_the_batch_of_a_break(workspace, monkeypatch, loop):
+@pytest.mark.parametrize(("loop", "local"), [
+    ("epochs", None), ("steps", None), ("gradients", None),
+    ("epochs", {}), ("steps", {"overlap": 1}), ("gradients", {})])
+def test_the_batch_of_a_break_counts_only_if_it_is_trained(workspace, monkeypatch, loop, local):
     monkeypatch.setenv("VIADUCT_SPARE", "off")
-    job = Job(workspace, [{"name": "a"}], (), export=None,
+    sites = "a" if local is None else "ab"
+    keys = {} if local is None else {
+        "sync": {"between": {"mode": "local", "every": 4, "growth": 0, **local}}}
+    job = Job(workspace, [{"name": name} for name in sites], (), export=None, **keys,
               worker={"program": str(own_runs.HERE / "break_job.py"), "args": [loop, 3]})
-    job.ends(job.run())
-    job.ends(job.run("--resume", f"worker.args=[{loop}, 5]"))
-    report, lines = harness.report(job.dir), harness.json_lines(job.dir / "metrics.jsonl")
-    assert sum(line["samples"] for line in lines) == 2 * report["steps"] == 10
-    assert report["samples"] == (12 if loop == "gradients" else 10)     # step 4 has applied them
-    assert ("partial_line" in str(report["notices"])) == (loop == "gradients")
+    longer = 5 + (loop == "gradients")      # step 4 applies those of the first run's last batch
+    for batches, more in (3, ()), (longer, ("--resume", f"worker.args=[{loop}, 5]")):
+        job.ends(job.run(*more))
+        report, lines = harness.report(job.dir), harness.json_lines(job.dir / "metrics.jsonl")
+        assert report["samples"] == 2 * len(sites) * batches
+        assert sum(line["samples"] for line in lines) == report["samples"]
+        assert "partial_line" not in str(report["notices"])
 
 
 def test_a_resume_with_more_ranks_counts_the_open_round(workspace, monkeypatch):

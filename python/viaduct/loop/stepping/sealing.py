@@ -114,6 +114,8 @@ class Sealing:
         has_gradients: of batches behind that step, which a longer run would still apply.
         """
         untrained = 0 if has_gradients else self._metrics.samples_since_step
+        if self._comm.may_take_back:
+            self._metrics.take_back_unused()
         self._metrics.seal()
         if not self._across:
             self._skip_repeated_rounds()

@@ -195,4 +195,5 @@ class Steps:
         if self._settings.across:
             self._comm.roster.end(self._progress.step, {
                 name: bits for name, (bits, _) in self._state.digest(False).items()})
-        self._sealing.leave(has_gradients=bool(self._weights.hooks.kept()))
+        hooks = self._weights.hooks
+        self._sealing.leave(has_gradients=hooks.computed and bool(hooks.kept()))

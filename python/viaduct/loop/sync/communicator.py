@@ -118,6 +118,7 @@ class Communicator:
         self.roster = Roster()
         self.samples = 0
         self.skipped = 0            # of those: their round was dropped, or rolled back
+        self._skipped_before = 0    # when the newest round was given
         self.save_asked = False     # by some site's timer
         self.newcomers = False      # some site waits for a meeting
         self.pace = 1               # steps between two seals, if those come by time
@@ -300,7 +301,7 @@ class Communicator:
             self.skipped += sum(each["taken"] for each in readers if "fault" in each)
             self.save_asked |= result.base_asked
             self.save_asked |= any("save" in each for each in result.readers.values())
-            self.samples += sum(each["taken"] for each in result.readers.values())
+            self.samples += sum(each["taken"] + each.get("carried", 0) for each in readers)
         elif pending.note.kind == LEAVE:        # a site of an earlier release tells none
             self.samples += sum(each.get("taken", 0) for each in result.readers.values())
         return result
@@ -316,6 +317,11 @@ class Communicator:
                   if (loss := each.get("loss"))]
         if not self._settings.rolls_back and self.nan_origin.hear(self.totals().step, losses):
             self._notices.tell("nan_spread", f"no site has a finite loss. {self.nan_origin.text}")
+
+    @property
+    def may_take_back(self) -> bool:
+        """Not if the newest round's samples also count as skipped, or for their sources."""
+        return self.skipped == self._skipped_before and not self._settings.sources
 
     @property
     def must_commit(self) -> bool:
@@ -345,6 +351,9 @@ class Communicator:
         if kind in COMMITS_SAMPLES:
             fields["loaders"] = [loader.note() for loader in self._loaders]
             fields["taken"] = self._metrics.tell_taken()
+            if carried := self._metrics.tell_carried():
+                fields["carried"] = carried
+            self._skipped_before = self.skipped
             if self._settings.across:
                 self._balance.tell(progress.step, fields)
             fields.update(self._metrics.tell_round(kind != "average", progress.epoch))

@@ -19,6 +19,7 @@ class _LaterState(TypedDict, total=False):
     step_epoch: int
     counted: bool
     in_epoch: list[float]           # the part of "sealed" that steps of that epoch have trained
+    carried: int                    # samples behind an earlier end, which the next step trains
 
 
 class MetricsState(_LaterState):
@@ -45,6 +46,7 @@ def share_of(ranks: Sequence[MetricsState], readers_then: int, reader: int,
     losses = [sum(each[i] for each in known) / len(known) * readers_then / readers for i in (1, 2)]
     return {"open": _nothing(), "sealed": [part([each[0] for each in sealed]), *losses],
             "taken": part([each["taken"] for each in ranks]),
+            "carried": part([each.get("carried", 0) for each in ranks]),
             "counted": any(each.get("counted") for each in ranks)}
 
 
@@ -64,6 +66,9 @@ class Metrics:
         self._unread: list[torch.Tensor] = []       # losses of open steps, all on one GPU
         self._gpu_rate: float | None = None
         self._passed = 0        # the part of _taken whose pass has ended
+        self._unused = 0        # samples since the newest average, seal or end of a pass
+        self._unused_told = 0   # the part of them that a merge has counted
+        self._carried = 0
         self._epoch: EpochLoss | None = EpochLoss()     # None: not known, or no local steps
         self._step_epoch, self._in_epoch, self._sealed_loss = 0, _nothing(), SealedLoss()
         self._step_end = _Mark(_nothing())
@@ -79,6 +84,11 @@ class Metrics:
         """Of one batch."""
         self._open[0] += count
         self._taken += count
+        self._unused += count
+
+    def note_used(self) -> None:
+        """The batches so far were trained or skipped."""
+        self._unused = self._unused_told = 0
 
     def end_step(self, epoch: int) -> None:
         if epoch != self._step_epoch:
@@ -97,6 +107,7 @@ class Metrics:
     def end_pass(self) -> None:
         """A loader has given its last batch. The script may have skipped that one."""
         self._passed = self._taken
+        self.note_used()
 
     def add_loss(self, total: float | torch.Tensor, weight: float) -> None:
         """Of one batch or step."""
@@ -153,6 +164,7 @@ class Metrics:
     def seal(self) -> None:
         """The steps so far will be committed by the next exchange."""
         self._read_losses()
+        self.note_used()
         self._gpu_rate = None
         self._rate()
         self._sealed = [a + b for a, b in zip(self._sealed, self._open)]
@@ -181,14 +193,29 @@ class Metrics:
     def tell_taken(self) -> int:
         """For a note that commits samples. Each is told once."""
         taken, self._taken, self._passed = self._taken, 0, 0
+        self._unused_told = self._unused
         return taken
+
+    def tell_carried(self) -> int:
+        """For the same note. They stand apart, because `taken` can decide a site's weight."""
+        carried, self._carried = self._carried, 0
+        self._open[0] += carried
+        self._step_end.sums[0] += carried
+        return carried
+
+    def take_back_unused(self) -> None:
+        """Before the last seal. The last note subtracts what merges have counted too early."""
+        self._passed -= self._unused_told
 
     def tell_last_taken(self) -> int:
         """For the last note, before tell(). A batch on which the script has left its loop was not
         trained, so it does not count."""
         passed, self._passed = self._passed, 0
         self._taken -= passed
-        self._sealed = [max(self._sealed[0] - self._taken, 0), *self._sealed[1:]]
+        left_out = min(int(self._sealed[0]), self._taken)
+        self._sealed = [self._sealed[0] - left_out, *self._sealed[1:]]
+        self._taken -= left_out
+        self._carried += left_out
         return passed
 
     @property
@@ -198,7 +225,7 @@ class Metrics:
 
     def drop_untrained(self, samples: int) -> None:
         """After the last note: a longer run will not train these either."""
-        self._taken = max(self._taken - samples, 0)
+        self._carried = max(self._carried - samples, 0)
 
     def tell_round(self, merges: bool, epoch: int) -> ReaderFields:
         """For a note that commits samples."""
@@ -224,7 +251,7 @@ class Metrics:
         state: MetricsState = {"open": self._open, "sealed": self._sealed, "taken": self._taken,
                                "step_epoch": self._step_epoch, "in_epoch": self._in_epoch,
                                "sealed_loss": dict(vars(self._sealed_loss)),
-                               "counted": self.counted}
+                               "counted": self.counted, "carried": self._carried}
         if self._epoch:
             state["epoch_loss"] = dict(vars(self._epoch))
         return state
@@ -238,4 +265,6 @@ class Metrics:
         self._in_epoch = state.get("in_epoch", state["sealed"])
         self._step_end, self._epoch_end = _Mark(state["open"]), None
         self._unread, self._gpu_rate, self._passed = [], None, 0
+        self._carried = state.get("carried", 0)
+        self.note_used()
         self._open, self._sealed, self._taken = state["open"], state["sealed"], state["taken"]

@@ -39,7 +39,8 @@ class ReaderFields(TypedDict, total=False):
     first: object           # taken from rank 0 only
     # The communicator adds these.
     loaders: list[LoaderNote]
-    taken: int
+    taken: int              # samples; the last note may take some back
+    carried: int            # samples that were taken before the run was made longer
     batch: int | None       # before the first step: its size
     lost: int               # samples that were read ahead before a restart
     length: bool            # the script has asked for that of a loader, outside its loop
