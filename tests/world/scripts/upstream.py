@@ -53,15 +53,20 @@ def outcome(name):
     return "passed"
 
 
+def meet(name):
+    meeting.set(f"{name}/{RANK}", "")
+    meeting.wait([f"{name}/{rank}" for rank in range(SIZE)])
+
+
 signal.signal(signal.SIGALRM, too_long)
 warnings.simplefilter("default")
 meeting = dist.FileStore(os.path.join(FOLDER, "meeting"))
+meet("imported")        # or the first test's timeout would count the imports of a slower site
 with open(os.path.join(FOLDER, f"rank{RANK}"), "w", buffering=1) as results:
     for name in unittest.defaultTestLoader.getTestCaseNames(Tests):
         if not re.search(PATTERN, name) or hasattr(getattr(Tests, name), "_skipped_reason"):
             continue
         print(json.dumps([name, outcome(name)]), file=results)
-        meeting.set(f"{name}/{RANK}", "")
-        meeting.wait([f"{name}/{rank}" for rank in range(SIZE)])
+        meet(name)
         if dist.is_initialized():
             dist.destroy_process_group()
