@@ -18,6 +18,7 @@
 #define SECOND_MS 600000     /* until a recovery run starts */
 #define AGAIN_MS 1000        /* between two questions */
 #define SLOW_ANSWER_MS 60000 /* to a reusable token, after the patience */
+#define WAIT_HINT "; to wait longer, use --patience HOURS"
 
 static int dial(struct joining *j, struct err *err);
 
@@ -42,7 +43,7 @@ void joining_hold_sigterm(const struct joining *j, int how)
 
 static uint64_t early_ms(const struct joining *j)
 {
-    bool waits = j->second || j->q->managed || j->put_off;
+    bool waits = j->second || j->q->managed || j->q->patience_ms || j->put_off;
     return waits ? MAX(j->q->patience_ms, (uint64_t)SECOND_MS) : EARLY_MS;
 }
 
@@ -113,8 +114,7 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
             j->token.reusable && (m->code == ENROL_WAIT || m->code == ENROL_WAIT_BOUNDED);
         if (is_put_off && wait_for_turn(j, link, m))
             return;
-        err_set(&j->err, m->code, "%s%s", m->text,
-                is_put_off ? "; to wait longer, use --patience HOURS" : "");
+        err_set(&j->err, m->code, "%s%s", m->text, is_put_off ? WAIT_HINT : "");
     } else if (type == MSG_STOP && j->token.reusable) {
         j->is_dismissed = true;
         err_set(&j->err, ERR_TEMPORARY, "the run has ended, and does not need this machine");
@@ -137,11 +137,13 @@ static void on_redial(void *arg)
 
 static void tell_silence(struct joining *j)
 {
-    if (!j->token.reusable || j->second || j->put_off || j->told_silence ||
-        loop_now_ms(j->loop) - j->asked_ms < EARLY_MS)
+    if (j->second || j->put_off || j->told_silence || loop_now_ms(j->loop) - j->asked_ms < EARLY_MS)
         return;
     j->told_silence = true;
-    fprintf(stderr, JOIN_SILENCE_TEXT, j->address);
+    if (j->token.reusable)
+        fprintf(stderr, JOIN_SILENCE_TEXT, j->address);
+    else
+        fprintf(stderr, "no coordinator answers at %s yet; this machine waits\n", j->address);
 }
 
 static void on_closed(void *arg, struct link *link, const struct err *why)
@@ -177,7 +179,7 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
         j->err = *why;
         /* who the link is says nothing to a person */
         if (!j->opened && why->code == ERR_TEMPORARY)
-            err_set(&j->err, why->code, "no coordinator answers at %s: %s", j->address,
+            err_set(&j->err, why->code, "no coordinator answers at %s: %s" WAIT_HINT, j->address,
                     link_cause(link));
     }
     loop_stop(j->loop);

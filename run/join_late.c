@@ -63,8 +63,9 @@ static bool answers(const struct part *p, const char *address)
 static int find_run(const struct join_request *q, const struct part part[2], bool *is_late,
                     struct err *err)
 {
+    const bool waits = q->managed || q->patience_ms;
     const uint64_t until_ms =
-        clock_now_ms() + (q->managed ? MAX(q->patience_ms, (uint64_t)PATIENCE_MS) : EARLY_MS);
+        clock_now_ms() + (waits ? MAX(q->patience_ms, (uint64_t)PATIENCE_MS) : EARLY_MS);
     TRY(routes_check(q->address, err));
     if (!part[0].token.reusable || strcmp(part[0].token.job, part[1].token.job) == 0)
         return 0;
@@ -78,10 +79,9 @@ static int find_run(const struct join_request *q, const struct part part[2], boo
         if (*is_late)
             return 0;
     }
-    return q->managed
-               ? err_set(err, ERR_TEMPORARY, "no coordinator of this token answers at %s (%s)",
-                         q->address, JOIN_TAKEOVER_HINT)
-               : 0;
+    return waits ? err_set(err, ERR_TEMPORARY, "no coordinator of this token answers at %s (%s)",
+                           q->address, JOIN_TAKEOVER_HINT)
+                 : 0;
 }
 
 int join_is_late(const struct join_request *q, const char *dir, bool *is_late, struct err *err)
