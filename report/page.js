@@ -77,7 +77,9 @@ function incidents() {
   (R.notices || []).filter((n) => INCIDENTS.has(n.kind) && is(n.step)).forEach((n, i) => {
     const [colour, name] = INCIDENTS.get(n.kind), back = n.kind === 'rolled_back' && /return to step (\d+)/.exec(n.text);
     const site = /^(round_dropped|site_failed)$/.test(n.kind) ? n.site : null;      // else it is only the site that tells
-    found.set(back ? back[0] : i, { colour, name, site, from: back ? Number(back[1]) : n.step, step: n.step, text: n.text });
+    const seen = /^(round_dropped|weights_grew)$/.test(n.kind) && /^after step (\d+)/.exec(n.text);
+    const step = seen ? Number(seen[1]) : n.step;      // with overlap, the notice comes later
+    found.set(back ? back[0] : i, { colour, name, site, from: back ? Number(back[1]) : step, step, text: n.text });
   });
   return [...found.values()];
 }

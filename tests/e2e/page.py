@@ -74,7 +74,7 @@ def long_run(directory, steps):
         "weights_sha256": None, "state_sha256": None, "ledger": {"passes": 426, "missing": 3, "duplicated": 1},
         "restarts": [{"who": f"worker {HOSTILE}/{i}", "at_step": i * 10, "cause": HOSTILE * 9, "lost_steps": i % 3,
              "seconds": None if i % 7 == 0 else 1.5} for i in range(900)],
-        "notices": [{"kind": kind, "step": steps * tenths // 10, "site": None, "text": f"return to step {steps // 2}, {HOSTILE}"} for tenths, kind in enumerate(
+        "notices": [{"kind": kind, "step": steps * tenths // 10, "site": None, "text": f"after step 7, return to step {steps // 2}, {HOSTILE}"} for tenths, kind in enumerate(
             ("constructor", "round_dropped", "site_failed", "site_outvoted", "overhead", "rolled_back", "rolled_back", "weights_drifted", "weights_grew"))],
         "wan": {"bytes_sent": 10**13, "rounds": steps}, "checkpoint": {"path": HOSTILE, "step": steps, "verified_sites": [HOSTILE]},
         "export": {"float": {"path": HOSTILE, "accuracy": 0.9, "bytes": 123456, "latency_ms": {"batch": 1, "threads": 1, "p50": 0.1, "p99": 0.2}},
@@ -187,6 +187,7 @@ def a_long_one(b, w):
     test("the loss curve has a mark for each fault, and one band for rollbacks to one step", bands == [False, False, False, True, False, False], bands)
     words = b.value("[...document.querySelectorAll('.incident-words')].map((x) => x.textContent)")
     test("each kind of mark is explained, with its steps", len(words) == 6 and "steps 50,001 to 60,000" in words[-1], words)
+    test("a dropped round is marked at its fault, not at its notice", "dropped: step 7." in words[0], words)
     test("a restart's time is not called a pause", "not a pause of the run" in b.value("document.getElementById('page').textContent"))
 
 
