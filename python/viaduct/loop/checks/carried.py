@@ -160,7 +160,25 @@ class Source:
                     *call.args[1:], *(each.value for each in call.keywords)))
                 for call in ast.walk(node.iter)):
             index = _word(head.elts[0])
-        return Loop(node.lineno, line >= node.body[0].lineno, assigned, assigned & read, index)
+        carried = {name for name in assigned & read if not self._is_exit_flag(name, node)}
+        return Loop(node.lineno, line >= node.body[0].lineno, assigned, carried, index)
+
+    def _is_exit_flag(self, name: str, loop: ast.AST) -> bool:
+        """Whether the loop ends as soon as it sets the name, as with `done = True; break`."""
+        return all(self._leaves(self._statement(node), name, loop) for node in ast.walk(loop)
+                   if isinstance(node, ast.Name) and node.id == name
+                   and isinstance(node.ctx, ast.Store))
+
+    def _leaves(self, statement: ast.AST, name: str, loop: ast.AST) -> bool:
+        if ast.unparse(statement) != f"{name} = True":
+            return False
+        while statement is not loop:
+            block = getattr(self._parents[statement], "body", [])
+            behind = block[block.index(statement) + 1:] if statement in block else []
+            if not behind or ast.unparse(behind[0]) not in ("break", f"if {name}:\n    break"):
+                return False
+            statement = next(each for each in self._above(statement) if isinstance(each, LOOPS))
+        return True
 
     def _behind(self, node: ast.AST) -> Iterator[ast.AST]:
         for above in self._above(node):
