@@ -6,7 +6,7 @@ import shutil
 import signal
 
 import harness
-from situations import away_after
+from situations import ROUND_STEPS, away_after
 from stage import SCRIPTS, Broken, between, new_address, script_of
 
 
@@ -187,7 +187,9 @@ class Conductor:
 
     def _takeover(self, event, _held):
         home = self.homes[event.site]
-        self._wait("the site has heard that the run trains", (home / "state/mirror").exists)
+        # A lone site with local steps makes no exchange inside its first round.
+        if len(self.it.sites) > 1 or self.it.mode == "sync" or event.step >= ROUND_STEPS:
+            self._wait("the site has heard that the run trains", (home / "state/mirror").exists)
         self.stage.cut_power("run")
         shutil.rmtree(self.dir)
         self.dir = self.stage.folder / f"hub-{event.step}"

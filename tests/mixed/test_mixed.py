@@ -32,6 +32,8 @@ MENDED = {
         events=(Event(7, "late", "others", "a"),)) for name in ("lightning", "accelerate")},
 }
 MENDED_FULL = {
+    "a lone site takes over inside its first round": Situation(
+        layout="hub", mode="local", events=(Event(2, "takeover", "hub", "a"),)),
     "the metrics keep the steps before an earlier checkpoint": situations.draw(227009),
     "an unequal site returns in a pass's last step": Situation(
         ranks=(1, 1), layout="hub", loop="steps", last_site="accumulates", token="reusable",
