@@ -177,6 +177,9 @@ void grace_tick(struct core *c, struct core_out *out)
             continue;
         if (is_gone(c, i, q.grace_ms))
             leave_out(c, out, i, "it was away for longer than the grace (sync.between.quorum)");
+        else if (is_late(c, i, &q) && c->agent[i].is_cut_off)
+            leave_out(c, out, i,
+                      "its connection is lost, and the grace is over (sync.between.quorum)");
         else if (is_late(c, i, &q))
             leave_out(c, out, i,
                       "it was later than the grace allows (sync.between.quorum); if it evaluates "

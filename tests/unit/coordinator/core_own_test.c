@@ -321,6 +321,26 @@ static void trains_unequally(void)
     }
 }
 
+static bool has_just_told(const char *words)
+{
+    for (unsigned i = 0; i < out->count; i++)
+        if (out->action[i].kind == CORE_EVENT && strstr(out->action[i].u.event.text, words))
+            return true;
+    return false;
+}
+
+static void test_a_site_that_is_cut_off_is_not_called_slow(void **state)
+{
+    (void)state;
+    trains_unequally();
+    gives(0, true);
+    pass(13000);
+    silent = 2;
+    core_on_gone(core, now, (struct process_id){.role = ROLE_AGENT, .site = 1}, out);
+    pass(TICK_MS);
+    assert_true(!has_lane(1) && has_just_told("its connection is lost"));
+}
+
 static void test_a_late_site_loses_its_lane_and_restarts_at_its_next_exchange(void **state)
 {
     (void)state;
@@ -330,7 +350,7 @@ static void test_a_late_site_loses_its_lane_and_restarts_at_its_next_exchange(vo
     pass(13000);
     assert_true(has_lane(1));
     pass(TICK_MS);
-    assert_false(has_lane(1));
+    assert_true(!has_lane(1) && has_just_told("later than the grace"));
     core_on_ready(core, now, &(struct msg_ready){rank_of(1)}, out);
     pass(5000);
     assert_true(!has_lane(1) && rank_of(1).instance == instance);
@@ -476,6 +496,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         OWN_TEST(test_a_visitor_without_the_state_is_not_said_to_contribute),
         OWN_TEST(test_only_a_process_with_a_connection_may_be_slow),
+        OWN_TEST(test_a_site_that_is_cut_off_is_not_called_slow),
         OWN_TEST(test_a_late_site_loses_its_lane_and_restarts_at_its_next_exchange),
         OWN_TEST(test_other_exchanges_wait_for_a_late_site_but_not_for_a_dead_one),
         OWN_TEST(test_a_check_inside_a_round_has_the_grace_and_its_own_usual_delay),
