@@ -11,6 +11,8 @@ from trial import Trials
 
 DRAWN = 300 if harness.FULL else 16
 MENDED = {
+    "a resume with fewer ranks writes the line of its checkpoint's step": Situation(
+        ranks=(2,), layout="hub", accumulate=2, events=(Event(12, "resume", "ranks", "a"),)),
     "a round at rate 0 moves the master weights": Situation(
         ranks=(1, 1), layout="joined", mode="local", optimizer="master", schedule="cosine",
         loader="stream", events=(Event(9, "drain", "command", "b"),)),

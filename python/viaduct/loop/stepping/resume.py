@@ -104,7 +104,7 @@ class Resume(Start):
             borrows = settings.site in self._borrowers
             self._snapshots.load(saved, pending, borrows)
         is_own = saved["who"][0] == settings.site
-        shares = bool(saved["outer"]) and is_own and not borrows
+        shares = is_own and not borrows
         if shares:
             self._snapshots.share_tallies(source, self._group.site,
                                           dict(label["members"])[settings.site])
