@@ -1,6 +1,7 @@
-"""Leaves its loop with a batch that it has not trained: break_job.py LOOP STEPS.
+"""Leaves its loop with a batch that it has not trained: break_job.py LOOP STEPS [SITE].
 
 LOOP is `epochs`, `steps`, or `gradients`, which has made that batch's backward pass.
+SITE computes NaN in step 4.
 """
 import os
 import sys
@@ -20,9 +21,12 @@ def trains(batch):
         model(batch).sum().backward()
     if run.step == steps:
         return False
+    spoils = run.step == 3 and run.site in sys.argv[3:]
     run.average()
     with torch.no_grad():
         model.bias -= model.bias.grad
+        if spoils:
+            model.bias *= torch.nan
     model.zero_grad()
     return True
 

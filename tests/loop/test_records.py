@@ -172,6 +172,17 @@ def test_the_batch_of_a_break_counts_only_if_it_is_trained(workspace, monkeypatc
         assert "partial_line" not in str(report["notices"])
 
 
+@pytest.mark.full
+def test_a_dropped_round_skips_the_batch_of_an_earlier_break(workspace, monkeypatch):
+    monkeypatch.setenv("VIADUCT_SPARE", "off")
+    job = Job(workspace, [{"name": "a"}, {"name": "b"}], (), export=None,
+              sync={"between": {"mode": "local", "every": 3, "growth": 0}},
+              worker={"program": str(own_runs.HERE / "break_job.py"), "args": ["gradients", 3]})
+    job.ends(job.run())
+    job.ends(job.run("--resume", "worker.args=[gradients, 8, b]"))
+    assert harness.report(job.dir)["ledger"]["skipped"] == 2 * (3 + 1)
+
+
 def test_a_resume_with_more_ranks_counts_the_open_round(workspace, monkeypatch):
     monkeypatch.setenv("VIADUCT_SPARE", "off")
     spec = overlap_runs.rows_spec(workspace, "map", "holds:10", overlap=0)

@@ -23,7 +23,7 @@ from .epoch_loss import Readers
 from .group import Group, Pending, Result, Tensors
 from .health_policy import NanOrigin
 from .metrics import Metrics
-from .notes import LEAVE, RETELL, Members, Note, ReaderFields
+from .notes import LEAVE, RETELL, Members, Note, ReaderFields, samples_of
 from .roster import Roster
 from .topk_exchange import CODED
 
@@ -298,12 +298,12 @@ class Communicator:
                                       if "fault" not in each[0]])
             self._all_tell_portions = all("portion" in loader for each in readers
                                           for loader in each["loaders"])
-            self.skipped += sum(each["taken"] for each in readers if "fault" in each)
+            self.skipped += samples_of(each for each in readers if "fault" in each)
             self.save_asked |= result.base_asked
             self.save_asked |= any("save" in each for each in result.readers.values())
-            self.samples += sum(each["taken"] + each.get("carried", 0) for each in readers)
-        elif pending.note.kind == LEAVE:        # a site of an earlier release tells none
-            self.samples += sum(each.get("taken", 0) for each in result.readers.values())
+            self.samples += samples_of(readers)
+        elif pending.note.kind == LEAVE:
+            self.samples += samples_of(result.readers.values())
         return result
 
     def _with_factors(self, result: Result) -> Readers:

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import json
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypedDict
 
 from ..data.records import LoaderNote
@@ -69,6 +69,11 @@ class Note(NamedTuple):
     @property
     def kind(self) -> str:
         return str(self.fields["kind"])
+
+
+def samples_of(readers: Iterable[ReaderFields]) -> int:
+    """Those that their notes add to the run's count. The last note of an earlier release: none."""
+    return sum(each.get("taken", 0) + each.get("carried", 0) for each in readers)
 
 
 def without_followers(notes: Mapping[str, Note]) -> dict[str, Note]:

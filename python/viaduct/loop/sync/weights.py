@@ -23,7 +23,7 @@ from .group import Group, Result, Tensors
 from .health import Health, is_void
 from .late_outer import LateOuter
 from .merge_watch import MergeWatch
-from .notes import ReaderFields
+from .notes import ReaderFields, samples_of
 from .outer import Outer
 from .writes import Writes
 
@@ -179,8 +179,8 @@ class Weights:
             yield result
         self.buffers.spared = set()
         if self.health and is_void(result):
-            self._comm.skipped += sum(each["taken"] for each in told.readers.values()
-                                      if "fault" not in each)
+            self._comm.skipped += samples_of(each for each in told.readers.values()
+                                             if "fault" not in each)
             self.health.mend_void(outer, result)
         if self._watch:
             self._watch.undoing.after_merge()
