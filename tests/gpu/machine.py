@@ -19,7 +19,9 @@ def output_of(*command):
 
 @functools.cache
 def doctor():
-    return json.loads(output_of(os.environ["VIADUCT_PROGRAM"], "doctor", "--json"))
+    """It starts Python several times, which takes minutes in a busy, emulated machine."""
+    return json.loads(subprocess.run([os.environ["VIADUCT_PROGRAM"], "doctor", "--json"],
+                                     stdout=subprocess.PIPE, timeout=600).stdout)
 
 
 def found(name):
