@@ -145,7 +145,7 @@ def test_what_spans_one_site_outside_the_loop_is_named(path, workspace):
     ("rate = 1 / n; group['lr'] = rate; n = x", True, True),
     ("if x: n = x\nsave(n)", True, True),
     ("n = x\nsave(n)", False, True),
-    ("if x: n = True; break\nsave(n)", False, True),
+    ("if x: n = True; break\nsave(n)", True, True),
     ("for y in x:\n  if y: n = True; break\n if n: break", False, True),
     ("for y in x:\n  if y: n = True; break\n if n: use(x)", True, True),
     ("for y in x:\n  if y: n = True\n if n: break", True, True),

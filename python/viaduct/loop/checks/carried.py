@@ -45,6 +45,10 @@ def _names(node: ast.AST, context: type) -> set[str]:
     return found
 
 
+def _breaks(statement: ast.AST, flag: str) -> bool:
+    return ast.unparse(statement) in ("break", f"if {flag}:\n    break")
+
+
 def _read_first(block: Iterable[ast.AST], known: set[str]) -> set[str]:
     """The names that a block reads before it sets them. Adds those that it always sets to `known`.
 
@@ -165,6 +169,9 @@ class Source:
 
     def _is_exit_flag(self, name: str, loop: ast.AST) -> bool:
         """Whether the loop ends as soon as it sets the name, as with `done = True; break`."""
+        later = [each for each in self._behind(loop) if not _breaks(each, name)]
+        if name in _read_first(later, set()):       # a restart there has lost it
+            return False
         return all(self._leaves(self._statement(node), name, loop) for node in ast.walk(loop)
                    if isinstance(node, ast.Name) and node.id == name
                    and isinstance(node.ctx, ast.Store))
@@ -175,7 +182,7 @@ class Source:
         while statement is not loop:
             block = getattr(self._parents[statement], "body", [])
             behind = block[block.index(statement) + 1:] if statement in block else []
-            if not behind or ast.unparse(behind[0]) not in ("break", f"if {name}:\n    break"):
+            if not behind or not _breaks(behind[0], name):
                 return False
             statement = next(each for each in self._above(statement) if isinstance(each, LOOPS))
         return True
