@@ -43,7 +43,8 @@ void joining_hold_sigterm(const struct joining *j, int how)
 
 static uint64_t early_ms(const struct joining *j)
 {
-    bool waits = j->second || j->q->managed || j->q->patience_ms || j->put_off;
+    /* At a machine that returns, the agent waits. */
+    bool waits = j->second || j->q->managed || (j->q->patience_ms && !j->returns) || j->put_off;
     return waits ? MAX(j->q->patience_ms, (uint64_t)SECOND_MS) : EARLY_MS;
 }
 
