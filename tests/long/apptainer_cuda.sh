@@ -5,10 +5,11 @@ set -u
 cd "$(dirname "$0")/../.." || exit 1
 . tests/long/chroot_base.sh
 why=$(no_chroot)
-command -v apptainer >/dev/null || why="apptainer is missing"
 [ -n "$why" ] || make --no-print-directory bundle fakes >&2 || exit 1
 [ -n "$why" ] || [ -e build/release/fake/libcuda.so.1 ] || why="the fakes need nvcc"
 [ -z "$why" ] || { echo "ok 1 - the CUDA container # SKIP $why"; echo "1..1"; exit 0; }
+bash tests/oracle/tools.sh apptainer || exit 1
+PATH=$PATH:$PWD/build/tools/apptainer/bin
 w=$PWD/build/chroot/cuda.$$
 trap 'rm -rf "$w"' EXIT
 if ! { make_base && copy_base "$w/base"; }; then echo "not ok 1 - debootstrap"; exit 1; fi

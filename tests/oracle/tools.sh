@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the programs of the tests that come from conda-forge, each group into a prefix of its
 # own, and links them into build/tools/bin. A program that cannot be installed is an error.
-# usage: tools.sh [llama|traefik|actionlint|kubernetes|store]...
+# usage: tools.sh [llama|traefik|actionlint|kubernetes|store|apptainer]...
 set -eu
 cd "$(dirname "$0")/../.."
 mkdir -p build/tools/bin
@@ -18,6 +18,7 @@ choose() {
         traefik) packages=(traefik=3.7.1) programs=(traefik) ;;
         store) packages=(rclone=1.73.3 seaweedfs=4.18) programs=(rclone weed) ;;
         actionlint) packages=(actionlint=1.7.12) programs=(actionlint) ;;
+        apptainer) packages=(apptainer=1.4.5) programs=(apptainer) ;;
         kubernetes)
             packages=(etcd=3.4.16 kubernetes-server=1.34.3 kubernetes-client=1.34.3)
             programs=(etcd kube-apiserver kubectl) ;;
