@@ -183,6 +183,17 @@ def test_a_dropped_round_skips_the_batch_of_an_earlier_break(workspace, monkeypa
     assert harness.report(job.dir)["ledger"]["skipped"] == 2 * (3 + 1)
 
 
+@pytest.mark.full
+def test_the_untrained_batch_of_a_rank_that_is_gone_does_not_count(workspace, monkeypatch):
+    monkeypatch.setenv("VIADUCT_SPARE", "off")
+    job = Job(workspace, [{"name": "a", "ranks": 2}], (), export=None,
+              worker={"program": str(own_runs.HERE / "break_job.py"), "args": ["gradients", 3]})
+    job.ends(job.run())
+    job.ends(job.run("--resume", "worker.args=[gradients, 5]", "sites.0.ranks=1"))
+    report, lines = harness.report(job.dir), harness.json_lines(job.dir / "metrics.jsonl")
+    assert sum(line["samples"] for line in lines) == report["samples"] == 2 * (2 * 3 + 1 + 2)
+
+
 def test_a_resume_with_more_ranks_counts_the_open_round(workspace, monkeypatch):
     monkeypatch.setenv("VIADUCT_SPARE", "off")
     spec = overlap_runs.rows_spec(workspace, "map", "holds:10", overlap=0)

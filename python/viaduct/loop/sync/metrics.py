@@ -37,16 +37,18 @@ def _nothing() -> list[float]:
 def share_of(ranks: Sequence[MetricsState], readers_then: int, reader: int,
              readers: int) -> MetricsState:
     """One reader's part of what a site has not told, if it had other ranks then."""
-    def part(counts: Sequence[float]) -> int:
-        each, more = divmod(round(sum(counts) * readers_then / len(ranks)), readers)
+    def part(counts: Sequence[float], of_readers: int) -> int:
+        each, more = divmod(round(sum(counts) * of_readers / len(ranks)), readers)
         return each + (reader < more)
 
     sealed = [each["sealed"] for each in ranks]
     known = [each for each in sealed if each[2]] or sealed      # of a pipeline, by one stage
     losses = [sum(each[i] for each in known) / len(known) * readers_then / readers for i in (1, 2)]
-    return {"open": _nothing(), "sealed": [part([each[0] for each in sealed]), *losses],
-            "taken": part([each["taken"] for each in ranks]),
-            "carried": part([each.get("carried", 0) for each in ranks]),
+    staying = min(readers_then, readers)    # the others' uncommitted batches are dealt again
+    return {"open": _nothing(),
+            "sealed": [part([each[0] for each in sealed], readers_then), *losses],
+            "taken": part([each["taken"] for each in ranks], staying),
+            "carried": part([each.get("carried", 0) for each in ranks], staying),
             "counted": any(each.get("counted") for each in ranks)}
 
 
