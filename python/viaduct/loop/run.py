@@ -545,7 +545,7 @@ class Run:
         look = functools.partial(self._rehearsal.averages, loss) if self._rehearsal else None
         self._parts.weights.average(only, amount, look)
         self._progress.note_average(self._present_epoch())
-        self._parts.metrics.note_used()
+        self._parts.metrics.samples.note_used()
         self._schedules.averaged()
         if self._trace:
             self._trace.averaged()

@@ -176,7 +176,7 @@ class Feeds:
         # A framework reads a short last group of batches before it computes them.
         self._dry = self.position.kind != MANUAL
         self._hooks.forget_backward()
-        self._metrics.end_pass()
+        self._metrics.samples.end_pass()
         if source is self._lead and self.position.kind == EPOCHS:
             self._ended = True
             self._steps.end_round()

@@ -115,13 +115,13 @@ class Sealing:
         """
         untrained = 0 if has_gradients else self._metrics.samples_since_step
         if self._comm.may_take_back:
-            self._metrics.take_back_unused()
+            self._metrics.samples.take_back_unused()
         self._metrics.seal()
         if not self._across:
             self._skip_repeated_rounds()
         self._manager.leaves_at(self._progress.step, self._exchanges.round)
         self._comm.exchange(LEAVE)
-        self._metrics.drop_untrained(untrained)
+        self._metrics.samples.drop_untrained(untrained)
         self.seal(thorough=True, final=True)
         failure = self._manager.save(self._newest(), True).exception()
         if failure and self._group.site.rank:       # rank 0 has told the coordinator of its own

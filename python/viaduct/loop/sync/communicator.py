@@ -350,9 +350,7 @@ class Communicator:
         self._weigh()
         if kind in COMMITS_SAMPLES:
             fields["loaders"] = [loader.note() for loader in self._loaders]
-            fields["taken"] = self._metrics.tell_taken()
-            if carried := self._metrics.tell_carried():
-                fields["carried"] = carried
+            fields.update(self._metrics.tell_taken())
             self._skipped_before = self.skipped
             if self._settings.across:
                 self._balance.tell(progress.step, fields)

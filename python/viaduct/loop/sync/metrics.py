@@ -9,6 +9,7 @@ import torch
 from ..tensors import devices
 from .epoch_loss import EpochLoss, LossWindow, Readers, SealedLoss
 from .notes import ReaderFields
+from .sample_count import SampleCount
 
 MOST_UNREAD = 1024      # losses; outside a run, no seal reads them
 
@@ -63,14 +64,11 @@ class Metrics:
     """Values on a GPU are read at a seal, so that other steps do not wait for the device."""
 
     def __init__(self) -> None:
-        self._open, self._sealed, self._taken = _nothing(), _nothing(), 0
+        self._open, self._sealed = _nothing(), _nothing()
+        self.samples = SampleCount()    # restore() replaces it
         self._optimizers: Sequence[torch.optim.Optimizer] = ()
         self._unread: list[torch.Tensor] = []       # losses of open steps, all on one GPU
         self._gpu_rate: float | None = None
-        self._passed = 0        # the part of _taken whose pass has ended
-        self._unused = 0        # samples since the newest average, seal or end of a pass
-        self._unused_told = 0   # the part of them that a merge has counted
-        self._carried = 0
         self._epoch: EpochLoss | None = EpochLoss()     # None: not known, or no local steps
         self._step_epoch, self._in_epoch, self._sealed_loss = 0, _nothing(), SealedLoss()
         self._step_end = _Mark(_nothing())
@@ -85,12 +83,7 @@ class Metrics:
     def add_samples(self, count: int) -> None:
         """Of one batch."""
         self._open[0] += count
-        self._taken += count
-        self._unused += count
-
-    def note_used(self) -> None:
-        """The batches so far were trained or skipped."""
-        self._unused = self._unused_told = 0
+        self.samples.add(count)
 
     def end_step(self, epoch: int) -> None:
         if epoch != self._step_epoch:
@@ -105,11 +98,6 @@ class Metrics:
             self._read_losses()
             self._epoch.own_sum = self._open[1] - self._step_end.sums[1]
             self._epoch.own_weight = step_weight
-
-    def end_pass(self) -> None:
-        """A loader has given its last batch. The script may have skipped that one."""
-        self._passed = self._taken
-        self.note_used()
 
     def add_loss(self, total: float | torch.Tensor, weight: float) -> None:
         """Of one batch or step."""
@@ -166,7 +154,7 @@ class Metrics:
     def seal(self) -> None:
         """The steps so far will be committed by the next exchange."""
         self._read_losses()
-        self.note_used()
+        self.samples.note_used()
         self._gpu_rate = None
         self._rate()
         self._sealed = [a + b for a, b in zip(self._sealed, self._open)]
@@ -192,42 +180,24 @@ class Metrics:
         """What tell() gave at all readers. epoch: of the newest sealed step."""
         self._sealed_loss.hear(epoch, readers)
 
-    def tell_taken(self) -> int:
-        """For a note that commits samples. Each is told once."""
-        taken, self._taken, self._passed = self._taken, 0, 0
-        self._unused_told = self._unused
-        return taken
-
-    def tell_carried(self) -> int:
-        """For the same note. They stand apart, because `taken` can decide a site's weight."""
-        carried, self._carried = self._carried, 0
+    def tell_taken(self) -> ReaderFields:
+        """For a note that commits samples."""
+        taken, carried = self.samples.tell()
         self._open[0] += carried
         self._step_end.sums[0] += carried
-        return carried
-
-    def take_back_unused(self) -> None:
-        """Before the last seal. The last note subtracts what merges have counted too early."""
-        self._passed -= self._unused_told
+        return {"taken": taken, "carried": carried} if carried else {"taken": taken}
 
     def tell_last_taken(self) -> int:
         """For the last note, before tell(). A batch on which the script has left its loop was not
         trained, so it does not count."""
-        passed, self._passed = self._passed, 0
-        self._taken -= passed
-        left_out = min(int(self._sealed[0]), self._taken)
+        passed, left_out = self.samples.tell_last(int(self._sealed[0]))
         self._sealed = [self._sealed[0] - left_out, *self._sealed[1:]]
-        self._taken -= left_out
-        self._carried += left_out
         return passed
 
     @property
     def samples_since_step(self) -> int:
         """Without those that the newest step has read ahead. A seal resets it."""
         return int(self._open[0] - self._step_end.sums[0])
-
-    def drop_untrained(self, samples: int) -> None:
-        """After the last note: a longer run will not train these either."""
-        self._carried = max(self._carried - samples, 0)
 
     def tell_round(self, merges: bool, epoch: int) -> ReaderFields:
         """For a note that commits samples."""
@@ -250,10 +220,11 @@ class Metrics:
 
     def state_dict(self) -> MetricsState:
         self._read_losses()
-        state: MetricsState = {"open": self._open, "sealed": self._sealed, "taken": self._taken,
+        state: MetricsState = {"open": self._open, "sealed": self._sealed,
+                               "taken": self.samples.taken, "carried": self.samples.carried,
                                "step_epoch": self._step_epoch, "in_epoch": self._in_epoch,
                                "sealed_loss": dict(vars(self._sealed_loss)),
-                               "counted": self.counted, "carried": self._carried}
+                               "counted": self.counted}
         if self._epoch:
             state["epoch_loss"] = dict(vars(self._epoch))
         return state
@@ -266,7 +237,6 @@ class Metrics:
         self._step_epoch, self.counted = state.get("step_epoch", 0), state.get("counted", False)
         self._in_epoch = state.get("in_epoch", state["sealed"])
         self._step_end, self._epoch_end = _Mark(state["open"]), None
-        self._unread, self._gpu_rate, self._passed = [], None, 0
-        self._carried = state.get("carried", 0)
-        self.note_used()
-        self._open, self._sealed, self._taken = state["open"], state["sealed"], state["taken"]
+        self._unread, self._gpu_rate = [], None
+        self._open, self._sealed = state["open"], state["sealed"]
+        self.samples = SampleCount(state["taken"], state.get("carried", 0))
