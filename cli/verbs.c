@@ -258,7 +258,7 @@ static const struct verb verbs_of_runs[] = {
                   TAKES_DIR},
                  {"--patience", "HOURS",
                   "how long to retry while the run is unreachable, for example because it waits in "
-                  "the Slurm queue, and how long to wait for other nodes; default: ten minutes, "
+                  "the Slurm queue, and how long to wait for other nodes. Default: ten minutes, "
                   "but a first join without --managed retries for only 3 s",
                   TAKES_NUMBER},
                  {"--node", "N",
