@@ -299,11 +299,12 @@ int registry_db_versions(struct registry_db *d, const char *model,
 }
 
 /* ---- aliases ---- */
+/* While a conflict is settled, a stack can be empty. Its alias keeps the count of moves. */
 #define STANDING                                                                                  \
     "SELECT a.model, a.name, s.version, (SELECT version FROM standing p WHERE p.model = a.model " \
     "AND p.alias = a.name AND p.depth = a.depth - 1), a.depth, "                                  \
-    "a.moves, a.rendered FROM alias a JOIN standing s ON s.model = a.model AND s.alias = a.name " \
-    "AND s.depth = a.depth "
+    "a.moves, a.rendered FROM alias a LEFT JOIN standing s ON s.model = a.model AND "             \
+    "s.alias = a.name AND s.depth = a.depth WHERE (s.version IS NOT NULL OR a.depth = 0) "
 
 static void read_standing(sqlite3_stmt *s, struct standing *out)
 {
@@ -336,7 +337,7 @@ int registry_db_standing(struct registry_db *d, const char *model, const char *a
     *out = (struct standing){0};
     snprintf(out->alias.model, sizeof out->alias.model, "%s", model);
     snprintf(out->alias.name, sizeof out->alias.name, "%s", alias);
-    TRY(sql_prepare(d, &s, err, STANDING "WHERE a.model = ?1 AND a.name = ?2", "tt", model, alias));
+    TRY(sql_prepare(d, &s, err, STANDING "AND a.model = ?1 AND a.name = ?2", "tt", model, alias));
     return one_standing(d, s, out, &found, err);
 }
 
@@ -344,9 +345,8 @@ int registry_db_behind(struct registry_db *d, struct standing *at, bool *found, 
 {
     sqlite3_stmt *s;
     TRY(sql_prepare(d, &s, err,
-                    STANDING
-                    "WHERE a.moves <> a.rendered AND (a.model, a.name) > (?1, ?2) ORDER BY "
-                    "a.model, a.name LIMIT 1",
+                    STANDING "AND a.moves <> a.rendered AND (a.model, a.name) > (?1, ?2) ORDER BY "
+                             "a.model, a.name LIMIT 1",
                     "tt", at->alias.model, at->alias.name));
     return one_standing(d, s, at, found, err);
 }
@@ -359,7 +359,7 @@ int registry_db_standings(struct registry_db *d, const char *model,
     sqlite3_stmt *s;
     int step;
     TRY(sql_prepare(d, &s, err,
-                    STANDING "WHERE ?1 IS NULL OR a.model = ?1 ORDER BY a.model, a.name", "t",
+                    STANDING "AND (?1 IS NULL OR a.model = ?1) ORDER BY a.model, a.name", "t",
                     model));
     while ((step = sqlite3_step(s)) == SQLITE_ROW)
         read_standing(s, rows_add(&all));

@@ -100,6 +100,21 @@ def test_other_moves_at_two_places(home, copy, at_home, in_cloud, alias):
         assert tuple(models.shown()["aliases"]["champion"].values()) == alias
 
 
+def test_two_places_begin_an_alias_with_different_versions(home, copy):
+    cloud = clone(home, "cloud", copy)
+    apart(copy, (home, "promote", "small", 3, "--alias", "beta"),
+          (cloud, "promote", "small", 4, "--alias", "beta"))
+    for models in home, cloud, home:
+        models("sync")
+    for models in home, cloud, clone(home, "new", copy):
+        assert tuple(models.shown()["aliases"]["beta"].values()) == (4, 3)
+        assert not models("verify").stderr
+    cloud("rollback", "small", "--alias", "beta")
+    home("sync")
+    for models in home, cloud:
+        assert tuple(models.shown()["aliases"]["beta"].values()) == (3, None)
+
+
 def test_three_registries_agree_after_random_moves(home, copy, seed):
     draw, made = random.Random(seed), []
     sites = [home, clone(home, "b", copy), clone(home, "c", copy)]
