@@ -141,7 +141,7 @@ static int show_alias(void *arg, const struct registry_alias *a, struct err *err
 static int show_line(void *arg, const struct registry_audit *a, struct err *err)
 {
     struct look *to = arg;
-    char from[24] = "-";
+    char from[24] = "-", target[24] = "-";
     (void)err;
     if (to->json) {
         printf("%s{", to->comma);
@@ -152,9 +152,11 @@ static int show_line(void *arg, const struct registry_audit *a, struct err *err)
     }
     if (a->from)
         snprintf(from, sizeof from, "%lld", (long long)a->from);
-    printf("%5lld  %.19sZ  %-8s  %-12s %4s -> %-4lld  %s(%lld)@%s  %s\n", (long long)a->position,
-           a->at, a->action, *a->alias ? a->alias : "-", from, (long long)a->to, a->user,
-           (long long)a->uid, a->host, a->reason);
+    if (a->to)
+        snprintf(target, sizeof target, "%lld", (long long)a->to);
+    printf("%5lld  %.19sZ  %-8s  %-12s %4s -> %-4s  %s(%lld)@%s  %s\n", (long long)a->position,
+           a->at, a->action, *a->alias ? a->alias : "-", from, target, a->user, (long long)a->uid,
+           a->host, a->reason);
     return 0;
 }
 

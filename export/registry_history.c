@@ -212,10 +212,15 @@ static int replay(const struct moves *m, struct alias_stack *out, struct err *er
         unite(m, m->ended, m->count, i);
     }
     out->depth = 0;
-    for (size_t i = 0; i < m->count; i++)
-        if (is_promotion(m->move[i]) && !is_in(m, m->ended, m->count, i) &&
-            (!out->depth || out->version[out->depth - 1] != m->move[i]->line.to))
-            out->version[out->depth++] = m->move[i]->line.to;
+    for (size_t i = 0; i < m->count; i++) {
+        const struct registry_audit *line = &m->move[i]->line;
+        if (!is_promotion(m->move[i]) || is_in(m, m->ended, m->count, i))
+            continue;
+        if (!out->depth && returned_to && line->from) /* it stood there by the rule below */
+            out->version[out->depth++] = line->from;
+        if (!out->depth || out->version[out->depth - 1] != line->to)
+            out->version[out->depth++] = line->to;
+    }
     if (!out->depth && returned_to) /* two registries began the alias, and both rolled back */
         out->version[out->depth++] = returned_to;
     return 0;

@@ -113,7 +113,8 @@ static bool read_all(const json_t *versions, const json_t *events, struct histor
     for (size_t i = 0; i < json_array_size(events); i++) {
         if (!read_event(json_array_get(events, i), &e) || history_has(out, &e) ||
             ((*e.line.alias || strcmp(e.line.action, "register") == 0) &&
-             !history_version(out, e.line.model, e.line.to)))
+             !history_version(out, e.line.model, e.line.to)) ||
+            (*e.line.alias && e.line.from && !history_version(out, e.line.model, e.line.from)))
             return false;
         history_add_event(out, &e);
     }

@@ -13,8 +13,11 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
         CHECK(!strpbrk(h.version[i].model, "/.") && !strpbrk(h.version[i].files_sha256, "/."));
     for (size_t i = 0; taken && i < h.event_count; i++) {
         const struct registry_audit *move = &h.event[i].line;
-        if (*move->alias && history_stack(&h, move, &stack, &e) == 0)
-            CHECK(stack.depth && history_version(&h, move->model, stack.version[stack.depth - 1]));
+        if (!*move->alias || history_stack(&h, move, &stack, &e) < 0)
+            continue;
+        CHECK(stack.depth);
+        for (size_t k = 0; k < stack.depth; k++)
+            CHECK(history_version(&h, move->model, stack.version[k]));
     }
     history_fini(&h);
     return 0;

@@ -115,11 +115,27 @@ def test_two_places_begin_an_alias_with_different_versions(home, copy):
         assert tuple(models.shown()["aliases"]["beta"].values()) == (3, None)
 
 
-def test_three_registries_agree_after_random_moves(home, copy, seed):
+def test_an_alias_keeps_its_version_after_both_places_rolled_back(home, copy):
+    cloud = clone(home, "cloud", copy)
+    for models, first in (home, 1), (cloud, 3):
+        apart(copy, *((models, *words, "--alias", "beta") for words in (
+            ("promote", "small", first), ("promote", "small", first + 1), ("rollback", "small"))))
+    for models in home, cloud, home:
+        models("sync")
+    home("promote", "small", 2, "--alias", "beta")
+    assert not cloud("sync").stderr
+    for models in home, cloud, clone(home, "new", copy):
+        assert tuple(models.shown()["aliases"]["beta"].values()) == (2, 3)
+
+
+@pytest.mark.parametrize("has_new_aliases", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_three_registries_agree_after_random_moves(home, copy, seed, has_new_aliases):
     draw, made = random.Random(seed), []
     sites = [home, clone(home, "b", copy), clone(home, "c", copy)]
     for i in range(400 if harness.FULL else 60):
         models, alias = draw.choice(sites), draw.choice(["champion", "beta"])
+        if has_new_aliases:
+            alias = f"alias{i // 12}"
         words = draw.choice([["rollback", "small"], *(["promote", "small", n] for n in (1, 3, 4))])
         away = draw.random() < 0.6 and copy.rename(copy.with_name("away"))
         result = models(*words, "--alias", alias, "--reason", f"<{i}>", code=None)
