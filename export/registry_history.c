@@ -194,9 +194,32 @@ static void roll_back(const struct moves *m, size_t r)
     }
 }
 
+/* Whether a rollback that `r` did not know has left the version to which `r` returns. */
+static bool is_overruled(const struct moves *m, size_t r)
+{
+    for (size_t k = m->count; k-- > 0;)
+        if (!is_promotion(m->move[k]) && !is_in(m, m->knew, r, k) &&
+            m->move[k]->line.from == m->move[r]->line.to)
+            return true;
+    return false;
+}
+
+/* The version of the last rollback that is not overruled, or else of the last. 0: no rollback. */
+static int64_t last_return(const struct moves *m)
+{
+    int64_t last = 0;
+    for (size_t r = m->count; r-- > 0;) {
+        if (is_promotion(m->move[r]))
+            continue;
+        if (!is_overruled(m, r))
+            return m->move[r]->line.to;
+        last = last ? last : m->move[r]->line.to;
+    }
+    return last;
+}
+
 static int replay(const struct moves *m, struct alias_stack *out, struct err *err)
 {
-    int64_t returned_to = 0;
     for (size_t i = 0; i < m->count; i++) {
         put_in(m, m->knew, i, i);
         if (!inherit(m, m->knew, i))
@@ -205,12 +228,11 @@ static int replay(const struct moves *m, struct alias_stack *out, struct err *er
     }
     for (size_t i = 0; i < m->count; i++) {
         inherit(m, m->ended, i);
-        if (!is_promotion(m->move[i])) {
+        if (!is_promotion(m->move[i]))
             roll_back(m, i);
-            returned_to = m->move[i]->line.to;
-        }
         unite(m, m->ended, m->count, i);
     }
+    const int64_t returned_to = last_return(m);
     out->depth = 0;
     for (size_t i = 0; i < m->count; i++) {
         const struct registry_audit *line = &m->move[i]->line;

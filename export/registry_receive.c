@@ -144,6 +144,15 @@ static bool is_last_move(const struct history *h, size_t i)
     return *h->event[i].line.alias;
 }
 
+/* An earlier release may have settled such an alias in another way, so each sync checks it. */
+static bool begins_alias_again(const struct history *h, size_t i)
+{
+    for (size_t k = 0; *h->event[i].line.alias && !*h->event[i].after && k < i; k++)
+        if (moves_same_alias(&h->event[i].line, &h->event[k].line))
+            return true;
+    return false;
+}
+
 static int receive(struct reception *g, const struct history *theirs, struct err *err)
 {
     struct registry_db *db = g->r->db;
@@ -155,14 +164,18 @@ static int receive(struct reception *g, const struct history *theirs, struct err
     for (size_t i = 0; i < theirs->event_count; i++)
         if (!history_has(g->all, &theirs->event[i]))
             history_add_event(&g->fresh, &theirs->event[i]);
-    if (!g->fresh.event_count)
-        return 0;
-    TRY(history_merge(g->all, theirs, err));
+    if (g->fresh.event_count)
+        TRY(history_merge(g->all, theirs, err));
     for (size_t i = 0; i < g->fresh.event_count; i++)
         TRY(add_event(g, &g->fresh.event[i], err));
     for (size_t i = 0; i < g->fresh.event_count; i++)
         if (is_last_move(&g->fresh, i))
             TRY(settle(g, &g->fresh.event[i].line, err));
+    for (size_t i = 0; theirs->event_count && i < g->all->event_count; i++)
+        if (begins_alias_again(g->all, i))
+            TRY(settle(g, &g->all->event[i].line, err));
+    if (!g->fresh.event_count && !g->conflicts.event_count)
+        return 0;
     for (size_t i = 0; i < g->conflicts.event_count; i++)
         TRY(log_conflict(g, &g->conflicts.event[i].line, err));
     TRY(registry_db_audit(db, NULL, NULL, head, err));

@@ -9,6 +9,8 @@ import harness
 import pytest
 from serve_rig import TEXT, Models, Served, bigram_gguf, exported, train, variant, with_tensors
 
+from viaduct.serve.versions import Registry
+
 
 def add(models, data):
     run = models.root.parent / f"run-{len(os.listdir(models.root.parent))}"
@@ -126,6 +128,32 @@ def test_an_alias_keeps_its_version_after_both_places_rolled_back(home, copy):
     assert not cloud("sync").stderr
     for models in home, cloud, clone(home, "new", copy):
         assert tuple(models.shown()["aliases"]["beta"].values()) == (2, 3)
+
+
+def test_a_rollback_does_not_return_to_a_version_that_another_has_left(home, copy):
+    cloud = clone(home, "cloud", copy)
+    for models, first in (home, 1), (cloud, 2):
+        apart(copy, *((models, *words, "--alias", "beta") for words in (
+            ("promote", "small", first), ("promote", "small", first + 1), ("rollback", "small"))))
+    for models in home, cloud, home:
+        models("sync")
+    for models in home, cloud, clone(home, "new", copy):
+        assert tuple(models.shown()["aliases"]["beta"].values()) == (1, None)
+        assert not models("sync").stderr
+
+
+@pytest.mark.parametrize("rolls_back", [False, True])
+def test_a_server_sees_whether_a_rollback_has_won_a_conflict(home, copy, rolls_back):
+    cloud = clone(home, "cloud", copy)
+    apart(copy, (home, "promote", "small", 4), (cloud, "promote", "small", 3))
+    if rolls_back:
+        apart(copy, (cloud, "promote", "small", 4), (cloud, "rollback", "small"))
+    for models in cloud, home:
+        models("sync")
+    registry = Registry(harness.PROGRAM, home.root, "small")
+    assert home.champion() == 3 and registry.read().rolled_back == rolls_back
+    home("promote", "small", 1)
+    assert not registry.read().rolled_back
 
 
 @pytest.mark.parametrize("has_new_aliases", [False, pytest.param(True, marks=pytest.mark.full)])

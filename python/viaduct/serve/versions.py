@@ -94,13 +94,11 @@ class Registry:
             shown = json.loads(result.stdout)
         except ValueError:
             raise ServeError(f"cannot read the registry: {result.stderr.strip()}") from None
-        moves = [(line["position"], line["action"]) for line in shown["audit"]
-                 if line["alias"] == "champion"]
-        alias, (move, action) = shown["aliases"].get("champion", {}), max(moves, default=(0, ""))
+        alias, (move, is_back) = shown["aliases"].get("champion", {}), _last_move(shown["audit"])
         return Snapshot(alias.get("version", 0), move,
                         {row["version"]: _version_of(self.program, self.root, row)
                          for row in shown["versions"]},
-                        alias.get("previous") or 0, action == "rollback")
+                        alias.get("previous") or 0, is_back)
 
     def sync(self) -> str:
         """Exchanges changes with the registry's copies, if it has any. Returns the warnings."""
@@ -108,6 +106,20 @@ class Registry:
                                 capture_output=True, text=True, errors="replace", check=False)
         has_none = result.returncode == NOT_FOUND and not result.stdout
         return "" if has_none else result.stderr.strip().removeprefix("viaduct models: ")
+
+
+def _last_move(audit: list[dict[str, Any]]) -> tuple[int, bool]:
+    """Of the champion: its position, and whether a rollback has caused it."""
+    move, is_back, received = 0, False, ""
+    for line in sorted(audit, key=lambda each: each["position"]):
+        if line["action"].startswith("late-") and line["reason"].startswith("champion: "):
+            received = line["action"]
+        elif line["alias"] == "champion":
+            # To settle a conflict, a registry may reach a rollback's version by a promotion.
+            received = received if line["reason"] == "settles a conflict" else ""
+            move = line["position"]
+            is_back = line["action"] == "rollback" or received == "late-rollback"
+    return move, is_back
 
 
 def _check(path: Path, sha256: str) -> None:
