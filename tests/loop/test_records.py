@@ -155,7 +155,9 @@ def test_a_notice_names_the_site_that_a_line_lacks(workspace, monkeypatch, mode,
 
 @pytest.mark.parametrize(("loop", "local"), [
     ("epochs", None), ("steps", None), ("gradients", None),
-    ("epochs", {}), ("steps", {"overlap": 1}), ("gradients", {})])
+    ("further", {}), ("steps", {"overlap": 1}), ("gradients", {}),
+    *(pytest.param(*each, marks=pytest.mark.full) for each in [
+        ("epochs", {}), ("further", None), ("further", {"overlap": 1})])])
 def test_the_batch_of_a_break_counts_only_if_it_is_trained(workspace, monkeypatch, loop, local):
     monkeypatch.setenv("VIADUCT_SPARE", "off")
     sites = "a" if local is None else "ab"
@@ -170,6 +172,47 @@ def test_the_batch_of_a_break_counts_only_if_it_is_trained(workspace, monkeypatc
         assert report["samples"] == 2 * len(sites) * batches
         assert sum(line["samples"] for line in lines) == report["samples"]
         assert "partial_line" not in str(report["notices"])
+
+
+def report_after_break(workspace, args, program="break_job.py", **keys):
+    job = Job(workspace, [{"name": "a"}, {"name": "b"}], (), export=None, **keys,
+              sync={"between": {"mode": "local", "every": 3, "growth": 0}},
+              worker={"program": str(own_runs.HERE / program), "args": args})
+    job.ends(job.run())
+    report, lines = harness.report(job.dir), harness.json_lines(job.dir / "metrics.jsonl")
+    assert sum(line["samples"] for line in lines) == report["samples"]
+    return report
+
+
+@pytest.mark.full
+def test_no_source_counts_the_batch_of_a_break(workspace):
+    sources = [{"name": name, "share": 0.5} for name in "xy"]
+    report = report_after_break(workspace, ["sources", 5], data={"sources": sources})
+    assert report["samples"] == 20
+    assert [each["sites"] for each in report["sources"]] == [{"a": 5, "b": 5}] * 2
+
+
+@pytest.mark.full
+def test_no_seal_counts_the_batch_of_a_break(workspace):
+    assert report_after_break(workspace, ["loops", 5], checkpoint={"ram_every": 1})["samples"] == 20
+    assert (workspace / "run/killed").exists()
+
+
+@pytest.mark.full
+def test_a_rollback_point_does_not_count_the_batch_of_a_break(workspace):
+    report = report_after_break(workspace, ["steps", 20], train={"on_spike": "rollback"})
+    assert report["samples"] == 80
+
+
+@pytest.mark.full
+def test_a_dropped_last_round_does_not_skip_the_batch_of_a_break(workspace):
+    report = report_after_break(workspace, ["further", 5, "b"])
+    assert (report["samples"], report["ledger"]["skipped"]) == (20, 4)
+
+
+@pytest.mark.full
+def test_the_batch_on_which_lightning_ends_an_epoch_does_not_count(frameworks, workspace):
+    assert report_after_break(workspace, [], "lightning_break_job.py")["samples"] == 20
 
 
 @pytest.mark.full

@@ -459,6 +459,7 @@ class Run:
             late_export.check(self)
         steps, position = self._steps, self._parts.position
         steps.end_step()
+        self._parts.metrics.samples.defer_unused()
         self._feeds.drop_epoch_loaders()
         self._schedules.loop_begins()
         if not self.resumed:

@@ -32,7 +32,7 @@ class Fit:
         self._entered = False       # the epoch that Lightning is about to begin
         self._accumulation = trainer.accumulate_grad_batches
         self._batches: Any = None
-        self._has_drawn = self._has_reloaded = self._is_stale = False
+        self._has_drawn = self._has_reloaded = self._is_stale = self._is_batch_open = False
         self._validates_as: tuple[int, int] | None = None
 
     @staticmethod
@@ -99,6 +99,7 @@ class Fit:
                 self._batches = iter(self._loader)
             self._has_drawn = False
         batch = next(self._batches)
+        self._is_batch_open = True
         if is_first:
             self._begin_whole_step()
         self._follow_length()
@@ -167,6 +168,7 @@ class Fit:
 
     def batch_ends(self) -> None:
         """Before on_train_batch_end, and so before any validation."""
+        self._is_batch_open = False
         if self._trainer.is_last_batch:
             self.pass_ends()
         place = self._run.rank, self._run.world_size
@@ -199,6 +201,8 @@ class Fit:
         batches, self._batches = self._batches, None
         if batches is not None:
             batches.close()
+            if self._is_batch_open:     # on_train_batch_start gave -1, which is like a `break`
+                self._hooks.end_round()
             self._hooks.end_pass(self._loader)
 
     def end(self) -> None:

@@ -465,6 +465,9 @@ class Loader:
     def ledger(self) -> Json | None:
         return self._book.ledger()
 
+    def leave_out(self, samples: int) -> None:
+        """At the end of the run: summary() must not count this reader's last `samples`."""
+
     def summary(self) -> dict[str, Json]:
         """What it adds to the report."""
         return {}

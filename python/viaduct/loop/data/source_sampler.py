@@ -65,6 +65,8 @@ class Mixer:
         self.edition = 0                        # rises when the coming batches change
         self.identities: dict[str, Json] = {}   # this reader's own
         self.starts: dict[str, list[int]] = {}
+        self.untrained = 0      # the last samples of each reader, on which the run has ended
+        self._committed_parts: dict[str, tuple[source_quotas.Part, int]] = {}
 
     def _set_readers(self, readers: Sequence[str]) -> None:
         self.readers = list(readers)
@@ -73,6 +75,11 @@ class Mixer:
     @property
     def parts(self) -> dict[str, source_quotas.Part]:
         return source_quotas.parts(self.sources, list(self._ranks.items()))
+
+    def _parts_of(self, sites: Collection[str]) -> dict[str, tuple[source_quotas.Part, int]]:
+        """With their ranks."""
+        return {site: (part, self._ranks[site]) for site, part in self.parts.items()
+                if site in sites}
 
     def absent(self, sites: Collection[str] = ()) -> list[DataSource]:
         """The sources that none of these sites may read; by default, of the present ones."""
@@ -127,7 +134,7 @@ class Mixer:
         sites, (spans, taken) = set(map(site_of, notes)), mark
         for source in self.absent(sites):
             self.queues[source.name].batches_without += taken - self._committed
-        self._committed = taken
+        self._committed, self._committed_parts = taken, self._parts_of(sites)
         for reader, note in notes.items():
             if note["dealt"] != notes[self.reader]["dealt"]:
                 raise SourceError(f"readers {reader} and {self.reader} have taken different "
@@ -192,15 +199,26 @@ class Mixer:
                 "missing": sum(max(gap, 0) for gap in gaps),
                 "duplicated": sum(max(-gap, 0) for gap in gaps)}
 
+    def _trained(self, name: str) -> dict[str, int]:
+        """By site. A merge commits all batches, also one on which the script has left its loop."""
+        counted = dict(self.queues[name].counted)
+        for index in range(self.taken - self.untrained // self._batch, self._committed):
+            for site, (part, ranks) in (self._committed_parts or self._parts_of(counted)).items():
+                counts = source_quotas.counts(part.mix, ranks * self._batch, index)
+                if site in counted:
+                    counted[site] -= counts.get(name, 0)
+        return counted
+
     def summary(self) -> list[Json]:
         """For the report."""
         total = sum(source.share for source in self.sources)
         dropped = [DataSource(name, 0.0) for name in self.queues
                    if all(source.name != name for source in self.sources)]
         return [{"name": source.name, "share": source.share / total,
-                 "samples": sum(queue.counted.values()), "sites": dict(queue.counted),
+                 "samples": sum(sites.values()), "sites": sites,
                  "epochs": self._epochs(source.name), "batches_without": queue.batches_without}
-                for source in (*self.sources, *dropped) for queue in [self.queues[source.name]]]
+                for source in (*self.sources, *dropped)
+                for queue, sites in [(self.queues[source.name], self._trained(source.name))]]
 
     def state(self) -> Json:
         return {"readers": list(self.readers), "number": self.number, "open": self.is_open,

@@ -87,6 +87,7 @@ class Feeds:
 
     def epoch_ends(self) -> None:
         """The script asks for the next epoch."""
+        self._metrics.samples.defer_unused()
         text, self._leftover = self._leftover, ""
         if text and self.progress.averaged:     # else an adapter has ended the round
             self.after_leftover = str
@@ -188,6 +189,7 @@ class Feeds:
 
     def check_average(self) -> None:
         """A batch that waits in the script across a boundary is in no seal."""
+        self._metrics.take_deferred()
         for loader in self.loaders:
             if isinstance(loader, RunLoader):
                 loader.end_step(self._hooks)

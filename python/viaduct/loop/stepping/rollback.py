@@ -77,7 +77,6 @@ class Rollback:
         self._copied_step = self._progress.step
         outer = self._weights.outer
         del self._points[:-1]
-        self._metrics.samples.note_used()       # so the point's count of samples stays true
         self._points.append({
             "common_step": self._copied_step - (outer.steps if outer else 0),
             "step": self._copied_step, "samples": self._comm.samples - self._comm.skipped,

@@ -113,9 +113,10 @@ class Sealing:
 
         has_gradients: of batches behind that step, which a longer run would still apply.
         """
+        deferred = self._metrics.take_deferred_last()
+        if len(self._loaders) == 1:
+            self._loaders[0].leave_out(deferred)
         untrained = 0 if has_gradients else self._metrics.samples_since_step
-        if self._comm.may_take_back:
-            self._metrics.samples.take_back_unused()
         self._metrics.seal()
         if not self._across:
             self._skip_repeated_rounds()

@@ -52,6 +52,8 @@ class Steps:
     def end_round(self) -> None:
         """Collective. After an epoch or a loop, so that an evaluation sees the common weights."""
         self.end_step()
+        if not self._weights.hooks.computed:        # else an accumulation goes on
+            self._metrics.samples.defer_unused()
         if self._weights.outer:     # else a rank that evaluates alone may come here
             self._last_epoch = None
         if self._overlap:
@@ -62,6 +64,7 @@ class Steps:
 
     def end_loop(self) -> None:
         """Collective. The script may now evaluate or save its model."""
+        self._metrics.samples.defer_unused()
         self.end_round()
         if self._rollback:
             self._rollback.check(self._overlap, at_once=True)
@@ -173,6 +176,7 @@ class Steps:
     def leave(self) -> None:
         """Collective. Gives all sites the same weights, and saves them."""
         self.end_step()
+        self._metrics.samples.defer_unused()
         if self._sealing is None:
             self._comm.exchange(LEAVE)
             return

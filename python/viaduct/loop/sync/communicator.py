@@ -118,7 +118,6 @@ class Communicator:
         self.roster = Roster()
         self.samples = 0
         self.skipped = 0            # of those: their round was dropped, or rolled back
-        self._skipped_before = 0    # when the newest round was given
         self.save_asked = False     # by some site's timer
         self.newcomers = False      # some site waits for a meeting
         self.pace = 1               # steps between two seals, if those come by time
@@ -319,11 +318,6 @@ class Communicator:
             self._notices.tell("nan_spread", f"no site has a finite loss. {self.nan_origin.text}")
 
     @property
-    def may_take_back(self) -> bool:
-        """Not if the newest round's samples also count as skipped, or for their sources."""
-        return self.skipped == self._skipped_before and not self._settings.sources
-
-    @property
     def must_commit(self) -> bool:
         """Whether the loaders need the end of a round now, to learn the sites' portions."""
         return self._loaders.must_commit(self._progress.step)
@@ -351,7 +345,6 @@ class Communicator:
         if kind in COMMITS_SAMPLES:
             fields["loaders"] = [loader.note() for loader in self._loaders]
             fields.update(self._metrics.tell_taken())
-            self._skipped_before = self.skipped
             if self._settings.across:
                 self._balance.tell(progress.step, fields)
             fields.update(self._metrics.tell_round(kind != "average", progress.epoch))

@@ -21,6 +21,7 @@ class _LaterState(TypedDict, total=False):
     counted: bool
     in_epoch: list[float]           # the part of "sealed" that steps of that epoch have trained
     carried: int                    # samples behind an earlier end, which the next step trains
+    deferred: int                   # samples that count only if a step follows
 
 
 class MetricsState(_LaterState):
@@ -50,6 +51,7 @@ def share_of(ranks: Sequence[MetricsState], readers_then: int, reader: int,
             "sealed": [part([each[0] for each in sealed], readers_then), *losses],
             "taken": part([each["taken"] for each in ranks], staying),
             "carried": part([each.get("carried", 0) for each in ranks], staying),
+            "deferred": part([each.get("deferred", 0) for each in ranks], staying),
             "counted": any(each.get("counted") for each in ranks)}
 
 
@@ -84,6 +86,20 @@ class Metrics:
         """Of one batch."""
         self._open[0] += count
         self.samples.add(count)
+
+    def take_deferred(self) -> None:
+        """Before an average."""
+        self._add_earlier(self.samples.take_deferred())
+
+    def take_deferred_last(self) -> int:
+        """Before the last note, which leaves them out. Returns their number."""
+        count = self.samples.deferred + self.samples.newly_deferred
+        self._open[0] += self.samples.take_deferred()
+        return count
+
+    def _add_earlier(self, samples: int) -> None:
+        self._open[0] += samples
+        self._step_end.sums[0] += samples
 
     def end_step(self, epoch: int) -> None:
         if epoch != self._step_epoch:
@@ -154,11 +170,12 @@ class Metrics:
     def seal(self) -> None:
         """The steps so far will be committed by the next exchange."""
         self._read_losses()
-        self.samples.note_used()
+        self._open[0] -= self.samples.seal()
         self._gpu_rate = None
         self._rate()
         self._sealed = [a + b for a, b in zip(self._sealed, self._open)]
-        trained = [self._step_end.sums[0], *self._open[1:]]     # later batches were skipped
+        # Batches behind the newest step were skipped.
+        trained = [min(self._step_end.sums[0], self._open[0]), *self._open[1:]]
         self._in_epoch = ([a - b for a, b in zip(trained, self._epoch_end.sums)] if self._epoch_end
                           else [a + b for a, b in zip(self._in_epoch, trained)])
         self._open, self._step_end, self._epoch_end = _nothing(), _Mark(_nothing()), None
@@ -183,8 +200,7 @@ class Metrics:
     def tell_taken(self) -> ReaderFields:
         """For a note that commits samples."""
         taken, carried = self.samples.tell()
-        self._open[0] += carried
-        self._step_end.sums[0] += carried
+        self._add_earlier(carried)
         return {"taken": taken, "carried": carried} if carried else {"taken": taken}
 
     def tell_last_taken(self) -> int:
@@ -224,7 +240,7 @@ class Metrics:
                                "taken": self.samples.taken, "carried": self.samples.carried,
                                "step_epoch": self._step_epoch, "in_epoch": self._in_epoch,
                                "sealed_loss": dict(vars(self._sealed_loss)),
-                               "counted": self.counted}
+                               "counted": self.counted, "deferred": self.samples.deferred}
         if self._epoch:
             state["epoch_loss"] = dict(vars(self._epoch))
         return state
@@ -239,4 +255,5 @@ class Metrics:
         self._step_end, self._epoch_end = _Mark(state["open"]), None
         self._unread, self._gpu_rate = [], None
         self._open, self._sealed = state["open"], state["sealed"]
-        self.samples = SampleCount(state["taken"], state.get("carried", 0))
+        self.samples = SampleCount(state["taken"], state.get("carried", 0),
+                                   state.get("deferred", 0))

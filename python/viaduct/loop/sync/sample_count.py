@@ -5,12 +5,14 @@ from __future__ import annotations
 class SampleCount:
     """A batch counts once it is trained or skipped, but not if the script ends on it."""
 
-    def __init__(self, taken: int = 0, carried: int = 0) -> None:
+    def __init__(self, taken: int = 0, carried: int = 0, deferred: int = 0) -> None:
         self.taken = taken      # no exchange between the sites has counted them yet
         self.carried = carried  # from behind an earlier end; the next step trains them
         self._passed = 0        # the part of `taken` whose pass has ended
-        self._unused = 0        # since the newest average, seal or end of a pass
-        self._unused_told = 0   # the part of those that a merge has counted
+        self._unused = 0        # its part since the newest average, merge, seal or end of a pass
+        # Not in `taken`, because they count only if a step follows:
+        self.deferred = deferred    # from before the newest seal
+        self.newly_deferred = 0
 
     def add(self, samples: int) -> None:
         self.taken += samples
@@ -18,7 +20,26 @@ class SampleCount:
 
     def note_used(self) -> None:
         """The batches so far were trained or skipped."""
-        self._unused = self._unused_told = 0
+        self._unused = 0
+
+    def defer_unused(self) -> None:
+        """Where the training may be over, before a merge or a seal counts them."""
+        self.taken -= self._unused
+        self.newly_deferred += self._unused
+        self._unused = 0
+
+    def seal(self) -> int:
+        """Returns how many samples since the last seal this one must leave out."""
+        left_out, self.newly_deferred, self._unused = self.newly_deferred, 0, 0
+        self.deferred += left_out
+        return left_out
+
+    def take_deferred(self) -> int:
+        """Returns those that seals have left out."""
+        left_out = self.deferred
+        self.taken += left_out + self.newly_deferred
+        self.deferred = self.newly_deferred = 0
+        return left_out
 
     def end_pass(self) -> None:
         """A loader has given its last batch. The script may have skipped that one."""
@@ -28,13 +49,8 @@ class SampleCount:
     def tell(self) -> tuple[int, int]:
         """Taken and carried samples, each once. Only the first can decide a site's weight."""
         told = self.taken, self.carried
-        self.taken = self.carried = self._passed = 0
-        self._unused_told = self._unused
+        self.taken = self.carried = self._passed = self._unused = 0
         return told
-
-    def take_back_unused(self) -> None:
-        """Before the last seal. The last note subtracts what merges have counted too early."""
-        self._passed -= self._unused_told
 
     def tell_last(self, sealed: int) -> tuple[int, int]:
         """What the last note adds, and how many of the sealed samples the last line leaves out."""
