@@ -18,10 +18,10 @@ def test_the_life_of_a_run(workspace):
                       coordinator={"listen": address, "address": address},
                       export={"to": ["onnx"], "registry": str(registry), "model": "small"})
     home = harness.start(spec, run, failpoint=harness.paced(lane_ms=30))
-    assert harness.wait_for(lambda: harness.step_of(run))
+    harness.wait_for(lambda: harness.step_of(run))
     edge = subprocess.Popen([harness.PROGRAM, "join", "--token", run / "state/tokens/edge.token",
                              "--dir", workspace / "edge"])
-    assert harness.wait_for(lambda: "edge" in Audit(run).entries("read", "site"), every=0.3)
+    harness.wait_for(lambda: "edge" in Audit(run).entries("read", "site"), every=0.3)
     assert "a joined site" in call("status", workspace / "edge").stdout
     assert f"listens on {address}" in Audit(run).said("ports", "note")
     token = call("grant", run, "--user", "oncall", "--role", "operator").stdout.strip()
@@ -140,7 +140,7 @@ def test_a_registry_before_the_first_export_and_after_its_loss(workspace):
     spec = small_spec(workspace, train={**TRAIN, "steps": 100_000},
                       export={"to": ["onnx"], "registry": str(registry)})
     process = harness.start(spec, run, failpoint=harness.paced(lane_ms=30))
-    assert harness.wait_for(lambda: harness.step_of(run))
+    harness.wait_for(lambda: harness.step_of(run))
     audit = Audit(run)
     call("stop", run)
     process.communicate(timeout=harness.TIMEOUT_S)

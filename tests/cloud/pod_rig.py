@@ -78,9 +78,8 @@ def cluster(folder, before=()):
         def is_ready():     # a start of kubectl is dear
             return ("Serving securely" in (folder / "cluster.log").read_text()
                     and kubectl("get", "--raw=/readyz", check=False) == "ok")
-        harness.wait_for(lambda: any(p.poll() is not None for p in processes) or is_ready(),
-                         300, every=1)
-        assert is_ready(), (folder / "cluster.log").read_text()[-2000:]
+        harness.wait_for(is_ready, 300, every=1, running=processes,
+                         story=lambda: (folder / "cluster.log").read_text()[-2000:])
         yield kubectl
     finally:
         for process in processes:

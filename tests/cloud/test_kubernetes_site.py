@@ -22,7 +22,9 @@ def kubectl(program, tools):
         yield call
 
 
-class Run:
+class Run(harness.Watched):
+    patience_s, poll_s = PATIENCE_S, 0.1
+
     def __init__(self, folder, kubectl, space, **kubernetes):
         self.folder, self.dir, self.output = folder, folder / "run", folder / "output"
         self.kubectl, self.space = kubectl, space
@@ -58,9 +60,6 @@ class Run:
     def story(self):
         folders = [self.dir, *self.folder.glob("volume/viaduct/*")]
         return "\n".join([self.said()[-4000:], *map(harness.logs, folders)])
-
-    def wait_for(self, condition):
-        assert harness.wait_for(condition, PATIENCE_S, 0.1), self.story()
 
     def works(self, start):
         """Calls `start`, and returns its result once the site has contributed to a step."""

@@ -23,7 +23,7 @@ def test_a_hub_finds_its_checkpoint_in_a_stored_log(workspace):
         "worker": {"program": str(workspace / "train.py")}, "coordinator": {"door": "hub"}}))
 
     hub = TODAY.start("run", run / "spec.yaml", "--resume", "--dir", run, cwd=workspace)
-    assert harness.wait_for(lambda: hub.poll() is not None or harness.events(run, "view"))
+    harness.wait_for(lambda: hub.poll() is not None or harness.events(run, "view"))
     harness.kill_all(run)
     hub.wait()
     assert [event["step"] for event in harness.events(run, "resumed")] == [2]

@@ -43,9 +43,8 @@ def write_job(folder, script, *args, **top):
 
 def stop_when_held(build, folder, processes):
     """Returns the step of the checkpoint."""
-    harness.wait_for(lambda: (folder / "fault-0").exists() or processes[0].poll() is not None,
-                     TIMEOUT_S)
-    assert (folder / "fault-0").exists(), harness.logs(folder / "run")
+    harness.wait_for((folder / "fault-0").exists, TIMEOUT_S, running=processes[:1],
+                     story=folder / "run")
     build.call("stop", "run", cwd=folder)
     for process in processes:
         process.wait(TIMEOUT_S)
@@ -141,7 +140,8 @@ def start_hub(build, folder, *words):
         with contextlib.suppress(OSError):
             return "tls:" in address.read_text() and (folder / "run/state/tokens/b.token").exists()
 
-    assert harness.wait_for(lambda: listens() or hub.poll(), TIMEOUT_S) and hub.poll() is None
+    harness.wait_for(listens, TIMEOUT_S, running=[hub])
+    assert hub.poll() is None
     return [hub, *(build.start("join", "--token", f"run/state/tokens/{site}.token", "--dir",
                                folder / site, cwd=folder) for site in "ab")]
 
@@ -172,7 +172,7 @@ def stopped_hub(old, tools):
         workspace.mkdir()
         store = f"rclone://store/{workspace}/bucket"
         step = stop_a_hub(old, workspace, store)
-        assert harness.wait_for(lambda: not harness.below(top))
+        harness.wait_for(lambda: not harness.below(top))
         workspace.rename(copy)
         yield workspace, copy, store, step, undisturbed(old, Path(top), JOB, "rows", 10)
 
@@ -180,7 +180,7 @@ def stopped_hub(old, tools):
 @pytest.mark.parametrize("lost", [(), ("run", "a", "b")], ids=["disks kept", "disks lost"])
 def test_hub_with_a_store_and_encryption(stopped_hub, lost):
     workspace, copy, store, step, wanted = stopped_hub
-    assert harness.wait_for(lambda: not harness.below(workspace))
+    harness.wait_for(lambda: not harness.below(workspace))
     shutil.rmtree(workspace, ignore_errors=True)
     subprocess.run(["cp", "-aT", copy, workspace], check=True)
     folder = workspace / "stopped"

@@ -126,15 +126,15 @@ def test_interrupted_run_gives_the_same_weights(original, end, workspace):
     run = folder / "run"
     process = old.start("run", "job.yaml", "--dir", run, "checkpoint.every=7 steps", cwd=folder,
                         failpoint="worker-reduce:stop:9")
-    assert harness.wait_for(lambda: harness.step_of(run) == 8
-                            and list(run.glob("ckpt/*/step-00000007/manifest.json")))
+    harness.wait_for(lambda: harness.step_of(run) == 8
+                     and list(run.glob("ckpt/*/step-00000007/manifest.json")))
     if end == "killed":
         harness.kill_all(run)
         process.wait()
     else:
         paused = harness.wait_for(lambda: harness.paused_pids(run, "worker"))
         stop = old.start("stop", run, cwd=folder)
-        assert harness.wait_for(lambda: stop.poll() is not None or '"stopping"' in old.call(
+        harness.wait_for(lambda: stop.poll() is not None or '"stopping"' in old.call(
             "status", run, "--json", cwd=folder, code=None).stdout, every=0.1)
         for pid in paused:
             with contextlib.suppress(ProcessLookupError):  # the stop does not need the workers
@@ -163,14 +163,14 @@ def test_token_and_joined_folder_still_admit(name, workspace):
         process = build.start_slowly("run", "job.yaml", "--dir", run, "train.steps=100000", *more,
                                      "checkpoint.every=1000 steps", cwd=folder)
         step = harness.step_of(run)
-        assert harness.wait_for(lambda step=step: harness.step_of(run) > step)
+        harness.wait_for(lambda step=step: harness.step_of(run) > step)
         tokens = tokens or {site: shutil.copy(old.call("token", run, "--site", site, cwd=folder)
                                               .stdout.strip(), workspace / f"{site}.token")
                             for site in ("known", "new")}
         visitors = [build.start("join", address, "--site", site, "--token", tokens[site], "--dir",
                                 folder / site, cwd=folder) for site in names]
         wanted = before + len(names)
-        assert harness.wait_for(lambda n=wanted: len(harness.events(run, "site works")) >= n)
+        harness.wait_for(lambda n=wanted: len(harness.events(run, "site works")) >= n)
         build.call("stop", run, cwd=folder)
         assert [p.wait(60) for p in (process, *visitors)] == [0] * (1 + len(names))
         if build is old:

@@ -63,7 +63,7 @@ def node_keys(run):
                            (run / "log/coordinator.jsonl").read_text()))
 
 
-class Run:
+class Run(harness.Watched):
     def __init__(self, folder, gateway=False, steps=100000, edge=None, **variables):
         self.folder, self.dir = folder, folder / "run"
         port, self.metrics_port = harness.free_ports(2)
@@ -81,8 +81,8 @@ class Run:
         self.variables = {"VIADUCT_LEASE_MS": "600000", **variables}
         self.start()
 
-    def wait_for(self, condition):
-        assert harness.wait_for(condition, every=0.05), harness.logs(self.dir)
+    def story(self):
+        return harness.logs(self.dir)
 
     def events(self, kind):
         return harness.events(self.dir, kind)

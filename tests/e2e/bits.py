@@ -113,7 +113,7 @@ def large_shards(w):
 def killed_and_resumed(w, wanted):
     job, directory = job_in(w, "killed")
     p = start(job, directory, "sites=" + json.dumps(two_sites(2, 1)))
-    wait_for(lambda: step_of(directory) >= 500, 300)
+    wait_for(lambda: step_of(directory) >= 500, 300, story=directory)
     kill_all(directory)
     p.communicate(timeout=60)
     result = run(job, directory, "--resume", *overrides(one_site(3)), timeout=TIMEOUT_S)

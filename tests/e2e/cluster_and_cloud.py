@@ -87,7 +87,8 @@ class Reader:
             lines = out.read_text(errors="replace").splitlines()
             return all(any(is_like(self.here(shown), line) for line in lines) for shown in printed)
 
-        said = wait_for(as_shown, 90 if command.startswith(STAYS) else 1, 0.1)
+        said = wait_for(as_shown, 90 if command.startswith(STAYS) else 1, 0.1,
+                        story=lambda: f"{machine}$ {command}\nthe page shows: {printed}\nit printed: {out.read_text(errors='replace')}\n{self.story()}")
         story = "" if good and said else self.story()
         return test(f"{machine}$ {command}", good and said, f"the page shows: {printed}\nit printed: {out.read_text(errors='replace')}\n{story}")
 
@@ -101,7 +102,7 @@ class Reader:
         subprocess.run(["sh", "-c", 'sleep 0.2; rm -rf "$0"; mkdir "$0"', str(self.home["cloud"])], check=True)
 
     def works(self, times):
-        return wait_for(lambda: len(events(self.run_dir, "site works")) >= times, 90, 0.1)
+        return wait_for(lambda: len(events(self.run_dir, "site works")) >= times, 90, 0.1, story=self.story)
 
     def story(self):
         told = [f"{e['time']} {e['event']} {e['who']} {e['step']} {e['text'][:120]}" for e in events(self.run_dir) if e["event"] not in ("published", "checkpoint", "anomaly")]
@@ -130,7 +131,8 @@ def whole_page(reader):
             reader.follows(step)
         reader.vanishes()
         step = step_of(run_dir)
-        test("it disappears: the cluster goes on alone", wait_for(lambda: events(run_dir, "site left") and step_of(run_dir) > step + 2, 60, 0.1), reader.story())
+        test("it disappears: the cluster goes on alone", wait_for(lambda: events(run_dir, "site left") and step_of(run_dir) > step + 2, 60, 0.1,
+                story=reader.story))
         for step in sections["4"]:
             reader.follows(step)
         test("a new machine with a new token takes its place", reader.works(2), reader.story())
@@ -142,7 +144,7 @@ def whole_page(reader):
              cluster.job(job).get("Restarts") == "1" and cluster.job(job)["NodeList"] != before, reader.story())
     finally:
         hurry(run_dir, SLOW)
-    wait_for(lambda: report(run_dir).get("status") == "completed", 120, 0.2)
+    wait_for(lambda: report(run_dir).get("status") == "completed", 120, 0.2, story=run_dir)
     wrong = complete(run_dir, subprocess.CompletedProcess([], 0))
     test("completed, every sample counted once", not wrong, wrong)
     for step in sections["5"]:
@@ -162,7 +164,7 @@ with tempfile.TemporaryDirectory(prefix="viaduct-cloud-", ignore_cleanup_errors=
     slurm = slurm_cluster.Cluster(Path(work) / "slurm", ["a1", "a2"], {"main": (["a1", "a2"], "Default=YES")}, hosts, "onprem", "login")
     someone = Reader(Path(work), slurm, hosts)
     try:
-        if test("a Slurm with a login node and two nodes is up", wait_for(lambda: slurm.idle_nodes() == 2, 60, 0.3), slurm.logs()):
+        if test("a Slurm with a login node and two nodes is up", wait_for(lambda: slurm.idle_nodes() == 2, 60, 0.3, story=slurm.logs)):
             begun = time.time()
             whole_page(someone)
             print(f"# the page took {time.time() - begun:.0f} s")

@@ -36,7 +36,7 @@ class Run:
         job = tiny_spec(folder, train=TRAIN, export=None, **keys)
         self.directory = folder / "run"
         self.process = start(job, self.directory, failpoint=SLOW, VIADUCT_LEASE_MS="120000")
-        wait_for(lambda: step_of(self.directory) >= 10 or self.process.poll() is not None)
+        wait_for(lambda: step_of(self.directory) >= 10, running=[self.process], story=self.directory)
 
     def pids(self, role, site=None):
         return [pid for pid, words in processes(self.directory, role) if site is None or site in words]
@@ -133,10 +133,10 @@ def agents_killed(r):
     at = step_of(r.directory)
     for pid in old.values():
         os.kill(pid, signal.SIGKILL)
-    test("training goes on without agents or with new ones", bool(wait_for(lambda: step_of(r.directory) > at + 20, 30)), logs(r.directory))
+    test("training goes on without agents or with new ones", bool(wait_for(lambda: step_of(r.directory) > at + 20, 30, story=r.directory)))
     with r.held():
         for site in doors:
-            met = wait_for(lambda: r.pids("agent", site) not in ([], [old[site]]) and " to ps " in r.visit_ps(site), 30, 0.1)
+            met = wait_for(lambda: r.pids("agent", site) not in ([], [old[site]]) and " to ps " in r.visit_ps(site), 30, 0.1, story=lambda: r.visit_ps(site) + logs(r.directory))
             test(f"the next agent of {site} lets new connections in", bool(met), r.visit_ps(site) + logs(r.directory))
             test(f"at the same address ({site})", r.doors() == doors and listening(r.pids("agent", site)) == [doors[site]], f"{doors} {r.doors()}")
         after = {pid: set(tcp(pid, OPEN)) for pid in r.pids("ps") + r.pids("worker")}
@@ -149,7 +149,7 @@ def shard_killed(r):
     old = r.pids("ps", "cloud")
     os.kill(old[0], signal.SIGKILL)
     with r.held():
-        met = wait_for(lambda: r.pids("ps", "cloud") not in ([], old) and " to ps " in r.visit_ps("cloud"), 30, 0.1)
+        met = wait_for(lambda: r.pids("ps", "cloud") not in ([], old) and " to ps " in r.visit_ps("cloud"), 30, 0.1, story=r.directory)
     test("a shard that was killed is reached again behind the same door", bool(met), logs(r.directory))
 
 
@@ -225,15 +225,15 @@ def strangers(w, wanted):
     with r.held():
         attacked(r, doors)
     over = threading.Event()
-    pests = [threading.Thread(target=pester, args=(list(doors.values()), over)) for _ in range(3)]
+    pests = [threading.Thread(target=pester, args=(list(doors.values()), over), daemon=True) for _ in range(3)]
     for t in pests:
         t.start()
     for role, site in (("coordinator", None), ("ps", "onprem"), ("agent", "onprem")):
         old = r.pids(role, site)
         os.kill(old[0], signal.SIGKILL)
-        wait_for(lambda: r.pids(role, site) not in ([], old), 20)
+        wait_for(lambda: r.pids(role, site) not in ([], old))
     with r.held():
-        met = wait_for(lambda: " to ps " in r.visit_ps("onprem"), 30, 0.1)
+        met = wait_for(lambda: " to ps " in r.visit_ps("onprem"), 30, 0.1, story=r.directory)
     test("under attack, with coordinator, shard and agent killed, the door leads where it should", bool(met), logs(r.directory))
     r.end(wanted, "strangers at the doors and deaths behind them")
     over.set()
@@ -254,14 +254,14 @@ def joins(w):
     job = tiny_spec(folder, train=train, sites=sites, export=None, coordinator={"door": "home", "address": f"127.0.0.1:{port}"})
     wanted = reference(job)
     p = start(job, folder / "run", failpoint=SLOW)
-    wait_for(lambda: step_of(folder / "run") > 5 or p.poll() is not None)
+    wait_for(lambda: step_of(folder / "run") > 5, running=[p], story=folder / "run")
     where = f"127.0.0.1:{port}/coordinator.{(folder / 'run/state/job').read_text().strip()}"
     visitor = subprocess.Popen([PROGRAM, "join", where, "--site", "edge", "--token", folder / "run/state/tokens/edge.token", "--dir", folder / "edge"],
                                stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=ROOT, start_new_session=True)
-    came = wait_for(lambda: [pid for pid, words in processes(folder / "edge", "worker")] or p.poll() is not None, 40)
+    came = wait_for(lambda: [pid for pid, words in processes(folder / "edge", "worker")], 40, running=[p], story=folder / "edge")
     found = listening([pid for pid, _words in processes(folder / "run") + processes(folder / "edge")])
     test("a visiting site joins through the one port that there is", came and found == [port], f"{found} {port}")
-    wait_for(lambda: events(folder / "run", "site works") or p.poll() is not None, 40)
+    wait_for(lambda: events(folder / "run", "site works"), running=[p], story=folder / "run")
     hurry(folder / "run", SLOW)
     out, err = p.communicate(timeout=120)
     wrong = complete(folder / "run", subprocess.CompletedProcess([], p.returncode, out, err), wanted)

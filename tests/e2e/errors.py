@@ -162,7 +162,7 @@ def one_full_folder(w, wanted):
     """The disk under one site's checkpoints is full when a run is resumed: the earlier checkpoints stay, and the next resume goes on."""
     job, run_dir = tiny_folder(w, "full", train=LONG, sites=two_sites(1, 1))
     p = start(job, run_dir, failpoint=paced(lane_ms=5))
-    wait_for(lambda: step_of(run_dir) >= 60)
+    wait_for(lambda: step_of(run_dir) >= 60, story=run_dir)
     viaduct("stop", run_dir)
     p.communicate(timeout=60)
     before = tree(run_dir / "ckpt")
@@ -373,7 +373,7 @@ def impostor(directory, address, deed):
 def attacks(w, other, wanted):
     job, run_dir = tiny_folder(w, "attacked", train=dict(LONG, steps=MANY), sites=two_sites(1, 1), checkpoint={"every": "100 steps", "keep": 3})
     p = start(job, run_dir, failpoint=SLOW)
-    wait_for(lambda: step_of(run_dir) >= 5)
+    wait_for(lambda: step_of(run_dir) >= 5, story=run_dir)
     doors, over, keep = ports(run_dir), threading.Event(), []
     test("coordinator and both ps listen", len(doors) == 3, doors)
     thread = threading.Thread(target=strangers, args=(run_dir, doors, over, keep), daemon=True)
@@ -418,7 +418,7 @@ def death_elsewhere(w, wanted):
     """An agent says that a rank of another site has died. (It takes the real agent's place for a moment: that one joins again.)"""
     job, run_dir = tiny_folder(w, "deaths", train=LONG, sites=two_sites(1, 1))
     p = start(job, run_dir, failpoint=paced(lane_ms=5))
-    wait_for(lambda: step_of(run_dir) >= 5)
+    wait_for(lambda: step_of(run_dir) >= 5, story=run_dir)
     door = (run_dir / "state" / "coordinator.addr").read_text().splitlines()[0]
     r = impostor(run_dir, door, "death-elsewhere")
     test("coordinator: an agent does not tell deaths of another site", r.returncode == 0, r.stdout + r.stderr)
@@ -431,11 +431,11 @@ def replaced_slot(w, wanted):
     """A shard process that was replaced joins once more (it was paused, or cut off): its successor keeps its place, and can still be dialled."""
     job, run_dir = tiny_folder(w, "replaced", train=dict(LONG, steps=MANY), sites=two_sites(1, 1), checkpoint={"every": "100 steps", "keep": 3})
     p = start(job, run_dir, failpoint=SLOW)
-    wait_for(lambda: step_of(run_dir) >= 5)
+    wait_for(lambda: step_of(run_dir) >= 5, story=run_dir)
     for pid, words in processes(run_dir, "ps"):
         if "onprem" in words:
             os.kill(pid, signal.SIGKILL)
-    back = wait_for(lambda: [r for r in report(run_dir).get("restarts", []) if r["who"] == "ps onprem/0" and r["seconds"] is not None], 30)
+    back = wait_for(lambda: [r for r in report(run_dir).get("restarts", []) if r["who"] == "ps onprem/0" and r["seconds"] is not None], 30, story=run_dir)
     door = (run_dir / "state" / "coordinator.addr").read_text().splitlines()[0]
     r = impostor(run_dir, door, "slot-before")
     test("coordinator: a shard process that was replaced is put out", bool(back) and r.returncode == 0, f"{back} {r.stdout + r.stderr}")
@@ -444,9 +444,7 @@ def replaced_slot(w, wanted):
         if "cloud" in words:
             os.kill(pid, signal.SIGKILL)             # a new view tells everybody where the shards are
     hurry(run_dir, SLOW)
-    went_on = wait_for(lambda: step_of(run_dir) >= min(at + 60, MANY), 40)
-    if not went_on:
-        kill_all(run_dir)
+    went_on = wait_for(lambda: step_of(run_dir) >= min(at + 60, MANY), 40, story=lambda: f"{at} {events(run_dir)[-8:]}\n{logs(run_dir)}")
     out, err = p.communicate(timeout=240)
     wrong = complete(run_dir, subprocess.CompletedProcess([], p.returncode, out, err), wanted)
     test("and its successor is found: the same weights", bool(went_on) and not wrong, f"{at} {wrong} {events(run_dir)[-8:]}")
@@ -504,7 +502,7 @@ def terminated(w):
     for signo in (signal.SIGTERM, signal.SIGINT):
         p = start(job, run_dir, *(["--resume"] if signo == signal.SIGINT else []), failpoint=paced(lane_ms=5))
         base = step_of(run_dir)
-        wait_for(lambda: step_of(run_dir) >= base + 30)
+        wait_for(lambda: step_of(run_dir) >= base + 30, story=run_dir)
         p.send_signal(signo)
         _, err = p.communicate(timeout=60)
         r = report(run_dir)

@@ -90,7 +90,7 @@ with workspace() as w:
 
     blocked = w / "blocked"
     p = start(spec(w, export=EXPORT), blocked)
-    wait_for(lambda: step_of(blocked) > 0)
+    wait_for(lambda: step_of(blocked) > 0, story=blocked)
     (blocked / "export").rename(blocked / "away")
     (blocked / "export").write_text("in the way")
     _, err = p.communicate(timeout=60)

@@ -28,10 +28,10 @@ def visit(folder, wan):
 
     run = start(wan.home, "run", job_in(folder), "--dir", run_dir, failpoint=paced(lane_ms=10))
     try:
-        wait_for(lambda: step_of(run_dir) > 20)
+        wait_for(lambda: step_of(run_dir) > 20, story=run_dir)
         before = wan.crossed()
         start(wan.edge, "join", f"{wan.HOME}:{PORT}", "--site", "edge", "--token", run_dir / "state/tokens/edge.token", "--dir", edge_dir)
-        came = wait_for(lambda: events(run_dir, "site works"), 120)
+        came = wait_for(lambda: events(run_dir, "site works"), 120, story=lambda: events(run_dir))
         there = wan.crossed()
         down, up = there[0] - before[0], there[1] - before[1]
         test("it contributes", bool(came), events(run_dir))
@@ -39,7 +39,7 @@ def visit(folder, wan):
         # The upload of its first step has passed, and the download of the next weights may have begun.
         test("until then the weights crossed once, and what it contributed once", down < 1.25 * FRAMES * WEIGHTS + OTHER and up < FRAMES * WEIGHTS + OTHER,
              f"{down} bytes down and {up} up, the weights are {WEIGHTS}")
-        done = wait_for(lambda: step_of(run_dir) >= first + STEPS, 120)
+        done = wait_for(lambda: step_of(run_dir) >= first + STEPS, 120, story=run_dir)
         after = wan.crossed()
         steps = step_of(run_dir) - first             # told when the next one's weights are there
         down, up = after[0] - there[0], after[1] - there[1]

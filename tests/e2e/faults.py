@@ -31,7 +31,7 @@ class Run:
         job = write(folder, train=TRAIN, export=None, **keys)
         self.directory = folder / "run"
         self.process = start(job, self.directory, failpoint=paced(failpoint, 6), **PATIENCE)
-        wait_for(lambda: step_of(self.directory) >= 100 or self.process.poll() is not None)
+        wait_for(lambda: step_of(self.directory) >= 100, running=[self.process], story=self.directory)
 
     def pids(self, role, site=None):
         return [pid for pid, words in processes(self.directory, role) if site is None or site in words]
@@ -44,7 +44,7 @@ class Run:
                 pass                      # replaced meanwhile
 
     def event(self, kind, seconds=20):
-        return wait_for(lambda: events(self.directory, kind), seconds)
+        return wait_for(lambda: events(self.directory, kind), seconds, story=self.directory)
 
     def logged(self, role, pattern):
         return any(re.search(pattern, f.read_text(errors="replace")) for f in self.directory.glob(f"log/{role}-*.jsonl"))
@@ -70,7 +70,7 @@ def paused(w, wanted, role):
     dead = r.event("dead")
     r.send(victim, signal.SIGCONT)
     test(f"a paused {role} is replaced after its lease", bool(dead), logs(r.directory))
-    gone = wait_for(lambda: victim[0] not in r.pids(role), 10)
+    gone = wait_for(lambda: victim[0] not in r.pids(role), 10, story=r.directory)
     test(f"a {role} that wakes finds its place taken and ends", bool(gone), logs(r.directory))
     r.end(wanted, f"a {role} paused for longer than its lease")
     views = [e["text"] for e in events(r.directory, "view")]
@@ -97,9 +97,9 @@ def lanes_move(w, wanted):
     r.send(r.pids("worker", "cloud"), signal.SIGKILL)
     moved = r.event("lanes moved")
     before = step_of(r.directory)
-    went_on = wait_for(lambda: step_of(r.directory) > before + 20, 20)
+    went_on = wait_for(lambda: step_of(r.directory) > before + 20, 20, story=lambda: f"{moved} {before}\n{logs(r.directory)}")
     r.send(agent, signal.SIGCONT)
-    back = wait_for(lambda: step_of(r.directory) >= TRAIN["steps"] or len(r.pids("worker", "cloud")) == 1, 20)
+    back = wait_for(lambda: step_of(r.directory) >= TRAIN["steps"] or len(r.pids("worker", "cloud")) == 1, 20, story=r.directory)
     test("a gang that does not come back: the other site takes its lanes and goes on", bool(moved and went_on), f"{moved} {before}\n{logs(r.directory)}")
     test("its site comes back", bool(back), logs(r.directory))
     r.end(wanted, "lanes that move to the other site and back")
@@ -126,7 +126,7 @@ def before_the_manifest(w, wanted):
 
 def embedded(w, wanted, every):
     r = Run(w, f"embedded-{every}", sites=one_site(2), checkpoint={"every": "80 steps", "keep": 3, "ram_every": every})
-    wait_for(lambda: step_of(r.directory) % 80 > 40)      # far above the newest checkpoint
+    wait_for(lambda: step_of(r.directory) % 80 > 40, story=r.directory)      # far above the newest checkpoint
     r.send(r.pids("worker"), signal.SIGKILL)
     r.end(wanted, f"an embedded gang killed, ram_every {every}")
     back = events(r.directory, "rollback")

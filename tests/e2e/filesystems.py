@@ -44,12 +44,12 @@ def ended_by(p, signo=signal.SIGINT, timeout=60):
 
 def coordinator_dies(run_dir, p, env):
     """Kills the coordinator of a run that goes on without end; whether another one came back, and how the run ended."""
-    wait_for(lambda: step_of(run_dir) > 30)
+    wait_for(lambda: step_of(run_dir) > 30, story=run_dir)
     for pid, _ in processes(run_dir, "coordinator"):
         os.kill(pid, signal.SIGKILL)
-    back = wait_for(lambda: events(run_dir, "restarted"))
+    back = wait_for(lambda: events(run_dir, "restarted"), story=run_dir)
     at = step_of(run_dir)
-    moves = back and wait_for(lambda: step_of(run_dir) > at + 5)
+    moves = back and wait_for(lambda: step_of(run_dir) > at + 5, story=run_dir)
     stopped = viaduct("stop", run_dir, env=environment(**env))
     p.communicate(timeout=60)
     return bool(moves) and stopped.returncode == 0 and p.returncode == 0 and report(run_dir)["steps"] > 30
@@ -98,10 +98,10 @@ def second_start(w):
     for what in ("yesflock", "flock"):
         d, env = Path(w) / f"twice-{what}", lacking(w, what)
         first = start(job, d, "train.steps=1000000", failpoint=paced(), **env)
-        wait_for(lambda d=d: step_of(d) > 5)
+        wait_for(lambda d=d: step_of(d) > 5, story=d)
         second = run(job, d, "--resume", "train.steps=1000000", **env)
         at = step_of(d)
-        moves = wait_for(lambda d=d, at=at: step_of(d) > at + 5)
+        moves = wait_for(lambda d=d, at=at: step_of(d) > at + 5, story=d)
         test(f"{what}: a second start is refused with exit code 6", second.returncode == 6 and "is training now" in second.stderr, f"{second.returncode} {second.stderr}")
         test(f"{what}: the first one trains on", moves and first.poll() is None and not events(d, "restarted"), logs(d))
         first.kill()                                   # and what it leaves is ended by the next start
@@ -120,10 +120,10 @@ def containers(w):
     job, d, env = job_in(w), Path(w) / "containers", environment(paced(), **lacking(w, "yesflock"))
     words = [*inside, PROGRAM, "run", job, "--dir", str(d), "train.steps=1000000"]
     first = subprocess.Popen(words, env=env, cwd=ROOT, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True)
-    wait_for(lambda: step_of(d) > 5)
+    wait_for(lambda: step_of(d) > 5, story=d)
     second = subprocess.run([*words, "--resume"], env=env, cwd=ROOT, capture_output=True, text=True, timeout=90)
     at = step_of(d)
-    moves = wait_for(lambda: step_of(d) > at + 5)
+    moves = wait_for(lambda: step_of(d) > at + 5, story=lambda: f"{second.returncode} {second.stderr[-800:]} {logs(d)}")
     test("two containers with one host name: the second start is refused, the first trains on", second.returncode == 6 and "is in use" in second.stderr and moves and
          first.poll() is None, f"{second.returncode} {second.stderr[-800:]} {logs(d)}")
     first.kill()
@@ -196,7 +196,7 @@ def slow_stop(w):
     """A wrapper passes on the signal that the terminal also sent, while the run records the first one."""
     d = Path(w) / "slow-stop"
     p = start(job_in(w), d, "train.steps=1000000", "checkpoint.every=1000000 steps", failpoint=paced(), **lacking(w, "speed"))
-    wait_for(lambda: step_of(d) >= 20)
+    wait_for(lambda: step_of(d) >= 20, story=d)
     p.send_signal(signal.SIGINT)
     recording = wait_for(lambda: list(d.glob("state/*stop*")))
     p.send_signal(signal.SIGTERM)

@@ -166,8 +166,7 @@ def joining(w, script):
          r.returncode == 4 and "no usable GPU" in r.stderr, r)
     guest = subprocess.Popen([PROGRAM, *join], env=environment(**GPUS), stderr=subprocess.DEVNULL)
     test("... and with them, the same command gives each rank one",
-         wait_for(lambda: places(w / "guest") == ["cuda:0 0,1", "cuda:0 1,0"]),
-         all_logs(w / "guest"))
+         wait_for(lambda: places(w / "guest") == ["cuda:0 0,1", "cuda:0 1,0"], story=lambda: all_logs(w / "guest")))
     home.terminate()
     home.communicate(timeout=60)
     guest.terminate()

@@ -3,6 +3,7 @@ import contextlib
 import functools
 import gzip
 import hashlib
+import inspect
 import json
 import os
 import random
@@ -14,6 +15,7 @@ import sys
 import tempfile
 import threading
 import time
+import tokenize
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -31,6 +33,7 @@ TINY_CNN = {"family": "cnn", "classes": 10, "input": [1, 8, 8], "channels": [4, 
 _lock = threading.Lock()
 _tests = 0
 _failed = 0
+_failed_waits = []
 _port_holders = []
 random.seed(int(os.environ.get("VIADUCT_TEST_SEED", "1")))
 
@@ -56,6 +59,8 @@ def skip(name, why):
 
 
 def finish():
+    for headline in _failed_waits:      # a thread or a future may have kept the exception to itself
+        test("no wait has failed", False, headline)
     print(f"1..{_tests}")
     sys.exit(1 if _failed else 0)
 
@@ -245,14 +250,64 @@ def script_ranks(directory, script):
     return found
 
 
-def wait_for(condition, seconds=TIMEOUT_S, every=0.02):
-    until = time.time() + seconds
-    while time.time() < until:
-        value = condition()
-        if value:
+class WaitFailed(AssertionError):
+    """ended: the watched process that ended too early; None after a timeout."""
+
+    def __init__(self, message, ended=None):
+        super().__init__(message)
+        self.ended = ended
+
+
+def _described(condition):
+    if not inspect.isfunction(condition):
+        return repr(condition)          # that of `path.exists` names the path
+    code = condition.__code__
+    place = f"{os.path.relpath(code.co_filename, ROOT)}:{code.co_firstlineno}"
+    try:
+        return f"{place}: {' '.join(inspect.getsource(code).split())[:300]}"
+    except (OSError, SyntaxError, tokenize.TokenError):
+        return place
+
+
+def wait_for(condition, seconds=TIMEOUT_S, every=0.02, *, running=(), story=None):
+    """Returns the first true value of condition(), or raises WaitFailed.
+
+    running: processes whose end makes the wait fail at once.
+    story: explains a failure. It is a run's folder, or a function that returns the text.
+    """
+    __tracebackhide__ = True            # pytest then shows the caller
+    deadline = time.monotonic() + seconds
+    while True:
+        # Before the condition, which a process may fulfil as it ends.
+        ended = next((each for each in running if each.poll() is not None), None)
+        late = time.monotonic() >= deadline
+        if value := condition():
             return value
+        if ended or late:
+            break
         time.sleep(every)
-    return None
+    cause = f"{ended.args} ended with {ended.returncode}" if ended else f"{seconds:g} s passed"
+    headline = f"{cause} in the wait for {_described(condition)}"
+    _failed_waits.append(headline)
+    try:
+        told = story() if callable(story) else logs(story) if story else ""
+    except Exception as error:          # a log may be missing for the same reason
+        told = f"no story: {error!r}"
+    raise WaitFailed(f"{headline}\n{told}".rstrip(), ended)
+
+
+class Watched:
+    """A rig with a story(). It passes that and its limits to wait_for."""
+
+    patience_s, poll_s = TIMEOUT_S, 0.05
+
+    def must_run(self):
+        return ()
+
+    def wait_for(self, condition, seconds=None):
+        __tracebackhide__ = True
+        return wait_for(condition, seconds or self.patience_s, self.poll_s,
+                        running=self.must_run(), story=self.story)
 
 
 def step_of(directory):

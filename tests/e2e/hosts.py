@@ -5,8 +5,8 @@ import signal
 import sys
 from pathlib import Path
 
-from harness import (complete, events, one_site, paced, processes, reference, run, start, step_of,
-                     tiny_spec, two_sites, wait_for)
+from harness import (complete, events, kill_all, one_site, paced, processes, reference, run, start,
+                     step_of, tiny_spec, two_sites, wait_for)
 
 work, ranks = Path(sys.argv[1]), int(sys.argv[3])
 trainer = str(work / "trainer")
@@ -30,7 +30,11 @@ for name, sites in (("one-site", one_site(ranks)), ("two-sites", two_sites(ranks
 
 job, directory = job_in("killed")
 p = start(job, directory, "sites=" + json.dumps(two_sites(ranks, 1)), "--worker", trainer, failpoint=paced(lane_ms=10))
-wait_for(lambda: step_of(directory) >= 20, 60)
+try:
+    wait_for(lambda: step_of(directory) >= 20, running=[p], story=directory)
+except AssertionError:
+    kill_all(directory)
+    raise
 victim = next(pid for pid, words in processes(directory, "worker") if "onprem" in words)
 os.kill(victim, signal.SIGKILL)
 out, err = p.communicate(timeout=120)

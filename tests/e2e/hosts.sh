@@ -42,7 +42,7 @@ gang() {
 }
 ends() { wait "$pid0"; rc0=$?; wait "$pid1"; rc1=$?; }
 # When all ranks have opened their ports: they are in their rounds soon.
-wait_for_ranks() { for _ in $(seq 200); do [ "$(find "$gang_dir" -name 'rank-?' | wc -l)" = "$1" ] && break; sleep 0.1; done; sleep 1; }
+wait_for_ranks() { for _ in $(seq 1800); do [ "$(find "$gang_dir" -name 'rank-?' | wc -l)" = "$1" ] && { sleep 1; return; }; sleep 0.1; done; ok 1 "$1 ranks have begun"; }
 sent() { ip netns exec "$1" cat "/sys/class/net/$2/statistics/tx_bytes"; }
 
 over_namespaces() {

@@ -36,7 +36,7 @@ class World:
         self.run_dir, self.edge_dir = self.folder / "run", self.folder / "edge"
         self.token = self.run_dir / "state" / "tokens" / "edge.token"
         self.run = self._start("home", "run", self.job, "--dir", self.run_dir, slow=SLOW)
-        wait_for(lambda: step_of(self.run_dir) > 20 or self.run.poll() is not None)
+        wait_for(lambda: step_of(self.run_dir) > 20, running=[self.run], story=self.run_dir)
 
     def _command(self, where, *args):
         command = [PROGRAM, *map(str, args)]
@@ -57,9 +57,6 @@ class World:
 
     def count(self, kind):
         return len(events(self.run_dir, kind))
-
-    def waits(self, kind, count, seconds=60):
-        return wait_for(lambda: self.count(kind) >= count or self.run.poll() is not None, seconds) and self.count(kind) >= count
 
     def edge_works(self):
         """Since when the joined site has lanes: the view after the one in which it joined, by its own share of the contributions."""
@@ -95,26 +92,28 @@ def life_of_a_visitor(folder):
         try:
             wanted = reference(w.job)
             joined = w.join()
-            test("a machine behind address translation joins with a token", bool(w.waits("site joined", 1)), w.story() + joined.stderr.read()  if joined.poll() is not None else w.story())
-            test("its shard copies the weights from the nearest replica, and its rank works", bool(wait_for(w.edge_works, 30, 0.2)), w.story())
+            test("a machine behind address translation joins with a token", bool(wait_for(lambda: w.count("site joined") >= 1, 60, running=[w.run],
+                    story=lambda: (w.story() + joined.stderr.read()  if joined.poll() is not None else w.story()))))
+            test("its shard copies the weights from the nearest replica, and its rank works", bool(wait_for(w.edge_works, 30, 0.2, story=w.story)))
             test("nothing listens on that machine", listening(nat.edge) == [], listening(nat.edge))
             first = step_of(w.run_dir)
-            wait_for(lambda: step_of(w.run_dir) > first + 100)
+            wait_for(lambda: step_of(w.run_dir) > first + 100, story=w.run_dir)
             joined.send_signal(signal.SIGINT)
             code = joined.wait(timeout=30)
-            test("Ctrl-C leaves in good order: exit 0", code == 0 and w.waits("site left", 1), joined.stderr.read())
+            test("Ctrl-C leaves in good order: exit 0", code == 0 and wait_for(lambda: w.count("site left") >= 1, 60, running=[w.run],
+                    story=joined.stderr.read), joined.stderr.read())
             first = step_of(w.run_dir)
-            test("the run goes on without it", bool(wait_for(lambda: step_of(w.run_dir) > first + 50)))
+            test("the run goes on without it", bool(wait_for(lambda: step_of(w.run_dir) > first + 50, story=w.run_dir)))
             joined = w.join()
-            test("it comes back with what it has: no second token", bool(w.waits("site joined", 2)), w.story())
-            wait_for(w.edge_works, 30, 0.2)
+            test("it comes back with what it has: no second token", bool(wait_for(lambda: w.count("site joined") >= 2, 60, running=[w.run], story=w.story)))
+            wait_for(w.edge_works, every=0.2, story=w.story)
             nat.cut(True)
-            test("it vanishes: the run notices and goes on", bool(w.waits("site left", 2)), w.story())
+            test("it vanishes: the run notices and goes on", bool(wait_for(lambda: w.count("site left") >= 2, 60, running=[w.run], story=w.story)))
             first = step_of(w.run_dir)
-            wait_for(lambda: step_of(w.run_dir) > first + 50)
+            wait_for(lambda: step_of(w.run_dir) > first + 50, story=w.run_dir)
             nat.cut(False)
-            test("it returns by itself", bool(w.waits("site joined", 3)), w.story())
-            wait_for(w.edge_works, 30, 0.2)
+            test("it returns by itself", bool(wait_for(lambda: w.count("site joined") >= 3, 60, running=[w.run], story=w.story)))
+            wait_for(w.edge_works, every=0.2, story=w.story)
             result = w.end()
             wrong = complete(w.run_dir, result, wanted)
             test("complete, every sample once, the weights of a run without visitors", not wrong, wrong)
@@ -211,13 +210,14 @@ def wrong_tokens(folder):
         test("a site that belongs to the run is not drained: exit 2", r.returncode == 2, r.stderr)
         viaduct("token", w.run_dir, "--site", "edge")
         joined = w.join()
-        w.waits("site joined", 1)
-        wait_for(w.edge_works, 30, 0.2)
+        wait_for(lambda: w.count("site joined") >= 1, 60, running=[w.run], story=w.story)
+        wait_for(w.edge_works, every=0.2, story=w.story)
         before = w.count("site joined")
         kill_all(w.run_dir)
         seen = stranger_in_its_place(w)
         w.run = w._start("home", "run", w.job, "--dir", w.run_dir, "--resume", slow=SLOW)
-        back = w.waits("site joined", before + 1)
+        back = wait_for(lambda: w.count("site joined") >= before + 1, 60, running=[w.run],
+                        story=lambda: f"{seen} {joined.stderr.read() if joined.poll() is not None else w.story()[-600:]}")
         test("a stranger at the coordinator's address, with a certificate of its own, ends nothing: the site is back when the run is", seen and back and joined.poll() is None,
              f"{seen} {joined.stderr.read() if joined.poll() is not None else w.story()[-600:]}")
         r = viaduct("drain", w.run_dir, "--site", "edge")

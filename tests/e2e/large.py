@@ -23,10 +23,10 @@ def servers(w):
     for shards in (1, 2):
         d = f"{w}/{shards}/r"
         p = start(job(f"{w}/{shards}", [{"name": "only", "via": "local", "ranks": 2, "ps_shards": shards}]), d, failpoint=SLOW)
-        wait_for(lambda: step_of(d) >= 30 or p.poll() is not None)
+        wait_for(lambda: step_of(d) >= 30, running=[p], story=d)
         for pid, _words in processes(d, "ps")[:1]:
             os.kill(pid, signal.SIGKILL)
-        wait_for(lambda: events(d, "dead") or p.poll() is not None)
+        wait_for(lambda: events(d, "dead"), running=[p], story=d)
         hurry(d, SLOW)
         errors = p.communicate(timeout=120)[1]
         back = events(d, "rollback")

@@ -144,7 +144,7 @@ def bound_to_a_core(work):
     job, run_dir = spec(work, sites=[{"name": "a", "via": "mpirun", "ranks": 1, "threads": 2}], **TINY), work / "bound"
     p = subprocess.Popen(["mpirun", "--bind-to", "core", "-n", "1", PROGRAM, "run", job, "--dir", run_dir, "train.steps=1000000"], stdout=subprocess.DEVNULL,
                          stderr=subprocess.PIPE, text=True, env=environment(**OPEN_MPI), start_new_session=True)
-    wait_for(lambda: step_of(run_dir) > 0 or p.poll() is not None)
+    wait_for(lambda: step_of(run_dir) > 0, running=[p], story=run_dir)
     masks = {words[0]: sorted(os.sched_getaffinity(pid)) for pid, words in processes(run_dir) if words[0] != "run"}
     test("mpirun binds to one core: a rank with two threads, the coordinator and the agent may use all that mpirun may", {"worker", "coordinator", "agent"} <= set(masks) and
          all(m == cores for m in masks.values()), masks)

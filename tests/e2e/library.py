@@ -75,7 +75,7 @@ def killed(w, program):
     """The coordinator is killed: the lines before keep their values."""
     job, run_dir = job_of(w, "killed", two_sites(1, 1), steps=400)
     p = start(job, run_dir, "--worker", str(program), failpoint=SLOW)
-    wait_for(lambda: step_of(run_dir) > 200, 120)
+    wait_for(lambda: step_of(run_dir) > 200, 120, story=run_dir)
     before = lines_of(run_dir)[:200]
     subprocess.run(["kill", "-9", str(processes(run_dir, "coordinator")[0][0])], check=True)
     hurry(run_dir, SLOW)

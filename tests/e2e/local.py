@@ -77,7 +77,7 @@ def layouts_and_deaths(w, wanted):
 def stop_and_resume(w, wanted):
     job, directory = make_tiny(w, "stopped", train=dict(TRAIN, epochs=None), checkpoint={"every": "50 steps"})
     process = start(job, directory, failpoint="worker-reduce:slow:200")
-    wait_for(lambda: step_of(directory) >= 70 and events(directory, "checkpoint"))
+    wait_for(lambda: step_of(directory) >= 70 and events(directory, "checkpoint"), story=directory)
     began = time.time()
     viaduct("stop", directory)
     process.communicate(timeout=60)

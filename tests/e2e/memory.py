@@ -63,7 +63,7 @@ def deaths(w):
 
 def stop(w):
     p = start(tiny(w, sites("a"), 100000), f"{w}/r", LD_PRELOAD=deadly(w))
-    wait_for(lambda: events(f"{w}/r", "dead"))
+    wait_for(lambda: events(f"{w}/r", "dead"), story=f"{w}/r")
     p.send_signal(signal.SIGINT)
     since = time.time()
     try:

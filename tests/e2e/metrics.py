@@ -133,7 +133,7 @@ def held(run_dir, url):
         except OSError:
             pass                                             # crowded out already
     test("200 idle connections: metrics are still read", get(url)[0] == 200)
-    test("and steps are trained", bool(wait_for(lambda: step_of(run_dir) > before + 5)), logs(run_dir))
+    test("and steps are trained", bool(wait_for(lambda: step_of(run_dir) > before + 5, story=run_dir)))
     for s in idle:
         s.close()
 
@@ -183,21 +183,22 @@ def without_values(p, exprs):
 
 
 def scraped(p):
-    ok = wait_for(lambda: p.value('viaduct_step{job="plain"}') > 0 and p.value('up{job="plain"}') == 1, 90)
+    ok = wait_for(lambda: p.value('viaduct_step{job="plain"}') > 0 and p.value('up{job="plain"}') == 1, 90, story=p.tail)
     test("Prometheus scrapes the run that RUN/metrics-targets.json names", bool(ok), p.tail())
     first = p.value('viaduct_step{job="plain"}')
-    test("the step rises", bool(wait_for(lambda: p.value('viaduct_step{job="plain"}') > first + 3)), (first, p.tail()))
-    up = wait_for(lambda: all(p.query(f'{x}{{job="plain"}}') == {"onprem": 1.0, "cloud": 1.0} for x in ("viaduct_site_up", "viaduct_ranks", "viaduct_ranks_wanted")))
+    test("the step rises", bool(wait_for(lambda: p.value('viaduct_step{job="plain"}') > first + 3, story=lambda: (first, p.tail()))))
+    up = wait_for(lambda: all(p.query(f'{x}{{job="plain"}}') == {"onprem": 1.0, "cloud": 1.0} for x in ("viaduct_site_up", "viaduct_ranks", "viaduct_ranks_wanted")),
+                  story=lambda: (p.query("viaduct_site_up"), p.query("viaduct_ranks")))
     test("both sites are up, with their ranks", bool(up), (p.query("viaduct_site_up"), p.query("viaduct_ranks")))
     rising = wait_for(lambda: set(p.query('rate(viaduct_wan_sent_bytes_total{job="plain"}[1m]) > 0')) == {"onprem", "cloud"} and
-                      p.value('rate(viaduct_samples_total{job="plain"}[1m])') > 0)
+                      p.value('rate(viaduct_samples_total{job="plain"}[1m])') > 0, story=lambda: (p.query("viaduct_wan_sent_bytes_total"), p.value("viaduct_samples_total")))
     test("samples per second, and each site's bytes", bool(rising), (p.query("viaduct_wan_sent_bytes_total"), p.value("viaduct_samples_total")))
-    healthy = wait_for(lambda: [r["health"] for g in p.api("rules").get("groups", []) for r in g["rules"]] == ["ok"] * 14)
+    healthy = wait_for(lambda: [r["health"] for g in p.api("rules").get("groups", []) for r in g["rules"]] == ["ok"] * 14, story=lambda: p.api("rules"))
     test("the alert rules are evaluated", bool(healthy), p.api("rules"))
     _, exprs = expressions()
     failed = [e for e in exprs if "error" in p.api("query", query=e)]
     test("every query of the dashboard is answered", not failed, failed)
-    test("and has values", bool(wait_for(lambda: not without_values(p, exprs))), without_values(p, exprs))
+    test("and has values", bool(wait_for(lambda: not without_values(p, exprs), story=lambda: without_values(p, exprs))))
     firing = [a for a in p.api("alerts").get("alerts", []) if a["state"] == "firing" and a["labels"]["alertname"] != "ViaductAnomaly"]   # a crowded machine may have one
     test("no alert", not firing, firing)
 
@@ -207,11 +208,14 @@ def killed(p, run_dir, url):
     before, began = step_of(run_dir), p.value('viaduct_start_time_seconds{job="plain"}')
     pid = processes(run_dir, "coordinator")[0][0]
     os.kill(pid, signal.SIGKILL)
-    ok = wait_for(lambda: p.value('viaduct_start_time_seconds{job="plain"}') > began and p.value('up{job="plain"}') == 1, 90)
+    ok = wait_for(lambda: p.value('viaduct_start_time_seconds{job="plain"}') > began and p.value('up{job="plain"}') == 1, 90,
+                  story=lambda: (p.query("up"), p.tail(), logs(run_dir)))
     test("after kill -9 of the coordinator the scrape recovers", bool(ok), (p.query("up"), p.tail(), logs(run_dir)))
     test("at the same place", url_of(run_dir) == url, (url, url_of(run_dir)))
-    test("the step goes on", bool(wait_for(lambda: p.value('viaduct_step{job="plain"}') > before)), (before, p.value("viaduct_step")))
-    resets = wait_for(lambda: p.value('viaduct_steps_total{job="plain"}') > 0 and p.value('resets(viaduct_steps_total{job="plain"}[5m])') == 1)
+    test("the step goes on", bool(wait_for(lambda: p.value('viaduct_step{job="plain"}') > before,
+                                           story=lambda: (before, p.value("viaduct_step")))))
+    resets = wait_for(lambda: p.value('viaduct_steps_total{job="plain"}') > 0 and p.value('resets(viaduct_steps_total{job="plain"}[5m])') == 1,
+                      story=lambda: p.query("viaduct_steps_total"))
     test("counters began again, once", resets and p.value('viaduct_steps_total{job="plain"} < viaduct_step{job="plain"}') > 0, (resets, p.query("viaduct_steps_total")))
     count = p.query('viaduct_restarts_total{job="plain"}')
     test("its restart is counted", count.get("coordinator") == 1, count)
@@ -223,9 +227,11 @@ def rolled_back(p, run_dir):
     before = p.value('viaduct_steps_total{job="plain"}')
     for pid, _words in processes(run_dir, "ps"):
         os.kill(pid, signal.SIGKILL)
-    ok = wait_for(lambda: p.value('viaduct_rollbacks_total{job="plain"}') == 1 and p.value('viaduct_generation{job="plain"}') >= 2, 90)
+    ok = wait_for(lambda: p.value('viaduct_rollbacks_total{job="plain"}') == 1 and p.value('viaduct_generation{job="plain"}') >= 2, 90,
+                  story=lambda: (p.query("viaduct_rollbacks_total"), logs(run_dir)))
     test("a rollback is counted", bool(ok) and p.value('viaduct_lost_steps_total{job="plain"}') >= 0, (p.query("viaduct_rollbacks_total"), logs(run_dir)))
-    on = wait_for(lambda: p.value('viaduct_steps_total{job="plain"}') > before and p.query('viaduct_restarts_total{job="plain"}').get("ps", 0) >= 2)
+    on = wait_for(lambda: p.value('viaduct_steps_total{job="plain"}') > before and p.query('viaduct_restarts_total{job="plain"}').get("ps", 0) >= 2,
+                  story=lambda: (before, p.query("viaduct_steps_total"), logs(run_dir)))
     test("steps count on over it", bool(on) and p.value('resets(viaduct_steps_total{job="plain"}[5m])') == 1, (before, p.query("viaduct_steps_total"), logs(run_dir)))
 
 
@@ -236,9 +242,9 @@ def agent_gone(process, run_dir, url):
     pid = next(pid for pid, words in processes(run_dir, "agent") if "cloud" in words)
     process.send_signal(signal.SIGSTOP)
     os.kill(pid, signal.SIGKILL)
-    gone = wait_for(lambda: up() == [("onprem", "1"), ("cloud", "0")])
+    gone = wait_for(lambda: up() == [("onprem", "1"), ("cloud", "0")], story=lambda: (up(), logs(run_dir)))
     process.send_signal(signal.SIGCONT)
-    back = wait_for(lambda: up() == [("onprem", "1"), ("cloud", "1")])
+    back = wait_for(lambda: up() == [("onprem", "1"), ("cloud", "1")], story=lambda: (up(), logs(run_dir)))
     test("a site whose agent is gone is down, and up when it is back", bool(gone) and bool(back), (gone, back, up(), logs(run_dir)))
 
 
@@ -267,7 +273,7 @@ def over_tls(run_dir, port, name, server_name="viaduct-metrics"):
 def remote(p, w, taken):
     job, run_dir = tiny_spec(w, sites=one_site(1), train=LONG, name="remote", coordinator={"listen": "127.0.0.1:0", "metrics": f"0.0.0.0:{taken}"}), Path(w) / "remote"
     process = start(job, run_dir, failpoint=paced(lane_ms=15))
-    url = wait_for(lambda: step_of(run_dir) > 3 and url_of(run_dir))
+    url = wait_for(lambda: step_of(run_dir) > 3 and url_of(run_dir), story=run_dir)
     said = events(run_dir, "metrics")
     port = int((url or ":0/").split(":")[-1].split("/")[0])
     test("a port that another run has stops nothing, and is told", bool(url) and url.startswith("https://0.0.0.0:") and port != taken and len(said) == 1
@@ -330,7 +336,7 @@ def main():
         job = tiny_spec(w, sites=two_sites(1, 1), train=LONG, coordinator={"listen": "127.0.0.1:0", "metrics": "127.0.0.1:0"})
         run_dir = Path(w) / "run"
         process = start(job, run_dir, failpoint=paced(lane_ms=15))
-        url = wait_for(lambda: step_of(run_dir) >= 25 and url_of(run_dir))
+        url = wait_for(lambda: step_of(run_dir) >= 25 and url_of(run_dir), story=run_dir)
         if not test("a run shows metrics", bool(url), logs(run_dir)):
             finish()
         tls = Path(w) / "remote" / "state" / "tls"
@@ -347,8 +353,8 @@ def main():
             rolled_back(p, run_dir)
             agent_gone(process, run_dir, url)
             held(run_dir, url)
-            test("Prometheus scrapes over TLS", bool(wait_for(lambda: p.value('up{job="tls"}') == 1 and p.value('viaduct_step{job="tls"}') > 0, 60)),
-                 (p.query("up"), p.api("targets")))
+            test("Prometheus scrapes over TLS", bool(wait_for(lambda: p.value('up{job="tls"}') == 1 and p.value('viaduct_step{job="tls"}') > 0, 60,
+                    story=lambda: (p.query("up"), p.api("targets")))))
             no_link(other_dir)
         finally:
             p.close()

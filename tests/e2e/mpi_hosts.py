@@ -16,7 +16,9 @@ exec nsenter -t "$pid" --net --uts --mount env -i PATH=/usr/bin:/bin HOME=/ sh -
 """
 
 
-class Hosts:
+class Hosts(harness.Watched):
+    patience_s = PATIENCE_S
+
     def __init__(self, folder, switch):
         self.folder, self.output = folder, folder / "output"
         self.addresses = [address for _, address in switch.hosts]
@@ -66,11 +68,6 @@ class Hosts:
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(PATIENCE_S)
         assert process.returncode == code, self.story()
-
-    def wait_for(self, condition):
-        found = harness.wait_for(condition, PATIENCE_S, 0.05)
-        assert found, self.story()
-        return found
 
     def left_on(self, host):
         """Viaduct's shared memory and sockets there."""

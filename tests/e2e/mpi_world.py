@@ -38,7 +38,7 @@ class Worlds:
         self.run_dir, self.edge_dir = self.folder / "run", self.folder / "edge"
         self.token = self.run_dir / "state" / "tokens" / "edge.token"
         self.run = self.start("home", self.mpirun(2, "--dir", self.run_dir), slow=SLOW)
-        wait_for(lambda: step_of(self.run_dir) > 20 or self.run.poll() is not None)
+        wait_for(lambda: step_of(self.run_dir) > 20, running=[self.run], story=self.run_dir)
 
     def mpirun(self, ranks, *words, job=None):
         return ["mpirun", "-n", str(ranks), PROGRAM, "run", str(job or self.job), *map(str, words)]
@@ -57,9 +57,6 @@ class Worlds:
         p = self.start("edge", command)
         _out, err = p.communicate(timeout=60)
         return p.returncode, err
-
-    def waits(self, kind, count, seconds=60):
-        return wait_for(lambda: len(events(self.run_dir, kind)) >= count or self.run.poll() is not None, seconds) and len(events(self.run_dir, kind)) >= count
 
     def up(self, ranks):
         """Whether the site's ranks are there; and whether lanes came to them, the next steps say."""
@@ -124,44 +121,53 @@ def life_of_a_second_world(folder, nat):
     try:
         wanted = reference(w.job)
         edge = w.join(2)
-        test("an MPI world joins the run of another, with its own number of ranks", bool(w.waits("site joined", 1) and wait_for(lambda: w.up(2), every=0.2)), w.story() + said_by(edge))
+        test("an MPI world joins the run of another, with its own number of ranks",
+             wait_for(lambda: len(events(w.run_dir, "site joined")) >= 1, 60, running=[w.run], story=lambda: w.story() + said_by(edge)) and
+             wait_for(lambda: w.up(2), every=0.2, story=lambda: w.story() + said_by(edge)), w.story() + said_by(edge))
         first = step_of(w.run_dir)
-        wait_for(lambda: step_of(w.run_dir) > first + 100)
+        wait_for(lambda: step_of(w.run_dir) > first + 100, story=w.run_dir)
         kill(workers(w.edge_dir, "edge")[1])
         code, err = end_of(edge)
         test("a killed rank ends its world with exit 75 and the line that comes again", code == 75 and "rank 1 was killed by signal 9" in err and "rejoin with:" in err,
              f"{code} {err}")
         dead = [e for e in events(w.run_dir, "dead") if e["who"] == "worker edge/1" and "signal 9" in e["text"]]
-        test("the run heard of it at once, and goes on without that site", bool(w.waits("site left", 1)) and len(dead) == 1, w.story())
+        test("the run heard of it at once, and goes on without that site", bool(wait_for(lambda: len(events(w.run_dir, "site left")) >= 1, 60, running=[w.run],
+                story=w.story)) and len(dead) == 1, w.story())
         first = step_of(w.run_dir)
-        wait_for(lambda: step_of(w.run_dir) > first + 50)
+        wait_for(lambda: step_of(w.run_dir) > first + 50, story=w.run_dir)
 
         edge = come_again(w, err)
-        test("that line brings it back: no second token", edge and bool(w.waits("site joined", 2) and wait_for(lambda: w.up(2), every=0.2)), w.story() + said_by(edge))
+        test("that line brings it back: no second token",
+             edge and wait_for(lambda: len(events(w.run_dir, "site joined")) >= 2, 60, running=[w.run], story=lambda: w.story() + said_by(edge)) and
+             wait_for(lambda: w.up(2), every=0.2, story=lambda: w.story() + said_by(edge)), w.story() + said_by(edge))
         kill(mpirun_of(edge), signal.SIGTERM)
         _code, err = end_of(edge)
-        test("mpirun is told to end: the site leaves in good order", bool(w.waits("site left", 2)) and len(events(w.run_dir, "dead")) == 1, w.story())
+        test("mpirun is told to end: the site leaves in good order", bool(wait_for(lambda: len(events(w.run_dir, "site left")) >= 2, 60, running=[w.run],
+                story=w.story)) and len(events(w.run_dir, "dead")) == 1, w.story())
 
         edge = w.join(2)
-        w.waits("site joined", 3)
+        wait_for(lambda: len(events(w.run_dir, "site joined")) >= 3, 60, running=[w.run], story=w.run_dir)
         wait_for(lambda: w.up(2), every=0.2)
         late = supervisor_of(w.edge_dir)
         kill(late, signal.SIGSTOP)
         kill(mpirun_of(edge), signal.SIGTERM)
-        left = w.waits("site left", 3)
+        left = wait_for(lambda: len(events(w.run_dir, "site left")) >= 3, 60, running=[w.run], story=w.story)
         kill(late, signal.SIGCONT)
         end_of(edge)
         test("also if the agent sees the end of the MPI job before its supervisor asks it to leave", bool(left) and len(events(w.run_dir, "dead")) == 1, w.story())
 
         edge = w.join(1)
-        w.waits("site joined", 4)
+        wait_for(lambda: len(events(w.run_dir, "site joined")) >= 4, 60, running=[w.run], story=w.run_dir)
         wait_for(lambda: w.up(1), every=0.2)
         kill(mpirun_of(edge), signal.SIGUSR1)
         code, err = end_of(edge)
-        test("SIGUSR1 lets it leave in its own time: exit 0", code == 0 and bool(w.waits("site left", 4)), f"{code} {err} {w.story()}")
+        test("SIGUSR1 lets it leave in its own time: exit 0", code == 0 and bool(wait_for(lambda: len(events(w.run_dir, "site left")) >= 4, 60, running=[w.run],
+                story=lambda: f"{code} {err} {w.story()}")), f"{code} {err} {w.story()}")
 
         edge = w.join(3)
-        test("it comes with three ranks to stay", bool(w.waits("site joined", 5) and wait_for(lambda: w.up(3), every=0.2)), w.story() + said_by(edge))
+        test("it comes with three ranks to stay",
+             wait_for(lambda: len(events(w.run_dir, "site joined")) >= 5, 60, running=[w.run], story=lambda: w.story() + said_by(edge)) and
+             wait_for(lambda: w.up(3), every=0.2, story=lambda: w.story() + said_by(edge)), w.story() + said_by(edge))
         hurry(w.run_dir, SLOW)
         code, err = end_of(w.run)
         result = type("R", (), {"returncode": code, "stderr": err})()
@@ -169,7 +175,8 @@ def life_of_a_second_world(folder, nat):
         test("complete, every sample once, the weights of one process", not wrong, wrong)
         code, err = end_of(edge)
         test("the run's end is the second world's: exit 0", code == 0, f"{code} {err}")
-        test("nobody is left", bool(wait_for(lambda: not processes(w.edge_dir) and not processes(w.run_dir), 20)), processes(w.edge_dir) + processes(w.run_dir))
+        test("nobody is left", bool(wait_for(lambda: not processes(w.edge_dir) and not processes(w.run_dir), 20,
+                                             story=lambda: processes(w.edge_dir) + processes(w.run_dir))))
     finally:
         w.close()
 
@@ -191,7 +198,9 @@ def refusals(folder, nat):
         code, err = w.refused(w.mpirun(2, *w.edge_words(), "train.optimizer.lr=0.5"))
         test("a spec that differs: exit 2, names the key and both values", code == 2 and "train.optimizer.lr is 0.05 in the run and 0.5 here" in err, f"{code} {err}")
         plain = w.start("edge", [PROGRAM, "run", w.job, *map(str, w.edge_words())])
-        test("without mpirun the same words join as plain processes; the token is not asked for again", bool(w.waits("site joined", 1) and wait_for(lambda: w.up(1), every=0.2)), w.story())
+        test("without mpirun the same words join as plain processes; the token is not asked for again",
+             wait_for(lambda: len(events(w.run_dir, "site joined")) >= 1, 60, running=[w.run], story=w.story) and
+             wait_for(lambda: w.up(1), every=0.2, story=w.story), w.story())
         code, err = w.refused(w.mpirun(2, *w.edge_words()))
         test("a second start of the site: exit 6", code == 6 and "in use" in err, f"{code} {err}")
         kill(plain.pid, signal.SIGINT)
@@ -201,7 +210,7 @@ def refusals(folder, nat):
         code, err = end_of(w.run)
         test("a killed rank of the first world: its shell sees 75, and the line that resumes", code == 75 and "rank 1 was killed by signal 9" in err and "--resume" in err,
              f"{code} {err}")
-        test("nobody is left", bool(wait_for(lambda: not processes(w.run_dir), 20)), processes(w.run_dir))
+        test("nobody is left", bool(wait_for(lambda: not processes(w.run_dir), 20, story=lambda: processes(w.run_dir))))
         test("the report tells the death", report(w.run_dir).get("status") == "failed" and report(w.run_dir)["restarts"][-1]["who"] == "worker home/1", report(w.run_dir))
     finally:
         w.close()
@@ -236,36 +245,37 @@ def launched_by_an_agent(folder):
         return found, int(Path(f"/proc/{found[0]}/stat").read_text().rsplit(")", 1)[1].split()[1]) if found else 0
 
     def works(at):
-        return wait_for(lambda: (step_of(run_dir) >= at and len(gang()[0]) == 2) or p.poll() is not None)
+        return wait_for(lambda: (step_of(run_dir) >= at and len(gang()[0]) == 2), running=[p], story=run_dir)
 
     try:
         works(20)
         before = gang()[0]
         kill(before[1])
-        relaunched = wait_for(lambda: len(events(run_dir, "dead")) == 1 and len(gang()[0]) == 2 and not set(gang()[0]) & set(before))
+        relaunched = wait_for(lambda: len(events(run_dir, "dead")) == 1 and len(gang()[0]) == 2 and not set(gang()[0]) & set(before), story=lambda: events(run_dir, "dead"))
         test("an agent launches its gang with mpirun, and again when a rank was killed", bool(relaunched), events(run_dir, "dead"))
         works(step_of(run_dir) + 50)
         before, mpirun = gang()
         left = shared_files(before)
         kill(mpirun)
-        gone = wait_for(lambda: all(not Path(f"/proc/{x}").exists() for x in before))
+        gone = wait_for(lambda: all(not Path(f"/proc/{x}").exists() for x in before), story=lambda: events(run_dir, "dead"))
         for f in left:                                    # Open MPI's, whose mpirun would have removed them
             Path(f).unlink(missing_ok=True)
-        again = wait_for(lambda: len(events(run_dir, "dead")) == 2 and len(gang()[0]) == 2)
+        again = wait_for(lambda: len(events(run_dir, "dead")) == 2 and len(gang()[0]) == 2, story=lambda: events(run_dir, "dead"))
         test("mpirun killed: its ranks die with it, and another world comes", bool(gone and again), events(run_dir, "dead"))
         works(step_of(run_dir) + 50)
         before, mpirun = gang()
         returns = len(events(run_dir, "back"))
         kill([pid for pid, words in processes(run_dir, "agent") if "home" in words][0])
-        wait_for(lambda: len(events(run_dir, "back")) > returns)
+        wait_for(lambda: len(events(run_dir, "back")) > returns, story=run_dir)
         first = step_of(run_dir)
-        wait_for(lambda: step_of(run_dir) > first + 50)
+        wait_for(lambda: step_of(run_dir) > first + 50, story=run_dir)
         test("the agent killed: the next one adopts the world, nobody is started again", gang() == (before, mpirun) and len(events(run_dir, "dead")) == 2, events(run_dir, "dead"))
         hurry(run_dir, SLOW)
         code, err = end_of(p)
         wrong = complete(run_dir, type("R", (), {"returncode": code, "stderr": err})(), wanted)
         test("complete, the weights of one process", not wrong, wrong)
-        test("nobody is left", bool(wait_for(lambda: not processes(run_dir) and not Path(f"/proc/{mpirun}").exists(), 20)), f"{processes(run_dir)} mpirun {mpirun}")
+        test("nobody is left", bool(wait_for(lambda: not processes(run_dir) and not Path(f"/proc/{mpirun}").exists(), 20,
+                                             story=lambda: f"{processes(run_dir)} mpirun {mpirun}")))
     finally:
         kill_all(run_dir)
 

@@ -26,7 +26,7 @@ def clusters(folder, hosts):
     first = slurm_cluster.Cluster(Path(folder) / "a", ["a1", "a2"], {"sitea": (["a1", "a2"], "Default=YES")}, {"a1": (h1, a1), "a2": (h2, a2)}, "onprem")
     second = slurm_cluster.Cluster(Path(folder) / "b", ["b1"], {"siteb": (["b1"], "Default=YES")}, {"b1": (h3, a3)}, "cloud")
     try:
-        up = wait_for(lambda: first.idle_nodes() == 2 and second.idle_nodes() == 1, 60, 0.3)
+        up = wait_for(lambda: first.idle_nodes() == 2 and second.idle_nodes() == 1, 60, 0.3, story=lambda: first.logs() + second.logs())
         if test("two Slurm clusters, of two hosts and of one, are up", up, first.logs() + second.logs()):
             two_clusters(folder, first, second, a1)
     finally:
@@ -50,7 +50,8 @@ def two_clusters(folder, first, second, address):
     r = first.command(PROGRAM, "submit", job, "--dir", run_dir, "--json", VIADUCT_FAILPOINT=SLOW)
     submitted = json.loads(r.stdout)["jobs"][0]["id"] if r.returncode == 0 else 0
     token = run_dir / "state/tokens/cloud.token"
-    test("the first cluster's job trains on both of its hosts", r.returncode == 0 and wait_for(lambda: step_of(run_dir) >= 10, 90, 0.2), r.stderr + story())
+    test("the first cluster's job trains on both of its hosts", r.returncode == 0 and wait_for(lambda: step_of(run_dir) >= 10, 90, 0.2,
+            story=lambda: r.stderr + story()), r.stderr + story())
     ranks = {words[words.index("--rank") + 1]: pid for pid, words in processes(run_dir, "worker")}
     ends = sockets_of(ranks.get("1", 0))
     test("... the rank on the second reaches the first one's ranks, shards and coordinator over their network", any(e.startswith("10.78.0.2>10.78.0.1") for e in ends) and
@@ -65,27 +66,29 @@ def two_clusters(folder, first, second, address):
     else:
         skip("slurm render --site: a script that shellcheck passes", "no shellcheck")
     number = second.command("sbatch", "--parsable", f"--output={folder}/b.out", script).stdout.strip()
-    test("the second cluster's job joins as a site", wait_for(lambda: len(events(run_dir, "site joined")) >= 1 and processes(join_dir, "worker"), 90, 0.2), story())
+    test("the second cluster's job joins as a site", wait_for(lambda: len(events(run_dir, "site joined")) >= 1 and processes(join_dir, "worker"), 90, 0.2, story=story))
     step = step_of(run_dir)
-    wait_for(lambda: step_of(run_dir) >= step + 30, 90, 0.2)
+    wait_for(lambda: step_of(run_dir) >= step + 30, 90, 0.2, story=story)
     second.command("scontrol", "update", f"JobId={number}", "TimeLimit=1")
-    test("near its time limit it leaves in good order", wait_for(lambda: any("drained" in e["text"] for e in events(run_dir, "site left")), 90, 0.2), story())
+    test("near its time limit it leaves in good order", wait_for(lambda: any("drained" in e["text"] for e in events(run_dir, "site left")), 90, 0.2, story=story))
     second.command("scontrol", "update", f"JobId={number}", "TimeLimit=30")   # else each start would be near it
-    test("... its job is requeued, and joins again", wait_for(lambda: second.job(number).get("Restarts") == "1" and len(events(run_dir, "site joined")) >= 2, 90, 0.2),
-         str(second.job(number)) + story())
+    test("... its job is requeued, and joins again", wait_for(lambda: second.job(number).get("Restarts") == "1" and len(events(run_dir, "site joined")) >= 2, 90, 0.2,
+            story=lambda: str(second.job(number)) + story()))
     step = step_of(run_dir)
-    wait_for(lambda: step_of(run_dir) >= step + 30, 90, 0.2)
+    wait_for(lambda: step_of(run_dir) >= step + 30, 90, 0.2, story=story)
     test("nobody at the first site was restarted for it", not report(run_dir).get("restarts"), report(run_dir).get("restarts"))
     first.command("scancel", "--batch", "--signal=USR1", submitted)       # as Slurm does before the time limit of the first cluster's job
     test("the first cluster's job is requeued: the second's waits, and joins again", wait_for(lambda: first.job(submitted).get("Restarts") == "1" and
-         len(events(run_dir, "site joined")) >= 3, 120, 0.2) and second.job(number).get("Restarts") == "1", str(second.job(number)) + story())
+         len(events(run_dir, "site joined")) >= 3, 120, 0.2,
+            story=lambda: str(second.job(number)) + story()) and second.job(number).get("Restarts") == "1", str(second.job(number)) + story())
     step = step_of(run_dir)
-    wait_for(lambda: step_of(run_dir) >= step + 30, 90, 0.2)
+    wait_for(lambda: step_of(run_dir) >= step + 30, 90, 0.2, story=story)
     hurry(run_dir, SLOW)
-    wait_for(lambda: report(run_dir).get("status") == "completed", 120, 0.2)
+    wait_for(lambda: report(run_dir).get("status") == "completed", 120, 0.2, story=story)
     wrong = complete(run_dir, subprocess.CompletedProcess([], 0), wanted)
     test("completed, with the weights of one process", not wrong, wrong + "\n" + story())
-    test("the second cluster's job ends with the run", wait_for(lambda: second.job(number).get("JobState") == "COMPLETED", 60, 0.2), str(second.job(number)) + story())
+    test("the second cluster's job ends with the run", wait_for(lambda: second.job(number).get("JobState") == "COMPLETED", 60, 0.2,
+            story=lambda: str(second.job(number)) + story()))
 
 
 why = slurm_cluster.why_not() or reason_not()

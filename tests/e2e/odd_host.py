@@ -52,7 +52,7 @@ def stopped(p, run_dir):
 def swept(w):
     job, run_dir = small(w / "swept", train=MANY)
     p = start(job, run_dir, failpoint=SLOW)
-    wait_for(lambda: step_of(run_dir) > 5)
+    wait_for(lambda: step_of(run_dir) > 5, story=run_dir)
     sockets = Path(f"/tmp/viaduct-{os.geteuid()}") / job_id(run_dir)[:12]
     had = sorted(f.name for f in sockets.iterdir())
     for f in sockets.iterdir():
@@ -60,10 +60,10 @@ def swept(w):
     sockets.rmdir()
     r = viaduct("status", run_dir)
     test("a cleaner of /tmp removes the sockets: status finds the run", r.returncode == 0 and r.stdout.startswith("running"), r.stdout + r.stderr)
-    test("its processes make them again", bool(wait_for(lambda: sockets.exists() and sorted(f.name for f in sockets.iterdir()) == had, 10)), had)
+    test("its processes make them again", bool(wait_for(lambda: sockets.exists() and sorted(f.name for f in sockets.iterdir()) == had, 10, story=lambda: had)))
     before = step_of(run_dir)
     os.kill(processes(run_dir, "worker")[0][0], signal.SIGKILL)
-    wait_for(lambda: step_of(run_dir) > before + 20)
+    wait_for(lambda: step_of(run_dir) > before + 20, story=run_dir)
     time.sleep(11)                    # a rank that does not find its agent ends after 10 s
     died = len(report(run_dir).get("restarts", []))
     test("a rank that is started after that finds its agent and stays", died == 1 and step_of(run_dir) > before + 20, f"{died} {events(run_dir)[-5:]}")
@@ -113,7 +113,7 @@ def memory(w):
     job, run_dir = small(w / "killed", train=MANY)
     other_job, other = small(w / "lives", train=MANY)
     runs = [start(job, run_dir, failpoint=SLOW), start(other_job, other, failpoint=SLOW)]
-    wait_for(lambda: min(step_of(run_dir), step_of(other)) > 5)
+    wait_for(lambda: min(step_of(run_dir), step_of(other)) > 5, story=run_dir)
     had = segments(run_dir)
     for _ in range(2):
         runs[0].kill()
@@ -172,11 +172,11 @@ def joined(w, name, where, coordinator, home):
         return inside(where[i][0], "unshare", "-m", "sh", "-ec", f'mount --bind "{hosts[i]}" /etc/hosts; exec "$@"', "sh", PROGRAM, *words)
     p = subprocess.Popen(on(0, "run", job, "--dir", run_dir), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=environment(SLOW), cwd=ROOT, start_new_session=True)
     token = run_dir / "state/tokens/edge.token"
-    wait_for(lambda: step_of(run_dir) > 3 or p.poll() is not None, 30)
+    wait_for(lambda: step_of(run_dir) > 3, running=[p], story=run_dir)
     address = coordinator.get("address") or f"{home['door']}/coordinator.{job_id(run_dir)}"
     edge = subprocess.Popen(on(1, "join", address, "--site", "edge", "--token", token, "--dir", folder / "edge"), stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True,
                             env=environment(), cwd=ROOT, start_new_session=True)
-    up = wait_for(lambda: events(run_dir, "site joined") or edge.poll() is not None or p.poll() is not None, 30) and edge.poll() is None and events(run_dir, "site joined")
+    up = wait_for(lambda: events(run_dir, "site joined"), 30, running=[p, edge], story=run_dir) and edge.poll() is None
     test(f"{name}: a machine joins", bool(up), logs(run_dir))
     with contextlib.suppress(subprocess.TimeoutExpired):
         viaduct("stop", run_dir)
@@ -209,9 +209,9 @@ def slurm(w):
     with Switch(2, six=True) as net:
         cluster = slurm_cluster.Cluster(w / "cluster", ["a1", "a2"], {"a": (["a1", "a2"], "Default=YES")}, dict(zip(("a1", "a2"), net.hosts)))
         try:
-            up = wait_for(lambda: cluster.idle_nodes() == 2, 60, 0.3)
+            up = wait_for(lambda: cluster.idle_nodes() == 2, 60, 0.3, story=cluster.logs)
             r = cluster.command(PROGRAM, "submit", job, "--dir", run_dir)
-            wait_for(lambda: report(run_dir).get("status") in ("completed", "failed", "stopped"), 60, 0.2)
+            wait_for(lambda: report(run_dir).get("status") in ("completed", "failed", "stopped"), 60, 0.2, story=lambda: r.stderr + logs(run_dir) + cluster.logs())
             wrong = complete(run_dir, r)
             test("a site on two Slurm nodes with IPv6 only", up and not wrong, wrong + cluster.logs())
         finally:

@@ -49,9 +49,9 @@ class Run:
 
     def wait_for_rdma(self, links):
         """Waits until rank 1 has moved so many links to RDMA, and has used them for some steps."""
-        wait_for(lambda: len(self.rdma_peers("worker-onprem-1")) >= links, every=0.005)
+        wait_for(lambda: len(self.rdma_peers("worker-onprem-1")) >= links, every=0.005, running=[self.process], story=self.dir)
         enough = self.counts()[0] + 10 * MODEL_BYTES
-        wait_for(lambda: self.counts()[0] > enough, every=0.005)
+        wait_for(lambda: self.counts()[0] > enough, every=0.005, running=[self.process], story=self.dir)
 
     def kill(self, role):
         pid = max(pid for pid, words in processes(self.dir, role) if "onprem" in words)

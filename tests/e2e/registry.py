@@ -152,7 +152,7 @@ def live(models, w):
         def answered(version, than=20):
             """Every client has had `than` further answers, the last one by that version."""
             had = [len(c.seen) for c in clients]
-            return wait_for(lambda: all(len(c.seen) > n + than and c.seen[-1][3] == version for c, n in zip(clients, had)) or server.poll() is not None, 120)
+            return wait_for(lambda: all(len(c.seen) > n + than and c.seen[-1][3] == version for c, n in zip(clients, had)), 120, running=[server])
 
         first = answered(1)
         promoted = models("promote", "small", "2", "--reason", "better")

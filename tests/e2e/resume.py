@@ -31,7 +31,7 @@ def folder(w, name, **keys):
 def stop_and_resume(w, wanted):
     job, run_dir = folder(w, "stop", sites=two_sites(1, 1))
     p = start(job, run_dir, failpoint=SLOW)
-    wait_for(lambda: step_of(run_dir) >= 30)
+    wait_for(lambda: step_of(run_dir) >= 30, story=run_dir)
     status = viaduct("status", run_dir, "--json")
     test("status tells the step of a running run", status.returncode == 0 and json.loads(status.stdout).get("step", 0) > 0, status.stdout + status.stderr)
     stopped = viaduct("stop", run_dir)
@@ -76,8 +76,8 @@ def stopped_while_finishing(w, wanted):
     for name in ("interrupt", "stop"):
         job, run_dir = folder(w, f"finishing-{name}", sites=two_sites(1, 1))
         p = start(job, run_dir, failpoint="export-start:stop")
-        there = wait_for(lambda: processes(run_dir, "export"), 60)
-        wait_for(lambda: (report(run_dir).get("checkpoint") or {}).get("step") == 150, 10)
+        there = wait_for(lambda: processes(run_dir, "export"), 60, story=run_dir)
+        wait_for(lambda: (report(run_dir).get("checkpoint") or {}).get("step") == 150, story=run_dir)
         begin = time.time()
         if name == "interrupt":
             p.send_signal(signal.SIGINT)
@@ -104,7 +104,7 @@ def stop_outlives_the_coordinator(w):
     """The coordinator dies between `stop` and the end: the next one ends the run all the same."""
     job, run_dir = folder(w, "stop-again", sites=two_sites(1, 1))
     p = start(job, run_dir, "train.steps=100000", "checkpoint.every=100000 steps", failpoint=paced("coordinator-checkpoint:kill"))
-    wait_for(lambda: step_of(run_dir) >= 20)
+    wait_for(lambda: step_of(run_dir) >= 20, story=run_dir)
     stopped = viaduct("stop", run_dir)
     restarted = events(run_dir, "restarted")
     if stopped.returncode != 0:
@@ -121,8 +121,8 @@ def stop_outlives_the_coordinator(w):
 def stopped_with_a_hung_agent(w, wanted):
     job, run_dir = folder(w, "hung", sites=two_sites(1, 1))
     p = start(job, run_dir, failpoint="export-start:stop")
-    wait_for(lambda: processes(run_dir, "export"), 60)
-    wait_for(lambda: (report(run_dir).get("checkpoint") or {}).get("step") == 150, 10)
+    wait_for(lambda: processes(run_dir, "export"), 60, story=run_dir)
+    wait_for(lambda: (report(run_dir).get("checkpoint") or {}).get("step") == 150, story=run_dir)
     for pid, words in processes(run_dir, "agent"):
         if "cloud" in words:
             os.kill(pid, signal.SIGSTOP)
@@ -139,7 +139,7 @@ def stopped_with_a_hung_agent(w, wanted):
 def interrupted_twice(w, wanted):
     job, run_dir = folder(w, "twice", sites=two_sites(1, 1))
     p = start(job, run_dir, failpoint=paced("coordinator-checkpoint:stop:2"))   # the save would never come
-    wait_for(lambda: paused_pids(run_dir, "coordinator"))
+    wait_for(lambda: paused_pids(run_dir, "coordinator"), story=run_dir)
     p.send_signal(signal.SIGINT)
     wait_for(lambda: (run_dir / "state/stop").exists() and thread_states(p.pid) == {"S"})   # the request is synced
     time.sleep(1.1)
@@ -159,7 +159,7 @@ def interrupted_at_once(w):
     """Before anything was saved."""
     job, run_dir = folder(w, "early", sites=two_sites(1, 1))
     p = start(job, run_dir, failpoint="coordinator-start:stop")
-    wait_for(lambda: processes(run_dir, "agent"))
+    wait_for(lambda: processes(run_dir, "agent"), story=run_dir)
     p.send_signal(signal.SIGINT)
     time.sleep(0.3)
     p.send_signal(signal.SIGINT)
@@ -176,14 +176,14 @@ def published_late(w):
     """One copy is enough (replicas: 1), the other site is slow: the report of a completed run names both all the same."""
     job, run_dir = folder(w, "late", sites=two_sites(1, 1), checkpoint={"every": "150 steps", "replicas": 1})
     p = start(job, run_dir, failpoint="worker-reduce:stop:120,export-start:stop")
-    wait_for(lambda: len(processes(run_dir, "agent")) == 2)
+    wait_for(lambda: len(processes(run_dir, "agent")) == 2, story=run_dir)
     agents = {words[words.index("--site") + 1]: pid for pid, words in processes(run_dir, "agent")}
-    wait_for(lambda: paused_pids(run_dir, "worker"))
+    wait_for(lambda: paused_pids(run_dir, "worker"), story=run_dir)
     os.kill(agents["cloud"], signal.SIGSTOP)              # its copy is not published; the checkpoint is durable at onprem
     for pid in paused_pids(run_dir, "worker"):
         os.kill(pid, signal.SIGCONT)
-    exporting = wait_for(lambda: paused_pids(run_dir, "export"), 30)
-    wait_for(lambda: report(run_dir).get("checkpoint"), 10)
+    exporting = wait_for(lambda: paused_pids(run_dir, "export"), 30, story=run_dir)
+    wait_for(lambda: report(run_dir).get("checkpoint"), story=run_dir)
     early = (report(run_dir).get("checkpoint") or {}).get("verified_sites")
     os.kill(agents["cloud"], signal.SIGCONT)
     for pid in exporting or []:
@@ -197,7 +197,7 @@ def rates_after_restart(w):
     """A coordinator that restarts hears at once what everyone has sent so far: that is no rate."""
     job, run_dir = folder(w, "rates", sites=two_sites(1, 1))
     p = start(job, run_dir, "train.steps=100000", "checkpoint.every=100000 steps", failpoint=paced(lane_ms=10))
-    wait_for(lambda: (report(run_dir).get("wan") or {}).get("bytes_sent") and report(run_dir)["wall_seconds"] > 10)
+    wait_for(lambda: (report(run_dir).get("wan") or {}).get("bytes_sent") and report(run_dir)["wall_seconds"] > 10, story=run_dir)
     sent = report(run_dir)["wan"]["bytes_sent"]
     for pid, _words in processes(run_dir, "coordinator"):
         os.kill(pid, signal.SIGKILL)
@@ -217,7 +217,7 @@ def rates_after_restart(w):
 def power_cut(w, wanted):
     job, run_dir = folder(w, "power", sites=two_sites(2, 1))
     p = start(job, run_dir, failpoint=SLOW)
-    wait_for(lambda: step_of(run_dir) >= 70)
+    wait_for(lambda: step_of(run_dir) >= 70, story=run_dir)
     kill_all(run_dir)
     p.communicate(timeout=60)
     shutil.rmtree(run_dir / "ckpt" / "onprem")
@@ -231,7 +231,7 @@ def power_cut(w, wanted):
 def damaged(w, wanted):
     job, run_dir = folder(w, "damage", sites=two_sites(1, 1))
     p = start(job, run_dir, failpoint=SLOW)
-    wait_for(lambda: step_of(run_dir) >= 70)
+    wait_for(lambda: step_of(run_dir) >= 70, story=run_dir)
     kill_all(run_dir)
     p.communicate(timeout=60)
     newest = sorted(d for d in (run_dir / "ckpt" / "onprem").iterdir() if (d / "manifest.json").exists())[-1]
@@ -249,7 +249,7 @@ def damaged(w, wanted):
 def only_copy(w):
     job, run_dir = folder(w, "only", sites=one_site(1))
     p = start(job, run_dir, failpoint=SLOW)
-    wait_for(lambda: step_of(run_dir) >= 70)
+    wait_for(lambda: step_of(run_dir) >= 70, story=run_dir)
     kill_all(run_dir)
     p.communicate(timeout=60)
     for part in (run_dir / "ckpt").rglob("part-*"):
@@ -261,10 +261,10 @@ def only_copy(w):
 def supervisor_killed(w, wanted):
     job, run_dir = folder(w, "supervisor", sites=two_sites(1, 1))
     p = start(job, run_dir, failpoint=SLOW)
-    wait_for(lambda: step_of(run_dir) >= 30)
+    wait_for(lambda: step_of(run_dir) >= 30, story=run_dir)
     os.kill(p.pid, signal.SIGKILL)
     p.communicate(timeout=30)
-    gone = wait_for(lambda: not processes(run_dir), 15)
+    gone = wait_for(lambda: not processes(run_dir), 15, story=lambda: processes(run_dir))
     test("kill -9 of run: the others save and end by themselves", bool(gone) and report(run_dir).get("status") != "completed", processes(run_dir))
     result = run(job, run_dir, "--resume")
     wrong = complete(run_dir, result, wanted)
@@ -276,7 +276,7 @@ def log_tail_lost(w, wanted):
     first may have been synced, and known to be, when the second was written; a log that lost such an entry is refused, and rightly."""
     job, run_dir = folder(w, "tail", sites=two_sites(1, 1))
     p = start(job, run_dir, "checkpoint.every=100000 steps", failpoint="worker-lanes:slow:5")   # the last entry is a commit
-    wait_for(lambda: step_of(run_dir) >= 30)
+    wait_for(lambda: step_of(run_dir) >= 30, story=run_dir)
     os.kill(p.pid, signal.SIGSTOP)                        # so that nobody starts a new coordinator yet
     for pid, _words in processes(run_dir, "coordinator"):
         os.kill(pid, signal.SIGKILL)
@@ -299,7 +299,7 @@ def log_damaged(w, wanted):
     """decisions.db cannot be read any more: the newest checkpoint is enough."""
     job, run_dir = folder(w, "log", sites=two_sites(1, 1))
     p = start(job, run_dir, failpoint=SLOW)
-    wait_for(lambda: step_of(run_dir) >= 70)
+    wait_for(lambda: step_of(run_dir) >= 70, story=run_dir)
     kill_all(run_dir)
     p.communicate(timeout=60)
     for name in ("decisions.db", "decisions.db-wal"):
@@ -319,7 +319,7 @@ def mpi_rank_killed(w, wanted):
     env = environment(SLOW, OMPI_ALLOW_RUN_AS_ROOT="1", OMPI_ALLOW_RUN_AS_ROOT_CONFIRM="1", OMPI_MCA_rmaps_base_oversubscribe="1", OMPI_MCA_btl_tcp_if_include="lo",
                       OMPI_MCA_oob_tcp_if_include="lo", VIADUCT_LEASE_MS="2000")
     p = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=env, cwd=ROOT, start_new_session=True)
-    wait_for(lambda: step_of(run_dir) >= 50)
+    wait_for(lambda: step_of(run_dir) >= 50, story=run_dir)
     ranks = [int(x.name) for x in Path("/proc").iterdir() if x.name.isdigit() and is_rank(x, run_dir)]
     supervisor = [pid for pid, words in processes(run_dir, "run") if any(x.startswith("--external-gang") for x in words)]
     adopt(True)                                           # the supervisor outlives mpirun: its exit code comes to us
@@ -327,7 +327,7 @@ def mpi_rank_killed(w, wanted):
     out, err = p.communicate(timeout=60)
     code = os.waitstatus_to_exitcode(os.waitpid(supervisor[0], 0)[1])
     adopt(False)
-    wait_for(lambda: not processes(run_dir), 20)
+    wait_for(lambda: not processes(run_dir), 20, story=run_dir)
     r = report(run_dir)
     ends = [line for line in err.splitlines() if line.startswith("viaduct run: mpirun ends this MPI job")]
     test("a killed rank of an mpirun world: the end, and one rank says the line that resumes", p.returncode != 0 and len(ends) == 1 and f"mpirun {AS_ROOT}-n 2 {PROGRAM} run" in ends[0],
@@ -385,7 +385,7 @@ def export_again(w, wanted):
     """`viaduct export RUN`: the stage after training alone; what is missing comes back, byte for byte."""
     job, run_dir = folder(w, "export", sites=two_sites(1, 1))
     p = start(job, run_dir, failpoint=SLOW)
-    wait_for(lambda: step_of(run_dir) >= 30)
+    wait_for(lambda: step_of(run_dir) >= 30, story=run_dir)
     busy = viaduct("export", run_dir)
     test("export of a running run is refused", busy.returncode == 6 and "is running" in busy.stderr, busy.stderr)
     out, err = p.communicate(timeout=60)

@@ -72,7 +72,7 @@ def code_behind_the_loop(w):
     saved = Path(w) / "saved-stop"
     job, run_dir = folder(w, "behind-stop", after=after.format(saved), sites=two_sites(1, 1), train=dict(SHORT, steps=1000000))
     p = start(job, run_dir, failpoint=SLOW)
-    wait_for(lambda: step_of(run_dir) >= 20)
+    wait_for(lambda: step_of(run_dir) >= 20, story=run_dir)
     p.send_signal(signal.SIGINT)
     code, err, _took = ends(p)
     test("... after Ctrl-C, too", code == 130 and saved.exists() and report(run_dir).get("status") == "stopped", f"{code} {err[-900:]}\n{logs(run_dir)}")
@@ -133,11 +133,11 @@ def printed(w):
     """`viaduct logs` has what scripts print, at its time, also of a rank that was killed."""
     job, run_dir = folder(w, "printed", before="print('one\\rtwo\\rthree'); print('error\\x1b[31m', file=sys.stderr)", train=dict(SHORT, steps=1000000), sites=two_sites(1, 1))
     p = start(job, run_dir, failpoint=SLOW)
-    wait_for(lambda: step_of(run_dir) >= 5)
+    wait_for(lambda: step_of(run_dir) >= 5, story=run_dir)
     pid = int(viaduct("logs", run_dir, "--who", "agent", "onprem").stdout.split("launched worker onprem/0 (pid ")[1].split(",")[0])
     (job.parent / "train.py").touch()
     os.kill(pid, signal.SIGKILL)
-    wait_for(lambda: any(e["event"] == "dead" for e in events(run_dir)))
+    wait_for(lambda: any(e["event"] == "dead" for e in events(run_dir)), story=run_dir)
     follow = subprocess.Popen([PROGRAM, "logs", str(run_dir), "-f", "--who", "worker"], stdout=subprocess.PIPE, text=True, cwd=ROOT, env=environment())
     wait_for(lambda: (run_dir / "log" / "worker-onprem-0.out").read_text().count("place onprem") == 2)
     time.sleep(0.5)
@@ -190,12 +190,12 @@ def joined(w):
     job, run_dir = folder(w, "joined", train=dict(SHORT, steps=1000000), coordinator={"listen": f"127.0.0.1:{port}", "address": f"127.0.0.1:{port}"},
                           sites=[{"name": "home", "via": "local"}, {"name": "edge", "via": "join"}])
     p = start(job, run_dir, failpoint=SLOW)
-    wait_for(lambda: step_of(run_dir) >= 5)
+    wait_for(lambda: step_of(run_dir) >= 5, story=run_dir)
     edge = Path(w) / "edge"
     j = subprocess.Popen([PROGRAM, "join", "--token", str(run_dir / "state/tokens/edge.token"), "--dir", str(edge)], cwd=w, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
                          env=environment(), start_new_session=True)
-    came = wait_for(lambda: (edge / "log/worker-edge-0.out").exists() and "place edge 0" in (edge / "log/worker-edge-0.out").read_text(), 30)
-    works = wait_for(lambda: json.loads(viaduct("status", run_dir, "--json").stdout or "{}").get("sites", [{}, {}])[1].get("up") == 1, 30, 0.2)
+    came = wait_for(lambda: (edge / "log/worker-edge-0.out").exists() and "place edge 0" in (edge / "log/worker-edge-0.out").read_text(), 30, story=edge)
+    works = wait_for(lambda: json.loads(viaduct("status", run_dir, "--json").stdout or "{}").get("sites", [{}, {}])[1].get("up") == 1, 30, 0.2, story=edge)
     test("a machine that joins runs the script that it got", came and works and (edge / "script/helper.py").exists(), logs(edge))
     p.send_signal(signal.SIGINT)
     code, err, _took = ends(p)

@@ -65,7 +65,7 @@ def two_at_once(w):
     for first, second in ((signal.SIGINT, signal.SIGINT), (signal.SIGTERM, signal.SIGINT)):
         job, run_dir = folder(w, f"twice-{first.name}-{second.name}")
         p = start(job, run_dir, failpoint=paced())
-        wait_for(lambda: step_of(run_dir) >= 50)
+        wait_for(lambda: step_of(run_dir) >= 50, story=run_dir)
         p.send_signal(first)
         wait_for(lambda: not is_pending(p.pid, first), every=0.001)   # of two pending signals, the lower number comes first
         p.send_signal(second)
@@ -77,7 +77,7 @@ def to_everyone(w):
     for name, signo, sites in (("one site", signal.SIGTERM, one_site(2)), ("two sites", signal.SIGTERM, two_sites(1, 1)), ("one site", signal.SIGHUP, one_site(1))):
         job, run_dir = folder(w, f"all-{signo.name}-{len(sites)}", sites=sites)
         p = start(job, run_dir, failpoint=paced())
-        wait_for(lambda: step_of(run_dir) >= 50)
+        wait_for(lambda: step_of(run_dir) >= 50, story=run_dir)
         signal_all(run_dir, signo)
         saved(f"{signo.name} to every process, {name}", run_dir, p, 128 + signo, 50)
 
@@ -86,9 +86,9 @@ def again_later(w):
     """Who asks again after a second does not want to wait for what cannot be saved."""
     job, run_dir = folder(w, "again")
     p = start(job, run_dir, failpoint=paced("coordinator-checkpoint:stop"))
-    wait_for(lambda: step_of(run_dir) >= 20)
+    wait_for(lambda: step_of(run_dir) >= 20, story=run_dir)
     p.send_signal(signal.SIGTERM)
-    wait_for(lambda: paused_pids(run_dir, "coordinator"))
+    wait_for(lambda: paused_pids(run_dir, "coordinator"), story=run_dir)
     time.sleep(1.2)
     test("a run that cannot save waits", p.poll() is None)
     p.send_signal(signal.SIGTERM)
@@ -110,7 +110,7 @@ def closed_terminal(w):
     p = subprocess.Popen(["setsid", "--ctty", PROGRAM, "run", job, "--dir", str(run_dir)], cwd=ROOT, env=environment(paced()), stdin=inside, stdout=inside, stderr=inside)
     os.close(inside)
     os.set_blocking(terminal, False)
-    wait_for(lambda: drain(terminal) or step_of(run_dir) >= 50)
+    wait_for(lambda: drain(terminal) or step_of(run_dir) >= 50, story=run_dir)
     os.close(terminal)
     code = p.wait(timeout=60)
     r = report(run_dir)
@@ -122,7 +122,7 @@ def closed_terminal(w):
 def nohup(w):
     job, run_dir = folder(w, "nohup", train=dict(ENDLESS, steps=600))
     p = subprocess.Popen(["env", "--ignore-signal=HUP", PROGRAM, "run", job, "--dir", str(run_dir)], cwd=ROOT, env=environment(paced(lane_ms=1)), stderr=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
-    wait_for(lambda: step_of(run_dir) >= 20)
+    wait_for(lambda: step_of(run_dir) >= 20, story=run_dir)
     signal_all(run_dir, signal.SIGHUP)
     code = p.wait(timeout=60)
     test("under nohup SIGHUP to every process changes nothing", code == 0 and report(run_dir).get("status") == "completed", f"{code} {report(run_dir)}")
@@ -133,7 +133,7 @@ def long_steps(w):
     for name, sites in (("one site", one_site(1)), ("two sites", two_sites(1, 1))):
         job, run_dir = folder(w, f"long-{len(sites)}", sites=sites)
         p = start(job, run_dir, "--worker", str(driver("own_trainer")), OWN_TRAINER_LONG_STEP="30")
-        wait_for(lambda: step_of(run_dir) == 30)
+        wait_for(lambda: step_of(run_dir) == 30, story=run_dir)
         time.sleep(0.3)
         p.send_signal(signal.SIGHUP)
         r = saved(f"SIGHUP in the middle of a long step, {name}", run_dir, p, 129, 30, 10)
@@ -151,10 +151,10 @@ def mpirun(w):
     job, run_dir = folder(w, "mpi", sites=[{"name": "onprem", "via": "mpirun", "ranks": 2, "ps_shards": 0}])
     env = environment(paced(), OMPI_ALLOW_RUN_AS_ROOT="1", OMPI_ALLOW_RUN_AS_ROOT_CONFIRM="1", OMPI_MCA_rmaps_base_oversubscribe="1")
     p = subprocess.Popen(["mpirun", "-n", "2", PROGRAM, "run", job, "--dir", str(run_dir)], cwd=ROOT, env=env, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-    wait_for(lambda: step_of(run_dir) >= 50)
+    wait_for(lambda: step_of(run_dir) >= 50, story=run_dir)
     p.terminate()
     p.wait(timeout=60)
-    wait_for(lambda: not processes(run_dir), 30)
+    wait_for(lambda: not processes(run_dir), 30, story=run_dir)
     r = report(run_dir)
     test("SIGTERM to mpirun: everything that was trained is saved", r.get("status") == "stopped" and r.get("checkpoint") and r["checkpoint"]["step"] == r["steps"] >= 50
          and not processes(run_dir), f"{r}\n{logs(run_dir)}")
@@ -203,7 +203,7 @@ def given(w):
     files = [line.split(" -> ")[1] for line in text.splitlines() if " -> " in line and "/proc/" not in line]
     test("a trainer of one's own starts with every signal at its default, and none blocked", len(ignored) == 2 and all(int(v, 16) & ~LIBC_SIGNALS == 0 for v in ignored), text)
     test("and with no descriptor but its three and the run's lock", len(files) == 4 and files[3].endswith("/state/lock"), text)
-    wait_for(lambda: step_of(run_dir) >= 20)
+    wait_for(lambda: step_of(run_dir) >= 20, story=run_dir)
     signal_all(run_dir, signal.SIGTERM)
     saved("SIGTERM to every process, a trainer of one's own", run_dir, p, 143, 20)
 
@@ -227,13 +227,13 @@ def visitor(w):
     address = f"127.0.0.1:{port}"
     job, run_dir = folder(w, "home", sites=[{"name": "home", "via": "local", "ranks": 1}, {"name": "edge", "via": "join"}], coordinator={"listen": address, "address": address})
     p = start(job, run_dir, failpoint=paced())
-    wait_for(lambda: step_of(run_dir) >= 10)
+    wait_for(lambda: step_of(run_dir) >= 10, story=run_dir)
     for how in ("drain", "signals", "everyone"):
         there = Path(w) / "edge"
         q = subprocess.Popen(hostile(PROGRAM, "join", address, "--site", "edge", "--token", run_dir / "state/tokens/edge.token", "--dir", there), cwd=ROOT, env=environment(),
                              stderr=subprocess.PIPE, text=True)
         count = len(events(run_dir, "site works"))
-        works = wait_for(lambda: len(events(run_dir, "site works")) > count, 30)
+        works = wait_for(lambda: len(events(run_dir, "site works")) > count, 30, story=run_dir)
         if how == "drain":
             viaduct("drain", run_dir, "--site", "edge")
         elif how == "signals":
@@ -279,7 +279,7 @@ def second_start(w):
     """A run that trains is not waited for; a folder without a run gets no advice to resume."""
     job, run_dir = folder(w, "second")
     p = start(job, run_dir, failpoint=paced())
-    wait_for(lambda: step_of(run_dir) >= 20)
+    wait_for(lambda: step_of(run_dir) >= 20, story=run_dir)
     for more in ([], ["--resume"]):
         begin = time.time()
         r = run(job, run_dir, *more)
@@ -302,7 +302,7 @@ def suspended(w):
     """Ctrl-Z stops only `viaduct run`: the run trains on, and could not end."""
     job, run_dir = folder(w, "suspended")
     p = start(job, run_dir, failpoint=paced())
-    wait_for(lambda: step_of(run_dir) >= 20)
+    wait_for(lambda: step_of(run_dir) >= 20, story=run_dir)
     p.send_signal(signal.SIGSTOP)         # a session without a shell ignores SIGTSTP
     said = f"`viaduct run` (process {p.pid}) is suspended"
     wait_for(lambda: said in viaduct("status", run_dir).stdout, 5)
@@ -314,13 +314,13 @@ def suspended(w):
     test("a resume is refused at once, and says the same", r.returncode == 6 and f"kill -CONT {p.pid}" in r.stderr and time.time() - begin < 10, f"{r.returncode} {r.stderr}")
     r = viaduct("stop", run_dir)
     test("stop continues it, so that it can end", r.returncode == 0 and "SIGCONT" in r.stderr and "stopped" in r.stderr, f"{r.returncode} {r.stderr}")
-    ends = wait_for(lambda: p.poll() is not None, 20)
+    ends = wait_for(lambda: p.poll() is not None, 20, story=lambda: processes(run_dir))
     test("and nothing lives on", ends and not processes(run_dir), processes(run_dir))
     p = start(job, run_dir, "--resume", f"train.steps={step_of(run_dir) + 300}", failpoint=paced())
-    wait_for(lambda: events(run_dir, "resumed") or report(run_dir).get("status") == "running")
+    wait_for(lambda: events(run_dir, "resumed") or report(run_dir).get("status") == "running", story=run_dir)
     p.send_signal(signal.SIGSTOP)
-    wait_for(lambda: report(run_dir).get("status") == "completed")
-    r = wait_for(lambda: (s := viaduct("status", run_dir).stdout) and "completed" in s and s, 20, 0.2)
+    wait_for(lambda: report(run_dir).get("status") == "completed", story=run_dir)
+    r = wait_for(lambda: (s := viaduct("status", run_dir).stdout) and "completed" in s and s, 20, 0.2, story=lambda: viaduct("status", run_dir).stdout)
     test("a run that completes meanwhile: status says both", r and f"kill -CONT {p.pid}" in r, viaduct("status", run_dir).stdout)
     p.send_signal(signal.SIGCONT)
     test("and it ends once it is continued", p.wait(timeout=30) == 0)
@@ -330,7 +330,7 @@ def deleted(w):
     for how, act in (("deleted", lambda d: shutil.rmtree(d, ignore_errors=True)), ("moved", lambda d: d.rename(f"{d}-moved"))):
         job, run_dir = folder(w, how, checkpoint={"every": "100 steps"})
         p = start(job, run_dir, failpoint=paced())
-        wait_for(lambda d=run_dir: step_of(d) >= 20)
+        wait_for(lambda d=run_dir: step_of(d) >= 20, story=run_dir)
         begin = time.time()
         act(run_dir)
         try:
@@ -347,12 +347,12 @@ def killed_at_the_end(w):
     for last, train, stops in (("completed", SHORT, False), ("stopped", ENDLESS, True)):
         job, run_dir = folder(w, f"last-{last}", train=train)
         p = start(job, run_dir, failpoint="coordinator-start:stop")      # it may be gone before a search finds it
-        coordinator = wait_for(lambda: paused_pids(run_dir, "coordinator"))
+        coordinator = wait_for(lambda: paused_pids(run_dir, "coordinator"), story=run_dir)
         os.kill(coordinator[0], signal.SIGCONT)
         if stops:
-            wait_for(lambda: step_of(run_dir) >= 20)
+            wait_for(lambda: step_of(run_dir) >= 20, story=run_dir)
             p.send_signal(signal.SIGINT)
-        killed = wait_for(lambda: events(run_dir, last), 60, 0.0005)
+        killed = wait_for(lambda: events(run_dir, last), 60, 0.0005, story=run_dir)
         with contextlib.suppress(ProcessLookupError):     # it was quicker
             os.kill(coordinator[0], signal.SIGKILL)
         _, err = p.communicate(timeout=60)

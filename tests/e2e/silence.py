@@ -72,7 +72,7 @@ class Run(Case):
         self.process = start(job, self.directory, *more, failpoint=SLOW, VIADUCT=PROGRAM)
 
     def cut(self):
-        wait_for(lambda: step_of(self.directory) >= 20)
+        wait_for(lambda: step_of(self.directory) >= 20, story=self.directory)
         self.cuts = sever.sever(one(self.directory, *self.a), one(self.directory, *self.b))
         self.since = time.monotonic()
         time.sleep(1)
@@ -81,7 +81,8 @@ class Run(Case):
         self.stood = step_of(self.directory) == self.step
 
     def check(self):
-        went_on = wait_for(lambda: step_of(self.directory) > self.step + 20, max(1, GOES_ON_S - (time.monotonic() - self.since)), 0.1)
+        went_on = wait_for(lambda: step_of(self.directory) > self.step + 20, max(1, GOES_ON_S - (time.monotonic() - self.since)), 0.1,
+                           story=lambda: f"{self.cuts} cut, stood {self.stood}, step {self.step}, then {step_of(self.directory)}\n{story(self.directory)}")
         self.took = time.monotonic() - self.since
         told = [e for e in events(self.directory) if e["event"] in ("link dead", "dead") and all(name in f"{e['event']} {e['who']} {e['text']}" for name in self.names)]
         self.say(f"a dead connection {self.name}: the run goes on within {GOES_ON_S} s", self.cuts and self.stood and went_on,
@@ -118,14 +119,14 @@ class Hung(Case):
         self.process = start(job, self.directory, failpoint=SLOW)
 
     def cut(self):
-        wait_for(lambda: step_of(self.directory) >= 20)
+        wait_for(lambda: step_of(self.directory) >= 20, story=self.directory)
         os.kill(processes(self.directory, "coordinator")[0][0], signal.SIGSTOP)
         self.since = time.monotonic()
         time.sleep(0.5)
         self.step = step_of(self.directory)
 
     def check(self):
-        went_on = wait_for(lambda: step_of(self.directory) > self.step + 20, max(1, GOES_ON_S - (time.monotonic() - self.since)), 0.1)
+        went_on = wait_for(lambda: step_of(self.directory) > self.step + 20, max(1, GOES_ON_S - (time.monotonic() - self.since)), 0.1, story=lambda: story(self.directory))
         self.took = time.monotonic() - self.since
         self.say(f"a coordinator that answers nobody: the run goes on within {GOES_ON_S} s", went_on and events(self.directory, "restarted"), story(self.directory))
 
@@ -151,7 +152,7 @@ class Joined(Case):
         if from_start:
             tunnel.narrow(1280)
         self.processes = [self.begin(tunnel.home, "run", job, "--dir", self.directory)]
-        wait_for(lambda: step_of(self.directory) > 5)
+        wait_for(lambda: step_of(self.directory) > 5, story=self.directory)
         self.since = time.monotonic()
         self.processes.append(self.begin(tunnel.edge, "join", at, "--site", "edge", "--token", self.directory / "state/tokens/edge.token", "--dir", self.edge))
 
@@ -165,9 +166,9 @@ class Joined(Case):
     def cut(self):
         if self.from_start:
             return
-        wait_for(lambda: events(self.directory, "site works"))
+        wait_for(lambda: events(self.directory, "site works"), story=self.directory)
         step = step_of(self.directory)
-        wait_for(lambda: step_of(self.directory) > step + 20)
+        wait_for(lambda: step_of(self.directory) > step + 20, story=self.directory)
         self.tunnel.narrow(1280)
         self.since = time.monotonic()
         time.sleep(1)
@@ -176,9 +177,9 @@ class Joined(Case):
     def check(self):
         left = max(1, GOES_ON_S - (time.monotonic() - self.since))
         if self.from_start:
-            works = wait_for(lambda: events(self.directory, "site works"), left, 0.1)
+            works = wait_for(lambda: events(self.directory, "site works"), left, 0.1, story=self.story)
         else:
-            works = wait_for(lambda: step_of(self.directory) > self.step + 20, left, 0.1)
+            works = wait_for(lambda: step_of(self.directory) > self.step + 20, left, 0.1, story=self.story)
         self.took = time.monotonic() - self.since
         self.say(f"a path that drops large packets {self.name}: the run goes on with the site within {GOES_ON_S} s", works and not events(self.directory, "site left"), self.story())
         told = (self.directory.parent / "join.out").read_text() + " ".join(e["text"] for e in events(self.directory, "link dead"))
@@ -196,7 +197,7 @@ class Blocked(Joined):
     lease_ms = 6000
 
     def cut(self):
-        wait_for(lambda: events(self.directory, "site works"))
+        wait_for(lambda: events(self.directory, "site works"), story=self.directory)
         pid = one(self.directory, "ps", "home")
         out = subprocess.run(inside(self.tunnel.home, "ss", "-Htlnp"), capture_output=True, text=True).stdout
         self.port = next(line.split()[3].rsplit(":", 1)[1] for line in out.splitlines() if f"pid={pid}," in line)
@@ -206,13 +207,13 @@ class Blocked(Joined):
         self.step = step_of(self.directory)
 
     def check(self):
-        went_on = wait_for(lambda: step_of(self.directory) > self.step + 20, max(1, GOES_ON_S - (time.monotonic() - self.since)), 0.1)
+        went_on = wait_for(lambda: step_of(self.directory) > self.step + 20, max(1, GOES_ON_S - (time.monotonic() - self.since)), 0.1, story=self.story)
         self.took = time.monotonic() - self.since
         self.say(f"a site that no data reaches: the others go on within {GOES_ON_S} s", went_on, self.story())
         said = [e["event"] for e in events(self.directory) if e["who"] == "agent edge/0" and "no data between" in e["text"]]
         self.say("... after events that name it", said == ["waiting", "set aside"] and not events(self.directory, "site left"), self.story())
         self.tunnel.drop(self.port, False)
-        self.say("... and it works again when data reaches it", wait_for(lambda: len(events(self.directory, "site works")) > 1, 60, 0.1), self.story())
+        self.say("... and it works again when data reaches it", wait_for(lambda: len(events(self.directory, "site works")) > 1, 60, 0.1, story=self.story))
 
 
 # What each needs, in the order in which they go on.

@@ -54,7 +54,7 @@ class Scenario(threading.Thread):
         try:
             self.play(self)
         except Exception as e:                                  # noqa: BLE001: a scenario that stumbles is a failed test, whatever the reason
-            self.check("went through", False, repr(e))
+            self.check("went through", False, f"{type(e).__name__}: {e}")
 
     # ---- steps of a scenario ----
     def submit(self, failpoint=SLOW):
@@ -64,10 +64,10 @@ class Scenario(threading.Thread):
         return json.loads(r.stdout)["jobs"][0]["id"]
 
     def trained(self, step=20):
-        return wait_for(lambda: step_of(self.run_dir) >= step, WHOLE_S / 2, 0.1)
+        return wait_for(lambda: step_of(self.run_dir) >= step, WHOLE_S / 2, 0.1, story=self.explain)
 
     def status(self, status, seconds=WHOLE_S):
-        return wait_for(lambda: report(self.run_dir).get("status") == status, seconds, 0.1)
+        return wait_for(lambda: report(self.run_dir).get("status") == status, seconds, 0.1, story=self.explain)
 
     def completed(self):
         hurry(self.run_dir, SLOW)
@@ -192,8 +192,9 @@ def failing(s):
         book = s.run_dir / "state/slurm"
         return [line.split()[1] for line in book.read_text().splitlines() if line.startswith("end")] if book.exists() else []
 
-    s.check("a failing run starts again as often as its budget says", wait_for(lambda: len(ends()) == 2, 90, 0.3), ends())
-    s.check("... and not once more", wait_for(lambda: s.cluster.job(job).get("JobState") == "FAILED", 60, 0.3) and ends() == ["job_failure"] * 2, s.cluster.job(job))
+    s.check("a failing run starts again as often as its budget says", wait_for(lambda: len(ends()) == 2, 90, 0.3, story=ends))
+    s.check("... and not once more", wait_for(lambda: s.cluster.job(job).get("JobState") == "FAILED", 60, 0.3,
+            story=lambda: s.cluster.job(job)) and ends() == ["job_failure"] * 2, s.cluster.job(job))
     s.check("report.json says why: job failure", s.causes() == [f"job failure (Slurm job {job}, start 0)"] and "NaN or infinite" in report(s.run_dir).get("error", ""), s.causes())
 
 
@@ -208,7 +209,7 @@ def script(s):
     job = s.submit()
     s.trained()
     s.cluster.command("scancel", "--batch", "--signal=USR1", job)
-    s.check("saved and requeued", wait_for(lambda: s.cluster.job(job).get("Restarts") == "1", 60, 1), s.cluster.job(job))
+    s.check("saved and requeued", wait_for(lambda: s.cluster.job(job).get("Restarts") == "1", 60, 1, story=lambda: s.cluster.job(job)))
     s.completed()
     s.check("... once, from where it was", len(s.causes()) == 1 and (s.restart_of("time limit") or {}).get("lost_steps", 99) <= 1, report(s.run_dir).get("restarts"))
     printed = (s.run_dir / "log/worker-onprem-0.out").read_text()
@@ -224,7 +225,7 @@ def two_sites(s):
     agents = [pid for pid, words in processes(s.run_dir, "agent") if words[words.index("--site") + 1] == "cloud"]
     for pid in agents:
         os.kill(pid, signal.SIGKILL)
-    wait_for(lambda: any(r["seconds"] is not None for r in report(s.run_dir).get("restarts", [])), 60, 0.2)
+    wait_for(lambda: any(r["seconds"] is not None for r in report(s.run_dir).get("restarts", [])), 60, 0.2, story=s.explain)
     s.completed()
     who = [r["who"] for r in report(s.run_dir)["restarts"]]
     s.check("a killed agent is started again by a new step, in the same job", len(agents) == 1 and "agent cloud/0" in who and s.cluster.job(job).get("Restarts") == "0", who)
@@ -270,17 +271,19 @@ def two_nodes(s):
     s.check("... which sum over links", any(b"ranks sum over tcp" in f.read_bytes() for f in (s.run_dir / "log").glob("worker-*.jsonl")))
     kill_all_on(s, ranks["3"])
     s.check("a killed step takes the gang on both nodes with it, and is started again in the same job",
-            wait_for(lambda: {"agent onprem/1"} <= {r["who"] for r in report(s.run_dir).get("restarts", []) if r["seconds"] is not None}, 60, 0.2) and
+            wait_for(lambda: {"agent onprem/1"} <= {r["who"] for r in report(s.run_dir).get("restarts", []) if r["seconds"] is not None}, 60, 0.2,
+                     story=lambda: report(s.run_dir).get("restarts")) and
             s.cluster.job(job).get("Restarts") == "0", report(s.run_dir).get("restarts"))
     step = step_of(s.run_dir)
-    s.check("... and the run goes on", wait_for(lambda: step_of(s.run_dir) > step + 5, 60, 0.2), step)
+    s.check("... and the run goes on", wait_for(lambda: step_of(s.run_dir) > step + 5, 60, 0.2, story=lambda: step))
     lost = ranks["3"]
     if os.environ.get("TEST_FULL") == "1":                      # Slurm then kills the start before it can book its end
         (supervisor, _), *_ = processes(s.run_dir, "run")
         threading.Thread(target=freeze, args=(supervisor,), daemon=True).start()
     s.cluster.kill_node(lost)
     kill_all_on(s, lost)
-    s.check("a lost node: the job is started again on others", wait_for(lambda: s.cluster.job(job).get("Restarts") == "1" and s.cluster.job(job)["NodeList"] != "(null)", 120, 1) and
+    s.check("a lost node: the job is started again on others", wait_for(lambda: s.cluster.job(job).get("Restarts") == "1" and s.cluster.job(job)["NodeList"] != "(null)", 120, 1,
+            story=lambda: s.cluster.job(job)) and
             lost not in s.cluster.command("scontrol", "show", "hostnames", s.cluster.job(job)["NodeList"]).stdout.split(), s.cluster.job(job))
     s.completed()
     s.check("report.json says why: node failure", f"node failure (Slurm job {job}, start 0)" in s.causes(), s.causes())
@@ -354,7 +357,7 @@ with tempfile.TemporaryDirectory(prefix="viaduct-slurm-", ignore_cleanup_errors=
                                     {"sitea": (["a1", "a2"], "Default=YES"), "siteb": (["b1"], ""), "sitec": (["c1", "c2"], ""), "wide": (["e1", "e2", "e3"], ""),
                                      "low": (["d1"], "PriorityTier=1 GraceTime=20"), "urgent": (["d1"], "PriorityTier=9 PreemptMode=OFF")})
     try:
-        if test("munged, slurmctld and nine slurmd are up", wait_for(lambda: running.idle_nodes() >= 9, 60, 0.3), running.logs()):
+        if test("munged, slurmctld and nine slurmd are up", wait_for(lambda: running.idle_nodes() >= 9, 60, 0.3, story=running.logs)):
             render(running, folder)
             scenarios(running, folder)
     finally:

@@ -20,7 +20,9 @@ MODEL = {"family": "mlp", "classes": 10, "input": [1, 8, 8], "hidden": [16]}
 TIMED_OUT = "echo 'error: Socket timed out on send/recv operation' >&2; exit 1"
 
 
-class Job:
+class Job(harness.Watched):
+    patience_s, poll_s = PATIENCE_S, 0.5
+
     def __init__(self, cluster, folder, weights):
         self.cluster, self.folder, self.weights = cluster, folder, weights
         self.name, self.dir, self.number, self.spec = folder.name, folder / "run", None, None
@@ -97,11 +99,6 @@ class Job:
         return "\n".join([harness.logs(self.dir), str(self.book()), str(self.jobs()),
                           self.output()[-1500:]])
 
-    def wait_for(self, condition):
-        found = harness.wait_for(condition, PATIENCE_S, 0.5)
-        assert found, self.story()
-        return found
-
     def completes(self, *causes):
         """With the weights of an uninterrupted run, after restarts for these causes."""
         self.wait_for(lambda: self.book().count("start") > len(causes))
@@ -122,7 +119,7 @@ def cluster_in(folder, partitions, **more):
         **{name: ([name], f"PriorityTier=1 {options}") for name, options in partitions.items()},
         "urgent": (nodes, "PriorityTier=9 PreemptMode=OFF")}, **more)
     try:
-        assert harness.wait_for(lambda: cluster.idle_nodes() == 2 * len(nodes), 60, 0.3)
+        harness.wait_for(lambda: cluster.idle_nodes() == 2 * len(nodes), 60, 0.3)
         yield cluster
     finally:
         cluster.stop()

@@ -101,7 +101,7 @@ def earlier_start(w, wanted):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, number)
     ended(process)
-    wait_for(lambda: not processes(directory))
+    wait_for(lambda: not processes(directory), story=directory)
     process = start(job, directory, "--resume", "train.steps=60", failpoint="worker-gather:stop:1")
     pid = wait_for(lambda: stopped_worker(directory))
     for path, data in left.items():
@@ -137,7 +137,7 @@ def many_deaths(w):
     process = start(job, directory, failpoint="worker-step:slow:100")
     for step in (4, 9, 14, 19, 24):
         wait_for(lambda: (status(directory).get("sites") or [{}])[-1].get("local_step", 0) >= step,
-                 every=0.1)
+                 every=0.1, story=directory)
         for pid, words in processes(directory, "worker"):
             if "cloud" in words:
                 os.kill(pid, signal.SIGKILL)
@@ -164,7 +164,7 @@ def seen_and_stopped(w, wanted):
          f"local {slow[1]}/20, waiting for {slow[2]}" in line, line)
     test("top shows both", f"{slow[1]}/20 computing" in top and "20/20 waiting" in top, top)
     process.send_signal(signal.SIGINT)
-    wait_for(lambda: events(directory, "round discarded"), 8)
+    wait_for(lambda: events(directory, "round discarded"), story=directory)
     os.kill(pid, signal.SIGCONT)
     said = ended(process).stderr
     test("after a stop, report and summary say which steps a resume repeats",

@@ -35,8 +35,10 @@ def cpu_seconds(pid: int) -> float:
                for path in Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e9
 
 
-class StubRun:
+class StubRun(harness.Watched):
     """sizes: tensors, the elements of each, and rounds. It pauses before the rounds in `held`."""
+
+    patience_s = PATIENCE_S
 
     def __init__(self, folder: Path, sites: Sequence[dict[str, Any]], sizes: tuple[int, int, int],
                  held: Sequence[int] = (), failpoint: str = "", **top: Any) -> None:
@@ -90,9 +92,8 @@ class StubRun:
     def story(self) -> str:
         return f"{harness.logs(self.dir)[-2000:]}\n{self._output.read_text()[-3000:]}"
 
-    def wait_for(self, condition: Any, seconds: float = PATIENCE_S) -> None:
-        harness.wait_for(lambda: condition() or self.process.poll() is not None, seconds, 0.05)
-        assert condition(), self.story()
+    def must_run(self) -> list[Any]:
+        return [self.process]
 
     def reach(self, round_number: int, seconds: float = PATIENCE_S) -> None:
         self.wait_for((self.folder / f"held-{round_number}").exists, seconds)

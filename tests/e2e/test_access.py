@@ -311,8 +311,8 @@ def test_the_output_of_a_site_with_restricted_data_stays_there(workspace):
         "data": {"sources": [{"name": "patients", "residency": ["clinic"], "share": 0.5},
                              {"name": "web", "share": 0.5}]}}))
     harness.start(workspace / "job.yaml", run, VIADUCT_SPARE="off")
-    assert harness.wait_for(lambda: harness.viaduct("logs", run).stdout.count("sample of c") == 2,
-                            every=0.3)
+    harness.wait_for(lambda: harness.viaduct("logs", run).stdout.count("sample of c") == 2,
+                     every=0.3)
     token = harness.viaduct("grant", run, "--user", "admin", "--role", "owner").stdout.strip()
     harness.viaduct("login", "--token", token, "--dir", workspace / "admin")
     shown = harness.viaduct("logs", workspace / "admin")

@@ -31,7 +31,7 @@ def joined_run(workspace, *args):
         sites=[{"name": "home", "via": "local", "ranks": 1, "ps_shards": 1},
                {"name": "edge", "via": "join", "ranks": 1, "ps_shards": 1}])
     run = harness.start(job, workspace / "run", *args, failpoint=harness.paced(lane_ms=25))
-    assert harness.wait_for(lambda: harness.step_of(workspace / "run") > 0)
+    harness.wait_for(lambda: harness.step_of(workspace / "run") > 0)
     return run, address
 
 
@@ -45,12 +45,12 @@ def join(workspace, address, failpoint=None):
 def test_a_joined_site_with_a_slow_disk_publishes_and_prunes(workspace):
     home, edge = workspace / "run", workspace / "edge"
     run, address = joined_run(workspace)
-    assert harness.wait_for(lambda: harness.events(home, "few copies")), harness.logs(home)
+    harness.wait_for(lambda: harness.events(home, "few copies"), story=home)
     status = json.loads(harness.viaduct("status", home, "--json").stdout)["checkpoint"]
     assert (status["replicas"], status["verified_sites"]) == (2, ["home"])
 
     visitor = join(workspace, address, SLOW_DISK)
-    assert harness.wait_for(lambda: len(published(home, "edge")) >= 2), harness.logs(home)
+    harness.wait_for(lambda: len(published(home, "edge")) >= 2, story=home)
     harness.hurry(edge, SLOW_DISK)
     harness.viaduct("stop", home)
     _, said = run.communicate(timeout=harness.TIMEOUT_S)
@@ -70,7 +70,7 @@ def test_a_joined_site_may_be_silent_as_long_as_the_spec_says(workspace, monkeyp
     monkeypatch.setenv("VIADUCT_LEASE_MS", "4000")
     run, address = joined_run(workspace, "coordinator.silence_seconds=60")
     visitor = join(workspace, address)
-    assert harness.wait_for(lambda: published(home, "edge")), harness.logs(home)
+    harness.wait_for(lambda: published(home, "edge"), story=home)
     silent = [pid for role in ("agent", "ps", "worker") for pid, _ in harness.processes(edge, role)]
     assert len(silent) == 3
     for pid in silent:
@@ -79,7 +79,7 @@ def test_a_joined_site_may_be_silent_as_long_as_the_spec_says(workspace, monkeyp
     for pid in silent:
         os.kill(pid, signal.SIGCONT)
     step = harness.step_of(home)
-    assert harness.wait_for(lambda: harness.step_of(home) > step + 5), harness.logs(home)
+    harness.wait_for(lambda: harness.step_of(home) > step + 5, story=home)
     assert not harness.events(home, "site left") + harness.events(home, "dead")
     harness.viaduct("stop", home)
     run.communicate(timeout=harness.TIMEOUT_S)

@@ -72,7 +72,7 @@ def test_the_printed_commands_train_and_leave_an_encrypted_copy(
     processes = [start(f"{run} sync.between.wait=forever", PATH=at_hub)]
     try:
         for token, join in zip(tokens, joins):
-            assert harness.wait_for(token.exists)
+            harness.wait_for(token.exists)
             if token == tokens[0]:
                 assert "is a hub" in call(workspace, "ckpt ls runs/train").stderr
             shutil.copy(token, workspace)

@@ -94,7 +94,7 @@ def test_the_manifest_refuses_other_data_under_the_same_name(workspace):
                             failpoint="worker-join:stop")
     [worker] = harness.wait_for(lambda: harness.paused_pids(again, "worker"))
     os.kill(harness.processes(again, "coordinator")[0][0], signal.SIGKILL)
-    assert harness.wait_for(lambda: harness.events(again, "restarted"))
+    harness.wait_for(lambda: harness.events(again, "restarted"))
     os.kill(worker, signal.SIGCONT)
     assert "different training data" in process.communicate(timeout=120)[1]
     shutil.copy(images, files["images"])

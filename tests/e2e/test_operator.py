@@ -52,14 +52,14 @@ class Desk:
 
     def shows(self, name: str, text: str) -> str:
         log = self.folder / f"{name}.log"
-        assert harness.wait_for(lambda: text in log.read_text(), every=0.05), log.read_text()
+        harness.wait_for(lambda: text in log.read_text(), every=0.05, story=log.read_text)
         return log.read_text()
 
     def start_hub(self, words: str = "") -> str:
         (self.folder / "train.py").write_text("import time\ntime.sleep(600)\n")
         self.call(f"init --torch train.py --hub 127.0.0.1:{harness.free_ports(1)[0]} {words}")
         said = self.start("hub", "run train.yaml --dir 'the hub' export=null", "as site cloud")
-        assert harness.wait_for((self.folder / "the hub/state/coordinator.addr").exists)
+        harness.wait_for((self.folder / "the hub/state/coordinator.addr").exists)
         return said
 
     def state(self, site: str) -> str:
@@ -122,7 +122,7 @@ def test_a_joined_site_tells_each_state_and_its_commands_work(desk: Desk) -> Non
     desk.shows("a", "the coordinator answers again")
     desk.call(offered(said, "join").replace("OLD_DIR", "'site b'")
               .replace("FILE", "'site a/hub/state/tokens/cloud.token'"))
-    assert harness.wait_for(lambda: "step 0" in desk.call("status 'site b'"), every=0.2)
+    harness.wait_for(lambda: "step 0" in desk.call("status 'site b'"), every=0.2)
 
     assert "may still have" not in desk.call("revoke 'site a/hub' --site cloud")
     assert desk.end("b") == 5 and "refused this site" in desk.call("status 'site b'")

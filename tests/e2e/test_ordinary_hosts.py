@@ -202,15 +202,15 @@ def test_host_names_of_253_characters(workspace, program, with_door):
                  sites=[home, {"name": "edge", "via": "join", "ranks": 1, "ps_shards": 1}])
     run = workspace / "run"
     started = harness.start(spec, run, within=within, failpoint=harness.paced(lane_ms=25))
-    assert harness.wait_for(lambda: harness.step_of(run) > 0), harness.logs(run)
+    harness.wait_for(lambda: harness.step_of(run) > 0, story=run)
     token = workspace / "token"         # as it arrives by way of a Windows machine
     token.write_bytes((run / "state/tokens/edge.token").read_bytes().replace(b"\n", b"\r\n"))
     joined = subprocess.Popen([*within, program, "join", "--site", "edge", "--token", token,
                                "--dir", workspace / "edge"], env=harness.environment())
     try:
-        assert harness.wait_for(lambda: harness.events(run, "site joined")), harness.logs(run)
+        harness.wait_for(lambda: harness.events(run, "site joined"), story=run)
         step = harness.step_of(run)
-        assert harness.wait_for(lambda: harness.step_of(run) > step + 20), harness.logs(run)
+        harness.wait_for(lambda: harness.step_of(run) > step + 20, story=run)
         status = json.loads(harness.viaduct("status", run, "--json").stdout)
         assert status["metrics"].endswith("/metrics")
     finally:

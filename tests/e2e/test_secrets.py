@@ -146,16 +146,16 @@ def test_a_machine_that_joins(workspace, program):
                       coordinator={"listen": address, "address": address})
     run, edge = workspace / "run", workspace / "edge"
     home = harness.start(spec, run, WANDB_API_KEY=KEY)
-    assert harness.wait_for(lambda: harness.step_of(run) > 0)
+    harness.wait_for(lambda: harness.step_of(run) > 0)
     joined = subprocess.Popen(
         [program, "join", "--site", "b", "--token", run / "state/tokens/b.token", "--dir", edge,
          f"worker.env.OWN_TOKEN={RENEWED}"],
         cwd=workspace, env=harness.environment(WANDB_API_KEY=RENEWED),
         stderr=subprocess.PIPE, text=True)
     try:
-        assert harness.wait_for(lambda: harness.events(run, "site joined"))
+        harness.wait_for(lambda: harness.events(run, "site joined"))
         got = workspace / "seen-b"
-        assert harness.wait_for(lambda: got.exists() and got.read_text())
+        harness.wait_for(lambda: got.exists() and got.read_text())
         assert got.read_text() == seen(RENEWED)
     finally:
         joined.terminate()

@@ -17,7 +17,8 @@ def weights(tmp_path_factory):
 
 def assert_no_daemons(folder):
     pids = (folder / "daemons").read_text().split()
-    assert pids and harness.wait_for(lambda: all(harness.has_exited(int(pid)) for pid in pids), 20)
+    assert pids
+    harness.wait_for(lambda: all(harness.has_exited(int(pid)) for pid in pids), 20)
 
 
 # ---- its end ----
@@ -32,7 +33,7 @@ def test_a_users_mpi_job_saves_and_says_how_to_go_on(workspace, weights):
     spec = runs.write_spec(workspace, "reports", DAEMON, ranks=2)
     said = runs.run(spec, mpi_ranks=2).stderr
     assert "cannot read shard 7" in said and "an MPI job cannot replace its ranks" in said
-    assert harness.wait_for(lambda: not harness.processes(workspace / "run"))
+    harness.wait_for(lambda: not harness.processes(workspace / "run"))
     assert harness.report(workspace / "run")["checkpoint"]["step"] == 10
     assert "resume with: mpirun" in said
     assert runs.completed(spec, "--resume", mpi_ranks=2)["weights_sha256"] == weights
@@ -47,7 +48,7 @@ def test_a_trainer_that_quits_keeps_its_steps(workspace):
 
 def test_a_stop_keeps_the_output_of_a_trainer_that_is_busy_elsewhere(workspace):
     process = runs.start(runs.write_spec(workspace, "sleeps"))
-    assert harness.wait_for((workspace / "due").exists)
+    harness.wait_for((workspace / "due").exists)
     harness.viaduct("stop", workspace / "run")
     assert runs.finish(process).returncode == 0
     assert "words in a buffer" in (workspace / "run/log/worker-a-0.out").read_text()
@@ -90,7 +91,7 @@ def test_data_that_is_gone_at_a_restart_is_named(workspace):
     harness.tiny_spec(workspace, sites=harness.one_site(1))
     process = runs.start(spec, f"data.train.images={images}", "train.steps=1000000",
                          failpoint=harness.paced())
-    assert harness.wait_for(lambda: harness.step_of(workspace / "run") >= 3)
+    harness.wait_for(lambda: harness.step_of(workspace / "run") >= 3)
     images.unlink()
     os.kill(harness.processes(workspace / "run", "worker")[0][0], signal.SIGKILL)
     runs.assert_cause(spec, runs.finish(process), "images.gz")

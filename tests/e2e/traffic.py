@@ -44,7 +44,7 @@ def kill_one(directory, name, role, wanted):
     folder = folder_of(directory, name)
     narrow()
     process = start(job_in(folder, two_sites(2, 2)), folder / "run", failpoint=paced(lane_ms=10))
-    wait_for(lambda: step_of(folder / "run") > STEPS // 3 or process.poll() is not None)
+    wait_for(lambda: step_of(folder / "run") > STEPS // 3, running=[process], story=folder / "run")
     os.kill(processes(folder / "run", role)[0][0], signal.SIGKILL)
     _out, err = process.communicate(timeout=60)
     wrong = complete(folder / "run", type("R", (), {"returncode": process.returncode, "stderr": err})(), wanted)

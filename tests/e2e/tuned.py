@@ -64,7 +64,7 @@ def stopped(w, trainer, wanted):
     folder = Path(w) / "stopped"
     directory, job = folder / "run", job_in(folder, two_sites(1, 1))
     p = start(job, directory, "--worker", trainer, TUNED="adamw", TUNED_MS="300")
-    wait_for(lambda: step_of(directory) >= 2 or p.poll() is not None)
+    wait_for(lambda: step_of(directory) >= 2, running=[p], story=directory)
     os.kill(p.pid, signal.SIGINT)
     p.communicate(timeout=60)
     manifests = sorted((directory / "ckpt").glob("*/*/manifest.json"))

@@ -35,9 +35,8 @@ def train_slowly(w):
     trainer.write_text(TRAINER)
     trainer.chmod(0o755)
     process = start(job, directory, "--worker", str(trainer))
-    moved = wait_for(lambda: events(directory, "lanes moved"), 240)
-    if moved:
-        wait_for(lambda: step_of(directory) > moved[0]["step"] + RECENT + 20, 120)
+    moved = wait_for(lambda: events(directory, "lanes moved"), 240, story=directory)
+    wait_for(lambda: step_of(directory) > moved[0]["step"] + RECENT + 20, 120, story=directory)
     viaduct("stop", directory)
     process.communicate(timeout=60)
     steps = step_of(directory) + 5

@@ -27,19 +27,19 @@ with workspace() as w:
     job = spec(w, train=TRAIN, sites=two_sites(1, 1), checkpoint={"every": "20 steps", "keep": 3})
     run_dir = Path(w) / "run"
     p = start(job, run_dir, failpoint=FAILPOINTS, VIADUCT_LEASE_MS="2000", VIADUCT_RELAUNCH_MS="4000")
-    slow = wait_for(lambda: [s for s in SITES for pid in pids(run_dir, "ps", s) if pid in paused_pids(run_dir, "ps")])
+    slow = wait_for(lambda: [s for s in SITES for pid in pids(run_dir, "ps", s) if pid in paused_pids(run_dir, "ps")], story=run_dir)
     silent = next(s for s in SITES if s not in (slow or []))
     blocked = run_dir / "ckpt" / slow[0] / "step-00000040"     # else that site copies the other's folder, and the run goes back to this copy
     shutil.rmtree(blocked, ignore_errors=True)
     blocked.touch()
-    decided = wait_for(lambda: [e for e in events(run_dir, "checkpoint") if e["step"] == 40])
+    decided = wait_for(lambda: [e for e in events(run_dir, "checkpoint") if e["step"] == 40], story=run_dir)
     os.kill(p.pid, signal.SIGSTOP)                    # nobody starts that site's agent again
     for pid in pids(run_dir, "agent", silent):
         os.kill(pid, signal.SIGKILL)
-    wait_for(lambda: [e for e in events(run_dir, "lost") if silent in e["who"]])
+    wait_for(lambda: [e for e in events(run_dir, "lost") if silent in e["who"]], story=run_dir)
     for pid in pids(run_dir, "ps"):
         os.kill(pid, signal.SIGKILL)
-    back = wait_for(lambda: events(run_dir, "rollback"))
+    back = wait_for(lambda: events(run_dir, "rollback"), story=run_dir)
     there = manifests(run_dir)
     kill_all(run_dir)
     p.communicate(timeout=60)

@@ -67,13 +67,11 @@ def stands_still(run_dir, rank, quiet_steps=64):
         return [earlier] if step_of(run_dir) > max((e["step"] for e in earlier), default=0) + quiet_steps + 1 else None
     for _ in range(4):
         earlier = wait_for(silence_is_over, 120)
-        if not earlier:
-            return []
         before, seen = len(earlier[0]), step_of(run_dir)
         os.kill(rank, signal.SIGSTOP)
         time.sleep(2.5)
         os.kill(rank, signal.SIGCONT)
-        wait_for(lambda: len(slow()) > before or step_of(run_dir) > seen + 20, 60)
+        wait_for(lambda: len(slow()) > before or step_of(run_dir) > seen + 20, 60, story=run_dir)
         new = slow()[before:]
         told = [e for e in new if e["step"] >= seen and e["value"] > 2]
         if told or not new:                   # new: another one came first, and silenced it
@@ -85,7 +83,7 @@ def running(w):
     """A run is watched while it goes, and one of its ranks stands still for a while."""
     job, run_dir = tiny_spec(w, sites=two_sites(2, 1), train={"steps": 700, "batch": 128, "lanes": 8, "seed": 7, "optimizer": {"name": "adamw", "lr": 0.003}}), w / "run"
     p = start(job, run_dir, failpoint=paced(lane_ms=5))
-    ok = wait_for(lambda: step_of(run_dir) >= 60)
+    ok = wait_for(lambda: step_of(run_dir) >= 60, story=run_dir)
     test("a run goes", bool(ok), logs(run_dir))
     env = environment(LANG="C.UTF-8", TERM="xterm-256color")
     code, out, before, after = in_terminal([PROGRAM, "top", str(run_dir)], 40, 100, "q quits", b"q", env)

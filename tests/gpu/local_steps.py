@@ -83,14 +83,18 @@ def moving_lanes(job):
     home = start(job, folder, *args, *where, "train.steps=1000000",
                  failpoint="worker-reduce:slow:100")
 
-    seen = [wait_for(lambda: step_of(folder))]
+    seen = [wait_for(lambda: step_of(folder), story=folder)]
     with subprocess.Popen([PROGRAM, "join", address, "--site", "b", "--dir", job.with_name("b"),
                            "--token", folder / "state/tokens/b.token"],
                           stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as joined:
-        seen.append(wait_for(lambda: '"loss/b"' in (folder / "metrics.jsonl").read_text()))
-        joined.terminate()
+        try:
+            seen.append(wait_for(lambda: '"loss/b"' in (folder / "metrics.jsonl").read_text(),
+                                 story=folder))
+        finally:
+            joined.terminate()
     left = step_of(folder)
-    seen.append(wait_for(lambda: events(folder, "site left") and step_of(folder) > left + EVERY))
+    seen.append(wait_for(lambda: events(folder, "site left") and step_of(folder) > left + EVERY,
+                         story=folder))
     viaduct("stop", folder)
     home.communicate(timeout=60)
     if not test("a site joins, takes lanes and leaves; the other site's ranks stay on NCCL",

@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 import tempfile
+import time
 
 import harness
 import net
@@ -29,7 +30,8 @@ def walk_until_back(job, held):
         (job.gates / f"hold-{step}").touch()
         job.release(step - 1)
         job.told(f"at-{step}-0")
-        if harness.wait_for((job.gates / f"at-{step}-2").exists, 1):
+        time.sleep(1)
+        if (job.gates / f"at-{step}-2").exists():
             return step
     raise AssertionError(job.story())
 

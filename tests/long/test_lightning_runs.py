@@ -50,7 +50,7 @@ def test_a_stop_and_an_extension_keep_the_bits(frameworks, workspace):
     options = {"faults": ["b/0:forward:5:hold"], "ranks": (1, 1)}
     spec = runs.spec_of(folder, "stream", "--extends", "--epochs", 2, **options)
     process = harness.start(spec, folder / "run")
-    assert harness.wait_for((folder / "fault-0").exists, own_runs.TIMEOUT_S)
+    harness.wait_for((folder / "fault-0").exists, own_runs.TIMEOUT_S)
     harness.viaduct("stop", folder / "run")
     process.communicate(timeout=own_runs.TIMEOUT_S)
     assert harness.report(folder / "run")["status"] == "stopped"
@@ -62,7 +62,7 @@ def test_a_stop_and_an_extension_keep_the_bits(frameworks, workspace):
 def test_a_resume_with_other_ranks_ends_its_epoch(frameworks, workspace):
     spec = runs.spec_of(workspace, "stream", faults=["b/0:forward:4:hold"])
     process = harness.start(spec, workspace / "run")
-    assert harness.wait_for((workspace / "fault-0").exists, own_runs.TIMEOUT_S)
+    harness.wait_for((workspace / "fault-0").exists, own_runs.TIMEOUT_S)
     harness.viaduct("stop", workspace / "run")
     process.communicate(timeout=own_runs.TIMEOUT_S)
     report = own_runs.completed(runs.spec_of(workspace, "stream", ranks=(1, 1)), "--resume")

@@ -14,7 +14,7 @@ def paused_run(workspace, roles, seconds, *args):
     run = workspace / "run"
     spec = harness.tiny_spec(workspace, images=512, evaluate=128, export=None)
     process = harness.start(spec, run, *args, failpoint=harness.paced(lane_ms=20))
-    assert harness.wait_for(lambda: harness.step_of(run) >= 3)
+    harness.wait_for(lambda: harness.step_of(run) >= 3)
     pids = [pid for role in roles for pid, _ in harness.processes(run, role)]
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)

@@ -89,7 +89,7 @@ def test_a_second_ctrl_c_leaves_no_process(workspace):
 def test_the_only_site_is_named_when_it_hangs_and_then_restarts(workspace, kind, what):
     spec = ending_runs.spec_of(workspace, kind, what, (1,), coordinator={"step_timeout": "30s"})
     process = ending_runs.start_until_due(spec)
-    assert harness.wait_for(
+    harness.wait_for(
         lambda: "waiting for a (" in harness.viaduct("status", workspace / "run").stdout, 60, 1)
     said = ending_runs.terminal(process)
     assert process.returncode == 0, said
@@ -113,9 +113,9 @@ def test_an_evaluation_that_prints_outlasts_the_default_limit(workspace):
 def test_the_terminal_names_a_killed_server_and_a_resume_may_change_the_limit(workspace):
     job, run = harness.tiny_spec(workspace, sites=harness.two_sites(1, 1)), workspace / "run"
     process = harness.start(job, run, "train.steps=1000000", failpoint="worker-reduce:slow:20")
-    assert harness.wait_for(lambda: harness.step_of(run) >= 3)
+    harness.wait_for(lambda: harness.step_of(run) >= 3)
     os.kill(harness.processes(run, "ps")[0][0], signal.SIGKILL)
-    assert harness.wait_for(lambda: "killed by signal 9" in harness.viaduct("status", run).stdout)
+    harness.wait_for(lambda: "killed by signal 9" in harness.viaduct("status", run).stdout)
     process.send_signal(signal.SIGINT)
     assert "warning: ps " in ending_runs.terminal(process)
     more = f"train.steps={harness.report(run)['steps'] + 2}"

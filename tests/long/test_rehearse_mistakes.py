@@ -60,7 +60,7 @@ def test_ctrl_c_leaves_nothing_behind(workspace, program):
     above.mkdir()
     with subprocess.Popen([program, "rehearse", spec, "--steps", "400"],
                           env=harness.environment(TMPDIR=str(above))) as process:
-        assert harness.wait_for(lambda: list(above.glob("*/undisturbed/a-0.0")), own_runs.TIMEOUT_S)
+        harness.wait_for(lambda: list(above.glob("*/undisturbed/a-0.0")), own_runs.TIMEOUT_S)
         run = next(above.glob("*/undisturbed/run"))
         process.send_signal(signal.SIGINT)
     assert process.returncode == 128 + signal.SIGINT

@@ -18,9 +18,9 @@ def test_no_request_fails(top, models, workspace):  # noqa: F811
 
         # A canary that hangs keeps its requests until it is gone. Then the champion answers them.
         fault(top, 2, "")
-        assert harness.wait_for(lambda: not list(served.work.glob("*/viaduct-v2-*")), 300)
+        harness.wait_for(lambda: not list(served.work.glob("*/viaduct-v2-*")), 300)
         process = models.start(*rollout, "--max-slowdown", 1e6)
-        served.until(lambda status: status["share"])
+        served.status_when(lambda status: status["share"])
         served.signal_server(f"--model-repository={next(served.work.glob('*/viaduct-v2-*'))}",
                              signal.SIGSTOP)
         assert "no answer" in ended(process, 3)

@@ -46,8 +46,10 @@ def replaced(text, *pairs):
     return text
 
 
-class Reader:
+class Reader(harness.Watched):
     """Somebody who follows the page."""
+
+    patience_s, poll_s = PATIENCE_S, 0.2
 
     def __init__(self, folder, hub, login, env):
         self.folder, self.hosts, self.env = folder, {"hub": hub, "login": login}, env
@@ -113,9 +115,8 @@ class Reader:
         folders = [self.dir, self.folder / "login/lm", *self.folder.glob("volume/viaduct/*")]
         return "\n".join([*(f.read_text()[-4000:] for f in outputs), *map(harness.logs, folders)])
 
-    def wait_for(self, condition):
-        harness.wait_for(lambda: condition() or self.run.poll() is not None, PATIENCE_S, 0.2)
-        assert condition(), self.story()
+    def must_run(self):
+        return [self.run]
 
     def events(self, kind, site):
         return [e for e in harness.events(self.dir, kind) if site in e["who"]]
@@ -164,8 +165,8 @@ def test_the_page_from_the_spec_to_the_weights(workspace, program, tools):
             kubectl, workspace, [net.inside(name) for name, _ in hosts[2:]]))
         reader = Reader(workspace, hub, login, {**kubectl.env, "SLURM_CONF": str(cluster.conf)})
         follow_page(reader, kubectl)
-        assert harness.wait_for(lambda: not kubectl("get", "jobs,secrets,pods", "-o", "name")
-                                and not cluster.command("squeue", "-h").stdout, PATIENCE_S, 1)
+        harness.wait_for(lambda: not kubectl("get", "jobs,secrets,pods", "-o", "name")
+                         and not cluster.command("squeue", "-h").stdout, PATIENCE_S, 1)
         assert (cluster.job("1")["JobState"], cluster.job("1")["Restarts"]) == ("COMPLETED", "1")
         assert sorted(kubelet.codes.values()) == [0, 0, 143], reader.story()
 

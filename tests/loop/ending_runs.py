@@ -24,8 +24,8 @@ def spec_of(folder, kind, what, ranks=(1, 1), epochs=3, **top):
 
 def start_until_due(spec):
     process = harness.start(spec, spec.parent / "run")
-    assert harness.wait_for(lambda: (spec.parent / "due").exists() or process.poll() is not None,
-                            own_runs.TIMEOUT_S)
+    harness.wait_for((spec.parent / "due").exists, own_runs.TIMEOUT_S, running=[process],
+                     story=spec.parent / "run")
     return process
 
 

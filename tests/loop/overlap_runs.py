@@ -162,8 +162,8 @@ def assert_as_the_reference(folder, ranks, between, faults=(), means=()):
 def start_until(spec, *tokens):
     """Returns the run's process when the script has made these files."""
     process = harness.start(spec, spec.parent / "run")
-    assert harness.wait_for(lambda: all((spec.parent / name).exists() for name in tokens)
-                            or process.poll() is not None, own_runs.TIMEOUT_S)
+    harness.wait_for(lambda: all((spec.parent / name).exists() for name in tokens),
+                     own_runs.TIMEOUT_S, running=[process], story=spec.parent / "run")
     assert process.poll() is None, harness.logs(spec.parent / "run")
     return process
 

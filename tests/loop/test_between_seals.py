@@ -28,9 +28,10 @@ def test_a_stop_counts_the_steps_that_a_resume_repeats(
         "sites": [{"name": "a", "ranks": 1}], "export": None,
         "checkpoint": {"ram_every": every, "every": f"{saved} steps"}}))
     process = harness.start(spec, run, VIADUCT_SPARE="off")
-    assert harness.wait_for(lambda: (workspace / "there").exists()
-                            and harness.step_of(run) == sealed)
-    assert saved > sealed or harness.wait_for(lambda: harness.events(run, "checkpoint"))
+    harness.wait_for(lambda: (workspace / "there").exists()
+                     and harness.step_of(run) == sealed)
+    if saved <= sealed:
+        harness.wait_for(lambda: harness.events(run, "checkpoint"))
     status = json.loads(harness.viaduct("status", run, "--json").stdout)
     assert status["step_age_seconds"] >= 0
     told = "a resume repeats 3 steps: the stop came after step 13, and saved the seal of step 10"
@@ -52,7 +53,7 @@ def test_a_stop_counts_the_samples_of_the_last_round(workspace: Path) -> None:
         "sites": [{"name": name, "ranks": 1} for name in "ab"], "export": None,
         "sync": {"between": {"mode": "local", "every": 5}}}))
     process = harness.start(spec, run, VIADUCT_SPARE="off")
-    assert harness.wait_for(lambda: (workspace / "there").exists() and harness.step_of(run) >= 10)
+    harness.wait_for(lambda: (workspace / "there").exists() and harness.step_of(run) >= 10)
     harness.viaduct("stop", run)
     process.communicate(timeout=harness.TIMEOUT_S)
     report = harness.report(run)

@@ -25,7 +25,7 @@ def made():
         key, plain, run = new_key(top / "key"), top / "plain", top / "run"
         command("run", spec, "--dir", plain)
         first = harness.start(spec, run, f"encryption.key={key}", failpoint=harness.paced(None, 15))
-        assert harness.wait_for(lambda: len(list(run.glob("ckpt/*/*20/manifest.json"))) == 2)
+        harness.wait_for(lambda: len(list(run.glob("ckpt/*/*20/manifest.json"))) == 2)
         harness.kill_all(run)
         first.communicate()
         command("run", run / "spec.yaml", "--dir", run, "--resume")
@@ -244,7 +244,7 @@ def test_from_takes_plain_and_encrypted_weights(made, workspace):
 def test_a_rollback_reads_the_encrypted_checkpoint(made, workspace):
     run, pace = workspace / "run", harness.paced(None, 30)
     process = harness.start(made.spec, run, f"encryption.key={made.key}", failpoint=pace)
-    assert harness.wait_for(lambda: len(list(run.glob("ckpt/*/*20/manifest.json"))) == 2)
+    harness.wait_for(lambda: len(list(run.glob("ckpt/*/*20/manifest.json"))) == 2)
     assert "is running" in command("rekey", run, made.key, code=6)
     harness.kill_together([pid for pid, _ in harness.processes(run, "ps")])
     harness.hurry(run, pace)

@@ -80,7 +80,7 @@ def test_both_terminals_say_why_a_joined_script_fails(workspace):
                         sites=[{"name": "home", "via": "local"}, {"name": "edge", "via": "join"}])
     run = workspace / "run"
     process = harness.start(spec, run, failpoint="worker-reduce:slow:20")
-    assert harness.wait_for(lambda: harness.step_of(run) >= 3)
+    harness.wait_for(lambda: harness.step_of(run) >= 3)
     joined = harness.viaduct("join", "--token", run / "state/tokens/edge.token", "--dir",
                              workspace / "edge")
     assert joined.returncode == 3

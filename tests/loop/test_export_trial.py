@@ -95,12 +95,12 @@ def test_a_signal_leaves_nothing_of_the_trial(workspace, monkeypatch):
     run = harness.start(spec, spec.parent / "run", TOLD=str(told), TMPDIR=str(temporary),
                         PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
     try:
-        assert harness.wait_for(lambda: told.exists() and told.read_text())
+        harness.wait_for(lambda: told.exists() and told.read_text())
     finally:
         run.terminate()
     assert run.wait(harness.TIMEOUT_S) != 0
     child, mode = told.read_text().split()
-    assert harness.wait_for(lambda: not os.path.exists(f"/proc/{child}/exe"))
+    harness.wait_for(lambda: not os.path.exists(f"/proc/{child}/exe"))
     assert mode == "disabled" and list(spec.parent.iterdir()) == [spec]
     assert not list(temporary.glob("viaduct-*"))
 

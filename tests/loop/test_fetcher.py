@@ -6,6 +6,7 @@ import json
 import os
 import random
 import signal
+import time
 from pathlib import Path
 from unittest import mock
 
@@ -50,7 +51,8 @@ def test_two_transfers_outlive_their_donor_and_their_server(workspace: Path) -> 
     begun = transfers("b")
     (job.gates / "stall-a").unlink()
     job.wait_for(lambda: list(workspace.glob("a/ckpt/a/step-*")))
-    assert not harness.wait_for(lambda: transfers("b") > begun, 4, 0.1)
+    time.sleep(4)
+    assert transfers("b") <= begun
     (job.gates / "stall-b").unlink()
     for process in processes:
         job.ends(process)

@@ -50,7 +50,7 @@ class Job:
     def start_and_rest(self):
         """Returns while site b holds the run up."""
         process = harness.start(self.spec, self.run)
-        assert harness.wait_for(lambda: self.told("b-0", "rests")), harness.logs(self.run)
+        harness.wait_for(lambda: self.told("b-0", "rests"), story=self.run)
         return process
 
     def finish(self, process):
@@ -94,10 +94,10 @@ def test_a_kill_changes_no_sum(workspace, failpoint):
 def test_without_any_server_a_new_generation_begins_empty(workspace):
     job = Job(workspace, settings={"rests_at": 5})
     process = job.start_and_rest()
-    assert harness.wait_for(lambda: all(job.told(rank, "version")[-1]["version"] == 5
-                                        for rank in ("a-0", "a-1")))
+    harness.wait_for(lambda: all(job.told(rank, "version")[-1]["version"] == 5
+                                 for rank in ("a-0", "a-1")))
     harness.kill_together([pid for pid, _ in harness.processes(job.run, "ps")])
-    assert harness.wait_for(lambda: len(job.told("b-0", "begins")) == 2), harness.logs(job.run)
+    harness.wait_for(lambda: len(job.told("b-0", "begins")) == 2, story=job.run)
     job.complete(job.finish(process))
     first, second = job.told("b-0", "begins")
     assert (second["begins"], second["generation"]) == (5, first["generation"] + 1)
@@ -109,9 +109,9 @@ def test_a_site_that_has_lost_its_lane_waits_for_it_and_takes_part_again(workspa
     process = job.start_and_rest()
     (workspace / "away-b").touch()
     os.kill(job.told("b-0", "rests")[0]["rests"], signal.SIGKILL)
-    assert harness.wait_for(lambda: [0] in [line["sites"] for line in job.told("a-0", "sites")])
+    harness.wait_for(lambda: [0] in [line["sites"] for line in job.told("a-0", "sites")])
     (workspace / "go").touch()
-    assert harness.wait_for(lambda: all(
+    harness.wait_for(lambda: all(
         line["version"] > 3 and line["sites"] == [0, 1]
         for line in (job.told(rank, "version")[-1] for rank in ("a-0", "b-0"))))
     process.send_signal(signal.SIGINT)
@@ -126,7 +126,7 @@ def test_a_stop_has_all_sites_save_the_committed_step(workspace):
     job = Job(workspace, settings={"rests_at": 5})
     process = job.start_and_rest()
     process.send_signal(signal.SIGINT)
-    assert harness.wait_for(lambda: job.told("a-1", "end")), harness.logs(job.run)
+    harness.wait_for(lambda: job.told("a-1", "end"), story=job.run)
     job.finish(process)
     assert harness.report(job.run)["status"] == "stopped"
     for rank in ("a-0", "a-1", "b-0"):

@@ -37,8 +37,7 @@ def hold_at(workspace, step, *words):
     """Starts 12 steps, and returns when `step` is committed and the scripts wait."""
     spec = own_runs.write_spec(workspace, SCRIPT, 12, f"hold={step + 1}", *words)
     process = harness.start(spec, workspace / "run", GO=str(workspace / "go"))
-    assert harness.wait_for(lambda: harness.step_of(workspace / "run") == step), \
-        harness.logs(workspace / "run")
+    harness.wait_for(lambda: harness.step_of(workspace / "run") == step, story=workspace / "run")
     return spec, process
 
 
@@ -55,11 +54,11 @@ def kill(workspace, role):
 
 def test_a_run_tells_steps_values_and_notices_through_a_killed_coordinator(workspace):
     _, process = hold_at(workspace, 6)
-    assert harness.wait_for(lambda: harness.report(workspace / "run").get("planned_steps") == 12)
-    assert harness.wait_for(lambda: (status(workspace).get("checkpoint") or {}).get(
+    harness.wait_for(lambda: harness.report(workspace / "run").get("planned_steps") == 12)
+    harness.wait_for(lambda: (status(workspace).get("checkpoint") or {}).get(
         "verified_sites") == ["a", "b"], every=0.1)
     kill(workspace, "coordinator")
-    assert harness.wait_for(lambda: harness.events(workspace / "run", "restarted"))
+    harness.wait_for(lambda: harness.events(workspace / "run", "restarted"))
     now = status(workspace)
     assert (now["step"], now["steps"], now["loss"]) == (6, 12, pytest.approx(1 / 6))
     assert (now["checkpoint"]["step"], now["checkpoint"]["verified_sites"]) == (4, ["a", "b"])
@@ -88,7 +87,7 @@ def test_a_run_tells_steps_values_and_notices_through_a_killed_coordinator(works
 def test_steps_that_the_sites_repeat_are_cut_and_counted_as_lost(workspace):
     _, process = hold_at(workspace, 7)
     kill(workspace, "ps")   # with the sums goes all that this script has beside its checkpoints
-    assert harness.wait_for(lambda: harness.events(workspace / "run", "went back"))
+    harness.wait_for(lambda: harness.events(workspace / "run", "went back"))
     report, _ = go_on(workspace, process)
     assert [line["step"] for line in lines(workspace)] == list(range(1, 13))
     assert sum(restart["lost_steps"] for restart in report["restarts"]) == 3
@@ -139,27 +138,26 @@ def test_the_others_wait_for_a_joined_site_and_then_say_that_they_go_on(workspac
         coordinator={"listen": f"127.0.0.1:{port}", "address": f"127.0.0.1:{port}"},
         sites=[{"name": "a", "via": "local", "ranks": 1}, {"name": "b", "via": "join", "ranks": 1}])
     process = harness.start(spec, workspace / "run", GO=str(workspace / "go"))
-    assert harness.wait_for(lambda: "running  step 0  waiting for b" in
-                            harness.viaduct("status", workspace / "run").stdout, every=0.2)
+    harness.wait_for(lambda: "running  step 0  waiting for b" in
+                     harness.viaduct("status", workspace / "run").stdout, every=0.2)
     visitor = visit(workspace, port)
-    assert harness.wait_for(lambda: harness.step_of(workspace / "run") == 6), \
-        harness.logs(workspace / "run")
-    assert harness.wait_for(lambda: "from the script" in (workspace / "visitor.txt").read_text())
+    harness.wait_for(lambda: harness.step_of(workspace / "run") == 6, story=workspace / "run")
+    harness.wait_for(lambda: "from the script" in (workspace / "visitor.txt").read_text())
     visitor.kill()
     visitor.wait()
     harness.kill_all(workspace / "b")
     for pid in harness.script_ranks(workspace / "b", SCRIPT.name):
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
-    assert harness.wait_for(lambda: "worker b/0" in     # by its lease
-                            [event["who"] for event in harness.events(workspace / "run", "dead")])
+    harness.wait_for(lambda: "worker b/0" in     # by its lease
+                     [event["who"] for event in harness.events(workspace / "run", "dead")])
     assert [(site["takes_part"], site["away"]) for site in status(workspace)["sites"]] == [
         (True, False), (True, True)]
     visitor = visit(workspace, port)
-    assert harness.wait_for(lambda: not status(workspace)["sites"][1]["away"], every=0.2)
+    harness.wait_for(lambda: not status(workspace)["sites"][1]["away"], every=0.2)
     assert not harness.events(workspace / "run", "lane lost")
     visitor.send_signal(signal.SIGINT)
-    assert harness.wait_for(lambda: harness.events(workspace / "run", "lane lost"))
+    harness.wait_for(lambda: harness.events(workspace / "run", "lane lost"))
     report, terminal = go_on(workspace, process)
     visitor.wait(timeout=own_runs.TIMEOUT_S)
     assert [line["samples"] for line in lines(workspace)] == [6] * 6 + [3] * 6

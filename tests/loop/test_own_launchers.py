@@ -26,8 +26,10 @@ def expected_weight(ranks, steps=STEPS):
     return pytest.approx(weight, abs=1e-6)
 
 
-class Job:
+class Job(harness.Watched):
     """A run of launched.py whose ranks stop before the steps in `holds`."""
+
+    patience_s = PATIENCE_S
 
     def __init__(self, folder, sites, holds, **top):
         self.folder, self.dir, self.gates = folder, folder / "run", folder / "gates"
@@ -67,11 +69,6 @@ class Job:
         outputs = [self.output, *(self.dir / "slurm").glob("*.out")]
         return "\n".join([*(f.read_text()[-3000:] for f in outputs if f.exists()),
                           harness.logs(self.dir)])
-
-    def wait_for(self, condition):
-        found = harness.wait_for(condition, PATIENCE_S, 0.05)
-        assert found, self.story()
-        return found
 
     def told(self, name, not_by=None):
         def read():
@@ -196,7 +193,7 @@ def cluster(workspace):
         made = slurm_cluster.Cluster(workspace / "slurm", nodes, {"all": (nodes, "Default=YES")},
                                      dict(zip(nodes, switch.hosts)))
         try:
-            assert harness.wait_for(lambda: made.idle_nodes() == 2, 60, 0.3), made.logs()
+            harness.wait_for(lambda: made.idle_nodes() == 2, 60, 0.3, story=made.logs)
             yield made
         finally:
             made.stop()

@@ -109,7 +109,7 @@ def test_a_logout_costs_no_checkpoint_and_no_step(workspace, calm, forked):
 def held_run(workspace, spec):
     """Starts the run, and returns when the script has reached its first fault."""
     process = harness.start(spec, workspace / "run")
-    assert harness.wait_for((workspace / "fault-0").exists, own_runs.TIMEOUT_S)
+    harness.wait_for((workspace / "fault-0").exists, own_runs.TIMEOUT_S)
     return process
 
 

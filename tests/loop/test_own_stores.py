@@ -178,7 +178,7 @@ def test_the_site_of_a_hub_uploads_also_after_a_takeover(address, workspace):
         status = json.loads(harness.viaduct("status", job.dir, "--json").stdout)
         return (status["checkpoint"] or {}).get("copies")
 
-    assert harness.wait_for(lambda: copies() == 2, every=1)
+    harness.wait_for(lambda: copies() == 2, every=1)
     job.lose_hub(run)
     hub = job.take_over("cloud")
     job.wait_for(lambda: job.follows("cloud"))

@@ -71,7 +71,7 @@ def test_kills_and_a_stop_change_no_bit(socket, cnn, workspace):
     spec = spec_of(socket, workspace, "cnn", "a/0:1", "b/0:4", "a/1:9:hold", ranks=(2, 1),
                    export=taught_by(cnn, CNN))
     process = harness.start(spec, workspace / "run")
-    assert harness.wait_for((workspace / "fault-2").exists, own_runs.TIMEOUT_S)
+    harness.wait_for((workspace / "fault-2").exists, own_runs.TIMEOUT_S)
     harness.viaduct("stop", workspace / "run")
     process.communicate(timeout=own_runs.TIMEOUT_S)
     assert harness.report(workspace / "run")["status"] == "stopped"

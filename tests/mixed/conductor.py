@@ -56,7 +56,7 @@ class Conductor:
         return self.stage.folder / f"hold-{event.step}"
 
     def _wait(self, what, condition, **options):
-        return self.stage.wait_for(what, condition, self.commands.values(), **options)
+        return self.stage.expect(what, condition, self.commands.values(), **options)
 
     def _held(self, event):
         """The line of the last rank of the event's site, once all ranks wait."""

@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 
 import harness
@@ -168,27 +167,23 @@ class Stage:
         with open(self.folder / "log.jsonl", "a") as file:
             file.write(json.dumps(facts) + "\n")
 
-    def wait_for(self, what, condition, running=(), every_s=0.04):
-        """running: commands that must not end meanwhile."""
-        deadline = time.monotonic() + PATIENCE_S
-        while True:
-            ended = [each for each in running if each.poll() is not None]
-            if found := condition():
-                return found
-            if ended:
-                raise Broken("completes", f"`{ended[0].args[1]}` ended with {ended[0].returncode} "
-                             f"before {what}: {self.errors()}")
-            if time.monotonic() > deadline:
-                raise Broken("never_hangs", f"waited in vain until {what}: {self.errors()}")
-            time.sleep(every_s)
+    def expect(self, what, condition, running=(), every_s=0.04):
+        """Names the promise that a failed wait breaks. running: commands that must not end."""
+        try:
+            return harness.wait_for(condition, PATIENCE_S, every_s, running=running)
+        except harness.WaitFailed as failure:
+            if ended := failure.ended:
+                raise Broken("completes", f"`{ended.args[1]}` ended with {ended.returncode} "
+                             f"before {what}: {self.errors()}") from None
+            raise Broken("never_hangs", f"waited in vain until {what}: {self.errors()}") from None
 
     def code_of(self, process):
-        self.wait_for(f"`{process.args[1]}` ends", lambda: process.poll() is not None)
+        self.expect(f"`{process.args[1]}` ends", lambda: process.poll() is not None)
         return process.returncode
 
     def ends(self, *processes):
         """With code 0, and the first that fails is reported."""
-        self.wait_for(f"`{processes[0].args[1]}` ends", lambda: any(
+        self.expect(f"`{processes[0].args[1]}` ends", lambda: any(
             codes := [each.poll() for each in processes]) or None not in codes)
         for each in processes:
             if each.returncode:

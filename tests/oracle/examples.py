@@ -81,7 +81,7 @@ def try_earlier_interface(folder):
 
 def kill_a_rank(title, directory, job, settings, wanted, *more):
     running = start(job, directory, *settings, *more, failpoint=SLOW)
-    wait_for(lambda: step_of(directory) >= 3)
+    wait_for(lambda: step_of(directory) >= 3, story=directory)
     os.kill(max(script_ranks(directory, "train.py")), signal.SIGKILL)
     hurry(directory, SLOW)
     output, errors = running.communicate(timeout=240)

@@ -63,7 +63,7 @@ def train(w, name, sites, kill=None, worker=None, host=None, kind="parallel", sy
         hold.touch()
     p = start(spec, directory, failpoint=failpoint, KIND=kind, SLOW="0" if kill is None else "0.1", SAMPLES=str(samples), SIZE="8" if sync else "4", within=inside(host[0]) if host else (), **(env or {}))
     if kill is not None:
-        wait_for(lambda: step_of(directory) >= KILL_STEP or p.poll() is not None, LIMIT)
+        wait_for(lambda: step_of(directory) >= KILL_STEP, LIMIT, running=[p], story=directory)
         os.kill(next(pid for pid in script_ranks(directory, SCRIPT) if {f"VIADUCT_RANK={kill}", f"VIADUCT_SITE={sites[0]['name']}"}
                      <= set((Path("/proc") / str(pid) / "environ").read_text().split("\0"))), signal.SIGKILL)
         hold.unlink()

@@ -74,7 +74,7 @@ def deaths(w, wanted):
     directory = w / "killed"
     p = start(job(w, TWO), directory, KIND="gpt", SLOW="0.3", **FORKED)
     for role, step in (("rank", 3), ("ps", 8), ("coordinator", 13)):
-        wait_for(lambda: step_of(directory) >= step or p.poll() is not None, LIMIT)
+        wait_for(lambda: step_of(directory) >= step, LIMIT, running=[p], story=directory)
         found = script_ranks(directory, SCRIPT) if role == "rank" else [pid for pid, _ in processes(directory, role)]
         if found:
             os.kill(found[-1], signal.SIGKILL)
@@ -89,7 +89,7 @@ def stopped(w, wanted):
     directory = w / "stopped"
     spec = job(w, TWO)
     p = start(spec, directory, KIND="gpt", SLOW="0.1", **ENV)
-    wait_for(lambda: step_of(directory) >= 6 or p.poll() is not None, LIMIT)
+    wait_for(lambda: step_of(directory) >= 6, LIMIT, running=[p], story=directory)
     os.killpg(p.pid, signal.SIGINT)         # as Ctrl-C does: to all of them
     _, err = p.communicate(timeout=LIMIT)
     quiet = "Traceback" not in err and "Traceback" not in logs(directory)
@@ -108,7 +108,7 @@ def local_steps(w):
     killed = w / "local-killed"
     p = start(job(w, TWO, batch=32, steps=40), killed, SLOW="0.1", **env)
     for role, step in (("rank", 3), ("ps", 6)):
-        wait_for(lambda: step_of(killed) >= step or p.poll() is not None, LIMIT)
+        wait_for(lambda: step_of(killed) >= step, LIMIT, running=[p], story=killed)
         os.kill((script_ranks(killed, SCRIPT) if role == "rank" else [pid for pid, _ in processes(killed, role)])[-1], signal.SIGKILL)
     out, err = p.communicate(timeout=LIMIT)
     wrong = complete(killed, subprocess.CompletedProcess([], p.returncode, out, err))

@@ -51,8 +51,7 @@ class Watcher:
         with self.log.open("w") as out:
             self.process = subprocess.Popen([sys.executable, "-m", "tensorboard.main", "--logdir", run_dir, "--port", "0", "--reload_interval", "1",
                                              f"--load_fast={mode}"], stdout=out, stderr=out)
-        if not wait_for(lambda: "http://" in self.log.read_text(), 120):
-            raise RuntimeError(f"TensorBoard does not start: {self.log.read_text()}")
+        wait_for(lambda: "http://" in self.log.read_text(), 120, story=self.log.read_text)
         self.url = "http://" + self.log.read_text().split("http://")[1].split()[0] + "data/plugin/scalars/scalars?run=tb&tag=train%2Floss"
 
     def steps(self):
@@ -63,7 +62,7 @@ class Watcher:
             return []                                        # it has not read this tag yet
 
     def check(self, when, want):
-        wait_for(lambda: self.steps() == want, 30, every=0.2)
+        wait_for(lambda: self.steps() == want, 30, every=0.2, story=lambda: f"{self.steps()}\n{self.log.read_text()[-2000:]}")
         got = self.steps()
         test(f"{self.name}, {when}: every step once", got == want, f"{got}\n{self.log.read_text()[-2000:]}")
 
@@ -74,11 +73,11 @@ class Watcher:
 
 def follow(job, run_dir, watchers):
     p = start(job, run_dir, failpoint="worker-reduce:slow:150")
-    wait_for(lambda: step_of(run_dir) >= 30)
+    wait_for(lambda: step_of(run_dir) >= 30, story=run_dir)
     for pid, _words in processes(run_dir, "ps"):             # all copies at once: a rollback to the checkpoint
         os.kill(pid, signal.SIGKILL)
     wait_for(lambda: "generation 2" in (run_dir / "events.jsonl").read_text())
-    wait_for(lambda: step_of(run_dir) >= 45)
+    wait_for(lambda: step_of(run_dir) >= 45, story=run_dir)
     p.send_signal(signal.SIGINT)                             # a checkpoint, then the end
     p.communicate(timeout=60)
     events = (run_dir / "events.jsonl").read_text()

@@ -64,7 +64,7 @@ class Triton:
         def only():
             status, text = self.get("/v2/models/small")
             return status == 200 and json.loads(text)["versions"] == [str(version)]
-        return bool(wait_for(only, 60, every=0.2))
+        return bool(wait_for(only, 60, every=0.2, story=self.tail))
 
     def tail(self):
         return self.log.read_text()[-3000:]
@@ -100,7 +100,7 @@ def damaged_neighbour(triton, registry, probes):
     shutil.copytree(registry / "triton/small", other)
     (other / "1/model.onnx").write_bytes(b"damaged")
     (other / "config.pbtxt").write_text((other / "config.pbtxt").read_text().replace('"small"', '"other"'))
-    seen = wait_for(lambda: triton.get("/v2/health/ready")[0] == 400, 60, every=0.2)
+    seen = wait_for(lambda: triton.get("/v2/health/ready")[0] == 400, 60, every=0.2, story=triton.tail)
     test("a damaged model makes Triton as a whole not ready", bool(seen), triton.tail())
     answers = {p: triton.get(p)[0] for p in probes}
     test("the probes of the manifests still find this model ready", len(probes) == 2 and set(answers.values()) == {200}, answers)

@@ -13,7 +13,7 @@ from typing import Any
 import harness
 import psutil
 from public_programs import HERE, STEPS_BETWEEN_SAVES, words
-from public_trial import Trial
+from public_trial import DEADLINE_SECONDS, Trial
 
 sys.path.append(str(HERE.parent / "world"))
 runs = importlib.import_module("runs")
@@ -30,7 +30,7 @@ def kill_below(folder: Path) -> None:
         for pid in doomed:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, number)
-    assert harness.wait_for(lambda: all(map(harness.has_exited, doomed)))
+    harness.wait_for(lambda: all(map(harness.has_exited, doomed)))
 
 
 def has_second_save(copies: Path) -> bool:
@@ -68,7 +68,8 @@ def run_over_sites(trial: Trial) -> None:
             trial.held(1, run)
             lose_first_site(world)
             world.join("a", **environment)
-        trial.wait(trial.faults, lambda: run.poll() is not None)
+        harness.wait_for(lambda: run.poll() is not None or trial.refuse_restart(trial.faults),
+                         DEADLINE_SECONDS, 0.2, story=trial.log)
         world.ends(run)
     finally:
         kill_below(trial.folder)

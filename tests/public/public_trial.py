@@ -6,10 +6,8 @@ import re
 import signal
 import subprocess
 import sys
-import time
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Callable
 
 import harness
 from public_programs import HERE, Program, words
@@ -46,18 +44,16 @@ class Trial:
             "TORCHDYNAMO_DISABLE": "1", "PYTHONDONTWRITEBYTECODE": "",
             **self.program.environment}
 
-    def wait(self, start: int, condition: Callable[[], bool]) -> None:
-        """A restart after `start` that no fault has caused fails at once."""
-        deadline = time.monotonic() + DEADLINE_SECONDS
-        while not condition():
-            log = self.log()
-            assert time.monotonic() < deadline and f"restart {start + 1}:" not in log, log
-            time.sleep(0.2)
+    def refuse_restart(self, start: int) -> None:
+        """For the condition of a wait: a restart after `start` that no fault has caused fails."""
+        log = self.log()
+        assert f"restart {start + 1}:" not in log, log
 
     def held(self, start: int, launcher: subprocess.Popen[bytes]) -> list[int]:
         """Waits until the probe holds all ranks of a start, and returns their process ids."""
         marks = [self.folder / f"probe/held-{start}-{rank}" for rank in range(self.ranks)]
-        self.wait(start, lambda: launcher.poll() is not None or all(map(Path.is_symlink, marks)))
+        harness.wait_for(lambda: launcher.poll() is not None or all(map(Path.is_symlink, marks))
+                         or self.refuse_restart(start), DEADLINE_SECONDS, 0.2, story=self.log)
         assert launcher.poll() is None, self.log()
         return [int(os.readlink(mark)) for mark in marks]
 

@@ -199,7 +199,8 @@ class Served:
 
     def __enter__(self):
         try:
-            self.address = self.until(lambda s: s["champion"])["url"].removeprefix("http://")
+            status = self.status_when(lambda s: s["champion"])
+            self.address = status["url"].removeprefix("http://")
         except BaseException:
             self.__exit__()
             raise
@@ -220,14 +221,11 @@ class Served:
         return next((json.loads(path.read_text())
                      for path in folder.glob(f"server-*-{self.process.pid}.json")), None)
 
-    def until(self, condition):
-        def holds():
-            assert self.process.poll() is None, self.log.read_text()
-            status = self.status()
+    def status_when(self, condition):
+        def fitting():      # the status of a server that has died may still be there
+            status = self.process.poll() is None and self.status()
             return status and condition(status) and status
-        status = harness.wait_for(holds, 300, every=0.1)
-        assert status, self.log.read_text()
-        return status
+        return harness.wait_for(fitting, 300, 0.1, running=[self.process], story=self.log.read_text)
 
     def request(self, path, body=None, connection=None, **headers):
         """Status, the version that answered, and the body."""
@@ -281,7 +279,7 @@ class Load:
 
     def all_get(self, version):
         self.last[:] = [0] * CLIENTS
-        assert harness.wait_for(lambda: self.failures or set(self.last) == {version}, 300)
+        harness.wait_for(lambda: self.failures or set(self.last) == {version}, 300)
         assert not self.failures, self.failures[:5]
 
     def __exit__(self, kind, *_):

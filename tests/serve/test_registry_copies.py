@@ -314,7 +314,7 @@ def test_a_cloud_site_serves_and_rolls_back_while_home_is_away(program, workspac
     with Served(cloud, workspace / "work", "--sync-every", 3) as served:
         assert answering() == 1
         home("promote", "small", 2)
-        served.until(lambda status: status["champion"] == 2)
+        served.status_when(lambda status: status["champion"] == 2)
         assert answering() == 2
         away = home.root.rename(workspace / "away")
         s3.kill()
@@ -322,7 +322,7 @@ def test_a_cloud_site_serves_and_rolls_back_while_home_is_away(program, workspac
         assert "is loaded at" in said and f"warning: the copy {address}" in said
         assert answering() == 1
         s3.start()
-        assert harness.wait_for(lambda: not cloud("ls").stderr, 300, every=0.5)
+        harness.wait_for(lambda: not cloud("ls").stderr, 300, every=0.5)
     away.rename(home.root)
     home("sync")
     assert home.champion() == 1 and "wrong answers" in reasons(home)

@@ -120,7 +120,7 @@ def test_a_signal_leaves_no_plain_files(program, workspace):
                 assert held.exists(), process.communicate()[1]
                 os.killpg(process.pid, signo)
             held.unlink()
-            assert harness.wait_for(lambda: not os.listdir(memory)), words
+            harness.wait_for(lambda: not os.listdir(memory), story=lambda words=words: words)
 
 
 def test_a_server_has_the_plain_files_only_in_memory(program, workspace, tools, monkeypatch):
@@ -142,8 +142,8 @@ def test_a_server_has_the_plain_files_only_in_memory(program, workspace, tools, 
         models("rollback", models.model)
         assert served.complete("the")[:2] == (200, 1)
         assert not files_with(b"GGUF\3\0\0\0", workspace) + files_with(TEXT.encode(), workspace)
-        assert harness.wait_for(lambda: len(loaded_files(models)) == 1, 60, every=0.3)
+        harness.wait_for(lambda: len(loaded_files(models)) == 1, 60, every=0.3)
         loaded, = loaded_files(models)
         assert loaded.is_relative_to("/dev/shm") and loaded.exists()
         served.process.kill()
-        assert harness.wait_for(lambda: not loaded.parent.exists())
+        harness.wait_for(lambda: not loaded.parent.exists())

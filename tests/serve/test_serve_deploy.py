@@ -79,8 +79,8 @@ def kubectl(top, tools):
         assert code is None or result.returncode == code, result.stderr
         return result
     try:
-        assert harness.wait_for(lambda: call("get", "--raw=/readyz", code=None).returncode == 0,
-                                300, every=1), (top / "cluster.log").read_text()[-2000:]
+        harness.wait_for(lambda: call("get", "--raw=/readyz", code=None).returncode == 0,
+                         300, every=1, story=lambda: (top / "cluster.log").read_text()[-2000:])
         namespaces = [{"apiVersion": "v1", "kind": "Namespace", "metadata": {
             "name": name, "labels": {"pod-security.kubernetes.io/warn": "restricted"}}}
             for name in ("onprem", "cloud", "edge", "plain")]

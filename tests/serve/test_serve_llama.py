@@ -81,7 +81,7 @@ def test_no_request_fails_in_promotions_rollbacks_and_bad_canaries(models, works
         assert load.answers[tokenizer] == 0
 
         rollout = models.start("rollout", "small", third, "--share", 50, "--watch", 600, *ANY_SPEED)
-        assert harness.wait_for(lambda: load.answers[third] > 10, 300)
+        harness.wait_for(lambda: load.answers[third] > 10, 300)
         assert "is being rolled out" in models("rollout", "small", second, code=6).stderr
         served.signal_server(str(models.root / f"store/small/{third}/"), signal.SIGKILL)
         assert "is rolled back" in ended(rollout, 3)
@@ -99,7 +99,7 @@ def test_no_request_fails_in_promotions_rollbacks_and_bad_canaries(models, works
         models("rollout", "small", cut, *forced, code=3)
         models("rollback", "small")
         assert "answers with version 1" in models("show", "small").stdout
-        served.until(lambda status: len(status["baseline"]["values"]) > 1)
+        served.status_when(lambda status: len(status["baseline"]["values"]) > 1)
         load.over.set()
         for thread in load.threads:
             thread.join()
@@ -117,21 +117,21 @@ def test_a_killed_command_leaves_no_canary_and_no_server(models, workspace):
     models("promote", "small", 1)
     with Served(models, workspace / "work") as served:
         rollout = models.start("rollout", "small", 2, "--watch", 600)
-        served.until(lambda status: status["share"])
+        served.status_when(lambda status: status["share"])
         (python,) = set(processes_with(f"--registry={models.root}")) & set(
             processes_with("--verb=canary"))
         os.kill(python, signal.SIGKILL)
         ended(rollout, 1)
         long_ago = time.time() - 31
         os.utime(models.root / "live/small/rollout.json", (long_ago, long_ago))
-        served.until(lambda status: not status["canary"])
+        served.status_when(lambda status: not status["canary"])
         assert served.request("/health", **{"Viaduct-Version": "2"})[0] == 404
 
         served.signal_server(str(models.root / "store/small/1/"), signal.SIGKILL)
-        assert harness.wait_for(lambda: "ended" in served.log.read_text(), 300)
-        assert harness.wait_for(lambda: served.request("/health")[:2] == (200, 1), 300, every=0.2)
+        harness.wait_for(lambda: "ended" in served.log.read_text(), 300)
+        harness.wait_for(lambda: served.request("/health")[:2] == (200, 1), 300, every=0.2)
         served.process.kill()
-    assert harness.wait_for(lambda: not processes_with(str(workspace)), 60, every=0.2)
+    harness.wait_for(lambda: not processes_with(str(workspace)), 60, every=0.2)
 
 
 def test_limits_are_measured_in_the_server(models):

@@ -112,7 +112,7 @@ class Prometheus:
                 if not numpy.isnan(value := float(row["value"][1]))]
 
     def shows(self, expression):
-        assert harness.wait_for(lambda: self.values(expression), 120, every=0.5), expression
+        harness.wait_for(lambda: self.values(expression), 120, every=0.5, story=lambda: expression)
 
 
 def test_dashboard_and_alerts_on_the_metrics_of_a_real_server(top, models, workspace):
@@ -127,7 +127,7 @@ def test_dashboard_and_alerts_on_the_metrics_of_a_real_server(top, models, works
                 for target in panel["targets"]:
                     prometheus.shows(target["expr"])
             # A scrape has only 500 ms here, and one that is late makes a target seem down.
-            assert harness.wait_for(lambda: [prometheus.values(expression) for expression in (
+            harness.wait_for(lambda: [prometheus.values(expression) for expression in (
                 "up", "ALERTS", monitoring.ERRORS)] == [[1, 1, 1], [], [0]], every=0.5)
             # A pod has no proxy beside it, so each rule needs a source in Triton's own metrics.
             for rule in yaml.safe_load((folder / "rules.yml").read_text())["groups"][0]["rules"]:
@@ -137,7 +137,7 @@ def test_dashboard_and_alerts_on_the_metrics_of_a_real_server(top, models, works
             load.over.set()
             prometheus.shows('ALERTS{alertname="ViaductModelReplayFailing"}')
             fault(top, 1, "errors")
-            assert harness.wait_for(
+            harness.wait_for(
                 lambda: served.request(INFER, BODY)[0] == 500 and prometheus.values(
                     'ALERTS{alertname="ViaductModelErrors"}'), 120, every=0.2)
             load.failures.clear()       # a request may have been under way at the first fault

@@ -18,11 +18,11 @@ def results(folder):
 def _run_until(spec, mark, *words):
     directory = spec.parent / "run"
     process = harness.start(spec, directory, *words)
-    harness.wait_for(lambda: mark.exists() or process.poll() is not None, own_runs.TIMEOUT_S, 0.1)
-    assert mark.exists(), _outputs(spec.parent)
+    harness.wait_for(mark.exists, own_runs.TIMEOUT_S, 0.1, running=[process],
+                     story=lambda: _outputs(spec.parent))
     with subprocess.Popen([harness.PROGRAM, "stop", directory]):
-        harness.wait_for(lambda: harness.events(directory, "stopped") or process.poll() is not None,
-                         own_runs.TIMEOUT_S, 0.1)
+        harness.wait_for(lambda: harness.events(directory, "stopped"), own_runs.TIMEOUT_S, 0.1,
+                         running=[process], story=lambda: _outputs(spec.parent))
         mark.write_text("stopped")      # else the agent would give the busy script time to end
         process.communicate(timeout=own_runs.TIMEOUT_S)
     report = harness.report(directory)

@@ -35,9 +35,8 @@ class Job:
             lines = harness.json_lines(path) if path.exists() else []
             return [n for n in lines if n["incarnation"] == incarnation]
 
-        harness.wait_for(lambda: len(found()) >= count or self.process.poll() is not None,
-                         PATIENCE_S, every=0.05)
-        assert len(found()) >= count, harness.logs(self.directory)
+        harness.wait_for(lambda: len(found()) >= count, PATIENCE_S, every=0.05,
+                         running=[self.process], story=self.directory)
         return sorted(found(), key=lambda n: n["rank"])
 
     def spares(self):

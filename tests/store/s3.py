@@ -70,7 +70,7 @@ class Server:
             "-s3.port.iceberg=0", "-s3.config=s3.json", "-s3.localSocket=s3.sock",
             "-filer.localSocket=filer.sock",
             *(f"-{name}={port}" for name, port in zip(names, self.ports)))
-        assert harness.wait_for(self._takes_files, 120, 0.5), (self.folder / "log").read_text()
+        harness.wait_for(self._takes_files, 120, 0.5, story=(self.folder / "log").read_text)
         if is_first:
             time.sleep(WARM_UP_S)
 

@@ -91,13 +91,13 @@ def test_an_absent_store_is_reported_and_caught_up(s3, workspace, monkeypatch):
     process = harness.start(job, run, "--resume", "train.steps=99999", "checkpoint.every=1h",
                             f"coordinator.metrics=127.0.0.1:{port}",
                             failpoint=harness.paced(lane_ms=50))
-    assert harness.wait_for(lambda: harness.step_of(run) > 1)
-    assert harness.wait_for(lambda: metric("viaduct_store_up") == ["0", "1"], every=0.2)
+    harness.wait_for(lambda: harness.step_of(run) > 1)
+    harness.wait_for(lambda: metric("viaduct_store_up") == ["0", "1"], every=0.2)
     assert "connection refused" in harness.viaduct("status", run).stdout
     ckpt("upload", run, code=6)
     s3.start()
-    assert harness.wait_for(lambda: harness.events(run, "caught up"))
-    assert harness.wait_for(lambda: metric("viaduct_checkpoint_stored") == ["1", "1"], every=0.2)
+    harness.wait_for(lambda: harness.events(run, "caught up"))
+    harness.wait_for(lambda: metric("viaduct_checkpoint_stored") == ["1", "1"], every=0.2)
     assert json.loads(harness.viaduct("status", run, "--json").stdout)["checkpoint"]["copies"] == 3
     for pid, words in harness.command_lines():
         if words[1:4] == [b"uploader", b"--run", bytes(run)]:
@@ -122,7 +122,7 @@ def test_training_and_pruning_pass_an_upload_that_hangs(s3, workspace):
                                 failpoint=slow, **variables)
         assert begun.wait(60)
         harness.hurry(run, slow)
-        assert harness.wait_for(lambda: harness.report(run).get("status") == "completed")
+        harness.wait_for(lambda: harness.report(run).get("status") == "completed")
         assert harness.report(run)["checkpoint"]["copies"] == 1
         go_on.set()
         process.communicate(timeout=120)

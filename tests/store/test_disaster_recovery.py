@@ -59,15 +59,11 @@ class Machines:
     def succeeds(self, process):
         assert process.wait(PATIENCE_S) == 0, self.output.read_text()
 
-    def wait_for(self, condition, processes, every_s=0.05):
-        harness.wait_for(lambda: condition() or any(p.poll() is not None for p in processes),
-                         PATIENCE_S, every_s)
-        assert condition(), self.output.read_text()
-
     def train(self, at_the_hub, joins):
         processes = [self.start("hub", at_the_hub)]
         address = self.run / "state/coordinator.addr"
-        self.wait_for(lambda: address.exists() and "tls:" in address.read_text(), processes)
+        harness.wait_for(lambda: address.exists() and "tls:" in address.read_text(), PATIENCE_S,
+                         running=processes, story=self.output.read_text)
         for site, line in zip(SITES, joins.splitlines()):
             shutil.copy(self.run / f"state/tokens/{site}.token", self.disks / site)
             shutil.copy(self.hub / "home/run.key", self.disks / site / "home")
@@ -86,7 +82,7 @@ class Machines:
                 for pid in alive:
                     with contextlib.suppress(ProcessLookupError):
                         os.kill(pid, number)
-            assert harness.wait_for(lambda: all(map(harness.has_exited, alive)))
+            harness.wait_for(lambda: all(map(harness.has_exited, alive)))
         for seal in Path("/dev/shm").glob(f"viaduct-{job}-*"):
             seal.unlink(missing_ok=True)
         shutil.rmtree(self.disks)
@@ -110,8 +106,9 @@ def test_the_run_continues_after_the_loss_of_every_disk(workspace, s3, forked, m
 
     processes = machines.train(start, joins)
     repeated = range(SAVED_STEP + 1, HELD_STEP - 2)
-    machines.wait_for(lambda: repeated[-1] in machines.losses() and sum(
-        name.endswith("/verified") for name in s3.names(bucket)) == len(SITES), processes, 2)
+    harness.wait_for(lambda: repeated[-1] in machines.losses() and sum(
+        name.endswith("/verified") for name in s3.names(bucket)) == len(SITES), PATIENCE_S, 2,
+        running=processes, story=machines.output.read_text)
     for site in SITES:      # a real hub cannot see the scripts of its sites
         shutil.rmtree(machines.disks / site / f"train-{site}/script")
     mark = next(name for name in s3.names(bucket) if name.endswith("/verified"))

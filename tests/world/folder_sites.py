@@ -119,8 +119,8 @@ class Run:
         return self._all(lambda rank: self.copies[rank].finish(self.steps[rank]))[0]
 
     def await_copy(self, step):
-        assert harness.wait_for(lambda: self.link.steps.count(step) >= len(self.ranks)
-                                or self.link.failures, 60, 0.01)
+        harness.wait_for(lambda: self.link.steps.count(step) >= len(self.ranks)
+                         or self.link.failures, 60, 0.01)
         assert not self.link.failures
         return self.copy(step)
 
@@ -128,7 +128,8 @@ class Run:
         """Until the parents have dealt with all that happened before."""
         copier = self.copies[0]._running[1]
         polls = copier._polls
-        assert harness.wait_for(lambda: copier._polls > polls + 1, 60, 0.01), self.link.failures
+        harness.wait_for(lambda: copier._polls > polls + 1, 60, 0.01,
+                         story=lambda: self.link.failures)
 
     def copy(self, step, site="a"):
         return stored.Copy(self.folder / f"run/ckpt/{site}/step-{step:08}")

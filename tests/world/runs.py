@@ -37,7 +37,7 @@ def _can_mount():
                           capture_output=True, check=False).returncode == 0
 
 
-class World:
+class World(harness.Watched):
     """A run over the sites a, b, ... of this machine. Use the `workspace` fixture as `folder`.
 
     saves: checkpoint.folder. hub: the sites come by join(). `top` replaces keys of the spec, but
@@ -46,6 +46,8 @@ class World:
     With `forking`, a path of forks.python(), Viaduct's hook finds PyTorch imported. The rank
     `fresh`, such as "a0", still has the usual order.
     """
+
+    patience_s = TIMEOUT_S
 
     forking = None
 
@@ -118,11 +120,6 @@ class World:
         """The terminal's text of a run that must fail, in one line."""
         self.ends(self.start(*words, **environment), 3, "failed")
         return " ".join(self.terminal().split())
-
-    def wait_for(self, condition):
-        found = harness.wait_for(condition, TIMEOUT_S, 0.05)
-        assert found, self.story()
-        return found
 
     def terminal(self):
         return (self.folder / "terminal").read_text(errors="replace")

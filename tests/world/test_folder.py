@@ -336,7 +336,7 @@ def test_an_open_file_holds_up_the_copy_with_a_notice(make, monkeypatch):
         file.write(b"half")
         run.step(times=4)
         monkeypatch.setattr(copier, "STARVED_S", 0)
-        assert harness.wait_for(lambda: run.link.notices, 60, 0.01)
+        harness.wait_for(lambda: run.link.notices, 60, 0.01)
         assert "rank0.pt is open for writing at rank 0" in run.link.notices["folder_not_copied"]
     run.start()
     assert run.files() == old
@@ -359,7 +359,7 @@ def test_a_save_in_a_thread_counts_when_it_is_over(make):
     last = run.journals[0].spans()[-1].last
     between.wait()
     assert last == 2
-    assert harness.wait_for(lambda: run.step() or run.copies[1].step > 2, 60, 0.02)
+    harness.wait_for(lambda: run.step() or run.copies[1].step > 2, 60, 0.02)
     jobs.put(False)
     run.start()
     assert run.files() == {"rank0.pt": b"new", "optimizer.pt": b"new", "rank1.pt": b"old1"}
@@ -383,7 +383,7 @@ def test_a_program_that_overwrites_faster_than_the_copy_is_held(make, monkeypatc
         run.step()
         run.write(0, "ckpt.pt", b"%d" % run.steps[0])
         return run.link.steps
-    assert harness.wait_for(trained, 60, 0.005)
+    harness.wait_for(trained, 60, 0.005)
     step = run.start().step
     assert run.files() == {"ckpt.pt": b"%d" % step}
 

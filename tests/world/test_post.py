@@ -44,8 +44,8 @@ class Run:
         (self.folder / "spec.yaml").write_text(json.dumps(spec))
         self.viaduct("run", self.folder / "spec.yaml", "--dir", self.dir)
         for site in "ab" if self.hub else "":
-            token = self.wait_for(f"run/state/tokens/{site}.token")
-            self.wait_for("run/state/coordinator.addr")
+            token = self.written(f"run/state/tokens/{site}.token")
+            self.written("run/state/coordinator.addr")
             self.viaduct("join", "--token", token, "--dir", self.folder / f"join-{site}")
         return self
 
@@ -62,8 +62,8 @@ class Run:
                 env=harness.environment(VIADUCT_SPARE="off")))
         return self.processes[-1]
 
-    def wait_for(self, name):
-        assert harness.wait_for((self.folder / name).exists), (self.folder / "terminal").read_text()
+    def written(self, name):
+        harness.wait_for((self.folder / name).exists, story=(self.folder / "terminal").read_text)
         return self.folder / name
 
     def next_start(self):
@@ -73,7 +73,7 @@ class Run:
 
     def place(self, rank):
         sites = (Site("a", int(self.hub), 2), Site("b", 1 + self.hub, 2))
-        servers = self.wait_for(f"{sites[rank // 2].name}.json").read_text()
+        servers = self.written(f"{sites[rank // 2].name}.json").read_text()
         return Place(self.start, sites, rank, "", 0, servers)
 
     def post(self, rank, channel=0, **changes):
