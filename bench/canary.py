@@ -41,10 +41,10 @@ def moves(models: Any, load: Any, by: str, *words: str) -> None:
 
 def bad_canary(top: Path, served: Any, kind: str, said: str) -> float:
     """Seconds from its first share of the traffic until it has none."""
-    assert harness.wait_for(lambda: not list(served.work.glob("*/viaduct-v2-*")), 300)
+    harness.wait_for(lambda: not list(served.work.glob("*/viaduct-v2-*")), 300)
     fault(top, 2, kind)
     rollout = served.models.start(*ROLLOUT)
-    served.until(lambda status: status["share"])
+    served.status_when(lambda status: status["share"])
     start = time.monotonic()
     if kind in ("hangs", "dies"):
         served.signal_server(f"--model-repository={next(served.work.glob('*/viaduct-v2-*'))}",
@@ -72,7 +72,7 @@ def by_hand(models: Any) -> None:
             return status, 2 if b'"model_version":"2"' in data else 1, data
     try:
         url = f"http://{Alone.address}"
-        assert harness.wait_for(lambda: Client(url).answers("/v2/models/small/ready"), 300)
+        harness.wait_for(lambda: Client(url).answers("/v2/models/small/ready"), 300)
         with Load(Alone(), INFER, BODY, checker(models), PAUSE_S) as load:
             moves(models, load, "Triton alone", "--server", url)
     finally:

@@ -8,6 +8,8 @@ from __future__ import annotations
 import argparse
 import collections
 import contextlib
+import functools
+import importlib
 import json
 import os
 import signal
@@ -16,7 +18,6 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,9 @@ STEP_S, ROUND_STEPS, BATCH = 0.25, 20, 4
 PATIENCE_S = 600
 FAULTS = {"undisturbed": None, "killed": signal.SIGKILL, "killed-overlap": signal.SIGKILL,
           "silent": signal.SIGSTOP}
+sys.path.append(str(ROOT / "tests/e2e"))
+harness = importlib.import_module("harness")
+wait_for = functools.partial(harness.wait_for, seconds=PATIENCE_S, every=0.2)
 
 
 def family(pid: int) -> list[int]:
@@ -42,14 +46,6 @@ def send(process: subprocess.Popen[bytes], number: int) -> None:
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, each)
-
-
-def wait_for(condition: Callable[[], object]) -> None:
-    end_s = time.monotonic() + PATIENCE_S
-    while not condition():
-        if time.monotonic() > end_s:
-            sys.exit(f"a run has not begun within {PATIENCE_S} s")
-        time.sleep(0.2)
 
 
 class Run:

@@ -45,17 +45,14 @@ def once(folder, wan, hidden, optimizer, shards):
 
     run = start(wan.home, "run", job_in(folder, hidden, optimizer, shards), "--dir", run_dir)
     try:
-        wait_for(lambda: step_of(run_dir) > 20)
+        wait_for(lambda: step_of(run_dir) > 20, story=run_dir)
         plain = wan.plain_tcp_s(4 * elems)
         before, began = wan.crossed(), time.time()
         first = step_of(run_dir)
         start(wan.edge, "join", f"{wan.HOME}:{PORT}", "--site", "edge", "--token", run_dir / "state/tokens/edge.token", "--dir", edge_dir)
-        wait_for(lambda: events(run_dir, "site works"), 120)
+        works = wait_for(lambda: events(run_dir, "site works"), 120, story=run_dir)
         crossed = [b - a for a, b in zip(before, wan.crossed())]
-        works = events(run_dir, "site works")
-        if not works:
-            raise RuntimeError("the visitor never contributed")
-        wait_for(lambda: step_of(run_dir) >= works[0]["step"] + STEPS_AFTER, 300)
+        wait_for(lambda: step_of(run_dir) >= works[0]["step"] + STEPS_AFTER, 300, story=run_dir)
         lines = [json.loads(line) for line in (run_dir / "metrics.jsonl").read_text().splitlines()]
         gaps = {b["step"]: b["seconds"] - a["seconds"] for a, b in zip(lines, lines[1:])}
         alone = [s for step, s in gaps.items() if step < first]

@@ -44,12 +44,11 @@ def once(folder, link, way, rounds):
     with Wan(*link) as wan:
         run = start(wan.home, "run", job_in(folder, way), "--dir", run_dir)
         try:
-            wait_for(lambda: events(run_dir, "view"))
+            wait_for(lambda: events(run_dir, "view"), story=run_dir)
             start(wan.edge, "join", f"{wan.HOME}:{PORT}", "--site", "edge", "--token", run_dir / "state/tokens/edge.token", "--dir", edge_dir)
-            if not wait_for(lambda: events(run_dir, "site works"), 240):
-                raise RuntimeError("the second site never contributed")
+            wait_for(lambda: events(run_dir, "site works"), 240, story=run_dir)
             first = events(run_dir, "site works")[0]["step"] + way["every"]     # one round more, in which it gets its replicas
-            wait_for(lambda: step_of(run_dir) >= first, 300)
+            wait_for(lambda: step_of(run_dir) >= first, 300, story=run_dir)
             before = wan.crossed()
             began = lines(run_dir)[-1]
             wait_for(lambda: lines(run_dir)[-1]["round"] >= began["round"] + rounds, 600, every=1)

@@ -7,22 +7,24 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import importlib
 import json
 import os
 import socket
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Sequence
 from pathlib import Path
 from statistics import mean, median, quantiles
-from typing import Any, Callable
+from typing import Any
 
 HERE = Path(__file__).resolve().parent
 sys.path.append(str(HERE / "rivals"))
 import compare  # noqa: E402
 
+sys.path.append(str(HERE.parent / "tests/e2e"))
+harness = importlib.import_module("harness")
 VIADUCT, SCRIPT = HERE.parent / "viaduct", HERE / "one_world_script.py"
 RANKS = 2           # of a site
 WARM_STEPS = 2      # DDP builds its buckets again in the second step
@@ -69,13 +71,6 @@ class Job(contextlib.ExitStack):
                 [*(self.sites.inside(site) if self.sites else []), *map(str, command)], env=env,
                 cwd=self.folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log))
 
-    def _wait_for(self, condition: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + PATIENCE_S
-        while not condition():
-            if time.monotonic() > deadline or any(p.poll() is not None for p in self.processes):
-                raise RuntimeError("a job has failed or hangs")
-            time.sleep(0.05)
-
     def torchrun(self, port: int) -> None:
         words = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={RANKS}"]
         if not self.sites:
@@ -99,7 +94,7 @@ class Job(contextlib.ExitStack):
         self._spawn(0, VIADUCT, "run", "job.yaml", "--dir", self.folder / "run")
         if self.sites:
             token = self.folder / "run/state/tokens/b.token"
-            self._wait_for(token.exists)
+            harness.wait_for(token.exists, PATIENCE_S, running=self.processes)
             self._spawn(1, VIADUCT, "join", address, "--site", "b", "--token", token,
                         "--dir", self.folder / "join")
 
@@ -110,7 +105,7 @@ class Job(contextlib.ExitStack):
 
     def ask(self, *order: object) -> list[Any]:
         """The answer of each rank to that method of the script."""
-        self._wait_for(self._has_all_ranks)
+        harness.wait_for(self._has_all_ranks, PATIENCE_S, running=self.processes)
         for rank in self.ranks:
             rank.send(json.dumps(order).encode())
         return [json.loads(rank.recv(1 << 16)) for rank in self.ranks]
