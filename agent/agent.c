@@ -353,7 +353,7 @@ static void keep_notice(const struct agent *a, const struct msg_notice *m)
         fclose(f);
 }
 
-/* For python/viaduct/loop/checkpoint/restore.py. Not synced, because each new link brings it. */
+/* For python/viaduct/common/checkpoint/restore.py. Not synced, because each new link brings it. */
 static void keep_saved_step(struct agent *a, const struct msg_saved *m)
 {
     char path[PATH_MAX], made[PATH_MAX + 8];

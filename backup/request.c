@@ -1,5 +1,5 @@
 /* Answers one request of a site that is about to choose its state.
- * python/viaduct/loop/checkpoint/restore.py writes the request, and reads the answer. */
+ * python/viaduct/common/checkpoint/restore.py writes the request, and reads the answer. */
 #include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>

@@ -77,7 +77,7 @@ static uint32_t choose(const float *values, uint32_t count, uint32_t k, uint16_t
 }
 
 /* Of `counted` values among zeros; overwrites them. The upper half is added to the lower one until
- * one sum is left. A GPU can keep that order: python/viaduct/loop/tensors/topk_codec.py. */
+ * one sum is left. A GPU can keep that order: python/viaduct/common/tensors/topk_codec.py. */
 static double mean_of(double *sums, uint32_t length, uint32_t counted)
 {
     if (length == 0 || counted == 0)

@@ -1,4 +1,4 @@
-/* Checkpoints of own-loop runs for python/viaduct/loop/native/hdf5.py, which is of the same
+/* Checkpoints of own-loop runs for python/viaduct/common/native/hdf5.py, which is of the same
  * version. No part of the public interface. One thread at a time may write, adopt, read or
  * close. */
 #ifndef VIADUCT_CLIENT_CHECKPOINTS_H

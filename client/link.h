@@ -1,4 +1,4 @@
-/* The rank of an own-loop run, as python/viaduct/loop/native/link.py calls it; that file
+/* The rank of an own-loop run, as python/viaduct/common/native/link.py calls it; that file
  * describes the calls. The library exports them for the Python package of its own version only.
  * They are no part of the promise of viaduct.h, whose codes they return. */
 #ifndef VIADUCT_CLIENT_LINK_H

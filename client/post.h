@@ -1,4 +1,4 @@
-/* Messages between the ranks of `parallel: torchrun`, as python/viaduct/world/post.py calls them.
+/* Messages between the ranks of `parallel: torchrun`, for python/viaduct/common/messages/post.py.
  * Like link.h, this is no part of the promise of viaduct.h.
  *
  * A line is the stream to one server for one urgency; the caller chooses among them. Any thread may

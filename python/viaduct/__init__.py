@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING, Any, Mapping, Optional, overload
 
 # A forked rank runs this file again, and finds the subpackage loaded but not bound to its name.
 from . import adapter
+from .common.settings import is_torchrun as _is_torchrun
 from .ending import listen as _listen_for_end
 from .errors import ViaductError
 from .integrations.adapt import adapt
 from .loop.planned import rank, world_size
-from .loop.settings import is_torchrun as _is_torchrun
 from .loop.settings import may_read
 from .spare.guard import release as _release_guard
 

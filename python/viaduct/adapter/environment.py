@@ -6,7 +6,8 @@ import json
 import os
 from collections.abc import Mapping
 
-from ..loop import settings
+from ..common import settings
+from ..loop.settings import rehearsal_folder
 
 
 @dataclasses.dataclass(frozen=True)
@@ -69,7 +70,7 @@ def launch() -> Launch:
         output_dir = launch().rehearsal_folder or output_dir
         ```
     """
-    phase, folder = os.environ.get("VIADUCT_PHASE", ""), settings.rehearsal_folder()
+    phase, folder = os.environ.get("VIADUCT_PHASE", ""), rehearsal_folder()
     if not os.environ.get("VIADUCT_LOOP"):
         return Launch(phase=phase, rehearsal_folder=folder)
     spec = settings.from_environment()

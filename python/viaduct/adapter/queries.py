@@ -16,7 +16,7 @@ def has_state(value: object) -> bool:
         run.state["helpers"] = {k: v for k, v in vars(callback).items() if has_state(v)}
         ```
     """
-    from ..loop.tensors.inventory import accessors_of
+    from ..common.tensors.inventory import accessors_of
     return accessors_of(value) is not None
 
 

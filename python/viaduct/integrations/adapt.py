@@ -17,9 +17,12 @@ ADAPTERS = {("transformers", "Trainer"): "huggingface.trainer"}
 # The end of each refusal, except for data.sources, which that mode refuses too.
 OR_TORCHRUN = " Or use `parallel: torchrun` in the spec, with the unchanged program."
 # What these refuse is a limit of `parallel: script`. Their words are for a script's own loop.
-REFUSERS = ("viaduct.adapter.hooks", *(f"viaduct.loop.{name}" for name in (
-    "data.", "mesh.", "position", "state.capture", "state.tree", "state.optimizer_state",
-    "stepping.batches", "sync.duplicate_data", "sync.grad_hooks", "tensors.local_shards")))
+REFUSERS = (
+    "viaduct.adapter.hooks", "viaduct.common.tensors.local_shards", "viaduct.loop.data.",
+    "viaduct.loop.mesh.", "viaduct.loop.position", "viaduct.loop.state.capture",
+    "viaduct.loop.state.tree", "viaduct.loop.state.optimizer_state",
+    "viaduct.loop.stepping.batches", "viaduct.loop.sync.duplicate_data",
+    "viaduct.loop.sync.grad_hooks")
 
 
 def in_run() -> bool:

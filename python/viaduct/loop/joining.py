@@ -7,8 +7,9 @@ from typing import Any
 
 import torch
 
+from ..common import settings
 from ..versions import check_torch
-from . import allocator, settings
+from . import allocator
 from .phases import late_export
 from .run import Run
 

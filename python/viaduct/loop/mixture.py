@@ -7,6 +7,7 @@ from typing import Any, Callable
 
 from torch.utils.data import DataLoader
 
+from ..common.settings import DataSource
 from ..consistency import data_survey, facts
 from .data.loader import Host
 from .data.options import FETCHING, Recipe, recipe_of
@@ -15,7 +16,6 @@ from .data.source_batches import MixedFeed, StreamRows, hashed
 from .data.source_sampler import Mixer, site_of
 from .errors import SourceError
 from .position import EPOCHS
-from .settings import DataSource
 from .stepping.batches import Feeds, RunLoader
 
 Openers = Mapping[str, Callable[[], object]]

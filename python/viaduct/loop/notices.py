@@ -3,8 +3,8 @@ from __future__ import annotations
 
 import warnings
 
-from . import timing
-from .native.link import Link
+from ..common import timing
+from ..common.native.link import Link
 from .progress import Progress
 
 

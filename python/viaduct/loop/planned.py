@@ -4,7 +4,7 @@ from __future__ import annotations
 import json
 import os
 
-from .settings import is_torchrun
+from ..common.settings import is_torchrun
 
 asked: set[str] = set()     # the functions below that the script or an adapter has called
 

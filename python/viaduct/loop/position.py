@@ -5,22 +5,12 @@ seal begins at its index. Values that the script gathered on the way there are k
 """
 from __future__ import annotations
 
-from typing import Any, TypedDict, TypeVar
+from typing import Any, TypeVar
+
+from ..common.checkpoint.labels import Place
 
 STEPS, EPOCHS, MANUAL = "steps", "epochs", "begin_step"
 T = TypeVar("T")
-
-
-class Place(TypedDict):
-    """A Position, as the label of a seal or a checkpoint stores it."""
-
-    loop: int
-    at: int
-    count: int | None
-    final: bool
-    broke: bool
-    first_steps: list[int]
-    gathered: dict[str, list[object]]
 
 
 class Position:

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Any, TypeVar, Union, overload
 
 import torch
 
+from ..common.native.link import Link
+from ..common.settings import DataSource, Settings
 from ..errors import JOB_FAILED, Reporter, ends_only_process
 from . import seeds
 from .checks import late_export, own_weights, step_limit
@@ -27,10 +29,9 @@ from .errors import SourceError
 from .logged_loss import LoggedLoss
 from .mesh.site import Site, lost_peer
 from .mixture import Mixture, Openers, check_openers
-from .native.link import Link
 from .position import EPOCHS, MANUAL, STEPS
 from .progress import Progress
-from .settings import DataSource, Settings, check_agrees
+from .settings import check_agrees
 from .stepping.assembly import FeedsT, Parts, Prepared
 from .stepping.batches import Feeds, RunLoader
 from .stepping.schedules import Schedules

@@ -10,10 +10,10 @@ from typing import Any
 
 import torch
 
+from ..common.tensors.local_shards import canonical_name
 from ..compress import pretrained
 from ..compress.needs import ExportError
 from ..compress.onnx_file import difference
-from ..loop.tensors.local_shards import canonical_name
 from .task import Task, clone
 
 SAME_BOUND = 1e-3       # of two outputs, as a share of the largest value

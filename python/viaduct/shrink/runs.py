@@ -8,6 +8,9 @@ from typing import Any, NoReturn
 
 import torch
 
+from ..common.tensors import generators
+from ..common.tensors.inventory import gpus_of
+from ..common.tensors.local_shards import is_distributed
 from ..compress.needs import ExportError
 from ..errors import exit_now
 from ..loop import joining
@@ -15,9 +18,6 @@ from ..loop.phases.base import ShortRun
 from ..loop.phases.export import set_stance
 from ..loop.run import Run
 from ..loop.stepping.batches import Feeds
-from ..loop.tensors import generators
-from ..loop.tensors.inventory import gpus_of
-from ..loop.tensors.local_shards import is_distributed
 from . import wishes
 from .channels import size_of
 from .export import StudentExport

@@ -10,18 +10,17 @@ from typing import Any
 import torch
 
 from .. import parallel
+from ..common.native import hdf5
+from ..common.tensors import hashes
+from ..common.tensors.local_shards import is_distributed, reshard, unwrap
 from ..compress.batches import default_inputs, to_cpu, values_of
 from ..compress.needs import ExportError
 from ..compress.questions import tokens_at
 from ..loop.data.loader import Loader
 from ..loop.data.options import UNSET
-from ..loop.mesh import models
-from ..loop.native import hdf5
 from ..loop.phases.export import OneReader, restore_modules
 from ..loop.phases.model_call import Call
 from ..loop.run import Run
-from ..loop.tensors import hashes
-from ..loop.tensors.local_shards import is_distributed, unwrap
 from .task import Task, plain
 from .wishes import Wishes
 
@@ -170,7 +169,7 @@ class Script(Run):
 
 
 def _make_whole(model: torch.nn.Module) -> None:
-    models.reshard(model)
+    reshard(model)
     wholes = {name: p.full_tensor().detach() for name, p in model.named_parameters()
               if is_distributed(p)}
     parallel.make_plain(model)

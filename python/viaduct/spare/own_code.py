@@ -14,9 +14,9 @@ from pathlib import Path
 from types import CodeType, ModuleType
 
 PACKAGE = Path(__file__).parents[1]
-FOLDERS = ("", "adapter", "consistency", "unchanged", "loop", "loop/checkpoint", "loop/checks",
-           "loop/data", "loop/mesh", "loop/native", "loop/state", "loop/stepping", "loop/sync",
-           "loop/tensors")
+FOLDERS = ("", "adapter", "consistency", "unchanged", "common", "common/checkpoint",
+           "common/local_steps", "common/native", "common/tensors", "loop", "loop/checkpoint",
+           "loop/checks", "loop/data", "loop/mesh", "loop/state", "loop/stepping", "loop/sync")
 _codes: dict[tuple[str, int, int], CodeType | None] = {}
 
 

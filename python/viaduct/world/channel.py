@@ -15,8 +15,8 @@ import sys
 import threading
 from typing import Any
 
+from ..common.messages.mail import WorldLost
 from . import step_times
-from .mail import WorldLost
 
 VARIABLE = "VIADUCT_PARENT"     # a folder with SOCKET and COUNTS that only this user can enter
 SOCKET, COUNTS = "socket", "counts"

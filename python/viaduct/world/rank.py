@@ -14,17 +14,17 @@ import torch
 import torch.distributed as dist
 
 from .. import patches
+from ..common.messages.mail import Mail, WorldLost
+from ..common.messages.place import Place, from_environment
 from ..consistency import facts
 from . import channel, file_stores
 from .entry import one_node, start
 from .group import callbacks, registry, streams
 from .group.tunnel import LOOPBACK, NEAR_PORTS
-from .mail import Mail, WorldLost
-from .place import Place, from_environment
 
 if TYPE_CHECKING:
+    from ..common.messages.post import Post
     from .group.groups import Groups
-    from .post import Post
 
 Original = Callable[..., Any]
 PROGRAMS = 0        # the channel of a Post
@@ -77,8 +77,8 @@ class _Rank:
         if self._pid not in (0, os.getpid()):
             self._refuse("makes a process group in a fork of a rank", "Make it in the rank itself.")
         if self._groups is None:
+            from ..common.messages.post import Post
             from .group.groups import Groups
-            from .post import Post
             start.claim()
             callbacks.install()
             streams.install()

@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Iterator
 
-from ..loop.timing import Times
+from ..common.timing import Times
 
 RING_STEPS, ROW_WORDS = 256, 3      # a row: the step, the time, and the link's time so far
 RING_BYTES = 8 * RING_STEPS * ROW_WORDS

@@ -15,15 +15,15 @@ from typing import Any
 
 import torch
 
+from ...common.checkpoint.labels import Label
+from ...common.local_steps.outer import Outer
+from ...common.tensors.hashes import MASK, box_hashes
+from ...common.tensors.local_shards import box_of, local
 from ...safetensors_header import MAX_HEADER_BYTES
 from ..mesh.site import Site
 from ..state.reader import Held, Source
 from ..state.tensor_file import DTYPE_NAMES, DTYPES, ELSEWHERE, TensorFile, damaged
 from ..sync import notes
-from ..sync.outer import Outer
-from ..tensors.hashes import MASK, box_hashes
-from ..tensors.local_shards import box_of, local
-from .records import Label
 from .stand_ins import StandIns, moments, point_path
 
 REST_NAME = "the state that another site sends"

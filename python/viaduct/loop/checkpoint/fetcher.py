@@ -15,17 +15,18 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
+from ...common.checkpoint.labels import Key, Label
+from ...common.native.link import Link
+from ...common.settings import Settings
 from ...errors import ViaductError
-from ..native.link import Link
-from ..settings import Settings
 from ..sync.notes import Note
 from . import transfer
-from .records import Ask, Key, Label
+from .records import Ask
 from .restart_policy import key_of
 from .storage import Checkpoints
 
 if TYPE_CHECKING:
-    from ...world.post import Post
+    from ...common.messages.post import Post
 
 CONNECTIONS = 4         # to each server
 PIECE_BYTES = 1 << 20
@@ -61,7 +62,7 @@ class _Lines:
 @contextlib.contextmanager
 def _connected(link: Link, settings: Settings, ask: Ask, receiver: str,
                stop: threading.Event) -> Iterator[_Lines]:
-    from ...world import mail, place, post  # most processes fetch nothing
+    from ...common.messages import mail, place, post  # most processes fetch nothing
     end = RECEIVER if receiver == settings.site else DONOR
     told = json.loads(link.servers())
     told["servers"] = [each for each in told["servers"] if each["slot"] in ask["servers"]]

@@ -9,13 +9,17 @@ import contextlib
 import functools
 import json
 import secrets
+import threading
 from collections.abc import Iterable, Mapping
 from concurrent.futures import Future
 
 import torch
 
-from ..native.link import Totals
-from ..settings import Settings
+from ...common.checkpoint.labels import Key, Label
+from ...common.checkpoint.restore import Restorer
+from ...common.native.link import Totals
+from ...common.settings import Settings
+from ...common.tensors.local_shards import is_distributed
 from ..state.capture import State
 from ..sync import roster
 from ..sync.exchanges import Exchanges, Sum
@@ -23,14 +27,11 @@ from ..sync.group import Group
 from ..sync.late_outer import LateOuter
 from ..sync.notes import FOLLOW, LEAVE, MEET, MERGES, Note
 from ..sync.overlap import is_long, is_plain
-from ..tensors.local_shards import is_distributed
 from . import entry, room
 from .fetcher import POLL_S, Fetch
 from .kept_rounds import KeptRounds
 from .manager import CheckpointManager
-from .records import Key, Label
 from .restart_policy import key_of
-from .restore import Restorer
 
 
 def _training(notes: Mapping[str, Note]) -> list[str]:
@@ -42,6 +43,22 @@ def _points(notes: Mapping[str, Note]) -> dict[int, int]:
     """How often the run has returned to each of its rollback points, by their steps."""
     return dict(next((note.fields["readers"][0].get("points", ()) for note in notes.values()
                       if "readers" in note.fields), ()))
+
+
+def _start_download(restorer: Restorer, since: Key) -> Future[Key] | None:
+    """Runs restorer.download in a thread. None: the run has no stores."""
+    if not restorer.can_ask():
+        return None
+    found: Future[Key] = Future()
+
+    def work() -> None:
+        try:
+            found.set_result(restorer.download(since))
+        except Exception as why:
+            found.set_exception(why)
+
+    threading.Thread(target=work, name="viaduct-download", daemon=True).start()
+    return found
 
 
 def tell_of_pause(exchanges: Exchanges, site: str, step: int, why: str) -> None:
@@ -199,7 +216,7 @@ class Following:
                    and part.offset != fetch.ask.get("has", (0, 0, 0))[2])
         self._download = None
         if fetch and not (self._replay or goes_on):
-            self._fetch, self._download = None, self._restorer.download(self._since)
+            self._fetch, self._download = None, _start_download(self._restorer, self._since)
             if self._download:
                 return
         self._asks = not (self._replay or goes_on)

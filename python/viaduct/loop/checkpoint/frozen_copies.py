@@ -15,9 +15,12 @@ from typing import NamedTuple
 
 import torch
 
+from ...common.native import encrypted
+from ...common.tensors import hashes
+from ...common.tensors.inventory import gpus_of
+from ...common.tensors.local_shards import box_of, local
 from ...errors import ViaductError
 from ..mesh.site import Site
-from ..native import encrypted
 from ..state.frozen import Frozen
 from ..state.tensor_file import (
     CHUNK_BYTES,
@@ -29,9 +32,6 @@ from ..state.tensor_file import (
     row_major,
     write_safetensors,
 )
-from ..tensors import hashes
-from ..tensors.inventory import gpus_of
-from ..tensors.local_shards import box_of, local
 from . import room
 
 Rows = Callable[[], Iterator[torch.Tensor]]     # as row_major() yields them

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 import torch
 
-from ..tensors import devices
+from ...common.tensors import devices
 
 PIECE_BYTES = 32 << 20      # of GPU memory, in which a tensor is made contiguous
 

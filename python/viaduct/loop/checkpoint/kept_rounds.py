@@ -7,8 +7,8 @@ import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
+from ...common.native import encrypted
 from ...errors import ViaductError
-from ..native import encrypted
 from ..state.tensor_file import FORMAT, STATE, Piece, TensorFile, write_safetensors
 from ..sync.notes import Note
 

@@ -10,14 +10,15 @@ from concurrent.futures import Future, wait
 from pathlib import Path
 from typing import Protocol
 
+from ...common.checkpoint.directory import folder_name, label_of
+from ...common.checkpoint.labels import Key, Label
+from ...common.settings import Settings
 from ..mesh.site import Site
-from ..settings import Settings
 from ..state.frozen import Frozen
 from ..state.reader import Source
 from ..state.tensor_file import Snapshot
 from . import restart_policy
-from .directory import folder_name, label_of
-from .records import Key, Label, SealHeader
+from .records import SealHeader
 from .restart_policy import key_of
 from .seals import Seals, Written
 from .storage import Checkpoints

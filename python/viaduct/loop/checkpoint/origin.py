@@ -8,12 +8,12 @@ from pathlib import Path
 
 import torch
 
+from ...common.native import hdf5
+from ...common.tensors.inventory import Inventory
+from ...common.tensors.local_shards import box_of, local, whole
 from ..mesh.site import Site
-from ..native import hdf5
 from ..state import joined_model
 from ..state.tensor_file import copy_box
-from ..tensors.inventory import Inventory
-from ..tensors.local_shards import box_of, local, whole
 
 SAME_MODEL = "A run with --from needs the model of that checkpoint."
 

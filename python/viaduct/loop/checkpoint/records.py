@@ -8,31 +8,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TypedDict
 
-from ..position import Place
-from ..sync.notes import Members
+from ...common.checkpoint.labels import Key, Label
 
-Key = tuple[int, int, int]      # of a state: generation, round, step
 # A state that a site can read: its key, its sites, and whether it has the values of this site.
 Offer = tuple[Sequence[int], Sequence[str], bool]
-
-
-class _LabelOptions(TypedDict, total=False):
-    steps_of: str       # inside a round of local steps: the site whose open steps the state has
-    rounds: str         # with several sites: the record of sync/roster.py
-    site: str           # likewise: the one that has sealed it, whose moments and buffers it has
-
-
-class Label(_LabelOptions):
-    """Says which boundary a seal or a checkpoint is of."""
-
-    generation: int
-    round: int          # the next one after the boundary
-    step: int
-    epoch: int
-    members: Members
-    final: bool         # made by run.leave()
-    position: Place
-    summary: Mapping[str, object]       # for the report
 
 
 class SealHeader(TypedDict):

@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
+from ...common.checkpoint.labels import Key, Label
 from ..sync.notes import MEET
-from .records import Key, Label, MeetFields, Offer
+from .records import MeetFields, Offer
 
 LEADER_SPAN, LEADER_OFFERS_OWN = 1 << 20, 1 << 62       # of base/leader.h
 Notes = Mapping[str, MeetFields]        # of one round, by site, in the spec's order

@@ -27,14 +27,14 @@ from typing import Any, BinaryIO, NamedTuple
 
 import torch
 
+from ...common.native.link import copy_uncached
+from ...common.tensors import devices
 from ...errors import ViaductError
 from ...safetensors_header import MAX_HEADER_BYTES
 from ..mesh.site import Site
-from ..native.link import copy_uncached
 from ..state.frozen import Frozen
 from ..state.reader import Source
 from ..state.tensor_file import FORMAT, Snapshot, TensorFile, too_long
-from ..tensors import devices
 from . import gpu_copies, room
 
 MAGIC = b"VDSEAL01"

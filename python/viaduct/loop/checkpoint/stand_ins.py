@@ -11,11 +11,11 @@ from typing import Any, NamedTuple
 
 import torch
 
+from ...common.tensors import likeness
+from ...common.tensors.companions import MOMENTS
+from ...common.tensors.local_shards import box_of, local
 from ..mesh.site import Site
 from ..state.tensor_file import DTYPES, ELSEWHERE, Piece, TensorFile
-from ..tensors import likeness
-from ..tensors.companions import MOMENTS
-from ..tensors.local_shards import box_of, local
 
 POINTS = "run/rollback/points/"
 SMALL_BYTES = 1 << 16       # these may equal a weight by chance, and simply cross

@@ -10,22 +10,23 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, cast
 
+from ...common.checkpoint.labels import Key, Label, Members
+from ...common.checkpoint.restore import START, Restorer
+from ...common.local_steps.outer import Outer
+from ...common.native.link import Totals
+from ...common.settings import Settings
 from ..mesh.site import Site
-from ..native.link import Totals
-from ..settings import Settings
 from ..state.capture import State
 from ..sync import roster
 from ..sync.exchanges import Exchanges, Sum
 from ..sync.group import Group
-from ..sync.notes import FOLLOW, LEAVE, MEET, Members, Note, without_followers
-from ..sync.outer import Outer
+from ..sync.notes import FOLLOW, LEAVE, MEET, Note, without_followers
 from . import entry, origin, restart_policy, stand_ins
 from .fetcher import Donor, Fetch
 from .following import Following, tell_of_pause
 from .manager import CheckpointManager, memory_prefix
-from .records import Key, Label, MeetFields, Rest
+from .records import MeetFields, Rest
 from .restart_policy import Agenda, key_of
-from .restore import START, Restorer
 
 FETCH_ROUND_S = 1.0     # between two rounds, while a checkpoint crosses
 NOT_READY: Key = (-1, -1, -1)       # not even for the script's first state, which None stands for

@@ -22,9 +22,11 @@ from typing import Protocol, TypedDict
 
 import torch
 
+from ...common.checkpoint.directory import NEW, Directory, folder_name, label_of, same
+from ...common.checkpoint.labels import Label
+from ...common.native import encrypted, hdf5
 from ...errors import ViaductError
 from ..mesh.site import Site
-from ..native import encrypted, hdf5
 from ..state import joined_model
 from ..state.frozen import Frozen
 from ..state.reader import Source
@@ -39,9 +41,7 @@ from ..state.tensor_file import (
 )
 from . import transfer
 from .board import FAILED, Abandoned, Board
-from .directory import NEW, Directory, folder_name, label_of, same
 from .frozen_copies import LeftOut
-from .records import Label
 from .seals import SealFile
 
 REMEMBERED = 16             # saves: only one of the two seals can be asked for again

@@ -11,10 +11,10 @@ import re
 import shutil
 from pathlib import Path
 
+from ...common.checkpoint.directory import same, sync
+from ...common.checkpoint.labels import Label
+from ...common.native import encrypted, hdf5
 from ...errors import ViaductError
-from ..native import encrypted, hdf5
-from .directory import same, sync
-from .records import Label
 
 MAX_LIST_BYTES, MAX_FILES, MAX_MANIFEST_BYTES = 16 << 20, 100_000, 64 << 20
 NAME = re.compile(r"(part-[0-9a-f-]{1,80}\.h5|state-[0-9]{1,8}(-frozen)?\.safetensors)"

@@ -6,13 +6,13 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch.utils.data import default_convert
 
+from ...common.native.link import Link
 from ...consistency import data_survey, facts
 from ...consistency.metric_names import MetricNames
 from .. import seeds
 from ..data.loader import Loader
 from ..data.options import LOOKAHEAD, Recipe
 from ..mixture import Mixture
-from ..native.link import Link
 from ..state.capture import State
 from ..sync.grad_hooks import flat
 from . import own_data

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import torch
 
+from ...common.tensors.inventory import MAX_DEPTH, accessors_of, fields_of
 from ...consistency import facts
 from ..errors import SourceError
-from ..tensors.inventory import MAX_DEPTH, accessors_of, fields_of
 
 WORD = re.compile(r"[^\W\d_]+|\d{4,}")      # a shorter number may count layers or epochs
 ITEMS_MAX = 64      # of a dict; a larger one is a table

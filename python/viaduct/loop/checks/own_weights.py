@@ -13,9 +13,9 @@ from typing import Any
 
 import torch
 
+from ...common.tensors import likeness
 from ..stepping.assembly import Parts, Prepared
 from ..stepping.batches import Feeds
-from ..tensors import likeness
 from .forgotten import Script
 from .rehearsal_values import script_frames
 from .unsaved import Saved, Search, storage_of

@@ -17,6 +17,7 @@ from pathlib import Path
 import torch
 
 from ... import patches
+from ...common.tensors import devices, generators
 from ...ending import exit_now
 from ..mesh.site import Site
 from ..position import EPOCHS, Position
@@ -24,7 +25,6 @@ from ..progress import Progress
 from ..state.capture import State
 from ..stepping.steps import Steps
 from ..sync.communicator import Communicator
-from ..tensors import devices, generators
 from . import rehearsal_values
 from .forgotten import Script
 from .rehearsal_values import flatten, text_of

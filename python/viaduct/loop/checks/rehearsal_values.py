@@ -14,9 +14,9 @@ from typing import Any
 
 import torch
 
-from ..tensors import hashes
-from ..tensors.inventory import accessors_of, fields_of
-from ..tensors.local_shards import local
+from ...common.tensors import hashes
+from ...common.tensors.inventory import accessors_of, fields_of
+from ...common.tensors.local_shards import local
 
 SHOWN_ITEMS = 16            # a longer list gets one text
 SHOWN_ELEMENTS = 4

@@ -24,7 +24,7 @@ from . import callers, rank_uses, site_rank, site_size
 from .rehearsal_values import script_frames
 
 if TYPE_CHECKING:
-    from ..native.link import Link
+    from ...common.native.link import Link
     from ..sync.group import Group
 
 PLACES_SHOWN, NOTICES_MAX = 3, 5

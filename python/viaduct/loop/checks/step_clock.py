@@ -12,8 +12,8 @@ from typing import Any
 
 import torch
 
-from .. import timing
-from ..tensors import devices
+from ...common import timing
+from ...common.tensors import devices
 
 PARTS = ("compute", "sums", "seals", "link")        # of timing.Times
 WARM_STEPS_MAX = 10     # the first steps compile, pin memory, and all have a seal

@@ -24,12 +24,12 @@ from torch.optim.optimizer import (
 )
 
 from ... import patches
+from ...common.tensors import devices, generators
+from ...common.tensors.local_shards import is_distributed, local
 from .. import planned, seeds
 from ..settings import rehearsal_orders
 from ..state.capture import State
 from ..sync.duplicate_data import tensors_in
-from ..tensors import devices, generators
-from ..tensors.local_shards import is_distributed, local
 from . import rehearsal_values
 from .step_clock import StepClock
 from .torchrun_compare import Update, read_run

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
-from ..tensors.inventory import accessors_of, fields_of
-from ..tensors.local_shards import local
+from ...common.tensors.inventory import accessors_of, fields_of
+from ...common.tensors.local_shards import local
 from .rehearsal_values import digest, is_library, is_scripts
 
 CONTAINERS = (dict, list, tuple, set, collections.deque)

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from fractions import Fraction
 from typing import Any, NamedTuple
 
-from ..settings import DataSource
+from ...common.settings import DataSource
 
 Group = tuple[str, ...]     # the sites that may read some sources
 Flows = dict[Group, dict[str, Fraction]]

@@ -11,8 +11,8 @@ import zlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 
+from ...common.settings import DataSource
 from ..errors import SourceError
-from ..settings import DataSource
 from . import source_quotas
 from .records import LoaderNote, Notes
 from .sampler import Json

@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
-from ..tensors.local_shards import Box
+from ...common.tensors.local_shards import Box
 from .layout import Batch, Chunk, Piece, split
 
 BATCH_ELEMENTS, TABLE_ELEMENTS = 1 << 24, 1 << 26

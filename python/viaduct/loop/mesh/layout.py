@@ -11,7 +11,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from ..tensors.local_shards import Box, intersect, whole
+from ...common.tensors.local_shards import Box, intersect, whole
 
 FEW_CHUNKS, MANY_CHUNKS = 64, 20_000
 LEAST_ELEMENTS, MOST_ELEMENTS = 1 << 10, 1 << 22    # of a chunk, unless there would be too many

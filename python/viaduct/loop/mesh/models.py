@@ -3,11 +3,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import torch
 
-from ..tensors.local_shards import box_of, canonical_name, is_distributed, unwrap
+from ...common.tensors.local_shards import box_of, canonical_name, is_a, is_distributed, unwrap
 
 if TYPE_CHECKING:
     from torch.distributed.tensor import DTensor
@@ -16,18 +16,6 @@ if TYPE_CHECKING:
 PART_MARKS = ("_is_flat_param", "_fsdp_flattened", "_st_info", "ds_id", "tensor_model_parallel")
 USE_DTENSOR = ("Shard the model with torch.distributed.fsdp.fully_shard (FSDP2) or "
                "parallelize_module, whose DTensors say which part a rank has.")
-
-
-def _is_a(module: object, name: str) -> bool:
-    """isinstance, without importing the class."""
-    return any(kind.__name__ == name for kind in type(module).__mro__)
-
-
-def reshard(model: torch.nn.Module) -> None:
-    """After a forward pass without a backward pass, FSDP2 shows whole copies of parameters."""
-    for module in model.modules():
-        if _is_a(module, "FSDPModule"):
-            cast(Any, module).reshard()
 
 
 def check_parameter(name: str, tensor: torch.Tensor) -> None:
@@ -40,7 +28,7 @@ def check_parameter(name: str, tensor: torch.Tensor) -> None:
                          "initialize the weights before viaduct.join. A pipeline stage deletes "
                          "the layers of other stages.")
     # `is not False`: an index of 0 is a mark too.
-    if _is_a(tensor, "ShardedTensor") or any(getattr(tensor, mark, False) is not False
+    if is_a(tensor, "ShardedTensor") or any(getattr(tensor, mark, False) is not False
                                              for mark in PART_MARKS):
         raise ValueError(f"'{name}' is a rank's part of a larger tensor, as under FSDP1, DeepSpeed "
                          f"or Megatron. {USE_DTENSOR}")
@@ -54,7 +42,7 @@ def check_parameter(name: str, tensor: torch.Tensor) -> None:
 
 
 def check_model(model: torch.nn.Module) -> None:
-    if any(_is_a(module, "FullyShardedDataParallel") for module in model.modules()):
+    if any(is_a(module, "FullyShardedDataParallel") for module in model.modules()):
         raise ValueError("FullyShardedDataParallel (FSDP1) keeps flat parameters, which differ "
                          f"with the number of ranks. {USE_DTENSOR}")
     for name, tensor in named(model):
@@ -95,7 +83,7 @@ def _data_ranks(tensor: DTensor, owner: torch.nn.Module | None) -> int:
     """Over how many ranks FSDP2 averages this DTensor's gradient. Its axes are the mesh's first."""
     if owner is None:
         return 1
-    hybrid = tensor.placements[0].is_replicate() and not _is_a(owner, "ReplicateModule")
+    hybrid = tensor.placements[0].is_replicate() and not is_a(owner, "ReplicateModule")
     return math.prod(tensor.device_mesh.shape[:2 if hybrid else 1])
 
 
@@ -106,7 +94,7 @@ def not_data_parallel(module: torch.nn.Module, ranks: int,
     if isinstance(module, torch.nn.parallel.DistributedDataParallel):
         if module.process_group.size() != ranks:
             return f"DDP averages over {module.process_group.size()} of the {ranks} ranks"
-    owner = module if _is_a(module, "FSDPModule") else owner
+    owner = module if is_a(module, "FSDPModule") else owner
     for name, tensor in module.named_parameters(recurse=False):
         if is_distributed(tensor) and _data_ranks(tensor, owner) != ranks:
             return (f"'{canonical_name(path + name)}' is a DTensor that FSDP2 does not average "

@@ -5,7 +5,7 @@ from typing import Any
 
 import torch
 
-from ..tensors.local_shards import Box, box_of, is_distributed, local, whole
+from ...common.tensors.local_shards import Box, box_of, is_distributed, local, whole
 
 ROWS = "/touched rows"      # after the name of a tensor whose gradient may be sparse
 SPARSE, DENSE = -2, -1      # after a flag for each row: whether any rank gave a value of that kind

@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Optional
 
-from ..tensors.local_shards import Box
+from ...common.tensors.local_shards import Box
 from . import batching, layout, transports
 from .layout import Batch, Piece
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, TypedDict
 import torch
 import torch.distributed as dist
 
+from ...common.tensors.local_shards import reshard
 from ...parallel import LOST
 from . import models
 
@@ -96,7 +97,7 @@ class Site:
         self.data_ranks = [each["data"][0] if each["data"] else i for i, each in enumerate(found)]
 
     def _describe(self, data_mesh: DeviceMesh | dist.ProcessGroup | None) -> Description:
-        models.reshard(self.model)
+        reshard(self.model)
         models.check_model(self.model)
         return {"data": _place_in(data_mesh),
                 "names": sorted(name for name, _ in models.named(self.model)),

@@ -14,9 +14,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from .. import timing
-from ..tensors import devices
-from ..tensors.local_shards import Box, cut, whole
+from ...common import timing
+from ...common.tensors import devices
+from ...common.tensors.local_shards import Box, cut, whole
 from . import (
     batching,
     buckets,

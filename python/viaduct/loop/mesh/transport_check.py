@@ -10,7 +10,7 @@ from typing import Callable
 
 import torch
 
-from ..tensors import devices
+from ...common.tensors import devices
 from . import nccl
 from .site import Site
 

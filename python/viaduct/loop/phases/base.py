@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from .. import settings
+from ...common import settings
 from ..errors import SourceError
 from ..mixture import Mixture, Openers
 from ..position import EPOCHS

@@ -17,6 +17,10 @@ import torch
 
 from ... import export as files
 from ... import safetensors_header
+from ...common.native import hdf5
+from ...common.settings import DataSource
+from ...common.tensors.inventory import Inventory
+from ...common.tensors.local_shards import canonical_name, local, unwrap
 from ...compress.batches import is_indexed
 from ...compress.needs import outlasts_training
 from ...compress.offered import is_offer
@@ -32,13 +36,9 @@ from ..data.options import UNSET
 from ..data.shard_formats import Shards
 from ..mesh.site import Site
 from ..mixture import Mixture, Openers
-from ..native import hdf5
 from ..run import Batch, Samples
-from ..settings import DataSource
 from ..state.capture import State
 from ..state.tensor_file import memory_of, row_major
-from ..tensors.inventory import Inventory
-from ..tensors.local_shards import canonical_name, local, unwrap
 from .base import ShortRun
 from .model_call import Call
 

@@ -18,8 +18,9 @@ from typing import Any, Callable, NamedTuple
 
 import torch
 
+from ...common import timing
+from ...common.tensors import devices
 from ...errors import exit_now
-from .. import timing
 from ..checkpoint import pace_policy
 from ..position import EPOCHS, STEPS
 from ..run import Number, Parameters
@@ -27,7 +28,6 @@ from ..state.frozen import Frozen
 from ..stepping.learned import Learned
 from ..sync.exchanges import LARGE_BYTES, NOTE_BYTES
 from ..sync.late_outer import LateOuter
-from ..tensors import devices
 from .base import ShortRun
 
 MIN_STEPS, MAX_STEPS, SECONDS = 3, 8, 3.0

@@ -8,14 +8,14 @@ from typing import Any
 
 import torch
 
+from ...common.native import hdf5
+from ...common.tensors import generators, hashes
+from ...common.tensors.inventory import Inventory
+from ...common.tensors.local_shards import box_of, local
 from ...errors import ViaductError
 from .. import seeds
 from ..mesh import models
 from ..mesh.site import Site
-from ..native import hdf5
-from ..tensors import generators, hashes
-from ..tensors.inventory import Inventory
-from ..tensors.local_shards import box_of, local
 from . import joined_model, optimizer_state, stages
 from .changes import Changes
 from .edits import Edits

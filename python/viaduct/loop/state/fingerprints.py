@@ -8,8 +8,8 @@ from collections.abc import Callable, Collection, Sequence
 
 import torch
 
-from ..native import hdf5
-from ..tensors import hashes
+from ...common.native import hdf5
+from ...common.tensors import hashes
 from . import tensor_file
 from .tensor_file import Item, memory_of, row_major
 

@@ -18,10 +18,10 @@ from typing import Any, NamedTuple, TypedDict
 
 import torch
 
+from ...common.tensors import hashes
+from ...common.tensors.inventory import SCALARS, Inventory, accessors_of, fields_of, is_stateful
+from ...common.tensors.local_shards import box_of, is_distributed, local
 from ...consistency import facts
-from ..tensors import hashes
-from ..tensors.inventory import SCALARS, Inventory, accessors_of, fields_of, is_stateful
-from ..tensors.local_shards import box_of, is_distributed, local
 from . import optimizer_state
 from .frozen import Frozen
 from .schedule_replay import with_parts

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator, Mapping
 
 import torch
 
-from ..tensors import hashes
-from ..tensors.local_shards import box_of, local
+from ...common.tensors import hashes
+from ...common.tensors.local_shards import box_of, local
 
 SEAL_ALL_BYTES = 8 << 20        # if a rank has no more than this, copying is cheap enough
 SMALL_BYTES = 16 << 10

@@ -10,9 +10,9 @@ from typing import Any
 
 import torch
 
-from ..native import hdf5
-from ..tensors.inventory import Inventory
-from ..tensors.local_shards import Box, canonical_name, unwrap, whole
+from ...common.native import hdf5
+from ...common.tensors.inventory import Inventory
+from ...common.tensors.local_shards import Box, canonical_name, unwrap, whole
 from .reader import Held, Source
 from .tensor_file import CHUNK_BYTES, DTYPE_NAMES, DTYPES
 

@@ -7,8 +7,8 @@ from typing import Any, TypedDict
 import torch
 from torch.optim import Optimizer
 
+from ...common.tensors.inventory import Inventory, load_exactly, undo_casts
 from ...errors import ViaductError
-from ..tensors.inventory import Inventory, load_exactly, undo_casts
 from .tree import Writer
 from .tree_reader import Reader
 

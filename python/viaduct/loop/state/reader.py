@@ -8,9 +8,9 @@ from typing import Callable, NamedTuple
 
 import torch
 
+from ...common.tensors.local_shards import Box, intersect
 from ...errors import ViaductError
 from ..mesh.site import Site
-from ..tensors.local_shards import Box, intersect
 from . import stages
 from .tensor_file import DTYPE_NAMES, DTYPES, TensorFile, copy_box
 

@@ -14,8 +14,8 @@ import json
 from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
+from ...common.tensors import hashes
 from ..mesh.site import Site
-from ..tensors import hashes
 from .fingerprints import Fingerprints
 from .tensor_file import ELSEWHERE, STATE, Item
 

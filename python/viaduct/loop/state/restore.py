@@ -8,10 +8,10 @@ from typing import Any, TypeVar
 
 import torch
 
+from ...common.tensors import generators
+from ...common.tensors.inventory import Inventory
+from ...common.tensors.local_shards import local
 from ...errors import ViaductError
-from ..tensors import generators
-from ..tensors.inventory import Inventory
-from ..tensors.local_shards import local
 from . import optimizer_state
 from .edits import Edits, OtherScriptError
 from .frozen import Frozen, hashes_of

@@ -18,10 +18,10 @@ from typing import Any, Callable, NamedTuple
 import torch
 
 from ... import safetensors_header
+from ...common.native import encrypted
+from ...common.tensors.local_shards import Box, cut, intersect
 from ...errors import ViaductError
 from ...safetensors_header import MAX_DIMS, MAX_HEADER_BYTES
-from ..native import encrypted
-from ..tensors.local_shards import Box, cut, intersect
 
 FORMAT = 1
 CHUNK_BYTES = 8 << 20

@@ -17,9 +17,16 @@ from typing import Any, TypedDict
 
 import torch
 
+from ...common.tensors.inventory import (
+    MAX_DEPTH,
+    SCALARS,
+    Inventory,
+    accessors_of,
+    fields_of,
+    layout_of,
+)
+from ...common.tensors.local_shards import box_of, is_distributed, local
 from ...errors import ViaductError
-from ..tensors.inventory import MAX_DEPTH, SCALARS, Inventory, accessors_of, fields_of, layout_of
-from ..tensors.local_shards import box_of, is_distributed, local
 from .tensor_file import DTYPE_NAMES, Item
 
 SEQUENCES: dict[Any, str] = {kind: kind.__name__ for kind in (

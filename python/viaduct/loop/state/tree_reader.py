@@ -18,11 +18,18 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 
+from ...common.tensors.devices import is_gpu
+from ...common.tensors.generators import GPU_KEYS
+from ...common.tensors.inventory import (
+    MAX_DEPTH,
+    SCALARS,
+    Inventory,
+    accessors_of,
+    fields_of,
+    load_exactly,
+)
+from ...common.tensors.local_shards import box_of, is_distributed, local, whole
 from ...errors import ViaductError
-from ..tensors.devices import is_gpu
-from ..tensors.generators import GPU_KEYS
-from ..tensors.inventory import MAX_DEPTH, SCALARS, Inventory, accessors_of, fields_of, load_exactly
-from ..tensors.local_shards import box_of, is_distributed, local, whole
 from .edits import Edits, OtherScriptError
 from .reader import Source
 from .tensor_file import DTYPES, sizes

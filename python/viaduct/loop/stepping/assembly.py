@@ -11,6 +11,8 @@ from typing import NamedTuple, TypeVar
 
 import torch
 
+from ...common.settings import Settings
+from ...common.tensors import devices
 from ..checkpoint import origin
 from ..checkpoint.manager import CheckpointManager, memory_prefix
 from ..checkpoint.state_sync import Outcome, StateSync
@@ -19,7 +21,7 @@ from ..mesh.sums import Sums
 from ..notices import Notices
 from ..position import Position
 from ..progress import Progress
-from ..settings import Settings, rehearsal_orders
+from ..settings import rehearsal_orders
 from ..state.capture import State
 from ..sync.beginning import Beginning
 from ..sync.buffers import Buffers
@@ -40,7 +42,6 @@ from ..sync.roster import Roster, to_replay
 from ..sync.topk_exchange import TopKExchange
 from ..sync.weights import Weights
 from ..sync.writes import Writes
-from ..tensors import devices
 from .batches import Feeds, Peers
 from .learned import Learned
 from .loader_set import LoaderSet

@@ -10,12 +10,12 @@ from typing import Any, TypedDict
 
 import torch
 
+from ...common.local_steps.outer import Outer
+from ...common.tensors.companions import BUFFERS, Companions
+from ...common.tensors.inventory import Inventory
+from ...common.tensors.local_shards import is_distributed, local
 from ..state.frozen import Frozen
 from ..sync import mending
-from ..sync.outer import Outer
-from ..tensors.companions import BUFFERS, Companions
-from ..tensors.inventory import Inventory
-from ..tensors.local_shards import is_distributed, local
 
 BEST = re.compile(r"state/(?:.*[^a-z])?best|state/.*(?:Best|BEST)")
 

@@ -10,10 +10,10 @@ import time
 from collections import deque
 from collections.abc import Collection
 
+from ...common.settings import Settings
 from ..checkpoint import pace_policy
 from ..checkpoint.manager import CheckpointManager
 from ..checkpoint.pace_policy import MOST_STEPS, Costs, Wish
-from ..settings import Settings
 from ..sync.exchanges import Exchanges
 from ..sync.notes import ReaderFields
 from ..sync.topk_exchange import CODED

@@ -5,15 +5,17 @@ import contextlib
 import zlib
 from collections.abc import Callable, Iterator, Mapping
 
+from ...common.checkpoint.labels import Label
+from ...common.local_steps.outer import Outer, OuterState
+from ...common.native.link import Link
+from ...common.settings import Settings
 from ...errors import WITHHELD, may_leave_site
-from ..checkpoint.records import Label
 from ..checkpoint.state_sync import Outcome
 from ..errors import DataError
-from ..native.link import Link
 from ..notices import Notices
 from ..position import Position
 from ..progress import Progress
-from ..settings import Settings, rehearsal_orders
+from ..settings import rehearsal_orders
 from ..state.capture import State
 from ..state.changes import Changes
 from ..state.edits import OtherScriptError
@@ -22,7 +24,6 @@ from ..sync.communicator import Communicator
 from ..sync.followers import Followers
 from ..sync.grad_hooks import draws, flat
 from ..sync.group import Group
-from ..sync.outer import Outer, OuterState
 from .change_notices import notices_of
 from .reunion import reunite
 from .snapshots import Snapshots

@@ -6,14 +6,14 @@ from typing import Any
 
 import torch
 
-from ..settings import LocalSteps
+from ...common.local_steps.outer import Outer, OuterState
+from ...common.settings import LocalSteps
+from ...common.tensors.inventory import layout_of
 from ..state.capture import State
 from ..sync.communicator import Communicator
 from ..sync.followers import Followers
 from ..sync.grad_hooks import flat
 from ..sync.group import Group
-from ..sync.outer import Outer, OuterState
-from ..tensors.inventory import layout_of
 
 
 def _moments(state: State) -> dict[str, dict[str, torch.Tensor]]:

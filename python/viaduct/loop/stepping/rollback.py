@@ -10,8 +10,9 @@ import socket
 from collections.abc import Iterable, Mapping
 from typing import Any, TypedDict
 
+from ...common.local_steps.watch import norms
+from ...common.tensors.local_shards import reshard
 from ...errors import TrainingError
-from ..mesh import models
 from ..notices import Notices
 from ..position import Position
 from ..progress import Progress
@@ -22,7 +23,6 @@ from ..sync.group import Group
 from ..sync.health import ADVICE, place_of, read_norms, send_away, without_overflow
 from ..sync.health_policy import MOST_STRIKES
 from ..sync.late_outer import LateOuter
-from ..sync.merge_watch import norms
 from ..sync.metrics import Metrics
 from ..sync.notes import ReaderFields
 from ..sync.overlap import Overlap
@@ -121,7 +121,7 @@ class Rollback:
 
     def _ask(self, is_whole: bool) -> dict[str, Any]:
         site, weights = self._group.site, self._weights
-        models.reshard(site.model)
+        reshard(site.model)
         is_faulty = weights.check_open_round()
         trained = {name: each for name, each in weights.parameters.items() if each.requires_grad}
         found = without_overflow(read_norms(norms(trained))[0], trained)

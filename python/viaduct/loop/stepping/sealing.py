@@ -7,20 +7,21 @@ from collections.abc import Callable, Collection, Iterator
 
 import torch
 
-from .. import timing
+from ...common import timing
+from ...common.checkpoint.labels import Label
+from ...common.local_steps.outer import Outer
+from ...common.settings import Settings
+from ...common.tensors import devices
 from ..checkpoint.manager import CheckpointManager
-from ..checkpoint.records import Label
 from ..checkpoint.state_sync import StateSync
 from ..position import Position
 from ..progress import Progress
-from ..settings import Settings, rehearsal_orders
+from ..settings import rehearsal_orders
 from ..sync.communicator import Communicator
 from ..sync.exchanges import Exchanges, waiting
 from ..sync.group import Group
 from ..sync.metrics import Metrics
 from ..sync.notes import LEAVE
-from ..sync.outer import Outer
-from ..tensors import devices
 from .loader_set import LoaderSet
 from .pace import Pace
 from .snapshots import Snapshots

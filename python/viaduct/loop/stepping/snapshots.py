@@ -4,6 +4,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, TypedDict
 
+from ...common.local_steps.outer import OuterState
 from ..data import changes
 from ..mesh.site import Site
 from ..notices import Notices
@@ -15,7 +16,6 @@ from ..sync.communicator import Communicator
 from ..sync.drift import Witness
 from ..sync.late_outer import LateOuter
 from ..sync.metrics import Metrics, MetricsState, share_of
-from ..sync.outer import OuterState
 from ..sync.weights import Weights
 from .loader_set import LoaderSet
 from .rollback import Rollback

@@ -3,10 +3,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from ...common.settings import Settings
 from ..notices import Notices
 from ..position import EPOCHS, STEPS, Position
 from ..progress import Progress
-from ..settings import Settings
 from ..state.capture import State
 from ..sync.communicator import Communicator
 from ..sync.metrics import Metrics

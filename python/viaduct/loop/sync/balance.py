@@ -9,11 +9,11 @@ import collections
 import statistics
 from collections.abc import Iterable, Mapping
 
-from .. import timing
+from ...common import timing
+from ...common.settings import Settings
 from ..data.loader import Loader
 from ..data.portions import site_of
 from ..notices import Notices
-from ..settings import Settings
 from . import balance_policy
 from .balance_policy import COUNT, SIZE, WINDOWS, Window
 from .notes import ReaderFields

@@ -14,17 +14,17 @@ from typing import BinaryIO
 
 import torch
 
+from ...common.tensors import likeness
+from ...common.tensors.companions import BUFFERS, Companions, is_plain
+from ...common.tensors.hashes import bytes_of
+from ...common.tensors.inventory import Inventory
+from ...common.tensors.local_shards import box_of, cut, is_distributed, local, whole
 from ..mesh import layout, param_views
 from ..mesh.site import Site
 from ..state.frozen import Frozen
 from ..state.reader import Source
 from ..state.tensor_file import DTYPE_NAMES
-from ..tensors import likeness
-from ..tensors.companions import BUFFERS, Companions, is_plain
-from ..tensors.inventory import Inventory
-from ..tensors.local_shards import box_of, cut, is_distributed, local, whole
 from . import by_notes
-from .buffers import bytes_of
 from .by_notes import Table
 from .communicator import Communicator
 from .group import Group, Result, Tensors

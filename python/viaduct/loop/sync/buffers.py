@@ -1,7 +1,6 @@
 """Gives every rank the buffers of the run's first rank after each backward pass, as DDP does."""
 from __future__ import annotations
 
-import ctypes
 import json
 import zlib
 from collections.abc import Mapping
@@ -9,18 +8,13 @@ from typing import Callable
 
 import torch
 
+from ...common.tensors.hashes import bytes_of
+from ...common.tensors.local_shards import is_distributed
 from ..mesh import buckets
 from ..mesh.site import Site
-from ..tensors.local_shards import is_distributed
 from .notes import BufferList, Note
 
 SMALL_BYTES = 1 << 16       # larger buffers are mostly constant tables: they go only when changed
-
-
-def bytes_of(tensor: torch.Tensor) -> bytes:
-    """Its elements in row-major order. NumPy may be missing, and lacks bfloat16."""
-    plain = tensor.detach().cpu().contiguous()
-    return ctypes.string_at(plain.data_ptr(), plain.nbytes) if plain.nbytes else b""
 
 
 def _bytes_in(contiguous: torch.Tensor) -> torch.Tensor:

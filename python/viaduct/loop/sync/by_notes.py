@@ -10,12 +10,12 @@ from typing import Any, NamedTuple
 
 import torch
 
+from ...common.tensors import hashes
+from ...common.tensors.hashes import bytes_of
+from ...common.tensors.local_shards import Box, box_of, cut, intersect, local, whole
 from ..mesh import layout
 from ..mesh.site import Site
-from ..tensors import hashes
-from ..tensors.local_shards import Box, box_of, cut, intersect, local, whole
 from . import notes
-from .buffers import bytes_of
 from .communicator import Communicator
 from .group import Result, Tensors
 from .notes import BufferList, Note

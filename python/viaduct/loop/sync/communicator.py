@@ -9,21 +9,22 @@ import math
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Protocol
 
+from ...common.checkpoint.labels import Members
+from ...common.native.link import Totals
+from ...common.settings import Settings
 from ...errors import EXIT_AGAIN, exit_now
 from ..data import portions
 from ..data.loader import Loader
 from ..errors import SourceError
-from ..native.link import Totals
 from ..notices import Notices
 from ..progress import Progress
-from ..settings import Settings
 from . import rates
 from .balance import Balance
 from .epoch_loss import Readers
 from .group import Group, Pending, Result, Tensors
 from .health_policy import NanOrigin
 from .metrics import Metrics
-from .notes import LEAVE, RETELL, Members, Note, ReaderFields, samples_of
+from .notes import LEAVE, RETELL, Note, ReaderFields, samples_of
 from .roster import Roster
 from .topk_exchange import CODED
 

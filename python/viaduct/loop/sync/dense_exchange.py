@@ -10,11 +10,11 @@ from typing import Any
 
 import torch
 
-from .. import timing
+from ...common import timing
+from ...common.native.link import ENCODINGS
+from ...common.tensors import codecs
 from ..mesh.layout import Batch
 from ..mesh.sums import Sums
-from ..native.link import ENCODINGS
-from ..tensors import codecs
 from .device_boxes import Copy
 from .exchanges import Exchanges, Share, Sum
 

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 
 import torch
 
-from .. import timing
-from ..tensors import devices
+from ...common import timing
+from ...common.tensors import devices
 
 
 class Copy(NamedTuple):

@@ -9,8 +9,8 @@ from typing import TypedDict
 
 import torch
 
-from ..tensors.local_shards import local
-from .buffers import bytes_of
+from ...common.tensors.hashes import bytes_of
+from ...common.tensors.local_shards import local
 
 TENSORS = 8     # of a gradient, which are enough to tell two batches apart
 PIECE_ELEMENTS = 1 << 24    # a whole embedding in double precision may not fit into a GPU

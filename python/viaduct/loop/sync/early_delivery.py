@@ -11,10 +11,10 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import torch
 
-from .. import timing
+from ...common import timing
+from ...common.tensors import codecs
 from ..mesh.site import Site
 from ..mesh.sums import Sums
-from ..tensors import codecs
 from . import dense_exchange, notes
 from .exchanges import Exchanges, Sum
 

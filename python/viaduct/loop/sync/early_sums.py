@@ -16,10 +16,10 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
+from ...common.tensors import devices
 from ..mesh import buckets, models, transport_check
 from ..mesh.site import Site
 from ..mesh.sums import Sums
-from ..tensors import devices
 from . import untouched
 from .ddp import Answer, Handover, unchanged
 from .last_pass import NEVER, Guess, Report, is_hit, next_guess

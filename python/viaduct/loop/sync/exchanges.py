@@ -17,11 +17,11 @@ from typing import Callable, NamedTuple, TypeVar
 import torch
 
 from ... import ending
+from ...common import timing
+from ...common.native.link import Link, Stopped, Totals
+from ...common.settings import Settings
 from ...errors import EXIT_AGAIN, GANG_OVER, ViaductError, exit_now
-from .. import timing
 from ..mesh.site import Site
-from ..native.link import Link, Stopped, Totals
-from ..settings import Settings
 from . import notes
 from .device_boxes import DeviceBoxes
 from .journal import Journal

@@ -17,20 +17,20 @@ from typing import Any, NamedTuple
 
 import torch
 
+from ...common.local_steps.outer import Outer
+from ...common.settings import Settings
+from ...common.tensors import likeness
+from ...common.tensors.companions import BUFFERS, Companions
+from ...common.tensors.local_shards import is_distributed, local
+from ...common.tensors.trail import AVERAGE, OTHER
 from ..mesh import param_views
 from ..notices import Notices
-from ..settings import Settings
 from ..state.frozen import Frozen
-from ..tensors import likeness
-from ..tensors.companions import BUFFERS, Companions
-from ..tensors.local_shards import is_distributed, local
-from ..tensors.trail import AVERAGE, OTHER
 from . import by_notes
 from .buffers import Buffers
 from .by_notes import Table
 from .communicator import Communicator
 from .group import Group, Result, Tensors
-from .outer import Outer
 
 EACH_MERGE, PAUSE, END, NAMED = range(4)    # when a tensor is merged; or it only gets a notice
 STATE = ("state/", f"{BUFFERS}state/")

@@ -16,8 +16,8 @@ from torch.optim.optimizer import (
 )
 from torch.utils.data import DataLoader, Sampler
 
+from ...common.tensors.local_shards import is_distributed
 from ..state.capture import State
-from ..tensors.local_shards import is_distributed
 from . import untouched
 
 TRIAL_SEALS = 3

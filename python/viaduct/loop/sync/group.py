@@ -12,18 +12,19 @@ from typing import Any, NamedTuple
 
 import torch
 
+from ...common import timing
+from ...common.checkpoint.labels import Members
+from ...common.native.link import Totals
+from ...common.settings import Settings
+from ...common.tensors import devices
 from ...errors import EXIT_AGAIN, exit_now
-from .. import timing
 from ..data import source_quotas
 from ..mesh.site import Site
 from ..mesh.sums import Sums
-from ..native.link import Totals
-from ..settings import Settings
-from ..tensors import devices
 from . import dense_exchange, notes
 from .early_delivery import EarlyDelivery
 from .exchanges import Exchanges, Share, Sum
-from .notes import FOLLOW, LEAVE, MEET, RETELL, Members, Note, ReaderFields
+from .notes import FOLLOW, LEAVE, MEET, RETELL, Note, ReaderFields
 from .topk_exchange import CODED, TopKExchange
 
 Tensors = Mapping[str, torch.Tensor]

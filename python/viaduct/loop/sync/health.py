@@ -16,22 +16,21 @@ from typing import Any, NoReturn
 
 import torch
 
+from ...common.local_steps.outer import Outer
+from ...common.local_steps.watch import Measured, norms
+from ...common.settings import Settings
+from ...common.tensors import hashes
+from ...common.tensors.likeness import on_host
+from ...common.tensors.local_shards import local, reshard
 from ...errors import FaultySiteError, TrainingError
-from ..mesh import models
 from ..notices import Notices
 from ..progress import Progress
-from ..settings import Settings
-from ..tensors import hashes
-from ..tensors.likeness import on_host
-from ..tensors.local_shards import local
 from . import mending
 from .group import Group, Result, Tensors
 from .health_policy import MOST_STRIKES, Record, Report, Round, outliers
 from .late_outer import LateOuter
-from .merge_watch import Measured, norms
 from .metrics import Metrics
 from .notes import ReaderFields
-from .outer import Outer
 from .roster import DROP, VOID, Roster
 from .writes import Writes
 
@@ -115,7 +114,7 @@ class Health:
     def check(self, outer: Outer, last: bool = False) -> None:
         """Afterwards the state is fit for a seal. last: the script may have loaded any weights."""
         record, site, step = self._record, self._group.site, self._progress.step
-        models.reshard(site.model)
+        reshard(site.model)
         ranks = site.share(lambda: self._measure(outer))
         root = math.sqrt(sum(each["elements"] for each in ranks) or 1)
         now = Round(math.hypot(*(each["norm"] for each in ranks)) / root,

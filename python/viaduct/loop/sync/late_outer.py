@@ -10,11 +10,11 @@ from collections.abc import Collection, Iterable, Mapping
 
 import torch
 
-from .. import timing
-from ..settings import Settings
-from ..tensors.local_shards import local
-from . import tensor_lists
-from .outer import Outer, OuterState, as_held
+from ...common import timing
+from ...common.local_steps import tensor_lists
+from ...common.local_steps.outer import Outer, OuterState, as_held
+from ...common.settings import Settings
+from ...common.tensors.local_shards import local
 
 RESIDUAL_DECAY = 0.95       # per round
 KEPT_SHARE = 0.98           # of what stays in the weights; it bounds how far the sites drift apart

@@ -12,10 +12,10 @@ from typing import Any
 
 import torch
 
-from ..tensors.companions import BUFFERS, MOMENTS, Companions
-from ..tensors.local_shards import local
+from ...common.local_steps.outer import Outer
+from ...common.tensors.companions import BUFFERS, MOMENTS, Companions
+from ...common.tensors.local_shards import local
 from .group import Tensors
-from .outer import Outer
 
 DEPTH = 5
 FIRST_SCALE = 65536.0       # of a GradScaler

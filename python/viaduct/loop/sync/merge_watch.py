@@ -4,45 +4,20 @@ It looks at a few steps. Its measurements stay on their device until the round e
 """
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Collection, Iterable
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from ...common.local_steps.watch import BaseWatch, Measured, norms
+from ...common.tensors.likeness import on_host
 from ..notices import Notices
 from ..progress import Progress
-from ..tensors.likeness import on_host
-from ..tensors.local_shards import local
-from .constraints import Constraints
 from .group import Tensors
-from .undoing import Undoing
 
 FIRST_STEPS = 32        # of a process: it looks at all of these
 EVERY_STEPS = 97        # a prime, so it meets what a script does periodically
-REPEATS = 3
 OUTSIDE = "changed_outside_optimizer"
-Measured = list[tuple[list[str], torch.Tensor]]
-
-
-def norms(tensors: Tensors, order: float = 2) -> Measured:
-    """With a few kernels for each device and type."""
-    alike: dict[object, dict[str, torch.Tensor]] = {}
-    for name, each in tensors.items():
-        part = local(each)
-        if part.numel() and part.is_floating_point():
-            alike.setdefault((part.device, part.dtype), {})[name] = part
-    found = []
-    for some in alike.values():
-        parts = list(some.values())
-        dtype = {} if parts[0].element_size() > 2 else {"dtype": torch.float32}
-        if order == torch.inf and parts[0].is_cpu:      # where that norm has no vector kernel
-            ends = torch.stack([end for each in parts for end in torch.aminmax(each)])
-            sizes = ends.view(-1, 2).abs().amax(1).to(dtype.get("dtype", ends.dtype))
-        else:
-            sizes = torch.stack(torch._foreach_norm(parts, order, **dtype))
-        found.append((list(some), sizes))
-    return found
 
 
 def _marks(tensors: Tensors) -> Measured:
@@ -51,24 +26,16 @@ def _marks(tensors: Tensors) -> Measured:
             for (names, length), (_, largest) in zip(norms(tensors), norms(tensors, torch.inf))]
 
 
-def not_finite(site: str, step: int, name: str) -> str:
-    return (f"after step {step}, '{name}' is NaN or infinite at site {site}. No other site has got "
-            "that change. Check the site's data and GPUs, or lower the learning rate.")
-
-
-class MergeWatch:
+class MergeWatch(BaseWatch):
     """Nothing here is collective."""
 
     def __init__(self, parameters: Tensors, progress: Progress, notices: Notices) -> None:
-        self._parameters = parameters
-        self._progress, self._notices = progress, notices
+        super().__init__(lambda kind, text: notices.tell(kind, text))
+        self._parameters, self._progress = parameters, progress
         self._names = {id(each): name for name, each in parameters.items()}
         self._steps = 0
         self._stepped: dict[str, Measured] = {}     # the norms after this step's optimizers
         self._changes: Measured = []                # of those norms, until the step's end
-        self.undoing, self.constraints = Undoing(), Constraints()
-        self._outside: Counter[str] = Counter()
-        self._told: set[str] = set()
         self._hook = register_optimizer_step_post_hook(     # the wrapper cannot take a method
             torch._disable_dynamo(lambda optimizer, *_: self._after_optimizer(optimizer)))
 
@@ -114,7 +81,7 @@ class MergeWatch:
                 "models. The script or its optimizer has a copy of the weights that Viaduct cannot "
                 "find. Keep it in state= as tensors of the weights' shapes, or remove "
                 "`mode: local` from sync.between"))
-        if outside := [name for name, count in self._outside.items() if count >= REPEATS]:
+        if outside := [name for name in self._outside if self._keeps_changing(name)]:
             self._tell(OUTSIDE, (
                 f"the script changes weights outside its optimizer, such as '{outside[0]}'. A "
                 "merge of local steps does not keep a clamp, a mask or a norm. Apply it again "
@@ -126,8 +93,3 @@ class MergeWatch:
         self.end_step()
         self.undoing.before_merge(weights := self._some(trained), self._progress.step)
         self.constraints.before_merge(weights)
-
-    def _tell(self, kind: str, text: str) -> None:
-        if kind not in self._told:
-            self._told.add(kind)
-            self._notices.tell(kind, text)

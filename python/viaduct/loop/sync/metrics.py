@@ -6,7 +6,7 @@ from typing import Any, TypedDict
 
 import torch
 
-from ..tensors import devices
+from ...common.tensors import devices
 from .epoch_loss import EpochLoss, LossWindow, Readers, SealedLoss
 from .notes import ReaderFields
 from .sample_count import SampleCount

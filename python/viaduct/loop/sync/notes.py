@@ -16,7 +16,6 @@ MEET, LEAVE = "meet", "leave"       # kinds that the protocol knows; others are 
 FOLLOW = "follow"                   # of a site that catches up while the others train
 RETELL = "retell"                   # of the losses in a state from which all sites start again
 MERGES = "merge", "top-k"           # kinds that end a round of local steps
-Members = Sequence[tuple[str, int]]     # name and data ranks of each site that takes part
 BufferList = list[tuple[str, list[int], int]]       # name, shape and bytes of each in the data
 
 

@@ -12,11 +12,11 @@ import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
+from ...common.settings import Settings
+from ...common.tensors.local_shards import reshard
 from ..data.loader import Loader
-from ..mesh import models
 from ..notices import Notices
 from ..progress import Progress
-from ..settings import Settings
 from . import drift
 from .communicator import Communicator
 from .followers import Look
@@ -96,7 +96,7 @@ class Overlap:
         """The change that is in flight, if there is one."""
         if flight := self._flight:
             result, self._flight = self._group.again(flight.pending, self._land(flight)), None
-            models.reshard(self._group.site.model)
+            reshard(self._group.site.model)
             self._apply(result, False, flight.look, flight.buffers, plain)
 
     def settle(self, plain: bool = False) -> None:
@@ -143,7 +143,7 @@ class Overlap:
             self._land(self._flight)
 
     def _buffers(self) -> tuple[BufferList, bytes]:
-        models.reshard(self._group.site.model)
+        reshard(self._group.site.model)
         return self._weights.buffers.pack(whole=True) if self._group.leads else ([], b"")
 
     def _exchange(self, kind: str, last: bool, plain: bool = False) -> None:

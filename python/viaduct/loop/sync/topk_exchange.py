@@ -13,13 +13,13 @@ from collections.abc import Collection, Mapping, Sequence
 
 import torch
 
-from .. import timing
+from ...common import timing
+from ...common.local_steps import tensor_lists
+from ...common.native import topk
+from ...common.tensors import topk_codec
+from ...common.tensors.local_shards import local
 from ..mesh.layout import Batch
 from ..mesh.sums import Sums
-from ..native import topk
-from ..tensors import topk_codec
-from ..tensors.local_shards import local
-from . import tensor_lists
 from .device_boxes import Copy
 from .exchanges import Exchanges, Sum
 

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from ... import patches
-from ..tensors import hashes
+from ...common.tensors import hashes
 
 OWN_USES = 2    # of a storage that no other tensor shares: the tensor's, and that of the question
 _watched: dict[int, weakref.ref[torch.Tensor]] = {}

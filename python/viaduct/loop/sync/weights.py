@@ -6,9 +6,11 @@ from collections.abc import Callable, Iterable, Iterator
 
 import torch
 
+from ...common.local_steps.outer import Outer
+from ...common.settings import Settings
+from ...common.tensors.local_shards import reshard
 from ...errors import TrainingError
-from ..mesh import models, transport_check
-from ..settings import Settings
+from ..mesh import transport_check
 from ..state.capture import State
 from . import by_notes, drift, duplicate_data
 from .beginning import Beginning
@@ -24,7 +26,6 @@ from .health import Health, is_void
 from .late_outer import LateOuter
 from .merge_watch import MergeWatch
 from .notes import ReaderFields, samples_of
-from .outer import Outer
 from .writes import Writes
 
 
@@ -127,7 +128,7 @@ class Weights:
         """Ends a round of local steps, if it has any."""
         if not self.outer or not self.outer.steps:
             return
-        models.reshard(self._group.site.model)
+        reshard(self._group.site.model)
         look, fields = self.end_round(self.outer, last)
         changes = self.outer.changes(last)
         listed, data = self.buffers.pack(whole=True) if self._group.leads else ([], b"")

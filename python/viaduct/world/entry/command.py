@@ -6,8 +6,8 @@ import os
 import sys
 from collections.abc import Mapping, Sequence
 
+from ...common.messages.place import VARIABLE, Place
 from .. import channel
-from ..place import VARIABLE, Place
 
 HOOK = os.path.join(os.path.dirname(os.path.abspath(__file__)), "hook")
 # A copy of the variables of FIXED. A launcher gives them to its rank, whatever a shell has set.

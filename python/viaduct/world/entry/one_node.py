@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any, Callable
 
 from ... import patches
+from ...common.messages.place import from_environment
 from .. import channel
-from ..place import from_environment
 
 _origin: dict[int, str] = {}    # the pid and the working folder of this Python at its start
 

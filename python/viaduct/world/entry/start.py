@@ -6,8 +6,9 @@ import os
 from types import ModuleType
 from typing import TYPE_CHECKING
 
+from ...common.messages import place
 from ...imports import after_import
-from .. import channel, place
+from .. import channel
 from . import frameworks, launchers, one_node, watch
 
 if TYPE_CHECKING:

@@ -10,11 +10,11 @@ from collections.abc import MutableMapping, Sequence
 from typing import Any, Callable
 
 from ... import patches
+from ...common.messages.place import Place
 from ...errors import ViaductError
 from .. import channel
 from ..export import outlook
 from ..group.observers import OBSERVERS, Gather, Observer, Treatment
-from ..place import Place
 from . import delivery, elsewhere, missing, stored
 from .journal import Journal, home_of
 from .sites import Sites

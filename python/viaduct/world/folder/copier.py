@@ -4,7 +4,7 @@ from __future__ import annotations
 import threading
 import time
 
-from ...loop.native.link import Link
+from ...common.native.link import Link
 from . import cuts, delivery, disk, entries, links, names
 from .journal import Journal
 from .shelf import Overwritten, Shelf

@@ -9,10 +9,10 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Callable, NamedTuple, cast
 
+from ...common.messages.mail import Mail, WorldLost
+from ...common.messages.place import Place
+from ...common.native.link import Link, Stopped
 from ...errors import ViaductError
-from ...loop.native.link import Link, Stopped
-from ..mail import Mail, WorldLost
-from ..place import Place
 from . import delivery, disk, elsewhere, entries, missing, restoring, resume, sites, union
 from .copier import Copier
 from .journal import Base, Journal, Start, home_of

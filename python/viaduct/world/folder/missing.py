@@ -9,9 +9,9 @@ import secrets
 import sys
 from types import TracebackType
 
+from ...common.messages.mail import ANYONE, Mail, WorldLost
+from ...common.messages.place import Place
 from .. import channel
-from ..mail import ANYONE, Mail, WorldLost
-from ..place import Place
 from . import entries
 
 KEY = b"folder-missing"

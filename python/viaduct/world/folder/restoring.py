@@ -9,13 +9,13 @@ import socket
 from pathlib import Path
 from typing import Any
 
+from ...common.checkpoint.directory import label_of
+from ...common.checkpoint.restore import START, Restorer
+from ...common.messages.mail import Mail
+from ...common.messages.place import Place
+from ...common.native import hdf5
+from ...common.native.link import Link
 from ...errors import ViaductError
-from ...loop.checkpoint.directory import label_of
-from ...loop.checkpoint.restore import START, Restorer
-from ...loop.native import hdf5
-from ...loop.native.link import Link
-from ..mail import Mail
-from ..place import Place
 from . import cuts, disk, entries, names
 from .delivery import Delivery
 from .entries import ABSENT, DIR, LOG, ROOT, Listing

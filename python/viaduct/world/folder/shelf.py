@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Callable, cast
 
+from ...common.checkpoint.directory import NEW, Directory, folder_name
+from ...common.checkpoint.labels import Label
+from ...common.messages.place import Place
 from ...errors import ViaductError
-from ...loop.checkpoint.directory import NEW, Directory, folder_name
-from ...loop.checkpoint.records import Label
-from ..place import Place
 from . import disk, entries, stored, union
 from .entries import ABSENT, DIR, LOG, Listing
 from .journal import Journal

@@ -6,7 +6,7 @@ import json
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Callable
 
-from ..mail import URGENT_BYTES_MAX, Mail
+from ...common.messages.mail import URGENT_BYTES_MAX, Mail
 from . import disk, entries
 
 PIECE_BYTES, MESSAGE_BYTES = 16 << 20, 1 << 18

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Callable, NamedTuple
 
+from ...common.native import encrypted, hdf5
 from ...errors import ViaductError
-from ...loop.native import encrypted, hdf5
 from . import disk, entries, placing
 from .entries import Listing, Malformed
 

@@ -6,10 +6,10 @@ import json
 import os
 from typing import Callable
 
-from ...loop import settings
+from ...common import settings
+from ...common.messages.mail import Mail
+from ...common.messages.place import Place
 from ..group.observers import OBSERVERS
-from ..mail import Mail
-from ..place import Place
 from .meter import Meter
 
 

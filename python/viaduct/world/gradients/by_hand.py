@@ -8,7 +8,7 @@ from typing import Any, Callable
 import torch
 
 from ... import patches
-from ...loop.tensors.local_shards import is_distributed
+from ...common.tensors.local_shards import is_distributed
 
 WATCHED_PASSES = 1024
 HOOKED = torch.optim.Optimizer, torch.nn.parallel.DistributedDataParallel

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
 from ... import patches
-from ...loop.tensors.local_shards import canonical_name
+from ...common.tensors.local_shards import canonical_name
 from ..group.observers import Observer, Treatment
 from . import marks
 from .models import Model, Models

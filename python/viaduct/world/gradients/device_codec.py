@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import torch
 
-from ...loop.tensors import codecs, devices
+from ...common.tensors import codecs, devices
 from ..group.parcels import from_bytes
 from ..group.tensors import on_host
 

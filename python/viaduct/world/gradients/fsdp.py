@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 
 from ... import patches
-from ...loop.tensors.local_shards import canonical_name
+from ...common.tensors.local_shards import canonical_name
 from ..group.observers import Treatment
 from . import marks
 from .ddp import Function

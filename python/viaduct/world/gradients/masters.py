@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 
 import torch
 
-from ...loop.tensors.local_shards import local
+from ...common.tensors.local_shards import local
 from .codec import widened
 
 DEPTH = 5

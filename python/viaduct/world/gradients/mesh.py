@@ -5,7 +5,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
-from ..place import Place, from_environment
+from ...common.messages.place import Place, from_environment
 
 
 def _shape(place: Place) -> tuple[int, int] | None:

@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from ...loop.tensors.local_shards import local
+from ...common.messages.mail import WorldLost
+from ...common.messages.place import Place
+from ...common.tensors.local_shards import local
 from .. import channel
 from ..group.observers import Observer, Treatment
-from ..mail import WorldLost
-from ..place import Place
 from . import callers
 from .mesh import advice
 

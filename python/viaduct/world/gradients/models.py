@@ -9,12 +9,12 @@ from typing import Callable
 
 import torch
 
-from ...loop.settings import LocalSteps
+from ...common.messages.mail import Mail
+from ...common.messages.place import Place
+from ...common.settings import LocalSteps
 from .. import channel
 from ..folder import attach as folder
 from ..group.observers import Treatment
-from ..mail import Mail
-from ..place import Place
 from . import callers, marks, masters
 from .codec import rounding
 from .replicas import Replicas

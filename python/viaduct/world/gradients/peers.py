@@ -15,8 +15,8 @@ from typing import Callable, NamedTuple
 
 import torch
 
+from ...common.messages.mail import ANYONE, BODY_BYTES_MAX, Mail, WorldLost
 from .. import channel
-from ..mail import ANYONE, BODY_BYTES_MAX, Mail, WorldLost
 from .replicas import Replicas
 
 POLL_S = 5.0

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator, Sequence
 import torch
 import torch.distributed as dist
 
+from ...common.messages.place import Place
 from ..group.observers import Treatment
-from ..place import Place
 from . import marks
 from .codec import rounding
 

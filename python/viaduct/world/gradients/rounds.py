@@ -12,14 +12,13 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 
 import torch
 
-from ...loop.mesh.models import reshard
-from ...loop.settings import LocalSteps
-from ...loop.sync.outer import Outer, as_held
-from ...loop.tensors.devices import is_gpu
-from ...loop.tensors.local_shards import is_distributed, local
+from ...common.local_steps.outer import Outer, as_held
+from ...common.messages.mail import Mail
+from ...common.settings import LocalSteps
+from ...common.tensors.devices import is_gpu
+from ...common.tensors.local_shards import is_distributed, local, reshard
 from .. import channel
 from ..group import streams
-from ..mail import Mail
 from .codec import rounding
 from .peers import Codes, Peers, Position
 from .replicas import Replicas, reals

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from ... import patches
-from ...loop.tensors.local_shards import local, unwrap
+from ...common.tensors.local_shards import local, unwrap
 from .. import channel
 from ..group.observers import Observer, Treatment
 from . import callers, storages

@@ -12,7 +12,7 @@ from torch.optim.optimizer import (
 )
 
 from ... import patches
-from ...loop.tensors.local_shards import local
+from ...common.tensors.local_shards import local
 from .. import channel
 from ..group.observers import OBSERVERS
 from .by_hand import ByHand

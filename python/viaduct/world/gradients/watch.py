@@ -2,17 +2,14 @@
 from __future__ import annotations
 
 import zlib
-from collections import Counter
 from collections.abc import Collection, Mapping
 
 import torch
 
-from ...loop.sync.buffers import bytes_of
-from ...loop.sync.constraints import Constraints
-from ...loop.sync.merge_watch import REPEATS, norms, not_finite
-from ...loop.sync.undoing import Undoing
-from ...loop.tensors import likeness
-from ...loop.tensors.companions import Companions
+from ...common.local_steps.watch import BaseWatch, norms, not_finite
+from ...common.tensors import likeness
+from ...common.tensors.companions import Companions
+from ...common.tensors.hashes import bytes_of
 from .. import channel
 
 WATCHED = 2     # matrices at each end of the model
@@ -23,16 +20,14 @@ def _mark(values: torch.Tensor) -> int:
     return zlib.crc32(bytes_of(values))
 
 
-class Watch:
+class Watch(BaseWatch):
     """stepped: the weights as their optimizer left them."""
 
     def __init__(self, site: str, stepped: Tensors) -> None:
+        super().__init__(lambda kind, text: channel.notice(f"local-steps/{kind}", text))
         self._site, self._stepped = site, stepped
-        self.undoing, self.constraints = Undoing(), Constraints()
         self.common: dict[int, str] = {}    # marks of values that all sites have had
         self._watched: list[str] = []
-        self._outside: Counter[str] = Counter()
-        self._told: set[str] = set()
 
     def note_common(self, weights: Tensors) -> None:
         if not self._watched:
@@ -52,7 +47,7 @@ class Watch:
                 channel.fail(not_finite(self._site, channel.steps(), name))
             if size != stepped[name] and "outside" not in self._told:
                 self._outside[name] += not likeness.agree(weights[name], self._stepped[name]).all()
-            if self._outside[name] >= REPEATS:
+            if self._keeps_changing(name):
                 self._tell("outside", f"the program changes '{name}' outside its optimizer. A "
                            "merge of local steps does not keep a clamp, a mask or a norm. Apply "
                            "it again to the saved weights.")
@@ -96,8 +91,3 @@ class Watch:
                                f"`{path.partition('/')[2]}`, which is not merged. If its steps "
                                "lead to that copy, they undo each merge. Compare with a "
                                "synchronous run.")
-
-    def _tell(self, kind: str, text: str) -> None:
-        if kind not in self._told:
-            self._told.add(kind)
-            channel.notice(f"local-steps/{kind}", text)

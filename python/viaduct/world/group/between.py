@@ -10,7 +10,7 @@ from typing import Callable, NamedTuple
 
 import torch
 
-from ..mail import URGENT_BYTES_MAX
+from ...common.messages.mail import URGENT_BYTES_MAX
 from ..step_times import link_clock
 from .inside import Combine, mismatch
 from .line import Line

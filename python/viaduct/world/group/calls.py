@@ -10,7 +10,7 @@ from typing import Any, Callable, NamedTuple, TypeVar
 import torch
 import torch.distributed as dist
 
-from ..mail import URGENT_BYTES_MAX, WorldLost
+from ...common.messages.mail import URGENT_BYTES_MAX, WorldLost
 from . import callbacks, streams
 from .between import Between
 from .inside import Inside

@@ -9,8 +9,8 @@ from typing import Any, Callable
 
 import torch.distributed as dist
 
-from ..mail import Mail
-from ..place import Place
+from ...common.messages.mail import Mail
+from ...common.messages.place import Place
 from . import registry
 from .line import Line
 from .members import Members

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import torch
 import torch.distributed as dist
 
-from ..mail import ANYONE, BODY_BYTES_MAX, URGENT_BYTES_MAX, Mail
+from ...common.messages.mail import ANYONE, BODY_BYTES_MAX, URGENT_BYTES_MAX, Mail
 from .members import Members
 from .parcels import from_bytes, joined, memory_of
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 
-from ..place import Place
+from ...common.messages.place import Place
 
 
 class Members:

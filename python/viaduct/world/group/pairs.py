@@ -9,7 +9,7 @@ from typing import Callable
 
 import torch
 
-from ..mail import ANYONE
+from ...common.messages.mail import ANYONE
 from . import streams
 from .calls import Call, Calls
 from .line import Late, Line

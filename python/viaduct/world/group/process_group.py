@@ -13,8 +13,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from ...common.messages.mail import ANYONE
 from ...imports import after_import
-from ..mail import ANYONE
 from . import profiler
 from .calls import Calls
 from .collectives import Collectives, Tensors, sized

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Callable, NamedTuple
 import torch
 
 from ... import patches
-from ...loop.tensors.devices import module_of
+from ...common.tensors.devices import module_of
 from . import callbacks
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from typing import Any, Callable
 
 import torch
 
-from ...loop.tensors import devices
+from ...common.tensors import devices
 from .. import channel
 from .parcels import as_bytes, as_type, joined
 

@@ -9,8 +9,8 @@ import threading
 import time
 from contextlib import suppress
 
-from ..mail import ANYONE, URGENT_BYTES_MAX, Mail, WorldLost
-from ..place import Place
+from ...common.messages.mail import ANYONE, URGENT_BYTES_MAX, Mail, WorldLost
+from ...common.messages.place import Place
 
 KEY = b"store"
 LOOPBACK = "127.0.0.1"

@@ -11,7 +11,7 @@ from typing import Any, Callable
 import torch
 import torch.distributed as dist
 
-from ...loop.tensors.devices import is_gpu
+from ...common.tensors.devices import is_gpu
 from . import callbacks, streams
 
 IDLE_S = 30.0

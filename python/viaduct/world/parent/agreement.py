@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from ..place import Site
+from ...common.messages.place import Site
 
 NOTE_BYTES = 512
 COUNT_MAX = 1 << 40

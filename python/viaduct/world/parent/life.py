@@ -14,17 +14,17 @@ from collections.abc import Sequence
 from typing import Any, Callable, NoReturn
 
 from ... import ending
+from ...common.messages.mail import ANYONE, Mail, WorldLost
+from ...common.messages.place import Place
+from ...common.messages.post import Post
+from ...common.native.link import Stopped
 from ...compress.needs import ExportError, check_packages
 from ...errors import EXIT_AGAIN, GANG_OVER, JOB_FAILED, MAY_PASS, ViaductError
-from ...loop.native.link import Stopped
 from .. import channel, step_times
 from ..entry import watch
 from ..entry.command import program_command
 from ..folder import missing
 from ..folder.copies import Copies, newest_key
-from ..mail import ANYONE, Mail, WorldLost
-from ..place import Place
-from ..post import Post
 from . import agreement, verdicts
 from .agreement import DONE, RESTORES, RUNS, Past, Start
 from .program import Program

@@ -12,8 +12,8 @@ import threading
 from pathlib import Path
 from typing import Any, Callable
 
+from ...common.messages.mail import WorldLost
 from .. import channel
-from ..mail import WorldLost
 
 REQUEST_BYTES_MAX = 1 << 26
 

@@ -9,8 +9,8 @@ import secrets
 from collections.abc import Sequence
 from pathlib import Path
 
-from ...loop.native.link import Link, Totals
-from ..mail import WorldLost
+from ...common.messages.mail import WorldLost
+from ...common.native.link import Link, Totals
 from . import agreement
 from .agreement import DONE, MEETS, NOTE_BYTES, Note, Notes, Past, Start
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import torch
 
@@ -135,3 +135,18 @@ def unwrap(model: torch.nn.Module) -> torch.nn.Module:
         if inner is None:
             return model
         model = inner
+
+
+def is_a(module: object, name: str) -> bool:
+    """Tells what isinstance would, without importing the class."""
+    return any(kind.__name__ == name for kind in type(module).__mro__)
+
+
+def reshard(model: torch.nn.Module) -> None:
+    """Makes the modules of FSDP2 show this rank's shards again.
+
+    After a forward pass without a backward pass, FSDP2 shows whole copies of parameters.
+    """
+    for module in model.modules():
+        if is_a(module, "FSDPModule"):
+            cast(Any, module).reshard()

@@ -242,3 +242,9 @@ def sample(tensor: torch.Tensor) -> torch.Tensor:
 def samples(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
     """On the CPU. That of a tensor on the CPU is a view."""
     return _on_host([sample(tensor) for tensor in tensors])
+
+
+def bytes_of(tensor: torch.Tensor) -> bytes:
+    """Returns its elements in row-major order. NumPy may be missing, and lacks bfloat16."""
+    plain = tensor.detach().cpu().contiguous()
+    return ctypes.string_at(plain.data_ptr(), plain.nbytes) if plain.nbytes else b""

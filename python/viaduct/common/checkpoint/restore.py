@@ -8,15 +8,13 @@ from __future__ import annotations
 import json
 import os
 import secrets
-import threading
 import time
 from collections.abc import Collection
-from concurrent.futures import Future
 from pathlib import Path
 from typing import NamedTuple
 
 from ..native.link import Link
-from .records import Key
+from .labels import Key
 
 START: Key = (0, 0, 0)
 POLL_S, PAUSE_S, PROGRESS_S = 0.05, 1.0, 10.0
@@ -55,23 +53,16 @@ class Restorer:
         self._asks_twice = hub
 
     def begin(self) -> None:
-        self.is_pending = self._has_stores = (self._state / "restore").is_dir()
+        self.is_pending = self._has_stores = self.can_ask()
 
-    def download(self, since: Key) -> Future[Key] | None:
-        """For a site that follows: the newest copy from `since` on, or START. None: no stores."""
-        if not (self._state / "restore").is_dir():
-            return None
-        found: Future[Key] = Future()
+    def can_ask(self) -> bool:
+        """Tells whether a process of this site takes requests for the stores."""
+        return (self._state / "restore").is_dir()
 
-        def work() -> None:
-            try:
-                self._ask(since, START, False, hurry=True)
-                found.set_result(START if self.answer.error else self.answer.newest)
-            except Exception as why:
-                found.set_exception(why)
-
-        threading.Thread(target=work, name="viaduct-download", daemon=True).start()
-        return found
+    def download(self, since: Key) -> Key:
+        """Waits for the newest copy from `since` on, and returns its key, or START."""
+        self._ask(since, START, False, hurry=True)
+        return START if self.answer.error else self.answer.newest
 
     def found_damage(self, key: Key) -> None:
         self.damaged.add(key)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from ...errors import ViaductError
 from ..native import hdf5
-from .records import Label
+from .labels import Label
 
 NEW, OLD = ".new-", ".old-"
 KEPT = "kept"       # the mark of `viaduct ckpt keep`

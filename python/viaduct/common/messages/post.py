@@ -14,7 +14,7 @@ import weakref
 from collections.abc import Sequence
 from typing import Any, Callable
 
-from .. import library
+from ... import library
 from .mail import ANYONE, BODY_BYTES_MAX, KEY_BYTES_MAX, URGENT_BYTES_MAX, WorldLost
 from .place import Place
 from .relays import Relays, Server

@@ -1,0 +1,1 @@
+"""What own loops and unchanged programs both use. See README.md."""

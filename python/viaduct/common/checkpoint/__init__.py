@@ -1,0 +1,1 @@
+"""Finds, publishes and downloads the checkpoint folders of a run."""

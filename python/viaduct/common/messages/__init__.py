@@ -1,0 +1,1 @@
+"""Sends bytes between ranks of different sites, through the parameter servers."""
