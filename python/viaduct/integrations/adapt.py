@@ -22,7 +22,7 @@ REFUSERS = (
     "viaduct.loop.mesh.", "viaduct.loop.position", "viaduct.loop.state.capture",
     "viaduct.loop.state.tree", "viaduct.loop.state.optimizer_state",
     "viaduct.loop.stepping.batches", "viaduct.loop.sync.duplicate_data",
-    "viaduct.loop.sync.grad_hooks")
+    "viaduct.loop.sync.gradients.grad_hooks")
 
 
 def in_run() -> bool:

@@ -35,7 +35,7 @@ from .settings import check_agrees
 from .stepping.assembly import FeedsT, Parts, Prepared
 from .stepping.batches import Feeds, RunLoader
 from .stepping.schedules import Schedules
-from .sync.buffers import shares_by_default
+from .sync.equality.buffers import shares_by_default
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh

@@ -14,7 +14,7 @@ from ..compress.batches import Batch
 from ..compress.needs import ExportError
 from ..compress.progress import say
 from ..loop.run import Run
-from ..loop.sync.balance_policy import COUNT, SIZE
+from ..loop.sync.sites.balance_policy import COUNT, SIZE
 from .aware import Rounding
 from .losses import Loss
 from .sparsity import Sparsity

@@ -14,9 +14,11 @@ from pathlib import Path
 from types import CodeType, ModuleType
 
 PACKAGE = Path(__file__).parents[1]
-FOLDERS = ("", "adapter", "consistency", "unchanged", "common", "common/checkpoint",
+FOLDERS = ("", "adapter", "consistency", "auto_adapt", "common", "common/checkpoint",
            "common/local_steps", "common/native", "common/tensors", "loop", "loop/checkpoint",
-           "loop/checks", "loop/data", "loop/mesh", "loop/state", "loop/stepping", "loop/sync")
+           "loop/checks", "loop/data", "loop/mesh", "loop/state", "loop/stepping", "loop/sync",
+           "loop/sync/counts", "loop/sync/equality", "loop/sync/exchange", "loop/sync/gradients",
+           "loop/sync/merges", "loop/sync/sites")
 _codes: dict[tuple[str, int, int], CodeType | None] = {}
 
 

@@ -169,7 +169,7 @@ class Rank:
         own_code.forget_package()
         atexit.register(gc.unfreeze)  # so that the last collection closes the script's files
         if os.environ.get("VIADUCT_LOOP") and "_viaduct" in sys.modules:    # as sitecustomize does
-            importlib.import_module("_viaduct.unchanged").install()
+            importlib.import_module("_viaduct.auto_adapt").install()
         guard.watch(done.read_early, done.written_early, self._on_change)
         if done.compiler_is_early:
             guard.release_at_import(COMPILER)

@@ -19,7 +19,7 @@ SHORT_ROUND_STEPS = 10      # base/pace.h has the reason, and the same rule
 
 
 class _LateState(TypedDict, total=False):
-    """What followers.py and LateOuter add."""
+    """Holds what companion_merge.py and LateOuter of loop/sync/merges/ add."""
 
     twins: list[str]
     trail: str
@@ -66,7 +66,7 @@ class Outer:
         self.steps = 0      # of the open round
         self.common: dict[str, torch.Tensor] = {}
         self._momentum: dict[str, torch.Tensor] = {}
-        # For followers.py:
+        # For loop/sync/merges/companion_merge.py:
         self.twins: set[str] = set()
         self.trail = Trail()
         self.unequal: set[str] = set()          # no copies, when the last round ended

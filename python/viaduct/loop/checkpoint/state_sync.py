@@ -17,13 +17,13 @@ from ...common.native.link import Totals
 from ...common.settings import Settings
 from ..mesh.site import Site
 from ..state.capture import State
-from ..sync import roster
-from ..sync.exchanges import Exchanges, Sum
-from ..sync.group import Group
+from ..sync.exchange.exchanges import Exchanges, Sum
+from ..sync.exchange.group import Group
 from ..sync.notes import FOLLOW, LEAVE, MEET, Note, without_followers
+from ..sync.sites import roster
 from . import entry, origin, restart_policy, stand_ins
+from .catch_up import Following, tell_of_pause
 from .fetcher import Donor, Fetch
-from .following import Following, tell_of_pause
 from .manager import CheckpointManager, memory_prefix
 from .records import MeetFields, Rest
 from .restart_policy import Agenda, key_of

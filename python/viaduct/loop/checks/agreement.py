@@ -14,7 +14,7 @@ from ..data.loader import Loader
 from ..data.options import LOOKAHEAD, Recipe
 from ..mixture import Mixture
 from ..state.capture import State
-from ..sync.grad_hooks import flat
+from ..sync.gradients.grad_hooks import flat
 from . import own_data
 
 LOADERS_MAX = 10

@@ -7,7 +7,7 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset, default_convert
 
 from ...consistency import data_survey, facts
-from ..sync.grad_hooks import flat
+from ..sync.gradients.grad_hooks import flat
 
 NUMBER = 9      # of the facts; the keys of each loader begin with its name
 WHOLE_SAMPLERS = ("SequentialSampler", "RandomSampler")     # torchdata has its own classes

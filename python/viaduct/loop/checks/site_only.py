@@ -25,7 +25,7 @@ from .rehearsal_values import script_frames
 
 if TYPE_CHECKING:
     from ...common.native.link import Link
-    from ..sync.group import Group
+    from ..sync.exchange.group import Group
 
 PLACES_SHOWN, NOTICES_MAX = 3, 5
 CALLERS_SEARCHED = 2        # the function with the collective, or its helper is_distributed()

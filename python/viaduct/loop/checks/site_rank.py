@@ -1,6 +1,6 @@
 """A framework's rank before its trainer is adapted, which would be 0 at each site.
 
-It imports no torch, so that viaduct.unchanged can start it before the script's first line.
+It imports no torch, so that viaduct.auto_adapt can start it before the script's first line.
 """
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ... import patches
 from .. import planned
 from . import callers
 
-EARLY = "_viaduct.loop.checks.site_rank"        # unchanged/README.md explains this name
+EARLY = "_viaduct.loop.checks.site_rank"        # auto_adapt/README.md explains this name
 SHOWN = ("print(", 'f"', "f'", "logger.")
 
 

@@ -1,6 +1,6 @@
 """Finds the places where a script counts the ranks of one site.
 
-It imports no torch, so that viaduct.unchanged can start it before the script's first line.
+It imports no torch, so that viaduct.auto_adapt can start it before the script's first line.
 """
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ... import patches
 from ...imports import after_import
 from . import callers
 
-EARLY = "_viaduct.loop.checks.site_size"        # unchanged/README.md explains this name
+EARLY = "_viaduct.loop.checks.site_size"        # auto_adapt/README.md explains this name
 C10D = "torch.distributed.distributed_c10d"
 
 

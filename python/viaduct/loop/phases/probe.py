@@ -26,8 +26,8 @@ from ..position import EPOCHS, STEPS
 from ..run import Number, Parameters
 from ..state.frozen import Frozen
 from ..stepping.learned import Learned
-from ..sync.exchanges import LARGE_BYTES, NOTE_BYTES
-from ..sync.late_outer import LateOuter
+from ..sync.exchange.exchanges import LARGE_BYTES, NOTE_BYTES
+from ..sync.merges.late_outer import LateOuter
 from .base import ShortRun
 
 MIN_STEPS, MAX_STEPS, SECONDS = 3, 8, 3.0
@@ -261,7 +261,7 @@ class ProbeRun(ShortRun):
         sums = self._parts.group.sums
         given = [i for rank in ranks for exchange in rank.pop("chunks") for i in exchange]
         used, buffer_bytes = set(given), sum(rank["buffer_bytes"] for rank in ranks)
-        # As sync/exchanges.py declares them, because that decides which shard has which.
+        # As sync/exchange/exchanges.py declares them, because that decides which shard has which.
         note = (NOTE_BYTES + self._parts.weights.buffers.size_bytes) // 4
         tensors = [(f"note.{i}", note, False) for i in range(len(self._settings.sites))]
         tensors += [(name, count, i in used) for i, (name, count) in enumerate(sums.chunks)]

@@ -23,25 +23,25 @@ from ..position import Position
 from ..progress import Progress
 from ..settings import rehearsal_orders
 from ..state.capture import State
-from ..sync.beginning import Beginning
-from ..sync.buffers import Buffers
-from ..sync.by_notes import table_of
 from ..sync.communicator import Communicator
-from ..sync.ddp import Handover
+from ..sync.counts.metrics import Metrics
 from ..sync.duplicate_data import DuplicateCheck
-from ..sync.exchanges import Exchanges
-from ..sync.followers import Followers
-from ..sync.grad_hooks import GradHooks
-from ..sync.group import Group
-from ..sync.health import Health
-from ..sync.late_outer import LateOuter
-from ..sync.merge_watch import MergeWatch
-from ..sync.metrics import Metrics
+from ..sync.equality.beginning import Beginning
+from ..sync.equality.buffers import Buffers
+from ..sync.equality.by_notes import table_of
+from ..sync.exchange.exchanges import Exchanges
+from ..sync.exchange.group import Group
+from ..sync.exchange.topk_exchange import TopKExchange
+from ..sync.gradients.ddp import Handover
+from ..sync.gradients.grad_hooks import GradHooks
+from ..sync.merges.companion_merge import Followers
+from ..sync.merges.health import Health
+from ..sync.merges.late_outer import LateOuter
+from ..sync.merges.merge_watch import MergeWatch
+from ..sync.merges.writes import Writes
 from ..sync.overlap import Overlap
-from ..sync.roster import Roster, to_replay
-from ..sync.topk_exchange import TopKExchange
+from ..sync.sites.roster import Roster, to_replay
 from ..sync.weights import Weights
-from ..sync.writes import Writes
 from .batches import Feeds, Peers
 from .learned import Learned
 from .loader_set import LoaderSet

@@ -21,10 +21,10 @@ from ..notices import Notices
 from ..position import EPOCHS, MANUAL, Position
 from ..progress import Progress
 from ..sync.communicator import Communicator
+from ..sync.counts.metrics import Metrics
 from ..sync.duplicate_data import DuplicateCheck
-from ..sync.grad_hooks import GradHooks
-from ..sync.group import Group
-from ..sync.metrics import Metrics
+from ..sync.exchange.group import Group
+from ..sync.gradients.grad_hooks import GradHooks
 from .loader_set import LoaderSet
 from .read_ahead import ReadAhead
 from .resume import Start

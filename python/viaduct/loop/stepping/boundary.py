@@ -9,7 +9,7 @@ import enum
 from collections.abc import Collection
 from typing import NamedTuple
 
-from ..sync import drift
+from ..sync.sites import drift
 
 
 class Action(enum.Enum):

@@ -15,7 +15,7 @@ from ...common.tensors.companions import BUFFERS, Companions
 from ...common.tensors.inventory import Inventory
 from ...common.tensors.local_shards import is_distributed, local
 from ..state.frozen import Frozen
-from ..sync import mending
+from ..sync.merges import mending
 
 BEST = re.compile(r"state/(?:.*[^a-z])?best|state/.*(?:Best|BEST)")
 

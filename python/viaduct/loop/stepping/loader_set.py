@@ -12,7 +12,7 @@ import torch
 from ..data import changes
 from ..data.loader import Loader
 from ..data.portions import FirstStep, Portions, site_of
-from ..sync.grad_hooks import flat
+from ..sync.gradients.grad_hooks import flat
 from .read_ahead import ReadAhead
 from .schedule_policy import Track
 

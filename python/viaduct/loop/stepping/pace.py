@@ -14,9 +14,9 @@ from ...common.settings import Settings
 from ..checkpoint import pace_policy
 from ..checkpoint.manager import CheckpointManager
 from ..checkpoint.pace_policy import MOST_STEPS, Costs, Wish
-from ..sync.exchanges import Exchanges
+from ..sync.exchange.exchanges import Exchanges
+from ..sync.exchange.topk_exchange import CODED
 from ..sync.notes import ReaderFields
-from ..sync.topk_exchange import CODED
 
 FIRST_SEALS = 4     # come in each step: the first lacks the optimizer's state, and two more hash
 FILE_BYTES = 4096   # of the journal, for any round

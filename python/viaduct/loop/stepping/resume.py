@@ -21,9 +21,9 @@ from ..state.changes import Changes
 from ..state.edits import OtherScriptError
 from ..state.reader import Source
 from ..sync.communicator import Communicator
-from ..sync.followers import Followers
-from ..sync.grad_hooks import draws, flat
-from ..sync.group import Group
+from ..sync.exchange.group import Group
+from ..sync.gradients.grad_hooks import draws, flat
+from ..sync.merges.companion_merge import Followers
 from .change_notices import notices_of
 from .reunion import reunite
 from .snapshots import Snapshots

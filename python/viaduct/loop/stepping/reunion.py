@@ -11,9 +11,9 @@ from ...common.settings import LocalSteps
 from ...common.tensors.inventory import layout_of
 from ..state.capture import State
 from ..sync.communicator import Communicator
-from ..sync.followers import Followers
-from ..sync.grad_hooks import flat
-from ..sync.group import Group
+from ..sync.exchange.group import Group
+from ..sync.gradients.grad_hooks import flat
+from ..sync.merges.companion_merge import Followers
 
 
 def _moments(state: State) -> dict[str, dict[str, torch.Tensor]]:

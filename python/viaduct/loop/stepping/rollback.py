@@ -16,17 +16,18 @@ from ...errors import TrainingError
 from ..notices import Notices
 from ..position import Position
 from ..progress import Progress
-from ..sync import by_notes, mending
 from ..sync.communicator import Communicator
-from ..sync.epoch_loss import LossWindow
-from ..sync.group import Group
-from ..sync.health import ADVICE, place_of, read_norms, send_away, without_overflow
-from ..sync.health_policy import MOST_STRIKES
-from ..sync.late_outer import LateOuter
-from ..sync.metrics import Metrics
+from ..sync.counts.epoch_loss import LossWindow
+from ..sync.counts.metrics import Metrics
+from ..sync.equality import by_notes
+from ..sync.exchange.group import Group
+from ..sync.merges import mending
+from ..sync.merges.health import ADVICE, place_of, read_norms, send_away, without_overflow
+from ..sync.merges.late_outer import LateOuter
 from ..sync.notes import ReaderFields
 from ..sync.overlap import Overlap
-from ..sync.roster import ROLLBACK
+from ..sync.sites.health_policy import MOST_STRIKES
+from ..sync.sites.roster import ROLLBACK
 from ..sync.weights import Weights
 from .learned import Copy, Learned
 from .spike_policy import LEAST_WINDOWS, WINDOW_STEPS, Past, Spikes, Window

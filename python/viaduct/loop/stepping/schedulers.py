@@ -10,7 +10,7 @@ from typing import Any
 from torch.optim import lr_scheduler
 
 from ..state.schedule_sizes import sizes_in
-from ..sync.grad_hooks import flat
+from ..sync.gradients.grad_hooks import flat
 
 SIZES = ("total", "max_", "T_0", "step_size", "milestones")     # how such attributes begin
 ENDS = ("total_steps", "T_max", "num_training_steps")      # the last is that of transformers

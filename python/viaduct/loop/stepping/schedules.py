@@ -18,8 +18,8 @@ from ..data.loader import Loader
 from ..notices import Notices
 from ..position import EPOCHS, STEPS, Position
 from ..progress import Progress
-from ..sync.grad_hooks import flat
-from ..sync.group import Group
+from ..sync.exchange.group import Group
+from ..sync.gradients.grad_hooks import flat
 from . import schedulers
 from .loader_set import LoaderSet
 from .schedule_policy import Track, is_far

@@ -18,9 +18,9 @@ from ..position import Position
 from ..progress import Progress
 from ..settings import rehearsal_orders
 from ..sync.communicator import Communicator
-from ..sync.exchanges import Exchanges, waiting
-from ..sync.group import Group
-from ..sync.metrics import Metrics
+from ..sync.counts.metrics import Metrics
+from ..sync.exchange.exchanges import Exchanges, waiting
+from ..sync.exchange.group import Group
 from ..sync.notes import LEAVE
 from .loader_set import LoaderSet
 from .pace import Pace

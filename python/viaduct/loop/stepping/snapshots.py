@@ -13,9 +13,9 @@ from ..state.capture import State
 from ..state.reader import Source
 from ..state.tensor_file import Snapshot
 from ..sync.communicator import Communicator
-from ..sync.drift import Witness
-from ..sync.late_outer import LateOuter
-from ..sync.metrics import Metrics, MetricsState, share_of
+from ..sync.counts.metrics import Metrics, MetricsState, share_of
+from ..sync.merges.late_outer import LateOuter
+from ..sync.sites.drift import Witness
 from ..sync.weights import Weights
 from .loader_set import LoaderSet
 from .rollback import Rollback

@@ -9,7 +9,7 @@ from ..position import EPOCHS, STEPS, Position
 from ..progress import Progress
 from ..state.capture import State
 from ..sync.communicator import Communicator
-from ..sync.metrics import Metrics
+from ..sync.counts.metrics import Metrics
 from ..sync.notes import LEAVE
 from ..sync.overlap import Overlap
 from ..sync.weights import Weights

@@ -18,15 +18,15 @@ from ..data.loader import Loader
 from ..errors import SourceError
 from ..notices import Notices
 from ..progress import Progress
-from . import rates
-from .balance import Balance
-from .epoch_loss import Readers
-from .group import Group, Pending, Result, Tensors
-from .health_policy import NanOrigin
-from .metrics import Metrics
+from .counts.epoch_loss import Readers
+from .counts.metrics import Metrics
+from .exchange.group import Group, Pending, Result, Tensors
+from .exchange.topk_exchange import CODED
 from .notes import LEAVE, RETELL, Note, ReaderFields, samples_of
-from .roster import Roster
-from .topk_exchange import CODED
+from .sites import rates
+from .sites.balance import Balance
+from .sites.health_policy import NanOrigin
+from .sites.roster import Roster
 
 COMMITS_SAMPLES = ("average", "merge", CODED)
 

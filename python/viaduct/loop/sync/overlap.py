@@ -17,13 +17,13 @@ from ...common.tensors.local_shards import reshard
 from ..data.loader import Loader
 from ..notices import Notices
 from ..progress import Progress
-from . import drift
 from .communicator import Communicator
-from .followers import Look
-from .group import Group, Pending, Result
-from .late_outer import LateOuter
+from .exchange.group import Group, Pending, Result
+from .exchange.topk_exchange import CODED
+from .merges.companion_merge import Look
+from .merges.late_outer import LateOuter
 from .notes import BufferList
-from .topk_exchange import CODED
+from .sites import drift
 from .weights import Weights
 
 WAYS_OUT = {

@@ -12,21 +12,23 @@ from ...common.tensors.local_shards import reshard
 from ...errors import TrainingError
 from ..mesh import transport_check
 from ..state.capture import State
-from . import by_notes, drift, duplicate_data
-from .beginning import Beginning
-from .buffers import Buffers
+from . import duplicate_data
 from .communicator import Communicator
-from .ddp import Handover
 from .duplicate_data import DuplicateCheck
-from .early_sums import EarlySums
-from .followers import Followers, Look
-from .grad_hooks import GradHooks
-from .group import Group, Result, Tensors
-from .health import Health, is_void
-from .late_outer import LateOuter
-from .merge_watch import MergeWatch
+from .equality import by_notes
+from .equality.beginning import Beginning
+from .equality.buffers import Buffers
+from .exchange.group import Group, Result, Tensors
+from .gradients.ddp import Handover
+from .gradients.early_sums import EarlySums
+from .gradients.grad_hooks import GradHooks
+from .merges.companion_merge import Followers, Look
+from .merges.health import Health, is_void
+from .merges.late_outer import LateOuter
+from .merges.merge_watch import MergeWatch
+from .merges.writes import Writes
 from .notes import ReaderFields, samples_of
-from .writes import Writes
+from .sites import drift
 
 
 class Weights:

@@ -40,11 +40,11 @@ def _hook() -> None:
         from viaduct.world.entry.start import hook
         hook()
         return
-    # `parallel: script`: viaduct/unchanged/README.md explains the second name.
+    # `parallel: script`: viaduct/auto_adapt/README.md explains the second name.
     package = sys.modules["_viaduct"] = types.ModuleType("_viaduct")
     package.__path__ = [_PACKAGE]
     if os.environ.get("VIADUCT_LOOP") or os.environ.get("VIADUCT_REHEARSAL"):
-        importlib.import_module("_viaduct.unchanged").install()
+        importlib.import_module("_viaduct.auto_adapt").install()
 
 
 try:

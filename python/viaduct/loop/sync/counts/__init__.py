@@ -1,0 +1,1 @@
+"""Counts the samples and losses that go into the metrics."""

@@ -1,0 +1,1 @@
+"""Gives all ranks the same first weights and the same buffers."""

@@ -1,0 +1,1 @@
+"""Carries sums and notes between the ranks of all sites."""

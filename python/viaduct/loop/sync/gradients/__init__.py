@@ -1,0 +1,1 @@
+"""Takes the gradients over from DDP and autograd, and notices their misuse."""

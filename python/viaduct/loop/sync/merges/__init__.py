@@ -1,0 +1,1 @@
+"""Checks a round of local steps, and merges what the outer step leaves out."""

@@ -1,0 +1,1 @@
+"""Records which sites take part, and judges their health and speed."""
