@@ -12,12 +12,13 @@ from typing import Any
 
 import torch
 
+from .compress import scores as compress_scores
 from .compress.batches import Batch, Inputs, target_of, to_cpu, values_of
 from .compress.needs import ExportError
 from .compress.onnx_file import Session
 
 IGNORED = -100           # a target that cross entropy leaves out
-RESAMPLES = 10_000       # of the paired bootstrap
+RESAMPLES = compress_scores.RESAMPLES
 JUDGED = 2048            # training samples for the gate when there is no evaluation data
 CALIBRATIONS = {"mse": "Percentile", "percentile": "Percentile", "entropy": "Entropy",
                 "minmax": "MinMax"}
@@ -112,19 +113,8 @@ def decide(floats: Scores, integers: Scores, max_drop: float, seed: int) -> dict
     drop: float minus quantized; low95: lower 95 % bound of quantized minus float; it passes when
     low95 >= -max_drop. With a loss all three are shares of the float model's loss.
     """
-    import numpy
-    gain = (integers.values - floats.values).numpy()
-    if floats.relative:
-        gain = gain / max(abs(float(floats.values.mean())), 1e-12)
-    values, times = numpy.unique(gain, return_counts=True)
-    if len(values) > 1000:           # then 1000 groups of samples are resampled
-        values = numpy.array([part.mean() for part in numpy.array_split(gain, 1000)])
-        times = numpy.ones(1000, dtype=numpy.int64)
-    count = int(times.sum())
-    drawn = numpy.random.default_rng(seed).multinomial(count, times / count, size=RESAMPLES)
-    low95 = float(numpy.sort(drawn @ values)[RESAMPLES // 20]) / count
-    return {"drop": 0 - float(gain.mean()), "low95": low95, "max_drop": max_drop,
-            "passed": low95 >= -max_drop}
+    return compress_scores.bootstrap(floats.values, integers.values, floats.relative, max_drop,
+                                     seed)
 
 
 def ways_to_quantize(calibration: str) -> Iterator[tuple[str, str | None, list[str] | None]]:

@@ -131,8 +131,16 @@ def decide(reference: Scores, candidate: Scores, max_drop: float, seed: int) -> 
     gain = (candidate.values - reference.values).numpy()
     if not len(gain) or not numpy.isfinite(gain).all() or math.isnan(candidate.loss or 0):
         return {"drop": math.inf, "low95": -math.inf, "max_drop": max_drop, "passed": False}
-    if reference.relative:
-        gain = gain / max(abs(float(reference.values.mean())), 1e-12)
+    return bootstrap(reference.values, candidate.values, reference.relative, max_drop, seed)
+
+
+def bootstrap(reference: torch.Tensor, candidate: torch.Tensor, relative: bool, max_drop: float,
+              seed: int) -> dict[str, Any]:
+    """Computes the result of decide() from the scores of each sample, without checking them."""
+    import numpy
+    gain = (candidate - reference).numpy()
+    if relative:
+        gain = gain / max(abs(float(reference.mean())), 1e-12)
     values, times = numpy.unique(gain, return_counts=True)
     if len(values) > 1000:           # then 1000 groups of samples are resampled
         values = numpy.array([part.mean() for part in numpy.array_split(gain, 1000)])

@@ -10,7 +10,7 @@ import torch
 from ..common import settings
 from ..versions import check_torch
 from . import allocator
-from .phases import late_export
+from .checks import late_export
 from .run import Run
 
 _joined = False
