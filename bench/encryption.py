@@ -19,11 +19,11 @@ from typing import Any, Callable, cast
 
 import torch
 
-from viaduct.loop.native import encrypted, hdf5
+from viaduct.common.native import encrypted, hdf5
+from viaduct.common.tensors.local_shards import whole
 from viaduct.loop.state import joined_model
 from viaduct.loop.state.reader import Source
 from viaduct.loop.state.tensor_file import Piece, TensorFile, memory_of, write_safetensors
-from viaduct.loop.tensors.local_shards import whole
 
 SHAPE = 2048, 1024
 VALUES, MATRIX = torch.randn(SHAPE), torch.randn(1024, 1024)

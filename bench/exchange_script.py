@@ -13,7 +13,7 @@ import time
 from unittest import mock
 
 with mock.patch.dict(os.environ, VIADUCT_RUN="", VIADUCT_LOOP=""):      # or it imports PyTorch
-    from viaduct.loop.native.link import Link, Totals
+    from viaduct.common.native.link import Link, Totals
 
 TENSOR_BYTES, TCP_PORT = 1_000_000, 7500
 EMPTY_ROUNDS = 4    # as at a script's start; after a quick round, a joined site gets its replicas

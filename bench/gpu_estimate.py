@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from viaduct.loop.settings import Settings
+    from viaduct.common.settings import Settings
 
 ROOT = Path(__file__).resolve().parents[1]
 ALONE_S = {"1B": 0.5, "8B": 2.0}
@@ -43,7 +43,7 @@ Counts = Mapping[str, float]
 
 def settings_of(sites: int, between: Mapping[str, object]) -> Settings:
     """What a rank gets from the spec that `viaduct init` writes."""
-    from viaduct.loop.settings import from_environment
+    from viaduct.common.settings import from_environment
     with tempfile.TemporaryDirectory() as folder:
         subprocess.run([ROOT / "viaduct", "init", "--torch", "--sites", str(sites)], cwd=folder,
                        check=True, capture_output=True)
@@ -71,7 +71,8 @@ def added_s(parts: Mapping[str, Counts], settings: Settings, alone_s: float,
             link_ratio: float) -> dict[str, float]:
     """To a mean step, by cause."""
     from viaduct.loop.checkpoint import pace_policy
-    from viaduct.loop.sync import drift, merge_watch
+    from viaduct.loop.sync.merges import merge_watch
+    from viaduct.loop.sync.sites import drift
     hidden = {key: parts["average"][f"under link:{key}"] for key in PRICES}     # see simgpu/echo.py
     step = {key: sum(parts[name][key] for name in ("boundary", "backward", "average")) - hidden[key]
             for key in PRICES}

@@ -16,9 +16,10 @@ import torch
 from viaduct.errors import TrainingError, ViaductError
 from viaduct.loop.checkpoint import fetcher, transfer
 from viaduct.loop.checkpoint.entry import Entry
-from viaduct.loop.sync import notes, roster
-from viaduct.loop.sync.group import Result
-from viaduct.loop.sync.health import Health, is_void
+from viaduct.loop.sync import notes
+from viaduct.loop.sync.exchange.group import Result
+from viaduct.loop.sync.merges.health import Health, is_void
+from viaduct.loop.sync.sites import roster
 
 TRIES = 20000 if harness.FULL else 1500
 ODD = (None, True, -1, 0, 1, 1 << 70, 1.5, math.nan, math.inf, "", "x", "../x", "\0", "\ud800",

@@ -13,8 +13,8 @@ from pathlib import Path
 
 # With these, the import would seed and prepare torch.
 hidden = {name: os.environ.pop(name) for name in ("VIADUCT_LOOP", "VIADUCT_RUN")}
-from viaduct.loop.native import hdf5  # noqa: E402
-from viaduct.loop.native.link import Link, Stopped, Totals  # noqa: E402
+from viaduct.common.native import hdf5  # noqa: E402
+from viaduct.common.native.link import Link, Stopped, Totals  # noqa: E402
 
 os.environ.update(hidden)
 

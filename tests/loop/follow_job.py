@@ -16,9 +16,9 @@ from pathlib import Path
 import torch
 
 import viaduct
+from viaduct.common.tensors.local_shards import local
 from viaduct.loop.checkpoint import entry, fetcher
 from viaduct.loop.state import frozen
-from viaduct.loop.tensors.local_shards import local
 
 SAMPLES, BATCH, STEP_S, LATE_S = int(os.environ.get("FOLLOW_SAMPLES", "3200")), 8, 0.2, 15
 

@@ -20,9 +20,9 @@ OUT = Path(SETTINGS["out"])
 # With these, the import would seed and prepare torch.
 hidden = {name: os.environ.pop(name) for name in ("VIADUCT_LOOP", "VIADUCT_RUN")
           if name in os.environ}
+from viaduct.common.native import hdf5  # noqa: E402
+from viaduct.common.native.link import Link, Stopped, Totals  # noqa: E402
 from viaduct.errors import EXIT_AGAIN, GANG_OVER, ViaductError  # noqa: E402
-from viaduct.loop.native import hdf5  # noqa: E402
-from viaduct.loop.native.link import Link, Stopped, Totals  # noqa: E402
 
 os.environ.update(hidden)
 

@@ -60,7 +60,7 @@ def fault(place):
 
 def inside_exchanges():
     """Places where a share is sent, and where its sum has come."""
-    from viaduct.loop.native.link import Link
+    from viaduct.common.native.link import Link
     give, wait = Link.give, Link.wait
 
     def giving(*given):

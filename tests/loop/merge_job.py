@@ -14,13 +14,14 @@ from pathlib import Path
 from torch import nn
 
 import viaduct
-from viaduct.loop.sync import by_notes, followers
+from viaduct.loop.sync.equality import by_notes
+from viaduct.loop.sync.merges import companion_merge
 
 folder, words = Path(sys.argv[1]), sys.argv[2:]
 me = f"{os.environ['VIADUCT_SITE']}{os.environ['RANK']}"
 by_notes.PIECE_BYTES = 30_000
 if "clamp" in words:
-    followers.TOLD_ELEMENTS = 0
+    companion_merge.TOLD_ELEMENTS = 0
 LR, DECAY = 0.05, 0.1
 device = "cpu"
 if "gpu" in words and me[0] == "a":

@@ -64,7 +64,7 @@ class Faults:
                 time.sleep(0.02)
 
     def inside_exchanges(self):
-        from viaduct.loop.native.link import Link
+        from viaduct.common.native.link import Link
         from viaduct.loop.sync.overlap import Overlap
         Link.give = self.after(Link.give, "sent")
         Overlap._apply = self.after(Overlap._apply, "merged")
@@ -78,7 +78,7 @@ class Faults:
 
 def main():
     import viaduct
-    from viaduct.loop.sync import late_outer
+    from viaduct.loop.sync.merges import late_outer
     parser = argparse.ArgumentParser()
     parser.add_argument("folder", type=Path)
     parser.add_argument("--faults", default="")

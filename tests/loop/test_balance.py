@@ -9,12 +9,12 @@ import own_runs
 import pytest
 from loop import forks
 
-from viaduct.loop import timing
+from viaduct.common import timing
+from viaduct.common.settings import DataSource, LocalSteps, Settings
 from viaduct.loop.notices import Notices
 from viaduct.loop.progress import Progress
-from viaduct.loop.settings import DataSource, LocalSteps, Settings
-from viaduct.loop.sync.balance import Balance
-from viaduct.loop.sync.balance_policy import COUNT, SIZE
+from viaduct.loop.sync.sites.balance import Balance
+from viaduct.loop.sync.sites.balance_policy import COUNT, SIZE
 
 LOCAL = {"mode": "local", "every": 4, "outer": {"lr": 1, "momentum": 0}}
 

@@ -8,8 +8,8 @@ import pytest
 from state_rig import WAIT_S, Rig, net
 
 sys.path.insert(0, str(harness.ROOT / "python"))
+from viaduct.common.settings import Settings  # noqa: E402
 from viaduct.loop.checkpoint import manager  # noqa: E402
-from viaduct.loop.settings import Settings  # noqa: E402
 from viaduct.loop.stepping.sealing import Sealing  # noqa: E402
 
 

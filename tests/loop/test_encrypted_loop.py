@@ -10,8 +10,8 @@ from encrypted_runs import command, files_with, keeping_drafts, new_key, opened,
 from second_runs import STEPS, Pruned
 from takeover_runs import Lost, kill_all
 
+from viaduct.common.native import encrypted
 from viaduct.errors import ViaductError
-from viaduct.loop.native import encrypted
 
 SCRIPT = Path(__file__).with_name("marked_job.py")
 MARKS = b"<WEIGHT>", b"<FROZEN>", b"<BUFFER>", b"<MOMENT>", b"<STRING>"

@@ -12,7 +12,7 @@ import torch
 
 from viaduct.compress import offered
 from viaduct.compress.needs import ExportError, outlasts_training
-from viaduct.loop.phases.late_export import late_line
+from viaduct.loop.checks.late_export import late_line
 
 pytestmark = pytest.mark.usefixtures("trial")
 FULL = pytest.mark.full

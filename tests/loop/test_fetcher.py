@@ -14,10 +14,10 @@ import harness
 import pytest
 from hub_runs import STEPS, Hub
 
+from viaduct.common.messages import mail
+from viaduct.common.settings import Settings
 from viaduct.errors import ViaductError
 from viaduct.loop.checkpoint import fetcher
-from viaduct.loop.settings import Settings
-from viaduct.world import mail
 
 
 @pytest.mark.usefixtures("forked")
@@ -62,7 +62,8 @@ def test_two_transfers_outlive_their_donor_and_their_server(workspace: Path) -> 
 
 
 def test_a_transfer_that_always_breaks_is_named_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("viaduct.world.post.Post", mock.Mock(side_effect=mail.WorldLost("no way")))
+    monkeypatch.setattr("viaduct.common.messages.post.Post",
+                        mock.Mock(side_effect=mail.WorldLost("no way")))
     monkeypatch.setattr(fetcher, "POLL_S", 0)
     link = mock.Mock(servers=lambda: '{"servers": [{"slot": 0, "public": true, "address": "x"}]}')
     for attempt in range(1, fetcher.NAMED_FAILURE + 2):

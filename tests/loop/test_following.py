@@ -20,7 +20,7 @@ from takeover_runs import kill_all
 
 from viaduct.errors import ViaductError
 from viaduct.loop.checkpoint.entry import RestFile
-from viaduct.loop.sync import roster
+from viaduct.loop.sync.sites import roster
 
 pytestmark = pytest.mark.usefixtures("forked")
 EVERY = 4

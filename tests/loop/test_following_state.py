@@ -13,8 +13,8 @@ import torch
 from encrypted_runs import new_key
 from test_following import EVERY, Job
 
-from viaduct.loop.checkpoint import following, stand_ins
-from viaduct.loop.settings import Settings
+from viaduct.common.settings import Settings
+from viaduct.loop.checkpoint import catch_up, stand_ins
 from viaduct.loop.state.tensor_file import STATE, Piece
 from viaduct.loop.sync.notes import Note
 
@@ -107,12 +107,12 @@ def test_a_follower_without_room_says_that_it_never_catches_up(
     site = mock.Mock(rank=0, share=lambda own: [own()], broadcast=bytes)
     checkpoints = mock.Mock(unfinished=None, scratch=tmp_path.joinpath)
     exchanges.arrives.return_value = True
-    monkeypatch.setattr(following, "Fetch", lambda *_, **__: mock.Mock(
+    monkeypatch.setattr(catch_up, "Fetch", lambda *_, **__: mock.Mock(
         ask={"step": None, "donor": "a"}, is_broken=False, result=lambda: None))
-    monkeypatch.setattr(following.room, "spare_bytes", mock.Mock(side_effect=[8, 0, 0, 0]))
+    monkeypatch.setattr(catch_up.room, "spare_bytes", mock.Mock(side_effect=[8, 0, 0, 0]))
     monkeypatch.setattr(shutil, "disk_usage", mock.Mock(side_effect=[
         mock.Mock(free=each) for each in (24, 16, 8)]))
-    follower = following.Following(Settings(site="b", sites=("a", "b")), exchanges,
+    follower = catch_up.Following(Settings(site="b", sites=("a", "b")), exchanges,
                                    mock.Mock(checkpoints=checkpoints), None, mock.Mock(site=site))
     assert follower.catch_up(None) is None and not list(tmp_path.iterdir())
     ((kind, _, text), _), = exchanges.link.notice.call_args_list

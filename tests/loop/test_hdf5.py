@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 import safetensors
 
+from viaduct.common.native import hdf5
 from viaduct.errors import ViaductError
-from viaduct.loop.native import hdf5
 
 SCRIPT = {"label": {"step": 7, "note": "\u00e9\n\""}, "summary": {"steps": 7}}
 

@@ -7,12 +7,13 @@ import types
 import pytest
 import torch
 
-from viaduct.loop.settings import LocalSteps
+from viaduct.common.local_steps.outer import Outer
+from viaduct.common.settings import LocalSteps
 from viaduct.loop.stepping.learned import Learned
 from viaduct.loop.stepping.spike_policy import Spikes, Window
-from viaduct.loop.sync import drift, mending
-from viaduct.loop.sync.health_policy import NanOrigin, Record, Report, Round, outliers
-from viaduct.loop.sync.outer import Outer
+from viaduct.loop.sync.merges import mending
+from viaduct.loop.sync.sites import drift
+from viaduct.loop.sync.sites.health_policy import NanOrigin, Record, Report, Round, outliers
 
 CALM = Round(norm=10.1, common_norm=10, tensors=4, push=1)
 

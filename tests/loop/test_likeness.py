@@ -7,17 +7,18 @@ import pytest
 import torch
 from torch import nn
 
+from viaduct.common.local_steps.outer import Outer
+from viaduct.common.settings import LocalSteps, Settings
+from viaduct.common.tensors.companions import Companions
+from viaduct.common.tensors.likeness import Likeness
 from viaduct.integrations.model_copies import ModelCopies
 from viaduct.loop.checks.egress import Egress
 from viaduct.loop.errors import SourceError
-from viaduct.loop.settings import LocalSteps, Settings
 from viaduct.loop.state.frozen import Frozen
-from viaduct.loop.sync import by_notes, followers
-from viaduct.loop.sync.buffers import Buffers
+from viaduct.loop.sync.equality import by_notes
+from viaduct.loop.sync.equality.buffers import Buffers
+from viaduct.loop.sync.merges import companion_merge
 from viaduct.loop.sync.notes import Note
-from viaduct.loop.sync.outer import Outer
-from viaduct.loop.tensors.companions import Companions
-from viaduct.loop.tensors.likeness import Likeness
 
 
 def net():
@@ -89,11 +90,11 @@ def test_a_mean_keeps_masks_and_infinities():
 
 def test_a_tensor_on_which_the_ranks_of_a_site_disagree_is_named_and_stays():
     told = [{"table": {name: [bits, [2], "torch.float32", False] for name in "xy"},
-             "times": dict.fromkeys("xy", followers.PAUSE), "replicas": ["y"], "resting": [],
+             "times": dict.fromkeys("xy", companion_merge.PAUSE), "replicas": ["y"], "resting": [],
              "origins": {}} for bits in "01"]
-    merged, named = followers.decide(told)
+    merged, named = companion_merge.decide(told)
     assert (list(merged), named) == (["y"], ["x"])
-    assert followers.decide([told[0], {**told[1], "table": {}, "times": {}}]) == ({}, [])
+    assert companion_merge.decide([told[0], {**told[1], "table": {}, "times": {}}]) == ({}, [])
 
 
 def test_with_a_restricted_source_only_shareable_state_is_compared():
@@ -102,7 +103,7 @@ def test_with_a_restricted_source_only_shareable_state_is_compared():
     outer = Outer(LocalSteps(10, 0, 1.0, 0.0), parameters)
     outer.track(parameters)
     site = types.SimpleNamespace(model=model, rank=0, share=lambda make: [make()])
-    merging = followers.Followers(
+    merging = companion_merge.Followers(
         Settings("a", ("a", "b")), {"rows": model[0].weight.detach() * 2}, parameters,
         frozen=Frozen(), buffers=None, group=types.SimpleNamespace(site=site), comm=None,
         notices=None, check=egress.check_state)

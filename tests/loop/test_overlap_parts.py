@@ -9,9 +9,9 @@ import torch
 from loop import overlap_runs
 
 import viaduct
-from viaduct.loop.native import topk
-from viaduct.loop.settings import LocalSteps, Settings
-from viaduct.loop.sync.late_outer import LateOuter
+from viaduct.common.native import topk
+from viaduct.common.settings import LocalSteps, Settings
+from viaduct.loop.sync.merges.late_outer import LateOuter
 
 
 def encoded(values, density):
@@ -135,7 +135,7 @@ def test_a_long_pass_ends_with_the_mean_of_the_weights_also_at_a_follower(in_fli
 def test_an_outer_step_in_parts_gives_the_same_bits(monkeypatch):
     change, found = torch.randn(37, 41), []
     for most in (7, 1 << 20):
-        monkeypatch.setattr("viaduct.loop.sync.tensor_lists.CACHED_ELEMENTS", most)
+        monkeypatch.setattr("viaduct.common.local_steps.tensor_lists.CACHED_ELEMENTS", most)
         weights = {"w": torch.ones(37, 41), "transposed": torch.ones(41, 37).T}
         outer = LateOuter(Settings(local=LocalSteps(4, 0, 0.7, 0.6)),
                           {name: each.requires_grad_() for name, each in weights.items()})

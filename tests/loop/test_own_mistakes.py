@@ -11,9 +11,9 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import viaduct
+from viaduct.common.local_steps.outer import Outer
+from viaduct.common.settings import LocalSteps
 from viaduct.loop import seeds
-from viaduct.loop.settings import LocalSteps
-from viaduct.loop.sync.outer import Outer
 
 DATA = TensorDataset(torch.arange(24.0).view(12, 2) / 24)
 SCRIPT = """\

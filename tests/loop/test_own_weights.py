@@ -5,7 +5,7 @@ import torch
 from hub_runs import Hub
 from loop import own_runs
 
-from viaduct.loop.sync.constraints import Constraints
+from viaduct.common.local_steps.constraints import Constraints
 
 SCRIPT = own_runs.HERE / "own_weights_job.py"
 SYNC = {"between": {"mode": "local", "every": 2, "growth": 0}}

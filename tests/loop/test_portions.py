@@ -11,7 +11,7 @@ from readers import Host, Waits, through_json
 from viaduct import Shards
 from viaduct.loop.data.loader import Loader
 from viaduct.loop.errors import DataError
-from viaduct.loop.sync import rates
+from viaduct.loop.sync.sites import rates
 
 
 class Rows(tud.IterableDataset):

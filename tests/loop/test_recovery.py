@@ -9,7 +9,7 @@ import pytest
 sys.path.insert(0, str(harness.ROOT / "python"))
 drift, journal, notes, position, recovery = (
     importlib.import_module(f"viaduct.loop.{name}")
-    for name in ("sync.drift", "sync.journal", "sync.notes", "position",
+    for name in ("sync.sites.drift", "sync.exchange.journal", "sync.notes", "position",
                  "checkpoint.restart_policy"))
 
 

@@ -9,11 +9,11 @@ import pytest
 from loop import own_runs
 from loop.test_faulty_sites import LOCAL, OVERLAP, assert_replays, train
 
+from viaduct.common.settings import Settings
 from viaduct.loop.checkpoint import fetcher, manager, state_sync
 from viaduct.loop.checkpoint.restart_policy import Agenda
-from viaduct.loop.settings import Settings
-from viaduct.loop.sync import roster
 from viaduct.loop.sync.notes import MEET, Note
+from viaduct.loop.sync.sites import roster
 
 START = "0/start/a+b+c"
 

@@ -21,9 +21,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 PYTHON = str(Path(__file__).resolve().parents[2] / "python")
 sys.path.insert(0, PYTHON)
+from viaduct.common.tensors import local_shards  # noqa: E402
 from viaduct.loop.mesh import models, nccl, transport_check  # noqa: E402
 from viaduct.loop.mesh.site import ROOM_BYTES, Site, _start, lost_peer  # noqa: E402
-from viaduct.loop.tensors import local_shards  # noqa: E402
 
 
 @pytest.fixture(scope="module")

@@ -11,13 +11,13 @@ import pytest
 import torch
 
 import viaduct
+from viaduct.common.settings import DataSource
 from viaduct.loop.checks.egress import Egress
 from viaduct.loop.data import source_quotas
 from viaduct.loop.data.options import recipe_of
 from viaduct.loop.data.source_batches import MixedFeed
 from viaduct.loop.data.source_sampler import Mixer, site_of
 from viaduct.loop.errors import SourceError
-from viaduct.loop.settings import DataSource
 
 SEED = int(os.environ.get("VIADUCT_TEST_SEED", 1))
 

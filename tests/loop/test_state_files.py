@@ -18,8 +18,8 @@ from safetensors.torch import load_file
 from state_rig import WAIT_S, Rig, ViaductError, exact, label, net, train, weights
 from test_state import values
 
+from viaduct.common.native import hdf5
 from viaduct.loop.checkpoint import seals, storage, transfer
-from viaduct.loop.native import hdf5
 from viaduct.loop.state import tensor_file
 
 

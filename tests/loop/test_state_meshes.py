@@ -19,7 +19,7 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.distributed.tensor import DTensor, Replicate
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
-from viaduct.loop.native import hdf5
+from viaduct.common.native import hdf5
 from viaduct.loop.state import fingerprints, frozen, tensor_file
 from viaduct.loop.state.replicas import Duty, deal
 

@@ -21,10 +21,10 @@ from torch.distributed.tensor import DTensor, Partial, Replicate, Shard, distrib
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "python"))
+from viaduct.common.tensors import local_shards  # noqa: E402
 from viaduct.loop.mesh import batching, buckets, layout, models, transports  # noqa: E402
 from viaduct.loop.mesh.site import Site  # noqa: E402
 from viaduct.loop.mesh.sums import Sums  # noqa: E402
-from viaduct.loop.tensors import local_shards  # noqa: E402
 
 IN_RANK_ORDER = ["average", "link", "average without NCCL as on GPUs",
                  "link without NCCL as on GPUs"]

@@ -5,9 +5,9 @@ import pytest
 import torch
 from torch import nn
 
-from viaduct.loop.tensors.companions import Companions
-from viaduct.loop.tensors.likeness import Likeness
-from viaduct.loop.tensors.trail import AVERAGE, Trail
+from viaduct.common.tensors.companions import Companions
+from viaduct.common.tensors.likeness import Likeness
+from viaduct.common.tensors.trail import AVERAGE, Trail
 
 
 @pytest.mark.parametrize(("dtype", "of_copies", "trained"), [

@@ -11,11 +11,11 @@ from unittest import mock
 import pytest
 from test_state_files import label, trained, weights
 
+from viaduct.common.messages import mail, place
+from viaduct.common.settings import Settings
 from viaduct.loop.checkpoint import fetcher
 from viaduct.loop.checkpoint.restart_policy import key_of
-from viaduct.loop.settings import Settings
 from viaduct.loop.sync.notes import Note
-from viaduct.world import mail, place
 
 PIECE_BYTES, PATIENCE_S = 256, 240
 
@@ -61,7 +61,7 @@ class Sites:
 @pytest.fixture
 def sites(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sites]:
     made = Sites(tmp_path)
-    monkeypatch.setattr("viaduct.world.post.Post", made.post)
+    monkeypatch.setattr("viaduct.common.messages.post.Post", made.post)
     monkeypatch.setattr(fetcher, "PIECE_BYTES", PIECE_BYTES)
     monkeypatch.setattr(fetcher, "ESTIMATE_S", PATIENCE_S)
     yield made

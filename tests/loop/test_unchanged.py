@@ -17,8 +17,8 @@ import pytest
 from hf_runs import assert_close
 from loop import forks
 
-from viaduct.unchanged import sources
-from viaduct.unchanged.sources import Use
+from viaduct.auto_adapt import sources
+from viaduct.auto_adapt.sources import Use
 
 TRAINER, LIGHTNING = (own_runs.HERE / f"unchanged_{name}.py" for name in ("trainer", "lightning"))
 FORKED = {"VIADUCT_SPARE": "off", "TEST_SITECUSTOMIZE": "1"}
@@ -167,9 +167,9 @@ def test_the_program_of_a_wheel_finds_the_hook(workspace: Path) -> None:
     shutil.copytree(harness.ROOT / "python/viaduct", package)
     (package / "bundle/bin").mkdir(parents=True)
     program = shutil.copy(harness.PROGRAM, package / "bundle/bin")
-    script.write_text("import sys\nopen(sys.argv[1], 'w').write(sys.modules['_viaduct.unchanged']"
+    script.write_text("import sys\nopen(sys.argv[1], 'w').write(sys.modules['_viaduct.auto_adapt']"
                       ".__file__)")
     spec = own_runs.write_spec(workspace, script, workspace / "told", ranks=(1,))
     subprocess.run([program, "run", spec, "--dir", workspace / "run"],
                    env=harness.environment(), check=False, timeout=own_runs.TIMEOUT_S)
-    assert (package / "unchanged/__init__.py").samefile((workspace / "told").read_text())
+    assert (package / "auto_adapt/__init__.py").samefile((workspace / "told").read_text())

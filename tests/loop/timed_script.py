@@ -4,7 +4,7 @@ import types
 import torch
 
 import viaduct
-from viaduct.loop import timing
+from viaduct.common import timing
 
 now_s = 0.0
 timing.time = types.SimpleNamespace(monotonic=lambda: now_s)

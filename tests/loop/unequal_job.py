@@ -13,7 +13,7 @@ import torch
 from torch.utils.data import DataLoader
 
 import viaduct
-from viaduct.loop import timing
+from viaduct.common import timing
 
 FOLDER, KIND, SITE = Path(sys.argv[1]), sys.argv[2], os.environ["VIADUCT_SITE"]
 SAMPLE_S, DATA = {"a": 2, "b": 4}, torch.eye(720)

@@ -1,4 +1,4 @@
-/* The record of who took part, and its replay: the model of loop/sync/roster.py, with Q4. */
+/* The record of who took part, and its replay: the model of loop/sync/sites/roster.py, with Q4. */
 #include "base/base.h"
 #include "tests/sim/sim.h"
 

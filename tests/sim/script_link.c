@@ -1,5 +1,5 @@
-/* The exchanges of a script: what client/link*.c and loop/sync/exchanges.py do around the real
- * cores. */
+/* The exchanges of a script: what client/link*.c and loop/sync/exchange/exchanges.py do around
+ * the real cores. */
 #include <string.h>
 
 #include "base/base.h"

@@ -1,4 +1,4 @@
-/* A site asks the store before it gets ready: the model of loop/checkpoint/restore.py and of
+/* A site asks the store before it gets ready: the model of common/checkpoint/restore.py and of
  * backup/fetch.c. A download takes no time. */
 #include "base/base.h"
 #include "tests/sim/sim.h"

@@ -407,7 +407,7 @@ void script_restart(struct world *w)
         store_restart(w);
 }
 
-/* As sync/health.py after the third bad round. */
+/* As sync/merges/health.py after the third bad round. */
 static void finds_itself_faulty(struct world *w, struct core *core, struct msg_failed m)
 {
     const struct script_truth *t = &w->script;

@@ -12,10 +12,11 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from viaduct.loop.checkpoint import restart_policy, restore
+from viaduct.common.checkpoint import restore
+from viaduct.loop.checkpoint import restart_policy
 from viaduct.loop.stepping import boundary
-from viaduct.loop.sync import drift, health_policy
 from viaduct.loop.sync.notes import MEET
+from viaduct.loop.sync.sites import drift, health_policy
 
 HERE = Path(__file__).resolve().parent
 SIM = HERE.parents[1] / "build/release/tests/sim/sim"

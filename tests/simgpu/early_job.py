@@ -6,7 +6,7 @@ from unittest import mock
 
 from simgpu import jobs
 from viaduct.loop.mesh import buckets, site, transport_check
-from viaduct.loop.sync import early_sums, last_pass
+from viaduct.loop.sync.gradients import early_sums, last_pass
 
 buckets.LARGE_ELEMENTS, site.VOTE_WAIT = 1000, timedelta(minutes=5)
 transport_check.MESSAGE_ELEMENTS = 64

@@ -12,11 +12,12 @@ import mmap
 import os
 import time
 
+from viaduct.common.native.link import ENCODINGS, Span
 from viaduct.loop.mesh import transport_check
 from viaduct.loop.mesh.site import Site
-from viaduct.loop.native.link import ENCODINGS, Span
-from viaduct.loop.sync import duplicate_data, exchanges, notes
-from viaduct.loop.sync.journal import Journal
+from viaduct.loop.sync import duplicate_data, notes
+from viaduct.loop.sync.exchange import exchanges
+from viaduct.loop.sync.exchange.journal import Journal
 
 from .meter import counts, timed
 

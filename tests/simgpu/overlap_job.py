@@ -14,7 +14,7 @@ import torch
 import simgpu
 import viaduct
 from viaduct.loop.mesh import batching
-from viaduct.loop.sync.device_boxes import DeviceBoxes
+from viaduct.loop.sync.exchange.device_boxes import DeviceBoxes
 
 HELD, KILLED, MORE_NAMES, STEPS = 1, 2, 4, 6
 folder, site, device = Path(sys.argv[1]), os.environ["VIADUCT_SITE"], simgpu.start()

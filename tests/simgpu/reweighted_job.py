@@ -10,7 +10,7 @@ import torch
 
 import viaduct
 from viaduct.loop.mesh import batching
-from viaduct.loop.sync.group import Result
+from viaduct.loop.sync.exchange.group import Result
 
 BATCHES_OF_B, BLIND_FROM = [1, 1, 1, 3, 3, 3, 3, 1, 1], 5
 folder, site, device = Path(sys.argv[1]), os.environ["VIADUCT_SITE"], "cpu"

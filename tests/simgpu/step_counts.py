@@ -15,7 +15,7 @@ from torch.distributed.fsdp import fully_shard
 from viaduct.loop.checkpoint import pace_policy
 from viaduct.loop.run import Run
 from viaduct.loop.stepping.steps import Steps
-from viaduct.loop.sync import drift
+from viaduct.loop.sync.sites import drift
 
 from . import echo, llama, module
 from .meter import counted, switch

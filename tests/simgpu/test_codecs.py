@@ -7,13 +7,13 @@ import pytest
 import torch
 
 import simgpu
-from viaduct.loop.native import topk
-from viaduct.loop.native.link import ENCODINGS
-from viaduct.loop.settings import LocalSteps, Settings
-from viaduct.loop.sync import tensor_lists
-from viaduct.loop.sync.late_outer import LateOuter
-from viaduct.loop.sync.outer import Outer
-from viaduct.loop.tensors import codecs, topk_codec
+from viaduct.common.local_steps import tensor_lists
+from viaduct.common.local_steps.outer import Outer
+from viaduct.common.native import topk
+from viaduct.common.native.link import ENCODINGS
+from viaduct.common.settings import LocalSteps, Settings
+from viaduct.common.tensors import codecs, topk_codec
+from viaduct.loop.sync.merges.late_outer import LateOuter
 from viaduct.world.gradients.codec import _load
 
 GPU = simgpu.DEVICE

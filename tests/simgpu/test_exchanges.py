@@ -10,18 +10,18 @@ import torch
 from loop import own_runs
 
 import simgpu
+from viaduct.common.native.link import ENCODINGS
+from viaduct.common.settings import Settings
+from viaduct.common.tensors import devices
 from viaduct.loop.mesh import batching
 from viaduct.loop.mesh.site import Site
 from viaduct.loop.mesh.sums import Sums
-from viaduct.loop.native.link import ENCODINGS
-from viaduct.loop.settings import Settings
-from viaduct.loop.sync import dense_exchange
-from viaduct.loop.sync.device_boxes import Copy, DeviceBoxes
-from viaduct.loop.sync.exchanges import Sum
-from viaduct.loop.sync.group import Group
+from viaduct.loop.sync.exchange import dense_exchange
+from viaduct.loop.sync.exchange.device_boxes import Copy, DeviceBoxes
+from viaduct.loop.sync.exchange.exchanges import Sum
+from viaduct.loop.sync.exchange.group import Group
+from viaduct.loop.sync.exchange.topk_exchange import TopKExchange
 from viaduct.loop.sync.notes import Note
-from viaduct.loop.sync.topk_exchange import TopKExchange
-from viaduct.loop.tensors import devices
 
 LOCAL = {"mode": "local", "every": 4, "growth": 0}
 

@@ -6,11 +6,11 @@ import pytest
 import torch
 
 import simgpu
+from viaduct.common.tensors import devices
 from viaduct.loop.checkpoint import gpu_copies, room
 from viaduct.loop.checkpoint.seals import Seals
 from viaduct.loop.state.tensor_file import Item, Snapshot
-from viaduct.loop.sync import metrics
-from viaduct.loop.tensors import devices
+from viaduct.loop.sync.counts import metrics
 
 SITE = types.SimpleNamespace(rank=0, size=1, local_rank=0, local_size=1)
 

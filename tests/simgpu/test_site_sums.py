@@ -23,7 +23,7 @@ import viaduct.loop.joining  # once here, and not in each rank
 from simgpu import llama, runs
 from viaduct.loop.mesh import buckets, models, site, transport_check
 from viaduct.loop.mesh.sums import Sums
-from viaduct.loop.sync import last_pass
+from viaduct.loop.sync.gradients import last_pass
 
 RANKS = 3       # with two, each order of a sum gives the same bits
 

@@ -5,8 +5,8 @@ A site has two GPUs here. bench/gpu_estimate.py counts with eight.
 import pytest
 
 from simgpu.step_counts import count
+from viaduct.common.settings import LocalSteps, Settings
 from viaduct.loop.mesh.batching import BATCH_ELEMENTS
-from viaduct.loop.settings import LocalSteps, Settings
 
 GPUS = 2
 PARAMETERS = {"1B": 1_235_814_400, "8B": 8_030_261_248}

@@ -3,14 +3,14 @@ import threading
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 
-from viaduct.world.mail import (
+from viaduct.common.messages.mail import (
     ANYONE,
     BODY_BYTES_MAX,
     KEY_BYTES_MAX,
     URGENT_BYTES_MAX,
     WorldLost,
 )
-from viaduct.world.place import Place, Site
+from viaduct.common.messages.place import Place, Site
 
 
 class World:

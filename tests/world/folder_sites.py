@@ -5,11 +5,11 @@ from concurrent.futures import ThreadPoolExecutor
 import harness
 from world import fake
 
+from viaduct.common.messages.mail import WorldLost
 from viaduct.world.folder import delivery, sites, stored
 from viaduct.world.folder.copies import Copies
 from viaduct.world.folder.journal import Journal, home_of
 from viaduct.world.folder.watcher import Watcher
-from viaduct.world.mail import WorldLost
 
 
 class Link:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 # With these, the import would prepare torch.
 hidden = {name: os.environ.pop(name) for name in ("VIADUCT_LOOP", "VIADUCT_RUN")}
-from viaduct.loop.native.link import Link  # noqa: E402
+from viaduct.common.native.link import Link  # noqa: E402
 
 os.environ.update(hidden)
 link = Link([("note", 1, True)], range(1))

@@ -9,11 +9,11 @@ import torch
 import torch.distributed as dist
 from fake import World
 
+from viaduct.common.messages.mail import WorldLost
 from viaduct.world.group import callbacks, calls, collectives, pairs, parcels, streams
 from viaduct.world.group.line import Line
 from viaduct.world.group.members import Members
 from viaduct.world.group.process_group import SitesGroup
-from viaduct.world.mail import WorldLost
 
 OPS = {"SUM": torch.add, "PRODUCT": torch.mul, "MIN": torch.minimum, "MAX": torch.maximum,
        "BAND": torch.bitwise_and, "BOR": torch.bitwise_or, "BXOR": torch.bitwise_xor}

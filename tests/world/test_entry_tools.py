@@ -8,8 +8,8 @@ from pathlib import Path
 import harness
 import pytest
 
+from viaduct.common.messages.place import Place, Site
 from viaduct.world.entry.command import program_command
-from viaduct.world.place import Place, Site
 
 PLACE = Place(1, (Site("a", 0, 1), Site("b", 1, 3, 2)), 3, "127.0.0.1", 7)
 OF_SITE = {"RANK": "2", "WORLD_SIZE": "3", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1",

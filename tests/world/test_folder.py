@@ -15,10 +15,10 @@ import pytest
 from folder_sites import Run, files_in
 from world import fake
 
+from viaduct.common.messages.place import Place, Site
 from viaduct.errors import ViaductError
 from viaduct.world import channel
 from viaduct.world.folder import attach, copier, disk, entries, missing, restoring, resume, stored
-from viaduct.world.place import Place, Site
 
 LARGE = random.Random(1).randbytes(3 << 20)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from loop import forks
 from world.runs import World
 
-from viaduct.world import place
+from viaduct.common.messages import place
 
 SCRIPTS = Path(__file__).with_name("scripts")
 BYPASS = "That would bypass Viaduct, and not reach the other sites."

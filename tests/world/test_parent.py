@@ -6,12 +6,12 @@ import signal
 
 import pytest
 
+from viaduct.common.messages.mail import WorldLost
+from viaduct.common.messages.place import Site
 from viaduct.world import channel
-from viaduct.world.mail import WorldLost
 from viaduct.world.parent import agreement, verdicts
 from viaduct.world.parent.agreement import DONE, MEETS, RESTORES, RUNS, Note, Past, Start
 from viaduct.world.parent.requests import Requests
-from viaduct.world.place import Site
 
 NAMES = "hub", "a", "b"
 TRACEBACK = "[rank1]: Traceback (most recent call last):\n[rank1]:   File x\n[rank1]: "
@@ -61,7 +61,8 @@ def test_a_damaged_note_is_a_value_error_or_a_sound_note(seed):
     (-signal.SIGKILL, "WorldLost", 0),
     (1, f"{TRACEBACK}WorldLost\n{TRACEBACK}subprocess.CalledProcessError", verdicts.VICTIM_WAIT_S),
     (-signal.SIGTERM, "", verdicts.SIGNAL_WAIT_S),
-    (1, TRACEBACK + "viaduct.world.mail.WorldLost: rank 0 has ended", verdicts.VICTIM_WAIT_S),
+    (1, TRACEBACK + "viaduct.common.messages.mail.WorldLost: rank 0 has ended",
+     verdicts.VICTIM_WAIT_S),
     (-signal.SIGABRT, "what(): [gloo/pair.cc] Connection closed by peer", verdicts.VICTIM_WAIT_S)])
 def test_only_a_victim_holds_its_death_back(code, output, wait_s):
     assert verdicts.wait_before_blame_s(code, output) == wait_s

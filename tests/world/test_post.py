@@ -15,9 +15,9 @@ from pathlib import Path
 import harness
 import pytest
 
-from viaduct.world.mail import ANYONE, BODY_BYTES_MAX, URGENT_BYTES_MAX, WorldLost
-from viaduct.world.place import VARIABLE, Place, Site
-from viaduct.world.post import Post
+from viaduct.common.messages.mail import ANYONE, BODY_BYTES_MAX, URGENT_BYTES_MAX, WorldLost
+from viaduct.common.messages.place import VARIABLE, Place, Site
+from viaduct.common.messages.post import Post
 
 WAIT_S = 60
 STARTS = itertools.count(1)
@@ -183,7 +183,7 @@ def test_a_signal_handler_and_a_close_end_a_wait(run):
 
 FORKS = """
 import os, sys
-from viaduct.world import place, post
+from viaduct.common.messages import place, post
 mail = post.Post(place.from_environment(), 0)
 if not os.fork():
     sys.exit()

@@ -3,8 +3,8 @@ import itertools
 
 import pytest
 
-from viaduct.world.place import Place, Site
-from viaduct.world.relays import Relays, Server
+from viaduct.common.messages.place import Place, Site
+from viaduct.common.messages.relays import Relays, Server
 
 KEYS = [f"piece/{number}".encode() for number in range(20)]
 

@@ -5,7 +5,8 @@ import sys
 import time
 from pathlib import Path
 
-from viaduct.world import channel, place
+from viaduct.common.messages import place
+from viaduct.world import channel
 from viaduct.world.folder import journal, missing
 from viaduct.world.folder.watcher import Watcher
 

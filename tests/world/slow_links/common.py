@@ -7,7 +7,8 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from viaduct.world import channel, place
+from viaduct.common.messages import place
+from viaduct.world import channel
 from viaduct.world.group.observers import OBSERVERS, Observer
 
 dist.init_process_group("gloo")
