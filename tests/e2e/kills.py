@@ -61,7 +61,8 @@ def at_random(w, job, wanted, count):
         rng = random.Random(seed)
         directory = Path(w) / f"random-{i}"
         p = start(job, directory, failpoint=paced())
-        wait_for(lambda: step_of(directory) >= rng.randrange(1, 180), running=[p], story=directory)
+        step = rng.randrange(1, 180)
+        wait_for(lambda: step_of(directory) >= step, running=[p], story=directory)
         alive = processes(directory)
         victims = [x for x in alive if x[1][0] != "run"]
         pid, words = rng.choice(victims) if victims else (0, ["none"])
