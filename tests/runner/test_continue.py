@@ -1,4 +1,4 @@
-"""`tests/run.sh --continue`, as `make check-all` calls it."""
+"""`tests/run.sh --continue`, as `make test-all` and `make check-all` call it."""
 import os
 import subprocess
 
@@ -35,8 +35,10 @@ class Campaign:
         hold = self.tree.parent / "hold"
         hold.touch()
         with self.start() as runner:
-            harness.wait_for(lambda: "waits" in self.seeds(), 60)
-            getattr(runner, how)()
+            try:
+                harness.wait_for(lambda: "waits" in self.seeds(), 60, running=[runner])
+            finally:
+                getattr(runner, how)()
         hold.unlink()
         return self.seeds()
 

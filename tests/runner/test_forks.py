@@ -76,7 +76,8 @@ def test_a_fork_dies_with_its_stand_in_and_others_live_on(imports):
         with first, second:
             pids = [int(each.stdout.readline()) for each in (first, second)]
             first.kill()
-            assert harness.wait_for(lambda: has_ended(pids[0])) and not has_ended(pids[1])
+            harness.wait_for(lambda: has_ended(pids[0]))
+            assert not has_ended(pids[1])
             second.communicate("\n", timeout=harness.TIMEOUT_S)
         assert second.returncode == 0
 
@@ -104,7 +105,7 @@ def test_programs_share_servers_that_end_with_the_runner(imports, tmp_path):
     assert start_runner(tmp_path, *programs).wait(harness.TIMEOUT_S) == 0
     names, pids = zip(*map(str.split, imports.read_text().splitlines()), strict=True)
     assert names == ("one", "two")
-    assert harness.wait_for(lambda: all(map(has_ended, pids)))
+    harness.wait_for(lambda: all(map(has_ended, pids)))
     results = map(json.loads, (tmp_path / "results").read_text().splitlines())
     assert [result["cpu_s"] >= 0.35 for result in results] == [True] * 3
 
@@ -113,7 +114,7 @@ def test_a_stopped_runner_ends_a_fork_and_its_children(imports, tmp_path):
     pids = tmp_path / "pids"
     code = f'import os; os.system("echo $$ $PPID >{pids}; exec sleep 600")'
     runner = start_runner(tmp_path, write_program(tmp_path / "waits.sh", "one", code))
-    assert harness.wait_for(lambda: pids.exists() and pids.read_text())
+    harness.wait_for(lambda: pids.exists() and pids.read_text())
     runner.send_signal(signal.SIGTERM)
     assert runner.wait(harness.TIMEOUT_S) == 130
-    assert harness.wait_for(lambda: all(map(has_ended, pids.read_text().split())))
+    harness.wait_for(lambda: all(map(has_ended, pids.read_text().split())))
