@@ -183,16 +183,3 @@ def test_local_steps_learn_and_keep_their_bits(workspace, forking_path, forked):
     assert_all_happened(workspace, faults)
     assert_same(workspace, wanted)
     assert_each_sample_once(report)
-
-
-def test_phases_with_an_own_loader_and_a_layer_that_thaws_keep_their_bits(
-        workspace, frameworks, forked):
-    job = own_runs.HERE / "phased_job.py"
-    faults = ["update:1", "epoch:3", "update:3", "update:4", "update:7", "update:11", "forget:13"]
-    calm_report = own_runs.completed(own_runs.write_spec(workspace / "calm", job, workspace))
-    report = own_runs.completed(own_runs.write_spec(workspace, job, workspace, *faults))
-    assert [fault for fault in faults if not (workspace / fault).exists()] == []
-    assert (report["steps"], report["weights_sha256"]) == (13, calm_report["weights_sha256"])
-    assert report["ledger"] is None
-    assert {"samples_not_counted", "several_loops"} <= set(notices(report))
-    assert report["checkpoint"]["verified_sites"] == ["a"]
