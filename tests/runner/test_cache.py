@@ -91,6 +91,27 @@ def test_an_environment_moves_to_another_clone(root, tmp_path, monkeypatch):
     assert installs("a", "x==1") and not installs("b", "x==1") and installs("c", "x==2")
 
 
+def test_a_larger_environment_replaces_only_an_untouched_smaller_one(root, tmp_path, monkeypatch):
+    monkeypatch.delenv("PIP_CONSTRAINT", raising=False)
+    files = {name: (root / name).read_text()
+             for name in ("tests/cached_venv.sh", "tests/runner/cache.py", "tests/constraints.txt")}
+    files["tests/oracle/venv.sh"] = """venv=$PWD/build/venv-oracle; to=$venv/lib/py/site-packages
+        mkdir -p $venv/bin $to; echo "#!$venv/bin/python" >$venv/bin/tool
+        for group; do [ -e $to/$group ] || { touch $to/$group; echo $group; }; done"""
+
+    def installs(clone, *groups):
+        folder = write(tmp_path / clone, files)
+        return subprocess.check_output([folder / "tests/cached_venv.sh", *groups]).decode().split()
+
+    assert (installs("a", "small"), installs("a", "small", "large")) == (["small"], ["large"])
+    assert installs("b", "small") + installs("b", "small", "large") + installs("b", "small") == []
+    assert (tmp_path / "b/build/venv-oracle/lib/py/site-packages/large").exists()
+    assert installs("c", "small") == []
+    own = tmp_path / "c/build/venv-oracle/lib/py/site-packages/own"
+    own.touch()
+    assert installs("c", "small", "large") == ["large"] and own.exists()
+
+
 def test_the_entry_that_was_used_longest_ago_goes(tmp_path, monkeypatch):
     monkeypatch.setitem(cache.LIMITS_MB, "fuzz", 1)
     folder = write(tmp_path / "folder", {"file": "x" * 400_000})
