@@ -101,7 +101,7 @@ include device/cuda/cuda.mk
 
 #: help           this list
 help:
-	@sed -n 's/^#: //p' Makefile device/cuda/cuda.mk tests/tests.mk tests/fake/*.mk tests/sim/sim.mk packaging/packaging.mk
+	@sed -n 's/^#: //p' Makefile device/cuda/cuda.mk tests/tests.mk tests/tiers.mk tests/fake/*.mk tests/sim/sim.mk packaging/packaging.mk
 
 # gold links the hundreds of unit tests in a quarter of the time.
 UNIT_LINKER := $(if $(filter yes,$(STRICT)),$(if $(wildcard /usr/bin/ld.gold),-fuse-ld=gold))

@@ -6,11 +6,13 @@ libraries=$(dirname "$0")/../packaging/libraries.sh
 build="gcc g++ make pkg-config $(bash "$libraries" apt)
  libopenmpi-dev openmpi-bin libibverbs-dev dataset-fashion-mnist
  python3 python3-venv zstd libcmocka-dev"
-quick="age ccache git clang-14 clang-format-14 clang-tidy-14 shellcheck iproute2 openssl"
+quick="age ccache git iproute2 openssl"
+lint="git clang-14 clang-format-14 clang-tidy-14 shellcheck"
 # The releases that tests/compat builds need libzstd.
-test="$quick clang libclang-rt-14-dev iptables chromium libzstd-dev"
+test="$quick $lint clang libclang-rt-14-dev iptables chromium libzstd-dev"
 wanted="$build"
 [ "${1:-build}" = quick ] && wanted="$build $quick"
+[ "${1:-build}" = lint ] && wanted="$build $lint"
 [ "${1:-build}" = test ] && wanted="$build $test"
 [ "${1:-build}" = pytorch ] && wanted="$build python3 python3-venv"
 [ "${1:-build}" = walk ] && wanted="$build curl"

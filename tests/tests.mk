@@ -10,11 +10,12 @@ unit-python: $(LIBVIADUCT)
 unit: $(foreach f,$(FOLDERS),$(UNIT_$f)) $(LIBVIADUCT)
 	@tests/run.sh $(filter-out $(LIBVIADUCT),$^) $(PYTHON_UNITS)
 
-#: lint           lint-new, then layout, include rules and prose
-lint: lint-new
+#: lint           lint-new, then layout, include rules, prose, and the table of the tests' costs
+lint: lint-new lint-costs
 	@bash tests/lint.sh
 #: lint-new       import-linter; ruff, mypy, shellcheck and clang-tidy on the files added after 833f3ff
 lint-new:
+	@bash tests/deps.sh lint
 	+@bash tests/lint_new.sh
 .PHONY: lint-new
 
@@ -72,10 +73,9 @@ SIM_PROGRAMS := $B/tests/sim/model/model $B/tests/sim/sim $(RULES_PROGRAMS)
 UNITS := $(foreach f,$(FOLDERS),$(UNIT_$f)) $(ON_FAKES)
 TSAN_UNITS := $(foreach f,device data engine worker net ps client ckpt collectives,$(UNIT_$f)) $B/tests/gpu/device_test.fake
 test-programs: $(UNITS) $(if $(filter release,$(MODE)),$(SIM_PROGRAMS) $(E2E_DRIVERS) $(PLUGINS) $(TRAINERS) $(ORACLE),$(PROGRAM))
-tsan-programs: $(TSAN_UNITS) $(PROGRAM)
-.PHONY: test-programs tsan-programs fuzz fuzz-smoke
+.PHONY: test-programs fuzz fuzz-smoke
 
-# ---- the two tiers ----
+# ---- all test programs; tests/tiers.mk says which command runs each ----
 # Each script and pytest file in a folder of tests/ is a test, unless it is named here.
 NOT_TESTS := tests/long/% tests/oracle/venv.sh tests/oracle/bare.sh tests/gpu/run.sh \
     tests/gpu/find.sh tests/fake/ptx.sh tests/oracle/tools.sh tests/oracle/compress_tools.sh \
@@ -93,48 +93,18 @@ FULLER_TESTS = $(shell grep -lE 'mark\.full|FULL|, forked|"forked"|forking_path|
     $(patsubst %,tests/oracle/%.sh,examples gpu_bench int8 manual_pytorch parallel pytorch \
     gpu_script init_torch pytorch_binding pytorch_gpu pytorch_local pytorch_trainer scripts)
 
-# `make test` runs these. They need only the release build. `make test-all` runs all others.
-QUICK := $(UNITS) $(PYTHON_UNITS) build/release/tests/sim/sim tests/run_test.sh tests/spare/% \
-    tests/sim/test_replay.py \
-    $(patsubst %,tests/e2e/%.sh,bits cli codec elsewhere export kills resume scripts tuned) \
-    $(patsubst %,tests/oracle/%.sh,init_torch onnx parity pytorch_binding)
-QUICK_TESTS := $(filter $(QUICK),$(TESTS))
-OTHER_TESTS := $(filter-out $(QUICK),$(TESTS))
-
 # At most seven, and no more than a container's quota, which nproc does not know.
 CORES := $(shell awk -v n=$$(nproc) '$$1 + 0 && $$1 / $$2 < n {n = int(($$1 + $$2 - 1) / $$2)} \
     END {print n < 7 ? n : 7}' $(wildcard /sys/fs/cgroup/cpu.max) /dev/null)
 # The cores that the runner hands out (tests/costs.txt). More than eight would meet deadlines.
 TEST_JOBS ?= $(shell echo $$(($(CORES) + 1)))
 RUN_TESTS = export TSAN_OPTIONS=halt_on_error=1 TEST_JOBS=$(TEST_JOBS) \
-    TEST_RESULTS=build/results/$@.jsonl; exec tests/run.sh
+    TEST_RESULTS=build/results/$(RESULTS).jsonl; exec tests/run.sh
+RESULTS = $@
 # One more job than cores, because installs wait for the network.
 IN_PARALLEL = --no-print-directory -j$(shell echo $$(($(CORES) + 1)))
 
-#: test           installs what is missing, then lint and the quick tests, PyTorch runs included
-#: test-all       the same for all other tests of CI; `make test test-all` runs both in one pool
-TIERS := $(or $(sort $(filter test test-all,$(MAKECMDGOALS))),test test-all)
-if_tier = $(if $(filter $1,$(TIERS)),$2,$3)
-test test-all: tiers
-	@:
-tiers: export TEST_PREPARED = 1
-tiers: test-prepare
-	@$(RUN_TESTS) $(sort $(call if_tier,test,$(QUICK_TESTS)) $(call if_tier,test-all,$(OTHER_TESTS)))
-#: test-prepare   the installs, lint and builds of both tiers, without the tests
-PACKAGES := $(call if_tier,test-all,all-packages,quick-packages)
-test-prepare:
-	@mkdir -p build/results && date +%s >build/results/began
-	@bash tests/deps.sh $(call if_tier,test-all,test,quick)
-	@tests/ccache.sh $(MAKE) $(IN_PARALLEL) -k PACKAGES=$(PACKAGES) $(PACKAGES) \
-	    $(call if_tier,test,lint-when-installed) all test-programs \
-	    $(call if_tier,test-all,all-tools other-builds)
-	@echo "the preparation took $$(($$(date +%s) - $$(cat build/results/began))) s"
-#: test-costs     writes tests/costs.txt from the results of `make test test-all`
-test-costs:
-	@python3 tests/runner/costs.py tests/costs.txt build/results/tiers.jsonl $(TESTS)
-#: test-list      the tier of each test program
-test-list:
-	@printf 'test %s\n' $(QUICK_TESTS) && printf 'test-all %s\n' $(OTHER_TESTS)
+include tests/tiers.mk
 
 #: oracle         the tests that compare with PyTorch, ONNX Runtime, Triton, TensorBoard and Grafana
 oracle:
@@ -145,27 +115,9 @@ test-gpu: test-builds
 	@$(RUN_TESTS) $(shell printf '%s\n' $(filter-out tests/oracle/%,$(TESTS)) | \
 	    grep -E 'gpu|nccl|rdma|split|/fake/')
 
-quick-packages:
-	@tests/cached_venv.sh lint pytest torch models
-all-packages:
-	@tests/cached_venv.sh lint docs pytest torch models tools frameworks shrink presidio deepspeed \
-	    rare_frameworks
-all-tools:
-	@bash tests/oracle/tools.sh llama traefik kubernetes actionlint store
-# Makes that run side by side must not write the same file. So this one first writes the headers for
-# clang-tidy, and build/cuda, which all modes share.
-lint-when-installed: $(PACKAGES) $(TIDY_HEADERS)
-	@$(MAKE) --no-print-directory lint
-asan-builds tsan-builds: $(if $(CUDA_PLUGIN),build/cuda/images.o)
-other-builds: all test-programs asan-builds tsan-builds fuzz bundle
 test-builds:
 	@$(MAKE) $(IN_PARALLEL) all test-programs asan-builds tsan-builds
-asan-builds:
-	@$(MAKE) --no-print-directory test-programs MODE=asan
-tsan-builds:
-	@$(MAKE) --no-print-directory tsan-programs MODE=tsan
-.PHONY: test-all test-list test-gpu quick-packages all-packages all-tools other-builds \
-    tiers test-prepare test-costs lint-when-installed test-builds asan-builds tsan-builds
+.PHONY: test-gpu test-builds
 
 #: sim-campaign   100,000 seeds of the protocol's simulator, and 50,000 own-loop runs each without a hub, with one, with a store and with a quorum, 300,000 with takeovers, and 100,000 with local steps
 sim-campaign: $B/tests/sim/sim
@@ -187,7 +139,7 @@ RANDOM_TESTS := $(foreach f,$(FOLDERS),$(UNIT_$f)) $(PYTHON_UNITS) $B/tests/sim/
 check-all: export VIADUCT_TEST_SEED ?= fresh
 check-all: export TEST_TIMEOUT_S ?= 14400
 check-all:
-	@$(MAKE) --no-print-directory test-prepare TIERS=test-all
+	@$(MAKE) --no-print-directory test-prepare LINT=
 	@bash tests/deps.sh long
 	@export TEST_FULL=1 FUZZ_SECONDS=60; $(RUN_TESTS) --continue \
 	    $(sort $(FULLER_TESTS) $(LONG_UNITS) $(LONG_TESTS) $(RANDOM_TESTS))

@@ -16,14 +16,31 @@ import tempfile
 import time
 from pathlib import Path
 
+from costs import Costs
 from job import Job, is_pytest
 from load import Load
-from pool import Entry, Pool
+from pool import Entry, Pool, split
 from report import Report
 from results import progress_in
-from tables import ROOT, AcceptedSkips, Costs
+from tables import ROOT, AcceptedSkips
 
 POLL_S = 0.08
+OPTIONS = ("--continue", "--update-costs")
+MOST_PARTS = 1000
+
+
+def is_ci() -> bool:
+    return os.environ.get("CI", "").lower() not in ("", "0", "false")
+
+
+def chosen_part(entries: list[Entry], text: str) -> list[Entry]:
+    """Returns the programs of the part that `text` names as K/N."""
+    found = re.fullmatch(r"([0-9]+)/([0-9]+)", text)
+    if not found or not 1 <= int(found[1]) <= int(found[2]) <= MOST_PARTS:
+        sys.exit(f"TEST_PART is '{text}'; for the second of four parts, use 2/4")
+    part = split(entries, int(found[2]))[int(found[1]) - 1]
+    print(f"part {text} has {len(part)} of {len(entries)} programs")
+    return part
 
 
 def must_be_alone(program: str) -> bool:
@@ -75,7 +92,7 @@ def run(pool: Pool, report: Report, folder: str) -> bool:
         if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
             signal.signal(number, lambda received, _frame: signals.append(received))
     accepted = AcceptedSkips()
-    strict = os.environ.get("CI", "").lower() not in ("", "0", "false")
+    strict = is_ci()
     timeout_s = os.environ.get("TEST_TIMEOUT_S") or "900"
     jobs: dict[Entry, Job] = {}
     load = Load()
@@ -106,31 +123,37 @@ def run(pool: Pool, report: Report, folder: str) -> bool:
 
 
 def main(words: list[str]) -> int:
-    programs = [word for word in words if word != "--continue"]
+    programs = [word for word in words if word not in OPTIONS]
     if not programs:
-        sys.exit("usage: tests/run.sh [--continue] PROGRAM|test_NAME.py[::TEST]...")
+        sys.exit("usage: tests/run.sh [--continue] [--update-costs] "
+                 "PROGRAM|test_NAME.py[::TEST]...")
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True, errors="backslashreplace")
     try:
         cores = float(os.environ.get("TEST_JOBS") or 0)
     except ValueError:
         sys.exit(f"TEST_JOBS is '{os.environ['TEST_JOBS']}'; use a number of cores")
-    # Removed from the environment, so that a runner inside a test does not write the same file.
+    # Both leave the environment, because they do not hold for a runner inside a test.
+    part = os.environ.pop("TEST_PART", "")
     path = Path(os.environ.pop("TEST_RESULTS", "") or ROOT / "build/results/last.jsonl")
     path.parent.mkdir(parents=True, exist_ok=True)
+    costs = Costs()
+    entries = [Entry(p, costs.of(table_name(p)), must_be_alone(p)) for p in programs]
+    if part:
+        entries = chosen_part(entries, part)
+        programs = [entry.program for entry in entries]
     seed = os.environ.get("VIADUCT_TEST_SEED") or "1"
     progress = progress_in(path, programs, seed) if "--continue" in words else None
     prepare_environment(progress.seed if progress else seed)
     if progress and progress.ended:
         print(f"continuing after {len(progress.ended)} of {len(programs)} programs, with "
               f"VIADUCT_TEST_SEED={progress.seed}; to begin again, delete {path}")
-        for result in progress.ended:
-            programs.remove(result.program)
+        ended = {result.program for result in progress.ended}
+        entries = [entry for entry in entries if entry.program not in ended]
     install = ["bash", "tests/oracle/venv.sh", "pytest"]
     if any(map(is_pytest, programs)) and subprocess.call(install, cwd=ROOT) != 0:
         sys.exit("pytest could not be installed")
-    costs = Costs()
-    pool = Pool([Entry(p, costs.of(table_name(p)), must_be_alone(p)) for p in programs], cores)
+    pool = Pool(entries, cores)
     began_s = time.monotonic()
     with path.open("w") as results, tempfile.TemporaryDirectory(prefix="viaduct-run-") as folder:
         os.environ["TEST_FORKS"] = f"{os.getpid()}:{folder}"     # see tests/loop/forks.py
@@ -142,6 +165,9 @@ def main(words: list[str]) -> int:
                 report.record(result)
         if not run(pool, report, folder):
             return 130
+        # CI leaves its clone alone. And a changed table would move programs between the parts.
+        if "--update-costs" in words and not (is_ci() or part or os.environ.get("TEST_FULL")):
+            costs.update(report.ended)
         report.close(time.monotonic() - began_s)
     return 1 if report.counts["failed"] else 0
 

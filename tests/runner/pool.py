@@ -1,9 +1,9 @@
-"""Decides which programs run side by side. It starts nothing itself."""
+"""Decides which programs run side by side, and on which machine. It starts nothing itself."""
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from tables import Cost
+from costs import Cost
 
 # Programs that only wait still need memory, and all of them work at some moment.
 PROGRAMS_PER_CORE = 3
@@ -15,6 +15,17 @@ class Entry:
     program: str
     cost: Cost
     alone: bool = False
+
+
+def split(entries: list[Entry], count: int) -> list[list[Entry]]:
+    """Deals the programs into parts of about equal cost, whatever their order is."""
+    parts: list[list[Entry]] = [[] for _ in range(count)]
+    loads_s = [0.0] * count
+    for entry in sorted(entries, key=lambda entry: (-entry.cost.core_s, entry.program)):
+        lightest = loads_s.index(min(loads_s))
+        parts[lightest].append(entry)
+        loads_s[lightest] += entry.cost.core_s
+    return parts
 
 
 class Pool:

@@ -1,7 +1,6 @@
-"""The runner's two tables: what programs cost, and which skips CI accepts."""
+"""Reads the tables of tests/, and decides from tests/skips.txt which skips CI accepts."""
 from __future__ import annotations
 
-from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path
 
@@ -17,26 +16,6 @@ def rows(path: Path, columns: int) -> list[list[str]]:
                 raise SystemExit(f"{path}:{number}: expected {columns} cells between '|'")
             found.append(cells)
     return found
-
-
-@dataclass(frozen=True)
-class Cost:
-    cores: float = 1.0
-    wall_s: float = 5.0
-
-
-# The table has only programs of CI. Those of tests/long begin before them.
-LONG_COSTS = [("tests/long/sim_campaign.sh", Cost(1, 6000)),
-              ("tests/long/test_*", Cost(1, 500)), ("tests/long/*", Cost(1, 400))]
-
-
-class Costs:
-    def __init__(self, path: Path = ROOT / "tests/costs.txt") -> None:
-        self.rows = [(glob, Cost(float(cores), float(s))) for glob, cores, s in rows(path, 3)]
-        self.rows += LONG_COSTS
-
-    def of(self, program: str) -> Cost:
-        return next((cost for glob, cost in self.rows if fnmatchcase(program, glob)), Cost())
 
 
 class AcceptedSkips:

@@ -127,8 +127,8 @@ def test_comparison_finds_lost_tests(run, root, tmp_path):
 
 def test_pool_fills_the_cores_with_the_longest_programs_first(root, monkeypatch):
     monkeypatch.syspath_prepend(root / "tests/runner")
+    from costs import Cost
     from pool import Entry, Pool
-    from tables import Cost
 
     costs = {"short": Cost(1, 1), "waits": Cost(0.1, 50), "long": Cost(1.5, 90), "mid": Cost(1, 9)}
     entries = {name: Entry(name, cost) for name, cost in costs.items()}
@@ -148,8 +148,8 @@ def test_pool_fills_the_cores_with_the_longest_programs_first(root, monkeypatch)
 
 def test_short_programs_do_not_overtake_a_wide_one(root, monkeypatch):
     monkeypatch.syspath_prepend(root / "tests/runner")
+    from costs import Cost
     from pool import Entry, Pool
-    from tables import Cost
 
     pool = Pool([Entry("long", Cost(1, 99)), Entry("wide", Cost(1.5, 50)),
                  Entry("short", Cost(1, 1))], cores=2)
@@ -158,8 +158,8 @@ def test_short_programs_do_not_overtake_a_wide_one(root, monkeypatch):
 
 def test_an_idle_core_gets_one_more_program(root, monkeypatch):
     monkeypatch.syspath_prepend(root / "tests/runner")
+    from costs import Cost
     from pool import Entry, Pool
-    from tables import Cost
 
     pool = Pool([Entry("alone", Cost(1, 1), alone=True),
                  *(Entry(f"{s} s", Cost(1, s)) for s in (2, 3, 4, 5))], cores=2)
@@ -176,13 +176,29 @@ def test_a_failure_is_visible_while_its_program_runs(run):
     assert verdict(done) == (1, "1 passed, 1 failed, 0 skipped")
 
 
-def test_costs_come_from_a_whole_run(root, tmp_path):
-    table, results = tmp_path / "costs.txt", tmp_path / "results.jsonl"
-    table.write_text("# kept\nold | 1 | 9\n")
-    results.write_text("".join(
-        json.dumps({"program": name, "wall_s": s, "cpu_s": s / 2, "load": 1.6, "tests": []}) + "\n"
-        for name, s in (("long", 40), ("short", 1))))
-    command = [sys.executable, root / "tests/runner/costs.py", table, results, "long", "short"]
-    assert subprocess.call([*command, "not-run"]) == 1 and "old" in table.read_text()
-    subprocess.check_call(command)
-    assert " ".join(table.read_text().split()) == "# kept long | 0.8 | 40"
+def test_the_parts_together_run_each_program_once(run):
+    programs = {name: 'echo "ok 1 - part [$TEST_PART]"; echo 1..1' for name in "abcde"}
+    parts = [run(programs, TEST_PART=f"{number}/3")[1] for number in (1, 2, 3)]
+    assert [len(records) for records in parts] == [2, 2, 1]
+    records = [record for records in parts for record in records]
+    assert sorted(record["program"] for record in records) == [f"./{name}" for name in programs]
+    assert {record["tests"][0]["name"] for record in records} == {"part []"}
+    assert verdict(run(programs, TEST_PART="9/9")[0]) == (0, "0 passed, 0 failed, 0 skipped")
+
+
+@pytest.mark.parametrize("part", ["0/2", "3/2", "2", "1/0", "a/b", "1/2/3", "1/99999999"])
+def test_a_part_that_does_not_exist_is_refused(run, part):
+    done, records = run({"a": "true"}, TEST_PART=part)
+    assert done.returncode == 1 and f"'{part}'" in done.stderr and not records
+
+
+def test_parts_cost_the_same_whatever_the_order_of_the_programs(root, monkeypatch):
+    monkeypatch.syspath_prepend(root / "tests/runner")
+    from costs import Cost
+    from pool import Entry, split
+
+    entries = [Entry("wide", Cost(2, 30)), Entry("waits", Cost(0.2, 100)),
+               *(Entry(name, Cost(1, 20)) for name in "ab")]
+    for order in (entries, entries[::-1]):
+        assert [[entry.program for entry in part] for part in split(order, 2)] == [
+            ["wide"], ["a", "b", "waits"]]

@@ -16,7 +16,38 @@ def tiers(root):
 def test_each_program_is_in_one_tier(tiers):
     programs = [program for _, program in tiers]
     assert len(programs) == len(set(programs))
-    assert ("test", "tests/oracle/pytorch_binding.sh") in tiers
+    assert ("test-ci", "tests/oracle/pytorch_binding.sh") in tiers
+
+
+def test_a_newcomer_sees_kills_in_all_three_modes(tiers):
+    for program in ("e2e/kills.sh", "loop/test_own_loop.py", "world/test_life.py"):
+        assert ("test", f"tests/{program}") in tiers
+
+
+@pytest.mark.parametrize("pattern", [
+    "tests/sim/*", "build/release/tests/sim/*", "tests/compat/*", "tests/world/*",
+    "tests/e2e/test_access.py", "tests/e2e/test_secrets.py", "tests/loop/test_encrypted_*",
+    "tests/serve/test_registry_roles.py"])
+def test_ci_has_the_simulator_the_promises_the_guards_and_the_unchanged_program(tiers, pattern):
+    found = {tier for tier, program in tiers if fnmatch.fnmatch(program, pattern)}
+    assert found and "test-all" not in found
+
+
+def test_ci_has_a_program_of_each_folder(tiers):
+    def folders(*names):
+        return {os.path.dirname(program[program.index("tests/"):])
+                for tier, program in tiers if tier in names}
+
+    assert folders("test-all") - folders("test", "test-ci") == set()
+
+
+def test_each_pattern_of_the_tiers_names_a_program(root, tiers):
+    show = "show: ; @echo $(QUICK) $(LATER)"
+    patterns = subprocess.check_output(["make", "-s", f"--eval={show}", "show"], cwd=root).split()
+    programs = [program for _, program in tiers]
+    assert patterns
+    assert [pattern for pattern in patterns
+            if not fnmatch.filter(programs, pattern.decode().replace("%", "*"))] == []
 
 
 def test_each_compiled_test_is_in_a_tier(root, tiers):
@@ -52,12 +83,22 @@ def planned(root, *goals):
     return before.split(), after.splitlines()[0].split()
 
 
-@pytest.mark.parametrize("goals", [["test"], ["test-all"], ["test", "test-all"]], ids=" ".join)
+@pytest.mark.parametrize("goals", [["test"], ["test-ci"], ["test-all"],
+                                   ["test", "test-ci", "test-all"]], ids=" ".join)
 def test_the_chosen_tiers_run_in_one_pool(root, tiers, goals):
-    before, programs = planned(root, *goals)
+    before, words = planned(root, *goals)
+    programs = [word for word in words if not word.startswith("--")]
     assert programs == sorted(program for tier, program in tiers if tier in goals)
-    assert ("lint-when-installed" in before) == ("test" in goals)
-    assert ("other-builds" in before) == ("test-all" in goals)
+    assert ("lint-when-installed" in before) == ("test-ci" in goals)
+    assert ("--continue" in words) == ("test-all" in goals)
+    for target in ("all-packages", "all-tools", "test-programs", "asan-builds", "tsan-builds"):
+        assert (target in before) == (goals != ["test"])
+    assert ("--update-costs" in words) == (goals != ["test"])
+
+
+def test_check_all_builds_its_units_and_does_not_lint(root):
+    plan = subprocess.check_output(["make", "-n", "MAKE=true", "test-prepare", "LINT="], cwd=root)
+    assert b"build/tsan/tests/unit/ckpt/crash_test" in plan and b"lint-when" not in plan
 
 
 def test_check_all_finds_the_long_tests(root):
@@ -70,17 +111,20 @@ def test_check_all_finds_the_long_tests(root):
 GOOD = 'echo "2 passed, 0 failed, 1 skipped"'
 
 
+@pytest.mark.parametrize("tier", ["test", "test-ci"])
 @pytest.mark.parametrize("recipe, closing", [
-    (GOOD, "2 passed, 0 failed, 1 skipped"),
-    ('echo "1 passed, 2 failed, 0 skipped"; false', "1 passed, 2 failed, 0 skipped"),
-    ("echo lint: ruff failed; false", "0 passed, 1 failed, 0 skipped"),
-    ("true", "0 passed, 1 failed, 0 skipped"),
-    (f"{GOOD}; false", "2 passed, 1 failed, 1 skipped"),
+    (GOOD, "4 passed, 0 failed, 2 skipped"),
+    ('echo "1 passed, 2 failed, 0 skipped"; false', "3 passed, 2 failed, 1 skipped"),
+    ("echo lint: ruff failed; false", "2 passed, 1 failed, 1 skipped"),
+    ("true", "2 passed, 1 failed, 1 skipped"),
+    (f"{GOOD}; false", "4 passed, 1 failed, 2 skipped"),
 ], ids=["green", "failed test", "failed lint", "no test ran", "failure after the tests"])
-def test_ci_runs_both_tiers_in_strict_mode(root, tmp_path, recipe, closing):
+def test_ci_runs_both_tiers_in_strict_mode(root, tmp_path, tier, recipe, closing):
     shutil.copytree(root / ".ci", tmp_path / ".ci")
-    strict = '@[ "$$CI $$VIADUCT_TEST_SEED $(MAKECMDGOALS)" = "true 1 test test-all" ]'
-    (tmp_path / "Makefile").write_text(f"test test-all: tiers\ntiers:\n\t{strict}\n\t@{recipe}\n")
+    strict = '@[ "$$CI $$VIADUCT_TEST_SEED" = "true 1" ]'
+    (tmp_path / "Makefile").write_text("".join(
+        f"{name}:\n\t{strict}\n\t@{recipe if name == tier else GOOD}\n"
+        for name in ("test", "test-ci")))
     done = subprocess.run([tmp_path / ".ci/run"], capture_output=True, text=True, check=False,
                           env={"PATH": os.environ["PATH"], "VIADUCT_TEST_SEED": "fresh"})
     assert done.stdout.splitlines()[-1] == closing

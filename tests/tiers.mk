@@ -1,0 +1,128 @@
+# The tiers: which command runs which test program, and what it installs and builds before.
+# docs/testing.md explains how the programs were chosen.
+
+# ---- `make test`: what a newcomer needs to trust a clone ----
+# The units, and runs with kills: with lanes, with an own loop, and of an unchanged program.
+# They need only the release build and PyTorch.
+QUICK := $(UNITS) $(PYTHON_UNITS) tests/e2e/cli.sh tests/e2e/kills.sh \
+    tests/loop/test_own_loop.py tests/world/test_life.py tests/world/test_folder_runs.py
+
+# ---- `make test-all`: what CI has no time for ----
+# CI runs these units without a sanitizer, and whole runs with both sanitizers.
+LATER := build/tsan/% $(addprefix build/asan/tests/,fake/% gpu/% unit/ckpt/crash_test \
+    unit/ckpt/many_test unit/collectives/tcp_test unit/jobs/keys_test unit/plan/plan_test)
+# Runs with lanes and the earlier Python interface get no new features, so they rarely break.
+LATER += $(patsubst %,tests/oracle/%.sh,examples gpu_% int8 manual_pytorch parallel pytorch \
+    pytorch_gpu pytorch_local pytorch_staging pytorch_trainer scripts)
+LATER += $(patsubst %,tests/e2e/%.sh,elsewhere errors filesystems gpu_% hosts large library local \
+    memory nccl odd_host pruning rdma snapshots split steps traffic tuned unequal void wan)
+LATER += $(patsubst %,tests/e2e/test_%.py,copies from gpu_safety long_history losses pulse \
+    trainer_ends) tests/fake/mutants.py
+# Launchers: CI has Slurm, mpirun and `viaduct join`, each in its usual form.
+LATER += $(patsubst %,tests/e2e/%.sh,cluster_and_cloud nodes silence) \
+    tests/e2e/test_mpi_hosts.py tests/e2e/test_slurm_answers.py tests/cloud/test_kubernetes_site.py
+# Own loops: single features in whole runs. CI has their decisions as units, and draws mixtures.
+LATER += $(patsubst %,tests/loop/test_%.py,adopted_end balance between_seals changed_runs drill \
+    endings export_trial faulty_sites fetcher following following_frameworks following_state \
+    forgotten frozen_copies large_sites link missed_drains outer_auto own_adapter own_launchers \
+    own_origin own_restore own_stores own_weights rehearse replacements residency residency_hf \
+    same schedules schedules_frameworks scratch seal_pace second_run shrink_% site site_only \
+    state_meshes streams streams_in_runs sums thawing times)
+LATER += $(patsubst %,tests/simgpu/test_%.py,adapter_% exchanges merge_runs own_runs \
+    rehearse_gpu site_sums step_counts titan_runs)
+# These start or install large programs of others.
+LATER += tests/compress/test_compress_language.py tests/compress/test_compress_gate.py \
+    $(patsubst %,tests/serve/test_%.py,losses registry_copies serve_deploy serve_triton \
+    serve_walks) tests/oracle/triton.sh tests/audit/test_masking.py tests/e2e/packaging.sh \
+    tests/packaging/test_install.py tests/store/test_checkpoint_stores.py \
+    tests/store/test_disaster_recovery.py tests/runner/test_checkers.py \
+    tests/spare/test_spare_pytorch.py
+
+# ---- `make test-ci`: all others, so CI runs a new program unless LATER names it ----
+# `make lint` holds the programs of CI to this sum of their rows in tests/costs.txt.
+CI_CORE_MINUTES := 500
+
+TIER_test := $(filter $(QUICK),$(TESTS))
+TIER_test-ci := $(filter-out $(QUICK) $(LATER),$(TESTS))
+TIER_test-all := $(filter-out $(TIER_test) $(TIER_test-ci),$(TESTS))
+TIERS := test test-ci test-all
+
+SINCE := HEAD
+ifneq ($(filter test-changed,$(MAKECMDGOALS)),)
+TIER_test-changed := $(shell python3 tests/runner/changed.py '$(SINCE)' $(TESTS))
+$(if $(filter 0,$(.SHELLSTATUS)),,$(error SINCE must name a commit of this clone))
+endif
+
+GOALS := $(filter $(TIERS) test-changed,$(sort $(MAKECMDGOALS)))
+CHOSEN := $(sort $(foreach goal,$(or $(GOALS),$(TIERS)),$(TIER_$(goal))))
+# $(call if_chosen,PATTERNS,THEN)
+if_chosen = $(if $(filter $1,$(CHOSEN)),$2)
+
+#: test           installs what is missing, then runs the units, and runs with kills in all three modes
+#: test-ci        lint, and the fixed set of tests that CI runs after `make test`
+#: test-all       all other tests; continues where it was stopped. Several of these targets share one pool
+#: test-changed   the tests of the folders that have changed since a commit: SINCE=COMMIT, by default HEAD
+$(TIERS) test-changed: chosen-tests
+	@:
+chosen-tests: export TEST_PREPARED = 1
+chosen-tests: RESULTS = $(subst $() ,+,$(GOALS))
+ifeq ($(CHOSEN),)
+chosen-tests:
+	@echo "no test belongs to what has changed since $(SINCE)"
+	@echo "0 passed, 0 failed, 0 skipped"
+else
+# `make test` leaves a newcomer's clone unchanged, so it writes no costs.
+chosen-tests: test-prepare
+	@$(RUN_TESTS) $(if $(filter test-all test-changed,$(GOALS)),--continue) \
+	    $(if $(filter-out test,$(GOALS)),--update-costs) $(CHOSEN)
+endif
+
+#: test-list      the tier of each test program
+test-list:
+	@$(foreach tier,$(TIERS),printf '$(tier) %s\n' $(TIER_$(tier));)
+#: test-costs     rewrites all rows of tests/costs.txt from the last results of the tiers
+test-costs:
+	@python3 tests/runner/costs.py write $$(ls -tr build/results/test*.jsonl 2>/dev/null)
+lint-costs:
+	@python3 tests/runner/costs.py check $(TESTS)
+	@python3 tests/runner/costs.py fit $(CI_CORE_MINUTES) $(TIER_test) $(TIER_test-ci)
+
+# ---- the preparation: only what the chosen programs need ----
+IS_QUICK := $(if $(filter-out $(QUICK),$(CHOSEN)),,yes)
+PACKAGES := $(if $(IS_QUICK),quick-packages,all-packages)
+LINT := $(if $(filter test-ci,$(or $(GOALS),test-ci)),lint-when-installed)
+BUILDS := $(if $(IS_QUICK),$(filter build/%,$(CHOSEN)),test-programs all-tools) \
+    $(call if_chosen,build/asan/% tests/e2e/sanitized.sh,asan-builds) \
+    $(call if_chosen,build/tsan/% tests/e2e/sanitized.sh,tsan-builds) \
+    $(call if_chosen,tests/compat/%,release-builds) $(call if_chosen,tests/fuzz/smoke.sh,fuzz) \
+    $(call if_chosen,tests/oracle/gpu_% tests/packaging/test_install.py,bundle)
+# Of these, each sanitizer builds its own.
+SANITIZED := $(filter build/asan/% build/tsan/%,$(if $(GOALS),$(CHOSEN),$(TESTS) $(LONG_UNITS)))
+
+#: test-prepare   the installs, lint and builds of all tiers, without the tests
+test-prepare:
+	@mkdir -p build/results && date +%s >build/results/began
+	@bash tests/deps.sh $(if $(IS_QUICK),quick,test)
+	@tests/ccache.sh $(MAKE) $(IN_PARALLEL) -k PACKAGES=$(PACKAGES) SANITIZED='$(SANITIZED)' \
+	    $(PACKAGES) $(LINT) all $(BUILDS)
+	@echo "the preparation took $$(($$(date +%s) - $$(cat build/results/began))) s"
+
+quick-packages:
+	@tests/cached_venv.sh pytest torch
+all-packages:
+	@tests/cached_venv.sh lint docs pytest torch models tools frameworks shrink presidio deepspeed \
+	    rare_frameworks
+all-tools:
+	@bash tests/oracle/tools.sh llama traefik kubernetes actionlint store
+release-builds:
+	@PYTHONPATH=tests:tests/e2e python3 -c \
+	    'from compat.releases import RELEASES, release; list(map(release, RELEASES))'
+# Makes that run side by side must not write the same file. So this one first writes the headers for
+# clang-tidy, and build/cuda, which all modes share.
+lint-when-installed: $(PACKAGES) $(TIDY_HEADERS)
+	@$(MAKE) --no-print-directory lint
+asan-builds tsan-builds: %-builds: $(if $(CUDA_PLUGIN),build/cuda/images.o)
+	@$(MAKE) --no-print-directory MODE=$* build/$*/viaduct $(filter build/$*/%,$(SANITIZED))
+
+.PHONY: $(TIERS) test-changed chosen-tests test-list test-costs lint-costs test-prepare \
+    quick-packages all-packages all-tools release-builds lint-when-installed asan-builds tsan-builds
