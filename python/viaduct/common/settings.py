@@ -52,7 +52,7 @@ class Settings(NamedTuple):
     paced: bool = False             # no ram_every: with a GPU at some site, seals come by time
     ranks: tuple[int, ...] = ()     # of each of `sites`
     quorum: int = 0                 # of local steps at several sites; 0: all wait for each other
-    replay: str = ""                # the record of sync/sites/roster.py that the run repeats
+    replay: str = ""                # the record of loop/sync/sites/roster.py to repeat
     rolls_back: bool = False        # train.on_spike
     ends_in_mean: bool = False      # `outer: auto` at several sites
 

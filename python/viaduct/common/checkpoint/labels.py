@@ -26,7 +26,7 @@ class Place(TypedDict):
 
 class _LabelOptions(TypedDict, total=False):
     steps_of: str       # inside a round of local steps: the site whose open steps the state has
-    rounds: str         # with several sites: the record of sync/sites/roster.py
+    rounds: str         # with several sites: the record of loop/sync/sites/roster.py
     site: str           # likewise: the one that has sealed it, whose moments and buffers it has
 
 
