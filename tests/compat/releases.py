@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import harness
+import pytest
 from runner.cache import Entry, key_of
 
 # Oldest first. A new release is one more line here.
@@ -17,11 +18,16 @@ RELEASES = {
     "d8d8168": "d8d8168c0a560706e1a2837650b5daa7903ab762",
     "833f3ff": "833f3ff300a011da1e194eea4986f6f4f56c4c52",
     "22b4dc13": "22b4dc13a5b9d3872126668045942c97659bb167",
+    "8a3b021a": "8a3b021a7641c59b4601f9ed4484c2ed53a1ef34",
 }
 FIRST = next(iter(RELEASES))
 WITH_PYTHON = list(RELEASES)[1:]
 # These also have the audit log, registry 3, private values, and export.gate.max_total_drop.
 WITH_OWN_LOOPS = list(RELEASES)[2:]
+WITH_TORCHRUN = list(RELEASES)[3:]
+# These store what the release before them stores, apart from what test_compat_local_steps.py
+# covers. So the other tests that train try them only with TEST_FULL.
+LIKE_EARLIER = {"8a3b021a"}
 
 # Without optimization a release builds several times faster. Its bits stay the same with the plain
 # kernels, which have no fused multiply-add. The first release has no VIADUCT_KERNELS, so the
@@ -32,6 +38,12 @@ TIMEOUT_S = 300
 # What the server of forks imports for the scripts of releases.
 FRAMEWORKS = ("transformers.trainer", "transformers.models.llama.modeling_llama",
               "trl.trainer.sft_trainer", "lightning.pytorch")
+
+
+def cases(names):
+    """Makes the parameters of a test that trains with each of these releases."""
+    return [pytest.param(name, marks=[pytest.mark.full] if name in LIKE_EARLIER else [])
+            for name in names]
 
 
 @dataclass(frozen=True)

@@ -5,10 +5,10 @@ import urllib.request
 
 import harness
 import pytest
-from releases import FIRST, RELEASES, TODAY, release
+from releases import FIRST, RELEASES, TODAY, cases, release
 from stored import lost, write_job
 
-each_release = pytest.mark.parametrize("name", RELEASES)
+each_release = pytest.mark.parametrize("name", cases(RELEASES))
 
 
 @each_release

@@ -10,14 +10,14 @@ from pathlib import Path
 import harness
 import pytest
 from loop import encrypted_runs, forks
-from releases import FRAMEWORKS, TIMEOUT_S, TODAY, WITH_OWN_LOOPS, release
+from releases import FRAMEWORKS, TIMEOUT_S, TODAY, WITH_OWN_LOOPS, cases, release
 
 JOB = Path(__file__).with_name("own_loop_job.py")
 SITES = [{"name": name, "via": "local", "ranks": 1, "threads": 1} for name in "ab"]
 LOCAL = {"mode": "local", "every": 3, "growth": 0}
 
 
-@pytest.fixture(scope="module", params=WITH_OWN_LOOPS)
+@pytest.fixture(scope="module", params=cases(WITH_OWN_LOOPS))
 def old(request):
     with forks.path("warm_loop") as path, pytest.MonkeyPatch.context() as patch:
         patch.setenv("PATH", path)

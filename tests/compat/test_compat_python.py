@@ -13,13 +13,13 @@ import harness
 import pytest
 import torch
 from loop import forks
-from releases import FRAMEWORKS, TODAY, WITH_OWN_LOOPS, WITH_PYTHON, release
+from releases import FRAMEWORKS, TODAY, WITH_OWN_LOOPS, WITH_PYTHON, cases, release
 from stored import lose_checkpoints_after
 
 each_release = pytest.mark.parametrize("name", WITH_PYTHON)
 
 
-@each_release
+@pytest.mark.parametrize("name", cases(WITH_PYTHON))
 @pytest.mark.parametrize("script", ["init", "gpt"])
 def test_script_continues_its_checkpoint_to_the_same_weights(name, script, workspace, forked,
                                                              monkeypatch):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import harness
 import pytest
-from releases import FIRST, RELEASES, TODAY, release
+from releases import FIRST, RELEASES, TODAY, cases, release
 from stored import EPOCH_STEPS, lose_checkpoints_after, write_job
 
 EXPORT = {"to": ["onnx", "safetensors", "triton"], "prune": {"sparsity": 0.5, "epochs": 1},
@@ -18,7 +18,7 @@ EXPORT = {"to": ["onnx", "safetensors", "triton"], "prune": {"sparsity": 0.5, "e
 LONG_NAME = "7" + "x" * 61  # too long for Kubernetes once it begins with a letter
 
 
-@pytest.fixture(scope="module", params=RELEASES)
+@pytest.fixture(scope="module", params=cases(RELEASES))
 def original(request):
     """A release, and the folder in which it trained two epochs, pruned, exported and promoted."""
     old = release(request.param)
@@ -150,7 +150,7 @@ def test_interrupted_run_gives_the_same_weights(original, end, workspace):
         "weights_sha256"]
 
 
-@pytest.mark.parametrize("name", RELEASES)
+@pytest.mark.parametrize("name", cases(RELEASES))
 def test_token_and_joined_folder_still_admit(name, workspace):
     """One site joins with an unused token of the release, one with the certificate that it got."""
     old, address = release(name), f"127.0.0.1:{harness.free_ports(1)[0]}"
@@ -258,7 +258,7 @@ def test_int8_export_is_registered(stored):
         folder / "run/export/quantized/model.onnx").read_bytes()
 
 
-@pytest.mark.parametrize("name", RELEASES)
+@pytest.mark.parametrize("name", cases(RELEASES))
 def test_a_run_with_residency_goes_on_without_stored_samples(name, workspace):
     """A release checked that key, but did not store it."""
     old, key = release(name), "data.residency=[onprem, cloud]"

@@ -5,7 +5,7 @@ import subprocess
 
 import harness
 import pytest
-from releases import TODAY, WITH_PYTHON, release
+from releases import TODAY, WITH_PYTHON, cases, release
 
 KEY = "made-up-5f3a9c71d2"
 
@@ -52,7 +52,7 @@ def test_a_copy_of_the_stored_spec_runs_elsewhere(workspace, monkeypatch, env, w
         assert seen(workspace) == wanted == without_run
 
 
-@pytest.mark.parametrize("name", [*WITH_PYTHON, "today"])
+@pytest.mark.parametrize("name", cases([*WITH_PYTHON, "today"]))
 def test_a_rendered_script_passes_a_literal_secret_on(workspace, name):
     """Today's program runs it, on this host instead of under Slurm."""
     build = TODAY if name == "today" else release(name)

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import harness
 import pytest
-from releases import FIRST, RELEASES, TODAY, release
+from releases import FIRST, RELEASES, TODAY, cases, release
 from stored import EPOCH_STEPS, SAMPLES, write_job
 
 VERSION0 = Path(__file__).with_name("version0_trainer.c")
@@ -29,7 +29,7 @@ def losses(folder):
     return [line["loss"] for line in harness.json_lines(folder / "run/metrics.jsonl")]
 
 
-@pytest.mark.parametrize("name", RELEASES)
+@pytest.mark.parametrize("name", cases(RELEASES))
 def test_example_trainer_as_binary_and_compiled_anew(name, workspace):
     same_weights_as_before(name, release(name).tree / "tests/e2e/own_trainer.c", workspace)
 

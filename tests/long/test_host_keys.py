@@ -10,7 +10,7 @@ from pathlib import Path
 import harness
 import pytest
 from access_runs import has_expired, node_keys
-from compat.releases import RELEASES, release
+from compat.releases import RELEASES, cases, release
 from loop.test_own_launchers import Job
 from mpi_hosts import hosts_in
 
@@ -124,7 +124,7 @@ def test_an_mpi_job_follows_a_takeover(hosts, workspace, stopped):
     assert len({node_keys(job.dir)[f"worker edge/{rank}"] for rank in (0, 1)}) == 2
 
 
-@pytest.mark.parametrize("name", RELEASES)
+@pytest.mark.parametrize("name", cases(RELEASES))
 def test_the_folder_of_a_release_admits_hosts_until_it_is_revoked(hosts, name):
     run, old = Lanes(hosts), release(name).program
     home = run.start(program=old)

@@ -1,0 +1,74 @@
+"""What a release stored with local steps opens today, although the modules have moved since."""
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import harness
+import pytest
+from loop import forks
+from releases import TODAY, WITH_TORCHRUN, release
+from stored import lose_checkpoints_after
+from test_compat_own_loops import JOB, LOCAL, check_resume
+from world.runs import World
+
+# Before the first step, a model has hooks of Viaduct, and torch.save stores their classes by name.
+PICKLES = """
+if run.step == 0 and run.rank == 0:
+    torch.save([model, viaduct.may_read], folder / "early.pt")
+"""
+LOADS = """
+import sys, torch, viaduct
+model, may_read = torch.load(sys.argv[1], weights_only=False)
+assert model._forward_pre_hooks and may_read is viaduct.may_read
+model(torch.ones(2, 4))
+"""
+
+
+@pytest.fixture(params=WITH_TORCHRUN)
+def old(request, monkeypatch):
+    monkeypatch.delenv("PYTHONPATH", raising=False)     # each build brings its own package
+    return release(request.param)
+
+
+def test_an_own_loop_resumes_and_its_pickled_model_loads(old, workspace, monkeypatch):
+    script = workspace / "pickles.py"
+    script.write_text(JOB.read_text().replace("\nloader = ", f"{PICKLES}loader = "))
+    with forks.path("warm_loop") as path:
+        monkeypatch.setenv("PATH", path)
+        check_resume(old, workspace, script, "rows", 10, sync={"between": LOCAL})
+        check = workspace / "loads.py"
+        check.write_text(LOADS)
+        subprocess.run(["python3", check, workspace / "whole/early.pt"], check=True,
+                       env={**os.environ, "PYTHONPATH": str(TODAY.tree / "python")})
+
+
+def complete(world, build, monkeypatch, *words):
+    """Returns the last line of each site's program."""
+    monkeypatch.setattr(harness, "PROGRAM", str(build.program))
+    world.completed(*words, LD_LIBRARY_PATH=str(build.tree))
+    lines = [world.output(site).splitlines() for site in "ab"]
+    assert Path(lines[0][-2].removeprefix("package ")).samefile(
+        build.tree / "python/viaduct/__init__.py")
+    return [each[-1] for each in lines]
+
+
+def test_the_copy_of_an_unchanged_program_resumes_and_unpacks(old, workspace, monkeypatch):
+    """Equal weights need the outer momentum, which only the copy has."""
+    with forks.python() as python:
+        world = World(workspace, Path(__file__).with_name("torchrun_job.py"), saves="out",
+                      resume_args=["--resume"], checkpoint={"keep": 10},
+                      forking=None if harness.FULL else python,
+                      sync={"between": {**LOCAL, "every": 2}})
+        wanted = complete(world, old, monkeypatch)
+        saved = (world.site("a") / "out/save.pt").read_bytes()
+        lose_checkpoints_after(world.dir, 4)
+        for lost in world.dir / "state/folder", world.site("a") / "out", world.site("b") / "out":
+            shutil.rmtree(lost)
+        subprocess.run([sys.executable, "-m", "viaduct.world.folder",
+                        world.dir / "ckpt/b/step-00000004", workspace / "unpacked"], check=True,
+                       env={**TODAY.environment(), "PYTHONPATH": str(TODAY.tree / "python")})
+        assert (workspace / "unpacked/save.pt").read_bytes() == saved
+        found = complete(world, TODAY, monkeypatch, "--resume")
+    assert found == [line.replace("from step 0", "from step 4") for line in wanted]
