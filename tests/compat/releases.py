@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import harness
-import pytest
 from runner.cache import Entry, key_of
 
 # Oldest first. A new release is one more line here.
@@ -42,6 +41,7 @@ FRAMEWORKS = ("transformers.trainer", "transformers.models.llama.modeling_llama"
 
 def cases(names):
     """Makes the parameters of a test that trains with each of these releases."""
+    import pytest  # make builds the releases with a Python that may lack it
     return [pytest.param(name, marks=[pytest.mark.full] if name in LIKE_EARLIER else [])
             for name in names]
 
