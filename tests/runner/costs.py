@@ -47,6 +47,12 @@ def measured(result: results.Result) -> Cost:
     return Cost(max(result.cpu_s / alone_s, LEAST_CORES), alone_s)
 
 
+def is_typical(result: results.Result) -> bool:
+    """Whether the times count. A program that failed may have ended early, or may have hung."""
+    statuses = {test.status for test in result.tests}
+    return "passed" in statuses and "failed" not in statuses
+
+
 def corrections(table: dict[str, Cost], found: dict[str, Cost]) -> dict[str, Cost]:
     """Returns the rows that the table lacks or has wrong, scaled to the table's machine."""
     ratios = [cost.core_s / table[program].core_s for program, cost in found.items()
@@ -79,12 +85,14 @@ class Costs:
         return self.rows.get(program) or next(
             (cost for glob, cost in LONG_COSTS if fnmatchcase(program, glob)), Cost())
 
+    def found_in(self, ended: list[results.Result]) -> dict[str, Cost]:
+        """Returns the costs that these results show. Any result is better than no row."""
+        return {result.program: measured(result) for result in ended if has_source(result.program)
+                and (is_typical(result) or result.program not in self.rows)}
+
     def update(self, ended: list[results.Result]) -> None:
-        """Corrects the table from a run. A program that failed may have ended early, or hung."""
-        found = {result.program: measured(result) for result in ended
-                 if result.program not in self.rows
-                 or all(test.status == "passed" for test in result.tests)}
-        self.write(corrections(self.rows, found))
+        """Corrects the table from a run."""
+        self.write(corrections(self.rows, self.found_in(ended)))
 
     def write(self, new: dict[str, Cost]) -> None:
         """Sets these rows, and removes the rows of programs that are gone."""
@@ -107,7 +115,7 @@ def main(words: list[str]) -> str | None:
         if not arguments:
             return "there are no results yet: run `make test test-ci test-all` first"
         ended = [result for path in arguments for result in results.read(Path(path))]
-        costs.write({result.program: measured(result) for result in ended})
+        costs.write(costs.found_in(ended))
     elif command == ["check"]:
         if missing := [program for program in arguments if program not in costs.rows]:
             return (f"lint: tests/costs.txt has no row for {', '.join(missing)}; "

@@ -20,10 +20,11 @@ class Clone:
     def __init__(self, root, folder):
         self.folder, self.table = folder, folder / "tests/costs.txt"
         shutil.copytree(root / "tests/runner", folder / "tests/runner")
-        (folder / "tests/skips.txt").touch()
+        (folder / "tests/skips.txt").write_text("* | no moon | a skip must not stop a row")
         self.table.write_text("# kept\n")
         for name in ("a", "b"):
-            (folder / "tests" / name).write_text("#!/bin/sh\necho ok 1; echo 1..1\n")
+            (folder / "tests" / name).write_text(
+                "#!/bin/sh\necho ok 1; echo ok 2 \\# SKIP no moon; echo 1..2\n")
             (folder / "tests" / name).chmod(0o755)
 
     def call(self, script, *words, **variables):
@@ -45,7 +46,7 @@ def test_a_run_adds_corrects_and_removes_rows(clone):
     assert "tests/b" in clone.call("costs.py", "check", "tests/a", "tests/b").stderr
     done = clone.call("main.py", "--update-costs", "tests/a", "tests/b")
     assert "2 rows written, 1 removed" in done.stdout
-    assert done.stdout.endswith("2 passed, 0 failed, 0 skipped\n")
+    assert done.stdout.endswith("2 passed, 0 failed, 2 skipped\n")
     assert [row.split(" |")[0] for row in clone.rows()] == ["# kept", "tests/a", "tests/b"]
     assert "5000" not in clone.table.read_text()
     done = clone.call("costs.py", "check", "tests/a", "tests/b")
@@ -57,6 +58,8 @@ def test_a_true_table_and_the_row_of_a_failed_program_stay(clone):
     (clone.folder / "tests/b").write_text("#!/bin/sh\nexit 1\n")
     done = clone.call("main.py", "--update-costs", "tests/a", "tests/b")
     assert "costs.txt" not in done.stdout and clone.table.read_text() == text
+    assert clone.call("costs.py", "write", "build/results/last.jsonl").returncode == 0
+    assert "tests/b | 1.0 | 5000.0" in clone.rows()
 
 
 @pytest.mark.parametrize("name, value", [("CI", "true"), ("TEST_PART", "1/1"), ("TEST_FULL", "1")])
@@ -68,7 +71,7 @@ def test_ci_parts_and_full_forms_write_no_row(clone, name, value):
 def test_costs_come_from_results(clone):
     (clone.folder / "results").write_text("".join(
         json.dumps({"program": name, "wall_s": 40, "cpu_s": cpu_s, "load": 2, "tests": []}) + "\n"
-        for name, cpu_s in (("tests/a", 20), ("tests/b", 0))))
+        for name, cpu_s in (("tests/a", 20), ("tests/b", 0), ("tests/gone", 1))))
     assert clone.call("costs.py", "write").returncode == 1 and clone.rows() == ["# kept"]
     assert clone.call("costs.py", "write", "results").returncode == 0
     assert clone.rows() == ["# kept", "tests/a | 1.0 | 20.0", "tests/b | 0.2 | 40.0"]
