@@ -53,6 +53,7 @@ def test_early_stopping_and_the_best_model_through_kills(trainer, workspace):
             workspace / folder / f"checkpoint-{found['best']}/model.safetensors").read_bytes()
         pickled = (workspace / folder / "training_args.bin").read_bytes()
         assert b"viaduct.loop" not in pickled and b"viaduct.integrations" not in pickled
+        assert b"viaduct.common" not in pickled
 
 
 def test_trl_with_packing_and_lora(trainer):

@@ -21,9 +21,11 @@ def _run_until(spec, mark, *words):
     harness.wait_for(mark.exists, own_runs.TIMEOUT_S, 0.1, running=[process],
                      story=lambda: _outputs(spec.parent))
     with subprocess.Popen([harness.PROGRAM, "stop", directory]):
-        harness.wait_for(lambda: harness.events(directory, "stopped"), own_runs.TIMEOUT_S, 0.1,
-                         running=[process], story=lambda: _outputs(spec.parent))
-        mark.write_text("stopped")      # else the agent would give the busy script time to end
+        try:
+            harness.wait_for(lambda: harness.events(directory, "stopped"), own_runs.TIMEOUT_S, 0.1,
+                             running=[process], story=lambda: _outputs(spec.parent))
+        finally:
+            mark.write_text("stopped")  # else the agent would give the busy script time to end
         process.communicate(timeout=own_runs.TIMEOUT_S)
     report = harness.report(directory)
     assert report.get("status") == "stopped", _outputs(spec.parent)
