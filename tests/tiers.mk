@@ -96,7 +96,7 @@ BUILDS := $(if $(IS_QUICK),$(filter build/%,$(CHOSEN)),test-programs all-tools) 
     $(call if_chosen,build/tsan/% tests/e2e/sanitized.sh,tsan-builds) \
     $(call if_chosen,tests/compat/%,release-builds) $(call if_chosen,tests/fuzz/smoke.sh,fuzz) \
     $(call if_chosen,tests/oracle/gpu_% tests/packaging/test_install.py,bundle)
-# Of these, each sanitizer builds its own.
+# The units that need a sanitizer's build. `make check-all` names no tier, and needs them all.
 SANITIZED := $(filter build/asan/% build/tsan/%,$(if $(GOALS),$(CHOSEN),$(TESTS) $(LONG_UNITS)))
 
 #: test-prepare   the installs, lint and builds of all tiers, without the tests
@@ -122,7 +122,10 @@ release-builds:
 lint-when-installed: $(PACKAGES) $(TIDY_HEADERS)
 	@$(MAKE) --no-print-directory lint
 asan-builds tsan-builds: %-builds: $(if $(CUDA_PLUGIN),build/cuda/images.o)
-	@$(MAKE) --no-print-directory MODE=$* build/$*/viaduct $(filter build/$*/%,$(SANITIZED))
+	@$(MAKE) --no-print-directory MODE=$* SANITIZED='$(SANITIZED)' sanitized-programs
+sanitized-programs: $(PROGRAM) $(filter $B/%,$(SANITIZED))
+	@:
 
 .PHONY: $(TIERS) test-changed chosen-tests test-list test-costs lint-costs test-prepare \
-    quick-packages all-packages all-tools release-builds lint-when-installed asan-builds tsan-builds
+    quick-packages all-packages all-tools release-builds lint-when-installed asan-builds \
+    tsan-builds sanitized-programs
