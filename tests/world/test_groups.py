@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 from loop import forks
-from world.runs import World
+from world.runs import TIMEOUT_S, World
 
 from viaduct.common.messages import place
 
@@ -24,13 +24,13 @@ def test_calls(workspace):
         assert (workspace / f"rank{rank}").read_text() == "".join(f"{n} passed\n" for n in checks)
 
 
-def test_bypass():
+def test_bypass(root):
     sites = place.Site("a", 0, 1), place.Site("b", 1, 1)
     printed = subprocess.run(
         [sys.executable, SCRIPTS / "bypasses.py"], stdout=subprocess.PIPE, text=True, check=True,
+        timeout=TIMEOUT_S,
         env={**os.environ, place.VARIABLE: place.Place(1, sites, 0, "127.0.0.1", 1).encode(),
-             "PYTHONPATH": f"{Path(place.__file__).parents[2]}:"
-                           f"{Path(place.__file__).with_name('entry') / 'hook'}",
+             "PYTHONPATH": f"{root / 'python'}:{root / 'python/viaduct/world/entry/hook'}",
              "GLOO_SOCKET_IFNAME": "lo"}).stdout
     *lines, notice = printed.replace("NCCL2", "NCCL").splitlines()
     assert "the program reads the FileStore" in notice
