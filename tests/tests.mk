@@ -87,7 +87,7 @@ LONG_UNITS := build/tsan/tests/unit/ckpt/crash_test
 TESTS := $(filter-out $(LONG_UNITS),$(sort $(FOUND_TESTS) $(SIM_TESTS) $(KERNEL_CHECKS) $(UNITS) \
     $(UNITS:$B/%=build/asan/%) $(TSAN_UNITS:$B/%=build/tsan/%)))
 # These do more with TEST_FULL=1, or start real interpreters in place of forks.
-FULLER_TESTS = $(shell grep -lE 'mark\.full|FULL|\bcases\(|, forked|"forked"|forking_path|forks\.(path|python)' \
+FULLER_TESTS = $(shell grep -lE 'mark\.full|FULL|import .*, cases\b|, forked|"forked"|forking_path|forks\.(path|python)' \
     $(filter-out tests/spare/%,$(filter %.py,$(FOUND_TESTS)))) \
     tests/e2e/test_slurm_answers.py $(patsubst %,tests/e2e/%.sh,bits cli manual sanitized slurm) \
     $(patsubst %,tests/oracle/%.sh,examples gpu_bench int8 manual_pytorch parallel pytorch \
