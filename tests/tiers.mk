@@ -9,38 +9,42 @@ QUICK := $(UNITS) $(PYTHON_UNITS) tests/e2e/cli.sh tests/e2e/kills.sh \
 
 # ---- `make test-all`: what CI has no time for ----
 # CI runs these units without a sanitizer, and whole runs with both sanitizers.
-LATER := build/tsan/% $(addprefix build/asan/tests/,fake/% gpu/% unit/ckpt/crash_test \
-    unit/ckpt/many_test unit/collectives/tcp_test unit/jobs/keys_test unit/plan/plan_test)
-# Runs with lanes and the earlier Python interface get no new features, so they rarely break.
-LATER += $(patsubst %,tests/oracle/%.sh,examples gpu_% int8 manual_pytorch parallel pytorch \
-    pytorch_gpu pytorch_local pytorch_staging pytorch_trainer scripts)
-LATER += $(patsubst %,tests/e2e/%.sh,elsewhere errors filesystems gpu_% hosts large library local \
-    memory nccl odd_host pruning rdma snapshots split steps traffic tuned unequal void wan)
-LATER += $(patsubst %,tests/e2e/test_%.py,copies from gpu_safety long_history losses pulse \
+LATER := build/tsan/% build/asan/tests/fake/% build/asan/tests/gpu/% \
+    $(patsubst %,build/asan/tests/unit/%_test,base/pace ckpt/crash ckpt/many collectives/tcp \
+    export/quantize jobs/keys model/qdq plan/plan ps/limits)
+# Runs with lanes and the earlier Python interface get no new features, so they seldom change.
+LATER += $(patsubst %,tests/oracle/%.sh,examples gpu_% init_torch int8 manual_pytorch parallel \
+    pytorch pytorch_% scripts tensorboard)
+LATER += $(patsubst %,tests/e2e/%.sh,bits codec elsewhere errors faults filesystems gpu_% hosts \
+    large library local memory mpi_coll nccl odd_host pruning rdma registry scripts snapshots \
+    split steps traffic tuned unequal void wan)
+LATER += $(patsubst %,tests/e2e/test_%.py,copies from gpu_safety long_history losses merge pulse \
     trainer_ends) tests/fake/mutants.py
-# Launchers: CI has Slurm, mpirun and `viaduct join`, each in its usual form.
-LATER += $(patsubst %,tests/e2e/%.sh,cluster_and_cloud nodes silence) \
-    tests/e2e/test_mpi_hosts.py tests/e2e/test_slurm_answers.py tests/cloud/test_kubernetes_site.py
-# Own loops: single features in whole runs. CI has their decisions as units, and draws mixtures.
-LATER += $(patsubst %,tests/loop/test_%.py,adopted_end balance between_seals changed_runs drill \
-    endings export_trial faulty_sites fetcher following following_frameworks following_state \
-    forgotten frozen_copies large_sites link missed_drains outer_auto own_adapter own_launchers \
-    own_origin own_restore own_stores own_weights rehearse replacements residency residency_hf \
-    same schedules schedules_frameworks scratch seal_pace second_run shrink_% site site_only \
-    state_meshes streams streams_in_runs sums thawing times)
+# CI has Slurm, mpirun, `viaduct join` and the commands in their usual forms. These are rarer forms.
+LATER += $(patsubst %,tests/e2e/%.sh,cluster_and_cloud nodes schema signals silence) \
+    $(patsubst %,tests/e2e/test_%.py,doctor early_join init_hub mpi_hosts operator ordinary_hosts \
+    slurm_answers) $(patsubst %,tests/cloud/test_%.py,joined_nodes kubernetes_site)
+# Single features of own loops. CI has most of their decisions as units, and draws mixtures of them.
+LATER += $(patsubst %,tests/loop/test_%.py,adopted_end balance between_seals changed_runs dealing \
+    drill endings export_trial faulty_sites fetcher following following_% forgotten frozen_copies \
+    hf_adapters large_sites link merges missed_drains outer_auto own_adapter own_launchers \
+    own_origin own_restore own_stores own_weights phases plan_model records rehearse replacements \
+    replay_donors residency residency_hf same schedules schedules_frameworks scratch seal_pace \
+    second_run shrink_% site site_only state_meshes streams streams_in_runs sums thawing times)
 LATER += $(patsubst %,tests/simgpu/test_%.py,adapter_% exchanges merge_runs own_runs \
-    rehearse_gpu site_sums step_counts titan_runs)
-# These start or install large programs of others.
-LATER += tests/compress/test_compress_language.py tests/compress/test_compress_gate.py \
+    rehearse_gpu site_sums step_counts titan_runs) tests/spare/test_spare_pytorch.py
+# These start or install large programs: servers, compilers, linters and a browser.
+LATER += $(patsubst %,tests/compress/test_compress_%.py,gate language onnx) \
     $(patsubst %,tests/serve/test_%.py,losses registry_copies serve_deploy serve_triton \
-    serve_walks) tests/oracle/triton.sh tests/audit/test_masking.py tests/e2e/packaging.sh \
-    tests/packaging/test_install.py tests/store/test_checkpoint_stores.py \
-    tests/store/test_disaster_recovery.py tests/runner/test_checkers.py \
-    tests/spare/test_spare_pytorch.py
+    serve_walks) tests/oracle/triton.sh tests/audit/test_masking.py tests/e2e/page.sh \
+    tests/e2e/packaging.sh tests/packaging/test_install.py tests/packaging/test_build_needs.py \
+    tests/store/test_checkpoint_stores.py tests/store/test_disaster_recovery.py \
+    tests/runner/test_checkers.py tests/lint_test.sh
 
 # ---- `make test-ci`: all others, so CI runs a new program unless LATER names it ----
 # `make lint` holds the programs of CI to this sum of their rows in tests/costs.txt.
-CI_CORE_MINUTES := 500
+# With it and the preparation, .ci/run stays within 35 minutes on two cores of a Xeon with 2 GHz.
+CI_CORE_MINUTES := 45
 
 TIER_test := $(filter $(QUICK),$(TESTS))
 TIER_test-ci := $(filter-out $(QUICK) $(LATER),$(TESTS))
