@@ -72,6 +72,7 @@ SIM_PROGRAMS := $B/tests/sim/model/model $B/tests/sim/sim $(RULES_PROGRAMS)
 
 UNITS := $(foreach f,$(FOLDERS),$(UNIT_$f)) $(ON_FAKES)
 TSAN_UNITS := $(foreach f,device data engine worker net ps client ckpt collectives,$(UNIT_$f)) $B/tests/gpu/device_test.fake
+#: test-programs  builds the units and drivers that the programs of tests/run.sh need
 test-programs: $(UNITS) $(if $(filter release,$(MODE)),$(SIM_PROGRAMS) $(E2E_DRIVERS) $(PLUGINS) $(TRAINERS) $(ORACLE),$(PROGRAM))
 .PHONY: test-programs fuzz fuzz-smoke
 

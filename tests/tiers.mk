@@ -92,10 +92,11 @@ lint-costs:
 	@python3 tests/runner/costs.py fit $(CI_CORE_MINUTES) $(TIER_test) $(TIER_test-ci)
 
 # ---- the preparation: only what the chosen programs need ----
-IS_QUICK := $(if $(filter-out $(QUICK),$(CHOSEN)),,yes)
+# Compiled programs need no more than the quick ones, also with a sanitizer.
+IS_QUICK := $(if $(filter-out $(QUICK) build/%,$(CHOSEN)),,yes)
 PACKAGES := $(if $(IS_QUICK),quick-packages,all-packages)
 LINT := $(if $(filter test-ci,$(or $(GOALS),test-ci)),lint-when-installed)
-BUILDS := $(if $(IS_QUICK),$(filter build/%,$(CHOSEN)),test-programs all-tools) \
+BUILDS := $(if $(IS_QUICK),$(filter $B/%,$(CHOSEN)),test-programs all-tools) \
     $(call if_chosen,build/asan/% tests/e2e/sanitized.sh,asan-builds) \
     $(call if_chosen,build/tsan/% tests/e2e/sanitized.sh,tsan-builds) \
     $(call if_chosen,tests/compat/%,release-builds) $(call if_chosen,tests/fuzz/smoke.sh,fuzz) \

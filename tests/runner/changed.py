@@ -46,21 +46,22 @@ def read_folders() -> dict[str, list[str]]:
     return table
 
 
-def mention_of(path: PurePosixPath) -> str:
-    """Returns a regular expression for the ways in which a test refers to this file."""
-    stem = re.escape(path.stem)
-    other_ways = {".py": rf"|\b(from|import) [\w., ]*\b{stem}\b",
-                  ".c": rf"|(\(\"|e2e/){stem}\b"}
-    return rf"\b{re.escape(path.name)}\b" + other_ways.get(path.suffix, "")
+def references(path: str, text: str) -> set[str]:
+    """Returns the names of the files that this one imports, includes or names in its code."""
+    if path.endswith((".c", ".h")):
+        return set(re.findall(r'(?m)^#include "(?:.*/)?(.*)"', text))
+    code = re.sub(r'(?ms)^ *""".*?"""|(?:^| )# [^\n]*', "", text)     # docstrings and comments
+    imported = " ".join(re.findall(r"(?m)^ *(?:from|import) (.*\([^)]*|.*)", code))
+    return {*re.findall(r"\b[\w-]+\.\w+\b(?!\.\w)", code),
+            *(f"{module}.py" for module in re.findall(r"\w+", imported)),
+            *(f"{driver}.c" for driver in re.findall(r'(?:driver\("|e2e/)(\w+)', code))}
 
 
-def with_users(path: str, texts: dict[str, str]) -> set[str]:
-    """Returns the file, and those among `texts` that refer to it, also by way of others."""
+def with_users(path: str, used: dict[str, set[str]]) -> set[str]:
+    """Returns the file and the files that refer to it, also by way of others."""
     found, new = {path}, {path}
-    # Docstrings name related test programs, but no file runs another one.
-    while helpers := [one for one in map(PurePosixPath, new) if not one.name.startswith("test_")]:
-        mention = re.compile("|".join(map(mention_of, helpers)))
-        new = {user for user, text in texts.items() if user not in found and mention.search(text)}
+    while names := {PurePosixPath(one).name for one in new}:
+        new = {user for user in used.keys() - found if used[user] & names}
         found |= new
     return found
 
@@ -73,30 +74,33 @@ def patterns_for(path: str, folders: dict[str, list[str]]) -> list[str]:
 
 
 def chosen(changed: list[str], sources: list[str], folders: dict[str, list[str]],
-           texts: dict[str, str]) -> set[str]:
-    """Chooses among the sources of test programs. `texts` has the code of the files in tests/."""
+           used: dict[str, set[str]]) -> set[str]:
+    """Chooses among the sources of test programs. `used` has the references of each test file."""
     found: set[str] = set()
+    all_patterns: set[str] = set()
     for path in changed:
         patterns = patterns_for(path, folders)
         if path.endswith(".md") and not path.startswith("docs/"):
             patterns = patterns_for("docs/", folders)
-        elif path.startswith("tests/"):
-            users = {path} if path in sources else with_users(path, texts)
+        elif path.startswith("tests/") and path not in folders:
+            users = {path} if path in sources else with_users(path, used)
             found |= users
             # pytest loads a conftest.py without being told.
             patterns += [f"{PurePosixPath(user).parent}/*.py" for user in users
                          if user.endswith("/conftest.py")]
             if not users & set(sources) and path.count("/") > 1:    # no user is known
                 patterns.append(f"tests/{path.split('/')[1]}/*")
-        found |= {source for source in sources if any(fnmatchcase(source, p) for p in patterns)}
-    return found & set(sources)
+        all_patterns.update(patterns)
+    return {source for source in sources
+            if source in found or any(fnmatchcase(source, one) for one in all_patterns)}
 
 
 def main(commit: str, programs: list[str]) -> None:
     listed = git_paths("ls-files", "-z", "-co", "--exclude-standard", "tests")
-    texts = {path: (ROOT / path).read_text(errors="replace") for path in listed
-             if Path(path).suffix in (".py", ".sh", ".c", ".h") and (ROOT / path).is_file()}
-    found = chosen(changed_since(commit), list(map(source_of, programs)), read_folders(), texts)
+    used = {path: references(path, (ROOT / path).read_text(errors="replace")) for path in listed
+            if Path(path).suffix in (".py", ".sh", ".c", ".h") and (ROOT / path).is_file()
+            and not path.startswith("tests/runner/")}    # its tests name files as examples
+    found = chosen(changed_since(commit), list(map(source_of, programs)), read_folders(), used)
     # A program without a row has never run here. Its run gives it one.
     known = Costs().rows
     print(*(program for program in programs if source_of(program) in found or program not in known))

@@ -48,8 +48,10 @@ def test_each_folder_has_a_row_and_each_program_a_folder(changed, programs, file
 FILES = {
     "tests/folders.txt": "net/ | e2e/door.sh\npy/ | a/*\npy/b/ | b/*\ndocs/ | test_docs.py",
     "tests/e2e/door.sh": "python3 door.py", "tests/e2e/door.py": 'driver("impostor")',
-    "tests/e2e/impostor.c": "", "tests/e2e/other.sh": "", "tests/unit/net/link_test.c": "",
-    "tests/a/test_one.py": "from a import rig", "tests/a/test_two.py": "# see test_one.py",
+    "tests/e2e/impostor.c": "", "tests/e2e/other.sh": "# as door.py",
+    "tests/unit/net/link_test.c": '#include "tests/unit/unit.h"  // job.py',
+    "tests/unit/unit.h": "",
+    "tests/a/test_one.py": "from a import rig", "tests/a/test_two.py": '"""See job.py."""',
     "tests/a/rig.py": "JOB = 'job.py'", "tests/a/job.py": "", "tests/a/conftest.py": "",
     "tests/b/test_b.py": "", "tests/b/input.bin": "", "tests/test_docs.py": "",
     "net/link.c": "int link;", "net/README.md": "", "py/a.py": "", "py/b/b.py": "", "LICENSE": "",
@@ -100,7 +102,7 @@ def clone(root, tmp_path):
     ("py/b/b.py", B), ("net/README.md", DOCS), ("LICENSE", []),
     ("tests/unit/net/link_test.c", UNITS), ("tests/a/test_one.py", A[:1]),
     ("tests/a/job.py", A[:1]), ("tests/a/conftest.py", A), ("tests/e2e/impostor.c", DOOR),
-    ("tests/b/input.bin", B)])
+    ("tests/b/input.bin", B), ("tests/unit/unit.h", UNITS), ("tests/costs.txt", [])])
 def test_a_change_chooses_its_tests(clone, path, wanted):
     clone.append(path)
     assert clone.chosen() == wanted
@@ -112,6 +114,14 @@ def test_commits_moves_and_programs_without_costs_count(clone):
     clone.git("mv", "net/link.c", "py/b/link.c")
     clone.commit()
     assert (clone.chosen(), clone.chosen("HEAD~")) == ([], UNITS + B + DOOR)
+
+
+def test_a_python_helper_of_this_clone_chooses_no_c_unit(changed, root, files):
+    used = {path: changed.references(path, (root / path).read_text()) for path in files
+            if path.startswith("tests/") and path.endswith((".py", ".sh", ".c", ".h"))}
+    users = changed.with_users("tests/e2e/harness.py", used)
+    assert {"tests/e2e/kills.sh", "tests/world/test_life.py"} <= users
+    assert not fnmatch.filter(users, "*.[ch]")
 
 
 def test_an_unknown_commit_is_refused(root):
