@@ -83,9 +83,9 @@ class _Rank:
             callbacks.install()
             streams.install()
             self._pid, self.post = os.getpid(), Post(self.place, PROGRAMS)
+            _attach(self.place)     # first, because the tunnel may bring tokens at once
             self._groups = Groups(self.place, self.post)
             threading.Thread(target=self._count, name="viaduct-count", daemon=True).start()
-            _attach(self.place)
         return self._groups
 
     def _count(self) -> None:

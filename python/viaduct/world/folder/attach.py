@@ -136,6 +136,14 @@ class Deliverer(Observer):
             channel.fail(f"a barrier cannot deliver checkpoint.folder: {error}")
 
 
+def order_calls(place: Place) -> None:
+    """Lets the calls of a rank's child order the files. That process counts no steps."""
+    if channel.VARIABLE in os.environ:
+        journal = Journal.latest(home_of(place.sites[place.site].name))
+        if journal and journal.start.number == place.start:
+            OBSERVERS.append(Deliverer(place, journal))
+
+
 def attach(place: Place) -> None:
     """Once per process. A world of one rank may never make a process group."""
     import torch

@@ -2,11 +2,13 @@
 
 The first replica at each site answers in a thread, once it has made the step that was asked for.
 A request is a Position as JSON. An answer is a line of JSON, [position, {name: bytes}], and those
-bytes, in as many messages as they need and an empty one. It goes to all replicas of a site.
+bytes, in as many messages as they need and an empty one. A message with the site's stamp leads
+them. An answer goes to all replicas of a site.
 """
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import math
 import threading
@@ -17,6 +19,8 @@ import torch
 
 from ...common.messages.mail import ANYONE, BODY_BYTES_MAX, Mail, WorldLost
 from .. import channel
+from ..group import order
+from ..group.limits import Limit
 from .replicas import Replicas
 
 POLL_S = 5.0
@@ -122,9 +126,12 @@ class Peers:
     def _reach(self, wanted: Position) -> None:
         with self.lock:
             while self.position < wanted:
-                moved = self.lock.wait(SKIPPED_AFTER_S)
+                moved = Limit(SKIPPED_AFTER_S).wait(self._wait_for_move(self.position))
                 if not moved and self.position.sums == wanted.sums and not self.is_stepping:
                     return
+
+    def _wait_for_move(self, position: Position) -> Callable[[float | None], bool]:
+        return lambda left_s: self.lock.wait_for(lambda: self.position != position, left_s)
 
     def _answer(self, sites: Iterable[int], wanted: Position, same: Position = END) -> None:
         """same: a site that has this position needs only the new label."""
@@ -141,6 +148,7 @@ class Peers:
             return
         to = [rank for site in sites for rank in self._replicas.sites[site]]
         head = json.dumps([position, {name: code.numel() for name, code in codes.items()}]) + "\n"
+        self._mail.send(to, self._answers, order.stamp())
         for data in (torch.frombuffer(bytearray(head.encode()), dtype=torch.uint8),
                      *codes.values()):
             for piece in _pieces(data):
@@ -148,19 +156,27 @@ class Peers:
         self._mail.send(to, self._answers, b"")
         self._sent.update(dict.fromkeys(sites, position))
 
+    def _messages(self, site: int) -> Iterator[bytearray]:
+        while True:
+            found = self._mail.take(self._replicas.sites[site][0], self._answers, POLL_S)
+            if self._is_closed:     # a thread that is inside torch at the exit would abort
+                if not found:
+                    return
+            elif found:
+                yield found[1]
+
     def _receive(self, site: int) -> None:
-        answer = bytearray()
+        messages = self._messages(site)
         try:
-            while True:
-                found = self._mail.take(self._replicas.sites[site][0], self._answers, POLL_S)
-                if self._is_closed:     # a thread that is inside torch at the exit would abort
-                    if not found:
-                        return
-                elif found and found[1]:
-                    answer += found[1]
-                elif found:
+            for stamp in messages:
+                order.follow(order.split(stamp)[0])
+                answer = bytearray()
+                with order.Intake() as intake:
+                    for piece in itertools.takewhile(len, messages):
+                        answer += piece
+                        intake.note(len(answer))
+                if not self._is_closed:
                     self._keep(site, answer)
-                    answer = bytearray()
         except Exception as error:
             with self._arrived:
                 self._errors[site] = error

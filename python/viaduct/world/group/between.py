@@ -12,7 +12,9 @@ import torch
 
 from ...common.messages.mail import URGENT_BYTES_MAX
 from ..step_times import link_clock
+from . import order
 from .inside import Combine, mismatch
+from .limits import Limit
 from .line import Line
 from .observers import Codec
 from .parcels import EVERYONE, Parcels, as_bytes, as_type, from_bytes, pack, to_bytes, unpack
@@ -44,33 +46,66 @@ class Between:
         self._firsts = [there[0] for there in line.members.by_site]
         self._sites, self._own = range(len(self._firsts)), line.members.site
         self._others = line.members.other_sites
+        self._heard: dict[int, bytearray] = {}      # how the other sites have begun
+        self._failure: Exception | None = None
+        self.intake, self._expected_bytes = order.Intake(), 0
         self._agreed, self._gathers = False, 0
 
     def begin(self, fault: str) -> None:
         """fault: why this site cannot make the call, or nothing."""
+        try:
+            stamp = order.stamp()
+        except Exception as error:      # agree() raises it, where the site's other members listen
+            self._failure, stamp, fault = error, order.NO_STAMP, fault or str(error) or repr(error)
         self._line.tell([self._firsts[site] for site in self._others], str(self._number),
-                        f"{self._call}\n{fault}".encode())
+                        stamp + f"{self._call}\n{fault}".encode())
 
     @link_clock.waiting()
     def agree(self) -> None:
-        """Waits until the other sites have made the same call."""
+        """Waits until the other sites have made the same call, and their files are in order."""
+        if self._failure:
+            raise self._failure
+        if self._agreed:
+            return
         describe = self._members.describe
-        for site in () if self._agreed else self._others:
-            _, said = self._line.hear(self._firsts[site], str(self._number), self._limit_s)
+        for site in self._others:
+            if site not in self._heard:
+                _, self._heard[site] = self._line.hear(self._firsts[site], str(self._number),
+                                                       Limit(self._limit_s))
+            token, said = order.split(self._heard[site])
             call, _, fault = said.decode(errors="replace").partition("\n")
             if fault or call != self._call:
                 raise RuntimeError(fault or mismatch(describe(self._members.own), self._call,
                                                      describe(self._firsts[site]), call))
+            order.follow(token)
         self._agreed = True
+        self._look_for_bulk()
+
+    def _expect(self, size_bytes: int) -> None:
+        """Notes that at least so much comes from other sites."""
+        self._expected_bytes = max(self._expected_bytes, size_bytes)
+        self._look_for_bulk()
+
+    def _look_for_bulk(self) -> None:
+        """Tells once all sites have begun. Most of their data arrives while this one sends."""
+        if self._expected_bytes <= URGENT_BYTES_MAX or self.intake.is_open:
+            return
+        for site in self._others:
+            if site not in self._heard:
+                if (said := self._line.poll(self._firsts[site], str(self._number))) is None:
+                    return
+                self._heard[site] = said
+        self.intake.note(self._expected_bytes)
 
     def _send(self, sites: Sequence[int], part: str, row: torch.Tensor, bulk: bool = False) -> None:
         self._line.send([self._firsts[site] for site in sites], f"{self._number}/{part}",
-                        as_bytes(row), bulk)
+                        as_bytes(row), bulk, self._look_for_bulk)
 
     @link_clock.waiting()
     def _receive(self, site: int, part: str) -> torch.Tensor:
         self.agree()
-        return self._line.receive(self._firsts[site], f"{self._number}/{part}", self._limit_s)
+        return self._line.receive(self._firsts[site], f"{self._number}/{part}", self._limit_s,
+                                  self._expect)
 
     def _of_all(self, part: str, own: torch.Tensor) -> list[torch.Tensor]:
         return [own if site == self._own else as_type(self._receive(site, part), own.dtype)
@@ -82,8 +117,9 @@ class Between:
         self._send(self._others, part, own)
         return [to_bytes(each) for each in self._of_all(part, own)]
 
-    def move(self, parcels: Parcels) -> Parcels:
+    def move(self, parcels: Parcels, expected_bytes: int) -> Parcels:
         """Returns all parcels for this site. Either all are for EVERYONE, or none is."""
+        self._expect(expected_bytes)
         if all(to == EVERYONE for _, to in parcels):
             self._send(self._others, "m", pack(parcels))
             arrived = dict(parcels)
@@ -99,12 +135,14 @@ class Between:
         return arrived
 
     def reduce_scatter(self, by_site: Sequence[torch.Tensor], combine: Combine) -> torch.Tensor:
+        self._expect(by_site[self._own].nbytes)
         for site in self._others:
             self._send([site], "r", by_site[site])
         return fold(self._of_all("r", by_site[self._own]), combine)
 
     def send_addend(self, row: torch.Tensor, first: int, addend: torch.Tensor) -> None:
         """Of the piece of `row` that begins there."""
+        self._expect(row.nbytes)
         self._send(self._others, f"a{first}", addend, row.nbytes > URGENT_BYTES_MAX)
 
     def addends(self, first: int, own: torch.Tensor) -> list[torch.Tensor]:
@@ -140,6 +178,7 @@ class Between:
 
     def _divided(self, pieces: Sequence[torch.Tensor], combine: Combine) -> None:
         """Each site adds up some of the pieces, so its bytes hardly grow with the sites."""
+        self._expect(pieces[0].nbytes)
         owners = [(self._number + index) % len(self._sites) for index in range(len(pieces))]
         foreign = [index for index, owner in enumerate(owners) if owner != self._own]
         for index in foreign:

@@ -94,7 +94,7 @@ class Calls:
                 for other in earlier:
                     other.settle()
                 self._agree(call, turn)     # first, because NCCL hangs in calls that do not match
-                with on_device, torch.no_grad():
+                with on_device, torch.no_grad(), turn.between.intake:
                     job(turn)
             except WorldLost as error:
                 failure = error

@@ -151,10 +151,12 @@ class Collectives:
                 write(target, data, "the group")
         return self._calls.start(call, Work([output]), limit_s, job)
 
-    def _carry(self, turn: Turn, given: Mapping[int, torch.Tensor]) -> dict[int, torch.Tensor]:
+    def _carry(self, turn: Turn, given: Mapping[int, torch.Tensor],
+               expected_bytes: int = 0) -> dict[int, torch.Tensor]:
         """Bytes by receiver in, bytes by sender out."""
         site = turn.inside.collect({(self._members.own, to): data for to, data in given.items()})
-        return turn.inside.hand_out(turn.at_first(lambda: turn.between.move(site), {}))
+        return turn.inside.hand_out(
+            turn.at_first(lambda: turn.between.move(site, expected_bytes), {}))
 
     def move(self, name: str, inputs: Mapping[int, torch.Tensor],
              outputs: Mapping[int, torch.Tensor], result: Tensors, limit_s: float) -> Work:
@@ -162,12 +164,13 @@ class Collectives:
         members = self._members
         gives = {to: plain(tensor) for to, tensor in inputs.items()}
         takes = {sender: plain(tensor) for sender, tensor in outputs.items()}
-        self._report(name, max(sum(tensor.nbytes for member, tensor in each.items()
+        out_bytes, in_bytes = (sum(tensor.nbytes for member, tensor in each.items()
                                    if members.site_of.get(member) != members.site)
-                               for each in (gives, takes)))
+                               for each in (gives, takes))
+        self._report(name, max(out_bytes, in_bytes))
 
         def job(turn: Turn) -> None:
-            arrived = self._carry(turn, {to: read(tensor) for to, tensor in gives.items()})
+            arrived = self._carry(turn, {to: read(each) for to, each in gives.items()}, in_bytes)
             # The own part is still in the input, which the others may overwrite.
             for sender in sorted(takes, key=lambda sender: sender != members.own):
                 write(takes[sender], arrived[sender], members.describe(sender))

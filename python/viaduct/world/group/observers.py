@@ -8,6 +8,7 @@ if TYPE_CHECKING:
     import torch
 
 Gather = Callable[[bytes], list[bytes]]
+TOKEN_BYTES_MAX = 200
 
 
 class Codec(Protocol):
@@ -50,6 +51,31 @@ class Observer:
         call: its name in torch.distributed. size_bytes: about what this site sends or receives for
         it, whichever is more, without a codec.
         """
+
+    def departs(self) -> str:
+        """Returns a token for the changes of the folder that this site has made or seen.
+
+        The rank that speaks to other sites asks in any thread, after its site's members have
+        entered the call. A token is ASCII without a newline. Only one observer may give any.
+        """
+        return ""
+
+    def arrives(self, token: str) -> None:
+        """Takes another site's token, before any member here sees the call end. It may block."""
+
+    def receives(self, change: int) -> None:
+        """Hears +1 and -1 around the arrival of bulk data, of a call that all sites have begun.
+
+        Files may yield to that, but must not stop: the sender may hold its GIL to wait for one.
+        """
+
+    def excused_until_s(self) -> float:
+        """Returns the time.monotonic() until which the folder has held up a rank of the world."""
+        return 0.0
+
+    def expects_files(self) -> bool:
+        """Returns whether a file is on its way to some site."""
+        return False
 
     def barrier(self, ranks: Sequence[int], gather: Gather) -> None:
         """On each site's first member, in the group's thread, while all members wait in a barrier.

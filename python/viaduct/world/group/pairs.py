@@ -3,15 +3,15 @@ from __future__ import annotations
 
 import itertools
 import threading
-import time
 from collections import Counter
 from typing import Callable
 
 import torch
 
 from ...common.messages.mail import ANYONE
-from . import streams
+from . import order, streams
 from .calls import Call, Calls
+from .limits import Limit
 from .line import Late, Line
 from .observers import OBSERVERS
 from .tensors import after_caller, is_on_device, plain, read, write
@@ -30,9 +30,12 @@ class Pairs:
         # Only calls with the same direction, peer and tag wait for each other.
         self._queues: dict[tuple[str, int, int], Threads] = {}
 
+    def _is_far(self, peer: int) -> bool:
+        return self._members.site_of.get(peer) != self._members.site
+
     def _start(self, call: Call, peer: int, tag: int, work: Work, job: Callable[[], None]) -> Work:
         tensor, = *call.reads, *call.writes
-        if self._members.site_of.get(peer) != self._members.site:
+        if self._is_far(peer):
             for observer in OBSERVERS:
                 observer.crosses(self._members.ranks, call.name, tensor.nbytes, None)
         on_device, earlier = after_caller([tensor]), self._calls.before(call)
@@ -65,7 +68,8 @@ class Pairs:
         subject = f"{'w' if waits else 'p'}{next(self._numbers)}"
 
         def job() -> None:
-            self._line.tell([to], f"t{tag}", subject.encode())
+            stamp = order.stamp() if self._is_far(to) else order.NO_STAMP
+            self._line.tell([to], f"t{tag}", stamp + subject.encode())
             self._line.send([to], subject, read(tensor))
             if waits:
                 self._line.hear(to, f"{subject}/taken")
@@ -77,8 +81,12 @@ class Pairs:
         tensor, work = plain(given), Work([given], limit_s)
 
         def job() -> None:
-            work.sender, subject = self._line.hear(sender, f"t{tag}")
-            data = self._line.receive(work.sender, subject.decode(), limit_s)
+            work.sender, said = self._line.hear(sender, f"t{tag}")
+            token, subject = order.split(said)
+            order.follow(token)
+            with order.Intake() as intake:
+                intake.note(tensor.nbytes if self._is_far(work.sender) else 0)
+                data = self._line.receive(work.sender, subject.decode(), limit_s)
             if subject.startswith(b"w"):
                 self._line.tell([work.sender], f"{subject.decode()}/taken", b"")
             write(tensor, data, self._members.describe(work.sender))
@@ -90,17 +98,17 @@ class Pairs:
         if own:
             line.tell([0], subject, b"")
             try:
-                fault = line.hear(0, subject, max(limit_s, patience_s))[1].decode()
+                fault = line.hear(0, subject, Limit(max(limit_s, patience_s)))[1].decode()
             except Late as error:
                 fault = str(error)
             if fault:
                 raise Late(f"Rank {own} successfully reached monitoredBarrier, but received errors "
                            f"while waiting for send/recv from rank 0: {fault}")
             return
-        deadline, others, late = time.monotonic() + limit_s, range(1, len(self._members)), []
+        limit, others, late = Limit(limit_s), range(1, len(self._members)), []
         for member in others:
             try:
-                line.hear(member, subject, deadline - time.monotonic())
+                line.hear(member, subject, limit)
             except Late:
                 late.append(str(member))
         fault = "" if limit_s > 0 else "Rank 0 timed out in monitoredBarrier after 0 ms"
@@ -111,6 +119,6 @@ class Pairs:
         if fault:
             raise Late(fault)
 
-    def drain(self, limit_s: float, *directions: str) -> bool:
+    def drain(self, limit_s: float | None, *directions: str) -> bool:
         return all(queue.drain(limit_s) for key, queue in list(self._queues.items())
                    if key[0] in directions)

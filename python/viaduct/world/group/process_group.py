@@ -18,6 +18,7 @@ from ...imports import after_import
 from . import profiler
 from .calls import Calls
 from .collectives import Collectives, Tensors, sized
+from .limits import Limit
 from .line import SLICE_S, Line
 from .pairs import Pairs
 from .parcels import EVERYONE
@@ -264,8 +265,8 @@ class SitesGroup(dist.ProcessGroup):
 
     def close(self, limit_s: float) -> None:
         """Calls that nobody has waited for get that long. Those that remain fail."""
-        if self._calls.drain(limit_s):
-            self._pairs.drain(limit_s, "send")
+        if Limit(limit_s).wait(self._calls.drain):
+            Limit(limit_s).wait(lambda left_s: self._pairs.drain(left_s, "send"))
         self._line.aborted = True
         self._calls.drain(4 * SLICE_S)
         self._pairs.drain(4 * SLICE_S, "send", "recv")

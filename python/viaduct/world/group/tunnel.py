@@ -6,21 +6,32 @@ import selectors
 import socket
 import struct
 import threading
-import time
 from contextlib import suppress
 
 from ...common.messages.mail import ANYONE, URGENT_BYTES_MAX, Mail, WorldLost
 from ...common.messages.place import Place
+from . import order
+from .limits import Limit
 
 KEY = b"store"
 LOOPBACK = "127.0.0.1"
 PATIENCE_S = 300.0      # for rank 0 to serve a store that another rank asks for
 # The number of a connection, and its port as an offset from the world's store or as it is.
-# The bytes follow. Without any, the connection has ended.
+# A stamp and the bytes follow. Without them, the connection has ended.
 _HEAD = struct.Struct("<Ii")
 REDIAL_S = 0.05
 NEAR_PORTS = 64         # MASTER_PORT differs between sites, and programs count from it
 End = tuple[int, bytes]     # of a connection: the peer and the head
+
+
+def _admit(stamped: bytearray) -> bytes:
+    """Returns the bytes once the files before them are in order, or none if that fails."""
+    try:
+        token, data = order.split(stamped)
+        order.follow(token)
+    except Exception:       # the program then finds its connection closed
+        return b""
+    return data
 
 
 class Tunnel:
@@ -44,11 +55,10 @@ class Tunnel:
     def close(self, linger_s: float) -> None:
         """Rank 0 serves the others for so long, because torchrun's store outlives the ranks."""
         with self._changed, suppress(WorldLost):
-            if self._place.rank == 0:
-                self._changed.wait_for(lambda: not self._open, linger_s)
-                return
-            self._hang_up(list(self._open), socket.SHUT_RD)     # what was written still goes out
-            self._changed.wait_for(lambda: not self._open, linger_s)
+            if self._place.rank:
+                self._hang_up(list(self._open), socket.SHUT_RD)     # what was written still leaves
+            Limit(linger_s).wait(
+                lambda left_s: self._changed.wait_for(lambda: not self._open, left_s))
 
     def _add(self, peer: int, head: bytes, connection: socket.socket) -> socket.socket:
         connection.settimeout(None)
@@ -74,8 +84,9 @@ class Tunnel:
 
     def _forward(self, connection: socket.socket, peer: int, head: bytes) -> None:
         data = b""
-        with suppress(OSError):
-            data = connection.recv(URGENT_BYTES_MAX - _HEAD.size)
+        with suppress(Exception):       # the program then finds its connection closed
+            if read := connection.recv(URGENT_BYTES_MAX - _HEAD.size - order.STAMP_BYTES_MAX):
+                data = order.stamp() + read
         try:
             self._mail.send([peer], KEY, head + data, urgent=True)
         except WorldLost:
@@ -86,7 +97,7 @@ class Tunnel:
                 self._open.pop((peer, head)).close()
                 self._changed.notify_all()
 
-    def _deliver(self, end: End, data: bytes, deadline: float) -> bool:
+    def _deliver(self, end: End, data: bytes, limit: Limit) -> bool:
         """False: rank 0 may still begin to serve that port."""
         try:
             if self._place.rank == 0 and end not in self._open:
@@ -95,7 +106,7 @@ class Tunnel:
                 self._add(*end, socket.create_connection((self._place.store_host, port)))
             self._open[end].sendall(data)
         except (KeyError, OSError) as error:
-            if isinstance(error, ConnectionRefusedError) and time.monotonic() < deadline:
+            if isinstance(error, ConnectionRefusedError) and limit.left_s():
                 return False
             self._mail.send([end[0]], KEY, end[1], urgent=True)
         return True
@@ -103,16 +114,18 @@ class Tunnel:
     def _carry_in(self) -> None:
         """A store that is not served yet holds up no other."""
         sender = ANYONE if self._place.rank == 0 else 0
-        waiting: dict[End, tuple[bytes, float]] = {}
+        waiting: dict[End, tuple[bytes, Limit]] = {}
         with suppress(WorldLost):
             while True:
                 if got := self._mail.take(sender, KEY, REDIAL_S if waiting else 3600):
-                    end, data = (got[0], bytes(got[1][:_HEAD.size])), got[1][_HEAD.size:]
-                    held, deadline = waiting.pop(end, (b"", time.monotonic() + PATIENCE_S))
+                    end, data = (got[0], bytes(got[1][:_HEAD.size])), _admit(got[1][_HEAD.size:])
+                    held, limit = waiting.pop(end, (b"", Limit(PATIENCE_S)))
                     if data:
-                        waiting[end] = held + data, deadline
+                        waiting[end] = held + data, limit
                     else:
                         self._hang_up([end])
+                        if len(got[1]) > _HEAD.size:    # not admitted, and perhaps never opened
+                            self._mail.send([end[0]], KEY, end[1], urgent=True)
                 waiting = {end: each for end, each in waiting.items()
                            if not self._deliver(end, *each)}
         self._hang_up(list(self._open))

@@ -13,6 +13,7 @@ import torch.distributed as dist
 
 from ...common.tensors.devices import is_gpu
 from . import callbacks, streams
+from .limits import Limit
 
 IDLE_S = 30.0
 # Before 2.7, C++ may hold a Work and let its Python half die. So the newest are kept here.
@@ -58,7 +59,7 @@ class Work(dist.Work):
 
     def _wait(self, timeout: timedelta | None) -> None:
         limit_s = timeout.total_seconds() if timeout else self._limit_s
-        if not self._done.wait(limit_s):
+        if not Limit(limit_s).wait(self._done.wait):
             raise dist.DistBackendError(f"viaduct: Timed out after {limit_s:g} s, waiting for "
                                         "a call of another rank")
         self._release()

@@ -1,0 +1,35 @@
+"""Time limits that do not run while a rank of the world waits for a file. No torch."""
+from __future__ import annotations
+
+import math
+import time
+from typing import Callable
+
+from .observers import OBSERVERS
+
+
+class Limit:
+    """Expires `limit_s` after its creation, or after the last wait for a file if that is later.
+
+    None never expires, and 0 has expired.
+    """
+
+    def __init__(self, limit_s: float | None) -> None:
+        self.limit_s = math.inf if limit_s is None else limit_s
+        self._begin_s = time.monotonic()
+
+    def left_s(self) -> float:
+        """Returns how long to wait before asking again, or 0 if the limit has expired."""
+        now_s = time.monotonic()
+        if 0 < self.limit_s <= now_s - self._begin_s:
+            self._begin_s = max([self._begin_s, *(each.excused_until_s() for each in OBSERVERS)])
+        return max(self._begin_s + self.limit_s - now_s, 0)
+
+    def wait(self, wait: Callable[[float | None], object]) -> bool:
+        """Repeats a wait like that of threading.Event. False means that the limit has expired."""
+        while True:
+            left_s = self.left_s()
+            if wait(None if left_s == math.inf else left_s):
+                return True
+            if left_s == 0:
+                return False
