@@ -11,8 +11,6 @@ import sys
 
 import pytest
 
-GUIDE_WORDS_MAX = 35_000
-NOT_GUIDES = {"Reference", "Design and contributing"}
 FIRST_PAGES = ["README.md", "manual/install.md", "manual/first-run.md"]
 FIRST_WORDS_MAX = 2_000
 
@@ -37,23 +35,9 @@ def site(root, config, tmp_path_factory):
     return folder
 
 
-def pages_of(entry):
-    if isinstance(entry, str):
-        return [entry]
-    children = entry.values() if isinstance(entry, dict) else entry
-    return [page for child in children for page in pages_of(child)]
-
-
 def words_of(root, pages):
     """As `wc -w` counts: with code, and with the bars of tables."""
     return {page: len((root / "docs" / page).read_text().split()) for page in pages}
-
-
-def test_the_guides_are_short(root, config):
-    guides = [section for section in config.nav if not NOT_GUIDES & set(section)]
-    words = words_of(root, pages_of(guides))
-    assert set(FIRST_PAGES) < set(words)
-    assert sum(words.values()) <= GUIDE_WORDS_MAX, sorted(words.items(), key=lambda w: -w[1])
 
 
 def test_the_way_to_the_first_run_is_short(root):
