@@ -86,7 +86,8 @@ CFLAGS_FILE_tests/e2e/large_trainer := -O3
 
 # Plugins: only where their libraries are. Program and plugin carry a hash of the sources that both are made of, and refuse each other when it differs.
 OMPI := $(shell pkg-config --exists ompi-c 2>/dev/null && echo yes)
-PLUGINS := $(if $(OMPI),$B/plugins/viaduct-mpi.so)
+PRELOAD := build/release/plugins/viaduct-preload.so
+PLUGINS := $(PRELOAD) $(if $(OMPI),$B/plugins/viaduct-mpi.so)
 COLL_SOURCES := $(sort $(wildcard collectives/*.[ch]) base/lanes.c base/lanes.h base/layout.c base/layout.h base/err.h device/device.h)
 CFLAGS_FILE_collectives/plugin := -include $B/build_id.h
 CFLAGS_FILE_collectives/mpi_plugin := -include $B/build_id.h $(if $(OMPI),$(shell pkg-config --cflags ompi-c))
@@ -168,6 +169,14 @@ $B/plugins/viaduct-mpi.so: $B/collectives/mpi_plugin.o $B/lib/collectives.a $B/l
 	@echo "  LD $@"
 	@mkdir -p $(@D) && $(CC) $(ALL_LDFLAGS) -shared -o $@ $^ $(shell pkg-config --libs ompi-c 2>/dev/null) $(LIBS)
 
+# It enters every process of a user's program, so all modes share one build without a sanitizer.
+# Lazy binding would take kilobytes of a caller's stack.
+PRELOAD_LINK := $(CC) $(filter-out -fsanitize%,-std=c11 -D_GNU_SOURCE -I. -fPIC -fvisibility=hidden $(WARN) $(CFLAGS_release) \
+    $(CPPFLAGS) $(CFLAGS) $(LDFLAGS)) -shared -Wl,--as-needed,-z,now,-z,defs $(sort $(wildcard preload/*.c)) -ldl
+$(PRELOAD): $(wildcard preload/*.[ch]) | $(NOT_READY)
+	@echo "  LD $@"
+	@mkdir -p $(@D) && $(PRELOAD_LINK) -o $@.$(MODE) && mv $@.$(MODE) $@
+
 PROGRAM := $(if $(filter release,$(MODE)),viaduct,$B/viaduct)
 $(PROGRAM): $(foreach f,$(FOLDERS),$B/lib/$f.a)
 	@echo "  LD $@"
@@ -184,7 +193,7 @@ $(LIBVIADUCT): $(foreach f,$(CLOSURE_client),$B/lib/$f.a)
 
 #: layers         each folder of C code, then the folders that it may use
 layers:
-	@printf '%s\n' $(foreach f,$(FOLDERS),'$f: $(filter-out $f,$(CLOSURE_$f))')
+	@printf '%s\n' $(foreach f,$(FOLDERS),'$f: $(filter-out $f,$(CLOSURE_$f))') 'preload: '
 .PHONY: layers
 
 #: format         lays out every C file as .clang-format says (clang-format 14, Debian 12's)

@@ -17,6 +17,7 @@ files() {
     for f in viaduct-mpi.so viaduct-cuda.so; do
         echo "644 ${PLUGINS:-$BUILD/plugins}/$f $PREFIX/lib/viaduct/$f"
     done
+    echo "644 ${PLUGINS:-build/release/plugins}/viaduct-preload.so $PREFIX/lib/viaduct/viaduct-preload.so"
     for f in jobs/examples/*.yaml; do echo "644 $f $share/viaduct/examples/${f##*/}"; done
     echo "644 $made/own_trainer.c $share/viaduct/examples/own_trainer.c"
     find python/viaduct -name '*.py' -o -name py.typed | while read -r f; do echo "644 $f $PREFIX/lib/viaduct/$f"; done

@@ -26,6 +26,8 @@ $(BUNDLE)/made/libviaduct.so: $(foreach f,$(CLOSURE_client),$B/lib/$f.a)
 	    -Wl,--no-whole-archive -Wl,--start-group $(filter-out %/client.a,$^) -Wl,--end-group $(LIBS)
 $(BUNDLE)/made/viaduct-mpi.so: $B/collectives/mpi_plugin.o $B/lib/collectives.a $B/lib/base.a
 	@mkdir -p $(@D) && $(BUNDLE_LINK) -shared -o $@ $^ $(shell pkg-config --libs ompi-c 2>/dev/null) $(LIBS)
+$(BUNDLE)/made/viaduct-preload.so: $(PRELOAD)
+	@mkdir -p $(@D) && strip -R .note.gnu.build-id -o $@ $<
 $(BUNDLE)/made/viaduct-cuda.so: $(CUDA_PLUGIN)
 	@mkdir -p $(@D) && strip -R .note.gnu.build-id -o $@ $<
 

@@ -23,6 +23,8 @@ from pathlib import Path
 FULL = bool(os.environ.get("TEST_FULL"))
 PRELOADED = Path(__file__).resolve().with_name("preloaded.py")
 CLIENT = runpy.run_path(str(PRELOADED))
+# A fork cannot load it later. It does nothing until a run gives the fork its variables.
+FOLDER_LIBRARY = PRELOADED.parents[2] / "build/release/plugins/viaduct-preload.so"
 # These differ between tests, and no import reads them.
 UNREAD_NAMES = ("_", "OLDPWD", "PWD", "SHLVL", "TEST_FORK_TIMES", "VIADUCT_EXPORT_TRIAL",
                 "VIADUCT_SPARE", "GOGC", "TEST_ENTER_MOUNTS", "TEST_PASS_SIGNALS",
@@ -57,10 +59,13 @@ def started(folder, owner, modules, environment):
                     CLIENT["ask"](parent, socket=socket, module=modules[-1])) as link:
                 link.recv(1)
         else:
+            link = Path(f"{socket}.so")     # the clone's path may have a space
+            link.unlink(missing_ok=True)
+            link.symlink_to(FOLDER_LIBRARY)
             subprocess.run(
                 [sys.executable, PRELOADED.with_name("fork_server.py"), owner, socket, *modules],
-                stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors, env=environment,
-                check=False)
+                stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors, check=False,
+                env={**environment, "LD_PRELOAD": f"{environment.get('LD_PRELOAD', '')} {link}"})
     assert os.path.exists(socket), f"no server with {modules}: {log.read_text()[-4000:]}"
     return socket
 

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 
 from ...common.messages.place import VARIABLE, Place
 from .. import channel
+from . import preload
 
 HOOK = os.path.join(os.path.dirname(os.path.abspath(__file__)), "hook")
 # A copy of the variables of FIXED. A launcher gives them to its rank, whatever a shell has set.
@@ -66,4 +67,5 @@ def program_command(place: Place, argv: Sequence[str], environ: Mapping[str, str
         env["TORCHELASTIC_ERROR_FILE"] = os.path.join(env[channel.VARIABLE], "error.json")
     env[COPY] = json.dumps(fixed_variables(env))
     env["PYTHONPATH"] = os.pathsep.join(filter(None, [HOOK, environ.get("PYTHONPATH")]))
+    env.update(preload.variables(env))
     return [sys.executable, *argv] if argv[0].endswith(".py") else list(argv), env

@@ -1,0 +1,138 @@
+/* The parts of viaduct-preload.so. README.md has the protocol and the rules. */
+#ifndef VIADUCT_PRELOAD_H
+#define VIADUCT_PRELOAD_H
+
+#include <errno.h>
+#include <fcntl.h>
+#include <limits.h>
+#include <stdbool.h>
+#include <stdint.h>
+#include <string.h>
+#include <sys/stat.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+#define INCOMING_PREFIX ".viaduct-incoming-"
+#define EXPORTED __attribute__((visibility("default")))
+
+/* ---- process.c: the next library's functions, the variables, memory ---- */
+
+struct next {
+    const char *name;
+    void *_Atomic function;
+};
+
+/* Returns NULL if no later library has the function. */
+void *next_function(struct next *next);
+
+/* False until the constructor has found all functions. An allocator may read its settings that
+ * early, and the dlsym of glibc before 2.34 would call that allocator. */
+bool is_started(void);
+
+/* Begins the definition of a libc function. Its name in C differs, because libc's headers have
+ * inline forms, and declare that paths are never NULL. */
+#define WRAPPER(type, name, ...)                                                            \
+    static struct next next_##name __attribute__((section("nexts"), used)) = {#name, NULL}; \
+    EXPORTED type wrap_##name(__VA_ARGS__) __asm__(#name);                                  \
+    type wrap_##name(__VA_ARGS__)
+#define NEXT(name) ((__typeof__(&wrap_##name))next_function(&next_##name))
+#define UNPACK(...) __VA_ARGS__
+
+/* Each returns NULL without its variable. */
+const char *server_folder(void);
+const char *appends_path(void);
+const char *folder_paths(void);
+
+/* Room for two paths, from neither the stack nor malloc. A SCRATCH is freed with its scope. */
+#define SCRATCH_BYTES ((size_t)2 * PATH_MAX)
+#define SCRATCH __attribute__((cleanup(scratch_free))) char *
+char *scratch_new(void);
+void scratch_free(char **scratch);
+
+/* The library's own calls pass no wrapper. */
+static inline int raw_open(int at, const char *path, int flags)
+{
+    return (int)syscall(SYS_openat, at, path, flags | O_CLOEXEC, 0600);
+}
+
+static inline int raw_stat(int at, const char *path, struct stat *out, int flags)
+{
+    return (int)syscall(SYS_newfstatat, at, path, out, flags);
+}
+
+/* ---- text.c: pure functions. A `folder` ends at a newline or at the end of its string. ---- */
+
+/* Returns what follows the folder in an absolute path, or NULL if the path is not in it. */
+const char *path_below(const char *path, const char *folder);
+bool path_is_above(const char *path, const char *folder);
+
+/* Writes at most 20 digits and a terminator, and returns the terminator's address. */
+char *put_number(char *out, uint64_t number);
+
+/* Returns -1 unless the text is a decimal number that fits. */
+int64_t parse_size(const char *text);
+
+/* ---- paths.c: the folder here and at other sites ---- */
+
+/* Rewrites a path of another site into a new scratch. False: there is no memory. */
+bool make_own(const char **path, char **scratch);
+#define OWN(path, failure)               \
+    SCRATCH own_##path = NULL;           \
+    if (!make_own(&(path), &own_##path)) \
+    return failure
+
+bool is_foreign_ancestor(const char *path);
+void make_own_ancestors(void);
+
+/* A name as the *at calls take it. `flags` is 0 or AT_SYMLINK_NOFOLLOW. */
+struct name {
+    int at;
+    const char *path;
+    int flags;
+};
+
+/* Returns a scratch with the absolute path without links, or NULL. */
+char *resolved(struct name name);
+
+/* ---- server.c ---- */
+
+/* Reads the answer without its newline. Returns 0, EIO, or EINTR if that is allowed. */
+int server_ask(const char *verb, uint64_t inode, bool interruptible, char *answer, size_t bytes);
+
+/* Records in `appends` how a file was opened. It ignores a negative `fd`, and keeps errno. */
+void note_open(int fd, int flags);
+
+/* ---- placeholder.c ---- */
+
+enum { SIZE_NONE = -1, SIZE_CHANGED = -2, SIZE_FAILED = -3 };
+
+/* Returns the final size of the socket that a stat call has found. Only SIZE_FAILED sets errno. */
+int64_t final_size(struct name name, uint64_t inode);
+
+/* The tries of one call. */
+struct tries {
+    struct name name;
+    int open_flags;   /* O_RDWR for a call that opens nothing */
+    const char *path; /* for the next try */
+    char *answer;
+    int first_errno;
+    uint64_t arrived_inode;
+    unsigned stale, unexplained;
+};
+#define TRIES __attribute__((cleanup(tries_end))) struct tries
+struct tries tries_begin(int at, const char *path, int open_flags);
+void tries_end(struct tries *tries);
+
+/* Waits after a failed call, if a placeholder is the cause. `symptom` is the errno that a socket
+ * gives to that call. False: the call fails with the present errno. */
+bool try_again(struct tries *tries, int symptom);
+
+/* Waits before a call that cannot be repeated. Returns how often it has waited, or -1. */
+int await_file(struct tries *tries);
+
+/* ---- tree.c ---- */
+
+/* Like await_file, but also for a directory with all that lies below it. */
+int await_all(struct name name, mode_t mode);
+
+#endif

@@ -1,0 +1,107 @@
+/* What the library keeps for its process. It takes no lock, so a fork may happen at any time. */
+#include "preload/preload.h"
+
+#include <dlfcn.h>
+#include <stdatomic.h>
+#include <stdlib.h>
+#include <sys/mman.h>
+
+#ifdef __aarch64__
+#define FIRST_GLIBC "GLIBC_2.17"
+#define FIRST_GLIBC_WITH_AT "GLIBC_2.17"
+#else
+#define FIRST_GLIBC "GLIBC_2.2.5"
+#define FIRST_GLIBC_WITH_AT "GLIBC_2.4"
+#endif
+
+EXPORTED const int viaduct_folder_preloaded = 1;
+
+extern struct next first_next[] __asm__("__start_nexts"), end_of_nexts[] __asm__("__stop_nexts");
+__asm__(".hidden __start_nexts, __stop_nexts");
+
+static atomic_bool started;
+
+bool is_started(void)
+{
+    return started;
+}
+
+void *next_function(struct next *next)
+{
+    if (started || next->function)
+        return next->function;
+    int before = errno;
+    void *found = dlsym(RTLD_NEXT, next->name);
+    /* Some versions of glibc keep the __xstat family only under its old version. */
+    if (!found)
+        found = dlvsym(RTLD_NEXT, next->name, FIRST_GLIBC);
+    if (!found)
+        found = dlvsym(RTLD_NEXT, next->name, FIRST_GLIBC_WITH_AT);
+    if (!found)
+        dlerror();
+    next->function = found;
+    errno = before;
+    return found;
+}
+
+static char *map(size_t bytes)
+{
+    void *pages = mmap(NULL, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    return pages == MAP_FAILED ? NULL : pages;
+}
+
+char *scratch_new(void)
+{
+    return map(SCRATCH_BYTES);
+}
+
+void scratch_free(char **scratch)
+{
+    if (*scratch)
+        munmap(*scratch, SCRATCH_BYTES);
+}
+
+/* Keeps a copy of the first value, because programs clear and overwrite their environment. */
+static const char *variable(char *_Atomic *kept, const char *name, const char *suffix)
+{
+    const char *value = *kept ? NULL : getenv(name);
+    if (value && *value == '/') {
+        size_t bytes = strlen(value) + strlen(suffix) + 1;
+        char *copy = map(bytes), *none = NULL;
+        if (copy) {
+            stpcpy(stpcpy(copy, value), suffix);
+            if (!atomic_compare_exchange_strong(kept, &none, copy))
+                munmap(copy, bytes);
+        }
+    }
+    return *kept;
+}
+
+const char *server_folder(void)
+{
+    static char *_Atomic kept;
+    return variable(&kept, "VIADUCT_FOLDER", "");
+}
+
+const char *folder_paths(void)
+{
+    static char *_Atomic kept;
+    if (!kept && variable(&kept, "VIADUCT_FOLDER_PATHS", ""))
+        appends_path(); /* The environment may be gone when the other variable is needed. */
+    return kept;
+}
+
+const char *appends_path(void)
+{
+    static char *_Atomic kept;
+    return server_folder() ? variable(&kept, "VIADUCT_FOLDER", "/appends") : NULL;
+}
+
+/* dlsym takes a lock and much stack, so no later call may need it. */
+__attribute__((constructor)) static void start(void)
+{
+    for (struct next *next = first_next; next != end_of_nexts; next++)
+        next_function(next);
+    started = true;
+    folder_paths();
+}

@@ -1,0 +1,80 @@
+/* The socket and the table in VIADUCT_FOLDER. No descriptor is kept, since programs close them. */
+#include "preload/preload.h"
+
+#include <sys/resource.h>
+#include <sys/socket.h>
+#include <sys/un.h>
+
+#define APPENDS_SLOTS 65536
+
+static bool connect_to_server(int connection)
+{
+    int folder = raw_open(AT_FDCWD, server_folder(), O_PATH);
+    if (folder < 0)
+        return false;
+    /* The folder's own path may be too long for an address. */
+    struct sockaddr_un address = {.sun_family = AF_UNIX};
+    stpcpy(put_number(stpcpy(address.sun_path, "/proc/self/fd/"), (uint64_t)folder), "/socket");
+    long rc = TEMP_FAILURE_RETRY(connect(connection, (struct sockaddr *)&address, sizeof address));
+    close(folder);
+    return rc == 0;
+}
+
+static int read_line(int connection, bool interruptible, char *line, size_t bytes)
+{
+    for (size_t have = 0; have < bytes;) {
+        ssize_t n = recv(connection, line + have, bytes - have, 0);
+        if (n < 0 && errno == EINTR) {
+            if (interruptible)
+                return EINTR;
+            continue;
+        }
+        if (n <= 0)
+            break;
+        have += (size_t)n;
+        if (line[have - 1] == '\n') {
+            line[have - 1] = '\0';
+            return strlen(line) == have - 1 ? 0 : EIO;
+        }
+    }
+    return EIO;
+}
+
+int server_ask(const char *verb, uint64_t inode, bool interruptible, char *answer, size_t bytes)
+{
+    char request[32];
+    long length = stpcpy(put_number(stpcpy(stpcpy(request, verb), " "), inode), "\n") - request;
+    int error = EIO, connection = socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0);
+    if (connection < 0)
+        return error;
+    if (connect_to_server(connection) &&
+        TEMP_FAILURE_RETRY(send(connection, request, (size_t)length, MSG_NOSIGNAL)) == length)
+        error = read_line(connection, interruptible, answer, bytes);
+    close(connection);
+    return error;
+}
+
+static void update_slot(uint64_t inode, bool appends)
+{
+    int table = raw_open(AT_FDCWD, appends_path(), O_RDWR);
+    if (table < 0)
+        return;
+    uint64_t held, wanted = appends ? inode : 0, offset = inode % APPENDS_SLOTS * sizeof held;
+    struct rlimit limit; /* A write beyond it would kill the program. */
+    if (pread(table, &held, sizeof held, (off_t)offset) == sizeof held &&
+        (held == inode) != appends && getrlimit(RLIMIT_FSIZE, &limit) == 0 &&
+        offset + sizeof held <= limit.rlim_cur)
+        syscall(SYS_pwrite64, table, &wanted, sizeof wanted, offset);
+    close(table);
+}
+
+void note_open(int fd, int flags)
+{
+    if (fd < 0 || (flags & O_ACCMODE) == O_RDONLY || (flags & O_PATH) || !appends_path())
+        return;
+    int before = errno;
+    struct stat file;
+    if (syscall(SYS_fstat, fd, &file) == 0 && S_ISREG(file.st_mode))
+        update_slot(file.st_ino, flags & O_APPEND);
+    errno = before;
+}

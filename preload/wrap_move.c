@@ -1,0 +1,67 @@
+/* Renames and links. Nothing replaces a placeholder outside the folder, so none may get there. */
+#include "preload/preload.h"
+
+#include <stdio.h>
+
+/* False also if the directory of the new name is missing, so that the call fails at once. */
+static bool lands_outside(struct name to)
+{
+    SCRATCH parent = scratch_new();
+    if (!parent)
+        return true;
+    size_t n = strnlen(to.path, PATH_MAX);
+    while (n && to.path[n - 1] == '/')
+        n--;
+    while (n && to.path[n - 1] != '/')
+        n--;
+    stpcpy(mempcpy(parent, to.path, n), ".");
+    SCRATCH path = resolved((struct name){to.at, parent, 0});
+    return path ? !path_below(path, folder_paths()) : errno != ENOENT;
+}
+
+static bool may_move(struct name from, struct name to)
+{
+    if (!from.path || !to.path || !server_folder() || !folder_paths())
+        return true;
+    int before = errno;
+    struct stat source;
+    bool may_wait = raw_stat(from.at, from.path, &source, from.flags) == 0 &&
+                    (S_ISSOCK(source.st_mode) || S_ISDIR(source.st_mode)) && lands_outside(to);
+    errno = before;
+    return !may_wait || await_all(from, source.st_mode) >= 0;
+}
+
+/* The body of a wrapper. */
+#define MOVE_BODY(from_at, to_at, follows, exchanges, call)                    \
+    OWN(from, -1);                                                             \
+    OWN(to, -1);                                                               \
+    struct name source = {from_at, from, (follows) ? 0 : AT_SYMLINK_NOFOLLOW}; \
+    struct name target = {to_at, to, AT_SYMLINK_NOFOLLOW};                     \
+    return may_move(source, target) && (!(exchanges) || may_move(target, source)) ? (call) : -1
+
+WRAPPER(int, rename, const char *from, const char *to)
+{
+    MOVE_BODY(AT_FDCWD, AT_FDCWD, false, false, NEXT(rename)(from, to));
+}
+
+WRAPPER(int, renameat, int from_at, const char *from, int to_at, const char *to)
+{
+    MOVE_BODY(from_at, to_at, false, false, NEXT(renameat)(from_at, from, to_at, to));
+}
+
+WRAPPER(int, renameat2, int from_at, const char *from, int to_at, const char *to, unsigned flags)
+{
+    MOVE_BODY(from_at, to_at, false, flags & RENAME_EXCHANGE,
+              NEXT(renameat2)(from_at, from, to_at, to, flags));
+}
+
+WRAPPER(int, link, const char *from, const char *to)
+{
+    MOVE_BODY(AT_FDCWD, AT_FDCWD, false, false, NEXT(link)(from, to));
+}
+
+WRAPPER(int, linkat, int from_at, const char *from, int to_at, const char *to, int flags)
+{
+    MOVE_BODY(from_at, to_at, flags & AT_SYMLINK_FOLLOW, false,
+              NEXT(linkat)(from_at, from, to_at, to, flags));
+}
