@@ -24,6 +24,7 @@ struct top_state {
     unsigned site_count, restarts;
     struct {
         char name[80];
+        char waits_for[WAITS_FOR_BYTES];
         char activity[40]; /* with local steps; of an own loop: whether it is missed */
         unsigned ranks, up, shards, shards_up, local_step;
         double sent;

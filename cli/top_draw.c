@@ -403,6 +403,12 @@ static void draw_sites(struct canvas *c, const struct top_state *s)
         }
         end_line(c);
     }
+    for (unsigned i = 0; i < s->site_count; i++)
+        if (*s->site[i].waits_for) {
+            print(c, "site %s waits for ", s->site[i].name);
+            put(c, s->site[i].waits_for);
+            end_line(c);
+        }
 }
 
 static void draw_events(struct canvas *c, const struct top_state *s)

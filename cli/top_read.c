@@ -94,6 +94,7 @@ void top_take_status(const char *json, struct top_state *out)
         copy_text(site, "name", out->site[i].name, sizeof out->site[i].name);
         out->site[i].ranks = count_of(site, "ranks");
         copy_text(site, "activity", out->site[i].activity, sizeof out->site[i].activity);
+        copy_text(site, "waits_for", out->site[i].waits_for, sizeof out->site[i].waits_for);
         take_wait(site, out->site[i].activity, sizeof out->site[i].activity);
         out->site[i].local_step = count_of(site, "local_step");
         out->site[i].up = count_of(site, "up");

@@ -51,16 +51,24 @@ static void send_soon(struct membership *m)
         loop_post(m->is.loop, send_now, m);
 }
 
-/* Returns the end of the list. */
-static struct letter **make_room(struct membership *m, enum msg_type type)
+static bool is_wait(const struct letter *l)
 {
+    const struct msg_notice *notice = (const void *)l->msg;
+    return l->type == MSG_NOTICE && strcmp(notice->kind, NOTICE_WAITS_FOR) == 0;
+}
+
+/* Returns the end of the list. */
+static struct letter **make_room(struct membership *m, const struct letter *next)
+{
+    const enum msg_type type = next->type;
     unsigned count = 0;
     for (const struct letter *l = m->letters; l; l = l->next)
         count += l->type == type;
     struct letter **at = &m->letters;
     while (*at) {
         struct letter *l = *at;
-        if (l->type == type && (count >= LETTERS_MAX || (l->sent && type != MSG_NOTICE))) {
+        if (l->type == type && (count >= LETTERS_MAX || (l->sent && type != MSG_NOTICE) ||
+                                (is_wait(l) && is_wait(next)))) {
             *at = l->next;
             free(l);
             count--;
@@ -79,7 +87,7 @@ int membership_letter(struct membership *m, enum msg_type type, const void *msg,
     l->type = type;
     memcpy(l->msg, msg, msg_struct_size(type));
     pthread_mutex_lock(&m->letters_lock);
-    *make_room(m, type) = l;
+    *make_room(m, l) = l;
     pthread_mutex_unlock(&m->letters_lock);
     send_soon(m);
     return 0;

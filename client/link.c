@@ -349,6 +349,14 @@ int viaduct_link_notice(struct viaduct_link *l, const char *kind, uint64_t step,
     return result(membership_notice(l->member, kind, step, text, &err), &err, error);
 }
 
+int viaduct_link_waits_for(struct viaduct_link *l, const char *text, struct viaduct_error *error)
+{
+    struct err err = ERR_INIT;
+    struct msg_notice wait = {.kind = NOTICE_WAITS_FOR};
+    letter_text(l->is->run.path, wait.text, text);
+    return result(membership_letter(l->member, MSG_NOTICE, &wait, &err), &err, error);
+}
+
 bool viaduct_link_server(struct viaduct_link *l, uint32_t slot, struct viaduct_link_server *out)
 {
     _Static_assert(sizeof out->address >= ADDRESS_LIMIT, "any address fits");

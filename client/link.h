@@ -81,6 +81,8 @@ VIADUCT_API int viaduct_link_value(struct viaduct_link *l, const char *name, dou
                                    uint64_t step, struct viaduct_error *error);
 VIADUCT_API int viaduct_link_notice(struct viaduct_link *l, const char *kind, uint64_t step,
                                     const char *text, struct viaduct_error *error);
+VIADUCT_API int viaduct_link_waits_for(struct viaduct_link *l, const char *text,
+                                       struct viaduct_error *error);
 /* False: the run has no such slot. */
 VIADUCT_API bool viaduct_link_server(struct viaduct_link *l, uint32_t slot,
                                      struct viaduct_link_server *out);

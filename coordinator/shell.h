@@ -325,6 +325,10 @@ struct shell {
     } told_saved;
     char kernels[64]; /* instruction sets that ranks have computed with, as in struct report */
     struct restarts *restarts;
+    struct {
+        struct process_id who;
+        char text[WAITS_FOR_BYTES];
+    } waits_for[SITES_LIMIT];                           /* see NOTICE_WAITS_FOR */
     char last_wait[TEXT_LIMIT], last_death[TEXT_LIMIT]; /* the newest events, for `status` */
     char error[TEXT_LIMIT];
     int error_code; /* enum err_code of it */
@@ -477,6 +481,10 @@ int shell_hub_check_log(const struct shell *s, bool damaged, struct err *err);
 void shell_hub_find_base(struct shell *s); /* after the replay */
 
 /* shell_own.c */
+/* The file that a site waits for, or "". */
+const char *shell_waits_for(const struct shell *s, unsigned site);
+/* Why the copies of a program's folder do not count as verified, or NULL. */
+const char *shell_checkpoint_doubt(const struct shell *s);
 void shell_notice(struct shell *s, struct process_id from, const struct msg_notice *m);
 /* For `status`, and for the terminal of a visitor whose process died. */
 void shell_tell_cause(struct shell *s, const struct core_action *a, const char *who);

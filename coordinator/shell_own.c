@@ -25,6 +25,31 @@ void shell_set_waits(struct shell *s)
             s->config.source_sites[i] = (uint8_t)job_source_sites(spec, &spec->sources[i]);
 }
 
+/* The end of a long text has the file's name and the progress. */
+static void note_wait(struct shell *s, struct process_id from, char *text)
+{
+    const size_t length = strlen(text_plain(text));
+    size_t cut = length < WAITS_FOR_BYTES ? 0 : length + sizeof "..." - WAITS_FOR_BYTES;
+    while (cut && !utf8_length((const unsigned char *)text + cut))
+        cut++;
+    for (char *p = text; (p = strpbrk(p, "\t\n"));)
+        *p = ' ';
+    s->waits_for[from.site].who = from;
+    snprintf(s->waits_for[from.site].text, WAITS_FOR_BYTES, cut ? "...%.*s" : "%.*s",
+             (int)(length - cut), text + cut);
+}
+
+const char *shell_waits_for(const struct shell *s, unsigned site)
+{
+    const struct process_id who = s->waits_for[site].who;
+    if (who.instance != core_view(s->core)->gang[site].incarnation)
+        return "";
+    for (unsigned i = 0; i < s->member_end; i++)
+        if (s->member[i].link && s->member[i].joined && shell_same(s->member[i].who, who))
+            return s->waits_for[site].text;
+    return "";
+}
+
 /* A rank sends this before it opens a source. Only names of the spec reach the audit log. */
 static bool is_source_read(struct shell *s, const char *site, const struct msg_notice *n)
 {
@@ -62,6 +87,10 @@ void shell_notice(struct shell *s, struct process_id from, const struct msg_noti
     struct msg_notice masked = *m;
     const struct notice notice = {m->kind, at_site ? s->job.spec.sites[from.site].name : NULL,
                                   patterns_mask_text(s->log.mask, masked.text), m->step};
+    if (at_site && strcmp(m->kind, NOTICE_WAITS_FOR) == 0) {
+        note_wait(s, from, masked.text);
+        return;
+    }
     if (is_source_read(s, notice.site, m) ||
         (strcmp(m->kind, "partial_line") == 0 && !shell_metrics_lacked(s, m->step)))
         return;
@@ -194,6 +223,21 @@ void shell_own_checkpoint(struct shell *s)
     else if (s->saved.have && elsewhere)
         shell_recall_summary(s);
     shell_report_soon(s);
+}
+
+const char *shell_checkpoint_doubt(const struct shell *s)
+{
+    if (!s->job.spec.torchrun)
+        return NULL;
+    if (!s->job.spec.checkpoint_folder)
+        return "it holds no save, because the spec has no checkpoint.folder";
+    if (notices_have(s->restarts, "folder_incomplete"))
+        return "it lacks what a rank has saved outside checkpoint.folder (notice "
+               "folder_incomplete)";
+    if (notices_have(s->restarts, "folder_unused"))
+        return "it may hold no save, because the program left checkpoint.folder unused (notice "
+               "folder_unused)";
+    return NULL;
 }
 
 uint64_t shell_saved_step(const struct shell *s)

@@ -274,7 +274,7 @@ struct site_up shell_site_up(const struct shell *s, unsigned site)
 static void add_site(const struct shell *s, struct text *t, unsigned site)
 {
     struct site_up is = shell_site_up(s, site);
-    char name[140];
+    char name[140], file[2 * WAITS_FOR_BYTES + 2];
     json_quote(name, sizeof name, s->job.spec.sites[site].name);
     add(t, "%s{\"name\":%s,\"ranks\":%u,\"up\":%u,\"shards\":%u,\"shards_up\":%u", site ? "," : "",
         name, core_view(s->core)->gang[site].ranks, is.ranks, is.shards, is.shards_up);
@@ -286,6 +286,8 @@ static void add_site(const struct shell *s, struct text *t, unsigned site)
     }
     if (core_waiting_ms(s->core, site))
         add(t, ",\"waited_seconds\":%" PRIu64, core_waiting_ms(s->core, site) / 1000);
+    if (json_quote(file, sizeof file, shell_waits_for(s, site)) > 2)
+        add(t, ",\"waits_for\":%s", file);
     if (s->history.own) {
         struct site_wait w = core_site_wait(s->core, site);
         add(t, ",");
@@ -334,11 +336,13 @@ static void add_checkpoint(const struct shell *s, struct text *t)
         shell_saved_step(s));
     add(t, "\"replicas\":%u,", s->job.spec.checkpoint_replicas);
     char stores[STORES_JSON_BYTES];
+    const char *doubt = shell_checkpoint_doubt(s);
     if (s->job.spec.checkpoint_to_count &&
         *stores_json(s->run.path, s->saved.path, shell_saved_step(s),
-                     (unsigned)__builtin_popcountll(s->saved.sites), stores))
+                     (unsigned)__builtin_popcountll(s->saved.sites), doubt, stores))
         add(t, "%.*s,", (int)strlen(stores) - 2, stores + 1);
-    add(t, "\"verified_sites\":[");
+    add_cause(t, "doubt", doubt ? doubt : "");
+    add(t, "\"verified_sites\":[%s", doubt ? "],\"copied_sites\":[" : "");
     for (unsigned i = 0, n = 0; i < s->job.spec.site_count; i++)
         if (s->saved.sites >> i & 1)
             add(t, "%s\"%s\"", n++ ? "," : "", s->job.spec.sites[i].name);
@@ -491,6 +495,7 @@ static void fill(struct shell *s, const char *status)
     r->have_checkpoint = s->saved.have;
     r->checkpoint_step = shell_saved_step(s);
     r->checkpoint_sites = s->saved.sites;
+    r->checkpoint_doubt = shell_checkpoint_doubt(s);
     r->checkpoint_replicas = s->job.spec.checkpoint_replicas;
     snprintf(r->checkpoint_path, sizeof r->checkpoint_path, "%s", s->saved.path);
     snprintf(r->kernels, sizeof r->kernels, "%s", s->kernels);

@@ -491,6 +491,8 @@ struct msg_mirror {
 
 /* rank -> coordinator with FEATURE_NOTICES: something that the user should read once */
 #define NOTICE_KIND_BYTES 32
+/* This kind is only for the status: what the site waits for now, or "". It replaces the last. */
+#define NOTICE_WAITS_FOR "waits for"
 struct msg_notice {
     char kind[NOTICE_KIND_BYTES];
     uint64_t step;

@@ -427,9 +427,11 @@ function results() {
   if (R.checkpoint) {
     fact('Checkpoint', h('span', { class: 'mono' }, R.checkpoint.path), ` (step ${grouped(R.checkpoint.step)})`);
     const stores = R.checkpoint.stores || [];
-    const sites = [...R.checkpoint.verified_sites || [], ...stores.filter(s => s.verified).map(s => s.address)];
-    for (const s of stores.filter(s => !s.verified)) fact('Store behind', s.address, s.error ? `: ${s.error}` : '');
-    fact('Verified at', sites.join(', ') || 'no site yet', sites.length < R.checkpoint.replicas ? ` (${sites.length} of ${R.checkpoint.replicas} copies)` : '');
+    const sites = [...R.checkpoint.copied_sites || R.checkpoint.verified_sites || [], ...stores.filter(s => s.verified || s.copied).map(s => s.address)];
+    for (const s of stores.filter(s => !s.verified && !s.copied)) fact('Store behind', s.address, s.error ? `: ${s.error}` : '');
+    if (R.checkpoint.doubt) fact('Warning', R.checkpoint.doubt);
+    fact(R.checkpoint.doubt ? 'Copied to' : 'Verified at', sites.join(', ') || 'no site yet',
+      sites.length < R.checkpoint.replicas ? ` (${sites.length} of ${R.checkpoint.replicas} copies)` : '');
   }
   if (facts.length) out.push(h('div', { class: 'card' }, h('div', { class: 'chart-head' }, h('h3', {}, 'Ledger and checkpoint')), h('dl', { class: 'facts' },
     facts)));

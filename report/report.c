@@ -344,6 +344,9 @@ static json_t *checkpoint_of(const struct report *r)
             json_array_append_new(sites, json_string(r->site[i].name));
     json_t *all = json_pack("{s:s, s:I, s:o}", "path", r->checkpoint_path, "step",
                             (json_int_t)r->checkpoint_step, "verified_sites", sites);
+    if (r->checkpoint_doubt)
+        json_object_update_new(all, json_pack("{s:s, s:O, s:[]}", "doubt", r->checkpoint_doubt,
+                                              "copied_sites", sites, "verified_sites"));
     if (r->checkpoint_replicas)
         json_object_set_new(all, "replicas", json_integer(r->checkpoint_replicas));
     return all;

@@ -53,8 +53,10 @@ struct report { /* plain values; whoever fills them owns what they point to */
     uint64_t batch;               /* own: global; 0: null */
     const char *sources_json;     /* own: that of struct summary, or NULL */
     unsigned checkpoint_replicas; /* copies that the spec asks for */
+    const char *checkpoint_doubt; /* why its copies are not called verified, or NULL */
     struct time_split split;      /* own: of this coordinator's time */
 };
+#define WAITS_FOR_BYTES 128 /* of `waits_for` of a site in the status */
 #define TIME_SPLIT_BYTES 1600
 /* r: for the names of the sites */
 const char *time_split_json(const struct time_split *t, const struct report *r,
@@ -169,7 +171,7 @@ bool store_status_counts(const struct store_status *s, const char *run_dir, cons
                          uint64_t step);
 /* {"stores": [...], "copies": N} for a checkpoint that so many sites have; "" without stores. */
 const char *stores_json(const char *run_dir, const char *path, uint64_t step, unsigned sites,
-                        char out[STORES_JSON_BYTES]);
+                        bool has_doubt, char out[STORES_JSON_BYTES]);
 void stores_print(const char *run_dir, FILE *out);
 
 /* ---- topology.json: who holds what ---- */

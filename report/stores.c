@@ -63,10 +63,11 @@ bool store_status_counts(const struct store_status *s, const char *run_dir, cons
 }
 
 const char *stores_json(const char *run_dir, const char *path, uint64_t step, unsigned sites,
-                        char out[STORES_JSON_BYTES])
+                        bool has_doubt, char out[STORES_JSON_BYTES])
 {
     struct store_status s;
     char address[600], error[600], shorter[280], number[24];
+    const char *held = has_doubt ? "false,\"copied\":true" : "true";
     size_t n = 0;
     *out = '\0';
     for (unsigned i = 0; i < REPORT_STORES_MAX; i++) {
@@ -81,7 +82,7 @@ const char *stores_json(const char *run_dir, const char *path, uint64_t step, un
         n += (size_t)snprintf(out + n, STORES_JSON_BYTES - n,
                               "%s{\"address\":%s,\"step\":%s,\"verified\":%s,\"error\":%s}",
                               n ? "," : "{\"stores\":[", address, s.has_copy ? number : "null",
-                              counts ? "true" : "false", *s.error ? error : "null");
+                              counts ? held : "false", *s.error ? error : "null");
     }
     if (n)
         (void)snprintf(out + n, STORES_JSON_BYTES - n, "],\"copies\":%u}", sites);
@@ -92,20 +93,30 @@ void report_add_stores(const char *run_dir, json_t *all)
 {
     char text[STORES_JSON_BYTES];
     json_t *c = json_object_get(all, "checkpoint");
+    const json_t *copied = json_object_get(c, "copied_sites");
     stores_json(run_dir, json_string_value(json_object_get(c, "path")),
                 (uint64_t)json_integer_value(json_object_get(c, "step")),
-                (unsigned)json_array_size(json_object_get(c, "verified_sites")), text);
+                (unsigned)json_array_size(copied ? copied : json_object_get(c, "verified_sites")),
+                copied, text);
     json_object_update_new(c, json_loads(text, 0, NULL));
 }
 
-uint64_t report_checkpoint_step(const char *run_dir)
+/* A member of the report's `checkpoint`, or NULL. The caller owns it. */
+static json_t *of_checkpoint(const char *run_dir, const char *key)
 {
     char path[PATH_MAX + 32];
     (void)snprintf(path, sizeof path, "%s/report.json", run_dir);
     json_t *all = json_load_file(path, 0, NULL);
-    const json_t *checkpoint = json_object_get(all, "checkpoint");
-    json_int_t step = json_integer_value(json_object_get(checkpoint, "step"));
+    json_t *value = json_incref(json_object_get(json_object_get(all, "checkpoint"), key));
     json_decref(all);
+    return value;
+}
+
+uint64_t report_checkpoint_step(const char *run_dir)
+{
+    json_t *value = of_checkpoint(run_dir, "step");
+    json_int_t step = json_integer_value(value);
+    json_decref(value);
     return (uint64_t)step;
 }
 
@@ -123,11 +134,14 @@ void report_refresh(const char *run_dir)
 void stores_print(const char *run_dir, FILE *out)
 {
     struct store_status s;
+    json_t *doubt = of_checkpoint(run_dir, "doubt");
+    const char *word = doubt ? "copied" : "verified";
+    json_decref(doubt);
     for (unsigned i = 0; i < REPORT_STORES_MAX; i++) {
         if (!store_status_read(run_dir, i, &s))
             continue;
         (void)fprintf(out, "  %-18s %s, ", "store", text_plain(s.address));
-        (void)fprintf(out, s.has_copy ? "step %" PRIu64 " verified" : "no verified copy", s.step);
+        (void)fprintf(out, s.has_copy ? "step %" PRIu64 " %s" : "no verified copy", s.step, word);
         (void)fprintf(out, "%s%s\n", *s.error ? "; " : "", text_plain(s.error));
     }
 }

@@ -125,6 +125,30 @@ static bool wait_text(const json_t *status, char *out, size_t size, bool *empty)
     return n > 0 || *empty;
 }
 
+/* The files that sites wait for, as far as they fit. */
+static void files_text(const json_t *status, char *out, size_t size)
+{
+    json_t *site;
+    size_t i, n = 0;
+    *out = '\0';
+    json_array_foreach(json_object_get(status, "sites"), i, site)
+    {
+        if (!*string(site, "waits_for"))
+            continue;
+        size_t length = (size_t)snprintf(out + n, size - n, "  site %s waits for %s",
+                                         string(site, "name"), string(site, "waits_for"));
+        n += length < size - n ? length : 0;
+        out[n] = '\0';
+    }
+    text_plain(out);
+}
+
+static const json_t *sites_with_copy(const json_t *checkpoint)
+{
+    return json_object_get(checkpoint,
+                           *string(checkpoint, "doubt") ? "copied_sites" : "verified_sites");
+}
+
 void live_line(const char *json, unsigned width, char *out, size_t size)
 {
     /* Most columns first; each further row does without one thing more. */
@@ -138,12 +162,12 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
         {false, false, false, false, SITES_NONE},
     };
     json_t *s = json_loads(json, 0, NULL);
-    char eta[32], age[32], sites[400], phase[48], local[256];
+    char eta[32], age[32], sites[400], phase[48], local[256], files[256];
     double step = number(s, "step"), steps = number(s, "steps"), loss = number(s, "loss"),
            rate = number(s, "samples_per_second"), wan = number(s, "wan_bytes_per_second"),
            round = number(s, "round"), rounds = number(s, "rounds"); /* with local steps */
     const json_t *checkpoint = json_object_get(s, "checkpoint");
-    double copies = (double)json_array_size(json_object_get(checkpoint, "verified_sites")),
+    double copies = (double)json_array_size(sites_with_copy(checkpoint)),
            replicas = number(checkpoint, "replicas");
     copies = fmax(copies, number(checkpoint, "copies")); /* with stores */
     /* else nothing is trained that a rate would tell of */
@@ -157,6 +181,7 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
     double age_s = number(s, "step_age_seconds");
     eta_text(age_s, age, sizeof age);
     round_text(s, local, sizeof local);
+    files_text(s, files, sizeof files);
     bool empty, waits = wait_text(s, local, sizeof local, &empty);
     bool own = json_is_true(json_object_get(s, "own_loop"));
     for (unsigned i = 0; i < ARRAY_LEN(rows); i++) {
@@ -170,6 +195,7 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
         ADD(own && !(steps > 0), "  step %.0f", step);
         ADD(rows[i].loss && running && age_s >= OLD_STEP_S, " (%s ago)", age);
         ADD(rows[i].eta && rounds > 0, "  round %.0f/%.0f", round, rounds);
+        ADD(*files, "%s", files);
         ADD(own || waits || (rows[i].loss && running), "%s", local);
         ADD(rows[i].loss && !isnan(loss), "  loss %.4f", loss);
         ADD(rows[i].rate && running && rate > 0, "  %.0f samples/s", rate);
@@ -384,18 +410,20 @@ static void print_checkpoint(FILE *out, const char *run_dir, const json_t *ckpt)
 {
     size_t i;
     json_t *site;
-    const char *path = string(ckpt, "path");
-    const json_t *sites = json_object_get(ckpt, "verified_sites");
+    const char *path = string(ckpt, "path"), *doubt = string(ckpt, "doubt");
+    const json_t *sites = sites_with_copy(ckpt);
     bool whole = *path == '/' || !*path; /* no path: only sites that joined a hub have it */
     if (!*path && !json_array_size(sites))
         return;
-    fprintf(out, "  %-18s %s%s%s%sstep %.0f, verified at%s", "checkpoint", whole ? "" : run_dir,
+    fprintf(out, "  %-18s %s%s%s%sstep %.0f, %s%s", "checkpoint", whole ? "" : run_dir,
             whole ? "" : "/", path, *path ? ", " : "", number(ckpt, "step"),
-            json_array_size(sites) ? "" : " no site");
+            *doubt ? "copied to" : "verified at", json_array_size(sites) ? "" : " no site");
     json_array_foreach(sites, i, site) fprintf(out, "%s %s", i ? "," : "", json_string_value(site));
     double copies = fmax((double)json_array_size(sites), number(ckpt, "copies")),
            all = number(ckpt, "replicas");
     fprintf(out, copies < all ? " (%.0f of %.0f copies)\n" : "\n", copies, all);
+    if (*doubt)
+        fprintf(out, "  %-18s but %s\n", "", doubt);
     stores_print(run_dir, out);
 }
 

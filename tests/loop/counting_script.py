@@ -2,7 +2,8 @@
 
 Arguments: steps, then words: `quiet` (no loss, samples or ledger), `fail` (at step 5),
 `twice` (the last step also gets a regular checkpoint), and
-`hold=N` (before it seals step N, it waits for the file that $GO names).
+`hold=N` (before it seals step N, it waits for the file that $GO names). Meanwhile, site b
+reports the text of the file $GO.wait as what it waits for.
 """
 import ctypes
 import os
@@ -73,6 +74,9 @@ def train():
     while (step := committed_step() + 1) <= STEPS:
         while WORDS.get("hold") == str(step) and not Path(os.environ["GO"]).exists():
             RUN.stat()      # a test that fails removes it, and leaves no process behind
+            if SITE == "b" and (wait := Path(os.environ["GO"] + ".wait")).exists():
+                link.waits_for(wait.read_text())
+                wait.unlink()
             time.sleep(0.02)
         if "fail" in WORDS and step == 6:
             link.fail("the script gave up")

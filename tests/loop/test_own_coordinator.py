@@ -33,9 +33,9 @@ def status(workspace):
     return json.loads(result.stdout) if result.returncode == 0 else {}
 
 
-def hold_at(workspace, step, *words):
+def hold_at(workspace, step, *words, **top):
     """Starts 12 steps, and returns when `step` is committed and the scripts wait."""
-    spec = own_runs.write_spec(workspace, SCRIPT, 12, f"hold={step + 1}", *words)
+    spec = own_runs.write_spec(workspace, SCRIPT, 12, f"hold={step + 1}", *words, **top)
     process = harness.start(spec, workspace / "run", GO=str(workspace / "go"))
     harness.wait_for(lambda: harness.step_of(workspace / "run") == step, story=workspace / "run")
     return spec, process
@@ -82,6 +82,33 @@ def test_a_run_tells_steps_values_and_notices_through_a_killed_coordinator(works
     assert "\x1b" not in terminal
     with contextlib.closing(sqlite3.connect(workspace / "run/log/decisions.db")) as log:
         assert log.execute("PRAGMA user_version").fetchone() == (3,)
+
+
+def test_the_file_that_a_site_waits_for_is_shown_and_is_no_notice(workspace):
+    def shows(text):
+        harness.wait_for(lambda: [site.get("waits_for") for site in status(workspace).get(
+            "sites", ())] == [None, text], every=0.1)
+
+    def say(text, shown):
+        harness.wait_for(lambda: not (workspace / "go.wait").exists())
+        (workspace / "text").write_text(text)
+        (workspace / "text").rename(workspace / "go.wait")
+        shows(shown)
+
+    _, process = hold_at(workspace, 6, log={"mask": {"patient": "P[0-9]{8}"}})
+    say("ä" * 200 + ".pt", "..." + "ä" * 60 + ".pt")
+    say("", None)
+    shown = '[patient]/?[2J "best".pt (37 % of 2.0 GB)'
+    say('P12345678/\x1b[2J\n"best".pt (37 % of 2.0 GB)', shown)
+    kill(workspace, "coordinator")
+    harness.wait_for(lambda: harness.events(workspace / "run", "restarted"))
+    shows(shown)
+    for words in ["status"], ["top", "--once"]:
+        assert f"site b waits for {shown}" in harness.viaduct(*words, workspace / "run").stdout
+    kill(workspace, "ps")       # which restarts the ranks
+    shows(None)
+    report, _ = go_on(workspace, process)
+    assert "best" not in json.dumps(report) + (workspace / "run/events.jsonl").read_text()
 
 
 def test_steps_that_the_sites_repeat_are_cut_and_counted_as_lost(workspace):

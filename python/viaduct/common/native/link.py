@@ -96,6 +96,7 @@ _FUNCTIONS: dict[str, tuple[Any, list[Any]]] = {
     "finish": (c.c_int, [_LINK, _ERROR]),
     "value": (c.c_int, [_LINK, c.c_char_p, c.c_double, c.c_uint64, _ERROR]),
     "notice": (c.c_int, [_LINK, c.c_char_p, c.c_uint64, c.c_char_p, _ERROR]),
+    "waits_for": (c.c_int, [_LINK, c.c_char_p, _ERROR]),
     "server": (c.c_bool, [_LINK, c.c_uint32, c.POINTER(_Server)]),
     "sent": (None, [_LINK, c.c_uint64]),
     "times": (None, [_LINK, c.c_uint64, *[c.c_float] * 4]),
@@ -314,6 +315,13 @@ class Link:
     def notice(self, kind: str, step: int, text: str) -> None:
         """For the user's terminal and the report. kind: 1 to 31 letters, digits and _./-"""
         self._tell(self._lib.viaduct_link_notice, _text(kind), step, _text(text))
+
+    def waits_for(self, text: str) -> None:
+        """Shows "site S waits for TEXT" in the status, until the next call or this rank's end.
+
+        "" ends the wait. For one rank of each site, from any thread; it returns at once.
+        """
+        self._tell(self._lib.viaduct_link_waits_for, _text(text))
 
     def _servers(self) -> list[_Server]:
         found: list[_Server] = []
