@@ -334,24 +334,6 @@ static json_t *world_of(const struct report *r)
                      r->own ? json_null() : json_integer(r->lanes), "kernels", kernels);
 }
 
-static json_t *checkpoint_of(const struct report *r)
-{
-    if (!r->have_checkpoint)
-        return json_null();
-    json_t *sites = json_array();
-    for (unsigned i = 0; i < r->site_count; i++)
-        if (r->checkpoint_sites >> i & 1)
-            json_array_append_new(sites, json_string(r->site[i].name));
-    json_t *all = json_pack("{s:s, s:I, s:o}", "path", r->checkpoint_path, "step",
-                            (json_int_t)r->checkpoint_step, "verified_sites", sites);
-    if (r->checkpoint_doubt)
-        json_object_update_new(all, json_pack("{s:s, s:O, s:[]}", "doubt", r->checkpoint_doubt,
-                                              "copied_sites", sites, "verified_sites"));
-    if (r->checkpoint_replicas)
-        json_object_set_new(all, "replicas", json_integer(r->checkpoint_replicas));
-    return all;
-}
-
 static json_t *from_result(json_t *result, const char *key)
 {
     json_t *v = json_object_get(result, key);
@@ -450,7 +432,7 @@ static json_t *whole(const struct report *r, const struct restarts *b, json_t *r
         json_object_set(all, "restarts_omitted", b->omitted);
     json_object_set(all, "notices", b->notices);
     json_object_set_new(all, "wan", wan_of(r));
-    json_object_set_new(all, "checkpoint", checkpoint_of(r));
+    json_object_set_new(all, "checkpoint", report_copies(r));
     json_object_set_new(all, "export", export_of(result));
     json_object_set_new(all, "lineage", lineage_of(r));
     return all;

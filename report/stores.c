@@ -89,6 +89,24 @@ const char *stores_json(const char *run_dir, const char *path, uint64_t step, un
     return out;
 }
 
+json_t *report_copies(const struct report *r)
+{
+    if (!r->have_checkpoint)
+        return json_null();
+    json_t *sites = json_array();
+    for (unsigned i = 0; i < r->site_count; i++)
+        if (r->checkpoint_sites >> i & 1)
+            json_array_append_new(sites, json_string(r->site[i].name));
+    json_t *all = json_pack("{s:s, s:I, s:o}", "path", r->checkpoint_path, "step",
+                            (json_int_t)r->checkpoint_step, "verified_sites", sites);
+    if (r->checkpoint_doubt)
+        json_object_update_new(all, json_pack("{s:s, s:O, s:[]}", "doubt", r->checkpoint_doubt,
+                                              "copied_sites", sites, "verified_sites"));
+    if (r->checkpoint_replicas)
+        json_object_set_new(all, "replicas", json_integer(r->checkpoint_replicas));
+    return all;
+}
+
 void report_add_stores(const char *run_dir, json_t *all)
 {
     char text[STORES_JSON_BYTES];

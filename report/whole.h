@@ -28,5 +28,7 @@ static inline uint64_t count_at(const json_t *object, const char *key)
     json_int_t n = json_integer_value(json_object_get(object, key));
     return n > 0 ? (uint64_t)n : 0;
 }
+/* The report's `checkpoint`, with the sites that have it. */
+json_t *report_copies(const struct report *r);
 
 #endif
