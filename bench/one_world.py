@@ -25,8 +25,7 @@ import compare  # noqa: E402
 
 sys.path.append(str(HERE.parent / "tests/e2e"))
 harness = importlib.import_module("harness")
-VIADUCT, SCRIPT = HERE.parent / "viaduct", HERE / "one_world_script.py"
-RANKS = 2           # of a site
+VIADUCT = HERE.parent / "viaduct"
 WARM_STEPS = 2      # DDP builds its buckets again in the second step
 FIRST_PORT, PATIENCE_S, LARGE_SUM_S = 7000, 180, 2.5
 Json = dict[str, Any]
@@ -35,9 +34,11 @@ Json = dict[str, Any]
 class Job(contextlib.ExitStack):
     """sites None: one site, in this network namespace."""
 
+    script, site_ranks = HERE / "one_world_script.py", 2
+
     def __init__(self, sites: compare.FarSites | None) -> None:
         super().__init__()
-        self.sites, self.size = sites, RANKS * (2 if sites else 1)
+        self.sites, self.size = sites, self.site_ranks * (2 if sites else 1)
         self.folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="bench-world-")))
         self.processes: list[subprocess.Popen[bytes]] = []
         self.ranks: list[socket.socket] = []
@@ -66,27 +67,31 @@ class Job(contextlib.ExitStack):
                "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
                # For all jobs, so that memory costs them the same.
                "MALLOC_MMAP_THRESHOLD_": str(32 << 20), "MALLOC_TRIM_THRESHOLD_": str(256 << 20)}
+        home = self.folder / "far" if site else self.folder
+        home.mkdir(exist_ok=True)
         with (self.folder / "log").open("a") as log:
             self.processes.append(subprocess.Popen(
                 [*(self.sites.inside(site) if self.sites else []), *map(str, command)], env=env,
-                cwd=self.folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log))
+                cwd=home, stdin=subprocess.DEVNULL, stdout=log, stderr=log))
 
     def torchrun(self, port: int) -> None:
-        words = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={RANKS}"]
+        words = [sys.executable, "-m", "torch.distributed.run",
+                 f"--nproc-per-node={self.site_ranks}"]
         if not self.sites:
-            self._spawn(0, *words, "--standalone", "--local-addr=127.0.0.1", SCRIPT)
+            self._spawn(0, *words, "--standalone", "--local-addr=127.0.0.1", self.script)
             return
         for site in 0, 1:
             self._spawn(site, *words, "--nnodes=2", f"--node-rank={site}", f"--master-port={port}",
-                        f"--master-addr={self.sites.address[0]}", SCRIPT)
+                        f"--master-addr={self.sites.address[0]}", self.script)
 
-    def viaduct(self, port: int, codec: str | None) -> None:
+    def viaduct(self, port: int, codec: str | None, **keys: object) -> None:
+        site = {"ranks": self.site_ranks, "threads": 1}
         spec: Json = {"viaduct": "v1", "name": "world", "parallel": "torchrun", "export": None,
-                      "worker": {"program": str(SCRIPT)},
-                      "sites": [{"name": "a", "via": "local", "ranks": RANKS, "threads": 1}]}
+                      "worker": {"program": str(self.script)},
+                      "sites": [{"name": "a", "via": "local", **site}], **keys}
         if self.sites:
             address = f"{self.sites.address[0]}:{port}"
-            spec["sites"].append({"name": "b", "via": "join", "ranks": RANKS, "threads": 1})
+            spec["sites"].append({"name": "b", "via": "join", **site})
             spec["coordinator"] = {"listen": address, "address": address}
         if codec:
             spec["sync"] = {"between": {"codec": codec}}

@@ -65,10 +65,10 @@ class Rank:
         return hashlib.sha256(flat.detach().numpy().tobytes()).hexdigest()
 
 
-def main() -> None:
+def main(kind: type = Rank) -> None:
     torch.set_num_threads(1)
     dist.init_process_group("gloo")
-    rank = Rank()
+    rank = kind()
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as judge:
         judge.connect(os.environ["BENCH_SOCKET"])
         while order := judge.recv(4096):

@@ -2,6 +2,7 @@
 import harness
 import pytest
 from loop import forks
+from world.folder_sites import make  # noqa: F401
 from world.runs import World
 
 

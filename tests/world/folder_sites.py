@@ -1,14 +1,24 @@
 """Real parents' Copies and ranks' Watchers in one process, so that a test orders all events."""
+import contextlib
+import errno
+import json
 import os
+import socket
+import stat
+import struct
+import tempfile
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import harness
+import pytest
 from world import fake
 
 from viaduct.common.messages.mail import WorldLost
-from viaduct.world.folder import delivery, sites, stored
+from viaduct.world.folder import stored
 from viaduct.world.folder.copies import Copies
 from viaduct.world.folder.journal import Journal, home_of
+from viaduct.world.folder.live import board
 from viaduct.world.folder.watcher import Watcher
 
 
@@ -17,7 +27,8 @@ class Link:
 
     def __init__(self):
         self.notices, self.failures, self.steps = {}, [], []
-        self.fail = self.failures.append
+        self.waits = []
+        self.fail, self.waits_for = self.failures.append, self.waits.append
 
     def notice(self, kind, step, text):
         self.notices[kind] = text
@@ -29,13 +40,37 @@ class Link:
         pass
 
 
+@pytest.fixture
+def make(tmp_path, monkeypatch):
+    """Makes a Run. Only calls deliver, unless the test shortens keeper.DELAY_S."""
+    (tmp_path / "run/state").mkdir(parents=True)
+    (tmp_path / "run/spec.yaml").write_text(json.dumps({
+        "viaduct": "v1", "name": "world", "parallel": "torchrun", "worker": {"program": "true"},
+        "sites": [{"name": "a"}]}))
+    (tmp_path / "run/state/job").write_text("0123456789abcdef\n")
+    monkeypatch.setenv("VIADUCT_RUN", str(tmp_path / "run"))
+    for name, value in {"copier.POLL_S": 0.01, "live.keeper.DELAY_S": 3600, "wires.WAIT_S": 0.05,
+                        "live.node.WAIT_S": 0.05, "contents.transfer.WAIT_S": 0.05}.items():
+        monkeypatch.setattr(f"viaduct.world.folder.{name}", value)
+    runs = []
+
+    def made(*arguments, **options):
+        runs.append(Run(tmp_path, *arguments, **options))
+        return runs[-1]
+    yield made
+    for run in runs:
+        run.kill()
+
+
 def files_in(folder):
     return {str(path.relative_to(folder)): path.read_bytes()
             for path in folder.rglob("*") if path.is_file()}
 
 
 class Run:
-    def __init__(self, folder, ranks=(1, 1), disks="abc", resume_args=()):
+    def __init__(self, folder, ranks=(1, 1), disks="abc", resume_args=(), has_nodes=False):
+        """has_nodes: each rank has a node of its own."""
+        self.has_nodes = has_nodes
         self.folder, self.ranks, self.starts = folder, ranks, 0
         self.roots = [folder / name / "out" for name in disks[:len(ranks)]]
         self.resume_args, self.extras, self.copies, self.mails = resume_args, {}, [], []
@@ -61,59 +96,110 @@ class Run:
         self.world, self.link = fake.World(*self.ranks), Link()
         self.places = [place._replace(start=self.starts) for place in self.world.places]
         self.mails = [fake.FakeMail(self.world, place) for place in self.places]
+        self.steps = [0] * len(self.places)
         self.copies = [Copies(place, self.link, mail, {"checkpoint": {"keep": 2}, "torchrun": {
             "folder": self.roots[place.site],
             "resume_args": [each.replace("OUT", str(self.roots[place.site]))
-                            for each in self.resume_args]}})
+                            for each in self.resume_args]}},
+            lambda rank=place.rank: self.steps[rank])
             for place, mail in zip(self.places, self.mails)]
-        restored = self._all(lambda rank: self.copies[rank].restore())
+        restored = self._all(lambda rank: self.copies[rank].restore(
+            str(rank * self.has_nodes), tempfile.mkdtemp(dir=self.folder / "run")))
+        self.nodes = [copies.environment[board.VARIABLE] for copies in self.copies]
         assert len({each and each.step for each in restored}) == 1
         self.steps = [restored[0].step if restored[0] else 0] * len(self.places)
         self.journals = [Journal.latest(home_of(site.name)) for site in self.places[0].sites]
-        self.watchers = [Watcher(self.journals[place.site], place.rank, self.extras)
-                         for place in self.places]
+        self.watchers = [Watcher(self.journals[place.site], place.rank, self.extras, node)
+                         for place, node in zip(self.places, self.nodes)]
         return restored[0]
 
     def stop_copying(self):
-        for copies in self.copies:
-            copies.close()
-        for copies in self.copies:
-            if copies._running:
-                copies._running[2].join()
+        running = [copies._running for copies in self.copies if copies._running]
+        for copier, _ in running:
+            copier.ending.set()
+        for _, thread in running:
+            thread.join()
 
     def kill(self):
+        """Leaves all files as they are, placeholders too."""
+        for copies in self.copies:
+            copies._wires.ended.set()
         for mail in self.mails:
             mail.close()
-        self.stop_copying()
+            mail.world.bulk_flows.set()
+        for thread in threading.enumerate():
+            if thread.name == "viaduct-folder":
+                with contextlib.suppress(RuntimeError):     # it has not begun
+                    thread.join()
         for watcher in self.__dict__.pop("watchers", []):
             os.close(watcher._counter)
-            if watcher._changes._fd >= 0:
-                os.close(watcher._changes._fd)
+            watcher.board.close()
 
     def step(self, *ranks, times=1, calls=0):
         for rank in [*(ranks or range(len(self.places)))] * times:
             self.watchers[rank].before_step(self.steps[rank], calls)
             self.steps[rank] += 1
 
+    # ---- what the preloaded library does ----
+    def _ask(self, site, name, inode):
+        home = os.open(self.nodes[self.places[0].ranks_of(site)[-1]], os.O_PATH)
+        with socket.socket(socket.AF_UNIX) as connection:
+            connection.settimeout(60)
+            connection.connect(f"/proc/self/fd/{home}/socket")
+            os.close(home)
+            connection.sendall(f"{name} {inode}\n".encode())
+            with connection.makefile() as lines:
+                answer = lines.readline()
+        assert answer not in ("", "-\n"), self.link.failures
+        return answer[:-1]
+
+    def open(self, site, path, mode="rb"):
+        path = self.roots[site] / path
+        while True:
+            try:
+                file = open(path, mode, buffering=0)
+                break
+            except OSError as error:
+                if error.errno != errno.ENXIO:
+                    raise
+            if "w" in mode:
+                path.resolve().unlink()
+            elif stat.S_ISSOCK((status := path.stat()).st_mode):
+                if (other := self._ask(site, "await", status.st_ino)) and mode == "rb":
+                    path = other
+        inode = os.fstat(file.fileno()).st_ino
+        for rank in self.places[0].ranks_of(site) if mode != "rb" and self.starts else ():
+            with open(f"{self.nodes[rank]}/appends", "r+b") as table:
+                table.seek(8 * (inode % board.APPEND_SLOTS))
+                table.write(struct.pack("Q", inode * ("a" in mode)))
+        return file
+
+    def size(self, site, path):
+        status = (self.roots[site] / path).stat()
+        return (int(self._ask(site, "size", status.st_ino)) if stat.S_ISSOCK(status.st_mode)
+                else status.st_size)
+
+    def read(self, site, path):
+        with self.open(site, path) as file:
+            return file.readall()
+
     def write(self, site, path, data, mode="wb"):
         (self.roots[site] / path).parent.mkdir(parents=True, exist_ok=True)
-        with open(self.roots[site] / path, mode) as file:
+        with self.open(site, path, mode) as file:
             file.write(data)
 
-    def barrier(self, *members):
-        """Returns the bytes that it has sent."""
-        members = members or range(len(self.ranks))
-        world = fake.World(*[1] * len(members))
+    # ---- calls ----
+    def call(self, senders, receivers):
+        """Between these sites."""
+        boards = [self.watchers[self.places[0].ranks_of(site)[-1]].board
+                  for site in range(len(self.ranks))]
+        for clock in [boards[site].clock() for site in senders]:
+            for site in receivers:
+                boards[site].reach(clock)
 
-        def deliver(place, mail):
-            journal = self.journals[members[place.rank]]
-            group = sites.Sites([journal.start.sites[site] for site in members], place.rank,
-                                sites.by_mail(mail, range(len(members)), place.rank))
-            return delivery.at_barrier(
-                journal, group, [journal.start.disks[site] for site in members],
-                self.steps[journal.start.ranks[0]])
-        self.differing = world.run(deliver)[0]
-        return sum(world.sent_bytes.values())
+    def barrier(self, *members):
+        members = members or range(len(self.ranks))
+        self.call(members, members)
 
     def finish(self):
         return self._all(lambda rank: self.copies[rank].finish(self.steps[rank]))[0]
@@ -126,7 +212,7 @@ class Run:
 
     def await_polls(self):
         """Until the parents have dealt with all that happened before."""
-        copier = self.copies[0]._running[1]
+        copier = self.copies[0]._running[0]
         polls = copier._polls
         harness.wait_for(lambda: copier._polls > polls + 1, 60, 0.01,
                          story=lambda: self.link.failures)
@@ -136,7 +222,9 @@ class Run:
 
     def files(self):
         """Which all sites must have alike."""
-        found = list(map(files_in, self.roots))
+        found = [{str(path.relative_to(root)): self.read(site, path)
+                  for path in root.rglob("*") if path.exists() and not path.is_dir()}
+                 for site, root in enumerate(self.roots)]
         assert all(each == found[0] for each in found), list(map(sorted, found))
         return found[0]
 

@@ -12,34 +12,17 @@ import tracemalloc
 
 import harness
 import pytest
-from folder_sites import Run, files_in
 from world import fake
+from world.folder_sites import files_in
 
+from viaduct.common.messages.mail import WorldLost
 from viaduct.common.messages.place import Place, Site
 from viaduct.errors import ViaductError
 from viaduct.world import channel
 from viaduct.world.folder import attach, copier, disk, entries, missing, restoring, resume, stored
+from viaduct.world.folder.live import changes
 
 LARGE = random.Random(1).randbytes(3 << 20)
-
-
-@pytest.fixture
-def make(tmp_path, monkeypatch):
-    (tmp_path / "run/state").mkdir(parents=True)
-    (tmp_path / "run/spec.yaml").write_text(json.dumps({
-        "viaduct": "v1", "name": "world", "parallel": "torchrun", "worker": {"program": "true"},
-        "sites": [{"name": "a"}]}))
-    (tmp_path / "run/state/job").write_text("0123456789abcdef\n")
-    monkeypatch.setenv("VIADUCT_RUN", str(tmp_path / "run"))
-    monkeypatch.setattr(copier, "POLL_S", 0.01)
-    runs = []
-
-    def made(*arguments, **options):
-        runs.append(Run(tmp_path, *arguments, **options))
-        return runs[-1]
-    yield made
-    for run in runs:
-        run.kill()
 
 
 def saved_once(run):
@@ -217,12 +200,13 @@ def test_the_lines_that_all_sites_append_are_joined(make):
             for name in "table.csv", "answers.jsonl", "train.log":
                 run.write(site, name, b"%s%d\n" % (turn, site), "ab")
         run.barrier()
-        assert not run.differing
     lines = b"x0\nx1\nx2\ny0\ny1\ny2\n"
-    assert {(root / "answers.jsonl").read_bytes() for root in run.roots} == {lines}
+    for site in range(3):   # no call orders the lines of one turn
+        rows = run.read(site, "answers.jsonl").splitlines(True)
+        assert b"".join([*sorted(rows[:3]), *sorted(rows[3:])]) == lines
     run.finish()
     assert run.files() == {"table.csv": b"header\n" + lines, "answers.jsonl": lines,
-                           "train.log": b"x0\ny0\nx1\ny1\nx2\ny2\n"}
+                           "train.log": lines}
     assert not run.link.notices
 
 
@@ -318,7 +302,7 @@ def test_a_save_behind_a_link_out_of_the_folder_gets_a_notice(make, tmp_path_fac
     (outside / ("model.pt" if saves else "debug.log")).touch()
     run.stop_copying()
     if saves:
-        assert "scratch/model.pt at site" in run.link.notices["folder_not_copied"]
+        assert "scratch/model.pt at site" in run.link.notices["folder_incomplete"]
     else:
         assert not run.link.notices
 
@@ -328,7 +312,7 @@ def test_an_open_file_holds_up_the_copy_with_a_notice(make, monkeypatch):
     old = saved_once(run)
     run.stop_copying()
     for _ in range(2):
-        run.copies[0]._running[1]._check_starved()
+        run.copies[0]._running[0]._check_starved()
     assert not run.link.notices
     run.start()
     run.step()
@@ -337,7 +321,7 @@ def test_an_open_file_holds_up_the_copy_with_a_notice(make, monkeypatch):
         run.step(times=4)
         monkeypatch.setattr(copier, "STARVED_S", 0)
         harness.wait_for(lambda: run.link.notices, 60, 0.01)
-        assert "rank0.pt is open for writing at rank 0" in run.link.notices["folder_not_copied"]
+        assert "rank0.pt is open for writing" in run.link.notices["folder_not_copied"]
     run.start()
     assert run.files() == old
 
@@ -388,29 +372,38 @@ def test_a_program_that_overwrites_faster_than_the_copy_is_held(make, monkeypatc
     assert run.files() == {"ckpt.pt": b"%d" % step}
 
 
-def test_without_inotify(make):
+@pytest.mark.parametrize("is_blind", [False, True])
+def test_without_inotify(make, monkeypatch, is_blind):
+    if is_blind:
+        monkeypatch.setattr(changes.Changes, "_add",
+                            lambda self, *_: setattr(self, "is_blind", True) or -1)
     run = make()
     run.start()
-    for watcher in run.watchers:
-        changes = watcher._changes
-        changes._ready.unregister(changes._fd)
-        changes.is_blind = True
     run.step(times=3)
     run.write(1, "ckpt.pt", b"saved")
+    run.barrier()
+    assert run.files() == {"ckpt.pt": b"saved"}
     run.step()
     assert "ckpt.pt" in run.await_copy(3).entries
+    assert list(run.link.notices) == ["folder_unwatched"] * is_blind
 
 
 def test_a_rank_hears_of_a_save_on_another_node(make, monkeypatch):
-    monkeypatch.setattr("viaduct.world.folder.watcher.FLUSH_S", 0)
-    run = make((2,))
+    """As on NFS, the first node sees only its own new folder, and the second only its own file."""
+    run, note = make((2, 1), has_nodes=True), changes.Changes._note
     run.start()
-    run.journals[0].start = run.journals[0].start._replace(nodes=2)
-    run.watchers[0]._changes.any = lambda logs: False
+    first, last = (run.copies[rank]._keeper._nodes.own._changes for rank in (0, 2))
+    monkeypatch.setattr(changes.Changes, "_note", lambda self, *event: (
+        self is last or (self is first) != event[-1].endswith(".pt")) and note(self, *event))
     run.step(times=3)
-    run.write(0, "rank1.pt", b"saved")
-    run.step(1, 0)
-    assert "rank1.pt" in run.await_copy(3).entries
+    (run.roots[0] / "save").mkdir(parents=True)
+    run.barrier()
+    run.write(0, "save/rank1.pt", b"saved")
+    run.watchers[2].board.reach(run.watchers[0].board.clock())
+    assert run.files() == {"save/rank1.pt": b"saved"}
+    run.write(0, "save/more.pt", b"saved")
+    run.step(1, 0, 2)
+    assert "save/more.pt" in run.await_copy(3).entries
 
 
 def test_barriers_deliver_files_renames_and_deletions(make):
@@ -419,13 +412,12 @@ def test_barriers_deliver_files_renames_and_deletions(make):
     (run.roots[0] / "tmp").mkdir(parents=True)
     run.barrier()
     (run.roots[1] / "tmp/shard.pt").write_bytes(LARGE)
-    assert run.barrier(0, 1) < 1.1 * len(LARGE)
-    assert not files_in(run.roots[2])
-    assert run.barrier() < 1.1 * len(LARGE)
+    run.barrier(0, 1)
+    assert run.read(0, "tmp/shard.pt") == LARGE
     (run.roots[0] / "tmp").rename(run.roots[0] / "done")
-    assert run.barrier() < 20_000
+    run.barrier()
     assert run.files() == {"done/shard.pt": LARGE} and os.listdir(run.roots[2]) == ["done"]
-    assert run.barrier() < 300
+    assert sum(run.world.sent_bytes.values()) < 2.1 * len(LARGE)
     shutil.rmtree(run.roots[2] / "done")
     run.write(2, "done", b"now a file")
     for site in range(3):
@@ -465,7 +457,8 @@ def test_only_different_state_is_a_conflict(make):
         for name in "train.log", "metrics.csv", "hparams.yaml":
             run.write(site, name, b"%d" % site)
     run.barrier()
-    assert run.differing == ["hparams.yaml", "metrics.csv"]
+    assert "write hparams.yaml" in run.link.notices["folder_differs"]
+    assert {"hparams.yaml", "metrics.csv"} <= run.copies[0]._keeper.parts.differing
     run.finish()
     assert set(run.files().values()) == {b"equal", b"0"}
     assert run.aside(1) == {"train.log": b"1", "metrics.csv": b"1"}
@@ -473,11 +466,16 @@ def test_only_different_state_is_a_conflict(make):
     run.step()
     for site in 0, 1:
         run.write(site, "ckpt.pt", b"%d" % site)
-    with pytest.raises(ViaductError, match=r"sites a and b have different files ckpt\.pt"):
+    with pytest.raises(WorldLost):
         run.barrier()
-    run.step()
-    assert "different files ckpt.pt" in harness.wait_for(lambda: run.link.failures, 60, 0.01)[0]
-    assert run.start().step == 1 and run.files()["ckpt.pt"] == b"equal"
+    for _ in "a call", "a copy":
+        (failure, *_) = harness.wait_for(lambda: run.link.failures, 60, 0.01)
+        assert "sites a and b have different files ckpt.pt" in failure
+        assert run.start().step == 1 and run.files()["ckpt.pt"] == b"equal"
+        run.step()
+        for site in 0, 1:
+            run.write(site, "ckpt.pt", b"%d" % site)
+        run.step()
 
 
 def test_a_damaged_copy_is_replaced_or_named(make):
@@ -505,7 +503,7 @@ def test_a_folder_that_holds_the_run_directory_is_refused(make):
 
 
 def test_a_file_is_never_in_memory(make, monkeypatch):
-    monkeypatch.setattr("viaduct.world.folder.sites.PIECE_BYTES", 1 << 20)
+    monkeypatch.setattr("viaduct.world.folder.contents.pacing.WINDOW_BYTES_MAX", 1 << 20)
     run = make()
     run.start()
     run.write(0, "large.pt", b"")
@@ -564,18 +562,19 @@ def test_paths_in_exceptions(tmp_path):
     assert not missing.named_paths(RuntimeError("the output of a kernel was not found"))
 
 
-def test_fuzzed_indices_are_refused_or_stay_inside(make, tmp_path):
-    (tmp_path / "in/d").mkdir(parents=True)
-    (tmp_path / "in/d/f").write_text("x")
-    (tmp_path / "in/l").symlink_to("..")
-    stored.pack(tmp_path / "in", tmp_path / "copy", 1)
-    text = (tmp_path / "copy" / stored.INDEX).read_bytes()
+def test_fuzzed_indices_are_refused_or_stay_inside(make, monkeypatch):
+    monkeypatch.setattr("viaduct.world.folder.contents.staging.PIECE_BYTES_MIN", 1 << 20)
+    run = make((1,))
+    run.write(0, "d/f", LARGE)
+    (run.roots[0] / "l").symlink_to("..")
+    run.start()
+    text = (run.copy(0).folder / stored.INDEX).read_bytes()
     rng, accepted = random.Random(1), 0
     odd = ["../f", "/f", "l/f", "d/../../f", "d//f", "", ".", "\0", "\ud800", "n" * 256, "link",
            "gone", "d/g", -1, 1 << 70, 1.5, None, True, [], {}]
     for _ in range(4000):
         value = json.loads(text)
-        table = rng.choice(value[::2])
+        table = rng.choice([value[0], *value[2:]])
         key = rng.choice(sorted(table))
         if rng.random() < 0.5:
             table[str(rng.choice(odd))] = table.pop(key)
@@ -590,7 +589,7 @@ def test_fuzzed_indices_are_refused_or_stay_inside(make, tmp_path):
             continue
         accepted += 1
         for path in entries.present(index.entries).keys() - {"."}:
-            assert (tmp_path / "in" / path).parent.resolve().is_relative_to(tmp_path / "in")
+            assert (run.roots[0] / path).parent.resolve().is_relative_to(run.roots[0])
         assert not any("/" in location.blob for location in index.locations.values())
     assert 100 < accepted < 2000
 
@@ -667,7 +666,7 @@ def test_rows_that_each_site_writes_in_its_own_order_are_not_doubled(make):
     run.write(1, "train.jsonl", b"3\n1\n2\n")
     run.barrier()
     assert [len(files_in(root)["train.jsonl"]) for root in run.roots] == [6, 6]
-    assert list(run.differing) == ["train.jsonl"]
+    assert "write train.jsonl" in run.link.notices["folder_differs"]
 
 
 def test_a_site_whose_part_of_a_save_looks_like_a_report_goes_back_too(make):
@@ -676,12 +675,12 @@ def test_a_site_whose_part_of_a_save_looks_like_a_report_goes_back_too(make):
     for save in 1, 2, 3:
         run.step(times=2)
         run.write(0, "model.pt", b"%d" % save)
-        run.write(1, "samples_seen.json", b"%d" % save)
+        run.write(1, "samples_seen.json", b"%d0" % save)
         if save == 3:
             run.stop_copying()
         run.step(times=2)
         if save < 3:
             run.await_copy(4 * save - 2)
-    run.write(1, "samples_seen.json", b"4")
+    run.write(1, "samples_seen.json", b"40")
     run.start()
-    assert run.files() == {"model.pt": b"2", "samples_seen.json": b"2"}
+    assert run.files() == {"model.pt": b"2", "samples_seen.json": b"20"}

@@ -15,6 +15,7 @@ from ..native import hdf5
 from .labels import Label
 
 NEW, OLD = ".new-", ".old-"
+POOL = NEW + "pool"     # what the next copies of a program's folder will hold
 KEPT = "kept"       # the mark of `viaduct ckpt keep`
 
 
@@ -102,5 +103,5 @@ class Directory:
             else:
                 old.rename(final)
         for made in self.folder.glob(NEW + "*"):
-            if not made.name.startswith(NEW + token):
+            if not made.name.startswith((NEW + token, POOL)):
                 shutil.rmtree(made, ignore_errors=True)

@@ -51,6 +51,11 @@ def suffix_in(folder: Path) -> str:
     return SUFFIX if _call("wanted", os.fsencode(folder)) else ""
 
 
+def tag(plain_sha256: str, stored_sha256: str) -> str:
+    """Returns the end of a published file's name."""
+    return f".{plain_sha256[:8]}-{stored_sha256[:16]}{SUFFIX}"
+
+
 def stored_names(folder: Path | str, files: Sequence[tuple[str, str]]) -> list[str]:
     """The names under which a checkpoint has these files, each given by name and SHA-256."""
     there = set(os.listdir(folder))

@@ -269,6 +269,11 @@ def files_of(folder: Folder) -> list[str]:
     return stored_names(folder, [(f["name"], f["sha256"]) for f in _manifest(folder)["files"]])
 
 
+def members_of(folder: Folder) -> list[Member]:
+    """Returns what the manifest says of the same files."""
+    return [Member(f["name"], f["bytes"], f["sha256"]) for f in _manifest(folder)["files"]]
+
+
 def all_files(folder: Folder) -> list[str]:
     """Every file of the checkpoint, the manifest last."""
     manifest = _manifest(folder)

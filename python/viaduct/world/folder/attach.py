@@ -1,23 +1,21 @@
-"""The folder in the program's process: the step hooks, barriers, and state beside a save."""
+"""Attaches the folder to a program: the step hooks, the order of calls, and state beside a save."""
 from __future__ import annotations
 
 import atexit
 import gc
 import os
-import threading
 import weakref
-from collections.abc import MutableMapping, Sequence
+from collections.abc import MutableMapping
 from typing import Any, Callable
 
 from ... import patches
 from ...common.messages.place import Place
-from ...errors import ViaductError
 from .. import channel
 from ..export import outlook
-from ..group.observers import OBSERVERS, Gather, Observer, Treatment
-from . import delivery, elsewhere, missing, stored
+from ..group.observers import OBSERVERS
+from . import elsewhere, missing, stored
 from .journal import Journal, home_of
-from .sites import Sites
+from .ordering import Ordering
 from .watcher import Chunks, Watcher
 
 PARTS_MAX = 1024     # of one step
@@ -106,42 +104,12 @@ class Steps:
             self._watcher.write_extras(channel.steps())
 
 
-class Deliverer(Observer):
-    def __init__(self, place: Place, journal: Journal) -> None:
-        self._place, self._journal = place, journal
-        self._counting = threading.Lock()
-        self.calls = 0      # of the whole world
-
-    def crosses(self, ranks: Sequence[int], call: str, size_bytes: int,
-                treatment: Treatment | None) -> None:
-        if len(ranks) == self._place.size and not call.startswith(("send", "recv")):
-            with self._counting:
-                self.calls += 1
-
-    def barrier(self, ranks: Sequence[int], gather: Gather) -> None:
-        start = self._journal.start
-        members = sorted(set(map(self._place.site_of, ranks)))
-        disks = [start.disks[site] for site in members]
-        if len(set(disks)) == 1:
-            return
-        sites = Sites([start.sites[site] for site in members], members.index(self._place.site),
-                      lambda data, _: gather(data))
-        try:
-            for path in delivery.at_barrier(self._journal, sites, disks, channel.steps()):
-                channel.notice("folder_differs", (
-                    f"ranks at several sites write {path} in checkpoint.folder, and it does not "
-                    "get what all have written. If the program reads it, put the rank into its "
-                    "name."))
-        except (ViaductError, OSError) as error:
-            channel.fail(f"a barrier cannot deliver checkpoint.folder: {error}")
-
-
 def order_calls(place: Place) -> None:
     """Lets the calls of a rank's child order the files. That process counts no steps."""
     if channel.VARIABLE in os.environ:
         journal = Journal.latest(home_of(place.sites[place.site].name))
         if journal and journal.start.number == place.start:
-            OBSERVERS.append(Deliverer(place, journal))
+            OBSERVERS.append(Ordering(place, journal, is_rank=False))
 
 
 def attach(place: Place) -> None:
@@ -159,9 +127,9 @@ def attach(place: Place) -> None:
     journal, steps = Journal.latest(home_of(place.sites[place.site].name)), Steps()
     if journal and journal.start.number == place.start:
         _journals.append(journal)
-        deliverer = Deliverer(place, journal)
-        OBSERVERS.append(deliverer)
-        steps = Steps(lambda: Watcher(_journals[0], place.rank, _extras), lambda: deliverer.calls)
+        ordering = Ordering(place, journal)
+        OBSERVERS.append(ordering)
+        steps = Steps(lambda: Watcher(_journals[0], place.rank, _extras), lambda: ordering.calls)
         steps.must_tell = place.rank == 0 and bool(journal.start.resumed)
         if place.rank == 0:
             steps.checks_export = True

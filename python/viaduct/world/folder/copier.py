@@ -1,14 +1,17 @@
 """Copies finished saves while the program trains. A thread of each site's first parent."""
 from __future__ import annotations
 
-import threading
+import contextlib
 import time
 
 from ...common.native.link import Link
-from . import cuts, delivery, disk, entries, links, names
+from . import cuts, disk, entries, links, names, union
+from .entries import Listing
+from .gathering import Ending, Overwritten
 from .journal import Journal
-from .shelf import Overwritten, Shelf
-from .sites import Sites
+from .live.keeper import Keeper
+from .live.replica import Replica
+from .shelf import Hooks, Shelf, without_logs
 
 POLL_S = 0.2
 HOLD_POLLS = 5          # then ranks that wait at different steps try again
@@ -17,9 +20,13 @@ LINK_POLLS = 300
 
 
 class Copier:
-    def __init__(self, journal: Journal, shelf: Shelf, sites: Sites, link: Link) -> None:
-        self._journal, self._shelf, self._sites, self._link = journal, shelf, sites, link
-        self.ending = threading.Event()
+    def __init__(self, journal: Journal, shelf: Shelf, replica: Replica, keeper: Keeper | None,
+                 link: Link) -> None:
+        """keeper: None at a site that shares an earlier site's disk."""
+        self._journal, self._shelf, self._link = journal, shelf, link
+        self._replica, self._keeper, self._sites = replica, keeper, shelf.gatherer.supply.sites
+        self.ending = shelf.gatherer.ending
+        self.logs = journal.logs()      # the same at all sites
         self._tried = -1    # a cut
         self._overwritten = ""
         self._polls = 0
@@ -32,51 +39,79 @@ class Copier:
         """Until any site is ending."""
         while True:
             self.ending.wait(POLL_S)
-            found, is_ending = self._poll()
+            found, is_ending = self.poll()
             if is_ending or self._polls % LINK_POLLS == LINK_POLLS - 1:
                 self._check_links()
             if is_ending:
+                self._journal.end_hold()
                 return
             if found and found[0] > self._tried:
-                self._copy(found[0])
+                with contextlib.suppress(Ending):
+                    self._copy(found[0])
             self._polls += 1
             if self._overwritten and (self._polls % HOLD_POLLS == 0 or not self._journal.hold()):
                 self._journal.renew_hold()
             if time.monotonic() - self._checked_s > STARVED_S and not self._has_told:
                 self._check_starved()
 
-    def _poll(self) -> tuple[list[int], bool]:
+    def poll(self) -> tuple[list[int], bool]:
+        """Returns the cuts that all sites agree on, and whether one of them is ending."""
+        self._shelf.gatherer.supply.wires.check()
         journal = self._journal
         spans = [span for span in journal.spans() if span.last >= self._tried]
-        told = self._sites.share([spans, sorted(journal.logs()), self.ending.is_set()])
-        journal.add_logs(path for each in told for path in each[1])
+        learnt = self._keeper.parts.roles.logs - self.logs if self._keeper else ()
+        told = self._sites.share([spans, sorted(learnt), self.ending.is_set()])
+        new = {path for each in told for path in each[1]}
+        self.logs |= new
+        if self._keeper:
+            self._keeper.parts.roles.add(new)
         self._spans = [[cuts.Span(*span) for span in each[0]] for each in told]
         return cuts.cuts(self._spans, journal.start.disks), any(each[2] for each in told)
 
+    def own_logs(self) -> Listing:
+        """Returns the logs of this site's disk, as they are now."""
+        known, grown = self._keeper.logs() if self._keeper else ({}, {})
+        return {**known, **self._shelf.gatherer.offer(grown)}
+
+    def _is_settled(self) -> bool:
+        if not self._keeper or self._keeper.is_settled():
+            return True
+        time.sleep(POLL_S)
+        return False
+
     def _copy(self, cut: int) -> None:
         self._tried, self._overwritten = cut, ""
+        clock = cuts.batches_at(self._spans, self._journal.start.disks, cut)
+        self._replica.await_batches(clock)
+        claims = self._replica.history.advance(clock)
+        assert claims is not None, "a later cut has fewer batches"
 
         def staged() -> bool:
             """A second look may show that another site's part of this save came later."""
             self._journal.end_hold()
-            found = self._poll()[0]
+            self._shelf.gatherer.until(self._is_settled)
+            found = self.poll()[0]
             is_forgotten = any(not spans or spans[0].first > cut for spans in self._spans)
             return cut in found or is_forgotten
 
+        def published() -> None:
+            self._link.saved(self._shelf.step, False)
+            self._was_behind = False
+
         try:
-            if self._shelf.copy_cut(self._journal, cut, staged):
-                self._link.saved(self._shelf.step, False)
-                self._was_behind = False
+            self._shelf.copy_cut(self._journal, cut, without_logs(claims, self.logs),
+                                 Hooks(self.own_logs, staged, published))
+            self._replica.shorten_journal()
             self._journal.end_hold()
         except Overwritten as what:
             self._overwritten = f"the program overwrites {what} before it is copied"
 
     def _check_links(self) -> None:
         journal = self._journal
-        if not self._has_told_link and (
-                path := links.saved_outside(journal.root, journal.scan(), self._began_ns)):
+        if self._keeper and not self._has_told_link and (
+                path := links.saved_outside(journal.root, self._keeper.links(), self._began_ns)):
             self._has_told_link = True
-            self._link.notice("folder_not_copied", self._shelf.step, (
+            self._link.notice("folder_incomplete", self._shelf.step, (
                 f"{path} at site {self._sites.names[self._sites.own]} lies behind a link that "
                 "leads out of checkpoint.folder, so it has no copy. Save into the folder itself, "
                 "or name the link's target as checkpoint.folder"))
@@ -84,11 +119,16 @@ class Copier:
     def _check_starved(self) -> None:
         """Tells of a file that two checks in a row have found without a copy."""
         journal, copied = self._journal, self._shelf.step
-        saves = entries.saves(delivery.current(journal, journal.base(), copied + 1))
+        claims = without_logs(dict(self._replica.ledger.claims), self.logs)
+        saves = entries.saves({path: entry for path, versions in claims.items()
+                               for tag, entry in versions.items()
+                               if union.site_of(tag) == self._sites.own})
+        opened = sorted(self._keeper.open_state()) if self._keeper else []
         waiting = [path for path, entry in saves.items()
-                   if entry.step > copied and not (copied and names.is_pulse(path))]
+                   if entry.step > copied and not (copied and names.is_pulse(path))] or opened
         if waiting and self._was_behind:
-            reason = self._overwritten or journal.doubt() or (
+            reason = self._overwritten or "".join(
+                f"{path} is open for writing" for path in opened[:1]) or journal.doubt() or (
                 "the ranks of all sites have not begun a step after a finished save")
             self._link.notice("folder_not_copied", self._shelf.step, (
                 f"{min(waiting)} at site {self._sites.names[self._sites.own]} has no copy after "

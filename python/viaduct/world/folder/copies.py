@@ -1,32 +1,40 @@
-"""The folder as a parent sees it. Only each site's first parent works; the others wait for it."""
+"""The folder as a parent sees it. Each site's first parent works, and each node's first watches."""
 from __future__ import annotations
 
 import contextlib
 import json
 import os
+import shutil
 import threading
-from collections.abc import Iterator, Mapping
+import traceback
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Callable, NamedTuple, cast
+from typing import Any, Callable
 
+from ...common.checkpoint.directory import POOL
 from ...common.messages.mail import Mail, WorldLost
 from ...common.messages.place import Place
 from ...common.native.link import Link, Stopped
 from ...errors import ViaductError
-from . import delivery, disk, elsewhere, entries, missing, restoring, resume, sites, union
+from . import disk, elsewhere, entries, levelling, missing, restoring, sites, union
+from .contents.supply import Supply
 from .copier import Copier
-from .journal import Base, Journal, Start, home_of
+from .gathering import Gatherer, Overwritten
+from .journal import Journal
+from .live import board
+from .live.keeper import Keeper
+from .live.node import Node
+from .live.nodes import Nodes
+from .live.replica import Replica
 from .opens import Opens
 from .placing import Aside
-from .shelf import Overwritten, Shelf, folder_of
+from .shelf import Hooks, Shelf, folder_of, without_logs
+from .starting import Restored, Starter, tell_aside
+from .wires import Wires
 
 PROGRESS_S = 1.0
 SIGNAL_S = 120.0
-
-
-class Restored(NamedTuple):
-    step: int
-    args: list[str]     # worker.resume_args for this copy
+LAST_ROUNDS = 3
 
 
 def newest_key(site: str) -> tuple[int, int, int]:
@@ -34,35 +42,29 @@ def newest_key(site: str) -> tuple[int, int, int]:
     return max(map(restoring.key_of, [None, *restoring.labels_in(folder_of(site)).values()]))
 
 
-def _check(root: Path) -> None:
-    run = Path(os.environ["VIADUCT_RUN"]).resolve()
-    if run.is_relative_to(root):
-        raise ViaductError(f"checkpoint.folder is {root}, which holds the run directory. Let the "
-                           "program save in a folder of its own, or choose another --dir.")
-    if any(root.is_relative_to(run / name) for name in ("ckpt", "state")):
-        raise ViaductError(f"checkpoint.folder is {root}, where Viaduct keeps its own files")
-    if root.exists() and not root.is_dir():
-        raise ViaductError(f"checkpoint.folder is {root}, which is no folder")
-
-
 class Copies:
-    def __init__(self, place: Place, link: Link, mail: Mail | None,
-                 settings: Mapping[str, Any]) -> None:
-        """settings: those of VIADUCT_LOOP."""
-        post = cast(Mail, mail)     # a single rank has none, and nobody to write to
-        self._place, self._link, self._post = place, link, post
-        folder = settings["torchrun"]["folder"]
-        self._root = Path(folder).resolve() if folder else None
-        self._resume_args = settings["torchrun"]["resume_args"] or []
+    def __init__(self, place: Place, link: Link, mail: Mail | None, settings: Mapping[str, Any],
+                 steps: Callable[[], int]) -> None:
+        """settings: those of VIADUCT_LOOP. steps: gives the step of this parent's program."""
+        self._place, self._link, self._steps = place, link, steps
+        self._wires = Wires(mail, place.rank, self._failed)
+        self._post, self._spec = self._wires.mail, settings["torchrun"]
+        self._root = Path(self._spec["folder"]).resolve() if self._spec["folder"] else None
         self._name = place.sites[place.site].name
-        firsts = [place.ranks_of(site)[0] for site in range(len(place.sites))]
-        self._sites = sites.Sites([site.name for site in place.sites], place.site,
-                                  sites.by_mail(post, firsts, place.site))
-        self._shelf = Shelf(place, self._sites, link.generation,
-                            settings["checkpoint"]["keep"] or 0)
-        self._running: tuple[Journal, Copier, threading.Thread] | None = None
-        self._error: Exception | None = None
+        self._sites = sites.Sites([site.name for site in place.sites], place.site, self._post,
+                                  [place.ranks_of(site)[0] for site in range(len(place.sites))])
+        self._is_first = place.rank in self._sites.ranks
+        if self._is_first:
+            home = folder_of(self._name)
+            self._supply = Supply(home / POOL, self._root or home, self._sites, self._wires)
+            self._shelf = Shelf(place, Gatherer(self._root or home, self._supply), link.generation,
+                                settings["checkpoint"]["keep"] or 0)
+        self._live: tuple[Journal, Replica] | None = None
+        self._keeper: Keeper | None = None
+        self._running: tuple[Copier, threading.Thread] | None = None
+        self._closed = threading.Event()
         self._opens: tuple[Opens, int] | None = None      # with the step of the save
+        self.environment: dict[str, str] = {}       # for the program, after restore()
         self.handlers: dict[str, Callable[..., Any]] = {"missing": self.cause_of_missing,
                                                         "first_step": self._check_resume}
 
@@ -74,17 +76,70 @@ class Copies:
         """Of the newest copy, in a site's first parent."""
         return self._shelf.step
 
-    def restore(self) -> Restored | None:
-        """Collective. None: there is no save to resume from."""
-        if self._root and self._place.sites[self._place.site].nodes > 1:
-            restoring.check_nodes(self._root, self._place, self._post)
-        found = self._by_first_parent(self._restore)
+    def restore(self, node: str, scratch: str) -> Restored | None:
+        """Prepares the folder, and begins to keep it. Collective. None: there is no save.
+
+        node: names this parent's node inside its site. scratch: a private folder on that node.
+        """
+        has_inodes = not self._root or self._place.sites[self._place.site].nodes == 1 or (
+            restoring.check_nodes(self._root, self._place, self._post))
+        homes = dict(reversed(self._collect(self._place.ranks_of(self._place.site),
+                                            [node, scratch])))
+        found, disks, paths, homes = self._by_first_parent(lambda: [*self._restore(), homes])
+        if self._root:
+            home = homes[node] if os.path.isdir(homes[node]) else scratch
+            self.environment[board.VARIABLE] = os.path.join(home, "folder")
+            if len(set(disks)) > 1:
+                self.environment[board.PATHS] = "\n".join(paths)
+            with self._naming_site():
+                self._keep(self._root, disks, home == scratch, has_inodes)
         if found and self._root and self._place.rank == 0 and self._shelf.newest:
             self._opens = Opens(self._root, entries.saves(self._shelf.newest.entries)), self.step
-        is_first = self._place.rank == self._place.ranks_of(self._place.site)[0]
-        if self._root and is_first and (journal := Journal.latest(home_of(self._name))):
-            self._start_copier(journal)
         return Restored(*found) if found else None
+
+    def _restore(self) -> tuple[Restored | None, list[int], list[str]]:
+        if len(self._place.sites) > 1:
+            threading.Thread(target=missing.serve, args=(self._post,), daemon=True).start()
+        self._shelf.directory.tidy(str(self._place.start))
+        if not self._root:
+            return None, [], []
+        starter = Starter(self._spec["folder"], self._place, self._shelf, self._link)
+        journal, base, restored = starter.run(self._spec["resume_args"] or [])
+        self._live = journal, Replica(self._supply, journal, base)
+        self._supply.keep_tidy()
+        return restored, journal.start.disks, starter.paths()
+
+    def _keep(self, root: Path, disks: list[int], watches: bool, has_inodes: bool) -> None:
+        """Starts the watchers of a disk's nodes, its keeper, and the site's copier."""
+        place = self._place
+        ranks = [rank for site, its in enumerate(disks) if its == disks[place.site]
+                 for rank in place.ranks_of(site)]
+        folder = self.environment[board.VARIABLE]
+        node = Node(root, folder, self._wires, ranks[0]) if watches else None
+        told = self._collect(ranks, [watches, has_inodes])
+        if told and node and self._live:
+            nodes = Nodes(self._wires, [rank for rank, each in zip(ranks, told) if each[0]], node)
+            self._keeper = Keeper(self._live[0], self._supply, self._live[1], nodes, self._link,
+                                  self._steps)
+            if len(set(disks)) > 1 and not all(each[1] for each in told):
+                self._keeper.hold_calls("its nodes number the folder's files differently")
+            sites.send(self._post, ranks[1:], b"folder-kept", b"")
+        else:
+            sites.take(self._post, ranks[0], b"folder-kept")
+        if node and self._live:
+            self._supply.transfer.is_link_busy = lambda: bool(node.words[board.RECEIVES])
+            copier = Copier(self._live[0], self._shelf, self._live[1], self._keeper, self._link)
+            self._running = copier, self._wires.spawn(copier.run)
+
+    def _failed(self, error: Exception) -> None:
+        if self._live:
+            self._live[0].end_hold()
+        # A scheduler's signal to all processes also ends the program: that is no failure.
+        if not isinstance(error, (WorldLost, Stopped)) and not self._closed.wait(
+                SIGNAL_S if isinstance(error, InterruptedError) else 0):
+            if not isinstance(error, (OSError, ViaductError)):
+                traceback.print_exception(type(error), error, error.__traceback__)
+            self._link.fail(f"site {self._name} cannot keep checkpoint.folder: {error}")
 
     def _check_resume(self) -> None:
         if self._opens and not self._opens[0].close():
@@ -100,22 +155,42 @@ class Copies:
     def close(self) -> None:
         if self._opens:
             self._opens[0].close()
-        if self._running:
-            self._running[1].ending.set()
+        self._closed.set()
+        self._wires.ended.set()
+        with contextlib.suppress(OSError):      # the next start removes what is left
+            if self._keeper:
+                self._keeper.close()
+        if self._is_first:
+            self._supply.scratch.close()
+
+    def _collect(self, ranks: Sequence[int], value: object) -> list[Any]:
+        """Gives the first of these ranks the values of all."""
+        if self._place.rank != ranks[0]:
+            sites.send(self._post, ranks[:1], b"folder-collect", json.dumps(value).encode())
+            return []
+        return [value, *(entries.loads(sites.take(self._post, rank, b"folder-collect"))
+                         for rank in ranks[1:])]
 
     def _by_first_parent(self, work: Callable[[], Any]) -> Any:
         first, *others = self._place.ranks_of(self._place.site)
         if self._place.rank != first:
             return entries.loads(sites.take(self._post, first, b"folder-done"))
+        with self._naming_site(), self._showing_progress():
+            result = work()
+            self._sites.share()     # a site may share its folder with one that is slower
+        sites.send(self._post, others, b"folder-done", json.dumps(result).encode())
+        return result
+
+    @contextlib.contextmanager
+    def _naming_site(self) -> Iterator[None]:
         try:
-            with self._showing_progress():
-                result = work()
-                self._sites.share()     # a site may share its folder with one that is slower
+            yield
         except (disk.Changed, Overwritten) as what:
             raise ViaductError(f"{what} in checkpoint.folder has changed while the program was not "
                                "running. End the process that writes it, and resume.") from None
-        sites.send(self._post, others, b"folder-done", json.dumps(result).encode())
-        return result
+        except OSError as error:
+            raise ViaductError(
+                f"site {self._name} cannot keep checkpoint.folder: {error}") from None
 
     @contextlib.contextmanager
     def _showing_progress(self) -> Iterator[None]:
@@ -131,119 +206,53 @@ class Copies:
         finally:
             done.set()
 
-    def _restore(self) -> Restored | None:
-        place, root, shelf, home = self._place, self._root, self._shelf, home_of(self._name)
-        if len(place.sites) > 1:
-            threading.Thread(target=missing.serve, args=(self._post,), daemon=True).start()
-        shelf.directory.tidy(str(place.start))
-        if not root:
-            return None
-        _check(root)
-        earlier = Journal.latest(home)
-        told = self._sites.share([Journal.has_begun(home),
-                                  sorted(earlier.logs() if earlier else [])])
-        has_begun, logs = any(each[0] for each in told), {path for each in told for path in each[1]}
-        back = restoring.went_back(self._sites, self._link.generation)
-        restoring.choose(shelf, self._sites, self._link, back)
-        restoring.salvage(shelf, self._sites,
-                          earlier if earlier and earlier.start.generation > back[0] else None)
-        restored = self._resumes(root)
-        start = Start(place.start, self._link.generation, str(root), self._sites.names,
-                      restoring.find_disks(root, self._sites, place.start),
-                      list(place.ranks_of(place.site)), place.sites[place.site].nodes,
-                      restored.step if restored else 0, "", "", restoring.boot())
-        if shelf.newest:
-            logs |= {path for path, each in shelf.newest.entries.items()
-                     if each.kind == entries.LOG}
-        if shelf.newest and earlier and start.disks[self._sites.own] == self._sites.own:
-            restoring.drop_replaced(root, shelf.newest, earlier)
-        base = self._prepare(Journal(home, start), logs, is_first=not (has_begun or shelf.newest))
-        if shelf.newest:
-            start = start._replace(origin=shelf.newest.label["id"],
-                                   resumed=str(shelf.newest.folder) if restored else "")
-        if shelf.step:
-            self._link.saved(shelf.step, False)
-        self._sites.share()     # all have the first copy before any site counts as begun
-        Journal(home, start).begin(base, logs)
-        return restored
-
-    def _prepare(self, journal: Journal, logs: set[str], is_first: bool) -> Base:
-        root, disks, aside = journal.root, journal.start.disks, Aside(journal.root)
-        listing: entries.Listing = {}
-        if disks[self._sites.own] == self._sites.own:
-            listing = (disk.scan(root) if is_first else
-                       restoring.reset(root, self._shelf.newest, logs, aside))
-        base = restoring.level(root, self._sites, disks, listing, aside)
-        self._tell(aside, "another site has other files of these names" if is_first else
-                   f"the run goes on from the files of step {self.step}" if self.step else
-                   "no save was followed by a step of all ranks, and copied")
-        if is_first and base.listing.keys() - {entries.ROOT}:   # the program may overwrite these
-            self._copy_whole(journal, base.listing, self._shelf.label(0))
-        return base
-
-    def _resumes(self, root: Path) -> Restored | None:
-        copy = self._shelf.newest
-        if not copy or not entries.saves(copy.entries):
-            return None
-        try:
-            return Restored(self.step, resume.expand(self._resume_args, root, copy.entries))
-        except resume.NoMatch as argument:
-            self._link.notice("folder_no_match", self.step, (
-                f"nothing that the program has saved matches {argument} of worker.resume_args, so "
-                f"it cannot resume. It has saved {max(entries.saves(copy.entries))}."))
-            return None
-
-    def _start_copier(self, journal: Journal) -> None:
-        copier = Copier(journal, self._shelf, self._sites, self._link)
-
-        def run() -> None:
-            try:
-                copier.run()
-            except (WorldLost, Stopped) as error:
-                self._error = WorldLost(str(error))
-            except Exception as error:
-                self._error = error
-                # A scheduler's signal to all processes also ends the program: that is no failure.
-                if not copier.ending.wait(SIGNAL_S if isinstance(error, InterruptedError) else 0):
-                    self._link.fail(f"site {self._name} cannot copy checkpoint.folder: {error}")
-            finally:
-                journal.end_hold()
-
-        self._running = journal, copier, threading.Thread(target=run, name="viaduct-folder",
-                                                          daemon=True)
-        self._running[2].start()
+    def _converge(self, replica: Replica) -> union.Claims:
+        """Applies all batches at all sites, which may make further ones. Returns the result."""
+        keeper = self._keeper
+        if keeper:
+            keeper.last_look()
+        for _ in range(LAST_ROUNDS):    # a process that is left may never stop to write its log
+            replica.await_batches(clock := self._sites.share(replica.received[replica.site]))
+            if keeper:
+                keeper.reach(*clock)
+        replica.history.advance(clock)
+        return replica.history.ledger.claims
 
     def _finish(self, step: int) -> int:
-        if not self._running:
+        if not self._running or not self._live:
             self._shelf.copy_nothing(max(self._sites.share(step)))
             return self.step
-        journal, copier, thread = self._running
+        (journal, replica), (copier, thread), shelf = self._live, self._running, self._shelf
         copier.ending.set()
-        thread.join()
-        if self._error:
-            raise self._error
-        step = max(self.step, *self._sites.share(step))
-        base, aside = journal.base(), Aside(journal.root)
-        listing = delivery.current(journal, base, max(step, 1))
-        if len(set(journal.start.disks)) > 1:
-            listing = delivery.Delivery(journal.root, self._sites, journal.start.disks, base,
-                                        aside).run(listing).listing
-        self._tell(aside, "another site has written other files of these names")
-        if self._place.rank == 0 and step and not entries.saves(listing):
+        while thread.is_alive():
+            thread.join(PROGRESS_S)
+            self._wires.check()
+        copier.ending.clear()
+        step = max(self._sites.share(max(step, self.step)))
+        claims = self._converge(replica)
+        copier.poll()
+        claims = without_logs(claims, copier.logs)
+        shelf.gatherer.resolve(claims)      # raises if a file can never arrive
+        if self._keeper:
+            self._keeper.complete()
+        if not step:    # what a program without steps writes is its save
+            claims = {path: {tag: entry._replace(step=1) if tag else entry
+                             for tag, entry in versions.items()}
+                      for path, versions in claims.items()}
+        if self._place.rank == 0 and step and not entries.saves(union.resolve(claims)):
             self._link.notice(elsewhere.NOTICE, step, (
                 f"the program has saved no state in checkpoint.folder, which is {journal.root}, so "
                 "the run's checkpoint has none. Name the folder in which the program saves"))
-        self._copy_whole(journal, listing, self._shelf.label(step, final=True))
+        logs, aside = copier.own_logs(), Aside(journal.root)
+        with shelf.gatherer.holding(entry.key for entry in logs.values()):
+            shelf.copy(journal, claims, shelf.label(step, final=True), Hooks(lambda: logs))
+            if self._keeper and shelf.newest:
+                levelling.place(journal.root, self._supply.catalog, logs,
+                                {path: entry for path, entry in shelf.newest.entries.items()
+                                 if entry.kind == entries.LOG}, aside)
+        tell_aside(self._link, shelf, aside, "another site has written other files of these names")
         for *_, path in journal.extras():     # a change of the key would not reach them
             path.unlink()
+        self.close()
+        shutil.rmtree(self._supply.pool.folder, ignore_errors=True)
         return step
-
-    def _copy_whole(self, journal: Journal, listing: entries.Listing,
-                    label: dict[str, Any]) -> None:
-        listings = self._sites.share(entries.present(listing))
-        self._shelf.copy(journal, union.claims(list(map(entries.decode, listings))), label)
-
-    def _tell(self, aside: Aside, reason: str) -> None:
-        if aside.paths:
-            self._link.notice("folder_set_aside", self.step,
-                              f"site {self._name} has {aside.describe()}, because {reason}")

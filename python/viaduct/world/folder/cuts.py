@@ -1,8 +1,9 @@
 """Finds the steps at which no save was under way. No I/O.
 
-Before each step, each rank notes what it sees in the folder. The first rank that comes to a step
-sees nothing that was written after it, and the last sees all that was written before it. So if all
-ranks of a disk have seen the same, that is exactly what was written before the step: a cut.
+Before each step, each rank notes the number of the last batch of changes at its disk. The first
+rank that comes to a step sees nothing that was written after it, and the last sees all that was
+written before it. So if all ranks of a disk have seen the same, that is exactly what was written
+before the step: a cut.
 
 Ranks may make different numbers of steps, as with uneven inputs, but they make the same calls of
 the whole world. So a step's number here is its moment: see Clock.
@@ -29,28 +30,28 @@ class Clock:
 
 
 class Span(NamedTuple):
-    """The steps after which the folder had this digest."""
+    """The steps after which the folder had this state."""
 
     first: int
     last: int
-    digest: str
+    state: str
     is_over: bool   # a rank has seen a change since
 
 
 def spans_of(marks: Sequence[tuple[int, str]], step: int) -> list[Span]:
-    """Of a rank at this step. marks: from which step it saw which digest; empty: it is unsure."""
+    """Of a rank at this step. marks: from which step it saw which state; empty: it is unsure."""
     ends = [first - 1 for first, _ in marks[1:]]
-    return [Span(first, min(last, step), digest, i < len(ends))
-            for i, ((first, digest), last) in enumerate(zip(marks, [*ends, step]))
-            if digest and first <= step]
+    return [Span(first, min(last, step), state, i < len(ends))
+            for i, ((first, state), last) in enumerate(zip(marks, [*ends, step]))
+            if state and first <= step]
 
 
 def agreed(observers: Sequence[list[Span]]) -> list[Span]:
     """What all have seen alike."""
     def both(ours: list[Span], theirs: list[Span]) -> list[Span]:
-        return [Span(max(a.first, b.first), min(a.last, b.last), a.digest, a.is_over or b.is_over)
+        return [Span(max(a.first, b.first), min(a.last, b.last), a.state, a.is_over or b.is_over)
                 for a in ours for b in theirs
-                if a.digest == b.digest and a.first <= b.last and b.first <= a.last]
+                if a.state == b.state and a.first <= b.last and b.first <= a.last]
     return functools.reduce(both, observers)
 
 
@@ -64,6 +65,12 @@ def cuts(sites: Sequence[list[Span]], disks: Sequence[int]) -> list[int]:
         if len(around) == len(by_disk) and not _is_split(around, step):
             found.append(step)
     return found
+
+
+def batches_at(sites: Sequence[list[Span]], disks: Sequence[int], cut: int) -> list[int]:
+    """Returns how many batches of changes each site had made at a cut."""
+    return [next(int(span.state) for span in spans if span.first <= cut <= span.last)
+            if disks[site] == site else 0 for site, spans in enumerate(sites)]
 
 
 def _is_split(around: list[Span], step: int) -> bool:

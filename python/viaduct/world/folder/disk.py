@@ -1,18 +1,17 @@
 """Reads the folder while the program may change it."""
 from __future__ import annotations
 
-import contextlib
 import hashlib
+import itertools
 import json
 import os
 import stat
 import time
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
-from typing import Callable
 
-from . import names
-from .entries import ABSENT, DIR, FILE, LINK, LOG, ROOT, Entry, Listing
+from . import entries, names
+from .entries import ABSENT, DIR, FILE, LINK, LOG, ROOT, SOCKET, Entry, Listing
 
 CHUNK_BYTES = 1 << 20
 CLOCK_OF_FILES = 5      # CLOCK_REALTIME_COARSE
@@ -25,7 +24,7 @@ class Changed(Exception):
     """A file is no longer the one that was listed."""
 
 
-def _entry(kind: str, status: os.stat_result) -> Entry:
+def entry_of(kind: str, status: os.stat_result) -> Entry:
     return Entry(kind, status.st_size if kind == FILE else 0, status.st_mtime_ns,
                  status.st_mode & 0o777, status.st_ino)
 
@@ -34,57 +33,77 @@ def look(root: Path, path: str, revalidate: bool = False) -> Entry:
     """revalidate: another node may have written it, which NFS shows only to open()."""
     full = f"{root}/{path}"
     try:
+        if revalidate and path != ROOT:
+            os.close(os.open(os.path.dirname(full), os.O_DIRECTORY))
         status = os.lstat(full)
         if stat.S_ISLNK(status.st_mode):
             target = os.readlink(full)
             if target.startswith(f"{root}/"):   # other sites have the folder elsewhere
                 target = os.path.relpath(target, os.path.dirname(full))
-            return _entry(LINK, status)._replace(content=target)
+            return entry_of(LINK, status)._replace(content=target)
+        if stat.S_ISSOCK(status.st_mode):
+            return entry_of(SOCKET, status)
         if not stat.S_ISREG(status.st_mode):
-            return _entry(DIR, status) if stat.S_ISDIR(status.st_mode) else ABSENT
+            return entry_of(DIR, status) if stat.S_ISDIR(status.st_mode) else ABSENT
         if revalidate:
             with open(full, "rb", buffering=0) as file:
                 status = os.fstat(file.fileno())
-        return _entry(FILE, status)
+        return entry_of(FILE, status)
     except VANISHED:
         return ABSENT
 
 
-def scan(root: Path, logs: Collection[str] = (), revalidate: bool = False,
-         enter: Callable[[str], None] | None = None) -> Listing:
-    """logs: beside those with the name of one. enter: is called before a folder is read."""
-    listing, paths = {}, [ROOT]
-    while paths:
-        path = paths.pop()
+def children(root: Path, folder: str) -> list[tuple[str, bool]]:
+    """Returns the paths in a folder, and whether each is a folder itself."""
+    try:
+        with os.scandir(f"{root}/{folder}") as found:
+            return [(entries.below(folder, each.name), each.is_dir(follow_symlinks=False))
+                    for each in itertools.islice(found, entries.ENTRIES_MAX + 1)
+                    if not names.is_ignored(each.name)]
+    except VANISHED:
+        return []
+
+
+def walk(root: Path) -> list[str]:
+    """Returns all paths. It reads only names, so too large a folder is refused quickly."""
+    paths, folders = [ROOT], [ROOT]
+    while folders:
+        found = children(root, folders.pop())
+        paths += [path for path, _ in found]
+        folders += [path for path, is_folder in found if is_folder]
+        entries.check_count(len(paths))
+    return paths
+
+
+def scan(root: Path, logs: Collection[str] = (), revalidate: bool = False) -> Listing:
+    """Lists the folder. logs: beside those with the name of one."""
+    listing = {}
+    for path in walk(root):
         entry = look(root, path, revalidate)
         if entry.kind == FILE and (path in logs or names.is_log(path)):
             entry = entry._replace(kind=LOG)
-        if entry is not ABSENT:
+        if entry is not ABSENT and entry.kind != SOCKET:
             listing[path] = entry
-        if entry.kind == DIR:
-            if enter:
-                enter(path)
-            with contextlib.suppress(*VANISHED):
-                paths += [name if path == ROOT else f"{path}/{name}"
-                          for name in os.listdir(f"{root}/{path}") if not names.is_ignored(name)]
     return listing
 
 
-def await_tick(entries: Iterable[Entry]) -> None:
+def await_tick(files: Iterable[Entry]) -> None:
     """Until a further write would get another time. Lustre has whole seconds."""
-    newest = max((entry.mtime_ns for entry in entries if entry.has_bytes), default=0)
+    newest = max((entry.mtime_ns for entry in files if entry.has_bytes), default=0)
     until = newest + (1 if newest % _SECOND_NS else _SECOND_NS)
     ahead_ns = _SECOND_NS // 50 + until - newest    # a time further ahead is of another clock
     while 0 < until - time.clock_gettime_ns(CLOCK_OF_FILES) <= ahead_ns:
         time.sleep(0.0005)
 
 
-def read(root: Path, path: str, entry: Entry) -> Iterator[bytes]:
+def read(file_path: Path, entry: Entry, offset: int = 0,
+         size_bytes: int | None = None) -> Iterator[bytes]:
     """Raises Changed, at the latest after the last chunk. A log may have grown."""
     try:
-        with open(root / path, "rb", buffering=0) as file:
-            left = entry.size_bytes
-            while entry.kind == LOG or _entry(FILE, os.fstat(file.fileno())).stamp == entry.stamp:
+        with open(file_path, "rb", buffering=0) as file:
+            file.seek(offset)
+            left = entry.size_bytes if size_bytes is None else size_bytes
+            while entry.kind == LOG or entry_of(FILE, os.fstat(file.fileno())).stamp == entry.stamp:
                 if not left:
                     return
                 chunk = file.read(min(left, CHUNK_BYTES))
@@ -94,7 +113,7 @@ def read(root: Path, path: str, entry: Entry) -> Iterator[bytes]:
                 yield chunk
     except (*VANISHED, IsADirectoryError):
         pass
-    raise Changed(path)
+    raise Changed(file_path.name)
 
 
 def whole_json(root: Path, path: str) -> bytes | None:
@@ -116,13 +135,17 @@ def sha256_of(chunks: Iterable[bytes]) -> str:
     return hasher.hexdigest()
 
 
-def begins_with(root: Path, path: str, earlier: Entry) -> bool:
-    """Whether the file has only grown. earlier: with its hash."""
-    try:
-        return not earlier.size_bytes or earlier.content == sha256_of(
-            read(root, path, earlier._replace(kind=LOG)))
-    except Changed:
-        return False
+def begins_with(file_path: Path, pieces: Iterable[tuple[str, int]]) -> bool:
+    """Whether the file begins with these pieces, each given by its hash and its size."""
+    offset = 0
+    for sha256, size_bytes in pieces:
+        try:
+            if sha256 != sha256_of(read(file_path, Entry(LOG), offset, size_bytes)):
+                return False
+        except Changed:
+            return False
+        offset += size_bytes
+    return True
 
 
 def checked(chunks: Iterable[bytes], sha256: str, error: Exception) -> Iterator[bytes]:

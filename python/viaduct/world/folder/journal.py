@@ -13,10 +13,10 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from . import cuts, disk, entries
-from .entries import Listing
+from . import cuts, entries
 
 MARKS_KEPT = 32
+BATCHES, CONTENTS = "batches", "contents"       # the files with rows
 
 
 class Start(NamedTuple):
@@ -31,14 +31,6 @@ class Start(NamedTuple):
     origin: str         # the id of the copy that was restored, if any
     resumed: str        # its path, if it holds a save
     boot: list[str]     # the host, and the id of its boot
-
-
-class Base(NamedTuple):
-    """The site's folder after the last delivery."""
-
-    id: str             # equal at sites that have nothing to give each other
-    listing: Listing
-    contested: list[str]    # logs that several sites write; each keeps its own until the end
 
 
 def home_of(site: str) -> Path:
@@ -73,40 +65,43 @@ class Journal:
         """Whether a program of this run may have written into the site's folder."""
         return (home / "latest").exists()
 
-    def begin(self, base: Base, logs: Iterable[str]) -> None:
+    def begin(self, logs: Iterable[str]) -> None:
         (self.folder / "logs").mkdir(parents=True, exist_ok=True)
-        self.set_base(base)
         self.add_logs(logs)
         _store(self.folder.parent / "latest", self.start)
         for other in self.folder.parent.glob("start-*"):
             if other != self.folder:
                 shutil.rmtree(other, ignore_errors=True)
 
-    def scan(self) -> Listing:
-        return disk.scan(self.root, self.logs(), self.is_shared)
-
     @property
     def is_shared(self) -> bool:
         """Whether another node may write into the folder."""
         return self.start.nodes > 1 or len(set(self.start.disks)) < len(self.start.disks)
 
-    def base_stamp(self) -> tuple[object, ...]:
-        """Changes with each delivery."""
-        return disk.look(self.folder, "base").stamp
+    # ---- the changes, from which the next start can copy a save that has no copy yet ----
+    def append(self, name: str, rows: Iterable[object]) -> None:
+        with open(self.folder / name, "a") as file:
+            file.writelines(json.dumps(row) + "\n" for row in rows)
 
-    def base(self) -> Base:
-        name, rows, contested = _load(self.folder / "base", ["", {}, []])
-        return Base(name, {path: entries.Entry(*row) for path, row in rows.items()}, contested)
+    def replace(self, name: str, rows: Iterable[object]) -> None:
+        self.append(f".{name}", rows)
+        (self.folder / f".{name}").replace(self.folder / name)
 
-    def set_base(self, base: Base) -> None:
-        _store(self.folder / "base", base)
+    def rows(self, name: str) -> list[Any]:
+        """Returns what was appended, without a last row that a kill has cut short."""
+        found = []
+        with contextlib.suppress(FileNotFoundError, entries.Malformed):
+            with open(self.folder / name, "rb") as file:
+                for line in file:
+                    found.append(entries.loads(line))
+        return found
 
     def logs(self) -> set[str]:
         """Files that have behaved like logs."""
         return {path for file in (self.folder / "logs").glob("[!.]*") for path in _load(file, [])}
 
     def add_logs(self, paths: Iterable[str]) -> None:
-        if new := sorted(set(paths) - self.logs()):
+        if new := sorted(paths):
             _store(self.folder / "logs" / entries.hash_of(new), new)
 
     # ---- what the ranks have seen ----
@@ -116,12 +111,6 @@ class Journal:
 
     def set_marks(self, rank: int, marks: list[tuple[int, str]], doubt: str) -> None:
         _store(self.folder / f"marks-{rank}", [marks, doubt])
-        if self.start.nodes > 1 and not doubt:
-            _store(self.folder / "rumor", marks[-1][1])
-
-    def rumor(self) -> str:
-        """The digest that a rank has seen last. inotify does not show the writes of other nodes."""
-        return str(_load(self.folder / "rumor", ""))
 
     def spans(self) -> list[cuts.Span]:
         """On which the site's ranks agree."""
@@ -142,20 +131,6 @@ class Journal:
             if doubt:
                 return f"{doubt} at rank {rank}"
         return ""
-
-    def _listed_steps(self) -> list[int]:
-        return sorted(int(path.suffix[1:]) for path in self.folder.glob("listing.*"))
-
-    def add_listing(self, step: int, listing: Listing) -> None:
-        _store(self.folder / f"listing.{step}", listing)
-        for old in self._listed_steps()[:-MARKS_KEPT]:
-            (self.folder / f"listing.{old}").unlink()
-
-    def listing_at(self, step: float) -> Listing | None:
-        """As the site's first rank saw it."""
-        steps = [each for each in self._listed_steps() if each <= step]
-        rows = _load(self.folder / f"listing.{steps[-1]}") if steps else None
-        return None if rows is None else {path: entries.Entry(*row) for path, row in rows.items()}
 
     # ---- ranks that see a new save wait for as long as the hold stays the same ----
     def hold(self) -> str:

@@ -12,6 +12,7 @@ _DIAGNOSTIC = re.compile(r"\.(log(\.\d+)?|err|lock|wandb)$|\.tfevents\.[^/]*$"
                          r"|(^|/)mlflow\.db[^/]*$")
 _LOG = re.compile(r"\.(out|csv|tsv|jsonl|ndjson)$|(^|/)(wandb|mlruns|swanlog|\.aim)/"
                   r"|(^|[/_.-])(logs?|stdout|stderr)([\d_-][^/.]*)?(\.txt)?$")
+_REWRITTEN = re.compile(r"\.(json|ya?ml|toml|(db|sqlite3?)(-\w+)?)$")
 _PULSE = re.compile(r"(progress|status|heartbeat|alive|timing|throughput)[^/]*$")
 _DESCRIPTION = re.compile(r"\.(ya?ml|toml|ini|cfg|md|html|py|sh|png|jpe?g|gif|svg|pdf|mp4|wav)$")
 _REPORT = re.compile(r"(config|args|hparams|metric|result|loss|eval|samples|history|trace|stats"
@@ -37,6 +38,11 @@ def is_log(path: str) -> bool:
     return is_diagnostic(path) or bool(_LOG.search(path) and not holds_state(path))
 
 
+def is_rewritten(path: str) -> bool:
+    """Whether such a log is a document or a database, which changes in any place."""
+    return bool(_REWRITTEN.search(path))
+
+
 def is_description(path: str) -> bool:
     """Settings, results and pictures: no program resumes from these alone."""
     return bool(_DESCRIPTION.search(path) or _REPORT.search(path)) and not _STATE.search(path)
@@ -53,4 +59,4 @@ def is_source(path: str) -> bool:
 
 def may_differ(path: str) -> bool:
     """Each node's first rank may write it, with its own host name or times."""
-    return is_description(path) or path.endswith("trainer_state.json")
+    return is_description(path) or is_pulse(path) or path.endswith("trainer_state.json")

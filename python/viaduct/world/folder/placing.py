@@ -3,6 +3,8 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import ctypes
+import errno
 import os
 import secrets
 import shutil
@@ -10,10 +12,89 @@ import time
 from collections.abc import Iterable
 from pathlib import Path
 
-from .entries import DIR, LINK, ROOT, Listing
+from . import disk, entries
+from .entries import DIR, LINK, ROOT, Entry, Listing
 from .names import OURS
 
 INCOMING = OURS + "incoming-"
+_HERE, _NO_REPLACE, _EXCHANGE = -100, 1, 2      # of renameat2
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+def _rename(source: Path, target: Path, how: int) -> bool:
+    """False: the file system cannot rename in that way, as NFS cannot."""
+    if not _libc.renameat2(_HERE, os.fsencode(source), _HERE, os.fsencode(target), how):
+        return True
+    if (code := ctypes.get_errno()) in (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP):
+        return False
+    raise OSError(code, os.strerror(code), str(target))
+
+
+def put(made: Path, target: Path, expected: Entry) -> bool:
+    """Gives a file its name. False: the program has meanwhile changed what has that name."""
+    try:
+        if expected is entries.ABSENT:
+            if _rename(made, target, _NO_REPLACE):
+                return True
+        elif _rename(made, target, _EXCHANGE):
+            if made.lstat().st_ino != expected.inode:
+                _rename(made, target, _EXCHANGE)
+                return False
+            made.unlink()
+            return True
+        if disk.look(target.parent, target.name).inode != expected.inode:
+            return False
+        made.replace(target)
+        return True
+    except (*disk.VANISHED, FileExistsError):
+        return False
+
+
+def set_attributes(path: Path, entry: Entry, more_mode: int = 0o400) -> None:
+    with contextlib.suppress(PermissionError):      # as on a mounted bucket
+        path.chmod(entry.mode | more_mode)
+    set_time(path, entry.mtime_ns)
+
+
+def set_time(path: Path, mtime_ns: int) -> None:
+    with contextlib.suppress(PermissionError, *disk.VANISHED):
+        os.utime(path, ns=(mtime_ns, mtime_ns), follow_symlinks=False)
+
+
+def _is_closed(root: Path) -> bool:
+    """Whether a file from beside the folder cannot be renamed into it."""
+    if not root.exists():
+        return False
+    try:    # the kernel compares the mounts before it looks for the file
+        os.rename(root / f"{OURS}none", root.parent / f"{OURS}none")
+    except OSError as error:
+        if error.errno != errno.ENOENT:
+            return True
+    return not os.access(root.parent, os.W_OK)
+
+
+class Scratch:
+    """A hidden folder on the folder's file system: beside it, or else inside it."""
+
+    def __init__(self, root: Path, site: str) -> None:
+        self._root, self._name = root, INCOMING + entries.hash_of([str(root), site])
+        self._home = root if _is_closed(root) else disk.nearest_existing(root.parent)
+        self._has_ended = False
+
+    def new_path(self) -> Path:
+        if self._has_ended:
+            raise FileNotFoundError(self._home / self._name)
+        (self._home / self._name).mkdir(0o700, parents=True, exist_ok=True)
+        return self._home / self._name / secrets.token_hex(8)
+
+    def close(self) -> None:
+        self._has_ended = True
+        self.clear()
+
+    def clear(self) -> None:
+        """Also removes what an earlier start has left, when fewer folders existed."""
+        for home in self._root, *self._root.parents:
+            shutil.rmtree(home / self._name, ignore_errors=True)
 
 
 def link_or_copy(source: Path, target: Path) -> None:
@@ -28,7 +109,6 @@ class Incoming:
 
     def __init__(self, root: Path) -> None:
         self._root, self._folder = root, root / (INCOMING + secrets.token_hex(8))
-        self.held: set[str] = set()
 
     def __enter__(self) -> Incoming:
         return self
@@ -40,7 +120,6 @@ class Incoming:
         self._folder.mkdir(0o700, parents=True, exist_ok=True)
         with open(self._folder / sha256, "wb") as out:
             out.writelines(chunks)
-        self.held.add(sha256)
 
     def place(self, listing: Listing) -> None:
         """Equal files do not become hard links, because the program may overwrite one in place."""
@@ -57,14 +136,11 @@ class Incoming:
                 uses[entry.content] -= 1
                 if uses[entry.content]:
                     made = shutil.copyfile(made, self._folder / "again")
-                with contextlib.suppress(PermissionError):      # as on a mounted bucket
-                    made.chmod(entry.mode | 0o400)
-                    os.utime(made, ns=(entry.mtime_ns, entry.mtime_ns))
+                set_attributes(made, entry)
                 made.replace(target)
         for path, entry in listing.items():     # programs sort their checkpoints by these times
             if entry.kind == DIR and entry.mtime_ns and path != ROOT:
-                with contextlib.suppress(PermissionError):
-                    os.utime(self._root / path, ns=(entry.mtime_ns, entry.mtime_ns))
+                set_time(self._root / path, entry.mtime_ns)
 
 
 class Aside:
@@ -72,8 +148,7 @@ class Aside:
 
     def __init__(self, root: Path) -> None:
         self._root = root
-        is_closed = root.exists() and (os.path.ismount(root) or not os.access(root.parent, os.W_OK))
-        home = root / f"{OURS}set-aside" if is_closed else Path(f"{root}.set-aside")
+        home = root / f"{OURS}set-aside" if _is_closed(root) else Path(f"{root}.set-aside")
         self.folder = home / f"{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(3)}"
         self.paths: list[str] = []
 

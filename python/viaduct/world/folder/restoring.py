@@ -16,15 +16,13 @@ from ...common.messages.place import Place
 from ...common.native import hdf5
 from ...common.native.link import Link
 from ...errors import ViaductError
-from . import cuts, disk, entries, names
-from .delivery import Delivery
+from . import disk, entries, levelling, names
 from .entries import ABSENT, DIR, LOG, ROOT, Listing
-from .journal import Base, Journal, home_of
+from .journal import Journal, home_of
 from .placing import INCOMING, Aside
-from .shelf import Overwritten, Shelf
+from .shelf import Shelf
 from .sites import Sites, send, take
 from .stored import Copy
-from .union import Conflict
 
 
 def key_of(label: Any) -> tuple[int, int, int]:
@@ -47,25 +45,34 @@ def _probe_stem(root: Path) -> tuple[Path, str]:
     return folder, f"{names.OURS}probe-{entries.hash_of(str(root.relative_to(folder)))}-"
 
 
-def check_nodes(root: Path, place: Place, mail: Mail) -> None:
-    """All parents of a site. Only the first copies the folder, and restores it."""
+def _inode(folder: Path, name: str) -> bytes:
+    return b"%d" % (folder / name).stat().st_ino if name in os.listdir(folder) else b""
+
+
+def check_nodes(root: Path, place: Place, mail: Mail) -> bool:
+    """Refuses a folder that the nodes of a site do not share. All parents of the site call it.
+
+    Tells the first parent whether all nodes see the same inode numbers.
+    """
     first, *others = place.ranks_of(place.site)
     folder, stem = _probe_stem(root)
     probe = f"{stem}{place.start}-nodes{place.site}"
     if place.rank != first:
         take(mail, first, b"folder-probe")
-        send(mail, [first], b"folder-probe", bytes([probe in os.listdir(folder)]))
-        return
+        send(mail, [first], b"folder-probe", _inode(folder, probe))
+        return True
     (folder / probe).touch()
     try:
         send(mail, others, b"folder-probe", b"")
-        apart = [rank for rank in others if take(mail, rank, b"folder-probe") != b"\1"]
+        inodes = {rank: take(mail, rank, b"folder-probe") for rank in others}
+        inodes[first] = _inode(folder, probe)
     finally:
         (folder / probe).unlink(missing_ok=True)
-    if apart:
+    if apart := [rank for rank, inode in inodes.items() if not inode]:
         raise ViaductError(f"{place.describe(apart[0])} does not see the checkpoint.folder of rank "
                            f"{first}, {root}, so its files would have no copy. Put that folder on "
                            "a file system that all nodes of the site share.")
+    return len(set(inodes.values())) == 1
 
 
 def find_disks(root: Path, sites: Sites, start: int) -> list[int]:
@@ -115,10 +122,7 @@ def choose(shelf: Shelf, sites: Sites, link: Link, back: list[int]) -> None:
         if not any(sites.share(found)):
             break
     if chosen:
-        older = None
-        with contextlib.suppress(OSError, ViaductError):
-            older = Copy(max(own)) if own and not path else None
-        shelf.spread(chosen, Copy(path) if path else None, older)
+        shelf.spread(chosen, Copy(path) if path else None, max(own, default=None))
         return
     for manifest in shelf.directory.folder.glob(f"*step-*/{hdf5.MANIFEST}"):
         damage = damage or f"{manifest.parent} is damaged"
@@ -152,51 +156,23 @@ def _take_origin(shelf: Shelf, sites: Sites) -> None:
         shelf.spread(shelf.label(label["step"]), held, None)
 
 
-def salvage(shelf: Shelf, sites: Sites, earlier: Journal | None) -> None:
-    """Copies a save that the start before had finished, if all its sites still have their files."""
-    label = shelf.newest.label if shelf.newest else {}
-    number, copied = label.get("cut", (0, 0))
-    offer = None
-    if earlier and earlier.start.sites == sites.names and (
-            earlier.start.origin == label.get("id", "") or earlier.start.number == number):
-        host, boot_id = earlier.start.boot
-        if host != boot()[0] or boot_id == boot()[1]:   # a crash loses what was not synced
-            offer = [earlier.start.number, earlier.spans()]
-    offers = sites.share(offer)
-    if not earlier or not all(each and each[0] == offers[0][0] for each in offers):
-        return
-    spans = [[cuts.Span(*span) for span in each[1]] for each in offers]
-    for cut in cuts.cuts(spans, earlier.start.disks):
-        with contextlib.suppress(Overwritten, Conflict):
-            if (earlier.start.number == number and cut <= copied) or shelf.copy_cut(
-                    earlier, cut, lambda: True):
-                return
-
-
-def _log_stays(root: Path, path: str, entry: entries.Entry, copied: entries.Entry) -> bool:
+def _log_stays(root: Path, path: str, entry: entries.Entry, copy: Copy | None) -> bool:
     """A log that the program rewrites, and reads at a resume, may be half written."""
-    if copied is ABSENT:
+    if not copy or not (copied := copy.entries.get(path)):
         return not path.endswith(".json") or disk.whole_json(root, path) is not None
-    return copied.has_bytes and entry.size_bytes >= copied.size_bytes and (
-        names.is_diagnostic(path) or disk.begins_with(root, path, copied))
+    if not copied.has_bytes or entry.size_bytes < copied.size_bytes:
+        return False
+    return (names.is_diagnostic(path) or disk.begins_with(root / path, copy.pieces(copied.content))
+            or levelling.has_all_lines(disk.read(root / path, entry), copy.read(copied.content),
+                                       entry.size_bytes))
 
 
-def drop_replaced(root: Path, copy: Copy, earlier: Journal) -> None:
-    """Deletes the saves that the program has since overwritten or deleted at another site."""
-    if copy.label["cut"][0] != earlier.start.number or earlier.root != root:
-        return
-    emptied: set[str] = set()
-    at_cut = earlier.listing_at(copy.label["cut"][1]) or {}
-    for path, entry in earlier.base().listing.items():
-        if (entry.kind == entries.FILE and entry.content and 0 < entry.step < copy.label["step"]
-                and (root / path).resolve() == root / path      # not behind a link
-                and disk.look(root, path).stamp == entry.stamp == at_cut.get(path, ABSENT).stamp
-                and not entry.equals(copy.entries.get(path, ABSENT))):
-            (root / path).unlink()
-            emptied.update(entries.ancestors(path))
-    for path in sorted(emptied - copy.entries.keys() - {ROOT}, reverse=True):
-        with contextlib.suppress(OSError):      # it holds more
-            (root / path).rmdir()
+def _is_behind(root: Path, path: str, entry: entries.Entry, copy: Copy | None) -> bool:
+    """Whether the copy's log has all lines of this one, which has not got the last ones yet."""
+    if not copy or not (copied := copy.entries.get(path, ABSENT)).has_bytes:
+        return False
+    return entry.size_bytes <= copied.size_bytes and levelling.has_all_lines(
+        copy.read(copied.content), disk.read(root / path, entry), copied.size_bytes)
 
 
 def reset(root: Path, copy: Copy | None, logs: set[str], aside: Aside) -> Listing:
@@ -219,31 +195,22 @@ def reset(root: Path, copy: Copy | None, logs: set[str], aside: Aside) -> Listin
         if path == ROOT or entries.parent_of(path) not in kept:
             continue
         if entry.kind == LOG:
-            stays = _log_stays(root, path, entry, other)
+            stays = _log_stays(root, path, entry, copy)
         elif entry.kind == DIR and other is ABSENT:
             stays = path in with_logs and path not in with_state and not names.holds_state(path)
-        elif entry.has_bytes:
+        elif entry.has_bytes and copy:
             stays = (other.has_bytes and other.size_bytes == entry.size_bytes
-                     and other.content == disk.sha256_of(disk.read(root, path, entry)))
+                     and disk.begins_with(root / path, copy.pieces(other.content)))
         else:
             stays = entry.equals(other)
         if stays:
             sources.discard(path)
         if stays or path in sources:
             kept.add(path)
-        else:
+        elif entry.kind != LOG or not _is_behind(root, path, entry, copy):
             aside.take(path)
     if copy:
         copy.unpack(root, lambda path: path not in kept or wanted[path].kind == DIR)
-    # Of the sites' logs with one name, the longest counts.
-    return {path: entry._replace(version=1 + entry.size_bytes) if entry.kind == LOG else
-            entry._replace(version=1) if path in sources else
-            entry._replace(content=wanted.get(path, entry).content,
-                           step=wanted.get(path, entry).step)
+    return {path: entry if entry.kind == LOG else
+            entry._replace(version=1) if path in sources else wanted.get(path, entry)
             for path, entry in disk.scan(root, logs).items()}
-
-
-def level(root: Path, sites: Sites, disks: list[int], listing: Listing, aside: Aside) -> Base:
-    """Gives all sites the union of these listings. Nothing is overwritten."""
-    base = Delivery(root, sites, disks, Base("", {}, list(listing)), aside).run(listing)
-    return base._replace(contested=[])

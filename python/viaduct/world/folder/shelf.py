@@ -4,27 +4,40 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable
 from pathlib import Path
-from typing import Any, Callable, cast
+from typing import Any, Callable, NamedTuple, cast
 
 from ...common.checkpoint.directory import NEW, Directory, folder_name
 from ...common.checkpoint.labels import Label
 from ...common.messages.place import Place
+from ...common.native import hdf5
 from ...errors import ViaductError
-from . import disk, entries, stored, union
-from .entries import ABSENT, DIR, LOG, Listing
+from . import entries, names, stored, union
+from .contents.catalog import COPY, keys_of
+from .entries import ABSENT, DIR, Entry, Key, Listing
+from .gathering import Gatherer, Overwritten, keys_in
 from .journal import Journal
-from .sites import Sites
-from .stored import Copy, Draft
+from .stored import Copy
+from .union import Claims
 
 
-class Overwritten(Exception):
-    """The program has changed a file of the save before it was copied. All sites raise it."""
+class Hooks(NamedTuple):
+    """How the maker of a copy takes part in it."""
+
+    logs: Callable[[], Listing] = dict      # gives this disk's logs, as they are now
+    staged: Callable[[], bool] = lambda: True   # the program may write again; whether to go on
+    published: Callable[[], None] = lambda: None    # this site has its copy
 
 
 def folder_of(site: str) -> Path:
     return Path(os.environ["VIADUCT_RUN"], "ckpt", site).absolute()
+
+
+def without_logs(claims: Claims, logs: Collection[str]) -> Claims:
+    return {path: versions for path, versions in claims.items()
+            if not ((path in logs or names.is_log(path))
+                    and versions[union.winner(versions)].has_bytes)}
 
 
 def _is_whole(listing: Listing) -> bool:
@@ -36,169 +49,141 @@ def _is_whole(listing: Listing) -> bool:
                for path, entry in saves.items() if path.endswith(".distcp") and entry.step == step)
 
 
+def _state(listing: Listing) -> dict[str, object]:
+    """A change of anything else is not worth a copy."""
+    return {**{path: (entry.size_bytes, entry.mtime_ns, entry.step)
+               for path, entry in entries.saves(listing).items()},
+            **{path: entry.content for path, entry in listing.items()
+               if entry.kind == entries.LINK}}
+
+
 class Shelf:
-    def __init__(self, place: Place, sites: Sites, generation: int, keep: int) -> None:
-        self._place, self._sites, self._generation = place, sites, generation
-        self.directory = Directory(folder_of(sites.names[sites.own]), keep)
+    def __init__(self, place: Place, gatherer: Gatherer, generation: int, keep: int) -> None:
+        self._place, self.gatherer, self._generation = place, gatherer, generation
+        self._sites, self._catalog = gatherer.supply.sites, gatherer.supply.catalog
+        self.directory = Directory(folder_of(self._sites.names[self._sites.own]), keep)
         self.newest: Copy | None = None
         self.round = 0      # the highest of any site's copy
-        self._hashes: dict[tuple[object, ...], str] = {}    # by stamp
 
     @property
     def step(self) -> int:
         return self.newest.label["step"] if self.newest else 0
 
-    @contextlib.contextmanager
-    def _draft(self) -> Iterator[Draft]:
-        folder = self.directory.folder / f"{NEW}{self._place.start}"
-        try:
-            yield Draft(folder)
-        finally:
-            shutil.rmtree(folder, ignore_errors=True)
-
-    def _publish(self, draft: Draft, listing: Listing, extras: dict[str, str],
-                 label: dict[str, Any]) -> None:
-        if stored.needed(listing, extras) - draft.locations.keys():
-            raise ViaductError(f"a file of step {label['step']} was damaged on its way here")
-        draft.seal(listing, extras, label)
-        self.directory.publish(draft.folder, cast(Label, label))
-        self.newest = Copy(self.directory.folder / folder_name(cast(Label, label)))
-
     def label(self, step: int, final: bool = False,
               cut: tuple[int, int] = (0, 0)) -> dict[str, Any]:
-        """Of the next copy. cut: the start and the moment at which the ranks saw it."""
+        """Returns the next copy's label. cut: the start and the moment at which ranks saw it."""
         self.round += 1
         return {"generation": self._generation, "round": self.round, "step": step, "final": final,
                 "id": f"{self._place.start}-{self.round}", "cut": list(cut),
                 "members": [[site.name, site.ranks] for site in self._place.sites]}
 
-    def _complete(self, draft: Draft, source: stored.Blobs, wanted: set[str]) -> None:
-        self._sites.transfer(
-            {each: source.locations[each].size_bytes for each in source.ordered(source.locations)},
-            wanted - draft.locations.keys(), source.read,
-            lambda _, size_bytes, chunks: draft.add(chunks, size_bytes))
+    def _set_newest(self, copy: Copy) -> None:
+        """Its contents stay in the pool, so that none of them travels again."""
+        new = stored.needed(copy.entries, copy.extras)
+        old = stored.needed(self.newest.entries, self.newest.extras) if self.newest else set()
+        self._catalog.need(new - old, COPY, 1)
+        for digest in new - old:
+            self._catalog.learn(digest, copy.pieces(digest))
+        self._catalog.need(old - new, COPY, -1)
+        self.newest = copy
 
-    def spread(self, label: dict[str, Any], held: Copy | None, older: Copy | None) -> None:
-        """Gives all sites a copy that some hold."""
-        is_published = bool(held and held.label == label)
-        self.newest = held
+    def _hashes(self, keys: Iterable[Key]) -> list[list[str]]:
+        return [[piece.sha256 for piece in self._catalog.pieces(key)] for key in keys]
+
+    def _publish(self, listing: Listing, extras: dict[str, str], label: dict[str, Any]) -> None:
+        draft = self.directory.folder / f"{NEW}{self._place.start}"
+        contents = self._hashes([*keys_of(listing.values()), *extras.values()])
+        try:
+            draft.mkdir(parents=True)
+            locations, blobs = self._catalog.pool.link_into(
+                draft, {each for hashes in contents for each in hashes})
+            stored.seal(draft, stored.Index(
+                {path: self._catalog.hashed(entry)._replace(inode=0, version=0)
+                 for path, entry in listing.items()}, extras, locations,
+                {stored.digest_of(each): each for each in contents if len(each) > 1}), blobs, label)
+            self.directory.publish(draft, cast(Label, label))
+        finally:
+            shutil.rmtree(draft, ignore_errors=True)
+        self._set_newest(Copy(self.directory.folder / folder_name(cast(Label, label))))
+
+    def spread(self, label: dict[str, Any], held: Copy | None, older: Path | None) -> None:
+        """Gives all sites a copy that some hold. older: another copy of this site."""
+        pool, is_published = self._catalog.pool, bool(held and held.label == label)
+        if held:
+            pool.adopt(held)
+            self._set_newest(held)
+        elif older:
+            with contextlib.suppress(OSError, ViaductError):
+                hdf5.verify(older)
+                pool.adopt(Copy(older))
+        pool.recover()
         if all(self._sites.share(is_published)):
             return
-        offers = self._sites.share(held and [held.entries, held.extras, held.locations])
-        index = stored.decode_index(next(filter(None, offers)))
-        wanted = set() if is_published else stored.needed(index.entries, index.extras)
-        with self._draft() as draft:
-            if older:
-                draft.reuse(older, wanted)
-            if held:
-                for sha256 in held.ordered(wanted):
-                    draft.add(held.read(sha256), held.locations[sha256].size_bytes)
-            self._complete(draft, held or stored.Blobs(draft.folder), wanted)
+        rows, extras = next(filter(None, self._sites.share(held and [held.entries, held.extras])))
+        listing = entries.decode(rows)
+        digests = stored.needed(listing, extras)
+        with self.gatherer.holding(digests):
+            if self.gatherer.locate(dict.fromkeys(digests, Entry(entries.FILE))):
+                raise ViaductError(f"the copy of step {label['step']} is damaged")
+            self.gatherer.fetch(digests)
             if not is_published:
-                self._publish(draft, index.entries, index.extras, label)
+                self._publish(listing, extras, label)
 
-    def copy_cut(self, journal: Journal, cut: int, staged: Callable[[], bool]) -> bool:
-        """False: there is nothing new to resume from. staged: see copy()."""
-        seen = journal.listing_at(cut)
-        if seen is not None:    # logs are taken as they are now
-            now = union.advance(seen, journal.base().listing, journal.scan(),
-                                max((entry.step for entry in seen.values()), default=0))
-            seen = {path: entry for path, entry in seen.items() if entry.kind != LOG}
-            seen.update({path: entry for path, entry in now.items() if entry.kind == LOG
-                         and seen.get(entries.parent_of(path), ABSENT).kind == DIR})
-        listings = self._sites.share(seen)
-        if None in listings:
-            raise Overwritten("the folder")
-        claims = union.claims(list(map(entries.decode, listings)))
-        whole = {path: by_site[min(by_site)] for path, by_site in claims.items()}
+    def copy_cut(self, journal: Journal, cut: int, claims: Claims, hooks: Hooks) -> bool:
+        """Copies the state at a cut. False: there is nothing new to resume from."""
+        whole = {path: versions[union.winner(versions)] for path, versions in claims.items()}
         saves, before = entries.saves(whole), self.newest.entries if self.newest else {}
-        is_same = entries.digest(_state(whole)) == entries.digest(_state(before))
-        if is_same or not (saves or entries.saves(before)) or not _is_whole(entries.present(whole)):
+        if _state(whole) == _state(before) or not (saves or entries.saves(before)) or (
+                not _is_whole(whole)):
             return False
         step = max([self.step, *(entry.step for entry in saves.values())])
-        return self.copy(journal, claims, self.label(step, cut=(journal.start.number, cut)), staged)
+        return self.copy(journal, claims, self.label(step, cut=(journal.start.number, cut)), hooks)
 
-    def copy(self, journal: Journal, claims: union.Claims, label: dict[str, Any],
-             staged: Callable[[], bool] = lambda: True) -> bool:
-        """staged: is called when the program may write again, and returns whether to go on."""
-        sites = self._sites
-        with self._draft() as draft:
-            try:
-                own = {"files": self._stage(draft, journal, claims),
-                       "extras": self._stage_extras(draft, journal, label)}
-            except disk.Changed as changed:
-                own = {"changed": {"path": str(changed)}}
-            answers = sites.share(own)
-            for answer in answers:
-                if "changed" in answer:
-                    raise Overwritten(answer["changed"]["path"])
-            if not staged():
+    def copy(self, journal: Journal, claims: Claims, label: dict[str, Any], hooks: Hooks) -> bool:
+        gatherer, pool = self.gatherer, self._catalog.pool
+        with contextlib.ExitStack() as holds:
+            holds.enter_context(gatherer.holding(keys_in(claims)))
+            own = self._extras(journal, label), hooks.logs()
+            holds.enter_context(gatherer.holding([*(own[0] or {}).values(),
+                                                  *keys_of(own[1].values())]))
+            carried = self.newest.extras if self.newest and label["step"] == self.step else {}
+            told = self._sites.share([carried, *own])
+            if any(each[1] is None for each in told):
+                raise Overwritten("the state of the local steps")
+            extras = {name: digest for column in (0, 1) for each in reversed(told)
+                      for name, digest in each[column].items()}
+            folders = union.resolve(claims)
+            logs = union.claims([{
+                path: entries.decode_entry(path, row) for path, row in each[2].items()
+                if path not in folders and folders.get(entries.parent_of(path), ABSENT).kind == DIR
+            } for each in told])
+            holds.enter_context(gatherer.holding([*extras.values(), *keys_in(logs)]))
+            whole = gatherer.resolve({**claims, **logs}, extras.values())
+            gatherer.await_staged(keys_of(own[1].values()))
+            if not hooks.staged():
                 return False
-            hashed = {path: {site: entry._replace(content=answers[site]["files"][path])
-                             if entry.has_bytes else entry for site, entry in by_site.items()
-                             if not entry.has_bytes or path in answers[site]["files"]}
-                      for path, by_site in claims.items()}
-            whole = entries.present(union.resolve({k: v for k, v in hashed.items() if v},
-                                                  sites.names))
-            extras = dict(self.newest.extras) if self.newest and label["step"] == self.step else {}
-            for answer in reversed(answers):
-                extras.update(answer["extras"])
-            if self.newest:
-                draft.reuse(self.newest, stored.needed(whole, extras))
-            draft.flush()
-            self._complete(draft, draft, stored.needed(whole, extras))
-            self._publish(draft, whole, extras, label)
+            # The small files must outlast a kill while the large ones travel.
+            pool.pack({key for key in keys_in(claims) if isinstance(key, str)}, is_all=False)
+
+            def publish() -> None:
+                self._publish(whole, extras, label)
+                hooks.published()
+            gatherer.fetch([*keys_of(whole.values()), *extras.values()], publish)
         return True
 
     def copy_nothing(self, step: int) -> None:
         """A run ends with a checkpoint, also without checkpoint.folder."""
-        with self._draft() as draft:
-            self._publish(draft, {}, {}, self.label(step, final=True))
+        self._publish({}, {}, self.label(step, final=True))
 
-    def _stage(self, draft: Draft, journal: Journal, claims: union.Claims) -> dict[str, str]:
-        """Takes this site's files out of the program's reach. Returns their hashes."""
-        own = {path: entry for path, by_site in claims.items()
-               if (entry := by_site.get(self._sites.own, ABSENT)).has_bytes}
-        paths = {entry.stamp: path for path, entry in journal.scan().items()}  # follows renames
-        hashes = {entry.stamp: entry.content or self._hashes.get(entry.stamp, "")
-                  for entry in own.values()}
-
-        def read_unless_in(blobs: stored.Blobs) -> None:
-            for path, entry in list(own.items()):
-                if hashes[entry.stamp] in blobs.locations or hashes[entry.stamp] in draft.locations:
-                    continue
-                is_report = (entry.kind == LOG and path.endswith(".json")
-                             and entry.size_bytes < stored.SMALL_BYTES)
-                data = disk.whole_json(journal.root, path) if is_report else None
-                try:
-                    hashes[entry.stamp] = draft.add([data] if data else disk.read(
-                        journal.root, paths.get(entry.stamp, path), entry), entry.size_bytes)
-                except disk.Changed:
-                    if entry.kind != LOG:
-                        raise
-                    del own[path]
-
-        if self.newest:     # new files first, because the next save may overwrite them
-            read_unless_in(self.newest)
-            draft.reuse(self.newest, hashes.values())
-        read_unless_in(draft)
-        self._hashes = hashes
-        return {path: hashes[entry.stamp] for path, entry in own.items()}
-
-    def _stage_extras(self, draft: Draft, journal: Journal,
-                      label: dict[str, Any]) -> dict[str, str]:
-        found, listed = {}, journal.extras()
+    def _extras(self, journal: Journal, label: dict[str, Any]) -> dict[str, str] | None:
+        """Takes Viaduct's own state of this save into the pool. None: it is gone."""
+        found = {}
         last = float("inf") if label["final"] else label["cut"][1]
-        for step, moment, name, path in listed:
+        for step, moment, name, path in journal.extras():
             if label["step"] <= step and moment <= last and name not in found:
                 try:
-                    found[name] = draft.add(stored.read_file(path), path.stat().st_size)
+                    found[name] = self._catalog.add(stored.read_file(path),
+                                                    path.stat().st_size).sha256
                 except (FileNotFoundError, ViaductError):   # pruned, or of an earlier key
-                    raise disk.Changed(name) from None
+                    return None
         return found
-
-
-def _state(listing: Listing) -> Listing:
-    """A change of anything else is not worth a copy."""
-    return {**entries.saves(listing),
-            **{path: entry for path, entry in listing.items() if entry.kind == entries.LINK}}

@@ -1,99 +1,90 @@
-"""What one shared disk would hold, given what each site holds. No I/O."""
+"""Decides what one shared disk would hold if several sites have written one path. No I/O."""
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 from ...errors import ViaductError
 from . import names
-from .entries import ABSENT, DIR, FILE, GONE, LOG, Entry, Listing, ancestors
+from .entries import DIR, FILE, LOG, ROOT, Entry, Listing, ancestors, parent_of
 
-Claims = dict[str, dict[int, Entry]]    # by path and site
+_SITE_BITS = 4
+Versions = dict[int, Entry]     # of one path, by the tag of the batch that has written each
+Claims = dict[str, Versions]
 
 
 class Conflict(ViaductError):
-    """All sites raise it."""
+    """Two sites have written different state under one name."""
 
 
-def advance(before: Listing, base: Listing, found: Listing, step: int) -> Listing:
-    """Gives what was `found` versions and steps, and adds what is gone.
-
-    before: the last result. base: the site's folder after the last delivery.
-    """
-    listing = {}
-    for path in {*found, *base, *before}:
-        now, old, seen = (each.get(path, ABSENT) for each in (found, base, before))
-        is_newer = seen.version > old.version
-        if now.kind == GONE and seen.kind == DIR and (is_newer or old.kind == DIR):
-            # Other sites may have files in it, which this site has never seen.
-            listing[path] = Entry(GONE, content=_new_path(path, before, found),
-                                  version=old.version + 1, step=step)
-        elif is_newer and now.stamp == seen.stamp:
-            listing[path] = seen._replace(kind=now.kind)
-        elif now.stamp != old.stamp:
-            listing[path] = now._replace(version=old.version + 1, step=step)
-        elif path in base:
-            listing[path] = old._replace(kind=now.kind, inode=now.inode)
-    return listing
+def tag(site: int, number: int) -> int:
+    """Makes a site's own number unique among all sites. With the number 0, it is the site."""
+    return number << _SITE_BITS | site
 
 
-def _new_path(old: str, before: Listing, found: Listing) -> str:
-    """Of a folder that was renamed. A new folder may have got the inode of a deleted one."""
-    for new, entry in found.items():
-        if entry.kind == DIR and entry.inode == before[old].inode and any(
-                each.has_bytes and found.get(new + path[len(old):], ABSENT).stamp == each.stamp
-                for path, each in before.items() if path.startswith(old + "/")):
-            return new
-    return ""
+def site_of(tagged: int) -> int:
+    return tagged % (1 << _SITE_BITS)
+
+
+def number_of(tagged: int) -> int:
+    return tagged >> _SITE_BITS
+
+
+def winner(versions: Versions) -> int:
+    """Returns the tag of the newest version. Among equally new ones, the first site's counts."""
+    return max(versions, key=lambda each: (versions[each].version, -site_of(each)))
 
 
 def claims(listings: Sequence[Listing]) -> Claims:
-    """For each path, the sites that have its newest version."""
+    """Returns the newest versions of each path. Of a log, it takes the longest or the latest."""
     found: Claims = {}
-    for path in sorted({path for listing in listings for path in listing}):
-        found[path] = _newest({site: listing[path] for site, listing in enumerate(listings)
-                               if path in listing})
-    gone = {path: _first(each) for path, each in found.items() if _first(each).kind == GONE}
-    for path in [path for path in found if path not in gone]:
-        folder = next((each for each in ancestors(path) if each in gone), None)
-        entry = _first(found[path])
-        if folder and entry.step <= gone[folder].step:
-            if gone[folder].content:
-                found.setdefault(gone[folder].content + path[len(folder):], found[path])
-            found[path] = {0: Entry(GONE, version=entry.version + 1, step=entry.step)}
-    for path in [path for path, each in found.items() if _first(each).kind != GONE]:
-        for folder in ancestors(path):
-            entry = _first(found.get(folder, {0: ABSENT}))
-            if entry.kind == GONE:      # a site has written into it later
-                found[folder] = {0: Entry(DIR, mode=0o755, version=entry.version + 1)}
-            elif entry.kind != DIR:
-                raise Conflict(f"{folder} in checkpoint.folder is a folder at one site, and "
-                               "a file at another. Give them different names.")
-    return found
+    for site, listing in enumerate(listings):
+        for path, entry in listing.items():
+            found.setdefault(path, {})[site] = entry
+    return {path: _newest(path, versions) for path, versions in found.items()}
 
 
-def _first(by_site: dict[int, Entry]) -> Entry:
-    return by_site[min(by_site)]
+def _newest(path: str, versions: Versions) -> Versions:
+    version = max(entry.version for entry in versions.values())
+    newest = {site: entry for site, entry in versions.items() if entry.version == version}
+    if any(entry.kind != LOG for entry in newest.values()):
+        return newest
+    site = max(newest, key=lambda each: newest[each].mtime_ns if names.is_rewritten(path)
+               else newest[each].size_bytes)
+    return {site: newest[site]}
 
 
-def _newest(by_site: dict[int, Entry]) -> dict[int, Entry]:
-    version = max(entry.version for entry in by_site.values())
-    newest = {site: entry for site, entry in by_site.items() if entry.version == version}
-    gone = {site: entry for site, entry in newest.items() if entry.kind == GONE}
-    return {site: entry for site, entry in newest.items() if site not in gone and not (
-        entry.kind == DIR and any(entry.step <= each.step for each in gone.values()))} or gone
+def is_harmless(path: str, one: Entry, other: Entry) -> bool:
+    """Whether a program could resume with either of these."""
+    kinds = {one.kind, other.kind}
+    return DIR not in kinds and (
+        LOG in kinds or names.is_log(path) or (kinds == {FILE} and names.may_differ(path)))
 
 
-def resolve(found: Claims, sites: Sequence[str]) -> Listing:
-    """Of claims with their hashes. Among logs and descriptions, the first site's counts."""
-    for path, by_site in found.items():
-        first = _first(by_site)
-        for site, entry in by_site.items():
-            kinds = {first.kind, entry.kind}
-            is_harmless = DIR not in kinds and (
-                LOG in kinds or names.is_log(path) or (kinds == {FILE} and names.may_differ(path)))
-            if not entry.equals(first) and not is_harmless:
-                raise Conflict(
-                    f"sites {sites[min(by_site)]} and {sites[site]} have different files {path} "
-                    "in checkpoint.folder, and a copy can hold only one. Let one rank write it, "
-                    "or put the rank into its name. If it is older than the run, remove one.")
-    return {path: _first(by_site) for path, by_site in found.items()}
+def check(path: str, versions: Versions, sites: Sequence[str]) -> None:
+    """Raises Conflict if the versions, which have their hashes, hold different state."""
+    first, *others = sorted(versions, key=site_of)
+    for other in others:
+        pair = versions[first], versions[other]
+        if not Entry.equals(*pair) and not is_harmless(path, *pair):
+            raise Conflict(
+                f"sites {sites[site_of(first)]} and {sites[site_of(other)]} have different files "
+                f"{path} in checkpoint.folder, and a copy can hold only one. Let one rank write "
+                "it, or put the rank into its name. If it is older than the run, remove one.")
+
+
+def folder_conflict(path: str) -> Conflict:
+    return Conflict(f"{path} in checkpoint.folder is a folder at one site, and a file at another. "
+                    "Give them different names.")
+
+
+def resolve(found: Claims) -> Listing:
+    """Returns the winners, with all their folders."""
+    listing = {path: versions[winner(versions)] for path, versions in found.items()}
+    for path, entry in sorted(listing.items()):
+        for folder in ancestors(path):      # one site may have deleted what another has written to
+            if listing.setdefault(folder, Entry(DIR, mode=0o755)).kind != DIR:
+                raise folder_conflict(folder)
+        parent = parent_of(path)
+        if path != ROOT and entry.kind != LOG and listing[parent].mtime_ns < entry.mtime_ns:
+            listing[parent] = listing[parent]._replace(mtime_ns=entry.mtime_ns)
+    return listing

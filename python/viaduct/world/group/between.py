@@ -17,7 +17,7 @@ from .inside import Combine, mismatch
 from .limits import Limit
 from .line import Line
 from .observers import Codec
-from .parcels import EVERYONE, Parcels, as_bytes, as_type, from_bytes, pack, to_bytes, unpack
+from .parcels import EVERYONE, Parcels, as_bytes, as_type, pack, unpack
 
 PIECE_ELEMS = 3 * 65536     # whole blocks of a codec; as fp32, one message
 STRETCH_ELEMS = 4 * PIECE_ELEMS
@@ -49,7 +49,7 @@ class Between:
         self._heard: dict[int, bytearray] = {}      # how the other sites have begun
         self._failure: Exception | None = None
         self.intake, self._expected_bytes = order.Intake(), 0
-        self._agreed, self._gathers = False, 0
+        self._agreed = False
 
     def begin(self, fault: str) -> None:
         """fault: why this site cannot make the call, or nothing."""
@@ -110,12 +110,6 @@ class Between:
     def _of_all(self, part: str, own: torch.Tensor) -> list[torch.Tensor]:
         return [own if site == self._own else as_type(self._receive(site, part), own.dtype)
                 for site in self._sites]
-
-    def gather(self, body: bytes) -> list[bytes]:
-        self._gathers += 1
-        part, own = f"g{self._gathers}", from_bytes(body)
-        self._send(self._others, part, own)
-        return [to_bytes(each) for each in self._of_all(part, own)]
 
     def move(self, parcels: Parcels, expected_bytes: int) -> Parcels:
         """Returns all parcels for this site. Either all are for EVERYONE, or none is."""

@@ -201,10 +201,5 @@ class Collectives:
 
     def barrier(self, limit_s: float) -> Work:
         self._report("barrier", 0)
-
-        def meet(turn: Turn) -> None:
-            turn.between.agree()
-            for observer in OBSERVERS:
-                observer.barrier(self._members.ranks, turn.between.gather)
         return self._calls.start(Call("barrier", fence=True), Work([]), limit_s,
-                                 lambda turn: turn.at_first(lambda: meet(turn), None))
+                                 lambda turn: turn.at_first(turn.between.agree, None))

@@ -2,12 +2,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Callable, NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     import torch
 
-Gather = Callable[[bytes], list[bytes]]
 TOKEN_BYTES_MAX = 200
 
 
@@ -76,12 +75,6 @@ class Observer:
     def expects_files(self) -> bool:
         """Returns whether a file is on its way to some site."""
         return False
-
-    def barrier(self, ranks: Sequence[int], gather: Gather) -> None:
-        """On each site's first member, in the group's thread, while all members wait in a barrier.
-
-        gather gives these ranks each other's bytes. All must call it equally often.
-        """
 
 
 OBSERVERS: list[Observer] = []

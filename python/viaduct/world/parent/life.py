@@ -36,6 +36,7 @@ LINK_WAIT_S = 0.2       # an error of one thread may only mean that the link has
 REMEMBER_S = 30.0
 RESTART_GRACE_S = 8.0   # an agent waits at least 10 s for a rank that cleans up
 STOP_GRACE_S = 30.0     # as torchrun's
+SWITCH_S = 0.0005       # a call of the program may wait for a thread, while another makes a copy
 PARENTS = 1             # the channel of the post
 LOST_SECONDS = "viaduct.lost_seconds"   # coordinator/shell_metrics.c
 TRAINS_AGAIN = "viaduct.trains_again"   # likewise
@@ -199,7 +200,8 @@ class Parent:
             check_packages()    # of the export, which would miss them only after the training
         except ExportError as why:
             raise channel.Refused(str(why)) from None
-        spec, restored = self._settings["torchrun"], copies.restore()
+        spec, restored = self._settings["torchrun"], copies.restore(os.environ["GROUP_RANK"],
+                                                                    self._requests.folder)
         copy_step = restored.step if restored else None
         if text := verdicts.refusal(start.before, copy_step, spec["folder"] is not None,
                                     spec["resume_args"] is not None):
@@ -229,12 +231,14 @@ class Parent:
         post = self._post = Post(place, PARENTS) if place.size > 1 else None
         if post:    # nobody sends this, so only a death ends the wait
             self._spawn(_take, post, ANYONE, b"life/lost")
-        copies = self._copies = Copies(place, self._link, post, self._settings)
+        copies = self._copies = Copies(place, self._link, post, self._settings,
+                                       lambda: self._requests.counts[channel.STEPS])
         more = self._restore(copies, start, place)
         self._requests.handlers.update(copies.handlers, notice=self._notice, fail=self._link.fail)
         folder = self._requests.folder
         argv, env = program_command(place, [*self._argv, *more],
-                                    {**os.environ, channel.VARIABLE: folder}, start.before.starts)
+                                    {**os.environ, **copies.environment, channel.VARIABLE: folder},
+                                    start.before.starts)
         self._spawn(watch.refuse_unhooked, folder)
         self._began = time.monotonic()
         self._remember()
@@ -310,6 +314,7 @@ class Parent:
 def main(argv: Sequence[str]) -> NoReturn:
     # Ctrl-C reaches every process of a terminal; `viaduct run` decides what it means.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    sys.setswitchinterval(SWITCH_S)
     settings = json.loads(os.environ["VIADUCT_LOOP"])
     try:
         rounds = Rounds(settings["sites"])

@@ -1,0 +1,167 @@
+"""Knows of each content who needs it, its pieces, and where they are."""
+from __future__ import annotations
+
+import collections
+import threading
+import time
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from .. import entries, stored
+from ..entries import Entry, Key
+from ..stored import Piece
+from .pool import Pool
+
+FOLDER, COPY, READER = NEEDS = range(3)     # who needs a content; the last is served first
+GRACE_S = 5.0           # a copy or a reader may still ask for a content that nobody needs
+UNCLAIMED_S = 600.0     # the pieces of a content may be known before its batch
+PIECES_MAX = 1 << 16
+
+
+@dataclass(eq=False)
+class Loan:
+    """A file of the program that is not in the pool yet."""
+
+    path: Path
+    is_link: bool       # it is Viaduct's own hard link, which outlasts a rename or a deletion
+    found: Entry
+    is_announced: bool
+    spans: list[tuple[int, int]]        # offset and size of the pieces that nobody reads yet
+    count: int
+    done: dict[int, Piece] = field(default_factory=dict)    # by offset
+
+
+class Item:
+    __slots__ = "key", "needs", "pieces", "source", "loan", "is_lost"
+
+    def __init__(self, key: Key) -> None:
+        self.key, self.needs = key, [0] * len(NEEDS)
+        self.pieces: list[Piece] = []
+        self.source: int | None = None      # the rank whose parent has the pieces, or the file
+        self.loan: Loan | None = None
+        self.is_lost = False    # the program has overwritten it before it was in the pool
+
+
+def decode_pieces(rows: object) -> list[Piece]:
+    if not (isinstance(rows, list) and len(rows) <= PIECES_MAX and all(
+            isinstance(row, list) and list(map(type, row)) == [str, int]
+            and entries.SHA256.fullmatch(row[0]) and 0 <= row[1] < 1 << 63 for row in rows)):
+        raise entries.Malformed("the pieces of a file are not valid")
+    return [Piece(*row) for row in rows]
+
+
+class Catalog:
+    """Any thread may call it. `changed` guards the items, and wakes those who wait for one."""
+
+    def __init__(self, pool: Pool) -> None:
+        self.pool, self.changed = pool, threading.Condition()
+        self._items: dict[Key, Item] = {}
+        self._expiries_s: dict[Key, float] = {}
+        # By source and need: the items for which there may be work.
+        self._queues: dict[tuple[int, int], collections.OrderedDict[Key, Item]] = (
+            collections.defaultdict(collections.OrderedDict))
+
+    def item(self, key: Key) -> Item:
+        with self.changed:
+            if key not in self._items:
+                self._items[key] = Item(key)
+                self._expiries_s[key] = time.monotonic() + UNCLAIMED_S
+            return self._items[key]
+
+    def need(self, keys: Iterable[Key], who: int, change: int) -> None:
+        for key in keys:
+            with self.changed:
+                item = self.item(key)
+                item.needs[who] += change
+                if any(item.needs):
+                    self._expiries_s.pop(key, None)
+                    self.enqueue(item)
+                else:
+                    self._expiries_s[key] = time.monotonic() + GRACE_S
+
+    def enqueue(self, item: Item) -> None:
+        if item.source is not None and not self.has(item.key):
+            for who in NEEDS:
+                if item.needs[who]:
+                    self._queues[item.source, who][item.key] = item
+            self.changed.notify_all()
+
+    def wanted(self, source: int, least: int = FOLDER) -> Iterator[Item]:
+        """Gives what is to be read from there, the most urgent first. Hold `changed` meanwhile."""
+        def is_due(item: Item) -> bool:
+            return bool(item.needs[who]) and item.source == source and not self.has(item.key)
+
+        for who in reversed(NEEDS[least:]):
+            queue = self._queues[source, who]
+            while queue and not is_due(next(iter(queue.values()))):
+                queue.popitem(last=False)
+            yield from filter(is_due, queue.values())
+
+    def learn(self, key: Key, pieces: list[Piece], source: int | None = None) -> None:
+        """Notes the pieces of a content. Without any, the content is lost."""
+        with self.changed:
+            item = self.item(key)
+            item.source, item.is_lost = source if pieces else None, not pieces
+            if not item.pieces:
+                self.pool.hold(each.sha256 for each in pieces)
+                item.pieces = pieces
+            self.enqueue(item)
+            self.changed.notify_all()
+
+    def add(self, chunks: Iterable[bytes], size_bytes: int) -> Piece:
+        """Takes a content of one piece. Its hash is its key."""
+        piece = self.pool.add(chunks, size_bytes)
+        with self.changed:
+            if piece.sha256 in self._expiries_s:
+                self._expiries_s[piece.sha256] = time.monotonic() + UNCLAIMED_S
+            self.learn(piece.sha256, [piece])
+        self.pool.release([piece.sha256])
+        return piece
+
+    def pieces(self, key: Key) -> list[Piece]:
+        item = self._items.get(key)
+        return item.pieces if item else []
+
+    def has(self, key: Key) -> bool:
+        pieces = self.pieces(key)
+        return bool(pieces) and all(self.pool.has(each.sha256) for each in pieces)
+
+    def is_lost(self, key: Key) -> bool:
+        return self.item(key).is_lost and not self.has(key)
+
+    def hashed(self, entry: Entry) -> Entry:
+        """Returns the entry with the digest of its content, if that is known."""
+        if not entry.has_bytes or entry.content or not (pieces := self.pieces(entry.key)):
+            return entry
+        return entry._replace(content=stored.digest_of([each.sha256 for each in pieces]))
+
+    def read(self, key: Key) -> Iterator[bytes]:
+        for piece in self.pieces(key):
+            yield from self.pool.read_piece(piece.sha256)
+
+    def end_loan(self, item: Item) -> None:
+        with self.changed:
+            loan, item.loan = item.loan, None
+            self.changed.notify_all()
+        if loan:
+            self.pool.release(each.sha256 for each in loan.done.values())
+            if loan.is_link:
+                loan.path.unlink(missing_ok=True)
+
+    def expire(self) -> list[Key]:
+        """Frees what nobody has needed for a while. Returns what other sites await in vain."""
+        with self.changed:
+            now_s = time.monotonic()
+            gone = [self._items.pop(key) for key, at_s in self._expiries_s.items() if at_s < now_s]
+            for item in gone:
+                del self._expiries_s[item.key]
+            awaited = [item.key for item in gone if item.loan and item.loan.is_announced]
+        for item in gone:
+            self.end_loan(item)
+            self.pool.release(each.sha256 for each in item.pieces)
+        return awaited
+
+
+def keys_of(files: Iterable[Entry]) -> list[Key]:
+    return [entry.key for entry in files if entry.has_bytes]

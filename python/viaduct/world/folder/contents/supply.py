@@ -1,0 +1,33 @@
+"""Joins the parts that give a site its contents."""
+from __future__ import annotations
+
+from pathlib import Path
+
+from ..placing import Scratch
+from ..sites import Sites
+from ..wires import Wires
+from .catalog import Catalog
+from .pool import Pool
+from .staging import Stager
+from .transfer import Transfer
+
+EXPIRE_S = 1.0
+
+
+class Supply:
+    def __init__(self, pool_folder: Path, root: Path, sites: Sites, wires: Wires) -> None:
+        self.sites, self.wires = sites, wires
+        self.scratch, self.pool = Scratch(root, sites.names[sites.own]), Pool(pool_folder)
+        self.catalog = Catalog(self.pool)
+        self.stager = Stager(self.catalog, wires, self.scratch, sites.own)
+        self.transfer = Transfer(self.catalog, wires, sites.others)
+
+    def keep_tidy(self) -> None:
+        """Frees what nobody needs, from now on."""
+        def expire() -> None:
+            while not self.wires.ended.wait(EXPIRE_S):
+                if awaited := self.catalog.expire():
+                    self.stager.announce([(key, []) for key in awaited])
+
+        self.pool.sweep()
+        self.wires.spawn(expire)

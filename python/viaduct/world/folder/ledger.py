@@ -1,0 +1,167 @@
+"""The changes that sites make to the folder, and the state to which they lead. No I/O.
+
+A change names the versions that it replaces. So sites that apply the same batches reach the same
+state in any order, and versions that two sites have written side by side both remain visible.
+"""
+from __future__ import annotations
+
+import collections
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+from . import entries, union
+from .entries import GONE, Entry, Listing, Malformed
+from .union import Claims
+
+
+class Put(NamedTuple):
+    """A path gets a new version, or is deleted."""
+
+    path: str
+    entry: Entry
+    replaces: list[int]
+    source: str         # the path that had this file before, as with a rename or a hard link
+    is_state: bool      # it concerns more than a log
+
+
+class Growth(NamedTuple):
+    """A log gets further bytes."""
+
+    path: str
+    inode: int          # of its version
+    offset: int
+    is_append: bool     # the writer has used O_APPEND, so other sites' lines may come before
+    mtime_ns: int
+    data: bytes
+
+
+class Batch(NamedTuple):
+    """What one site has changed between two looks."""
+
+    site: int
+    clock: list[int]    # how many batches of each site it follows, itself included
+    puts: list[Put]
+    growths: list[Growth]
+    times: dict[str, int]       # of the folders in which names have changed
+    small: list[bytes]          # the contents that travel with it
+
+    @property
+    def number(self) -> int:
+        return self.clock[self.site]
+
+    def follows(self, clock: Sequence[int]) -> bool:
+        """Whether it is next for a site that has applied so many batches of each site."""
+        return all(own == had + 1 if site == self.site else own <= had
+                   for site, (own, had) in enumerate(zip(self.clock, clock)))
+
+    def state(self) -> Batch:
+        """Returns the part that a copy needs."""
+        return Batch(self.site, self.clock, [put for put in self.puts if put.is_state], [], {}, [])
+
+
+def covers(clock: Iterable[int], other: Iterable[int]) -> bool:
+    return all(own >= wanted for own, wanted in zip(clock, other))
+
+
+def encode(batch: Batch) -> tuple[list[object], bytes]:
+    parts = [*(growth.data for growth in batch.growths), *batch.small]
+    return [batch.site, batch.clock, batch.puts, [growth[:-1] for growth in batch.growths],
+            batch.times, list(map(len, parts))], b"".join(parts)
+
+
+def _fields(row: object, *types: type) -> list[Any]:
+    if not (isinstance(row, list) and tuple(map(type, row)) == types):
+        raise Malformed("a change has the wrong fields")
+    return row
+
+
+def _are_counts(values: Iterable[object], least: int = 0) -> bool:
+    return all(type(each) is int and least <= each < 1 << 63 for each in values)
+
+
+def decode(value: object, data: bytes, site_count: int) -> Batch:
+    site, clock, puts, growths, times, sizes = _fields(value, int, list, list, list, dict, list)
+    if not (0 <= site < site_count == len(clock) and _are_counts([*clock, *sizes])
+            and sum(sizes) == len(data) and len(growths) <= len(sizes)
+            and all(map(entries.is_path, times)) and _are_counts(times.values(), -1 << 63)):
+        raise Malformed("a batch of changes is not valid")
+    parts, offset = [], 0
+    for size_bytes in sizes:
+        parts.append(data[offset:offset + size_bytes])
+        offset += size_bytes
+    batch = Batch(site, clock, [], [], times, parts[len(growths):])
+    for row in puts:
+        path, entry, replaces, source, is_state = _fields(row, str, list, list, str, bool)
+        if not _are_counts(replaces) or (source and not entries.is_path(source)):
+            raise Malformed(f"the change of {path!r} is not valid")
+        batch.puts.append(Put(path, entries.decode_entry(path, entry), replaces, source, is_state))
+    for row, part in zip(growths, parts):
+        growth = Growth._make([*_fields(row, str, int, int, bool, int), part])
+        if not (entries.is_path(growth.path)
+                and _are_counts([growth.offset, abs(growth.mtime_ns)])):
+            raise Malformed(f"the lines of {growth.path!r} are not valid")
+        batch.growths.append(growth)
+    return batch
+
+
+class Ledger:
+    """The versions of each path. Those from before the start have the tag 0."""
+
+    def __init__(self, listing: Listing, site_count: int) -> None:
+        self.claims: Claims = {path: {0: entry} for path, entry in listing.items()}
+        self.clock = [0] * site_count
+        self._early: set[tuple[str, int]] = set()   # replaced before their own batch came
+
+    def apply(self, batch: Batch) -> list[Entry]:
+        """Returns the entries that the batch has replaced."""
+        own, replaced = union.tag(batch.site, batch.number), []
+        self.clock[batch.site] = batch.number
+        for put in batch.puts:
+            versions = dict(self.claims.pop(put.path, {}))      # readers may keep the old ones
+            for tag in put.replaces:
+                if tag in versions:
+                    replaced.append(versions.pop(tag))
+                elif not self.has(tag):
+                    self._early.add((put.path, tag))
+            if (put.path, own) in self._early:
+                self._early.remove((put.path, own))
+            elif put.entry.kind != GONE:
+                versions[own] = put.entry
+            if versions:
+                self.claims[put.path] = versions
+        return replaced
+
+    def has(self, tag: int) -> bool:
+        site = union.site_of(tag)
+        return site >= len(self.clock) or union.number_of(tag) <= self.clock[site]
+
+    def dump(self) -> list[object]:
+        return [self.clock, {path: list(each.items()) for path, each in self.claims.items()},
+                list(self._early)]
+
+    @classmethod
+    def load(cls, value: Any) -> Ledger:
+        ledger = cls({}, 0)
+        ledger.clock, ledger._early = list(value[0]), {(path, tag) for path, tag in value[2]}
+        ledger.claims = {path: {tag: entries.decode_entry(path, row) for tag, row in versions}
+                         for path, versions in value[1].items()}
+        return ledger
+
+
+class History:
+    """A ledger that stays at the last cut, and the batches that have come since."""
+
+    def __init__(self, ledger: Ledger) -> None:
+        self.ledger = ledger
+        self.later: list[collections.deque[Batch]] = [collections.deque() for _ in ledger.clock]
+
+    def add(self, batch: Batch) -> None:
+        if batch.puts and batch.number > self.ledger.clock[batch.site]:
+            self.later[batch.site].append(batch)
+
+    def advance(self, clock: Sequence[int]) -> Claims | None:
+        """Returns the state after so many batches of each site. None: it is not known."""
+        for batches, number in zip(self.later, clock):
+            while batches and batches[0].number <= number:
+                self.ledger.apply(batches.popleft())
+        return dict(self.ledger.claims) if self.ledger.clock == list(clock) else None

@@ -1,0 +1,247 @@
+"""Makes the site's folder show what other sites have changed, while the program uses it.
+
+Everything is prepared in the scratch folder and then renamed, so a new folder appears whole. A path
+that the program is changing is left alone until the next look has seen that change.
+"""
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import stat
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+from .. import disk, entries, placing, union
+from ..entries import ABSENT, DIR, FILE, GONE, LINK, LOG, ROOT, SOCKET, Entry, Listing
+from ..ledger import Batch, Growth, Put
+from . import tails
+from .mirror import NOTHING, Shown
+from .parts import SMALL_BYTES, Parts
+
+
+class Applier:
+    def __init__(self, parts: Parts) -> None:
+        self._parts, self._root, self._mirror = parts, parts.journal.root, parts.mirror
+        self._ledger, self._catalog = parts.replica.ledger, parts.supply.catalog
+        self.deferred: set[str] = set()
+        self._growths: list[Growth] = []    # of deferred paths
+
+    def apply(self, batch: Batch) -> None:
+        sources = {put.path: put for put in batch.puts if self._has_source(put)}
+        self._parts.replica.apply(batch)
+        self._parts.roles.add([*(put.path for put in batch.puts if put.entry.kind == LOG),
+                               *(growth.path for growth in batch.growths)])
+        self._growths += batch.growths
+        self._show([put.path for put in batch.puts], sources,
+                   {put.path: put.entry for put in batch.puts if put.entry.kind == GONE})
+        for path, mtime_ns in batch.times.items():
+            if self._mirror.get(path).found.kind == DIR:
+                placing.set_time(self._root / path, mtime_ns)
+
+    def retry(self) -> None:
+        self._show(list(self.deferred), {}, {})
+
+    def _has_source(self, put: Put) -> bool:
+        """Whether the file that has got a new name is here."""
+        shown, versions = self._mirror.get(put.source), self._ledger.claims.get(put.source, {})
+        return (put.entry.has_bytes and shown.tag in versions and shown.entry.equals(put.entry)
+                and any(each.inode == put.entry.inode for each in versions.values()))
+
+    # ---- what is to be done ----
+    def _stays(self, path: str, shown: Shown, wanted: Shown) -> bool:
+        if shown.entry.kind == wanted.entry.kind in (DIR, GONE):
+            return True
+        if shown is NOTHING or shown.tag not in wanted.known:
+            return False
+        # Two sites have written it side by side. If that is state, disputes.py judges it.
+        return shown.entry.equals(wanted.entry) or (
+            shown.entry.version == wanted.entry.version and (
+                shown.entry.kind == LOG or not union.is_harmless(path, shown.entry, wanted.entry)))
+
+    def _is_in_use(self, path: str, shown: Shown, wanted: Shown) -> bool:
+        now = disk.look(self._root, path, self._parts.journal.is_shared)
+        if wanted is NOTHING and now.has_bytes and self._parts.roles.is_log(path):
+            return now.inode != shown.found.inode
+        return now.stamp != shown.found.stamp or (
+            wanted is not NOTHING and path in self._parts.opened)
+
+    def _plan(self, paths: Iterable[str]) -> dict[str, Shown]:
+        """Returns what the paths must become. A folder comes before its contents."""
+        claims, asked = self._ledger.claims, set(paths)
+        plan: dict[str, Shown] = {}
+        folders = {folder for path in asked & claims.keys() for folder in entries.ancestors(path)}
+        self.deferred -= asked | folders
+        for path in sorted(asked | folders, key=entries.top_down):
+            shown, wanted, parent = self._mirror.get(path), NOTHING, entries.parent_of(path)
+            if versions := claims.get(path):
+                tag = union.winner(versions)
+                wanted = Shown(versions[tag], tag=tag, known=tuple(versions))
+            elif path in folders:       # this site has deleted it, but another writes into it
+                wanted = Shown(Entry(DIR, mode=0o755))
+            if path in folders and wanted.entry.kind != DIR:
+                raise union.folder_conflict(path)
+            is_in_new = parent in plan and plan[parent].entry.kind == DIR
+            if self._stays(path, shown, wanted):
+                if shown is not NOTHING:
+                    self._mirror.set(path, shown._replace(known=wanted.known))
+            elif is_in_new or not (parent in self.deferred or self._is_in_use(path, shown, wanted)):
+                plan[path] = wanted
+            else:
+                self.deferred.add(path)
+        return plan
+
+    def _show(self, paths: Iterable[str], sources: Mapping[str, Put], gone: Listing) -> None:
+        plan = self._plan(paths)
+        tops: dict[str, str] = {}
+        made: dict[str, Path] = {}
+        links: dict[int, tuple[Path, Shown]] = {}
+        members: dict[str, list[str]] = {}      # by the path whose rename gives them their names
+        for path, wanted in list(plan.items()):
+            if wanted is NOTHING:
+                continue
+            parent, put = entries.parent_of(path), sources.get(path)
+            at = (made[parent] / path.rpartition("/")[2] if parent in made
+                  else self._parts.supply.scratch.new_path())
+            if put and put.entry == wanted.entry:
+                links[wanted.entry.inode] = self._root / put.source, self._mirror.get(put.source)
+            plan[path] = self._make(path, wanted, at, links.get(wanted.entry.inode))
+            if plan[path] is NOTHING:
+                continue
+            if wanted.entry.has_bytes:
+                links[wanted.entry.inode] = at, plan[path]
+            tops[path] = tops[parent] if parent in made else path
+            made[path] = at
+            members.setdefault(tops[path], []).append(path)
+        removed = [path for path in reversed(plan) if plan[path] is NOTHING]
+        # In the order of their writing, because a program may poll for the last file.
+        for top in sorted(members, key=lambda top: (plan[top].entry.kind != DIR,
+                                                    plan[top].entry.mtime_ns)):
+            before = self._mirror.get(top).found
+            if before is not ABSENT and DIR in (before.kind, plan[top].entry.kind):
+                for path in *(each for each in removed if each.startswith(f"{top}/")), top:
+                    self._remove(path, gone.get(path, ABSENT))
+            self._rename(made[top], {path: plan[path] for path in members[top]})
+        # This site may have made a folder too that the other one has renamed or deleted since.
+        doubled = {path for path, entry in gone.items() if path not in plan
+                   and (own := self._mirror.get(path).entry).kind == DIR
+                   and own.step < entry.step + bool(entry.content)}
+        for path in sorted({*removed, *doubled}, key=entries.top_down, reverse=True):
+            self._remove(path, gone.get(path, ABSENT))
+        growths, self._growths = self._growths, []
+        for growth in growths:
+            self._grow(growth)
+
+    # ---- new paths ----
+    def _make(self, path: str, wanted: Shown, at: Path, same: tuple[Path, Shown] | None) -> Shown:
+        """Prepares a path. same: a file that has its content already."""
+        entry, parts = wanted.entry, self._parts
+        if entry.kind == DIR:
+            at.mkdir(entry.mode | 0o700)
+        elif entry.kind == LINK:
+            at.symlink_to(entry.content)
+        elif same and (linked := self._link(*same, wanted, at)):
+            return linked
+        elif self._catalog.has(entry.key) and (
+                entry.size_bytes <= SMALL_BYTES or not parts.has_placeholders):
+            with open(at, "wb") as file:
+                file.writelines(self._catalog.read(entry.key))
+            placing.set_attributes(at, entry)
+            wanted = wanted._replace(fingerprint=tails.fingerprint_of(at, entry), is_young=True)
+        elif parts.has_placeholders:
+            parts.arrivals.make(path, entry, at)
+        else:       # its writer has overwritten it, so a newer version follows
+            return NOTHING
+        return wanted._replace(found=disk.look(at.parent, at.name))
+
+    def _link(self, source: Path, shown: Shown, wanted: Shown, at: Path) -> Shown | None:
+        entry, found = wanted.entry, shown.found
+        try:
+            placing.link_or_copy(source, at)
+            if source.lstat().st_ino != found.inode:
+                raise FileNotFoundError
+        except disk.VANISHED:
+            at.unlink(missing_ok=True)
+            return None
+        if entry.mode != shown.entry.mode:
+            at.chmod(entry.mode | 0o400 | stat.S_ISVTX * (found.kind == SOCKET))
+            found = found._replace(mode=entry.mode | 0o400)
+        # Another time would look like a write to those who still read the file.
+        is_touched = entry.mtime_ns != shown.entry.mtime_ns and entry.inode == shown.entry.inode
+        if at.lstat().st_ino != found.inode or (
+                is_touched and entry.kind == FILE and not self._catalog.item(entry.key).loan):
+            placing.set_time(at, entry.mtime_ns)
+            found = disk.look(at.parent, at.name)
+        return shown._replace(entry=entry, found=found, tag=wanted.tag, known=wanted.known)
+
+    def _rename(self, made: Path, members: dict[str, Shown]) -> None:
+        top = next(iter(members))
+        if top == ROOT:
+            self._root.parent.mkdir(parents=True, exist_ok=True)
+        before = self._mirror.get(top).found
+        if before.kind != DIR and placing.put(made, self._root / top, before):
+            for path, shown in members.items():
+                self._mirror.set(path, shown)
+        else:
+            self.deferred.update(members)
+        if members[top].entry.kind == DIR:
+            shutil.rmtree(made, ignore_errors=True)
+        else:
+            made.unlink(missing_ok=True)
+
+    # ---- deletions ----
+    def _remove(self, path: str, gone: Entry) -> None:
+        shown, full = self._mirror.get(path), self._root / path
+        if shown is NOTHING:
+            return
+        if shown.found.kind != DIR:
+            with contextlib.suppress(*disk.VANISHED):
+                if full.lstat().st_ino == shown.found.inode:
+                    full.unlink()
+            self._mirror.set(path, NOTHING)
+            return
+        for child, _ in disk.children(self._root, path):
+            self._take_along(child, gone)
+        shutil.rmtree(full / "__pycache__", ignore_errors=True)
+        with contextlib.suppress(OSError):      # this site has written into it meanwhile
+            full.rmdir()
+            # Else the next look must publish the end of what this site has written.
+            if not self._mirror.children(path) and path not in self._ledger.claims:
+                self._mirror.set(path, NOTHING)
+
+    def _take_along(self, path: str, folder: Entry) -> None:
+        """Treats a file that the site which has renamed or deleted its folder had not seen yet."""
+        shown = self._mirror.get(path)
+        if path in self.deferred or shown.entry.step > folder.step:
+            return
+        if self._mirror.get(folder.content).found.kind == DIR:
+            placing.put(self._root / path,
+                        self._root / folder.content / path.rpartition("/")[2], ABSENT)
+        elif not folder.content and shown.entry.has_bytes and shown.entry.step < folder.step and (
+                disk.look(self._root, path).stamp == shown.found.stamp):
+            (self._root / path).unlink(missing_ok=True)
+
+    # ---- lines ----
+    def _grow(self, growth: Growth) -> None:
+        path, shown = growth.path, self._mirror.get(growth.path)
+        versions = self._ledger.claims.get(path, {})
+        base = next((each for each in versions.values() if each.inode == growth.inode), ABSENT)
+        if path in self.deferred and not (shown.was_open and path in self._parts.opened):
+            self._growths += [growth] * (base is not ABSENT)
+        elif versions and not (base.has_bytes and shown.entry.has_bytes and shown.tag in versions
+                               and (growth.is_append or base.equals(shown.entry))
+                               and self._extend(shown, growth)):
+            self._parts.differing.add(path)
+
+    def _extend(self, shown: Shown, growth: Growth) -> bool:
+        if shown.found.kind != SOCKET:
+            return tails.extend(self._root, self._mirror, growth)
+        arrival = self._parts.arrivals.by_inode[shown.found.inode]
+        if not growth.is_append and growth.offset != arrival.size_bytes:
+            return False
+        arrival.lines.append(growth.data)
+        arrival.size_bytes += len(growth.data)
+        placing.set_time(arrival.node, growth.mtime_ns)
+        self._mirror.set(growth.path, shown._replace(has_grown=True, found=shown.found._replace(
+            mtime_ns=os.lstat(arrival.node).st_mtime_ns)))
+        return True

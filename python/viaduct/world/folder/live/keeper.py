@@ -1,0 +1,304 @@
+"""Keeps one disk's folder in step with the other sites. It runs in the disk's first parent."""
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Collection, Iterator
+from typing import Callable
+
+from ....common.native.link import Link
+from .. import disk, entries, names
+from ..contents.catalog import keys_of
+from ..contents.supply import Supply
+from ..entries import ABSENT, DIR, FILE, LINK, LOG, SOCKET, Listing
+from ..journal import Journal
+from ..ledger import Batch
+from . import board, tails
+from .applying import Applier
+from .arrivals import Arrival, Arrivals
+from .changes import OPEN
+from .disputes import Disputes
+from .mirror import Mirror, Shown
+from .nodes import Nodes
+from .observing import Look
+from .parts import Parts
+from .replica import Replica
+from .roles import Roles
+from .waits import Waits
+
+TICK_S = 0.5
+# A change that no call asks for waits so long. Ranks that do the same at about the same time then
+# do not trip over each other's files, although the sites are further apart than a cluster's nodes.
+DELAY_S = 1.0
+SCAN_S, SCAN_SHARE, SCAN_PATH_S = 3.0, 0.002, 1e-5
+FILL_S, FILL_BYTES = 0.02, 1 << 26
+RETRIES = 3
+
+
+class Keeper:
+    def __init__(self, journal: Journal, supply: Supply, replica: Replica, nodes: Nodes,
+                 link: Link, steps: Callable[[], int]) -> None:
+        """steps: gives the step of this parent's program."""
+        self._journal, self._wires, self._catalog = journal, supply.wires, supply.catalog
+        self._replica, self._nodes, self._link, self._steps = replica, nodes, link, steps
+        base = {path: versions[0] for path, versions in replica.ledger.claims.items()}
+        roles = Roles(journal, not all(map(names.is_pulse, entries.saves(base))))
+        mirror = self._mirror = Mirror()
+        arrivals, ordered = Arrivals(journal.root, supply, mirror), list(replica.ledger.clock)
+        parts = self.parts = Parts(journal, supply, replica, mirror, roles, arrivals, ordered)
+        for path, entry in base.items():
+            found = disk.look(journal.root, path)._replace(size_bytes=entry.size_bytes)
+            mirror.set(path, Shown(entry, found, known=(0,),
+                                   fingerprint=tails.fingerprint_of(journal.root / path, entry)))
+        self._applier, self._disputes = Applier(parts), Disputes(parts)
+        self._waits = Waits(parts, nodes, link)
+        self._lock, self._looks = threading.Condition(), 0
+        self._state = self._saves = 0
+        self._is_last = False   # the programs have ended, so open files count as they are
+        self._is_frozen = False     # the last copy has all that counts
+        self._told: set[str] = set()
+        nodes.show({board.HAS_OTHER_NODES: len(nodes.ranks) > 1, board.KEEPER: self._wires.rank})
+        nodes.serve({"look": self.look, "step": self.look, "learn": self._learn,
+                     "reach": self.reach, "size": parts.arrivals.size_of,
+                     "await": parts.arrivals.wait_for, "bare": self._without_library})
+        if len(set(journal.start.disks)) > 1 and not parts.arrivals.are_possible():
+            self.hold_calls("the folder's file system has no sockets or no hard links")
+        for work in self._tick, self._scan, self._fill:
+            self._wires.spawn(work)
+
+    def _notice(self, kind: str, text: str) -> None:
+        if kind not in self._told:
+            self._told.add(kind)
+            self._link.notice(kind, self._journal.start.step, text)
+
+    def _without_library(self, other_paths: int) -> None:
+        self.hold_calls("its program runs without Viaduct's entry in LD_PRELOAD" + (
+            ". The folder has another path at another site, and that path does not lead to it here"
+            if other_paths else ""))
+
+    def hold_calls(self, reason: str) -> None:
+        """Does without placeholders from now on."""
+        with self._lock:
+            self.parts.has_placeholders = False
+            self._notice("folder_waits", (
+                f"at site {self._journal.start.sites[self._replica.site]}, a call waits until the "
+                f"new files of checkpoint.folder have arrived whole, because {reason}"))
+        self._await_arrivals()
+
+    @contextlib.contextmanager
+    def _turn(self) -> Iterator[None]:
+        """Holds the lock, and then shows the new state on all nodes."""
+        with self._lock:
+            self._wires.check()
+            yield
+            parts, clock, is_open = self.parts, self._replica.ledger.clock, bool(self.open_state())
+            parts.ordered[self._replica.site] = clock[self._replica.site]
+            self._nodes.show({
+                board.SAVES: self._saves, board.WANTS_STEP: is_open or bool(parts.roles.changed),
+                board.STATE: 2 * self._state + is_open, **dict(enumerate(clock, board.CLOCK)),
+                **dict(enumerate(parts.ordered, board.ORDERED))}, ends_look=True)
+            self._lock.notify_all()
+
+    def open_state(self) -> set[str]:
+        """Returns the files that are open for writing, other than logs."""
+        return {path for path in self.parts.opened if not self.parts.roles.is_log(path)}
+
+    # ---- this disk's changes ----
+    def _look(self, step: int = 0, asked: Collection[str] = (),
+              scanned: Listing | None = None) -> None:
+        """Publishes what the nodes have changed. asked: paths that are about to be replaced."""
+        if self._is_frozen:
+            return
+        self._looks += 1
+        scanned = scanned or {}
+        if lost := self._replica.take_lost():   # a file that still shows one gets a new version
+            asked = [*asked, *(path for path, shown in self._mirror.paths.items()
+                               if shown.entry.key in lost)]
+        hints = self._nodes.hints([path for path, entry in scanned.items() if entry.kind == DIR],
+                                  [*asked, *scanned])
+        if self._is_last:
+            hints = {path: flags & ~OPEN for path, flags in hints.items()}
+        look = Look(self.parts, hints, max(step, self._steps()))
+        self.parts.opened = {path for path, flags in hints.items()
+                             if flags & OPEN and look.found[path].kind == FILE}
+        if batch := look.commit(self._nodes.own.written_again()):
+            self._note(batch)
+            if state := {put.path: put.entry for put in batch.puts if put.is_state}:
+                self._state = batch.number
+                self._saves += bool(entries.saves(state))
+                self.parts.roles.changed.update(path for path in state if state[path].has_bytes)
+        if self._nodes.is_blind:
+            self._notice("folder_unwatched", (
+                "each step must read all names in checkpoint.folder, because the kernel grants no "
+                "more watches. Raise fs.inotify.max_user_watches and max_user_instances"))
+
+    def _note(self, batch: Batch) -> None:
+        self._disputes.note(put.path for put in batch.puts)
+        if any(put.entry.has_bytes and not put.entry.content for put in batch.puts):
+            self._waits.expect_files()
+
+    def look(self, step: int = 0) -> None:
+        """Publishes all that was closed before this call."""
+        looks = self._looks
+        with self._waits.of_call(), self._turn():
+            if self._looks == looks:    # else one that has begun since serves this request too
+                self._look(step)
+
+    def _learn(self, step: int) -> None:
+        with self._waits.of_call(), self._turn():
+            self._look(step)
+            self.parts.roles.at_step(step, self.open_state())
+
+    def _look_at_all(self) -> None:
+        found, shown = disk.scan(self._journal.root), dict(self._mirror.paths)
+        differing = {path: found.get(path, ABSENT) for path in {*found, *shown} if
+                     found.get(path, ABSENT).stamp != self._mirror.get(path).found.stamp}
+        with self._turn():
+            self._look(scanned=differing)
+
+    def _scan(self) -> None:
+        """Finds what no node has seen, such as a file that a user writes on a login node."""
+        cost_s = SCAN_PATH_S * len(self._mirror.paths)
+        while not self._wires.ended.wait(max(SCAN_S, cost_s / SCAN_SHARE)):
+            began_s = time.thread_time()
+            self._look_at_all()
+            cost_s = time.thread_time() - began_s
+
+    # ---- the changes of other disks ----
+    def _is_ready(self, batch: Batch) -> bool:
+        return self.parts.has_placeholders or all(
+            self._catalog.has(key) or self._catalog.is_lost(key)
+            for key in keys_of(put.entry for put in batch.puts))
+
+    def _apply(self, is_due: Callable[[float, Batch], bool]) -> None:
+        due = {id(batch): batch for at_s, batch in self._replica.waiting()
+               if is_due(at_s, batch) and self._is_ready(batch)}
+        self._look(asked={put.path for batch in due.values() for put in batch.puts
+                          if put.entry.has_bytes and self._mirror.get(put.path).found.has_bytes})
+        for batch in self._replica.due(lambda _, batch: id(batch) in due):
+            self._applier.apply(batch)
+            self._note(batch)
+        for _ in range(RETRIES if due or self._applier.deferred else 0):
+            self._look()    # also lets the other nodes watch the new folders
+            if not (deferred := set(self._applier.deferred)):
+                break
+            self._applier.retry()
+            if deferred == self._applier.deferred <= self.parts.opened:
+                break
+
+    def reach(self, *clock: int) -> None:
+        """Makes the folder show so many batches of each site."""
+        def is_due(_at_s: float, batch: Batch) -> bool:
+            return batch.number <= clock[batch.site]
+
+        parts = self.parts
+        with self._waits.of_call():
+            self._replica.await_batches(clock)
+            while True:
+                for batch in [each[1] for each in self._replica.waiting() if is_due(*each)]:
+                    self._await_contents(batch)
+                with self._turn():
+                    self._apply(is_due)
+                    if any(is_due(*each) for each in self._replica.waiting()):
+                        continue
+                    parts.ordered[:] = map(max, parts.ordered, clock)
+                    self._disputes.at_call()
+                    parts.differing |= self._applier.deferred & parts.opened
+                    self._tell_differences()
+                    return
+
+    def _await_contents(self, batch: Batch) -> None:
+        if not self._is_ready(batch):
+            supply, keys = self.parts.supply, keys_of(put.entry for put in batch.puts)
+            self._waits.held = [(put.path, put.entry) for put in batch.puts if put.entry.has_bytes]
+            supply.transfer.read_soon(keys, supply.sites.ranks[batch.site], 1)
+            self._wires.wait(self._catalog.changed, lambda: self._is_ready(batch))
+            supply.transfer.read_soon(keys, supply.sites.ranks[batch.site], -1)
+            self._waits.held = []
+
+    def _tell_differences(self) -> None:
+        if "folder_differs" not in self._told and not self._is_last and (paths := [
+                path for path in self.parts.differing if not names.is_diagnostic(path)]):
+            self._notice("folder_differs", (
+                f"ranks at several sites write {min(paths)} in checkpoint.folder, and it does not "
+                "get what all have written. If the program reads it, put the rank into its name."))
+
+    def _tick(self) -> None:
+        while not self._wires.ended.wait(TICK_S):
+            with self._turn():
+                if not self._is_last:
+                    self._apply(lambda at_s, _: time.monotonic() - at_s > DELAY_S)
+                self._disputes.judge()
+                self._tell_differences()
+                self.parts.arrivals.tidy()
+
+    def _fill(self) -> None:
+        """Replaces the placeholders whose contents have arrived, first those with a reader."""
+        arrivals, catalog = self.parts.arrivals, self._catalog
+        while not self._wires.ended.wait(FILL_S + SCAN_PATH_S * len(arrivals.by_inode)):
+            self._wires.wait(self._lock, lambda: arrivals.by_inode)
+            written: list[Arrival] = []
+            size_bytes = 0
+            for each in sorted((each for each in arrivals.needed() if catalog.has(each.entry.key)),
+                               key=lambda each: (not each.readers, each.size_bytes)):
+                size_bytes += each.size_bytes
+                if written and size_bytes > FILL_BYTES:
+                    break
+                written += [each] * arrivals.write(each)
+            if written:
+                with self._turn():
+                    self._look()    # the program may have renamed them
+                    for each in written:
+                        arrivals.place(each)
+
+    def _await_arrivals(self) -> None:
+        self._wires.wait(self._lock, lambda: all(
+            self._catalog.is_lost(each.entry.key) for each in self.parts.arrivals.needed()))
+
+    # ---- for the copies ----
+    def is_settled(self) -> bool:
+        """Whether no verdict is due on a file that the program may have read."""
+        with self._lock:
+            self._disputes.judge()
+            return not self._disputes.open
+
+    def links(self) -> Listing:
+        self.look()
+        return {path: shown.entry for path, shown in dict(self._mirror.paths).items()
+                if shown.entry.kind == LINK}
+
+    def logs(self) -> tuple[Listing, Listing]:
+        """Returns the logs whose contents all sites know, and the others as the disk has them."""
+        with self._turn():
+            self._apply(lambda *_: True)
+        known, grown, shown = {}, {}, dict(self._mirror.paths)
+        for path in filter(self.parts.roles.is_log, {*shown, *self.parts.opened}):
+            each = shown.get(path, Shown())
+            if each.found.kind == SOCKET or (each.entry.has_bytes and not each.has_grown
+                                             and path not in self.parts.opened):
+                known[path] = each.entry._replace(kind=LOG)
+            elif (found := disk.look(self._journal.root, path, self._journal.is_shared)).has_bytes:
+                grown[path] = found._replace(kind=LOG, version=each.entry.version,
+                                             step=each.entry.step)
+        return known, grown
+
+    # ---- the end ----
+    def last_look(self) -> None:
+        self._is_last = True
+        self._look_at_all()
+
+    def complete(self) -> None:
+        """Waits until all files have arrived, and all disputes are judged. Then it rests."""
+        self._await_arrivals()
+        self._wires.wait(self._lock, self.is_settled)
+        with self._lock:
+            self._is_frozen = True
+
+    def close(self) -> None:
+        """Deletes the placeholders, once the threads were told to end."""
+        with self._lock:
+            for inode in self.parts.arrivals.by_inode:
+                for path in self._mirror.names(inode):
+                    if disk.look(self._journal.root, path).stamp == (SOCKET, inode):
+                        (self._journal.root / path).unlink(missing_ok=True)

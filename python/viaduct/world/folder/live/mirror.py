@@ -1,0 +1,57 @@
+"""Remembers which version each path of the site's folder shows. No I/O."""
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from ..entries import ABSENT, ROOT, SOCKET, Entry, parent_of
+
+
+class Shown(NamedTuple):
+    entry: Entry = ABSENT       # as all sites know it
+    found: Entry = ABSENT       # as the disk had it at the last look
+    tag: int = 0
+    known: tuple[int, ...] = ()     # the versions that a change of this file replaces
+    fingerprint: str = ""       # of a text; see tails.py
+    has_grown: bool = False     # it has more lines than its entry
+    is_appended: bool = False   # its last lines were written with O_APPEND
+    may_grow: bool = True       # further lines do not spoil the content of its entry
+    is_young: bool = False      # a further write may have got the same time
+    was_open: bool = False
+
+
+NOTHING = Shown()
+
+
+class Mirror:
+    def __init__(self) -> None:
+        self.paths: dict[str, Shown] = {}
+        self.unsent: dict[str, bytes] = {}      # own lines that lie before another site's
+        self._children: dict[str, set[str]] = {}
+        self._names: dict[int, tuple[str, ...]] = {}
+
+    def get(self, path: str) -> Shown:
+        return self.paths.get(path, NOTHING)
+
+    def children(self, folder: str) -> Collection[str]:
+        return self._children.get(folder, ())
+
+    def names(self, inode: int) -> tuple[str, ...]:
+        """Returns the paths of a file, or of a placeholder."""
+        return self._names.get(inode, ())
+
+    def set(self, path: str, shown: Shown) -> None:
+        before = self.get(path).found.inode
+        if others := tuple(each for each in self._names.pop(before, ()) if each != path):
+            self._names[before] = others
+        if shown.found.has_bytes or shown.found.kind == SOCKET:
+            self._names[shown.found.inode] = *self.names(shown.found.inode), path
+        siblings = self._children.setdefault(parent_of(path), set())
+        if shown is NOTHING:
+            self.paths.pop(path, None)
+            siblings.discard(path)
+        else:
+            self.paths[path] = shown
+            siblings.update({path} - {ROOT})
+        if not siblings:
+            del self._children[parent_of(path)]

@@ -1,0 +1,135 @@
+"""Watches the folder on one node, and passes the requests of its processes to the keeper.
+
+A request is a line with a word and numbers, and so is its answer. board.py and the preloaded
+library ask.
+"""
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import select
+import socket
+import threading
+import time
+from pathlib import Path
+
+from .. import disk, names
+from ..wires import WAIT_S, Wires
+from . import board
+from .changes import APPENDED, WRITTEN, Changes
+
+TO_NODE, TO_KEEPER = b"folder-node", b"folder-keeper"
+REST_S = 0.005      # so that the writes of a large file cost few wake-ups
+LINE_BYTES_MAX = 512
+
+
+class Node:
+    def __init__(self, root: Path, folder: str, wires: Wires, keeper: int) -> None:
+        """folder: the value of board.VARIABLE. keeper: the rank whose parent keeps the disk."""
+        self._root, self._wires, self._keeper = root, wires, keeper
+        os.mkdir(folder)
+        Path(folder, board.WORDS).write_bytes(bytes(board.WORDS_BYTES))
+        self.words = board.map_words(folder)
+        with open(Path(folder, board.APPENDS), "wb") as file:
+            file.truncate(8 * board.APPEND_SLOTS)
+        self._appends = open(file.name, "rb", buffering=0)
+        self._lock, self._changes = threading.RLock(), Changes(root)
+        self._is_unanswered = False     # the keeper has hints of this node, and works on them
+        self._tickets, self._answered = itertools.count(), threading.Condition()
+        self._answers: dict[int, str] = {}
+        self._listener, home = socket.socket(socket.AF_UNIX), os.open(folder, os.O_PATH)
+        self._listener.bind(f"/proc/self/fd/{home}/{board.SOCKET}")
+        os.close(home)
+        self._listener.listen(socket.SOMAXCONN)
+        self._read()
+        wires.listen(TO_NODE, {"report": self._report, "words": self._show, "answer": self._answer})
+        wires.spawn(self._watch)
+        wires.spawn(self._accept)
+
+    # ---- changes ----
+    def _read(self) -> bool:
+        """Returns whether the keeper must look."""
+        with self._lock:
+            self.words[board.IS_DIRTY] = 1
+            self._changes.read()
+            self.words[board.EVENTS] = self._changes.count
+            is_dirty = self._changes.is_urgent or self._changes.is_blind or self._is_unanswered
+            self.words[board.IS_DIRTY] = is_dirty
+            return is_dirty
+
+    def _watch(self) -> None:
+        if self._changes.fd < 0:
+            return
+        ready = select.poll()
+        ready.register(self._changes.fd, select.POLLIN)
+        while not self._wires.ended.is_set():
+            if ready.poll(1000 * WAIT_S):
+                self._read()
+                time.sleep(REST_S)
+        with self._lock:
+            os.close(self._changes.fd)
+            self._changes.fd = -1
+
+    def written_again(self) -> set[str]:
+        """Returns the files that this node has written since its last report."""
+        with self._lock:
+            self._read()
+            return {path for path, flags in self._changes.hints.items() if flags & WRITTEN}
+
+    def _is_appended(self, path: str) -> bool:
+        """Whether the last writer of the file has opened it with O_APPEND."""
+        inode = 0 if names.holds_state(path) and not names.is_log(path) else disk.look(
+            self._root, path).inode
+        slot = os.pread(self._appends.fileno(), 8, 8 * (inode % board.APPEND_SLOTS))
+        return bool(inode) and memoryview(slot).cast("Q")[0] == inode
+
+    def _report(self, keeper: int, folders: list[str], asked: list[str]) -> None:
+        with self._lock:
+            self.words[board.IS_DIRTY] = 1
+            hints = self._changes.take(folders, asked)
+            self._is_unanswered = self._is_unanswered or bool(hints)
+            self._read()
+        hints.update({path: hints[path] | APPENDED for path in filter(self._is_appended, hints)})
+        self._wires.send([keeper], TO_KEEPER, "hints", hints, self._changes.is_blind)
+
+    def _show(self, _keeper: int, words: list[tuple[int, int]], ends_look: bool) -> None:
+        for index, value in words:
+            if index == board.IS_EXCUSED and self.words[index]:
+                self.words[board.EXCUSED_NS] = time.monotonic_ns()
+            self.words[index] = value
+        if ends_look:
+            with self._lock:
+                self._is_unanswered = False
+                self._read()
+
+    # ---- requests ----
+    def _accept(self) -> None:
+        with self._listener:
+            self._listener.settimeout(WAIT_S)
+            while not self._wires.ended.is_set():
+                with contextlib.suppress(socket.timeout):
+                    self._wires.spawn(self._serve, self._listener.accept()[0])
+
+    def _serve(self, connection: socket.socket) -> None:
+        with contextlib.suppress(ConnectionError), connection, connection.makefile("rb") as lines:
+            name, *words = lines.readline(LINE_BYTES_MAX).split() or [b""]
+            if name == b"events":
+                socket.send_fds(connection, [b"\n"], [self._changes.fd] * (self._changes.fd >= 0))
+            elif name.isalpha() and all(map(bytes.isdigit, words)):
+                answer = self._ask(name.decode(), list(map(int, words)))
+                connection.sendall(os.fsencode(answer) + b"\n")
+
+    def _ask(self, name: str, numbers: list[int]) -> str:
+        is_local = name == "step" or (name == "look" and not self.words[board.HAS_OTHER_NODES])
+        if is_local and not self._read():
+            return ""
+        ticket = next(self._tickets)
+        self._wires.send([self._keeper], TO_KEEPER, "request", ticket, name, numbers)
+        self._wires.wait(self._answered, lambda: ticket in self._answers)
+        return self._answers.pop(ticket)
+
+    def _answer(self, _keeper: int, ticket: int, text: str) -> None:
+        with self._answered:
+            self._answers[ticket] = text
+            self._answered.notify_all()

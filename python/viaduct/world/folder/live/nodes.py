@@ -1,0 +1,65 @@
+"""The keeper's end of node.py: asks all nodes of a disk, and serves their requests."""
+from __future__ import annotations
+
+import threading
+from collections.abc import Collection, Mapping, Sequence
+from typing import Callable
+
+from ..wires import Wires
+from .changes import FOLDER, Hints
+from .node import TO_KEEPER, TO_NODE, Node
+
+
+class Nodes:
+    def __init__(self, wires: Wires, ranks: Sequence[int], own: Node) -> None:
+        """ranks: those whose parents watch a node."""
+        self._wires, self.ranks, self.own = wires, ranks, own
+        self._reported, self._showing = threading.Condition(), threading.Lock()
+        self._reports: dict[int, tuple[Hints, bool]] = {}
+        self._unanswered: set[int] = set()
+        self._words: dict[int, int] = {}
+        self.is_blind = False
+
+    def serve(self, handlers: Mapping[str, Callable[..., str | None]]) -> None:
+        """Each request gets a thread of its own."""
+        def answer(node: int, ticket: int, name: str, numbers: list[int]) -> None:
+            text = handlers[name](*numbers) if name in handlers else "-"
+            self._wires.send([node], TO_NODE, "answer", ticket, text or "")
+
+        def request(*arguments: object) -> None:
+            self._wires.spawn(answer, *arguments)
+        self._wires.listen(TO_KEEPER, {"hints": self._hear, "request": request})
+
+    def _hear(self, node: int, hints: Hints, is_blind: bool) -> None:
+        with self._reported:
+            self._reports[node] = hints, is_blind
+            self._reported.notify_all()
+
+    def hints(self, folders: Collection[str], asked: Collection[str]) -> Hints:
+        """Returns what all nodes have changed. Each node then watches all new folders."""
+        found: Hints = {}
+        told = set(folders)
+        while True:
+            self._reports = {}
+            self._wires.send(self.ranks, TO_NODE, "report", list(folders), list(asked))
+            self._wires.wait(self._reported, lambda: len(self._reports) == len(self.ranks))
+            for node, (hints, is_blind) in self._reports.items():
+                self.is_blind = self.is_blind or is_blind
+                self._unanswered.update([node] * bool(hints))
+                for path, flags in hints.items():
+                    found[path] = found.get(path, 0) | flags
+            folders = {path for path, flags in found.items() if flags & FOLDER} - told
+            told.update(folders)
+            if not folders or len(self.ranks) == 1:
+                return found
+
+    def show(self, words: Mapping[int, int], ends_look: bool = False) -> None:
+        """Sets words of all boards. ends_look: they include all hints so far."""
+        with self._showing:
+            new = [(index, int(value)) for index, value in words.items()
+                   if self._words.get(index, 0) != value]
+            self._words.update(new)
+            to = self.ranks if new else sorted(self._unanswered) if ends_look else []
+            self._wires.send(to, TO_NODE, "words", new, ends_look)
+            if ends_look:
+                self._unanswered.clear()

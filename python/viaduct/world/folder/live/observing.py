@@ -1,0 +1,232 @@
+"""Looks at the paths that the nodes have reported, and makes a batch of what has changed."""
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Collection
+
+from .. import disk, entries, names, union
+from ..entries import ABSENT, DIR, FILE, GONE, LOG, ROOT, SOCKET, Entry, Listing
+from ..ledger import Batch, Growth, Put
+from . import tails
+from .changes import APPENDED, FOLDER, OPEN, WRITTEN, Hints
+from .mirror import NOTHING, Shown
+from .parts import SMALL_BYTES, Parts
+
+SMALL_FILES_BYTES, LINES_BYTES = 4 << 20, 16 << 20      # that travel in one batch
+YOUNG_NS = 2 * 10 ** 9
+
+
+class Look:
+    """One look. It compares with the mirror as it was before, and changes it in commit()."""
+
+    def __init__(self, parts: Parts, hints: Hints, step: int) -> None:
+        self._parts, self._hints, self._step = parts, hints, step
+        self._root, self._mirror = parts.journal.root, parts.mirror
+        self._is_alone = len(set(parts.journal.start.disks)) == 1
+        self.found: Listing = {}
+        self._names: dict[int, list[str]] = {}      # by inode
+        self._next = list(hints)
+        self._puts: dict[str, tuple[Shown, str]] = {}       # with the source
+        self._updates: dict[str, Shown] = {}
+        self._growths: dict[str, Growth] = {}
+        self._fresh: dict[int, Shown] = {}      # by inode
+        self._small: dict[str, bytes] = {}
+        self._small_bytes = self._lines_bytes = 0
+        self._lent: list[tuple[int, int]] = []
+        while self._next:
+            self._see(self._next.pop())
+        for path, now in self.found.items():
+            if now.kind in (FILE, SOCKET):
+                with contextlib.suppress(disk.Changed):     # a further hint is on its way
+                    self._file(path, now)
+            elif now.stamp != (shown := self._mirror.get(path)).found.stamp:
+                self._puts[path] = Shown(now._replace(inode=0), now), ""
+            elif now.kind != GONE:
+                self._updates[path] = shown._replace(found=now)
+
+    def _see(self, path: str) -> Entry:
+        if path in self.found:
+            return self.found[path]
+        now, before = ABSENT, self._mirror.get(path).found
+        if path == ROOT or self._see(entries.parent_of(path)).kind == DIR:      # and not a link
+            now = disk.look(self._root, path, self._parts.journal.is_shared)
+        if now.kind == SOCKET and now.inode not in self._parts.arrivals.by_inode:
+            now = ABSENT
+        if (now.kind, now.inode) != (DIR, before.inode) or self._hints.get(path, 0) & FOLDER:
+            self._next += self._mirror.children(path)
+        self._next += [*self._mirror.names(now.inode), *self._mirror.names(before.inode)]
+        self._names.setdefault(now.inode, []).append(path)
+        self.found[path] = now
+        return now
+
+    # ---- files ----
+    def _file(self, path: str, now: Entry) -> None:
+        flags, earlier = 0, self._mirror.names(now.inode)
+        for name in self._names[now.inode]:
+            flags |= self._hints.get(name, 0)
+        source = path if path in earlier else (*earlier, "")[0]
+        old = self._mirror.get(source)
+        if now.kind == SOCKET and not source:
+            old = Shown(self._parts.arrivals.by_inode[now.inode].entry, now)
+        kind = LOG if self._is_log(path, now, flags) else FILE
+        if flags & OPEN and (kind == FILE or names.is_rewritten(path)):
+            if (shown := self._mirror.get(path)).found.kind == SOCKET:
+                self._updates[path] = shown._replace(found=Entry(FILE))     # it needs no content
+            return
+        if now.kind == FILE and source and self._is_lost(old, path != source):
+            old = NOTHING
+        if self._is_same(path, now, old, flags) and (kind == LOG or not old.has_grown):
+            new, is_touched = old, now.mtime_ns != old.found.mtime_ns
+        elif kind == LOG and self._has_grown(path, now, old, flags):
+            new, is_touched = self._grow(path, now, old, flags), False
+        elif flags & OPEN and not self._fits(now.size_bytes):
+            return
+        else:
+            if now.inode not in self._fresh:
+                self._fresh[now.inode] = self._new(path, now._replace(kind=kind), flags)
+            new, source, is_touched = self._fresh[now.inode], "", True
+        new = new._replace(found=now, was_open=bool(flags & OPEN),
+                           is_young=time.time_ns() - now.mtime_ns < YOUNG_NS)
+        if source == path and not is_touched and now.mode == old.found.mode:
+            self._updates[path] = new
+        else:
+            entry = new.entry._replace(kind=kind, mode=now.mode, mtime_ns=now.mtime_ns)
+            self._puts[path] = new._replace(entry=entry), source
+
+    def _is_log(self, path: str, now: Entry, flags: int) -> bool:
+        """Text that is appended, or that gets further lines, is a log from now on."""
+        roles, old, full = self._parts.roles, self._mirror.get(path), self._root / path
+        if roles.is_log(path) or now.kind == SOCKET or names.holds_state(path):
+            return roles.is_log(path)
+        had_bytes = old.found.size_bytes
+        end = now.size_bytes if flags & APPENDED else had_bytes if (
+            old.fingerprint and had_bytes < now.size_bytes) else 0
+        if end and tails.read(full, end - 1, 1) == b"\n" and tails.is_text(full) and (
+                flags & APPENDED or tails.fingerprint(full, end) == old.fingerprint):
+            roles.add([path])
+        return roles.is_log(path)
+
+    def _is_lost(self, old: Shown, is_renamed: bool) -> bool:
+        """Whether the content of a version cannot reach the pool any more."""
+        catalog = self._parts.supply.catalog
+        loan = catalog.item(old.entry.key).loan
+        return catalog.is_lost(old.entry.key) or bool(is_renamed and loan and not loan.is_link)
+
+    def _is_same(self, path: str, now: Entry, old: Shown, flags: int) -> bool:
+        if now.stamp != old.found.stamp or now.kind == SOCKET:
+            return now.stamp == old.found.stamp
+        can_tell = old.fingerprint and (old.has_grown or now.size_bytes <= tails.SAMPLE_BYTES)
+        if can_tell and (flags & WRITTEN or old.is_young):
+            return tails.fingerprint(self._root / path, now.size_bytes) == old.fingerprint
+        return not flags & WRITTEN
+
+    def _fits(self, size_bytes: int) -> bool:
+        return self._is_alone or self._lines_bytes + size_bytes <= LINES_BYTES
+
+    def _has_grown(self, path: str, now: Entry, old: Shown, flags: int) -> bool:
+        more_bytes = now.size_bytes - old.found.size_bytes
+        if self._is_alone:      # nobody needs the lines, and a copy reads them from the disk
+            return old.entry.kind == LOG
+        return bool(
+            (flags & (APPENDED | OPEN) or old.was_open or (old.is_appended and more_bytes))
+            and old.fingerprint and old.may_grow
+            and more_bytes >= 0
+            and self._fits(more_bytes) and len(self._names[now.inode]) == 1
+            and tails.fingerprint(self._root / path, old.found.size_bytes) == old.fingerprint)
+
+    def _grow(self, path: str, now: Entry, old: Shown, flags: int) -> Shown:
+        if self._is_alone:
+            return old._replace(has_grown=True, fingerprint="")
+        full, offset = self._root / path, old.found.size_bytes
+        data = b"".join(disk.read(full, Entry(LOG), offset, now.size_bytes - offset))
+        self._lines_bytes += len(data)
+        # A rank may have appended just after its node's report.
+        is_append = bool(flags & APPENDED) or old.is_appended
+        self._growths[path] = Growth(path, old.entry.inode, offset, is_append, now.mtime_ns, data)
+        return old._replace(has_grown=True, is_appended=is_append,
+                            fingerprint=tails.fingerprint(full, now.size_bytes))
+
+    def _new(self, path: str, now: Entry, flags: int) -> Shown:
+        full = self._root / path
+        if now.kind == LOG and len(self._names[now.inode]) == 1 and (
+                self._is_alone or (flags & (APPENDED | OPEN) and self._fits(now.size_bytes))):
+            # It begins empty, so that sites which begin it side by side have the same file.
+            return self._grow(path, now, self._inline(now, b""), flags)
+        if now.size_bytes <= min(SMALL_BYTES, SMALL_FILES_BYTES - self._small_bytes):
+            return self._inline(now, b"".join(disk.read(full, now)))
+        disk.await_tick([now])
+        entry = self._parts.supply.stager.lend(full, now, is_announced=True)
+        self._lent.append((entry.inode, now.inode))
+        is_text = now.kind == LOG or (now.size_bytes > SMALL_BYTES and not names.holds_state(path)
+                                      and tails.is_text(full))
+        return Shown(entry, fingerprint=tails.fingerprint(full, now.size_bytes) if is_text else "",
+                     may_grow=now.kind == LOG)
+
+    def _inline(self, now: Entry, data: bytes) -> Shown:
+        supply = self._parts.supply
+        sha256 = supply.catalog.add([data], len(data)).sha256
+        self._small_bytes += 0 if sha256 in self._small else len(data)
+        self._small[sha256] = data
+        return Shown(now._replace(size_bytes=len(data), content=sha256,
+                                  inode=supply.stager.new_inode()), fingerprint=sha256)
+
+    # ---- the batch ----
+    def _moved_folders(self) -> dict[str, str]:
+        """Finds the new path of each renamed folder by a file in it, since inodes come again."""
+        moved = {}
+        for path, (_, source) in self._puts.items():
+            for new, old in zip(entries.ancestors(path), entries.ancestors(source or ROOT)):
+                if new != old and self.found[new].inode == self._mirror.get(old).found.inode:
+                    moved[old] = new
+        return moved
+
+    def _is_rival(self, path: str, tag: int, other: Entry) -> bool:
+        """Whether another site has saved this in the same step, with no call in between."""
+        site = union.site_of(tag)
+        return (other.kind == FILE and other.step == self._step and names.holds_state(path)
+                and site != self._parts.replica.site
+                and union.number_of(tag) > self._parts.ordered[site])
+
+    def _put(self, path: str, new: Shown, source: str, own: int) -> Put:
+        old, versions = self._mirror.get(path), self._parts.replica.ledger.claims.get(path, {})
+        known = [tag for tag in old.known if tag in versions]
+        rivals = [tag for tag in known if new.entry.kind == FILE
+                  and self._is_rival(path, tag, versions[tag])]
+        entry = new.entry._replace(
+            version=1 + max((versions[tag].version for tag in known), default=0),
+            step=old.entry.step if source == path else self._step)
+        is_state = any(each.kind != GONE and not (each.has_bytes and self._parts.roles.is_log(path))
+                       for each in (old.entry, entry))
+        self._updates[path] = NOTHING if entry.kind == GONE else new._replace(
+            entry=entry, tag=own, known=(*rivals, own))
+        return Put(path, entry, [tag for tag in known if tag not in rivals], source, is_state)
+
+    def commit(self, written_again: Collection[str]) -> Batch | None:
+        """Publishes the changes, except those of files whose writer has begun again."""
+        replica, moved = self._parts.replica, self._moved_folders()
+        clock = list(replica.ledger.clock)
+        clock[replica.site] += 1
+        puts = []
+        for path, (new, source) in self._puts.items():
+            if new.entry.kind == GONE:
+                new = Shown(Entry(GONE, content=moved.get(path, "")))
+            elif path in written_again and not (source or names.is_log(path) or new.has_grown):
+                continue
+            puts.append(self._put(path, new, source, union.tag(replica.site, clock[replica.site])))
+        growths = [Growth(path, shown.entry.inode, shown.found.size_bytes, True,
+                          shown.found.mtime_ns, data) for path, data in self._mirror.unsent.items()
+                   if (shown := self._mirror.get(path)) is not NOTHING]
+        growths += self._growths.values()
+        self._mirror.unsent.clear()
+        for path, shown in self._updates.items():
+            self._mirror.set(path, shown)
+        entries.check_count(len(self._mirror.paths))
+        if not puts and not growths:
+            return None
+        times = {path: self.found[path].mtime_ns for put in puts
+                 for path in (put.path, entries.parent_of(put.path))
+                 if self.found[path].kind == DIR}
+        batch = Batch(replica.site, clock, puts, growths, times, list(self._small.values()))
+        replica.publish(batch, self._lent)
+        return batch

@@ -1,0 +1,27 @@
+"""The state of a disk's keeper, which observing.py and applying.py share under its lock."""
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from ..contents.supply import Supply
+from ..journal import Journal
+from .arrivals import Arrivals
+from .mirror import Mirror
+from .replica import Replica
+from .roles import Roles
+
+SMALL_BYTES = 1 << 18       # such a file travels with its name
+
+
+@dataclass
+class Parts:
+    journal: Journal
+    supply: Supply
+    replica: Replica
+    mirror: Mirror
+    roles: Roles
+    arrivals: Arrivals
+    ordered: list[int]      # the batches of each site that calls have asked for
+    has_placeholders: bool = True
+    opened: set[str] = field(default_factory=set)       # for writing, on any node of the disk
+    differing: set[str] = field(default_factory=set)    # they lack what another site has written

@@ -1,0 +1,57 @@
+"""Learns which files are logs from how they are written. Logs neither make a save nor spoil one."""
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from .. import names
+from ..journal import Journal
+from . import tails
+
+
+def _is_state(path: str) -> bool:
+    return not (names.is_description(path) or names.is_pulse(path))
+
+
+class Roles:
+    def __init__(self, journal: Journal, has_state: bool) -> None:
+        """has_state: the program has saved more than its progress."""
+        self._journal, self._has_state = journal, has_state
+        self.logs = journal.logs()
+        self.changed: set[str] = set()      # files that are no logs, since the last step
+        self._open: set[str] = set()        # at the last step
+        self._alone: dict[str, int] = {}    # the step at which it last changed without a save
+        self._beating: set[str] = set()     # that has happened in two steps in a row
+
+    def is_log(self, path: str) -> bool:
+        return path in self.logs or names.is_log(path)
+
+    def add(self, paths: Iterable[str]) -> None:
+        if new := [path for path in paths if not self.is_log(path)]:
+            self.logs.update(new)
+            self._journal.add_logs(new)
+
+    def at_step(self, step: int, opened: set[str]) -> None:
+        changed, self.changed = self.changed - self.logs, set()
+        self.add([*filter(self._is_open_text, opened & self._open), *self._reports(changed, step)])
+        self._open = opened
+
+    def _is_open_text(self, path: str) -> bool:
+        head = tails.read(self._journal.root / path, 0, tails.TEXT_BYTES)
+        return not names.holds_state(path) and b"\0" not in head and (
+            bool(head) or path.endswith((".txt", ".json")))
+
+    def _reports(self, changed: set[str], step: int) -> set[str]:
+        """Finds files that are rewritten between the saves."""
+        is_save = any(map(_is_state, changed))
+        self._has_state = self._has_state or (is_save and step > 0)
+        # At another site, such a file may be all that its ranks add to a save.
+        again, has_rank_0 = set(), 0 in self._journal.start.ranks
+        for path in () if is_save else changed:
+            if path in self._alone and names.is_description(path) and has_rank_0:
+                again.add(path)
+            elif self._alone.get(path) == step - 1:
+                self._beating.add(path)
+            self._alone[path] = step
+        if self._has_state:     # else the progress may be all that the program saves
+            again, self._beating = again | self._beating, set()
+        return again

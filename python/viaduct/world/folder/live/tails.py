@@ -1,0 +1,81 @@
+"""Finds out whether a log has only grown, and adds another site's lines to it."""
+from __future__ import annotations
+
+import contextlib
+import os
+from pathlib import Path
+
+from .. import disk, placing
+from ..entries import FILE, LOG, Entry
+from ..ledger import Growth
+from .mirror import Mirror
+
+SAMPLE_BYTES, TEXT_BYTES = 1 << 18, 4096
+
+
+def read(path: Path, offset: int, size_bytes: int) -> bytes:
+    """Returns fewer bytes if the file has shrunk or is gone."""
+    with contextlib.suppress(*disk.VANISHED, IsADirectoryError), open(path, "rb", 0) as file:
+        return os.pread(file.fileno(), size_bytes, offset)
+    return b""
+
+
+def is_text(path: Path) -> bool:
+    return b"\0" not in read(path, 0, TEXT_BYTES)
+
+
+def fingerprint(path: Path, size_bytes: int) -> str:
+    """Hashes a file's first bytes. Of more than SAMPLE_BYTES, it takes the two ends."""
+    head_bytes = min(size_bytes, SAMPLE_BYTES // 2)
+    tail_at = max(head_bytes, size_bytes - SAMPLE_BYTES // 2)
+    return disk.sha256_of([read(path, 0, head_bytes), read(path, tail_at, size_bytes - tail_at)])
+
+
+def fingerprint_of(path: Path, entry: Entry) -> str:
+    """Returns the fingerprint of a file with that entry, if it may become a log."""
+    if entry.has_bytes and entry.content and entry.size_bytes <= SAMPLE_BYTES:
+        return entry.content
+    return fingerprint(path, entry.size_bytes) if entry.kind == LOG else ""
+
+
+def _further(path: Path, size_bytes: int, growth: Growth) -> bytes | None:
+    """Returns what this site's file lacks. None: it has other bytes in that place."""
+    if not growth.is_append:
+        there = read(path, growth.offset, len(growth.data))
+        fits = growth.offset <= size_bytes and growth.data.startswith(there)
+        return growth.data[len(there):] if fits else None
+    header = growth.data[:growth.data.find(b"\n") + 1]
+    # Each site has found no table, and begun one.
+    if not growth.offset and path.suffix in (".csv", ".tsv") and header != growth.data and (
+            read(path, 0, len(header)) == header):
+        return growth.data[len(header):]
+    return growth.data
+
+
+def extend(root: Path, mirror: Mirror, growth: Growth) -> bool:
+    """Adds lines while the site's own ranks may append too. False: they do not fit."""
+    path, shown = root / growth.path, mirror.get(growth.path)
+    known_bytes = shown.found.size_bytes
+    try:
+        fd = os.open(path, os.O_RDWR | os.O_APPEND | os.O_NOFOLLOW)
+    except (*disk.VANISHED, IsADirectoryError):
+        return False
+    with open(fd, "r+b", buffering=0) as file:
+        before = os.fstat(fd)
+        if before.st_ino != shown.found.inode or shown.fingerprint not in (
+                "", fingerprint(path, known_bytes)):
+            return False
+        if not (data := _further(path, before.st_size, growth)):
+            return data is not None
+        while data:
+            count = file.write(data)
+            begin, data = file.tell() - count, data[count:]
+            if own := os.pread(fd, max(begin - known_bytes, 0), known_bytes):
+                mirror.unsent[growth.path] = mirror.unsent.get(growth.path, b"") + own
+            known_bytes = begin + count
+        placing.set_time(path, growth.mtime_ns)
+        found = disk.entry_of(FILE, os.fstat(fd))._replace(size_bytes=known_bytes)
+    mirror.set(growth.path, shown._replace(
+        found=found, has_grown=True, is_appended=growth.is_append,
+        fingerprint=fingerprint(path, known_bytes)))
+    return True
