@@ -100,7 +100,7 @@ def test_each_ordered_read_equals_that_of_one_shared_disk(make, monkeypatch, tmp
     work(60)
     run.finish()
     assert run.files() == files_in(shared)
-    assert not list(tmp_path.glob("*/.viaduct-*"))
+    assert not list(tmp_path.rglob(".viaduct-*"))
 
 
 def test_without_a_call_a_change_arrives_by_itself(make, monkeypatch):

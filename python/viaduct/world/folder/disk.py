@@ -1,6 +1,8 @@
 """Reads the folder while the program may change it."""
 from __future__ import annotations
 
+import contextlib
+import errno
 import hashlib
 import itertools
 import json
@@ -24,6 +26,17 @@ class Changed(Exception):
     """A file is no longer the one that was listed."""
 
 
+@contextlib.contextmanager
+def stale_as_gone() -> Iterator[None]:
+    """Renames the error that NFS gives for a file which another node has deleted."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno == errno.ESTALE:
+            raise FileNotFoundError(errno.ENOENT, error.strerror, error.filename) from None
+        raise
+
+
 def entry_of(kind: str, status: os.stat_result) -> Entry:
     return Entry(kind, status.st_size if kind == FILE else 0, status.st_mtime_ns,
                  status.st_mode & 0o777, status.st_ino)
@@ -33,8 +46,9 @@ def look(root: Path, path: str, revalidate: bool = False) -> Entry:
     """revalidate: another node may have written it, which NFS shows only to open()."""
     full = f"{root}/{path}"
     try:
-        if revalidate and path != ROOT:
-            os.close(os.open(os.path.dirname(full), os.O_DIRECTORY))
+        if revalidate:
+            with contextlib.suppress(PermissionError):
+                os.close(os.open((root / path).parent, os.O_DIRECTORY))
         status = os.lstat(full)
         if stat.S_ISLNK(status.st_mode):
             target = os.readlink(full)
@@ -49,14 +63,16 @@ def look(root: Path, path: str, revalidate: bool = False) -> Entry:
             with open(full, "rb", buffering=0) as file:
                 status = os.fstat(file.fileno())
         return entry_of(FILE, status)
-    except VANISHED:
-        return ABSENT
+    except OSError as error:
+        if isinstance(error, VANISHED) or error.errno == errno.ESTALE:
+            return ABSENT
+        raise
 
 
 def children(root: Path, folder: str) -> list[tuple[str, bool]]:
     """Returns the paths in a folder, and whether each is a folder itself."""
     try:
-        with os.scandir(f"{root}/{folder}") as found:
+        with stale_as_gone(), os.scandir(f"{root}/{folder}") as found:
             return [(entries.below(folder, each.name), each.is_dir(follow_symlinks=False))
                     for each in itertools.islice(found, entries.ENTRIES_MAX + 1)
                     if not names.is_ignored(each.name)]
@@ -100,7 +116,7 @@ def read(file_path: Path, entry: Entry, offset: int = 0,
          size_bytes: int | None = None) -> Iterator[bytes]:
     """Raises Changed, at the latest after the last chunk. A log may have grown."""
     try:
-        with open(file_path, "rb", buffering=0) as file:
+        with stale_as_gone(), open(file_path, "rb", buffering=0) as file:
             file.seek(offset)
             left = entry.size_bytes if size_bytes is None else size_bytes
             while entry.kind == LOG or entry_of(FILE, os.fstat(file.fileno())).stamp == entry.stamp:

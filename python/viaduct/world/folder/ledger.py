@@ -13,6 +13,8 @@ from . import entries, union
 from .entries import GONE, Entry, Listing, Malformed
 from .union import Claims
 
+CLOCKS_KEPT = 4096
+
 
 class Put(NamedTuple):
     """A path gets a new version, or is deleted."""
@@ -154,6 +156,8 @@ class History:
     def __init__(self, ledger: Ledger) -> None:
         self.ledger = ledger
         self.later: list[collections.deque[Batch]] = [collections.deque() for _ in ledger.clock]
+        self._moves: dict[str, tuple[Batch, Entry]] = {}    # by a folder's old path
+        self._clocks: dict[int, list[int]] = {}     # of the newest batches, by their tags
 
     def add(self, batch: Batch) -> None:
         if batch.puts and batch.number > self.ledger.clock[batch.site]:
@@ -163,5 +167,27 @@ class History:
         """Returns the state after so many batches of each site. None: it is not known."""
         for batches, number in zip(self.later, clock):
             while batches and batches[0].number <= number:
-                self.ledger.apply(batches.popleft())
-        return dict(self.ledger.claims) if self.ledger.clock == list(clock) else None
+                batch = batches.popleft()
+                self.ledger.apply(batch)
+                self._clocks[union.tag(batch.site, batch.number)] = batch.clock
+                self._moves.update({put.path: (batch, put.entry) for put in batch.puts
+                                    if put.entry.kind == GONE and put.entry.content})
+        self._clocks = dict(list(self._clocks.items())[-CLOCKS_KEPT:])
+        return self._with_moves() if self.ledger.clock == list(clock) else None
+
+    def _with_moves(self) -> Claims:
+        """Lets a renamed folder take along the files that its site had not seen yet."""
+        claims, moves, self._moves = dict(self.ledger.claims), self._moves, {}
+        for path, versions in self.ledger.claims.items() if moves else ():
+            old = next((each for each in (path, *entries.ancestors(path)) if each in moves), "")
+            if old and all(self._is_unseen(*version, *moves[old]) for version in versions.items()):
+                self._moves[old] = moves[old]
+                claims.setdefault(moves[old][1].content + path[len(old):], claims.pop(path))
+        return claims
+
+    def _is_unseen(self, tag: int, entry: Entry, move: Batch, folder: Entry) -> bool:
+        """Whether a version and a rename were made side by side."""
+        site = union.site_of(tag)
+        return (site != move.site and union.number_of(tag) > move.clock[site]
+                and entry.step <= folder.step and folder.content in self.ledger.claims
+                and tag in self._clocks and self._clocks[tag][move.site] < move.number)

@@ -42,12 +42,15 @@ def put(made: Path, target: Path, expected: Entry) -> bool:
                 return False
             made.unlink()
             return True
-        if disk.look(target.parent, target.name).inode != expected.inode:
+        if disk.look(target.parent, target.name, revalidate=True).inode != expected.inode:
             return False
         made.replace(target)
         return True
-    except (*disk.VANISHED, FileExistsError):
-        return False
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.EEXIST, errno.ENOTEMPTY,
+                           errno.EISDIR, errno.ESTALE):
+            return False
+        raise
 
 
 def set_attributes(path: Path, entry: Entry, more_mode: int = 0o400) -> None:
@@ -73,12 +76,29 @@ def _is_closed(root: Path) -> bool:
     return not os.access(root.parent, os.W_OK)
 
 
-class Scratch:
-    """A hidden folder on the folder's file system: beside it, or else inside it."""
+def _can_rename(source: Path, target: Path) -> bool:
+    """Tries it with a folder, because quotas can divide one file system."""
+    name = f"{OURS}probe-{secrets.token_hex(8)}"
+    try:
+        (source / name).mkdir(parents=True)
+        (source / name).rename(target / name).rmdir()
+        return True
+    except OSError:
+        shutil.rmtree(source / name, ignore_errors=True)
+        return False
 
-    def __init__(self, root: Path, site: str) -> None:
+
+class Scratch:
+    """A hidden folder from which files can be renamed into the program's folder.
+
+    It lies in Viaduct's own state if it can, and else beside that folder or inside it.
+    """
+
+    def __init__(self, root: Path, state: Path | None, site: str) -> None:
         self._root, self._name = root, INCOMING + entries.hash_of([str(root), site])
         self._home = root if _is_closed(root) else disk.nearest_existing(root.parent)
+        if state and _can_rename(state, disk.nearest_existing(root)):
+            self._home = state
         self._has_ended = False
 
     def new_path(self) -> Path:
@@ -93,7 +113,7 @@ class Scratch:
 
     def clear(self) -> None:
         """Also removes what an earlier start has left, when fewer folders existed."""
-        for home in self._root, *self._root.parents:
+        for home in self._home, self._root, *self._root.parents:
             shutil.rmtree(home / self._name, ignore_errors=True)
 
 
@@ -150,14 +170,14 @@ class Aside:
         self._root = root
         home = root / f"{OURS}set-aside" if _is_closed(root) else Path(f"{root}.set-aside")
         self.folder = home / f"{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(3)}"
-        self.paths: list[str] = []
+        self.paths: dict[str, None] = {}
 
     def take(self, path: str) -> None:
         if os.path.lexists(self._root / path):      # else it went with its folder
             (self.folder / path).parent.mkdir(parents=True, exist_ok=True)
             shutil.move(self._root / path, self.folder / path)
-            self.paths += [path] * (path not in self.paths)
+            self.paths[path] = None
 
     def describe(self) -> str:
         more = f" and {len(self.paths) - 3} more" if len(self.paths) > 3 else ""
-        return f"moved {', '.join(self.paths[:3])}{more} to {self.folder}"
+        return f"moved {', '.join(list(self.paths)[:3])}{more} to {self.folder}"

@@ -37,8 +37,9 @@ class Watcher:
         last, self._moment = self._moment, self._clock.moment(step, calls)
         now_s, words = time.monotonic(), self.board.words
         saver, is_stale = self._saver(now_s), self.board.is_stale()
-        if (is_stale or words[board.WANTS_STEP]) and not saver and (
-                self._rank == words[board.KEEPER]):
+        # Extra state needs the exact step of a save, also of one on another node.
+        is_wanted = words[board.WANTS_STEP] or (self._extras and words[board.HAS_OTHER_NODES])
+        if (is_stale or is_wanted) and not saver and self._rank == words[board.KEEPER]:
             self.board.ask("learn", step)
         elif is_stale:
             self.board.ask("step", step)

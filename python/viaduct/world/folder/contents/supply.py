@@ -3,6 +3,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from ....common.native import encrypted
+from ..journal import home_of
 from ..placing import Scratch
 from ..sites import Sites
 from ..wires import Wires
@@ -17,7 +19,11 @@ EXPIRE_S = 1.0
 class Supply:
     def __init__(self, pool_folder: Path, root: Path, sites: Sites, wires: Wires) -> None:
         self.sites, self.wires = sites, wires
-        self.scratch, self.pool = Scratch(root, sites.names[sites.own]), Pool(pool_folder)
+        state = home_of(name := sites.names[sites.own])
+        state.mkdir(parents=True, exist_ok=True)
+        # With a key, the run directory must not hold the program's plain files.
+        self.scratch = Scratch(root, None if encrypted.suffix_in(state) else state, name)
+        self.pool = Pool(pool_folder)
         self.catalog = Catalog(self.pool)
         self.stager = Stager(self.catalog, wires, self.scratch, sites.own)
         self.transfer = Transfer(self.catalog, wires, sites.others)

@@ -9,15 +9,15 @@ import contextlib
 import os
 import shutil
 import stat
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
-from .. import disk, entries, placing, union
+from .. import disk, entries, names, placing, union
 from ..entries import ABSENT, DIR, FILE, GONE, LINK, LOG, ROOT, SOCKET, Entry, Listing
 from ..ledger import Batch, Growth, Put
 from . import tails
 from .mirror import NOTHING, Shown
-from .parts import SMALL_BYTES, Parts
+from .parts import LINES_BYTES, SMALL_BYTES, Parts
 
 
 class Applier:
@@ -25,7 +25,9 @@ class Applier:
         self._parts, self._root, self._mirror = parts, parts.journal.root, parts.mirror
         self._ledger, self._catalog = parts.replica.ledger, parts.supply.catalog
         self.deferred: set[str] = set()
-        self._growths: list[Growth] = []    # of deferred paths
+        self._growths: list[Growth] = []    # of deferred paths, as is the next
+        self._kept: dict[str, tuple[Path, Shown]] = {}      # the files that they are to name
+        self._insisted: set[str] = set()    # open logs that this site has published once more
 
     def apply(self, batch: Batch) -> None:
         sources = {put.path: put for put in batch.puts if self._has_source(put)}
@@ -59,14 +61,40 @@ class Applier:
             shown.entry.version == wanted.entry.version and (
                 shown.entry.kind == LOG or not union.is_harmless(path, shown.entry, wanted.entry)))
 
-    def _is_in_use(self, path: str, shown: Shown, wanted: Shown) -> bool:
+    def _is_in_use(self, path: str, shown: Shown, wanted: Shown, is_renamed: bool) -> bool:
         now = disk.look(self._root, path, self._parts.journal.is_shared)
         if wanted is NOTHING and now.has_bytes and self._parts.roles.is_log(path):
             return now.inode != shown.found.inode
         return now.stamp != shown.found.stamp or (
-            wanted is not NOTHING and path in self._parts.opened)
+            wanted is not NOTHING and not is_renamed and path in self._parts.opened)
 
-    def _plan(self, paths: Iterable[str]) -> dict[str, Shown]:
+    def _meets_writer(self, path: str, shown: Shown, wanted: Shown) -> bool:
+        """Deals with a new version of a log that a rank here has open. False: that must wait."""
+        parts, entry = self._parts, wanted.entry
+        if not (path in parts.opened and parts.roles.is_log(path) and not names.is_rewritten(path)
+                and shown.was_open and entry.has_bytes):
+            return False
+        if shown.is_at_offset:
+            # Its lines would be lost. So they are published again, but only once, since the other
+            # site may do the same. Each site then keeps its own file until the end.
+            if path not in self._insisted:
+                self._insisted.add(path)
+                shown = shown._replace(fingerprint="", found=shown.found._replace(mtime_ns=0))
+            self._mirror.set(path, shown._replace(
+                known=wanted.known, entry=shown.entry._replace(version=entry.version)))
+            return True
+        if not self._catalog.has(entry.key) or entry.size_bytes > LINES_BYTES:
+            return False
+        with contextlib.suppress(*disk.VANISHED), open(self._root / path, "r+b", 0) as file:
+            file.truncate()     # in place, as on one disk, because the rank goes on writing
+            self._mirror.set(path, wanted._replace(found=shown.found._replace(size_bytes=0),
+                                                   fingerprint=disk.sha256_of([]), was_open=True))
+            return tails.extend(self._root, self._mirror, Growth(
+                path, entry.inode, 0, False, entry.mtime_ns,
+                b"".join(self._catalog.read(entry.key))))
+        return False
+
+    def _plan(self, paths: Iterable[str], renamed: Collection[str]) -> dict[str, Shown]:
         """Returns what the paths must become. A folder comes before its contents."""
         claims, asked = self._ledger.claims, set(paths)
         plan: dict[str, Shown] = {}
@@ -85,17 +113,19 @@ class Applier:
             if self._stays(path, shown, wanted):
                 if shown is not NOTHING:
                     self._mirror.set(path, shown._replace(known=wanted.known))
-            elif is_in_new or not (parent in self.deferred or self._is_in_use(path, shown, wanted)):
+            elif is_in_new or not (parent in self.deferred
+                                   or self._is_in_use(path, shown, wanted, path in renamed)):
                 plan[path] = wanted
-            else:
+            elif path in renamed or not self._meets_writer(path, shown, wanted):
                 self.deferred.add(path)
         return plan
 
     def _show(self, paths: Iterable[str], sources: Mapping[str, Put], gone: Listing) -> None:
-        plan = self._plan(paths)
+        plan = self._plan(paths, {*sources, *self._kept})
         tops: dict[str, str] = {}
         made: dict[str, Path] = {}
-        links: dict[int, tuple[Path, Shown]] = {}
+        links = {each[1].entry.inode: each for each in self._kept.values()}
+        self._keep(sources)
         members: dict[str, list[str]] = {}      # by the path whose rename gives them their names
         for path, wanted in list(plan.items()):
             if wanted is NOTHING:
@@ -122,15 +152,26 @@ class Applier:
                 for path in *(each for each in removed if each.startswith(f"{top}/")), top:
                     self._remove(path, gone.get(path, ABSENT))
             self._rename(made[top], {path: plan[path] for path in members[top]})
+        self._keep(sources)
         # This site may have made a folder too that the other one has renamed or deleted since.
         doubled = {path for path, entry in gone.items() if path not in plan
                    and (own := self._mirror.get(path).entry).kind == DIR
                    and own.step < entry.step + bool(entry.content)}
         for path in sorted({*removed, *doubled}, key=entries.top_down, reverse=True):
             self._remove(path, gone.get(path, ABSENT))
+        for path in self._kept.keys() - self.deferred:
+            self._kept.pop(path)[0].unlink(missing_ok=True)
         growths, self._growths = self._growths, []
         for growth in growths:
             self._grow(growth)
+
+    def _keep(self, sources: Mapping[str, Put]) -> None:
+        """Holds on to the files whose new names must wait, because the old ones go now."""
+        for path in self.deferred.intersection(sources) - self._kept.keys():
+            put, link = sources[path], self._parts.supply.scratch.new_path()
+            with contextlib.suppress(OSError):
+                os.link(self._root / put.source, link)
+                self._kept[path] = link, self._mirror.get(put.source)._replace(entry=put.entry)
 
     # ---- new paths ----
     def _make(self, path: str, wanted: Shown, at: Path, same: tuple[Path, Shown] | None) -> Shown:
@@ -147,7 +188,8 @@ class Applier:
             with open(at, "wb") as file:
                 file.writelines(self._catalog.read(entry.key))
             placing.set_attributes(at, entry)
-            wanted = wanted._replace(fingerprint=tails.fingerprint_of(at, entry), is_young=True)
+            wanted = wanted._replace(fingerprint=tails.fingerprint_of(at, path, entry),
+                                     is_young=True)
         elif parts.has_placeholders:
             parts.arrivals.make(path, entry, at)
         else:       # its writer has overwritten it, so a newer version follows
@@ -215,6 +257,7 @@ class Applier:
         if path in self.deferred or shown.entry.step > folder.step:
             return
         if self._mirror.get(folder.content).found.kind == DIR:
+            self._parts.taken_along.add(path)
             placing.put(self._root / path,
                         self._root / folder.content / path.rpartition("/")[2], ABSENT)
         elif not folder.content and shown.entry.has_bytes and shown.entry.step < folder.step and (
@@ -226,7 +269,7 @@ class Applier:
         path, shown = growth.path, self._mirror.get(growth.path)
         versions = self._ledger.claims.get(path, {})
         base = next((each for each in versions.values() if each.inode == growth.inode), ABSENT)
-        if path in self.deferred and not (shown.was_open and path in self._parts.opened):
+        if path in self.deferred:
             self._growths += [growth] * (base is not ABSENT)
         elif versions and not (base.has_bytes and shown.entry.has_bytes and shown.tag in versions
                                and (growth.is_append or base.equals(shown.entry))

@@ -49,7 +49,9 @@ def remove_placeholders(root: Path) -> None:
 class Arrivals:
     """Only size_of(), wait_for() and write() may be called without the keeper's lock."""
 
-    def __init__(self, root: Path, supply: Supply, mirror: Mirror) -> None:
+    def __init__(self, root: Path, supply: Supply, mirror: Mirror, has_guests: bool) -> None:
+        """has_guests: other sites use this disk, and may know its folders by other paths."""
+        self._has_guests = has_guests
         self._root, self._supply, self._mirror = root, supply, mirror
         self.by_inode: dict[int, Arrival] = {}
         self.awaited: list[Arrival] = []    # once for each reader
@@ -62,6 +64,8 @@ class Arrivals:
             return disk.look(link.parent, link.name).stamp == (SOCKET, node.lstat().st_ino)
         except OSError:
             return False
+        finally:
+            self._supply.scratch.clear()
 
     def make(self, path: str, entry: Entry, at: Path) -> None:
         node = self._supply.scratch.new_path()
@@ -88,6 +92,7 @@ class Arrivals:
             return "-"
         supply, key, since_s = self._supply, arrival.entry.key, time.monotonic()
         origin = dict(enumerate(supply.sites.ranks)).get(union.site_of(arrival.entry.inode), -1)
+        name = self.name_of(arrival)
 
         def is_over() -> bool:
             return arrival.is_whole or (supply.catalog.is_lost(key)
@@ -103,7 +108,8 @@ class Arrivals:
             arrival.used_s = time.monotonic()
             arrival.readers.remove(since_s)
             self.awaited.remove(arrival)
-            return str(arrival.made) if arrival.is_whole and arrival.made else ""
+            return str(arrival.made) if arrival.is_whole and arrival.made and not (
+                self._has_guests and self._mirror.get(name).entry.key == key) else ""
 
     # ---- when the content is in the pool ----
     def write(self, arrival: Arrival) -> bool:
@@ -127,8 +133,8 @@ class Arrivals:
             node = disk.look(arrival.node.parent, arrival.node.name)    # the program may touch it
             placing.set_attributes(made, node)
         found = disk.look(made.parent, made.name)
-        is_log = arrival.entry.kind == LOG or arrival.lines
-        fingerprint = tails.fingerprint(made, found.size_bytes) if is_log else ""
+        fingerprint = tails.fingerprint_of(made, arrival.path, found._replace(
+            kind=LOG if arrival.lines else arrival.entry.kind))
         for path in self._mirror.names(arrival.inode):
             shown, target = self._mirror.get(path), self._root / path
             folder = disk.look(target.parent, ".")

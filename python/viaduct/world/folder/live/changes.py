@@ -6,7 +6,7 @@ import ctypes
 import errno
 import os
 import struct
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from pathlib import Path
 
 from .. import disk, entries, names
@@ -34,6 +34,7 @@ class Changes:
         self.count = 0              # of the events for other files than logs
         self.hints: Hints = {}
         self._folders: dict[int, str] = {}      # by watch
+        self._above: set[int] = set()           # the watches of folders that hold the root
         self._open: dict[str, str] = {}         # by path: a descriptor in /proc
         self._moved = 0, 0                      # a rename's cookie, and the hint of its source
         self._watch_root()
@@ -53,7 +54,7 @@ class Changes:
         """The program may create, rename or delete the folder itself."""
         watched = None
         while (nearest := disk.nearest_existing(self._root.parent)) != watched:
-            self._add(nearest, _NAMES)
+            self._above.add(self._add(nearest, _NAMES))
             watched = nearest
         self._watch(ROOT)
 
@@ -97,7 +98,7 @@ class Changes:
         elif mask & _UNWATCHED:
             self._folders.pop(watch, None)
         elif watch not in self._folders:
-            if not name or name in self._root.parts:
+            if watch in self._above and (not name or name in self._root.parts):
                 self._unwatch(ROOT)
                 self._hint(ROOT)
                 self._watch_root()
@@ -129,7 +130,7 @@ class Changes:
                 names.is_log(path) and not names.is_diagnostic(path)):
             self.is_urgent = True
 
-    def take(self, folders: Iterable[str], asked: Iterable[str]) -> Hints:
+    def take(self, folders: Iterable[str], asked: Collection[str]) -> Hints:
         """Returns the hints since the last call, and all open files.
 
         folders: that another node has made, which inotify does not show.
@@ -137,19 +138,21 @@ class Changes:
         """
         self.read()
         for folder in folders:
+            disk.look(self._root, folder, revalidate=True)      # NFS remembers missing names
             self._watch(folder)
         if self.is_blind:
             self._watch(ROOT, again=True)
         for path, descriptor in list(self._open.items()):
             if not writers.is_writer(descriptor, f"{self._root}/{path}"):
                 del self._open[path]
-                self.hints[path] = self.hints.get(path, 0) & ~CLOSED
+                self._hint(path)
+                asked = [*asked, path]
         for path in asked:
-            self.hints[path] = self.hints.get(path, 0) & ~CLOSED
+            self._hint(path)
         # Several ranks may write one save, so one close does not end that.
         doubted = {path for path, flags in self.hints.items()
                    if not flags & CLOSED or not (names.is_log(path) or names.may_differ(path))}
-        self._open.update(writers.open_files(self._root, doubted - self._open.keys()))
+        self._open.update(writers.open_files(self._root, doubted.union(asked) - self._open.keys()))
         for path in self._open:
             self._hint(path, OPEN)
         hints, self.hints, self.is_urgent = self.hints, {}, False

@@ -45,12 +45,14 @@ class Keeper:
         base = {path: versions[0] for path, versions in replica.ledger.claims.items()}
         roles = Roles(journal, not all(map(names.is_pulse, entries.saves(base))))
         mirror = self._mirror = Mirror()
-        arrivals, ordered = Arrivals(journal.root, supply, mirror), list(replica.ledger.clock)
+        has_guests = journal.start.disks.count(replica.site) > 1
+        ordered = list(replica.ledger.clock)
+        arrivals = Arrivals(journal.root, supply, mirror, has_guests)
         parts = self.parts = Parts(journal, supply, replica, mirror, roles, arrivals, ordered)
         for path, entry in base.items():
             found = disk.look(journal.root, path)._replace(size_bytes=entry.size_bytes)
-            mirror.set(path, Shown(entry, found, known=(0,),
-                                   fingerprint=tails.fingerprint_of(journal.root / path, entry)))
+            fingerprint = tails.fingerprint_of(journal.root / path, path, entry)
+            mirror.set(path, Shown(entry, found, known=(0,), fingerprint=fingerprint))
         self._applier, self._disputes = Applier(parts), Disputes(parts)
         self._waits = Waits(parts, nodes, link)
         self._lock, self._looks = threading.Condition(), 0

@@ -18,6 +18,7 @@ class Shown(NamedTuple):
     may_grow: bool = True       # further lines do not spoil the content of its entry
     is_young: bool = False      # a further write may have got the same time
     was_open: bool = False
+    is_at_offset: bool = False  # a rank has it open without O_APPEND, and has written to it
 
 
 NOTHING = Shown()

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Callable
 
 from ..wires import Wires
-from .changes import FOLDER, Hints
+from .changes import FOLDER, OPEN, Hints
 from .node import TO_KEEPER, TO_NODE, Node
 
 
@@ -43,6 +43,7 @@ class Nodes:
             self._reports = {}
             self._wires.send(self.ranks, TO_NODE, "report", list(folders), list(asked))
             self._wires.wait(self._reported, lambda: len(self._reports) == len(self.ranks))
+            found = {path: flags & ~OPEN for path, flags in found.items()}  # each report has all
             for node, (hints, is_blind) in self._reports.items():
                 self.is_blind = self.is_blind or is_blind
                 self._unanswered.update([node] * bool(hints))

@@ -9,11 +9,10 @@ from .. import disk, entries, names, union
 from ..entries import ABSENT, DIR, FILE, GONE, LOG, ROOT, SOCKET, Entry, Listing
 from ..ledger import Batch, Growth, Put
 from . import tails
-from .changes import APPENDED, FOLDER, OPEN, WRITTEN, Hints
+from .changes import APPENDED, CLOSED, FOLDER, OPEN, WRITTEN, Hints
 from .mirror import NOTHING, Shown
-from .parts import SMALL_BYTES, Parts
+from .parts import LINES_BYTES, SMALL_BYTES, SMALL_FILES_BYTES, Parts
 
-SMALL_FILES_BYTES, LINES_BYTES = 4 << 20, 16 << 20      # that travel in one batch
 YOUNG_NS = 2 * 10 ** 9
 
 
@@ -70,7 +69,8 @@ class Look:
         if now.kind == SOCKET and not source:
             old = Shown(self._parts.arrivals.by_inode[now.inode].entry, now)
         kind = LOG if self._is_log(path, now, flags) else FILE
-        if flags & OPEN and (kind == FILE or names.is_rewritten(path)):
+        # A file that was closed and opened again counts until its next write.
+        if flags & (OPEN | CLOSED) == OPEN and (kind == FILE or names.is_rewritten(path)):
             if (shown := self._mirror.get(path)).found.kind == SOCKET:
                 self._updates[path] = shown._replace(found=Entry(FILE))     # it needs no content
             return
@@ -80,13 +80,15 @@ class Look:
             new, is_touched = old, now.mtime_ns != old.found.mtime_ns
         elif kind == LOG and self._has_grown(path, now, old, flags):
             new, is_touched = self._grow(path, now, old, flags), False
-        elif flags & OPEN and not self._fits(now.size_bytes):
+        elif flags & (OPEN | CLOSED) == OPEN and not self._fits(now.size_bytes):
             return
         else:
             if now.inode not in self._fresh:
-                self._fresh[now.inode] = self._new(path, now._replace(kind=kind), flags)
+                self._fresh[now.inode] = self._new(path, now._replace(kind=kind), old, flags)
             new, source, is_touched = self._fresh[now.inode], "", True
-        new = new._replace(found=now, was_open=bool(flags & OPEN),
+        is_at_offset = flags & (OPEN | APPENDED) == OPEN and (
+            old.is_at_offset or (now.size_bytes > 0 and now.stamp != old.found.stamp))
+        new = new._replace(found=now, was_open=bool(flags & OPEN), is_at_offset=is_at_offset,
                            is_young=time.time_ns() - now.mtime_ns < YOUNG_NS)
         if source == path and not is_touched and now.mode == old.found.mode:
             self._updates[path] = new
@@ -130,7 +132,7 @@ class Look:
             return old.entry.kind == LOG
         return bool(
             (flags & (APPENDED | OPEN) or old.was_open or (old.is_appended and more_bytes))
-            and old.fingerprint and old.may_grow
+            and (old.may_grow or self._parts.supply.catalog.has(old.entry.key))
             and more_bytes >= 0
             and self._fits(more_bytes) and len(self._names[now.inode]) == 1
             and tails.fingerprint(self._root / path, old.found.size_bytes) == old.fingerprint)
@@ -147,10 +149,12 @@ class Look:
         return old._replace(has_grown=True, is_appended=is_append,
                             fingerprint=tails.fingerprint(full, now.size_bytes))
 
-    def _new(self, path: str, now: Entry, flags: int) -> Shown:
-        full = self._root / path
-        if now.kind == LOG and len(self._names[now.inode]) == 1 and (
-                self._is_alone or (flags & (APPENDED | OPEN) and self._fits(now.size_bytes))):
+    def _new(self, path: str, now: Entry, old: Shown, flags: int) -> Shown:
+        full, had_bytes = self._root / path, old.found.size_bytes
+        has_old_lines = now.kind == LOG and 0 < had_bytes <= now.size_bytes and (
+            old.fingerprint in ("", tails.fingerprint(full, had_bytes)))
+        is_growing = flags & (APPENDED | OPEN) and self._fits(now.size_bytes) and not has_old_lines
+        if now.kind == LOG and len(self._names[now.inode]) == 1 and (self._is_alone or is_growing):
             # It begins empty, so that sites which begin it side by side have the same file.
             return self._grow(path, now, self._inline(now, b""), flags)
         if now.size_bytes <= min(SMALL_BYTES, SMALL_FILES_BYTES - self._small_bytes):
@@ -158,9 +162,7 @@ class Look:
         disk.await_tick([now])
         entry = self._parts.supply.stager.lend(full, now, is_announced=True)
         self._lent.append((entry.inode, now.inode))
-        is_text = now.kind == LOG or (now.size_bytes > SMALL_BYTES and not names.holds_state(path)
-                                      and tails.is_text(full))
-        return Shown(entry, fingerprint=tails.fingerprint(full, now.size_bytes) if is_text else "",
+        return Shown(entry, fingerprint=tails.fingerprint_of(full, path, entry),
                      may_grow=now.kind == LOG)
 
     def _inline(self, now: Entry, data: bytes) -> Shown:
@@ -193,9 +195,10 @@ class Look:
         known = [tag for tag in old.known if tag in versions]
         rivals = [tag for tag in known if new.entry.kind == FILE
                   and self._is_rival(path, tag, versions[tag])]
+        is_old = source == path or source in self._parts.taken_along
         entry = new.entry._replace(
             version=1 + max((versions[tag].version for tag in known), default=0),
-            step=old.entry.step if source == path else self._step)
+            step=self._mirror.get(source).entry.step if is_old else self._step)
         is_state = any(each.kind != GONE and not (each.has_bytes and self._parts.roles.is_log(path))
                        for each in (old.entry, entry))
         self._updates[path] = NOTHING if entry.kind == GONE else new._replace(
@@ -219,6 +222,7 @@ class Look:
                    if (shown := self._mirror.get(path)) is not NOTHING]
         growths += self._growths.values()
         self._mirror.unsent.clear()
+        self._parts.taken_along.clear()
         for path, shown in self._updates.items():
             self._mirror.set(path, shown)
         entries.check_count(len(self._mirror.paths))

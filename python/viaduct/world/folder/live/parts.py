@@ -11,6 +11,7 @@ from .replica import Replica
 from .roles import Roles
 
 SMALL_BYTES = 1 << 18       # such a file travels with its name
+SMALL_FILES_BYTES, LINES_BYTES = 4 << 20, 16 << 20      # that travel in one batch
 
 
 @dataclass
@@ -24,4 +25,5 @@ class Parts:
     ordered: list[int]      # the batches of each site that calls have asked for
     has_placeholders: bool = True
     opened: set[str] = field(default_factory=set)       # for writing, on any node of the disk
+    taken_along: set[str] = field(default_factory=set)  # old paths in a folder that has moved
     differing: set[str] = field(default_factory=set)    # they lack what another site has written

@@ -5,7 +5,7 @@ import contextlib
 import os
 from pathlib import Path
 
-from .. import disk, placing
+from .. import disk, names, placing
 from ..entries import FILE, LOG, Entry
 from ..ledger import Growth
 from .mirror import Mirror
@@ -15,8 +15,9 @@ SAMPLE_BYTES, TEXT_BYTES = 1 << 18, 4096
 
 def read(path: Path, offset: int, size_bytes: int) -> bytes:
     """Returns fewer bytes if the file has shrunk or is gone."""
-    with contextlib.suppress(*disk.VANISHED, IsADirectoryError), open(path, "rb", 0) as file:
-        return os.pread(file.fileno(), size_bytes, offset)
+    with contextlib.suppress(*disk.VANISHED, IsADirectoryError), disk.stale_as_gone():
+        with open(path, "rb", buffering=0) as file:
+            return os.pread(file.fileno(), size_bytes, offset)
     return b""
 
 
@@ -31,11 +32,13 @@ def fingerprint(path: Path, size_bytes: int) -> str:
     return disk.sha256_of([read(path, 0, head_bytes), read(path, tail_at, size_bytes - tail_at)])
 
 
-def fingerprint_of(path: Path, entry: Entry) -> str:
+def fingerprint_of(file_path: Path, name: str, entry: Entry) -> str:
     """Returns the fingerprint of a file with that entry, if it may become a log."""
     if entry.has_bytes and entry.content and entry.size_bytes <= SAMPLE_BYTES:
         return entry.content
-    return fingerprint(path, entry.size_bytes) if entry.kind == LOG else ""
+    may_be_log = entry.kind == LOG or (
+        entry.size_bytes > SAMPLE_BYTES and not names.holds_state(name) and is_text(file_path))
+    return fingerprint(file_path, entry.size_bytes) if may_be_log else ""
 
 
 def _further(path: Path, size_bytes: int, growth: Growth) -> bytes | None:
@@ -54,12 +57,15 @@ def _further(path: Path, size_bytes: int, growth: Growth) -> bytes | None:
 
 def extend(root: Path, mirror: Mirror, growth: Growth) -> bool:
     """Adds lines while the site's own ranks may append too. False: they do not fit."""
+    with contextlib.suppress(*disk.VANISHED, IsADirectoryError), disk.stale_as_gone():
+        return _extend(root, mirror, growth)
+    return False
+
+
+def _extend(root: Path, mirror: Mirror, growth: Growth) -> bool:
     path, shown = root / growth.path, mirror.get(growth.path)
     known_bytes = shown.found.size_bytes
-    try:
-        fd = os.open(path, os.O_RDWR | os.O_APPEND | os.O_NOFOLLOW)
-    except (*disk.VANISHED, IsADirectoryError):
-        return False
+    fd = os.open(path, os.O_RDWR | os.O_APPEND | os.O_NOFOLLOW)
     with open(fd, "r+b", buffering=0) as file:
         before = os.fstat(fd)
         if before.st_ino != shown.found.inode or shown.fingerprint not in (
