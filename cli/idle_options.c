@@ -49,7 +49,8 @@ static const char *why_idle(const char *verb, const char *noun, const char *over
     if (strcmp(verb, "eval") == 0 && !is_below(override, "data.eval") &&
         strncmp(override, "data=", strlen("data=")) != 0)
         return "here: only data.eval of the spec counts";
-    if (strcmp(verb, "rehearse") == 0 && is_below(override, "export|coordinator|checkpoint"))
+    if (strcmp(verb, "rehearse") == 0 && is_below(override, "export|coordinator|checkpoint") &&
+        !is_below(override, "checkpoint.folder"))
         return "here: a rehearsal sets that key itself";
     if (strcmp(noun, "drill") == 0 && is_below(override, "checkpoint.every|checkpoint.keep"))
         return "here: a drill sets that key itself";

@@ -108,7 +108,11 @@ static const struct verb verbs_of_runs[] = {
     {"rehearse", "SPEC", "checks that a restart does not change your training", .takes = TAKES_SPEC,
      .overrides = true,
      .more =
-         "For a script with `parallel: script`. The command trains a few steps twice: "
+         "With `parallel: torchrun`, the command hides the sites' folders from each other. It "
+         "trains until a save has its copy, kills a rank, lets the program resume for a few steps, "
+         "and "
+         "compares with plain torchrun. Your checkpoint.folder stays as it is. "
+         "With `parallel: script`, it trains a few steps twice: "
          "undisturbed, and with a kill, a stop and a resume. It prints `same`, or the first "
          "step and value that differ. With several sites, it also compares the script with plain "
          "torchrun, up to rounding. It uses the first two sites, as local ones with two "
@@ -118,12 +122,14 @@ static const struct verb verbs_of_runs[] = {
          "nothing, and the code after the script's loop does not run. The code inside it does, "
          "but what it writes to its working folder is discarded. Files elsewhere are not "
          "protected.",
-     .options = {{"--steps", "N", "number of steps, default 16", TAKES_NUMBER},
+     .options = {{"--steps", "N",
+                  "number of steps, default 16; with `parallel: torchrun`, after the kill",
+                  TAKES_NUMBER},
                  {"--in-place", .help = "lets the script write to its real working folder"},
                  JSON_OPTION("{verdict, steps, difference, hints, notes, way_out, torchrun, ...}")},
-     .exits = "0 same|1 a restart or torchrun gives other values|2 invalid spec, or no `parallel: "
-              "script`|3 the script "
-              "fails even undisturbed",
+     .exits =
+         "0 same|1 a restart or torchrun gives other values, or no restart could be tested|2 "
+         "invalid spec, or one that cannot be rehearsed here|3 the script fails even undisturbed",
      .examples = {"viaduct rehearse train.yaml",
                   "viaduct rehearse train.yaml --steps 100 'sites=[{name: a, ranks: 4}]'"},
      .main = verb_rehearse},

@@ -34,8 +34,23 @@ static void keep_first(struct scratch_folders *f, unsigned count)
         free(f->path[--f->count]);
 }
 
-/* The folder of that path, or the one that has a file of that name. may_widen: it may take the
- * place of a folder below it. */
+/* may_widen: it may take the place of folders below it. */
+static void add_real(struct scratch_folders *f, const char *real, bool may_widen)
+{
+    if (!*real || is_kept(f, real) || f->count == SCRATCH_FOLDERS_MAX)
+        return;
+    for (unsigned i = f->count; i-- > 0;)
+        if (path_is_within(f->path[i], real)) {
+            if (!may_widen)
+                return;
+            free(f->path[i]);
+            f->path[i] = f->path[--f->count];
+        }
+    f->path[f->count] = strdup(real);
+    CHECK(f->path[f->count++] != NULL);
+}
+
+/* The folder of that path, or the one that has a file of that name. */
 static void add_folder(struct scratch_folders *f, const char *path, bool may_widen)
 {
     char real[PATH_MAX];
@@ -46,16 +61,7 @@ static void add_folder(struct scratch_folders *f, const char *path, bool may_wid
         return;
     if (!S_ISDIR(st.st_mode))
         *strrchr(real, '/') = '\0';
-    if (!*real || is_kept(f, real) || f->count == SCRATCH_FOLDERS_MAX)
-        return;
-    for (unsigned i = 0; i < f->count; i++)
-        if (path_is_within(f->path[i], real)) {
-            if (!may_widen)
-                return;
-            keep_first(f, i);
-        }
-    f->path[f->count] = strdup(real);
-    CHECK(f->path[f->count++] != NULL);
+    add_real(f, real, may_widen);
 }
 
 /* "--out=PATH" and "PATH" */
@@ -124,31 +130,87 @@ static void tell(const struct scratch *s)
                                   "paths of its own\n");
 }
 
-int scratch_open(struct scratch *s, struct job *job, struct err *err)
+static int make_place(struct scratch *s, struct err *err)
 {
-    const struct job_worker *w = &job->spec.worker;
-    const char *above = getenv("TMPDIR"), *end = strrchr(w->program, '.');
+    const char *above = getenv("TMPDIR");
     char made[PATH_MAX];
     *s = (struct scratch){0};
     above = above && *above ? above : "/tmp";
     snprintf(made, sizeof made, "%s/viaduct-scratch-XXXXXX", above);
     if (!mkdtemp(made) || !realpath(made, s->place))
         return err_errno(err, errno, "cannot create a folder in %s; set TMPDIR", above);
+    return 0;
+}
+
+/* The folders that must be protected. more: a real path, or "". */
+static int keep_needed(struct scratch *s, const struct job_worker *w, const char *more,
+                       struct err *err)
+{
+    const char *end = strrchr(w->program, '.');
+    keep_first(&s->kept, 0);
     add_folder(&s->kept, w->folder, true);
     if (!s->kept.count)
         return err_errno(err, errno, "cannot start %s in the folder %s", w->program, w->folder);
     if (end && strcmp(end, ".py") == 0) /* Path(__file__).parent / "best.pt" */
         add_folder(&s->kept, w->program, true);
+    add_real(&s->kept, more, true);
+    return 0;
+}
+
+static bool try_overlay(struct scratch *s, const struct job_worker *w)
+{
     unsigned needed = s->kept.count;
     add_outlying(&s->kept, w);
     s->overlaid = scratch_overlay(s->place, &s->kept, needed);
-    if (!s->overlaid) {
+    if (!s->overlaid)
         keep_first(&s->kept, needed);
-        TRY(scratch_copy(s->place, &s->kept, err));
+    return s->overlaid;
+}
+
+int scratch_open(struct scratch *s, struct job *job, struct err *err)
+{
+    TRY(make_place(s, err));
+    TRY(keep_needed(s, &job->spec.worker, "", err));
+    if (!try_overlay(s, &job->spec.worker)) {
+        TRY(scratch_copy(s->place, &s->kept, "save your results and add --in-place", err));
         use_copy(s, job);
     }
     tell(s);
     return 0;
+}
+
+static bool has_entries(const char *folder)
+{
+    bool has = false;
+    DIR *d = opendir(folder);
+    for (struct dirent *e; d && !has && (e = readdir(d));)
+        has = strcmp(e->d_name, ".") != 0 && strcmp(e->d_name, "..") != 0;
+    if (d)
+        closedir(d);
+    return has;
+}
+
+int scratch_open_with_saves(struct scratch *s, const struct job *job, const char *saves,
+                            struct err *err)
+{
+    const struct job_worker *w = &job->spec.worker;
+    char above[PATH_MAX]; /* with an overlay there, the program can make and remove its folder */
+    snprintf(above, sizeof above, "%s", saves);
+    do
+        *strrchr(above, '/') = '\0';
+    while (*above && access(above, F_OK) < 0);
+    TRY(make_place(s, err));
+    TRY(keep_needed(s, w, scratch_suits_overlay(s->place, above) ? above : saves, err));
+    if (try_overlay(s, w))
+        return 0;
+    if (has_entries(saves)) /* a copy does not keep a shell or native code from the original */
+        return err_set(
+            err, ERR_USAGE,
+            "checkpoint.folder, %.200s, holds files, and no overlay can protect them "
+            "here. Name a new folder in checkpoint.folder and in the program's arguments",
+            saves);
+    TRY(keep_needed(s, w, saves, err));
+    return scratch_copy(s->place, &s->kept, "rehearse in a fresh checkout", err);
 }
 
 static int remove_entry(const char *path, const struct stat *status, int type, struct FTW *where)

@@ -28,6 +28,10 @@ struct scratch {
  * changes the paths in the job to those of a copy. ERR_USAGE: neither is possible. Call
  * scratch_close in every case. */
 int scratch_open(struct scratch *s, struct job *job, struct err *err);
+/* For one site of an unchanged program. It also protects `saves`, a real path that need not exist.
+ * It says nothing, and leaves the paths of a copy to the caller. */
+int scratch_open_with_saves(struct scratch *s, const struct job *job, const char *saves,
+                            struct err *err);
 void scratch_close(struct scratch *s);
 /* Removes a temporary folder with all that is in it. Follows no links. */
 void scratch_remove(const char *folder);
@@ -37,9 +41,11 @@ bool path_is_within(const char *path, const char *folder);
 /* scratch_overlay.c. The first `needed` folders must get an overlay; the others leave the list if
  * they cannot. False: this host does not allow it, and nothing is mounted. */
 bool scratch_overlay(const char *place, struct scratch_folders *f, unsigned needed);
+bool scratch_suits_overlay(const char *place, const char *folder);
 void scratch_unmount(const struct scratch_folders *f);
 /* scratch_copy.c. PLACE/PATH becomes a copy of each folder, among links to all that surrounds it.
- */
-int scratch_copy(const char *place, const struct scratch_folders *f, struct err *err);
+ * or_else: ends the advice for folders that are too large. */
+int scratch_copy(const char *place, const struct scratch_folders *f, const char *or_else,
+                 struct err *err);
 
 #endif

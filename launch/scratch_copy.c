@@ -18,7 +18,7 @@
 #define PIECE_BYTES ((size_t)1 << 30)
 
 struct copying {
-    const char *place;
+    const char *place, *or_else;
     const struct scratch_folders *folders;
     bool counts_only;
     uint64_t bytes, entries;
@@ -112,8 +112,8 @@ static int copy_entry(struct copying *c, struct err *err)
         return err_set(err, ERR_USAGE,
                        "the script may overwrite its files in %.200s. No overlay is possible here, "
                        "and a copy would exceed %d GB or %d files. Move large data out and link to "
-                       "it, or save your results and add --in-place",
-                       c->folders->path[0], COPY_GB_MAX, ENTRIES_MAX);
+                       "it, or %s",
+                       c->folders->path[0], COPY_GB_MAX, ENTRIES_MAX, c->or_else);
     if (S_ISLNK(st.st_mode))
         return copy_link(c, err);
     if (S_ISREG(st.st_mode))
@@ -146,9 +146,10 @@ static int copy_folders(struct copying *c, struct err *err)
     return 0;
 }
 
-int scratch_copy(const char *place, const struct scratch_folders *f, struct err *err)
+int scratch_copy(const char *place, const struct scratch_folders *f, const char *or_else,
+                 struct err *err)
 {
-    struct copying c = {.place = place, .folders = f, .counts_only = true};
+    struct copying c = {.place = place, .or_else = or_else, .folders = f, .counts_only = true};
     TRY(copy_folders(&c, err));
     c.counts_only = false;
     TRY(copy_folders(&c, err));

@@ -48,7 +48,7 @@ static bool has_mounts_below(const char *folder)
     return has;
 }
 
-static bool is_suitable(const char *place, const char *folder)
+bool scratch_suits_overlay(const char *place, const char *folder)
 {
     struct stat st;
     /* In a user namespace, the kernel cannot copy a file of another owner or group. */
@@ -114,7 +114,7 @@ bool scratch_overlay(const char *place, struct scratch_folders *f, unsigned need
     if (wish && strcmp(wish, "off") == 0)
         return false;
     for (unsigned i = 0; i < f->count; i++) {
-        suitable[i] = is_suitable(place, f->path[i]);
+        suitable[i] = scratch_suits_overlay(place, f->path[i]);
         if (i < needed && !suitable[i])
             return false;
     }

@@ -7,15 +7,18 @@
 #include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
+#include <sys/types.h>
 
 #include "cli/json_fields.h"
 
 #define REHEARSE_SITES_MAX 2
+#define MESH_RANKS_MAX 8 /* of a site, without an override of `sites` */
 
 /* A process of a rank. Each has its own trace, the file SITE-RANK.LIFE. */
 enum life { LIFE_FIRST, LIFE_AFTER_KILL, LIFE_AFTER_RESUME, LIVES };
 
 struct err;
+struct job;
 struct job_site;
 struct job_spec;
 
@@ -73,6 +76,29 @@ struct torchrun_trial {
  * {verdict: "differs", difference: {step, rank, kind, name, found, torchrun}}. */
 int torchrun_compare(const struct torchrun_trial *t, json_t **result, struct err *err);
 json_t *torchrun_without_result(const char *verdict, const char *why);
+
+/* ---- rehearse_views.c ---- */
+/* The user's folders as one site sees them. A process holds that scratch until its link closes. */
+struct folder_view {
+    pid_t holder;
+    int link;
+};
+/* Appends {pid, copy, folders, saves} to `described`; copy is "" for an overlay. In every case,
+ * close the views, the newest first. */
+int folder_view_open(struct folder_view *v, const struct job *job, json_t *described,
+                     struct err *err);
+void folder_view_close(const struct folder_view *v);
+
+/* ---- rehearse_unchanged.c ---- */
+struct unchanged_trial {
+    const struct job *job;
+    const char *folder; /* has spec.yaml */
+    unsigned steps;
+    bool sites_given, in_place;
+    const volatile sig_atomic_t *interrupted;
+};
+/* The whole rehearsal of a spec with `parallel: torchrun`. Adds the verdict to `result`. */
+int unchanged_rehearse(const struct unchanged_trial *t, json_t *result, struct err *err);
 
 /* ---- rehearse_verdict.c ---- */
 /* Whether neither a restart nor torchrun has given other values. */

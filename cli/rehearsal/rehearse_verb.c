@@ -19,7 +19,6 @@
 #define STEPS_DEFAULT 16
 #define STEPS_MIN 3 /* a kill, a stop, and a step that shows what came of them */
 #define STEPS_MAX 100000
-#define MESH_RANKS_MAX 8   /* of a site, without an override of `sites` */
 #define TORCHRUN_MS 120000 /* and ten times the undisturbed run */
 #define NO_SOURCES "torchrun knows neither the shares nor the residency of data.sources"
 #define PATH_BYTES (PATH_MAX + 200)
@@ -485,16 +484,35 @@ static int conclude(struct rehearsal *r, int rc, bool json, struct err *err)
     return !verdict_passes(r->result);
 }
 
+static int rehearse_own_loop(struct rehearsal *r, struct job *job, bool sites_given, bool in_place,
+                             struct err *err)
+{
+    struct scratch scratch = {0};
+    int rc = in_place ? 0 : scratch_open(&scratch, job, err);
+    if (rc == 0)
+        rc = make_folder(r, job, err);
+    if (rc == 0)
+        rc = rehearse(r, sites_given, err);
+    if (rc == 0)
+        rc = add_torchrun(r, err);
+    if (rc == 0)
+        rc = add_times(r, err);
+    scratch_close(&scratch);
+    return rc;
+}
+
+static int rehearse_unchanged(struct rehearsal *r, const struct job *job, bool sites_given,
+                              bool in_place, struct err *err)
+{
+    const struct unchanged_trial t = {job,         r->folder, r->steps,
+                                      sites_given, in_place,  &interrupted};
+    TRY(make_folder(r, job, err));
+    return unchanged_rehearse(&t, r->result, err);
+}
+
 static int rehearse_job(struct job *job, const struct args *a, unsigned steps)
 {
     struct err err = ERR_INIT;
-    if (job->spec.torchrun) {
-        err_set(&err, ERR_USAGE,
-                "this command checks a port for `parallel: script`. With `parallel: torchrun`, the "
-                "program resumes from its own files. To try that, start `viaduct run SPEC --dir "
-                "RUN`, press Ctrl-C after the first save, and repeat the command with --resume");
-        return err_print("rehearse", &err);
-    }
     if (!job->spec.own_loop) {
         err_set(&err, ERR_USAGE, "%s",
                 job->spec.worker.program
@@ -517,17 +535,9 @@ static int rehearse_job(struct job *job, const struct args *a, unsigned steps)
     for (unsigned i = 0; i < ARRAY_LEN(signals); i++)
         sigaction(signals[i], &(struct sigaction){.sa_handler = on_signal, .sa_flags = SA_RESTART},
                   NULL);
-    struct scratch scratch = {0};
-    int rc = args_value(a, "--in-place") ? 0 : scratch_open(&scratch, job, &err);
-    if (rc == 0)
-        rc = make_folder(&r, job, &err);
-    if (rc == 0)
-        rc = rehearse(&r, sites_given, &err);
-    if (rc == 0)
-        rc = add_torchrun(&r, &err);
-    if (rc == 0)
-        rc = add_times(&r, &err);
-    scratch_close(&scratch);
+    bool in_place = args_value(a, "--in-place") != NULL;
+    int rc = job->spec.torchrun ? rehearse_unchanged(&r, job, sites_given, in_place, &err)
+                                : rehearse_own_loop(&r, job, sites_given, in_place, &err);
     int code = conclude(&r, rc, args_value(a, "--json") != NULL, &err);
     json_decref(r.calm);
     json_decref(r.noise);

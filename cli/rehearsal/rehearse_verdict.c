@@ -75,6 +75,8 @@ bool verdict_passes(const json_t *result)
 
 void verdict_advise(json_t *result)
 {
+    if (json_object_get(result, "summary")) /* an unchanged program's result has its own words */
+        return;
     json_t *torchrun = json_object_get(result, "torchrun");
     if (is(torchrun, "differs"))
         json_object_set_new(torchrun, "way_out", json_string(ONE_SITE));
@@ -134,7 +136,7 @@ static void print_torchrun(const json_t *t, FILE *out)
                 "  under torchrun with %lld ranks: %s\n  over the sites: %s\n%s\n",
                 number_at(d, "step"), text_at(d, "name"), text_at(d, "rank"), number_at(t, "ranks"),
                 text_at(d, "torchrun"), text_at(d, "found"), text_at(t, "way_out"));
-    else
+    else if (!is(t, "differs")) /* else the summary has said how */
         fprintf(out, "not compared with torchrun: %s\n", text_at(t, "why"));
 }
 
@@ -177,7 +179,9 @@ void verdict_print(const json_t *result, FILE *out)
 {
     const json_t *difference = json_object_get(result, "difference"), *note;
     size_t i;
-    if (is(result, "same"))
+    if (json_object_get(result, "summary"))
+        fprintf(out, "%s\n", text_at(result, "summary"));
+    else if (is(result, "same"))
         fprintf(out,
                 "same: %lld steps have the same bits with a kill in step %lld, and a stop and a "
                 "resume after step %lld\n",

@@ -110,6 +110,9 @@ PATCHES: dict[str, Patch] = {
         "world/test_folder_runs.py::test_a_lone_program_without_group_and_optimizer"),
     "torch.serialization:_open_zipfile_writer": Patch(
         "sees a save outside the folder", "world/test_folder_runs.py::test_a_wrong_folder"),
+    "safetensors.torch:save_file": Patch(
+        "keeps a rehearsal that runs in a copy from the user's own files",
+        "world/test_rehearsal.py::test_the_guard_refuses_each_change_and_no_read"),
 
     # ---- parallel: torchrun, codecs and local steps ----
     "torch.nn.parallel.distributed:DistributedDataParallel._ddp_init_helper": Patch(

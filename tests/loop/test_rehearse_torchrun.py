@@ -9,8 +9,8 @@ import harness
 import pytest
 import torch
 
+from viaduct.common.tensors.sketches import PIECE, sketch
 from viaduct.loop.checks.torchrun_compare import compare, read_run
-from viaduct.loop.checks.torchrun_trace import PIECE, sketch
 
 VALUES = torch.randn(1000, generator=torch.Generator().manual_seed(1))
 

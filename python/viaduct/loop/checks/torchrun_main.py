@@ -14,11 +14,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import torch
-from torch.distributed import run as torchrun
 from torch.distributed.elastic.multiprocessing.api import SignalException
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 
-from ... import rendezvous
+from ...common import plain_torchrun
 from . import step_clock
 from .torchrun_compare import compare, read_run, read_updates
 
@@ -29,15 +28,10 @@ ERROR_CHARS = 300
 
 def _start(folder: Path, ranks: int, command: Sequence[str]) -> str:
     """Returns why the script did not get through, or nothing."""
-    # torchrun shares this store. Its own would listen on all addresses.
-    os.environ.update(RANK="0", MASTER_ADDR=rendezvous.LOOPBACK, MASTER_PORT="0")
-    rendezvous.prepare()
     if not torch.cuda.is_available():       # else Accelerate lets each rank train alone
         os.environ.setdefault("ACCELERATE_USE_CPU", "true")
     try:
-        torchrun.main([f"--nproc-per-node={ranks}", f"--master-addr={rendezvous.LOOPBACK}",
-                       f"--master-port={os.environ['MASTER_PORT']}", f"--log-dir={folder}",
-                       "--no-python", "--", *command])
+        plain_torchrun.run(ranks, [f"--log-dir={folder}", "--", *command])
     except SignalException:
         return "the script did not get through its steps in time"
     except ChildFailedError as why:

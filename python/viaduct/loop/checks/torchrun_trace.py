@@ -26,6 +26,7 @@ from torch.optim.optimizer import (
 from ... import patches
 from ...common.tensors import devices, generators
 from ...common.tensors.local_shards import is_distributed, local
+from ...common.tensors.sketches import sketch
 from .. import planned, seeds
 from ..settings import rehearsal_orders
 from ..state.capture import State
@@ -35,30 +36,9 @@ from .step_clock import StepClock
 from .torchrun_compare import Update, read_run
 
 KEPT_BYTES = 1 << 30    # of gradients in the temporary folder; later updates compare only settings
-BINS = 31
-PIECE = 1 << 20         # elements
 INPUTS_MAX = 64         # in one update
 LOOK_S = 0.02
 COARSE = (torch.float16, torch.bfloat16)
-
-
-@functools.cache
-def _signs() -> torch.Tensor:
-    generator = torch.Generator().manual_seed(0)
-    return torch.randint(2, (PIECE,), generator=generator, dtype=torch.int8, device="cpu") * 2 - 1
-
-
-def sketch(tensor: torch.Tensor) -> list[float]:
-    """The norm, and a count sketch: the distance of two sketches estimates that of the tensors."""
-    dense = tensor.to_dense()
-    flat = (torch.view_as_real(dense) if dense.is_complex() else dense).reshape(-1)
-    bins, squares = torch.zeros(BINS, dtype=torch.float64, device="cpu"), 0.0
-    for piece in flat.split(PIECE):
-        signed = piece.cpu().double() * _signs()[:len(piece)]
-        squares += float(signed.square().sum())
-        padded = torch.nn.functional.pad(signed, (0, -len(signed) % BINS))
-        bins = bins.roll(1) + padded.view(len(padded) // BINS, BINS).sum(0)
-    return [squares ** 0.5, *bins.tolist()]
 
 
 def _whole(tensor: Any) -> Any:

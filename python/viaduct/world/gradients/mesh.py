@@ -1,11 +1,14 @@
 """The mesh with the sites as its outer dimension."""
 from __future__ import annotations
 
+import json
+import os
+
 import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
-from ...common.messages.place import Place, from_environment
+from ...common.messages.place import VARIABLE, Place, from_environment
 
 
 def _shape(place: Place) -> tuple[int, int] | None:
@@ -22,13 +25,21 @@ def advice(place: Place) -> str:
             "(viaduct.mesh(), or your framework's replicate and shard sizes)")
 
 
-def over_sites() -> DeviceMesh:
-    """viaduct.mesh(). Collective."""
+def _shape_of_world() -> tuple[int, int]:
+    if VARIABLE not in os.environ:      # a rehearsal runs the program under plain torchrun
+        ranks = json.loads(os.environ["VIADUCT_LOOP"])["ranks"]
+        return len(ranks), ranks[0]
     place = from_environment()
     shape = _shape(place)
     if not shape:
         sizes = ", ".join(f"{site.name} has {site.ranks}" for site in place.sites)
         raise ValueError(f"viaduct.mesh() needs sites with equally many ranks, but {sizes}.")
+    return shape
+
+
+def over_sites() -> DeviceMesh:
+    """viaduct.mesh(). Collective."""
+    shape = _shape_of_world()
     on_cpu = not torch.cuda.is_available() or (dist.is_initialized()
                                                and dist.get_backend() == "gloo")
     return init_device_mesh("cpu" if on_cpu else "cuda", shape,

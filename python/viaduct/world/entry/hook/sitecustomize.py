@@ -35,6 +35,11 @@ def _import_own_package() -> None:
 
 
 def _hook() -> None:
+    if "VIADUCT_REHEARSAL_LEG" in os.environ:
+        _import_own_package()
+        importlib.import_module("viaduct.world.rehearsal.hook").install()
+        if "VIADUCT_PLACE" not in os.environ:   # under plain torchrun
+            return
     if "VIADUCT_PLACE" in os.environ:
         _import_own_package()
         from viaduct.world.entry.start import hook

@@ -1,0 +1,1 @@
+"""`viaduct rehearse` for an unchanged program."""

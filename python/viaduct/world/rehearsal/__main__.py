@@ -1,0 +1,70 @@
+"""Runs one leg for cli/rehearsal/rehearse_unchanged.c, and answers with the next or the verdict.
+
+usage: python3 -m viaduct.world.rehearsal ORDERS_FILE
+"""
+from __future__ import annotations
+
+import shutil
+import signal
+import sys
+from pathlib import Path
+from typing import NoReturn
+
+from . import files, over_sites, under_torchrun, verdict, views
+from .orders import Orders
+from .watching import say
+
+OVER_SITES = (verdict.SITES, verdict.SLOW_LINK)
+
+
+def _begin(orders: Orders, has_hidden: bool) -> None:
+    view = orders.views[0]
+    for earlier in list(orders.folder.parent.glob(f"*/{files.OUTCOME}")):       # with fewer ranks
+        shutil.rmtree(earlier.parent)
+    orders.folder.with_name(files.GRADIENTS).mkdir()
+    folders = ", ".join(view.folders)
+    say(f"each site runs in its own copy of {folders}; the program can still write elsewhere, and "
+        "its shell commands by absolute paths" if view.copy else
+        f"each site's changes to {folders} are discarded; the program can still write elsewhere")
+    if has_hidden:
+        say(f"the program does not see the earlier files in {view.saves}")
+
+
+def _run_leg(orders: Orders) -> verdict.Result:
+    leg = orders.folder
+    hidden = [views.prepare(view, orders.settings["torchrun"]["folder"],
+                            [*orders.command, *orders.env]) for view in orders.views]
+    if leg.name == verdict.SITES:
+        _begin(orders, any(hidden))
+    leg.mkdir()
+    files.write(leg / files.VIEWS,
+                {site["name"]: view for site, view in zip(orders.sites, orders.views)})
+    outcome = over_sites.run(orders) if leg.name in OVER_SITES else under_torchrun.run(orders)
+    if outcome.get("error") and (path := files.read(leg / files.REFUSED)):
+        raise views.Unprotected(
+            f"the program was stopped before it changed {path}. No overlay is possible here, so it "
+            "must use a relative path, or take that path from worker.args")
+    files.write(leg / files.OUTCOME, outcome)
+    answer = verdict.judge(orders.legs(), orders.ranks, orders.has_slow_link)
+    if "leg" in answer:
+        answer["views"] = len(orders.sites) if answer["leg"] in OVER_SITES else 1
+    else:
+        shutil.rmtree(leg.with_name(files.GRADIENTS))
+    return answer
+
+
+def _end(number: int, _frame: object) -> NoReturn:
+    signal.signal(number, signal.SIG_IGN)       # the ranks must end before their views
+    sys.exit(128 + number)
+
+
+def main(path: Path) -> None:
+    signal.signal(signal.SIGTERM, _end)
+    try:
+        answer = _run_leg(Orders(files.read(path)))
+    except views.Unprotected as why:
+        answer = {"refusal": str(why)}
+    files.write(path.with_name("answer.json"), answer)
+
+
+main(Path(sys.argv[1]))

@@ -1,0 +1,25 @@
+"""What a rehearsal adds to each Python process of the program. No torch."""
+from __future__ import annotations
+
+import os
+from types import ModuleType
+
+from ...common.messages import place
+from ...imports import after_import
+from ..entry import launchers
+from . import files, guard, views
+
+
+def install() -> None:
+    leg, view, rank = files.leg_folder(), views.own_view(), int(os.environ.get("RANK", 0))
+    start = files.start_folder(leg)
+
+    def record(_torch: ModuleType) -> None:
+        from . import recorder
+        recorder.install(start, rank, view.copy + view.saves)
+
+    if view.copy:
+        guard.install(view, leg)
+    if place.VARIABLE not in os.environ:    # under torchrun too, each rank runs the whole command
+        launchers.install()
+    after_import("torch", record)

@@ -1,0 +1,110 @@
+"""A leg with `viaduct run`: it trains until a save has its copy, kills a rank, and goes on."""
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import time
+from typing import Any
+
+from . import files, saves
+from .orders import Orders
+from .verdict import SITES
+from .watching import Over, Start, running, say
+
+# For each of --steps, the program gets so many steps and seconds to begin its first save.
+SAVE_STEPS, SAVE_S = 128, 20.0
+COPY_FACTOR = 4     # and so many times as long once it has begun
+OWN_NOTICES = ("restarted", "folder_set_aside")     # the kill causes them
+
+
+class _Run:
+    def __init__(self, orders: Orders, process: subprocess.Popen[bytes]) -> None:
+        self._orders, self._process, self.folder = orders, process, orders.folder / "run"
+        self.copied = self._tried = self._kills = 0
+
+    def events(self, kind: str) -> list[dict[str, Any]]:
+        return [each for each in files.read_lines(self.folder / "events.jsonl")
+                if each["event"] == kind]
+
+    def _check(self) -> None:
+        code = self._process.poll()
+        if deaths := self.events("dead")[self._kills:]:
+            raise Over(deaths[0]["text"])
+        if code is not None:
+            said = (self._orders.folder / "terminal.txt").read_text(errors="replace").strip()
+            error = files.read(self.folder / "report.json", {}).get("error")
+            raise Over(error or said.rpartition("\n")[2] or f"exit code {code}" if code else "")
+
+    def _newest_copy(self) -> int:
+        return int(max((each["step"] for each in self.events("checkpoint")), default=0))
+
+    def _has_copy(self) -> bool:
+        step = self._newest_copy()
+        copies = [self.folder / f"ckpt/{site['name']}/step-{step:08d}"
+                  for site in self._orders.sites]
+        if step == self._tried or not all(each.exists() for each in copies):
+            return False
+        self._tried = step
+        return saves.is_in_copy(copies[0])
+
+    def _await_copy(self, start: Start) -> bool:
+        began_s, patience = time.monotonic(), self._orders.steps
+        while not self._has_copy():
+            start.look()
+            self._check()
+            if not start.step:
+                began_s = time.monotonic()
+            if any(each.get("has_saved") for each in start.progress):
+                patience = COPY_FACTOR * self._orders.steps
+            if max(start.step / SAVE_STEPS, (time.monotonic() - began_s) / SAVE_S) > patience:
+                return False
+        return True
+
+    def rehearse(self, first: Start) -> None:
+        orders, has_copy = self._orders, self._await_copy(first)
+        first.look()
+        # The step after the save shows what the restart must restore.
+        first.halt_after(max(first.step, self._own_step(first) + 1))
+        first.await_halt(self._check)
+        if not has_copy:
+            return
+        self.copied, self._kills = self._own_step(first), 1
+        rank = max(rank for rank, each in enumerate(first.progress) if each)
+        say(f"the save of step {self.copied} has its copy; killing rank {orders.ranks[rank]}, and "
+            f"resuming for {orders.steps} steps")
+        second = orders.start(1, orders.steps)
+        os.kill(first.progress[rank]["pid"], signal.SIGKILL)
+        second.await_halt(self._check)
+
+    def _own_step(self, first: Start) -> int:
+        """Gives the newest copy's step without the empty steps, which only the run counts."""
+        copy = self._newest_copy()
+        return max((each["step"] for each in self._orders.trace(first.folder)[0]
+                    if each["run_step"] < copy), default=0)
+
+
+def run(orders: Orders) -> dict[str, Any]:
+    """Runs the leg, and returns the fields of its verdict.Leg."""
+    is_exact, count = orders.folder.name == SITES, len(orders.ranks)
+    say(f"training with {count} rank{'s' * (count > 1)} until a save has its copy at each site"
+        if is_exact else "training once more, with the codec and the local steps of the spec")
+    argv = [os.readlink(f"/proc/{os.getppid()}/exe"), "run",
+            str(orders.folder.with_name("spec.yaml")), "--dir", str(orders.folder / "run"),
+            f"sites={json.dumps(orders.sites)}", "export=null", "coordinator=null",
+            "encryption=null",
+            f"checkpoint={json.dumps({'folder': orders.settings['torchrun']['folder']})}",
+            "sync.between={wait: forever}" if is_exact else "sync.between.wait=forever"]
+    first, outcome = orders.start(0), dict[str, Any]()
+    with running(argv, {**os.environ, **orders.variables},
+                 orders.folder / "terminal.txt") as process:
+        own = _Run(orders, process)
+        try:
+            own.rehearse(first)
+        except Over as why:
+            outcome.update(error=str(why), has_ended=not str(why))
+    shutil.rmtree(own.folder / "ckpt", ignore_errors=True)      # large, and not encrypted
+    notes = [each["text"] for each in own.events("notice") if each["kind"] not in OWN_NOTICES]
+    return {**outcome, "copied": own.copied, "notes": list(dict.fromkeys(notes))}

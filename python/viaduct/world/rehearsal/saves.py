@@ -1,0 +1,36 @@
+"""Finds the program's saves, in its folder and in the copies of a run. No torch."""
+from __future__ import annotations
+
+import contextlib
+import os
+from pathlib import Path
+
+from ...errors import ViaductError
+from ..folder import entries, names, stored
+
+
+def _is_state(path: str) -> bool:
+    """Tells a save from a report, after which a kill would test nothing."""
+    return not (names.is_log(path) or names.is_description(path) or names.is_pulse(path)
+                or (path.endswith((".txt", ".json")) and not names.holds_state(path)))
+
+
+def in_folder(root: str) -> entries.Listing:
+    """Lists the files of state, as if the program had written all of them in one step."""
+    found = {}
+    for folder, below, own in os.walk(root):
+        below[:] = [name for name in below if not names.is_ignored(name)]
+        for path in (os.path.relpath(os.path.join(folder, name), root) for name in own):
+            with contextlib.suppress(OSError):
+                if _is_state(path):
+                    status = os.lstat(os.path.join(root, path))
+                    found[path] = entries.Entry(entries.FILE, status.st_size, status.st_mtime_ns,
+                                                step=1)
+    return found
+
+
+def is_in_copy(folder: Path) -> bool:
+    try:
+        return any(map(_is_state, entries.saves(stored.Copy(folder).entries)))
+    except (OSError, ViaductError):     # a newer copy has replaced it
+        return False

@@ -1,0 +1,98 @@
+"""Runs `viaduct run` or torchrun for a leg, and shows how far its ranks are. No torch."""
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Callable
+
+from . import files
+
+LOOK_S = 0.05
+END_S = 60.0        # ranks get 30 s after SIGTERM
+UNEVEN_S = 60.0     # a rank with fewer steps than the others never comes to the halt
+PR_SET_PDEATHSIG = 1
+
+
+class Over(Exception):
+    """The start has ended before its halt. The text says why it failed, or is empty."""
+
+
+@contextlib.contextmanager
+def running(argv: Sequence[str], env: Mapping[str, str],
+            output: Path) -> Iterator[subprocess.Popen[bytes]]:
+    prctl = ctypes.CDLL(None).prctl
+    with output.open("ab") as file:
+        process = subprocess.Popen(
+            argv, env=env, stdin=subprocess.DEVNULL, stdout=file, stderr=file,
+            preexec_fn=lambda: prctl(PR_SET_PDEATHSIG, signal.SIGTERM))
+    try:
+        yield process
+    finally:
+        _show("")
+        process.terminate()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(END_S)
+        process.kill()
+        process.wait()
+
+
+def _show(text: str) -> None:
+    if sys.stderr.isatty():
+        print(f"\r\033[K{text}", end="", file=sys.stderr, flush=True)
+
+
+def say(text: str) -> None:
+    _show("")
+    print(text, file=sys.stderr, flush=True)
+
+
+class Start:
+    """One start of all ranks."""
+
+    def __init__(self, folder: Path, ranks: int, stall_s: float, halt: int = 0) -> None:
+        self.folder, self._stall_s = folder, stall_s
+        self.progress: list[dict[str, Any]] = [{}] * ranks
+        self._began_s = self._moved_s = time.monotonic()
+        self._shown = ""
+        folder.mkdir()
+        if halt:
+            self.halt_after(halt)
+
+    @property
+    def step(self) -> int:
+        return int(max(each.get("step", 0) for each in self.progress))
+
+    def halt_after(self, step: int) -> None:
+        files.write(self.folder / files.HALT, step)
+
+    def look(self) -> None:
+        time.sleep(LOOK_S)
+        progress = [files.read(self.folder / files.PROGRESS.format(rank), {})
+                    for rank in range(len(self.progress))]
+        now_s = time.monotonic()
+        if progress != self.progress:
+            self.progress, self._moved_s = progress, now_s
+        if now_s - self._moved_s > self._stall_s:
+            raise Over(f"it made no step for {self._stall_s:.0f} s; more --steps allow more time")
+        text = (f"  step {self.step}" if self.step else "  the program starts") + (
+            f", {now_s - self._began_s:.0f} s")
+        if text != self._shown:
+            self._shown = text
+            _show(text)
+
+    def await_halt(self, check: Callable[[], None]) -> None:
+        """Waits until the ranks stand still. check: raises Over."""
+        while True:
+            self.look()
+            halted = [each["step"] for each in self.progress if each.get("has_halted")]
+            # A rank that passed the step before the order waits in its next collective instead.
+            if halted and (all(each.get("step", 0) >= min(halted) for each in self.progress)
+                           or time.monotonic() - self._moved_s > UNEVEN_S):
+                return
+            check()

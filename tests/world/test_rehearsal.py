@@ -1,0 +1,132 @@
+"""`viaduct rehearse` with an unchanged program. tests/long has a real run for each verdict."""
+import math
+import subprocess
+import sys
+
+import harness
+import pytest
+from loop import forks
+from world.rehearsals import rehearse, snapshot, verdict
+
+from viaduct.world.rehearsal.compare import GRADIENTS, WEIGHTS
+from viaduct.world.rehearsal.verdict import KILLED, SITES, SLOW_LINK, TORCHRUN, Leg, judge
+
+
+def trace(*weights, gradient=1.0):
+    return [[{"step": step, "run_step": 0, "allowed": {}, "applied": str(gradient),
+              "values": {WEIGHTS: [each], GRADIENTS: [gradient]}}
+             for step, each in enumerate(weights, 1)]]
+
+
+def killed(*weights, first=(10, 11, 12), **fields):
+    """A leg that saves the weight 12 after two steps."""
+    return Leg(trace(*first), trace(*weights), 2, **fields)
+
+
+PLAIN, RIGHT = Leg(trace(10, 11, 12, 13, 14), trace()), killed(12, 13, 14)
+NOTHING, FAILS = Leg(trace(), trace(), has_ended=True), Leg(trace(), trace(), error="KeyError")
+
+
+@pytest.mark.parametrize(("sites", "again", "wanted"), [
+    (RIGHT, None, "same"), (killed(11, 12, 13), None, "same"),
+    (killed(12, 13, 15), RIGHT, "differs"), (killed(12, 13, 15), killed(12, 13, 15), "inexact"),
+    (killed(12.000001, 13, 14), RIGHT, "differs"),
+    (killed(12, 13, has_ended=True), RIGHT, "differs"),
+    (killed(12, 13, 15), NOTHING, "unknown"),
+    (killed(10, 11, 12), RIGHT, "differs"), (killed(10, 11), killed(10, 11), "not_resumed"),
+    (killed(error="no option"), killed(error="no option"), "not_resumed"),
+    (killed(has_ended=True), killed(has_ended=True), "not_resumed"),
+    (killed(22, first=(20, 21, 22)), RIGHT, "differs"),
+    (killed(22, first=(20, 21, 22)), killed(32, first=(30, 31, 32)), "unrepeatable"),
+    (killed(50, first=(20, 21, 22)), killed(60, first=(30, 31, 32)), "not_resumed"),
+    (PLAIN, None, "unknown"), (FAILS, None, "differs")])
+def test_each_cause_has_its_verdict(sites, again, wanted):
+    legs = {SITES: sites, TORCHRUN: PLAIN}
+    if again:
+        assert judge(legs, ["a/0"]) == {"leg": KILLED}
+        legs[KILLED] = again
+    assert judge(legs, ["a/0"])["verdict"] == wanted
+
+
+def test_what_was_not_compared_is_never_the_same():
+    for sites, plain in (NOTHING, NOTHING), (RIGHT, FAILS):
+        said = judge({SITES: sites, TORCHRUN: plain}, ["a/0"])
+        assert said["verdict"] == said["torchrun"]["verdict"] == "unknown"
+    lost = killed(math.nan, first=[math.nan] * 3)
+    assert "not finite" in judge({SITES: lost, TORCHRUN: lost}, ["a/0"])["failure"]
+    assert judge({SITES: FAILS, TORCHRUN: FAILS}, ["a/0"])["failure"] == "KeyError"
+    other = killed(22, first=(20, 21, 22))
+    assert judge({SITES: other, TORCHRUN: PLAIN, KILLED: FAILS}, ["a/0"])["failure"] == "KeyError"
+
+
+def test_rounding_that_grows_ends_the_comparison_but_hides_no_leap():
+    def said(weight):
+        plain = Leg(trace(10, weight, 12, 13, gradient=1.000001), trace())
+        again = Leg([plain.first[0][:3]], trace(12, 13, gradient=1.000001), 2)
+        return judge({SITES: RIGHT, TORCHRUN: plain, KILLED: again}, ["a/0"])
+    grown = said(11.01)
+    assert (grown["verdict"], grown["steps"], grown["torchrun"]["steps"]) == ("same", 1, 1)
+    assert "rounding" in grown["notes"][0]
+    assert said(30)["verdict"] == "differs"
+
+
+@pytest.mark.parametrize(("slow", "wanted"), [
+    (killed(11.5), "same"), (killed(10), "differs"), (FAILS, "differs"), (PLAIN, "unknown")])
+def test_local_steps_must_resume_too(slow, wanted):
+    legs = {SITES: RIGHT, TORCHRUN: PLAIN, SLOW_LINK: slow}
+    assert judge(legs, ["a/0"], has_slow_link=True)["verdict"] == wanted
+
+
+@pytest.mark.parametrize(("words", "options", "wanted"), [
+    (["--in-place"], {}, "--in-place is not possible"),
+    ([], {"resume": None}, "no worker.resume_args"),
+    ([], {"saves": "../earlier"}, "holds files"),
+    ([], {"saves": "link/new"}, "would save into"),
+    ([], {"saves": "{}/user/new"}, "would save into"),
+    ([], {"saves": "dangling"}, "leads nowhere")])
+def test_it_refuses_before_it_starts_anything(tmp_path, words, options, wanted):
+    for name in "work", "earlier/step-1":
+        (tmp_path / "user" / name).mkdir(parents=True)
+    (tmp_path / "user/work/link").symlink_to(tmp_path / "user/earlier")
+    (tmp_path / "user/work/dangling").symlink_to(tmp_path / "user/absent")
+    result = rehearse(tmp_path, "", *words, VIADUCT_OVERLAY="off",
+                      **{key: text and text.format(tmp_path) for key, text in options.items()})
+    assert result.returncode == 2 and wanted in result.stderr, result.stderr
+    assert "training with" not in result.stderr
+
+
+GUARDED = """
+import os, pathlib, shutil, pytest, torch
+from viaduct.world.rehearsal import guard, views
+guard.install(views.View(0, "", [os.path.realpath("own")], "", "", []), pathlib.Path())
+from safetensors.torch import save_file
+os.symlink("own/a", "link")
+for change in ('open("link", "a")', 'os.mkdir("own/b")', 'shutil.rmtree("own")',
+               'os.rename("own/a", "b")', 'os.link("own/a", "b")', 'os.truncate("own/a", 0)',
+               'torch.save(1, "own/a")', 'save_file({}, filename="own/a")'):
+    with pytest.raises(PermissionError):
+        eval(change)
+os.makedirs("own", exist_ok=True)
+shutil.copy("link", "copied")
+os.remove("link")
+"""
+
+
+def test_the_guard_refuses_each_change_and_no_read(tmp_path):
+    (tmp_path / "own").mkdir()
+    (tmp_path / "own/a").write_text("weights")
+    before = snapshot(tmp_path / "own")
+    subprocess.run([sys.executable, "-c", GUARDED], cwd=tmp_path, check=True,
+                   env=harness.environment(PYTHONPATH=str(harness.ROOT / "python")))
+    assert snapshot(tmp_path / "own") == before and (tmp_path / "copied").read_text() == "weights"
+
+
+def test_a_right_program_with_an_absolute_folder_and_earlier_saves(tmp_path):
+    out = tmp_path / "user/results/out"
+    out.mkdir(parents=True)
+    (out / "5.pt").write_text("weeks of work")
+    with forks.python() as python:
+        said = verdict(tmp_path, "same", f"by-hand --out={out}", saves=out,
+                       resume=f"--resume={out}/*.pt", forking=python)
+    assert (said["steps"], said["notes"], said["torchrun"]["verdict"]) == (3, [], "same")
+    assert said["torchrun"]["steps"] >= 8
