@@ -97,6 +97,12 @@ int enrol_read_token(const char *path, const char *dir, struct enrol_token *out,
  * script: that the ranks run, or NULL. */
 int enrol_pack(const char *run_dir, const char *site, const char *script,
                const struct pem *certificates, void **out, size_t *size, struct err *err);
+/* Configuration files follow that payload. The site moves them into a file before it unpacks the
+ * rest, so a change in them never counts as another spec or script. */
+#define ENROL_CONFIGURATION_FILE "state/configuration"
+struct job_spec;
+void enrol_add_configuration(const struct job_spec *spec, void **image, size_t *size);
+int enrol_take_configuration(const char *dir, struct bytes *image, struct err *err);
 /* A folder in which state/job stands has them all; state/script is the image of a script, if there
  * is one. */
 int enrol_unpack(const char *dir, const char *site, const void *image, size_t size,

@@ -16,6 +16,7 @@
 #include "net/net.h"
 
 #define FILE_MAX (1u << 20)
+#define CONFIGURATION_FOLLOWS UINT32_MAX /* in place of the size of a part */
 #define SECRET_BYTES 32
 #define OUTDATED_FILE "state/tokens/%s.outdated"
 
@@ -430,6 +431,35 @@ int enrol_pack(const char *run_dir, const char *site, const char *program,
     *out = image;
     *size = w.pos;
     return 0;
+}
+
+void enrol_add_configuration(const struct job_spec *spec, void **image, size_t *size)
+{
+    void *part = NULL;
+    size_t part_size = 0;
+    configuration_pack(spec, &part, &part_size);
+    if (part_size) {
+        const size_t more = sizeof(uint32_t) + part_size;
+        *image = realloc(*image, *size + more);
+        CHECK(*image != NULL);
+        struct writer w = writer_over((uint8_t *)*image + *size, more);
+        put_u32(&w, CONFIGURATION_FOLLOWS);
+        put_bytes(&w, part, part_size);
+        *size += more;
+    }
+    free(part);
+}
+
+int enrol_take_configuration(const char *dir, struct bytes *image, struct err *err)
+{
+    char path[700];
+    struct reader r = reader_over(image->data, image->size);
+    for (uint32_t size; (size = get_u32(&r)) != CONFIGURATION_FOLLOWS; get_bytes(&r, size))
+        if (r.bad)
+            return 0;
+    image->size = r.pos - sizeof(uint32_t);
+    TRY(path_in(path, dir, ENROL_CONFIGURATION_FILE, "", err));
+    return fs_publish_secret(&fs_real, path, r.data + r.pos, reader_left(&r), err);
 }
 
 static int write_one(const char *dir, const char *site, unsigned i, struct bytes what,

@@ -6,6 +6,8 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "jobs/jobs.h"
+
 #define TOLERANCE 1e-4 /* of the scale, as in python/viaduct/loop/data/checksums.py */
 
 /* Skips what is no `key=value`, or too long. False at the end. */
@@ -70,7 +72,8 @@ bool facts_next_file(const char **told, char name[FACT_BYTES], char checksum[FAC
 {
     while (next_word(told, name, checksum)) {
         const char *suffix = strrchr(name, '.');
-        if (suffix && strcmp(suffix, ".py") == 0 && !strstr(name, ".."))
+        if (suffix && (strcmp(suffix, ".py") == 0 || configuration_has_suffix(name)) &&
+            !strstr(name, "..") && !strstr(name, "/.") && (*name != '.' || name[1] == '/'))
             return true;
     }
     return false;

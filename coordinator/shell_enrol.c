@@ -20,8 +20,10 @@ struct question {
 
 static int pack(const struct shell *s, struct question *q, const struct pem *pems, struct err *err)
 {
-    return enrol_pack(s->run.path, q->m->site, s->job.spec.worker.program, pems, &q->image,
-                      &q->size, err);
+    TRY(enrol_pack(s->run.path, q->m->site, s->job.spec.worker.program, pems, &q->image, &q->size,
+                   err));
+    enrol_add_configuration(&s->job.spec, &q->image, &q->size);
+    return 0;
 }
 
 static int answer(struct shell *s, const struct question *q, struct err *err)

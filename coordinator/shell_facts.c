@@ -149,14 +149,17 @@ static void write_known(struct shell *s, const char *path, const struct known *k
 }
 
 /* A file that this machine lacks is the site's own. */
-static bool find_edited(const char *program, const char *facts, char name[FACT_BYTES])
+static bool find_edited(const struct job_worker *w, const char *facts, char name[FACT_BYTES])
 {
     char path[PATH_BYTES], told[FACT_BYTES], own[FACT_BYTES];
-    const char *slash = program ? strrchr(program, '/') : NULL;
-    while (slash && facts_next_file(&facts, name, told)) {
+    const char *slash = strrchr(w->program, '/');
+    while (facts_next_file(&facts, name, told)) {
         void *text = NULL;
         size_t size = 0;
-        snprintf(path, sizeof path, "%.*s/%s", (int)(slash - program), program, name);
+        if (*name == '.' || !slash)
+            snprintf(path, sizeof path, "%s/%s", w->folder, name);
+        else
+            snprintf(path, sizeof path, "%.*s/%s", (int)(slash - w->program), w->program, name);
         if (fs_read_file(&fs_real, path, SOURCE_BYTES, &text, &size, &(struct err)ERR_INIT) < 0)
             continue;
         facts_file_checksum(text, size, own);
@@ -185,7 +188,7 @@ static void check_copy(struct shell *s, unsigned site, const char *told)
         k = start;
     if (facts_add(k.facts, sizeof k.facts, told))
         write_known(s, path, &k);
-    if (*k.warned || !find_edited(s->job.spec.worker.program, k.facts, file))
+    if (*k.warned || !find_edited(&s->job.spec.worker, k.facts, file))
         return;
     snprintf(k.warned, sizeof k.warned, "%c", (char)('0' + site));
     write_known(s, path, &k);

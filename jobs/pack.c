@@ -6,15 +6,10 @@
 #include <string.h>
 #include <sys/stat.h>
 
-#include "base/base.h"
-#include "jobs/jobs.h"
+#include "jobs/pack.h"
 
 #define MARK "viaduct-script-1"
 #define NO_FILES "viaduct-command-1" /* the whole image of a command that each site installs */
-#define FILES_MAX 1000
-#define ENTRIES_MAX 20000 /* that are looked at: a home directory is no project */
-#define DEPTH_MAX 8
-#define NAME_BYTES 240
 
 struct packing {
     struct writer to;
@@ -30,7 +25,15 @@ static int too_large(const struct packing *p, struct err *err)
         "%s and the .py files in its folder are more than %u files or %u MB: put them on "
         "the machine that joins, and name the script there: viaduct join ... "
         "worker.program=FILE",
-        p->program, FILES_MAX, WORKER_PACK_BYTES >> 20);
+        p->program, PACK_FILES_MAX, WORKER_PACK_BYTES >> 20);
+}
+
+void pack_put(struct writer *w, const char *name, uint8_t flags, const void *bytes, size_t size)
+{
+    put_str(w, name);
+    put_u8(w, flags);
+    put_u32(w, (uint32_t)size);
+    put_bytes(w, bytes, size);
 }
 
 static int pack_file(struct packing *p, const char *path, struct err *err)
@@ -41,14 +44,11 @@ static int pack_file(struct packing *p, const char *path, struct err *err)
     const char *name = path + p->folder;
     if (stat(path, &st) < 0)
         return err_errno(err, errno, "%s", path);
-    if (p->files++ == FILES_MAX || st.st_size > (off_t)WORKER_PACK_BYTES ||
-        strlen(name) >= NAME_BYTES)
+    if (p->files++ == PACK_FILES_MAX || st.st_size > (off_t)WORKER_PACK_BYTES ||
+        strlen(name) >= PACK_NAME_BYTES)
         return too_large(p, err);
     TRY(fs_read_file(&fs_real, path, WORKER_PACK_BYTES, &bytes, &size, err));
-    put_str(&p->to, name);
-    put_u8(&p->to, (st.st_mode & 0100) != 0);
-    put_u32(&p->to, (uint32_t)size);
-    put_bytes(&p->to, bytes, size);
+    pack_put(&p->to, name, (st.st_mode & 0100) != 0, bytes, size);
     free(bytes);
     return p->to.bad ? too_large(p, err) : 0;
 }
@@ -61,8 +61,7 @@ static bool is_there(const char *folder, const char *name)
     return stat(path, &st) == 0;
 }
 
-/* Folders of installed packages, and of runs. */
-static bool is_foreign(const char *folder, const char *name)
+bool pack_is_foreign(const char *folder, const char *name)
 {
     return *name == '.' || strcmp(name, "__pycache__") == 0 || strcmp(name, "site-packages") == 0 ||
            strcmp(name, "node_modules") == 0 || is_there(folder, "pyvenv.cfg") ||
@@ -79,13 +78,13 @@ static int pack_folder(struct packing *p, const char *folder, unsigned depth, st
     for (struct dirent *e; rc == 0 && (e = readdir(d));) {
         struct stat st;
         size_t n = strlen(e->d_name);
-        if (++p->entries > ENTRIES_MAX)
+        if (++p->entries > PACK_ENTRIES_MAX)
             rc = too_large(p, err);
         if (rc < 0 || *e->d_name == '.' ||
             snprintf(path, sizeof path, "%s/%s", folder, e->d_name) >= (int)sizeof path ||
             lstat(path, &st) < 0)
             continue;
-        if (S_ISDIR(st.st_mode) && depth < DEPTH_MAX && !is_foreign(path, e->d_name))
+        if (S_ISDIR(st.st_mode) && depth < PACK_DEPTH_MAX && !pack_is_foreign(path, e->d_name))
             rc = pack_folder(p, path, depth + 1, err);
         else if (!S_ISDIR(st.st_mode) && n > 3 && strcmp(e->d_name + n - 3, ".py") == 0 &&
                  strcmp(path, p->program) != 0)
@@ -132,7 +131,7 @@ int worker_pack(const char *program, void **out, size_t *size, struct err *err)
 /* Names come from another machine: below the folder, and nowhere else. */
 static bool is_safe(const char *name)
 {
-    if (!*name || *name == '/' || strlen(name) >= NAME_BYTES)
+    if (!*name || *name == '/' || strlen(name) >= PACK_NAME_BYTES)
         return false;
     for (const char *part = name; *part;) {
         size_t n = strcspn(part, "/");
@@ -143,23 +142,40 @@ static bool is_safe(const char *name)
     return name[strlen(name) - 1] != '/';
 }
 
+bool pack_get(struct reader *r, struct packed_file *out)
+{
+    get_str(r, out->name, sizeof out->name);
+    out->flags = get_u8(r);
+    out->size = get_count(r, WORKER_PACK_BYTES);
+    out->bytes = get_bytes(r, out->size);
+    return !r->bad && is_safe(out->name);
+}
+
+char *worker_pack_names(const void *image, size_t size)
+{
+    struct packed_file f;
+    struct reader r = reader_over(image, size);
+    char *names = calloc(1, size + 1), *end = names;
+    CHECK(names != NULL);
+    get_str(&r, f.name, sizeof f.name); /* the mark */
+    while (pack_get(&r, &f))
+        end = stpcpy(end, f.name) + 1;
+    return names;
+}
+
 static int unpack_file(struct reader *r, const char *folder, char *path, struct err *err)
 {
-    char name[NAME_BYTES];
-    get_str(r, name, sizeof name);
-    bool executable = get_u8(r) != 0;
-    uint32_t size = get_count(r, WORKER_PACK_BYTES);
-    const uint8_t *bytes = get_bytes(r, size);
-    if (r->bad || !is_safe(name))
+    struct packed_file f;
+    if (!pack_get(r, &f))
         return err_set(err, ERR_CORRUPT, "the run sent a script that is damaged");
-    if (snprintf(path, PATH_MAX, "%s/%s", folder, name) >= PATH_MAX)
-        return err_set(err, ERR_USAGE, "the path %s/%s is too long", folder, name);
+    if (snprintf(path, PATH_MAX, "%s/%s", folder, f.name) >= PATH_MAX)
+        return err_set(err, ERR_USAGE, "the path %s/%s is too long", folder, f.name);
     char *slash = strrchr(path, '/');
     *slash = '\0';
     TRY(fs_mkdirs(&fs_real, path, err));
     *slash = '/';
-    TRY(fs_write_file(&fs_real, path, bytes, size, err));
-    return chmod(path, executable ? 0700 : 0600) == 0 ? 0 : err_errno(err, errno, "%s", path);
+    TRY(fs_write_file(&fs_real, path, f.bytes, f.size, err));
+    return chmod(path, f.flags ? 0700 : 0600) == 0 ? 0 : err_errno(err, errno, "%s", path);
 }
 
 int worker_unpack(const void *image, size_t size, const char *folder, char *program,

@@ -488,6 +488,8 @@ int run_plan_make_script(const struct job_spec *spec, const struct plan_script *
     if (script)
         TRY(layout_init(&s.layout, script->tensors, script->tensor_count, err));
     int rc = make(spec, &s, out, err);
+    if (rc == 0)
+        plan_sent_files(*out, spec);
     layout_fini(&s.layout);
     return rc;
 }
@@ -535,5 +537,7 @@ int run_plan_make_shapes(const struct job_spec *spec, const struct plan_shapes *
 
 void run_plan_free(struct run_plan *p)
 {
+    for (unsigned i = 0; p && i < PLAN_SENT_KINDS; i++)
+        free(p->sent[i]);
     free(p);
 }

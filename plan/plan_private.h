@@ -117,6 +117,7 @@ struct plan_variant {
     double exchange_seconds;                 /* of the slowest process */
 };
 
+#define PLAN_SENT_KINDS 2
 struct run_plan {
     char name[64];
     struct machine machine;
@@ -185,6 +186,9 @@ struct run_plan {
         double step_ms; /* that an own loop stands still per step, with the spec's settings */
         double follow_ms, kept_bytes; /* of a site that comes without the state, with `best` */
     } link;
+    /* worker_pack_names() of the code and of the configuration; NULL: no site gets them */
+    char *sent[PLAN_SENT_KINDS];
+    struct err sent_error;
     unsigned reason_count, first_gpu_reason;
     char reason[PLAN_REASONS_MAX][PLAN_REASON_TEXT];
 };
@@ -237,6 +241,10 @@ void plan_seals(struct run_plan *p, const struct job_spec *spec, const struct pl
 /* parts.c: nothing, unless it is an own loop whose step is known */
 void plan_parts_print(const struct run_plan *p, FILE *out);
 void plan_parts_json(const struct run_plan *p, FILE *out); /* a member, after a comma */
+/* sent_files.c */
+void plan_sent_files(struct run_plan *p, const struct job_spec *spec);
+void plan_sent_files_print(const struct run_plan *p, FILE *out);
+void plan_sent_files_json(const struct run_plan *p, FILE *out); /* a member, after a comma */
 /* shapes.c */
 int plan_shapes_check(const struct plan_shapes *m, const struct job_spec *spec, struct err *err);
 int plan_shapes_layout(const struct plan_shapes *m, unsigned sites, struct layout *out,

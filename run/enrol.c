@@ -73,6 +73,22 @@ static int take_script(const struct joining *j, struct own_places *o, struct err
     return 0;
 }
 
+static int take_configuration(const struct joining *j, const struct job_worker *w, struct err *err)
+{
+    char image[PATH_MAX + 64];
+    void *bytes = NULL;
+    size_t size = 0;
+    snprintf(image, sizeof image, "%s/" ENROL_CONFIGURATION_FILE, j->dir);
+    if (!w->program || access(image, F_OK) < 0)
+        return 0;
+    TRY(fs_read_file(&fs_real, image, WORKER_PACK_BYTES, &bytes, &size, err));
+    int rc = configuration_place(bytes, size, j->dir, w, stderr, err);
+    free(bytes);
+    if (rc == 0)
+        unlink(image);
+    return rc;
+}
+
 /* Of the spec that this machine was given. */
 static void take_given(struct own_places *o, const struct job_spec *given)
 {
@@ -104,6 +120,8 @@ static int load_own(struct joining *j, const struct own_places *o, const char *p
                     : "this machine cannot read the training data under the paths in the spec; set "
                       "the paths on this machine: data.train.images=FILE data.train.labels=FILE");
     }
+    if (rc == 0)
+        rc = take_configuration(j, &job->spec.worker, err);
     if (rc == 0)
         rc = job_store(job, j->dir, "spec.yaml", err);
     if (rc == 0 && job_renewed_variable(job))

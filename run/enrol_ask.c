@@ -83,6 +83,7 @@ static bool wait_for_turn(struct joining *j, struct link *link, const struct msg
 
 static int unpack(struct joining *j, struct bytes image)
 {
+    TRY(enrol_take_configuration(j->dir, &image, &j->err));
     return j->token.reusable
                ? enrol_unpack_again(j->dir, j->token.site, image, &j->returns, &j->err)
                : enrol_unpack(j->dir, j->token.site, image.data, image.size, &j->err);

@@ -9,6 +9,7 @@ from world import runs as world_runs
 
 import simgpu
 from simgpu import runs
+from viaduct.world.equal.training import Training
 from viaduct.world.gradients.codec import Rounding
 
 LOCAL = {"mode": "local", "every": 3, "growth": 0}
@@ -92,3 +93,17 @@ def test_a_gpu_makes_and_reads_the_codes_of_a_cpu(name, dtype):
         torch.testing.assert_close((made, values.cpu(), there.cpu()), wanted, rtol=0, atol=0,
                                    equal_nan=True)
         assert odd or (counts["copies"] == 3 and counts["kernels"] < 40)
+
+
+def test_the_comparison_of_weights_never_waits_for_the_gpu():
+    found = []
+    for device in "cpu", simgpu.DEVICE:
+        weight = torch.arange(64.0).to(device).requires_grad_()
+        weight.grad = -weight.detach()
+        training, optimizer = Training(found.append, False), torch.optim.SGD([weight], 0.1)
+        with simgpu.counted() as counts:
+            training.after_step(optimizer)
+        torch.sim.synchronize()
+        training.flush()
+    assert (counts["waits"], counts["copies"]) == (0, 1)
+    assert found[0].weights and found[0] == found[1]

@@ -13,7 +13,9 @@ from typing import Callable
 Notice = Callable[[str, str], None]     # kind, text
 NOTICE_BYTES = 590
 KEY_BYTES = VALUE_BYTES = 90
-PACKAGES = ("torch", "numpy", "torchvision", "transformers")
+PACKAGES = ("torch", "numpy", "torchvision", "transformers", "tokenizers", "datasets", "accelerate",
+            "peft", "trl", "diffusers", "timm", "deepspeed", "lightning", "pytorch_lightning",
+            "keras")
 FILES_MAX = 40
 
 
@@ -61,13 +63,17 @@ def script_paths() -> dict[str, str]:
     return paths
 
 
+def checksum(path: str) -> str:
+    with open(path, "rb") as file:
+        return f"{zlib.crc32(b''.join(file.read().splitlines())):08x}"
+
+
 def script_files() -> dict[str, str]:
     """Their checksums."""
     found = {}
     for key, path in list(script_paths().items())[:FILES_MAX]:
         try:
-            with open(path, "rb") as file:
-                found[key] = f"{zlib.crc32(b''.join(file.read().splitlines())):08x}"
+            found[key] = checksum(path)
         except OSError:
             continue
     return found
@@ -85,8 +91,8 @@ def tell_program(notice: Notice) -> None:
 def tell_received(notice: Notice, run_dir: str) -> None:
     """Of an unchanged program, which may run several scripts: the files that came with a token."""
     folder, paths = Path(run_dir, "script").resolve(), script_paths()
-    tell(notice, "script", {str(path.relative_to(folder)): checksum
-                            for key, checksum in script_files().items()
+    tell(notice, "script", {str(path.relative_to(folder)): crc
+                            for key, crc in script_files().items()
                             if (path := Path(paths[key]).resolve()).is_relative_to(folder)})
 
 

@@ -16,7 +16,6 @@ import torch.distributed as dist
 from .. import patches
 from ..common.messages.mail import Mail, WorldLost
 from ..common.messages.place import Place, from_environment
-from ..consistency import facts
 from . import channel, file_stores
 from .entry import one_node, start
 from .group import callbacks, registry, streams
@@ -34,10 +33,10 @@ COUNT_EVERY_S = 0.5
 def _attach(place: Place) -> None:
     """What else a rank does, once."""
     start.attach()
-    if channel.VARIABLE in os.environ and (run_dir := os.environ.get("VIADUCT_RUN")):
-        facts.tell_received(lambda kind, text: channel.ask("notice", kind=kind, text=text), run_dir)
+    from .equal import attach as equal
     from .folder import attach as folder
     from .gradients import attach as gradients
+    equal.attach(place, mail)
     folder.attach(place)
     gradients.attach(place, mail)
 

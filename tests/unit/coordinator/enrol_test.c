@@ -6,6 +6,7 @@
 #include <unistd.h>
 
 #include "coordinator/coordinator.h"
+#include "jobs/jobs.h"
 #include "net/net.h"
 
 #define JOB "job-a"
@@ -166,6 +167,31 @@ static void what_cannot_be_written_is_no_enrolment(void **state)
     free(image);
 }
 
+/* So a site that an earlier release has enrolled keeps its overrides. */
+static void configuration_files_leave_the_rest_as_it_was(void **state)
+{
+    struct room *r = *state;
+    struct err e = ERR_INIT;
+    static struct job_spec spec = {.own_loop = true};
+    void *image;
+    size_t size;
+    char path[200];
+    snprintf(path, sizeof path, "%s/a.json", r->run);
+    assert_ok(fs_write_file(&fs_real, path, "{}", 2, &e));
+    spec.worker = (struct job_worker){
+        .program = "sh", .folder = r->run, .arg_count = 1, .args = (const char *[]){"a.json"}};
+    assert_ok(enrol_pack(r->run, SITE, "sh", &r->certificates, &image, &size, &e));
+    const size_t before = size;
+    enrol_add_configuration(&spec, &image, &size);
+    for (size_t n = 0; n <= size; n++) {
+        struct bytes rest = {image, n};
+        assert_ok(enrol_take_configuration(r->visitor, &rest, &e));
+        assert_int_equal(rest.size, n < before + sizeof(uint32_t) ? n : before);
+    }
+    assert_true(visitor_has(r, ENROL_CONFIGURATION_FILE));
+    free(image);
+}
+
 #define T(f) cmocka_unit_test_setup_teardown(f, set_up, tear_down)
 int main(void)
 {
@@ -174,6 +200,7 @@ int main(void)
         T(a_start_keeps_the_token_that_nobody_has_used),
         T(a_token_that_is_cut_off_is_none),
         T(what_is_cut_off_leaves_nothing),
+        T(configuration_files_leave_the_rest_as_it_was),
         T(what_cannot_be_written_is_no_enrolment),
     };
     return cmocka_run_group_tests_name("enrol", tests, NULL, NULL);

@@ -18,6 +18,7 @@ from ...common.settings import LocalSteps
 from ...common.tensors.devices import is_gpu
 from ...common.tensors.local_shards import is_distributed, local, reshard
 from .. import channel
+from ..equal import attach as equal
 from ..group import streams
 from .codec import rounding
 from .peers import Codes, Peers, Position
@@ -43,7 +44,7 @@ class Rounds:
 
     def __init__(self, name: str, module: torch.nn.Module, replicas: Replicas, mail: Mail,
                  settings: LocalSteps, codec: str) -> None:
-        self.module, self.replicas = module, replicas
+        self._name, self.module, self.replicas = name, module, replicas
         self._settings, self._codec = settings, codec
         self.parameters: Tensors = {}
         # As their optimizer left them. The program may put other weights into the model at any
@@ -141,6 +142,7 @@ class Rounds:
             _step(self._outer, changes, bool(is_replaced))
         self._is_replaced = False
         self._write(self.stepped)
+        equal.merged(self._name, self.replicas.ranks, self.stepped)
         self.watch.undoing.after_merge()
         self.watch.constraints.after_merge()
         self.watch.note_common(self.stepped)

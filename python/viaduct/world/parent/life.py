@@ -23,6 +23,7 @@ from ...errors import EXIT_AGAIN, GANG_OVER, JOB_FAILED, MAY_PASS, ViaductError
 from .. import channel, step_times
 from ..entry import watch
 from ..entry.command import program_command
+from ..equal.inputs import Inputs
 from ..folder import missing
 from ..folder.copies import Copies, newest_key
 from . import agreement, verdicts
@@ -49,9 +50,9 @@ class Finished(Exception):
 class Died(Exception):
     """The program has ended with this code, or with a signal if it is negative."""
 
-    def __init__(self, code: int) -> None:
+    def __init__(self, code: int, hint: str = "") -> None:
         super().__init__(code)
-        self.code = code
+        self.code, self.hint = code, hint
 
 
 def _take(post: Mail, sender: int, key: bytes) -> int:
@@ -231,6 +232,7 @@ class Parent:
         post = self._post = Post(place, PARENTS) if place.size > 1 else None
         if post:    # nobody sends this, so only a death ends the wait
             self._spawn(_take, post, ANYONE, b"life/lost")
+        inputs = Inputs(place, post, self._argv, self._settings["torchrun"]["folder"], self._notice)
         copies = self._copies = Copies(place, self._link, post, self._settings,
                                        lambda: self._requests.counts[channel.STEPS])
         more = self._restore(copies, start, place)
@@ -245,7 +247,8 @@ class Parent:
         if code := self._program.run(argv, env):
             if len(place.sites) > 1:
                 self._refuse_missing(copies, code)
-            raise Died(code)
+            output = self._program.last_output()
+            raise Died(code, inputs.hint(verdicts.cause(code, output), output) if code > 0 else "")
         self._report_first_step()
         self._tell_times()
         if place.size > 1 and not watch.is_grouped(folder):
@@ -275,6 +278,7 @@ class Parent:
         if isinstance(outcome, Died):
             code, output = outcome.code, self._program.last_output()
             text, wait_s = verdicts.cause(code, output), verdicts.wait_before_blame_s(code, output)
+            text = verdicts.with_hint(text, outcome.hint)
         elif isinstance(outcome, WorldLost):
             self._program.end(RESTART_GRACE_S)
             wait_s = verdicts.VICTIM_WAIT_S

@@ -18,6 +18,7 @@ _TRACEBACK = "Traceback (most recent call last)"
 _RANK = re.compile(r"^\[rank\d+\]: ?", re.MULTILINE)
 _WORDS_MAX = 2000   # the link masks secrets, and then cuts further
 _LAST_LINES = 40
+_SHOWN_CHARS = 400
 _LOST_PEER = re.compile(r"WorldLost|Connection closed by peer|gloo.*(reset by peer|Broken pipe)"
                         r"|DistNetworkError|ncclRemoteError")
 
@@ -44,6 +45,14 @@ def cause(code: int, output: str) -> str:
         return behind[0][:_WORDS_MAX]
     words = f"; its last line: {lines[-1].strip()[:_WORDS_MAX]}" if lines else ""
     return f"the program ended with code {code}{words}"
+
+
+def with_hint(text: str, hint: str) -> str:
+    """Shortens the error, so that the run does not cut the hint off."""
+    room = max(_SHOWN_CHARS - len(hint), _SHOWN_CHARS // 2)
+    if hint and len(text) > room:   # at a blank, because half a secret would not be masked
+        text = text[:room].rpartition(" ")[0] + " [...]"
+    return f"{text.rstrip('.')}. {hint}" if hint else text
 
 
 def wait_before_blame_s(code: int, output: str) -> float:

@@ -1,0 +1,155 @@
+/* Writes the configuration files that a joining site has received, except over its own files.
+ * Each folder lists what Viaduct wrote there, in the format of sha256sum. So a later run may
+ * replace a file that nobody has edited since. */
+#include <limits.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/stat.h>
+
+#include "jobs/pack.h"
+
+#define RECEIVED_FILE ".viaduct-received" /* also in python/viaduct/world/equal/inputs.py */
+#define RECEIVED_BYTES (16U << 20)
+#define HEX_BYTES ((size_t)2 * SHA256_BYTES)
+#define PATH_BYTES (PATH_MAX + PACK_NAME_BYTES + 16)
+
+struct target {
+    const char *folder;
+    char *received; /* the text of its list; malloc */
+    bool has_changed;
+};
+
+bool configuration_is_sound(const void *image, size_t size)
+{
+    struct packed_file f;
+    struct reader r = reader_over(image, size);
+    get_str(&r, f.name, sizeof f.name);
+    if (r.bad || strcmp(f.name, CONFIGURATION_MARK) != 0)
+        return false;
+    for (unsigned count = 0; !reader_done(&r); count++)
+        if (count == PACK_FILES_MAX || !pack_get(&r, &f) || f.size > CONFIGURATION_FILE_BYTES ||
+            ((f.flags & ABOVE_SCRIPT) && !configuration_is_folder(f.name)))
+            return false;
+    return true;
+}
+
+static void hash_text(const void *bytes, size_t size, char out[HEX_BYTES + 1])
+{
+    uint8_t digest[SHA256_BYTES];
+    sha256_of(bytes, size, digest);
+    hex_of(digest, sizeof digest, out);
+}
+
+/* The hash in the line of that file, or NULL. */
+static char *find_received(const struct target *t, const char *name)
+{
+    char end[PACK_NAME_BYTES + 4];
+    snprintf(end, sizeof end, "  %s\n", name);
+    char *found = strstr(t->received, end);
+    return found && (size_t)(found - t->received) >= HEX_BYTES ? found - HEX_BYTES : NULL;
+}
+
+static void note_received(struct target *t, const char *name, const char *hash)
+{
+    char *line = find_received(t, name), *before = t->received;
+    t->has_changed = true;
+    if (line) {
+        memcpy(line, hash, HEX_BYTES);
+        return;
+    }
+    CHECK(asprintf(&t->received, "%s%s  %s\n", before, hash, name) >= 0);
+    free(before);
+}
+
+/* A subfolder that the site lacks gets a line in the list, and so never counts as its own. */
+static bool claim_subfolder(struct target *t, const char *name)
+{
+    char path[PATH_BYTES], subfolder[PACK_NAME_BYTES], hash[HEX_BYTES + 1];
+    struct stat st;
+    const int n = (int)strcspn(name, "/");
+    snprintf(subfolder, sizeof subfolder, "%.*s", n + 1, name);
+    if (!name[n] || find_received(t, subfolder))
+        return true;
+    snprintf(path, sizeof path, "%s/%.*s", t->folder, n, name);
+    if (lstat(path, &st) == 0)
+        return false;
+    hash_text("", 0, hash);
+    note_received(t, subfolder, hash);
+    return true;
+}
+
+static bool holds(const char *path, const char *hash)
+{
+    char found[HEX_BYTES + 1];
+    void *bytes = NULL;
+    size_t size = 0;
+    struct err none = ERR_INIT;
+    if (!hash || fs_read_file(&fs_real, path, CONFIGURATION_FILE_BYTES, &bytes, &size, &none) < 0)
+        return false;
+    hash_text(bytes, size, found);
+    free(bytes);
+    return memcmp(found, hash, HEX_BYTES) == 0;
+}
+
+static int place_file(struct target *t, const struct packed_file *f, FILE *tell, struct err *err)
+{
+    char path[PATH_BYTES], hash[HEX_BYTES + 1];
+    struct stat st;
+    snprintf(path, sizeof path, "%s/%s", t->folder, f->name);
+    hash_text(f->bytes, f->size, hash);
+    if (holds(path, hash))
+        return 0;
+    if (lstat(path, &st) == 0 && !(S_ISREG(st.st_mode) && holds(path, find_received(t, f->name)))) {
+        fprintf(tell, "this machine keeps its own %s, which is not the run's version\n", path);
+        return 0;
+    }
+    char *slash = strrchr(path, '/');
+    *slash = '\0';
+    TRY(fs_mkdirs(&fs_real, path, err));
+    *slash = '/';
+    TRY(fs_publish_secret(&fs_real, path, f->bytes, f->size, err));
+    note_received(t, f->name, hash);
+    return 0;
+}
+
+/* A folder that cannot be written is no error, because the program may need none of the files. */
+static void place_all(struct reader r, unsigned places, const char *folder, FILE *tell)
+{
+    char list[PATH_BYTES];
+    struct packed_file f;
+    struct err err = ERR_INIT;
+    void *text = NULL;
+    size_t size = 0;
+    snprintf(list, sizeof list, "%s/" RECEIVED_FILE, folder);
+    if (fs_read_file(&fs_real, list, RECEIVED_BYTES, &text, &size, &(struct err)ERR_INIT) < 0)
+        text = strdup("");
+    CHECK(text != NULL);
+    struct target t = {.folder = folder, .received = text};
+    get_str(&r, f.name, sizeof f.name);
+    while (pack_get(&r, &f)) {
+        const unsigned here = f.flags & places;
+        if (here && (claim_subfolder(&t, f.name) || here != IN_NEW_SUBFOLDER))
+            place_file(&t, &f, tell, &err);
+    }
+    if (t.has_changed)
+        fs_publish_secret(&fs_real, list, t.received, strlen(t.received), &err);
+    if (err.code)
+        fprintf(tell, "warning: this machine lacks configuration files of the run: %s\n", err.text);
+    free(t.received);
+}
+
+int configuration_place(const void *image, size_t size, const char *dir,
+                        const struct job_worker *worker, FILE *tell, struct err *err)
+{
+    char script[PATH_MAX + 8];
+    const struct reader r = reader_over(image, size);
+    if (!configuration_is_sound(image, size))
+        return err_set(err, ERR_CORRUPT, "the run sent configuration files that are damaged");
+    const size_t n = (size_t)snprintf(script, sizeof script, "%s/script", dir);
+    if (strncmp(worker->program, script, n) == 0) { /* else the site has its own checkout */
+        place_all(r, BESIDE_SCRIPT, script, tell);
+        place_all(r, ABOVE_SCRIPT, dir, tell);
+    }
+    place_all(r, IN_WORKING_FOLDER | IN_NEW_SUBFOLDER, worker->folder, tell);
+    return 0;
+}

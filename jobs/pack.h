@@ -1,0 +1,40 @@
+/* What the images of a program's code and of its configuration files share. */
+#ifndef VIADUCT_JOBS_PACK_H
+#define VIADUCT_JOBS_PACK_H
+
+#include "base/base.h"
+#include "jobs/jobs.h"
+
+#define PACK_FILES_MAX 1000
+#define PACK_ENTRIES_MAX 20000 /* that are looked at: a home directory is no project */
+#define PACK_DEPTH_MAX 8
+#define PACK_NAME_BYTES 240
+#define CONFIGURATION_MARK "viaduct-configuration-1"
+#define CONFIGURATION_FILE_BYTES (1U << 20)
+
+/* Where a site puts a configuration file. */
+enum {
+    BESIDE_SCRIPT = 1,
+    ABOVE_SCRIPT = 2,
+    IN_WORKING_FOLDER = 4,
+    /* Likewise, unless the site has that subfolder itself. It may hold the site's own data. */
+    IN_NEW_SUBFOLDER = 8,
+};
+
+/* An image is a mark, and then such files. */
+struct packed_file {
+    char name[PACK_NAME_BYTES];
+    uint8_t flags; /* code: whether it is executable; configuration: its places */
+    uint32_t size;
+    const uint8_t *bytes;
+};
+void pack_put(struct writer *w, const char *name, uint8_t flags, const void *bytes, size_t size);
+/* False: the image has ended or is damaged, or the name leads out of its folder. */
+bool pack_get(struct reader *r, struct packed_file *out);
+/* Folders of installed packages, and of runs. */
+bool pack_is_foreign(const char *folder, const char *name);
+/* Whether the first part of this relative path is a name such as `conf`. */
+bool configuration_is_folder(const char *path);
+bool configuration_is_sound(const void *image, size_t size);
+
+#endif

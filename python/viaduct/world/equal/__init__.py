@@ -1,0 +1,1 @@
+"""Finds differences between the sites of an unchanged program, and names them."""

@@ -1,0 +1,84 @@
+"""Starts the comparisons in the program's process."""
+from __future__ import annotations
+
+import atexit
+import os
+import threading
+from collections.abc import Mapping, Sequence
+from typing import Callable
+
+import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from ...common import settings
+from ...common.messages.mail import Mail
+from ...common.messages.place import Place
+from ...consistency import facts
+from .. import channel
+from ..group.observers import OBSERVERS
+from .exchange import Exchange
+from .probes import Probe
+from .training import Training
+
+TURN_S = 1.0
+
+_trainings: list[Training] = []     # one in the first rank of each site
+
+
+def merged(model: str, ranks: Sequence[int], weights: Mapping[str, torch.Tensor]) -> None:
+    """Local steps have just given these ranks the same weights."""
+    for training in _trainings:
+        training.after_merge(model, ranks, [weights[name] for name in sorted(weights)])
+
+
+def _tell(kind: str, text: str) -> None:
+    channel.ask("notice", kind=kind, text=text)
+
+
+def _compare_training(place: Place, mail: Mail) -> None:
+    exchange, pid, has_news = Exchange(place, mail, channel.notice), os.getpid(), threading.Event()
+
+    def give(probe: Probe) -> None:
+        exchange.outbox.append(probe)
+        has_news.set()
+
+    def carry() -> None:
+        while True:
+            has_news.wait(TURN_S)
+            has_news.clear()
+            exchange.turn()
+
+    def finish() -> None:
+        if os.getpid() == pid:
+            exchange.turn()
+
+    training = Training(give, settings.from_environment().local is not None)
+    _trainings.append(training)
+    OBSERVERS.insert(0, training)   # an observer that treats a sum hides it from later ones
+    os.register_at_fork(after_in_child=_trainings.clear)
+    threading.Thread(target=carry, name="viaduct-equal", daemon=True).start()
+    atexit.register(finish)
+
+
+def attach(place: Place, mail: Callable[[], Mail]) -> None:
+    """Once, when the process becomes a rank."""
+    if channel.VARIABLE not in os.environ or "VIADUCT_RUN" not in os.environ:
+        return
+    facts.tell_received(_tell, os.environ["VIADUCT_RUN"])
+    is_first = place.rank == place.ranks_of(place.site)[0]
+    if not is_first and os.environ.get("LOCAL_RANK") != "0":
+        return
+    facts.tell(_tell, "versions", facts.versions())
+    if is_first and len(place.sites) > 1:
+        _compare_training(place, mail())
+    has_stepped = False
+
+    def after_step(optimizer: object, *_: object) -> None:
+        nonlocal has_stepped
+        if not has_stepped:     # the program has imported more packages by now
+            has_stepped = True
+            facts.tell(_tell, "versions", facts.versions())
+        for training in _trainings:
+            training.after_step(optimizer)
+
+    register_optimizer_step_post_hook(torch._disable_dynamo(after_step))

@@ -1,0 +1,49 @@
+"""Carries probes between the first ranks of the sites, beside the program's calls. No torch."""
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections import deque
+
+from ...common.messages.mail import ANYONE, URGENT_BYTES_MAX, Mail, WorldLost
+from ...common.messages.place import Place
+from ...consistency.facts import Notice
+from . import probes
+from .probes import Probe
+
+KEY = b"equal/probe"
+KEPT_MAX = 256      # probes that wait for those of other sites
+
+
+class Exchange:
+    """Both sites of a pair compare, since either may end first. The run shows equal texts once."""
+
+    def __init__(self, place: Place, mail: Mail, notice: Notice) -> None:
+        self._place, self._mail, self._notice = place, mail, notice
+        self._others = [place.ranks_of(site)[0] for site in range(len(place.sites))
+                        if site != place.site]
+        self.outbox: deque[Probe] = deque(maxlen=KEPT_MAX)
+        self._kept: dict[tuple[str, int], dict[int, Probe]] = {}
+        self._lock = threading.Lock()
+
+    def turn(self) -> None:
+        """Sends the outbox, and compares what has arrived. It waits for no other rank."""
+        with self._lock, contextlib.suppress(WorldLost):
+            while self.outbox:
+                probe = self.outbox.popleft()
+                self._mail.send(self._others, KEY, probes.encode(probe)[:URGENT_BYTES_MAX], True)
+                self._add(self._place.site, probe)
+            while message := self._mail.take(ANYONE, KEY, 0):
+                with contextlib.suppress(ValueError):
+                    self._add(self._place.site_of(message[0]), probes.decode(message[1]))
+
+    def _add(self, site: int, probe: Probe) -> None:
+        by_site = self._kept.setdefault((probe.subject, probe.number), {})
+        by_site[site] = probe
+        for pair in (sorted([site, other]) for other in sorted(by_site) if other != site):
+            if self._place.site in pair:
+                names = [self._place.sites[each].name for each in pair]
+                for kind, text in probes.notices(names, by_site[pair[0]], by_site[pair[1]]):
+                    self._notice(kind, text)
+        if len(self._kept) > KEPT_MAX:
+            del self._kept[next(iter(self._kept))]

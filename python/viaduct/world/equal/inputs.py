@@ -1,0 +1,118 @@
+"""Compares the program's files between the sites, at each start and after a failure. No torch.
+
+A thread of each site's first parent reads the disk, so no program waits for it.
+"""
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from ...common.messages.mail import ANYONE, BODY_BYTES_MAX, URGENT_BYTES_MAX, Mail, WorldLost
+from ...common.messages.place import Place
+from ...consistency import facts
+from ..folder import missing
+from . import differences
+from .differences import MENTIONED, NEEDED, READ, Difference, Survey
+from .survey import Began, Surveyor
+
+NOTICE = "files_differ"
+FIRST, QUESTION, ANSWER = b"equal/first", b"equal/question", b"equal/answer"
+RECEIVED_FILE = ".viaduct-received"     # jobs/configuration_place.c
+ANSWER_S = 4.0      # less than other ranks wait before they report the loss of this one
+FRESH_S = 2.0       # many ranks fail at once, and get the same answer
+
+
+def _received(survey: Surveyor) -> Iterator[tuple[str, str]]:
+    """Yields the name and checksum of each needed file that came with the site's token."""
+    needed = {path for key, path in survey.real_paths.items() if survey.found[key].weight == NEEDED}
+    for folder, prefix in (Path(os.environ["VIADUCT_RUN"], "script"), ""), (Path(), "./"):
+        with contextlib.suppress(OSError):
+            for line in (folder / RECEIVED_FILE).read_text(errors="replace").splitlines():
+                name = line.partition("  ")[2]
+                if (path := os.path.realpath(folder / name)) in needed:
+                    yield prefix + name, facts.checksum(path)
+
+
+def _began() -> Began:
+    now_s, state = time.time(), Path(os.environ["VIADUCT_RUN"], "state")
+    for name in "start", "job":     # a joined site may have only the second
+        with contextlib.suppress(OSError):
+            return Began(min((state / name).stat().st_mtime, now_s), now_s)
+    return Began(now_s, now_s)
+
+
+class Inputs:
+    def __init__(self, place: Place, mail: Mail | None, argv: Sequence[str], folder: str | None,
+                 notice: facts.Notice) -> None:
+        """Make it before any program of this start runs. folder: checkpoint.folder."""
+        self._place, self._mail, self._argv, self._notice = place, mail, argv, notice
+        self._root = os.path.realpath(folder) if folder else ""
+        self._began = _began()
+        self._firsts = [place.ranks_of(site)[0] for site in range(len(place.sites))]
+        if place.rank in self._firsts:
+            threading.Thread(target=self._serve, name="viaduct-inputs", daemon=True).start()
+
+    def _survey(self, least_weight: int) -> Surveyor:
+        return Surveyor(self._argv, self._root, self._began, least_weight)
+
+    def _serve(self) -> None:
+        survey, mail = self._survey(READ), self._mail
+        facts.tell(self._notice, "script", dict(list(_received(survey))[:facts.FILES_MAX]))
+        if not mail or len(self._firsts) == 1:
+            return
+        with contextlib.suppress(WorldLost):
+            if self._place.rank:
+                _send(mail, 0, FIRST, survey.found)
+            else:
+                self._compare_first(mail, survey.found)
+            fresh_until_s = 0.0
+            while True:
+                if question := mail.take(ANYONE, QUESTION, 3600):
+                    if time.monotonic() > fresh_until_s:
+                        survey, fresh_until_s = self._survey(MENTIONED), time.monotonic() + FRESH_S
+                    _send(mail, question[0], ANSWER, survey.found)
+
+    def _between(self, surveys: Mapping[int, Survey]) -> list[Difference]:
+        """Compares the first of these sites with each other one."""
+        sites = sorted(surveys)
+        return [each for site in sites[1:] for each in differences.between(
+            [self._place.sites[sites[0]].name, self._place.sites[site].name],
+            surveys[sites[0]], surveys[site])]
+
+    def _compare_first(self, mail: Mail, own: Survey) -> None:
+        for site, survey in self._collect(mail, FIRST, len(self._firsts) - 1, 3600):
+            if text := differences.notice(self._between({0: own, site: survey})):
+                self._notice(NOTICE, text)
+
+    def _collect(self, mail: Mail, key: bytes, count: int,
+                 limit_s: float) -> Iterator[tuple[int, Survey]]:
+        deadline_s = time.monotonic() + limit_s
+        for _ in range(count):
+            if message := mail.take(ANYONE, key, max(deadline_s - time.monotonic(), 0)):
+                with contextlib.suppress(ValueError):
+                    yield self._place.site_of(message[0]), differences.decode(message[1])
+
+    def hint(self, error: str, output: str) -> str:
+        """Names the files that may have caused this error of the rank's program, if any."""
+        try:
+            return (missing.hint(self._place, self._mail, self._root, error)
+                    or self._likely_cause(error, output))
+        except WorldLost:
+            return ""
+
+    def _likely_cause(self, error: str, output: str) -> str:
+        trace = output.rpartition("Traceback (most recent call last)")[2][-4000:]
+        if not self._mail or len(self._firsts) == 1:
+            return ""
+        self._mail.send(self._firsts, QUESTION, b"?", urgent=True)
+        surveys = dict(self._collect(self._mail, ANSWER, len(self._firsts), ANSWER_S))
+        return differences.likely_cause(self._between(surveys), error, trace)
+
+
+def _send(mail: Mail, rank: int, key: bytes, survey: Survey) -> None:
+    data = differences.encode(survey)[:BODY_BYTES_MAX]      # the receiver skips one that is cut
+    mail.send([rank], key, data, urgent=len(data) <= URGENT_BYTES_MAX)

@@ -1,0 +1,84 @@
+"""Compares what two ranks have noted at the same point of their training. Pure.
+
+Two ranks are replicas if they step with the same gradients. That rule needs no knowledge of DDP or
+a mesh, and never holds for different shards, stages or steps.
+"""
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from ...common.messages.mail import URGENT_BYTES_MAX
+
+OPTIMIZERS_DIFFER, WEIGHTS_DIFFER = "optimizers_differ", "weights_differ"
+TOLERANCE = 1e-4    # of the weights' norm, as in coordinator/facts.c: hardware rounds differently
+DISTINCT_MIN = 4    # fewer values of gradients may be equal by chance
+SHOWN_MAX = 4
+MERGE = -1          # in place of `sums`: local steps have just made the weights equal
+
+
+class Probe(NamedTuple):
+    subject: str    # an optimizer or a model, by its shapes
+    number: int     # of its step or merge in this start
+    sums: int       # so far. With uneven inputs or skipped steps, ranks have made different numbers
+    settings: dict[str, str]
+    part: str = ""  # which elements the samples are
+    epsilon: float = 0.0    # of their narrowest type
+    weights: Sequence[float] = ()
+    gradients: Sequence[float] = ()
+
+
+def is_due(number: int) -> bool:
+    return number in (1, 2, 10, 30) or number % 100 == 0
+
+
+def encode(probe: Probe) -> bytes:
+    return json.dumps(probe, separators=(",", ":")).encode()
+
+
+def decode(data: bytes | bytearray) -> Probe:
+    """Raises ValueError."""
+    try:
+        probe = Probe(*json.loads(data[:URGENT_BYTES_MAX]))
+    except (TypeError, RecursionError):
+        raise ValueError("a probe has other fields") from None
+    if not (list(map(type, probe)) == [str, int, int, dict, str, float, list, list]
+            and all(type(each) is str for each in probe.settings.values())
+            and all(type(each) is float for each in (*probe.weights, *probe.gradients))):
+        raise ValueError("a probe has other types")
+    return probe
+
+
+def _are_replicas(a: Probe, b: Probe) -> bool:
+    if a.part != b.part or len(a.weights) != len(b.weights):
+        return False
+    if a.sums == MERGE:
+        return True
+    if len(a.gradients) != len(b.gradients) or len(set(a.gradients)) < DISTINCT_MIN:
+        return False
+    # Up to a factor, because the sites may clip differently.
+    one, other = (math.hypot(*each.gradients) or math.nan for each in (a, b))
+    return all(math.isclose(x / one, y / other, rel_tol=4 * max(a.epsilon, b.epsilon, 1e-7))
+               for x, y in zip(a.gradients, b.gradients))
+
+
+def notices(sites: Sequence[str], a: Probe, b: Probe) -> Iterator[tuple[str, str]]:
+    """Yields the kind and the text for each difference."""
+    are_replicas = _are_replicas(a, b)
+    changed = [f"{key} {b.settings[key]} instead of {value}" for key, value in a.settings.items()
+               if b.settings.get(key, value) != value]
+    if changed and (are_replicas or a.sums == b.sums):
+        yield OPTIMIZERS_DIFFER, (
+            f"the optimizers differ in their step {a.number} of this start. Compared with site "
+            f"{sites[0]}, site {sites[1]} has {', '.join(changed[:SHOWN_MAX])}. Unless that is "
+            "intended, stop the run and give all sites the same configuration and arguments")
+    norm = max(math.hypot(*a.weights), math.hypot(*b.weights))
+    share = math.dist(a.weights, b.weights) / norm if are_replicas and norm else 0.0
+    if share > max(TOLERANCE, a.epsilon, b.epsilon):
+        yield WEIGHTS_DIFFER, (
+            f"the weights of site {sites[0]} and site {sites[1]} differ by {100 * share:.3g} % "
+            f"after {'merge' if a.sums == MERGE else 'step'} {a.number} of this start, although "
+            "they are replicas. So the sites train different models. Check that they have the same "
+            "settings and seeds, and that they load the same files")

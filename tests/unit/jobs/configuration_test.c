@@ -1,0 +1,120 @@
+/* Where a joining site puts the configuration files that it has received. */
+#include <stdlib.h>
+#include <sys/stat.h>
+#include <unistd.h>
+#include <ftw.h>
+
+#include "jobs/pack.h"
+#include "tests/unit/jobs/specs.h"
+
+static char top[40], told[600];
+
+static int set_up(void **state)
+{
+    (void)state;
+    snprintf(top, sizeof top, "/tmp/viaduct-test-XXXXXX");
+    return !mkdtemp(top) || chdir(top) || mkdir("work", 0700);
+}
+
+static int remove_one(const char *path, const struct stat *st, int kind, struct FTW *at)
+{
+    (void)st, (void)kind, (void)at;
+    return remove(path);
+}
+
+static int tear_down(void **state)
+{
+    (void)state;
+    return nftw(top, remove_one, 8, FTW_DEPTH | FTW_PHYS);
+}
+
+static int receive(const char *name, uint8_t places, const char *text)
+{
+    uint8_t image[400];
+    struct writer w = writer_over(image, sizeof image);
+    const struct job_worker worker = {.program = "site/script/train.py", .folder = "work"};
+    put_str(&w, CONFIGURATION_MARK);
+    pack_put(&w, name, places, text, strlen(text));
+    *told = '\0';
+    FILE *tell = fmemopen(told, sizeof told, "w");
+    int rc = configuration_place(image, w.pos, "site", &worker, tell, &(struct err)ERR_INIT);
+    fclose(tell);
+    return rc;
+}
+
+static void assert_holds(const char *path, const char *text)
+{
+    struct err e = ERR_INIT;
+    void *found = NULL;
+    size_t size = 0;
+    assert_ok(fs_read_file(&fs_real, path, 100, &found, &size, &e));
+    assert_string_equal(found, text);
+    free(found);
+}
+
+static void a_received_file_is_renewed_until_the_site_edits_it(void **state)
+{
+    (void)state;
+    struct err e = ERR_INIT;
+    assert_ok(receive("a.json", BESIDE_SCRIPT | IN_NEW_SUBFOLDER, "1"));
+    assert_ok(receive("a.json", BESIDE_SCRIPT | IN_NEW_SUBFOLDER, "2"));
+    assert_holds("work/a.json", "2");
+    assert_string_equal(told, "");
+    assert_ok(fs_write_file(&fs_real, "work/a.json", "1", 1, &e));
+    assert_ok(receive("a.json", BESIDE_SCRIPT | IN_NEW_SUBFOLDER, "3"));
+    assert_holds("work/a.json", "1");
+    assert_holds("site/script/a.json", "3");
+    assert_non_null(strstr(told, "keeps its own work/a.json"));
+}
+
+static void an_own_file_stays_although_it_once_was_equal(void **state)
+{
+    (void)state;
+    struct err e = ERR_INIT;
+    assert_ok(fs_write_file(&fs_real, "work/a.json", "1", 1, &e));
+    assert_ok(receive("a.json", IN_WORKING_FOLDER, "1"));
+    assert_ok(receive("a.json", IN_WORKING_FOLDER, "2"));
+    assert_holds("work/a.json", "1");
+    assert_ok(symlink("unmounted", "work/b.json"));
+    assert_ok(receive("b.json", IN_WORKING_FOLDER, "2"));
+    assert_int_equal(access("work/b.json", F_OK), -1);
+}
+
+static void an_own_subfolder_gets_only_what_is_named(void **state)
+{
+    (void)state;
+    struct err e = ERR_INIT;
+    assert_ok(mkdir("work/data", 0700));
+    assert_ok(receive("data/0.json", IN_NEW_SUBFOLDER, "0"));
+    assert_ok(receive("data/named.json", IN_WORKING_FOLDER | IN_NEW_SUBFOLDER, "1"));
+    assert_ok(receive("data/0.json", IN_NEW_SUBFOLDER, "0"));
+    assert_int_equal(access("work/data/0.json", F_OK), -1);
+    assert_holds("work/data/named.json", "1");
+    assert_ok(receive("new/0.json", IN_NEW_SUBFOLDER, "0"));
+    assert_ok(receive("new/1.json", IN_NEW_SUBFOLDER, "1"));
+    assert_holds("work/new/1.json", "1");
+}
+
+static void a_wrong_place_is_refused_and_a_blocked_one_is_named(void **state)
+{
+    (void)state;
+    struct err e = ERR_INIT;
+    assert_int_equal(receive("../a.json", IN_WORKING_FOLDER, ""), ERR_CORRUPT);
+    assert_int_equal(receive("state/a.json", ABOVE_SCRIPT, ""), ERR_CORRUPT);
+    assert_ok(fs_write_file(&fs_real, "work/conf", "", 0, &e));
+    assert_ok(receive("conf/a.json", ABOVE_SCRIPT | IN_WORKING_FOLDER, "1"));
+    assert_holds("site/conf/a.json", "1");
+    assert_non_null(strstr(told, "lacks configuration files"));
+}
+
+#define T(f) cmocka_unit_test_setup_teardown(f, set_up, tear_down)
+int main(void)
+{
+    const struct CMUnitTest tests[] = {
+        T(a_received_file_is_renewed_until_the_site_edits_it),
+        T(an_own_file_stays_although_it_once_was_equal),
+        T(an_own_subfolder_gets_only_what_is_named),
+        T(a_wrong_place_is_refused_and_a_blocked_one_is_named),
+    };
+    return cmocka_run_group_tests_name("configuration", tests, NULL, NULL);
+}
