@@ -113,6 +113,11 @@ PATCHES: dict[str, Patch] = {
     "safetensors.torch:save_file": Patch(
         "keeps a rehearsal that runs in a copy from the user's own files",
         "world/test_rehearsal.py::test_the_guard_refuses_each_change_and_no_read"),
+    **dict.fromkeys(("torch.serialization:_save", "torch.serialization:_legacy_save",
+                     "torch.distributed.checkpoint.filesystem:FileSystem.create_stream",
+                     "safetensors.torch:serialize_file"), Patch(
+        "sees what a rank saves, and where",
+        "world/test_saves_elsewhere.py::test_a_part_of_a_save_is_named")),
 
     # ---- parallel: torchrun, codecs and local steps ----
     "torch.nn.parallel.distributed:DistributedDataParallel._ddp_init_helper": Patch(

@@ -51,6 +51,15 @@ def compile_trainer(prefix, lib, out, source=None):
     return call("cc", "-Werror", "-Wall", "-o", out, source or prefix / "share/viaduct/examples/own_trainer.c", *shlex.split(flags.stdout), f"-Wl,-rpath,{prefix}/{lib}", "-lm")
 
 
+def finds_preloaded_library(who, prefix):
+    library = prefix / "lib/viaduct/viaduct-preload.so"
+    r = call("python3", "-Bc", "from viaduct.world.entry import preload; print(preload.library())",
+             cwd=prefix / "lib/viaduct/python")
+    needed = set(re.findall(r"NEEDED.*\[(.*)\]", call("readelf", "-d", library).stdout))
+    test(f"{who} finds the preloaded library, which needs only libc",
+         r.stdout == f"{library.resolve()}\n" and needed - {"libdl.so.2"} == {"libc.so.6"}, both(r))
+
+
 def installed(w):
     """The hash of the built-in trainer's run by the installed program."""
     prefix, run = w / "prefix", w / "run"
@@ -61,6 +70,7 @@ def installed(w):
     names = [line.split()[-1] for line in call("nm", "-D", "--defined-only", prefix / "lib/multi/libviaduct.so").stdout.splitlines()]
     test("the library is libviaduct.so.1 and shows viaduct_ names only", "[libviaduct.so.1]" in soname and names and all(n.startswith("viaduct_") for n in names), names)
     bare = {"PATH": f"{prefix}/bin:/usr/bin:/bin", "HOME": str(w)}
+    finds_preloaded_library("the installed package", prefix)
     job = tiny_spec(w)
     r = call("viaduct", "run", job, "--dir", run, env=bare, cwd="/")
     test("the installed program trains over two sites", not complete(run, r), complete(run, r))
@@ -271,6 +281,7 @@ def main():
         wanted = installed(w)
         bundle = bundled(w)
         if bundle:
+            finds_preloaded_library("the bundle", bundle)
             moved(w, bundle)
             gpu_tests(w, bundle)
             in_bare_root(w, bundle, wanted)

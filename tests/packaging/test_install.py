@@ -146,6 +146,14 @@ def test_the_wheel_finds_its_cuda_plugin(alone):
     assert json.loads(result.stdout)["gpus"], result.stderr
 
 
+def test_both_packages_of_the_wheel_find_the_preloaded_library(alone):
+    library, = alone.resolve().glob("lib/*/site-packages/viaduct/bundle/lib/viaduct/*preload.so")
+    code = "from viaduct.world.entry import preload; print(preload.library())"
+    for path in ("", library.with_name("python")):
+        found = call_bare(f"PYTHONPATH={path}", alone / "bin/python", "-c", code).stdout
+        assert found == f"{library}\n"
+
+
 def test_the_package_finds_its_library_beside_the_openssl_of_python(alone):
     printed = call_bare(alone / "bin/python", "-c", """import viaduct, ssl, viaduct.library as v
 print(viaduct.__version__, sorted(v.order(1, 9, 0, 0, 9)))

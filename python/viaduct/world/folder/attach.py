@@ -133,7 +133,7 @@ def attach(place: Place) -> None:
         steps.must_tell = place.rank == 0 and bool(journal.start.resumed)
         if place.rank == 0:
             steps.checks_export = True
-            elsewhere.install(journal.root)
+        elsewhere.install(journal.root)
     # torch.compiler.disable would import the compiler, which takes seconds.
     # It sets an attribute, which a method cannot have.
     register_optimizer_step_pre_hook(torch._disable_dynamo(lambda *given: steps.before(*given)))
