@@ -1,5 +1,6 @@
 """Sites and nodes use one path side by side, or keep it open, and nothing is lost. No torch."""
 import errno
+import mmap
 import os
 
 import pytest
@@ -135,14 +136,40 @@ def test_a_rename_reads_only_its_own_folder_and_leaves_nothing_beside_the_root(s
     assert [os.listdir(root.parent) for root in run.roots] == [["out"], ["out"]]
 
 
-def test_a_stale_handle_of_nfs_means_that_the_file_is_gone(tmp_path, monkeypatch):
+def test_a_rotated_log_keeps_its_lines_at_a_site_that_has_it_open(start):
+    run = start()
+    with run.open(1, "train.log", "ab") as log:
+        log.write(b"old\n")
+        run.barrier()
+        (run.roots[0] / "train.log").rename(run.roots[0] / "train.log.1")
+        run.write(0, "train.log", b"new\n", "ab")
+        run.barrier()
+    assert run.files() == {"base.pt": b"", "train.log.1": b"old\n", "train.log": b"new\n"}
+
+
+def test_a_write_through_a_mapping_arrives_after_its_close(start):
+    run = start()
+    run.write(0, "table.npy", bytes(1 << 20))
+    with run.open(0, "table.npy", "r+b") as file, mmap.mmap(file.fileno(), 0) as table:
+        table[0] = 1
+        run.barrier()
+        assert run.read(1, "table.npy")[0] == 1
+        table[0] = 2
+    run.barrier()
+    assert run.read(1, "table.npy")[0] == 2
+
+
+def test_a_stale_handle_of_nfs_is_never_taken_for_a_deletion(tmp_path, monkeypatch):
     def stale(*_):
         raise OSError(errno.ESTALE, "Stale file handle")
 
     (tmp_path / "file").touch()
-    entry = disk.look(tmp_path, "file")
-    with monkeypatch.context() as patched, pytest.raises(disk.Changed):
-        patched.setattr(os, "fstat", stale)
+    entry, answers = disk.look(tmp_path, "file"), [os.fstat, stale, stale]
+    with monkeypatch.context() as patched:
+        patched.setattr(os, "fstat", lambda fd: answers.pop()(fd))
         patched.setattr(os, "scandir", stale)
-        assert disk.look(tmp_path, "file", True).kind == "gone" and not disk.children(tmp_path, ".")
-        list(disk.read(tmp_path / "file", entry))
+        with pytest.raises(disk.Changed):
+            list(disk.read(tmp_path / "file", entry))
+        assert disk.look(tmp_path, "file", True) == entry
+        with pytest.raises(OSError, match="Stale"):
+            disk.scan(tmp_path)

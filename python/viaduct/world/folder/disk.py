@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import hashlib
 import itertools
 import json
@@ -11,6 +12,7 @@ import stat
 import time
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
+from typing import Callable, TypeVar
 
 from . import entries, names
 from .entries import ABSENT, DIR, FILE, LINK, LOG, ROOT, SOCKET, Entry, Listing
@@ -18,7 +20,8 @@ from .entries import ABSENT, DIR, FILE, LINK, LOG, ROOT, SOCKET, Entry, Listing
 CHUNK_BYTES = 1 << 20
 CLOCK_OF_FILES = 5      # CLOCK_REALTIME_COARSE
 _SECOND_NS = 10 ** 9
-_JSON_TRIES = 20
+_JSON_TRIES = _STALE_TRIES = 20
+_T = TypeVar("_T")
 VANISHED = FileNotFoundError, NotADirectoryError
 
 
@@ -37,11 +40,27 @@ def stale_as_gone() -> Iterator[None]:
         raise
 
 
+def _again_if_stale(function: Callable[..., _T]) -> Callable[..., _T]:
+    """A lasting error means a broken mount. That must not look as if all files were deleted."""
+    @functools.wraps(function)
+    def repeated(*arguments: object, **keywords: object) -> _T:
+        for _ in range(_STALE_TRIES):
+            try:
+                return function(*arguments, **keywords)
+            except OSError as error:
+                if error.errno != errno.ESTALE:
+                    raise
+            time.sleep(0.02)
+        return function(*arguments, **keywords)
+    return repeated
+
+
 def entry_of(kind: str, status: os.stat_result) -> Entry:
     return Entry(kind, status.st_size if kind == FILE else 0, status.st_mtime_ns,
                  status.st_mode & 0o777, status.st_ino)
 
 
+@_again_if_stale
 def look(root: Path, path: str, revalidate: bool = False) -> Entry:
     """revalidate: another node may have written it, which NFS shows only to open()."""
     full = f"{root}/{path}"
@@ -63,16 +82,15 @@ def look(root: Path, path: str, revalidate: bool = False) -> Entry:
             with open(full, "rb", buffering=0) as file:
                 status = os.fstat(file.fileno())
         return entry_of(FILE, status)
-    except OSError as error:
-        if isinstance(error, VANISHED) or error.errno == errno.ESTALE:
-            return ABSENT
-        raise
+    except VANISHED:
+        return ABSENT
 
 
+@_again_if_stale
 def children(root: Path, folder: str) -> list[tuple[str, bool]]:
     """Returns the paths in a folder, and whether each is a folder itself."""
     try:
-        with stale_as_gone(), os.scandir(f"{root}/{folder}") as found:
+        with os.scandir(f"{root}/{folder}") as found:
             return [(entries.below(folder, each.name), each.is_dir(follow_symlinks=False))
                     for each in itertools.islice(found, entries.ENTRIES_MAX + 1)
                     if not names.is_ignored(each.name)]

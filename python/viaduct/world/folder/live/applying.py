@@ -86,6 +86,8 @@ class Applier:
         if not self._catalog.has(entry.key) or entry.size_bytes > LINES_BYTES:
             return False
         with contextlib.suppress(*disk.VANISHED), open(self._root / path, "r+b", 0) as file:
+            if os.fstat(file.fileno()).st_ino != shown.found.inode:
+                return False
             file.truncate()     # in place, as on one disk, because the rank goes on writing
             self._mirror.set(path, wanted._replace(found=shown.found._replace(size_bytes=0),
                                                    fingerprint=disk.sha256_of([]), was_open=True))
@@ -121,7 +123,7 @@ class Applier:
         return plan
 
     def _show(self, paths: Iterable[str], sources: Mapping[str, Put], gone: Listing) -> None:
-        plan = self._plan(paths, {*sources, *self._kept})
+        plan = self._plan(paths, {*sources, *self._kept, *(put.source for put in sources.values())})
         tops: dict[str, str] = {}
         made: dict[str, Path] = {}
         links = {each[1].entry.inode: each for each in self._kept.values()}

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Callable
 
 from ..wires import Wires
-from .changes import FOLDER, OPEN, Hints
+from .changes import CLOSED, FOLDER, OPEN, WRITTEN, Hints
 from .node import TO_KEEPER, TO_NODE, Node
 
 
@@ -49,6 +49,9 @@ class Nodes:
                 self._unanswered.update([node] * bool(hints))
                 for path, flags in hints.items():
                     found[path] = found.get(path, 0) | flags
+            for hints, _ in self._reports.values():     # one node's close ends no other's writing
+                found.update({path: found[path] & ~CLOSED for path, flags in hints.items()
+                              if flags & (OPEN | WRITTEN | CLOSED) == OPEN | WRITTEN})
             folders = {path for path, flags in found.items() if flags & FOLDER} - told
             told.update(folders)
             if not folders or len(self.ranks) == 1:

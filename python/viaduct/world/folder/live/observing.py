@@ -118,6 +118,8 @@ class Look:
     def _is_same(self, path: str, now: Entry, old: Shown, flags: int) -> bool:
         if now.stamp != old.found.stamp or now.kind == SOCKET:
             return now.stamp == old.found.stamp
+        if old.was_open and not flags & OPEN and old.entry.kind == FILE:
+            flags |= WRITTEN    # through a mapping, which leaves no trace
         can_tell = old.fingerprint and (old.has_grown or now.size_bytes <= tails.SAMPLE_BYTES)
         if can_tell and (flags & WRITTEN or old.is_young):
             return tails.fingerprint(self._root / path, now.size_bytes) == old.fingerprint
