@@ -33,11 +33,12 @@ class Loan:
 
 
 class Item:
-    __slots__ = "key", "needs", "pieces", "source", "loan", "is_lost"
+    __slots__ = "key", "needs", "pieces", "early", "source", "loan", "is_lost"
 
     def __init__(self, key: Key) -> None:
         self.key, self.needs = key, [0] * len(NEEDS)
         self.pieces: list[Piece] = []
+        self.early: list[Piece] = []        # known while the writer still hashes the others
         self.source: int | None = None      # the rank whose parent has the pieces, or the file
         self.loan: Loan | None = None
         self.is_lost = False    # the program has overwritten it before it was in the pool
@@ -109,6 +110,15 @@ class Catalog:
             self.enqueue(item)
             self.changed.notify_all()
 
+    def learn_early(self, key: Key, pieces: list[Piece], source: int) -> None:
+        with self.changed:
+            item = self.item(key)
+            if not item.pieces and not item.is_lost:
+                self.pool.hold(each.sha256 for each in pieces)
+                item.early += pieces
+                item.source = source
+                self.enqueue(item)
+
     def add(self, chunks: Iterable[bytes], size_bytes: int) -> Piece:
         """Takes a content of one piece. Its hash is its key."""
         piece = self.pool.add(chunks, size_bytes)
@@ -159,7 +169,7 @@ class Catalog:
             awaited = [item.key for item in gone if item.loan and item.loan.is_announced]
         for item in gone:
             self.end_loan(item)
-            self.pool.release(each.sha256 for each in item.pieces)
+            self.pool.release(each.sha256 for each in [*item.pieces, *item.early])
         return awaited
 
 

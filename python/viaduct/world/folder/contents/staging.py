@@ -35,6 +35,7 @@ class Stager:
         self._numbers = itertools.count(1 << 56 | secrets.randbits(56))     # unlike other starts'
         self._news: News = []
         self.announce: Callable[[News], None] = lambda news: None
+        self.announce_piece: Callable[[Key, Piece], None] = lambda key, piece: None
         for _ in range(min(THREADS_MAX, len(os.sched_getaffinity(0)))):
             wires.spawn(self._work)
 
@@ -81,6 +82,8 @@ class Stager:
                                      size_bytes)
         except disk.Changed:
             pass
+        if piece and loan.is_announced and loan.count > 1:
+            self.announce_piece(item.key, piece)
         with catalog.changed:
             if item.loan is not loan or item.is_lost:
                 catalog.pool.release([piece.sha256] if piece else [])

@@ -27,6 +27,7 @@ class Supply:
         self.catalog = Catalog(self.pool)
         self.stager = Stager(self.catalog, wires, self.scratch, sites.own)
         self.transfer = Transfer(self.catalog, wires, sites.others)
+        self.stager.announce_piece = self.transfer.announce_piece
 
     def keep_tidy(self) -> None:
         """Frees what nobody needs, from now on."""

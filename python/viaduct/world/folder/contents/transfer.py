@@ -1,13 +1,15 @@
 """Fetches the pieces that this site lacks, and serves those that others ask for.
 
 The receiver asks for each chunk, so it decides the order, the pace, and when to give up. Between
-two sites there are two lanes. The second carries only what a reader waits for.
+two sites there are three lanes. Two take turns, so that the link works while the disk syncs a
+piece. The third carries only what a reader waits for.
 """
 from __future__ import annotations
 
 import collections
 import contextlib
 import queue
+import threading
 import time
 from collections.abc import Iterator, Sequence
 from typing import Callable
@@ -23,7 +25,7 @@ from .staging import News
 KEY = b"folder-contents"
 JOB_PIECES_MAX = 4096
 PAUSE_S = 0.01
-LANES = FOLDER, READER
+LANES = FOLDER, FOLDER, READER      # the least need that each serves
 Job = dict[Piece, Item]
 
 
@@ -49,22 +51,31 @@ class Transfer:
     def __init__(self, catalog: Catalog, wires: Wires, peers: Sequence[int]) -> None:
         self._catalog, self._wires, self._peers = catalog, wires, peers
         self._taken_bytes: dict[Piece, int] = {}        # of the pieces that are under way
-        self._hurried: set[int] = set()     # the peers whose second lane is in use
+        self._hurried: set[int] = set()     # the peers whose third lane is in use
         self._orders: dict[tuple[int, int], queue.SimpleQueue[list[Piece] | int]] = {
-            (peer, lane): queue.SimpleQueue() for peer in peers for lane in LANES}
+            (peer, lane): queue.SimpleQueue() for peer in peers for lane in range(len(LANES))}
         self.is_link_busy: Callable[[], bool] = bool
+        self._turns = {(peer, need): (threading.Lock(), pacing.Window())
+                       for peer in peers for need in LANES}
         for peer, lane in self._orders:
             wires.spawn(self._serve, peer, lane)
             wires.spawn(self._fetch, peer, lane)
         if peers:
             wires.listen(KEY, {
                 "news": self._hear,
+                "piece": self._hear_piece,
                 "reads": lambda _, keys, change: catalog.need(keys, READER, change),
                 "job": lambda peer, lane, rows: self._orders[peer, lane].put(decode_pieces(rows)),
                 "chunk": lambda peer, lane, size: self._orders[peer, lane].put(int(size))})
 
     def announce(self, news: News) -> None:
         self._wires.send(self._peers, KEY, "news", news)
+
+    def announce_piece(self, key: Key, piece: Piece) -> None:
+        self._wires.send(self._peers, KEY, "piece", key, [piece])
+
+    def _hear_piece(self, peer: int, key: Key, rows: object) -> None:
+        self._catalog.learn_early(key, decode_pieces(rows), peer)
 
     def _hear(self, peer: int, news: list[tuple[Key, object]]) -> None:
         for key, rows in news:
@@ -77,8 +88,9 @@ class Transfer:
             self._wires.send([origin], KEY, "reads", keys, change)
 
     def arrived_bytes(self, key: Key) -> int:
+        item = self._catalog.item(key)
         return sum(piece.size_bytes if self._catalog.pool.has(piece.sha256)
-                   else self._taken_bytes.get(piece, 0) for piece in self._catalog.pieces(key))
+                   else self._taken_bytes.get(piece, 0) for piece in item.pieces or item.early)
 
     # ---- the sender ----
     def _read(self, pieces: list[Piece]) -> Iterator[bytes]:
@@ -102,8 +114,8 @@ class Transfer:
     def _job(self, peer: int, lane: int) -> Job:
         job: Job = {}
         size_bytes = 0
-        for item in self._catalog.wanted(peer, lane):
-            for piece in item.pieces:
+        for item in self._catalog.wanted(peer, LANES[lane]):
+            for piece in item.pieces or item.early:
                 if piece in self._taken_bytes or self._catalog.pool.has(piece.sha256):
                     continue
                 size_bytes += piece.size_bytes
@@ -113,21 +125,22 @@ class Transfer:
         return job
 
     def _fetch(self, peer: int, lane: int) -> None:
-        changed, window = self._catalog.changed, pacing.Window()
+        changed, hurried = self._catalog.changed, [peer] * (LANES[lane] == READER)
         while True:
-            with changed:
-                self._wires.wait(changed, lambda: self._job(peer, lane))
-                job = self._job(peer, lane)
-                self._taken_bytes.update(dict.fromkeys(job, 0))
-            self._hurried.update([peer] * (lane == READER))
-            self._wires.send([peer], KEY, "job", lane, list(job))
             asked: collections.deque[tuple[int, float]] = collections.deque()
-            with contextlib.suppress(Cancelled):
-                self._store(job, _Stream(self._chunks(peer, lane, job, window, asked)))
+            with contextlib.ExitStack() as turn, contextlib.suppress(Cancelled):
+                turn.enter_context(self._turns[peer, LANES[lane]][0])
+                with changed:
+                    self._wires.wait(changed, lambda: self._job(peer, lane))
+                    job = self._job(peer, lane)
+                    self._taken_bytes.update(dict.fromkeys(job, 0))
+                self._hurried.update(hurried)
+                self._wires.send([peer], KEY, "job", lane, list(job))
+                self._store(job, _Stream(self._chunks(peer, lane, job, asked, turn.close)))
             for _ in asked:
                 self._take(peer, lane)
             self._wires.send([peer], KEY, "job", lane, [])      # the sender closes its file
-            self._hurried.difference_update([peer] * (lane == READER))
+            self._hurried.difference_update(hurried)
             with changed:
                 for piece in job:
                     del self._taken_bytes[piece]
@@ -151,15 +164,16 @@ class Transfer:
             self._wires.check()
         return bytes(message[1])
 
-    def _chunks(self, peer: int, lane: int, job: Job, window: pacing.Window,
-                asked: collections.deque[tuple[int, float]]) -> Iterator[bytes]:
+    def _chunks(self, peer: int, lane: int, job: Job, asked: collections.deque[tuple[int, float]],
+                end_turn: Callable[[], None]) -> Iterator[bytes]:
         """asked: gets the size and the time of each chunk that has not arrived."""
         left_bytes, items = sum(piece.size_bytes for piece in job), set(job.values())
+        window = self._turns[peer, LANES[lane]][1]
         while left_bytes or asked:
             self._wires.check()
             if not any(any(item.needs) for item in items):
                 raise Cancelled
-            is_urgent = lane == READER or any(item.needs[READER] for item in items)
+            is_urgent = LANES[lane] == READER or any(item.needs[READER] for item in items)
             if is_urgent or not pacing.must_yield(bool(self._hurried) or self.is_link_busy(),
                                                   time.monotonic()):
                 while size := window.next_chunk(sum(each[0] for each in asked), left_bytes):
@@ -171,4 +185,6 @@ class Transfer:
                 continue
             chunk, (size, asked_s) = self._take(peer, lane), asked.popleft()
             window.arrived(size, time.monotonic() - asked_s, is_urgent)
+            if not left_bytes and not asked:
+                end_turn()
             yield chunk
