@@ -42,12 +42,15 @@ bool is_foreign_ancestor(const char *path)
     return false;
 }
 
-void make_own_ancestors(void)
+void make_ancestors(const char *of)
 {
     SCRATCH path = scratch_new();
-    if (!path)
+    if (!path || (of && strlen(of) >= PATH_MAX))
         return;
-    put_own_folder(path);
+    if (of)
+        memcpy(path, of, strlen(of) + 1);
+    else
+        put_own_folder(path);
     for (char *slash = path; (slash = strchr(slash + 1, '/'));) {
         *slash = '\0';
         syscall(SYS_mkdirat, AT_FDCWD, path, 0777);

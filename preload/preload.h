@@ -82,7 +82,7 @@ bool make_own(const char **path, char **scratch);
     return failure
 
 bool is_foreign_ancestor(const char *path);
-void make_own_ancestors(void);
+void make_ancestors(const char *of); /* NULL: of the own folder */
 
 /* A name as the *at calls take it. `flags` is 0 or AT_SYMLINK_NOFOLLOW. */
 struct name {

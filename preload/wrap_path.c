@@ -107,16 +107,16 @@ WRAPPER(char *, __realpath_chk, const char *path, char *out, size_t room)
 
 /* A program makes the ancestors of another site's path before the folder. That must not fail, and
  * the folder needs its own ancestors instead. */
-#define MKDIR_BODY(call)                                            \
-    OWN(path, -1);                                                  \
-    int before = errno, rc = (call);                                \
-    if (rc != 0 && errno == ENOENT && own_path) {                   \
-        make_own_ancestors();                                       \
-        rc = (call);                                                \
-    }                                                               \
-    if (rc != 0 && (errno == EEXIST || !is_foreign_ancestor(path))) \
-        return rc;                                                  \
-    errno = before;                                                 \
+#define MKDIR_BODY(call)                                                         \
+    OWN(path, -1);                                                               \
+    int before = errno, rc = (call);                                             \
+    if (rc != 0 && errno == ENOENT && (own_path || is_foreign_ancestor(path))) { \
+        make_ancestors(own_path ? NULL : path);                                  \
+        rc = (call);                                                             \
+    }                                                                            \
+    if (rc != 0 && (errno == EEXIST || !is_foreign_ancestor(path)))              \
+        return rc;                                                               \
+    errno = before;                                                              \
     return 0
 
 WRAPPER(int, mkdir, const char *path, mode_t mode)

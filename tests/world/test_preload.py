@@ -364,3 +364,11 @@ def test_the_library_follows_those_of_the_user_from_any_path(site, monkeypatch, 
         site.announce()
         assert site.run("sh", "-c", "cat out/save; echo $LD_PRELOAD").startswith(
             f"{CONTENT.decode()}libm.so.6:/")
+
+
+def test_a_folder_beside_the_path_of_another_site_can_be_made(site):
+    site.others = [site.work / "far/run/ckpt"]
+    site.python("""
+        from pathlib import Path
+        Path(others[0]).with_name("logs").mkdir(parents=True)""")
+    assert (site.work / "far/run/logs").is_dir()
