@@ -26,6 +26,11 @@ struct backup_copy {
     bool kept;
     struct store_files files; /* without marks */
     const char *root;         /* of its store; only in struct backup_stores */
+    /* Of a copy of a program's folder: see pool.h. */
+    bool is_pooled;
+    uint64_t list_bytes;
+    struct store_files objects; /* those of its list; none: the list is unreadable */
+    struct store_files pools;   /* those of its catalog */
 };
 struct backup_catalog {
     char root[STORE_ADDRESS_BYTES]; /* ADDRESS */
@@ -33,6 +38,7 @@ struct backup_catalog {
     uint32_t count;
     bool is_part;               /* of a folder below ADDRESS */
     struct store_files listing; /* owns the files of all copies */
+    struct store_files pools;   /* their objects, below `root`; hashed: pool_verify has read it */
 };
 /* address: as in checkpoint.to, or a folder below it, down to one copy. */
 int backup_list(const char *address, struct backup_catalog *out, struct err *err);
@@ -131,6 +137,10 @@ int backup_opens(const char *root, const struct backup_copy *copy, const struct 
 /* Deletes copy i after it has verified one with the first key. The caller holds the run's lock. */
 int backup_rekey(const struct backup_catalog *c, uint32_t i, const struct crypt_keys *keys,
                  const char *run_dir, struct err *err);
+
+/* ---- pool.c ---- */
+/* Deletes the shared contents that no copy of that run needs. address: ADDRESS[/JOB[-BRANCH]]. */
+int backup_sweep(const char *address, const char *job, struct err *err);
 
 /* ---- temporary.c: a private folder, which also goes when this process is killed ---- */
 struct backup_temporary {

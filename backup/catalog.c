@@ -4,7 +4,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "backup/private.h"
+#include "backup/pool.h"
 #include "base/base.h"
 
 void catalog_branch_name(const struct backup_copy *copy, char out[64])
@@ -59,13 +59,41 @@ void catalog_hash_files(const struct store_files *files, uint8_t out[BACKUP_HASH
     memcpy(out, digest, BACKUP_HASH_BYTES);
 }
 
+/* The length without the last three names, which are those of a copy or of an object. */
+static size_t root_length(const char *path)
+{
+    size_t n = strlen(path);
+    for (unsigned slashes = 0; n > 0 && slashes < 3;)
+        slashes += path[--n] == '/';
+    return n;
+}
+
+void catalog_take_pools(struct backup_catalog *c, const char *address,
+                        const struct store_files *listing)
+{
+    static const char middle[] = "/" POOL_NAME "/";
+    char path[PATH_MAX];
+    store_files_fini(&c->pools);
+    c->pools = store_files_with_room(listing->count);
+    for (uint32_t i = 0; i < listing->count; i++) {
+        (void)snprintf(path, sizeof path, "%s/%s", address, listing->file[i].name);
+        const size_t n = root_length(path);
+        const char *pool = strstr(path + n + 1, middle);
+        if (n > strlen(address) || !pool || !pool_begins_as_object(pool + strlen(middle)))
+            continue;
+        struct store_file *f = &c->pools.file[c->pools.count];
+        f->size_bytes = listing->file[i].size_bytes;
+        c->pools.count +=
+            snprintf(f->name, sizeof f->name, "%s", path + n + 1) < (int)sizeof f->name;
+        (void)snprintf(c->root, sizeof c->root, "%.*s", (int)n, path);
+    }
+}
+
 /* Copies that lie deeper than `address` allows are those of another address. */
 static bool parse_folder(const char *folder, const char *address, struct backup_catalog *c,
                          struct backup_copy *out)
 {
-    size_t n = strlen(folder);
-    for (unsigned slashes = 0; n > 0 && slashes < 3;)
-        slashes += folder[--n] == '/';
+    size_t n = root_length(folder);
     *out = (struct backup_copy){0};
     if (n > strlen(address) || !parse(folder + n, out))
         return false;
@@ -77,11 +105,17 @@ static void add_file(struct backup_copy *copy, const char *name, uint64_t size_b
 {
     struct store_file f = {.size_bytes = size_bytes};
     (void)snprintf(f.name, sizeof f.name, "%.255s", name);
+    if (strstr(name, ".partial")) /* rclone was killed, on a remote that renames */
+        return;
+    /* A list of a later version is unreadable, and so protects all objects. */
+    copy->is_pooled |= strncmp(name, POOL_LIST_PREFIX, strlen(POOL_LIST_PREFIX)) == 0;
     if (strcmp(name, MARK_VERIFIED) == 0)
         copy->state = BACKUP_VERIFIED;
     else if (strcmp(name, CKPT_KEPT_NAME) == 0)
         copy->kept = true;
-    else if (!strstr(name, ".partial")) /* rclone was killed, on a remote that renames */
+    else if (strcmp(name, POOL_LIST) == 0)
+        copy->list_bytes = size_bytes;
+    else
         copy->files.file[copy->files.count++] = f;
 }
 
@@ -92,6 +126,7 @@ int catalog_decode(struct backup_catalog *c, const char *address, struct err *er
     c->copy = calloc(c->listing.count + 1, sizeof *c->copy);
     if (!c->copy)
         return err_set(err, ERR_NO_MEMORY, "no memory to list %s", address);
+    catalog_take_pools(c, address, &c->listing);
     for (uint32_t i = 0; i < c->listing.count; i++) {
         struct store_file *f = &c->listing.file[i];
         (void)snprintf(folder, sizeof folder, "%s/%s", address, f->name);
@@ -108,7 +143,8 @@ int catalog_decode(struct backup_catalog *c, const char *address, struct err *er
     for (struct backup_copy *copy = c->copy; copy < c->copy + c->count; copy++) {
         uint8_t hash[BACKUP_HASH_BYTES];
         catalog_hash_files(&copy->files, hash);
-        if (copy->state == BACKUP_VERIFIED && memcmp(hash, copy->id.files, sizeof hash) != 0)
+        if (copy->state == BACKUP_VERIFIED &&
+            (copy->is_pooled || memcmp(hash, copy->id.files, sizeof hash) != 0))
             copy->state = BACKUP_DAMAGED;
     }
     c->is_part = c->count && strcmp(c->root, address) != 0;
@@ -123,6 +159,8 @@ int backup_list(const char *address, struct backup_catalog *out, struct err *err
     TRY(store_join(address, "", folder, err));
     TRY(store_list(folder, &out->listing, err));
     int rc = catalog_decode(out, folder, err);
+    if (rc == 0)
+        rc = pool_read_lists(out, folder, err);
     if (rc < 0)
         backup_catalog_fini(out);
     return rc;
@@ -130,6 +168,9 @@ int backup_list(const char *address, struct backup_catalog *out, struct err *err
 
 void backup_catalog_fini(struct backup_catalog *c)
 {
+    for (uint32_t i = 0; i < c->count; i++)
+        store_files_fini(&c->copy[i].objects);
+    store_files_fini(&c->pools);
     store_files_fini(&c->listing);
     free(c->copy);
     *c = (struct backup_catalog){0};

@@ -11,6 +11,9 @@
 /* ---- catalog.c ---- */
 /* Fills the rest of `c` from its listing, which is of that address. */
 int catalog_decode(struct backup_catalog *c, const char *address, struct err *err);
+/* Fills c->pools from a listing of that address. */
+void catalog_take_pools(struct backup_catalog *c, const char *address,
+                        const struct store_files *listing);
 void catalog_branch_name(const struct backup_copy *copy, char out[64]);
 void catalog_hash_files(const struct store_files *files, uint8_t out[BACKUP_HASH_BYTES]);
 
@@ -52,6 +55,20 @@ struct lag {
 #define LAG_LEAST_MS 300000
 /* After each listing. Whether a site is stuck, and not only slower than the others. */
 bool lag_is_overdue(struct lag *l, uint64_t whole_steps, bool lags, uint64_t now_ms);
+/* The sites of a hub have the same contents, so one uploads them while the others wait. */
+struct turn_view {
+    unsigned sites_before;  /* that may begin first; 0 once one has begun this step */
+    uint64_t lacking_bytes; /* of the contents that no verified copy has. Of these: */
+    uint64_t begun_bytes;   /* another site has announced them */
+    uint64_t absent_bytes;  /* they are not in the store yet */
+    uint64_t largest_bytes;
+};
+struct turn { /* zeroed at first */
+    uint64_t began_ms, progress_ms, least_absent_bytes;
+};
+enum { TURN_MS = 10000, TURN_STUCK_MS = 60000, TURN_LEAST_BYTES = 256 << 10 };
+/* After each listing. Whether the site should still leave its contents to another. */
+bool turn_waits(struct turn *t, struct turn_view v, uint64_t now_ms);
 
 /* ---- landmarks.c: a thread that holds on to one new checkpoint of each site ---- */
 struct landmarks;
@@ -62,6 +79,10 @@ unsigned landmarks_take(struct landmarks *l, char dir[SITES_MAX][PATH_MAX]);
 void landmarks_stop(struct landmarks *l);
 
 /* ---- contents.c ---- */
+const char *contents_tag(const char *name);     /* as crypt_tag writes it; of a plain file, "" */
+bool contents_expect_tag(struct store_file *f); /* takes the hash from the tag */
+/* The file, encrypted or plain, or NULL. */
+struct store_file *contents_find(const struct store_files *files, const struct ckpt_file *want);
 /* Gives each file of the checkpoint the hash that it must have, and drops other files. */
 int contents_expect(const struct ckpt_manifest *m, struct backup_copy *copy, struct err *err);
 
@@ -93,8 +114,13 @@ int request_answer(const char *run_dir, const struct job_spec *spec, const char 
                    struct err *err);
 
 /* ---- send.c ---- */
-/* Uploads, verifies and marks a local checkpoint. */
-int send_copy(const char *dir, const char *root, const struct backup_copy *copy, struct err *err);
+#define SEND_BATCHES_MAX 16
+/* Uploads and verifies files, a manifest last. */
+int send_files(const char *dir, const char *address, const struct store_files *files,
+               struct err *err);
+/* Uploads, verifies and marks a local checkpoint. takes_turns: as in struct pool_upload. */
+int send_copy(const char *dir, const char *root, const struct backup_copy *copy, bool takes_turns,
+              struct err *err);
 int send_mark(const char *root, const struct backup_copy *copy, const char *mark, struct err *err);
 
 /* ---- sites.c ---- */

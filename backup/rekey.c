@@ -6,7 +6,7 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
-#include "backup/private.h"
+#include "backup/pool.h"
 #include "base/base.h"
 #include "base/leader.h"
 
@@ -39,6 +39,13 @@ int backup_opens(const char *root, const struct backup_copy *copy, const struct 
         if (crypt_is_name(copy->files.file[i].name))
             rc = file_opens(backup_address(root, copy, copy->files.file[i].name, address), keys,
                             err);
+    uint64_t opened = 0; /* one object speaks for the others that name its key */
+    for (uint32_t i = 0; rc == 1 && i < copy->objects.count; i++) {
+        const char *name = copy->objects.file[i].name;
+        if (crypt_is_name(name) && (!opened || pool_key_id(name) != opened))
+            rc = file_opens(pool_address(root, copy, name, address), keys, err);
+        opened = pool_key_id(name) ? pool_key_id(name) : opened;
+    }
     return rc;
 }
 
@@ -58,21 +65,21 @@ static const struct backup_copy *finished_twin(const struct backup_catalog *c,
     return NULL;
 }
 
+static int encrypt_anew(void *keys, const char *path, struct err *err)
+{
+    return crypt_is_name(path) ? ckpt_file_encrypt(keys, path, err) : 0;
+}
+
 static int send_twin(const char *root, const struct backup_copy *old, const struct crypt_keys *keys,
                      const char *dir, struct backup_copy *twin, struct err *err)
 {
-    char path[PATH_MAX + STORE_NAME_BYTES];
     TRY(backup_fetch(root, old, dir, err));
-    for (uint32_t i = 0; i < old->files.count; i++) {
-        (void)snprintf(path, sizeof path, "%s/%s", dir, old->files.file[i].name);
-        if (crypt_is_name(path))
-            TRY(ckpt_file_encrypt(keys, path, err));
-    }
-    twin->files = (struct store_files){0};
+    TRY(crypt_folder_walk(dir, encrypt_anew, (void *)keys, err));
+    twin->files = twin->objects = (struct store_files){0};
     TRY(shelf_describe(dir, twin, err));
     int rc = copy_is_equal(twin, old)
                  ? err_set(err, ERR_TEMPORARY, "both copies would have one name; try again")
-                 : send_copy(dir, root, twin, err);
+                 : send_copy(dir, root, twin, false, err);
     store_files_fini(&twin->files);
     return rc;
 }

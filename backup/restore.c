@@ -3,7 +3,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "backup/private.h"
+#include "backup/pool.h"
 #include "base/base.h"
 
 static int check_state(const char *address, const struct backup_copy *copy, struct err *err)
@@ -43,7 +43,10 @@ int backup_verify(const char *root, const struct backup_copy *copy, struct err *
     int rc = contents_expect(&m, &expected, err);
     ckpt_manifest_fini(&m);
     backup_address(root, copy, "", address);
-    return rc < 0 ? err_wrap(err, "%s", address) : store_verify(address, &expected.files, err);
+    if (rc < 0)
+        return err_wrap(err, "%s", address);
+    TRY(store_verify(address, &expected.files, err));
+    return pool_verify(root, copy, err);
 }
 
 static int check_one_run(const char *address, const struct backup_catalog *c, struct err *err)
@@ -72,7 +75,8 @@ int backup_list_run(const char *address, struct backup_catalog *out, struct err 
     return rc;
 }
 
-static int check_download(const struct backup_copy *copy, const char *dir, struct err *err)
+static int complete_download(const char *root, const struct backup_copy *copy, const char *dir,
+                             struct err *err)
 {
     struct ckpt_manifest m;
     struct store_file small[] = {{.name = CKPT_MANIFEST_NAME}, {.name = MODEL_NAME}};
@@ -81,6 +85,8 @@ static int check_download(const struct backup_copy *copy, const char *dir, struc
     for (unsigned i = 0; i < ARRAY_LEN(small); i++)
         if (memcmp(small[i].sha256, wanted[i], BACKUP_HASH_BYTES) != 0)
             return err_set(err, ERR_CORRUPT, "%s is damaged", small[i].name);
+    if (copy->is_pooled)
+        TRY(pool_fetch(root, copy, dir, err));
     TRY(ckpt_open(&fs_real, dir, &m, err));
     int rc = ckpt_verify(&fs_real, dir, &m, err);
     ckpt_manifest_fini(&m);
@@ -95,7 +101,7 @@ int backup_fetch(const char *root, const struct backup_copy *copy, const char *d
     /* A fault of one read must not send the run back to an older copy. */
     for (unsigned tries = 0; tries < 2 && rc == ERR_CORRUPT; tries++) {
         rc = store_get(address, dir, &copy->files, err);
-        if (rc == 0 && check_download(copy, dir, err) < 0)
+        if (rc == 0 && complete_download(root, copy, dir, err) < 0)
             rc = err_wrap(err, "%s", address);
         if (rc < 0)
             janitor_remove(dir);

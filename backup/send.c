@@ -6,11 +6,10 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "backup/private.h"
+#include "backup/pool.h"
 #include "base/base.h"
 
 #define BATCH_MIN_BYTES ((uint64_t)128 << 20) /* each batch costs two starts of rclone */
-#define BATCHES_MAX 16
 
 int send_mark(const char *root, const struct backup_copy *copy, const char *mark, struct err *err)
 {
@@ -70,38 +69,52 @@ static int sending_order(const void *a, const void *b)
     return last ? last : (x->size_bytes > y->size_bytes) - (x->size_bytes < y->size_bytes);
 }
 
-static int send_files(const char *dir, const char *address, struct store_file *file, uint32_t count,
-                      struct err *err)
+static int send_sorted(const char *dir, const char *address, struct store_file *file,
+                       uint32_t count, struct err *err)
 {
     struct reading r = {.address = address};
+    const uint32_t last = count && strcmp(file[count - 1].name, CKPT_MANIFEST_NAME) == 0;
     uint64_t total_bytes = 0;
     for (uint32_t i = 0; i < count; i++)
         total_bytes += file[i].size_bytes;
-    uint64_t batch_bytes = MAX(BATCH_MIN_BYTES, total_bytes / BATCHES_MAX);
-    for (uint32_t next = 0; next + 1 < count;) {
+    uint64_t batch_bytes = MAX(BATCH_MIN_BYTES, total_bytes / SEND_BATCHES_MAX);
+    for (uint32_t next = 0; next + last < count;) {
         struct store_files batch = {.file = file + next};
-        for (uint64_t bytes = 0; next + 1 < count && bytes < batch_bytes; batch.count++)
+        for (uint64_t bytes = 0; next + last < count && bytes < batch_bytes; batch.count++)
             bytes += file[next++].size_bytes;
         TRY(send_while_reading(dir, &batch, &r, err));
         r.files = batch;
     }
-    TRY(store_send(dir, address, &(struct store_files){file + count - 1, 1, 1}, err));
-    r.files.count++;
+    TRY(store_send(dir, address, &(struct store_files){file + count - last, last, last}, err));
+    r.files.count += last;
     return store_verify(address, &r.files, err);
 }
 
-int send_copy(const char *dir, const char *root, const struct backup_copy *copy, struct err *err)
+int send_files(const char *dir, const char *address, const struct store_files *files,
+               struct err *err)
+{
+    struct store_file *file = calloc(files->count + 1, sizeof *file);
+    CHECK(file != NULL);
+    memcpy(file, files->file, files->count * sizeof *file);
+    qsort(file, files->count, sizeof *file, sending_order);
+    int rc = send_sorted(dir, address, file, files->count, err);
+    free(file);
+    return rc;
+}
+
+int send_copy(const char *dir, const char *root, const struct backup_copy *copy, bool takes_turns,
+              struct err *err)
 {
     char address[PATH_MAX];
     struct backup_temporary links;
-    uint32_t count = copy->files.count;
-    struct store_file *file = calloc(count, sizeof *file);
-    CHECK(file != NULL);
-    memcpy(file, copy->files.file, count * sizeof *file);
-    qsort(file, count, sizeof *file, sending_order);
-    int rc = send_files(pin(dir, &copy->files, &links) ? links.path : dir,
-                        backup_address(root, copy, "", address), file, count, err);
+    struct store_files rest = {0};
+    const bool is_pinned = pin(dir, &copy->files, &links);
+    const struct pool_upload u = {is_pinned ? links.path : dir, root, copy, is_pinned, takes_turns};
+    int rc = copy->is_pooled ? pool_send(&u, &rest, err) : 0;
+    if (rc == 0)
+        rc = send_files(u.dir, backup_address(root, copy, "", address),
+                        rest.file ? &rest : &copy->files, err);
     backup_temporary_close(&links);
-    free(file);
+    store_files_fini(&rest);
     return rc < 0 ? rc : send_mark(root, copy, MARK_VERIFIED, err);
 }

@@ -84,6 +84,7 @@ static int describe_open(const char *dir, const struct ckpt_manifest *m, struct 
     c->sequence = m->meta.sequence;
     c->site_index = m->meta.site_index;
     c->pruned = strcmp(m->meta.phase, phase_name(PHASE_PRUNE)) == 0;
+    c->is_pooled = ckpt_is_folder(m) && m->file_count;
     c->state = BACKUP_VERIFIED; /* by the site that published it */
     TRY(store_files_hash(dir, &(struct store_files){small, 2, 2}, err));
     memcpy(c->id.manifest, small[0].sha256, BACKUP_HASH_BYTES);

@@ -5,7 +5,7 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "backup/private.h"
+#include "backup/pool.h"
 #include "base/base.h"
 #include "base/leader.h"
 
@@ -35,12 +35,18 @@ static bool awaits_folder(const struct sync *s)
     return s->stage == SYNC_TRAINING && lstat(path, &st) < 0;
 }
 
+static int branch_address(const struct sync *s, char out[STORE_ADDRESS_BYTES], struct err *err)
+{
+    char branch[64];
+    catalog_branch_name(&s->run, branch);
+    return store_join(s->root, branch, out, err);
+}
+
 static int look(struct pass *p, struct err *err)
 {
     const struct sync *s = p->s;
-    char branch[64], address[STORE_ADDRESS_BYTES];
-    catalog_branch_name(&s->run, branch);
-    TRY(store_join(s->root, branch, address, err));
+    char address[STORE_ADDRESS_BYTES];
+    TRY(branch_address(s, address, err));
     TRY(backup_list(address, &p->catalog, err));
     int rc = shelf_read(s->run_dir, &s->run, &p->shelf, err);
     if (rc < 0 && !(rc == ERR_NOT_FOUND && awaits_folder(s)))
@@ -62,30 +68,49 @@ static int unmark(const struct sync *s, struct backup_copy *copy, struct err *er
     return marked ? store_delete(backup_address(s->root, copy, MARK_VERIFIED, address), err) : 0;
 }
 
+static int reread_copy(struct sync *s, struct backup_copy *copy, struct err *err)
+{
+    int rc = backup_verify(s->root, copy, err);
+    if (rc == ERR_CORRUPT) /* a fault of the read must not cost a good copy */
+        rc = backup_verify(s->root, copy, err);
+    if (rc != ERR_CORRUPT)
+        return rc;
+    s->newest.have = false;
+    s->tell(s, "store damaged", copy->steps, err->text);
+    copy->state = BACKUP_DAMAGED;
+    return send_mark(s->root, copy, MARK_DAMAGED, err);
+}
+
+/* Any other copy may have the damaged object too, and would lend it to the next. */
+static int reread_lenders(struct pass *p, struct err *err)
+{
+    struct backup_copy *const all = p->catalog.copy;
+    bool has_damage = false;
+    for (uint32_t i = 0; i < p->catalog.count; i++)
+        has_damage |= all[i].is_pooled && all[i].state == BACKUP_DAMAGED;
+    for (uint32_t i = 0; has_damage && i < p->catalog.count; i++)
+        if (all[i].is_pooled && all[i].state == BACKUP_VERIFIED)
+            TRY(reread_copy(p->s, &all[i], err));
+    return 0;
+}
+
 /* Copies that an earlier process has verified may have changed since. */
 static int reread(struct pass *p, struct err *err)
 {
     struct sync *s = p->s;
     const struct backup_copy *good = NULL;
-    for (uint32_t i = 0; i < p->catalog.count && s->reread != REREAD_NONE; i++) {
+    if (s->reread == REREAD_NONE)
+        return 0;
+    for (uint32_t i = 0; i < p->catalog.count; i++) {
         struct backup_copy *copy = &p->catalog.copy[i];
         if (copy->state != BACKUP_VERIFIED || (s->site && strcmp(s->site, copy->site) != 0))
             continue;
         if (good && s->reread == REREAD_NEWEST && !copy_same_state(good, copy))
             break;
-        int rc = backup_verify(s->root, copy, err);
-        if (rc == ERR_CORRUPT) /* a fault of the read must not cost a good copy */
-            rc = backup_verify(s->root, copy, err);
-        if (rc == 0)
-            good = copy;
-        if (rc == ERR_CORRUPT) {
-            s->newest.have = false;
-            s->tell(s, "store damaged", copy->steps, err->text);
-            copy->state = BACKUP_DAMAGED;
-            rc = send_mark(s->root, copy, MARK_DAMAGED, err);
-        }
-        TRY(rc);
+        TRY(reread_copy(s, copy, err));
+        good = copy->state == BACKUP_VERIFIED ? copy : good;
     }
+    TRY(reread_lenders(p, err));
     s->reread = REREAD_NONE;
     return 0;
 }
@@ -127,12 +152,17 @@ static int discard(const struct sync *s, struct backup_copy *copy, struct err *e
 
 static int prune(struct pass *p, struct err *err)
 {
+    char address[STORE_ADDRESS_BYTES];
     const struct backup_copy *awaited = holdings_awaited(&p->holdings);
+    bool sweeps = pool_has_garbage(&p->catalog, p->s->run.job);
     for (uint32_t i = p->catalog.count; !p->survey.unsure && i-- > 0;)
         if (&p->catalog.copy[i] != awaited &&
-            holdings_may_delete(&p->holdings, &p->catalog.copy[i]))
+            holdings_may_delete(&p->holdings, &p->catalog.copy[i])) {
             TRY(discard(p->s, &p->catalog.copy[i], err));
-    return 0;
+            sweeps |= p->catalog.copy[i].is_pooled;
+        }
+    TRY(branch_address(p->s, address, err));
+    return sweeps ? backup_sweep(address, p->s->run.job, err) : 0;
 }
 
 /* whole: every byte; else only model.h5, whose hash no manifest has. */
@@ -165,7 +195,7 @@ static int send_checkpoint(struct pass *p, const char *dir, const struct backup_
     char address[PATH_MAX];
     struct sync *s = p->s;
     TRY(clear_place(p, local, err));
-    TRY(send_copy(dir, s->root, local, err));
+    TRY(send_copy(dir, s->root, local, s->site != NULL, err));
     p->sent = *local;
     s->tell(s, "stored", local->steps, backup_address(s->root, local, "", address));
     return AGAIN;

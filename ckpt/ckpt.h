@@ -235,6 +235,8 @@ int ckpt_verify_plain(const char *dir, const struct ckpt_manifest *m, const stru
                       struct err *err);
 /* Replaces a plain or encrypted part or file. The checkpoint is valid at every moment. */
 int ckpt_file_encrypt(const struct crypt_keys *keys, const char *path, struct err *err);
+/* The same by a hard link, if `path` was one file with `done`, which that call has replaced. */
+bool ckpt_file_relink(const char *done, const char *path);
 
 /* ---- averages ---- */
 #define CKPT_SOURCES_MAX 32

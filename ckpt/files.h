@@ -37,6 +37,8 @@ unsigned stored_tags(const char *path, const uint8_t *sha256, char tag[][CRYPT_T
                      unsigned max);
 /* Adds the tag to the path if the file is encrypted. False: it is missing. */
 bool stored_find(const struct fs *fs, char path[PATH_MAX], const uint8_t *sha256);
+/* tags.c: appends the tag under which the folder has that file. False: there is none. */
+bool tags_complete(char path[PATH_MAX], const uint8_t *sha256);
 /* ckpt_file_check of an encrypted file. */
 int stored_check(const struct fs *fs, const char *path, uint64_t plain_bytes, bool hash,
                  struct err *err);

@@ -5,6 +5,7 @@
 #include <errno.h>
 #include <stdio.h>
 #include <string.h>
+#include <unistd.h>
 
 #include "ckpt/stream.h"
 
@@ -33,13 +34,7 @@ unsigned stored_tags(const char *path, const uint8_t *sha256, char tag[][CRYPT_T
 
 bool stored_find(const struct fs *fs, char path[PATH_MAX], const uint8_t *sha256)
 {
-    char tag[CRYPT_TAG_BYTES + 1];
-    if (fs->size(fs->state, path) != -ENOENT)
-        return true;
-    if (stored_tags(path, sha256, &tag, 1) == 0)
-        return false;
-    memcpy(path + strlen(path), tag, sizeof tag);
-    return true;
+    return fs->size(fs->state, path) != -ENOENT || tags_complete(path, sha256);
 }
 
 int stored_check(const struct fs *fs, const char *path, uint64_t plain_bytes, bool hash,
@@ -148,4 +143,17 @@ int ckpt_file_encrypt(const struct crypt_keys *keys, const char *path, struct er
         return stream_publish(s, plain, err);
     stream_drop(s);
     return rc;
+}
+
+bool ckpt_file_relink(const char *done, const char *path)
+{
+    char from[PATH_MAX], to[PATH_MAX + CRYPT_TAG_BYTES], tag[2][CRYPT_TAG_BYTES + 1];
+    const int cut = crypt_has_tag(path, NULL, NULL) ? CRYPT_TAG_BYTES : 0;
+    snprintf(from, sizeof from, "%.*s", (int)strlen(done) - cut, done);
+    if (stored_tags(from, NULL, tag, 2) != 1)
+        return false;
+    memcpy(from + strlen(from), tag[0], sizeof tag[0]);
+    snprintf(to, sizeof to, "%.*s%s", (int)strlen(path) - cut, path, tag[0]);
+    return link(from, to) == 0 && fs_fsync_parent(&fs_real, to, &(struct err)ERR_INIT) == 0 &&
+           unlink(path) == 0;
 }

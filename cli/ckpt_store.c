@@ -70,7 +70,7 @@ static int verify_one(const char *root, const struct backup_copy *copy, bool jso
                copy->steps, rc < 0 ? "false" : "true", rc < 0 ? error : "null");
     else if (rc == 0)
         printf("%s: step %" PRIu64 ", %u files are valid\n", address, copy->steps,
-               copy->files.count);
+               copy->files.count + copy->objects.count);
     if (rc < 0)
         (void)fprintf(stderr, "viaduct ckpt verify: %s\n", err->text);
     return rc;

@@ -90,6 +90,8 @@ static bool visit_store(const struct search *s, const char *root, bool finished)
         else
             has_others = true;
     }
+    if (s->r->changes_stores && c.pools.count && backup_sweep(root, s->run.job, &why) < 0)
+        unchecked(s->r, root, &why);
     backup_catalog_fini(&c);
     return has_others;
 }

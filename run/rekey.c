@@ -2,6 +2,7 @@
  * key or the new one, and the run's record names both. */
 #include <dirent.h>
 #include <errno.h>
+#include <search.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -63,6 +64,7 @@ struct rekeying {
     bool all;         /* false: only plain files */
     size_t top_bytes; /* of the folder that is walked, with its slash */
     unsigned done, failed;
+    void *linked; /* during a walk: a tree of struct linked */
 };
 
 static int remove_file(const char *path, struct err *err)
@@ -82,6 +84,37 @@ static int count_file(struct rekeying *r, const char *path, int rc, const struct
     return 0;
 }
 
+/* A file that was replaced, and that other checkpoints have as a hard link. */
+struct linked {
+    uint64_t inode[2]; /* with its device */
+    char path[];
+};
+
+/* By the name too, because a new file may get the inode of a removed one. */
+static int linked_order(const void *a, const void *b)
+{
+    const struct linked *x = a, *y = b;
+    int order = memcmp(x->inode, y->inode, sizeof x->inode);
+    return order ? order : strcmp(strrchr(x->path, '/'), strrchr(y->path, '/'));
+}
+
+static int encrypt_once(struct rekeying *r, const char *path, struct err *err)
+{
+    struct stat st;
+    if (stat(path, &st) < 0)
+        return err_errno(err, errno, "cannot read %s", path);
+    struct linked *file = malloc(sizeof *file + strlen(path) + 1);
+    CHECK(file != NULL);
+    *file = (struct linked){{st.st_dev, st.st_ino}};
+    memcpy(file->path, path, strlen(path) + 1);
+    struct linked **done = (struct linked **)tfind(file, &r->linked, linked_order);
+    int rc =
+        done && ckpt_file_relink((*done)->path, path) ? 0 : ckpt_file_encrypt(r->keys, path, err);
+    if (done || rc < 0 || st.st_nlink == 1 || !tsearch(file, &r->linked, linked_order))
+        free(file);
+    return rc;
+}
+
 static int visit_checkpoint(void *arg, const char *path, struct err *err)
 {
     struct rekeying *r = arg;
@@ -93,7 +126,7 @@ static int visit_checkpoint(void *arg, const char *path, struct err *err)
                       (secret && strstr(name, ".tmp-"));
     if (unfinished)
         return remove_file(path, err);
-    return secret ? count_file(r, path, ckpt_file_encrypt(r->keys, path, err), err) : 0;
+    return secret ? count_file(r, path, encrypt_once(r, path, err), err) : 0;
 }
 
 static bool is_key(const struct crypt_keys *keys, const char *path)
@@ -144,7 +177,10 @@ static int visit_export(void *arg, const char *path, struct err *err)
 static int walk(struct rekeying *r, const char *dir, crypt_visit *visit, struct err *err)
 {
     r->top_bytes = strlen(dir) + 1;
-    return crypt_folder_walk(dir, visit, r, err);
+    int rc = crypt_folder_walk(dir, visit, r, err);
+    tdestroy(r->linked, free);
+    r->linked = NULL;
+    return rc;
 }
 
 /* ---- runs ---- */

@@ -25,6 +25,8 @@ static const struct setting {
     {"s3:", "RCLONE_S3_NO_CHECK_BUCKET", "true", {0}},
     /* A pass over the file only for a label. Each request still has its checksum. */
     {"s3:", "RCLONE_S3_DISABLE_CHECKSUM", "true", {0}},
+    /* rclone reads a file twice unless it sends it in parts. */
+    {"s3:", "RCLONE_S3_UPLOAD_CUTOFF", "1M", {0}},
     /* With KMS, the ETag of a large file does not follow from its parts. */
     {"s3:", "RCLONE_S3_USE_MULTIPART_ETAG", "false", {0}},
     {"s3:", "RCLONE_S3_ENDPOINT", NULL, {"AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"}},

@@ -30,6 +30,29 @@ struct store_file *store_files_find(const struct store_files *files, const char 
                         : NULL;
 }
 
+struct store_files store_files_beginning(const struct store_files *files, const char *start)
+{
+    uint32_t first = 0, end = files->count;
+    while (first < end) {
+        const uint32_t middle = first + (end - first) / 2;
+        if (strcmp(files->file[middle].name, start) < 0)
+            first = middle + 1;
+        else
+            end = middle;
+    }
+    while (end < files->count && strncmp(files->file[end].name, start, strlen(start)) == 0)
+        end++;
+    return (struct store_files){.file = end > first ? files->file + first : NULL,
+                                .count = end - first};
+}
+
+struct store_files store_files_with_room(uint32_t capacity)
+{
+    struct store_files files = {calloc((size_t)capacity + 1, sizeof *files.file), 0, capacity};
+    CHECK(files.file != NULL);
+    return files;
+}
+
 static int add(struct store_files *files, const struct store_file *f, struct err *err)
 {
     if (files->count == STORE_FILES_MAX)

@@ -110,6 +110,23 @@ static int run_on(struct rclone_call *call, const struct store_files *files, str
     return rc;
 }
 
+int store_read_all(const char *address, const struct store_files *files, size_t max_bytes,
+                   char **out, size_t *size_bytes, struct err *err)
+{
+    char remote[REMOTE_BYTES];
+    *out = NULL;
+    if (!files->count)
+        return 0;
+    TRY(store_remote(address, remote, err));
+    struct rclone_call call = {address, "read",
+                               .argv = {"cat", "--files-from-raw=-", "--no-traverse", remote},
+                               .output_max_bytes = max_bytes};
+    TRY(run_on(&call, files, err));
+    *out = call.output;
+    *size_bytes = call.output_bytes;
+    return 0;
+}
+
 /* Without rclone's own pass for MD5, because a comparison of SHA-256 follows each copy. */
 static int copy(const char *dir, const char *address, bool up, const struct store_files *files,
                 struct err *err)
@@ -213,5 +230,15 @@ int store_delete(const char *address, struct err *err)
     TRY(store_remote(address, remote, err));
     struct rclone_call call = {address, "delete", .argv = {"delete", remote}};
     int rc = rclone_run(&call, err);
+    return rc == ERR_NOT_FOUND ? 0 : rc;
+}
+
+int store_delete_files(const char *address, const struct store_files *files, struct err *err)
+{
+    char remote[REMOTE_BYTES];
+    TRY(store_remote(address, remote, err));
+    struct rclone_call call = {address, "delete in",
+                               .argv = {"delete", "--files-from-raw=-", remote}};
+    int rc = files->count ? run_on(&call, files, err) : 0;
     return rc == ERR_NOT_FOUND ? 0 : rc;
 }

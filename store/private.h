@@ -8,9 +8,7 @@
 /* The address in rclone's notation. */
 int store_remote(const char *address, char out[REMOTE_BYTES], struct err *err);
 
-/* Decodes lines "SIZE;NAME". It leaves out names that are unsafe below a local folder. */
-int store_files_parse(const char *text, struct store_files *out, struct err *err);
-/* Decodes lines "SHA256  NAME" in the same way. */
+/* Decodes lines "SHA256  NAME" as store_files_parse does. */
 int store_hashes_parse(const char *text, struct store_files *out, struct err *err);
 
 /* The caller's environment, with defaults for rclone. One block of malloc; NULL: no memory. */

@@ -45,6 +45,12 @@ struct store_files {
 };
 void store_files_fini(struct store_files *files);
 struct store_file *store_files_find(const struct store_files *files, const char *name);
+/* The part of the list whose names begin so. It owns nothing. */
+struct store_files store_files_beginning(const struct store_files *files, const char *start);
+/* An empty list with zeroed entries, which the caller fills. */
+struct store_files store_files_with_room(uint32_t capacity);
+/* Decodes lines "SIZE;NAME". It leaves out names that are unsafe below a local folder. */
+int store_files_parse(const char *text, struct store_files *out, struct err *err);
 /* The files in and below a local folder, without hashes. It follows symbolic links. */
 int store_files_of(const char *dir, struct store_files *out, struct err *err);
 /* Reads those that have no hash yet. */
@@ -70,6 +76,9 @@ int store_read(const char *address, size_t max_bytes, void **out, size_t *size_b
 /* The same for the first bytes of a file of any size. */
 int store_read_head(const char *address, size_t max_bytes, void **out, size_t *size_bytes,
                     struct err *err);
+/* Those of these files that exist, one after the other in any order. *out: malloc, or NULL. */
+int store_read_all(const char *address, const struct store_files *files, size_t max_bytes,
+                   char **out, size_t *size_bytes, struct err *err);
 /* Replaces one small file, and reads it back. */
 int store_write(const char *address, const void *data, size_t size_bytes, struct err *err);
 /* Creates an empty file. */
@@ -86,5 +95,6 @@ int store_get(const char *address, const char *dir, const struct store_files *fi
               struct err *err);
 /* Deletes a file, or all files below a folder. It is no error if there are none. */
 int store_delete(const char *address, struct err *err);
+int store_delete_files(const char *address, const struct store_files *files, struct err *err);
 
 #endif

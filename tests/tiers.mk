@@ -39,6 +39,7 @@ LATER += $(patsubst %,tests/compress/test_compress_%.py,gate language onnx) \
     serve_walks) tests/oracle/triton.sh tests/audit/test_masking.py tests/e2e/page.sh \
     tests/e2e/packaging.sh tests/packaging/test_install.py tests/packaging/test_build_needs.py \
     tests/store/test_checkpoint_stores.py tests/store/test_disaster_recovery.py \
+    tests/store/test_shared_contents.py \
     tests/runner/test_checkers.py tests/lint_test.sh
 
 # ---- `make test-ci`: all others, so CI runs a new program unless LATER names it ----

@@ -139,6 +139,27 @@ static void test_only_a_later_start_is_beyond_a_directory(void **state)
     assert_false(backup_is_beyond(&copy, 0, LEADER_SPAN));
 }
 
+static void test_a_site_waits_for_another_upload_only_while_that_advances(void **state)
+{
+    const uint64_t all = 4 * (uint64_t)TURN_LEAST_BYTES, late_ms = TURN_STUCK_MS + 1000;
+    struct turn t = {0};
+    struct turn_view v = {.lacking_bytes = all, .absent_bytes = all};
+    (void)state;
+    assert_false(turn_waits(&t, v, 1));
+    v.sites_before = 1;
+    assert_true(turn_waits(&t, v, TURN_MS));
+    assert_false(turn_waits(&t, v, 1 + TURN_MS));
+    v.begun_bytes = all;
+    assert_true(turn_waits(&t, v, TURN_STUCK_MS));
+    v.absent_bytes = all / 2;
+    assert_true(turn_waits(&t, v, late_ms));
+    v.absent_bytes = all; /* the other site begins again, and comes no further */
+    assert_true(turn_waits(&t, v, late_ms + 1));
+    v.absent_bytes = all / 2;
+    assert_false(turn_waits(&t, v, 2 * late_ms));
+    assert_false(turn_waits(&(struct turn){0}, (struct turn_view){1, 99, 99, 99, 99}, 1));
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -148,6 +169,7 @@ int main(void)
         cmocka_unit_test(test_the_present_history_leaves_out_what_was_abandoned),
         cmocka_unit_test(test_only_a_later_start_is_beyond_a_directory),
         cmocka_unit_test(test_a_fast_site_keeps_the_step_that_a_slow_one_will_send),
+        cmocka_unit_test(test_a_site_waits_for_another_upload_only_while_that_advances),
         cmocka_unit_test(test_a_begun_state_is_completed_first),
         cmocka_unit_test(test_a_slow_site_is_no_error_but_a_stuck_one_is),
         cmocka_unit_test(test_a_pruned_copy_needs_the_last_trained_one)};
