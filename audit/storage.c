@@ -43,17 +43,12 @@ static bool is_model(const struct visit *v, const char head[sizeof AGE_HEADER])
 
 static void look(void *arg, const struct visit *v)
 {
-    static const char *const descriptions[] = {"*/manifest.json",
-                                               "*/model.h5",
-                                               "*/export/result.json",
-                                               "*/export/card/*",
-                                               "*/export/serving/*",
-                                               "*/viaduct/SHA256SUMS",
-                                               "*/viaduct/version.json",
-                                               "*/viaduct/lineage.json",
-                                               "*/viaduct/labels.txt",
-                                               "*/step-*/kept",
-                                               NULL};
+    static const char *const descriptions[] = {"*/manifest.json",        "*/model.h5",
+                                               "*/export/result.json",   "*/export/card/*",
+                                               "*/export/serving/*",     "*/viaduct/SHA256SUMS",
+                                               "*/viaduct/version.json", "*/viaduct/lineage.json",
+                                               "*/viaduct/labels.txt",   "*/step-*/kept",
+                                               "*/.new-pool/rows-*",     NULL};
     char head[sizeof AGE_HEADER] = "";
     struct stock *s = arg;
     bool is_data = matches(s->folders, v->name) && !matches(descriptions, v->name);

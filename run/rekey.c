@@ -119,7 +119,8 @@ static int visit_checkpoint(void *arg, const char *path, struct err *err)
 {
     struct rekeying *r = arg;
     const char *name = strrchr(path, '/') + 1, *below = path + r->top_bytes;
-    if (crypt_is_name(name) && !r->all)
+    /* The pool of a program's folder outlasts a start. Its rows have only hashes and offsets. */
+    if ((crypt_is_name(name) || strstr(below, "/.new-pool/rows-")) && !r->all)
         return 0;
     bool secret = starts_with(name, "part-") || starts_with(name, "state-");
     bool unfinished = strstr(below, "/.new-") || strstr(below, "/.incoming-") ||

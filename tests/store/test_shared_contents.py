@@ -230,3 +230,17 @@ def test_a_run_uploads_its_save_once_and_comes_back_from_the_store(s3, workspace
     world.completed("--resume", *(["--from", address] if hub else []))
     assert [world.output(name) for name in SITES] == ["found True\n"] * 2
     ckpt("verify", address)
+
+
+def test_a_resume_with_a_key_leaves_the_local_pool_but_no_plain_content(workspace):
+    code = ("import os; pool = os.environ['VIADUCT_RUN'] + '/ckpt/b/.new-pool'; "
+            "print(os.listdir(pool))")
+    world = World(workspace, "python3", "-c", code, ranks=[1], saves="out", resume_args=[],
+                  encryption={"key": str(new_key(workspace / "key"))})
+    world.failed()
+    pool = world.dir / "ckpt/b/.new-pool"       # of a site that is away, so no parent tidies it
+    pool.mkdir(parents=True)
+    for name in "rows-state-pack-0", "state-pack-0.age", "state-pack-1":
+        (pool / name).write_text("{}")
+    world.completed("--resume")
+    assert sorted(path.name for path in pool.iterdir()) == ["rows-state-pack-0", "state-pack-0.age"]
