@@ -1,4 +1,5 @@
 /* Chooses the configuration files that a joining site gets. docs/manual/join.md states the rule. */
+#include <ctype.h>
 #include <dirent.h>
 #include <limits.h>
 #include <stdlib.h>
@@ -9,17 +10,22 @@
 #include "jobs/pack.h"
 
 #define FOLDER_ENTRIES_MAX 2000 /* a larger folder holds data */
+#define TOKEN_BYTES_MIN 20      /* a shorter value of `token` is a word of a vocabulary */
 
 static const char *const suffixes[] = {".yaml", ".yml", ".json",    ".toml",  ".ini",
                                        ".cfg",  ".gin", ".jsonnet", ".jinja", NULL};
 static const char *const folders[] = {"conf", "config", "configs", "cfg", "hparams", "recipes"};
 static const char *const python[] = {".py", NULL};
 static const char *const no_data[] = {".py", ".sh", ".md", NULL};
-static const char *const secret_names[] = {"secret", "credential", "password", NULL};
-/* Keys, and job specs, which may hold the secrets of other runs. */
-static const char *const secret_texts[] = {"PRIVATE KEY-----",    "AGE-SECRET-KEY-",
-                                           "client-key-data",     "viaduct: v1",
-                                           "\"viaduct\": \"v1\"", NULL};
+static const char *const secret_names[] = {"secret",  "credential", "password",    "api_key",
+                                           "api-key", "apikey",     "kaggle.json", NULL};
+static const char *const secret_texts[] = {"PRIVATE KEY-----", "AGE-SECRET-KEY-", "client-key-data",
+                                           NULL};
+/* The ends of keys, in lower case and without `_` and `-`. */
+static const char *const secret_keys[] = {
+    "secret",      "password",  "passwd",  "apikey",   "secretkey", "accesskey",    "privatekey",
+    "accesstoken", "authtoken", "hftoken", "hubtoken", "apitoken",  "refreshtoken", "sessiontoken"};
+static const char *const no_values[] = {"null", "none", "true", "false"};
 
 struct choice {
     struct writer to;
@@ -80,6 +86,114 @@ static bool is_output(const struct choice *c, const char *path)
     return !realpath(path, real) || is_within(real, c->saves) || is_within(real, c->registry);
 }
 
+static size_t word_bytes(const char *text)
+{
+    size_t n = 0;
+    while (isalnum((unsigned char)text[n]) || text[n] == '_' || text[n] == '-')
+        n++;
+    return n;
+}
+
+static bool is_word(const char *text, const char *word)
+{
+    return word_bytes(text) == strlen(word) && strncasecmp(text, word, strlen(word)) == 0;
+}
+
+static bool is_secret_key(const char *key)
+{
+    const size_t n = word_bytes(key);
+    for (unsigned i = 0; i < ARRAY_LEN(secret_keys); i++) {
+        size_t left = strlen(secret_keys[i]);
+        for (size_t at = n; at && left; at--)
+            if (tolower((unsigned char)key[at - 1]) == secret_keys[i][left - 1])
+                left--;
+            else if (isalnum((unsigned char)key[at - 1]))
+                break;
+        if (!left)
+            return true;
+    }
+    return false;
+}
+
+/* The literal that follows a key, or NULL. References and placeholders are no literals. */
+static const char *literal_after(const char *at, bool is_code)
+{
+    const bool is_key_quoted = *at == '"' || *at == '\'';
+    at += is_key_quoted;
+    at += strspn(at, " \t");
+    if (*at != ':' && *at != '=')
+        return NULL;
+    at += 1 + strspn(at + 1, is_key_quoted ? " \t\r\n" : " \t");
+    if (*at == '"' || *at == '\'')
+        return strchr("\"'${<?:,] \r\n", at[1]) ? NULL : at + 1;
+    for (unsigned i = 0; i < ARRAY_LEN(no_values); i++)
+        if (is_word(at, no_values[i]))
+            return NULL;
+    /* Code names a variable here, and a vocabulary has lines such as `"secret": 3595`. */
+    return is_code || (is_key_quoted && isdigit((unsigned char)*at)) ||
+                   strchr("${[<?~!%*#=,}\r\n", *at)
+               ? NULL
+               : at;
+}
+
+/* A job spec counts too, because it may hold the secrets of another run. */
+static bool holds_secret(const char *text, bool is_code)
+{
+    for (const char *at = text; *at;) {
+        const size_t n = word_bytes(at);
+        const char *value = n ? literal_after(at + n, is_code) : NULL;
+        if (value && (is_secret_key(at) || (is_word(at, "viaduct") && is_word(value, "v1")) ||
+                      (is_word(at, "token") && word_bytes(value) >= TOKEN_BYTES_MIN)))
+            return true;
+        if (strncmp(at, "${", 2) == 0)
+            at += strcspn(at, "}\n");
+        else
+            at += n ? n : 1;
+    }
+    return has_word(text, secret_texts);
+}
+
+/* Judges the end of a path, from a slash on. Kubernetes mounts plain files through `..data`. */
+static bool has_secret_name(const char *end)
+{
+    const char *file = strrchr(end, '/') + 1;
+    for (const char *dot = end; (dot = strstr(dot, "/.")); dot++)
+        if (dot[2] != '.')
+            return true;
+    return has_word(end, secret_names) || is_word(file, "token") || is_secret_key(file);
+}
+
+/* Whether git ignores the file, or a folder on the way from its first `at` bytes. */
+static bool is_ignored_below(const char *file, size_t at, const struct git_ignore *outer)
+{
+    char path[PATH_MAX];
+    struct git_ignore ignore;
+    snprintf(path, sizeof path, "%.*s", (int)at, file);
+    git_ignore_enter(&ignore, outer, path);
+    at += 1 + strcspn(file + at + 1, "/");
+    snprintf(path, sizeof path, "%.*s", (int)at, file);
+    const bool is_ignored = git_ignores(&ignore, path, file[at] != '\0') ||
+                            (file[at] && is_ignored_below(file, at, &ignore));
+    git_ignore_leave(&ignore);
+    return is_ignored;
+}
+
+/* Judges a link's target from the folder at which the two paths part. */
+static bool links_to_private(const char *path, const struct git_ignore *ignore)
+{
+    char real[PATH_MAX];
+    size_t shared = 0;
+    if (!realpath(path, real))
+        return true;
+    if (strcmp(path, real) == 0)
+        return false;
+    for (size_t i = 0; path[i] == real[i]; i++)
+        shared = path[i] == '/' ? i : shared;
+    while (ignore && ignore->folder_bytes >= shared)
+        ignore = ignore->outer;
+    return has_secret_name(real + shared) || is_ignored_below(real, shared, ignore);
+}
+
 /* A file that several rules choose travels once. */
 static bool add_places(struct choice *c, const char *name, const void *text, size_t size,
                        unsigned places)
@@ -103,12 +217,14 @@ static void take_file(struct choice *c, const char *path, struct visit v)
     size_t size = 0;
     if (!configuration_has_suffix(name)) /* the code beside the script has its own image */
         v.places &= v.is_certain && has_suffix(name, python) ? ~(unsigned)BESIDE_SCRIPT : 0;
-    if (!v.places || strlen(name) >= PACK_NAME_BYTES || has_word(name, secret_names) ||
+    if (!v.places || strlen(name) >= PACK_NAME_BYTES || has_secret_name(name - 1) ||
         git_ignores(v.ignore, path, false) || is_output(c, path) ||
+        links_to_private(path, v.ignore) ||
         fs_read_file(&fs_real, path, CONFIGURATION_FILE_BYTES, &text, &size,
                      &(struct err)ERR_INIT) < 0)
         return;
-    if (!has_word(text, secret_texts) && !add_places(c, name, text, size, v.places)) {
+    if (!holds_secret(text, has_suffix(name, python)) &&
+        !add_places(c, name, text, size, v.places)) {
         struct writer longer = c->to;
         pack_put(&longer, name, (uint8_t)v.places, text, size);
         c->is_full |= longer.bad || c->files == PACK_FILES_MAX;
@@ -129,7 +245,7 @@ static int files_first(const void *one, const void *other)
     return a->is_folder != b->is_folder ? a->is_folder - b->is_folder : strcmp(a->name, b->name);
 }
 
-/* Leaves out hidden entries, and links to folders. */
+/* Leaves out hidden entries. A link to a folder is listed as a file, and so counts as data. */
 static unsigned list_folder(struct choice *c, const char *folder, struct entry *out)
 {
     char path[PATH_MAX];
@@ -142,7 +258,7 @@ static unsigned list_folder(struct choice *c, const char *folder, struct entry *
         if (*e->d_name == '.' || !join_path(path, folder, e->d_name) || lstat(path, &st) < 0)
             continue;
         const bool is_folder = S_ISDIR(st.st_mode);
-        if (is_folder || (stat(path, &st) == 0 && S_ISREG(st.st_mode))) {
+        if (is_folder || (stat(path, &st) == 0 && (S_ISREG(st.st_mode) || S_ISDIR(st.st_mode)))) {
             out[count] = (struct entry){.is_folder = is_folder,
                                         .is_large = st.st_size > CONFIGURATION_FILE_BYTES};
             snprintf(out[count++].name, sizeof out->name, "%s", e->d_name);
@@ -154,20 +270,52 @@ static unsigned list_folder(struct choice *c, const char *folder, struct entry *
     return count;
 }
 
-/* A program that finds only a part of its data may take that for the whole. */
-static unsigned places_beside(const struct entry *e, unsigned places)
-{
-    if (e->is_folder || has_suffix(e->name, no_data))
-        return places;
-    if (configuration_has_suffix(e->name))
-        return e->is_large ? 0 : places;
-    return places & ~(unsigned)IN_NEW_SUBFOLDER;
-}
-
 static bool may_enter(const struct choice *c, const char *path, const struct git_ignore *ignore)
 {
     return !pack_is_foreign(path, strrchr(path, '/') + 1) && !git_ignores(ignore, path, true) &&
            !is_output(c, path);
+}
+
+enum { HAS_DATA = 1, HAS_CODE = 2 };
+
+/* What a folder holds at any depth. A folder that cannot travel counts as data. */
+static unsigned survey(struct choice *c, const char *folder, const struct git_ignore *outer,
+                       unsigned depth)
+{
+    char path[PATH_MAX];
+    struct git_ignore ignore;
+    struct entry *entries = malloc(FOLDER_ENTRIES_MAX * sizeof *entries);
+    CHECK(entries != NULL);
+    const unsigned count = list_folder(c, folder, entries);
+    unsigned found = 0;
+    git_ignore_enter(&ignore, outer, folder);
+    for (const struct entry *e = entries;
+         e < entries + count && found != (HAS_DATA | HAS_CODE) && !c->is_full; e++) {
+        if (!join_path(path, folder, e->name) || strcmp(e->name, "__pycache__") == 0)
+            continue;
+        if (e->is_folder)
+            found |= depth < PACK_DEPTH_MAX && may_enter(c, path, &ignore)
+                         ? survey(c, path, &ignore, depth + 1)
+                         : HAS_DATA;
+        else if (has_suffix(e->name, python))
+            found |= HAS_CODE;
+        else if (configuration_has_suffix(e->name) ? e->is_large : !has_suffix(e->name, no_data))
+            found |= HAS_DATA;
+    }
+    git_ignore_leave(&ignore);
+    free(entries);
+    return found;
+}
+
+/* A program that finds only a part of its data may take that for the whole.
+ * A folder with code exists beside the script's copy anyway. */
+static unsigned places_of_subfolder(struct choice *c, const char *folder, struct visit v)
+{
+    const unsigned entries_before = c->entries, found = survey(c, folder, v.ignore, v.depth);
+    if (c->is_full || found == HAS_DATA)
+        return 0;
+    c->entries = entries_before; /* take_folder counts them again */
+    return found & HAS_DATA ? v.places & BESIDE_SCRIPT : v.places;
 }
 
 static void take_folder(struct choice *c, const char *folder, struct visit v)
@@ -176,11 +324,14 @@ static void take_folder(struct choice *c, const char *folder, struct visit v)
     struct git_ignore ignore;
     struct entry *entries = malloc(FOLDER_ENTRIES_MAX * sizeof *entries);
     CHECK(entries != NULL);
-    const unsigned count = list_folder(c, folder, entries), files_before = c->files;
+    if (v.depth && !v.is_certain)
+        v.places = places_of_subfolder(c, folder, v);
+    const unsigned count = v.places ? list_folder(c, folder, entries) : 0, files_before = c->files;
     const struct writer before = c->to;
     git_ignore_enter(&ignore, v.ignore, folder);
     for (unsigned i = 0; i < count && v.depth && !v.is_certain; i++)
-        v.places = places_beside(&entries[i], v.places);
+        if (entries[i].is_large && configuration_has_suffix(entries[i].name))
+            v.places = 0; /* the smaller files beside it are samples too */
     for (const struct entry *e = entries; e < entries + count && v.places && !c->is_full; e++) {
         const struct visit inner = {&ignore, v.places, v.depth + 1,
                                     v.is_certain || configuration_is_folder(e->name)};

@@ -99,7 +99,8 @@ static int place_file(struct target *t, const struct packed_file *f, FILE *tell,
     hash_text(f->bytes, f->size, hash);
     if (holds(path, hash))
         return 0;
-    if (lstat(path, &st) == 0 && !(S_ISREG(st.st_mode) && holds(path, find_received(t, f->name)))) {
+    const bool exists = lstat(path, &st) == 0;
+    if (exists && !(S_ISREG(st.st_mode) && holds(path, find_received(t, f->name)))) {
         fprintf(tell, "this machine keeps its own %s, which is not the run's version\n", path);
         return 0;
     }
@@ -109,6 +110,8 @@ static int place_file(struct target *t, const struct packed_file *f, FILE *tell,
     *slash = '/';
     TRY(fs_publish_secret(&fs_real, path, f->bytes, f->size, err));
     note_received(t, f->name, hash);
+    if (exists) /* another run may still read it */
+        fprintf(tell, "this run's version replaces %s, which an earlier join received\n", path);
     return 0;
 }
 

@@ -70,3 +70,18 @@ def test_unusual_parameters_do_not_disturb_a_step():
     for weights in [table.weight, *others], [freed], torch.nn.LazyLinear(2).parameters():
         training.after_step(torch.optim.SGD(weights, 0.1))
     assert [len(probe.weights) for probe in given] == [1, 0, 0]
+
+
+def test_an_error_switches_the_check_off_with_one_line(capsys):
+    class Unhashable(torch.optim.SGD):
+        __hash__ = None
+
+    given, weights = [], [torch.ones(2, requires_grad=True)]
+    training = Training(given.append, False)
+    training.after_step(torch.optim.SGD(weights, 0.1))
+    assert not capsys.readouterr().err
+    for kind in Unhashable, Unhashable, torch.optim.SGD:
+        training.after_step(kind(weights, 0.1))
+    training.after_merge("model", [0, 1], weights)
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "stops comparing" in line and "unhashable" in line and len(given) == 1

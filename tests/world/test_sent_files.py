@@ -47,6 +47,40 @@ def test_the_rule(project):
     assert "joining site" not in plan(project, sites=SPEC["sites"][:1])
 
 
+def test_secrets_and_specs_stay(project):
+    harmless = {"tokenizer.json": '{"secret": 35, "password":7, "password=": 8, "token": "a"}',
+                "a.yaml": "pad_token: x\nhf_token: null\napi_key: ${env:KEY}\npassword:\nb: 1",
+                "b.yaml": "use_auth_token: true\nsecret: ''\nhf_token: \"${HF_TOKEN:-}\"",
+                "conf/c.py": "api_key = os.environ['KEY']"}
+    texts = ["db:\n  password: 1234", '{"clientSecret":"x"}', "WANDB_API_KEY = 'x'", "hf_token: x",
+             "access-token=x", "auth_token: x", '{"refresh_token":\n"x"}', "token: " + "x" * 20,
+             'viaduct: "v1"', '{"viaduct":"v1"}', "viaduct:  'v1'"]
+    write(project, ["kaggle.json", "token.json", "hf_token.json", "api_keys.yaml"])
+    write(project, {**harmless, **{f"{i}.yaml": text for i, text in enumerate(texts)},
+                    "conf/d.py": "api_key = 'x'"})
+    assert sent(project) == sorted(harmless)
+
+
+def test_a_link_is_judged_by_its_target_too(project):
+    targets = ["../shared/a.json", "..data/a.json", "../.docker/config.json", "../token.json",
+               "mine/a.json"]
+    write(project, {".gitignore": "mine/", **dict.fromkeys(targets, "{}")})
+    for i, target in enumerate(targets):
+        (project / f"{i}.json").symlink_to(target)
+    assert sent(project) == ["0.json", "1.json"]
+
+
+def test_no_part_of_a_data_folder_travels(project):
+    wanted = ["conf/a.json", "plain/a.json", "src/model/a.json"]
+    write(project, {".gitignore": "images/\n__pycache__/"})
+    write(project, [*wanted, "conf/a.png", "plain/__pycache__/a.pyc", "src/model/a.py",
+                    "src/data/a.json", "src/data/a.bin", "data/dataset_dict.json",
+                    "data/train/0.arrow", "ignored/meta.json", "ignored/x/images/0.json",
+                    "linked/meta.json"])
+    (project / "linked/train").symlink_to("../data/train")
+    assert sent(project) == wanted
+
+
 def test_a_command_gets_only_what_is_named_or_in_a_folder_of_configuration(project):
     write(project, ["x/a.yaml", "b.json", "c.json", "configs/base.py", "../d.json", ".e/e.json"])
     args = ["train.py", "./x/a.yaml", "--b=b.json", "../d.json", ".e/e.json", f"{project}/c.json"]
@@ -73,7 +107,7 @@ def test_drawn_patterns_ignore_what_git_ignores(project):
     write(top, {".gitconfig": "[core]\n\texcludesFile = ~/.mine\n"})
     write(project, ["/".join([*folders, name]) for depth in range(3)
                     for folders in itertools.product("ab", repeat=depth)
-                    for name in ("a.json", "b.json")])
+                    for name in ("a.json", "b.json", "code.py")])
     parts = ["a", "b", "*", "**", "?", "a.json", "[!a].json", "b*", "project", "\\a"]
     for _ in range(80):
         lists = {name: "".join(

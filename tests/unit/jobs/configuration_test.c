@@ -57,8 +57,11 @@ static void a_received_file_is_renewed_until_the_site_edits_it(void **state)
     (void)state;
     struct err e = ERR_INIT;
     assert_ok(receive("a.json", BESIDE_SCRIPT | IN_NEW_SUBFOLDER, "1"));
+    assert_string_equal(told, "");
     assert_ok(receive("a.json", BESIDE_SCRIPT | IN_NEW_SUBFOLDER, "2"));
     assert_holds("work/a.json", "2");
+    assert_non_null(strstr(told, "replaces work/a.json"));
+    assert_ok(receive("a.json", BESIDE_SCRIPT | IN_NEW_SUBFOLDER, "2"));
     assert_string_equal(told, "");
     assert_ok(fs_write_file(&fs_real, "work/a.json", "1", 1, &e));
     assert_ok(receive("a.json", BESIDE_SCRIPT | IN_NEW_SUBFOLDER, "3"));

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
 import os
 import threading
 from collections.abc import Mapping, Sequence
@@ -46,11 +47,11 @@ def _compare_training(place: Place, mail: Mail) -> None:
         while True:
             has_news.wait(TURN_S)
             has_news.clear()
-            exchange.turn()
+            training.guard.run(exchange.turn)
 
     def finish() -> None:
         if os.getpid() == pid:
-            exchange.turn()
+            training.guard.run(exchange.turn)
 
     training = Training(give, settings.from_environment().local is not None)
     _trainings.append(training)
@@ -77,7 +78,8 @@ def attach(place: Place, mail: Callable[[], Mail]) -> None:
         nonlocal has_stepped
         if not has_stepped:     # the program has imported more packages by now
             has_stepped = True
-            facts.tell(_tell, "versions", facts.versions())
+            with contextlib.suppress(Exception):    # the versions at the start were compared
+                facts.tell(_tell, "versions", facts.versions())
         for training in _trainings:
             training.after_step(optimizer)
 

@@ -13,6 +13,7 @@ from ...common.tensors.likeness import is_real
 from ...consistency import first_values
 from ..group.observers import Observer
 from . import probes
+from .guard import Guard
 from .probes import Probe
 from .samples import Samples, choose, label
 
@@ -39,6 +40,7 @@ class Training(Observer):
         self._numbers: Counter[str] = Counter()
         self._copying: deque[Samples] = deque()
         self._sums = 0
+        self.guard = Guard()
 
     def treat(self, ranks: Sequence[int], tensor: torch.Tensor) -> None:
         self._sums += 1
@@ -56,6 +58,9 @@ class Training(Observer):
         return self._numbers[subject] if probes.is_due(self._numbers[subject]) else 0
 
     def after_step(self, optimizer: Any) -> None:
+        self.guard.run(lambda: self._probe_step(optimizer))
+
+    def _probe_step(self, optimizer: Any) -> None:
         # Not before the step, because a closure makes the gradients inside it.
         if optimizer not in self._subjects and len(self._numbers) < SUBJECTS_MAX:
             self._subjects[optimizer] = self._name(optimizer)
@@ -69,6 +74,10 @@ class Training(Observer):
 
     def after_merge(self, model: str, ranks: Sequence[int],
                     weights: Sequence[torch.Tensor]) -> None:
+        self.guard.run(lambda: self._probe_merge(model, ranks, weights))
+
+    def _probe_merge(self, model: str, ranks: Sequence[int],
+                     weights: Sequence[torch.Tensor]) -> None:
         subject = label([model, sorted(ranks)])
         if number := self._count(subject):
             self._sample(Probe(subject, number, probes.MERGE, {}), choose(weights, number), [])
