@@ -71,24 +71,34 @@ static const char *path_in_argument(const char *argument)
     return equals ? equals + 1 : argument;
 }
 
-static void add_named(struct scratch_folders *f, const char *folder, const char *name)
+static void visit_named(const char *folder, const char *name, scratch_visit *visit, void *arg)
 {
-    char path[2 * PATH_MAX];
+    char path[2 * PATH_MAX], real[PATH_MAX];
     snprintf(path, sizeof path, "%s/%s", *name == '/' ? "" : folder, name);
-    add_folder(f, path, false);
+    if (realpath(path, real))
+        visit(real, arg);
 }
 
-/* On a cluster, the results often lie on another file system, behind a link or an argument. */
-static void add_outlying(struct scratch_folders *f, const struct job_worker *w)
+void scratch_each_named(const struct job_worker *w, scratch_visit *visit, void *arg)
 {
     for (uint32_t i = 0; i < w->arg_count; i++)
-        add_named(f, w->folder, path_in_argument(w->args[i]));
+        visit_named(w->folder, path_in_argument(w->args[i]), visit, arg);
+    for (uint32_t i = 0; i < w->resume_arg_count; i++)
+        visit_named(w->folder, path_in_argument(w->resume_args[i]), visit, arg);
+    for (uint32_t i = 0; i < w->env_count; i++)
+        visit_named(w->folder, path_in_argument(w->env[i]), visit, arg);
     DIR *d = opendir(w->folder);
     for (struct dirent *e; d && (e = readdir(d));)
         if (e->d_type == DT_LNK || e->d_type == DT_UNKNOWN)
-            add_named(f, w->folder, e->d_name);
+            visit_named(w->folder, e->d_name, visit, arg);
     if (d)
         closedir(d);
+}
+
+/* On a cluster, the results often lie on another file system, behind a link or an argument. */
+static void add_outlying(const char *real, void *folders)
+{
+    add_folder(folders, real, false);
 }
 
 /* ---- paths of a copy ---- */
@@ -160,7 +170,7 @@ static int keep_needed(struct scratch *s, const struct job_worker *w, const char
 static bool try_overlay(struct scratch *s, const struct job_worker *w)
 {
     unsigned needed = s->kept.count;
-    add_outlying(&s->kept, w);
+    scratch_each_named(w, add_outlying, &s->kept);
     s->overlaid = scratch_overlay(s->place, &s->kept, needed);
     if (!s->overlaid)
         keep_first(&s->kept, needed);

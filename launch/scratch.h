@@ -9,6 +9,7 @@
 #include "base/err.h"
 
 struct job;
+struct job_worker;
 
 #define SCRATCH_FOLDERS_MAX 32
 
@@ -35,6 +36,10 @@ int scratch_open_with_saves(struct scratch *s, const struct job *job, const char
 void scratch_close(struct scratch *s);
 /* Removes a temporary folder with all that is in it. Follows no links. */
 void scratch_remove(const char *folder);
+
+/* Visits each existing path that an argument, a variable or a link in the working folder names. */
+typedef void scratch_visit(const char *real, void *arg);
+void scratch_each_named(const struct job_worker *w, scratch_visit *visit, void *arg);
 
 bool path_is_within(const char *path, const char *folder);
 

@@ -33,13 +33,19 @@ static int find_saves(const struct job_spec *spec, char out[PATH_MAX], struct er
     return 0;
 }
 
-static json_t *describe(const struct scratch *s, const char *saves)
+static void append_path(const char *real, void *list)
 {
-    json_t *folders = json_array();
+    json_array_append_new(list, json_string(real));
+}
+
+static json_t *describe(const struct scratch *s, const struct job *job, const char *saves)
+{
+    json_t *folders = json_array(), *named = json_array();
+    scratch_each_named(&job->spec.worker, append_path, named);
     for (unsigned i = 0; i < s->kept.count; i++)
-        json_array_append_new(folders, json_string(s->kept.path[i]));
-    return json_pack("{sisssoss}", "pid", getpid(), "copy", s->overlaid ? "" : s->place, "folders",
-                     folders, "saves", saves);
+        append_path(s->kept.path[i], folders);
+    return json_pack("{sisssossso}", "pid", getpid(), "copy", s->overlaid ? "" : s->place,
+                     "folders", folders, "saves", saves, "named", named);
 }
 
 /* Its signals stay blocked, so it removes the scratch however the command ends. */
@@ -49,7 +55,7 @@ static void hold(const struct job *job, const char *saves, int link)
     struct err err = ERR_INIT;
     char byte;
     int rc = scratch_open_with_saves(&s, job, saves, &err);
-    json_t *answer = rc < 0 ? json_pack("{ss}", "error", err.text) : describe(&s, saves);
+    json_t *answer = rc < 0 ? json_pack("{ss}", "error", err.text) : describe(&s, job, saves);
     json_dumpfd(answer, link, 0);
     shutdown(link, SHUT_WR);
     while (read(link, &byte, 1) > 0)

@@ -16,7 +16,7 @@ def snapshot(folder):
 
 
 def rehearse(folder, args="", *words, script="rehearsed.py", resume="--resume=out/*.pt",
-             saves="out", ranks=(1, 1), forking=None, **environment):
+             saves="out", ranks=(1, 1), forking=None, env=None, **environment):
     """The finished process. FOLDER/user has the user's files, and `work` below it.
 
     forking: a path of forks.python().
@@ -29,6 +29,8 @@ def rehearse(folder, args="", *words, script="rehearsed.py", resume="--resume=ou
     if forking:
         worker.update(program=forking, args=[worker["program"], *worker["args"]])
         environment.update(TEST_SITECUSTOMIZE="1", TEST_PASS_SIGNALS="1", TEST_ENTER_MOUNTS="1")
+    if env:
+        worker["env"] = env
     if resume is not None:
         worker["resume_args"] = resume.split()
     (user / "spec.yaml").write_text(json.dumps({

@@ -8,7 +8,7 @@ import pytest
 from loop import forks
 from world.rehearsals import rehearse, snapshot, verdict
 
-from viaduct.world.rehearsal.compare import GRADIENTS, WEIGHTS
+from viaduct.world.rehearsal.compare import GRADIENTS, SCHEDULE, WEIGHTS
 from viaduct.world.rehearsal.verdict import KILLED, SITES, SLOW_LINK, TORCHRUN, Leg, judge
 
 
@@ -65,9 +65,23 @@ def test_rounding_that_grows_ends_the_comparison_but_hides_no_leap():
         again = Leg([plain.first[0][:3]], trace(12, 13, gradient=1.000001), 2)
         return judge({SITES: RIGHT, TORCHRUN: plain, KILLED: again}, ["a/0"])
     grown = said(11.01)
-    assert (grown["verdict"], grown["steps"], grown["torchrun"]["steps"]) == ("same", 1, 1)
+    assert (grown["verdict"], grown["torchrun"]["steps"]) == ("unknown", 1)
     assert "rounding" in grown["notes"][0]
     assert said(30)["verdict"] == "differs"
+
+
+@pytest.mark.parametrize("name", SCHEDULE)
+@pytest.mark.parametrize("weight", [11, 11.01])
+@pytest.mark.parametrize(("last", "wanted"), [(103, "same"), (101, "inexact")])
+def test_rounding_excuses_no_lost_schedule(name, weight, last, wanted):
+    def scheduled(ranks, *values):
+        for update, value in zip(ranks[0], values):
+            update["values"][f"{name} AdamW"] = [value]
+        return ranks
+    plain = Leg(scheduled(trace(10, weight, 12, 13, gradient=1.000001), *range(100, 104)), trace())
+    sites = Leg(scheduled(trace(10, 11, 12), 100, 101, 102), scheduled(trace(12, 13), 102, last), 2)
+    said = judge({SITES: sites, TORCHRUN: plain, KILLED: sites}, ["a/0"])
+    assert said["verdict"] == wanted and (name in said["summary"]) == (wanted != "same")
 
 
 @pytest.mark.parametrize(("slow", "wanted"), [
@@ -98,7 +112,7 @@ def test_it_refuses_before_it_starts_anything(tmp_path, words, options, wanted):
 GUARDED = """
 import os, pathlib, shutil, pytest, torch
 from viaduct.world.rehearsal import guard, views
-guard.install(views.View(0, "", [os.path.realpath("own")], "", "", []), pathlib.Path())
+guard.install(views.View(0, "copy", [os.path.realpath("own")], "", "", []), pathlib.Path())
 from safetensors.torch import save_file
 os.symlink("own/a", "link")
 for change in ('open("link", "a")', 'os.mkdir("own/b")', 'shutil.rmtree("own")',
@@ -119,6 +133,24 @@ def test_the_guard_refuses_each_change_and_no_read(tmp_path):
     subprocess.run([sys.executable, "-c", GUARDED], cwd=tmp_path, check=True,
                    env=harness.environment(PYTHONPATH=str(harness.ROOT / "python")))
     assert snapshot(tmp_path / "own") == before and (tmp_path / "copied").read_text() == "weights"
+
+
+@pytest.mark.parametrize(("named_by", "where", "overlay"), [
+    ("args", "results", "off"), ("link", "results", "off"), ("env", "results", "on"),
+    ("resume", "results", "on"), ("args", ".", "on")])     # none lies above the working folder
+def test_outlying_files_stay_as_they_are(tmp_path, named_by, where, overlay):
+    best, script = tmp_path / "user" / where / "best.pt", tmp_path / "writes.py"
+    for made in best.parent, tmp_path / "user/work":
+        made.mkdir(parents=True)
+    best.write_text("weeks of work")
+    script.write_text(f"open('log', 'w'); open('{best}', 'w'); raise KeyError('has written')")
+    if named_by == "link":
+        (tmp_path / "user/work/results").symlink_to(best.parent)
+    options = {"args": {"args": f"--best {best}"}, "env": {"env": {"BEST": str(best)}},
+               "resume": {"resume": f"--best={best}"}, "link": {}}[named_by]
+    result = rehearse(tmp_path, script=script, VIADUCT_OVERLAY=overlay, **options)
+    has_overlay = where != "." and "are discarded" in result.stderr
+    assert ("has written" if has_overlay else f"before it changed {best}") in result.stderr
 
 
 def test_a_right_program_with_an_absolute_folder_and_earlier_saves(tmp_path):

@@ -42,8 +42,8 @@ def _run_leg(orders: Orders) -> verdict.Result:
     outcome = over_sites.run(orders) if leg.name in OVER_SITES else under_torchrun.run(orders)
     if outcome.get("error") and (path := files.read(leg / files.REFUSED)):
         raise views.Unprotected(
-            f"the program was stopped before it changed {path}. No overlay is possible here, so it "
-            "must use a relative path, or take that path from worker.args")
+            f"the program was stopped before it changed {path}. No overlay is possible there, so "
+            "let it write below the working folder, by a relative path or one from worker.args")
     files.write(leg / files.OUTCOME, outcome)
     answer = verdict.judge(orders.legs(), orders.ranks, orders.has_slow_link)
     if "leg" in answer:

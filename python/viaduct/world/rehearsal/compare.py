@@ -9,6 +9,8 @@ from typing import NamedTuple, TypedDict
 # Relative errors. Rounding that grows does not leap from an allowed error to a SUDDEN one.
 FINE, COARSE, SUDDEN = 1e-4, 3e-2, 0.3
 WEIGHTS, LOSS, GRADIENTS = "the weights", "the loss", "the gradients"
+RATE, STATE = "lr of", "the state `{}` of"      # how the names of an optimizer's values begin
+SCHEDULE = (RATE, STATE.format("step"))         # rounding does not explain an error in these
 
 
 class Update(TypedDict):
@@ -36,6 +38,7 @@ class Comparison(NamedTuple):
     steps: int      # that agree at all ranks
     difference: Difference | None = None
     has_drifted: bool = False       # rounding has grown too large for further steps
+    schedule_steps: int = 0         # that agree in SCHEDULE, also after a drift
 
 
 def steps_of(trace: Trace) -> int:
@@ -65,7 +68,7 @@ def _rounds_apart(one: Update, other: Update) -> bool:
 
 def compare(expected: Trace, found: Trace, is_restored: bool = False) -> Comparison:
     """Compares the updates that both have. is_restored: the first weights must be equal bits."""
-    steps, has_rounded = 0, False
+    steps, schedule_steps, has_rounded, has_drifted = 0, 0, False, False
     if not all([*expected, *found]):
         return Comparison(0)
     for row in itertools.zip_longest(*map(zip, expected, found)):
@@ -74,16 +77,22 @@ def compare(expected: Trace, found: Trace, is_restored: bool = False) -> Compari
         for rank, one, other in pairs:
             allowed = {**one["allowed"], **({WEIGHTS: 0.0} if is_restored and not steps else {})}
             for order, name in enumerate({**one["values"], **other["values"]}):
+                if name.startswith(SCHEDULE):
+                    schedule_steps = other["step"]
+                elif has_drifted:
+                    continue
                 values = one["values"].get(name, []), other["values"].get(name, [])
                 if any(map(any, values)) and error_of(*values) > allowed.get(name, FINE):
                     beyond.append((order, _difference(rank, name, one, other), error_of(*values)))
+        if beyond and has_rounded and max(error for *_, error in beyond) < SUDDEN:
+            has_drifted = True
+            beyond = [each for each in beyond if each[1].name.startswith(SCHEDULE)]
         if beyond:
-            if has_rounded and max(error for *_, error in beyond) < SUDDEN:
-                return Comparison(steps, has_drifted=True)
             return Comparison(steps, min(beyond)[1])
         has_rounded = has_rounded or any(_rounds_apart(*pair) for _, *pair in pairs)
-        steps = pairs[0][2]["step"]
-    return Comparison(steps)
+        if not has_drifted:
+            steps = pairs[0][2]["step"]
+    return Comparison(steps, None, has_drifted, schedule_steps)
 
 
 def after(trace: Trace, step: int) -> Trace:

@@ -1,4 +1,4 @@
-"""Keeps Python code that runs in a copy from changing the original by a path of its own."""
+"""Keeps Python code from changing those of the user's folders that have no overlay."""
 from __future__ import annotations
 
 import errno
@@ -18,15 +18,40 @@ _OF_CONTENTS = ("os.truncate", "os.chmod", "os.chown", "os.utime", "sqlite3.conn
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 
 
+def _rules(view: View, leg: Path) -> dict[Path, bool]:
+    """Says for some real paths whether they are guarded. The innermost one decides."""
+    free = [Path(os.path.realpath(each)) for each in (
+        "/", "/dev", "/dev/shm", "/proc", "/tmp", os.environ.get("TMPDIR"), leg.parent, view.copy)
+        if each]
+    rules = {**dict.fromkeys(free, False), **{Path(each): bool(view.copy) for each in view.folders}}
+    outlying = []
+    for path in (Path(each) for each in view.named if not view.protects(each)):
+        if os.path.isdir(path):
+            outlying.append(path)
+        elif os.path.isfile(path):      # one file does not close /tmp or the home folder
+            is_wide = any(each.is_relative_to(path.parent) for each in rules)
+            outlying.append(path if is_wide else path.parent)
+    return {**dict.fromkeys(outlying, True), **rules}
+
+
 def install(view: View, leg: Path) -> None:
+    rules = _rules(view, leg)
+    if not any(rules.values()):
+        return
+
+    def is_guarded(real: Path) -> bool:
+        return next((rules[each] for each in (real, *real.parents) if each in rules), False)
+
     def refuse(path: str) -> None:
         if "__pycache__" not in path:       # Python does without
             files.write(leg / files.REFUSED, path)
         raise PermissionError(errno.EACCES, "a rehearsal does not change your own files", path)
 
     def check_content(path: object) -> None:
-        if isinstance(path, (str, bytes, os.PathLike)) and view.protects(os.fsdecode(path)):
-            refuse(os.path.realpath(os.fsdecode(path)))
+        if isinstance(path, (str, bytes, os.PathLike)):
+            real = os.path.realpath(os.fsdecode(path))
+            if is_guarded(Path(real)):
+                refuse(real)
 
     def audit(event: str, given: tuple[Any, ...]) -> None:
         if event in _OF_CONTENTS or (event == "open" and given[2] & _WRITES):
@@ -35,8 +60,7 @@ def install(view: View, leg: Path) -> None:
             path = Path(f"/proc/self/fd/{given[below]}" if given[below] >= 0 else "",
                         os.fsdecode(given[at]))
             real = Path(os.path.realpath(path.parent), path.name)       # of a link itself
-            if any(map(real.is_relative_to, view.folders)) and not (
-                    event == "os.mkdir" and real.exists()):
+            if is_guarded(real) and not (event == "os.mkdir" and real.exists()):
                 refuse(str(real))
 
     def save(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:

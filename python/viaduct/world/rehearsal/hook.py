@@ -18,8 +18,7 @@ def install() -> None:
         from . import recorder
         recorder.install(start, rank, view.copy + view.saves)
 
-    if view.copy:
-        guard.install(view, leg)
+    guard.install(view, leg)
     if place.VARIABLE not in os.environ:    # under torchrun too, each rank runs the whole command
         launchers.install()
     after_import("torch", record)

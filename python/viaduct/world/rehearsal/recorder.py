@@ -28,7 +28,7 @@ from ...common.tensors.local_shards import local
 from ...common.tensors.sketches import sketch
 from .. import channel
 from . import files
-from .compare import COARSE, FINE, GRADIENTS, LOSS, WEIGHTS, Update, error_of
+from .compare import COARSE, FINE, GRADIENTS, LOSS, RATE, STATE, WEIGHTS, Update, error_of
 from .pace import Pace
 
 KEPT_BYTES = 1 << 30    # of a rank's gradients in one start
@@ -63,8 +63,8 @@ def _state_of(optimizer: Any, weights: Sequence[torch.Tensor]) -> dict[str, list
     for each in weights:
         for key, value in optimizer.state.get(each, {}).items():
             if torch.is_tensor(value) and type(local(value)) is torch.Tensor:
-                by_key[f"the state `{key}` of {name}"].append(value)
-    rates = {f"lr of {name}, group {number}": [float(group["lr"])]
+                by_key[f"{STATE.format(key)} {name}"].append(value)
+    rates = {f"{RATE} {name}, group {number}": [float(group["lr"])]
              for number, group in enumerate(optimizer.param_groups, 1)
              if group.get("lr") is not None}
     return {**rates, **{key: describe(by_key[key]) for key in sorted(by_key)}}

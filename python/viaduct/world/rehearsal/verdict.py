@@ -162,12 +162,14 @@ class _Judge:
             return result
         self._agrees(whole)
         steps = max(whole.steps - sites.saved, repeated.steps)
-        if not steps or plain.error or not whole.steps:
-            return {**self._says("unknown", f"the program resumes from step {sites.saved}, but "
-                                 "its steps could not be compared"), "way_out": "Read the logs."}
         if whole.has_drifted:
             self.notes.append(f"after step {whole.steps}, rounding had grown too large for a "
                               "comparison with torchrun. One rank at each site avoids that")
+        # The first step takes its rate from the save, so a lost schedule shows only in the second.
+        is_blind = whole.has_drifted and max(steps, whole.schedule_steps - sites.saved) < 2
+        if not steps or is_blind or plain.error or not whole.steps:
+            return {**self._says("unknown", f"the program resumes from step {sites.saved}, but "
+                                 "its steps could not be compared"), "way_out": "Read the logs."}
         summary = (f"same: after a kill, the program resumes from its save of step {sites.saved}, "
                    f"and makes {_counted(steps)} as without the kill")
         return {**self._says("same", summary), "steps": steps}

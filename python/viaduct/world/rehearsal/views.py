@@ -29,6 +29,7 @@ class View(NamedTuple):
     saves: str              # the real path of checkpoint.folder
     working: str
     variables: list[str]    # the names in worker.env
+    named: Sequence[str] = ()       # real paths from the spec, and of links in the working folder
 
     def protects(self, path: str) -> bool:
         return any(map(Path(os.path.realpath(path)).is_relative_to, self.folders))
