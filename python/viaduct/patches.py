@@ -31,6 +31,8 @@ BACKENDS = tuple(f"ProcessGroup{name}"
                  for name in ("Gloo", "NCCL", "NCCL2", "NCCLLazy", "UCC", "XCCL"))
 FILE_STORE_READS = tuple(f"torch.distributed:FileStore.{name}" for name in (
     "get", "multi_get", "add", "check", "wait", "compare_set", "num_keys"))
+STORE_WAITS = tuple(f"torch.distributed:{kind}Store.{name}" for kind in ("TCP", "Prefix")
+                    for name in ("get", "multi_get", "wait", "queue_pop"))
 GROUP_METHODS = (
     "allreduce", "allreduce_coalesced", "reduce", "broadcast", "barrier", "gather", "gather_single",
     "scatter", "allgather", "allgather_coalesced", "_allgather_base", "all_gather_single",
@@ -67,6 +69,9 @@ PATCHES: dict[str, Patch] = {
     "torch.distributed.rpc:init_rpc": Patch("likewise", "world/test_groups.py::test_bypass"),
     **dict.fromkeys(FILE_STORE_READS, Patch(
         "tells that it stays at its site", "world/test_groups.py::test_bypass")),
+    **dict.fromkeys(STORE_WAITS, Patch(
+        "does not time out while a rank waits for a file",
+        "world/test_limits.py::test_the_timeouts_of_pytorch")),
     "os:_exit": Patch(
         "delivers the rank's last messages first", "world/test_groups.py::test_sudden_exit"),
     **dict.fromkeys(("torch:Future.then", "torch:Future.add_done_callback"), Patch(

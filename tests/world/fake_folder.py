@@ -12,7 +12,7 @@ class Folder(observers.Observer):
     def __init__(self, monkeypatch):
         self.seen = defaultdict(set)        # names, by site
         self.departures, self.intakes = [], defaultdict(list)
-        self.is_awaited = self.is_expected = False
+        self.is_awaited = False
         self.excuses = 0
         start = threading.Thread.start
 
@@ -51,6 +51,3 @@ class Folder(observers.Observer):
     def excused_until_s(self):
         self.excuses += 1
         return time.monotonic() if self.is_awaited else 0.0
-
-    def expects_files(self):
-        return self.is_expected

@@ -79,19 +79,20 @@ def test_a_program_that_calls_join_is_refused(workspace):
     assert "Set `parallel: script`" in World(workspace, "python3", "-c", code).failed()
 
 
-def test_one_process_at_a_time_is_the_rank(workspace):
+def test_one_process_at_a_time_is_the_rank_and_one_its_child(workspace):
     code = """import os
 from viaduct.world.entry.start import claim
-def child():
+def child(then=int):
     if not os.fork():
-        claim()
-        print("claimed")
+        print("claimed", claim())
+        then()
         os._exit(0)
     os.wait()
-child(), child(), claim(), child()"""
+child(), child(), claim(), child(), child(child)"""
     world = World(workspace, "python3", "-c", code, ranks=(1,))
-    assert "a second process of this rank" in world.failed()
-    assert world.output("a").count("claimed\n") == 2
+    assert "a third process of this rank" in world.failed()
+    assert [line.split()[1] for line in world.output("a").splitlines()
+            if line.startswith("claimed")] == ["True", "True", "False", "False"]
 
 
 def test_only_a_run_starts_the_program(workspace):

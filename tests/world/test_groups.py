@@ -48,3 +48,18 @@ def test_sudden_exit(workspace, forked):
     world.completed()
     assert "received 3000000.0" in world.output("a")
     assert not world.notices()
+
+
+def test_the_children_of_the_ranks_form_their_own_worlds(workspace, forked):
+    world = World(workspace, SCRIPTS / "children.py", "env", "store", "env", ranks=(1, 2))
+    world.completed()
+    for rank in ("a", 0), ("b", 0), ("b", 1):
+        assert re.findall(r"\w+ has (\d+)", world.output(*rank)) == ["6"] * 3
+    assert not world.notices()
+
+
+def test_a_child_that_cannot_work_is_refused(workspace, forked):
+    for way, advice in [("trains", "name that script in worker.program"),
+                        ("smaller", "Give it a group of all ranks"),
+                        ("alone", "Start such a process on every rank")]:
+        assert advice in World(workspace / way, SCRIPTS / "children.py", way).failed()

@@ -8,6 +8,7 @@ import sys
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Callable
 
 import torch
@@ -16,9 +17,9 @@ import torch.distributed as dist
 from .. import patches
 from ..common.messages.mail import Mail, WorldLost
 from ..common.messages.place import Place, from_environment
-from . import channel, file_stores
+from . import channel, children, file_stores
 from .entry import one_node, start
-from .group import callbacks, registry, streams
+from .group import callbacks, native_limits, registry, streams
 from .group.tunnel import LOOPBACK, NEAR_PORTS
 
 if TYPE_CHECKING:
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 Original = Callable[..., Any]
 PROGRAMS = 0        # the channel of a Post
 COUNT_EVERY_S = 0.5
+STORE_LIMIT = timedelta(minutes=5)      # TCPStore's default
 
 
 def _attach(place: Place) -> None:
@@ -51,40 +53,60 @@ def _is_at_rank_0(place: Place, host: str | None, port: int, size: int | None) -
                                          or abs(port - place.store_port) < NEAR_PORTS)
 
 
+def _is_master_address(host: str | None, port: int) -> bool:
+    """A program may give its child the address that rank 0 has broadcast."""
+    return (host, str(port)) == (os.environ.get("MASTER_ADDR"), os.environ.get("MASTER_PORT"))
+
+
 class _Rank:
     def __init__(self, place: Place) -> None:
         self.place = place
         self.post: Post | None = None
         self._groups: Groups | None = None
         self._pid = 0       # of the process that has joined
+        self._greeting: children.Greeting | None = None     # in a child of the rank
         self._left = threading.Event()
 
     def _refuse(self, what: str, way_out: str) -> None:
         channel.fail(f"the program {what}. That would bypass Viaduct, and not reach the other "
                      f"sites. {way_out}")
 
+    def _is_child(self) -> bool:
+        return self._greeting is not None if self._pid else start.is_child()
+
     def _check(self, rank: int, size: int) -> None:
         place = self.place
         if rank not in (-1, place.rank) or size not in (-1, place.size):
+            if self._is_child():
+                self._refuse(f"asks for rank {rank} of {size} in a child of rank {place.rank} of "
+                             f"{place.size}", "Give it a group of all ranks, or use a thread.")
             if not self._pid:
                 one_node.begin_again_if_local(rank, size, torch.cuda.device_count())
             self._refuse(f"asks for rank {rank} of {size} in the process that is rank {place.rank} "
                          f"of {place.size}", "Let it take RANK and WORLD_SIZE from its "
                          "environment, as under torchrun with several nodes.")
 
-    def _join(self) -> Groups:
+    def _join(self, timeout: timedelta) -> Groups:
         if self._pid not in (0, os.getpid()):
             self._refuse("makes a process group in a fork of a rank", "Make it in the rank itself.")
         if self._groups is None:
             from ..common.messages.post import Post
             from .group.groups import Groups
-            start.claim()
+            is_rank = start.claim()
             callbacks.install()
             streams.install()
-            self._pid, self.post = os.getpid(), Post(self.place, PROGRAMS)
-            _attach(self.place)     # first, because the tunnel may bring tokens at once
-            self._groups = Groups(self.place, self.post)
-            threading.Thread(target=self._count, name="viaduct-count", daemon=True).start()
+            native_limits.install()
+            self._pid = os.getpid()
+            self.post = Post(self.place, PROGRAMS if is_rank else children.CHANNEL)
+            # The observers come before the groups, whose tunnel may bring tokens at once.
+            if is_rank:
+                _attach(self.place)
+                self._groups = Groups(self.place, self.post)
+                threading.Thread(target=self._count, name="viaduct-count", daemon=True).start()
+            else:
+                children.attach(self.place)
+                self._greeting = children.meet(self.place, self.post, timeout.total_seconds())
+                self._groups = Groups(self.place, self.post, f"child-{self._greeting.nonce}/")
         return self._groups
 
     def _count(self) -> None:
@@ -96,7 +118,8 @@ class _Rank:
             return
         self._left.set()
         self._groups.close(failed or hasattr(sys, "last_value"))
-        channel.sent(self.post.sent_bytes)
+        if not self._greeting:
+            channel.sent(self.post.sent_bytes)
         with suppress(WorldLost):
             self.post.close()
 
@@ -110,7 +133,10 @@ class _Rank:
     def rendezvous(self, original: Original, url: str, rank: int, size: int | None,
                    **options: Any) -> Iterator[tuple[dist.Store, int, int]]:
         self._check(rank, size or -1)
-        store = self._join().world_store(options.get("timeout") or dist.default_pg_timeout)
+        if rank == -1 and self._is_child():     # its variables may describe a smaller group
+            self._check(int(os.environ.get("RANK", -1)), int(os.environ.get("WORLD_SIZE", -1)))
+        timeout = options.get("timeout") or dist.default_pg_timeout
+        store = self._join(timeout).world_store(timeout)
         yield store, self.place.rank, self.place.size
 
     def new_group(self, original: Original, *arguments: Any, **keywords: Any) -> Any:
@@ -127,7 +153,7 @@ class _Rank:
             self._refuse("asks for the backend mpi", "Use nccl or gloo.")
         if not ranks:
             self._check(rank, size)
-        return self._join().make(original, ranks, backend, store, name, **options)
+        return self._join(options["timeout"]).make(original, ranks, backend, store, name, **options)
 
     def new_store(self, original: Original, store: dist.Store, *arguments: Any,
                   **keywords: Any) -> None:
@@ -135,9 +161,13 @@ class _Rank:
         given = {**dict(zip(("host_name", "port", "world_size", "is_master", "timeout",
                              "wait_for_workers", "multi_tenant", "master_listen_fd", "use_libuv"),
                             arguments)), **keywords}
-        if not registry.is_building() and _is_at_rank_0(
-                place, given.get("host_name"), given.get("port", 0), given.get("world_size")):
-            groups = self._join()
+        host, port, size = given.get("host_name"), given.get("port", 0), given.get("world_size")
+        if not registry.is_building() and (_is_at_rank_0(place, host, port, size) or (
+                _is_master_address(host, port) and size in (None, -1, place.size)
+                and self._is_child())):
+            groups = self._join(given.get("timeout", STORE_LIMIT))
+            if self._greeting and port == self._greeting.store_port:
+                given["port"] = place.store_port
             if given["port"] == place.store_port or not given.get("is_master"):
                 given["host_name"], given["port"] = groups.address_of(given["port"])
                 given["is_master"] = False

@@ -1,7 +1,6 @@
 """What hook/sitecustomize.py does in each Python process of the program. No torch."""
 from __future__ import annotations
 
-import fcntl
 import os
 from types import ModuleType
 from typing import TYPE_CHECKING
@@ -38,16 +37,33 @@ def _install(_torch: ModuleType) -> None:
         _notice_lone_steps(size)
 
 
-def claim() -> None:
-    """One process at a time is the rank. The lock ends with it, and no fork inherits it."""
-    if folder := os.environ.get(channel.VARIABLE):
-        lock = os.open(os.path.join(folder, "claim"), os.O_WRONLY | os.O_CREAT, 0o600)
-        try:
-            fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except (BlockingIOError, PermissionError):
-            channel.fail("a second process of this rank asks for a process group, while the first "
-                         "still runs. If the first only launches the training script, name that "
-                         "script in worker.program")
+def _lock(name: str, how: int) -> bool:
+    """Takes or tests a lock, and returns whether it was free. No fork inherits it."""
+    if not (folder := os.environ.get(channel.VARIABLE)):
+        return True
+    lock = os.open(os.path.join(folder, name), os.O_WRONLY | os.O_CREAT, 0o600)
+    try:
+        os.lockf(lock, how, 0)      # the file stays open: any close would release the lock
+    except (BlockingIOError, PermissionError):
+        os.close(lock)
+        return False
+    return True
+
+
+def is_child() -> bool:
+    """Returns whether another process is the rank."""
+    return not _lock("claim", os.F_TEST)
+
+
+def claim() -> bool:
+    """Makes this process the rank until it ends, or else the rank's one child. True: the rank."""
+    if _lock("claim", os.F_TLOCK):
+        return True
+    if not _lock("claim-child", os.F_TLOCK):        # two could be mixed up between the ranks
+        channel.fail("a third process of this rank asks for a process group, while two that have "
+                     "one still run. Let one child end before the next begins. If the first only "
+                     "launches the training script, name that script in worker.program")
+    return False
 
 
 def attach() -> None:

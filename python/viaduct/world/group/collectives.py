@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 from collections.abc import Mapping, Sequence
 from typing import Any, Callable, NamedTuple
 
@@ -10,11 +11,13 @@ import torch.distributed as dist
 
 from . import device_sum
 from .calls import Call, Calls, Turn
+from .line import Late
 from .members import Members
 from .observers import OBSERVERS, Treatment
 from .parcels import EVERYONE, Parcels, as_bytes, as_type, joined, pack, unpack
 from .reductions import Reduction
 from .tensors import flat, host_like, is_on_device, on_host, plain, read, wait_elsewhere, write
+from .watchdog import Alarm
 from .work import Work
 
 Tensors = Sequence[torch.Tensor]
@@ -51,10 +54,11 @@ class Collectives:
         for observer in OBSERVERS:
             observer.crosses(self._members.ranks, name.split()[0], size_bytes, treatment)
 
-    def _site_sum(self, call: Call, how: Reduction, copy: bool, is_coded: bool = False) -> SiteSum:
+    def _site_sum(self, call: Call, how: Reduction, limit_s: float, copy: bool,
+                  is_coded: bool = False) -> SiteSum:
         """Of call.reads."""
         if is_on_device(call.reads[0]) and not self._calls.is_in_callback():
-            return self._native_sum(call, how, copy, is_coded)
+            return self._native_sum(call, how, limit_s, copy, is_coded)
 
         def add_up(turn: Turn, values: torch.Tensor) -> None:
             turn.inside.reduce(values, how.combine)
@@ -62,7 +66,8 @@ class Collectives:
                 turn.inside.spread(values)
         return SiteSum(lambda turn: on_host(how.before(flat(call.reads, copy))), add_up)
 
-    def _native_sum(self, call: Call, how: Reduction, copy: bool, is_coded: bool) -> SiteSum:
+    def _native_sum(self, call: Call, how: Reduction, limit_s: float, copy: bool,
+                    is_coded: bool) -> SiteSum:
         """The only call of NCCL: in the program's order, and before anything waits for the link."""
         for work in self._calls.before(call):
             work.settle()
@@ -73,7 +78,7 @@ class Collectives:
             options: Any = dist.ReduceOptions() if call.crosses else dist.AllreduceOptions()
             options.reduceOp = how.native
             start = self._native.reduce if call.crosses else self._native.allreduce
-            wait = wait_elsewhere(start([summed], options), summed.device)
+            wait = self._watch(start([summed], options), summed.device, limit_s)
 
         def row(turn: Turn) -> torch.Tensor:
             if wait:
@@ -82,6 +87,18 @@ class Collectives:
                 return summed
             return host_like(summed).copy_(summed) if turn.inside.is_first else host_like(summed)
         return SiteSum(row, lambda turn, values: None)
+
+    def _watch(self, work: Any, device: torch.device, limit_s: float) -> Callable[[], None]:
+        """Returns the wait for a call of NCCL. An alarm replaces NCCL's, which cannot pause."""
+        # Where PyTorch cannot abort a group, the process ends, as under NCCL's watchdog.
+        alarm = Alarm(limit_s, getattr(self._native, "abort", os.abort), work.is_completed)
+        wait = wait_elsewhere(work, device)
+
+        def checked() -> None:
+            wait()
+            if alarm.cancel():
+                raise Late(f"Timed out after {limit_s:g} s, waiting for the sum inside this site")
+        return checked
 
     def _treatment(self, tensors: Tensors) -> Treatment | None:
         asked = (observer.treat(self._members.ranks, tensors[0]) for observer in OBSERVERS)
@@ -97,7 +114,7 @@ class Collectives:
                     crosses=not stays)
         if not stays:
             self._report(call.name, sum(each.nbytes for each in tensors), treatment)
-        site_sum = self._site_sum(call, how, copy=False, is_coded=codec is not None)
+        site_sum = self._site_sum(call, how, limit_s, copy=False, is_coded=codec is not None)
 
         def job(turn: Turn) -> None:
             row = site_sum.row(turn)
@@ -134,7 +151,7 @@ class Collectives:
         near = [member for member in members.here if member in parts]
         near_bytes = sum(parts[member].nbytes for member in near)
         self._report(name, max(sum(each.nbytes for each in reads) - near_bytes, near_bytes))
-        site_sum = self._site_sum(call, how, copy=True)
+        site_sum = self._site_sum(call, how, limit_s, copy=True)
 
         def cross(turn: Turn, row: torch.Tensor) -> Parcels:
             of = dict(zip(parts, row.split([each.numel() for each in reads])))

@@ -11,7 +11,8 @@ import torch.distributed as dist
 
 from ...common.messages.mail import Mail
 from ...common.messages.place import Place
-from . import registry
+from . import native_limits, registry, watchdog
+from .inside import NO_LIMIT
 from .line import Line
 from .members import Members
 from .process_group import SitesGroup
@@ -22,13 +23,23 @@ LINGER_S = 10.0
 Helper = Callable[..., tuple[Any, Any]]     # PyTorch's _new_process_group_helper
 
 
+def _await_members(store: dist.Store, count: int, timeout: timedelta) -> None:
+    """Waits in place of a new backend, whose own wait could not be repeated."""
+    if store.add("members", 1) == count:
+        store.set("complete", "")
+    store.wait(["complete"], timeout)
+
+
 class Groups:
     @registry.building()
-    def __init__(self, place: Place, mail: Mail) -> None:
-        self._place, self._mail = place, mail
-        self._site_store = dist.TCPStore(
-            place.store_host, place.store_port, None, place.rank == place.ranks_of(place.site)[0],
-            START_LIMIT, wait_for_workers=False, multi_tenant=True)
+    def __init__(self, place: Place, mail: Mail, prefix: str = "") -> None:
+        """prefix: of the keys of a rank's child, which uses the stores of the ranks."""
+        self._place, self._mail, self._prefix = place, mail, prefix
+        serves = not prefix and place.rank == place.ranks_of(place.site)[0]
+        self._site_store = native_limits.patiently(
+            dist.TCPStore, place.store_host, place.store_port, None, serves, START_LIMIT,
+            wait_for_workers=False, multi_tenant=True)
+        native_limits.STORES.append(self._site_store)
         self._tunnel = Tunnel(place, mail) if place.site or place.rank == 0 else None
         self._entrances: dict[int, int] = {}
         self._made: Counter[tuple[str, tuple[int, ...]]] = Counter()
@@ -44,8 +55,9 @@ class Groups:
 
     @registry.building()
     def world_store(self, timeout: timedelta) -> dist.Store:
-        return dist.TCPStore(*self.address_of(self._place.store_port), None, False, timeout,
-                             wait_for_workers=False)
+        store = dist.TCPStore(*self.address_of(self._place.store_port), None, False, timeout,
+                              wait_for_workers=False)
+        return dist.PrefixStore(self._prefix, store) if self._prefix else store
 
     @registry.building()
     def make(self, helper: Helper, ranks: Sequence[int], backend: str, store: dist.Store,
@@ -56,14 +68,21 @@ class Groups:
         if place.rank not in ranks:
             return dist.GroupMember.NON_GROUP_MEMBER, None
         self._made[name, ranks] += 1        # names come again after destroy_process_group
-        members = Members(place, ranks, f"{name}/{self._made[name, ranks]}")
+        members = Members(place, ranks, f"{self._prefix}{name}/{self._made[name, ranks]}")
         here = [ranks[member] for member in members.here]
         at, site_store = here.index(place.rank), dist.PrefixStore(members.key, self._site_store)
+        timeout = options["timeout"]
+        if "gloo" in str(dist.BackendConfig(dist.Backend(backend))):
+            _await_members(site_store, len(here), timeout)
+        elif members.other_sites or options.get("device_id"):       # else NCCL connects later
+            _await_members(site_store, len(here), max(timeout, START_LIMIT))
         native, its_store = helper(len(here), at, [] if is_default else here, backend,
                                    site_store, name, **options)
         if not members.other_sites or isinstance(native, SitesGroup):       # found by its tag
+            native_limits.adjust()
             return native, its_store
-        timeout = options["timeout"]
+        for _, change in native_limits.timeouts_of(native):     # Collectives watches its calls
+            change(NO_LIMIT)
         gloo = None if len(here) == 1 else dist.ProcessGroupGloo(
             dist.PrefixStore("host", site_store), at, len(here), max(timeout, START_LIMIT))
 
@@ -88,3 +107,4 @@ class Groups:
             group.close(linger_s)
         if self._tunnel:
             self._tunnel.close(linger_s)
+        watchdog.stop()

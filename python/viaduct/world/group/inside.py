@@ -4,17 +4,23 @@ Gloo's tagged messages need no order between calls, so a small call can pass a l
 """
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, Callable
 
 import torch
 
+from .line import Late
 from .members import Members
 from .parcels import Parcels, as_bytes, from_bytes, new_bytes, pack, to_bytes, unpack
+from .watchdog import Alarm
 
 TEXT_BYTES = 1024
-# All members have arrived, and the first one reports when the other sites take too long.
+# An alarm ends the wait for a member, and the first one reports when other sites take too long.
 NO_LIMIT = timedelta(days=365)
+# Tags so far apart share a connection of gloo, with up to 16 network interfaces.
+TAG_DISTANCE = 720720 * 1000
 
 Combine = Callable[[torch.Tensor, torch.Tensor], object]       # changes its first argument
 
@@ -36,21 +42,20 @@ class Inside:
 
     def __init__(self, gloo: Any, members: Members, tag: int, limit_s: float) -> None:
         self._gloo, self._members, self._tag = gloo, members, tag
-        self._limit = timedelta(seconds=limit_s)
+        self._limit_s = limit_s
         at, count = members.here.index(members.own), len(members.here)
         self.is_first, self._parent = at == 0, at & (at - 1)
         self._at, reach = at, at & -at or count
         self._children = [at + 2**k for k in range(count.bit_length())
                           if 2**k < min(reach, count - at)]
 
-    def _send(self, to: int, data: torch.Tensor, limit: timedelta = NO_LIMIT) -> None:
+    def _send(self, to: int, data: torch.Tensor) -> None:
         if data.numel():
-            self._gloo.send([as_bytes(data)], to, self._tag).wait(limit)
+            self._gloo.send([as_bytes(data)], to, self._tag).wait(NO_LIMIT)
 
-    def _receive(self, sender: int, into: torch.Tensor,
-                 limit: timedelta = NO_LIMIT) -> torch.Tensor:
+    def _receive(self, sender: int, into: torch.Tensor) -> torch.Tensor:
         if into.numel():
-            self._gloo.recv([as_bytes(into)], sender, self._tag).wait(limit)
+            self._gloo.recv([as_bytes(into)], sender, self._tag).wait(NO_LIMIT)
         return into
 
     def _send_parcels(self, to: int, parcels: Parcels) -> None:
@@ -62,18 +67,33 @@ class Inside:
         size_bytes = int.from_bytes(to_bytes(self._receive(sender, new_bytes(8))), "little")
         return unpack(self._receive(sender, new_bytes(size_bytes)))
 
+    @contextmanager
+    def _awaiting(self, peer: int) -> Iterator[None]:
+        def interrupt() -> None:        # one timeout ends all waits of gloo, also the peers'
+            tag = self._tag + (TAG_DISTANCE if self._tag < TAG_DISTANCE else -TAG_DISTANCE)
+            self._gloo.recv([new_bytes(1)], peer, tag).wait(timedelta(milliseconds=1))
+        alarm = Alarm(self._limit_s, interrupt)
+        try:
+            yield
+        finally:
+            if alarm.cancel():
+                raise Late(f"Timed out after {self._limit_s:g} s, waiting for "
+                           f"{self._members.describe(self._members.here[peer])}")
+
     def agree(self, call: str) -> str:
         """Waits for all members here. Returns how their calls differ, or nothing."""
         members, fault = self._members, ""
         for child in self._children:
-            said = _decode(self._receive(child, new_bytes(TEXT_BYTES), self._limit))
+            with self._awaiting(child):
+                said = _decode(self._receive(child, new_bytes(TEXT_BYTES)))
             theirs, _, below = said.partition("\n")
             fault = fault or below
             if theirs != call:
                 fault = mismatch(members.describe(members.own), call,
                                  members.describe(members.here[child]), theirs)
         if not self.is_first:
-            self._send(self._parent, _encode(f"{call}\n{fault}"), self._limit)
+            with self._awaiting(self._parent):
+                self._send(self._parent, _encode(f"{call}\n{fault}"))
         return self.announce(fault)
 
     def announce(self, text: str) -> str:

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 
 from ...common.tensors.devices import is_gpu
-from . import callbacks, streams
+from . import callbacks, native_limits, streams
 from .limits import Limit
 
 IDLE_S = 30.0
@@ -36,6 +36,7 @@ class Work(dist.Work):
 
     def finish(self, error: BaseException | None = None) -> None:
         if error is None:
+            native_limits.follow_call()
             streams.leave(self)
         with self._lock:
             self._error = error

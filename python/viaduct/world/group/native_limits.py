@@ -1,0 +1,88 @@
+"""Keeps PyTorch's own timeouts from firing while a rank waits for a file. Not run on a GPU.
+
+A wait for a store is repeated. A call of a group inside one site can be neither repeated nor seen
+from Python, so those that begin while a file is on its way get more time.
+"""
+from __future__ import annotations
+
+import re
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any, Callable
+
+import torch.distributed as dist
+
+from ... import patches
+from . import registry, watchdog
+from .observers import OBSERVERS
+
+# Finite, so that a hang still ends. The odd part tells an extended timeout from a program's own.
+EXTENSION = timedelta(hours=6, milliseconds=7)
+STORES: list[Any] = []      # NCCL waits there at its first call
+Setting = tuple[timedelta, Callable[[timedelta], None]]     # a timeout, and how to change it
+_TIMED_OUT = re.compile("wait timeout|socket timeout|timed out after", re.IGNORECASE)
+_extended: set[timedelta] = set()
+_lock = threading.RLock()
+
+
+def timeouts_of(group: Any) -> Iterator[Setting]:
+    """Yields the timeouts of those backends of a group of PyTorch that let them change."""
+    for device in group._device_types:
+        with suppress(AttributeError):
+            backend = group._get_backend(device)
+            yield backend.options._timeout, (getattr(backend, "set_timeout", None)
+                                             or backend._set_default_timeout)
+
+
+def _timeouts() -> Iterator[Setting]:
+    for group in list(registry.c10d._world.pg_map):
+        if type(group) is dist.ProcessGroup:
+            yield from timeouts_of(group)
+    for store in STORES:
+        yield store.timeout, store.set_timeout
+
+
+def adjust() -> None:
+    """Extends the timeouts if a file is on its way, and else restores the program's values."""
+    with _lock:
+        if any(observer.expects_files() for observer in OBSERVERS):
+            for timeout, change in _timeouts():
+                if timeout not in _extended:
+                    _extended.add(timeout + EXTENSION)
+                    change(timeout + EXTENSION)
+        elif _extended:
+            for timeout, change in _timeouts():
+                if timeout in _extended:
+                    change(timeout - EXTENSION)
+            _extended.clear()
+
+
+def follow_call() -> None:
+    """Extends them before the program learns of a file from a call that ends."""
+    with _lock:
+        if not _extended:
+            adjust()
+
+
+def patiently(wait: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+    """Repeats a wait for a store that has timed out, if a rank has waited for a file meanwhile."""
+    while True:
+        begin_s = time.monotonic()
+        try:
+            result = wait(*arguments, **keywords)
+        except RuntimeError as error:
+            is_excused = any(observer.excused_until_s() > begin_s for observer in OBSERVERS)
+            if not is_excused or not _TIMED_OUT.search(str(error).partition("\n")[0]):
+                raise
+        else:
+            follow_call()
+            return result
+
+
+def install() -> None:
+    for name in patches.STORE_WAITS:
+        patches.wrap(name, patiently, optional=True)
+    watchdog.repeat(adjust)

@@ -1,0 +1,27 @@
+"""torch.distributed.checkpoint in a process, with hidden folders, a kill and a resume."""
+import json
+
+import harness
+import pytest
+from world.runs import World
+
+PROGRAM = harness.ROOT / "tests/world/scripts/saves_in_process.py"
+
+
+@pytest.mark.parametrize("hub", [False, True], ids=["own_port", "hub_two_nodes_prefix_store"])
+def test_saves_in_a_process(workspace, hub):
+    world = World(workspace, PROGRAM, workspace / "*/ckpt/*/step-*[0-9]", saves="out",
+                  ranks=(1, 2) if hub else (2, 1), resume_args=["out/s-*"], hub=hub,
+                  worker={"env": {"DCP_USE_PREFIX_STORE": str(int(hub))}})
+    world.patience_s *= 3       # it imports PyTorch twelve times
+    if hub:
+        spec = json.loads(world.spec.read_text())
+        spec["sites"][2]["nodes"] = 2
+        world.spec.write_text(json.dumps(spec))
+    run = world.start()
+    joined = [world.join("a"), *(world.join("b", "--node", node) for node in "01")] if hub else []
+    assert len(world.ends(run)["restarts"]) == 1
+    assert not any(each.wait(60) for each in joined)
+    for site in "ab":
+        assert "loads out/s-1 [1, 2, 3]" in world.output(site)
+        assert "loads out/s-3 [3, 6, 9]" in world.output(site)

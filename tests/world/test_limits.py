@@ -1,0 +1,115 @@
+"""No time limit expires while a rank waits for a file, and each does when a rank hangs."""
+import threading
+import time
+from datetime import timedelta
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+from fake import World
+from fake_folder import Folder
+from test_collectives import in_group, loopback  # noqa: F401
+from world import runs
+
+from viaduct.world.group import limits
+from viaduct.world.group.collectives import Collectives
+
+LIMIT_S = 0.1
+
+
+@pytest.fixture
+def folder(monkeypatch):
+    made = Folder(monkeypatch)
+    made.is_awaited = True
+    return made
+
+
+def outlast_limits(folder):
+    """A limit asks for an excuse only when it would expire."""
+    enough = folder.excuses + 4
+    assert any(folder.excuses >= enough or time.sleep(0.01) for _ in range(6000))
+
+
+def test_a_limit_begins_again_after_the_last_wait_for_a_file(folder, monkeypatch):
+    clock = iter([100, 104, 110, 116, 117, 117, 117])
+    monkeypatch.setattr(limits, "time", SimpleNamespace(monotonic=lambda: next(clock)))
+    folder.excused_until_s = lambda: 107
+    limit = limits.Limit(10)
+    assert [limit.left_s() for _ in range(4)] == [6, 7, 1, 0]
+    folder.excused_until_s = lambda: 118
+    assert limits.Limit(0).left_s() == 0
+
+
+def pair(group, late):
+    if group.rank() != late:
+        return group.recv(torch.ones(1), late).wait()
+    return all(group.send(torch.ones(1), to).wait() for to in range(3) if to != late)
+
+
+def closing(group, late):
+    work = group.barrier()
+    group.close(LIMIT_S)
+    return work.wait()
+
+
+CALLS = {"sum": lambda group, late: group.allreduce(torch.ones(1)).wait(),
+         "wait": lambda group, late: group.barrier().wait(timedelta(seconds=LIMIT_S)),
+         "monitored": lambda group, late: group.monitored_barrier() is None,
+         "pair": pair, "closing": closing}
+
+
+@pytest.mark.parametrize("late", range(3))
+@pytest.mark.parametrize("name", CALLS)
+def test_the_others_wait_for_a_rank_that_waits_for_a_file(folder, name, late):
+    def rank(group):
+        if group.rank() == late:
+            outlast_limits(folder)
+        return CALLS[name](group, late)
+    assert in_group(World(2, 1), rank, limit_s=LIMIT_S) == [True] * 3
+
+
+@pytest.mark.parametrize("late", range(3))
+@pytest.mark.parametrize("name", ["sum", "monitored", "pair"])
+def test_a_rank_that_hangs_after_its_file_has_come_is_late(folder, name, late):
+    done = threading.Barrier(3)
+
+    def rank(group):
+        try:
+            if group.rank() != late:
+                return CALLS[name](group, late)
+            outlast_limits(folder)
+            folder.is_awaited = False
+        except RuntimeError as error:
+            return not folder.is_awaited and str(error)
+        finally:
+            done.wait(60)
+    errors = in_group(World(2, 1), rank, limit_s=LIMIT_S)
+    del errors[late]
+    assert all("Timed out" in each or "failed to pass" in each for each in errors)
+    assert name == "pair" or f"rank {late}" in errors[0].lower()
+
+
+def test_a_sum_of_nccl_is_aborted_only_if_it_hangs(folder):
+    def start(is_completed):
+        aborted = threading.Event()
+        work = SimpleNamespace(wait=int, is_completed=is_completed)
+        return aborted, Collectives(None, None, SimpleNamespace(abort=aborted.set))._watch(
+            work, torch.device("cpu"), LIMIT_S)
+    asked = threading.Event()
+    (spared, wait_for_sound), (aborted, wait) = start(lambda: not asked.set()), start(bool)
+    outlast_limits(folder)
+    assert not aborted.is_set()
+    folder.is_awaited = False
+    assert aborted.wait(60) and asked.wait(60)
+    wait_for_sound()
+    assert not spared.is_set()
+    with pytest.raises(RuntimeError, match="Timed out"):
+        wait()
+
+
+def test_the_timeouts_of_pytorch(workspace, forked):
+    world = runs.World(workspace, Path(__file__).with_name("scripts") / "late.py", ranks=(2, 1))
+    world.completed()
+    assert "the group has timed out" in world.output("a", 1)
+    assert "the store has timed out" in world.output("b")
