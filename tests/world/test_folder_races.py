@@ -112,6 +112,27 @@ def test_a_file_that_is_opened_again_after_its_close(start):
             assert run.read(1, "table.npy") == data
 
 
+@pytest.mark.parametrize("size_bytes", [512, 1 << 20])
+@pytest.mark.parametrize("renamed", ["data/order.tmp", "tmp"])
+def test_a_file_that_gets_its_name_while_it_is_mapped(start, renamed, size_bytes):
+    run, final = start(), "data/order.npy"
+    first, target = ("tmp/order.npy", "data") if renamed == "tmp" else (renamed, final)
+    (run.roots[0] / first).parent.mkdir(parents=True)
+    with run.open(0, first, "w+b") as file:
+        file.truncate(size_bytes)
+        mapped = mmap.mmap(file.fileno(), size_bytes)
+    with mapped:
+        mapped[:] = b"1" * size_bytes
+        run.barrier()
+        assert not (run.roots[1] / first).exists()
+        (run.roots[0] / renamed).rename(run.roots[0] / target)
+        run.barrier()
+        assert run.read(1, final) == b"1" * size_bytes
+        mapped[:] = b"2" * size_bytes   # the pages are dirty, so the file keeps its time
+    run.barrier()
+    assert run.read(1, final) == b"2" * size_bytes
+
+
 def test_a_save_on_another_node_has_the_extra_state_of_its_step(start, monkeypatch):
     run, note = start((2,), has_nodes=True), changes.Changes._note
     first = run.copies[0]._keeper._nodes.own._changes

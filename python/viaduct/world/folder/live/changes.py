@@ -19,7 +19,7 @@ _OVERFLOW, _UNWATCHED, _IS_DIR = 0x4000, 0x8000, 0x40000000
 _ONLY_FOLDER = 0x7000000            # follows no link, and ignores files that have lost their name
 _EVENT = struct.Struct("iIII")
 # What is known of a path. With FOLDER, all its contents are among the hints too.
-WRITTEN, CLOSED, FOLDER, OPEN, APPENDED = (1 << bit for bit in range(5))
+WRITTEN, CLOSED, FOLDER, OPEN, APPENDED, RENAMED = (1 << bit for bit in range(6))
 Hints = dict[str, int]
 
 
@@ -58,7 +58,7 @@ class Changes:
             watched = nearest
         self._watch(ROOT)
 
-    def _watch(self, top: str, again: bool = False) -> None:
+    def _watch(self, top: str, again: bool = False, flags: int = 0) -> None:
         """Reports all in a new folder, because that may have been written before the watch."""
         folders = [top]
         while folders:
@@ -69,7 +69,7 @@ class Changes:
             self._folders[watch] = folder
             self._hint(folder, FOLDER)
             for path, is_folder in disk.children(self._root, folder):
-                self._hint(path)
+                self._hint(path, flags)
                 folders += [path] * is_folder
             entries.check_count(len(self.hints) // 2)       # a rename has two hints
 
@@ -112,7 +112,7 @@ class Changes:
             if mask & _MOVED_FROM:
                 self._unwatch(path)
             elif mask & (_MOVED_TO | _CREATED):
-                self._watch(path)
+                self._watch(path, flags=RENAMED if mask & _MOVED_TO else 0)
 
     def _note_file(self, path: str, mask: int, cookie: int) -> None:
         flags = self.hints.get(path, 0)
@@ -120,8 +120,9 @@ class Changes:
             self._moved = cookie, flags
         if mask & _NAMES:
             flags = self._moved[1] if mask & _MOVED_TO and cookie == self._moved[0] else 0
+            flags |= RENAMED if mask & _MOVED_TO else 0
         elif mask & _MODIFIED:
-            flags = flags & ~CLOSED | WRITTEN
+            flags = flags & ~(CLOSED | RENAMED) | WRITTEN
         elif mask & _CLOSED:
             flags |= CLOSED
         self.hints[path] = flags
@@ -155,5 +156,8 @@ class Changes:
         self._open.update(writers.open_files(self._root, doubted.union(asked) - self._open.keys()))
         for path in self._open:
             self._hint(path, OPEN)
+            # Programs give a finished file its name before they close or unmap it.
+            if self.hints[path] & RENAMED and not names.is_log(path):
+                self._hint(path, CLOSED)
         hints, self.hints, self.is_urgent = self.hints, {}, False
         return hints
