@@ -137,6 +137,44 @@ group_llama_factory() {
     imports_from llama_factory llamafactory.train.tuner
 }
 
+# ultralytics and mmengine share OpenCV and Matplotlib.
+group_vision() {
+    need frameworks
+    install_into vision --no-deps ultralytics polars polars-runtime-32 mmengine addict termcolor \
+        yapf platformdirs opencv-python-headless matplotlib contourpy cycler fonttools kiwisolver \
+        pyparsing
+    YOLO_OFFLINE=true YOLO_AUTOINSTALL=false YOLO_CONFIG_DIR=$venv/vision/settings \
+        imports_from vision 'ultralytics.models.yolo, polars, mmengine.runner'
+}
+
+group_speechbrain() {
+    need frameworks
+    install_into speechbrain --no-deps speechbrain hyperpyyaml 'ruamel.yaml<0.19' joblib \
+        cloudpickle scipy sentencepiece soundfile cffi pycparser torchaudio
+    imports_from speechbrain speechbrain
+}
+
+group_keras() {
+    need frameworks
+    install_into keras --no-deps keras absl-py namex h5py optree
+    KERAS_BACKEND=torch KERAS_HOME=$venv/keras/settings imports_from keras keras
+}
+
+# It asks for an older PyTorch, but works with ours. It imports the clients of two clouds.
+group_olmo() {
+    need frameworks
+    install_into olmo boto3 google-cloud-storage bettermap dataclass-extensions importlib-resources
+    install_into olmo --no-deps ai2-olmo-core cached-path
+    imports_from olmo olmo_core.train
+}
+
+group_torchtnt() {
+    need rare_frameworks
+    install_into torchtnt pyre-extensions tabulate 'setuptools<81'
+    install_into torchtnt --no-deps torchtnt
+    imports_from torchtnt torchtnt.framework.callbacks.dcp_saver
+}
+
 # Other programs that read what Viaduct writes.
 group_tools() {
     need models

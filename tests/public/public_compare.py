@@ -3,27 +3,36 @@ from __future__ import annotations
 
 import re
 import zipfile
+from collections import Counter
 from pathlib import Path
 
 import pytest
 from public_programs import STEPS_BETWEEN_SAVES
 from public_trial import PASSES_BEFORE_FAULT, Trial
 
+TIME_IN_NAME = re.compile(r"\d{8}[-_]\d{6}(-\w{6})?|(?<=CKPT\+)[-+\d]+")
+
 
 def files(folder: Path) -> dict[str, Path]:
-    """TensorBoard puts the time and the process id into its names."""
-    return {re.sub(r"tfevents\..*", "tfevents", str(path.relative_to(folder))): path
-            for path in folder.rglob("*") if path.is_file()}
+    """Names without their times. Those that then are equal get numbers, except TensorBoard's."""
+    found: dict[str, Path] = {}
+    seen: Counter[str] = Counter()
+    for path in sorted(filter(Path.is_file, folder.rglob("*"))):
+        name = TIME_IN_NAME.sub("TIME", str(path.relative_to(folder)))
+        seen[name] += 1
+        found[re.sub(r"tfevents\..*", "tfevents", f"{name} #{seen[name]}")] = path
+    return found
 
 
 def tensors(path: Path) -> list[bytes]:
     """The bytes of a file's tensors. The pickle beside them may hold times and paths."""
-    if path.suffix == ".safetensors":
+    if path.suffix in (".safetensors", ".distcp", ".h5", ".npy"):
         return [path.read_bytes()]
     if not zipfile.is_zipfile(path):
         return []
     with zipfile.ZipFile(path) as archive:
-        return [archive.read(name) for name in archive.namelist() if "/data/" in name]
+        return [archive.read(name) for name in archive.namelist()
+                if "/data/" in name or name.endswith(".h5")]
 
 
 def expected_losses(trial: Trial, oracle: Trial, start: int, rank: int) -> list[float]:

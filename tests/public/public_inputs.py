@@ -1,4 +1,4 @@
-"""Writes the tiny model and the texts that the public programs train on."""
+"""Writes the tiny models, the texts and the pictures that the public programs train on."""
 from __future__ import annotations
 
 import json
@@ -6,6 +6,7 @@ import random
 from pathlib import Path
 
 import numpy as np
+from PIL import Image
 from safetensors.numpy import save_file
 from tokenizers import Tokenizer, models, pre_tokenizers
 
@@ -43,6 +44,24 @@ def write_model(folder: Path) -> None:
               folder / "model.safetensors", {"format": "pt"})
 
 
+def write_detection(folder: Path) -> None:
+    """Writes a detector of three layers for ultralytics, and noise with one white box in it."""
+    write_json(folder / "detector.yaml", {
+        "nc": 1, "backbone": [[-1, 1, "Conv", [8, 3, 2]]] * 3, "head": [[[2], 1, "Detect", [1]]]})
+    boxes, generator = folder / "boxes", np.random.default_rng(0)
+    write_json(boxes / "data.yaml", {"train": "images", "val": "images", "names": ["box"]})
+    for made in boxes / "images", boxes / "labels", folder / "Ultralytics":
+        made.mkdir()
+    for number in range(24):
+        pixels = generator.integers(0, 128, (64, 64, 3), np.uint8)
+        x, y = generator.integers(16, 48, 2)
+        pixels[y - 16:y + 16, x - 16:x + 16] = 255
+        Image.fromarray(pixels).save(boxes / f"images/{number}.png")
+        (boxes / f"labels/{number}.txt").write_text(f"0 {x / 64} {y / 64} 0.5 0.5\n")
+    # It downloads a missing font even with YOLO_OFFLINE. Without plots, it never reads it.
+    (folder / "Ultralytics/Arial.ttf").touch()
+
+
 def write_inputs(folder: Path) -> None:
     generator = random.Random(0)
 
@@ -51,6 +70,8 @@ def write_inputs(folder: Path) -> None:
                  for name in columns} for _ in range(96)]
 
     write_model(folder / "llama")
+    write_detection(folder)
+    np.random.default_rng(0).integers(3, len(WORDS), 1024, np.uint16).tofile(folder / "tokens.npy")
     write_json(folder / "texts/train.json", rows("text"))
     write_json(folder / "pairs/train.json", rows("prompt", "chosen", "rejected"))
     write_json(folder / "dataset_info.json", {"pairs": {

@@ -15,11 +15,11 @@ class Program:
 
     command: str
     resume_args: str
-    packages: str = ""          # its group in tests/oracle/venv.sh, if that has a folder
+    packages: str = ""          # its group in tests/oracle/venv.sh, and that group's folder
     oracle_command: str = ""    # what torchrun starts, if `command` is a launcher
     folder: str = "out"
     environment: dict[str, str] = field(default_factory=dict)
-    resumes_exactly: bool = True
+    resumes_exactly: bool = True    # with the same losses, and with no further log file
 
 
 def words(command: str, inputs: Path, ranks: int) -> list[str]:
@@ -45,7 +45,12 @@ def zero(stage: int) -> Program:
                    environment={"DS_ACCELERATOR": "cpu"})
 
 
-PROGRAMS = {
+def saved_in_background(last_file: str) -> dict[str, str]:
+    """Tells the probe which file ends each save before a fault. {} stands for the step."""
+    return {"PROBE_SAVED": " ".join(last_file.format(n * STEPS_BETWEEN_SAVES) for n in (1, 2))}
+
+
+FOR_COLLECTIVES = {
     "zero3": zero(3),
     "zero2": zero(2),
     # By these options, `trl` starts torchrun or `accelerate launch`.
@@ -76,3 +81,29 @@ PROGRAMS = {
         "--trainer.callbacks.save_last true", "--ckpt_path out/saves/last.ckpt", "litgpt",
         resumes_exactly=False),
 }
+# These rely on a shared disk.
+FOR_FILES = {
+    # Each rank looks for rank 0's best.pt after a broadcast, and validates it.
+    "ultralytics": Program(
+        "python3 @PROGRAMS/yolo_on_cpus.py detect train model=@INPUTS/detector.yaml "
+        "data=@INPUTS/boxes/data.yaml save_dir=out epochs=3 batch=6 nbs=6 imgsz=64 device=cpu "
+        "optimizer=SGD amp=False plots=False save_period=1", "resume=out/weights/last.pt", "vision",
+        environment={"YOLO_OFFLINE": "true", "YOLO_AUTOINSTALL": "false",
+                     "ULTRALYTICS_API_KEY": ""}, resumes_exactly=False),
+    "speechbrain": Program(
+        "python3 @PROGRAMS/brain.py @PROGRAMS/brain.yaml --device cpu --distributed_backend gloo "
+        "--noprogressbar", "", "speechbrain"),
+    "mmengine": Program(
+        "python3 @PROGRAMS/mm_runner.py --collect-dir out/parts", "--resume", "vision",
+        environment={"TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD": "1"},    # its saves hold its own classes
+        resumes_exactly=False),
+    "torchtitan": Program(
+        "python3 @PROGRAMS/titan_on_cpus.py @INPUTS --module __main__ --config tiny "
+        "--output-dir out", "", "rare_frameworks",
+        environment=saved_in_background("out/checkpoint/step-{}/.metadata"), resumes_exactly=False),
+    "keras": Program("python3 @PROGRAMS/keras_fit.py", "", "keras",
+                     environment={"KERAS_BACKEND": "torch"}, resumes_exactly=False),
+    "olmo-core": Program("python3 @PROGRAMS/olmo.py @INPUTS", "", "olmo", resumes_exactly=False),
+    "torchtnt": Program("python3 @PROGRAMS/tnt.py", "", "torchtnt"),
+}
+PROGRAMS = {**FOR_COLLECTIVES, **FOR_FILES}

@@ -42,7 +42,8 @@ class Trial:
             "HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "DO_NOT_TRACK": "1",
             "AWS_EC2_METADATA_DISABLED": "true", "OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "0",
             "TORCHDYNAMO_DISABLE": "1", "PYTHONDONTWRITEBYTECODE": "",
-            **self.program.environment}
+            "NO_GCE_CHECK": "true", "WANDB_MODE": "disabled", "YOLO_CONFIG_DIR": str(self.inputs),
+            "KERAS_HOME": str(self.inputs / "cache"), **self.program.environment}
 
     def refuse_restart(self, start: int) -> None:
         """For the condition of a wait: a restart after `start` that no fault has caused fails."""

@@ -2,6 +2,8 @@
 
 Each rank appends the loss of each backward pass to $PROBE_FOLDER/losses-START-RANK. If the file
 hold-START names a number of passes, the rank stops after so many, until the test kills it.
+For a program that saves in the background, $PROBE_SAVED has a pattern for each start. It matches
+the last file of the save that must be complete before that stop.
 """
 from __future__ import annotations
 
@@ -11,6 +13,14 @@ import sys
 import time
 from pathlib import Path
 from typing import Any, Callable
+
+
+def wait_for_save(start: int) -> None:
+    """Makes a step long, as it is with a real model. Tiny steps would outrun the save."""
+    if patterns := os.environ.get("PROBE_SAVED", "").split():
+        while not any(Path().glob(patterns[start])):
+            time.sleep(0.1)
+        time.sleep(2)    # the savers return after their last file
 
 
 def watched(backward: Callable[..., None]) -> Callable[..., None]:
@@ -28,6 +38,8 @@ def watched(backward: Callable[..., None]) -> Callable[..., None]:
         if hold.exists() and passes == int(hold.read_text()):
             (folder / f"held-{start}-{rank}").symlink_to(str(os.getpid()))
             time.sleep(3600)
+        if hold.exists() and passes >= int(hold.read_text()) - 2:
+            wait_for_save(start)
         passes += 1
         with (folder / f"losses-{start}-{rank}").open("a") as file:
             print(loss.item(), file=file)
