@@ -152,7 +152,7 @@ void backup_temporary_close(struct backup_temporary *t);
 
 /* ---- uploader.c ---- */
 /* `viaduct uploader --run DIR --store ADDRESS`. Once this file is there, it tries once more and
- * ends. */
+ * ends. If the file is not empty, it waits for no other site. */
 #define BACKUP_END_FILE "state/uploads-end"
 /* With `--request FILE` in place of --store, it answers one request in this folder, and ends. */
 #define BACKUP_REQUESTS_DIR "state/restore"

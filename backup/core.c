@@ -218,12 +218,13 @@ bool lag_is_overdue(struct lag *l, uint64_t whole_steps, bool lags, uint64_t now
 /* A listing shows no progress while one object is sent, or while the last batch is read back. */
 bool turn_waits(struct turn *t, struct turn_view v, uint64_t now_ms)
 {
-    enum { SLOW_BYTES_PER_MS = 10000 };
+    enum { SLOW_BYTES_PER_MS = 10000, UNSEEN_MAX_MS = 840000 };
     if (!t->began_ms || v.absent_bytes < t->least_absent_bytes)
         *t = (struct turn){t->began_ms ? t->began_ms : now_ms, now_ms, v.absent_bytes};
     const uint64_t unseen_bytes = v.largest_bytes + v.begun_bytes / SEND_BATCHES_MAX;
     if (v.begun_bytes >= TURN_LEAST_BYTES)
-        return now_ms - t->progress_ms < TURN_STUCK_MS + unseen_bytes / SLOW_BYTES_PER_MS;
+        return now_ms - t->progress_ms <
+               TURN_STUCK_MS + MIN(unseen_bytes / SLOW_BYTES_PER_MS, (uint64_t)UNSEEN_MAX_MS);
     return v.lacking_bytes >= TURN_LEAST_BYTES &&
            now_ms - t->began_ms < (uint64_t)v.sites_before * TURN_MS;
 }

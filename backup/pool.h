@@ -47,8 +47,9 @@ bool pool_has_garbage(const struct backup_catalog *c, const char *job);
 struct pool_upload {
     const char *dir, *root;
     const struct backup_copy *copy;
-    bool is_pinned;   /* `dir` is a private folder of hard links */
-    bool takes_turns; /* other machines upload the same contents */
+    bool is_pinned; /* `dir` is a private folder of hard links */
+    /* If other machines upload the same contents: the run's directory. Else NULL. */
+    const char *turns_of;
 };
 /* Writes the copy's list, and uploads and verifies the objects that no verified copy has.
  * *rest: the files for the copy's own folder; the caller frees them, also after an error. */

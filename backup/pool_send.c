@@ -98,11 +98,21 @@ static struct turn_view view_of(const struct sending *s)
     return v;
 }
 
+/* A site whose machine is taken away has only seconds for its last upload. */
+static bool may_wait(const struct pool_upload *u)
+{
+    char end_file[PATH_MAX + 32];
+    if (!u->turns_of)
+        return false;
+    (void)snprintf(end_file, sizeof end_file, "%s/" BACKUP_END_FILE, u->turns_of);
+    return fs_real.size(fs_real.state, end_file) <= 0;
+}
+
 static int await_turn(struct sending *s, struct err *err)
 {
     struct turn turn = {0};
     TRY(look(s, err));
-    for (unsigned pause_s = 1; s->u->takes_turns && turn_waits(&turn, view_of(s), clock_now_ms());
+    for (unsigned pause_s = 1; may_wait(s->u) && turn_waits(&turn, view_of(s), clock_now_ms());
          pause_s++) {
         sleep(MIN(pause_s, (unsigned)PAUSE_MAX_S));
         TRY(look(s, err));

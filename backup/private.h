@@ -118,9 +118,9 @@ int request_answer(const char *run_dir, const struct job_spec *spec, const char 
 /* Uploads and verifies files, a manifest last. */
 int send_files(const char *dir, const char *address, const struct store_files *files,
                struct err *err);
-/* Uploads, verifies and marks a local checkpoint. takes_turns: as in struct pool_upload. */
-int send_copy(const char *dir, const char *root, const struct backup_copy *copy, bool takes_turns,
-              struct err *err);
+/* Uploads, verifies and marks a local checkpoint. turns_of: as in struct pool_upload. */
+int send_copy(const char *dir, const char *root, const struct backup_copy *copy,
+              const char *turns_of, struct err *err);
 int send_mark(const char *root, const struct backup_copy *copy, const char *mark, struct err *err);
 
 /* ---- sites.c ---- */

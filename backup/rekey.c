@@ -79,7 +79,7 @@ static int send_twin(const char *root, const struct backup_copy *old, const stru
     TRY(shelf_describe(dir, twin, err));
     int rc = copy_is_equal(twin, old)
                  ? err_set(err, ERR_TEMPORARY, "both copies would have one name; try again")
-                 : send_copy(dir, root, twin, false, err);
+                 : send_copy(dir, root, twin, NULL, err);
     store_files_fini(&twin->files);
     return rc;
 }

@@ -102,14 +102,14 @@ int send_files(const char *dir, const char *address, const struct store_files *f
     return rc;
 }
 
-int send_copy(const char *dir, const char *root, const struct backup_copy *copy, bool takes_turns,
-              struct err *err)
+int send_copy(const char *dir, const char *root, const struct backup_copy *copy,
+              const char *turns_of, struct err *err)
 {
     char address[PATH_MAX];
     struct backup_temporary links;
     struct store_files rest = {0};
     const bool is_pinned = pin(dir, &copy->files, &links);
-    const struct pool_upload u = {is_pinned ? links.path : dir, root, copy, is_pinned, takes_turns};
+    const struct pool_upload u = {is_pinned ? links.path : dir, root, copy, is_pinned, turns_of};
     int rc = copy->is_pooled ? pool_send(&u, &rest, err) : 0;
     if (rc == 0)
         rc = send_files(u.dir, backup_address(root, copy, "", address),

@@ -195,7 +195,7 @@ static int send_checkpoint(struct pass *p, const char *dir, const struct backup_
     char address[PATH_MAX];
     struct sync *s = p->s;
     TRY(clear_place(p, local, err));
-    TRY(send_copy(dir, s->root, local, s->site != NULL, err));
+    TRY(send_copy(dir, s->root, local, s->site ? s->run_dir : NULL, err));
     p->sent = *local;
     s->tell(s, "stored", local->steps, backup_address(s->root, local, "", address));
     return AGAIN;

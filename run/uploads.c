@@ -184,7 +184,7 @@ int uploads_finish(struct uploads *u, struct opened_run *run, bool hurry, bool w
         return 0;
     restart(u, UINT64_MAX);
     (void)snprintf(path, sizeof path, "%s/" BACKUP_END_FILE, u->dir);
-    bool told = fs_write_file(&fs_real, path, "", 0, &none) == 0;
+    bool told = fs_write_file(&fs_real, path, "!", hurry, &none) == 0;
     interrupted = 0;
     for (unsigned i = 0; i < ARRAY_LEN(signals); i++)
         sigaction(signals[i], process_ignores(signals[i]) ? NULL : &act, &before[i]);

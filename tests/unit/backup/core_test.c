@@ -158,6 +158,8 @@ static void test_a_site_waits_for_another_upload_only_while_that_advances(void *
     v.absent_bytes = all / 2;
     assert_false(turn_waits(&t, v, 2 * late_ms));
     assert_false(turn_waits(&(struct turn){0}, (struct turn_view){1, 99, 99, 99, 99}, 1));
+    v.largest_bytes = 1ull << 40;
+    assert_false(turn_waits(&t, v, late_ms + 900000));
 }
 
 int main(void)
