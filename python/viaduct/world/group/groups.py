@@ -82,7 +82,8 @@ class Groups:
             native_limits.adjust()
             return native, its_store
         for _, change in native_limits.timeouts_of(native):     # Collectives watches its calls
-            change(NO_LIMIT)
+            # An alarm cannot abort gloo, so its own timeout must end a hang.
+            change(timeout + native_limits.EXTENSION if backend == "gloo" else NO_LIMIT)
         gloo = None if len(here) == 1 else dist.ProcessGroupGloo(
             dist.PrefixStore("host", site_store), at, len(here), max(timeout, START_LIMIT))
 
