@@ -45,7 +45,7 @@ LATER += $(patsubst %,tests/compress/test_compress_%.py,gate language onnx) \
 # ---- `make test-ci`: all others, so CI runs a new program unless LATER names it ----
 # `make lint` holds the programs of CI to this sum of their rows in tests/costs.txt.
 # With it and the preparation, .ci/run stays within 35 minutes on two cores of a Xeon with 2 GHz.
-CI_CORE_MINUTES := 45
+CI_CORE_MINUTES := 48
 
 TIER_test := $(filter $(QUICK),$(TESTS))
 TIER_test-ci := $(filter-out $(QUICK) $(LATER),$(TESTS))
