@@ -131,7 +131,9 @@ static enum verdict meet_socket(struct tries *t, const struct stat *node)
 {
     if (!may_be_placeholder(t->name, node))
         return NO_PLACEHOLDER;
-    if ((t->open_flags & O_TRUNC) && (t->open_flags & O_ACCMODE) != O_RDONLY) {
+    /* One further name is Viaduct's. Any others must get the new content too, so they wait. */
+    if ((t->open_flags & O_TRUNC) && (t->open_flags & O_ACCMODE) != O_RDONLY &&
+        node->st_nlink <= 2) {
         int64_t size = ask_size(t->name, node);
         if (size == SIZE_FAILED)
             return fail_with(EIO);

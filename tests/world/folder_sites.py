@@ -162,11 +162,14 @@ class Run:
             except OSError as error:
                 if error.errno != errno.ENXIO:
                     raise
-            if "w" in mode:
-                path.resolve().unlink()
-            elif stat.S_ISSOCK((status := path.stat()).st_mode):
-                if (other := self._ask(site, "await", status.st_ino)) and mode == "rb":
-                    path = other
+            if not stat.S_ISSOCK((status := path.stat()).st_mode):
+                continue
+            if "w" in mode and status.st_nlink <= 2:
+                (empty := self.folder / f"empty-{site}").touch()
+                empty.chmod(status.st_mode & 0o777)
+                empty.replace(path.resolve())
+            elif (other := self._ask(site, "await", status.st_ino)) and mode == "rb":
+                path = other
         inode = os.fstat(file.fileno()).st_ino
         for rank in self.places[0].ranks_of(site) if mode != "rb" and self.starts else ():
             with open(f"{self.nodes[rank]}/appends", "r+b") as table:

@@ -137,6 +137,14 @@ def test_overwriting_does_not_wait(site, call):
     assert (site.work / "link").is_symlink()
 
 
+def test_overwriting_keeps_hard_links_and_so_waits(site):
+    site.announce()
+    for name in "kept", "best":
+        os.link(site.folder / "save", site.work / name)
+    site.python("os.write(os.open('out/save', os.O_WRONLY | os.O_TRUNC), b'new')")
+    assert ((site.folder / "save").read_bytes(), site.waits) == (b"new", 1)
+
+
 def test_real_sockets_and_other_errors_stay_as_they_are(site):
     code = """
         os.mknod(path, stat.S_IFSOCK | 0o600)

@@ -127,10 +127,10 @@ class Arrivals:
     def place(self, arrival: Arrival) -> None:
         if not (made := arrival.made):
             return
+        node = disk.look(arrival.node.parent, arrival.node.name)    # the program may touch it
         if not arrival.is_whole:
             with open(made, "ab") as file:
                 file.writelines(arrival.lines)
-            node = disk.look(arrival.node.parent, arrival.node.name)    # the program may touch it
             placing.set_attributes(made, node)
         found = disk.look(made.parent, made.name)
         fingerprint = tails.fingerprint_of(made, arrival.path, found._replace(
@@ -141,8 +141,12 @@ class Arrivals:
             os.link(made, link := self._supply.scratch.new_path())
             if placing.put(link, target, shown.found):
                 placing.set_time(target.parent, folder.mtime_ns)    # programs sort saves by it
-                self._mirror.set(path, shown._replace(found=found, fingerprint=fingerprint))
+                # With the earlier mode and time, so that the next look sees a change of them.
+                known = found._replace(mode=shown.found.mode, mtime_ns=shown.found.mtime_ns)
+                self._mirror.set(path, shown._replace(found=known, fingerprint=fingerprint))
             link.unlink(missing_ok=True)
+        if (last := disk.look(arrival.node.parent, arrival.node.name)) != node:
+            placing.set_attributes(made, last)
         with self._supply.catalog.changed:
             arrival.is_whole = True
             arrival.used_s = time.monotonic() - (0 if arrival.readers else OPEN_S)

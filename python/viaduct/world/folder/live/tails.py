@@ -80,7 +80,8 @@ def _extend(root: Path, mirror: Mirror, growth: Growth) -> bool:
                 mirror.unsent[growth.path] = mirror.unsent.get(growth.path, b"") + own
             known_bytes = begin + count
         placing.set_time(path, growth.mtime_ns)
-        found = disk.entry_of(FILE, os.fstat(fd))._replace(size_bytes=known_bytes)
+        found = disk.entry_of(FILE, os.fstat(fd))._replace(size_bytes=known_bytes,
+                                                           mode=shown.found.mode)
     mirror.set(growth.path, shown._replace(
         found=found, has_grown=True, is_appended=growth.is_append,
         fingerprint=fingerprint(path, known_bytes)))
