@@ -56,6 +56,8 @@ class Look:
             self._next += self._mirror.children(path)
         self._next += [*self._mirror.names(now.inode), *self._mirror.names(before.inode)]
         self._names.setdefault(now.inode, []).append(path)
+        if (first := self.found.get(self._names[now.inode][0], now)).kind == now.kind == FILE:
+            now = first     # the names of one file must get the same version
         self.found[path] = now
         return now
 
@@ -216,7 +218,8 @@ class Look:
         for path, (new, source) in self._puts.items():
             if new.entry.kind == GONE:
                 new = Shown(Entry(GONE, content=moved.get(path, "")))
-            elif path in written_again and not (source or names.is_log(path) or new.has_grown):
+            elif path in written_again and not (source or names.is_log(path) or new.has_grown
+                                                or self._names[new.found.inode][1:]):
                 continue
             puts.append(self._put(path, new, source, union.tag(replica.site, clock[replica.site])))
         growths = [Growth(path, shown.entry.inode, shown.found.size_bytes, True,

@@ -33,6 +33,8 @@ class Replica:
         self._lost: set[Key] = set()
         supply.catalog.need(keys_of(base.values()), FOLDER, 1)
         journal.replace(BATCHES, [self.ledger.dump()])
+        journal.append(CONTENTS, [(key, pieces) for key in keys_of(base.values())
+                                  if len(pieces := supply.catalog.pieces(key)) > 1])
         supply.stager.announce = self._announce
         supply.wires.listen(KEY, {"batch": self._receive})
 
@@ -51,8 +53,9 @@ class Replica:
     def publish(self, batch: Batch, lent: Sequence[tuple[int, int]]) -> None:
         """Sends and applies an own batch. lent: the inodes of new entries, and the disk's."""
         with self._writing:
-            if (state := batch.state()).puts:
+            if lent:    # also of a log, which may get the name of state
                 self._journal.append(CONTENTS, lent)
+            if (state := batch.state()).puts:
                 self._journal.append(BATCHES, [ledger.encode(state)[0]])
                 self._written_puts += len(state.puts)
             self.history.add(state)
