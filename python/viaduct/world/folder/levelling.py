@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import collections
+import contextlib
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -39,6 +40,15 @@ def place(root: Path, catalog: Catalog, own: Listing, whole: Listing, aside: Asi
                                       entry.size_bytes)):
                 aside.take(path)
         incoming.place(new)
+
+
+def level_modes(root: Path, whole: Listing) -> None:
+    """Gives the program's files equal modes, since a kill may have cut off a chmod."""
+    for path, entry in whole.items():
+        if (entry.step or entry.kind == LOG) and (found := disk.look(root, path)).has_bytes and (
+                found.mode != entry.mode):
+            with contextlib.suppress(PermissionError):
+                (root / path).chmod(entry.mode | 0o400)
 
 
 def level(root: Path, gatherer: Gatherer, found: Listing | None, aside: Aside) -> Listing:

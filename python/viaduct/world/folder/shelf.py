@@ -35,9 +35,11 @@ def folder_of(site: str) -> Path:
 
 
 def without_logs(claims: Claims, logs: Collection[str]) -> Claims:
-    return {path: versions for path, versions in claims.items()
-            if not ((path in logs or names.is_log(path))
-                    and versions[union.winner(versions)].has_bytes)}
+    """Leaves out the logs, but not a folder or a link that has got the name of one."""
+    kept = {path: {tag: entry for tag, entry in versions.items() if not entry.has_bytes}
+            if path in logs or names.is_log(path) else versions
+            for path, versions in claims.items()}
+    return {path: versions for path, versions in kept.items() if versions}
 
 
 def _is_whole(listing: Listing) -> bool:

@@ -87,6 +87,8 @@ class Starter:
             found = disk.scan(root) if is_first else restoring.reset(root, shelf.newest, logs,
                                                                      aside)
         base = levelling.level(root, shelf.gatherer, found, aside)
+        if found is not None and not is_first:
+            levelling.level_modes(root, base)
         tell_aside(self._link, shelf, aside,
                    "another site has other files of these names" if is_first else
                    f"the run goes on from the files of step {shelf.step}" if shelf.step else

@@ -78,7 +78,10 @@ class Look:
             return
         if now.kind == FILE and source and self._is_lost(old, path != source):
             old = NOTHING
-        if self._is_same(path, now, old, flags) and (kind == LOG or not old.has_grown):
+        # State needs all its bytes in its entry, and so do the other names of its file.
+        needs_entry = old.has_grown and now.kind == FILE and not all(
+            map(self._parts.roles.is_log, self._names[now.inode]))
+        if not needs_entry and self._is_same(path, now, old, flags):
             new, is_touched = old, now.mtime_ns != old.found.mtime_ns
         elif kind == LOG and self._has_grown(path, now, old, flags):
             new, is_touched = self._grow(path, now, old, flags), False
