@@ -15,7 +15,7 @@ static void check_list(const char *lines, size_t at)
         return;
     char *list = pool_list_encode(&written);
     read.list_bytes = strlen(list);
-    list[at / 2 % read.list_bytes] ^= (char)(at % 2);
+    ((uint8_t *)list)[at / 2 % read.list_bytes] ^= (uint8_t)(at % 2);
     pool_list_decode(&read, list, read.list_bytes);
     CHECK(read.objects.count == written.objects.count || (at % 2 && !read.objects.count));
     store_files_fini(&written.objects);
