@@ -49,8 +49,9 @@ dist.barrier()
     assert "calls do not match" in text and "site a has best.pt, which site b lacks" in text
 
 
-@pytest.mark.parametrize(("line", "path"), [("open('scratch/1/b', 'w')", "scratch/1"),
-                                            ("import helper", "helper.py")])
+@pytest.mark.parametrize(("line", "path"), [
+    ("import os; open('scratch/1/' + os.environ['RANK'], 'w')", "scratch/1"),
+    ("import helper", "helper.py")])
 def test_a_folder_or_module_of_another_site_is_named(workspace, forked, line, path):
     world = world_of(workspace, f"import sys\nsys.path.append('')\n{line}")
     write(world.site("a"), {"scratch/1/a": "", "helper.py": ""})
