@@ -38,6 +38,9 @@ void read_sizes(struct job *job, const struct tree *root); /* sizes.c; after rea
 void choose_servers(struct job_spec *s, uint32_t open_sites);
 /* unused.c: warnings of keys without effect, for a spec without errors. */
 void warn_whole(struct job *job, const struct tree *root);
+void warning_at(struct job *job, const struct tree *where, const char *path, const char *hint,
+                const char *text);
+void warn_arguments(struct job *job, const struct tree *root); /* arguments.c */
 /* Why train.optimizer, or a key below it, has no effect in this run; else NULL. */
 const char *optimizer_key_is_idle(const struct job_spec *s, const char *path);
 /* serve.c: fills job_spec.serve. */

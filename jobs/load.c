@@ -202,6 +202,27 @@ static void expand(struct job *job, struct expansion *e, struct tree *t, const c
         t->text = written;
 }
 
+/* Templates quote their numbers, and inside braces YAML needs quotes around ${RANKS}.
+ * k: the key of t; NULL for the root. */
+static void unquote_numbers(struct tree *t, const struct key *k)
+{
+    struct tree bare = *t;
+    double v;
+    bare.plain = true;
+    if (k && (k->type == KEY_INT || k->type == KEY_INTS || k->type == KEY_NUMBER ||
+              k->type == KEY_STEPS))
+        t->plain |= scalar_number(&bare, &v);
+    for (uint32_t i = 0; i < t->count; i++) {
+        char path[200];
+        const char *name = t->kind == TREE_MAP ? t->key[i]->text : NULL;
+        snprintf(path, sizeof path, "%.100s%s%.80s", k ? k->path : "", k && name ? "." : "",
+                 name ? name : "[]");
+        const struct key *below = k && k->type == KEY_INTS ? k : key_find(path);
+        if (below)
+            unquote_numbers(t->item[i], below);
+    }
+}
+
 /* ---- overrides ---- */
 static bool put(struct job *job, struct tree *map, const char *name, struct tree *value)
 {
@@ -382,6 +403,21 @@ static int first_problem(const struct job *job, const char *name, struct err *er
                    p->text, more);
 }
 
+static bool names_mode(const struct tree *t)
+{
+    return scalar_is(t, "torchrun") || scalar_is(t, "script");
+}
+
+/* The rules over several keys depend on the mode. Those of another mode would add false errors. */
+static bool is_mode_misspelt(const struct tree *root)
+{
+    const struct tree *mode = tree_at(root, "parallel");
+    for (uint32_t i = 0; !mode && i < root->count; i++)
+        if (root->key[i]->text && !key_find(root->key[i]->text) && names_mode(root->item[i]))
+            return true;
+    return mode && mode->kind != TREE_MAP && !names_mode(mode) && !scalar_is(mode, "auto");
+}
+
 static int load(struct job *job, const char *file, const char *text, size_t size,
                 const char *beside, const char *const *overrides, unsigned override_count,
                 bool check_files, struct err *err)
@@ -399,17 +435,18 @@ static int load(struct job *job, const char *file, const char *text, size_t size
         for (unsigned i = 0; i < override_count; i++)
             override_one(job, root, overrides[i]);
         struct expansion e = {.beside = beside,
-                              .has_commands = scalar_is(tree_at(root, "parallel"), "torchrun") ||
-                                              scalar_is(tree_at(root, "parallel"), "script"),
+                              .has_commands = names_mode(tree_at(root, "parallel")),
                               .value = malloc(ARGUMENT_BYTES_MAX + 2)};
         CHECK(e.value != NULL);
         expand(job, &e, root, "");
         free(e.value);
+        unquote_numbers(root, NULL);
         private_collect(job, root);
         job->problems.own = job->problems.count;
         check_map(job, root, "", "");
         job->problems.own = job->problems.count;
-        check_whole(job, root, check_files);
+        if (!job->problems.errors || !is_mode_misspelt(root))
+            check_whole(job, root, check_files);
     }
     if (job->resolved_yaml && strlen(job->resolved_yaml) > TREE_BYTES_MAX)
         problem_at(job, NULL, "", NULL, "with its defaults, %s is above 1 MiB", name);

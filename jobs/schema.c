@@ -10,6 +10,13 @@
     "\"^([1-9][0-9]{0,8}s|[1-9][0-9]{0,6}m|[1-9][0-9]{0,4}h|[1-9][0-9]{0,3}d|[0-9]{1,2}:" \
     "[0-5][0-9]:[0-5][0-9]|[0-9]{1,3}-[0-9]{1,2}(:[0-5][0-9]){0,2})$\""
 
+/* A number may have quotes. Only the loader checks its range then. */
+#define QUOTED_INT "{\"type\": \"string\", \"pattern\": \"^[-+]?[0-9]+$\"}"
+#define QUOTED_NUMBER                      \
+    "{\"type\": \"string\", \"pattern\": " \
+    "\"^[-+]?([0-9]+[.]?[0-9]*|[.][0-9]+)([eE][-+]?[0-9]+)?$\"}"
+#define SIZES QUOTED_INT ", {\"type\": \"integer\", \"minimum\": 1, \"maximum\": 65536}"
+
 static void print_key(FILE *out, const struct key *k, unsigned indent);
 
 static void print_children(FILE *out, const char *path, unsigned indent)
@@ -42,13 +49,13 @@ static void print_choices(FILE *out, const char *choices)
     fprintf(out, "]");
 }
 
-static void print_limits(FILE *out, const struct key *k)
+static void print_number(FILE *out, const struct key *k, const char *type, const char *quoted)
 {
     char least[NUMBER_TEXT_BYTES], most[NUMBER_TEXT_BYTES];
     number_text(least, k->min);
     number_text(most, k->max);
-    fprintf(out, ", \"%s\": %s, \"maximum\": %s", k->exclusive_min ? "exclusiveMinimum" : "minimum",
-            least, most);
+    fprintf(out, "\"anyOf\": [%s, {\"type\": \"%s\", \"%s\": %s, \"maximum\": %s}]", quoted, type,
+            k->exclusive_min ? "exclusiveMinimum" : "minimum", least, most);
 }
 
 #define ADDRESS_PATTERN                                                                  \
@@ -87,14 +94,8 @@ static void print_type(FILE *out, const struct key *k, unsigned indent)
     case KEY_PATH:
         fprintf(out, "\"type\": \"string\", \"minLength\": 1, \"pattern\": \"^(?![^:/]+://)\"");
         break;
-    case KEY_INT:
-        fprintf(out, "\"type\": \"integer\"");
-        print_limits(out, k);
-        break;
-    case KEY_NUMBER:
-        fprintf(out, "\"type\": \"number\"");
-        print_limits(out, k);
-        break;
+    case KEY_INT: print_number(out, k, "integer", QUOTED_INT); break;
+    case KEY_NUMBER: print_number(out, k, "number", QUOTED_NUMBER); break;
     case KEY_BOOL: fprintf(out, "\"type\": \"boolean\""); break;
     case KEY_ENUM:
         fputs(k->file_at ? "\"anyOf\": [{\"type\": \"string\", \"pattern\": \"[.]py$\"}, {" : "",
@@ -105,7 +106,8 @@ static void print_type(FILE *out, const struct key *k, unsigned indent)
     case KEY_STEPS:
         fprintf(out,
                 "\"anyOf\": [{\"type\": \"integer\", \"minimum\": %.0f, \"maximum\": %.0f}, "
-                "{\"type\": \"string\", \"pattern\": \"^[0-9]{1,12} *steps?$\"}, {" DURATION "}]",
+                "{\"type\": \"string\", \"pattern\": \"^[0-9]{1,12}( *steps?)?$\"}, {" DURATION
+                "}]",
                 k->min, k->max);
         break;
     case KEY_WORD:
@@ -128,7 +130,7 @@ static void print_type(FILE *out, const struct key *k, unsigned indent)
     case KEY_INTS:
         fprintf(out,
                 "\"type\": \"array\", \"minItems\": %.0f, \"maxItems\": %.0f, \"items\": "
-                "{\"type\": \"integer\", \"minimum\": 1, \"maximum\": 65536}",
+                "{\"anyOf\": [" SIZES "]}",
                 k->min, k->max);
         break;
     }
@@ -148,7 +150,7 @@ static void print_key(FILE *out, const struct key *k, unsigned indent)
     else
         fprintf(out, "\"allOf\": [{");
     if (strcmp(k->path, "model.hidden") == 0)
-        fprintf(out, "\"anyOf\": [{\"type\": \"integer\", \"minimum\": 1, \"maximum\": 65536}, {");
+        fprintf(out, "\"anyOf\": [" SIZES ", {");
     print_type(out, k, indent);
     if (strcmp(k->path, "model.hidden") == 0)
         fprintf(out, "}]");

@@ -9,8 +9,8 @@
 
 #define OPTIMIZER "train.optimizer"
 
-static void warn(struct job *job, const struct tree *where, const char *path, const char *why,
-                 const char *hint)
+void warning_at(struct job *job, const struct tree *where, const char *path, const char *hint,
+                const char *text)
 {
     struct problems *p = &job->problems;
     if (!where || p->count == PROBLEMS_MAX)
@@ -21,8 +21,14 @@ static void warn(struct job *job, const struct tree *where, const char *path, co
                                            .column = where->column,
                                            .length = where->length,
                                            .path = path,
-                                           .text = job_text(job, "has no effect: %s", why),
+                                           .text = text,
                                            .hint = hint};
+}
+
+static void warn(struct job *job, const struct tree *where, const char *path, const char *why,
+                 const char *hint)
+{
+    warning_at(job, where, path, hint, job_text(job, "has no effect: %s", why));
 }
 
 static bool has_default(const struct key *k, const struct job_spec *s)
@@ -182,6 +188,7 @@ static void warn_gate(struct job *job, const struct tree *root)
 
 void warn_whole(struct job *job, const struct tree *root)
 {
+    warn_arguments(job, root);
     warn_gate(job, root);
     warn_small_lanes(job, root);
     if (!job->spec.own_loop)

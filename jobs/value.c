@@ -439,8 +439,10 @@ static void check_value(struct job *job, const struct key *k, const struct tree 
     if (scalar_is(t, k->word) || scalar_is(t, k->modes[0]) || scalar_is(t, k->modes[1]))
         return;
     if (k->modes[0] && t->kind == TREE_SCALAR) {
-        wrong_type(job, t, path,
-                   job_text(job, "%s, %s, %s or a map of keys", k->modes[0], k->modes[1], k->word));
+        const char *modes = job_text(job, "%s|%s|%s", k->modes[0], k->modes[1], k->word);
+        problem_at(job, t, path, nearest_choice(job, modes, t->text),
+                   "expected %s, %s, %s or a map of keys, found '%.60s'", k->modes[0], k->modes[1],
+                   k->word, t->text);
         return;
     }
     if (k->type == KEY_MAP && k->word && t->kind == TREE_SCALAR) {

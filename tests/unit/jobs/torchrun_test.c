@@ -104,11 +104,74 @@ static void a_site_that_joins_gets_no_file_for_a_command(void **state)
     free(image);
 }
 
+static void arguments_that_cannot_work_get_a_warning(void **state)
+{
+    (void)state;
+    static const char *const cases[][2] = {
+        {"args: [--targets=q,v]", "the comma ends"},
+        {"args: [--targets, q,v]", "the comma ends"},
+        {"args: [launch,a.py,--lr,1,b=2,c=3, '--targets=q,v', --d=1, x]", NULL},
+        {"args:\n  - --fast\n  - --lr 3e-4", "as one argument"},
+        {"args: [sft --config a.yaml]", "as one argument"},
+        {"args: [-c, python3 a.py --fast, --extra, '--lr 1', --name=my run, -1 2]", NULL},
+        {"args: [a, '>', log]", "no shell"},
+        {"args: [--separator, '|', data/*.tar]", NULL},
+        {"resume_args: [--resume out/checkpoint-*]", "as one argument"},
+        {"resume_args: [--resume, checkpoint-*]", "the * itself"},
+        {"resume_args: [--resume=output/*]", "the * itself"},
+        {"resume_args: [out/**/last.ckpt]", "one level"},
+        {"resume_args: [--resume, out/checkpoint-500]", "this one save"},
+        {"resume_args: [--resume, output/last.pt]", "outside"},
+        {"resume_args: [a=./out/b/*, '--n={out/m_*.pt}', /absent/out/*, out/step=*]", NULL},
+        {"resume_args: [last.pt, a=../absent/out/last.pt, out/lr=1/last.pt, auto]", NULL}};
+    for (unsigned i = 0; i < ARRAY_LEN(cases); i++) {
+        char text[400];
+        snprintf(text, sizeof text,
+                 "viaduct: v1\nname: job\nparallel: torchrun\ncheckpoint: {folder: out/}\n"
+                 "worker:\n  program: sh\n  folder: /absent\n  %s\n",
+                 cases[i][0]);
+        load(&a, text, NULL, NULL);
+        if (a.problems.count != (cases[i][1] != NULL) ||
+            (cases[i][1] && !strstr(a.problems.item[0].text, cases[i][1])))
+            fail_msg("%s: %u warnings", cases[i][0], a.problems.count);
+        job_fini(&a);
+    }
+}
+
+static void numbers_may_have_quotes(void **state)
+{
+    (void)state;
+    load(&a, bare, "sites=[{name: '7', ranks: '2'}]", "checkpoint={keep: '${NO_SUCH_NAME:-5}'}");
+    assert_int_equal(a.spec.sites[0].ranks, 2);
+    assert_int_equal(a.spec.checkpoint_keep, 5);
+    job_fini(&a);
+}
+
+static void a_misspelt_mode_is_one_error(void **state)
+{
+    (void)state;
+    static const char text[] = "viaduct: v1\nname: job\nworker: {program: sh, resume_args: []}\n"
+                               "checkpoint: {folder: out}\nsites: [{name: a, ranks: 16}]\n";
+    static const char *const cases[][2] = {{"parallel=torchrn", "did you mean 'torchrun'?"},
+                                           {"paralel=torchrun", "did you mean 'parallel'?"}};
+    for (unsigned i = 0; i < ARRAY_LEN(cases); i++) {
+        struct err e = ERR_INIT;
+        assert_int_equal(job_load_text(&a, "spec.yaml", text, strlen(text), cases[i], 1, true, &e),
+                         ERR_USAGE);
+        assert_int_equal(a.problems.count, 1);
+        assert_string_equal(a.problems.item[0].hint, cases[i][1]);
+        job_fini(&a);
+    }
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(keys_without_effect_are_refused),
         cmocka_unit_test(local_steps_at_one_site_get_a_warning),
+        cmocka_unit_test(arguments_that_cannot_work_get_a_warning),
+        cmocka_unit_test(numbers_may_have_quotes),
+        cmocka_unit_test(a_misspelt_mode_is_one_error),
         cmocka_unit_test(the_resolved_spec_reads_again),
         cmocka_unit_test(a_resume_keeps_the_mode_and_a_folder),
         cmocka_unit_test(a_site_that_joins_gets_no_file_for_a_command)};
