@@ -67,6 +67,7 @@ nav:
           - Slurm and Kubernetes: manual/slurm-and-kubernetes.md
   - Train:
       - An unchanged program: manual/torchrun.md
+      - Write a spec with init: manual/init.md
       - Port your script: manual/pytorch.md
       - Rehearse: manual/rehearse.md
       - Start, errors and end: manual/scripts.md

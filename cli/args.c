@@ -140,6 +140,8 @@ int args_parse(struct args *a, int argc, char **argv, struct err *err)
     CHECK(a->verb != NULL);
     for (int i = 1; i < argc; i++) {
         const char *text = argv[i];
+        if (strcmp(text, "--") == 0 && strcmp(a->verb->name, "init") == 0)
+            break; /* the rest is for the user's program */
         if (text[0] == '-' && text[1] != '\0') {
             TRY(option(a, argc, argv, &i, err));
         } else if (is_override(text)) {

@@ -54,7 +54,8 @@ static const char *const distributed[] = {"torch.distributed",  "torch import di
                                           "init_process_group", "init_distributed",
                                           "LOCAL_RANK",         "deepspeed",
                                           "Accelerator(",       "Fabric(",
-                                          "torchtitan",         NULL};
+                                          "torchtitan",         "speechbrain",
+                                          "mmengine",           NULL};
 /* These work with `parallel: torchrun` too. */
 static const char *const questions[] = {"viaduct.mesh(", "viaduct.rank(", "viaduct.world_size(",
                                         NULL};
@@ -63,7 +64,8 @@ struct reading {
     char *file[FILES_MAX]; /* real paths, the program first */
     unsigned count;
     const char *root; /* a file beside which absolute imports are found */
-    bool imports_viaduct, asks_viaduct, calls_viaduct, own_trainer;
+    bool imports_viaduct, asks_viaduct, calls_viaduct, own_trainer, has_loop;
+    bool has_launcher; /* its configuration may choose DeepSpeed or FSDP */
     const char *framework, *trainer, *settings, *unfit, *distributed; /* the first word found */
 };
 
@@ -165,6 +167,7 @@ static void read_source(struct reading *r, const char *file, struct init_mode *m
             snprintf(mode->resume_option, sizeof mode->resume_option, "%.*s",
                      (int)strspn(option, NAME_LETTERS "-"), option);
         note_calls(r, line);
+        r->has_loop |= strstr(line, ".backward(") != NULL;
         r->own_trainer |= defines_own_trainer(line);
         note_first(line, trainers, &r->trainer);
         note_first(line, settings, &r->settings);
@@ -177,9 +180,11 @@ static void read_source(struct reading *r, const char *file, struct init_mode *m
 
 static void decide(const struct reading *r, bool is_command, struct init_mode *m)
 {
-    bool trainer = r->framework && r->trainer && (!r->own_trainer || r->settings);
+    bool trainer =
+        !r->has_launcher && r->framework && r->trainer && (!r->own_trainer || r->settings);
     m->calls_viaduct = r->imports_viaduct && (r->calls_viaduct || !r->asks_viaduct);
-    m->torchrun = !m->calls_viaduct && (trainer ? r->unfit != NULL : r->distributed || is_command);
+    m->torchrun = !m->calls_viaduct &&
+                  (trainer ? r->unfit != NULL : r->distributed || is_command || !r->has_loop);
     if (m->calls_viaduct)
         snprintf(m->why, sizeof m->why, "it imports Viaduct");
     else if (trainer && r->unfit)
@@ -199,20 +204,33 @@ static void decide(const struct reading *r, bool is_command, struct init_mode *m
             (int)strcspn(r->distributed, "("), r->distributed);
     else if (is_command)
         snprintf(m->why, sizeof m->why,
-                 "it is a command, whose settings init cannot see. If it builds a trainer of "
+                 "it is a command. If it builds a trainer of "
                  "Hugging Face or Lightning with DDP, `parallel: script` restarts it exactly");
+    else if (!r->has_loop)
+        snprintf(m->why, sizeof m->why,
+                 "it does not call viaduct.join, and seems to leave the training to a library. "
+                 "That library must support torchrun, or each rank trains a model of its own");
     else
         snprintf(m->why, sizeof m->why,
                  "it shows neither torch.distributed nor a trainer, so it must call viaduct.join. "
                  "If it does run under torchrun, set `parallel: torchrun` instead");
 }
 
-struct init_mode init_mode_of(const char *program, enum init_program kind)
+struct init_mode init_mode_of(const char *program, enum init_program kind, char *const *args)
 {
     struct reading r = {0};
     struct init_mode mode = {0};
     add_file(&r, program);
     r.root = kind == INIT_MODULE ? "./" : r.file[0];
+    for (; *args; args++) {
+        const char *suffix = strrchr(*args, '.');
+        if (**args == '-')
+            note_first(*args, unfit, &r.unfit);
+        if (kind == INIT_COMMAND && r.root && suffix && strcmp(suffix, ".py") == 0) {
+            add_file(&r, *args);
+            r.has_launcher = true;
+        }
+    }
     for (unsigned i = 0; i < r.count; i++)
         read_source(&r, r.file[i], &mode);
     decide(&r, kind == INIT_COMMAND, &mode);
@@ -221,44 +239,62 @@ struct init_mode init_mode_of(const char *program, enum init_program kind)
     return mode;
 }
 
-void init_print_mode(const struct init_mode *mode)
+void init_mode_follow(struct init_mode *mode, const struct recipe *recipe)
+{
+    if (mode->torchrun || !recipe->resumes || recipe->lacks.count)
+        return;
+    mode->torchrun = true;
+    snprintf(mode->why, sizeof mode->why,
+             "it builds a trainer that resumes from its own saves. With `parallel: script`, "
+             "Viaduct would adapt the trainer, and restart it from memory");
+}
+
+static void print_words(const char *title, const struct recipe_words *words)
+{
+    fputs(title, stderr);
+    for (unsigned i = 0; i < words->count; i++)
+        fprintf(stderr, " %s", words->item[i]);
+    fputs("\n", stderr);
+}
+
+void init_print_mode(const struct init_mode *mode, const struct recipe *recipe)
 {
     fprintf(stderr, "chose `parallel: %s` for the program, because %s.\n",
             mode->torchrun ? "torchrun" : "script", mode->why);
-    if (mode->torchrun)
-        fprintf(stderr,
-                "\nA restart continues from the program's own last save. Complete the spec:\n"
-                "  worker.args         its arguments, as under torchrun\n"
-                "  checkpoint.folder   the folder in which it saves\n"
-                "  worker.resume_args  the arguments that make it resume%s%s\n",
-                *mode->resume_option ? "; it has the option " : "", mode->resume_option);
-}
-
-bool init_find_module(const char *name, char *path)
-{
-    char stem[PATH_MAX - 16];
-    if (!strchr(name, '.') || *name == '.' || name[strspn(name, NAME_LETTERS ".")])
-        return false;
-    snprintf(stem, sizeof stem, "%s", name);
-    for (char *dot = stem; (dot = strchr(dot, '.'));)
-        *dot = '/';
-    snprintf(path, PATH_MAX, "%s.py", stem);
-    if (access(path, R_OK) < 0)
-        snprintf(path, PATH_MAX, "%s/__main__.py", stem);
-    return access(path, R_OK) == 0;
+    if (recipe->lacks.count)
+        fputs(mode->torchrun ? "\nBefore you start:\n"
+                             : "\nOnly if you change to `parallel: torchrun`:\n",
+              stderr);
+    for (unsigned i = 0; i < recipe->lacks.count; i++)
+        fprintf(stderr, "  - %s.\n", recipe->lacks.item[i]);
+    if (!mode->torchrun)
+        return;
+    if (recipe->more_args.count)
+        print_words("\nAdded to worker.args:", &recipe->more_args);
+    if (recipe->resumes) {
+        fprintf(stderr, "\nA restart continues from the program's last save in %s.\n",
+                recipe->folder);
+        return;
+    }
+    fprintf(stderr,
+            "\nThe first failure ends the run, until you complete the spec:\n"
+            "  worker.args         the program's arguments, as under torchrun\n%s"
+            "  worker.resume_args  the arguments that make it resume%s%s\n",
+            recipe->folder ? "" : "  checkpoint.folder   the folder in which it saves\n",
+            *mode->resume_option ? "; it has the option " : "", mode->resume_option);
 }
 
 bool init_find_command(const char *name, char *path)
 {
     for (const char *at = getenv("PATH"); at && *at && !strchr(name, '/');) {
-        char head[512] = "";
+        char head[3] = "";
         size_t n = strcspn(at, ":");
         bool fits = snprintf(path, PATH_MAX, "%.*s/%s", (int)n, at, name) < PATH_MAX;
         FILE *file = fits && access(path, X_OK) == 0 ? fopen(path, "re") : NULL;
         if (file) {
             head[fread(head, 1, sizeof head - 1, file)] = '\0';
             fclose(file);
-            return strncmp(head, "#!", 2) == 0 && strstr(head, "python");
+            return strncmp(head, "#!", 2) == 0;
         }
         at += n + (at[n] == ':');
     }

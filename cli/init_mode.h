@@ -2,7 +2,7 @@
 #ifndef VIADUCT_CLI_INIT_MODE_H
 #define VIADUCT_CLI_INIT_MODE_H
 
-#include <stdbool.h>
+#include "cli/recipe.h"
 
 enum init_program { INIT_SCRIPT, INIT_COMMAND, INIT_MODULE };
 
@@ -12,12 +12,12 @@ struct init_mode {
     char resume_option[48]; /* such as --resume; "": none was found */
 };
 
-/* Also reads the modules beside it that it imports. */
-struct init_mode init_mode_of(const char *program, enum init_program kind);
-void init_print_mode(const struct init_mode *mode); /* on stderr */
-/* Whether the PATH has a command of that name that Python runs. path: PATH_MAX bytes. */
+/* Also reads the modules beside it that it imports. args: of the program, up to a NULL. */
+struct init_mode init_mode_of(const char *program, enum init_program kind, char *const *args);
+/* A trainer that resumes with its own code needs no adapter. */
+void init_mode_follow(struct init_mode *mode, const struct recipe *recipe);
+void init_print_mode(const struct init_mode *mode, const struct recipe *recipe); /* on stderr */
+/* Whether the PATH has a script of that name. path: PATH_MAX bytes. */
 bool init_find_command(const char *name, char *path);
-/* Likewise for a name such as `package.train`, below the working folder. */
-bool init_find_module(const char *name, char *path);
 
 #endif

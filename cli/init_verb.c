@@ -1,6 +1,7 @@
 /* `viaduct init`: a short spec that works on this machine, from what lies there. It is loaded
  * before it is written, so that what comes out is valid. */
 #include <ctype.h>
+#include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
@@ -14,9 +15,11 @@
 #include "cli/cli.h"
 #include "cli/init_mode.h"
 #include "cli/init_next.h"
+#include "cli/init_program.h"
 #include "cli/init_script.h"
 #include "data/data.h"
 #include "device/device.h"
+#include "launch/launch.h"
 #include "store/store.h"
 
 #define FASHION_MNIST "/usr/share/datasets/fashion-mnist"
@@ -188,17 +191,23 @@ struct draft {
     struct job job;
     char *text; /* malloc */
     size_t size;
+    char *const *args; /* of the program, up to a NULL */
+    struct recipe recipe;
 };
 
 /* Whole and valid, or an error. */
 static int make(const struct job_init *what, struct draft *d, struct err *err)
 {
+    job_fini(&d->job);
+    free(d->text);
     FILE *out = open_memstream(&d->text, &d->size);
     CHECK(out != NULL);
+    if (what->script)
+        init_print_program(out, what, d->args, &d->recipe);
     job_init_print(out, what);
     fclose(out);
     int rc = job_load_text(&d->job, "the new spec", d->text, d->size, NULL, 0, false, err);
-    if (d->job.problems.count)
+    if (what->script ? d->job.problems.errors : d->job.problems.count)
         rc = err_set(err, ERR_USAGE, "%s: %s", d->job.problems.item[0].path,
                      d->job.problems.item[0].text);
     return rc;
@@ -255,40 +264,79 @@ struct torch_files {
     enum init_program kind;
 };
 
-/* An executable file, a Python command of the PATH, or a module below the working folder. Its spec
- * goes into the working folder. */
-static bool place_command(const char *given, struct torch_files *f)
+/* An executable file, a command of the PATH, or a module. Its spec goes into the working folder.
+ * Without arguments, a binary of the PATH, such as `test`, is more likely a name for a folder. */
+static bool place_command(const char *given, bool has_args, struct torch_files *f)
 {
     struct stat st;
-    bool there = stat(given, &st) == 0;
-    bool module = !there && init_find_module(given, f->script);
-    if (there ? !S_ISREG(st.st_mode) || access(given, X_OK) < 0
-              : !module && !init_find_command(given, f->script))
-        return false;
-    f->kind = module ? INIT_MODULE : INIT_COMMAND;
-    if (there)
+    f->kind = INIT_COMMAND;
+    if (stat(given, &st) == 0 && S_ISREG(st.st_mode)) {
         snprintf(f->script, sizeof f->script, "%s", given);
+        if (access(given, X_OK) < 0)
+            return false;
+    } else if (!init_find_command(given, f->script) &&
+               !(has_args && !strchr(given, '/') && command_find(given, f->script, PATH_MAX))) {
+        f->kind = INIT_MODULE;
+        if (*given == '.' || strchr(given, '/') || !recipe_find_module(given, f->script))
+            return false;
+    }
     f->file = given;
     name_after(strrchr(given, '/') ? strrchr(given, '/') + 1 : given, f->name);
     snprintf(f->spec, sizeof f->spec, "%s.yaml", f->name);
     return true;
 }
 
-static int place_files(const char *given, struct torch_files *f, struct err *err)
+/* An example must never stand in for a program that the user meant. */
+static int check_room_for_example(const char *given, bool has_args, struct err *err)
+{
+    static const char commands[] =
+        "trl|llamafactory-cli|lmf|swift|litgpt|accelerate|deepspeed|torchrun|fabric|python|python3";
+    const char *slash = strrchr(given, '/');
+    DIR *folder = opendir(given);
+    int rc = 0;
+    if (!folder && errno == ENOTDIR)
+        return err_set(err, ERR_USAGE, "%s is not executable, and its name does not end in .py",
+                       given);
+    if (has_args ||
+        (!folder && (strchr(slash ? slash : given, '.') || words_have(commands, given))))
+        rc = err_set(
+            err, ERR_NOT_FOUND,
+            "%s is no script, no module and no script of the PATH; check the name, and activate "
+            "its virtual environment. For an example in a new folder, end the name with /",
+            given);
+    for (const struct dirent *e; rc == 0 && folder && (e = readdir(folder));) {
+        const char *suffix = strrchr(e->d_name, '.');
+        if (suffix && strcmp(suffix, ".py") == 0)
+            rc = err_set(err, ERR_NOT_FOUND,
+                         "the folder %s has %s, but no train.py; name your script, or a new folder "
+                         "for an example",
+                         given, e->d_name);
+    }
+    if (folder)
+        closedir(folder);
+    return rc;
+}
+
+static int place_files(const char *given, bool has_args, struct torch_files *f, struct err *err)
 {
     size_t n = strlen(given);
     bool script = n > 3 && n < PATH_MAX && strcmp(given + n - 3, ".py") == 0;
     char whole[PATH_MAX];
+    snprintf(f->script, sizeof f->script, "%s/train.py", given);
+    if (!script && access(f->script, F_OK) < 0) {
+        if (place_command(given, has_args, f))
+            return 0;
+        TRY(check_room_for_example(given, has_args, err));
+    }
     f->kind = INIT_SCRIPT;
-    if (!script && place_command(given, f))
-        return 0;
     if (script && access(given, R_OK) < 0)
         return err_errno(err, errno, "cannot open %s", given);
     if (script) {
         snprintf(f->script, sizeof f->script, "%s", given);
         snprintf(f->spec, sizeof f->spec, "%.*s.yaml", (int)(n - 3), given);
     } else {
-        const char *folder = strcmp(given, ".") == 0 ? "" : given, *slash = *folder ? "/" : "";
+        const char *folder = strcmp(given, ".") == 0 ? "" : given,
+                   *slash = *folder && given[n - 1] != '/' ? "/" : "";
         TRY(fs_mkdirs(&fs_real, given, err));
         snprintf(f->script, sizeof f->script, "%s%strain.py", folder, slash);
         snprintf(f->spec, sizeof f->spec, "%s%strain.yaml", folder, slash);
@@ -328,10 +376,11 @@ static int init_torch(const struct args *a, struct job_init *what, struct draft 
                            "%s is only for built-in models; with --torch, the script defines model "
                            "and data, and the spec is written beside it",
                            of_others[i]);
-    TRY(place_files(a->positional_count ? a->positional[0] : ".", &f, err));
+    TRY(place_files(a->positional_count ? a->positional[0] : ".", *d->args != NULL, &f, err));
     what->name = f.name;
     what->script = f.file;
-    struct init_mode mode = init_mode_of(f.script, f.kind);
+    bool own = access(f.script, F_OK) == 0;
+    struct init_mode mode = own ? init_mode_of(f.script, f.kind, d->args) : (struct init_mode){0};
     what->module = f.kind == INIT_MODULE;
     what->torchrun = mode.torchrun;
     what->own_loop = !mode.calls_viaduct || !uses_earlier_interface(f.script);
@@ -340,14 +389,21 @@ static int init_torch(const struct args *a, struct job_init *what, struct draft 
                        "a hub needs a script with its own loop, but %s does not call run.average()",
                        f.script);
     TRY(make(what, d, err));
-    bool own = access(f.script, F_OK) == 0;
+    if (own && !mode.calls_viaduct) {
+        if (f.kind == INIT_SCRIPT) /* the draft does not lie beside the script yet */
+            d->job.spec.worker.program = f.script;
+        recipe_propose(&d->job.spec, &d->recipe);
+        init_mode_follow(&mode, &d->recipe);
+        what->torchrun = mode.torchrun;
+        TRY(make(what, d, err));
+    }
     int rc = own ? 0 : write_new(f.script, init_script, strlen(init_script), "folder", err);
     if (rc == 0 && (rc = write_spec(f.spec, d, "folder", err)) < 0 && !own)
         unlink(f.script);
     if (rc == 0 && own)
         fprintf(stderr, "wrote %s for %s\n", f.spec, f.script);
     if (rc == 0 && own && what->own_loop)
-        init_print_mode(&mode);
+        init_print_mode(&mode, &d->recipe);
     if (rc == 0 && !what->own_loop)
         fprintf(stderr,
                 "%s seems to use the earlier interface, without run.average(); if it does "
@@ -392,8 +448,17 @@ int verb_init(int argc, char **argv)
     struct crypt_keys keys = {0};
     struct draft *d = calloc(1, sizeof *d);
     CHECK(d != NULL);
+    int ours = 1;
+    while (ours < argc && strcmp(argv[ours], "--") != 0)
+        ours++;
+    d->args = argv + MIN(ours + 1, argc);
     int rc = args_parse(&a, argc, argv, &err);
-    if (rc == 0 && (a.positional_count > 1 || a.override_count))
+    bool has_more = a.positional_count > 1 || a.override_count;
+    if (has_more && args_value(&a, "--torch"))
+        rc = err_set(&err, ERR_USAGE,
+                     "put the program's arguments after --, like `viaduct init --torch trl --sites "
+                     "2 -- sft --config sft.yaml`");
+    if (rc == 0 && (has_more || (*d->args && !args_value(&a, "--torch"))))
         rc = args_usage(&a, &err);
     if (rc == 0)
         rc = settle_sites(&a, &what, &err);

@@ -55,7 +55,7 @@ int main(int argc, char **argv)
     v = verb_find(name);
     if (!v)
         return cli_unknown_verb(name);
-    for (int i = 2; i < argc && !v->role; i++)
+    for (int i = 2; i < argc && !v->role && strcmp(argv[i], "--") != 0; i++)
         if (strcmp(argv[i], "--help") == 0 || strcmp(argv[i], "-h") == 0) {
             struct verb narrow;
             const struct subcommand *s =

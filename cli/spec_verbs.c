@@ -7,6 +7,7 @@
 #include "base/base.h"
 #include "cli/cli.h"
 #include "cli/export_needs.h"
+#include "cli/recipe.h"
 #include "launch/launch.h"
 #include "net/net.h"
 
@@ -83,8 +84,10 @@ int verb_validate(int argc, char **argv)
             fprintf(stderr, "viaduct validate: warning: cannot read serve.labels, %s\n",
                     job->spec.serve_labels);
         cli_warn_of_unrequested_gpus("validate", &job->spec);
-        if (job->spec.torchrun)
+        if (job->spec.torchrun) {
+            recipe_warn(job);
             tell_of_torchrun(&job->spec);
+        }
     }
     if (rc == 0 && !args_value(&a, "--json"))
         printf("%s: valid\n", a.positional[0]);

@@ -26,15 +26,17 @@
 
 static const struct verb verbs_of_runs[] = {
     {"init", "[NAME]", "writes a job spec for your PyTorch script or a built-in model",
-     .more = "The command asks no questions and overwrites no file. Without --torch, the spec is "
-             "for a built-in model, and goes to stdout. Image size and number of classes then come "
-             "from the data files.",
+     .more =
+         "The command asks no questions and overwrites no file. Without --torch, the spec is "
+         "for a built-in model, and goes to stdout. Image size and number of classes then come "
+         "from the data files. With --torch, put the program's arguments last, after --. For known "
+         "trainers and commands, the spec then has checkpoint.folder and worker.resume_args.",
      .options =
          {{"--torch",
            .help =
-               "for your own PyTorch model. If NAME is a script, a module or a Python command of "
-               "the PATH, writes its spec, chooses `parallel`, and prints why. If NAME "
-               "is a folder, writes train.yaml there, and an example train.py unless it has one"},
+               "for your own PyTorch model. If NAME is a script, a module or a command of the "
+               "PATH, writes its spec, chooses `parallel`, and prints why. If NAME is a folder, "
+               "writes train.yaml there, and an example train.py unless it has Python files"},
           {"--sites", "N", "number of sites that train, default 1; 2 if sites join", TAKES_NUMBER},
           {"--gpus", "N",
            "number of GPUs per site, with one rank each; default: the GPUs of this machine, or one "
@@ -61,9 +63,10 @@ static const struct verb verbs_of_runs[] = {
            "Fashion-MNIST from its Debian package",
            TAKES_DIR},
           {"--out", "FILE", "for a built-in model: writes to FILE instead of stdout", TAKES_FILE}},
-     .exits = "4 no such script, no data in --data DIR, or no age-keygen|5 age refuses the key|6 a "
-              "file of that name exists",
-     .examples = {"viaduct init --torch train.py --sites 2",
+     .exits =
+         "4 no such program, no data in --data DIR, or no age-keygen|5 age refuses the key|6 a "
+         "file of that name exists",
+     .examples = {"viaduct init --torch train.py --sites 2 -- --output_dir out",
                   "viaduct init --torch spirals && viaduct run spirals/train.yaml",
                   "viaduct init --torch train.py --hub hub.example.org:7443 --key ~/run.key "
                   "--store s3://bucket/train",

@@ -1,4 +1,4 @@
-/* The spec to begin with. */
+/* The spec to begin with. For a program of the user, cli/init_program.c prints the first lines. */
 #include <stdio.h>
 #include <string.h>
 
@@ -78,24 +78,8 @@ static uint64_t choose_warmup(uint64_t steps)
     return MAX(steps / 10, MIN(steps / 2, (uint64_t)117));
 }
 
-/* between: what parts the keys of `worker`. */
-static void print_program(FILE *out, const struct job_init *w, const char *between)
-{
-    if (w->module)
-        fprintf(out, "python3%sargs: [-m, %s]", between, w->script);
-    else
-        print_path(out, w->script);
-}
-
 static void print_script(FILE *out, const struct job_init *w)
 {
-    fprintf(out,
-            "viaduct: v1\n"
-            "name: %s\n"
-            "worker: {program: ",
-            w->name);
-    print_program(out, w, ", ");
-    fprintf(out, "}    # also %senv: {NAME: value}\n", w->module ? "" : "args: [--depth, 4], ");
     char lanes[24] = "";
     if (choose_lanes(w) > JOB_INIT_LANES)
         snprintf(lanes, sizeof lanes, ", lanes: %u", choose_lanes(w));
@@ -104,29 +88,6 @@ static void print_script(FILE *out, const struct job_init *w)
     else
         fprintf(out, "train: {epochs: 10, batch: 128%s}    # batch: over all sites\n", lanes);
     fprintf(out, "export: {to: [safetensors]}    # or onnx, triton, with more Python packages\n");
-}
-
-/* A guessed folder or option would fail only at the first restart, so both are comments. Only a
- * store needs the folder at once. */
-static void print_torchrun(FILE *out, const struct job_init *w)
-{
-    fprintf(out,
-            "viaduct: v1\nname: %s\n"
-            "parallel: torchrun    # the unchanged program; its ranks span all sites\n"
-            "worker:\n  program: ",
-            w->name);
-    print_program(out, w, "\n  ");
-    fprintf(out,
-            "%s\n  # resume_args: [--resume, out/last.pt]    # added once it has saved; [] if it "
-            "resumes by itself\n",
-            w->module ? "" : "\n  args: []");
-    if (w->store) {
-        fprintf(out, "checkpoint:\n  to: [");
-        print_path(out, w->store);
-        fprintf(out, "]\n");
-    }
-    fprintf(out, "%s    # where the program saves; all sites get a copy\n",
-            w->store ? "  folder: out" : "# checkpoint: {folder: out}");
 }
 
 static void print_model(FILE *out, const struct job_init *w)
@@ -204,12 +165,10 @@ void job_init_print(FILE *out, const struct job_init *w)
         [VIA_SLURM] = "viaduct submit SPEC; partition, account, slurm: {mem: 8G, ...} may be added",
         [VIA_JOIN] = "viaduct run SPEC says how a machine joins",
     };
-    if (w->torchrun)
-        print_torchrun(out, w);
-    else if (w->script)
-        print_script(out, w);
-    else
+    if (!w->script)
         print_model(out, w);
+    else if (!w->torchrun)
+        print_script(out, w);
     if (w->via == VIA_JOIN)
         fprintf(out,
                 "coordinator: {listen: \"0.0.0.0:7000\", address: \"%s:7000\"}   # as those that "

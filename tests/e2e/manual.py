@@ -137,7 +137,7 @@ def commands_exist():
             if verb not in helps:
                 r = viaduct("help", *verb.split())
                 helps[verb] = r.stdout if r.returncode == 0 else None
-            options = re.findall(r"(?<!\S)--[a-z-]+", rest)
+            options = re.findall(r"(?<!\S)--[a-z-]+", rest.partition(" -- ")[0] if verb == "init" else rest)
             if helps[verb] is None and options:
                 wrong.append(f"{p.name}: viaduct {verb}{rest}")
             seen += 1

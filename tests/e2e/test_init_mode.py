@@ -25,7 +25,8 @@ DDP = "import torch.distributed as dist\nparser.add_argument('--resume-from')\n"
     (DDP + "import viaduct\nfully_shard(m, mesh=viaduct.mesh())", "torchrun", "unchanged"),
     (DDP + "import viaduct\nviaduct.rank()\nviaduct.adapt(t)", "script", "it imports Viaduct"),
     ("import lightning as L\nL.Fabric()", "torchrun", "`Fabric`"),
-    ("import torch\nfrom\nimport", "script", "must call viaduct.join")])
+    ("import toolkit\ntoolkit.fit()", "torchrun", "leave the training to a library"),
+    ("import torch\nloss.backward()\nfrom\nimport", "script", "must call viaduct.join")])
 def test_scripts(tmp_path: Path, source: str, mode: str, why: str) -> None:
     (tmp_path / "train.py").write_text(source)
     (tmp_path / "own.py").write_text("import train, viaduct\n")
@@ -64,3 +65,25 @@ def test_a_module(tmp_path: Path, source: str, mode: str) -> None:
 def test_the_name_of_another_command_is_a_new_folder(tmp_path: Path) -> None:
     assert call(tmp_path, "init --torch test").returncode == 0
     assert (tmp_path / "test/train.py").exists()
+
+
+@pytest.mark.parametrize(("name", "file"), [("tune.main", "main.py"), ("tune", "__main__.py")])
+def test_an_installed_module_is_read_but_not_run(tmp_path: Path, name: str, file: str) -> None:
+    package = tmp_path / "site/tune"
+    package.mkdir(parents=True)
+    for path in package / "__init__.py", package / file, tmp_path / "glob.py":
+        path.write_text("open('ran', 'w')\n" + DDP)
+    done = call(tmp_path, f"init --torch {name} -- --lr 1", PYTHONPATH=str(package.parent))
+    assert f"args: [-m, {name}, --lr, 1]" in next(tmp_path.glob("*.yaml")).read_text(), done.stderr
+    assert not (tmp_path / "ran").exists() and not (tmp_path / name).exists()
+
+
+@pytest.mark.parametrize(("words", "code"), [
+    ("absent.main", 4), ("tools/train.sh", 4), ("llamafactory-cli", 4), ("tune -- --lr 1", 4),
+    ("", 4), ("notes", 2), ("main.py fit", 2)])
+def test_no_example_stands_in_for_a_program(tmp_path: Path, words: str, code: int) -> None:
+    files = {tmp_path / "main.py", tmp_path / "notes"}
+    for file in files:
+        file.touch()
+    assert call(tmp_path, f"init --torch {words}", PATH="/nonexistent").returncode == code
+    assert set(tmp_path.iterdir()) == files

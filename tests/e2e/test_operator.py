@@ -56,7 +56,7 @@ class Desk:
         return log.read_text()
 
     def start_hub(self, words: str = "") -> str:
-        (self.folder / "train.py").write_text("import time\ntime.sleep(600)\n")
+        (self.folder / "train.py").write_text("import time\ntime.sleep(600)\nloss.backward()\n")
         self.call(f"init --torch train.py --hub 127.0.0.1:{harness.free_ports(1)[0]} {words}")
         said = self.start("hub", "run train.yaml --dir 'the hub' export=null", "as site cloud")
         harness.wait_for((self.folder / "the hub/state/coordinator.addr").exists)
