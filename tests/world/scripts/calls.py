@@ -2,8 +2,10 @@
 
 For sites of 2 + 2 ranks. Each check compares with what one process computes.
 """
+import contextlib
 import copy
 import os
+import socket
 import sys
 import traceback
 from datetime import timedelta
@@ -100,16 +102,30 @@ def check_stores():
         assert store.add("count", 0) == TOTAL
 
 
+def reserve_offset(holder):
+    """Any connection of this machine may use a port beside MASTER_PORT."""
+    for offset in range(1, 64):
+        with contextlib.suppress(OSError):
+            holder.bind(("", int(os.environ["MASTER_PORT"]) + offset))
+            holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            return offset
+    raise OSError("no port is free")
+
+
 def check_a_store_that_is_served_late():
     """Rank 2 is at the door long before rank 0 has heard from rank 3."""
     world = dist.distributed_c10d._get_default_store()
+    holder = socket.socket()
+    if RANK == 0:
+        world.set("offset", str(reserve_offset(holder)))
+    offset = int(world.get("offset"))
     for _ in range(30 * (RANK == 3)):
         world.add("busy", 1)
     if RANK == 3:
         world.set("ready", "")
     if RANK == 0:
         world.wait(["ready"])
-    store = dist.TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]) + 1,
+    store = dist.TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]) + offset,
                           is_master=RANK == 0, timeout=timedelta(minutes=1))
     store.add("count", RANK)
     dist.barrier()
@@ -235,5 +251,6 @@ with open(os.path.join(sys.argv[1], f"rank{RANK}"), "w", buffering=1) as results
             print(name, "passed", file=results)
         except Exception:
             print(name, traceback.format_exc(), file=results)
+            raise       # the other ranks would wait for this one's calls
 dist.barrier()
 dist.destroy_process_group()
