@@ -148,7 +148,7 @@ static int drain_site(const struct args *a, const struct rundir *run, const stru
     }
     fprintf(stderr, "site %s leaves the run; %s\n", job->spec.sites[site].name,
             gives_up             ? "the run no longer waits for its checkpoints"
-            : job->spec.torchrun ? "all ranks restart when it is back, or after sync.between.wait"
+            : job->spec.torchrun ? "the program is first asked to save"
             : hub                ? "if no other site has the state, it saves a checkpoint first"
             : job->spec.own_loop ? "the other sites continue with a smaller global batch"
                                  : "the other sites have taken over its lanes and replicas");

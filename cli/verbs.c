@@ -247,6 +247,8 @@ static const struct verb verbs_of_runs[] = {
      .main = verb_logs},
 
     {"stop", "RUN", "saves a checkpoint and stops a run", .takes = TAKES_RUN,
+     .more = "With `parallel: torchrun`, a Trainer or Lightning saves at once. Another program "
+             "gets SIGTERM, and saves only if it has a handler for that.",
      .exits = "0 stopped or completed|6 the run was not active|75 still saving after 30 s",
      .examples = {"viaduct stop runs/fashion-mnist",
                   "viaduct stop runs/fashion-mnist && viaduct run job.yaml --resume"},

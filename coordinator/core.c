@@ -537,7 +537,7 @@ void core_on_drain(struct core *c, uint64_t now_ms, uint8_t site, struct core_ou
 {
     begin(c, now_ms, out);
     if (!core_over(c) && site < c->next.site_count && visiting(c, site) &&
-        !hub_drains(c, out, site))
+        !torchrun_drains(c, site) && !hub_drains(c, out, site))
         send_away(c, out, site, STOP_DRAINED, "drained on request");
     settle(c, out);
 }

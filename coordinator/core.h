@@ -172,6 +172,7 @@ struct core_config {
     uint32_t quorum;          /* own loop: sites that begin the grace of a round; 0: none */
     struct takeover takeover; /* of a hub; leader 0: it has begun the run itself */
     bool torchrun;            /* own loop: see core_torchrun.c */
+    uint64_t grace_ms;        /* torchrun: for a save on request */
     const char *resume_lacks; /* torchrun: the keys without which no restart is made; or NULL */
     /* nothing of an earlier start lives (run, resume): all processes are launched anew */
     bool fresh;
@@ -256,6 +257,8 @@ void core_on_published(struct core *c, uint64_t now_ms, const struct msg_publish
                        struct core_out *out);
 void core_on_saved(struct core *c, uint64_t now_ms, struct process_id from,
                    const struct msg_saved *m, struct core_out *out);
+/* torchrun: the programs have ended before they finished, and this site has copied their save. */
+void core_on_ended(struct core *c, uint64_t now_ms, struct process_id from, struct core_out *out);
 /* the log is durable below this position */
 void core_on_synced(struct core *c, uint64_t now_ms, uint64_t position, struct core_out *out);
 void core_on_failed(struct core *c, uint64_t now_ms, const struct msg_failed *m,

@@ -95,7 +95,9 @@ void errors_reported(struct core *c, struct core_out *out, const struct msg_fail
     if (core_over(c) || (worker && c->failing))
         return;
     if (worker && c->plan.own && !visiting(c, site) && gang_place(c, site) == GANG_AWAY)
-        return;                  /* another rank of a site that was dismissed */
+        return; /* another rank of a site that was dismissed */
+    if (may_pass && own_has_lane(c, site) && torchrun_abandon_save(c, out, m->text))
+        return;
     if (may_pass && c->stopping) /* the signal that stops the run may have caused it */
         core_event(c, out, "error at stop", m->who, "%s", m->text);
     else if (may_pass && (c->config.torchrun || gets_another_try(c, site, m->code)))

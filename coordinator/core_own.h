@@ -28,6 +28,15 @@ struct grace {
     struct grace_site site[SITES_LIMIT];
     uint64_t merged_ms, length_ms; /* when the last merge had its quorum, and its grace */
 };
+/* MSG_KEEP carries it as its step, for python/viaduct/world/parent/leader.py. */
+enum end_wish { END_NEVER, END_AT_SAVE, END_NOW };
+struct program_end {
+    enum end_wish wish;
+    uint64_t asked_ms;
+    uint8_t leaving, ended; /* sites */
+    bool was_asked, is_abandoned;
+    bool is_planned; /* the restart that is just being decided has no death */
+};
 struct own {
     uint64_t step;    /* committed */
     uint64_t reached; /* the most of this start */
@@ -51,6 +60,7 @@ struct own {
     uint32_t deaths;
     bool timed;
     uint8_t returned; /* an event has said that they wait for a restart */
+    struct program_end ending;
 
     struct own_copies copies[OWN_CHECKPOINTS]; /* by rising step */
     uint8_t copies_count;
@@ -128,5 +138,15 @@ bool torchrun_is_running(const struct core *c);             /* no site can enter
 void torchrun_settle(struct core *c, struct core_out *out); /* before a new view */
 void torchrun_death(struct core *c, struct core_out *out, unsigned site, const char *why);
 void torchrun_tick(struct core *c, struct core_out *out);
+bool torchrun_can_enter(const struct core *c, unsigned site);
+uint8_t torchrun_whole_world(const struct core *c); /* its sites; 0: none runs, or one has died */
+
+/* core_torchrun_end.c */
+void torchrun_rank_joined(struct core *c, struct core_out *out, struct process_id who);
+bool torchrun_drains(struct core *c, unsigned site); /* true: it leaves after the program's save */
+/* False: nobody waits for a save. */
+bool torchrun_abandon_save(struct core *c, struct core_out *out, const char *why);
+/* After every event. True: the program runs, so a stop must wait. */
+bool torchrun_saves(struct core *c, struct core_out *out);
 
 #endif

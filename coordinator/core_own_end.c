@@ -215,6 +215,7 @@ static void send_keep(struct core *c, struct core_out *out, struct process_id to
 
 void own_rank_joined(struct core *c, struct core_out *out, struct process_id who)
 {
+    torchrun_rank_joined(c, out, who);
     if (c->own.final >> who.site & 1 && RULE_OWNAGAIN)
         echo(c, out, who, who.site);
     else if (c->own.keeps && RULE_OWNAGAIN)
@@ -423,6 +424,7 @@ void own_end_progress(struct core *c, struct core_out *out)
 {
     const struct own *own = &c->own;
     hub_progress(c, out);
+    const bool must_wait = !core_over(c) && torchrun_saves(c, out);
     if (core_over(c))
         return;
     bool closed = own->last || own->keeps;
@@ -436,6 +438,7 @@ void own_end_progress(struct core *c, struct core_out *out)
         end_kept(c, out);
     else if (over)
         end_finished(c, out);
-    else if (c->stopping && !closed && !own_keep(c, out, STOP_REQUESTED, 0, "") && !awaits_agent(c))
+    else if (c->stopping && !closed && !must_wait && !own_keep(c, out, STOP_REQUESTED, 0, "") &&
+             !awaits_agent(c))
         end_run(c, out, STOP_REQUESTED, "stopped on request");
 }

@@ -169,6 +169,8 @@ static bool may_bring_state(const struct core *c, unsigned site)
 /* A script that starts at all sites at once is not away where it takes longer. */
 static uint64_t limit_ms(const struct core *c, unsigned site)
 {
+    if (c->config.torchrun && c->agent[site].sent_away && c->config.wait_ms != WAIT_FOREVER_MS)
+        return 0; /* it has said that it leaves */
     bool starts =
         (c->own.starting >> site & 1 || may_bring_state(c, site)) && c->agent[site].joined;
     return starts ? MAX(own_wait_ms(c, site), gang_ms(c)) : own_wait_ms(c, site);

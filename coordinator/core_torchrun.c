@@ -36,6 +36,12 @@ bool torchrun_is_running(const struct core *c)
     return members_in(c, &c->next).living != 0;
 }
 
+uint8_t torchrun_whole_world(const struct core *c)
+{
+    const struct members m = members_in(c, &c->next);
+    return m.living == m.all ? m.all : 0;
+}
+
 /* ---- restarts ---- */
 /* The mail of a world goes through the servers of its sites, and of a hub. */
 static bool lost_server(const struct core *c, uint8_t sites)
@@ -69,13 +75,28 @@ static bool has_returned(const struct core *c, unsigned site)
     return gang_place(c, site) == GANG_PARKED && own_is_there(c, site);
 }
 
+/* A site that was set aside for its silence gets a new trial from time to time. */
+bool torchrun_can_enter(const struct core *c, unsigned site)
+{
+    const struct aside *a = &c->aside[site];
+    return has_returned(c, site) &&
+           (!a->on || (c->gang[site].ready_ms && c->now_ms >= a->until_ms));
+}
+
+static void enter(struct core *c, unsigned site)
+{
+    gang_enter(c, site, GANG_PLACED);
+    if (c->aside[site].on)
+        site_back(c, site);
+}
+
 static void restart(struct core *c, struct core_out *out, uint8_t living)
 {
     for (unsigned i = 0; i < c->next.site_count; i++) {
         if (living >> i & 1)
             gang_died(c, out, i, false, "all ranks start again");
-        else if (has_returned(c, i) && !c->aside[i].on)
-            gang_enter(c, i, GANG_PLACED);
+        else if (torchrun_can_enter(c, i))
+            enter(c, i);
     }
     c->own.starting = UINT8_MAX;
 }
@@ -86,7 +107,11 @@ void torchrun_settle(struct core *c, struct core_out *out)
     const uint8_t lost = (uint8_t)(now.all & ~(now.living & working_sites(c)));
     if (!c->started || core_over(c) || !was.living || !(lost || lost_server(c, now.all)))
         return;
-    const struct core_action *cause = was.living == was.all ? cause_of(c, out, lost) : NULL;
+    if (c->stopping && torchrun_abandon_save(c, out, "a process died while the program ended"))
+        return;
+    const bool is_death = !c->own.ending.is_planned || c->config.resume_lacks;
+    const struct core_action *cause =
+        was.living == was.all && is_death ? cause_of(c, out, lost) : NULL;
     if (cause && c->config.resume_lacks)
         core_give_up(c, out,
                      "site %s: %.380s. The program is not started again, because it would start "
@@ -120,8 +145,10 @@ static void name_waiting(struct core *c, struct core_out *out)
         c->own.returned |= (uint8_t)(has_returned(c, i) << i);
         if ((c->own.returned & ~named) >> i & 1)
             core_event(c, out, "site waits", (struct process_id){.role = ROLE_AGENT, .site = i},
-                       "it is here, and enters at the program's next restart. To let it in now, "
-                       "stop the run and resume it");
+                       "it is here, %s",
+                       c->config.resume_lacks
+                           ? "but cannot enter, because the program cannot resume"
+                           : "and enters after the program's next save");
     }
 }
 
@@ -131,7 +158,7 @@ static void time_steps(struct core *c, struct core_out *out)
     char why[200];
     const uint8_t living = members_in(c, &c->next).living;
     struct own *own = &c->own;
-    if (!living || own->step < own->timed_step)
+    if (!living || own->step < own->timed_step || own->ending.wish == END_NOW)
         own->stepped_ms = 0; /* a start may take any time until its first step */
     else if (own->step > own->timed_step && own->timed)
         own->stepped_ms = c->now_ms;

@@ -194,6 +194,15 @@ static void on_failed(struct shell *s, const struct member *me, const struct msg
     shell_fail_job(s, who, m->code, err_exit_code(tried ? ERR_JOB : m->code), m->text);
 }
 
+/* python/viaduct/world/parent/life.py sends this kind, which is not for people. */
+static void on_notice(struct shell *s, const struct member *me, const struct msg_notice *m)
+{
+    if (s->config.torchrun && strcmp(m->kind, "program/ended") == 0)
+        core_on_ended(s->core, loop_now_ms(s->loop), me->who, s->out);
+    else
+        shell_notice(s, me->who, m);
+}
+
 static const char *on_saved(struct shell *s, const struct member *me, const struct msg_saved *m)
 {
     if (!s->history.own || me->who.role != ROLE_WORKER || m->site != me->who.site)
@@ -280,7 +289,7 @@ static const char *from_member(struct shell *s, const struct member *me, enum ms
     case MSG_SAVED: return on_saved(s, me, m);
     case MSG_PIECE: return shell_hub_piece(s, me, m, (struct bytes){payload, size});
     case MSG_MIRROR: return shell_hear_mirror(s, me, m);
-    case MSG_NOTICE: shell_notice(s, me->who, m); return NULL;
+    case MSG_NOTICE: on_notice(s, me, m); return NULL;
     case MSG_FAILED: on_failed(s, me, m); return NULL;
     case MSG_EXITED:
     case MSG_PUBLISHED: return from_agent(s, me, type, m);

@@ -15,6 +15,7 @@ void shell_set_waits(struct shell *s)
         spec->between.wait_s == WAIT_FOREVER ? WAIT_FOREVER_MS : spec->between.wait_s * 1000ULL;
     s->config.quorum = spec->between.quorum;
     s->config.torchrun = spec->torchrun;
+    s->config.grace_ms = spec->worker.grace_s * 1000ULL;
     if (spec->torchrun && !spec->checkpoint_folder)
         s->config.resume_lacks = "checkpoint.folder and no worker.resume_args";
     else if (spec->torchrun && !spec->worker.resume_args)
@@ -109,6 +110,8 @@ void shell_tell_cause(struct shell *s, const struct core_action *a, const char *
     struct err err = ERR_INIT;
     if (strcmp(a->u.event.kind, "failing") == 0 && rundir_set_failing(s->run.path, true, &err) < 0)
         log_warn(&s->log, "%s", err.text);
+    if (strcmp(a->u.event.kind, "sites change") == 0)
+        restarts_settle(s->restarts);
     if (strcmp(a->u.event.kind, "waiting") == 0)
         snprintf(s->last_wait, sizeof s->last_wait, "%s", a->u.event.text);
     if (!a->u.event.died)

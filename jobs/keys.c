@@ -81,7 +81,8 @@ const struct key keys[] = {
     {"worker.grace", KEY_DURATION, .fallback = "10m",
      .doc =
          "time limit for the code after the training loop, counted from the end of the run. "
-         "Before a restart, a script's clean-up gets a tenth of it, plus 20s per GB of its memory"},
+         "Before a restart, a script's clean-up gets a tenth of it, plus 20s per GB of its memory. "
+         "With `parallel: torchrun`, also the time limit for the save at a stop or a drain"},
 
     {"train", KEY_MAP, .doc = "training settings"},
     {"train.epochs", KEY_NUMBER, 0, 1e6, .exclusive_min = true, SPEC(epochs),
@@ -399,7 +400,9 @@ const struct key keys[] = {
 
     {"checkpoint", KEY_MAP, .doc = "checkpoints"},
     {"checkpoint.every", KEY_STEPS, 1, 1e12, .fallback = "1000 steps", SPEC(checkpoint_every),
-     .doc = "steps or time between checkpoints; the last step always gets one"},
+     .doc = "steps or time between checkpoints; the last step always gets one. With "
+            "`parallel: torchrun`: a time after which a Trainer or Lightning is asked to save; by "
+            "default, none"},
     {"checkpoint.folder", KEY_TEXT, SPEC(checkpoint_folder),
      .doc = "with `parallel: torchrun`: the folder in which the program saves, relative to "
             "`worker.folder`; Viaduct copies it to all sites"},

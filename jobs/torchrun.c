@@ -8,6 +8,7 @@
 #define RESUME_BYTES_MAX 16000
 #define FOLDER "checkpoint.folder"
 #define RESUME_ARGS "worker.resume_args"
+#define EVERY "checkpoint.every"
 #define CODEC "sync.between.codec"
 
 static const struct {
@@ -15,8 +16,6 @@ static const struct {
 } unused[] = {
     {"train", "the program decides how it trains",
      "remove it, and use the program's own options in worker.args"},
-    {"checkpoint.every", "the program decides when it saves",
-     "remove it, and use the program's own option in worker.args"},
     {"checkpoint.ram_every", "a restart continues from the program's last save",
      "remove it; `parallel: script` restarts from memory"},
     {"sync.between.overlap",
@@ -37,7 +36,7 @@ static void refuse_elsewhere(struct job *job, const struct tree *root, const cha
 
 static void check_folder(struct job *job, const struct tree *root)
 {
-    static const char *const needing[] = {RESUME_ARGS, "checkpoint.to"};
+    static const char *const needing[] = {RESUME_ARGS, "checkpoint.to", EVERY};
     const char *folder = job->spec.checkpoint_folder;
     for (unsigned i = 0; !tree_at(root, FOLDER) && i < ARRAY_LEN(needing); i++)
         if (tree_at(root, needing[i]))
@@ -83,6 +82,12 @@ void read_torchrun(struct job *job, const struct tree *root)
                    "use int4, or port the program to `parallel: script`",
                    "top-k is not possible with `parallel: torchrun` (%s): the program's save "
                    "cannot hold what a round has not sent",
+                   where);
+    if (tree_at(root, EVERY) && !job->spec.checkpoint_every_s)
+        problem_at(job, tree_at(root, EVERY), EVERY,
+                   "name a time, such as 10m, or use the program's own option in worker.args",
+                   "not possible with `parallel: torchrun` (%s): only the program counts steps to "
+                   "decide when it saves",
                    where);
     check_folder(job, root);
     check_resume_args(job, root);

@@ -61,6 +61,7 @@ static void print_torchrun(FILE *f, const struct job_spec *s)
     const struct job_worker *w = &s->worker;
     print_text(f, ", \"torchrun\": {\"folder\": ", s->checkpoint_folder);
     print_export(f, s);
+    fprintf(f, ", \"grace_s\": %u", w->grace_s);
     fprintf(f, ", \"resume_args\": %s", w->resume_args ? "[" : "null");
     for (uint32_t i = 0; w->resume_args && i < w->resume_arg_count; i++)
         print_text(f, i ? ", " : "", w->resume_args[i]);

@@ -129,6 +129,11 @@ bool restarts_added(const struct restarts *b)
     return b->added;
 }
 
+void restarts_settle(struct restarts *b)
+{
+    b->added = false;
+}
+
 double restarts_count(const struct restarts *b, const char *role)
 {
     size_t length = strlen(role), i;

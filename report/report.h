@@ -96,6 +96,7 @@ uint64_t restarts_planned_before(const struct restarts *b); /* planned_steps, li
 uint64_t restarts_rounds_before(const struct restarts *b);  /* wan.rounds, likewise */
 uint64_t restarts_measured_from(const struct restarts *b);  /* measured_from_step, likewise */
 bool restarts_added(const struct restarts *b);              /* any, since the book was opened */
+void restarts_settle(struct restarts *b); /* what is lost from now on is due to no death */
 void restarts_died(struct restarts *b, const char *who, uint64_t at_step, const char *cause,
                    uint64_t now_ms);
 /* closes the open entries of that name */

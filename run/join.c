@@ -91,7 +91,7 @@ void join_end_at_sigterm(const struct join_request *q)
 
 static const char *what_others_do(const struct joining *j)
 {
-    return j->torchrun   ? "all ranks restart when it is back, or after sync.between.wait"
+    return j->torchrun   ? "the program is first asked to save"
            : j->own_loop ? "the other sites go on with a smaller global batch"
                          : "the other sites take over its lanes and replicas";
 }

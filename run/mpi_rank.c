@@ -15,6 +15,7 @@
 #include "run/mpi_hosts.h"
 #include "run/rundirs.h"
 #include "launch/launch.h"
+#include "run/preemption.h"
 
 #define TURN_MS 50
 /* a rank that gave up is rarely the cause: so long mpirun or the supervisor may say more */
@@ -392,8 +393,10 @@ static int live(struct mpi_rank *r)
         if (signo == SIGTERM && terminated(&l, &code))
             return code;
         /* mpirun forwards them: an end in good order, for which there is time */
-        if ((signo == SIGUSR1 || signo == SIGUSR2) && r->supervisor)
+        if ((signo == SIGUSR1 || signo == SIGUSR2) && r->supervisor) {
+            preemption_note_signal(r->dir, signo, 0);
             kill(r->supervisor, SIGINT);
+        }
         if (l.worker && process_look(l.worker, &end) != PROCESS_RUNS &&
             worker_ended(&l, end, &code))
             return code;

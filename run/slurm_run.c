@@ -11,6 +11,7 @@
 
 #include "base/base.h"
 #include "base/shell.h"
+#include "run/preemption.h"
 #include "run/slurm_nodes.h"
 
 #define BOOK_BYTES_MAX (1 << 20)
@@ -366,6 +367,10 @@ void slurm_run_step(const struct slurm_run *r, unsigned site, unsigned node, str
 const char *slurm_run_signal(struct slurm_run *r, int signo)
 {
     if (signo == SIGUSR1) {
+        if (r->spec->torchrun && !r->warned)
+            preemption_note_signal(
+                r->run_dir, signo,
+                r->planned_end_s ? MAX(r->planned_end_s - now_s(), (int64_t)1) : 0);
         r->warned = true;
         return "Slurm's time limit is near";
     }
@@ -552,6 +557,11 @@ int slurm_run_end(struct slurm_run *r, const char *status, int code)
     r->terminated = end.terminated;
     bool requeued = slurm_was_requeued(&job, r->env.restart),
          again = slurm_may_retry(&r->book, cause, r->settings->retries);
+    if (again && !requeued && cause == CAUSE_TIME_LIMIT && r->spec->torchrun &&
+        strcmp(r->verb, "run") == 0 && preemption_gets_no_further(r->run_dir, r->go_on)) {
+        (void)append_end(r, "end", cause, now_s(), &err);
+        return err_exit_code(ERR_JOB);
+    }
     int rc = requeued ? leave_to_next_start(r, cause, &err)
              : again  ? start_again(r, &end, cause, &err)
                       : give_up(r, cause, &err);

@@ -297,7 +297,7 @@ static void on_interrupt(void *arg, int signo)
 {
     struct supervisor *s = arg;
     char note[120];
-    const char *does = s->job.spec.torchrun ? "stopping the program, whose newest save is kept"
+    const char *does = s->job.spec.torchrun ? "asking the program to save and stop"
                                             : "saving a checkpoint and stopping";
     /* Slurm's signals come to everyone and more than once; what takes too long it kills itself */
     if (s->slurm) {

@@ -26,6 +26,12 @@ LIGHTNING_DEVICES = tuple(f"{owner}._set_parallel_devices_and_init_accelerator" 
 LIGHTNING_CHECKS = tuple(
     f"{package}.plugins.environments.torchelastic:TorchElasticEnvironment.validate_settings"
     for package in _FABRICS)
+LIGHTNING_LOOPS = tuple(
+    f"{package}.{name}" for package in ("lightning.pytorch", "pytorch_lightning") for name in (
+        "loops.fit_loop:_FitLoop.setup_data", "loops.fit_loop:_FitLoop.run",
+        "trainer.connectors.checkpoint_connector:_CheckpointConnector._get_loops_state_dict",
+        *(f"loops.training_epoch_loop:_TrainingEpochLoop.{method}"
+          for method in ("on_load_checkpoint", "on_run_start", "on_advance_end"))))
 
 BACKENDS = tuple(f"ProcessGroup{name}"
                  for name in ("Gloo", "NCCL", "NCCL2", "NCCLLazy", "UCC", "XCCL"))
@@ -47,6 +53,7 @@ SIZES_OF_FRAMEWORKS = (
 RANKS_OF_LIGHTNING = tuple(f"{package}.utilities.rank_zero:rank_zero_only.rank"
                            for package in _FABRICS)
 _OF_SITE = "loop/test_site_only.py::test_each_way_to_reach_one_site_is_named"
+_OF_FRAMEWORKS = "world/test_stops_frameworks.py::test_a_site_leaves_and_returns"
 _OF_LOOP = "long/test_rehearse_torchrun_runs.py::test_a_short_port_is_found"
 _OF_TRAINER = "long/test_rehearse_torchrun_runs.py::test_a_trainer"
 
@@ -124,6 +131,17 @@ PATCHES: dict[str, Patch] = {
         "sees what a rank saves, and where",
         "world/test_saves_elsewhere.py::test_a_part_of_a_save_is_named")),
 
+    # ---- parallel: torchrun, saves on request ----
+    **dict.fromkeys(("signal:signal", "signal:getsignal", "sys:exit"), Patch(
+        "sees whether a handler's save is whole",
+        "world/test_stops.py::test_which_save_of_a_handler_counts")),
+    "torch.utils.data._utils.signal_handling:_set_worker_signal_handlers": Patch(
+        "a loader process outlasts a signal to all processes", _OF_FRAMEWORKS),
+    **dict.fromkeys(("transformers.training_args:TrainingArguments.__post_init__",
+                     "transformers.trainer:Trainer.create_accelerator_and_postprocess",
+                     "transformers.trainer_callback:CallbackHandler.call_event", *LIGHTNING_LOOPS),
+                    Patch("saves on request, and keeps the global batch", _OF_FRAMEWORKS)),
+
     # ---- parallel: torchrun, codecs and local steps ----
     "torch.nn.parallel.distributed:DistributedDataParallel._ddp_init_helper": Patch(
         "gives DDP a hook that announces its buckets", "world/test_gradients.py::test_codec"),
@@ -192,7 +210,8 @@ PATCHES: dict[str, Patch] = {
     "torch:autocast.__enter__": Patch("allows the rounding of 16-bit types", _OF_LOOP),
     "accelerate.accelerator:Accelerator.prepare": Patch("finds the model", _OF_TRAINER),
     "transformers.trainer:Trainer.train": Patch(
-        "keeps a Trainer under torchrun from its real files and from uploads", _OF_TRAINER),
+        "keeps a Trainer under torchrun from its real files and from uploads; with `parallel: "
+        "torchrun`, sees when it can no longer save on request", _OF_TRAINER),
 
     # ---- parallel: script, DDP on GPUs ----
     "torch.utils._foreach_utils:_foreach_supported_types": Patch(

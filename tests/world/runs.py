@@ -1,8 +1,10 @@
 """Runs an unchanged program through `viaduct run`, and under torchrun as the oracle."""
+import contextlib
 import functools
 import json
 import os
 import shlex
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -104,6 +106,12 @@ class World(harness.Watched):
         self.wait_for(lambda: token.exists() and address.exists() and "tls:" in address.read_text())
         return self.viaduct("join", *words, "--token", token, "--dir", self.folder / f"join-{site}",
                             **environment)
+
+    def terminate_all(self):
+        """Sends SIGTERM to every process, as Slurm and systemd do."""
+        for pid in harness.below(self.folder):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGTERM)
 
     def ends(self, process, code=0, status="completed"):
         """Returns the report."""

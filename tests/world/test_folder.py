@@ -284,7 +284,9 @@ def test_logs_neither_resume_nor_hold_up_a_copy(make):
             run.write(0, "sample.png", b"picture")
         run.step()
         assert run.start() is None
-        assert run.files()["curve"] == b"1\n" * 4
+        assert "curve" not in run.files()       # it might keep the program from starting afresh
+        (aside,) = run.roots[0].parent.glob("*.set-aside/*/curve")
+        assert aside.read_bytes() == b"1\n" * 4
         run.step(times=7)
         run.write(0, "ckpt.pt", b"saved")
         run.step()

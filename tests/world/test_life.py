@@ -151,7 +151,8 @@ def test_a_program_that_always_fails_ends_the_run_with_the_first_cause(workspace
     assert {(each["who"], each["cause"]) for each in restarts} == {("worker b/0",
                                                                     "KeyError: 'the cause'")}
     assert "WorldLost" in world.output("a") and "WorldLost" not in text
-    assert "died 4 times" in text and "in pass_gates" in text
+    assert "failed twice in the same step" in text and "in pass_gates" in text
+    assert world.output("b").count("rank 1 of 2") == 2
 
 
 @pytest.mark.parametrize(("lacks", "key"), [("saves", "checkpoint.folder"),
@@ -269,8 +270,8 @@ def test_a_drained_site_hands_over_the_only_copy_while_coordinators_die(workspac
     assert second.wait() == 0 and "rank 0 of 1 after step 5" in world.output("b"), world.story()
 
 
-def test_a_smaller_world_starts_after_the_wait_and_grows_at_a_restart(workspace):
-    world = Living(workspace, [8, 13], hub=True, sync={"between": {"wait": "5s"}})
+def test_a_smaller_world_starts_after_a_drain_and_grows_at_the_next_save(workspace):
+    world = Living(workspace, [8, 13, 18], hub=True, sync={"between": {"wait": "1h"}})
     run, first, second = world.start(), world.join("a"), world.join("b")
     world.at(8, 0)
     world.copied(5)
@@ -282,13 +283,16 @@ def test_a_smaller_world_starts_after_the_wait_and_grows_at_a_restart(workspace)
     first = world.join("a")
     world.wait_for(lambda: world.notices("site_waits"))
     assert not harness.has_exited(alone[0])
-    os.kill(alone[0], signal.SIGKILL)
     world.release(13)
-    world.ends(run)
+    world.at(18, 2)
+    world.release(18)
+    assert not world.ends(run)["restarts"]
     assert (first.wait(), second.wait()) == (0, 0), world.story()
-    assert "start 2: rank 0 of 2 after step 10" in world.output("a")
+    assert "start 2: rank 0 of 2 after step 15" in world.output("a")
     (notice,) = world.notices("smaller_world")
     assert "without site a: WORLD_SIZE is 1 instead of 2" in notice
+    (notice,) = world.notices("other_world")
+    assert "saved with WORLD_SIZE 1, and resumes with 2" in notice
 
 
 @pytest.mark.full
@@ -342,7 +346,7 @@ def test_a_rank_that_loses_its_peer_without_a_death_says_so_in_the_end(workspace
 
 @pytest.mark.full
 def test_a_permanent_site_that_stands_still_is_left_out_after_the_wait(workspace):
-    world = Living(workspace, [8, 13], sync={"between": {"wait": "2s"}})
+    world = Living(workspace, [8, 18], sync={"between": {"wait": "2s"}})
     run = world.start()
     world.at(8, 0)
     world.copied(5)
@@ -353,11 +357,13 @@ def test_a_permanent_site_that_stands_still_is_left_out_after_the_wait(workspace
     for pid in frozen:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGCONT)
-    world.release(8)
     world.wait_for(lambda: world.notices("site_waits"))
-    world.release(13)
+    world.release(8)
+    world.at(18, 2)
+    world.release(18)
     assert all(" a/" in each["who"] for each in world.ends(run)["restarts"]), world.story()
-    assert world.output("b").endswith("start 1: rank 0 of 1 after step 5\ntotal 240\n")
+    assert "start 1: rank 0 of 1 after step 5" in world.output("b")
+    assert world.output("b").endswith("start 2: rank 1 of 2 after step 15\ntotal 420\n")
 
 
 @pytest.mark.full

@@ -13,14 +13,14 @@ import os
 import socket
 import sys
 import threading
-from typing import Any
+from typing import Any, NoReturn
 
 from ..common.messages.mail import WorldLost
 from . import step_times
 
 VARIABLE = "VIADUCT_PARENT"     # a folder with SOCKET and COUNTS that only this user can enter
 SOCKET, COUNTS = "socket", "counts"
-STEPS, SENT_BYTES, TIMES = range(3)     # the words of COUNTS; a ring begins at the last
+STEPS, STEPPING_PID, SENT_BYTES, TIMES = range(4)   # the words of COUNTS; a ring begins at the last
 COUNTS_BYTES = 8 * TIMES + step_times.RING_BYTES
 
 _counting = threading.Lock()
@@ -78,7 +78,7 @@ def notice(kind: str, text: str) -> None:
         print(f"viaduct: {text}", file=sys.stderr)
 
 
-def fail(text: str) -> None:
+def fail(text: str) -> NoReturn:
     """Ends the run with this text, without a restart, and raises Refused."""
     if VARIABLE in os.environ:
         ask("fail", text=text)
@@ -89,7 +89,13 @@ def stepped() -> None:
     """The program has made one more step."""
     with _counting:
         step_times.link_clock.note(_counts()[TIMES:], steps() + 1)
+        _counts()[STEPPING_PID] = os.getpid()
         _counts()[STEPS] += 1
+
+
+def is_stepping() -> bool:
+    """Returns whether this process has made the rank's last step."""
+    return _counts()[STEPPING_PID] == os.getpid()
 
 
 def steps() -> int:

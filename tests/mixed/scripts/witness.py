@@ -36,6 +36,25 @@ def passes_over(loader):
         _ends.append(True)
 
 
+def hold(gate, step):
+    """Lets a framework go on to a save on request, unless that may pass a gate or the end."""
+    if "VIADUCT_PARENT" not in os.environ:
+        write("held", step=step)
+        while gate.exists():
+            time.sleep(0.03)
+        return
+    from viaduct.world.saving import words
+    own = words.own()
+    could_save = own[words.CAN_SAVE]
+    if step + 3 > DRAWN.steps or (FOLDER / f"hold-{step + 1}").exists():
+        own[words.CAN_SAVE] = 0
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    write("held", step=step)
+    while gate.exists() and own[words.TARGET] in (0, words.DECIDING):
+        time.sleep(0.03)
+    own[words.CAN_SAVE] = could_save
+
+
 def before_batch(net, step):
     """step: those that are done."""
     if _step:
@@ -43,9 +62,7 @@ def before_batch(net, step):
     if step == 0:
         write("begin", weights=weights(net, None))
     if (gate := FOLDER / f"hold-{step}").exists():
-        write("held", step=step)
-        while gate.exists():
-            time.sleep(0.03)
+        hold(gate, step)
     _step.update(step=step, batches=[], losses=[], before=numbers(net.head.weight))
 
 

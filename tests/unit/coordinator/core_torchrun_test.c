@@ -1,10 +1,12 @@
 /* `parallel: torchrun`: all sites start and die together. */
+#include "coordinator/core_replace.h"
 #include "tests/unit/coordinator/own_world.h"
 
 static int torchrun_setup(void **state)
 {
     int rc = own_setup(state);
     config.torchrun = true;
+    config.grace_ms = 5 * LEASE_MS;
     return rc;
 }
 #define TORCHRUN_TEST(name) cmocka_unit_test_setup_teardown(name, torchrun_setup, teardown)
@@ -112,34 +114,107 @@ static void test_the_first_start_waits_for_a_joined_site(void **state)
     assert_false(has_lane(1));
 }
 
-static void test_a_drained_site_is_awaited_and_enters_again_at_a_restart(void **state)
+static void has_ended(uint8_t site)
+{
+    core_on_ended(core, now, rank_of(site), out);
+    took();
+}
+
+static bool asks_ranks(void)
+{
+    for (unsigned i = 0; i < out->count; i++)
+        if (out->action[i].kind == CORE_SEND_KEEP)
+            return true;
+    return false;
+}
+
+static void b_leaves_after_a_save(void)
+{
+    b_visits();
+    trains(5);
+    const uint32_t launch = rank_of(1).instance;
+    core_on_drain(core, now, 1, out);
+    assert_true(asks_ranks());
+    has_ended(1);
+    assert_launches(1, launch);
+    has_ended(0);
+    assert_launches(2, launch + 1);
+    silent = 2;
+    rank_joins(0);
+    pass(LEASE_MS);
+}
+
+static void test_a_site_leaves_and_enters_after_a_save_without_a_death(void **state)
+{
+    (void)state;
+    b_leaves_after_a_save();
+    assert_false(has_lane(1));
+    starts_again(5);
+    silent = 0;
+    site_joins(1);
+    pass(WAIT_MS); /* the next save may be hours away, so there is no grace */
+    assert_true(exchange(6, 0));
+    assert_true(!has_lane(1) && rank_of(0).instance == 2);
+    has_ended(0);
+    assert_true(has_lane(1) && rank_of(0).instance == 3);
+    assert_null(strstr(events, "[dead]"));
+}
+
+static void test_a_drained_site_is_awaited_without_a_finite_wait(void **state)
+{
+    (void)state;
+    config.wait_ms = WAIT_FOREVER_MS;
+    b_leaves_after_a_save();
+    pass(2 * WAIT_MS);
+    assert_true(has_lane(1));
+}
+
+static void test_a_death_lets_a_drained_site_go(void **state)
 {
     (void)state;
     b_visits();
     trains(5);
     core_on_drain(core, now, 1, out);
-    took();
-    assert_true(has_lane(1) && rank_of(0).instance == 2 && strstr(events, "[dead]"));
-    silent = 2;
-    rank_joins(0);
-    pass(WAIT_MS + 2 * LEASE_MS);
-    starts_again(5);
-    silent = 0;
-    site_joins(1);
-    pass(WAIT_MS);
-    assert_true(exchange(6, 0));
-    assert_true(!has_lane(1) && rank_of(0).instance == 2);
+    assert_false(core_site_has_left(core, 1));
     rank_dies(0);
-    assert_true(has_lane(1));
+    assert_true(core_site_has_left(core, 1));
 }
 
-static void test_a_stop_asks_for_no_save(void **state)
+static void test_a_stop_waits_for_the_save_of_all_sites(void **state)
 {
     (void)state;
     trains(5);
     core_on_stop(core, now, out);
-    took();
+    assert_true(asks_ranks());
+    rank_joins(1); /* its link was broken */
+    assert_true(asks_ranks());
+    has_ended(0);
+    assert_true(exchange(6, 0));
+    has_ended(1);
     assert_ended(STOP_REQUESTED, "on request");
+    assert_string_equal(events, "");
+}
+
+static void test_the_grace_ends_a_stop(void **state)
+{
+    (void)state;
+    trains(5);
+    core_on_stop(core, now, out);
+    pass(config.grace_ms);
+    assert_int_equal(core_phase(core), CORE_RUNNING);
+    pass(LEASE_MS);
+    assert_ended(STOP_REQUESTED, "on request");
+    assert_non_null(strstr(events, "[not saved]"));
+}
+
+static void test_an_end_that_nobody_has_asked_for_is_a_death(void **state)
+{
+    (void)state;
+    trains(5);
+    has_ended(0);
+    has_ended(1);
+    assert_launches(2, 2);
+    assert_string_equal(events, "[dead]");
 }
 
 static void stays_at(uint64_t step, uint64_t leases)
@@ -175,8 +250,12 @@ int main(void)
         TORCHRUN_TEST(test_only_saves_are_progress_and_the_deaths_of_all_sites_add_up),
         TORCHRUN_TEST(test_a_refusal_at_a_joined_site_ends_the_run),
         TORCHRUN_TEST(test_the_first_start_waits_for_a_joined_site),
-        TORCHRUN_TEST(test_a_drained_site_is_awaited_and_enters_again_at_a_restart),
-        TORCHRUN_TEST(test_a_stop_asks_for_no_save),
+        TORCHRUN_TEST(test_a_site_leaves_and_enters_after_a_save_without_a_death),
+        TORCHRUN_TEST(test_a_drained_site_is_awaited_without_a_finite_wait),
+        TORCHRUN_TEST(test_a_death_lets_a_drained_site_go),
+        TORCHRUN_TEST(test_a_stop_waits_for_the_save_of_all_sites),
+        TORCHRUN_TEST(test_the_grace_ends_a_stop),
+        TORCHRUN_TEST(test_an_end_that_nobody_has_asked_for_is_a_death),
         TORCHRUN_TEST(test_step_timeout_counts_from_the_first_step_of_a_start),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

@@ -14,6 +14,7 @@ from typing import Any, Callable
 from ... import patches
 from ...imports import after_import
 from .. import channel
+from ..saving import batches
 
 _ALL_DEVICES = ("auto", "-1")
 
@@ -35,6 +36,12 @@ def _choose_devices(original: Callable[[Any], None], connector: Any) -> None:
     accelerator, nodes = connector._accelerator_flag, connector._num_nodes_flag
     on_cpu = accelerator == "cpu" or type(accelerator).__name__ == "CPUAccelerator"
     count = _device_count(connector._devices_flag, size // nodes)
+    is_trainer = hasattr(connector, "use_distributed_sampler")      # and not Fabric
+    if is_trainer and batches.known().ranks not in (0, size):   # saving/ keeps its batch
+        if count * nodes == batches.known().ranks:
+            connector._devices_flag, connector._num_nodes_flag = count, nodes = size, 1
+        if connector._strategy_flag == "auto" and count * nodes == size:
+            connector._strategy_flag = "ddp"    # a single device would shuffle in another way
     if on_cpu or connector._parallel_devices or count * nodes != size or count <= here:
         original(connector)
         return
@@ -48,6 +55,7 @@ def _check_devices(original: Callable[..., None], environment: object, num_devic
     """They are not corrected, because programs compute their batch from the same numbers."""
     size, here = _sizes()
     if num_devices * num_nodes != size or num_devices < here:
+        batches.wait_if_site_is_away(f"Lightning has devices={num_devices}")
         channel.fail(f"Lightning has devices={num_devices} and num_nodes={num_nodes}, but the run "
                      f"has {size} ranks, {here} of them on this node. Set devices={size} and "
                      "num_nodes=1, however the ranks are spread over the sites")

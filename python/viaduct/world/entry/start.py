@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from ...common.messages import place
 from ...imports import after_import
 from .. import channel
+from ..saving import handlers, lightning, trainer
 from . import frameworks, launchers, one_node, watch
 
 if TYPE_CHECKING:
@@ -87,4 +88,7 @@ def hook() -> None:
     one_node.install()
     after_import("torch", _install)
     if folder := os.environ.get(channel.VARIABLE):
+        handlers.install()
+        trainer.install()
+        lightning.install()
         watch.mark_hooked(folder)

@@ -2,18 +2,20 @@
 from __future__ import annotations
 
 import atexit
+import functools
 import gc
 import os
 import weakref
 from collections.abc import MutableMapping
+from pathlib import Path
 from typing import Any, Callable
 
 from ... import patches
-from ...common.messages.place import Place
+from ...common.messages.place import Place, from_environment
 from .. import channel
 from ..export import outlook
 from ..group.observers import OBSERVERS
-from . import elsewhere, missing, stored
+from . import elsewhere, missing, names, stored
 from .journal import Journal, home_of
 from .ordering import Ordering
 from .watcher import Chunks, Watcher
@@ -23,6 +25,29 @@ PARTS_MAX = 1024     # of one step
 _extras: dict[str, Chunks] = {}
 _journals: list[Journal] = []
 _attached: list[Place] = []
+_steps: list[Steps] = []
+
+
+@functools.cache
+def _journal() -> Journal | None:
+    place = from_environment()
+    journal = Journal.latest(home_of(place.sites[place.site].name))
+    return journal if journal and journal.start.number == place.start else None
+
+
+def root() -> Path | None:
+    """Returns the path of checkpoint.folder, if the spec has one."""
+    return journal.root if "VIADUCT_RUN" in os.environ and (journal := _journal()) else None
+
+
+def is_log(path: str) -> bool:
+    return names.is_log(path) or bool((journal := _journal()) and path in journal.logs())
+
+
+def write_extras() -> None:
+    """Writes the state that keep() has named, for a rank that ends just after a save."""
+    for steps in _steps:
+        steps.at_exit()
 
 
 def keep(name: str, chunks: Chunks) -> None:
@@ -66,11 +91,18 @@ class Steps:
 
     def before(self, optimizer: object, *_: object) -> None:
         self.has_optimizer = True
+        if self._only_prepares(optimizer):
+            return
         is_further = 0 < len(self._done) < PARTS_MAX and _part(optimizer) not in self._done
         if self._is_open or is_further:
             return
         self._done.clear()
         self._is_open = self._look()
+
+    def _only_prepares(self, optimizer: Any) -> bool:
+        """torch.distributed.checkpoint makes an optimizer's state by a step with the rate 0."""
+        return not (self.has_gradients or self._pid) and bool(optimizer.param_groups) and all(
+            group.get("lr", 1) == 0 for group in optimizer.param_groups)
 
     def _look(self) -> bool:
         """False: this is a fork of the process that trains."""
@@ -94,7 +126,8 @@ class Steps:
             channel.stepped()
 
     def after(self, optimizer: object, *_: object) -> None:
-        self._done[_part(optimizer)] = optimizer
+        if self._pid:
+            self._done[_part(optimizer)] = optimizer
         if self._is_open:
             self._is_open = False
             channel.stepped()
@@ -147,6 +180,7 @@ def attach(place: Place) -> None:
         original(*arguments, **keywords)
 
     patches.wrap("torch.autograd:backward", backward)
+    _steps.append(steps)
     atexit.register(steps.at_exit)
     if len(place.sites) > 1:
         missing.install()

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import contextlib
+import threading
 import time
 
 from ...common.native.link import Link
@@ -26,6 +27,8 @@ class Copier:
         self._journal, self._shelf, self._link = journal, shelf, link
         self._replica, self._keeper, self._sites = replica, keeper, shelf.gatherer.supply.sites
         self.ending = shelf.gatherer.ending
+        self.last_cut = threading.Event()   # no further one will come
+        self._has_all_cuts = False
         self.logs = journal.logs()      # the same at all sites
         self._tried = -1    # a cut
         self._overwritten = ""
@@ -36,10 +39,11 @@ class Copier:
         self._began_ns = time.clock_gettime_ns(disk.CLOCK_OF_FILES)
 
     def run(self) -> None:
-        """Until any site is ending."""
+        """Until any site is ending, or all have copied their last cut."""
         while True:
             self.ending.wait(POLL_S)
             found, is_ending = self.poll()
+            has_all_cuts = self._has_all_cuts
             if is_ending or self._polls % LINK_POLLS == LINK_POLLS - 1:
                 self._check_links()
             if is_ending:
@@ -48,6 +52,8 @@ class Copier:
             if found and found[0] > self._tried:
                 with contextlib.suppress(Ending):
                     self._copy(found[0])
+            if has_all_cuts:
+                return
             self._polls += 1
             if self._overwritten and (self._polls % HOLD_POLLS == 0 or not self._journal.hold()):
                 self._journal.renew_hold()
@@ -57,10 +63,11 @@ class Copier:
     def poll(self) -> tuple[list[int], bool]:
         """Returns the cuts that all sites agree on, and whether one of them is ending."""
         self._shelf.gatherer.supply.wires.check()
-        journal = self._journal
+        journal, is_last = self._journal, self.last_cut.is_set()
         spans = [span for span in journal.spans() if span.last >= self._tried]
         learnt = self._keeper.parts.roles.logs - self.logs if self._keeper else ()
-        told = self._sites.share([spans, sorted(learnt), self.ending.is_set()])
+        told = self._sites.share([spans, sorted(learnt), self.ending.is_set(), is_last])
+        self._has_all_cuts = all(each[3] for each in told)
         new = {path for each in told for path in each[1]}
         self.logs |= new
         if self._keeper:

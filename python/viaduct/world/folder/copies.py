@@ -16,7 +16,7 @@ from ...common.messages.mail import Mail, WorldLost
 from ...common.messages.place import Place
 from ...common.native.link import Link, Stopped
 from ...errors import ViaductError
-from . import disk, elsewhere, entries, levelling, missing, restoring, sites, union
+from . import cuts, disk, elsewhere, entries, levelling, missing, restoring, sites, union
 from .contents.supply import Supply
 from .copier import Copier
 from .gathering import Gatherer, Overwritten
@@ -44,8 +44,8 @@ def newest_key(site: str) -> tuple[int, int, int]:
 
 class Copies:
     def __init__(self, place: Place, link: Link, mail: Mail | None, settings: Mapping[str, Any],
-                 steps: Callable[[], int]) -> None:
-        """settings: those of VIADUCT_LOOP. steps: gives the step of this parent's program."""
+                 steps: Callable[[], int], batch: Callable[[], Sequence[int]] = tuple) -> None:
+        """settings: those of VIADUCT_LOOP. steps, batch: give those of this parent's program."""
         self._place, self._link, self._steps = place, link, steps
         self._wires = Wires(mail, place.rank, self._failed)
         self._post, self._spec = self._wires.mail, settings["torchrun"]
@@ -59,6 +59,9 @@ class Copies:
             self._supply = Supply(home / POOL, self._root or home, self._sites, self._wires)
             self._shelf = Shelf(place, Gatherer(self._root or home, self._supply), link.generation,
                                 settings["checkpoint"]["keep"] or 0)
+            self._shelf.facts = lambda: {"batch": list(batch()), "by_handler": self.was_by_handler}
+        self.label: dict[str, Any] = {}     # of the copy from which this start resumes
+        self.was_by_handler = False         # the program has once saved because of a signal
         self._live: tuple[Journal, Replica] | None = None
         self._keeper: Keeper | None = None
         self._running: tuple[Copier, threading.Thread] | None = None
@@ -85,7 +88,9 @@ class Copies:
             restoring.check_nodes(self._root, self._place, self._post))
         homes = dict(reversed(self._collect(self._place.ranks_of(self._place.site),
                                             [node, scratch])))
-        found, disks, paths, homes = self._by_first_parent(lambda: [*self._restore(), homes])
+        found, disks, paths, homes, self.label = self._by_first_parent(lambda: [
+            *self._restore(), homes, self._shelf.newest.label if self._shelf.newest else {}])
+        self.was_by_handler = bool(self.label.get("by_handler"))
         if self._root:
             home = homes[node] if os.path.isdir(homes[node]) else scratch
             self.environment[board.VARIABLE] = os.path.join(home, "folder")
@@ -147,6 +152,28 @@ class Copies:
                 "the program trains without having opened its save, so it seems to start from the "
                 "beginning, and may overwrite that save. Check worker.resume_args; a shell script "
                 'must pass them on with "$@"'))
+
+    def position(self) -> cuts.Position | None:
+        """Returns how far the folder has come, in a site's first parent."""
+        if not self._live:
+            return None
+        journal = self._live[0]
+        batch, saves, opened = self._keeper.position() if self._keeper else (0, {}, [])
+        return cuts.Position(journal.start.disks[self._place.site], journal.spans(), batch, saves,
+                             opened)
+
+    def copy_last(self, clock: Sequence[int] | None, by_handler: bool) -> None:
+        """Collective, when the programs were ended. clock: by site, the batch of a whole save."""
+        if not self._running or not self._live:
+            return
+        journal, (copier, thread) = self._live[0], self._running
+        self.was_by_handler |= by_handler
+        with self._naming_site(), self._showing_progress():
+            if clock:
+                journal.mark_end(clock[journal.start.disks[self._place.site]])
+            copier.last_cut.set()
+            thread.join()
+            self._wires.check()
 
     def finish(self, step: int) -> int:
         """Collective, when all programs have ended. Returns the step of the last copy."""

@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 _STEP_BITS = 27
+LAST_MOMENT = 1 << 62       # of a save after which the ranks have ended
 
 
 class Clock:
@@ -80,3 +81,30 @@ def _is_split(around: list[Span], step: int) -> bool:
     """
     last = max(span.last for span in around if span.first == step)
     return any(span.first < step and span.is_over and span.last < last for span in around)
+
+
+class Position(NamedTuple):
+    """How far a site's folder has come. A site that shares an earlier one's disk has only spans."""
+
+    disk: int
+    spans: list[Span]
+    batch: int                  # the last one with state
+    saves: dict[str, int]       # the files that it has saved since its last copy, with their batch
+    opened: list[str]
+
+
+def position_of(row: Sequence[Any]) -> Position:
+    return Position(*row)._replace(spans=[Span(*span) for span in row[1]])
+
+
+def opened(sites: Sequence[Position]) -> list[str]:
+    return [path for each in sites for path in each.opened]
+
+
+def unproven(sites: Sequence[Position]) -> list[str]:
+    """Returns the files of a save that is under way, or that no cut has followed."""
+    spans, disks = [each.spans for each in sites], [each.disk for each in sites]
+    found = cuts(spans, disks)
+    clock = batches_at(spans, disks, found[0]) if found else [0] * len(sites)
+    return opened(sites) + [path for each, proven in zip(sites, clock)
+                            for path, batch in each.saves.items() if batch > proven]

@@ -112,6 +112,16 @@ class Journal:
     def set_marks(self, rank: int, marks: list[tuple[int, str]], doubt: str) -> None:
         _store(self.folder / f"marks-{rank}", [marks, doubt])
 
+    def mark_end(self, batch: int) -> None:
+        """Makes the state after that batch a cut, in the name of ranks that have ended."""
+        for rank in self.start.ranks:
+            with open(os.open(self.counter(rank), os.O_RDWR | os.O_CREAT, 0o600), "r+b") as file:
+                last = int.from_bytes(file.read(), "little")
+                marks = _load(self.folder / f"marks-{rank}", [[]])[0]
+                self.set_marks(rank, [*(mark for mark in marks if mark[0] <= last), (last + 1, ""),
+                                      (cuts.LAST_MOMENT, str(batch))], "")
+                os.pwrite(file.fileno(), cuts.LAST_MOMENT.to_bytes(8, "little"), 0)
+
     def spans(self) -> list[cuts.Span]:
         """On which the site's ranks agree."""
         found = []

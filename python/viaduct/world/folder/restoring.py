@@ -19,6 +19,7 @@ from ...errors import ViaductError
 from . import disk, entries, levelling, names
 from .entries import ABSENT, DIR, LOG, ROOT, Listing
 from .journal import Journal, home_of
+from .live import writers
 from .placing import INCOMING, Aside
 from .shelf import Shelf
 from .sites import Sites, send, take
@@ -175,15 +176,33 @@ def _is_behind(root: Path, path: str, entry: entries.Entry, copy: Copy | None) -
         copy.read(copied.content), disk.read(root / path, entry), copied.size_bytes)
 
 
+def drop_outdated(root: Path, outdated: Listing, wanted: Listing) -> None:
+    """Deletes the saves that the program has deleted or replaced while this site was away."""
+    found = disk.scan(root) if outdated else {}
+    for path, entry in sorted(outdated.items(), reverse=True):
+        if not entry.step or entry.equals(wanted.get(path, ABSENT)) or path not in found:
+            continue
+        with contextlib.suppress(OSError):
+            if entry.kind == DIR and path != ROOT:
+                (root / path).rmdir()
+            elif entry.kind in (entries.FILE, entries.LINK) and (
+                    entry.stamp[:2] == found[path].stamp[:2]):
+                (root / path).unlink()
+
+
 def reset(root: Path, copy: Copy | None, logs: set[str], aside: Aside) -> Listing:
     """Makes the folder equal to the copy, but logs keep their later lines. Returns its listing."""
     for left in root.glob(INCOMING + "*"):
         shutil.rmtree(left, ignore_errors=True)
     wanted, found = copy.entries if copy else {}, disk.scan(root, logs, True)
+    # A program that starts from the beginning may refuse to run beside its earlier log.
+    stale = set() if entries.saves(wanted) else {
+        path for path, entry in found.items() if entry.kind == LOG and path not in wanted}
+    stale -= writers.open_files(root, stale).keys()     # such as the output of a Slurm job
     with_logs, with_state = (
         {folder for path, entry in found.items() if test(path, entry)
          for folder in entries.ancestors(path)}
-        for test in (lambda _, entry: entry.kind == LOG,
+        for test in (lambda path, entry: entry.kind == LOG and path not in stale,
                      lambda path, entry: entry.kind == entries.FILE
                      and not names.is_description(path)))
     # In the working folder, the user may have mended the program before a resume.
@@ -195,7 +214,7 @@ def reset(root: Path, copy: Copy | None, logs: set[str], aside: Aside) -> Listin
         if path == ROOT or entries.parent_of(path) not in kept:
             continue
         if entry.kind == LOG:
-            stays = _log_stays(root, path, entry, copy)
+            stays = path not in stale and _log_stays(root, path, entry, copy)
         elif entry.kind == DIR and other is ABSENT:
             stays = path in with_logs and path not in with_state and not names.holds_state(path)
         elif entry.has_bytes and copy:

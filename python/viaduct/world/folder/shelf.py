@@ -65,7 +65,9 @@ class Shelf:
         self._sites, self._catalog = gatherer.supply.sites, gatherer.supply.catalog
         self.directory = Directory(folder_of(self._sites.names[self._sites.own]), keep)
         self.newest: Copy | None = None
+        self.outdated: Listing = {}     # of the copy that this site had before a newer one came
         self.round = 0      # the highest of any site's copy
+        self.facts: Callable[[], dict[str, Any]] = dict     # further entries of a label
 
     @property
     def step(self) -> int:
@@ -77,7 +79,8 @@ class Shelf:
         self.round += 1
         return {"generation": self._generation, "round": self.round, "step": step, "final": final,
                 "id": f"{self._place.start}-{self.round}", "cut": list(cut),
-                "members": [[site.name, site.ranks] for site in self._place.sites]}
+                "members": [[site.name, site.ranks] for site in self._place.sites],
+                **self.facts()}
 
     def _set_newest(self, copy: Copy) -> None:
         """Its contents stay in the pool, so that none of them travels again."""
@@ -117,7 +120,8 @@ class Shelf:
         elif older:
             with contextlib.suppress(OSError, ViaductError):
                 hdf5.verify(older)
-                pool.adopt(Copy(older))
+                pool.adopt(copy := Copy(older))
+                self.outdated = copy.entries
         pool.recover()
         if all(self._sites.share(is_published)):
             return

@@ -84,6 +84,8 @@ class Starter:
     def _level(self, journal: Journal, logs: set[str], is_first: bool) -> Listing:
         root, shelf, aside, found = self._root, self._shelf, Aside(self._root), None
         if journal.start.disks[self._sites.own] == self._sites.own:
+            if shelf.newest:
+                restoring.drop_outdated(root, shelf.outdated, shelf.newest.entries)
             found = disk.scan(root) if is_first else restoring.reset(root, shelf.newest, logs,
                                                                      aside)
         base = levelling.level(root, shelf.gatherer, found, aside)

@@ -12,7 +12,8 @@ NOTE_BYTES = 512
 COUNT_MAX = 1 << 40
 RANKS_MAX = 1 << 16
 # A start has begun with the first round in which no site meets.
-MEETS, RESTORES, RUNS, DONE = range(4)
+# ENDED: the programs were ended before they had finished, and their last save is copied.
+MEETS, RESTORES, RUNS, ENDED, DONE = range(5)
 
 
 class Past(NamedTuple):
@@ -21,7 +22,12 @@ class Past(NamedTuple):
     starts: int = 0
     step: int = 0
     first_step: int = 0
-    duration_ms: int = 0
+    duration_ms: int = 0    # since its first step
+    # A saving.batches.Batch:
+    batch_ranks: int = 0
+    rank_samples: int = 0
+    epoch_steps: int = 0
+    rank_batches: int = 0
 
 
 class Note(NamedTuple):
@@ -56,7 +62,8 @@ def _counts(values: object, length: int) -> list[int]:
 
 
 def past_of(values: object) -> Past:
-    return Past(*_counts(values, len(Past._fields)))
+    is_old = isinstance(values, list) and len(values) == 4      # as release 0.3.0 has stored it
+    return Past(*_counts(values, 4 if is_old else len(Past._fields)))
 
 
 def decode(data: bytes) -> Note:

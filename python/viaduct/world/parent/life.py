@@ -24,23 +24,30 @@ from .. import channel, step_times
 from ..entry import watch
 from ..entry.command import program_command
 from ..equal.inputs import Inputs
-from ..folder import missing
+from ..folder import cuts, missing
 from ..folder.copies import Copies, newest_key
+from ..saving import words
 from . import agreement, verdicts
-from .agreement import DONE, RESTORES, RUNS, Past, Start
+from .agreement import DONE, ENDED, RESTORES, RUNS, Past, Start
+from .calls import Calls
+from .leader import END_NEVER, END_NOW, Leader, positions
+from .member import Member
 from .program import Program
+from .proofs import State
 from .requests import Requests
-from .rounds import Rounds, remember
+from .rounds import LastError, Rounds, remember
 
 ROUND_S = 1.0
 LINK_WAIT_S = 0.2       # an error of one thread may only mean that the link has ended
 REMEMBER_S = 30.0
 RESTART_GRACE_S = 8.0   # an agent waits at least 10 s for a rank that cleans up
-STOP_GRACE_S = 30.0     # as torchrun's
+ANSWER_S = 8.0          # for the leader to say that the program was meant to end
+SAVE_SHARE = 0.75       # of the time until Slurm's kill; the job must be requeued in the rest
 SWITCH_S = 0.0005       # a call of the program may wait for a thread, while another makes a copy
 PARENTS = 1             # the channel of the post
 LOST_SECONDS = "viaduct.lost_seconds"   # coordinator/shell_metrics.c
 TRAINS_AGAIN = "viaduct.trains_again"   # likewise
+HAS_ENDED = "program/ended"             # coordinator/shell_links.c
 
 
 class Finished(Exception):
@@ -50,9 +57,13 @@ class Finished(Exception):
 class Died(Exception):
     """The program has ended with this code, or with a signal if it is negative."""
 
-    def __init__(self, code: int, hint: str = "") -> None:
-        super().__init__(code)
-        self.code, self.hint = code, hint
+    def __init__(self, code: int, text: str, kind: int = MAY_PASS) -> None:
+        super().__init__(text)
+        self.code, self.kind = code, kind
+
+
+class Late(Exception):
+    """A save on request takes too long."""
 
 
 def _take(post: Mail, sender: int, key: bytes) -> int:
@@ -92,7 +103,13 @@ class Parent:
         self._argv, self._settings = argv, settings
         self._rounds, self._link = rounds, rounds.link
         self._requests = Requests()
-        self._program = Program(self._requests.folder)
+        self._program = Program(self._requests.folder,
+                                lambda: self._requests.counts[channel.STEPPING_PID])
+        self._member = Member(self._program, self._requests.counts, self._requests.folder,
+                              settings["torchrun"]["folder"])
+        self._calls: Calls | None = None
+        self._wish, self._last_error = END_NEVER, LastError()
+        self._first_step_s = 0.0
         self._outcomes: queue.SimpleQueue[Exception] = queue.SimpleQueue()
         self._link_over, self._all_restored = threading.Event(), threading.Event()
         self._changed = threading.Event()   # the next round is due
@@ -124,15 +141,30 @@ class Parent:
         raise self._link_end
 
     def _watch(self) -> None:
-        while self._link.order():
-            pass
+        while order := self._link.order():
+            self._wish = order[1]
+            if self._calls:
+                self._calls.woken.set()
+            elif self._wish == END_NOW and self._rounds.leads and self._copies:
+                self._tell_end()    # a restore may take long, and there is nothing to save
         self._finish()
+
+    def _tell_end(self) -> None:
+        self._notice(HAS_ENDED, "the program has ended on request")
+
+    def _batch(self) -> list[int]:
+        return list(self._member.words[words.BATCH:])
+
+    def _set_batch(self, values: Sequence[int]) -> None:
+        for index, value in enumerate(values, words.BATCH):
+            self._member.words[index] = value
 
     def _now(self) -> Past:
         if not self._began:
             return self._first
-        return self._first._replace(step=self._requests.counts[channel.STEPS],
-                                    duration_ms=int(1000 * (time.monotonic() - self._began)))
+        duration_s = time.monotonic() - (self._first_step_s or self._began)
+        return Past(self._first.starts, self._requests.counts[channel.STEPS],
+                    self._first.first_step, int(1000 * duration_s), *self._batch())
 
     def _remember(self) -> None:
         with self._remembering:
@@ -165,7 +197,10 @@ class Parent:
                 self._changed.wait(ROUND_S)
             self._changed.clear()
             self._tell_times()
+            stage = agreement.stage_of(rounds.notes)
             rounds.report(self._stage, self._now(), self._last_copy)
+            if stage < agreement.stage_of(rounds.notes) == ENDED:
+                self._tell_end()
             if agreement.stage_of(rounds.notes) >= RUNS:
                 self._all_restored.set()
         if rounds.leads:
@@ -181,9 +216,16 @@ class Parent:
         """With the same step on all ranks, so that the run shows it once."""
         self._link.notice(kind, self._first.step, text)
 
-    def _announce(self, start: Start, copy_step: int | None) -> None:
-        if text := verdicts.smaller_world(start, self._settings["sites"], self._settings["ranks"]):
+    def _smaller_world(self, start: Start) -> str:
+        return verdicts.smaller_world(start, self._settings["sites"], self._settings["ranks"])
+
+    def _announce(self, start: Start, copy_step: int | None, label: dict[str, Any]) -> None:
+        if text := self._smaller_world(start):
             self._notice("smaller_world", text)
+        elif copy_step and (text := verdicts.other_world(
+                sum(ranks for _, ranks in label["members"]),
+                sum(site.ranks for site in start.sites))):
+            self._notice("other_world", text)
         if repeated := verdicts.repeated(start.before, copy_step, self._link.generation > 1):
             self._notice("restarted", repeated.text)
             if repeated.seconds is not None:
@@ -191,6 +233,8 @@ class Parent:
             self._is_restarting = True
 
     def _report_first_step(self) -> None:
+        if self._began and not self._first_step_s and self._member.state().has_work:
+            self._first_step_s = time.monotonic() - ROUND_S / 2
         if self._is_restarting and self._requests.counts[channel.STEPS] > self._first.step:
             self._is_restarting = False
             self._link.value(TRAINS_AGAIN, 1, 0)
@@ -201,6 +245,7 @@ class Parent:
             check_packages()    # of the export, which would miss them only after the training
         except ExportError as why:
             raise channel.Refused(str(why)) from None
+        self._set_batch(start.before[4:])
         spec, restored = self._settings["torchrun"], copies.restore(os.environ["GROUP_RANK"],
                                                                     self._requests.folder)
         copy_step = restored.step if restored else None
@@ -208,12 +253,16 @@ class Parent:
                                     spec["resume_args"] is not None):
             raise channel.Refused(text)
         step = self._requests.counts[channel.STEPS] = copy_step or 0
-        self._first = Past(start.before.starts + 1, step, step)
+        if not start.before.batch_ranks:    # as on new machines
+            self._set_batch(copies.label.get("batch", ()))
+        self._member.first_step = step
+        self._member.words[words.LACKS_SITE] = bool(self._smaller_world(start))
+        self._first = Past(start.before.starts + 1, step, step, 0, *self._batch())
         self._enter(RUNS)
         if self._rounds.leads:  # the coordinator goes back before it hears of new copies
             self._all_restored.wait()
         if place.rank == 0:
-            self._announce(start, copy_step)
+            self._announce(start, copy_step, copies.label)
         return restored.args if restored else []
 
     def _refuse_missing(self, copies: Copies, code: int) -> None:
@@ -234,8 +283,9 @@ class Parent:
             self._spawn(_take, post, ANYONE, b"life/lost")
         inputs = Inputs(place, post, self._argv, self._settings["torchrun"]["folder"], self._notice)
         copies = self._copies = Copies(place, self._link, post, self._settings,
-                                       lambda: self._requests.counts[channel.STEPS])
+                                       lambda: self._requests.counts[channel.STEPS], self._batch)
         more = self._restore(copies, start, place)
+        calls = self._follow_leader(place, copies)
         self._requests.handlers.update(copies.handlers, notice=self._notice, fail=self._link.fail)
         folder = self._requests.folder
         argv, env = program_command(place, [*self._argv, *more],
@@ -244,21 +294,68 @@ class Parent:
         self._spawn(watch.refuse_unhooked, folder)
         self._began = time.monotonic()
         self._remember()
-        if code := self._program.run(argv, env):
-            if len(place.sites) > 1:
-                self._refuse_missing(copies, code)
-            output = self._program.last_output()
-            raise Died(code, inputs.hint(verdicts.cause(code, output), output) if code > 0 else "")
+        code = self._member.code = self._program.run(argv, env)
         self._report_first_step()
         self._tell_times()
-        if place.size > 1 and not watch.is_grouped(folder):
-            self._notice(watch.NO_GROUP, watch.no_group_text(place.size))
-        counts = self._requests.counts
-        counts[channel.STEPS] = _highest(post, place, b"life/ended", counts[channel.STEPS])
-        self._last_copy = _highest(post, place, b"life/copied",
-                                   copies.finish(counts[channel.STEPS]))
-        self._count_bytes()
-        self._enter(DONE)
+        with contextlib.suppress(WorldLost):
+            calls.wake_leader()
+        output = self._program.last_output()
+        wait_s = ANSWER_S if self._wish == END_NOW or self._member.state().wants_end else (
+            verdicts.wait_before_blame_s(code, output))
+        if code and not self._member.is_ending.wait(wait_s):
+            if len(place.sites) > 1:
+                self._refuse_missing(copies, code)
+            cause = verdicts.cause(code, output)
+            text = verdicts.with_hint(cause, inputs.hint(cause, output) if code > 0 else "")
+            final = "" if verdicts.was_killed(code, output) else self._why_no_restart(calls, text)
+            raise Died(code, final, JOB_FAILED) if final else Died(code, text)
+
+    def _why_no_restart(self, calls: Calls, text: str) -> str:
+        """Returns the message with which the program's own error ends the run; or nothing."""
+        if repeats := self._member.state().is_culprit:
+            repeats = self._last_error.repeats(self._first.starts, self._now().step, text)
+        with contextlib.suppress(WorldLost):
+            files = cuts.unproven(positions(calls))
+            states = [State(*each) for each in calls("state")]
+            if any(verdicts.was_killed(each.code or 0) for each in states):
+                return ""
+            if files and any(each.is_culprit for each in states):
+                return verdicts.unproven_save(text, max(files))
+        return f"the program has failed twice in the same step: {text}" if repeats else ""
+
+    def _follow_leader(self, place: Place, copies: Copies) -> Calls:
+        def finish(step: int) -> None:
+            if place.size > 1 and not watch.is_grouped(self._requests.folder):
+                self._notice(watch.NO_GROUP, watch.no_group_text(place.size))
+            self._requests.counts[channel.STEPS] = step
+            self._last_copy = _highest(self._post, place, b"life/copied", copies.finish(step))
+            self._count_bytes()
+            self._enter(DONE)
+
+        def copy_last(clock: list[int] | None, by_handler: bool) -> None:
+            copies.copy_last(clock, by_handler)
+            # A scheduler signals the ranks and the run at once, and the run may hear of it later.
+            time.sleep(verdicts.SIGNAL_WAIT_S * (self._wish == END_NEVER))
+            self._count_bytes()
+            self._enter(ENDED)
+
+        def give_up(left_s: float) -> NoReturn:
+            limit_s, key = min((SAVE_SHARE * left_s, "slurm.drain"),
+                               (self._settings["torchrun"]["grace_s"], "worker.grace"))
+            time.sleep(limit_s)
+            raise Late(f"the program has not saved and ended within {key}")
+
+        calls = Calls(place, self._post, self._outcomes.put)
+        calls.serve({**self._member.functions, "position": copies.position, "finish": finish,
+                     "copy_last": copy_last})
+        leader = Leader(calls, copies, lambda: self._wish,
+                        self._settings["checkpoint"].get("every_s", 0), self._notice,
+                        lambda left_s: self._spawn(give_up, left_s))
+        self._requests.handlers.update(obstacle=leader.note_obstacle, idle=self._member.note_idle)
+        self._calls = calls
+        if place.rank == 0:
+            self._spawn(leader.run)
+        return calls
 
     # ---- the end ----
     def _outcome(self) -> Exception:
@@ -268,6 +365,8 @@ class Parent:
                 return self._outcomes.get(timeout=ROUND_S)
             self._count_bytes()
             self._report_first_step()
+            if self._calls and self._member.state().wants_end:
+                self._spawn(self._calls.wake_leader)
             if time.monotonic() - remembered > REMEMBER_S:
                 remembered = time.monotonic()
                 self._remember()
@@ -276,17 +375,15 @@ class Parent:
         """Tells the run of this rank's fault, and returns the exit code. None: it has none."""
         kind, code, text, wait_s = MAY_PASS, 1, str(outcome), LINK_WAIT_S
         if isinstance(outcome, Died):
-            code, output = outcome.code, self._program.last_output()
-            text, wait_s = verdicts.cause(code, output), verdicts.wait_before_blame_s(code, output)
-            text = verdicts.with_hint(text, outcome.hint)
+            kind, code, wait_s = outcome.kind, outcome.code, 0
         elif isinstance(outcome, WorldLost):
-            self._program.end(RESTART_GRACE_S)
+            self._member.end(RESTART_GRACE_S)
             wait_s = verdicts.VICTIM_WAIT_S
-        else:
+        elif not isinstance(outcome, Late):
             kind = JOB_FAILED
         if self._link_over.wait(wait_s) or isinstance(outcome, Stopped):
             return None
-        if not isinstance(outcome, (Died, WorldLost, channel.Refused, ViaductError, OSError)):
+        if not isinstance(outcome, (Died, Late, WorldLost, channel.Refused, ViaductError, OSError)):
             traceback.print_exception(type(outcome), outcome, outcome.__traceback__)
             text = repr(outcome)
         if _is_for_the_agent(code):
@@ -296,13 +393,15 @@ class Parent:
         return code
 
     def run(self) -> NoReturn:
+        if os.environ.get("VIADUCT_COLLECTIVES") != "mpi":      # mpirun ends its ranks by SIGTERM
+            signal.signal(signal.SIGTERM, self._member.note_signal)
+            signal.siginterrupt(signal.SIGTERM, False)
         self._spawn(self._watch)
         self._spawn(self._take_part)
         outcome = self._outcome()
         self._remember()
         code, link_end = self._report(outcome), self._link_end
-        stops = isinstance(link_end, Stopped) and link_end.why != "failed"
-        self._program.end(STOP_GRACE_S if stops else RESTART_GRACE_S)
+        self._member.end(RESTART_GRACE_S)
         self._requests.close()
         if self._copies:
             self._copies.close()

@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import hashlib
 import json
 import os
 import secrets
@@ -36,6 +37,22 @@ def remember(past: Past) -> None:
         draft = _past_path().with_suffix(".new")
         draft.write_text(json.dumps(past))
         draft.replace(_past_path())
+
+
+class LastError:
+    """Remembers the error of a site's program for the next start."""
+
+    def __init__(self) -> None:
+        self._path, self._before = _past_path().with_suffix(".error"), ""
+        with contextlib.suppress(OSError):
+            self._before = self._path.read_text(errors="replace")
+
+    def repeats(self, start: int, step: int, text: str) -> bool:
+        """Notes an error, and returns whether the start before had the same one in that step."""
+        digest = hashlib.sha256(f"{step} {text}".encode(errors="replace")).hexdigest()
+        with contextlib.suppress(OSError):
+            self._path.write_text(f"{start} {digest}")
+        return self._before == f"{start - 1} {digest}"
 
 
 class Rounds:

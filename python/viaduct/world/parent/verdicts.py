@@ -65,6 +65,23 @@ def wait_before_blame_s(code: int, output: str) -> float:
     return VICTIM_WAIT_S if lost else 0.0
 
 
+def was_killed(code: int, output: str = "") -> bool:
+    code = _of_rank(code, output)[0]
+    return (-code if code < 0 else code - 128) in (*_ASKING, signal.SIGKILL)
+
+
+def is_own_end(code: int, output: str) -> bool:
+    """Returns whether the program has ended by itself, and not by a kill or for lack of a peer."""
+    return not (was_killed(code, output) or wait_before_blame_s(code, output))
+
+
+def unproven_save(text: str, path: str) -> str:
+    return with_hint(text, (
+        f"No step followed its save of {path[-60:]}, so that may be incomplete, and the folder "
+        "stays as it is. To continue from it, start a new run with the program's resume arguments "
+        "in worker.args. --resume sets it aside, and continues from the save before"))
+
+
 def refusal(before: Past, copy_step: int | None, has_folder: bool, has_args: bool) -> str:
     """Why a resumed run must not start its program; or nothing."""
     if copy_step is not None and not has_args:
@@ -96,7 +113,8 @@ def repeated(before: Past, copy_step: int | None, is_resumed: bool = False) -> R
                                  "knows of an earlier start. Viaduct did not count the samples")
     if made > 0:
         seconds = duration_s * steps / made
-        cost = f"it repeats {steps} step{'s' * (steps != 1)}, about {seconds:.0f} s"
+        cost = (f"it repeats {steps} step{'s' * (steps != 1)}, about {seconds:.0f} s" if steps
+                else "it repeats no step")
     else:
         seconds = None
         cost = f"its last start ran for {duration_s:.0f} s, in which no optimizer step was seen"
@@ -112,4 +130,10 @@ def smaller_world(start: Start, names: Sequence[str], ranks: Sequence[int]) -> s
         return ""
     return (f"the program starts without site {', '.join(away)}: WORLD_SIZE is "
             f"{sum(site.ranks for site in start.sites)} instead of {sum(ranks)}, which may change "
-            "its batch and its learning rate. A site that returns enters at the next restart")
+            "its batch and its learning rate. A site that returns enters at the next save")
+
+
+def other_world(saved_size: int, size: int) -> str:
+    """A notice, or nothing."""
+    return (f"the program has saved with WORLD_SIZE {saved_size}, and resumes with {size}, which "
+            "may change its batch and its learning rate") * (saved_size != size)

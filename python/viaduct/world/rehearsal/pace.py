@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 from ..folder.entries import Listing
+from ..saving import chances
 from . import files, saves
 
 LOOK_S = 0.02
@@ -43,6 +44,7 @@ class Pace:
             time.sleep(LOOK_S)
         if step < files.read(self._halt, step + 1):
             return
+        chances.withdraw()
         with contextlib.suppress(ValueError):       # it is not the main thread
             signal.signal(signal.SIGTERM, signal.SIG_DFL)   # a handler would wait for the next step
         files.write(self._progress, {**progress, "has_halted": True})

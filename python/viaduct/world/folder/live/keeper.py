@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator
 from typing import Callable
 
 from ....common.native.link import Link
-from .. import disk, entries, names
+from .. import disk, entries, names, union
 from ..contents.catalog import keys_of
 from ..contents.supply import Supply
 from ..entries import ABSENT, DIR, FILE, LINK, LOG, SOCKET, Listing
@@ -264,6 +264,20 @@ class Keeper:
         with self._lock:
             self._disputes.judge()
             return not self._disputes.open
+
+    def position(self) -> tuple[int, dict[str, int], list[str]]:
+        """Returns this disk's part of a cuts.Position."""
+        self.look()
+        site = self._replica.site
+        with self._lock:
+            copied = self._replica.history.ledger.clock[site]
+            new = {path: (union.number_of(tag), entry)
+                   for path, versions in self._replica.ledger.claims.items()
+                   for tag, entry in versions.items()
+                   if union.site_of(tag) == site and union.number_of(tag) > copied
+                   and not (self.parts.roles.is_log(path) or names.is_pulse(path))}
+            saves = entries.saves({path: each[1] for path, each in new.items()})
+            return self._state, {path: new[path][0] for path in saves}, sorted(self.open_state())
 
     def links(self) -> Listing:
         self.look()

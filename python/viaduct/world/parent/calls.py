@@ -1,0 +1,50 @@
+"""Lets one parent call a function at all parents, and collect the results."""
+from __future__ import annotations
+
+import itertools
+import threading
+from collections.abc import Mapping
+from typing import Any, Callable
+
+from ...common.messages.mail import Mail
+from ...common.messages.place import Place
+from ..folder.wires import Wires
+
+KEY = b"life/calls"
+
+
+class Calls:
+    def __init__(self, place: Place, mail: Mail | None,
+                 failed: Callable[[Exception], None]) -> None:
+        self._size, self._wires = place.size, Wires(mail, place.rank, failed)
+        self._functions: Mapping[str, Callable[..., Any]] = {}
+        self._tickets, self._answered = itertools.count(), threading.Condition()
+        self._answers: dict[int, dict[int, Any]] = {}
+        self.woken = threading.Event()      # at rank 0
+
+    def serve(self, functions: Mapping[str, Callable[..., Any]]) -> None:
+        """Each call gets a thread, so a function may wait for the other parents."""
+        self._functions = functions
+        self._wires.listen(KEY, {"call": self._begin, "answer": self._take,
+                                 "wake": lambda _sender: self.woken.set()})
+
+    def wake_leader(self) -> None:
+        self._wires.send([0], KEY, "wake")
+
+    def _begin(self, sender: int, ticket: int, name: str, *arguments: Any) -> None:
+        self._wires.spawn(lambda: self._wires.send([sender], KEY, "answer", ticket,
+                                                   self._functions[name](*arguments)))
+
+    def _take(self, sender: int, ticket: int, result: Any) -> None:
+        with self._answered:
+            self._answers[ticket][sender] = result
+            self._answered.notify_all()
+
+    def __call__(self, name: str, *arguments: Any) -> list[Any]:
+        """Returns the results by rank."""
+        ticket = next(self._tickets)
+        answers = self._answers[ticket] = {}
+        self._wires.send(range(self._size), KEY, "call", ticket, name, *arguments)
+        self._wires.wait(self._answered, lambda: len(answers) == self._size)
+        del self._answers[ticket]
+        return [answers[rank] for rank in range(self._size)]

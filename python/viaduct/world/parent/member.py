@@ -1,0 +1,110 @@
+"""What each parent does when the leader, the parent of rank 0, calls it."""
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import threading
+import time
+from pathlib import Path
+from typing import Any, Callable
+
+from .. import channel
+from ..folder.live import writers
+from ..saving import words
+from . import verdicts
+from .program import Program
+from .proofs import State
+
+SETTLE_S = 0.001    # Python has no memory fence
+RECENT_S = 30       # a signal from outside that is older belongs to no request
+
+
+def _signal_note() -> tuple[int, ...]:
+    """Returns the time, the signal and the seconds left that run/preemption.c has noted."""
+    path = Path(os.environ["VIADUCT_RUN"], "state", "signal")
+    with contextlib.suppress(OSError, ValueError):
+        number, left_s = map(int, path.read_text().split())
+        return path.stat().st_mtime_ns, number, left_s
+    return 0, 0, 0
+
+
+class Member:
+    def __init__(self, program: Program, counts: memoryview, folder: str, saves: str | None) -> None:
+        """folder: the parent's private one. saves: checkpoint.folder."""
+        self._root = Path(saves or ".").resolve()
+        self._program, self._counts, self._folder = program, counts, folder
+        self.words, self._old_note = words.create(folder), _signal_note()
+        self.first_step = 0
+        self.code: int | None = None
+        self._is_idle = False   # the program only waits for other sites
+        self._was_signalled = False
+        self.is_ending = threading.Event()      # so the program's end is no death
+        self.functions: dict[str, Callable[..., Any]] = {
+            "state": self.state, "begin_end": self._begin_end, "propose": self._propose,
+            "aim": self._aim, "warn": self._warn, "terminate": self._terminate,
+            "end": self.end, "written": self._written}
+
+    def note_signal(self, *_: object) -> None:
+        """Handles this process's SIGTERM, which a scheduler has then sent to the program too."""
+        self._was_signalled = self._program.awaits_rank = True
+
+    def note_idle(self) -> None:
+        self._is_idle = True
+
+    def state(self) -> State:
+        own, steps, code = self.words, self._counts[channel.STEPS], self.code
+        note = _signal_note() if self.is_ending.is_set() else self._old_note
+        was_handled, was_deferred = own[words.HANDLER] != words.UNCALLED, bool(own[words.WANTS_END])
+        is_finished = code == 0 and not was_handled and (was_deferred or not self._was_signalled)
+        wants_end = was_deferred or self._was_signalled or (was_handled and code is not None)
+        warning, left_s = note[1:] if note != self._old_note else (0, 0)
+        is_last_exit = own[words.EXIT_PID] == self._counts[channel.STEPPING_PID]
+        return State(
+            steps, steps > self.first_step and not self._is_idle, code, is_finished,
+            is_culprit=code is not None and verdicts.is_own_end(code, self._program.last_output()),
+            is_idle=self._is_idle, can_save=code is None and bool(own[words.CAN_SAVE]),
+            has_trained=own[words.TRAINED_STEP] == steps > 0, saved=own[words.SAVED],
+            wants_end=wants_end, handler=own[words.HANDLER], exit=own[words.EXIT] * is_last_exit,
+            warning=warning, left_s=left_s)
+
+    def _begin_end(self) -> State:
+        self.words[words.IS_ENDING] = 1
+        self.is_ending.set()
+        return self.state()
+
+    def _propose(self) -> int:
+        """Returns the first chance for a save that this rank is sure not to miss."""
+        self.words[words.TARGET] = words.DECIDING
+        time.sleep(SETTLE_S)
+        return self.words[words.CHANCES] + 1
+
+    def _aim(self, target: int) -> None:
+        if target == words.LEAVE:   # first, or a shell script would run its next command
+            self._program.terminate()
+        self.words[words.TARGET] = target
+
+    def _warn(self, number: int) -> bool:
+        return number in (signal.SIGUSR1, signal.SIGUSR2) and self._program.warn(number)
+
+    def _terminate(self, was_warned: bool, opened: list[str]) -> list[str]:
+        """Returns those of these open files whose writer is a child, which the signal may kill."""
+        torn = [path for path, descriptor in writers.open_files(self._root, opened).items()
+                if self._program.is_child(int(descriptor.split("/")[2]))]
+        is_recent = self.words[words.HANDLER] and (
+            time.monotonic() - self.words[words.HANDLED_S] < RECENT_S)
+        if self.words[words.CAN_SAVE]:
+            self.end(0)
+        elif was_warned or not is_recent:
+            self._program.terminate()
+        return torn
+
+    def end(self, grace_s: float) -> None:
+        """Ends the program without a save. A framework would take SIGTERM for a request."""
+        defers = self.words[words.CAN_SAVE] and self.words[words.TARGET] != words.LEAVE
+        self._program.end(0 if defers else grace_s)
+
+    def _written(self) -> list[str]:
+        data = Path(self._folder, words.WRITTEN).read_bytes()
+        is_own = self.words[words.HANDLER] == words.ENTERED
+        return list(map(os.fsdecode, data.split(b"\0")[:-1])) if is_own else []

@@ -1,0 +1,49 @@
+"""Decides whether the files that no step has followed are a whole save. Pure."""
+from __future__ import annotations
+
+import signal
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from ..folder import entries
+from ..saving.words import ORDERLY, RETURNED, UNCALLED
+
+# A shell or a launcher dies of the signal, whatever its rank does.
+_GOOD_CODES = 0, -signal.SIGTERM, 128 + signal.SIGTERM
+
+
+class State(NamedTuple):
+    """Of one rank, as its parent sees it."""
+
+    steps: int = 0
+    has_work: bool = False      # an end without a save would lose steps
+    code: int | None = None     # None: the program has not ended
+    is_finished: bool = False   # it has ended with code 0, and not because of a signal
+    is_culprit: bool = False    # it has ended by itself, not by a kill or for lack of a peer
+    is_idle: bool = False       # it only waits for other sites
+    has_trained: bool = False   # a framework's loop is over, and no step has followed
+    can_save: bool = False
+    saved: int = 0
+    wants_end: bool = False     # a signal from outside asks for it
+    handler: int = UNCALLED
+    exit: int = 0
+    warning: int = 0            # the signal by which a scheduler has announced the end
+    left_s: int = 0             # until it kills the job; 0: that is not known
+
+
+def doubt(states: Sequence[State], written: Sequence[str], files: Sequence[str]) -> str:
+    """Returns why these new files may be half a save, after all ranks have ended; or nothing.
+
+    written: by the ranks whose handlers have not returned, since those were called. Only if all
+    handlers have returned, a save that the signal interrupted has come to its end.
+    """
+    for rank, state in enumerate(states):
+        if state.code not in _GOOD_CODES or (state.handler != UNCALLED and state.exit != ORDERLY):
+            return f"rank {rank} has ended with an error, or while it wrote a file"
+    if all(state.handler == RETURNED or (state.handler == UNCALLED and state.exit == ORDERLY)
+           for state in states):
+        return ""
+    own = set(written)
+    if others := [path for path in files if own.isdisjoint([path, *entries.ancestors(path)])]:
+        return f"the signal may have interrupted the save that wrote {min(others)}"
+    return ""

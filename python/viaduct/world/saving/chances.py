@@ -1,0 +1,79 @@
+"""A framework's side of a save on request. It costs a step two words of memory, and no message.
+
+The parents set TARGET to DECIDING, read how many chances their ranks have had, and choose the next
+one. A rank that has not seen DECIDING cannot have passed that chance, even with local steps.
+"""
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from ... import ending
+from .. import channel
+from . import handlers, words
+from .words import CAN_SAVE, CHANCES, DECIDING, LEAVE, SAVED, TARGET
+
+LOOK_S = 0.005
+
+
+def spec() -> dict[str, Any]:
+    """Returns the spec's `folder` and `resume_args`."""
+    return dict(json.loads(os.environ.get("VIADUCT_LOOP", "{}")).get("torchrun", {}))
+
+
+def is_in_folder(path: str) -> bool:
+    from ..folder import attach as folder
+    root = folder.root()
+    return root is not None and Path(path).resolve().is_relative_to(root)
+
+
+@contextlib.contextmanager
+def offered(obstacle: str) -> Iterator[None]:
+    """Surrounds a framework's training loop. obstacle: why it cannot save on request, if so."""
+    if obstacle or threading.current_thread() is not threading.main_thread():
+        if spec().get("folder"):
+            channel.ask("obstacle", text=obstacle or "it trains outside the main thread")
+        yield
+        return
+    with handlers.deferred():
+        words.own()[CAN_SAVE] = 1
+        try:
+            yield
+            words.own()[words.TRAINED_STEP] = channel.steps()
+        finally:
+            withdraw()
+
+
+def withdraw() -> None:
+    words.own()[CAN_SAVE] = 0
+
+
+def is_due() -> bool:
+    """Counts a chance to save, and returns whether all ranks take this one."""
+    own = words.own()
+    if not own[CAN_SAVE]:
+        return False
+    own[CHANCES] += 1
+    while (target := own[TARGET]) == DECIDING:
+        time.sleep(LOOK_S)
+    return 0 < target <= own[CHANCES]
+
+
+def saved() -> None:
+    """Waits until all ranks have saved. Then the rank trains on, or its process ends."""
+    own = words.own()
+    target = own[SAVED] = own[TARGET]
+    while target and own[TARGET] == target:
+        time.sleep(LOOK_S)
+    if own[TARGET] == LEAVE:
+        from ..folder import attach as folder
+        folder.write_extras()
+        # The code behind the loop, also in a `finally`, would take the model for a finished one.
+        ending.exit_soon(128 + signal.SIGTERM)

@@ -1,0 +1,102 @@
+"""Watches a program's own signal handlers, so that the parents can judge their save. No torch."""
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import signal
+import sys
+import time
+from collections.abc import Iterator
+from types import FrameType
+from typing import Any, Callable
+
+from ... import patches
+from .. import channel
+from . import words
+from .words import EXIT, HANDLED_S, HANDLER, IS_ENDING
+
+SIGNALS = signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2
+Original = Callable[..., Any]
+
+_set_handler = signal.signal
+_before_exit: list[Callable[[bool], None]] = []
+
+
+class _Watched:
+    def __init__(self, handler: Original) -> None:
+        self.handler, self._is_running = handler, False
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        own = words.own()
+        if not channel.is_stepping() or not (number == signal.SIGTERM or own[IS_ENDING]):
+            self.handler(number, frame)
+            return
+        if self._is_running:    # a scheduler's signal and the parent's must not make two saves
+            return
+        self._is_running = True
+        own[HANDLER], own[HANDLED_S] = words.ENTERED, int(time.monotonic())
+        from . import last_writes
+        if not _before_exit:
+            _before_exit.append(last_writes.at_exit)
+            last_writes.install()
+        last_writes.begin()
+        self.handler(number, frame)
+        own[HANDLER], own[EXIT], self._is_running = words.RETURNED, words.UNKNOWN, False
+
+
+def _plain(handler: Any) -> Any:
+    return handler.handler if isinstance(handler, _Watched) else handler
+
+
+def _signal(original: Original, signalnum: int, handler: Any) -> Any:
+    is_watched = signalnum in SIGNALS and callable(handler)
+    return _plain(original(signalnum, _Watched(handler) if is_watched else handler))
+
+
+@contextlib.contextmanager
+def deferred() -> Iterator[None]:
+    """Turns SIGTERM into a request for a save. Slurm and systemd send it to every process."""
+    pid = os.getpid()
+
+    def on_term(number: int, _frame: object) -> None:
+        if os.getpid() == pid:
+            words.own()[words.WANTS_END] = 1
+        else:
+            _set_handler(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+
+    before = _set_handler(signal.SIGTERM, on_term)
+    try:
+        yield
+    finally:
+        _set_handler(signal.SIGTERM, before or signal.SIG_DFL)
+
+
+def _protect_loader(original: Callable[[], None]) -> None:
+    """Lets only its rank end a loader process, because the rank needs batches until it saves."""
+    import multiprocessing
+
+    from ... import library
+    original()
+    if parent := multiprocessing.parent_process():
+        with contextlib.suppress(ImportError, OSError):
+            library.load().viaduct_helper_of(parent.pid)
+
+
+def _at_exit() -> None:
+    is_good = not hasattr(sys, "last_value")
+    if _before_exit:
+        _before_exit[0](is_good)
+        return
+    with contextlib.suppress(FileNotFoundError):    # this process has outlived the parent
+        if is_good and channel.is_stepping():
+            words.note_exit(words.ORDERLY)
+
+
+def install() -> None:
+    atexit.register(_at_exit)       # early, so that it follows the program's own
+    patches.wrap("signal:signal", _signal)
+    patches.wrap("signal:getsignal", lambda original, signalnum: _plain(original(signalnum)))
+    patches.wrap("torch.utils.data._utils.signal_handling:_set_worker_signal_handlers",
+                 _protect_loader, optional=True)

@@ -1,0 +1,104 @@
+"""Lets a Hugging Face Trainer save on request, and keep its global batch."""
+from __future__ import annotations
+
+import contextlib
+from typing import Any, Callable
+
+from ... import patches
+from . import batches, chances
+
+Original = Callable[..., Any]
+
+
+def _spans_world(args: Any) -> bool:
+    return bool(args.world_size == batches.world_size())
+
+
+def _splits_batches(args: Any) -> bool:
+    """Whether the batch size is that of all ranks together."""
+    return bool(getattr(args.accelerator_config, "split_batches", False))
+
+
+def _obstacle_to_other_ranks(args: Any) -> str:
+    if args.deepspeed or getattr(args, "deepspeed_plugin", None):
+        return "a save of DeepSpeed loads only with as many ranks"
+    return "it has a parallelism_config" if getattr(args, "parallelism_config", None) else ""
+
+
+def _fit(args: Any) -> None:
+    if _spans_world(args) and not _splits_batches(args):
+        args.gradient_accumulation_steps = batches.fit(
+            args.train_batch_size, args.gradient_accumulation_steps, _obstacle_to_other_ranks(args))
+
+
+def _made_arguments(original: Original, args: Any) -> None:
+    """Subclasses, such as TRL's, derive further settings from the accumulation."""
+    original(args)
+    _fit(args)
+
+
+def _make_accelerator(original: Original, trainer: Any) -> Any:
+    """The program may have set the accumulation since it made its arguments."""
+    _fit(trainer.args)
+    return original(trainer)
+
+
+def _obstacle_to_saves(args: Any, state: Any) -> str:
+    if not _spans_world(args) or state.is_hyper_param_search:
+        return "its Trainer does not train one model on all ranks"
+    if args.save_only_model:
+        return "with save_only_model, a Trainer's save lacks the optimizer"
+    return "" if chances.is_in_folder(args.output_dir) else (
+        "the Trainer's output_dir is outside checkpoint.folder")
+
+
+class _Loop:
+    """Follows the Trainer's events, after the program's own callbacks."""
+
+    def __init__(self) -> None:
+        self._offer = contextlib.ExitStack()
+        self._is_due = False
+
+    def train(self, original: Original, *arguments: Any, **keywords: Any) -> Any:
+        with self._offer:
+            return original(*arguments, **keywords)
+
+    def _begin(self, args: Any, state: Any, loader: Any) -> None:
+        self._offer.close()
+        if _spans_world(args) and not _splits_batches(args):
+            try:
+                length = len(loader)
+            except TypeError:
+                length = 0
+            batches.begin(args.train_batch_size, args.gradient_accumulation_steps, length)
+        self._offer.enter_context(chances.offered(_obstacle_to_saves(args, state)))
+
+    def event(self, original: Original, handler: Any, event: str, args: Any, state: Any,
+              *arguments: Any, **keywords: Any) -> Any:
+        control = original(handler, event, args, state, *arguments, **keywords)
+        if event == "on_train_begin":
+            self._begin(args, state, handler.train_dataloader)
+        elif event == "on_train_end":
+            self._offer.close()
+        elif event == "on_save" and self._is_due:
+            self._is_due = False
+            # After its last step, a resumed Trainer would make one more.
+            if not control.should_training_stop:
+                chances.saved()
+        elif event in ("on_step_end", "on_epoch_end"):
+            # A resume from an epoch's last step would leave out that epoch's evaluation.
+            is_chance = (event == "on_epoch_end") == float(state.epoch or 0).is_integer()
+            self._is_due = is_chance and not control.should_training_stop and chances.is_due()
+            control.should_save = control.should_save or self._is_due
+        return control
+
+
+def install() -> None:
+    loop = _Loop()
+    wrappers: dict[str, Original] = {
+        "transformers.training_args:TrainingArguments.__post_init__": _made_arguments,
+        "transformers.trainer:Trainer.create_accelerator_and_postprocess": _make_accelerator,
+        "transformers.trainer:Trainer.train": loop.train,
+        "transformers.trainer_callback:CallbackHandler.call_event": loop.event}
+    for name, wrapper in wrappers.items():
+        patches.wrap(name, wrapper, optional=True)

@@ -1,0 +1,55 @@
+"""What a rank and its parent tell each other about saves, in a file that both map. No torch."""
+from __future__ import annotations
+
+import functools
+import mmap
+import os
+from pathlib import Path
+
+from .. import channel
+
+FILE = "saving"
+WRITTEN = "written"     # a file with the paths that the rank has written since its signal
+(CAN_SAVE,          # a framework trains, which Viaduct can ask for a save
+ CHANCES,           # for such a save, so far; all ranks count alike
+ TARGET,            # the chance at which the rank is to save; 0: none; or one of the values below
+ SAVED,             # the last target for which the rank has saved
+ WANTS_END,         # SIGTERM has reached that framework
+ IS_ENDING,         # the parent ends the program on request
+ HANDLER,           # how far the program's own signal handler has come
+ HANDLED_S,         # when it was called, by time.monotonic()
+ EXIT,              # how the process that trained has ended
+ EXIT_PID,          # of that process; a shell script may start several
+ TRAINED_STEP,      # at which a framework has come to the end of its loop
+ LACKS_SITE,        # a site of the spec is away
+ BATCH) = range(13)     # the first of the numbers of a batches.Batch
+SIZE_BYTES = 8 * (BATCH + 4)
+
+DECIDING, LEAVE = (1 << 64) - 1, (1 << 64) - 2      # of TARGET
+UNCALLED, ENTERED, RETURNED = range(3)      # of HANDLER
+UNKNOWN, ORDERLY, TORN = range(3)           # of EXIT
+
+
+def _map(path: Path) -> memoryview:
+    with open(path, "r+b") as file:
+        return memoryview(mmap.mmap(file.fileno(), SIZE_BYTES)).cast("Q")
+
+
+def create(folder: str) -> memoryview:
+    """Makes the words in a parent's private folder."""
+    Path(folder, FILE).write_bytes(bytes(SIZE_BYTES))
+    Path(folder, WRITTEN).touch()
+    return _map(Path(folder, FILE))
+
+
+@functools.cache
+def own() -> memoryview:
+    """Returns the words of this process's rank. Without a parent, nobody reads them."""
+    try:
+        return _map(Path(os.environ[channel.VARIABLE], FILE))
+    except (KeyError, FileNotFoundError):
+        return memoryview(bytearray(SIZE_BYTES)).cast("Q")
+
+
+def note_exit(how: int) -> None:
+    own()[EXIT], own()[EXIT_PID] = how, os.getpid()

@@ -1,0 +1,13 @@
+/* What `parallel: torchrun` needs when a scheduler ends its job. */
+#ifndef VIADUCT_RUN_PREEMPTION_H
+#define VIADUCT_RUN_PREEMPTION_H
+
+#include <stdbool.h>
+#include <stdint.h>
+
+/* Tells the ranks which signal stops their site. left_s: until the kill; 0: not known. */
+void preemption_note_signal(const char *run_dir, int signo, int64_t left_s);
+/* Counts a time limit. True: too many have passed without a new save, and the user was told. */
+bool preemption_gets_no_further(const char *run_dir, const char *resume);
+
+#endif

@@ -1,0 +1,132 @@
+"""Which save counts when a stop, a signal or its own error ends a program. It has no torch."""
+import os
+import signal
+
+import pytest
+from world.test_life import STEPS, Living
+
+from viaduct.world.folder import cuts
+from viaduct.world.parent import agreement, proofs
+from viaduct.world.saving.batches import Batch
+from viaduct.world.saving.words import ENTERED, ORDERLY, RETURNED, TORN
+
+SAVE = "RANK or SAVE.write_text(json.dumps([step, total]))"
+
+
+def handler(*statements, number="SIGTERM"):
+    return f"signal.signal(signal.{number}, lambda *_: [{', '.join(statements)}])"
+
+
+def holding(workspace, code, **more):
+    """A run whose ranks have run that code after step 8, and wait there."""
+    world = Living(workspace, [8], **more)
+    for rank in 0, 1:
+        world.order(8, rank, f"if START == '0': {code}")
+    run = world.start()
+    ranks = world.at(8, 0)
+    return world, run, ranks
+
+
+def stop(world, run):
+    run.terminate()
+    return world.ends(run, 143, "stopped")
+
+
+def resumes_after(world, step):
+    world.release(8)
+    assert not world.completed("--resume")["restarts"]
+    world.check()
+    assert f"start 1: rank 1 of 2 after step {step}\n" in world.output("b")
+
+
+@pytest.mark.parametrize("code, step", [
+    (handler(SAVE, "sys.exit(0)"), 8),
+    ("RANK or SAVE.write_text('[8,'); " + handler("sys.exit(0)"), 5),
+    *(pytest.param(*each, marks=pytest.mark.full) for each in [
+        (handler(SAVE, "os._exit(0)"), 8),
+        (handler(SAVE, "signal.signal(15, signal.SIG_DFL)", "os.kill(os.getpid(), 15)"), 8),
+        (handler(SAVE, "1 / 0"), 5),
+        ("file = RANK or SAVE.open('w'); " + handler(SAVE, "sys.exit(0)"), 5)])],
+    ids=["exit", "half", "_exit", "signal again", "error", "open file"])
+def test_which_save_of_a_handler_counts(workspace, code, step):
+    world, run, _ = holding(workspace, code)
+    report = stop(world, run)
+    assert (report["checkpoint"]["step"], report["checkpoint"]["verified_sites"]) == (step, [*"ab"])
+    assert len(world.notices("save_not_counted")) == len(world.notices()) == (step == 5)
+    resumes_after(world, step)
+
+
+def test_a_signal_to_all_processes_saves_once_and_completes_nothing(workspace):
+    world, run, _ = holding(workspace, handler("print('saves')", "time.sleep(1)", SAVE, "exit()"))
+    world.terminate_all()
+    assert world.ends(run, 143, "stopped")["checkpoint"]["step"] == 8
+    assert world.output("a").count("saves") == 1
+
+
+@pytest.mark.full
+def test_a_signal_to_one_rank_restarts_all_from_their_save(workspace):
+    world, run, ranks = holding(workspace, handler(SAVE, "sys.exit(0)"))
+    os.kill(ranks[1][0], signal.SIGTERM)
+    (restart,) = world.ends(run)["restarts"]
+    assert "signal from outside" in restart["cause"] and "after step 8" in world.output("b")
+    world.check()
+
+
+@pytest.mark.full
+def test_a_save_that_the_grace_cuts_short_does_not_count(workspace):
+    world, run, _ = holding(workspace, handler(SAVE, "time.sleep(600)"), worker={"grace": "3s"})
+    world.copied(5)
+    run.terminate()
+    run.wait()
+    assert "worker.grace" in world.notices("not_saved")[0]
+    resumes_after(world, 5)
+
+
+@pytest.mark.full
+def test_the_warning_of_a_scheduler_reaches_the_ranks_that_handle_it(workspace):
+    world, run, _ = holding(workspace, handler(SAVE, "sys.exit(0)", number="SIGUSR1"))
+    (world.dir / "state/signal").write_text(f"{signal.SIGUSR1:d} 0\n")
+    assert stop(world, run)["checkpoint"]["step"] == 8
+
+
+def test_an_error_after_the_last_save_leaves_the_folder_as_it_is(workspace):
+    world = Living(workspace)
+    world.order(STEPS, 0, "post.send([1], b'saved', b''); time.sleep(600)")
+    world.order(STEPS, 1, "post.take(0, b'saved', 600); raise KeyError('the evaluation')")
+    text = world.failed()
+    assert all(words in text for words in ("the evaluation", "save.json", "the save before"))
+    assert (world.site("a") / "out/save.json").read_text() == "[20, 630]"
+    assert "start 1" not in world.output("a")
+
+
+@pytest.mark.parametrize("ranks, written, counts", [
+    ([(0, RETURNED, ORDERLY), (0, 0, ORDERLY)], [], True),
+    ([(0, 0, 0), (0, 0, 0)], [], False),    # behind a shell that traps the signal
+    ([(0, RETURNED, ORDERLY), (-15, 0, 0)], [], False),
+    ([(0, RETURNED, ORDERLY), (0, ENTERED, ORDERLY)], [], False),
+    ([(-15, ENTERED, ORDERLY), (-15, 0, 0)], ["save"], True),
+    ([(0, ENTERED, ORDERLY)], ["save/optimizer.pt"], False),
+    ([(-15, ENTERED, 0)], ["save"], False),
+    ([(0, RETURNED, TORN)], [], False),
+    ([(0, ENTERED, ORDERLY), (-9, 0, 0)], ["save"], False)])
+def test_an_exit_alone_proves_no_save(ranks, written, counts):
+    states = [proofs.State(code=code, handler=called, exit=end) for code, called, end in ranks]
+    assert bool(proofs.doubt(states, written, ["save/model.pt", "save/optimizer.pt"])) != counts
+
+
+def test_a_save_is_proven_only_by_a_step_of_all_sites():
+    saver = cuts.Position(0, [cuts.Span(0, 4, "0", True), cuts.Span(5, 5, "1", False)], 1,
+                          {"last.pt": 1}, [])
+    for last, files in (4, ["last.pt"]), (5, []):
+        other = cuts.Position(1, [cuts.Span(0, last, "0", False)], 0, {}, [])
+        assert cuts.unproven([saver, other]) == files
+
+
+@pytest.mark.parametrize("size, samples, given, count", [
+    (2, 8, 2, 4), (8, 8, 2, 1), (3, 8, 2, None), (2, 8, 4, 4), (2, 16, 2, 2)])
+def test_only_a_program_that_does_not_adapt_gets_another_accumulation(size, samples, given, count):
+    assert Batch(4, 16).accumulation(size, samples, given) == count
+
+
+def test_what_an_earlier_release_knew_of_its_last_start_is_read():
+    assert agreement.past_of([2, 30, 10, 4000]) == agreement.Past(2, 30, 10, 4000)
