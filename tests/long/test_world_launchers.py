@@ -9,6 +9,8 @@ import harness
 import net
 from cloud import pod_rig
 from loop.test_own_launchers import STEPS, Job, cluster, places
+from world.test_life import Living
+from world.test_stops import SAVE, handler
 
 __all__ = ["cluster"]
 PROGRAM = harness.ROOT / "tests/world/scripts/held.py"
@@ -96,6 +98,37 @@ def test_a_slurm_job_of_two_nodes_is_requeued(workspace, cluster):
     job.release(3)
     job.wait_for(lambda: cluster.job(number).get("JobState") == "COMPLETED")
     job.check_result(2)
+
+
+def in_slurm(workspace, cluster, holds):
+    site = {"name": "a", "via": "slurm", "nodes": 2, "ranks": 2, "time": "30m"}
+    world = Living(workspace, holds, sites=[site])
+    world.order(8, 0, handler(SAVE, "sys.exit(0)", number="SIGUSR1"))
+    world.order(13, 0, handler(SAVE, "sys.exit(0)"))
+    submitted = cluster.command(harness.PROGRAM, "submit", world.spec, "--dir", world.dir, "--json")
+    assert submitted.returncode == 0, submitted.stderr
+    return world, str(json.loads(submitted.stdout)["jobs"][0]["id"])
+
+
+def test_the_warning_before_the_time_limit_and_scancel_cost_no_step(workspace, cluster):
+    world, number = in_slurm(workspace, cluster, [8, 13])
+    world.at(8, 0)
+    cluster.command("scancel", "--batch", "--signal=USR1", number)
+    world.at(13, 1)
+    assert "start 1: rank 0 of 2 after step 8" in world.output("a")
+    cluster.command("scancel", number)
+    world.wait_for(lambda: harness.report(world.dir)["status"] != "running")
+    report = harness.report(world.dir)
+    assert (report["status"], report["checkpoint"]["step"]) == ("stopped", 13)
+
+
+def test_a_job_that_never_saves_within_its_time_limit_ends(workspace, cluster):
+    world, number = in_slurm(workspace, cluster, [3])
+    for start in range(3):
+        world.at(3, start)
+        cluster.command("scancel", "--batch", "--signal=USR1", number)
+    world.wait_for(lambda: cluster.job(number).get("JobState") == "FAILED")
+    assert "3 times in a row without a new save" in Path(cluster.job(number)["StdErr"]).read_text()
 
 
 def test_two_pods_join_and_one_is_evicted(workspace, program, tools):

@@ -34,6 +34,11 @@ MENDED = {
         events=(Event(7, "late", "others", "a"),)) for name in ("lightning", "accelerate")},
 }
 MENDED_FULL = {
+    "Lightning with loader processes saves at two drains": situations.draw(910014),
+    **{f"an unchanged {name} program saves on request inside a round": Situation(
+        parallel="torchrun", framework=name, ranks=(1, 1), layout="joined", mode="local",
+        events=(Event(5, "drain", "signal", "b"), Event(10, "resume", "same")))
+       for name in ("trainer", "lightning")},
     "a lone site takes over inside its first round": Situation(
         layout="hub", mode="local", events=(Event(2, "takeover", "hub", "a"),)),
     "the metrics keep the steps before an earlier checkpoint": situations.draw(227009),
