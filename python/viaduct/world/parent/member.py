@@ -30,7 +30,8 @@ def _signal_note() -> tuple[int, ...]:
 
 
 class Member:
-    def __init__(self, program: Program, counts: memoryview, folder: str, saves: str | None) -> None:
+    def __init__(self, program: Program, counts: memoryview, folder: str,
+                 saves: str | None) -> None:
         """folder: the parent's private one. saves: checkpoint.folder."""
         self._root = Path(saves or ".").resolve()
         self._program, self._counts, self._folder = program, counts, folder
