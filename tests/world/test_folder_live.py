@@ -229,13 +229,15 @@ def test_a_transfer_continues_after_a_kill_although_the_save_was_overwritten(mak
     monkeypatch.setattr(pacing, "WINDOW_BYTES_MAX", pacing.WINDOW_BYTES_MIN)
     run = started(make)
     monkeypatch.setattr(pacing, "must_yield", lambda *_: run.starts == 1 and any(
-        run.world.sent_bytes[site] > 6 * MIB and len(pooled(run, "ba"[site])) > 13
-        for site in (0, 1)))
+        len(pooled(run, site)) > 13 for site in "ab"))
+    run.world.bulk_flows.clear()    # until each pool has its own 8 pieces, which the brake counts
     saved = {f"{site}{kind}.pt": content(site, size_bytes) for site in (0, 1)
              for kind, size_bytes in (("large", 8 * MIB), ("small", 99))}
     for path, data in saved.items():
         run.write(int(path[0]), path, data)
     run.step()
+    wait_for(lambda: all(len(pooled(run, site)) == 8 for site in "ab"))
+    run.world.bulk_flows.set()
     wait_for(lambda: pacing.must_yield() and all(
         list(run.folder.glob(f"run/ckpt/{site}/.new-pool/state-pack-*")) for site in "ab"))
     run.kill()
@@ -297,7 +299,8 @@ def test_a_late_site_does_not_replace_the_shard_of_an_early_one(make, monkeypatc
     run.write(0, "shard0.pt", content(1, MIB))
     wait_for((run.roots[1] / "shard0.pt").is_file)
     run.write(1, "shard0.pt", content(int(is_equal), MIB))
-    run.step()
+    with contextlib.suppress(*[WorldLost] * (not is_equal)):    # the verdict may precede its end
+        run.step()
     if is_equal:
         assert "shard0.pt" in run.await_copy(1).entries and not run.link.notices
     else:

@@ -1,4 +1,6 @@
 """Sites and nodes use one path side by side, or keep it open, and nothing is lost. No torch."""
+import contextlib
+import ctypes
 import errno
 import mmap
 import os
@@ -7,7 +9,9 @@ import pytest
 from world.folder_sites import files_in
 
 from viaduct.world.folder import disk, placing
-from viaduct.world.folder.live import changes, keeper
+from viaduct.world.folder.live import applying, changes, keeper
+
+MIB = 1 << 20
 
 
 @pytest.fixture
@@ -178,6 +182,176 @@ def test_a_write_through_a_mapping_arrives_after_its_close(start):
         table[0] = 2
     run.barrier()
     assert run.read(1, "table.npy")[0] == 2
+
+
+def copied(run, path):
+    """Makes a step, and returns the file of its copy."""
+    run.step()
+    copy = run.await_copy(run.steps[0] - 1)
+    return b"".join(copy.read(copy.entries[path].content))
+
+
+def once_before(monkeypatch, owner, name, action):
+    function = getattr(owner, name)
+
+    def preceded(*arguments):
+        monkeypatch.setattr(owner, name, function)
+        action()
+        return function(*arguments)
+    monkeypatch.setattr(owner, name, preceded)
+
+
+@contextlib.contextmanager
+def mapped_without_descriptor(path):
+    """Maps a file as torch.from_file does. Python's own mmap keeps a descriptor."""
+    libc, size = ctypes.CDLL(None), ctypes.c_size_t(MIB)
+    libc.mmap.restype = ctypes.c_void_p
+    with open(path, "a+b") as file:
+        if not file.tell():
+            file.truncate(MIB)
+        address = libc.mmap(None, size, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED,
+                            file.fileno(), ctypes.c_long(0))
+    yield (ctypes.c_ubyte * MIB).from_address(address)
+    libc.munmap(ctypes.c_void_p(address), size)
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_the_close_of_an_unchanged_file_undoes_nothing(start, is_replaced):
+    run = start()
+    run.write(0, "table.npy", bytes(MIB))
+    with run.open(0, "table.npy", "r+b"):
+        run.barrier()
+        (run.roots[1] / "table.npy").unlink()
+        if is_replaced:
+            run.write(1, "table.npy", b"new")
+    run.barrier()
+    assert run.files().get("table.npy") == (b"new" if is_replaced else None)
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_a_mapping_without_a_descriptor_keeps_its_file_open(start, exists):
+    run = start()
+    if exists:
+        run.write(0, "table.npy", bytes(MIB))
+    with mapped_without_descriptor(run.roots[0] / "table.npy") as table:
+        table[0] = 1
+        run.barrier()
+        assert run.read(1, "table.npy")[0] == 1 if exists else (
+            not (run.roots[1] / "table.npy").exists())
+        table[0] = 2
+    run.barrier()
+    assert run.read(1, "table.npy")[0] == copied(run, "table.npy")[0] == 2
+
+
+def test_an_open_file_that_is_older_than_its_watch_arrives_after_its_close(start):
+    run = start()
+    with run.copies[0]._keeper._nodes.own._lock:
+        run.write(0, "data/table.npy", b"first")
+        file = run.open(0, "data/table.npy", "r+b")
+    with file:
+        run.barrier()
+        assert not os.listdir(run.roots[1] / "data")    # nothing shows that it is whole
+    run.barrier()
+    assert run.read(1, "data/table.npy") == b"first"
+
+
+def test_a_rename_carries_the_writes_through_a_mapping(start):
+    run = start()
+    run.write(0, "draft.npy", bytes(MIB))
+    with run.open(0, "draft.npy", "r+b") as file, mmap.mmap(file.fileno(), 0) as table:
+        table[0] = 1
+        run.barrier()
+        assert run.read(1, "draft.npy")[0] == 1
+        table[0] = 2
+        (run.roots[0] / "draft.npy").rename(run.roots[0] / "table.npy")
+        run.barrier()
+        assert run.read(1, "table.npy")[0] == 2
+
+
+@pytest.mark.parametrize(("source", "target", "final"), [
+    ("tmp/last.pt", "base.pt", "base.pt"), ("tmp", "save", "save/last.pt")])
+def test_a_writer_goes_on_after_the_rename_of_its_file(start, source, target, final):
+    run = start()
+    (run.roots[0] / "tmp").mkdir()
+    run.barrier()
+    with run.open(0, "tmp/last.pt", "wb") as file:
+        file.write(b"1")
+        (run.roots[0] / source).rename(run.roots[0] / target)
+        for whole in b"12", b"123":
+            file.write(whole[-1:])
+            run.barrier()
+            assert run.read(1, final) == whole
+    (run.roots[0] / final).rename(run.roots[0] / "next.pt")
+    with run.open(0, "next.pt", "wb") as file:
+        file.write(b"half")
+        run.barrier()
+        assert b"half" not in files_in(run.roots[1]).values()
+
+
+@pytest.mark.parametrize("give_name", [os.rename, os.link])
+def test_a_grown_log_becomes_state_before_it_has_arrived(start, monkeypatch, give_name):
+    run, text = start(), b"line\n" * 60_000
+    run.world.bulk_flows.clear()
+    for data, mode in (text, "wb"), (b"more\n", "ab"):
+        run.write(0, "rows.jsonl", data, mode)
+        run.barrier()
+    give_name(run.roots[1] / "rows.jsonl", run.roots[1] / "state.jsonl")
+    once_before(monkeypatch, keeper, "Look", run.world.bulk_flows.set)
+    run.call([1], [])
+    assert copied(run, "state.jsonl") == text + b"more\n"
+    run.barrier(), run.barrier()
+    assert run.files()["state.jsonl"] == text + b"more\n" and not run.link.failures
+
+
+@pytest.mark.parametrize("is_in_look", [False, True])
+def test_no_hard_link_shows_half_a_file(start, monkeypatch, is_in_look):
+    run = start()
+    os.link(run.roots[0] / "base.pt", run.roots[0] / "last.pt")
+    run.barrier()
+    run.write(0, "base.pt", b"first")
+    os.link(run.roots[0] / "base.pt", run.roots[0] / "best.pt")
+    with contextlib.ExitStack() as writer:
+        def begin():
+            file = writer.enter_context(run.open(0, "last.pt", "wb"))
+            file.write(b"sec")
+            writer.callback(file.write, b"ond")
+        once_before(monkeypatch, *(keeper, "Look") if is_in_look else (run, "call"), begin)
+        run.barrier()
+        assert set(files_in(run.roots[1]).values()) == {b""}
+    run.barrier()
+    assert run.files() == dict.fromkeys(["base.pt", "last.pt", "best.pt"], b"second")
+
+
+@pytest.mark.parametrize(("source", "target", "final", "late"), [
+    ("d/rows.jsonl", "d/rows1.jsonl", "d/rows1.jsonl", "line"),
+    ("d/rows.jsonl", "d/rows.jsonl.1", "d/rows.jsonl.1", "rotation"),
+    ("d", "e", "e/rows.jsonl", "")])
+def test_lines_follow_a_log_that_another_site_rotates(start, monkeypatch, source, target, final,
+                                                      late):
+    def rotate():
+        (run.roots[0] / source).rename(run.roots[0] / target)
+        run.write(0, "d/rows.jsonl", b"new\n", "ab")
+
+    run = start((1, 1, 1))
+    for site in 1, 2:
+        run.write(site, "d/rows.jsonl", b"old\n", "ab")
+    run.barrier()
+    with run.open(2, "d/rows.jsonl", "ab") as log:
+        first, second = rotate, lambda: log.write(b"during\n")
+        if late == "rotation":
+            first, second = second, first
+        first()
+        # What is late happens between a site's look and its applying the other's batch.
+        once_before(monkeypatch, *(applying.Applier, "apply") if late else (run, "call"), second)
+        run.call([0, 2], [0, 2])
+        run.barrier()
+        log.write(b"after\n")
+        if final.endswith(".1"):    # no table by its name, so its lines go with the next tick
+            run.copies[2]._keeper.look()
+        run.barrier()
+        assert run.files() == {"base.pt": b"", "d/rows.jsonl": b"new\n",
+                               final: b"old\nold\nduring\nafter\n"}
+    assert not run.link.notices
 
 
 def test_a_stale_handle_of_nfs_is_never_taken_for_a_deletion(tmp_path, monkeypatch):

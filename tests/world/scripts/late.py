@@ -6,9 +6,10 @@ from datetime import timedelta
 import torch
 import torch.distributed as dist
 
+from viaduct.world.group import groups
 from viaduct.world.group.observers import OBSERVERS, Observer
 
-SHORT, CREATION = timedelta(seconds=0.2), timedelta(seconds=3)
+SHORT = timedelta(seconds=0.2)
 
 
 class Folder(Observer):
@@ -42,8 +43,12 @@ if rank == 0:
 store.wait(["key"], SHORT)
 assert store.get("key") == b"value"
 
-outlast(CREATION)
-site = dist.new_group([0, 1], timeout=CREATION)
+# Only the wait for the members is short, since gloo connects slowly on a busy machine.
+await_members, awaited = groups._await_members, []
+groups._await_members = lambda *given: awaited.append(await_members(*given[:-1], SHORT))
+outlast(SHORT)
+site = dist.new_group([0, 1])
+assert awaited or rank == 2
 if rank < 2:
     dist.distributed_c10d._set_pg_timeout(SHORT, site)      # this value must come back
     await_timeout(lambda timeout: timeout > SHORT)

@@ -6,7 +6,24 @@ from datetime import timedelta
 import torch
 import torch.distributed as dist
 
+from viaduct.world.group import groups, native_limits
+
+CONNECT = timedelta(minutes=2)      # on a busy machine, that takes longer than the group's timeout
+make, await_members = groups.Groups.make, groups._await_members
+
+
+def make_slowly(self, helper, *arguments, **options):
+    def connect(*given, timeout, **more):
+        native, store = helper(*given, timeout=CONNECT, **more)
+        for _, change in native_limits.timeouts_of(native):
+            change(timeout)
+        return native, store
+    return make(self, connect, *arguments, **options)
+
+
 dist.init_process_group("gloo")
+groups.Groups.make = make_slowly
+groups._await_members = lambda store, count, _: await_members(store, count, CONNECT)
 group, weights = dist.new_group(timeout=timedelta(seconds=4)), torch.arange(500_000)
 if dist.get_rank() == 0:
     os.mkdir("out")

@@ -10,10 +10,10 @@ from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from . import entries, union
-from .entries import GONE, Entry, Listing, Malformed
+from .entries import GONE, LOG, Entry, Listing, Malformed
 from .union import Claims
 
-CLOCKS_KEPT = 4096
+CLOCKS_KEPT = RENAMES_KEPT = 4096
 
 
 class Put(NamedTuple):
@@ -113,11 +113,13 @@ class Ledger:
         self.claims: Claims = {path: {0: entry} for path, entry in listing.items()}
         self.clock = [0] * site_count
         self._early: set[tuple[str, int]] = set()   # replaced before their own batch came
+        self._renames: dict[tuple[str, int], tuple[str, int]] = {}      # a log's path and inode
 
     def apply(self, batch: Batch) -> list[Entry]:
         """Returns the entries that the batch has replaced."""
         own, replaced = union.tag(batch.site, batch.number), []
         self.clock[batch.site] = batch.number
+        self._note_renames(batch.puts)
         for put in batch.puts:
             versions = dict(self.claims.pop(put.path, {}))      # readers may keep the old ones
             for tag in put.replaces:
@@ -132,6 +134,25 @@ class Ledger:
             if versions:
                 self.claims[put.path] = versions
         return replaced
+
+    def _note_renames(self, puts: Iterable[Put]) -> None:
+        for put in puts:
+            if put.entry.kind == LOG and put.source != put.path:
+                # Sites that have begun a log side by side know it by different inodes.
+                for entry in filter(put.entry.equals, self.claims.get(put.source, {}).values()):
+                    self._renames[put.source, entry.inode] = put.path, put.entry.inode
+        if len(self._renames) > 2 * RENAMES_KEPT:
+            self._renames = dict(list(self._renames.items())[-RENAMES_KEPT:])
+
+    def follow(self, growth: Growth) -> Growth:
+        """Directs lines to the present name of their log, which their writer may not have known."""
+        path, inode, tried = growth.path, growth.inode, set()
+        while all(each.inode != inode for each in self.claims.get(path, {}).values()):
+            if (path, inode) in tried or (path, inode) not in self._renames:
+                return growth
+            tried.add((path, inode))
+            path, inode = self._renames[path, inode]
+        return growth._replace(path=path, inode=inode)
 
     def has(self, tag: int) -> bool:
         site = union.site_of(tag)

@@ -9,7 +9,7 @@ import contextlib
 import os
 import shutil
 import stat
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from .. import disk, entries, names, placing, union
@@ -61,9 +61,10 @@ class Applier:
             shown.entry.version == wanted.entry.version and (
                 shown.entry.kind == LOG or not union.is_harmless(path, shown.entry, wanted.entry)))
 
-    def _is_in_use(self, path: str, shown: Shown, wanted: Shown, is_renamed: bool) -> bool:
+    def _is_in_use(self, path: str, shown: Shown, wanted: Shown, is_renamed: bool,
+                   has_moved: bool) -> bool:
         now = disk.look(self._root, path, self._parts.journal.is_shared)
-        if wanted is NOTHING and now.has_bytes and self._parts.roles.is_log(path):
+        if (wanted is NOTHING or has_moved) and now.has_bytes and self._parts.roles.is_log(path):
             return now.inode != shown.found.inode
         return now.stamp != shown.found.stamp or (
             wanted is not NOTHING and not is_renamed and path in self._parts.opened)
@@ -96,9 +97,11 @@ class Applier:
                 b"".join(self._catalog.read(entry.key))))
         return False
 
-    def _plan(self, paths: Iterable[str], renamed: Collection[str]) -> dict[str, Shown]:
+    def _plan(self, paths: Iterable[str], sources: Mapping[str, Put]) -> dict[str, Shown]:
         """Returns what the paths must become. A folder comes before its contents."""
         claims, asked = self._ledger.claims, set(paths)
+        moved = {put.source for put in sources.values() if put.source != put.path}
+        renamed = {*sources, *self._kept, *moved}
         plan: dict[str, Shown] = {}
         folders = {folder for path in asked & claims.keys() for folder in entries.ancestors(path)}
         self.deferred -= asked | folders
@@ -115,15 +118,15 @@ class Applier:
             if self._stays(path, shown, wanted):
                 if shown is not NOTHING:
                     self._mirror.set(path, shown._replace(known=wanted.known))
-            elif is_in_new or not (parent in self.deferred
-                                   or self._is_in_use(path, shown, wanted, path in renamed)):
+            elif is_in_new or not (parent in self.deferred or self._is_in_use(
+                    path, shown, wanted, path in renamed, path in moved)):
                 plan[path] = wanted
             elif path in renamed or not self._meets_writer(path, shown, wanted):
                 self.deferred.add(path)
         return plan
 
     def _show(self, paths: Iterable[str], sources: Mapping[str, Put], gone: Listing) -> None:
-        plan = self._plan(paths, {*sources, *self._kept, *(put.source for put in sources.values())})
+        plan = self._plan(paths, sources)
         tops: dict[str, str] = {}
         made: dict[str, Path] = {}
         links = {each[1].entry.inode: each for each in self._kept.values()}
@@ -140,6 +143,8 @@ class Applier:
             plan[path] = self._make(path, wanted, at, links.get(wanted.entry.inode))
             if plan[path] is NOTHING:
                 continue
+            if put and put.source != path and put.source in plan:
+                self._move_writers(put.source, at)
             if wanted.entry.has_bytes:
                 links[wanted.entry.inode] = at, plan[path]
             tops[path] = tops[parent] if parent in made else path
@@ -165,7 +170,7 @@ class Applier:
             self._kept.pop(path)[0].unlink(missing_ok=True)
         growths, self._growths = self._growths, []
         for growth in growths:
-            self._grow(growth)
+            self._grow(self._ledger.follow(growth))
 
     def _keep(self, sources: Mapping[str, Put]) -> None:
         """Holds on to the files whose new names must wait, because the old ones go now."""
@@ -217,6 +222,24 @@ class Applier:
             placing.set_time(at, entry.mtime_ns)
             found = disk.look(at.parent, at.name)
         return shown._replace(entry=entry, found=found, tag=wanted.tag, known=wanted.known)
+
+    def _move_writers(self, source: str, link: Path) -> None:
+        """Makes a new hard link the name through which the file's open descriptors write.
+
+        The old name is about to go, and neither inotify nor /proc would show them after that.
+        """
+        if source not in self._parts.opened:
+            return
+        full, moved = self._root / source, self._parts.supply.scratch.new_path()
+        with contextlib.suppress(*disk.VANISHED), disk.stale_as_gone():
+            if full.samefile(link):
+                full.rename(moved)
+                with contextlib.suppress(FileExistsError):      # a rank has begun it again
+                    os.link(moved, full)
+                if moved.samefile(link):
+                    link.unlink()       # a rename between two names of one file does nothing
+                    moved.rename(link)
+        moved.unlink(missing_ok=True)
 
     def _rename(self, made: Path, members: dict[str, Shown]) -> None:
         top = next(iter(members))
@@ -276,7 +299,11 @@ class Applier:
         elif versions and not (base.has_bytes and shown.entry.has_bytes and shown.tag in versions
                                and (growth.is_append or base.equals(shown.entry))
                                and self._extend(shown, growth)):
-            self._parts.differing.add(path)
+            if base.has_bytes and disk.look(self._root, path).inode != shown.found.inode:
+                self.deferred.add(path)     # the next look finds its new name
+                self._growths.append(growth)
+            else:
+                self._parts.differing.add(path)
 
     def _extend(self, shown: Shown, growth: Growth) -> bool:
         if shown.found.kind != SOCKET:

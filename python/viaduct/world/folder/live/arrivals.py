@@ -34,6 +34,7 @@ class Arrival:
     readers: list[float] = field(default_factory=list)  # since when each waits
     made: Path | None = None
     is_whole: bool = False
+    is_pinned: bool = False     # it holds its content, which no version needs any more
     used_s: float = field(default_factory=time.monotonic)
 
 
@@ -82,6 +83,26 @@ class Arrivals:
     def name_of(self, arrival: Arrival) -> str:
         return (*self._mirror.names(arrival.inode), arrival.path)[0]
 
+    def _origin(self, arrival: Arrival) -> int:
+        return dict(enumerate(self._supply.sites.ranks)).get(union.site_of(arrival.entry.inode), -1)
+
+    def with_lines(self, inode: int) -> Entry | None:
+        """Waits for a log's content, and makes a new one with its later lines. None: it is lost."""
+        supply, arrival = self._supply, self.by_inode[inode]
+        catalog, key = supply.catalog, arrival.entry.key
+        if not arrival.is_pinned:
+            arrival.is_pinned = True
+            supply.transfer.read_soon([key], self._origin(arrival), 1)
+        supply.wires.wait(catalog.changed, lambda: catalog.has(key) or catalog.is_lost(key))
+        if not catalog.has(key):
+            return None
+        with open(made := supply.scratch.new_path(), "wb") as file:
+            file.writelines(catalog.read(key))
+            file.writelines(arrival.lines)
+        entry = supply.stager.lend(made, disk.look(made.parent, made.name), is_announced=True)
+        made.unlink()
+        return entry
+
     # ---- the requests of the preloaded library ----
     def size_of(self, inode: int) -> str:
         return str(arrival.size_bytes) if (arrival := self.by_inode.get(inode)) else "-"
@@ -91,8 +112,7 @@ class Arrivals:
         if not (arrival := self.by_inode.get(inode)):
             return "-"
         supply, key, since_s = self._supply, arrival.entry.key, time.monotonic()
-        origin = dict(enumerate(supply.sites.ranks)).get(union.site_of(arrival.entry.inode), -1)
-        name = self.name_of(arrival)
+        origin, name = self._origin(arrival), self.name_of(arrival)
 
         def is_over() -> bool:
             return arrival.is_whole or (supply.catalog.is_lost(key)
@@ -164,3 +184,5 @@ class Arrivals:
                 made.unlink(missing_ok=True)
             if idle_s > KEPT_S and not arrival.made:
                 self.by_inode.pop(inode).node.unlink(missing_ok=True)
+                if arrival.is_pinned:
+                    self._supply.transfer.read_soon([arrival.entry.key], self._origin(arrival), -1)

@@ -37,6 +37,8 @@ class Changes:
         self._above: set[int] = set()           # the watches of folders that hold the root
         self._open: dict[str, str] = {}         # by path: a descriptor in /proc
         self._moved = 0, 0                      # a rename's cookie, and the hint of its source
+        self._writing: dict[str, bool] = {}     # not closed yet; whether it was renamed meanwhile
+        self._moving: dict[int, list[str]] = {}     # by cookie: the ends of such paths
         self._watch_root()
         self.hints, self.is_urgent = {}, False
 
@@ -105,6 +107,7 @@ class Changes:
         elif name and not names.is_ignored(name):
             path = entries.below(self._folders[watch], name)
             self.count += not names.is_log(path)
+            self._follow_writers(path, mask, cookie)
             if not mask & _IS_DIR:
                 self._note_file(path, mask, cookie)
                 return
@@ -113,6 +116,20 @@ class Changes:
                 self._unwatch(path)
             elif mask & (_MOVED_TO | _CREATED):
                 self._watch(path, flags=RENAMED if mask & _MOVED_TO else 0)
+
+    def _follow_writers(self, path: str, mask: int, cookie: int) -> None:
+        """Tells a writer that goes on after a rename from one that begins the file again."""
+        if mask & _MODIFIED:
+            self._writing.setdefault(path, False)
+        elif mask & (_CLOSED | _NAMES):
+            ended = [each for each in self._writing if each.startswith(f"{path}/")] if (
+                mask & _IS_DIR) else [path] * (path in self._writing)
+            for each in ended:
+                del self._writing[each]
+            if mask & _MOVED_FROM:
+                self._moving = {cookie: [each[len(path):] for each in ended]}
+            elif mask & _MOVED_TO:
+                self._writing.update({path + end: True for end in self._moving.get(cookie, ())})
 
     def _note_file(self, path: str, mask: int, cookie: int) -> None:
         flags = self.hints.get(path, 0)
@@ -123,11 +140,12 @@ class Changes:
             flags |= RENAMED if mask & _MOVED_TO else 0
         elif mask & _MODIFIED:
             flags = flags & ~(CLOSED | RENAMED) | WRITTEN
+            flags |= RENAMED if self._writing[path] and not names.is_log(path) else 0
         elif mask & _CLOSED:
             flags |= CLOSED
         self.hints[path] = flags
-        # Of the files that are still open, only a table's rows go with the next call.
-        if mask != _MODIFIED or path not in self._open or (
+        # Of the files that are still open, only renamed ones and tables go with the next call.
+        if mask != _MODIFIED or path not in self._open or flags & RENAMED or (
                 names.is_log(path) and not names.is_diagnostic(path)):
             self.is_urgent = True
 
@@ -154,6 +172,7 @@ class Changes:
         doubted = {path for path, flags in self.hints.items()
                    if not flags & CLOSED or not (names.is_log(path) or names.may_differ(path))}
         self._open.update(writers.open_files(self._root, doubted.union(asked) - self._open.keys()))
+        self._writing = {path: self._writing.get(path, False) for path in self._open}
         for path in self._open:
             self._hint(path, OPEN)
             # Programs give a finished file its name before they close or unmap it.

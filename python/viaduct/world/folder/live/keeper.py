@@ -176,8 +176,9 @@ class Keeper:
     def _apply(self, is_due: Callable[[float, Batch], bool]) -> None:
         due = {id(batch): batch for at_s, batch in self._replica.waiting()
                if is_due(at_s, batch) and self._is_ready(batch)}
-        self._look(asked={put.path for batch in due.values() for put in batch.puts
-                          if put.entry.has_bytes and self._mirror.get(put.path).found.has_bytes})
+        self._look(asked={path for batch in due.values() for put in batch.puts
+                          for path in (put.path, put.source)
+                          if put.entry.has_bytes and self._mirror.get(path).found.has_bytes})
         for batch in self._replica.due(lambda _, batch: id(batch) in due):
             self._applier.apply(batch)
             self._note(batch)

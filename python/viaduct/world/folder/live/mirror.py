@@ -5,6 +5,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from ..entries import ABSENT, ROOT, SOCKET, Entry, parent_of
+from ..ledger import Growth
 
 
 class Shown(NamedTuple):
@@ -27,7 +28,7 @@ NOTHING = Shown()
 class Mirror:
     def __init__(self) -> None:
         self.paths: dict[str, Shown] = {}
-        self.unsent: dict[str, bytes] = {}      # own lines that lie before another site's
+        self.unsent: list[Growth] = []      # own lines that lie before another site's
         self._children: dict[str, set[str]] = {}
         self._names: dict[int, tuple[str, ...]] = {}
 

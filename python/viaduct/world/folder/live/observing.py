@@ -6,6 +6,7 @@ import time
 from collections.abc import Collection
 
 from .. import disk, entries, names, union
+from ..contents.catalog import READER
 from ..entries import ABSENT, DIR, FILE, GONE, LOG, ROOT, SOCKET, Entry, Listing
 from ..ledger import Batch, Growth, Put
 from . import tails
@@ -25,11 +26,12 @@ class Look:
         self._is_alone = len(set(parts.journal.start.disks)) == 1
         self.found: Listing = {}
         self._names: dict[int, list[str]] = {}      # by inode
-        self._next = list(hints)
+        self._next = [*parts.postponed, *hints]
         self._puts: dict[str, tuple[Shown, str]] = {}       # with the source
         self._updates: dict[str, Shown] = {}
         self._growths: dict[str, Growth] = {}
         self._fresh: dict[int, Shown] = {}      # by inode
+        self._unchanged: dict[int, bool] = {}   # by inode
         self._small: dict[str, bytes] = {}
         self._small_bytes = self._lines_bytes = 0
         self._lent: list[tuple[int, int]] = []
@@ -62,14 +64,22 @@ class Look:
         return now
 
     # ---- files ----
+    def _flags(self, inode: int) -> int:
+        """Joins the hints of a file's names. A close of one ends no writing through another."""
+        flags, is_in_write = 0, False
+        for name in self._names[inode]:
+            flags |= (own := self._hints.get(name, 0))
+            is_in_write |= own & (OPEN | WRITTEN | CLOSED) == OPEN | WRITTEN
+        return flags & ~CLOSED if is_in_write else flags
+
     def _file(self, path: str, now: Entry) -> None:
-        flags, earlier = 0, self._mirror.names(now.inode)
-        for name in self._names[now.inode]:
-            flags |= self._hints.get(name, 0)
+        flags, earlier = self._flags(now.inode), self._mirror.names(now.inode)
         source = path if path in earlier else (*earlier, "")[0]
         old = self._mirror.get(source)
         if now.kind == SOCKET and not source:
             old = Shown(self._parts.arrivals.by_inode[now.inode].entry, now)
+        if old.entry.kind == LOG and path.startswith(f"{source}.") and not names.holds_state(path):
+            self._parts.roles.add([path])   # it was rotated, and ranks may go on appending to it
         kind = LOG if self._is_log(path, now, flags) else FILE
         # A file that was closed and opened again counts until its next write.
         if flags & (OPEN | CLOSED) == OPEN and (kind == FILE or names.is_rewritten(path)):
@@ -79,17 +89,18 @@ class Look:
         if now.kind == FILE and source and self._is_lost(old, path != source):
             old = NOTHING
         # State needs all its bytes in its entry, and so do the other names of its file.
-        needs_entry = old.has_grown and now.kind == FILE and not all(
+        needs_entry = old.has_grown and not all(
             map(self._parts.roles.is_log, self._names[now.inode]))
         if not needs_entry and self._is_same(path, now, old, flags):
             new, is_touched = old, now.mtime_ns != old.found.mtime_ns
-        elif kind == LOG and self._has_grown(path, now, old, flags):
+        elif kind == LOG and now.kind == FILE and self._has_grown(path, now, old, flags):
             new, is_touched = self._grow(path, now, old, flags), False
         elif flags & (OPEN | CLOSED) == OPEN and not self._fits(now.size_bytes):
             return
         else:
             if now.inode not in self._fresh:
-                self._fresh[now.inode] = self._new(path, now._replace(kind=kind), old, flags)
+                self._fresh[now.inode] = self._joined(now, old) if now.kind == SOCKET else (
+                    self._new(path, now._replace(kind=kind), old, flags))
             new, source, is_touched = self._fresh[now.inode], "", True
         is_at_offset = flags & (OPEN | APPENDED) == OPEN and (
             old.is_at_offset or (now.size_bytes > 0 and now.stamp != old.found.stamp))
@@ -123,12 +134,27 @@ class Look:
     def _is_same(self, path: str, now: Entry, old: Shown, flags: int) -> bool:
         if now.stamp != old.found.stamp or now.kind == SOCKET:
             return now.stamp == old.found.stamp
-        if old.was_open and not flags & OPEN and old.entry.kind == FILE:
-            flags |= WRITTEN    # through a mapping, which leaves no trace
+        # A write through a mapping may leave no trace.
+        is_doubted = old.entry.kind == FILE and (
+            flags & CLOSED or (old.was_open and not flags & OPEN))
         can_tell = old.fingerprint and (old.has_grown or now.size_bytes <= tails.SAMPLE_BYTES)
-        if can_tell and (flags & WRITTEN or old.is_young):
+        if can_tell and (flags & WRITTEN or old.is_young or is_doubted):
             return tails.fingerprint(self._root / path, now.size_bytes) == old.fingerprint
-        return not flags & WRITTEN
+        if flags & WRITTEN or not is_doubted:
+            return not flags & WRITTEN
+        if now.inode not in self._unchanged:
+            self._unchanged[now.inode] = self._has_content(path, old)
+        return self._unchanged[now.inode]
+
+    def _has_content(self, path: str, old: Shown) -> bool:
+        """Compares a file with the pieces of its version. Without any, its stamp must do."""
+        supply, key = self._parts.supply, old.entry.key
+        item = supply.catalog.item(key)
+        if old.was_open:    # else this may be the late close of a save, for which nobody must wait
+            supply.catalog.need([key], READER, 1)
+            supply.wires.wait(supply.catalog.changed, lambda: not item.loan)
+            supply.catalog.need([key], READER, -1)
+        return not supply.catalog.is_lost(key) and disk.begins_with(self._root / path, item.pieces)
 
     def _fits(self, size_bytes: int) -> bool:
         return self._is_alone or self._lines_bytes + size_bytes <= LINES_BYTES
@@ -172,6 +198,10 @@ class Look:
         return Shown(entry, fingerprint=tails.fingerprint_of(full, path, entry),
                      may_grow=now.kind == LOG)
 
+    def _joined(self, placeholder: Entry, old: Shown) -> Shown:
+        entry = self._parts.arrivals.with_lines(placeholder.inode)
+        return Shown(entry) if entry else old._replace(has_grown=False)
+
     def _inline(self, now: Entry, data: bytes) -> Shown:
         supply = self._parts.supply
         sha256 = supply.catalog.add([data], len(data)).sha256
@@ -200,7 +230,7 @@ class Look:
     def _put(self, path: str, new: Shown, source: str, own: int) -> Put:
         old, versions = self._mirror.get(path), self._parts.replica.ledger.claims.get(path, {})
         known = [tag for tag in old.known if tag in versions]
-        rivals = [tag for tag in known if new.entry.kind == FILE
+        rivals = [tag for tag in known if new.entry.kind == FILE and not old.has_grown
                   and self._is_rival(path, tag, versions[tag])]
         is_old = source == path or source in self._parts.taken_along
         entry = new.entry._replace(
@@ -218,17 +248,18 @@ class Look:
         clock = list(replica.ledger.clock)
         clock[replica.site] += 1
         puts = []
+        begun = {self.found[path].inode for path in written_again if path in self.found}
         for path, (new, source) in self._puts.items():
             if new.entry.kind == GONE:
                 new = Shown(Entry(GONE, content=moved.get(path, "")))
-            elif path in written_again and not (source or names.is_log(path) or new.has_grown
-                                                or self._names[new.found.inode][1:]):
+            elif new.found.inode in begun and not (source or new.has_grown or all(
+                    map(names.is_log, self._names[new.found.inode]))):
                 continue
             puts.append(self._put(path, new, source, union.tag(replica.site, clock[replica.site])))
-        growths = [Growth(path, shown.entry.inode, shown.found.size_bytes, True,
-                          shown.found.mtime_ns, data) for path, data in self._mirror.unsent.items()
-                   if (shown := self._mirror.get(path)) is not NOTHING]
-        growths += self._growths.values()
+        # The close will report only the name that the writer has used.
+        self._parts.postponed = {path for path, now in self.found.items() if now.kind != GONE
+                                 and path not in self._updates and len(self._names[now.inode]) > 1}
+        growths = [*self._mirror.unsent, *self._growths.values()]
         self._mirror.unsent.clear()
         self._parts.taken_along.clear()
         for path, shown in self._updates.items():

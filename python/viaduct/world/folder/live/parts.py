@@ -25,5 +25,6 @@ class Parts:
     ordered: list[int]      # the batches of each site that calls have asked for
     has_placeholders: bool = True
     opened: set[str] = field(default_factory=set)       # for writing, on any node of the disk
+    postponed: set[str] = field(default_factory=set)    # hard links of files in mid-write
     taken_along: set[str] = field(default_factory=set)  # old paths in a folder that has moved
     differing: set[str] = field(default_factory=set)    # they lack what another site has written

@@ -77,7 +77,8 @@ def _extend(root: Path, mirror: Mirror, growth: Growth) -> bool:
             count = file.write(data)
             begin, data = file.tell() - count, data[count:]
             if own := os.pread(fd, max(begin - known_bytes, 0), known_bytes):
-                mirror.unsent[growth.path] = mirror.unsent.get(growth.path, b"") + own
+                mirror.unsent.append(growth._replace(inode=shown.entry.inode, offset=begin,
+                                                     is_append=True, data=own))
             known_bytes = begin + count
         placing.set_time(path, growth.mtime_ns)
         found = disk.entry_of(FILE, os.fstat(fd))._replace(size_bytes=known_bytes,

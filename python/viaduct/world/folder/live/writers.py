@@ -11,13 +11,15 @@ import signal
 import stat
 import sys
 import threading
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from types import CodeType, FrameType
+from typing import Callable
 
-from .. import disk
+from .. import disk, names
 
 LEASES_MAX = 1000       # more of them take longer than a search of all processes
+_SHARED = re.compile(rb"^0*(\w+)-0*(\w+) .w.s ", re.MULTILINE)      # a line of /proc/PID/maps
 _SAVES = re.compile(r"(^|_)(save|savez|checkpoint|ckpt)($|_)")
 _SAVERS = frozenset(("save", "save_file", "save_model", "save_pretrained", "save_checkpoint"))
 
@@ -52,16 +54,45 @@ def _may_be_open(file_path: str) -> bool:
         return not isinstance(error, disk.VANISHED)
 
 
+def _may_have_writer(prefix: str, paths: Collection[str]) -> bool:
+    return len(paths) > LEASES_MAX or any(_may_be_open(prefix + path) for path in paths)
+
+
+def _descriptors(pid: str) -> Iterator[str]:
+    return (f"/proc/{pid}/fd/{fd}" for fd in _names_in(f"/proc/{pid}/fd"))
+
+
+def _mappings(pid: str, prefix: str) -> Iterator[str]:
+    """Gives a link like that of a descriptor for each mapping that may write below the prefix."""
+    with contextlib.suppress(OSError):
+        if os.fsencode(prefix) in (lines := Path(f"/proc/{pid}/maps").read_bytes()):
+            for span in _SHARED.findall(lines):
+                yield f"/proc/{pid}/map_files/{b'-'.join(span).decode()}"
+
+
+def _search(prefix: str, paths: Collection[str],
+            links_of: Callable[[str], Iterator[str]]) -> dict[str, str]:
+    found = {}
+    for pid in filter(str.isdecimal, _names_in("/proc")):
+        for link in links_of(pid):
+            with contextlib.suppress(OSError):
+                path = os.readlink(link)[len(prefix):]
+                if path in paths and is_writer(link, prefix + path):
+                    found[path] = link
+    return found
+
+
 def open_files(root: Path, paths: Collection[str]) -> dict[str, str]:
     """Finds those of these paths that this node has open for writing, each with a descriptor."""
-    found, prefix = {}, f"{root}/"
-    if len(paths) > LEASES_MAX or any(_may_be_open(prefix + path) for path in paths):
-        for pid in filter(str.isdecimal, _names_in("/proc")):
-            for fd in _names_in(f"/proc/{pid}/fd"):
-                with contextlib.suppress(OSError):
-                    path = os.readlink(descriptor := f"/proc/{pid}/fd/{fd}")[len(prefix):]
-                    if path in paths and is_writer(descriptor, prefix + path):
-                        found[path] = descriptor
+    prefix = f"{root}/"
+    if not _may_have_writer(prefix, paths):
+        return {}
+    found = _search(prefix, paths, _descriptors)
+    # A mapping outlasts its descriptor. That search is slower, so it is only for state.
+    rest = {path for path in paths
+            if not (path in found or names.is_log(path) or names.may_differ(path))}
+    if _may_have_writer(prefix, rest):
+        found.update(_search(prefix, rest, lambda pid: _mappings(pid, prefix)))
     return found
 
 
