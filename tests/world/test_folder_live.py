@@ -64,7 +64,10 @@ def test_each_ordered_read_equals_that_of_one_shared_disk(make, monkeypatch, tmp
         for kind, site, *more in folder_drawn.draw(rng, shared, 3, length):
             print(kind, site, more[0])
             if kind == "call":
-                run.call([site], more)
+                try:
+                    run.call([site], more)
+                except WorldLost:
+                    pytest.fail(f"the run has ended: {run.link.failures}")
             else:
                 assert at(site, more[0]) == more[1]
 

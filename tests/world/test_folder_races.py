@@ -4,6 +4,7 @@ import ctypes
 import errno
 import mmap
 import os
+import stat
 
 import pytest
 from world.folder_sites import files_in
@@ -322,6 +323,15 @@ def test_no_hard_link_shows_half_a_file(start, monkeypatch, is_in_look):
     assert run.files() == dict.fromkeys(["base.pt", "last.pt", "best.pt"], b"second")
 
 
+def test_hard_links_stay_one_file_when_a_name_becomes_a_log(start):
+    run = start()
+    run.write(0, "lines", b"1\n", "ab")
+    run.barrier()
+    os.link((run.roots[0] / "lines").rename(run.roots[0] / "text"), run.roots[0] / "train.log")
+    run.barrier()
+    assert (run.roots[1] / "text").samefile(run.roots[1] / "train.log")
+
+
 @pytest.mark.parametrize(("source", "target", "final", "late"), [
     ("d/rows.jsonl", "d/rows1.jsonl", "d/rows1.jsonl", "line"),
     ("d/rows.jsonl", "d/rows.jsonl.1", "d/rows.jsonl.1", "rotation"),
@@ -352,6 +362,16 @@ def test_lines_follow_a_log_that_another_site_rotates(start, monkeypatch, source
         assert run.files() == {"base.pt": b"", "d/rows.jsonl": b"new\n",
                                final: b"old\nold\nduring\nafter\n"}
     assert not run.link.notices
+
+
+def test_a_path_changes_its_kind_while_it_is_read(tmp_path, monkeypatch):
+    (path := tmp_path / "last").symlink_to("save")
+    once_before(monkeypatch, os, "readlink", lambda: path.unlink() or path.touch())
+    assert (entry := disk.look(tmp_path, "last")).has_bytes
+    path.unlink()
+    os.mknod(path, stat.S_IFSOCK | 0o600)
+    with pytest.raises(disk.Changed):
+        list(disk.read(path, entry))
 
 
 def test_a_stale_handle_of_nfs_is_never_taken_for_a_deletion(tmp_path, monkeypatch):

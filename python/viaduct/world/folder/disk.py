@@ -23,6 +23,7 @@ _SECOND_NS = 10 ** 9
 _JSON_TRIES = _STALE_TRIES = 20
 _T = TypeVar("_T")
 VANISHED = FileNotFoundError, NotADirectoryError
+_RETRIED = errno.ESTALE, errno.EINVAL, errno.ENXIO, errno.EISDIR    # a path was just replaced
 
 
 class Changed(Exception):
@@ -31,11 +32,11 @@ class Changed(Exception):
 
 @contextlib.contextmanager
 def stale_as_gone() -> Iterator[None]:
-    """Renames the error that NFS gives for a file which another node has deleted."""
+    """Renames the errors for a file that was deleted on NFS, or replaced by a socket or link."""
     try:
         yield
     except OSError as error:
-        if error.errno == errno.ESTALE:
+        if error.errno in (errno.ESTALE, errno.ENXIO, errno.ELOOP):
             raise FileNotFoundError(errno.ENOENT, error.strerror, error.filename) from None
         raise
 
@@ -48,7 +49,7 @@ def _again_if_stale(function: Callable[..., _T]) -> Callable[..., _T]:
             try:
                 return function(*arguments, **keywords)
             except OSError as error:
-                if error.errno != errno.ESTALE:
+                if error.errno not in _RETRIED:
                     raise
             time.sleep(0.02)
         return function(*arguments, **keywords)

@@ -45,6 +45,11 @@ class Look:
                 self._puts[path] = Shown(now._replace(inode=0), now), ""
             elif now.kind != GONE:
                 self._updates[path] = shown._replace(found=now)
+        # If one name of a file needs a new version, all get it. Else other sites would part them.
+        for inode in self._fresh:
+            paths = [path for path in self._names[inode] if self.found[path].kind in (FILE, SOCKET)]
+            for path in paths if len(paths) > 1 else ():
+                self._file(path, self.found[path])
 
     def _see(self, path: str) -> Entry:
         if path in self.found:
@@ -89,11 +94,11 @@ class Look:
         if now.kind == FILE and source and self._is_lost(old, path != source):
             old = NOTHING
         # State needs all its bytes in its entry, and so do the other names of its file.
-        needs_entry = old.has_grown and not all(
-            map(self._parts.roles.is_log, self._names[now.inode]))
+        needs_entry = now.inode in self._fresh or (old.has_grown and not all(
+            map(self._parts.roles.is_log, self._names[now.inode])))
         if not needs_entry and self._is_same(path, now, old, flags):
             new, is_touched = old, now.mtime_ns != old.found.mtime_ns
-        elif kind == LOG and now.kind == FILE and self._has_grown(path, now, old, flags):
+        elif kind == LOG and not needs_entry and self._has_grown(path, now, old, flags):
             new, is_touched = self._grow(path, now, old, flags), False
         elif flags & (OPEN | CLOSED) == OPEN and not self._fits(now.size_bytes):
             return
