@@ -7,7 +7,7 @@ import random
 import pytest
 from world.trees import write
 
-from viaduct.world.equal import differences, mentions, probes
+from viaduct.world.equal import differences, inputs, mentions, probes
 from viaduct.world.equal.survey import Began, Surveyor
 from viaduct.world.folder import missing
 
@@ -66,6 +66,19 @@ def test_the_folder_is_not_compared(compare):
 
 def test_a_download_that_is_under_way_gets_no_notice(compare):
     assert not differences.notice(compare({"corpus/1.txt": "1"}, began_s=0))
+
+
+@pytest.mark.parametrize("is_restart", [False, True])
+@pytest.mark.parametrize("is_received", [False, True])
+def test_only_what_the_program_may_have_written_is_excused(tmp_path, monkeypatch, is_restart,
+                                                           is_received):
+    monkeypatch.chdir(tmp_path)
+    write(tmp_path, {"run/state/job": "1", "conf.json": "1", inputs.RECEIVED_FILE: "1"})
+    os.utime("run/state/job", (1, 1))
+    os.utime(inputs.RECEIVED_FILE, ns=(0, os.stat("conf.json").st_ctime_ns * is_received))
+    found, = Surveyor(["train", "--config=conf.json"], "",
+                      inputs.began(tmp_path / "run", is_restart), differences.READ).found.values()
+    assert found.is_new == (is_restart and not is_received)
 
 
 @pytest.mark.parametrize("text", "12")

@@ -5,6 +5,7 @@ A thread of each site's first parent reads the disk, so no program waits for it.
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import threading
 import time
@@ -37,21 +38,24 @@ def _received(survey: Surveyor) -> Iterator[tuple[str, str]]:
                     yield prefix + name, facts.checksum(path)
 
 
-def _began() -> Began:
-    now_s, state = time.time(), Path(os.environ["VIADUCT_RUN"], "state")
-    for name in "start", "job":     # a joined site may have only the second
-        with contextlib.suppress(OSError):
-            return Began(min((state / name).stat().st_mtime, now_s), now_s)
-    return Began(now_s, now_s)
+def began(run: Path, is_restart: bool) -> Began:
+    """Finds since when the program may have written files here. A join writes its own before."""
+    now_s, times_s = time.time(), []
+    marks = [run / "state/start", run / "state/job",
+             *(folder / RECEIVED_FILE for folder in (run, run / "script", Path()))]
+    for mark in marks if is_restart else ():
+        with contextlib.suppress(OSError):      # earlier files may have the very same time
+            times_s.append(math.nextafter(mark.stat().st_mtime, math.inf))
+    return Began(min(max(times_s, default=now_s), now_s), now_s)
 
 
 class Inputs:
     def __init__(self, place: Place, mail: Mail | None, argv: Sequence[str], folder: str | None,
-                 notice: facts.Notice) -> None:
+                 notice: facts.Notice, is_restart: bool) -> None:
         """Make it before any program of this start runs. folder: checkpoint.folder."""
         self._place, self._mail, self._argv, self._notice = place, mail, argv, notice
         self._root = os.path.realpath(folder) if folder else ""
-        self._began = _began()
+        self._began = began(Path(os.environ["VIADUCT_RUN"]), is_restart)
         self._firsts = [place.ranks_of(site)[0] for site in range(len(place.sites))]
         if place.rank in self._firsts:
             threading.Thread(target=self._serve, name="viaduct-inputs", daemon=True).start()

@@ -28,7 +28,7 @@ _NO_INPUT = re.compile(r"(\.(log|out|err|lock|pyc|cache)|^__pycache__|^wandb|^ml
 
 
 class Began(NamedTuple):
-    run_s: float    # or its newest resume
+    run_s: float    # or its newest resume or join
     start_s: float
 
 

@@ -281,7 +281,8 @@ class Parent:
         post = self._post = Post(place, PARENTS) if place.size > 1 else None
         if post:    # nobody sends this, so only a death ends the wait
             self._spawn(_take, post, ANYONE, b"life/lost")
-        inputs = Inputs(place, post, self._argv, self._settings["torchrun"]["folder"], self._notice)
+        inputs = Inputs(place, post, self._argv, self._settings["torchrun"]["folder"], self._notice,
+                        is_restart=start.before.starts > 0)
         copies = self._copies = Copies(place, self._link, post, self._settings,
                                        lambda: self._requests.counts[channel.STEPS], self._batch)
         more = self._restore(copies, start, place)
