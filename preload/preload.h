@@ -94,6 +94,11 @@ struct name {
 /* Returns a scratch with the absolute path without links, or NULL. */
 char *resolved(struct name name);
 
+/* ---- inside.c ---- */
+
+/* Tells whether a name lies below the folder. It follows no link at the end, and keeps errno. */
+bool is_inside(int at, const char *path);
+
 /* ---- server.c ---- */
 
 /* Reads the answer without its newline. Returns 0, EIO, or EINTR if that is allowed. */

@@ -1,4 +1,5 @@
-/* The stat family shows a placeholder as the file that it will be. */
+/* The stat family shows a placeholder as the file that it will be. In the folder, ctime is
+ * mtime: programs find their newest save by it, and each link, arrival and restore changes it. */
 #include "preload/preload.h"
 
 #define BLOCK_BYTES 512
@@ -34,34 +35,39 @@ static bool shows_root(const char *path, int flags)
            is_foreign_ancestor(path) && strcmp(path, "/") != 0;
 }
 
-/* The body of a wrapper. `call` fills `out`, whose fields begin with `st`. */
-#define STAT_BODY(st, at, flags, call)                                               \
-    OWN(path, -1);                                                                   \
-    for (int changes = 0, before = errno; changes < CHANGES_MAX; changes++) {        \
-        if ((call) != 0) {                                                           \
-            if (!shows_root(path, flags))                                            \
-                return -1;                                                           \
-            path = "/";                                                              \
-            errno = before;                                                          \
-            continue;                                                                \
-        }                                                                            \
-        int64_t size = size_to_show(at, path, flags, out->st##_mode, out->st##_ino); \
-        if (size >= 0) {                                                             \
-            out->st##_mode = S_IFREG | (out->st##_mode & ~(S_IFMT | S_ISVTX));       \
-            out->st##_size = size;                                                   \
-            out->st##_blocks = size / BLOCK_BYTES + (size % BLOCK_BYTES != 0);       \
-        }                                                                            \
-        if (size != SIZE_CHANGED)                                                    \
-            return size == SIZE_FAILED ? -1 : 0;                                     \
-    }                                                                                \
-    errno = EIO;                                                                     \
+#define IS_SAME_TIME(a, b) ((a).tv_sec == (b).tv_sec && (a).tv_nsec == (b).tv_nsec)
+
+/* The body of a wrapper. `call` fills `out`, whose fields begin with `st`, and whose
+ * times end with `tim`. */
+#define STAT_BODY(st, tim, at, flags, call)                                           \
+    OWN(path, -1);                                                                    \
+    for (int changes = 0, before = errno; changes < CHANGES_MAX; changes++) {         \
+        if ((call) != 0) {                                                            \
+            if (!shows_root(path, flags))                                             \
+                return -1;                                                            \
+            path = "/";                                                               \
+            errno = before;                                                           \
+            continue;                                                                 \
+        }                                                                             \
+        int64_t size = size_to_show(at, path, flags, out->st##_mode, out->st##_ino);  \
+        if (size >= 0) {                                                              \
+            out->st##_mode = S_IFREG | (out->st##_mode & ~(S_IFMT | S_ISVTX));        \
+            out->st##_size = size;                                                    \
+            out->st##_blocks = size / BLOCK_BYTES + (size % BLOCK_BYTES != 0);        \
+        }                                                                             \
+        if (!IS_SAME_TIME(out->st##_c##tim, out->st##_m##tim) && is_inside(at, path)) \
+            out->st##_c##tim = out->st##_m##tim;                                      \
+        if (size != SIZE_CHANGED)                                                     \
+            return size == SIZE_FAILED ? -1 : 0;                                      \
+    }                                                                                 \
+    errno = EIO;                                                                      \
     return -1
 
 /* glibc before 2.33 has only the __xstat forms, but dlsym shows a program the others here. */
 #define STAT(name, at, flags, parameters, ...)                                            \
     WRAPPER(int, name, UNPACK parameters)                                                 \
     {                                                                                     \
-        STAT_BODY(st, at, flags,                                                          \
+        STAT_BODY(st, tim, at, flags,                                                     \
                   NEXT(name) ? NEXT(name)(__VA_ARGS__) : raw_stat(at, path, out, flags)); \
     }
 
@@ -85,5 +91,6 @@ STAT_FAMILY(64)
 
 WRAPPER(int, statx, int at, const char *path, int flags, unsigned mask, struct statx *out)
 {
-    STAT_BODY(stx, at, flags, NEXT(statx)(at, path, flags, mask | STATX_TYPE | STATX_INO, out));
+    mask |= STATX_TYPE | STATX_INO | (mask & STATX_CTIME ? STATX_MTIME : 0);
+    STAT_BODY(stx, time, at, flags, NEXT(statx)(at, path, flags, mask, out));
 }

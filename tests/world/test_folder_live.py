@@ -379,6 +379,12 @@ def test_the_paths_of_other_sites_lead_to_the_folder_or_get_a_notice(make):
     assert "leads out of the folder" in run.link.notices["folder_paths"]
 
 
+def test_a_program_on_one_disk_gets_the_library_too(make):
+    run = make(disks="aa")
+    run.start()
+    assert [each.environment[board.PATHS] for each in run.copies] == list(map(str, run.roots))
+
+
 @pytest.mark.parametrize(("rate", "delay_s"), [(2.5e6, 0.2), (25e6, 0.001), (125e6, 0.1)])
 def test_the_window_fills_a_link_with_a_short_queue(rate, delay_s):
     window, asked, now_s, free_s, sent_bytes = pacing.Window(), [], 0, 0, 0

@@ -117,6 +117,29 @@ def test_listings_and_stat_show_the_final_file_without_waiting(site, mode):
     assert site.waits == 0
 
 
+def test_ctime_is_mtime_only_in_the_folder(site):
+    site.announce("d/coming")
+    (site.work / "link").symlink_to("out")
+    (site.folder / "away").symlink_to("../outer")
+    for name in "out/save", "out/d", "outer", "save":
+        (site.work / name).touch()
+        os.utime(site.work / name, (MTIME_S, MTIME_S))
+    site.python(f"""
+        for path in ".", "out":
+            os.utime(path, ({MTIME_S}, {MTIME_S}))
+        for _ in range(2):      # the library remembers directories outside
+            for path in "save", "outer", own + "er", "out/..", "out/", "out/../save":
+                assert os.path.getctime(path) > {MTIME_S}, path
+            os.stat("out/away")
+            for path in "out/save", "out/d/", "out/d/coming", "link/save", own + "/save":
+                assert os.path.getctime(path) == os.lstat(path).st_ctime == {MTIME_S}, path
+        assert os.stat("save", dir_fd=os.open("out", 0)).st_ctime == {MTIME_S}
+        os.chdir("out")
+        assert os.path.getctime("save") == {MTIME_S}""")
+    assert int(site.run("stat", "-c", "%Z", "out/save")) == MTIME_S and site.waits == 0
+    site.run("tar", "-cf", "t", "out")      # it compares the ctime before and after a read
+
+
 @pytest.mark.parametrize("lacks", ["LD_PRELOAD", "VIADUCT_FOLDER"])
 def test_a_reader_without_the_library_gets_an_error(site, lacks):
     site.announce()

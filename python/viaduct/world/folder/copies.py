@@ -94,8 +94,8 @@ class Copies:
         if self._root:
             home = homes[node] if os.path.isdir(homes[node]) else scratch
             self.environment[board.VARIABLE] = os.path.join(home, "folder")
-            if len(set(disks)) > 1:
-                self.environment[board.PATHS] = "\n".join(paths)
+            self.environment[board.PATHS] = (
+                "\n".join(paths) if len(set(disks)) > 1 else str(self._root))
             with self._naming_site():
                 self._keep(self._root, disks, home == scratch, has_inodes)
         if found and self._root and self._place.rank == 0 and self._shelf.newest:
