@@ -8,6 +8,7 @@ import pytest
 from loop import forks
 from world.rehearsals import rehearse, snapshot, verdict
 
+from viaduct.world.rehearsal import pinned
 from viaduct.world.rehearsal.compare import GRADIENTS, SCHEDULE, WEIGHTS
 from viaduct.world.rehearsal.verdict import KILLED, SITES, SLOW_LINK, TORCHRUN, Leg, judge
 
@@ -46,6 +47,19 @@ def test_each_cause_has_its_verdict(sites, again, wanted):
         assert judge(legs, ["a/0"]) == {"leg": KILLED}
         legs[KILLED] = again
     assert judge(legs, ["a/0"])["verdict"] == wanted
+
+
+@pytest.mark.parametrize(("words", "later", "wanted"), [
+    ("--resume out/ck-5", "ck-50/m.pt", "not_resumed"), ("out/e0.pt", "e1.pt", "not_resumed"),
+    ("--from=/user/out/step=5/m.pt", "step=10/m.pt", "not_resumed"),
+    ("./out/ck-005/", "", "unknown"), ("out/epoch=0.ckpt", "best.pt", "unknown"),
+    ("out/ck-* --teacher=out/ck-5", "ck-10/m.pt", "same"), ("out/last.pt", "ck-10.pt", "same"),
+    ("out/rank-5.pt", "rank-4.pt rank-5.pt", "same"), ("out/seed-5/t5-5b.pt", "", "same"),
+    ("--every=5 out out/ base/ck-5", "ck-10/m.pt", "same")])
+def test_resume_args_must_fit_later_saves_too(words, later, wanted):
+    found = pinned.find(words.split(), "/user", "/user/out", 5, later.split())
+    said = judge({SITES: RIGHT._replace(pinned=found or ()), TORCHRUN: PLAIN}, ["a/0"])
+    assert said["verdict"] == wanted and ("*" in said.get("way_out", "")) == (wanted != "same")
 
 
 def test_what_was_not_compared_is_never_the_same():

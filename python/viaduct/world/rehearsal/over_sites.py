@@ -9,7 +9,7 @@ import subprocess
 import time
 from typing import Any
 
-from . import files, saves
+from . import files, pinned, saves
 from .orders import Orders
 from .verdict import SITES
 from .watching import Over, Start, running, say
@@ -24,6 +24,7 @@ class _Run:
     def __init__(self, orders: Orders, process: subprocess.Popen[bytes]) -> None:
         self._orders, self._process, self.folder = orders, process, orders.folder / "run"
         self.copied = self._tried = self._kills = 0
+        self._saved_ns = 0      # the time of the last file before the kill
 
     def events(self, kind: str) -> list[dict[str, Any]]:
         return [each for each in files.read_lines(self.folder / "events.jsonl")
@@ -75,9 +76,19 @@ class _Run:
         rank = max(rank for rank, each in enumerate(first.progress) if each)
         say(f"the save of step {self.copied} has its copy; killing rank {orders.ranks[rank]}, and "
             f"resuming for {orders.steps} steps")
+        self._saved_ns = max((time_ns for _, time_ns in self._saved()), default=0)
         second = orders.start(1, orders.steps)
         os.kill(first.progress[rank]["pid"], signal.SIGKILL)
         second.await_halt(self._check)
+
+    def _saved(self) -> list[tuple[str, int]]:
+        return [(path, entry.mtime_ns) for view in self._orders.views
+                for path, entry in saves.in_folder(str(view.from_outside(view.saves))).items()]
+
+    def pinned_save(self) -> pinned.Pinned | None:
+        view, words = self._orders.views[0], self._orders.settings["torchrun"]["resume_args"]
+        later = {path for path, time_ns in self._saved() if time_ns > self._saved_ns}
+        return pinned.find(words, view.working, view.saves, self.copied, later)
 
     def _own_step(self, first: Start) -> int:
         """Gives the newest copy's step without the empty steps, which only the run counts."""
@@ -107,4 +118,5 @@ def run(orders: Orders) -> dict[str, Any]:
             outcome.update(error=str(why), has_ended=not str(why))
     shutil.rmtree(own.folder / "ckpt", ignore_errors=True)      # large, and not encrypted
     notes = [each["text"] for each in own.events("notice") if each["kind"] not in OWN_NOTICES]
-    return {**outcome, "copied": own.copied, "notes": list(dict.fromkeys(notes))}
+    return {**outcome, "copied": own.copied, "notes": list(dict.fromkeys(notes)),
+            "pinned": own.pinned_save() or ()}

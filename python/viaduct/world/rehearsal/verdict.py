@@ -31,6 +31,7 @@ class Leg(NamedTuple):
     error: str = ""         # why the last start failed
     has_ended: bool = False     # the program came to its own end
     notes: Sequence[str] = ()
+    pinned: Sequence[str] = ()      # the fields of a pinned.Pinned
 
     @property
     def has_restarted(self) -> bool:
@@ -139,11 +140,22 @@ class _Judge:
             return self._says("unknown", f"no restart was tested: {_no_save(sites)}")
         if sites.why_not_resumed:
             return self._not_resumed()
+        if sites.pinned:
+            return self._pinned(*sites.pinned)
         if noise:
             self.notes.append(f"after the kill, it went on from its save of step {sites.saved}")
             return self._says("unrepeatable", "the program is not deterministic: two runs under "
                               "plain torchrun differ", noise, ("once", "once more"))
         return self._resumed(plain)
+
+    def _pinned(self, word: str, pattern: str, newer: str) -> Result:
+        way_out = f"Name the newest save in worker.resume_args, as in {pattern}."
+        if newer:
+            return {**self._says("not_resumed", "resume_args do not resume from a later save: they "
+                                 f"name {word}, but the program has saved {newer} since"),
+                    "way_out": way_out}
+        return {**self._says("unknown", f"resume_args seem to fit only the first save: {word}"),
+                "way_out": f"{way_out} If each save has that name, show it with more --steps."}
 
     def _not_resumed(self) -> Result:
         sites, killed = self._sites, self._leg(KILLED)
