@@ -27,11 +27,12 @@ class Link:
 
     def __init__(self):
         self.notices, self.failures, self.steps = {}, [], []
-        self.waits = []
+        self.waits, self.texts = [], []
         self.fail, self.waits_for = self.failures.append, self.waits.append
 
     def notice(self, kind, step, text):
         self.notices[kind] = text
+        self.texts.append(text)
 
     def saved(self, step, final):
         self.steps.append(step)

@@ -456,14 +456,14 @@ def test_only_different_state_is_a_conflict(make):
     run.step()
     for site in 0, 1:
         run.write(site, "ckpt.pt", b"equal")
-        for name in "train.log", "metrics.csv", "hparams.yaml":
+        for name in "train.log", "metrics.csv", "hparams.yaml", "1.jsonl", "2.jsonl":
             run.write(site, name, b"%d" % site)
     run.barrier()
-    assert "write hparams.yaml" in run.link.notices["folder_differs"]
-    assert {"hparams.yaml", "metrics.csv"} <= run.copies[0]._keeper.parts.differing
+    assert {text.split()[5] for text in run.link.texts if "several sites write" in text} == {
+        "1.jsonl", "hparams.yaml", "metrics.csv"}
     run.finish()
     assert set(run.files().values()) == {b"equal", b"0"}
-    assert run.aside(1) == {"train.log": b"1", "metrics.csv": b"1"}
+    assert run.aside(1) == dict.fromkeys(["train.log", "metrics.csv", "1.jsonl", "2.jsonl"], b"1")
     run.start()
     run.step()
     for site in 0, 1:

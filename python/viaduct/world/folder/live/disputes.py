@@ -1,19 +1,23 @@
 """Judges the paths that several sites have written side by side, once a call has followed."""
 from __future__ import annotations
 
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Iterator
 
-from .. import union
+from .. import names, union
 from ..contents.catalog import COPY, keys_of
 from ..entries import DIR
 from ..union import Versions
 from .parts import Parts
+
+TOLD_MAX = 8
 
 
 class Disputes:
     def __init__(self, parts: Parts) -> None:
         self._parts, self._catalog = parts, parts.supply.catalog
         self._paths: set[str] = set()
+        self._told: set[str] = set()    # paths without their digits
         self.open: list[tuple[str, Versions]] = []      # their hashes are not known yet
 
     def note(self, paths: Iterable[str]) -> None:
@@ -32,6 +36,16 @@ class Disputes:
     def judge(self) -> None:
         """Raises Conflict if two sites have saved different state in one step."""
         self.open = [each for each in self.open if not self._is_judged(*each)]
+
+    def untold(self) -> Iterator[str]:
+        """Takes the differing paths, and yields those that need a notice: one of each series."""
+        paths, self._parts.differing = self._parts.differing, set()
+        for path in sorted(paths):
+            series = re.sub(r"\d", "", path)
+            if not (names.is_diagnostic(path) or series in self._told
+                    or len(self._told) == TOLD_MAX):
+                self._told.add(series)
+                yield path
 
     def _is_judged(self, path: str, versions: Versions) -> bool:
         hashed = {tag: self._catalog.hashed(entry) for tag, entry in versions.items()

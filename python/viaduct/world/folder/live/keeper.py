@@ -221,10 +221,9 @@ class Keeper:
             self._waits.held = []
 
     def _tell_differences(self) -> None:
-        if "folder_differs" not in self._told and not self._is_last and (paths := [
-                path for path in self.parts.differing if not names.is_diagnostic(path)]):
-            self._notice("folder_differs", (
-                f"ranks at several sites write {min(paths)} in checkpoint.folder, and it does not "
+        for path in () if self._is_last else self._disputes.untold():
+            self._link.notice("folder_differs", self._journal.start.step, (
+                f"ranks at several sites write {path} in checkpoint.folder, and it does not "
                 "get what all have written. If the program reads it, put the rank into its name."))
 
     def _tick(self) -> None:
