@@ -208,9 +208,15 @@ int run_plan_link(struct run_plan *p, const char *text, struct err *err)
                        "--link %s: expected a rate and the delay of one way, such as "
                        "100Mbit/s,50ms",
                        text);
+    if (p->own.torchrun)
+        return err_set(err, ERR_USAGE,
+                       "--link needs the time of a step, but plan starts no unchanged program. "
+                       "Run it: the report has the bytes between the sites. For a slow link, begin "
+                       "with `sync: {between: {mode: local, every: 50, codec: int4}}`");
     if (!p->measured && !(p->shapes.step_ms > 0))
         return err_set(err, ERR_USAGE,
-                       "--link needs the time of a step, and the script could not be measured");
+                       "--link needs the time of a step, and the script could not be measured. "
+                       "The plan without --link says why");
     if (plan_wan_bytes(p) == 0)
         return err_set(err, ERR_USAGE, "--link: no data of this run crosses between sites");
     snprintf(p->link.text, sizeof p->link.text, "%s", text);
