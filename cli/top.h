@@ -21,6 +21,8 @@ struct top_state {
     uint64_t quiet;                    /* unanswered_lives */
     double round, rounds, local_steps; /* with local steps, else NAN or 0 */
     double step, steps, epoch, epochs, loss, lr, rate, eta, wan_rate; /* NAN: not known */
+    bool has_copy_age;
+    double copy_age_s;
     unsigned site_count, restarts;
     struct {
         char name[80];

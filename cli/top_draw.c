@@ -180,7 +180,7 @@ static void draw_head(struct canvas *c, const struct top_state *s)
 
 static void draw_progress(struct canvas *c, const struct top_state *s)
 {
-    char eta[40], wan[40];
+    char eta[40], wan[40], age[40];
     bool known = s->steps > 0 && s->step >= 0;
     double part = known ? fmin(s->step / s->steps, 1) : 0;
     unsigned room = c->look->width > 70 ? 40 : c->look->width / 3,
@@ -214,6 +214,9 @@ static void draw_progress(struct canvas *c, const struct top_state *s)
         print(c, "learning rate %.3g   ", s->lr);
     if (isfinite(s->rate))
         print(c, "%.0f samples/s   ", s->rate);
+    span_text(fmax(s->copy_age_s, 1), age, sizeof age);
+    if (s->has_copy_age)
+        print(c, "newest copy %s old   ", age);
     if (isfinite(s->wan_rate) && s->site_count > 1)
         print(c, "between sites %s/s", wan);
     end_line(c);
@@ -241,13 +244,19 @@ static void draw_loss(struct canvas *c, const struct top_state *s)
     for (unsigned i = 0; i < n; i++) {
         v[i] = mean_loss(s, (unsigned)((uint64_t)i * s->tail_count / n),
                          (unsigned)((uint64_t)(i + 1) * s->tail_count / n));
+        if (i && isnan(v[i]) && !s->tail[0].epoch)
+            v[i] = v[i - 1];
         low = fmin(low, v[i]);
         high = fmax(high, v[i]);
     }
     if (!(low <= high))
         return;
     heading(c, "loss");
-    print(c, "  %.4g", s->tail[s->tail_count - 1].loss);
+    /* An unchanged program, whose lines have no epoch, logs its loss only now and then. */
+    const struct metric *newest = &s->tail[s->tail_count - 1];
+    while (newest > s->tail && !newest->epoch && isnan(newest->loss))
+        newest--;
+    print(c, "  %.4g", newest->loss);
     style(c, DIM);
     /* A script's line may have several steps. */
     const uint64_t steps = s->tail[s->tail_count - 1].step - s->tail[0].step + 1;
@@ -259,7 +268,7 @@ static void draw_loss(struct canvas *c, const struct top_state *s)
     for (unsigned i = 0; i < n; i++) {
         unsigned k =
             isfinite(v[i]) && high > low ? (unsigned)((v[i] - low) / (high - low) * 7.999) : 0;
-        put(c, c->look->unicode ? bars[k] : plain[k]);
+        put(c, isnan(v[i]) && !newest->epoch ? " " : c->look->unicode ? bars[k] : plain[k]);
     }
     end_line(c);
 }

@@ -49,6 +49,8 @@ static void take_wait(const json_t *site, char *out, size_t size)
     double left = number(site, "wait_seconds");
     if (json_is_true(json_object_get(site, "away")))
         snprintf(out, size, isnan(left) ? "away" : "away, awaited for %.0f s more", left);
+    else if (number(site, "awaited_rank") >= 0)
+        snprintf(out, size, "others wait for rank %u", count_of(site, "awaited_rank"));
     else if (json_is_true(json_object_get(site, "awaited")))
         snprintf(out, size, "awaited");
     else if (json_is_false(json_object_get(site, "takes_part")))
@@ -85,6 +87,8 @@ void top_take_status(const char *json, struct top_state *out)
     out->lr = number(s, "lr");
     out->rate = number(s, "samples_per_second");
     out->eta = number(s, "eta_seconds");
+    out->copy_age_s = number(s, "copy_age_seconds");
+    out->has_copy_age = out->copy_age_s >= 0;
     out->wan_rate = number(s, "wan_bytes_per_second");
     json_array_foreach(json_object_get(s, "sites"), i, site)
     {

@@ -6,6 +6,7 @@
 #include <inttypes.h>
 #include <stdlib.h>
 #include <string.h>
+#include <time.h>
 
 #define FLUSH_MS 300 /* what was queued for the links goes out */
 
@@ -325,7 +326,10 @@ static void on_own_durable(struct shell *s, const struct checkpoint_entry *e)
 {
     char text[64];
     const int sites = __builtin_popcountll(e->site_mask >> job_has_hub(&s->job.spec));
+    const uint64_t step_before = s->saved.step;
     shell_own_checkpoint(s);
+    if (s->saved.step > step_before && shell_has_committed(s) && !shell_program(s)->is_starting)
+        s->saved.heard_s = (double)time(NULL);
     /* A hub's copy adds no site. Nor does the last checkpoint, if it replaces one of its step. */
     if (e->step == s->told_saved.step && e->generation == s->told_saved.generation &&
         sites <= s->told_saved.sites)

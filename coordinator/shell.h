@@ -13,6 +13,7 @@
 #include "coordinator/coordinator.h"
 #include "coordinator/log.h"
 #include "coordinator/rank_set.h"
+#include "coordinator/program.h"
 #include "coordinator/times.h"
 #include "jobs/jobs.h"
 #include "net/net.h"
@@ -316,6 +317,7 @@ struct shell {
         uint64_t step, sites; /* sites: bit set */
         char path[256];
         struct summary summary; /* own loop: from its manifest */
+        double heard_s;         /* own loop: since 1970; 0: before this process began */
     } saved;
     /* own loop: the newest event `checkpoint` */
     struct {
@@ -495,7 +497,10 @@ void shell_check_scripts(struct shell *s);
 /* Keys of the spec that the program of this rank does not follow. */
 void shell_tell_unused(struct shell *s, const struct msg_join *m);
 void shell_own_event(struct shell *s, const struct core_action *a); /* some are notices, too */
-void shell_set_waits(struct shell *s);      /* config.wait_ms and source_sites */
+void shell_set_waits(struct shell *s); /* config.wait_ms and source_sites */
+/* When `saved` became durable, since 1970; NAN: not known. */
+double shell_saved_time_s(const struct shell *s);
+const struct program *shell_program(const struct shell *s);
 void shell_own_checkpoint(struct shell *s); /* `saved`, from the core */
 uint64_t shell_saved_step(const struct shell *s);
 

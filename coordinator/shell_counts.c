@@ -63,6 +63,8 @@ static double train_loss(const struct shell *s, bool is_running)
     const struct job_spec *spec = &s->job.spec;
     const struct metric_sums *sums = &shell_metrics_steps(s)->sums;
     double mean = sums->weight > 0 ? sums->loss_sum / sums->weight : NAN;
+    if (spec->torchrun) /* its lines have only some losses, and no epochs */
+        return NAN;
     if (has_saved_loss(s))
         mean = s->saved.summary.train_loss;
     if (!has_undone_losses(s))

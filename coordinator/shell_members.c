@@ -48,3 +48,20 @@ struct member *shell_member(struct shell *s, struct process_id who)
         }
     return NULL;
 }
+
+struct site_up shell_site_up(const struct shell *s, unsigned site)
+{
+    const struct view *v = core_view(s->core);
+    struct site_up is = {0};
+    for (unsigned k = 0; k < s->member_end; k++) {
+        const struct member *m = &s->member[k];
+        if (!m->link || !m->joined || m->who.site != site)
+            continue;
+        is.ranks += m->who.role == ROLE_WORKER && v->gang[site].incarnation == m->who.instance;
+        is.shards_up += m->who.role == ROLE_PS && m->who.index < v->slot_count &&
+                        v->slot[m->who.index].instance == m->who.instance;
+    }
+    for (unsigned k = 0; k < v->slot_count && !core_plan(s->core)->embedded; k++)
+        is.shards += v->slot[k].site == site;
+    return is;
+}

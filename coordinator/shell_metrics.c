@@ -38,6 +38,7 @@ struct shell_metrics {
     struct time_book times;
     struct metric_values newest_values; /* of the last line in the file */
     struct metric_values kept_values;   /* of the line that the next one replaces */
+    struct program program;
     uint64_t planned_steps;
     bool last; /* the script has left its loop */
 };
@@ -46,6 +47,7 @@ struct shell_metrics *shell_metrics_new(void)
 {
     struct shell_metrics *m = calloc(1, sizeof *m);
     CHECK(m != NULL);
+    m->program.loss = m->program.lr = NAN;
     return m;
 }
 
@@ -178,13 +180,16 @@ static void amend_own(struct shell *s)
         log_warn(&s->log, "%s", err.text);
         return;
     }
+    const struct metric before = m;
+    program_fill_line(&to->program, &late, &m);
     metric_values_renew(&values, &late);
     report_metric(to->file, &m, &values);
     shell_scrape_metric(s, &m, &late);
     steps_written(st, &m);
     st->step = m.step;
     st->newest = m;
-    m.loss = m.lr = NAN; /* TensorBoard has them */
+    m.loss = isnan(before.loss) ? m.loss : NAN; /* else TensorBoard has it */
+    m.lr = isnan(before.lr) ? m.lr : NAN;
     for (unsigned k = 0; k < METRIC_PARTS; k++)
         m.part[k] = NAN;
     to->newest_values = values;
@@ -220,6 +225,7 @@ static void write_own(struct shell *s, bool all)
         }
         times_of_line(&to->times, &s->job.spec, &m);
         values_close_all(&to->values, m.step - 1, &values);
+        program_fill_line(&to->program, &values, &m);
         metric_values_renew(&to->kept_values, &values);
         values = to->kept_values;
         to->kept_values.count = 0;
@@ -329,6 +335,11 @@ const struct steps *shell_metrics_steps(const struct shell *s)
     return &s->metrics->steps;
 }
 
+const struct program *shell_program(const struct shell *s)
+{
+    return &s->metrics->program;
+}
+
 const struct time_book *shell_metrics_time_book(const struct shell *s)
 {
     return &s->metrics->times;
@@ -345,16 +356,27 @@ uint64_t shell_planned_steps(const struct shell *s)
     return told_before ? told_before : s->job.spec.steps;
 }
 
+/* An unchanged program has chosen its names for another audience than that of the report. */
+static bool names_secret(const struct shell *s, struct given_value v)
+{
+    return secrets_mask(&s->job.secrets, v.name, strlen(v.name));
+}
+
 static void take_own_value(struct shell *s, struct process_id who, const struct given_value *v)
 {
+    if (s->job.spec.torchrun &&
+        program_take(&s->metrics->program, who.site, v, loop_now_ms(s->loop)))
+        return;
     if (strcmp(v->name, LOST_SECONDS) == 0) {
         if (restarts_added(s->restarts))
             restarts_lost_seconds(s->restarts, v->value);
     } else if (strcmp(v->name, TRAINS_AGAIN) == 0) {
         restarts_train_again(s->restarts, loop_now_ms(s->loop));
     } else if (strcmp(v->name, PLANNED_STEPS) != 0) {
-        values_take(&s->metrics->values, who, v);
-    } else if (v->value >= 0 && v->value < (double)OWN_ROUNDS) {
+        if (!s->job.spec.torchrun || !names_secret(s, *v))
+            values_take(&s->metrics->values, who, v);
+    } else if (v->value >= 0 && v->value < (double)OWN_ROUNDS &&
+               (uint64_t)v->value != s->metrics->planned_steps) {
         s->metrics->planned_steps = (uint64_t)v->value;
         shell_report_soon(s);
     }
@@ -422,6 +444,8 @@ static int cut_own(struct shell *s, struct metric *last, struct err *err)
         to->steps.base = s->config.checkpoint.step;
     TRY(steps_cut(&to->steps, s->run.path, &to->newest_values, err));
     *last = to->steps.written;
+    to->program.loss = last->step ? last->loss : NAN;
+    to->program.lr = last->step ? last->lr : NAN;
     if (!to->file && !to->steps.newest.step)
         to->steps.base = to->measured_from = MAX(to->steps.base, to->measured_from);
     return 0;

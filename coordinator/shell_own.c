@@ -212,6 +212,8 @@ static void read_summary(struct shell *s)
 void shell_own_checkpoint(struct shell *s)
 {
     struct own_checkpoint newest = core_own_checkpoint(s->core);
+    if (newest.step != s->saved.step)
+        s->saved.heard_s = 0;
     s->saved.have = newest.have;
     s->saved.step = newest.step;
     s->saved.sites = newest.sites;

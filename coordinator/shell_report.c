@@ -7,6 +7,7 @@
 #include <stdarg.h>
 #include <stdlib.h>
 #include <string.h>
+#include <time.h>
 
 #define SCRIPTS_MS 5000
 #define WINDOW_MS 5000
@@ -116,6 +117,8 @@ void shell_report_committed(struct shell *s, const struct record *r)
     s->report->round.ms =
         is_long && (s->history.own || pace_is_local(s->history.pace)) ? took_ms : 0;
     s->report->round.samples = r->totals.samples;
+    if (shell_program(s)->is_starting) /* the pause of a restart is no part of a step */
+        s->report->first_commit_ms = 0;
     if (!s->report->first_commit_ms || r->totals.own.step < s->report->first_step)
         s->report->first_step = r->totals.own.step;
     if (!s->report->first_commit_ms)
@@ -254,23 +257,6 @@ static void add_number(struct text *t, const char *key, double v)
         add(t, "\"%s\":null,", key);
 }
 
-struct site_up shell_site_up(const struct shell *s, unsigned site)
-{
-    const struct view *v = core_view(s->core);
-    struct site_up is = {0};
-    for (unsigned k = 0; k < s->member_end; k++) {
-        const struct member *m = &s->member[k];
-        if (!m->link || !m->joined || m->who.site != site)
-            continue;
-        is.ranks += m->who.role == ROLE_WORKER && v->gang[site].incarnation == m->who.instance;
-        is.shards_up += m->who.role == ROLE_PS && m->who.index < v->slot_count &&
-                        v->slot[m->who.index].instance == m->who.instance;
-    }
-    for (unsigned k = 0; k < v->slot_count && !core_plan(s->core)->embedded; k++)
-        is.shards += v->slot[k].site == site;
-    return is;
-}
-
 static void add_site(const struct shell *s, struct text *t, unsigned site)
 {
     struct site_up is = shell_site_up(s, site);
@@ -288,6 +274,9 @@ static void add_site(const struct shell *s, struct text *t, unsigned site)
         add(t, ",\"waited_seconds\":%" PRIu64, core_waiting_ms(s->core, site) / 1000);
     if (json_quote(file, sizeof file, shell_waits_for(s, site)) > 2)
         add(t, ",\"waits_for\":%s", file);
+    const int64_t rank = program_awaited_rank(shell_program(s), site, loop_now_ms(s->loop));
+    if (rank >= 0 && core_phase(s->core) < CORE_DONE)
+        add(t, ",\"awaited_rank\":%" PRId64, rank);
     if (s->history.own) {
         struct site_wait w = core_site_wait(s->core, site);
         add(t, ",");
@@ -372,9 +361,15 @@ static void add_own_progress(const struct shell *s, struct text *t, double rate)
     add(t, "\"own_loop\":true,\"step_seconds\":%s,", time_split_json(&split, &r->values, parts));
     add_number(t, "epoch", known ? (double)m->epoch : NAN);
     add_number(t, "epochs", s->job.spec.epochs > 0 ? s->job.spec.epochs : NAN);
-    add_number(t, "loss", m->step ? m->loss : NAN);
-    number_text_float(lr, (float)m->lr);
-    add(t, "\"lr\":%s,", known && isfinite(m->lr) ? lr : "null");
+    const struct program *p = s->job.spec.torchrun ? shell_program(s) : NULL;
+    const double newest_lr = p ? p->lr : known ? m->lr : NAN;
+    if (p && (p->is_starting || !step))
+        add(t, "\"before_first_step\":true,");
+    if (p && s->saved.have && !shell_checkpoint_doubt(s))
+        add_number(t, "copy_age_seconds", fdim((double)time(NULL), floor(shell_saved_time_s(s))));
+    add_number(t, "loss", p ? p->loss : m->step ? m->loss : NAN);
+    number_text_float(lr, (float)newest_lr);
+    add(t, "\"lr\":%s,", isfinite(newest_lr) ? lr : "null");
     /* Steps are reported at seals. If the next one is overdue, the speed is unknown. */
     uint64_t age_ms = loop_now_ms(s->loop) - r->last_commit_ms;
     bool is_overdue = age_ms > MAX(2 * r->round.ms, (uint64_t)WINDOW_MS / 2);

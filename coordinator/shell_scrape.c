@@ -100,8 +100,8 @@ void shell_scrape_metric(struct shell *s, const struct metric *m,
     }
 }
 
-/* Of the manifest at the first site that has it here; a checkpoint that lies elsewhere has none. */
-static double durable_since(const struct shell *s)
+/* Of the manifest at the first site that has it here, or else of the message about it. */
+double shell_saved_time_s(const struct shell *s)
 {
     char path[800];
     struct stat st;
@@ -111,7 +111,7 @@ static double durable_since(const struct shell *s)
         if (s->saved.sites >> i & 1 && stat(path, &st) == 0)
             return (double)st.st_mtim.tv_sec + (double)st.st_mtim.tv_nsec / 1e9;
     }
-    return NAN;
+    return s->saved.heard_s > 0 ? s->saved.heard_s : NAN;
 }
 
 static void fill_stores(const struct shell *s, struct scrape *out)
@@ -142,7 +142,7 @@ static void fill_checkpoint(struct shell *s, struct scrape *out)
     out->checkpoint_step = have    ? (double)shell_saved_step(s)
                            : began ? (double)history_steps(&s->history, s->config.checkpoint.step)
                                    : NAN;
-    out->checkpoint_time = have ? durable_since(s) : NAN;
+    out->checkpoint_time = have ? shell_saved_time_s(s) : NAN;
     for (unsigned i = 0; i < out->site_count; i++)
         out->durable[i] = have ? (double)(s->saved.sites >> i & 1) : NAN;
 }
@@ -205,8 +205,11 @@ static void fill_progress(struct shell *s, struct scrape *out)
     out->loss = m.loss;
     out->lr = known ? shorter((float)m.lr) : NAN;
     out->accuracy = m.accuracy;
-    if (s->job.spec.torchrun) /* only its program knows them */
-        out->round = out->epoch = out->epochs_planned = out->lr = out->samples = NAN;
+    if (s->job.spec.torchrun) { /* only its program knows them */
+        out->round = out->epoch = out->epochs_planned = out->samples = NAN;
+        out->loss = shell_program(s)->loss;
+        out->lr = shell_program(s)->lr;
+    }
     for (unsigned i = 0; i < SCRAPE_PHASES; i++)
         out->phase[i] = i == (unsigned)core_phase(s->core);
     for (unsigned i = 0; i < SCRAPE_TRAINING; i++)

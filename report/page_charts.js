@@ -96,11 +96,11 @@ function extent(lists) {
   for (const list of lists) for (const v of list || []) if (is(v)) { low = Math.min(low, v); high = Math.max(high, v); }
   return low <= high ? [low, high] : null;
 }
-function line(values, x, y) {
+function line(values, x, y, joined = false) {
   let d = '', open = false;
   values.forEach((v, i) => {
     if (is(v)) d += `${open ? 'L' : 'M'}${x(i).toFixed(1)} ${y(v).toFixed(1)}`;
-    open = is(v);
+    open = is(v) || (joined && open);
   });
   return d;
 }
@@ -238,6 +238,7 @@ function curve(o) {
   const undone = X.map((at, i) => (o.incidents || []).some((one) => one.from < one.step && one.from < at && (X[i - 1] || 0) <= one.step));
   // The bold line has a gap there, because a mean would spread the spike over sound steps.
   const kept = values.filter((_, i) => !undone[i]), soft = smooth(values, undone).map((v, i) => undone[i] ? null : v);
+  const joined = R.samples_counted === false;   // an unchanged program logs only now and then
   return chart({
     ...o, height: o.height || 230, describe: `from ${o.show(values.find(is))} to ${o.show([...values].reverse().find(is))} over ${plural(lastStep, 'step')}`,
     range: () => o.range ? o.range(extent([kept.some(is) ? kept : values])) : extent([values]),
@@ -248,8 +249,8 @@ function curve(o) {
         height: box.bottom - box.top + 2 * EDGE })));
       const inside = s('g', { 'clip-path': `url(#${clip})` });
       if (low && high && S.lines > X.length) inside.append(s('path', { d: band(low, high, x, y), fill: colour(o.colour), 'fill-opacity': 0.16 }));
-      if (noisy) inside.append(s('path', { d: line(values, x, y), fill: 'none', stroke: colour(o.colour), 'stroke-opacity': 0.32, 'stroke-width': 1 }));
-      inside.append(s('path', { d: line(noisy ? soft : values, x, y), fill: 'none', stroke: colour(o.colour), 'stroke-width': 2, 'stroke-linejoin': 'round' }));
+      if (noisy) inside.append(s('path', { d: line(values, x, y, joined), fill: 'none', stroke: colour(o.colour), 'stroke-opacity': 0.32, 'stroke-width': 1 }));
+      inside.append(s('path', { d: line(noisy ? soft : values, x, y, joined), fill: 'none', stroke: colour(o.colour), 'stroke-width': 2, 'stroke-linejoin': 'round' }));
       const main = noisy ? soft : values;
       main.forEach((v, i) => {         // a value without neighbours has no line
         if (is(v) && !is(main[i - 1]) && !is(main[i + 1])) inside.append(s('circle', { class: 'alone', cx: x(i), cy: y(v), r: 3, fill: colour(o.colour) }));

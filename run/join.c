@@ -17,6 +17,7 @@
 #include "report/report.h"
 #include "run/encryption.h"
 #include "run/join_leader.h"
+#include "run/echo.h"
 #include "run/joined.h"
 #include "run/joining.h"
 #include "run/mpi_hosts.h"
@@ -287,11 +288,11 @@ static int follow_nodes(struct joining *j, struct err *err)
     return 0;
 }
 
-static int supervise(struct joining *j, struct err *err)
+static int supervise(struct joining *j, struct echo *echo, struct err *err)
 {
     struct sigaction act = {.sa_handler = on_signal};
     struct process_end end;
-    struct join_line line = {0};
+    struct join_line line = {.echo = echo};
     long notices = notices_end(j->dir);
     sigaction(SIGINT, &act, NULL);
     sigaction(SIGTERM, &act, NULL);
@@ -549,7 +550,9 @@ int joining_visit(const struct join_request *q, bool second, bool *interrupted)
             fprintf(stderr, "%s\n", err.text);
         return j.is_dismissed ? 0 : err_print(q->verb, &err);
     }
-    int rc = supervise(&j, &err);
+    struct echo *echo = j.torchrun && !q->node ? echo_open(j.dir, j.site) : NULL;
+    int rc = supervise(&j, echo, &err);
+    echo_close(echo);
     nodes_close(j.nodes);
     joining_end_steps(&j, rc == 0 && was_told_to_end(&j));
     rundirs_end_all(&j.run);

@@ -5,6 +5,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "run/echo.h"
 #include "run/joined.h"
 
 #define PAUSE_NS 100000000
@@ -31,6 +32,7 @@ static void take_status(struct join_line *l, const char *json, bool has_screen)
     if (!has_screen) {
         if (clock_now_ms() < l->plain_ms || strcmp(line, l->printed) == 0)
             return;
+        echo_print_open(l->echo);
         fprintf(stderr, "%s\n", line);
         l->plain_ms = clock_now_ms() + PLAIN_EVERY_MS;
     }
@@ -54,13 +56,14 @@ static void look(struct join_line *l, const char *dir, bool has_screen)
 void join_line_pause(struct join_line *l, const char *dir, bool works)
 {
     bool has_screen = process_has_screen(STDERR_FILENO) && !getenv("NO_LIVE");
+    echo_follow(l->echo);
     if (!works || getenv(JOIN_LINE_OFF))
         l->has_contact = false;
     else if (clock_now_ms() >= l->look_ms)
         look(l, dir, has_screen);
     if (has_screen && l->has_contact)
-        fprintf(stderr, "\r%s\033[K", l->printed);
+        echo_draw(l->echo, l->printed);
     nanosleep(&(struct timespec){0, PAUSE_NS}, NULL);
     if (has_screen && l->has_contact)
-        fputs("\r\033[K", stderr);
+        echo_erase(l->echo);
 }

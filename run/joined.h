@@ -21,6 +21,7 @@ struct join_line {
     bool has_contact, is_lost;
     uint64_t look_ms, plain_ms; /* when to read the status; when a log gets its next line */
     char printed[512];
+    struct echo *echo;
 };
 /* Sleeps, with the line on the screen. So others may print at any other time.
  * works: the site is accepted, and does not end. */

@@ -125,8 +125,8 @@ static bool wait_text(const json_t *status, char *out, size_t size, bool *empty)
     return n > 0 || *empty;
 }
 
-/* The files that sites wait for, as far as they fit. */
-static void files_text(const json_t *status, char *out, size_t size)
+/* The files that sites wait for, or else the ranks that others wait for, as far as they fit. */
+static void awaited_text(const json_t *status, char *out, size_t size)
 {
     json_t *site;
     size_t i, n = 0;
@@ -140,7 +140,35 @@ static void files_text(const json_t *status, char *out, size_t size)
         n += length < size - n ? length : 0;
         out[n] = '\0';
     }
+    const bool has_files = n > 0;
+    json_array_foreach(json_object_get(status, "sites"), i, site)
+    {
+        if (!has_files && number(site, "awaited_rank") >= 0 && n + 100 < size)
+            n += (size_t)snprintf(out + n, size - n, "%s rank %.10g (site %.60s)",
+                                  n ? "," : "  waiting for", number(site, "awaited_rank"),
+                                  string(site, "name"));
+    }
     text_plain(out);
+}
+
+/* The phase and the step. */
+static void head_text(const json_t *s, char *out, size_t size)
+{
+    const double step = number(s, "step"), steps = number(s, "steps");
+    const bool running = strcmp(string(s, "phase"), "running") == 0;
+    const char *training = running ? string(s, "training_phase") : "";
+    char phase[48] = "starting";
+    if (!isnan(step))
+        snprintf(phase, sizeof phase, "%s%s%s", string(s, "phase"), *training ? " " : "", training);
+    if (running && json_is_true(json_object_get(s, "before_first_step")))
+        snprintf(out, size,
+                 step > 0 ? "started  step %.0f, no new step yet" : "started  no step yet", step);
+    else if (steps > 0)
+        snprintf(out, size, "%s  step %.0f/%.0f", phase, step, steps);
+    else if (json_is_true(json_object_get(s, "own_loop")))
+        snprintf(out, size, "%s  step %.0f", phase, step);
+    else
+        snprintf(out, size, "%s", phase);
 }
 
 static const json_t *sites_with_copy(const json_t *checkpoint)
@@ -162,10 +190,10 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
         {false, false, false, false, SITES_NONE},
     };
     json_t *s = json_loads(json, 0, NULL);
-    char eta[32], age[32], sites[400], phase[48], local[256], files[256];
-    double step = number(s, "step"), steps = number(s, "steps"), loss = number(s, "loss"),
-           rate = number(s, "samples_per_second"), wan = number(s, "wan_bytes_per_second"),
-           round = number(s, "round"), rounds = number(s, "rounds"); /* with local steps */
+    char eta[32], age[32], saved[32], sites[400], head[128], local[256], awaited[256];
+    double loss = number(s, "loss"), rate = number(s, "samples_per_second"),
+           wan = number(s, "wan_bytes_per_second"), round = number(s, "round"),
+           rounds = number(s, "rounds"); /* with local steps */
     const json_t *checkpoint = json_object_get(s, "checkpoint");
     double copies = (double)json_array_size(sites_with_copy(checkpoint)),
            replicas = number(checkpoint, "replicas");
@@ -174,32 +202,30 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
     bool running = strcmp(string(s, "phase"), "running") == 0;
     /* its processes leave, which is no loss */
     bool ends = !running && strcmp(string(s, "phase"), "starting") != 0;
-    snprintf(phase, sizeof phase, "%s%s%s", string(s, "phase"),
-             running && *string(s, "training_phase") ? " " : "",
-             running ? string(s, "training_phase") : "");
+    head_text(s, head, sizeof head);
+    eta_text(number(s, "copy_age_seconds"), saved, sizeof saved);
     eta_text(number(s, "eta_seconds"), eta, sizeof eta);
     double age_s = number(s, "step_age_seconds");
     eta_text(age_s, age, sizeof age);
     round_text(s, local, sizeof local);
-    files_text(s, files, sizeof files);
+    awaited_text(s, awaited, sizeof awaited);
     bool empty, waits = wait_text(s, local, sizeof local, &empty);
     bool own = json_is_true(json_object_get(s, "own_loop"));
     for (unsigned i = 0; i < ARRAY_LEN(rows); i++) {
-        size_t n = (size_t)snprintf(out, size, "%s", s && !isnan(step) ? phase : "starting");
+        size_t n = (size_t)snprintf(out, size, "%s", head);
 #define ADD(have, ...)                                             \
     do {                                                           \
         if ((have) && n < size)                                    \
             n += (size_t)snprintf(out + n, size - n, __VA_ARGS__); \
     } while (0)
-        ADD(steps > 0, "  step %.0f/%.0f", step, steps);
-        ADD(own && !(steps > 0), "  step %.0f", step);
         ADD(rows[i].loss && running && age_s >= OLD_STEP_S, " (%s ago)", age);
         ADD(rows[i].eta && rounds > 0, "  round %.0f/%.0f", round, rounds);
-        ADD(*files, "%s", files);
+        ADD(*awaited, "%s", awaited);
         ADD(own || waits || (rows[i].loss && running), "%s", local);
         ADD(rows[i].loss && !isnan(loss), "  loss %.4f", loss);
         ADD(rows[i].rate && running && rate > 0, "  %.0f samples/s", rate);
         ADD(rows[i].eta && running && !empty && (own ? *eta != '-' : rate > 0), "  ETA %s", eta);
+        ADD(rows[i].rate && running && *saved != '-', "  copy %s old", saved);
         ADD(rows[i].rate && copies < replicas, "  checkpoint copies %.0f/%.0f", copies, replicas);
         sites_text(json_object_get(s, "sites"), rows[i].sites, sites, sizeof sites);
         ADD(!ends, "%s", sites);
@@ -221,6 +247,12 @@ void live_causes(const char *json, FILE *out)
     for (unsigned i = 0; i < ARRAY_LEN(keys); i++)
         if (snprintf(text, sizeof text, "%s", string(s, keys[i])) > 0)
             fprintf(out, "%s\n", text_plain(text));
+    const json_t *sites = json_object_get(s, "sites");
+    for (size_t i = 0; i < json_array_size(sites); i++) {
+        const double rank = number(json_array_get(sites, i), "awaited_rank");
+        if (rank >= 0)
+            fprintf(out, "`viaduct logs` at its site shows the Python stack of rank %.0f\n", rank);
+    }
     json_decref(s);
 }
 

@@ -7,6 +7,8 @@
 
 struct live;
 int live_open(struct loop *loop, const struct rundir *run, struct live **out, struct err *err);
+/* Shows the output of that site's first rank from now on. */
+void live_show_output(struct live *l, const char *site);
 void live_close(struct live *l); /* ends the line */
 void live_tick(struct live *l);  /* four times a second */
 /* Asks the coordinator, and each one that restarts after it, to save and stop. who: for the report

@@ -7,6 +7,7 @@
 
 #include "base/base.h"
 #include "report/report.h"
+#include "run/echo.h"
 #include "run/export_progress.h"
 #include "run/live.h"
 
@@ -23,17 +24,26 @@ struct live {
     char last[512], printed[512]; /* newest line; the one last printed without a terminal */
     long notices;                 /* offset in events.jsonl up to which they are shown */
     time_t began;
+    struct echo *echo;
+    char drawn[512]; /* the newest line, as wide as the terminal */
 };
 
 void live_clear(struct live *l)
 {
     if (l->terminal && l->shown)
-        fprintf(stderr, "\r\033[K");
+        echo_erase(l->echo);
     l->shown = false;
+}
+
+static void draw(struct live *l)
+{
+    echo_draw(l->echo, l->drawn);
+    l->shown = true;
 }
 
 static void print_plain(struct live *l)
 {
+    echo_print_open(l->echo);
     if (l->last[0] && strcmp(l->last, l->printed) != 0)
         fprintf(stderr, "%s\n", l->last);
     snprintf(l->printed, sizeof l->printed, "%s", l->last);
@@ -46,17 +56,15 @@ static void show(struct live *l, const char *json)
     bool exports = strncmp(l->last, "finishing", 9) == 0 &&
                    export_progress(l->run->path, l->began, l->last, sizeof l->last);
     if (l->terminal) {
-        char line[512];
         struct winsize w;
         bool sized = ioctl(STDERR_FILENO, TIOCGWINSZ, &w) == 0 && w.ws_col > 1;
         /* the last column would wrap */
         unsigned width = sized ? w.ws_col - 1u : 79u;
         if (exports)
-            snprintf(line, sizeof line, "%.*s", (int)width, l->last);
+            snprintf(l->drawn, sizeof l->drawn, "%.*s", (int)width, l->last);
         else
-            live_line(json, width, line, sizeof line);
-        fprintf(stderr, "\r\033[K%s", line);
-        l->shown = true;
+            live_line(json, width, l->drawn, sizeof l->drawn);
+        draw(l);
     } else if (now >= l->next_plain_ms) {
         print_plain(l);
         l->next_plain_ms = now + PLAIN_EVERY_MS;
@@ -109,6 +117,11 @@ int live_open(struct loop *loop, const struct rundir *run, struct live **out, st
     return 0;
 }
 
+void live_show_output(struct live *l, const char *site)
+{
+    l->echo = echo_open(l->run->path, site);
+}
+
 static void show_notice(void *live, const char *line)
 {
     live_note(live, line);
@@ -118,10 +131,11 @@ void live_close(struct live *l)
 {
     if (!l)
         return;
+    live_clear(l);
+    echo_close(l->echo);
+    l->echo = NULL;
     notices_follow(l->run->path, &l->notices, show_notice, l);
-    if (l->terminal)
-        live_clear(l);
-    else
+    if (!l->terminal)
         print_plain(l);
     free(l);
 }
@@ -132,6 +146,8 @@ void live_tick(struct live *l)
     char address[ADDRESS_LIMIT];
     struct msg_status ask = {0};
     struct msg_stop stop = {.why = STOP_REQUESTED};
+    if (echo_follow(l->echo) && l->terminal)
+        draw(l);
     notices_follow(l->run->path, &l->notices, show_notice, l);
     if (l->open && *l->stop_wanted && !l->stop_sent) {
         /* on a full disk the reason is lost, not the stop */

@@ -27,8 +27,9 @@
 #define FAREWELL_MS 12000
 /* of a run that was told to stop: it has waited for its agents already */
 #define FAREWELL_STOPPED_MS 3000
-#define TELL_GRACE_MS 3000 /* scripts that end sooner are nothing to speak of */
-#define UNTOLD_MS 2000     /* by then, an agent has read the coordinator's last message */
+#define TELL_GRACE_MS 3000  /* scripts that end sooner are nothing to speak of */
+#define UNTOLD_MS 2000      /* by then, an agent has read the coordinator's last message */
+#define BEAT_QUIET_MS 60000 /* a full disk is news again after it has worked for so long */
 #define TICK_MS 250
 /* told to stop, and no coordinator has ever answered: there is nothing to save */
 #define NO_START_MS 5000
@@ -281,7 +282,11 @@ static void on_tick(void *arg)
         s->lost = err;
         give_up(s);
     } else if (beaten < 0) {
-        log_warn(&s->log, "%s", err.text);
+        if (loop_now_ms(s->loop) >= s->beat_quiet_until_ms) {
+            live_clear(s->live);
+            log_warn(&s->log, "%s", err.text);
+        }
+        s->beat_quiet_until_ms = loop_now_ms(s->loop) + BEAT_QUIET_MS;
     }
 }
 
@@ -435,6 +440,17 @@ static int expect_mpi_hosts(struct supervisor *s, const char *site, struct err *
     return launch_variables_keep(&(struct launch_variables){.host_address = s->mpi_address}, err);
 }
 
+/* The output of a site that joins stays there. */
+static void show_first_rank(struct supervisor *s)
+{
+    const struct job_spec *spec = &s->job.spec;
+    for (unsigned i = 0; spec->torchrun && i < spec->site_count; i++)
+        if (spec->sites[i].ranks && spec->sites[i].via != VIA_JOIN) {
+            live_show_output(s->live, spec->sites[i].name);
+            return;
+        }
+}
+
 int supervisor_start(struct supervisor *s, const char *external_site, struct err *err)
 {
     TRY(expect_visitors(s, err));
@@ -444,6 +460,7 @@ int supervisor_start(struct supervisor *s, const char *external_site, struct err
         return err_errno(err, errno, "cannot create a pipe");
     prctl(PR_SET_CHILD_SUBREAPER, 1);
     TRY(live_open(s->loop, &s->dir.run, &s->live, err));
+    show_first_rank(s);
     TRY(loop_on_signal(s->loop, SIGINT, on_interrupt, s, err));
     TRY(loop_on_signal(s->loop, SIGTERM, on_interrupt, s, err));
     if (!process_ignores(SIGHUP)) /* else: nohup */

@@ -49,6 +49,7 @@ struct supervisor {
     char mpi_address[128];      /* where other hosts of an MPI job reach this one, or empty */
     unsigned ticks, unanswered; /* unanswered: ticks since the coordinator last answered */
     uint64_t heard_ms;          /* when that was */
+    uint64_t beat_quiet_until_ms;
     struct oom_watch oom;
     /* why the run is not this start's any more: another has it, or its folder is gone; code 0: it
      * is */

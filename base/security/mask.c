@@ -7,6 +7,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/security/mask.h"
 #include "base/security/patterns.h"
 #include "base/security/secrets.h"
 
@@ -58,8 +59,7 @@ bool secrets_mask(const struct secrets *s, char *bytes, size_t size)
     return found;
 }
 
-/* How many of the last bytes are the beginning of a masked text. */
-static size_t open_end(const struct secrets *s, const char *bytes, size_t size)
+size_t secrets_open_end(const struct secrets *s, const char *bytes, size_t size)
 {
     size_t most = 0;
     for (unsigned i = 0; i < s->count; i++) {
@@ -73,7 +73,7 @@ static size_t open_end(const struct secrets *s, const char *bytes, size_t size)
 
 static void mask_cut(const struct secrets *s, char *text, size_t size)
 {
-    size_t n = open_end(s, text, size);
+    size_t n = secrets_open_end(s, text, size);
     if (n >= CUT_BYTES_MIN)
         secrets_overwrite(text + size - n, n, "");
 }
@@ -169,7 +169,7 @@ void secrets_mask_stream(const struct secrets *s, int from, int to)
         size_t size = held + (size_t)n;
         memcpy(bytes + held, raw + held, (size_t)n);
         secrets_mask(s, bytes, size);
-        held = open_end(s, bytes, size);
+        held = secrets_open_end(s, bytes, size);
         held += p ? open_line(raw, size - held) : 0;
         size_t done = size - held;
         bool within_line = done && raw[done - 1] != '\n' && raw[done - 1] != '\r';

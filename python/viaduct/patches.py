@@ -32,6 +32,11 @@ LIGHTNING_LOOPS = tuple(
         "trainer.connectors.checkpoint_connector:_CheckpointConnector._get_loops_state_dict",
         *(f"loops.training_epoch_loop:_TrainingEpochLoop.{method}"
           for method in ("on_load_checkpoint", "on_run_start", "on_advance_end"))))
+LIGHTNING_LOGGERS = tuple(f"{package}.trainer.connectors.logger_connector.logger_connector"
+                          for package in ("lightning.pytorch", "pytorch_lightning"))
+TENSORBOARD_WRITERS = tuple(f"{package}.writer:FileWriter.add_summary"
+                            for package in ("torch.utils.tensorboard", "tensorboardX"))
+WANDB_HISTORY = "wandb.sdk.interface.interface_shared:InterfaceShared._publish_partial_history"
 
 BACKENDS = tuple(f"ProcessGroup{name}"
                  for name in ("Gloo", "NCCL", "NCCL2", "NCCLLazy", "UCC", "XCCL"))
@@ -115,6 +120,20 @@ PATCHES: dict[str, Patch] = {
     **dict.fromkeys(LIGHTNING_CHECKS, Patch(
         "names the right `devices` and `num_nodes`, and ends the run without a restart",
         "world/test_entry_tools.py::test_lightning_is_told_which_arguments_to_change")),
+
+    # ---- parallel: torchrun, what the program logs ----
+    # They only watch.
+    **{f"transformers.trainer_callback:CallbackHandler.{name}": Patch(
+        "sees a Trainer's values and length", "world/test_sight_runs.py::test_a_framework")
+       for name in ("on_log", "on_step_begin")},
+    **{f"{module}:{name}": Patch(
+        "sees Lightning's values and length", "world/test_sight_runs.py::test_a_framework")
+       for module in LIGHTNING_LOGGERS for name in (
+           "_LoggerConnector.log_metrics", "_LoggerConnector.on_batch_start",
+           "convert_tensors_to_scalars")},
+    **dict.fromkeys(TENSORBOARD_WRITERS, Patch(
+        "sees a scalar", "world/test_sight_runs.py::test_tensorboard")),
+    WANDB_HISTORY: Patch("sees the numbers of wandb.log", "world/test_sight.py::test_wandb"),
 
     # ---- parallel: torchrun, the program's folder ----
     "torch.autograd:backward": Patch(

@@ -1,4 +1,4 @@
-/* Text files as people save them, tokens, and the status that a joined site stores. */
+/* Text files as people save them, tokens, a joined site's status, and a program's output. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -6,6 +6,13 @@
 #include "base/heard.h"
 #include "base/security/token_text.h"
 #include "base/text_file.h"
+#include "run/rows.h"
+
+static void check_row(void *arg, const char *text)
+{
+    (void)arg;
+    CHECK(strlen(text) < ROW_BYTES && !strpbrk(text, "\033\r\n\a\b"));
+}
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
@@ -25,5 +32,11 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     text_file_trim(text, &n);
     CHECK(((char *)text)[n] == '\0' && !text_file_trim(text, &n));
     free(text);
+    struct rows rows = {.finished = check_row};
+    for (int i = 0; i < 3; i++) {
+        rows_feed(&rows, (const char *)data, size);
+        CHECK(rows.top <= rows.cursor && rows.cursor <= rows.last && rows.last < ROWS_MAX);
+        rows_finish(&rows, i > 0);
+    }
     return 0;
 }

@@ -150,7 +150,8 @@ def test_a_program_that_always_fails_ends_the_run_with_the_first_cause(workspace
     restarts = harness.report(world.dir)["restarts"]
     assert {(each["who"], each["cause"]) for each in restarts} == {("worker b/0",
                                                                     "KeyError: 'the cause'")}
-    assert "WorldLost" in world.output("a") and "WorldLost" not in text
+    of_viaduct = [line for line in world.terminal().splitlines() if line not in world.output("a")]
+    assert "WorldLost" in world.output("a") and not any("WorldLost" in each for each in of_viaduct)
     assert "failed twice in the same step" in text and "in pass_gates" in text
     assert world.output("b").count("rank 1 of 2") == 2
 

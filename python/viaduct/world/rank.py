@@ -38,6 +38,9 @@ def _attach(place: Place) -> None:
     from .equal import attach as equal
     from .folder import attach as folder
     from .gradients import attach as gradients
+    from .sight import probe
+    if place.size > 1:
+        probe.attach(place.rank, place.size)
     equal.attach(place, mail)
     folder.attach(place)
     gradients.attach(place, mail)

@@ -84,6 +84,17 @@ static void an_own_loop_has_steps_without_a_total_and_names_whom_it_waits_for(vo
     says(DESERTED("false"), 0, "running  step 4/9  waiting for a site  a 0/1");
 }
 
+static void an_unchanged_program_shows_its_start_its_copy_and_awaited_ranks(void **state)
+{
+    (void)state;
+#define PROGRAM(more) "{\"phase\":\"running\",\"own_loop\":true," more "}"
+    says(PROGRAM("\"step\":0,\"before_first_step\":true"), 0, "started  no step yet");
+    says(PROGRAM("\"step\":8,\"before_first_step\":true"), 0, "started  step 8, no new step yet");
+    says(PROGRAM("\"step\":8,\"copy_age_seconds\":61"), 0, "running  step 8  copy 1m01s old");
+    says(PROGRAM("\"step\":8,\"sites\":[{\"name\":\"a\",\"up\":1,\"awaited_rank\":0}]"), 46,
+         "running  step 8  waiting for rank 0 (site a)");
+}
+
 static char *summary_of(const char *report, char dir[static 32])
 {
     char path[64], *text;
@@ -179,6 +190,7 @@ int main(void)
         cmocka_unit_test(a_narrow_terminal_drops_the_least_important),
         cmocka_unit_test(what_is_not_known_is_not_shown),
         cmocka_unit_test(a_run_that_ends_has_no_rates_and_misses_nobody),
+        cmocka_unit_test(an_unchanged_program_shows_its_start_its_copy_and_awaited_ranks),
         cmocka_unit_test(an_own_loop_has_steps_without_a_total_and_names_whom_it_waits_for),
         cmocka_unit_test(paths_of_the_summary_can_be_opened),
         cmocka_unit_test(a_part_of_an_epoch_is_no_pass),

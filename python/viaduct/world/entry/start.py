@@ -9,6 +9,7 @@ from ...common.messages import place
 from ...imports import after_import
 from .. import channel
 from ..saving import handlers, lightning, trainer
+from ..sight import loggers, stacks
 from . import frameworks, launchers, one_node, watch
 
 if TYPE_CHECKING:
@@ -36,6 +37,8 @@ def _install(_torch: ModuleType) -> None:
         attach_folder(place.from_environment())
     elif not watch.is_grouped(os.environ.get(channel.VARIABLE, "")):
         _notice_lone_steps(size)
+        if folder := os.environ.get(channel.VARIABLE):
+            stacks.offer(folder)
 
 
 def _lock(name: str, how: int) -> bool:
@@ -91,4 +94,5 @@ def hook() -> None:
         handlers.install()
         trainer.install()
         lightning.install()
+        loggers.install()
         watch.mark_hooked(folder)

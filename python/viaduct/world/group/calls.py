@@ -1,7 +1,6 @@
 """The open calls of one group: their numbers, their threads, and which waits for which."""
 from __future__ import annotations
 
-import itertools
 import sys
 import threading
 from collections.abc import Sequence
@@ -60,7 +59,7 @@ class Calls:
         self._small, self._large = Threads(SMALL_AT_ONCE), Threads(LARGE_AT_ONCE)
         self._called_back = Threads(sys.maxsize)        # ranks start these in different orders
         self._lock = threading.RLock()
-        self._tags, self._numbers = itertools.count(), itertools.count(1)
+        self._begun = self._crossed = 0
         self._open: dict[Work, tuple[list[Span], list[Span]]] = {}
 
     def before(self, call: Call) -> list[Work]:
@@ -69,6 +68,16 @@ class Calls:
         with self._lock:
             return [work for work, (read, written) in self._open.items()
                     if call.fence or overlap(written, reads + writes) or overlap(read, writes)]
+
+    def begun(self) -> list[tuple[str, Sequence[int], int, bool]]:
+        """Counts the calls of all members, and those of the members at this site.
+
+        Each count comes with a name, their ranks of the world, and whether a call is open.
+        """
+        members, is_open = self._line.members, bool(self._open)
+        here = [members.ranks[member] for member in members.here]
+        return [(members.key, members.ranks, self._crossed, is_open),
+                (f"{members.key}/{members.site}", here, self._begun, is_open)]
 
     def is_in_callback(self) -> bool:
         origin = callbacks.running()
@@ -79,8 +88,10 @@ class Calls:
         if (origin := callbacks.running()) and origin.group is self:
             number = origin.next_number()
             return number, TAGS + number % TAGS, self._called_back
-        tag = next(self._tags)
-        return (next(self._numbers) if call.crosses else -tag, tag % TAGS,
+        tag = self._begun
+        self._begun += 1
+        self._crossed += call.crosses
+        return (self._crossed if call.crosses else -tag, tag % TAGS,
                 self._small if size_bytes <= URGENT_BYTES_MAX else self._large)
 
     def start(self, call: Call, work: Work, limit_s: float, job: Callable[[Turn], object]) -> Work:

@@ -119,6 +119,11 @@ class Pairs:
         if fault:
             raise Late(fault)
 
+    def awaited_senders(self) -> list[int]:
+        """Returns the ranks of the world from which a recv is open."""
+        return [self._members.ranks[peer] for (name, peer, _), queue in list(self._queues.items())
+                if name == "recv" and peer != ANYONE and not queue.drain(0)]
+
     def drain(self, limit_s: float | None, *directions: str) -> bool:
         return all(queue.drain(limit_s) for key, queue in list(self._queues.items())
                    if key[0] in directions)

@@ -80,6 +80,7 @@ class SitesGroup(dist.ProcessGroup):
         self._calls = Calls(line, gloo)
         self._all = Collectives(line.members, self._calls, native)
         self._pairs = Pairs(line, self._calls)
+        self.begun_calls, self.awaited_senders = self._calls.begun, self._pairs.awaited_senders
         self._coalesced: list[Work] | None = None
         self._count = 0
         self._timeout = timeout

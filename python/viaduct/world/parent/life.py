@@ -27,6 +27,8 @@ from ..equal.inputs import Inputs
 from ..folder import cuts, missing
 from ..folder.copies import Copies, newest_key
 from ..saving import words
+from ..sight import hangs
+from ..sight.values import Values
 from . import agreement, verdicts
 from .agreement import DONE, ENDED, RESTORES, RUNS, Past, Start
 from .calls import Calls
@@ -273,6 +275,17 @@ class Parent:
                     text := copies.cause_of_missing(paths)):
                 raise channel.Refused(text)
 
+    def _show_program(self, place: Place) -> Values:
+        def steps() -> int:
+            return self._requests.counts[channel.STEPS]
+        values = Values(self._link, self._requests.folder, place.rank, steps)
+        self._spawn(values.serve)
+        if self._post:
+            waits = hangs.Hangs(self._link, self._requests.folder, place, self._post, steps)
+            self._requests.handlers[hangs.REQUEST] = waits.take_report
+            self._spawn(waits.serve)
+        return values
+
     def _work(self, start: Start) -> None:
         first = sum(site.ranks for site in start.sites if site.number < self._link.site)
         place = Place(start.number, start.sites, first + int(os.environ["RANK"]),
@@ -292,10 +305,13 @@ class Parent:
         argv, env = program_command(place, [*self._argv, *more],
                                     {**os.environ, **copies.environment, channel.VARIABLE: folder},
                                     start.before.starts)
+        values = self._show_program(place)
         self._spawn(watch.refuse_unhooked, folder)
         self._began = time.monotonic()
         self._remember()
-        code = self._member.code = self._program.run(argv, env)
+        code = self._program.run(argv, env)
+        values.flush()      # before the leader may end the run
+        self._member.code = code
         self._report_first_step()
         self._tell_times()
         with contextlib.suppress(WorldLost):
