@@ -152,7 +152,7 @@ def test_a_program_that_always_fails_ends_the_run_with_the_first_cause(workspace
                                                                     "KeyError: 'the cause'")}
     of_viaduct = [line for line in world.terminal().splitlines() if line not in world.output("a")]
     assert "WorldLost" in world.output("a") and not any("WorldLost" in each for each in of_viaduct)
-    assert "failed twice in the same step" in text and "in pass_gates" in text
+    assert "died twice in the same step, at site b" in text and "in pass_gates" in text
     assert world.output("b").count("rank 1 of 2") == 2
 
 

@@ -329,6 +329,7 @@ class Parent:
 
     def _why_no_restart(self, calls: Calls, text: str) -> str:
         """Returns the message with which the program's own error ends the run; or nothing."""
+        text = f"site {os.environ['VIADUCT_SITE']}: {text}"
         if repeats := self._member.state().is_culprit:
             repeats = self._last_error.repeats(self._first.starts, self._now().step, text)
         with contextlib.suppress(WorldLost):
@@ -338,7 +339,8 @@ class Parent:
                 return ""
             if files and any(each.is_culprit for each in states):
                 return verdicts.unproven_save(text, max(files))
-        return f"the program has failed twice in the same step: {text}" if repeats else ""
+        # run/resume_undo.c knows these first words.
+        return f"the program died twice in the same step, at {text}" if repeats else ""
 
     def _follow_leader(self, place: Place, copies: Copies) -> Calls:
         def finish(step: int) -> None:
