@@ -68,6 +68,7 @@ nav:
   - Train:
       - An unchanged program: manual/torchrun.md
       - Write a spec with init: manual/init.md
+      - Stops and preemption: manual/preemption.md
       - Port your script: manual/pytorch.md
       - Rehearse: manual/rehearse.md
       - Start, errors and end: manual/scripts.md
