@@ -1,0 +1,151 @@
+"""Measures what preemptions and kills cost an unchanged Trainer. A JSON line per part.
+
+Two sites of one rank join a hub. It needs root, for two network namespaces.
+"""
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import random
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from statistics import median
+
+from one_world import FIRST_PORT, HERE, PATIENCE_S, VIADUCT, Job, Json, compare, harness
+
+SCRIPT = HERE / "restarts_script.py"
+BATCH_S, PERIOD_S, NOTICE_S, AWAY_S = 0.5, 300, 30, 60
+NEVER, KILL_SAVE_STEPS, KILLS = 10 ** 9, 20, 3
+
+
+class Training(Job):
+    def steps(self) -> list[Json]:
+        return list(harness.json_lines(self.folder / "steps"))
+
+    def reach(self, count: int) -> Json:
+        """Waits for so many steps, repeated ones included, and returns the newest."""
+        harness.wait_for(lambda: len(self.steps()) >= count, PATIENCE_S, running=self.processes)
+        return self.steps()[-1]
+
+    def _arguments(self, *values: float) -> list[str]:
+        (self.folder / "steps").touch()
+        return [str(each) for each in (self.folder / "steps", *values)]
+
+    def plain(self, *values: float) -> None:
+        self._spawn(0, "env", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1", sys.executable, "-m",
+                    "torch.distributed.run", "--nproc-per-node=2", "--standalone",
+                    "--local-addr=127.0.0.1", f"--max-restarts={KILLS}", SCRIPT,
+                    *self._arguments(*values))
+
+    def hub(self, *values: float, **checkpoint: str) -> None:
+        assert self.sites
+        (self.folder / "code").mkdir()
+        (self.folder / "job.yaml").write_text(json.dumps({
+            "viaduct": "v1", "name": "restarts", "parallel": "torchrun", "export": None,
+            "worker": {"program": shutil.copy(SCRIPT, self.folder / "code"), "resume_args": [],
+                       "args": self._arguments(*values)},
+            "checkpoint": {"folder": "out", **checkpoint}, "sync": {"between": {"wait": "10s"}},
+            "coordinator": {"door": "hub"},
+            "sites": [{"name": "hub", "ranks": 0, "door": f"{self.sites.address[0]}:{FIRST_PORT}"},
+                      *({"name": name, "via": "join", "ranks": 1, "threads": 1, "token": "reusable"}
+                        for name in "ab")]}))
+        self._spawn(0, VIADUCT, "run", "job.yaml", "--dir", self.folder / "run")
+        self.join(0)
+        self.join(1)
+
+    def join(self, site: int) -> None:
+        name, home = "ab"[site], self.folder / ("far" if site else "") / "join"
+        token = self.folder / f"run/state/tokens/{name}.token"
+        harness.wait_for(token.exists, PATIENCE_S, running=self.processes)
+        self._spawn(site, VIADUCT, "join", "--token", token, "--dir", home)
+        harness.wait_for((home / f"state/agent-{name}.accepted").exists, PATIENCE_S,
+                         running=self.processes)
+
+    def preempt(self, notice_s: float) -> None:
+        """Takes the far site away with its disk, and returns when another machine has joined."""
+        site = self.processes.pop()
+        if notice_s:
+            site.terminate()
+            time.sleep(notice_s)
+        site.kill()
+        site.wait()
+        for pid in harness.below(self.folder / "far"):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        time.sleep(AWAY_S)
+        shutil.rmtree(self.folder / "far")
+        self.join(1)
+
+
+def preemptions(sites: compare.FarSites, periods: int, notice_s: float, **checkpoint: str) -> Json:
+    """The share counts whole periods, against the speed of the run's first steps."""
+    length, dice, absent_s = int(periods * PERIOD_S / BATCH_S * 0.9), random.Random(notice_s), 0.0
+    with Training(sites) as job:
+        job.hub(length, BATCH_S, NEVER, **checkpoint)
+        first, later = job.reach(2), job.reach(42)
+        step_s = (later["at_s"] - first["at_s"]) / (later["step"] - first["step"])
+        for period in range(periods):
+            at_s = first["at_s"] + (period + dice.uniform(0.1, 0.5)) * PERIOD_S
+            time.sleep(max(at_s - time.monotonic(), 0))
+            job.preempt(notice_s)
+            absent_s += time.monotonic() - at_s
+        job.processes[0].wait()
+        steps = job.steps()
+    with Training(None) as calm:
+        calm.plain(length, 0, NEVER)
+        calm.processes[0].wait()
+        wanted = calm.steps()[-1]
+    last = [each for each in steps if each["at_s"] <= first["at_s"] + periods * PERIOD_S][-1]
+    possible = (last["at_s"] - first["at_s"] - absent_s / 2) / step_s
+    return {"share": round((last["step"] - first["step"]) / possible, 3),
+            "steps": [steps[-1]["step"], wanted["step"]], "repeated": len(steps) - length,
+            "loss_apart": abs(steps[-1]["loss"] - wanted["loss"]),
+            "pauses_s": [round(b["at_s"] - a["at_s"], 1) for a, b in zip(steps, steps[1:])
+                         if a["pid"] != b["pid"]]}
+
+
+def kill(job: Training, step: int) -> float:
+    """Returns the seconds from the kill of rank 0 to its next step."""
+    harness.wait_for(lambda: job.reach(1)["step"] >= step, PATIENCE_S, running=job.processes)
+    pid, began_s = job.steps()[-1]["pid"], time.monotonic()
+    os.kill(pid, signal.SIGKILL)
+    harness.wait_for(lambda: job.steps()[-1]["pid"] != pid, PATIENCE_S, running=job.processes)
+    return round(float(job.steps()[-1]["at_s"]) - began_s, 1)
+
+
+def kills(sites: compare.FarSites) -> Json:
+    """The jobs take turns. Each dies late between two saves."""
+    seconds: dict[str, list[float]] = {"viaduct": [], "torchrun": []}
+    with Training(sites) as ours, Training(None) as plain:
+        ours.hub(NEVER, BATCH_S, KILL_SAVE_STEPS)
+        plain.plain(NEVER, BATCH_S, KILL_SAVE_STEPS)
+        for _ in range(KILLS):
+            for name, job in zip(seconds, (ours, plain)):
+                saves = job.reach(1)["step"] // KILL_SAVE_STEPS
+                seconds[name].append(kill(job, (saves + 2) * KILL_SAVE_STEPS - 6))
+        subprocess.run([VIADUCT, "stop", ours.folder / "run"], check=True)
+        plain.processes[0].terminate()
+        plain.processes.pop().wait()
+    return {**seconds, "ratio": round(median(a / b for a, b in zip(*seconds.values())), 2)}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("part", choices=("notice", "sudden", "kill"))
+    parser.add_argument("--periods", type=int, default=2)
+    given = parser.parse_args()
+    os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_DISABLE_TELEMETRY="1")
+    with compare.FarSites(1000, 5) as sites:
+        figures = (kills(sites) if given.part == "kill" else
+                   preemptions(sites, given.periods, NOTICE_S) if given.part == "notice" else
+                   preemptions(sites, given.periods, 0, every="1m"))
+    print(json.dumps({"part": given.part, **figures}))
+
+
+if __name__ == "__main__":
+    main()
