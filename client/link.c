@@ -349,6 +349,13 @@ int viaduct_link_notice(struct viaduct_link *l, const char *kind, uint64_t step,
     return result(membership_notice(l->member, kind, step, text, &err), &err, error);
 }
 
+bool viaduct_link_has_secret(struct viaduct_link *l, const char *text)
+{
+    char masked[TEXT_LIMIT];
+    letter_text(l->is->run.path, masked, text);
+    return strcmp(masked, text) != 0;
+}
+
 int viaduct_link_waits_for(struct viaduct_link *l, const char *text, struct viaduct_error *error)
 {
     struct err err = ERR_INIT;

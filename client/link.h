@@ -90,6 +90,8 @@ VIADUCT_API void viaduct_link_sent(struct viaduct_link *l, uint64_t size_bytes);
 VIADUCT_API void viaduct_link_times(struct viaduct_link *l, uint64_t step, float compute_s,
                                     float sums_s, float seals_s, float link_s);
 VIADUCT_API void viaduct_link_progress(struct viaduct_link *l);
+/* Whether a notice would mask or cut a part of that text. */
+VIADUCT_API bool viaduct_link_has_secret(struct viaduct_link *l, const char *text);
 VIADUCT_API void viaduct_link_fail(struct viaduct_link *l, int code, const char *text);
 
 /* For a seal, which is seldom read: the copy leaves the caches to the script. */

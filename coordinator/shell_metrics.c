@@ -356,12 +356,6 @@ uint64_t shell_planned_steps(const struct shell *s)
     return told_before ? told_before : s->job.spec.steps;
 }
 
-/* An unchanged program has chosen its names for another audience than that of the report. */
-static bool names_secret(const struct shell *s, struct given_value v)
-{
-    return secrets_mask(&s->job.secrets, v.name, strlen(v.name));
-}
-
 static void take_own_value(struct shell *s, struct process_id who, const struct given_value *v)
 {
     if (s->job.spec.torchrun &&
@@ -373,8 +367,7 @@ static void take_own_value(struct shell *s, struct process_id who, const struct 
     } else if (strcmp(v->name, TRAINS_AGAIN) == 0) {
         restarts_train_again(s->restarts, loop_now_ms(s->loop));
     } else if (strcmp(v->name, PLANNED_STEPS) != 0) {
-        if (!s->job.spec.torchrun || !names_secret(s, *v))
-            values_take(&s->metrics->values, who, v);
+        values_take(&s->metrics->values, who, v);
     } else if (v->value >= 0 && v->value < (double)OWN_ROUNDS &&
                (uint64_t)v->value != s->metrics->planned_steps) {
         s->metrics->planned_steps = (uint64_t)v->value;

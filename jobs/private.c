@@ -254,8 +254,8 @@ int job_worker_is_whole(const struct job_worker *w, struct err *err)
 }
 
 /* ---- texts that are no valid spec ---- */
-/* "NAME: VALUE" and "NAME=VALUE" with the name of a secret. Returns whether there is one. */
-static bool mask_assignments(char *text)
+/* "NAME: VALUE", "NAME=VALUE" and "--NAME VALUE" with the name of a secret. True: there is one. */
+static bool mask_assignments(char *text, bool has_options)
 {
     bool found = false;
     for (char *at = text; *at;) {
@@ -263,7 +263,8 @@ static bool mask_assignments(char *text)
         while (isalnum((unsigned char)at[n]) || at[n] == '_' || at[n] == '-')
             n++;
         char *sign = at + n + strspn(at + n, "\"'");
-        if (!n || (*sign != ':' && *sign != '=') || !secret_name(at, n)) {
+        const bool is_option = has_options && *sign == ' ' && strncmp(at, "--", 2) == 0;
+        if (!n || (*sign != ':' && *sign != '=' && !is_option) || !secret_name(at, n)) {
             at += n ? n : 1;
             continue;
         }
@@ -283,7 +284,7 @@ static bool mask_assignments(char *text)
 void private_mask_line(const struct job *job, char *line, size_t size)
 {
     secrets_mask(&job->secrets, line, size);
-    mask_assignments(line);
+    mask_assignments(line, true);
 }
 
 void private_mask_problems(struct job *job)
@@ -297,7 +298,7 @@ void private_mask_problems(struct job *job)
             char *copy = secrets_mask_values(&job->secrets, job_text(job, "%s", *texts[k]));
             char *users_words = k == 0 ? copy : strstr(copy, "found '");
             if (users_words)
-                mask_assignments(users_words);
+                mask_assignments(users_words, false);
             *texts[k] = copy;
         }
     }
@@ -309,7 +310,7 @@ bool job_override_has_secret(const char *override)
     char *copy = strdup(override);
     CHECK(copy != NULL);
     bool has = strncmp(override, "worker", 6) == 0 && !strstr(override, "${") &&
-               ((mask_assignments(copy) && strstr(copy, "********")) ||
+               ((mask_assignments(copy, false) && strstr(copy, "********")) ||
                 (has_login(override) && secrets_note(&none, "", override)));
     secrets_free(&none);
     free(copy);

@@ -36,7 +36,7 @@ static void refuse_elsewhere(struct job *job, const struct tree *root, const cha
 
 static void check_folder(struct job *job, const struct tree *root)
 {
-    static const char *const needing[] = {RESUME_ARGS, "checkpoint.to", EVERY};
+    static const char *const needing[] = {RESUME_ARGS, "checkpoint.to"};
     const char *folder = job->spec.checkpoint_folder;
     for (unsigned i = 0; !tree_at(root, FOLDER) && i < ARRAY_LEN(needing); i++)
         if (tree_at(root, needing[i]))
@@ -89,6 +89,10 @@ void read_torchrun(struct job *job, const struct tree *root)
                    "not possible with `parallel: torchrun` (%s): only the program counts steps to "
                    "decide when it saves",
                    where);
+    if (job->spec.checkpoint_every_s && !tree_at(root, FOLDER))
+        problem_at(job, tree_at(root, EVERY), EVERY,
+                   "set " FOLDER " to the folder in which the program saves",
+                   "these saves would have no copy, because the spec names no folder");
     check_folder(job, root);
     check_resume_args(job, root);
 }

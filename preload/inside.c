@@ -1,7 +1,7 @@
 /* Tells whether a name lies in the folder. The kernel is asked once for a directory outside. */
 #include "preload/preload.h"
 
-#define OUTSIDE_SLOTS 4096
+#define OUTSIDE_SLOTS 65536
 
 static uint64_t mixed(uint64_t hash, uint64_t value)
 {

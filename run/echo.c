@@ -5,6 +5,7 @@
 #include <poll.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/ioctl.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
@@ -15,6 +16,7 @@
 #define STACK_PREFIX "viaduct: stack: " /* python/viaduct/world/sight/stacks.py */
 
 enum { CHUNK_BYTES = 2048, FOLLOW_MS = 50, BACKLOG_BYTES = 1 << 20, KEPT_BYTES = 1 << 16 };
+enum { LAST_WAIT_MS = 2000 };
 
 struct echo {
     char path[PATH_MAX + 100];
@@ -88,9 +90,23 @@ static bool take_chunk(struct echo *e, int fd, bool is_last)
     return count > 0;
 }
 
+/* Half of a pipe stays free for the run's own lines, whose writes block. */
 static bool can_print(void)
 {
+    const int room_bytes = fcntl(STDERR_FILENO, F_GETPIPE_SZ);
+    int unread_bytes = 0;
+    if (room_bytes > 0 && ioctl(STDERR_FILENO, FIONREAD, &unread_bytes) == 0 &&
+        unread_bytes > room_bytes / 2)
+        return false;
     return poll(&(struct pollfd){.fd = STDERR_FILENO, .events = POLLOUT}, 1, 0) > 0;
+}
+
+/* A caller may read the pipe only after this process has ended. */
+static bool can_print_soon(void)
+{
+    for (unsigned waited_ms = 0; waited_ms < LAST_WAIT_MS && !can_print(); waited_ms++)
+        (void)poll(NULL, 0, 1);
+    return can_print();
 }
 
 static bool follow(struct echo *e, bool is_last)
@@ -106,7 +122,7 @@ static bool follow(struct echo *e, bool is_last)
     if (size - e->offset > BACKLOG_BYTES)
         skip_to(e, size - KEPT_BYTES);
     while (e->offset < size && take_chunk(e, fd, is_last))
-        if (!is_last && (clock_now_ms() > until_ms || !can_print()))
+        if (is_last ? !can_print_soon() : clock_now_ms() > until_ms || !can_print())
             break;
     close(fd);
     rows_finish(&e->rows, is_last);
@@ -157,7 +173,8 @@ void echo_draw(struct echo *e, const char *live_line)
 void echo_print_open(struct echo *e)
 {
     char text[ROW_BYTES];
-    if (!e || !*rows_text(&e->rows, e->rows.cursor, text) || strcmp(text, e->printed) == 0)
+    if (!e || !can_print() || !*rows_text(&e->rows, e->rows.cursor, text) ||
+        strcmp(text, e->printed) == 0)
         return;
     print_row(e, text);
     snprintf(e->printed, sizeof e->printed, "%s", text);

@@ -3,7 +3,7 @@
 
 #include <limits.h>
 #include <stdio.h>
-#include <string.h>
+#include <stdlib.h>
 
 #include "report/report.h"
 
@@ -22,19 +22,18 @@ void preemption_note_signal(const char *run_dir, int signo, int64_t left_s)
 bool preemption_gets_no_further(const char *run_dir, const char *resume)
 {
     enum { JOBS_MAX = 3 };
-    char path[600], newest[200], before[200] = "";
-    unsigned jobs = 0;
+    char path[600], line[64] = "", *end;
+    const unsigned long long step = report_checkpoint_step(run_dir);
     snprintf(path, sizeof path, "%s/state/slurm-progress", run_dir);
-    report_text(run_dir, "checkpoint.path", newest, sizeof newest);
-    const char *step = strrchr(newest, '/') ? strrchr(newest, '/') : "";
     FILE *f = fopen(path, "re");
-    if (f && fscanf(f, "%u %199s", &jobs, before) < 1)
-        jobs = 0;
+    if (f && !fgets(line, sizeof line, f))
+        *line = '\0';
     if (f)
         fclose(f);
-    jobs = strcmp(before, step) == 0 ? jobs + 1 : 0;
+    const unsigned before = (unsigned)strtoul(line, &end, 10);
+    const unsigned jobs = strtoull(end, NULL, 10) == step ? before + 1 : 0;
     if ((f = fopen(path, "we"))) {
-        fprintf(f, "%u %s\n", jobs % JOBS_MAX, step);
+        fprintf(f, "%u %llu\n", jobs % JOBS_MAX, step);
         fclose(f);
     }
     if (jobs >= JOBS_MAX)

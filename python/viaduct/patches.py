@@ -124,15 +124,15 @@ PATCHES: dict[str, Patch] = {
     # ---- parallel: torchrun, what the program logs ----
     # They only watch.
     **{f"transformers.trainer_callback:CallbackHandler.{name}": Patch(
-        "sees a Trainer's values and length", "world/test_sight_runs.py::test_a_framework")
+        "sees a Trainer's values and length", "long/test_sight_runs.py::test_a_framework")
        for name in ("on_log", "on_step_begin")},
     **{f"{module}:{name}": Patch(
-        "sees Lightning's values and length", "world/test_sight_runs.py::test_a_framework")
+        "sees Lightning's values and length", "long/test_sight_runs.py::test_a_framework")
        for module in LIGHTNING_LOGGERS for name in (
            "_LoggerConnector.log_metrics", "_LoggerConnector.on_batch_start",
            "convert_tensors_to_scalars")},
     **dict.fromkeys(TENSORBOARD_WRITERS, Patch(
-        "sees a scalar", "world/test_sight_runs.py::test_tensorboard")),
+        "sees a scalar", "long/test_sight_runs.py::test_tensorboard")),
     WANDB_HISTORY: Patch("sees the numbers of wandb.log", "world/test_sight.py::test_wandb"),
 
     # ---- parallel: torchrun, the program's folder ----

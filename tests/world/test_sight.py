@@ -27,7 +27,7 @@ print(f"rank {os.environ['RANK']} has {os.environ['MY_TOKEN']} of P-123456\\033[
 until("begin")
 channel.stepped()
 pipe.write({"train/loss": 2.5, "lr": 0.5, "</script><b>": 1, os.environ["MY_TOKEN"]: 1,
-            "viaduct.steps": 1000})
+            "dice/P-123456": 1, "viaduct.steps": 1000})
 while not os.path.exists(f"{sys.argv[1]}/end"):
     channel.stepped()
     time.sleep(0.3)
@@ -60,7 +60,7 @@ def test_output_and_values_reach_the_screens(workspace, hub):
     assert 3 in [line.get("values", {}).get("eval/loss") for line in lines]
     for name in "report.html", "metrics.prom", "metrics.jsonl":
         text = (world.dir / name).read_text()
-        assert "script__b_" in text and SECRET not in text
+        assert "script__b_" in text and SECRET not in text and "dice/P-123456" not in text
     assert not world.notices("loss_not_finite")
 
 
@@ -100,7 +100,7 @@ def test_wandb(folder, monkeypatch):
 
 
 def test_only_a_loss_that_is_not_finite_gets_a_notice(folder):
-    values = Values(link := mock.Mock(), folder, 1, channel.steps)
+    values = Values(link := mock.Mock(has_secret=lambda _: False), folder, 1, channel.steps)
     for loss, count in (1, 0), (math.nan, 1), (math.inf, 1):
         pipe.write({"loss": loss, "grad_norm": math.inf})
         values.flush()

@@ -13,6 +13,7 @@ static void keys_without_effect_are_refused(void **state)
         {"train.steps=5", "train", "`parallel: torchrun` (line 4)"},
         {"train.lanes=4", "train", "the program decides"},
         {"checkpoint.every=5", "checkpoint.every", "when it saves"},
+        {"checkpoint.every=5m", "checkpoint.every", "names no folder"},
         {"checkpoint.ram_every=5", "checkpoint.ram_every", "last save"},
         {"data.sources=[{name: x, share: 1, residency: [local]}]", "data", "carry samples"},
         {"sync.inside=allreduce", "sync.inside", "`parallel: torchrun`"},

@@ -100,6 +100,7 @@ _FUNCTIONS: dict[str, tuple[Any, list[Any]]] = {
     "server": (c.c_bool, [_LINK, c.c_uint32, c.POINTER(_Server)]),
     "sent": (None, [_LINK, c.c_uint64]),
     "times": (None, [_LINK, c.c_uint64, *[c.c_float] * 4]),
+    "has_secret": (c.c_bool, [c.c_void_p, c.c_char_p]),
     "progress": (None, [_LINK]),
     "fail": (None, [_LINK, c.c_int, c.c_char_p]),
     "copy": (None, [c.c_void_p, c.c_void_p, c.c_uint64]),
@@ -315,6 +316,11 @@ class Link:
     def notice(self, kind: str, step: int, text: str) -> None:
         """For the user's terminal and the report. kind: 1 to 31 letters, digits and _./-"""
         self._tell(self._lib.viaduct_link_notice, _text(kind), step, _text(text))
+
+    def has_secret(self, text: str) -> bool:
+        """Returns whether a notice would mask or cut a part of that text."""
+        with self._held() as is_open:
+            return not is_open or bool(self._lib.viaduct_link_has_secret(self._handle, _text(text)))
 
     def waits_for(self, text: str) -> None:
         """Shows "site S waits for TEXT" in the status, until the next call or this rank's end.

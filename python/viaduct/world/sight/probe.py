@@ -5,12 +5,11 @@ import atexit
 import contextlib
 import os
 import re
-import sys
 import threading
 import time
 from collections.abc import Iterator, Sequence
 
-from .. import channel
+from .. import channel, frames
 from ..group import registry
 from . import stacks, waits
 from .hangs import REQUEST, TICK_S
@@ -49,7 +48,7 @@ def attach(rank: int, size: int) -> None:
 
     def read_stack() -> list[str]:
         # A variable for all frames would make a cycle, which keeps the program's tensors alive.
-        return stacks.of_frame(sys._current_frames()[
+        return stacks.of_frame(frames.of_threads()[
             (caller if caller.is_alive() else threading.main_thread()).ident or 0])
 
     def serve() -> None:

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import threading
 import time
@@ -12,6 +13,7 @@ from ...errors import ViaductError
 from . import names, pipe
 
 REPEAT_S, PAUSE_S = 1.0, 0.05
+KNOWN_NAMES = 1 << 14
 
 
 class Values:
@@ -21,6 +23,8 @@ class Values:
         self._reader, self._names, self._lock = pipe.Reader(folder), names.Names(), threading.Lock()
         self._planned_steps = 0.0
         self._has_warned = False
+        # The program has chosen its names for another audience than that of the report.
+        self._has_secret = functools.lru_cache(KNOWN_NAMES)(link.has_secret)
 
     def serve(self) -> None:
         while True:
@@ -42,7 +46,7 @@ class Values:
     def _take(self, step: int, logged: str, value: float) -> None:
         if logged == names.PLANNED_STEPS:
             self._planned_steps = value
-        elif name := self._names.of(logged):
+        elif not self._has_secret(logged) and (name := self._names.of(logged)):
             self._link.value(name, value, max(step - 1, 0))
             if name == names.LOSS and not math.isfinite(value) and not self._has_warned:
                 self._has_warned = True

@@ -9,13 +9,13 @@ import queue
 import re
 import signal
 import stat
-import sys
 import threading
 from collections.abc import Collection, Iterator
 from pathlib import Path
 from types import CodeType, FrameType
 from typing import Callable
 
+from ...frames import of_threads
 from .. import disk, names
 
 LEASES_MAX = 1000       # more of them take longer than a search of all processes
@@ -103,7 +103,7 @@ def _saves(name: str, called: tuple[str, ...]) -> bool:
 
 def saving_thread() -> CodeType | None:
     """A function of another thread that saves, unless that thread waits for its next job."""
-    frames = sys._current_frames()
+    frames = of_threads()
     # The own frame would form a cycle that keeps the program's tensors alive.
     del frames[threading.get_ident()]
     frames.pop(threading.main_thread().ident or 0, None)

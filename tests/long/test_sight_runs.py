@@ -7,7 +7,7 @@ import harness
 import pytest
 from world.runs import World
 
-SCRIPTS = Path(__file__).parent / "scripts"
+SCRIPTS = Path(__file__).parents[1] / "world/scripts"
 
 
 def logged(workspace, library):
