@@ -97,6 +97,8 @@ int main(void)
     snprintf(folder, sizeof folder, "%s/log", dir);
     snprintf(log_path, sizeof log_path, "%s/worker-a-0.out", folder);
     mkdir(folder, 0700);
+    if (getenv("CMOCKA_MESSAGE_OUTPUT")) /* the runner has set it */
+        cmocka_set_message_output(CM_OUTPUT_TAP);
     clearenv(); /* the beginning of any other secret would be held back too */
     setenv("MY_TOKEN", "zq81-zq82-zq83-zq84", 1);
     const int failed = cmocka_run_group_tests(tests, NULL, NULL);
