@@ -2,6 +2,7 @@
 import json
 import os
 import signal
+import sys
 import time
 import zlib
 from pathlib import Path
@@ -43,7 +44,7 @@ def hold(gate, step):
         while gate.exists():
             time.sleep(0.03)
         return
-    from viaduct.world.saving import words
+    words = sys.modules["viaduct.world.saving.words"]   # with an import, no trainer is adapted
     own = words.own()
     could_save = own[words.CAN_SAVE]
     if step + 3 > DRAWN.steps or (FOLDER / f"hold-{step + 1}").exists():
