@@ -291,6 +291,15 @@ static void forget_completed(const struct agent *a)
     unlink(path);
 }
 
+/* `viaduct run` protects the shared memory of its own host. On another host all processes of the
+ * run may be dead for a while, and the site still comes back for its seals. */
+static void keep_seals(const struct agent *a)
+{
+    const struct job_spec *spec = &a->job.spec;
+    if (spec->own_loop && !a->leaving && !job_site_is_local(&spec->sites[a->site_index]))
+        leader_protect(a, MIN(MAX(spec->between.wait_s, SEALS_MIN_S), SEALS_MAX_S));
+}
+
 static void on_view(struct agent *a, const struct msg_view *m)
 {
     if (a->have_view && m->view.number < a->view.number)
@@ -303,6 +312,7 @@ static void on_view(struct agent *a, const struct msg_view *m)
     a->view = m->view;
     forward_servers(a, m);
     tell_deaths(a);
+    keep_seals(a); /* a rank may seal before the first heartbeat */
     agent_follow_view(a);
     status_ask(a);
 }
@@ -505,15 +515,6 @@ void agent_tick(void *arg)
               " (coordinator.silence_seconds sets a longer time)",
               (unsigned long long)(lost / 1000), a->lost_why[0] ? "; last: " : "", a->lost_why);
     agent_give_up(a, err_exit_code(ERR_TEMPORARY));
-}
-
-/* `viaduct run` protects the shared memory of its own host. On another host all processes of the
- * run may be dead for a while, and the site still comes back for its seals. */
-static void keep_seals(const struct agent *a)
-{
-    const struct job_spec *spec = &a->job.spec;
-    if (spec->own_loop && !a->leaving && !job_site_is_local(&spec->sites[a->site_index]))
-        leader_protect(a, MIN(MAX(spec->between.wait_s, SEALS_MIN_S), SEALS_MAX_S));
 }
 
 void agent_beat(void *arg)

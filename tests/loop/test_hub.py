@@ -80,6 +80,7 @@ def test_a_resume_after_a_kill_says_whether_it_repeats_steps(workspace, forked, 
     for folder, process in ((job.dir, run), (workspace / "cloud", cloud)):
         kill_all(folder)
         process.wait()
+    harness.viaduct("status", job.dir)      # any command removes the memory that nobody protects
     for path in () if has_seals else job.seals("cloud"):
         path.unlink()
     job.release(7)
