@@ -61,7 +61,7 @@ def test_copies_in_place_of_overlays(tmp_path, verdict):
 
 
 def test_copies_stop_a_program_with_a_path_of_its_own(tmp_path, rehearse):
-    result = rehearse(VIADUCT_OVERLAY="off", SCALE_FILE=f"{tmp_path}/user/work/scale.txt")
+    result = rehearse(VIADUCT_OVERLAY="off", SCALE_FILE=f"{tmp_path}/user/project/scale.txt")
     assert result.returncode == 2 and "stopped before it changed" in result.stderr, result.stderr
 
 

@@ -17,15 +17,15 @@ def snapshot(folder):
 
 def rehearse(folder, args="", *words, script="rehearsed.py", resume="--resume=out/*.pt",
              saves="out", ranks=(1, 1), forking=None, env=None, **environment):
-    """The finished process. FOLDER/user has the user's files, and `work` below it.
+    """The finished process. FOLDER/user has the user's files, and `project` below it.
 
     forking: a path of forks.python().
     """
     user = folder / "user"
-    for made in user / "work", folder / "tmp":
+    for made in user / "project", folder / "tmp":
         made.mkdir(parents=True, exist_ok=True)
-    worker = {"program": shutil.copy(SCRIPTS / script, user / "work"), "args": args.split(),
-              "folder": str(user / "work")}
+    worker = {"program": shutil.copy(SCRIPTS / script, user / "project"), "args": args.split(),
+              "folder": str(user / "project")}
     if forking:
         worker.update(program=forking, args=[worker["program"], *worker["args"]])
         environment.update(TEST_SITECUSTOMIZE="1", TEST_PASS_SIGNALS="1", TEST_ENTER_MOUNTS="1")

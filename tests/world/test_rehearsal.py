@@ -113,10 +113,10 @@ def test_local_steps_must_resume_too(slow, wanted):
     ([], {"saves": "{}/user/new"}, "would save into"),
     ([], {"saves": "dangling"}, "leads nowhere")])
 def test_it_refuses_before_it_starts_anything(tmp_path, words, options, wanted):
-    for name in "work", "earlier/step-1":
+    for name in "project", "earlier/step-1":
         (tmp_path / "user" / name).mkdir(parents=True)
-    (tmp_path / "user/work/link").symlink_to(tmp_path / "user/earlier")
-    (tmp_path / "user/work/dangling").symlink_to(tmp_path / "user/absent")
+    (tmp_path / "user/project/link").symlink_to(tmp_path / "user/earlier")
+    (tmp_path / "user/project/dangling").symlink_to(tmp_path / "user/absent")
     result = rehearse(tmp_path, "", *words, VIADUCT_OVERLAY="off",
                       **{key: text and text.format(tmp_path) for key, text in options.items()})
     assert result.returncode == 2 and wanted in result.stderr, result.stderr
@@ -154,12 +154,12 @@ def test_the_guard_refuses_each_change_and_no_read(tmp_path):
     ("resume", "results", "on"), ("args", ".", "on")])     # none lies above the working folder
 def test_outlying_files_stay_as_they_are(tmp_path, named_by, where, overlay):
     best, script = tmp_path / "user" / where / "best.pt", tmp_path / "writes.py"
-    for made in best.parent, tmp_path / "user/work":
+    for made in best.parent, tmp_path / "user/project":
         made.mkdir(parents=True)
     best.write_text("weeks of work")
     script.write_text(f"open('log', 'w'); open('{best}', 'w'); raise KeyError('has written')")
     if named_by == "link":
-        (tmp_path / "user/work/results").symlink_to(best.parent)
+        (tmp_path / "user/project/results").symlink_to(best.parent)
     options = {"args": {"args": f"--best {best}"}, "env": {"env": {"BEST": str(best)}},
                "resume": {"resume": f"--best={best}"}, "link": {}}[named_by]
     result = rehearse(tmp_path, script=script, VIADUCT_OVERLAY=overlay, **options)
