@@ -106,3 +106,33 @@ def test_deepspeed_saves_and_then_waits_for_the_site(workspace):
     world.ends(run)
     assert [each.wait() for each in joins] == [0, 0]
     world.check(**environment)
+
+
+SEARCH = """import time, lightning, torch
+class Module(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.line, self.lr = torch.nn.Linear(1, 1), 0.1
+    def training_step(self, batch, _index):
+        print("searches in step", self.global_step, flush=True)
+        time.sleep(0.05)
+        return self.line(batch).square().mean()
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), self.lr)
+trainer = lightning.Trainer(default_root_dir="out", logger=False, enable_progress_bar=False)
+lightning.pytorch.tuner.Tuner(trainer).lr_find(
+    Module(), torch.utils.data.DataLoader(torch.ones(100, 1)), num_training=100_000)
+"""
+
+
+@pytest.mark.full
+def test_a_search_for_the_learning_rate_is_not_saved_as_the_training(workspace):
+    (workspace / "search.py").write_text(SEARCH)
+    world = World(workspace, workspace / "search.py", ranks=[1], saves="out",
+                  resume_args=["out/*.ckpt"])
+    run = world.start()
+    world.wait_for(lambda: "searches in step 3" in world.output("a"))
+    run.terminate()
+    world.ends(run, 143, "stopped")
+    assert not (world.site("a") / "out/last.ckpt").exists()
+    assert "Tuner" in world.notices("no_save_on_request")[0]

@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import traceback
 import weakref
 from fractions import Fraction
 from typing import Any, Callable
@@ -12,6 +13,7 @@ from .. import channel
 from . import batches, chances, lightning_data, lightning_files
 
 Original = Callable[..., Any]
+TUNERS = "lightning.pytorch.tuner.", "pytorch_lightning.tuner."
 ON_REQUEST = "viaduct_on_request"   # in the loops' state of such a save: the steps of its epoch
 
 
@@ -22,6 +24,7 @@ class _Fit:
     factor: Fraction | None = None      # its accumulation, relative to that of the whole world
     raised: Fraction = Fraction(1)      # relative to what the program has chosen
     saves_on_request: bool = False
+    is_searching: bool = False          # its Tuner makes steps, and will undo them
     has_loaded: bool = False            # its counts of batches are still those of a save
     asked_epoch_steps: int | None = None    # ON_REQUEST of that save, until its epoch begins
 
@@ -55,7 +58,7 @@ def _obstacle_to_other_ranks(trainer: Any, loaders: list[Any]) -> str:
 
 
 def _setup_data(original: Original, loop: Any) -> None:
-    """Lightning calls this before it computes the length of a schedule."""
+    """Sets the accumulation for this world, before Lightning computes a schedule's length."""
     before, trainer = loop._combined_loader, loop.trainer
     original(loop)
     if loop._combined_loader is before or trainer.world_size != batches.world_size():
@@ -72,6 +75,11 @@ def _setup_data(original: Original, loop: Any) -> None:
         trainer.val_check_batch = math.ceil(trainer.val_check_interval * fit.raised)
 
 
+def _is_called_by_tuner() -> bool:
+    return any(frame.f_globals.get("__name__", "").startswith(TUNERS)
+               for frame, _ in traceback.walk_stack(None))
+
+
 def _run(original: Original, loop: Any) -> None:
     trainer = loop.trainer
     loop.setup_data()
@@ -79,16 +87,22 @@ def _run(original: Original, loop: Any) -> None:
     if fit.has_loaded and fit.factor:
         progress.load_state_dict(lightning_data.scaled(progress.state_dict(), fit.factor))
     fit.has_loaded, obstacle = False, ""
-    if trainer.world_size != batches.world_size():
+    fit.is_searching = _is_called_by_tuner()
+    if fit.is_searching:
+        obstacle = "Lightning's Tuner is still searching"
+    elif trainer.world_size != batches.world_size():
         obstacle = "Lightning does not train one model on all ranks"
     elif not lightning_files.saver(trainer):
         obstacle = "Lightning has no ModelCheckpoint with save_last=True in checkpoint.folder"
-    with chances.offered(obstacle):
-        original(loop)
+    try:
+        with chances.offered(obstacle):
+            original(loop)
+    finally:
+        fit.is_searching = False
 
 
 def _state_of_loops(original: Original, connector: Any) -> Any:
-    """A save counts batches as the whole world does, so it also loads under torchrun."""
+    """Saves the counts of batches that the whole world would have, so torchrun can load them."""
     state, fit = original(connector), _of(connector.trainer)
     own, key = state["fit_loop"], "epoch_loop.batch_progress"
     if fit.factor and not fit.has_loaded:
@@ -105,7 +119,7 @@ def _load(original: Original, loop: Any, state: dict[str, Any]) -> None:
 
 
 def _begin_epoch(original: Original, loop: Any, fetcher: Any) -> None:
-    """Lightning would fill the rest of an epoch with its first batches, after every preemption."""
+    """Skips the batches before a save on request. Lightning would read them again."""
     trainer, fit = loop.trainer, _of(loop.trainer)
     steps, fit.asked_epoch_steps = fit.asked_epoch_steps, None
     original(loop, fetcher)
@@ -127,6 +141,8 @@ def _begin_epoch(original: Original, loop: Any, fetcher: Any) -> None:
 def _after_batch(original: Original, loop: Any, *arguments: Any) -> None:
     original(loop, *arguments)
     trainer = loop.trainer
+    if _of(trainer).is_searching:   # a callback may search in the middle of the training
+        return
     if loop._should_accumulate() or loop._is_training_done or trainer.should_stop or (
             not chances.is_due()) or not (save := lightning_files.saver(trainer)):
         return
