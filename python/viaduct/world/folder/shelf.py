@@ -121,7 +121,8 @@ class Shelf:
             with contextlib.suppress(OSError, ViaductError):
                 hdf5.verify(older)
                 pool.adopt(copy := Copy(older))
-                self.outdated = copy.entries
+                if copy.label["step"] < label["step"]:      # a later save is only set aside
+                    self.outdated = copy.entries
         pool.recover()
         if all(self._sites.share(is_published)):
             return

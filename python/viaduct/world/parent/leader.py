@@ -17,7 +17,7 @@ IDLE_S, LOOK_S, LOOK_SHARE = 0.5, 0.02, 0.05
 SAVE_WAIT_S = 5.0       # for a periodic save that is under way, before the signal
 WAIT_STEPS = 3          # in which a program answers a signal, or proves a save
 WARNING_S = 15.0        # for a program that looks at its flag only now and then
-EXIT_S = 8.0
+EXIT_S, STOP_EXIT_S = 8.0, 30.0     # from SIGTERM to SIGKILL, at a restart and at a stop
 
 
 def positions(calls: Calls) -> list[cuts.Position]:
@@ -28,7 +28,10 @@ def positions(calls: Calls) -> list[cuts.Position]:
 class Leader:
     def __init__(self, calls: Calls, copies: Copies, wish: Callable[[], int], every_s: float,
                  notice: Callable[[str, str], None], hurry: Callable[[float], None]) -> None:
-        """wish: gives the coordinator's. hurry: hears in how many seconds the job is killed."""
+        """wish returns the END_ value that the coordinator asks for.
+
+        hurry is called when the end begins, with the seconds until a scheduler kills the job.
+        """
         self._calls, self._copies, self._wish, self._every_s = calls, copies, wish, every_s
         self._notice, self._hurry = notice, hurry
         self._states: list[State] = []
@@ -72,7 +75,10 @@ class Leader:
             self._have_ended() or self._has_failed() or self._can_save())
 
     def _loses_nothing(self) -> bool:
-        """A site that returns must not end a program whose steps Viaduct cannot see."""
+        """Whether no rank has trained in this start.
+
+        A site that returns must not end a program whose steps Viaduct cannot see.
+        """
         return all(not each.has_work and (self._is_ending or each.is_idle or each.steps)
                    for each in self._states)
 
@@ -120,9 +126,12 @@ class Leader:
                     saved_s = time.monotonic()
 
     def _end(self, clock: list[int] | None, by_handler: bool = False) -> None:
-        """clock: the changes of each site that make a whole save, although no step follows."""
+        """Ends all programs, and makes the last copy.
+
+        clock names the changes of each site that make a whole save, although no step follows.
+        """
         self._begin_end()
-        self._calls("end", EXIT_S)
+        self._calls("end", STOP_EXIT_S if self._wish() == END_NOW else EXIT_S)
         self._calls("copy_last", clock, by_handler)
 
     # ---- a Trainer or Lightning ----
