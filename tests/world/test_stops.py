@@ -89,6 +89,19 @@ def test_the_warning_of_a_scheduler_reaches_the_ranks_that_handle_it(workspace):
     assert stop(world, run)["checkpoint"]["step"] == 8
 
 
+@pytest.mark.parametrize("is_sent", [True, False])
+def test_an_exit_after_a_signal_from_outside_gets_a_notice(workspace, is_sent):
+    world, run, ranks = holding(workspace, handler(SAVE, "sys.exit(0)", number="SIGUSR1"))
+    if is_sent:
+        for rank in 0, 1:
+            os.kill(ranks[rank][0], signal.SIGUSR1)
+    else:
+        world.release(8)
+    world.ends(run)
+    notices = world.notices("ended_after_signal")
+    assert len(notices) == is_sent and all("after step 8" in each for each in notices)
+
+
 def test_an_error_after_the_last_save_leaves_the_folder_as_it_is(workspace):
     world = Living(workspace)
     world.order(STEPS, 0, "post.send([1], b'saved', b''); time.sleep(600)")

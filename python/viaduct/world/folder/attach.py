@@ -28,11 +28,14 @@ _attached: list[Place] = []
 _steps: list[Steps] = []
 
 
-@functools.cache
-def _journal() -> Journal | None:
-    place = from_environment()
+def _journal_of(place: Place) -> Journal | None:
     journal = Journal.latest(home_of(place.sites[place.site].name))
     return journal if journal and journal.start.number == place.start else None
+
+
+@functools.cache
+def _journal() -> Journal | None:
+    return _journal_of(from_environment())
 
 
 def root() -> Path | None:
@@ -139,10 +142,8 @@ class Steps:
 
 def order_calls(place: Place) -> None:
     """Lets the calls of a rank's child order the files. That process counts no steps."""
-    if channel.VARIABLE in os.environ:
-        journal = Journal.latest(home_of(place.sites[place.site].name))
-        if journal and journal.start.number == place.start:
-            OBSERVERS.append(Ordering(place, journal, is_rank=False))
+    if channel.VARIABLE in os.environ and (journal := _journal_of(place)):
+        OBSERVERS.append(Ordering(place, journal, is_rank=False))
 
 
 def attach(place: Place) -> None:
@@ -157,8 +158,8 @@ def attach(place: Place) -> None:
     if channel.VARIABLE not in os.environ or _attached:
         return
     _attached.append(place)
-    journal, steps = Journal.latest(home_of(place.sites[place.site].name)), Steps()
-    if journal and journal.start.number == place.start:
+    steps = Steps()
+    if journal := _journal_of(place):
         _journals.append(journal)
         ordering = Ordering(place, journal)
         OBSERVERS.append(ordering)

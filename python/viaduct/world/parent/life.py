@@ -346,6 +346,8 @@ class Parent:
         def finish(step: int) -> None:
             if place.size > 1 and not watch.is_grouped(self._requests.folder):
                 self._notice(watch.NO_GROUP, watch.no_group_text(place.size))
+            if number := self._member.words[words.STRAY_SIGNAL]:
+                self._notice("ended_after_signal", verdicts.ended_after_signal(number, step))
             self._requests.counts[channel.STEPS] = step
             self._last_copy = _highest(self._post, place, b"life/copied", copies.finish(step))
             self._count_bytes()

@@ -137,3 +137,9 @@ def other_world(saved_size: int, size: int) -> str:
     """A notice, or nothing."""
     return (f"the program has saved with WORLD_SIZE {saved_size}, and resumes with {size}, which "
             "may change its batch and its learning rate") * (saved_size != size)
+
+
+def ended_after_signal(number: int, step: int) -> str:
+    return (f"the program has handled a {signal.Signals(number).name} that Viaduct did not send, "
+            f"and has ended with code 0 after step {step}. The run counts as completed, even if "
+            "that signal has cut the training short. To pause a run, use `viaduct stop`")

@@ -30,6 +30,8 @@ class _Watched:
     def __call__(self, number: int, frame: FrameType | None) -> None:
         own = words.own()
         if not channel.is_stepping() or not (number == signal.SIGTERM or own[IS_ENDING]):
+            if channel.is_stepping():
+                own[words.STRAY_SIGNAL] = number
             self.handler(number, frame)
             return
         if self._is_running:    # a scheduler's signal and the parent's must not make two saves
