@@ -86,10 +86,14 @@ bool job_key(unsigned index, struct job_key *out)
                             .fallback = k->fallback,
                             .choices = k->choices,
                             .refused = k->refused,
-                            .required = k->required,
+                            .required = k->required && !k->instead,
                             .map = k->type == KEY_MAP,
                             .file = k->type == KEY_PATH,
                             .yes_no = k->type == KEY_BOOL};
     takes(out->takes, sizeof out->takes, k);
+    size_t length = strlen(out->takes);
+    if (k->required && k->instead)
+        snprintf(out->takes + length, sizeof out->takes - length, "; required without `%s`",
+                 k->instead);
     return true;
 }
