@@ -58,55 +58,63 @@ nav:
       - When to choose Viaduct: manual/when-to-choose.md
       - Install: manual/install.md
       - First run: manual/first-run.md
-      - First port: manual/first-port.md
       - Concepts and glossary: concepts.md
-      - Walk-throughs:
-          - To a chat server: manual/walk-chat.md
-          - To an image server: manual/walk-images.md
-          - Slurm and a cloud machine: manual/cluster-and-cloud.md
-          - Slurm and Kubernetes: manual/slurm-and-kubernetes.md
-  - Train:
+  - Run your program:
       - An unchanged program: manual/torchrun.md
       - Write a spec with init: manual/init.md
-      - Stops and preemption: manual/preemption.md
-      - Port your script: manual/pytorch.md
-      - Rehearse: manual/rehearse.md
-      - Start, errors and end: manual/scripts.md
-      - Data: manual/data.md
-      - Frameworks: manual/frameworks.md
-      - Write an adapter: manual/adapters.md
-      - Large models: manual/large-models.md
+      - Rehearse a restart: manual/rehearse.md
       - GPUs: manual/gpus.md
-      - Links between sites: manual/two-sites.md
-      - Overlap and top-k: manual/overlap.md
-  - Run on your machines:
+  - Add machines:
       - Choose a topology: manual/topology.md
+      - A second machine: manual/join.md
       - Slurm: manual/slurm.md
-      - mpirun: manual/mpirun.md
-      - Join: manual/join.md
+      - Slurm and a cloud machine: manual/cluster-and-cloud.md
+      - A hub: manual/hub.md
       - Kubernetes and SkyPilot: manual/kubernetes.md
-      - Hub: manual/hub.md
+      - mpirun: manual/mpirun.md
       - File systems: manual/file-systems.md
-  - Operate:
-      - Monitor: manual/monitoring.md
+  - Survive failures:
+      - What a failure costs: manual/failures.md
+      - Stops and preemption: manual/preemption.md
       - Stop and resume: manual/resume.md
       - Backups and stores: manual/backups.md
-      - Hub, store, key and recovery: manual/disaster-recovery.md
+      - The loss of every disk: manual/disaster-recovery.md
       - Takeover: manual/takeover.md
+  - Cross a slow link: manual/two-sites.md
+  - Watch:
+      - Monitor: manual/monitoring.md
+      - Notices: manual/notices.md
       - Troubleshooting: manual/troubleshooting.md
+  - Serve:
+      - Export and quantize: manual/prune-and-quantize.md
+      - Language models: manual/language-models.md
+      - Model registry: manual/serving.md
+      - Serve a model: manual/model-server.md
+      - Deploy on Kubernetes: manual/deploy.md
   - Protect:
       - Access: manual/access.md
       - Secrets and personal data: manual/secrets.md
       - Encryption: manual/encryption.md
-      - Data residency: manual/residency.md
       - Audit: manual/audit.md
-  - Ship:
-      - Export and quantize: manual/prune-and-quantize.md
+  - Port a script:
+      - First port: manual/first-port.md
+      - Port your script: manual/pytorch.md
+      - Frameworks: manual/frameworks.md
+      - Data: manual/data.md
+      - Start, errors and end: manual/scripts.md
+      - Overlap and top-k: manual/overlap.md
+      - Late and returning sites: manual/late-sites.md
+      - Schedules and unequal sites: manual/schedules.md
+      - Faulty sites and loss spikes: manual/faults.md
+      - What a resume can change: manual/resume-changes.md
+      - Data residency: manual/residency.md
+      - Large models: manual/large-models.md
       - Shrink and prune: manual/shrink.md
-      - Language models: manual/language-models.md
-      - Model registry: manual/serving.md
-      - Serve: manual/model-server.md
-      - Deploy on Kubernetes: manual/deploy.md
+      - Write an adapter: manual/adapters.md
+      - Walk-throughs:
+          - To a chat server: manual/walk-chat.md
+          - To an image server: manual/walk-images.md
+          - Slurm and Kubernetes: manual/slurm-and-kubernetes.md
   - Runs with lanes:
       - Lanes and built-in models: manual/built-in-models.md
       - C programs: manual/own-trainer.md
@@ -120,15 +128,11 @@ nav:
       - Environment variables: manual/environment.md
       - Framework support: manual/framework-support.md
       - Data loader support: manual/loader-support.md
-      - Schedules and unequal sites: manual/schedules.md
-      - Late and returning sites: manual/late-sites.md
-      - Notices of the earlier interface: manual/earlier-notices.md
+      - Limits of the earlier interface: manual/earlier-notices.md
       - Messages and exit codes: manual/messages.md
       - Metrics and report fields: manual/metrics.md
       - Files and formats: manual/file-formats.md
-      - What a resume can change: manual/resume-changes.md
       - Deadlines: manual/deadlines.md
-      - Faulty sites and loss spikes: manual/faults.md
       - Limits: limits.md
       - Benchmarks: benchmarks.md
       - Compatibility: manual/compatibility.md

@@ -1,4 +1,4 @@
-"""The manual builds as a site without a warning, and stays within its budgets of words."""
+"""The manual builds as a site without a warning, and its pages have the agreed form."""
 import ast
 import html
 import importlib
@@ -13,6 +13,7 @@ import pytest
 
 FIRST_PAGES = ["README.md", "manual/install.md", "manual/first-run.md"]
 FIRST_WORDS_MAX = 2_000
+NO_GUIDES = {"Start", "Reference", "Design and contributing"}
 
 
 @pytest.fixture(scope="module")
@@ -44,6 +45,21 @@ def test_the_way_to_the_first_run_is_short(root):
     assert sum(words_of(root, FIRST_PAGES).values()) <= FIRST_WORDS_MAX
     for page, following in zip(FIRST_PAGES, FIRST_PAGES[1:]):
         assert following.rpartition("/")[2] + ")" in (root / "docs" / page).read_text()
+
+
+def pages_in(entry):
+    if isinstance(entry, str):
+        return [entry]
+    return [page for each in (entry.values() if isinstance(entry, dict) else entry)
+            for page in pages_in(each)]
+
+
+def test_each_guide_names_its_modes_below_its_title(root, config):
+    guides = pages_in([section for section in config["nav"] if not section.keys() & NO_GUIDES])
+    assert "manual/resume.md" in guides
+    assert [page for page in guides if not re.search(
+        "#what-each-mode-gives|`parallel: ", (root / "docs" / page).read_text().split("\n\n")[1])
+    ] == []
 
 
 def test_the_index_of_the_design_has_every_page(root):

@@ -197,6 +197,8 @@ def specs_are_valid(work):
                 text = of_script + "".join(own.values())
             if page.name == "torchrun.md":
                 text = of_script.replace("parallel: script", "parallel: torchrun") + "checkpoint: {folder: out}\n" + "".join(own.values())
+            if fragment.startswith("checkpoint: {folder:"):
+                text = of_script.replace("parallel: script", "parallel: torchrun") + fragment
             if "ranks: 0," in fragment or "\nparallel: torchrun" in fragment:       # these need a script, so their spec is whole
                 text = fragment
             if not own:
