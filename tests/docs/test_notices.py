@@ -23,6 +23,8 @@ def places_of_kinds(tree):
     for node in ast.walk(tree):
         if isinstance(node, ast.Call):
             name = last_name(node.func)
+            if last_name(getattr(node.func, "value", None)) in ("line", "_line"):
+                continue    # Line.tell sends mail to other ranks
             # A function that gets a sender as its first argument sends facts for a comparison.
             if name in SENDERS and node.args and last_name(node.args[0]) not in SENDERS:
                 yield from node.args[:-1][:2]
