@@ -89,6 +89,11 @@ PATCHES: dict[str, Patch] = {
     **dict.fromkeys(("torch:Future.then", "torch:Future.add_done_callback"), Patch(
         "a collective in a callback is matched by the call that it follows",
         "world/test_collectives.py::test_calls_in_callbacks_match_in_any_order")),
+    "torch.distributed:ProcessGroup.recv": Patch(
+        "refuses a call of another group in such a callback, as all GROUP_METHODS do",
+        "world/test_groups.py::test_calls"),
+    "torch.distributed.distributed_c10d:_set_pg_timeout": Patch(
+        "reaches a group over several sites", "world/test_groups.py::test_calls"),
     **dict.fromkeys(("torch._C:_cuda_synchronize", "torch._C:_accelerator_synchronizeDevice"),
                     Patch("waits for open calls on the device, as it does for NCCL's",
                           "world/test_collectives.py::test_a_device_has_the_order_of_nccl")),

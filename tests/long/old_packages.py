@@ -25,6 +25,13 @@ def for_training():
                        "accelerate=={ACCELERATE}.*", "pytest")
 
 
+def with_torch(version):
+    if version == VERSIONS["TORCH"]:
+        return for_training()
+    return environment(f"venv-torch-{version}", f"torch=={version}.*", "numpy", "safetensors",
+                       "pytest")
+
+
 def for_onnx():
     return environment("venv-oldest-onnx", "torch=={TORCH_FOR_ONNX}.*", "onnx", "onnxscript",
                        "onnxruntime")

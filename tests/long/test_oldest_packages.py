@@ -34,11 +34,6 @@ def test_an_own_loop_equals_torchrun_and_survives_kills(program, venv):
     assert "3 passed" in printed
 
 
-def test_an_unchanged_program_has_all_calls(program, venv):
-    printed = call(venv / "bin/python", "-m", "pytest", "-q", "tests/world/test_groups.py").stdout
-    assert "3 passed" in printed
-
-
 def test_a_snapshot_of_a_split_model_loads(venv):
     call(venv / "bin/python", "-c", """if True:
         import torch

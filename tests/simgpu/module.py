@@ -1,12 +1,13 @@
 """torch.sim, with the names of torch.cuda."""
 import contextlib
+import threading
 import time
 from types import SimpleNamespace
 
 import torch
 
 from . import backend, copies, generators, order
-from .meter import switches
+from .meter import counts, switches
 
 
 def _index(device=None):
@@ -30,10 +31,12 @@ def _poll(clock):
 class Event:
     def __init__(self, enable_timing=False, blocking=False, interprocess=False):
         self._clock, self._is_timed, self._at_s = {}, enable_timing, None
+        self._sleeps, self._is_captured = blocking, False
 
     @order.inside
     def record(self, stream=None):
         on = number(stream or current_stream())
+        self._is_captured = order.thread.is_capturing
         order.queue("an event", on, [], [])
         self._clock, self._at_s = dict(order.clocks[on]), time.perf_counter()
 
@@ -43,6 +46,11 @@ class Event:
 
     @order.inside
     def synchronize(self):
+        if self._is_captured:
+            raise RuntimeError("CUDA error: operation not permitted on an event last recorded in a "
+                               "capturing stream")
+        counts["spins"] += not (self._sleeps
+                                or threading.current_thread() is threading.main_thread())
         order.wait(self._clock)
 
     @order.inside
@@ -100,6 +108,7 @@ def default_stream(device=None):
 def stream(chosen):
     chosen = chosen or current_stream()
     before = current_stream(chosen.device)
+    order.contexts.add(current_device())        # torch.cuda sets that device again at the end
     with device(chosen.device):
         set_stream(chosen)
         try:
@@ -115,14 +124,30 @@ def device(chosen):
     try:
         yield
     finally:
-        set_device(before)
+        torch._C._accelerator_setDeviceIndex(before)
+
+
+@contextlib.contextmanager
+def graph():
+    """Has the rules of a capture, but runs the work at once."""
+    order.thread.is_capturing = True
+    try:
+        yield
+    finally:
+        order.thread.is_capturing = False
+
+
+def opened():
+    return order.contexts | {at for at, size_bytes in enumerate(backend.peak_bytes) if size_bytes}
 
 
 def set_device(device):
+    order.contexts.add(_index(device))
     torch._C._accelerator_setDeviceIndex(_index(device))
 
 
 def synchronize(device=None):
+    order.contexts.add(_index(device))
     torch._C._accelerator_synchronizeDevice(_index(device))
     order.inside(lambda: None)()        # raises the races that the wait has found
 
@@ -141,6 +166,7 @@ def is_available():
 
 
 def is_bf16_supported():
+    _lazy_init()
     return True
 
 
@@ -149,7 +175,7 @@ def _is_in_bad_fork():
 
 
 def is_current_stream_capturing():
-    return False
+    return order.thread.is_capturing
 
 
 def device_count():

@@ -4,6 +4,7 @@ The ranks exchange their inputs through gloo during the call. The results land l
 """
 import functools
 import pickle
+import threading
 import warnings
 
 import torch
@@ -51,6 +52,8 @@ def _bytes(twins):
 def _begin(name, stream, inputs, outputs):
     """The inputs' bytes, or None if they have none."""
     tensors = inputs + outputs
+    if threading.current_thread().name == "viaduct-group":
+        order.race(f"{name} is called when the link answers, so its order differs between ranks")
     if len({each.device for each in tensors}) > 1:
         raise ValueError("Tensors must be CUDA and dense, and on one device")
     if any(memory.span(each).layout for each in tensors):
@@ -99,7 +102,7 @@ def _call(name, group, inputs, outputs, compute, is_async, detail=None):
     _end(module.number(own), inputs, outputs, given, everyone,
          compute if detail is None else functools.partial(compute, details))
     future = torch.futures.Future(devices=[device])
-    with module.stream(own):
+    with module.device(device), module.stream(own):
         future.set_result(outputs or inputs)        # without a tensor, it records no event
     return _create_work_from_future(future).boxed()
 

@@ -29,12 +29,13 @@ class Late(NamedTuple):
 
 
 class _Thread(threading.local):
-    is_inside = False
+    is_inside = is_capturing = False
     error = 0       # CUDA keeps it for the next launch
 
 
 clocks = collections.defaultdict(dict)      # stream: {stream: the last tick that it follows}
 awaited = {}                                # the host's clock
+contexts = set()                            # the devices that this process has opened
 late, thread = [], _Thread()
 _events, _freed, _races, _lock = {}, collections.defaultdict(list), [], threading.Lock()
 os.register_at_fork(before=_lock.acquire, after_in_parent=_lock.release,
@@ -127,6 +128,7 @@ def _unordered(block, stream):
 def queue(name, stream, reads, writes):
     """Takes the stream's next tick for work on these tensors. Returns their spans."""
     clock, spans = clocks[stream], []
+    contexts.add(stream % backend.DEVICES)
     tick = clock[stream] = clock.get(stream, 0) + 1
     for tensors, is_write in ((reads, False), (writes, True)):
         for tensor in filter(torch.numel, tensors):

@@ -10,7 +10,8 @@ from world import runs as world_runs
 import simgpu
 from simgpu import runs
 from viaduct.world.equal.training import Training
-from viaduct.world.gradients.codec import Rounding
+from viaduct.world.gradients import changes
+from viaduct.world.gradients.codec import Rounding, rounding
 
 LOCAL = {"mode": "local", "every": 3, "growth": 0}
 
@@ -62,6 +63,12 @@ def test_a_local_step_stays_on_the_gpus(run, kind, ranks):
         assert result["copied"][4] == {"pinned": 0, "pageable": 0}
 
 
+def test_a_group_over_sites_keeps_the_rules_of_nccl(socket, workspace, monkeypatch):
+    monkeypatch.setattr(world_runs, "_can_mount", lambda: False)
+    world_runs.World(workspace, forks.PRELOADED, socket, runs.HERE / "rules_job.py",
+                     ranks=(2, 1)).completed(VIADUCT_SPARE="off", TEST_SITECUSTOMIZE="1")
+
+
 @pytest.mark.full
 def test_fsdp_with_bf16_trains_as_on_cpus(run):
     runs.assert_close(run("gpus", (2, 2), {}, kind="fsdp", bf16=True),
@@ -93,6 +100,22 @@ def test_a_gpu_makes_and_reads_the_codes_of_a_cpu(name, dtype):
         torch.testing.assert_close((made, values.cpu(), there.cpu()), wanted, rtol=0, atol=0,
                                    equal_nan=True)
         assert odd or (counts["copies"] == 3 and counts["kernels"] < 40)
+
+
+@pytest.mark.parametrize("name", ["none", "int4"])
+def test_a_gpu_merges_for_a_save_with_the_bits_of_a_cpu(name, monkeypatch):
+    def merged(change):
+        codes, total = changes.encode("w", change, rounding(name)), change.new_ones(change.shape)
+        changes.add("w", total, codes, rounding(name), 3)
+        return total, sum(map(len, codes.values()))
+    change = torch.randn(70, 90, generator=torch.Generator().manual_seed(1)).T
+    (right, code_bytes), there = merged(change), change.to(simgpu.DEVICE)
+    torch.testing.assert_close(right, 1 + 3 * change, rtol=0, atol=1)
+    monkeypatch.setattr(changes, "PIECE_ELEMS", 2048)
+    with simgpu.counted() as counts:
+        total, _ = merged(there)
+    assert torch.equal(total.cpu(), right)
+    assert sum(size for key, size in counts.items() if key.startswith("to_")) < 2.1 * code_bytes
 
 
 def test_the_comparison_of_weights_never_waits_for_the_gpu():

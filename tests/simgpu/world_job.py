@@ -34,6 +34,8 @@ for dtype in torch.float32, torch.float16:      # whatever devices the other sit
     mean = torch.full((1,), 12.0 * rank, dtype=dtype, device=device)
     dist.all_reduce(mean, dist.ReduceOp.AVG)
     assert mean.item() == 6 * (size - 1), mean
+if rank in (0, size - 1):       # a site with gloo counts tags, so then all sites must
+    (dist.recv if rank else dist.send)(mean, size - 1 - rank, tag=5)
 model = jobs.parallel(jobs.network().to(device), lambda: init_device_mesh(
     device.type, (2, size // 2), mesh_dim_names=("replicate", "shard")))
 optimizer, first, copied = torch.optim.SGD(model.parameters(), 0.1), 0, []

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from fake import World
 
 from viaduct.common.messages.mail import WorldLost
-from viaduct.world.group import callbacks, calls, collectives, pairs, parcels, streams
+from viaduct.world.group import callbacks, calls, collectives, pairs, parcels, sections, streams
 from viaduct.world.group.line import Line
 from viaduct.world.group.members import Members
 from viaduct.world.group.process_group import SitesGroup
@@ -96,6 +96,41 @@ def test_drawn_calls_that_are_open_at_once(sites, as_on_gpu, monkeypatch):
             work.wait()
             assert all(map(torch.equal, outputs, right))
     in_group(World(*sites), rank, order=random.Random(1).sample(range(sum(sites)), sum(sites)))
+
+
+@pytest.mark.parametrize("sites, as_on_gpu", [((1, 1, 1), False), ((2, 1), True)])
+def test_drawn_calls_in_sections(sites, as_on_gpu, monkeypatch):
+    monkeypatch.setattr(sections, "SECTION_BYTES", 700_000)
+    monkeypatch.setattr(sections, "COPIED_BYTES_MAX", 1_400_000)
+    test_drawn_calls_that_are_open_at_once(sites, as_on_gpu, monkeypatch)
+
+
+def test_sections_are_views_of_all_elements_in_their_order():
+    whole = torch.arange(7 * 300 * 3).view(7, 300, 3)
+    for tensor in whole, whole.permute(2, 0, 1), whole[:, ::2, 1], whole[:2, 0, 0], whole[0, 0, 0]:
+        for total in 2, 5, 31:
+            views = [view for at in range(total)
+                     for view in sections.Section(at, total).of([tensor])]
+            assert all(view._base is whole._base for view in views)
+            assert torch.equal(torch.cat([view.flatten() for view in views]), tensor.flatten())
+
+
+def test_sections_bound_what_the_host_holds_and_change_no_bit(monkeypatch):
+    def rank(group):
+        whole = torch.randn(3, 2000, generator=torch.Generator().manual_seed(group.rank()))
+        own = whole[group.rank()]
+        group.reduce_scatter_single(own, whole)
+        group.all_gather_single(whole, own).wait()
+        group.allreduce(whole.mul_(group.rank() + 0.1), dist.ReduceOp.AVG).wait()
+        group.scatter(own, list(whole.flip(0)))
+        group.gather(list(whole), own, 2)
+        group.broadcast(whole, 2).wait()
+        return whole.tolist()
+    right, sizes, write = in_group(World(2, 1), rank), [], collectives.write
+    monkeypatch.setattr(sections, "SECTION_BYTES", 6000)
+    monkeypatch.setattr(collectives, "write", lambda views, data, sender: (
+        sizes.append(len(data)), write(views, data, sender)))
+    assert in_group(World(2, 1), rank) == right and max(sizes) < 7000
 
 
 @pytest.mark.parametrize("sites, factor", [((2, 2), 1), ((1, 2, 1), 4 / 3)])

@@ -155,3 +155,28 @@ for card, devices, nodes in (OneCard(), "auto", 1), (OneCard(), [0, 1], 2), ("cp
 def test_lightning_is_told_which_arguments_to_change(forks, package):
     said = forks.run(f"from {package} import Fabric; Fabric(devices=2).launch()", 1)
     assert "Set devices=4 and num_nodes=1" in said
+
+
+def test_lightning_on_equal_nodes_keeps_each_layer_inside_a_node(forks):
+    place = PLACE._replace(sites=(Site("a", 0, 2), Site("b", 1, 2)))
+    code = f"""import os
+os.environ.update(VIADUCT_PLACE={place.encode()!r}, LOCAL_WORLD_SIZE="2")
+from lightning.fabric import Fabric, strategies
+split = strategies.ModelParallelStrategy(print)
+"""
+    advice = "Set devices=2 and num_nodes=2"
+    assert advice in forks.run(code + "Fabric(devices=3).launch()", 1)
+    assert advice in forks.run(code + "Fabric(devices=4, strategy=split)")
+    assert "viaduct:" not in forks.run(code + "Fabric(devices=2, num_nodes=2, strategy=split)")
+
+
+def test_lightnings_deepspeed_takes_the_devices_of_all_sites(forks):
+    forks.run("""import torch
+from lightning.fabric import Fabric, accelerators, strategies
+class Cards(accelerators.CPUAccelerator):
+    get_parallel_devices = staticmethod(lambda _: [torch.device("cuda", 0)])
+class Own(strategies.DeepSpeedStrategy):
+    __init__ = strategies.DDPStrategy.__init__      # so it needs no DeepSpeed
+strategy = Fabric(accelerator=Cards(), devices=4, strategy=Own()).strategy
+strategies.deepspeed._validate_device_index_selection(strategy.parallel_devices)
+assert (strategy.num_processes, strategy.root_device.index) == (4, 0)""")

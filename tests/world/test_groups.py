@@ -24,6 +24,10 @@ def test_calls(workspace):
         assert (workspace / f"rank{rank}").read_text() == "".join(f"{n} passed\n" for n in checks)
 
 
+def test_a_mesh_after_device_id(workspace, forked):
+    World(workspace, SCRIPTS / "bound_mesh.py", ranks=(2, 2)).completed()
+
+
 def test_bypass(root):
     sites = place.Site("a", 0, 1), place.Site("b", 1, 1)
     printed = subprocess.run(

@@ -90,6 +90,22 @@ def test_a_rank_that_hangs_after_its_file_has_come_is_late(folder, name, late):
     assert name == "pair" or f"rank {late}" in errors[0].lower()
 
 
+@pytest.mark.parametrize("call", [lambda group: group.barrier(),
+                                  lambda group: group.recv(torch.ones(1), 1)])
+def test_each_local_step_adds_a_timeout_for_a_slower_site(call, monkeypatch):
+    monkeypatch.setattr(limits.local_steps, "made", 2)
+    done = threading.Barrier(2)
+
+    def rank(group):
+        try:
+            if group.rank() == 0:
+                with pytest.raises(RuntimeError, match=f"Timed out after {3 * LIMIT_S:g} s"):
+                    call(group).wait()
+        finally:
+            done.wait(60)
+    in_group(World(1, 1), rank, limit_s=LIMIT_S)
+
+
 def test_a_sum_of_nccl_is_aborted_only_if_it_hangs(folder):
     def start(is_completed):
         aborted = threading.Event()

@@ -58,7 +58,7 @@ def check_subgroups():
     assert type(groups[mine[0][0]]) is dist.ProcessGroup
     for group in groups.values():
         dist.destroy_process_group(group)
-    if IS_NEW:
+    if torch.__version__ >= "2.14":     # earlier ones split only on GPUs: see bound_mesh.py
         assert summed(dist.split_group(split_ranks=[[0, 3], [1, 2]])) == 3
         assert summed(dist.split_group(split_ranks=[[0, 1], [2, 3]])) == (1, 5)[RANK // 2]
 
@@ -141,6 +141,24 @@ def check_coalesced_and_futures():
     assert torch.cat(values).tolist() == [TOTAL] * 3
     future = dist.all_reduce(own(), async_op=True).get_future()
     assert future.then(lambda done: done.value()[0] + 1).wait().item() == TOTAL + 1
+
+
+def check_other_groups_in_a_callback():
+    for group in dist.new_subgroups(2)[0], dist.new_group():
+        future = dist.all_reduce(own(), async_op=True).get_future()
+        try:
+            said = future.then(lambda _, group=group: summed(group)).wait()
+        except RuntimeError as error:
+            said = error
+        assert "a call of another group in the callback" in str(said)
+        assert summed(group) == sum(dist.get_process_group_ranks(group))
+
+
+def check_what_frameworks_ask_of_a_backend():
+    group, timeout = dist.new_group(), timedelta(hours=9)
+    dist.distributed_c10d._set_pg_timeout(timeout, group)
+    backend = group._get_backend(torch.device("cpu"))
+    assert backend.options._timeout == timeout and not backend._supports_time_estimate
 
 
 def check_profiler():

@@ -48,6 +48,14 @@ def reloaded(value):
     return torch.load(io.BytesIO(file.getvalue()), weights_only=False)
 
 
+def timeouts_allow_for_the_steps_since_the_sites_have_met():
+    lines = dist.group.WORLD._line, dist.new_group()._line
+    trained(5)
+    assert [line.with_lag_s(10) for line in lines] == [30, 30]
+    meet()
+    assert [line.with_lag_s(10) for line in lines] == [10, 30]
+
+
 def only_merges_cross():
     for options in ({"find_unused_parameters": True}, {"static_graph": True}):
         inner = net()
@@ -410,7 +418,7 @@ for case in (only_merges_cross, a_saved_average_of_plain_tensors_is_named,
              a_merge_that_eval_mode_hides_is_named, a_saved_teacher_trains_on_as_it_was,
              two_models_and_a_closure, other_weights_are_saved_as_they_are,
              loaded_weights_give_no_momentum, wrapped_again, master_weights_are_refused,
-             what_spoils_a_merge_is_named,
+             what_spoils_a_merge_is_named, timeouts_allow_for_the_steps_since_the_sites_have_met,
              *[compiled] * ("compile" in sys.argv), rank_0_saves_after_the_end_of_the_others):
     print(case.__name__, flush=True)
     case()

@@ -12,6 +12,7 @@ from types import ModuleType
 from typing import Any, Callable
 
 from ... import patches
+from ...common.messages.place import from_environment
 from ...imports import after_import
 from .. import channel
 from ..saving import batches
@@ -21,6 +22,28 @@ _ALL_DEVICES = ("auto", "-1")
 
 def _sizes() -> tuple[int, int]:
     return int(os.environ.get("WORLD_SIZE", 1)), int(os.environ.get("LOCAL_WORLD_SIZE", 1))
+
+
+def _layout() -> tuple[int, int]:
+    """Returns the best devices and num_nodes: the real ones, if all nodes are equal."""
+    size, here = _sizes()
+    is_even = all(site.ranks == site.nodes * here for site in from_environment().sites)
+    return (here, size // here) if is_even else (size, 1)
+
+
+def _is_deepspeed(strategy: object) -> bool:
+    return "deepspeed" in str(strategy if isinstance(strategy, str) else type(strategy).mro())
+
+
+def _check_tensor_parallelism(strategy: object, count: int) -> None:
+    """Tells if it crosses the link by default. Another size would change the program's batch."""
+    if (getattr(strategy, "_tensor_parallel_size", None) == "auto"
+            and any(site.ranks % count for site in from_environment().sites)):
+        devices, nodes = _layout()
+        channel.notice("sharded", (
+            f"ModelParallelStrategy splits each layer among all {count} `devices`, so each layer "
+            "waits for the link. " + (f"Set devices={devices} and num_nodes={nodes}" if nodes > 1
+                                      else "Set its tensor_parallel_size and data_parallel_size")))
 
 
 def _device_count(devices: object, of_all: int) -> int:
@@ -39,15 +62,23 @@ def _choose_devices(original: Callable[[Any], None], connector: Any) -> None:
     is_trainer = hasattr(connector, "use_distributed_sampler")      # and not Fabric
     if is_trainer and batches.known().ranks not in (0, size):   # saving/ keeps its batch
         if count * nodes == batches.known().ranks:
-            connector._devices_flag, connector._num_nodes_flag = count, nodes = size, 1
+            count, nodes = _layout() if nodes > 1 else (size, 1)
+            connector._devices_flag, connector._num_nodes_flag = count, nodes
         if connector._strategy_flag == "auto" and count * nodes == size:
             connector._strategy_flag = "ddp"    # a single device would shuffle in another way
+    if count * nodes == size:
+        _check_tensor_parallelism(connector._strategy_flag, count)
     if on_cpu or connector._parallel_devices or count * nodes != size or count <= here:
         original(connector)
         return
     connector._devices_flag = here
     original(connector)
-    connector._parallel_devices = [connector._parallel_devices[i % here] for i in range(count)]
+    real = connector._parallel_devices
+    if _is_deepspeed(connector._strategy_flag):     # it insists on the indices 0, 1, 2, ...
+        connector._parallel_devices = [*real, *(type(real[0])(real[0].type, index)
+                                                for index in range(here, count))]
+    else:
+        connector._parallel_devices = [real[index % here] for index in range(count)]
 
 
 def _check_devices(original: Callable[..., None], environment: object, num_devices: int,
@@ -56,9 +87,10 @@ def _check_devices(original: Callable[..., None], environment: object, num_devic
     size, here = _sizes()
     if num_devices * num_nodes != size or num_devices < here:
         batches.wait_if_site_is_away(f"Lightning has devices={num_devices}")
+        devices, nodes = _layout()
         channel.fail(f"Lightning has devices={num_devices} and num_nodes={num_nodes}, but the run "
-                     f"has {size} ranks, {here} of them on this node. Set devices={size} and "
-                     "num_nodes=1, however the ranks are spread over the sites")
+                     f"has {size} ranks, {here} of them on this node. Set devices={devices} and "
+                     f"num_nodes={nodes}")
     original(environment, num_devices, num_nodes)
 
 

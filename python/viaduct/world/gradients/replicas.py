@@ -59,8 +59,8 @@ class Replicas:
                 tensor.copy_(mean.view(tensor.shape))
 
     def largest(self, values: Sequence[int]) -> list[int]:
-        """Of each, over all replicas."""
-        row = torch.tensor(values, dtype=torch.int64, device=self._device)
+        """Of each, over all replicas. On the host, since it may wait long for a slower site."""
+        row = torch.tensor(values, dtype=torch.int64, device="cpu")
         with marks.treated(Treatment()):
             dist.all_reduce(row, dist.ReduceOp.MAX, self._group)
         return row.tolist()

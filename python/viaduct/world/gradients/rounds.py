@@ -20,9 +20,11 @@ from ...common.tensors.local_shards import is_distributed, local, reshard
 from .. import channel
 from ..equal import attach as equal
 from ..group import streams
+from ..group.limits import local_steps
+from . import changes
 from .codec import rounding
 from .peers import Codes, Peers, Position
-from .replicas import Replicas, reals
+from .replicas import Replicas
 from .watch import Watch
 
 Tensors = dict[str, torch.Tensor]
@@ -82,6 +84,7 @@ class Rounds:
             self.watch.note_common(self.stepped)
 
     def count_sum(self) -> None:
+        local_steps.made += 1
         with self.peers.lock:
             self._outer.count_step()
             self._sums += 1
@@ -125,6 +128,7 @@ class Rounds:
         self.peers.advance(Position(position.sums, math.inf))
         is_trying_anywhere, is_replaced, steps = self.replicas.largest(
             [is_trying, self._is_replaced, channel.steps()])
+        local_steps.note_merge()
         # Each site's loss scaler skips other steps, and the parts of a save are matched by step.
         while channel.steps() < steps:
             channel.stepped()
@@ -136,10 +140,10 @@ class Rounds:
         self.watch.end_round(weights)
         self.watch.undoing.before_merge(self.parameters, self._sums)
         self.watch.constraints.before_merge(self.parameters)
-        changes = {name: self._change(name, weights[name]) for name in self._outer.common}
-        self.replicas.average(changes.values(), self._codec)
+        means = {name: self._change(name, weights[name]) for name in self._outer.common}
+        self.replicas.average(means.values(), self._codec)
         with self.peers.lock:
-            _step(self._outer, changes, bool(is_replaced))
+            _step(self._outer, means, bool(is_replaced))
         self._is_replaced = False
         self._write(self.stepped)
         equal.merged(self._name, self.replicas.ranks, self.stepped)
@@ -216,15 +220,13 @@ class Rounds:
         for device in filter(is_gpu, {each.device for each in self._outer.common.values()}):
             streams.await_kernels(device)       # the optimizer may have another stream
         for name in self._outer.common:
-            change = reals(self._change(name, self.stepped[name])).flatten().cpu()
-            if change.numel():
-                codes[name] = codec.encode(change, 0) if codec else change.view(torch.uint8)
+            codes.update(changes.encode(name, self._change(name, self.stepped[name]), codec))
         return codes
 
     @torch.inference_mode(False)
     @torch.no_grad()
     def _preview(self) -> None:
-        """On the CPU, and in the order of the sites: all ranks get the same bits.
+        """Merges tensor by tensor, in the order of the sites: all ranks get the same bits.
 
         A round that is not over gives the plain mean, as at the end of `parallel: script`.
         """
@@ -234,24 +236,23 @@ class Rounds:
         codes = {**self.peers.fetch(self.peers.position), self.replicas.place.site: self._encode()}
         codec, merged, momenta = rounding(self._codec), {}, {}
         for name, common in self._outer.common.items():
-            mean = torch.zeros(common.shape, dtype=common.dtype, device="cpu")
-            flat = reals(mean).view(-1)
+            mean = common.new_zeros(common.shape)
             for site, ranks in self.replicas.sites.items():
-                if (code := codes[site].get(name)) is not None:
-                    flat.add_(codec.decode(code, flat) if codec else code.clone().view(flat.dtype),
-                              alpha=len(ranks))
-            stepped = self.stepped[name]
-            merged[name] = torch.empty_like(stepped, device="cpu",
-                                            requires_grad=stepped.requires_grad)
-            momenta[name] = self._momentum()[name].to("cpu", copy=True)
-            outer = Outer(self._settings, merged)
-            outer.load_state_dict({"steps": self._outer.steps, "momentum": {name: momenta[name]},
-                                   "common": {name: common.to("cpu", copy=True)}})
-            mean.div_(len(self.replicas.ranks))
+                changes.add(name, mean, codes[site], codec, len(ranks))
+            # CUDA would multiply by the reciprocal of a plain number, unlike a CPU.
+            mean.div_(mean.new_full((), len(self.replicas.ranks)))
+            stepped, momentum = self.stepped[name], self._momentum()[name].clone()
+            weights = torch.empty_like(stepped, requires_grad=stepped.requires_grad)
             if self.is_due or self._is_replaced:
+                outer = Outer(self._settings, {name: weights})
+                outer.load_state_dict({"steps": self._outer.steps, "momentum": {name: momentum},
+                                       "common": {name: common.clone()}})
                 _step(outer, {name: mean}, self._is_replaced)
             else:
-                merged[name].copy_(outer.common[name].sub_(mean))
+                weights.copy_(torch.sub(common, mean, out=mean))
+            # The device may have no room for two more copies of the model.
+            merged[name] = weights.cpu().requires_grad_(stepped.requires_grad)
+            momenta[name] = momentum.cpu()
         self._merged, self._shown_state = merged, (self._sums, momenta)
         self.watch.note_common(merged)
 

@@ -50,6 +50,11 @@ class Between:
         self._failure: Exception | None = None
         self.intake, self._expected_bytes = order.Intake(), 0
         self._agreed = False
+        self._subject = f"{number}/"
+
+    def enter_section(self, number: int) -> None:
+        """Gives the following messages their own subjects, since a small one may pass others."""
+        self._subject = f"{self._number}/{number or ''}"
 
     def begin(self, fault: str) -> None:
         """fault: why this site cannot make the call, or nothing."""
@@ -98,13 +103,13 @@ class Between:
         self.intake.note(self._expected_bytes)
 
     def _send(self, sites: Sequence[int], part: str, row: torch.Tensor, bulk: bool = False) -> None:
-        self._line.send([self._firsts[site] for site in sites], f"{self._number}/{part}",
+        self._line.send([self._firsts[site] for site in sites], self._subject + part,
                         as_bytes(row), bulk, self._look_for_bulk)
 
     @link_clock.waiting()
     def _receive(self, site: int, part: str) -> torch.Tensor:
         self.agree()
-        return self._line.receive(self._firsts[site], f"{self._number}/{part}", self._limit_s,
+        return self._line.receive(self._firsts[site], self._subject + part, self._limit_s,
                                   self._expect)
 
     def _of_all(self, part: str, own: torch.Tensor) -> list[torch.Tensor]:

@@ -13,6 +13,7 @@ from ...common.messages.mail import URGENT_BYTES_MAX, WorldLost
 from . import callbacks, streams
 from .between import Between
 from .inside import Inside
+from .limits import local_steps
 from .line import Line
 from .tensors import Span, after_caller, is_on_device, overlap, spans
 from .work import Threads, Work
@@ -98,6 +99,7 @@ class Calls:
         on_device = after_caller([*call.reads, *call.writes])
         reads, writes = spans(call.reads), spans(call.writes)
         size_bytes = max(sum(high - low for low, high in each) for each in (reads, writes))
+        steps = local_steps.made
 
         def run() -> None:
             failure: BaseException | None = None
@@ -107,6 +109,8 @@ class Calls:
                 self._agree(call, turn)     # first, because NCCL hangs in calls that do not match
                 with on_device, torch.no_grad(), turn.between.intake:
                     job(turn)
+                if call.crosses:
+                    self._line.met_at = max(self._line.met_at, steps)
             except WorldLost as error:
                 failure = error
             except Exception as error:      # the caller gets it from wait()
@@ -120,7 +124,7 @@ class Calls:
         with self._lock:
             number, tag, threads = self._count(call, size_bytes)
             turn = Turn(Inside(self._gloo, self._line.members, tag, limit_s),
-                        Between(self._line, number, call.name, limit_s))
+                        Between(self._line, number, call.name, self._line.with_lag_s(limit_s)))
             earlier = self.before(call) if self._open else []
             self._open[work] = reads, writes
             work.origin = callbacks.Origin(self, number)

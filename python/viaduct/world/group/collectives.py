@@ -3,20 +3,33 @@ from __future__ import annotations
 
 import hashlib
 import os
+import queue
 from collections.abc import Mapping, Sequence
 from typing import Any, Callable, NamedTuple
 
 import torch
 import torch.distributed as dist
 
-from . import device_sum
+from . import device_sum, sections
 from .calls import Call, Calls, Turn
 from .line import Late
 from .members import Members
 from .observers import OBSERVERS, Treatment
 from .parcels import EVERYONE, Parcels, as_bytes, as_type, joined, pack, unpack
 from .reductions import Reduction
-from .tensors import flat, host_like, is_on_device, on_host, plain, read, wait_elsewhere, write
+from .sections import Section
+from .tensors import (
+    flat,
+    host_like,
+    is_flat,
+    is_on_device,
+    on_host,
+    plain,
+    read,
+    refuse_capture,
+    wait_elsewhere,
+    write,
+)
 from .watchdog import Alarm
 from .work import Work
 
@@ -45,44 +58,96 @@ class SiteSum(NamedTuple):
     add_up: Callable[[Turn, torch.Tensor], None]
 
 
+def _host_sum(call: Call, views: Tensors, how: Reduction, copy: bool) -> SiteSum:
+    def add_up(turn: Turn, values: torch.Tensor) -> None:
+        turn.inside.reduce(values, how.combine)
+        if not call.crosses:
+            turn.inside.spread(values)
+    return SiteSum(lambda turn: on_host(how.before(flat(views, copy))), add_up)
+
+
 class Collectives:
     def __init__(self, members: Members, calls: Calls, native: Any) -> None:
         """native: PyTorch's own group of the members at this site, with the program's backend."""
         self._members, self._calls, self._native = members, calls, native
+        self._copies = sections.Copies()
+        self._is_torn = False       # the members here may have called NCCL unequally often
 
     def _report(self, name: str, size_bytes: int, treatment: Treatment | None = None) -> None:
         for observer in OBSERVERS:
             observer.crosses(self._members.ranks, name.split()[0], size_bytes, treatment)
 
-    def _site_sum(self, call: Call, how: Reduction, limit_s: float, copy: bool,
-                  is_coded: bool = False) -> SiteSum:
-        """Of call.reads."""
-        if is_on_device(call.reads[0]) and not self._calls.is_in_callback():
-            return self._native_sum(call, how, limit_s, copy, is_coded)
+    def _sum(self, call: Call, work: Work, how: Reduction, limit_s: float,
+             job: Callable[[Turn, Section, SiteSum], None], copy: bool = False,
+             is_coded: bool = False) -> Work:
+        """Starts a sum of call.reads, whose thread does the job for each section.
 
-        def add_up(turn: Turn, values: torch.Tensor) -> None:
-            turn.inside.reduce(values, how.combine)
-            if not call.crosses:
-                turn.inside.spread(values)
-        return SiteSum(lambda turn: on_host(how.before(flat(call.reads, copy))), add_up)
+        This thread calls NCCL for all sections. If their copies lack room, it waits for the link.
+        """
+        parts = sections.divide(
+            sum(each.nbytes for each in call.reads) if call.crosses and not is_coded else 0)
+        if not is_on_device(call.reads[0]) or self._calls.is_in_callback():
+            return self._start(call, work, limit_s, parts, lambda turn, part: job(
+                turn, part, _host_sum(call, part.of(call.reads), how, copy)))
+        if self._is_torn:
+            raise dist.DistBackendError("viaduct: an earlier sum of this group has failed halfway")
+        for earlier in self._calls.before(call):
+            earlier.settle()
+        sums: queue.SimpleQueue[SiteSum | None] = queue.SimpleQueue()
+        releases: list[Callable[[], None]] = []
 
-    def _native_sum(self, call: Call, how: Reduction, limit_s: float, copy: bool,
+        def begin(part: Section) -> None:
+            views = part.of(call.reads)
+            copied_bytes = 0 if is_flat(views) and not copy else sum(each.nbytes for each in views)
+            if copied_bytes:
+                self._copies.await_room(copied_bytes)
+            if work.is_completed():     # it has failed
+                return
+            site_sum = self._native_sum(call, views, how, limit_s, copy, is_coded)
+            releases.append(self._copies.hold(copied_bytes))
+            work.at_end(releases[-1])
+            sums.put(site_sum)
+
+        def finish(turn: Turn, part: Section) -> None:
+            if (site_sum := sums.get()) is None:
+                raise RuntimeError("the sum inside this site could not begin")
+            job(turn, part, site_sum)
+            del site_sum
+            releases[part.number]()
+
+        begin(parts[0])
+        self._start(call, work, limit_s, parts, finish)
+        try:
+            for part in parts[1:]:
+                begin(part)
+        finally:
+            self._is_torn = len(releases) < len(parts)
+            sums.put(None)
+        return work
+
+    def _start(self, call: Call, work: Work, limit_s: float, parts: Sequence[Section],
+               job: Callable[[Turn, Section], None]) -> Work:
+        def each_section(turn: Turn) -> None:
+            for part in parts:
+                turn.between.enter_section(part.number)
+                job(turn, part)
+        return self._calls.start(call, work, limit_s, each_section)
+
+    def _native_sum(self, call: Call, views: Tensors, how: Reduction, limit_s: float, copy: bool,
                     is_coded: bool) -> SiteSum:
-        """The only call of NCCL: in the program's order, and before anything waits for the link."""
-        for work in self._calls.before(call):
-            work.settle()
+        """The only call of NCCL: in the program's thread, and so in the program's order."""
         with torch.inference_mode(False), torch.no_grad():   # another thread changes it
-            summed = how.before(flat(call.reads, copy))
-        wait: Callable[[], None] | None = None
+            summed = how.before(flat(views, copy))
         if len(self._members.here) > 1:
             options: Any = dist.ReduceOptions() if call.crosses else dist.AllreduceOptions()
             options.reduceOp = how.native
             start = self._native.reduce if call.crosses else self._native.allreduce
             wait = self._watch(start([summed], options), summed.device, limit_s)
+        else:
+            wait = wait_elsewhere(None, summed.device)
 
         def row(turn: Turn) -> torch.Tensor:
-            if wait:
-                wait()
+            wait()
             if not call.crosses or (is_coded and len(summed)):
                 return summed
             return host_like(summed).copy_(summed) if turn.inside.is_first else host_like(summed)
@@ -114,9 +179,8 @@ class Collectives:
                     crosses=not stays)
         if not stays:
             self._report(call.name, sum(each.nbytes for each in tensors), treatment)
-        site_sum = self._site_sum(call, how, limit_s, copy=False, is_coded=codec is not None)
 
-        def job(turn: Turn) -> None:
+        def job(turn: Turn, part: Section, site_sum: SiteSum) -> None:
             row = site_sum.row(turn)
             if stays:
                 site_sum.add_up(turn, row)
@@ -134,9 +198,8 @@ class Collectives:
                     how.after(turn.inside.spread(stretch.values))
             if stays and how.adds and how.name != "AVG" and row.is_floating_point():
                 row.mul_(len(members) / len(members.here))
-            for tensor, part in zip(tensors, row.split([each.numel() for each in tensors])):
-                write(tensor, as_bytes(part), "the group")
-        return self._calls.start(call, Work(given), limit_s, job)
+            write(part.of(tensors), as_bytes(row), "the group")
+        return self._sum(call, Work(given), how, limit_s, job, is_coded=codec is not None)
 
     def reduce_scatter(self, name: str, inputs: Mapping[int, torch.Tensor], output: torch.Tensor,
                        op: Any, limit_s: float) -> Work:
@@ -151,22 +214,22 @@ class Collectives:
         near = [member for member in members.here if member in parts]
         near_bytes = sum(parts[member].nbytes for member in near)
         self._report(name, max(sum(each.nbytes for each in reads) - near_bytes, near_bytes))
-        site_sum = self._site_sum(call, how, limit_s, copy=True)
 
-        def cross(turn: Turn, row: torch.Tensor) -> Parcels:
-            of = dict(zip(parts, row.split([each.numel() for each in reads])))
+        def cross(turn: Turn, part: Section, row: torch.Tensor) -> Parcels:
+            of = dict(zip(parts, row.split([part.elements(each) for each in reads])))
             by_site = [joined([of[member] for member in there if member in of] or [row[:0]])
                        for there in members.by_site]
             total = how.after(turn.between.reduce_scatter(by_site, how.combine))
             shares = total.split([of[member].numel() for member in near])
             return {(0, member): as_bytes(share) for member, share in zip(near, shares)}
 
-        def job(turn: Turn) -> None:
+        def job(turn: Turn, part: Section, site_sum: SiteSum) -> None:
             row = site_sum.row(turn)
             site_sum.add_up(turn, row)
-            for data in turn.inside.hand_out(turn.at_first(lambda: cross(turn, row), {})).values():
-                write(target, data, "the group")
-        return self._calls.start(call, Work([output]), limit_s, job)
+            shares: Parcels = turn.at_first(lambda: cross(turn, part, row), {})
+            for data in turn.inside.hand_out(shares).values():
+                write(part.of([target]), data, "the group")
+        return self._sum(call, Work([output]), how, limit_s, job, copy=True)
 
     def _carry(self, turn: Turn, given: Mapping[int, torch.Tensor],
                expected_bytes: int = 0) -> dict[int, torch.Tensor]:
@@ -176,8 +239,12 @@ class Collectives:
             turn.at_first(lambda: turn.between.move(site, expected_bytes), {}))
 
     def move(self, name: str, inputs: Mapping[int, torch.Tensor],
-             outputs: Mapping[int, torch.Tensor], result: Tensors, limit_s: float) -> Work:
-        """inputs: by receiver, or for EVERYONE. outputs: by sender."""
+             outputs: Mapping[int, torch.Tensor], result: Tensors, limit_s: float,
+             total_bytes: int = 0) -> Work:
+        """inputs: by receiver, or for EVERYONE. outputs: by sender.
+
+        total_bytes: of all members' inputs, if each member knows that number.
+        """
         members = self._members
         gives = {to: plain(tensor) for to, tensor in inputs.items()}
         takes = {sender: plain(tensor) for sender, tensor in outputs.items()}
@@ -186,17 +253,19 @@ class Collectives:
                                for each in (gives, takes))
         self._report(name, max(out_bytes, in_bytes))
 
-        def job(turn: Turn) -> None:
-            arrived = self._carry(turn, {to: read(each) for to, each in gives.items()}, in_bytes)
+        def job(turn: Turn, part: Section) -> None:
+            arrived = self._carry(turn, {to: read(part.of([each])) for to, each in gives.items()},
+                                  in_bytes)
             # The own part is still in the input, which the others may overwrite.
             for sender in sorted(takes, key=lambda sender: sender != members.own):
-                write(takes[sender], arrived[sender], members.describe(sender))
+                write(part.of([takes[sender]]), arrived[sender], members.describe(sender))
         call = Call(name, list(gives.values()), list(takes.values()))
-        return self._calls.start(call, Work(result), limit_s, job)
+        return self._start(call, Work(result), limit_s, sections.divide(total_bytes), job)
 
     def all_reduce_sparse(self, tensor: torch.Tensor, op: Any, limit_s: float) -> Work:
         if op != dist.ReduceOp.SUM:
             raise RuntimeError("viaduct: all_reduce of sparse tensors only works with ReduceOp.SUM")
+        refuse_capture(tensor.device)
         own, dims = tensor.detach().coalesce(), tensor.sparse_dim()
         name = f"all_reduce of a sparse {list(own.shape)} x {own.dtype} with {dims} indices"
         self._report(name, own.values().nbytes + own.indices().nbytes)
@@ -210,7 +279,7 @@ class Collectives:
                 check_invariants=True)
 
         def job(turn: Turn) -> None:
-            packed = pack({(0, 0): read(own.indices()), (0, 1): read(own.values())})
+            packed = pack({(0, 0): read([own.indices()]), (0, 1): read([own.values()])})
             arrived = self._carry(turn, {EVERYONE: packed})
             first, *others = (addend(arrived[member]) for member in sorted(arrived))
             tensor.copy_(sum(others, first).coalesce().to(tensor.device))

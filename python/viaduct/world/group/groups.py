@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any, Callable
 
+import torch
 import torch.distributed as dist
 
 from ...common.messages.mail import Mail
 from ...common.messages.place import Place
 from . import native_limits, registry, watchdog
-from .inside import NO_LIMIT
 from .line import Line
 from .members import Members
 from .process_group import SitesGroup
@@ -30,6 +30,23 @@ def _await_members(store: dist.Store, count: int, timeout: timedelta) -> None:
     store.wait(["complete"], timeout)
 
 
+def _gpu_type(backend: str) -> str:
+    """Returns the type of device for which that backend is NCCL or its like, or nothing."""
+    backends = dist.BackendConfig(dist.Backend(backend)).get_device_backend_map()
+    return next((kind for kind, name in backends.items() if kind != "cpu" and name != "gloo"), "")
+
+
+def _are_backends_mixed(line: Line, gpu_type: str) -> bool:
+    """Returns whether some sites have NCCL, and others gloo. All members call it."""
+    members, subject = line.members, "backend"
+    own = bytes([bool(gpu_type and getattr(torch, gpu_type).device_count())])
+    if members.own == members.here[0]:
+        line.tell([each for site in members.other_sites for each in members.by_site[site]],
+                  subject, own)
+    return {bytes(line.hear(members.by_site[site][0], subject)[1])
+            for site in members.other_sites} != {own}
+
+
 class Groups:
     @registry.building()
     def __init__(self, place: Place, mail: Mail, prefix: str = "") -> None:
@@ -44,6 +61,7 @@ class Groups:
         self._entrances: dict[int, int] = {}
         self._made: Counter[tuple[str, tuple[int, ...]]] = Counter()
         self._spanning: weakref.WeakSet[SitesGroup] = weakref.WeakSet()
+        self._is_mixed = False
 
     def address_of(self, port: int) -> tuple[str, int]:
         """Where this rank reaches that store of rank 0."""
@@ -81,9 +99,6 @@ class Groups:
         if not members.other_sites or isinstance(native, SitesGroup):       # found by its tag
             native_limits.adjust()
             return native, its_store
-        for _, change in native_limits.timeouts_of(native):     # Collectives watches its calls
-            # An alarm cannot abort gloo, so its own timeout must end a hang.
-            change(timeout + native_limits.EXTENSION if backend == "gloo" else NO_LIMIT)
         gloo = None if len(here) == 1 else dist.ProcessGroupGloo(
             dist.PrefixStore("host", site_store), at, len(here), max(timeout, START_LIMIT))
 
@@ -93,13 +108,17 @@ class Groups:
             registry.replace(part, None, store)     # split_group() registers it
             return part
         its_store = dist.PrefixStore(f"{name}/", store)
-        group = SitesGroup(Line(self._mail, members), native, gloo, its_store, timeout, split)
+        line, gpu_type = Line(self._mail, members), _gpu_type(backend)
+        group = SitesGroup(line, native, gloo, its_store, timeout, split, gpu_type)
+        group.set_timeout(timeout)
         if group.supports_splitting:        # else a device mesh would insist on NCCL's own split
             group.bound_device_id = native.bound_device_id
         registry.replace(native, group, its_store)
         self._spanning.add(group)
         if is_default:      # programs take init_process_group for a barrier
-            group.barrier().wait()
+            group.meet()
+            self._is_mixed = _are_backends_mixed(line, gpu_type)
+        group.ignores_tags = bool(gpu_type) and not self._is_mixed
         return group, its_store
 
     def close(self, failed: bool) -> None:

@@ -8,6 +8,26 @@ from typing import Callable
 from .observers import OBSERVERS
 
 
+class LocalSteps:
+    """Counts the steps in which this rank has not waited for other sites.
+
+    A program's timeout allows for one step of a slower site. That site may now be so many behind.
+    """
+
+    def __init__(self) -> None:
+        self.made = self._merged = 0
+
+    def note_merge(self) -> None:
+        self._merged = self.made
+
+    def since(self, made: int) -> int:
+        """Returns the steps since `made` had that value, or since a later merge."""
+        return self.made - max(made, self._merged)
+
+
+local_steps = LocalSteps()
+
+
 class Limit:
     """Expires `limit_s` after its creation, or after the last wait for a file if that is later.
 

@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 
 from ...common.messages.mail import ANYONE, BODY_BYTES_MAX, URGENT_BYTES_MAX, Mail
-from .limits import Limit
+from .limits import Limit, local_steps
 from .members import Members
 from .parcels import from_bytes, joined, memory_of
 
@@ -24,6 +24,11 @@ class Line:
     def __init__(self, mail: Mail, members: Members) -> None:
         self._mail, self.members = mail, members
         self.aborted = False
+        self.met_at = 0     # local_steps.made at the newest call that all sites have answered
+
+    def with_lag_s(self, limit_s: float) -> float:
+        """Returns the limit of a wait for another site, which local steps may have left behind."""
+        return limit_s * (1 + local_steps.since(self.met_at))
 
     def _key(self, subject: str) -> bytes:
         return f"{self.members.key}/{subject}".encode()

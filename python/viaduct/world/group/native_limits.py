@@ -17,6 +17,7 @@ import torch.distributed as dist
 
 from ... import patches
 from . import registry, watchdog
+from .inside import NO_LIMIT
 from .observers import OBSERVERS
 
 # Finite, so that a hang still ends. The odd part tells an extended timeout from a program's own.
@@ -35,6 +36,19 @@ def timeouts_of(group: Any) -> Iterator[Setting]:
             backend = group._get_backend(device)
             yield backend.options._timeout, (getattr(backend, "set_timeout", None)
                                              or backend._set_default_timeout)
+
+
+def yield_to_alarms(native: Any, timeout: timedelta, has_nccl: bool) -> None:
+    """Lifts the timeouts of a site's part of a larger group, whose calls Collectives watches."""
+    for _, change in timeouts_of(native):
+        # An alarm cannot abort gloo, so its own timeout must end a hang.
+        change(NO_LIMIT if has_nccl else timeout + EXTENSION)
+
+
+def _set_timeout(original: Callable[..., None], timeout: timedelta, group: Any = None) -> None:
+    """Passes a timeout to a group over several sites, which PyTorch before 2.14 would skip."""
+    chosen = dist.group.WORLD if group is None else group
+    getattr(chosen, "_set_default_timeout", lambda _: original(timeout, group))(timeout)
 
 
 def _timeouts() -> Iterator[Setting]:
@@ -85,4 +99,5 @@ def patiently(wait: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any
 def install() -> None:
     for name in patches.STORE_WAITS:
         patches.wrap(name, patiently, optional=True)
+    patches.wrap("torch.distributed.distributed_c10d:_set_pg_timeout", _set_timeout, optional=True)
     watchdog.repeat(adjust)

@@ -59,7 +59,7 @@ class Pairs:
 
     def send(self, given: torch.Tensor, to: int, tag: int, limit_s: float) -> Work:
         self._members.check(to, "destination")
-        tensor = plain(given)
+        tensor, work = plain(given), Work([given], self._line.with_lag_s(limit_s))
         with self._lock:
             self._ahead_bytes[to] += tensor.nbytes + MESSAGE_BYTES
             waits = self._ahead_bytes[to] > AHEAD_BYTES
@@ -70,15 +70,15 @@ class Pairs:
         def job() -> None:
             stamp = order.stamp() if self._is_far(to) else order.NO_STAMP
             self._line.tell([to], f"t{tag}", stamp + subject.encode())
-            self._line.send([to], subject, read(tensor))
+            self._line.send([to], subject, read([tensor]))
             if waits:
                 self._line.hear(to, f"{subject}/taken")
-        return self._start(Call("send", reads=[tensor]), to, tag, Work([given], limit_s), job)
+        return self._start(Call("send", reads=[tensor]), to, tag, work, job)
 
     def receive(self, given: torch.Tensor, sender: int, tag: int, limit_s: float) -> Work:
         if sender != ANYONE:
             self._members.check(sender, "source")
-        tensor, work = plain(given), Work([given], limit_s)
+        tensor, work = plain(given), Work([given], self._line.with_lag_s(limit_s))
 
         def job() -> None:
             work.sender, said = self._line.hear(sender, f"t{tag}")
@@ -89,12 +89,13 @@ class Pairs:
                 data = self._line.receive(work.sender, subject.decode(), limit_s)
             if subject.startswith(b"w"):
                 self._line.tell([work.sender], f"{subject.decode()}/taken", b"")
-            write(tensor, data, self._members.describe(work.sender))
+            write([tensor], data, self._members.describe(work.sender))
         return self._start(Call("recv", writes=[tensor]), sender, tag, work, job)
 
     def roll_call(self, limit_s: float, names_all: bool, patience_s: float) -> None:
         """Member 0 names those that are late, in the words that programs know from gloo."""
         line, own, subject = self._line, self._members.own, f"r{next(self._roll_calls)}"
+        limit_s, patience_s = line.with_lag_s(limit_s), line.with_lag_s(patience_s)
         if own:
             line.tell([0], subject, b"")
             try:

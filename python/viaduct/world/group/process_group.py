@@ -15,14 +15,14 @@ from torch import Tensor
 
 from ...common.messages.mail import ANYONE
 from ...imports import after_import
-from . import profiler
+from . import callbacks, native_limits, profiler
 from .calls import Calls
 from .collectives import Collectives, Tensors, sized
 from .limits import Limit
 from .line import SLICE_S, Line
 from .pairs import Pairs
 from .parcels import EVERYONE
-from .tensors import plain
+from .tensors import await_streams, is_on_device, plain
 from .work import Work, together
 
 Options = Any       # of that call; or nothing; or, in the short forms, its one value
@@ -58,6 +58,7 @@ def _call(title: str, inputs: int = 0) -> Callable[[Method], Method]:
         def call(self: SitesGroup, *arguments: Any, **keywords: Any) -> Work:
             if any(map(_is_meta, arguments)):       # it has no values
                 return together([])
+            callbacks.check(self._calls)
             start = functools.partial(method, self, *arguments, **keywords)
             work = (profiler.record(f"{self.name()}:{title}", arguments[inputs:inputs + 1], start)
                     if profiler.is_recording() else start())
@@ -71,12 +72,16 @@ def _call(title: str, inputs: int = 0) -> Callable[[Method], Method]:
 
 class SitesGroup(dist.ProcessGroup):
     def __init__(self, line: Line, native: Any, gloo: Any, store: dist.Store, timeout: timedelta,
-                 split: Callable[..., Any]) -> None:
+                 split: Callable[..., Any], gpu_type: str = "") -> None:
         """native and gloo: groups of the members at this site, with the program's backend and for
-        the host. Neither is registered as a backend: a call that is missing here must fail."""
+        the host. Neither is registered as a backend: a call that is missing here must fail.
+
+        gpu_type: the type of device for which that backend is NCCL, if there is one.
+        """
         super().__init__(line.members.own, len(line.members))
         self._line, self._members, self._native = line, line.members, native
-        self._store, self._split = store, split
+        self._store, self._split, self._gpu_type = store, split, gpu_type
+        self.ignores_tags = False
         self._calls = Calls(line, gloo)
         self._all = Collectives(line.members, self._calls, native)
         self._pairs = Pairs(line, self._calls)
@@ -95,6 +100,13 @@ class SitesGroup(dist.ProcessGroup):
         member = int(given)
         self._members.check(member, "root")
         return member
+
+    def _tag(self, tensors: Tensors, tag: int) -> int:
+        """Returns the tag that counts. NCCL matches a send and a recv only by their order."""
+        if not (self.ignores_tags and is_on_device(_one(tensors))):
+            return int(tag)
+        callbacks.check(None, "a send or a recv")
+        return 0
 
     def _each(self, tensors: Any, like: Tensor | None = None) -> dict[int, Tensor]:
         """By member, from a list or a list in a list."""
@@ -162,12 +174,13 @@ class SitesGroup(dist.ProcessGroup):
         tensor, root = _one(tensors), self._root(opts, root)
         ends = ({EVERYONE: tensor}, {}) if root == self.rank() else ({}, {root: tensor})
         return self._all.move(f"broadcast from {root} of {sized([tensor])}", *ends, [tensor],
-                              self._limit_s(opts))
+                              self._limit_s(opts), tensor.nbytes)
 
     def _all_gather(self, outputs: dict[int, Tensor], own: Tensor, result: Tensors,
                     opts: Options) -> Work:
         return self._all.move(f"all_gather into {sized(list(outputs.values()))}", {EVERYONE: own},
-                              outputs, result, self._limit_s(opts))
+                              outputs, result, self._limit_s(opts),
+                              sum(each.nbytes for each in outputs.values()))
 
     @_call("all_gather", 1)
     def allgather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Options = None) -> Work:
@@ -195,7 +208,7 @@ class SitesGroup(dist.ProcessGroup):
         own, root = _one(inputs), self._root(opts, root)
         each = self._each(outputs, own) if root == self.rank() else {}
         return self._all.move(f"gather to {root} of {sized([own])}", {root: own}, each,
-                              list(each.values()), self._limit_s(opts))
+                              list(each.values()), self._limit_s(opts), own.nbytes * self.size())
 
     @_call("gather", 1)
     def gather_single(self, whole: Tensor, own: Tensor, opts: Options = None) -> Work:
@@ -208,7 +221,7 @@ class SitesGroup(dist.ProcessGroup):
         own, root = _one(outputs), self._root(opts, root)
         each = self._each(inputs, own) if root == self.rank() else {}
         return self._all.move(f"scatter from {root} of {sized([own])}", each, {root: own}, [own],
-                              self._limit_s(opts))
+                              self._limit_s(opts), own.nbytes * self.size())
 
     @_call("all_to_all", 1)
     def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Options = None) -> Work:
@@ -224,22 +237,29 @@ class SitesGroup(dist.ProcessGroup):
 
     @_call("send")
     def send(self, tensors: Tensors, to: int, tag: int = 0) -> Work:
-        return self._pairs.send(_one(tensors), int(to), int(tag), self._limit_s())
+        return self._pairs.send(_one(tensors), int(to), self._tag(tensors, tag), self._limit_s())
 
     @_call("recv")
     def recv(self, tensors: Tensors, sender: int, tag: int = 0) -> Work:
-        return self._pairs.receive(_one(tensors), int(sender), int(tag), self._limit_s())
+        return self._pairs.receive(_one(tensors), int(sender), self._tag(tensors, tag),
+                                   self._limit_s())
 
     @_call("recvAnySource")
     def recv_anysource(self, tensors: Tensors, tag: int = 0) -> Work:
-        return self._pairs.receive(_one(tensors), ANYONE, int(tag), self._limit_s())
+        return self._pairs.receive(_one(tensors), ANYONE, self._tag(tensors, tag), self._limit_s())
 
     # ---- barriers ----
     @_call("barrier")
     def barrier(self, opts: Options = None) -> Work:
-        if torch.cuda.is_initialized():     # as NCCL's does
-            torch.cuda.current_stream().synchronize()
+        if self._gpu_type:      # as NCCL's does
+            bound = self._native.bound_device_id
+            await_streams(self._gpu_type,
+                          getattr(opts, "device_ids", []) or ([bound.index] if bound else []))
         return self._all.barrier(self._limit_s(opts))
+
+    def meet(self) -> None:
+        """Waits for all members, and touches no GPU: the program may not have chosen its own."""
+        self._all.barrier(self._limit_s()).wait()
 
     def monitored_barrier(self, timeout: timedelta | None = None,
                           wait_all_ranks: bool = False) -> None:
@@ -260,6 +280,8 @@ class SitesGroup(dist.ProcessGroup):
                     device_types: object = None) -> Any:
         if self.rank() not in members:
             return None
+        if isinstance(opts, SimpleNamespace):       # before 2.14, PyTorch passes on self.options
+            opts = None
         return self._split([self._members.ranks[member] for member in members], group_name,
                            timeout=timeout or self._timeout, backend_options=opts,
                            group_desc=group_desc)
@@ -273,7 +295,7 @@ class SitesGroup(dist.ProcessGroup):
         self._pairs.drain(4 * SLICE_S, "send", "recv")
 
     def shutdown(self) -> None:
-        self.close(self._limit_s())
+        self.close(self._line.with_lag_s(self._limit_s()))
         self._native.shutdown()
 
     def abort(self) -> None:
@@ -282,6 +304,7 @@ class SitesGroup(dist.ProcessGroup):
 
     def set_timeout(self, timeout: timedelta) -> None:
         self._timeout = timeout
+        native_limits.yield_to_alarms(self._native, timeout, bool(self._gpu_type))
 
     def getBackendName(self) -> str:        # noqa: N802
         return "viaduct"        # for the program's word, DDP's logger would cast to its C++ class
@@ -305,6 +328,9 @@ class SitesGroup(dist.ProcessGroup):
     def _get_sequence_number_for_group(self) -> int:
         return self._count
 
+    def _set_sequence_number_for_group(self) -> None:
+        """Does nothing, because all members count from 0."""
+
     def _has_hooks(self) -> bool:
         return False
 
@@ -317,7 +343,8 @@ class SitesGroup(dist.ProcessGroup):
     _get_backend_name, _set_default_timeout, get_backend = name, set_timeout, _get_backend
     start_coalescing, end_coalescing = _start_coalescing, _end_coalescing
     supports_splitting = hasattr(dist.ProcessGroup, "split_group")
-    supports_coalescing = supports_time_estimate = supports_shrinking = False
+    supports_coalescing = supports_shrinking = False
+    supports_time_estimate = _supports_time_estimate = False
 
 
 _OTHER_NAMES = {

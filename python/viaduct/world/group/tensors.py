@@ -15,8 +15,18 @@ PINNED_BYTES_MAX = 256 << 20     # of one tensor: PyTorch never gives pinned mem
 Span = tuple[int, int]
 
 
+def refuse_capture(device: torch.device) -> None:
+    """Raises inside a CUDA graph, whose replays would leave out all that the host does."""
+    if devices.is_gpu(device) and getattr(devices.module_of(device),
+                                          "is_current_stream_capturing", bool)():
+        raise RuntimeError("viaduct: a CUDA graph cannot capture a call of a group over several "
+                           "sites. Make the call outside the graph, or turn CUDA graphs off, as "
+                           'with torch.compile(mode="default")')
+
+
 def plain(tensor: torch.Tensor) -> torch.Tensor:
     """The same memory. As with PyTorch's own collectives, autograd does not see it change."""
+    refuse_capture(tensor.device)
     if hasattr(tensor, "trigger_wait"):     # the result of a functional collective
         tensor = tensor.trigger_wait()
     if tensor.layout != torch.strided or (tensor.numel() and not tensor.data_ptr()):
@@ -41,6 +51,13 @@ def overlap(these: Sequence[Span], those: Sequence[Span]) -> bool:
     return any(low < end and begin < high for low, high in these for begin, end in those)
 
 
+def is_flat(tensors: Sequence[torch.Tensor]) -> bool:
+    """Returns whether flat() needs no copy."""
+    first = tensors[0]
+    return len(tensors) == 1 and first.is_contiguous() and not (
+        first.is_inference() or first.is_conj() or first.is_neg())
+
+
 def flat(tensors: Sequence[torch.Tensor], copy: bool = False) -> torch.Tensor:
     """Their elements in one row. Without `copy`, that may be their own memory."""
     row = joined([each.resolve_conj().resolve_neg().contiguous().view(-1) for each in tensors])
@@ -57,17 +74,20 @@ def on_host(row: torch.Tensor) -> torch.Tensor:
     return row if row.is_cpu else host_like(row).copy_(row)
 
 
-def read(tensor: torch.Tensor) -> torch.Tensor:
-    return as_bytes(on_host(flat([tensor])))
+def read(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    return as_bytes(on_host(flat(tensors)))
 
 
-def write(tensor: torch.Tensor, data: torch.Tensor, sender: str) -> None:
-    if data.numel() != tensor.nbytes:
+def write(tensors: Sequence[torch.Tensor], data: torch.Tensor, sender: str) -> None:
+    """Fills them one after the other."""
+    sizes = [each.nbytes for each in tensors]
+    if data.numel() != sum(sizes):
         raise RuntimeError(f"viaduct: the calls do not match: {sender} sent {data.numel()} bytes "
-                           f"for a tensor of {tensor.nbytes}")
-    if data.data_ptr() != tensor.data_ptr():
-        with torch.inference_mode():        # the tensor may have been made in that mode
-            tensor.copy_(as_type(data, tensor.dtype).view(tensor.shape))
+                           f"for a tensor of {sum(sizes)}")
+    for tensor, part in zip(tensors, data.split(sizes)):
+        if part.data_ptr() != tensor.data_ptr():
+            with torch.inference_mode():        # the tensor may have been made in that mode
+                tensor.copy_(as_type(part, tensor.dtype).view(tensor.shape))
 
 
 def _own_stream(device: torch.device, purpose: str) -> Any:
@@ -75,16 +95,42 @@ def _own_stream(device: torch.device, purpose: str) -> Any:
     return devices.side_stream(device, purpose) or devices.module_of(device).current_stream(device)
 
 
-def wait_elsewhere(work: Any, device: torch.device) -> Callable[[], None]:
-    """Returns the wait for that call of NCCL, for another thread. The caller's kernels go on."""
-    if not devices.is_gpu(device):
-        work.wait()
-        return lambda: None
-    stream = _own_stream(device, "site sums")
-    with devices.module_of(device).stream(stream):
-        work.wait()
-    wait: Callable[[], None] = stream.record_event().synchronize
+def _wait_for(stream: Any) -> Callable[[], None]:
+    """Returns a wait for its work so far. The wait sleeps; CUDA's usual ones keep a core busy."""
+    event = devices.module_of(stream.device).Event(blocking=True)
+    wait: Callable[[], None] = stream.record_event(event).synchronize
     return wait
+
+
+def await_streams(gpu_type: str, indices: Sequence[int]) -> None:
+    """Waits for the current streams of those GPUs, or of all, but opens no GPU for that."""
+    module = getattr(torch, gpu_type)
+    if not module.is_initialized():
+        return
+    is_open = getattr(torch._C, f"_{gpu_type}_hasPrimaryContext",
+                      lambda index: index == module.current_device())
+    for index in filter(is_open, indices or range(module.device_count())):
+        refuse_capture(torch.device(gpu_type, index))
+        _wait_for(module.current_stream(index))()
+
+
+def wait_elsewhere(work: Any, device: torch.device) -> Callable[[], None]:
+    """Returns the wait for that call of NCCL, for another thread. The caller's kernels go on.
+
+    Without a call, it is the wait for the kernels that this thread has queued so far.
+    """
+    if not devices.is_gpu(device):
+        if work:
+            work.wait()
+        return lambda: None
+    module = devices.module_of(device)
+    if not work:
+        return _wait_for(module.current_stream(device))
+    stream = _own_stream(device, "site sums")
+    # At its end, stream() alone would open the current GPU, which may be another rank's.
+    with module.device(device), module.stream(stream):
+        work.wait()
+    return _wait_for(stream)
 
 
 def after_caller(tensors: Iterable[torch.Tensor]) -> AbstractContextManager[None]:
@@ -93,16 +139,16 @@ def after_caller(tensors: Iterable[torch.Tensor]) -> AbstractContextManager[None
     if device is None:
         return nullcontext()
     module = devices.module_of(device)
-    queued = module.current_stream(device).record_event()
+    await_queued = _wait_for(module.current_stream(device))
 
     @contextmanager
     def on_own_stream() -> Iterator[None]:
         module.set_device(device)
-        queued.synchronize()
+        await_queued()
         stream = _own_stream(device, "group")
         with module.stream(stream):
             yield
-        stream.synchronize()
+        _wait_for(stream)()
         for text in devices.fallbacks:
             channel.notice("gpu_fallback", text)
     return on_own_stream()

@@ -29,6 +29,7 @@ class Work(dist.Work):
         self._done, self._lock = threading.Event(), threading.Lock()
         self._error: BaseException | None = None
         self._promises: list[tuple[Any, list[torch.Tensor]]] = []
+        self._at_end: list[Callable[[], None]] = []
         self.sender = -1
         self.origin: callbacks.Origin | None = None
         self.position: streams.Position | None = None
@@ -42,8 +43,18 @@ class Work(dist.Work):
             self._error = error
             self._done.set()
             promises, self._promises = self._promises, []
+        while self._at_end:
+            self._at_end.pop()()
         for promise, outputs in promises:
             promise.set_result(outputs)
+
+    def at_end(self, action: Callable[[], None]) -> None:
+        """Does that at the end, good or bad, and before the program's callbacks."""
+        with self._lock:
+            if not self._done.is_set():
+                self._at_end.append(action)
+                return
+        action()
 
     def settle(self) -> None:
         """Waits for the end, good or bad."""
