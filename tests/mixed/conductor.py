@@ -47,7 +47,7 @@ class Conductor:
             self._join(late)
         for event in it.events:
             held = self._wait(f"all ranks reach step {event.step}", lambda e=event: self._held(e))
-            stage.note(what="event", **event._asdict())
+            stage.note(what="event", can_save=held["can_save"], **event._asdict())
             getattr(self, f"_{event.kind}")(event, held)
             self._gate(event).unlink()
         stage.ends(*self.commands.values())
@@ -62,7 +62,8 @@ class Conductor:
         """The line of the last rank of the event's site, once all ranks wait."""
         held = {line["rank"]: line for line in self.stage.log() if line["what"] == "held"
                 and line["step"] == event.step and not harness.has_exited(line["pid"])}
-        sites = [site for site, ranks in zip(self.it.sites, self.it.ranks) for _ in range(ranks)]
+        sites = [site for site, ranks in zip(self.it.sites, self.it.ranks) for _ in range(ranks)
+                 if self.it.ported or site not in self.away]    # a smaller world counts anew
         if held.keys() != {rank for rank, site in enumerate(sites) if site not in self.away}:
             return None
         return held[max(held, key=lambda rank: (sites[rank] == event.site, rank))]
@@ -152,7 +153,13 @@ class Conductor:
         self.away = away_after(self.it, event, self.away)
         self._join({event.site} - self.away)
 
+    def _lose_disk(self, site):
+        shutil.rmtree(self.homes[site])
+        self.stage.wipe(site)
+
     def _return(self, event, _held):
+        if event.detail == "empty-disk":
+            self._lose_disk(event.site)
         self._join(event.site)
         self._come_in({event.site})
 
@@ -164,8 +171,7 @@ class Conductor:
             self.stage.ends(command)
         self.stage.cut_power(event.site)
         command.wait()
-        shutil.rmtree(self.homes[event.site])
-        self.stage.wipe(event.site)
+        self._lose_disk(event.site)
         self._join(event.site)
         self._wait("the new machine is accepted",
                    (self.homes[event.site] / f"state/agent-{event.site}.accepted").exists)

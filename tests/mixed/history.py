@@ -18,7 +18,7 @@ class History:
         self.notices = [*re.findall(r"(?m)^(?:notice|warning).*", printed),
                         *(each["text"] for each in (report or {}).get("notices", ()))]
         self.kinds = {each["kind"] for each in (report or {}).get("notices", ())}
-        self.begins, self.ends = {}, {}
+        self.log, self.begins, self.ends = log, {}, {}
         stages, by_rank = iter(situation.stages()), collections.defaultdict(list)
         self.last = next(stages)
         for index, line in enumerate(log):
@@ -28,6 +28,8 @@ class History:
                     each["untold"] |= _is_among_last(line, each)
                     each["doubtful"] = each["untold"] and each["it"].mode != "sync"
             elif line["what"] == "step":
+                for rank in range(line["size"], len(by_rank)) if situation.shrinks else ():
+                    by_rank[rank] = [each for each in by_rank[rank] if each["step"] < line["step"]]
                 kept = [each for each in by_rank[line["rank"]] if each["step"] < line["step"]]
                 by_rank[line["rank"]] = [*kept, {**line, "index": index, "it": self.last,
                                                  "doubtful": False, "untold": False}]

@@ -12,7 +12,7 @@ def _differing(one, other):
 
 
 def _is_always_whole(it):
-    """All sites take part in each step."""
+    """Each step has the batches of all sites."""
     return not it.ported or not (it.has("late") or it.has("replace")
                                  or (it.has("drain") and len(it.sites) > 1))
 
@@ -36,7 +36,7 @@ def sites_end_equal(history):
     it, away = history.last, set()
     for event in it.events:
         away = away_after(it, event, away)
-    if len(history.ends) != sum(n for site, n in zip(it.sites, it.ranks) if site not in away):
+    if len(history.ends) != it.size_without(away):
         yield f"only the ranks {sorted(history.ends)} came to the end"
     first, *others = history.ends.values()
     for name in (name for each in others for name in _differing(first, each)):
@@ -122,8 +122,9 @@ def samples_weigh_alike(history):
     """In a synchronous step of whole batches, the gradient is the mean over all samples."""
     for lines in history.steps:
         it = lines[-1]["it"]
+        whole = sum(it.ranks) if it.shrinks else len(lines)
         if it.mode == "sync" and it.codec == "none" and all(
-                list(map(len, line["batches"])) == [size] * count
+                list(map(len, line["batches"])) == [size] * (count * whole // len(lines))
                 for line in lines for size, count in [it.batches[line["site"]]]):
             wanted = fmean(sample % 7 - 3 for line in lines for sample in samples_of(line))
             for line in lines:
@@ -163,6 +164,19 @@ def training_has_its_length(history):
     missing, _ = _counted(history)["missing"]
     if missing and (_is_unchanged(history.situation) or not history.tells("missing|left out")):
         yield f"{missing} samples were left out without a notice"
+
+
+def a_request_repeats_no_step(history):
+    """An unchanged program that can save on request loses steps only to a death."""
+    event, due = None, 0
+    for line in history.log if history.situation.saves_on_request else ():
+        if line["what"] == "event":
+            is_death = line["kind"] in ("crash", "kill", "takeover") or line["detail"] == "killed"
+            event, due = line if line["can_save"] and not is_death else None, line["step"]
+        elif event and line["what"] == "step" and line["rank"] == 0:
+            if line["step"] != due:
+                yield f"after the event `{event['kind']}`, step {line['step'] + 1} follows {due}"
+            due = line["step"] + 1
 
 
 def _losses(lines):
@@ -226,13 +240,16 @@ def metrics_are_true(history):
 
 OF_ONE_RUN = (sites_begin_equal, sites_end_equal, no_false_alarm, merges_last, constraints_hold,
               changed_script_counts, schedule_ends_with_training, samples_weigh_alike,
-              training_has_its_length, ledger_is_true, report_is_true, metrics_are_true)
+              training_has_its_length, a_request_repeats_no_step, ledger_is_true, report_is_true,
+              metrics_are_true)
 
 
 def must_equal_torchrun(it):
     """The manual names the loaders that deal other batches than under torchrun."""
     other_batches = it.ported and (it.loader == "shards" or it.last_site != "equal" or (
         it.loader == "ragged" and it.framework in ("own", "lightning")))
+    # With fewer ranks, a step's samples form other batches, and get other random numbers.
+    other_batches |= it.shrinks and (it.dropout or it.buffers == "norm" or it.loader == "ragged")
     return (_is_unchanged(it) and (it.mode, it.codec) == ("sync", "none") and it.seeds != "none"
             and not other_batches)
 
@@ -243,7 +260,7 @@ def must_equal_undisturbed(it):
 
 def rounding(it):
     """As a part of the way that the weights have moved."""
-    if sum(it.ranks) <= 2:
+    if sum(it.ranks) <= 2 and not it.shrinks:
         return 0
     return 0.1 if it.precision in ("bf16", "autocast") else 1e-4
 

@@ -39,14 +39,19 @@ ADDED_CHOICES = {
     "on_spike": ("continue", "continue", "rollback"),
     "quorum": (0, 0, 1, 1, 2),
 }
-CHOICES |= ADDED_CHOICES
+# These are for unchanged programs, and are drawn after all events.
+PREEMPTION_CHOICES = {
+    "handler": (False, True, True),     # a plain loop saves at SIGTERM
+    "shrinks": (False, True),           # the other sites train on without a drained one
+}
+CHOICES |= ADDED_CHOICES | PREEMPTION_CHOICES
 KEPT_SEEDS = 16
 DETAILS = {
     "crash": ("rank",),     # after its optimizer's step; all other events come before a step
     "kill": ("rank", "ps", "agent", "coordinator", "site"),
     "late": ("others",),    # than the event's site
     "drain": ("command", "signal"),
-    "return": ("same-folder",),
+    "return": ("same-folder", "empty-disk"),
     "resume": ("same", "longer", "order", "unfreeze", "average", "mode", "codec", "ranks", "batch",
                "back", "store"),
     "refuse": ("live", "spec", "shape", "back"),
@@ -88,6 +93,13 @@ class Situation(dataclasses.make_dataclass(
     @property
     def ported(self):
         return self.parallel == "script"
+
+    @property
+    def saves_on_request(self):
+        return not self.ported and (self.handler or self.framework in ("trainer", "lightning"))
+
+    def size_without(self, away):
+        return sum(ranks for site, ranks in zip(self.sites, self.ranks) if site not in away)
 
     @property
     def batches(self):
@@ -152,6 +164,8 @@ def _has_no_program(it):
     own = it.framework == "own"
     return any((
         it.token == "reusable" and not it.joining,
+        it.handler and (it.ported or not own),
+        it.shrinks and not (it.saves_on_request and it.joining and len(it.sites) > 1),
         it.quorum and (it.mode == "sync" or len(it.ranks) == 1),
         len(it.ranks) == 1 and (it.layout == "joined" or it.last_site != "equal"),
         not (own and it.ported) and (it.schedule == "progress" or it.loader == "shards"
@@ -186,8 +200,11 @@ def _can_happen(it, event, away):
         "kill": here and (event.detail != "site" or event.site in it.joining),
         "late": event == it.events[0] and len(it.sites) > 1
         and set(it.sites) - {event.site} <= set(it.joining),
-        "drain": here and event.site in it.joining,
-        "return": not here,
+        # Only a framework waits if its batch does not fit, and only for all sites.
+        "drain": here and event.site in it.joining and (
+            not it.shrinks or _trains_without(it, away | {event.site}) or not (away or it.handler)),
+        "return": not here and (event.detail == "same-folder"
+                                or (it.shrinks and it.token == "reusable")),
         "resume": _can_resume(it, event, event == it.events[-1]),
         # With joining sites, such a script is sent away, and no command is refused.
         # Before the first committed seal, there is no checkpoint that another shape could miss.
@@ -195,13 +212,18 @@ def _can_happen(it, event, away):
             event.step > (uncommitted if event.detail == "shape" else 2 * CHECKPOINT_STEPS))),
         "takeover": it.layout == "hub" and here,
         "replace": here and it.token == "reusable" and event.site in it.joining
-        and len(away) + 1 < len(it.sites),
+        and len(away) + 1 < len(it.sites) and not (it.shrinks and event.detail == "drained"),
     }[event.kind]
+
+
+def _trains_without(it, away):
+    size = it.size_without(away)
+    return size and (it.ported or (it.shrinks and sum(it.ranks) * it.accumulate % size == 0))
 
 
 def away_after(it, event, away):
     """A run that cannot train without a drained site gets it back at once."""
-    if event.kind == "drain" and it.ported and len(away) + 1 < len(it.sites):
+    if event.kind == "drain" and _trains_without(it, away | {event.site}):
         return away | {event.site}
     if event.kind == "return":
         return away - {event.site}
@@ -219,7 +241,7 @@ def is_possible(situation):
             return False
         before, away = away, away_after(it, event, away)
         # A site comes in after the exchange that has told the others of it.
-        entry_steps = 3 if it.mode == then.mode == "sync" else 2 * ROUND_STEPS + 2
+        entry_steps = 3 if it.shrinks or it.mode == then.mode == "sync" else 2 * ROUND_STEPS + 2
         enters = event.kind in ("late", "replace") or before - away
         dies = event.detail in ("rank", "site", "agent") and it.quorum < len(it.sites)
         if it.quorum and (enters or dies):      # nobody waits for it, so the run may end first
@@ -236,18 +258,32 @@ def _choose(it, chance, names):
     return it
 
 
+def _with_one(it, kind):
+    """Returns all situations with one more event of that kind, at a site that joins."""
+    events = [Event(step, kind, detail, site)
+              for step in range(STEPS) for detail in DETAILS[kind] for site in it.joining]
+    return [each for event in events
+            if is_possible(each := it.but(events=tuple(sorted((*it.events, event)))))]
+
+
 def _lose_disk(it, chance):
-    events = [Event(step, "replace", detail, site)
-              for step in range(STEPS) for detail in DETAILS["replace"] for site in it.joining]
-    found = [each for event in events
-             if is_possible(each := it.but(events=tuple(sorted((*it.events, event)))))]
+    found = _with_one(it, "replace")
     return chance.choice(found) if found and chance.random() < 0.75 else it
+
+
+def _preempt(it, chance):
+    """Lets the sites train on without one of them, which mostly returns."""
+    found = it.but(shrinks=True)
+    for kind in ("drain", "return")[:chance.choice((0, 1, 2, 2, 2))]:
+        if more := _with_one(found, kind):
+            it = found = chance.choice(more)
+    return it
 
 
 def draw(seed, **fixed):
     chance = random.Random(seed)
-    it = _choose(Situation(**fixed), chance,
-                 [name for name in CHOICES if name not in {*fixed, *ADDED_CHOICES}])
+    it = _choose(Situation(**fixed), chance, [
+        name for name in CHOICES if name not in {*fixed, *ADDED_CHOICES, *PREEMPTION_CHOICES}])
     for step in sorted(chance.sample(range(2, STEPS - 2), chance.choice((0, 1, 1, 2, 2, 3, 3)))):
         events = [Event(step, kind, detail, site) for kind in DETAILS if kind != "replace"
                   for detail in DETAILS[kind] for site in it.sites]
@@ -256,8 +292,9 @@ def draw(seed, **fixed):
             it = it.but(events=(*it.events, *chance.choices(events, weights)))
     if seed <= KEPT_SEEDS:
         return it
-    return _lose_disk(_choose(it, chance, [name for name in ADDED_CHOICES if name not in fixed]),
-                      chance)
+    it = _choose(it, chance, [name for name in ADDED_CHOICES if name not in fixed])
+    it = _choose(_lose_disk(it, chance), chance, {"handler"} - {*fixed})
+    return it if it.ported or "shrinks" in fixed else _preempt(it, chance)
 
 
 def _simpler(it):

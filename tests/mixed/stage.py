@@ -44,7 +44,8 @@ def script_of(it):
 def between(it):
     local = {"mode": "local", "every": ROUND_STEPS, "growth": 0}
     return {**{"sync": {}, "local": local, "overlap": {**local, "overlap": 1}}[it.mode],
-            "codec": it.codec, "wait": "forever", **({"quorum": it.quorum} if it.quorum else {}),
+            "codec": it.codec, "wait": "1h" if it.shrinks else "forever",
+            **({"quorum": it.quorum} if it.quorum else {}),
             **({"density": 0.25} if it.codec == "top-k" else {})}
 
 

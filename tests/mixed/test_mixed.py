@@ -34,7 +34,7 @@ MENDED = {
         events=(Event(7, "late", "others", "a"),)) for name in ("lightning", "accelerate")},
 }
 MENDED_FULL = {
-    "Lightning with loader processes saves at two drains": situations.draw(910014),
+    "Lightning with loader processes saves at two drains": situations.draw(910014, shrinks=False),
     **{f"an unchanged {name} program saves on request inside a round": Situation(
         parallel="torchrun", framework=name, ranks=(1, 1), layout="joined", mode="local",
         events=(Event(5, "drain", "signal", "b"), Event(10, "resume", "same")))

@@ -14,8 +14,11 @@ DRAWN = SimpleNamespace(**json.loads(Path(sys.argv[1]).read_text()))
 SITE = os.environ.get("VIADUCT_SITE", "a")
 PORTED = DRAWN.parallel == "script" and "VIADUCT_SITE" in os.environ
 RANK = int(os.environ["RANK"]) + (sum(DRAWN.ranks[:"abc".index(SITE)]) if PORTED else 0)
+SIZE = int(os.environ["WORLD_SIZE"])
 RESUME = sys.argv[2] if sys.argv[2:] else None
 BATCH, ACCUMULATE = DRAWN.batches[SITE]
+if DRAWN.handler:       # a plain loop keeps its batch by itself
+    ACCUMULATE = ACCUMULATE * sum(DRAWN.ranks) // SIZE
 
 
 def row(index):
@@ -35,7 +38,7 @@ class Stream(torch.utils.data.IterableDataset):
     """A run divides a stream. Under torchrun it divides itself."""
 
     def __iter__(self):
-        own = slice(None) if PORTED else slice(RANK, None, sum(DRAWN.ranks))
+        own = slice(None) if PORTED else slice(RANK, None, SIZE)
         return map(row, range(DRAWN.samples)[own])
 
 
@@ -147,7 +150,7 @@ def load(objects):
     """Returns the epochs that are done."""
     if not RESUME:
         return 0
-    epochs, generator, states = torch.load(f"out/rank-{RANK}.pt")
+    epochs, generator, states = torch.load(f"out/rank-{0 if DRAWN.shrinks else RANK}.pt")
     torch.set_rng_state(generator)
     for name, each in objects.items():
         each.load_state_dict(states[name])

@@ -7,10 +7,11 @@ import time
 import zlib
 from pathlib import Path
 
-from parts import DRAWN, RANK, SITE
+from parts import DRAWN, RANK, SITE, SIZE
 
 FOLDER = Path(DRAWN.folder)
 _step, _ends = {}, []
+signals = []    # that the script has handled
 
 
 def write(what, **facts):
@@ -38,20 +39,21 @@ def passes_over(loader):
 
 
 def hold(gate, step):
-    """Lets a framework go on to a save on request, unless that may pass a gate or the end."""
+    """Lets a program go on to a save on request, unless that may pass a gate or the end."""
     if "VIADUCT_PARENT" not in os.environ:
-        write("held", step=step)
+        write("held", step=step, can_save=False)
         while gate.exists():
             time.sleep(0.03)
         return
     words = sys.modules["viaduct.world.saving.words"]   # with an import, no trainer is adapted
     own = words.own()
     could_save = own[words.CAN_SAVE]
-    if step + 3 > DRAWN.steps or (FOLDER / f"hold-{step + 1}").exists():
+    can_save = step + 3 <= DRAWN.steps and not (FOLDER / f"hold-{step + 1}").exists()
+    if not can_save:
         own[words.CAN_SAVE] = 0
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    write("held", step=step)
-    while gate.exists() and own[words.TARGET] in (0, words.DECIDING):
+    write("held", step=step, can_save=can_save)
+    while gate.exists() and not signals and own[words.TARGET] in (0, words.DECIDING):
         time.sleep(0.03)
     own[words.CAN_SAVE] = could_save
 
@@ -80,7 +82,7 @@ def before_step(net):
 def after_step(net, optimizer, epoch):
     gradient = numbers(net.head.weight.grad)
     write("step", **_step, epoch=epoch, rate=optimizer.param_groups[0]["lr"], gradient=gradient,
-          after=numbers(net.head.weight), probe=net.probe.grad.item(),
+          after=numbers(net.head.weight), probe=net.probe.grad.item(), size=SIZE,
           body=zlib.crc32(repr(numbers(net.body.weight)).encode()), ends=len(_ends))
     _ends.clear()
     crash = FOLDER / f"crash-{_step['step']}-{RANK}"
