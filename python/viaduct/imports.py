@@ -1,14 +1,28 @@
 """Calls a function once a program has imported a module, without importing that module."""
 from __future__ import annotations
 
+import contextlib
+import gc
 import importlib.util
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any, Callable
 
 Callback = Callable[[ModuleType], object]
+
+
+@contextlib.contextmanager
+def _without_collections() -> Iterator[None]:
+    gc.disable()
+    try:
+        yield
+    finally:
+        if not gc.get_freeze_count():   # this makes the new objects old, without a look at each
+            gc.freeze()
+            gc.unfreeze()
+        gc.enable()
 
 
 class _Loader:
@@ -23,7 +37,9 @@ class _Loader:
 
     def exec_module(self, module: ModuleType) -> None:
         module.__loader__ = self._spec.loader = self._loader
-        self._loader.exec_module(module)
+        pauses = self._spec.name in _FINDER.large and gc.isenabled()
+        with _without_collections() if pauses else contextlib.nullcontext():
+            self._loader.exec_module(module)
         for callback in _FINDER.waiting.pop(self._spec.name, ()):
             callback(sys.modules.get(self._spec.name, module))      # lazy ones replace themselves
 
@@ -31,6 +47,7 @@ class _Loader:
 class _Finder:
     def __init__(self) -> None:
         self.waiting: dict[str, list[Callback]] = {}
+        self.large: set[str] = set()
         self._searching: set[str] = set()
 
     def find_spec(self, name: str, path: Sequence[str] | None = None,
@@ -58,3 +75,12 @@ def after_import(name: str, callback: Callback) -> None:
     _FINDER.waiting.setdefault(name, []).append(callback)
     if _FINDER not in sys.meta_path:
         sys.meta_path.insert(0, _FINDER)
+
+
+def hasten_import(name: str) -> None:
+    """Pauses the garbage collector while the program imports that large module.
+
+    Such an import leaves little garbage, but the search for it takes an eighth of the time.
+    """
+    _FINDER.large.add(name)
+    after_import(name, lambda _module: None)

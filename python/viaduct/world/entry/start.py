@@ -6,7 +6,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING
 
 from ...common.messages import place
-from ...imports import after_import
+from ...imports import after_import, hasten_import
 from .. import channel
 from ..saving import handlers, lightning, trainer
 from ..sight import loggers, stacks
@@ -14,6 +14,10 @@ from . import frameworks, launchers, one_node, watch
 
 if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
+
+# Their imports are most of a restart.
+LARGE_MODULES = ("torch", "torch._dynamo", "transformers", "transformers.modeling_utils",
+                 "transformers.trainer", "accelerate", "lightning", "pytorch_lightning")
 
 _until_grouped: list[RemovableHandle] = []
 
@@ -86,6 +90,8 @@ def refuse_join() -> None:
 def hook() -> None:
     if place.VARIABLE not in os.environ:
         return
+    for name in LARGE_MODULES:
+        hasten_import(name)
     launchers.install()
     frameworks.install()
     one_node.install()
