@@ -207,8 +207,9 @@ def follow(name, venv, folder):
     printed = call("bash", "-eo", "pipefail", "-c", commands, cwd=folder, timeout=600,
                    PATH=f"{venv}/bin:/usr/bin:/bin").stdout
     assert shown in printed and "notice" not in printed, printed
-    onprem, cloud = re.findall(r"accuracy: ([\d.]+)", printed)
+    *echoed, onprem, cloud = re.findall(r"accuracy: ([\d.]+)", printed)
     assert float(onprem) == float(cloud) > 0.9
+    assert echoed == [onprem] * (name == "first-run.md")    # an unchanged program's rank 0
     listed = re.findall("`(.*?)`", "".join(re.findall(r"^\| (`.*?) \|", page, re.M)))
     assert listed and not [name for name in listed if not (folder / "runs/first" / name).exists()]
     return printed
