@@ -445,8 +445,10 @@ static int start_site(struct taking *t, struct err *err)
     const char *argv[] = {"join", "--token", token, "--dir", t->site_dir.path, NULL};
     if (!realpath(t->token, token))
         return err_errno(err, errno, "cannot resolve %s", t->token);
-    if (join_leader_site_runs(t->site_dir.path))
+    if (join_leader_site_runs(t->site_dir.path)) {
+        fprintf(stderr, "site %s is running, and changes to this hub by itself\n", site_name(t));
         return 0;
+    }
     setenv(JOIN_LINE_OFF, "1", 1); /* the hub has its line on this terminal */
     if (site->nodes == 1 && !site->slurm.given && !rundirs_had_world(t->site_dir.path))
         return launch(argv, t->before.spec.worker.folder, &t->join_pid, err);

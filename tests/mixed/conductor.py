@@ -200,6 +200,9 @@ class Conductor:
         shutil.rmtree(self.dir)
         self.dir = self.stage.folder / f"hub-{event.step}"
         self._start("takeover", home, "--door", new_address(), "--dir", self.dir)
+        # It would start a site that the next event ends before this.
+        self._wait("the new hub has found its site", lambda: "changes to this hub" in (
+            self.stage.folder / "run.out").read_text(errors="replace").rpartition("$ takeover")[2])
         for site in sorted(set(self.it.sites) - self.away - {event.site}):
             self.stage.ends(self._join_command(site))       # it hands the token over
         self._join(self.away)

@@ -273,11 +273,11 @@ def _lose_disk(it, chance):
 
 def _preempt(it, chance):
     """Lets the sites train on without one of them, which mostly returns."""
-    found = it.but(shrinks=True)
-    for kind in ("drain", "return")[:chance.choice((0, 1, 2, 2, 2))]:
-        if more := _with_one(found, kind):
-            it = found = chance.choice(more)
-    return it
+    drained = _with_one(it.but(shrinks=True), "drain") if chance.random() < 0.8 else []
+    for each in chance.sample(drained, min(len(drained), 3)):
+        if returned := _with_one(each, "return"):
+            return chance.choice(returned)
+    return chance.choice(drained or [it])
 
 
 def draw(seed, **fixed):
