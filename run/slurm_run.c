@@ -558,7 +558,8 @@ int slurm_run_end(struct slurm_run *r, const char *status, int code)
     bool requeued = slurm_was_requeued(&job, r->env.restart),
          again = slurm_may_retry(&r->book, cause, r->settings->retries);
     if (again && !requeued && cause == CAUSE_TIME_LIMIT && r->spec->torchrun &&
-        strcmp(r->verb, "run") == 0 && preemption_gets_no_further(r->run_dir, r->go_on)) {
+        (strcmp(r->verb, "run") == 0 || preemption_has_run(r->run_dir, r->started_s)) &&
+        preemption_gets_no_further(r->run_dir, r->verb, r->go_on)) {
         (void)append_end(r, "end", cause, now_s(), &err);
         return err_exit_code(ERR_JOB);
     }
