@@ -419,8 +419,10 @@ size_t shell_status(const struct shell *s, bool for_agent, char *out, size_t siz
     const struct phase *training =
         phases_find(&core_plan(s->core)->phases, core_round(s->core), &first);
     add(&t, "{\"training_phase\":\"%s\",", training ? phase_name(training->kind) : "");
-    add(&t, "\"phase\":\"%s\",\"status\":\"%s\",\"step\":%" PRIu64 ",", words[core_phase(s->core)],
-        shell_outcome(s), core_step(s->core));
+    /* The core runs on while an unchanged program saves. */
+    const bool saves = s->job.spec.torchrun && s->stop_asked && core_phase(s->core) == CORE_RUNNING;
+    add(&t, "\"phase\":\"%s\",\"status\":\"%s\",\"step\":%" PRIu64 ",",
+        words[saves ? CORE_STOPPING : core_phase(s->core)], shell_outcome(s), core_step(s->core));
     if (s->history.own && !steps)
         add(&t, "\"steps\":null,");
     else

@@ -85,7 +85,8 @@ PATCHES: dict[str, Patch] = {
         "does not time out while a rank waits for a file",
         "world/test_limits.py::test_the_timeouts_of_pytorch")),
     "os:_exit": Patch(
-        "delivers the rank's last messages first", "world/test_groups.py::test_sudden_exit"),
+        "delivers the rank's last messages first, and sees its code",
+        "world/test_groups.py::test_sudden_exit"),
     **dict.fromkeys(("torch:Future.then", "torch:Future.add_done_callback"), Patch(
         "a collective in a callback is matched by the call that it follows",
         "world/test_collectives.py::test_calls_in_callbacks_match_in_any_order")),
@@ -142,7 +143,7 @@ PATCHES: dict[str, Patch] = {
 
     # ---- parallel: torchrun, the program's folder ----
     "torch.autograd:backward": Patch(
-        "finds the steps of a program that has no optimizer",
+        "finds the steps of a program that has no optimizer, and lets a signal handler exit",
         "world/test_folder_runs.py::test_a_lone_program_without_group_and_optimizer"),
     "torch.serialization:_open_zipfile_writer": Patch(
         "sees a save outside the folder", "world/test_folder_runs.py::test_a_wrong_folder"),
@@ -157,7 +158,7 @@ PATCHES: dict[str, Patch] = {
 
     # ---- parallel: torchrun, saves on request ----
     **dict.fromkeys(("signal:signal", "signal:getsignal", "sys:exit"), Patch(
-        "sees whether a handler's save is whole",
+        "sees whether a handler's save is whole, and the rank's exit code",
         "world/test_stops.py::test_which_save_of_a_handler_counts")),
     "torch.utils.data._utils.signal_handling:_set_worker_signal_handlers": Patch(
         "a loader process outlasts a signal to all processes", _OF_FRAMEWORKS),

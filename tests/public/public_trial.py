@@ -48,7 +48,7 @@ class Trial:
     def refuse_restart(self, start: int) -> None:
         """For the condition of a wait: a restart after `start` that no fault has caused fails."""
         log = self.log()
-        assert f"restart {start + 1}:" not in log, log
+        assert f"start {start + 2}: the program" not in log, log
 
     def held(self, start: int, launcher: subprocess.Popen[bytes]) -> list[int]:
         """Waits until the probe holds all ranks of a start, and returns their process ids."""

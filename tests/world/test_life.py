@@ -20,12 +20,14 @@ LEAVES_A_CHILD = ("import subprocess; (GATES / f'child-{START}').write_text("
 
 
 class Living(World):
-    def __init__(self, folder, holds=(), **more):
+    def __init__(self, folder, holds=(), script="", **more):
+        """script: a line of shell, in which "$@" is the program."""
         self.gates = folder / "gates"
         self.gates.mkdir()
         for step in holds:
             (self.gates / f"hold-{step}").touch()
-        super().__init__(folder, Path(__file__).with_name("living.py"), self.gates,
+        shell = ("bash", "-c", script, "bash", "python3", "-u") if script else ()
+        super().__init__(folder, *shell, Path(__file__).with_name("living.py"), self.gates,
                          **{"saves": "out", "resume_args": ["--resume"], **more})
 
     def at(self, step, start, size=2):

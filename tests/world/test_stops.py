@@ -5,8 +5,10 @@ import signal
 import pytest
 from world.test_life import STEPS, Living
 
-from viaduct.world.folder import cuts
+from viaduct.world import channel
+from viaduct.world.folder import cuts, entries, resume
 from viaduct.world.parent import agreement, proofs
+from viaduct.world.saving import batches
 from viaduct.world.saving.batches import Batch
 from viaduct.world.saving.words import ENTERED, ORDERLY, RETURNED, TORN
 
@@ -89,6 +91,33 @@ def test_the_warning_of_a_scheduler_reaches_the_ranks_that_handle_it(workspace):
     assert stop(world, run)["checkpoint"]["step"] == 8
 
 
+@pytest.mark.full
+def test_sigterm_follows_a_warning_that_gets_no_answer(workspace):
+    world, run, _ = holding(workspace, f"{handler(number='SIGUSR1')}; {handler(SAVE, 'exit()')}")
+    (world.dir / "state/signal").write_text(f"{signal.SIGUSR1:d} 60\n")
+    assert stop(world, run)["checkpoint"]["step"] == 8
+
+
+def test_a_handler_can_print_into_a_pipe(workspace):
+    world, run, _ = holding(workspace, handler("time.sleep(1)", "print('saves')", SAVE, "exit()"),
+                            script='"$@" | tee; echo next command')
+    assert stop(world, run)["checkpoint"]["step"] == 8
+    assert "saves" in world.output("a") and "next command" not in world.output("a")
+
+
+@pytest.mark.parametrize("code, cause", [
+    ("1 / 0", "ZeroDivisionError"), *(pytest.param(*each, marks=pytest.mark.full) for each in [
+        ("sys.exit(3)", "code 3"), ("os._exit(4)", "code 4"),
+        ("from viaduct.world.entry import start; start.attach(); os.kill(os.getpid(), 9)",
+         "code 137")])])
+def test_a_script_hides_no_death_of_its_rank(workspace, code, cause):
+    world = Living(workspace, script='"$@" 2>&1 | tee')
+    world.order(8, 1, f"if START == '0': {code}")
+    (restart,) = world.completed()["restarts"]
+    assert cause in restart["cause"]
+    world.check()
+
+
 @pytest.mark.parametrize("is_sent", [True, False])
 def test_an_exit_after_a_signal_from_outside_gets_a_notice(workspace, is_sent):
     world, run, ranks = holding(workspace, handler(SAVE, "sys.exit(0)", number="SIGUSR1"))
@@ -100,6 +129,27 @@ def test_an_exit_after_a_signal_from_outside_gets_a_notice(workspace, is_sent):
     world.ends(run)
     notices = world.notices("ended_after_signal")
     assert len(notices) == is_sent and all("after step 8" in each for each in notices)
+
+
+@pytest.mark.parametrize("change", [[], pytest.param(["worker.env.A=b"], marks=pytest.mark.full)])
+def test_a_resume_starts_a_finished_program_only_after_a_change(workspace, change):
+    world, mark = Living(workspace, export={}), workspace / "exports"
+    python = workspace / "bin/python3"      # its first export hangs
+    python.write_text(python.read_text().replace(
+        "\n", f'\ncase "$*" in *viaduct*export*) mkdir "{mark}" && exec sleep 600 ;; esac\n', 1))
+    run = world.start()
+    world.wait_for(mark.exists)
+    stop(world, run)
+    assert world.completed("--resume", *change)["steps"] == STEPS
+    assert ("start 1" in world.output("a")) == bool(change)
+    assert ("run to its end" in world.notices("restarted")[0]) != bool(change)
+
+
+@pytest.mark.full
+def test_a_rank_that_exits_too_early_gets_one_more_try(workspace):
+    world = Living(workspace)
+    world.order(8, 1, "post.close(); sys.exit(0)")
+    assert "too early" in world.failed() and "start 2" not in world.output("a")
 
 
 def test_an_error_after_the_last_save_leaves_the_folder_as_it_is(workspace):
@@ -124,7 +174,42 @@ def test_an_error_after_the_last_save_leaves_the_folder_as_it_is(workspace):
     ([(0, ENTERED, ORDERLY), (-9, 0, 0)], ["save"], False)])
 def test_an_exit_alone_proves_no_save(ranks, written, counts):
     states = [proofs.State(code=code, handler=called, exit=end) for code, called, end in ranks]
-    assert bool(proofs.doubt(states, written, ["save/model.pt", "save/optimizer.pt"])) != counts
+    assert bool(proofs.doubt(states, [written], ["save/model.pt", "save/optimizer.pt"])) != counts
+
+
+@pytest.mark.parametrize("steps, written, counts", [
+    (7, "1.pt", True), (8, "1.pt", False), (8, "notes", True)])
+def test_the_ranks_must_save_after_the_same_step(steps, written, counts):
+    states = [proofs.State(each, code=0, handler=RETURNED, exit=ORDERLY) for each in (7, steps)]
+    assert bool(proofs.doubt(states, [["0.pt"], [written]], ["0.pt", "1.pt"])) != counts
+
+
+def test_a_star_finds_no_hidden_draft(tmp_path):
+    listing = {name: entries.ABSENT._replace(kind=entries.FILE, step=step)
+               for step, name in enumerate(["last.ckpt", ".lr_find.ckpt"], 1)}
+    assert resume.expand([f"{tmp_path}/*.ckpt", f"{tmp_path}/.*"], tmp_path, listing) == [
+        f"{tmp_path}/{name}" for name in listing]
+
+
+@pytest.mark.parametrize("stages, is_known", [([4, 4], True), ([8, 8], True), ([4, 8], False)])
+def test_a_second_training_waits_if_its_batch_fits_by_chance(monkeypatch, stages, is_known):
+    reasons = []
+    monkeypatch.setenv("WORLD_SIZE", "1")
+    monkeypatch.setattr(batches, "known", lambda: Batch(2, 4, 24, 1))
+    monkeypatch.setattr(batches, "_was_fitted", [False])
+    monkeypatch.setattr(batches, "wait_if_site_is_away", reasons.append)
+    monkeypatch.setattr(channel, "notice", lambda *_: None)
+    for samples in stages:
+        batches.begin(samples, batches.fit(samples, 1), 192 // samples)
+    assert bool(reasons) != is_known
+
+
+def test_a_resume_that_cannot_keep_its_batch_is_refused(monkeypatch):
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    monkeypatch.setattr(batches, "known", lambda: Batch(4, 8))
+    assert batches.fit(16, 1, "the obstacle") == 1      # its user has doubled the batch
+    with pytest.raises(channel.Refused, match="the obstacle"):
+        batches.fit(8, 1, "the obstacle")
 
 
 def test_a_save_is_proven_only_by_a_step_of_all_sites():

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from ...common.messages import place
 from ...imports import after_import, hasten_import
 from .. import channel
-from ..saving import handlers, lightning, trainer
+from ..saving import exits, handlers, lightning, trainer
 from ..sight import loggers, stacks
 from . import frameworks, launchers, one_node, watch
 
@@ -80,6 +80,7 @@ def attach() -> None:
         _until_grouped.pop().remove()
     if folder := os.environ.get(channel.VARIABLE):
         watch.mark_grouped(folder)
+        exits.begin()
 
 
 def refuse_join() -> None:
@@ -97,6 +98,7 @@ def hook() -> None:
     one_node.install()
     after_import("torch", _install)
     if folder := os.environ.get(channel.VARIABLE):
+        exits.install()
         handlers.install()
         trainer.install()
         lightning.install()

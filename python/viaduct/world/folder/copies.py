@@ -62,6 +62,7 @@ class Copies:
             self._shelf.facts = lambda: {"batch": list(batch()), "by_handler": self.was_by_handler}
         self.label: dict[str, Any] = {}     # of the copy from which this start resumes
         self.was_by_handler = False         # the program has once saved because of a signal
+        self.command = 0        # for the last copy: names the program that has run to its end
         self._live: tuple[Journal, Replica] | None = None
         self._keeper: Keeper | None = None
         self._running: tuple[Copier, threading.Thread] | None = None
@@ -272,7 +273,8 @@ class Copies:
                 "the run's checkpoint has none. Name the folder in which the program saves"))
         logs, aside = copier.own_logs(), Aside(journal.root)
         with shelf.gatherer.holding(entry.key for entry in logs.values()):
-            shelf.copy(journal, claims, shelf.label(step, final=True), Hooks(lambda: logs))
+            shelf.copy(journal, claims, {**shelf.label(step, final=True), "command": self.command},
+                       Hooks(lambda: logs))
             if self._keeper and shelf.newest:
                 levelling.place(journal.root, self._supply.catalog, logs,
                                 {path: entry for path, entry in shelf.newest.entries.items()

@@ -42,12 +42,17 @@ def _expand(argument: str, root: Path, listing: Listing) -> str:
     return argument
 
 
+def matches(name: str, pattern: str) -> bool:
+    """As in a shell, `*` leaves out hidden files. They are drafts, as of Lightning's Tuner."""
+    return fnmatch.fnmatchcase(name, pattern) and name.startswith(".") == pattern.startswith(".")
+
+
 def _newest(pattern: list[str], listing: Listing) -> str:
     found = []
     for path, entry in listing.items():
         parts = path.split("/")[:len(pattern)]
         if (entry.kind in (entries.FILE, entries.LINK) and entry.step and len(parts) == len(pattern)
-                and all(map(fnmatch.fnmatchcase, parts, pattern))):
+                and all(map(matches, parts, pattern))):
             match = "/".join(parts)
             found.append((entry.step, entry.mtime_ns, len(match), match))
     return max(found)[-1] if found else ""

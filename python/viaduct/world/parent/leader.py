@@ -27,15 +27,17 @@ def positions(calls: Calls) -> list[cuts.Position]:
 
 class Leader:
     def __init__(self, calls: Calls, copies: Copies, wish: Callable[[], int], every_s: float,
-                 notice: Callable[[str, str], None], hurry: Callable[[float], None]) -> None:
+                 notice: Callable[[str, str], None], hurry: Callable[[float], float]) -> None:
         """wish returns the END_ value that the coordinator asks for.
 
         hurry is called when the end begins, with the seconds until a scheduler kills the job.
+        It returns the seconds that the program gets.
         """
         self._calls, self._copies, self._wish, self._every_s = calls, copies, wish, every_s
         self._notice, self._hurry = notice, hurry
         self._states: list[State] = []
         self._is_ending = self._has_told = False
+        self._half_time_s = math.inf     # when half of those seconds are over
         self._obstacle = ""      # why a framework cannot save on request
 
     def note_obstacle(self, text: str) -> None:
@@ -50,8 +52,8 @@ class Leader:
         if not self._is_ending:
             self._is_ending = True
             self._states = [State(*each) for each in self._calls("begin_end")]
-            self._hurry(min((each.left_s for each in self._states if each.left_s),
-                            default=math.inf))
+            left_s = min((each.left_s for each in self._states if each.left_s), default=math.inf)
+            self._half_time_s = time.monotonic() + self._hurry(left_s) / 2
 
     def _until(self, is_done: Callable[[], object]) -> None:
         began_s = time.monotonic()
@@ -166,10 +168,14 @@ class Leader:
         """Passes a scheduler's SIGUSR1 or SIGUSR2 on, and lets the ranks that handle it answer."""
         warning, steps = max(each.warning for each in self._states), self._steps()
         handles, until_s = self._calls("warn", warning), time.monotonic() + WARNING_S
+
+        def has_had_time() -> bool:
+            return time.monotonic() > self._half_time_s or (
+                self._steps() >= steps + WAIT_STEPS and time.monotonic() > until_s)
+
         self._until(lambda: all(each.code is not None or not is_warned
                                 for each, is_warned in zip(self._states, handles))
-                    or (self._steps() >= steps + WAIT_STEPS and time.monotonic() > until_s
-                        and not cuts.unproven(positions(self._calls))))
+                    or (has_had_time() and not cuts.unproven(positions(self._calls))))
         return any(handles)
 
     def _signal(self) -> None:
@@ -184,8 +190,8 @@ class Leader:
         torn = calls("terminate", is_warned, cuts.opened(positions(calls)))
         self._until(self._have_ended)
         found = positions(calls)
-        files, written = cuts.unproven(found), [path for each in calls("written") for path in each]
-        doubt = proofs.doubt(self._states, written, files)
+        files = cuts.unproven(found)
+        doubt = proofs.doubt(self._states, calls("written"), files)
         if cut_off := set(cuts.opened(found)).union(*torn).intersection(files):
             doubt = f"another process was writing {min(cut_off)}"
         if files and doubt:

@@ -29,7 +29,7 @@ from ..folder.copies import Copies, newest_key
 from ..saving import words
 from ..sight import hangs
 from ..sight.values import Values
-from . import agreement, verdicts
+from . import agreement, finished, verdicts
 from .agreement import DONE, ENDED, RESTORES, RUNS, Past, Start
 from .calls import Calls
 from .leader import END_NEVER, END_NOW, Leader, positions
@@ -111,7 +111,8 @@ class Parent:
                               settings["torchrun"]["folder"])
         self._calls: Calls | None = None
         self._wish, self._last_error = END_NEVER, LastError()
-        self._first_step_s = 0.0
+        self._first_step_s, self._fingerprint = 0.0, finished.fingerprint(argv)
+        self._had_finished = False      # in an earlier start
         self._outcomes: queue.SimpleQueue[Exception] = queue.SimpleQueue()
         self._link_over, self._all_restored = threading.Event(), threading.Event()
         self._changed = threading.Event()   # the next round is due
@@ -222,6 +223,9 @@ class Parent:
         return verdicts.smaller_world(start, self._settings["sites"], self._settings["ranks"])
 
     def _announce(self, start: Start, copy_step: int | None, label: dict[str, Any]) -> None:
+        if self._had_finished:
+            self._notice("restarted", finished.TEXT)
+            return
         if text := self._smaller_world(start):
             self._notice("smaller_world", text)
         elif copy_step and (text := verdicts.other_world(
@@ -241,6 +245,10 @@ class Parent:
             self._is_restarting = False
             self._link.value(TRAINS_AGAIN, 1, 0)
 
+    def _shared_fingerprint(self, place: Place) -> int:
+        """Returns that of rank 0, when all ranks have called this."""
+        return _highest(self._post, place, b"life/command", self._fingerprint * (place.rank == 0))
+
     def _restore(self, copies: Copies, start: Start, place: Place) -> Sequence[str]:
         """Returns the arguments for a resume."""
         try:
@@ -251,8 +259,11 @@ class Parent:
         spec, restored = self._settings["torchrun"], copies.restore(os.environ["GROUP_RANK"],
                                                                     self._requests.folder)
         copy_step = restored.step if restored else None
-        if text := verdicts.refusal(start.before, copy_step, spec["folder"] is not None,
-                                    spec["resume_args"] is not None):
+        if copies.label.get("command") and (
+                self._shared_fingerprint(place) == copies.label["command"]):
+            self._had_finished, copy_step = True, copies.label["step"]
+        elif text := verdicts.refusal(start.before, copy_step, spec["folder"] is not None,
+                                      spec["resume_args"] is not None):
             raise channel.Refused(text)
         step = self._requests.counts[channel.STEPS] = copy_step or 0
         if not start.before.batch_ranks:    # as on new machines
@@ -306,12 +317,13 @@ class Parent:
                                     {**os.environ, **copies.environment, channel.VARIABLE: folder},
                                     start.before.starts)
         values = self._show_program(place)
-        self._spawn(watch.refuse_unhooked, folder)
+        if not self._had_finished:
+            self._spawn(watch.refuse_unhooked, folder)
         self._began = time.monotonic()
         self._remember()
-        code = self._program.run(argv, env)
+        code = 0 if self._had_finished else self._program.run(argv, env)
         values.flush()      # before the leader may end the run
-        self._member.code = code
+        code = self._member.note_end(code)
         self._report_first_step()
         self._tell_times()
         with contextlib.suppress(WorldLost):
@@ -339,12 +351,17 @@ class Parent:
                 return ""
             if files and any(each.is_culprit for each in states):
                 return verdicts.unproven_save(text, max(files))
+            if not self._member.state().is_culprit and any(each.is_finished for each in states):
+                text += ". Another rank's program has exited too early, with code 0"
+                repeats = self._last_error.repeats(self._first.starts, self._now().step, "")
         # run/resume_undo.c knows these first words.
         return f"the program died twice in the same step, at {text}" if repeats else ""
 
     def _follow_leader(self, place: Place, copies: Copies) -> Calls:
         def finish(step: int) -> None:
-            if place.size > 1 and not watch.is_grouped(self._requests.folder):
+            copies.command = self._shared_fingerprint(place)
+            if place.size > 1 and not (self._had_finished
+                                       or watch.is_grouped(self._requests.folder)):
                 self._notice(watch.NO_GROUP, watch.no_group_text(place.size))
             if number := self._member.words[words.STRAY_SIGNAL]:
                 self._notice("ended_after_signal", verdicts.ended_after_signal(number, step))
@@ -360,18 +377,21 @@ class Parent:
             self._count_bytes()
             self._enter(ENDED)
 
-        def give_up(left_s: float) -> NoReturn:
-            limit_s, key = min((SAVE_SHARE * left_s, "slurm.drain"),
-                               (self._settings["torchrun"]["grace_s"], "worker.grace"))
+        def give_up(limit_s: float, key: str) -> NoReturn:
             time.sleep(limit_s)
             raise Late(f"the program has not saved and ended within {key}")
+
+        def hurry(left_s: float) -> float:
+            limit_s, key = min((SAVE_SHARE * left_s, "slurm.drain"),
+                               (float(self._settings["torchrun"]["grace_s"]), "worker.grace"))
+            self._spawn(give_up, limit_s, key)
+            return limit_s
 
         calls = Calls(place, self._post, self._outcomes.put)
         calls.serve({**self._member.functions, "position": copies.position, "finish": finish,
                      "copy_last": copy_last})
         leader = Leader(calls, copies, lambda: self._wish,
-                        self._settings["checkpoint"].get("every_s", 0), self._notice,
-                        lambda left_s: self._spawn(give_up, left_s))
+                        self._settings["checkpoint"].get("every_s", 0), self._notice, hurry)
         self._requests.handlers.update(obstacle=leader.note_obstacle, idle=self._member.note_idle)
         self._calls = calls
         if place.rank == 0:

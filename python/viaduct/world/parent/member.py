@@ -53,6 +53,14 @@ class Member:
     def note_idle(self) -> None:
         self._is_idle = True
 
+    def note_end(self, code: int) -> int:
+        """Takes the program's exit code. Returns the rank's own, if a script has hidden that."""
+        own = self.words
+        is_hidden = not (code or own[words.HANDLER]) and self._program.has_hidden_end(
+            own[words.RANK_PID])
+        self.code = own[words.RANK_CODE] if is_hidden else code
+        return self.code
+
     def state(self) -> State:
         own, steps, code = self.words, self._counts[channel.STEPS], self.code
         note = _signal_note() if self.is_ending.is_set() else self._old_note
@@ -107,5 +115,4 @@ class Member:
 
     def _written(self) -> list[str]:
         data = Path(self._folder, words.WRITTEN).read_bytes()
-        is_own = self.words[words.HANDLER] == words.ENTERED
-        return list(map(os.fsdecode, data.split(b"\0")[:-1])) if is_own else []
+        return list(map(os.fsdecode, set(data.split(b"\0")[:-1])))

@@ -12,6 +12,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Callable
 
+from . import filters
+
 TAIL_BYTES = 1 << 15
 OUTPUT_WAIT_S = 0.5     # a process that the program has left behind may hold the pipe open
 KILL_WAIT_S = 1.0
@@ -70,6 +72,10 @@ class Program:
             return status if status["State"][0] not in "ZX" else {}
         return {}
 
+    def has_hidden_end(self, pid: int) -> bool:
+        """Returns whether that process has ended, and another one has got its exit code."""
+        return pid not in (0, self._pid) and not os.path.exists(f"/proc/{pid}")
+
     def is_child(self, pid: int) -> bool:
         """Returns whether that process belongs to the program, and is not the one that trains."""
         with contextlib.suppress(ProcessLookupError):
@@ -85,9 +91,14 @@ class Program:
         return True
 
     def terminate(self) -> None:
-        """Sends SIGTERM to all processes, as torchrun does."""
+        """Sends SIGTERM to all processes, except those that filter the rank's output."""
         self._is_terminated = self.awaits_rank = True
-        self._signal(signal.SIGTERM)
+        pids = filters.others(self._group, self._rank_pid())
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGTERM)
+        if not pids:
+            self._signal(signal.SIGTERM)
 
     def _copy(self, output: int) -> None:
         while data := os.read(output, TAIL_BYTES):

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from ..folder import entries
-from ..saving.words import ORDERLY, RETURNED, UNCALLED
+from ..saving.words import ENTERED, ORDERLY, RETURNED, UNCALLED
 
 # A shell or a launcher dies of the signal, whatever its rank does.
 _GOOD_CODES = 0, -signal.SIGTERM, 128 + signal.SIGTERM
@@ -31,19 +31,24 @@ class State(NamedTuple):
     left_s: int = 0             # until it kills the job; 0: that is not known
 
 
-def doubt(states: Sequence[State], written: Sequence[str], files: Sequence[str]) -> str:
+def doubt(states: Sequence[State], written: Sequence[Sequence[str]], files: Sequence[str]) -> str:
     """Returns why these new files may be half a save, after all ranks have ended; or nothing.
 
-    written: by the ranks whose handlers have not returned, since those were called. Only if all
-    handlers have returned, a save that the signal interrupted has come to its end.
+    written: by each rank, since its handler was called. Only if all handlers have returned, a save
+    that the signal interrupted has come to its end.
     """
     for rank, state in enumerate(states):
         if state.code not in _GOOD_CODES or (state.handler != UNCALLED and state.exit != ORDERLY):
             return f"rank {rank} has ended with an error, or while it wrote a file"
+    new = {each for path in files for each in (path, *entries.ancestors(path))}
+    steps = {state.steps for state, paths in zip(states, written) if not new.isdisjoint(paths)}
+    if len(steps) > 1:
+        return f"one rank has saved after step {min(steps)}, and another after step {max(steps)}"
     if all(state.handler == RETURNED or (state.handler == UNCALLED and state.exit == ORDERLY)
            for state in states):
         return ""
-    own = set(written)
+    own = {path for state, paths in zip(states, written) if state.handler == ENTERED
+           for path in paths}
     if others := [path for path in files if own.isdisjoint([path, *entries.ancestors(path)])]:
         return f"the signal may have interrupted the save that wrote {min(others)}"
     return ""

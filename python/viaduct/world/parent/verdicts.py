@@ -79,7 +79,7 @@ def unproven_save(text: str, path: str) -> str:
     return with_hint(text, (
         f"No step followed its save of {path[-60:]}, so that may be incomplete, and the folder "
         "stays as it is. To continue from it, start a new run with the program's resume arguments "
-        "in worker.args. --resume sets it aside, and continues from the save before"))
+        "in worker.args. --resume sets it aside, and continues from the save before, if any"))
 
 
 def refusal(before: Past, copy_step: int | None, has_folder: bool, has_args: bool) -> str:
@@ -118,7 +118,7 @@ def repeated(before: Past, copy_step: int | None, is_resumed: bool = False) -> R
     else:
         seconds = None
         cost = f"its last start ran for {duration_s:.0f} s, in which no optimizer step was seen"
-    return Repeated(steps, seconds, f"restart {before.starts}: the program starts {origin}; "
+    return Repeated(steps, seconds, f"start {before.starts + 1}: the program starts {origin}; "
                                     f"{cost}. Viaduct did not count the samples")
 
 

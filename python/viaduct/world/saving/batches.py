@@ -28,6 +28,10 @@ class Batch(NamedTuple):
         return None if rest else count
 
 
+# For each training of this process, whether Viaduct has changed its accumulation.
+_was_fitted = [False]
+
+
 def world_size() -> int:
     return int(os.environ.get("WORLD_SIZE", 1))
 
@@ -62,12 +66,15 @@ def fit(samples: int, given: int, obstacle: str = "") -> int:
     before, size = known(), world_size()
     if size == before.ranks:
         return given
+    if obstacle and samples * given == before.rank_samples:
+        refuse(obstacle)
     if obstacle or not before.ranks:
         wait_if_site_is_away(obstacle or "its batch is not known before all sites have trained")
         return given
     count = before.accumulation(size, samples, given)
     if count is None:
         refuse(f"the {before.ranks * given} batches of a step cannot be shared equally")
+    _was_fitted[-1] |= count != given
     return count
 
 
@@ -77,6 +84,14 @@ def begin(samples: int, accumulation: int, epoch_batches: int) -> None:
     now = Batch(world_size(), samples * accumulation, -(-epoch_batches // accumulation),
                 accumulation)
     old, new = (each.ranks * each.rank_samples for each in (before, now))
+    # The program does not adapt by itself, so this training's numbers fit only by chance.
+    is_unknown = any(_was_fitted) and not _was_fitted[-1]
+    _was_fitted.append(False)
+    if is_unknown and now.ranks != before.ranks:
+        reason = "a further training begins, whose batch with all ranks is not known"
+        wait_if_site_is_away(reason)
+        channel.notice("other_world", f"with WORLD_SIZE {now.ranks} instead of {before.ranks}, "
+                       f"{reason}. A step has {new} samples")
     if now.ranks == before.ranks or old != new:
         if before.ranks not in (0, now.ranks):      # as in a second stage with other settings
             wait_if_site_is_away(f"a step would have {new} samples instead of {old}")

@@ -21,6 +21,7 @@ Original = Callable[..., Any]
 
 _set_handler = signal.signal
 _before_exit: list[Callable[[bool], None]] = []
+_raised: list[BaseException] = []       # by a handler, such as SystemExit
 
 
 class _Watched:
@@ -43,8 +44,27 @@ class _Watched:
             _before_exit.append(last_writes.at_exit)
             last_writes.install()
         last_writes.begin()
-        self.handler(number, frame)
+        try:
+            self.handler(number, frame)
+        except BaseException as error:
+            _raised.append(error)
+            raise
         own[HANDLER], own[EXIT], self._is_running = words.RETURNED, words.UNKNOWN, False
+
+
+def _backward(original: Original, *arguments: Any, **keywords: Any) -> None:
+    """Raises a handler's own exception. Viaduct's group runs Python inside the backward pass.
+
+    So a handler can run there too, and PyTorch then makes a RuntimeError of its sys.exit().
+    """
+    count = len(_raised)
+    try:
+        original(*arguments, **keywords)
+    except RuntimeError:
+        if len(_raised) == count:
+            raise
+    if len(_raised) > count:
+        raise _raised[-1]
 
 
 def _plain(handler: Any) -> Any:
@@ -99,6 +119,7 @@ def _at_exit() -> None:
 def install() -> None:
     atexit.register(_at_exit)       # early, so that it follows the program's own
     patches.wrap("signal:signal", _signal)
+    patches.wrap("torch.autograd:backward", _backward)
     patches.wrap("signal:getsignal", lambda original, signalnum: _plain(original(signalnum)))
     patches.wrap("torch.utils.data._utils.signal_handling:_set_worker_signal_handlers",
                  _protect_loader, optional=True)

@@ -11,6 +11,7 @@ from typing import Any, Callable
 from ... import patches
 from .. import channel
 from ..folder import attach as folder
+from ..folder import names
 from ..folder.live import writers
 from . import words
 from .words import EXIT, ORDERLY, TORN
@@ -42,7 +43,7 @@ def _is_writing() -> bool:
 
 
 def _note(path: object) -> None:
-    if words.own()[words.HANDLER] == words.ENTERED and (inside := _inside(path)):
+    if (inside := _inside(path)) and not names.is_log(inside):
         os.write(_list[0], os.fsencode(inside) + b"\0")
 
 

@@ -10,7 +10,7 @@ from typing import Any, Callable
 
 from ... import patches
 from .. import channel
-from . import batches, chances, lightning_data, lightning_files
+from . import batches, chances, lightning_data, lightning_files, lightning_hooks
 
 Original = Callable[..., Any]
 TUNERS = "lightning.pytorch.tuner.", "pytorch_lightning.tuner."
@@ -122,6 +122,8 @@ def _begin_epoch(original: Original, loop: Any, fetcher: Any) -> None:
     """Skips the batches before a save on request. Lightning would read them again."""
     trainer, fit = loop.trainer, _of(loop.trainer)
     steps, fit.asked_epoch_steps = fit.asked_epoch_steps, None
+    if steps is not None:
+        lightning_hooks.begin_epoch_again(trainer)
     original(loop, fetcher)
     if steps is None:
         return
@@ -143,7 +145,8 @@ def _after_batch(original: Original, loop: Any, *arguments: Any) -> None:
     trainer = loop.trainer
     if _of(trainer).is_searching:   # a callback may search in the middle of the training
         return
-    if loop._should_accumulate() or loop._is_training_done or trainer.should_stop or (
+    stops = trainer.should_stop and trainer.fit_loop._can_stop_early    # not before min_epochs
+    if loop._should_accumulate() or loop._is_training_done or stops or (
             not chances.is_due()) or not (save := lightning_files.saver(trainer)):
         return
     _of(trainer).saves_on_request = True

@@ -1,7 +1,6 @@
 """Chooses the file of a save on request, so that a resumed Lightning program finds it."""
 from __future__ import annotations
 
-import fnmatch
 import os
 from collections.abc import Sequence
 from typing import Any, Callable
@@ -9,12 +8,18 @@ from typing import Any, Callable
 from . import chances
 
 
+def _matches(path: str, pattern: str) -> bool:
+    from ..folder import resume
+    names, wanted = path.split("/"), pattern.split("/")
+    return len(names) == len(wanted) and all(map(resume.matches, names, wanted))
+
+
 def _matching(path: str, pattern: str) -> str:
     """Returns that path, or a similar one that the pattern of resume_args matches."""
-    if fnmatch.fnmatchcase(path, pattern):
+    if _matches(path, pattern):
         return path
     folder, name = os.path.split(pattern)
-    if fnmatch.fnmatchcase(os.path.dirname(path), folder):
+    if _matches(os.path.dirname(path), folder):
         folder = os.path.dirname(path)
     return os.path.join(folder, name).replace("*", "last")
 
@@ -51,7 +56,7 @@ def saver(trainer: Any) -> Callable[[], None] | None:
     if last:
         path = last.last_model_path or last.format_checkpoint_name({}, last.CHECKPOINT_NAME_LAST)
     pattern = _pattern(chances.spec().get("resume_args") or ())
-    if last and (not pattern or fnmatch.fnmatchcase(_real(path), pattern)):
+    if last and (not pattern or _matches(_real(path), pattern)):
         return lambda: _save_as(trainer, path, last)
     if "*" in pattern or (pattern and not any(each.monitor for each in callbacks)):
         return lambda: _save_as(trainer, _matching(_real(path), pattern))

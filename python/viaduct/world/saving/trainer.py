@@ -5,6 +5,7 @@ import contextlib
 from typing import Any, Callable
 
 from ... import patches
+from .. import channel
 from . import batches, chances
 
 Original = Callable[..., Any]
@@ -71,6 +72,10 @@ class _Loop:
             except TypeError:
                 length = 0
             batches.begin(args.train_batch_size, args.gradient_accumulation_steps, length)
+        if args.ignore_data_skip and not float(state.epoch or 0).is_integer():
+            channel.notice("epoch_begins_again", (
+                f"the Trainer resumes after step {state.global_step} with ignore_data_skip. Unless "
+                "the program restores its place in the data, it repeats the first batches"))
         self._offer.enter_context(chances.offered(_obstacle_to_saves(args, state)))
 
     def event(self, original: Original, handler: Any, event: str, args: Any, state: Any,
