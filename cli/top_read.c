@@ -50,7 +50,7 @@ static void take_wait(const json_t *site, char *out, size_t size)
     if (json_is_true(json_object_get(site, "away")))
         snprintf(out, size, isnan(left) ? "away" : "away, awaited for %.0f s more", left);
     else if (number(site, "awaited_rank") >= 0)
-        snprintf(out, size, "others wait for rank %u", count_of(site, "awaited_rank"));
+        snprintf(out, size, "rank %u is awaited", count_of(site, "awaited_rank"));
     else if (json_is_true(json_object_get(site, "awaited")))
         snprintf(out, size, "awaited");
     else if (json_is_false(json_object_get(site, "takes_part")))

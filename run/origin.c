@@ -135,10 +135,15 @@ int origin_check_spec(const struct origin *o, const struct job_spec *spec, bool 
     return 0;
 }
 
-static int check_torchrun(const struct origin *o, const struct job_spec *spec, struct err *err)
+static bool is_of_torchrun(const struct origin *o)
 {
     const char *text = o->manifest.meta.spec_yaml; /* resolved, so the line has this form */
-    if (!text || spec->torchrun == (strstr(text, "\nparallel: torchrun\n") != NULL))
+    return text && strstr(text, "\nparallel: torchrun\n");
+}
+
+static int check_torchrun(const struct origin *o, const struct job_spec *spec, struct err *err)
+{
+    if (!o->manifest.meta.spec_yaml || spec->torchrun == is_of_torchrun(o))
         return 0;
     return err_set(
         err, ERR_USAGE,
@@ -181,10 +186,10 @@ int origin_give_weights(const struct origin *o, const char *run_dir, struct err 
              steps);
     snprintf(path, sizeof path, "%s/" CKPT_FROM_RECORD, run_dir);
     TRY(fs_publish_file(&fs_real, path, text, strlen(text), err));
-    fprintf(stderr,
-            "viaduct run: a new run from the weights of %s (step %llu); its steps, optimizer and "
-            "schedule begin anew\n",
-            name_of(o), steps);
+    fprintf(stderr, "viaduct run: a new run from the weights of %s (step %llu); %s\n", name_of(o),
+            steps,
+            is_of_torchrun(o) ? "the program resumes from that save"
+                              : "its steps, optimizer and schedule begin anew");
     return 0;
 }
 

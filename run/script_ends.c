@@ -75,8 +75,8 @@ static void print_end(const char *run_dir, const struct script_end *e, FILE *out
     snprintf(path, sizeof path, "%s/log/worker-%s-%u.out", run_dir, e->site, e->rank);
     if (e->when == SCRIPT_LATE)
         fprintf(out,
-                "worker %s/%u was stopped, because it still ran when worker.grace was over; if the "
-                "code after the training loop needs longer, increase worker.grace\n",
+                "worker %s/%u was stopped, because it still ran when worker.grace was over; if a "
+                "save or the code after the training loop needs longer, increase worker.grace\n",
                 e->site, e->rank);
     else if (e->signo < 0)
         fprintf(out,

@@ -42,7 +42,7 @@ def test_an_awaited_rank_is_named_and_is_no_fault(workspace, how, ranks, late, s
     world.wait_for(lambda: "in stand_still" in world.output(site, index))
     world.wait_for(lambda: awaited() == [late])
     assert f"waiting for rank {late} (site {site})" in harness.viaduct("status", world.dir).stdout
-    assert f"others wait for rank {late}" in harness.viaduct("top", world.dir, "--once").stdout
+    assert f"rank {late} is awaited" in harness.viaduct("top", world.dir, "--once").stdout
     os.close(os.open(gate, os.O_WRONLY | os.O_NONBLOCK))    # fails unless the rank still waits
     assert not world.ends(run)["restarts"] and not world.notices()
     assert "stand_still" not in world.terminal()

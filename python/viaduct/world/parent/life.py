@@ -112,6 +112,7 @@ class Parent:
         self._calls: Calls | None = None
         self._wish, self._last_error = END_NEVER, LastError()
         self._first_step_s, self._fingerprint = 0.0, finished.fingerprint(argv)
+        self._last_step = 0, 0.0        # and when it was seen; the wait for a dead rank is no work
         self._had_finished = False      # in an earlier start
         self._outcomes: queue.SimpleQueue[Exception] = queue.SimpleQueue()
         self._link_over, self._all_restored = threading.Event(), threading.Event()
@@ -165,7 +166,8 @@ class Parent:
     def _now(self) -> Past:
         if not self._began:
             return self._first
-        duration_s = time.monotonic() - (self._first_step_s or self._began)
+        duration_s = (self._last_step[1] - self._first_step_s if self._first_step_s
+                      else time.monotonic() - self._began)
         return Past(self._first.starts, self._requests.counts[channel.STEPS],
                     self._first.first_step, int(1000 * duration_s), *self._batch())
 
@@ -239,8 +241,10 @@ class Parent:
             self._is_restarting = True
 
     def _report_first_step(self) -> None:
-        if self._began and not self._first_step_s and self._member.state().has_work:
-            self._first_step_s = time.monotonic() - ROUND_S / 2
+        if self._began and (state := self._member.state()).has_work and (
+                state.steps > self._last_step[0]):
+            self._last_step = state.steps, time.monotonic()
+            self._first_step_s = self._first_step_s or self._last_step[1] - ROUND_S / 2
         if self._is_restarting and self._requests.counts[channel.STEPS] > self._first.step:
             self._is_restarting = False
             self._link.value(TRAINS_AGAIN, 1, 0)
