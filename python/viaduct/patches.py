@@ -160,6 +160,8 @@ PATCHES: dict[str, Patch] = {
     **dict.fromkeys(("signal:signal", "signal:getsignal", "sys:exit"), Patch(
         "sees whether a handler's save is whole, and the rank's exit code",
         "world/test_stops.py::test_which_save_of_a_handler_counts")),
+    **dict.fromkeys(("builtins:exit", "builtins:quit"), Patch(
+        "likewise", "world/test_stops.py::test_a_script_hides_no_death_of_its_rank")),
     "torch.utils.data._utils.signal_handling:_set_worker_signal_handlers": Patch(
         "a loader process outlasts a signal to all processes", _OF_FRAMEWORKS),
     **dict.fromkeys(("transformers.training_args:TrainingArguments.__post_init__",

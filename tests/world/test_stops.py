@@ -107,7 +107,7 @@ def test_a_handler_can_print_into_a_pipe(workspace):
 
 @pytest.mark.parametrize("code, cause", [
     ("1 / 0", "ZeroDivisionError"), *(pytest.param(*each, marks=pytest.mark.full) for each in [
-        ("sys.exit(3)", "code 3"), ("os._exit(4)", "code 4"),
+        ("sys.exit(3)", "code 3"), ("os._exit(4)", "code 4"), ("exit(5)", "code 5"),
         ("from viaduct.world.entry import start; start.attach(); os.kill(os.getpid(), 9)",
          "code 137")])])
 def test_a_script_hides_no_death_of_its_rank(workspace, code, cause):

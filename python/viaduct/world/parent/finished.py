@@ -12,14 +12,18 @@ from pathlib import Path
 
 from ..folder import names
 
-TEXT = "the program has already run to its end, so this start only completes the run"
+FILE_BYTES_MAX = 1 << 22    # a larger file is data
+TEXT = ("the program has already run to its end, so this start only completes the run. To start "
+        "it again, resume with other worker.args")
 
 
 def fingerprint(argv: Sequence[str]) -> int:
     """Hashes the spec, the command, and the scripts and settings that the command names."""
     digest = hashlib.sha256(ascii(argv).encode())
-    named = filter(names.is_source, (word.rpartition("=")[2] for word in argv))
+    named = [word.rpartition("=")[2] for word in argv
+             if names.is_source(word) or word.endswith(".json")]
     for path in Path(os.environ["VIADUCT_RUN"], "spec.yaml"), *map(Path, named):
         with contextlib.suppress(OSError):
-            digest.update(path.read_bytes() if path.is_file() else b"")
+            if path.is_file() and path.stat().st_size <= FILE_BYTES_MAX:
+                digest.update(path.read_bytes())
     return int.from_bytes(digest.digest()[:6], "little")    # a label's numbers fit a double

@@ -56,8 +56,10 @@ class Member:
     def note_end(self, code: int) -> int:
         """Takes the program's exit code. Returns the rank's own, if a script has hidden that."""
         own = self.words
-        is_hidden = not (code or own[words.HANDLER]) and self._program.has_hidden_end(
-            own[words.RANK_PID])
+        # A script may tolerate the failure of what follows its training.
+        has_trained = self._counts[channel.STEPPING_PID] in (0, own[words.RANK_PID])
+        is_hidden = has_trained and not (code or own[words.HANDLER]) and (
+            self._program.has_hidden_end(own[words.RANK_PID]))
         self.code = own[words.RANK_CODE] if is_hidden else code
         return self.code
 

@@ -78,14 +78,17 @@ def fit(samples: int, given: int, obstacle: str = "") -> int:
     return count
 
 
-def begin(samples: int, accumulation: int, epoch_batches: int) -> None:
-    """Notes how a loop is about to train, and checks that against the earlier starts."""
+def begin(samples: int, accumulation: int, epoch_batches: int, was_fitted: bool = False) -> None:
+    """Notes how a loop is about to train, and checks that against the earlier starts.
+
+    was_fitted: fit() has chosen this accumulation, perhaps before an earlier training.
+    """
     before, own = known(), words.own()
     now = Batch(world_size(), samples * accumulation, -(-epoch_batches // accumulation),
                 accumulation)
     old, new = (each.ranks * each.rank_samples for each in (before, now))
     # The program does not adapt by itself, so this training's numbers fit only by chance.
-    is_unknown = any(_was_fitted) and not _was_fitted[-1]
+    is_unknown = any(_was_fitted) and not (_was_fitted[-1] or was_fitted)
     _was_fitted.append(False)
     if is_unknown and now.ranks != before.ranks:
         reason = "a further training begins, whose batch with all ranks is not known"

@@ -33,11 +33,11 @@ def _note(code: int) -> None:
             words.own()[RANK_PID], words.own()[RANK_CODE] = os.getpid(), code & 255
 
 
-def _exit(original: Original, status: object = None) -> None:
+def _exit(original: Original, code: object = None) -> None:
     if threading.current_thread() is threading.main_thread():
         with contextlib.suppress(FileNotFoundError):
-            _asked[:] = status if isinstance(status, int) else status is not None, channel.steps()
-    original(status)
+            _asked[:] = code if isinstance(code, int) else code is not None, channel.steps()
+    original(code)
 
 
 def _exit_at_once(original: Original, status: int) -> None:
@@ -53,5 +53,6 @@ def _at_exit() -> None:
 
 def install() -> None:
     atexit.register(_at_exit)
-    patches.wrap("sys:exit", _exit)
+    for name in "sys:exit", "builtins:exit", "builtins:quit":
+        patches.wrap(name, _exit, optional=True)
     patches.wrap("os:_exit", _exit_at_once)

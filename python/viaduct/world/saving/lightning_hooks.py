@@ -4,6 +4,7 @@ A program that saves only between epochs may rely on what that hook sets.
 """
 from __future__ import annotations
 
+import contextlib
 import itertools
 from typing import Any
 
@@ -14,17 +15,22 @@ HOOK = "on_train_epoch_start"
 
 def _needs_call(callback: Any) -> bool:
     """Lightning's own callbacks resume by themselves, except one. So do those with a state."""
+    if HOOK in vars(callback):      # a LambdaCallback
+        return True
     owner = next(kind for kind in type(callback).__mro__ if HOOK in vars(kind))
     return owner.__name__ == "GradientAccumulationScheduler" or not (
         owner.__module__.startswith(("lightning.", "pytorch_lightning.")) or callback.state_dict())
 
 
-def _saved_state(trainer: Any) -> list[object]:
+def _saved_state(trainer: Any) -> list[str]:
+    """Returns checksums, because a write through `.data` leaves no other trace."""
     module = trainer.lightning_module
-    return [*((id(each), each._version) for each in itertools.chain(module.parameters(),
-                                                                    module.buffers())
-              if not each.is_inference()),
-            *(str(group.get("lr")) for each in trainer.optimizers for group in each.param_groups)]
+    found = [repr(value) for each in trainer.optimizers for group in each.param_groups
+             for key, value in group.items() if key != "params"]
+    for each in itertools.chain(module.parameters(), module.buffers()):
+        with contextlib.suppress(RuntimeError):     # not every kind of tensor has a sum
+            found.append(repr(getattr(each, "_local_tensor", each).detach().sum().item()))
+    return found
 
 
 def begin_epoch_again(trainer: Any) -> None:

@@ -10,6 +10,8 @@ from . import batches, chances
 
 Original = Callable[..., Any]
 
+_fitted: list[tuple[Any, int]] = []     # arguments, with the accumulation that Viaduct gave them
+
 
 def _spans_world(args: Any) -> bool:
     return bool(args.world_size == batches.world_size())
@@ -28,8 +30,11 @@ def _obstacle_to_other_ranks(args: Any) -> str:
 
 def _fit(args: Any) -> None:
     if _spans_world(args) and not _splits_batches(args):
-        args.gradient_accumulation_steps = batches.fit(
-            args.train_batch_size, args.gradient_accumulation_steps, _obstacle_to_other_ranks(args))
+        given = args.gradient_accumulation_steps
+        count = batches.fit(args.train_batch_size, given, _obstacle_to_other_ranks(args))
+        if count != given:
+            args.gradient_accumulation_steps = count
+            _fitted.append((args, count))
 
 
 def _made_arguments(original: Original, args: Any) -> None:
@@ -71,7 +76,9 @@ class _Loop:
                 length = len(loader)
             except TypeError:
                 length = 0
-            batches.begin(args.train_batch_size, args.gradient_accumulation_steps, length)
+            count = args.gradient_accumulation_steps
+            batches.begin(args.train_batch_size, count, length,
+                          any(each is args and its == count for each, its in _fitted))
         if args.ignore_data_skip and not float(state.epoch or 0).is_integer():
             channel.notice("epoch_begins_again", (
                 f"the Trainer resumes after step {state.global_step} with ignore_data_skip. Unless "
