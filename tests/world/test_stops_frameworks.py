@@ -13,6 +13,7 @@ from world.runs import World, torchrun
 SCRIPT = Path(__file__).with_name("scripts") / "framework.py"
 MODULES = {"trainer": "transformers.trainer", "lightning": "lightning"}
 KINDS = pytest.mark.parametrize("kind", MODULES)
+DEEPSPEED = {"DS_ACCELERATOR": "cpu", "PYTHONPATH": f"{sys.prefix}/deepspeed"}
 
 
 class Training(World):
@@ -95,17 +96,16 @@ def test_saves_by_time_change_nothing(workspace, kind):
 
 @pytest.mark.full
 def test_deepspeed_saves_and_then_waits_for_the_site(workspace):
-    environment = {"DS_ACCELERATOR": "cpu", "PYTHONPATH": f"{sys.prefix}/deepspeed"}
     world = Training(workspace, "zero2", [2], hub=True, sync={"between": {"wait": "1h"}})
-    run, joins = world.start(), [world.join(site, **environment) for site in "ab"]
+    run, joins = world.start(), [world.join(site, **DEEPSPEED) for site in "ab"]
     world.at(2)
     assert world.viaduct("drain", world.dir, "--site", "b").wait() == 0
     world.wait_for(lambda: world.notices("world_too_small"))
     assert "DeepSpeed" in world.notices("world_too_small")[0] and joins[1].wait() == 0
-    joins[1] = world.join("b", **environment)
+    joins[1] = world.join("b", **DEEPSPEED)
     world.ends(run)
     assert [each.wait() for each in joins] == [0, 0]
-    world.check(**environment)
+    world.check(**DEEPSPEED)
 
 
 SEARCH = """import time, lightning, torch
