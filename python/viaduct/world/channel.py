@@ -1,8 +1,9 @@
-"""What a program tells its parent, and asks of it. No torch; any thread may call.
+"""Carries a program's reports and requests to its parent.
 
-A request is one line of JSON on a connection of its own, so threads and forks need no lock. The
-counts are words of a file that both processes map, so they cost no system call, and outlast a kill.
-Without a parent, notices go to stderr and the counts nowhere.
+It imports no torch, and any thread may call it. A request is one line of JSON on a connection of
+its own, so threads and forks need no lock. The counts are words of a file that both processes map,
+so they cost no system call, and outlast a kill. Without a parent, notices go to stderr and the
+counts nowhere.
 """
 from __future__ import annotations
 
@@ -28,7 +29,10 @@ _told: set[str] = set()
 
 
 class Refused(RuntimeError):
-    """The run cannot go on, or the parent's handler has raised; the text says why."""
+    """Reports that the run cannot go on, or that the parent's handler has raised.
+
+    The text says why.
+    """
 
 
 def map_counts(folder: str) -> memoryview:
@@ -68,7 +72,10 @@ def ask(name: str, /, **arguments: Any) -> Any:
 
 
 def notice(kind: str, text: str) -> None:
-    """For the terminal and the report, once per kind: 1 to 31 letters, digits and _./-"""
+    """Sends a notice to the terminal and the report, once per kind.
+
+    kind: 1 to 31 letters, digits and _./-
+    """
     if kind in _told:
         return
     _told.add(kind)
@@ -86,7 +93,7 @@ def fail(text: str) -> NoReturn:
 
 
 def stepped() -> None:
-    """The program has made one more step."""
+    """Counts one more step of the program, and records its times."""
     with _counting:
         step_times.link_clock.note(_counts()[TIMES:], steps() + 1)
         _counts()[STEPPING_PID] = os.getpid()
@@ -99,10 +106,13 @@ def is_stepping() -> bool:
 
 
 def steps() -> int:
-    """The run's step: that of the copy from which this start went on, plus stepped() since."""
+    """Returns the run's step.
+
+    That is the step of the copy from which this start went on, plus the calls of stepped() since.
+    """
     return _counts()[STEPS]
 
 
 def sent(size_bytes: int) -> None:
-    """All that this rank has put on the wire in this start."""
+    """Records how many bytes this rank has put on the wire in this start."""
     _counts()[SENT_BYTES] = size_bytes

@@ -33,7 +33,7 @@ STORE_LIMIT = timedelta(minutes=5)      # TCPStore's default
 
 
 def _attach(place: Place) -> None:
-    """What else a rank does, once."""
+    """Attaches the checks, the folder and the hooks for gradients to this rank, once."""
     start.attach()
     from .equal import attach as equal
     from .folder import attach as folder
@@ -47,7 +47,10 @@ def _attach(place: Place) -> None:
 
 
 def _is_at_rank_0(place: Place, host: str | None, port: int, size: int | None) -> bool:
-    """Whether the program means a store there. MASTER_ADDR is often loopback, which says little."""
+    """Returns whether the program means a store at rank 0.
+
+    MASTER_ADDR is often loopback, which says little.
+    """
     if port == place.store_port:
         return True
     if size is not None and size > 0:
@@ -57,7 +60,10 @@ def _is_at_rank_0(place: Place, host: str | None, port: int, size: int | None) -
 
 
 def _is_master_address(host: str | None, port: int) -> bool:
-    """A program may give its child the address that rank 0 has broadcast."""
+    """Returns whether host and port equal MASTER_ADDR and MASTER_PORT.
+
+    A program may give its child the address that rank 0 has broadcast.
+    """
     return (host, str(port)) == (os.environ.get("MASTER_ADDR"), os.environ.get("MASTER_PORT"))
 
 
@@ -197,13 +203,19 @@ _rank: _Rank | None = None
 
 
 def mail() -> Mail:
-    """Of a rank that has joined a world of several sites; open until its last exit handler."""
+    """Returns the Mail of a rank that has joined a world of several sites.
+
+    It stays open until the rank's last exit handler.
+    """
     assert _rank and _rank.post
     return _rank.post
 
 
 def install() -> None:
-    """In each Python process of the program, once it has imported torch."""
+    """Takes over the creation of process groups.
+
+    Each Python process of the program calls this, once it has imported torch.
+    """
     global _rank
     if _rank or not dist.is_available():
         return

@@ -1,4 +1,4 @@
-"""The checkpoint folders of a run: which one has a label, and how a new one takes its place.
+"""Finds a run's checkpoint folders by their labels, and publishes new ones.
 
 A checkpoint is made in a hidden folder and renamed when it is whole. One that it replaces stays
 until then.
@@ -26,7 +26,7 @@ def folder_name(label: Label) -> str:
 
 
 def label_of(folder: Path) -> Label | None:
-    """None unless it is a checkpoint of a script's own loop, with all its files."""
+    """Returns the label of a PyTorch program's checkpoint that has all its files, or else None."""
     try:
         label = hdf5.script_of(folder)["label"] if hdf5.present(folder) else None
         whole = label and all(type(label[key]) is int for key in ("generation", "round"))
@@ -36,7 +36,7 @@ def label_of(folder: Path) -> Label | None:
 
 
 def same(a: object, b: object) -> bool:
-    """As JSON, which has no tuples, and in which nan equals itself."""
+    """Compares two values as JSON, which has no tuples, and in which nan equals itself."""
     return json.dumps(a, sort_keys=True) == json.dumps(b, sort_keys=True)
 
 
@@ -59,7 +59,10 @@ class Directory:
         return [self.folder, *others]
 
     def labels(self) -> list[Label]:
-        """Newest first. Of the same state at several sites, this site's."""
+        """Returns the labels of the checkpoints, the newest first.
+
+        If several sites have the same state, this site's label counts.
+        """
         found: dict[tuple[int, int, int], Label] = {}
         for site in self._sites():
             for label in filter(None, map(label_of, site.glob("step-*"))):
@@ -67,7 +70,7 @@ class Directory:
         return [found[key] for key in sorted(found, reverse=True)]
 
     def is_own(self, label: Label) -> bool:
-        """Whether this site has a copy, and does not only see another site's."""
+        """Returns whether this site has a copy, and does not only see another site's."""
         return same(label_of(self.folder / folder_name(label)), label)
 
     def find(self, label: Label) -> Path:
@@ -94,8 +97,11 @@ class Directory:
         hdf5.prune(self.folder, self._keep)
 
     def tidy(self, token: str) -> None:
-        """After a kill: puts back what was about to be replaced, and removes what other starts
-        have left unfinished."""
+        """Cleans up after a kill.
+
+        It puts back what was about to be replaced, and removes what other starts have left
+        unfinished.
+        """
         for old in self.folder.glob(OLD + "step-*"):
             final = self.folder / old.name[len(OLD):]
             if final.exists():

@@ -1,6 +1,7 @@
-"""Local steps: each site trains by itself, and an outer optimizer applies the mean change.
+"""Applies the outer step of local steps.
 
-This is DiLoCo (arXiv:2311.08105). All sites make the same outer step, with Nesterov momentum.
+Each site trains by itself, and an outer optimizer applies the mean change. This is DiLoCo
+(arXiv:2311.08105). All sites make the same outer step, with Nesterov momentum.
 """
 from __future__ import annotations
 
@@ -48,8 +49,11 @@ def _wide(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def as_held(common: list[torch.Tensor], weights: list[torch.Tensor]) -> list[torch.Tensor]:
-    """Rounded as the weights were when they got these values. If that rounding counted as a site's
-    change, it would take back each mean that is less than half a step of a 16-bit weight."""
+    """Returns the common values, rounded as the weights were when they got them.
+
+    If that rounding counted as a site's change, it would take back each mean that is less than half
+    a step of a 16-bit weight.
+    """
     if common[0].element_size() <= weights[0].element_size():
         return common
     narrow, wide = ([torch.empty_like(each) for each in some] for some in (weights, common))
@@ -75,7 +79,10 @@ class Outer:
         self.settled: dict[str, dict[str, str]] = {}    # of one site: hashes after their last mean
 
     def track(self, names: Iterable[str]) -> None:
-        """Before the first step that changes these."""
+        """Begins to keep common weights and momentum for these parameters.
+
+        Call it before the first step that changes them.
+        """
         for name in names:
             if name not in self.common and name in self._parameters:
                 self.common[name] = _wide(self._parameters[name])
@@ -87,20 +94,23 @@ class Outer:
 
     @property
     def is_open(self) -> bool:
-        """Whether this site has steps that the common weights lack."""
+        """Returns whether this site has steps that the common weights lack."""
         return self.steps > 0
 
     def length(self, step: int) -> int:
-        """Of a round that begins there. Early ones are short, for early weights change quickly."""
+        """Returns how many steps a round has that begins at this step.
+
+        Early ones are short, for early weights change quickly.
+        """
         every, growth = self._settings.every, self._settings.growth
         return max(min(every, step // growth if growth else every), 1)
 
     def is_due(self, step: int) -> bool:
-        """Whether the open round ends before this step."""
+        """Returns whether the open round ends before this step."""
         return self.steps >= self.length(step - self.steps)
 
     def rates(self, steps: int, last: bool, momentum: float | None = None) -> tuple[float, float]:
-        """The learning rate and the momentum for a round of so many steps."""
+        """Returns the learning rate and the momentum for a round of so many steps."""
         lr, momentum = self._settings.lr, momentum or self._settings.momentum
         if last:
             return 1.0, 0.0
@@ -109,7 +119,10 @@ class Outer:
     @timing.part("link")
     @torch.no_grad()
     def changes(self, last: bool = False) -> dict[str, torch.Tensor]:
-        """Of this rank's elements, with the sign of a gradient. last: as in apply()."""
+        """Returns the round's change of this rank's elements, with the sign of a gradient.
+
+        last: as in apply().
+        """
         narrow = {name: torch.empty_like(local(common)) for name, common in self.common.items()
                   if not last and common.dtype != self._parameters[name].dtype}
         for change, common, weights in tensor_lists.columns(
@@ -123,14 +136,20 @@ class Outer:
             [local(self._parameters[name]) for name in others])))}
 
     def no_changes(self, names: Iterable[str]) -> dict[str, torch.Tensor]:
-        """Of those that only others have trained. In 16 bits, their mean would be rounded."""
+        """Returns zero changes for the parameters that only other sites have trained.
+
+        They have at least 32 bits, because in 16 bits their mean would be rounded.
+        """
         return {name: _wide(local(self._parameters[name])).zero_() for name in names
                 if name in self._parameters and name not in self.common}
 
     @timing.part("link")
     @torch.no_grad()
     def apply(self, mean: Mapping[str, torch.Tensor], last: bool) -> None:
-        """last: takes the plain mean, as the script may have loaded the weights that it wants."""
+        """Makes the outer step with the sites' mean change, and ends the round.
+
+        last: takes the plain mean, as the script may have loaded the weights that it wants.
+        """
         lr, momentum = self.rates(self.steps, last)
         self.track(mean)        # only other sites have trained these
         for trains in (True, False):        # a frozen one must come to rest
@@ -151,24 +170,27 @@ class Outer:
 
     @torch.no_grad()
     def adopt(self, names: Iterable[str]) -> None:
-        """These parameters were replaced by another site's."""
+        """Makes these parameters the common weights, after another site's have replaced them."""
         tensor_lists.copy((self.common[name], self._parameters[name])
                           for name in self.common.keys() & set(names))
 
     @torch.no_grad()
     def drop_steps(self) -> None:
-        """Those of the open round are merged, or another site's."""
+        """Resets the parameters to the common weights.
+
+        The steps of the open round are merged by then, or are another site's.
+        """
         tensor_lists.copy((self._parameters[name], common) for name, common in self.common.items())
 
     def state_dict(self) -> OuterState:
-        """For a seal."""
+        """Returns the outer state, for a seal."""
         return {"steps": self.steps, "common": self.common, "momentum": self._momentum,
                 "twins": sorted(self.twins), "twins_wait": self.twins_wait, "shares": self.shares,
                 "unequal": sorted(self.unequal), "settled": self.settled,
                 "trail": self.trail.dumps()}
 
     def load_state_dict(self, state: OuterState) -> None:
-        """From a seal."""
+        """Restores the outer state from a seal."""
         self.steps, self.shares = state["steps"], state.get("shares", {})
         self.unequal, self.settled = set(state.get("unequal", ())), state.get("settled", {})
         self.twins, self.twins_wait = set(state.get("twins", ())), state.get("twins_wait", False)

@@ -1,4 +1,7 @@
-"""mail.Mail through the parameter servers: client/post.h by ctypes. No torch."""
+"""Implements mail.Mail through the parameter servers.
+
+It calls client/post.h by ctypes, and imports no torch.
+"""
 from __future__ import annotations
 
 import atexit
@@ -85,7 +88,7 @@ def _config(place: Place, channel: int, told: dict[str, Any], relays: Relays) ->
 
 
 def _pointer(body: bytes | memoryview) -> tuple[object, int]:
-    """What ctypes takes as an address, and the size in bytes."""
+    """Returns what ctypes takes as an address, and the size in bytes."""
     if isinstance(body, bytes):
         return body, len(body)
     view = memoryview(body)
@@ -105,10 +108,13 @@ def _free(handle: c.c_void_p, pid: int) -> None:
 
 
 class Post:
-    """A rank's n-th Post of a channel talks to the n-th Posts of the other ranks."""
+    """Sends and receives a rank's messages on one channel.
+
+    A rank's n-th Post of a channel talks to the n-th Posts of the other ranks.
+    """
 
     def __init__(self, place: Place, channel: int) -> None:
-        """Waits for the servers, but for no other rank."""
+        """Connects to the parameter servers. It waits for them, but for no other rank."""
         told = json.loads(place.servers)
         self.sent_bytes = 0     # that have left this site
         self._place, self._lib, self._pid = place, _load(), os.getpid()
@@ -148,7 +154,10 @@ class Post:
 
     def send(self, to: Sequence[int], key: bytes, body: bytes | memoryview,
              urgent: bool = False) -> None:
-        """See Mail. A message for a rank that has gone is dropped."""
+        """Sends a message to these ranks, as Mail describes.
+
+        A message for a rank that has gone is dropped.
+        """
         _check_key(key)
         pointer, size = _pointer(body)
         limit = URGENT_BYTES_MAX if urgent else BODY_BYTES_MAX
@@ -162,7 +171,10 @@ class Post:
                 self.sent_bytes += sent
 
     def take(self, sender: int, key: bytes, timeout_s: float) -> tuple[int, bytearray] | None:
-        """See Mail. With ANYONE, the death of any rank is a loss, but its close() is not."""
+        """Returns a sender and its next message, or None after the timeout, as Mail describes.
+
+        With ANYONE, the death of any rank is a loss, but its close() is not.
+        """
         _check_key(key)
         if sender != ANYONE:
             self._relays.check(sender)
@@ -181,13 +193,16 @@ class Post:
                 return None
 
     def close(self) -> None:
-        """Returns when the servers hold all that was sent. After a loss, the receivers raise."""
+        """Closes the connections, and returns when the servers hold all that was sent.
+
+        After a loss, the receivers raise.
+        """
         if os.getpid() == self._pid:
             self._finish("close")
         _open.discard(self)
 
     def disown(self) -> None:
-        """In a forked child, whose sockets would hide the death of the rank."""
+        """Closes the sockets in a forked child, where they would hide the death of the rank."""
         self._lib["disown"](self._handle)
 
 

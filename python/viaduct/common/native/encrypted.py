@@ -1,4 +1,7 @@
-"""Encrypted files through libviaduct, which drives age and finds the keys. No torch."""
+"""Reads and writes encrypted files through libviaduct, which drives age and finds the keys.
+
+No torch.
+"""
 from __future__ import annotations
 
 import ctypes as c
@@ -47,7 +50,7 @@ def _address(data: bytes | bytearray | memoryview) -> Any:
 
 
 def suffix_in(folder: Path) -> str:
-    """Of new files in that folder."""
+    """Returns the suffix of new files in that folder, which is empty without encryption."""
     return SUFFIX if _call("wanted", os.fsencode(folder)) else ""
 
 
@@ -57,7 +60,7 @@ def tag(plain_sha256: str, stored_sha256: str) -> str:
 
 
 def stored_names(folder: Path | str, files: Sequence[tuple[str, str]]) -> list[str]:
-    """The names under which a checkpoint has these files, each given by name and SHA-256."""
+    """Returns the names under which a checkpoint has these files, given by name and SHA-256."""
     there = set(os.listdir(folder))
     found = filter(None, (re.fullmatch("(.+)" + TAG, name) for name in sorted(there)))
     tagged = {(match[1], match[2]): match[0] for match in found if match[1] not in there}
@@ -66,7 +69,10 @@ def stored_names(folder: Path | str, files: Sequence[tuple[str, str]]) -> list[s
 
 def write(out: BinaryIO, path: Path,
           chunks: Callable[[], Iterable[bytes | bytearray | memoryview]]) -> None:
-    """Tries again if a scheduler's signal to all processes has ended age."""
+    """Encrypts the chunks into `out`.
+
+    It tries again if a scheduler's signal to all processes has ended age.
+    """
     for left in reversed(range(ATTEMPTS)):
         try:
             return _write(out.fileno(), path, chunks())
@@ -88,7 +94,7 @@ def _write(fileno: int, path: Path, chunks: Iterable[bytes | bytearray | memoryv
 
 
 class Reader:
-    """Ascending offsets are fastest."""
+    """Reads parts of an encrypted file. Ascending offsets are fastest."""
 
     def __init__(self, path: Path | str) -> None:
         self._handle, self._lock, size = c.c_void_p(), threading.Lock(), c.c_uint64()

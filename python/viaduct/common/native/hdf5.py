@@ -1,7 +1,7 @@
-"""Checkpoint folders through libviaduct: the model in HDF5, and a manifest over all files.
+"""Reads and writes checkpoint folders through libviaduct.
 
-Elements of fp32, bf16 and fp16 tensors pass as fp32, those of other types as they are (`widened`).
-Any thread may call. No torch.
+A folder has the model in HDF5, and a manifest over all files. Elements of fp32, bf16 and fp16
+tensors pass as fp32, those of other types as they are (`widened`). Any thread may call. No torch.
 """
 from __future__ import annotations
 
@@ -33,7 +33,10 @@ _hdf5 = threading.RLock()       # not every build of HDF5 is thread-safe
 
 
 class Entry(NamedTuple):
-    """A name of the model's state_dict. alias: the earlier name that has the same elements."""
+    """Describes a tensor of the model's state_dict.
+
+    alias: the earlier name that has the same elements.
+    """
 
     name: str
     shape: tuple[int, ...]
@@ -43,7 +46,7 @@ class Entry(NamedTuple):
 
 
 class Member(NamedTuple):
-    """A part or a file that one of several writers has hashed."""
+    """Describes a part or a file that one of several writers has hashed."""
 
     name: str | int     # a part's index
     size_bytes: int
@@ -51,7 +54,7 @@ class Member(NamedTuple):
 
 
 class Share(NamedTuple):
-    """A stage of one of several writers; see enum ckpt_stage. members: of all, to publish."""
+    """Names a stage of one of several writers; see enum ckpt_stage. members: of all, to publish."""
 
     stage: str
     writer: int
@@ -124,12 +127,12 @@ def _manifest(folder: Folder) -> Any:
 
 
 def widened(dtype: str) -> bool:
-    """Whether elements of this type pass as fp32, which holds them exactly."""
+    """Returns whether elements of this type pass as fp32, which holds them exactly."""
     return dtype in DTYPES[:3]
 
 
 def checksum(address: int, size_bytes: int, seed: int) -> int:
-    """XXH3, which is about as fast as memory."""
+    """Hashes the bytes at an address with XXH3, which is about as fast as memory."""
     return int(_library().viaduct_ckpt_checksum(address, size_bytes, seed))
 
 
@@ -165,7 +168,7 @@ def _site_index() -> int:
 
 
 def _table(members: Sequence[Member], file_count: int) -> c.Array[_Member]:
-    """As ckpt_share.member."""
+    """Returns the members as the C array ckpt_share.member."""
     table, at = (_Member * (_MAX_PARTS + file_count))(), itertools.count(_MAX_PARTS)
     for name, size_bytes, sha256 in members:
         row = table[name if isinstance(name, int) else next(at)]
@@ -235,7 +238,10 @@ def adopt(folder: Folder, manifest: bytes) -> None:
 
 
 def _remove_other_parts(folder: Folder) -> None:
-    """Those of a checkpoint that was withdrawn, or of a writer that was killed."""
+    """Deletes the parts that the manifest does not name.
+
+    They are those of a checkpoint that was withdrawn, or of a writer that was killed.
+    """
     wanted = set(all_files(folder))
     for path in Path(folder).glob("part-*"):
         if path.name not in wanted:
@@ -254,7 +260,7 @@ def prune(site_folder: Folder, keep: int) -> None:
 
 # ---- reading ----
 def script_of(folder: Folder) -> Any:
-    """What `write` got as meta["script"]."""
+    """Returns what `write` got as meta["script"]."""
     try:
         script = json.loads(_manifest(folder)["meta"]["script"])
     except (ValueError, RecursionError):
@@ -265,7 +271,7 @@ def script_of(folder: Folder) -> Any:
 
 
 def files_of(folder: Folder) -> list[str]:
-    """What `write` got as `files`, sorted, under the names that they have now."""
+    """Returns what `write` got as `files`, sorted, under the names that they have now."""
     return stored_names(folder, [(f["name"], f["sha256"]) for f in _manifest(folder)["files"]])
 
 
@@ -275,7 +281,7 @@ def members_of(folder: Folder) -> list[Member]:
 
 
 def all_files(folder: Folder) -> list[str]:
-    """Every file of the checkpoint, the manifest last."""
+    """Lists every file of the checkpoint, the manifest last."""
     manifest = _manifest(folder)
     stem = "part-{generation:04}-{step:08}".format(**manifest["meta"])
     files = [(f"{stem}-{p['index']:02}-{p['sha256'][:16]}.h5", p["sha256"])
@@ -291,7 +297,7 @@ def verify(folder: Folder) -> None:
 
 
 def present(folder: Folder) -> bool:
-    """Whether the folder has a manifest, and all its files in their sizes."""
+    """Returns whether the folder has a manifest, and all its files in their sizes."""
     try:
         with _opened(folder) as handle:
             _call("verify", handle, False)
@@ -307,7 +313,7 @@ def _entry(tensor: Any, as_stored: bool) -> Entry:
 
 
 class Reader:
-    """The model of a folder that `verify` has passed. The folder may be removed meanwhile."""
+    """Reads the model of a folder that `verify` has passed. The folder may be removed meanwhile."""
 
     def __init__(self, folder: Folder) -> None:
         self._handle = c.c_void_p()

@@ -1,4 +1,4 @@
-"""One rank's link to the run: client/link.h by ctypes. No torch.
+"""Connects one rank to the run. It calls client/link.h by ctypes, and imports no torch.
 
 A round is one exchange, and version N + 1 is the sum of round N over all sites. Each rank gives and
 takes its own tensors, and never talks to the other ranks of its site. Calls release the GIL.
@@ -27,14 +27,14 @@ ENCODINGS = {"none": 0, "int8": 1, "int4": 2, "bf16": 4}        # enum encoding
 
 
 class Span(NamedTuple):
-    """A part of a box."""
+    """Locates a part of a box in memory."""
 
     address: int
     size_bytes: int
 
 
 class Totals(NamedTuple):
-    """The steps that a contribution newly commits. All ranks of a site give the same."""
+    """Describes the steps that a contribution newly commits. All ranks of a site give the same."""
 
     step: int = 0
     epoch: int = 0
@@ -50,7 +50,7 @@ class Totals(NamedTuple):
 
 
 class Stopped(Exception):
-    """The run ends, or this site's part in it. `why` is one of STOP_REASONS."""
+    """Reports that the run ends, or this site's part in it. `why` is one of STOP_REASONS."""
 
     def __init__(self, why: str = "requested") -> None:
         super().__init__(why)
@@ -125,7 +125,7 @@ def _load() -> Any:
 
 
 def copy_uncached(to: int, source: int, size_bytes: int) -> None:
-    """Between addresses, for data that nobody reads soon."""
+    """Copies bytes between addresses past the CPU's cache, for data that nobody reads soon."""
     _load().viaduct_link_copy(to, source, size_bytes)
 
 
@@ -143,7 +143,10 @@ def _text(text: str) -> bytes:
 
 
 class Link:
-    """A rank that has joined an own-loop run. wait() and give() belong to one thread."""
+    """Carries the rounds and the reports of a rank that has joined a run.
+
+    wait() and give() belong to one thread.
+    """
 
     def __init__(self, tensors: Sequence[tuple[str, int, bool]], own: range) -> None:
         """Blocks until the run has accepted this rank.
@@ -172,7 +175,7 @@ class Link:
 
     @contextmanager
     def _held(self) -> Iterator[bool]:
-        """Whether the link is open. If so, leave() does not free it meanwhile."""
+        """Yields whether the link is open. If so, leave() does not free it meanwhile."""
         if os.getpid() != self._pid:        # a forked child has none of its threads
             yield False
             return
@@ -197,7 +200,7 @@ class Link:
                 raise
 
     def _tell(self, function: Callable[..., int], *arguments: object) -> None:
-        """Nobody listens after leave()."""
+        """Calls the library if the link is open, because nobody listens after leave()."""
         with self._held() as is_open:
             if is_open:
                 _checked(function, self._handle, *arguments)
@@ -210,24 +213,27 @@ class Link:
         return int(function(self._handle, tensor, *more) or 0)
 
     def outbox(self, tensor: int) -> int:
-        """Address of what the rank gives of an own tensor, until leave()."""
+        """Returns the address of what the rank gives of an own tensor, valid until leave()."""
         return self._of_tensor(self._lib.viaduct_link_outbox, tensor)
 
     def inbox(self, tensor: int) -> int:
-        """Address of its sum, until leave(). Elements beyond received() are stale."""
+        """Returns the address of an own tensor's sum, valid until leave().
+
+        Elements beyond received() are stale.
+        """
         return self._of_tensor(self._lib.viaduct_link_inbox, tensor)
 
     def codebox(self, tensor: int) -> Span:
-        """For the bytes of encoding_write, if the caller encodes it. Empty without a codec.
+        """Returns the room for a tensor's bytes of encoding_write, if the caller encodes it.
 
-        The codes of own tensors follow each other without gaps.
+        It is empty without a codec. The codes of own tensors follow each other without gaps.
         """
         size_bytes = c.c_uint64()
         address = self._of_tensor(self._lib.viaduct_link_codebox, tensor, size_bytes)
         return Span(address, size_bytes.value)
 
     def pages(self, box: str, tensors: range) -> Span:
-        """The whole pages of "outbox", "inbox" or "codebox" that hold these own tensors."""
+        """Returns the whole pages of "outbox", "inbox" or "codebox" that hold these own tensors."""
         if not tensors:
             return Span(0, 0)
         first, last = (self.codebox(tensor) if box == "codebox"
@@ -237,7 +243,7 @@ class Link:
         return Span(begin, end + -end % mmap.PAGESIZE - begin if end > first.address else 0)
 
     def received(self, tensor: int) -> int:
-        """How many leading elements of an own tensor the version in the inbox has."""
+        """Returns how many leading elements of an own tensor the version in the inbox has."""
         return self._of_tensor(self._lib.viaduct_link_received, tensor)
 
     def wait(self, at_least: int) -> int:
@@ -263,18 +269,20 @@ class Link:
                    _Totals(**totals._asdict()), raw)
 
     def hold_from(self, tensor: int) -> None:
-        """Before give() and after it: own tensors from this one on are not written yet.
+        """Tells the link that the own tensors from this one on are not written yet.
 
-        The link sends those before it meanwhile. The last call names the end of `own`.
+        The link sends those before it meanwhile. The last call names the end of `own`. Call it
+        before give() and after it.
         """
         with self._held() as is_open:
             if is_open:
                 self._lib.viaduct_link_hold_from(self._handle, tensor)
 
     def arrived_once(self) -> bytes:
-        """By own tensor, also during a wait(): 1 if the inbox got it exactly once since give().
+        """Returns a byte for each own tensor: 1 if the inbox got it exactly once since give().
 
-        If that still holds after the wait, all that was read of it meanwhile is of that version.
+        If that still holds after the wait, all that was read of it meanwhile is of that version. It
+        also works during a wait().
         """
         found = c.create_string_buffer(len(self._own))
         with self._held() as is_open:
@@ -283,7 +291,7 @@ class Link:
         return found.raw
 
     def peek(self, tensor: int) -> bytes:
-        """A copy of what the inbox has of an own tensor, also during a wait()."""
+        """Returns a copy of what the inbox has of an own tensor, also during a wait()."""
         with self._held():
             peek = functools.partial(self._of_tensor, self._lib.viaduct_link_peek, tensor)
             found = c.create_string_buffer(peek(None, 0))
@@ -302,7 +310,10 @@ class Link:
         return None
 
     def saved(self, step: int, final: bool, error: str = "", summary: str = "") -> None:
-        """Rank 0: the site's checkpoint of that step is published, or `error` says why not."""
+        """Reports that the site's checkpoint of that step is published, or `error` says why not.
+
+        Only the site's rank 0 calls it.
+        """
         self._tell(self._lib.viaduct_link_saved, step, final, _text(error), _text(summary))
 
     def finish(self) -> None:
@@ -310,11 +321,14 @@ class Link:
         self._call(self._lib.viaduct_link_finish)
 
     def value(self, name: str, value: float, step: int) -> None:
-        """For the metrics of a step, counted from 0."""
+        """Sends a value to the metrics of a step, counted from 0."""
         self._tell(self._lib.viaduct_link_value, _text(name), value, step)
 
     def notice(self, kind: str, step: int, text: str) -> None:
-        """For the user's terminal and the report. kind: 1 to 31 letters, digits and _./-"""
+        """Sends a notice to the user's terminal and the report.
+
+        kind: 1 to 31 letters, digits and _./-
+        """
         self._tell(self._lib.viaduct_link_notice, _text(kind), step, _text(text))
 
     def has_secret(self, text: str) -> bool:
@@ -339,7 +353,7 @@ class Link:
         return found
 
     def servers(self) -> str:
-        """For world.Place: how a process on this node reaches the present parameter servers.
+        """Returns how a process on this node reaches the present parameter servers, for Place.
 
         Call it when the sites of a start are known. It waits for servers that are starting.
         """
@@ -356,19 +370,19 @@ class Link:
                            "node_key": os.environ.get("VIADUCT_NODE_FILES", "")})
 
     def sent(self, size_bytes: int) -> None:
-        """All that this rank's Posts have sent to other sites so far, for the run's count."""
+        """Tells the run how many bytes this rank's Posts have sent to other sites so far."""
         with self._held() as is_open:
             if is_open:
                 self._lib.viaduct_link_sent(self._handle, size_bytes)
 
     def times(self, step: int, times: Times) -> None:
-        """Of one step, counted from 1."""
+        """Reports the times of one step, counted from 1."""
         with self._held() as is_open:
             if is_open:
                 self._lib.viaduct_link_times(self._handle, step, *times)
 
     def progress(self) -> None:
-        """The script gets on, although no round ends."""
+        """Tells the run that the script gets on, although no round ends."""
         with self._held() as is_open:
             if is_open:
                 self._lib.viaduct_link_progress(self._handle)

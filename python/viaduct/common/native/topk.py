@@ -1,4 +1,7 @@
-"""The codec `top-k` of base/topk.h, for tensors. A code is a fp32 tensor too, as the link's are."""
+"""Applies the codec `top-k` of base/topk.h to tensors.
+
+A code is a fp32 tensor too, as the link's are.
+"""
 from __future__ import annotations
 
 import torch
@@ -12,18 +15,21 @@ def _address(tensor: torch.Tensor) -> int:
 
 
 def words(elements: int, density: float) -> int:
-    """Of a code, 32 bits each."""
+    """Returns the length of a code, in words of 32 bits."""
     return int(_load().viaduct_link_code_words(elements, density))
 
 
 def encode(values: torch.Tensor, density: float, code: torch.Tensor) -> None:
-    """Replaces `values` by what the code decodes to."""
+    """Encodes `values` into `code`, and replaces them by what the code decodes to."""
     assert code.numel() == words(values.numel(), density)
     _load().viaduct_link_encode(_address(values), values.numel(), density, _address(code))
 
 
 def add_decoded(code: torch.Tensor, density: float, factor: float, total: torch.Tensor) -> None:
-    """Raises ValueError for a code that does not fit `total`, which may then have a part of it."""
+    """Adds the values of a code, times `factor`, to `total`.
+
+    Raises ValueError for a code that does not fit `total`, which may then have a part of it.
+    """
     _decode(code, density, factor, _address(total), total.numel())
 
 

@@ -1,4 +1,4 @@
-"""A rank's two seals: files in shared memory that outlive the process.
+"""Keeps a rank's two seals: files in shared memory that outlive the process.
 
 A file has a mark, the tensors, and the header. The mark is cleared first and set last, and has the
 header's checksum, so a seal that a kill has torn does not count.
@@ -67,7 +67,10 @@ class Written(NamedTuple):
 
 
 class Slot:
-    """The writer's mapping. It stays, because new pages cost more than the copy."""
+    """Maps the file of one seal for its writer.
+
+    The mapping stays, because new pages cost more than the copy.
+    """
 
     def __init__(self, path: str) -> None:
         self.path, self.readers = path, 0
@@ -99,7 +102,10 @@ class Slot:
         return SealFile(self.path, self._file.fileno() if self._file else None)
 
     def undelete(self) -> None:
-        """Linux cannot link a deleted file, so this copies it. Without room it stays deleted."""
+        """Brings back the slot's file if it was deleted.
+
+        Linux cannot link a deleted file, so this copies it. Without room it stays deleted.
+        """
         if self._file is None or not self.is_deleted:
             return
         old = self._file.fileno()
@@ -123,14 +129,14 @@ class Slot:
         self._file = new
 
     def leave_file(self) -> None:
-        """To its readers."""
+        """Leaves the present file to its readers, so that the next seal gets a new one."""
         self.left, self._file, self.is_held = self._file, None, False
         self.close()
         with contextlib.suppress(FileNotFoundError):
             os.unlink(self.path)
 
     def reserve(self, size_bytes: int, gpu: torch.device | None) -> None:
-        """gpu: one that will copy into the slot."""
+        """Maps room for a seal of this size, and pins it if `gpu` will copy into the slot."""
         # To pin the slot again takes far longer than a seal, so it gets more room to grow.
         self._map(size_bytes, SPARE_BYTES + (size_bytes // 256 if gpu else 0))
         if gpu and not self._pinned:
@@ -188,7 +194,10 @@ class Slot:
 
 
 def _close_in_child() -> None:
-    """A loader's forked process would keep the memory of a deleted seal in use."""
+    """Closes all slots in a forked child.
+
+    A loader's forked process would keep the memory of a deleted seal in use.
+    """
     for slot in _slots:
         slot.close_in_child()
 
@@ -203,7 +212,10 @@ os.register_at_fork(after_in_child=_close_in_child)
 
 
 def _watch(reference: weakref.ref[Seals]) -> None:
-    """For long steps and waits. It acts one look later, when the deletion is over."""
+    """Writes deleted seals again, also during long steps and waits.
+
+    It acts one look later, when the deletion is over.
+    """
     seen = False
     while seals := reference():
         if seen:
@@ -214,7 +226,10 @@ def _watch(reference: weakref.ref[Seals]) -> None:
 
 
 class Seals:
-    """`frozen` is State.frozen. Checkpoints take from it what the seals leave out."""
+    """Writes and reads a rank's two seals.
+
+    `frozen` is State.frozen. Checkpoints take from it what the seals leave out.
+    """
 
     def __init__(self, prefix: str, site: Site, site_name: str,
                  frozen: Frozen | None = None) -> None:
@@ -269,7 +284,10 @@ class Seals:
 
     def write(self, slot: int, label: object, snapshot: Snapshot | None,
               may_add_file: bool = False) -> Written:
-        """Returns when all is copied. may_add_file: rather than wait for a checkpoint."""
+        """Writes a snapshot into a slot, and returns when all is copied.
+
+        may_add_file: begins a new file rather than wait for a checkpoint.
+        """
         items = snapshot.items if snapshot else []
         pieces, at = [], 0
         for item in items:
@@ -318,7 +336,10 @@ class Seals:
                     slot.reserve(size_bytes, None)
 
     def _has_room_for_third(self, size_bytes: int) -> bool:
-        """Never a fourth: a disk that is slower than checkpoint.every must hold the run back."""
+        """Returns whether a third file may be added.
+
+        There is never a fourth: a disk that is slower than checkpoint.every must hold the run back.
+        """
         return not any(slot.left for slot in self._slots) and size_bytes <= self.spare_bytes()
 
     def spare_bytes(self) -> int:
@@ -332,7 +353,10 @@ class Seals:
         return self._slots[slot].is_held
 
     def open(self, slot: int) -> Source:
-        """With the seals of the node's other ranks, which have their share of replicated state."""
+        """Opens a seal together with those of the node's other ranks.
+
+        They have their share of replicated state.
+        """
         site = self._site
         files = [self._file(site.rank, slot)]
         first = site.rank - site.local_rank
@@ -344,7 +368,7 @@ class Seals:
         return Source(f"the seal {files[0].path}", files, site, self._site_name)
 
     def hold(self, slot: int) -> SealFile:
-        """This rank's seal. write() leaves it alone until release()."""
+        """Returns this rank's seal, which write() then leaves alone until release()."""
         with self._free:
             file = self._file(self._site.rank, slot)
             if file.tree is None:
@@ -365,6 +389,6 @@ class Seals:
                 left.truncate(0)        # a loader's forked process may have it open too
 
     def close(self) -> None:
-        """The files stay."""
+        """Closes both slots. The files stay."""
         with self._free:
             _close(self._slots)

@@ -1,1 +1,1 @@
-"""The ranks of one site, and the sums over them."""
+"""Connects the ranks of one site, and makes the sums over them."""

@@ -1,4 +1,4 @@
-"""A site's chunks in large batches, for GPUs. No I/O.
+"""Groups a site's chunks into large batches, for GPUs. No I/O.
 
 In a turn, each owner has one batch. A window is the part of a turn that one collective moves: a
 table with a row for each owner, in which each rank touches only the elements that it holds.
@@ -18,7 +18,7 @@ PiecesOf = Callable[[int, Box], Iterable[Piece]]    # of a part of a chunk
 
 
 class Part(NamedTuple):
-    """Where a piece lies in a flat tensor."""
+    """Says where a piece lies in a flat tensor."""
 
     piece: Piece
     strides: tuple[int, ...]
@@ -34,7 +34,7 @@ class Window(NamedTuple):
 
 
 class _Slab(NamedTuple):
-    """Consecutive elements of a chunk, and their place in its batch."""
+    """Describes consecutive elements of a chunk, and their place in its batch."""
 
     chunk: int
     box: Box
@@ -47,7 +47,10 @@ def _round_up(count: int, unit: int) -> int:
 
 
 def runs(sizes: Sequence[int], most: int) -> list[range]:
-    """Indices in order, in runs of at most this size in all. A larger item is alone in its run."""
+    """Divides the indices, in order, into runs whose sizes add up to at most `most`.
+
+    A larger item is alone in its run.
+    """
     starts: list[int] = []
     load = 0
     for index, size in enumerate(sizes):
@@ -91,7 +94,10 @@ def _parts(row: list[_Slab], pieces_of: PiecesOf) -> Iterable[Part]:
 
 def windows_of(turn: Sequence[Batch | None], chunks: Sequence[Chunk], pieces_of: PiecesOf,
                rank: int) -> list[Window]:
-    """turn: by owner. All ranks get equally many windows, of the same widths."""
+    """Divides a turn, which has a batch for each owner, into windows.
+
+    All ranks get equally many windows, of the same widths.
+    """
     owners, found = [_rows(batch, chunks, TABLE_ELEMENTS // len(turn)) for batch in turn], []
     for number in range(max(map(len, owners))):
         rows = [each[number] if number < len(each) else [] for each in owners]

@@ -1,4 +1,4 @@
-"""Means and copies of tensors that all ranks of a site hold on their GPUs.
+"""Averages and copies tensors that all ranks of a site hold on their GPUs.
 
 NCCL's order of additions depends on an element's place in its message. So the messages depend only
 on the tensors: a large one goes by itself, and small ones share buckets in the order given.
@@ -18,7 +18,10 @@ LARGE_ELEMENTS, BUCKET_ELEMENTS, MESSAGE_ELEMENTS = 1 << 19, 1 << 24, 1 << 26
 
 
 def copy_all(pairs: Iterable[tuple[Tensor, Tensor]]) -> None:
-    """(target, source). PyTorch joins copies into one kernel only if all of a list are alike."""
+    """Makes the copy for each pair (target, source), in lists of like tensors.
+
+    PyTorch joins copies into one kernel only if all of a list are alike.
+    """
     kinds: dict[object, tuple[list[Tensor], list[Tensor]]] = {}
     for target, source in pairs:
         if target.device == source.device and target.is_contiguous() and source.is_contiguous():
@@ -42,7 +45,7 @@ def is_large(tensor: Tensor) -> bool:
 
 
 def _pieces(tensor: Tensor, most: int) -> Sequence[Tensor]:
-    """In whole rows, so that they depend on the shape alone."""
+    """Splits a tensor into pieces of whole rows, so that they depend on the shape alone."""
     elements = tensor.numel()
     return tensor.split(max(len(tensor) * most // elements, 1)) if elements > most else [tensor]
 
@@ -53,7 +56,10 @@ class Message(NamedTuple):
 
 
 class Means:
-    """Means in place, added up in `dtype`. One stream uses it, and calls wait() in the end."""
+    """Averages tensors in place, and adds them up in `dtype`.
+
+    One stream uses it, and calls wait() in the end.
+    """
 
     def __init__(self, device: torch.device, dtype: torch.dtype) -> None:
         self._device, self._dtype = device, dtype
@@ -61,14 +67,20 @@ class Means:
         self._open: list[Any] = []
 
     def _bucket(self, elements: int) -> Tensor:
-        """Used again, since the allocator of an older PyTorch holds back what NCCL has touched."""
+        """Returns a buffer of so many elements.
+
+        It is used again, since the allocator of an older PyTorch holds back what NCCL has touched.
+        """
         if self._room is None or self._room.numel() < elements:
             self._room = None
             self._room = torch.empty(elements, dtype=self._dtype, device=self._device)
         return self._room[:elements]
 
     def messages(self, tensor: Tensor, narrow: bool) -> list[Message]:
-        """Of a large one. narrow: its parameter has fewer bits than `dtype`. Equal on all ranks."""
+        """Divides a large tensor into messages, in the same way on all ranks.
+
+        narrow: its parameter has fewer bits than `dtype`.
+        """
         fits = (tensor.dtype, tensor.device) == (self._dtype, self._device)
         return [Message(piece, fits and piece.is_contiguous())
                 for piece in _pieces(tensor, BUCKET_ELEMENTS if narrow else MESSAGE_ELEMENTS)]
@@ -103,7 +115,7 @@ def _slots(bucket: Tensor, tensors: Sequence[Tensor]) -> list[Tensor]:
 
 
 def from_first(tensors: Sequence[Tensor], device: torch.device, rank: int) -> None:
-    """All get the bits of rank 0's."""
+    """Gives all ranks the bits of rank 0's tensors."""
     for dtype in dict.fromkeys(tensor.dtype for tensor in tensors):
         same = [piece for tensor in tensors if tensor.dtype == dtype and tensor.numel()
                 for piece in _pieces(tensor, BUCKET_ELEMENTS)]

@@ -1,4 +1,4 @@
-"""A site's tensors as chunks, who holds which elements, and who adds them up. No I/O.
+"""Divides a site's tensors into chunks, and finds who holds and who adds up each element. No I/O.
 
 Shapes here are those of real numbers: a complex tensor has a last dimension of 2, a scalar is (1,).
 """
@@ -29,7 +29,7 @@ class Chunk(NamedTuple):
 
 
 class Batch(NamedTuple):
-    """Whole chunks of one owner, in rising order, and their places in a flat tensor."""
+    """Lists whole chunks of one owner, in rising order, and their places in a flat tensor."""
 
     chunks: tuple[int, ...]
     offsets: tuple[int, ...]
@@ -37,7 +37,7 @@ class Batch(NamedTuple):
 
 
 class Piece(NamedTuple):
-    """Elements of one chunk or cell that have the same holders, and the rank that adds them up."""
+    """Names elements of one chunk or cell with the same holders, and the rank that adds them up."""
 
     tensor: str
     box: Box
@@ -47,7 +47,7 @@ class Piece(NamedTuple):
 
 
 class Round(NamedTuple):
-    """What a rank moves at once. Offsets count elements in the message between two ranks."""
+    """Lists what a rank moves at once. Offsets count elements in the message between two ranks."""
 
     held: list[tuple[Piece, int]]                   # of other owners
     owned: list[tuple[Piece, dict[int, int]]]       # with an offset for each other holder
@@ -61,7 +61,10 @@ class Route(NamedTuple):
 
 
 def split(box: Box, most: int) -> Iterator[Box]:
-    """The box in order, in whole rows of at most `most` elements; a longer row is split in turn."""
+    """Yields the box in order, in whole rows of at most `most` elements.
+
+    A longer row is split in turn.
+    """
     if math.prod(box.count) <= most:
         yield from [box] if all(box.count) else []
         return
@@ -76,7 +79,10 @@ def split(box: Box, most: int) -> Iterator[Box]:
 
 
 def _chunk_name(tensor: str, shape: Sequence[int], index: int) -> str:
-    """With the shape, so that sites with other shapes differ even in equally many elements."""
+    """Names a chunk by its tensor, that tensor's shape, and its index.
+
+    So sites with other shapes differ even if they have equally many elements.
+    """
     tail = f"[{'x'.join(map(str, shape))}]#{index}"
     name = (tensor + tail).encode()
     if len(name) > NAME_BYTES:
@@ -94,15 +100,18 @@ def chunks_of(shapes: Mapping[str, Sequence[int]]) -> list[Chunk]:
 
 
 def owners_of(weights: Sequence[int], ranks: int) -> list[int]:
-    """A rank for each chunk: rising from 0, so that all get about the same weight."""
+    """Returns a rank for each chunk, rising from 0, so that all get about the same weight."""
     total = max(sum(weights), 1)
     return [min(before * ranks // total, ranks - 1)
             for before, _ in zip(itertools.accumulate(weights, initial=0), weights)]
 
 
 def spread_owners(sizes: Sequence[int], trained: Sequence[bool], ranks: int) -> list[int]:
-    """Equal parts of what is trained, unless one rank would own much of a large frozen model: that
-    rank would hold all its sums once it thaws."""
+    """Chooses the owners of the chunks, so that each gets an equal part of what is trained.
+
+    Frozen chunks count too if one rank would own much of a large frozen model: that rank would hold
+    all its sums once it thaws.
+    """
     weights, total = [size * trains for size, trains in zip(sizes, trained)], sum(sizes)
     owners, loads = owners_of(weights, ranks), [0] * ranks
     for owner, size in zip(owners, sizes):
@@ -116,7 +125,10 @@ def spread_owners(sizes: Sequence[int], trained: Sequence[bool], ranks: int) -> 
 
 
 def cells_of(shape: Sequence[int], boxes: Iterable[tuple[int, Box]]) -> list[Cell] | None:
-    """The tensor, cut wherever a rank's box ends. None: no rank holds some of its elements."""
+    """Cuts a tensor into cells wherever a rank's box ends.
+
+    None: no rank holds some of its elements.
+    """
     if not all(shape):
         return []
     held = [(rank, box) for rank, box in boxes if all(box.count)]
@@ -135,7 +147,10 @@ def cells_of(shape: Sequence[int], boxes: Iterable[tuple[int, Box]]) -> list[Cel
 
 
 def _before_row(cells: Sequence[Any], row: int) -> int:
-    """How many of the cells begin before this row. They are sorted by their first element."""
+    """Returns how many of the cells begin before this row.
+
+    They are sorted by their first element.
+    """
     return bisect_left(cells, (((row,),),))
 
 
@@ -150,7 +165,10 @@ def chunk_pieces(index: int, chunk: Chunk, cells: Sequence[Cell], owner: int,
 
 
 def cell_pieces(cells: Iterable[tuple[str, Cell]], ranks: int, most: int) -> Iterator[Piece]:
-    """For sums that stay in the site: of a piece's holders, the least busy one adds it up."""
+    """Divides cells into pieces, for sums that stay in the site.
+
+    Of a piece's holders, the least busy one adds it up.
+    """
     load = [0] * ranks
     for name, (cell, holders) in cells:
         if len(holders) == 1:
@@ -163,7 +181,7 @@ def cell_pieces(cells: Iterable[tuple[str, Cell]], ranks: int, most: int) -> Ite
 
 
 def most_peers(groups: Iterable[Ranks]) -> int:
-    """The most other ranks with which one shares a group; at least 1."""
+    """Returns the most other ranks with which any rank shares groups, but at least 1."""
     peers: dict[int, set[int]] = {}
     for group in set(groups):
         for rank in group:
@@ -172,8 +190,11 @@ def most_peers(groups: Iterable[Ranks]) -> int:
 
 
 def route_of(pieces: Iterable[Piece], rank: int, ranks: int, most: int) -> Route:
-    """This rank's part in moving the pieces, which all ranks list alike. In a round, at most `most`
-    elements pass between a holder and an owner, and all such pairs work at once."""
+    """Plans this rank's part in moving the pieces, which all ranks list alike.
+
+    In a round, at most `most` elements pass between a holder and an owner, and all such pairs work
+    at once.
+    """
     route = Route([], [])
     free: dict[tuple[int, int], tuple[int, int]] = {}   # owner, holder: round, elements in it
     for piece in pieces:

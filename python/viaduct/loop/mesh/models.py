@@ -1,4 +1,4 @@
-"""What a model says about how it is spread over a site's ranks, and which ways are refused."""
+"""Finds how a model is spread over a site's ranks, and refuses the ways that cannot work."""
 from __future__ import annotations
 
 import math
@@ -54,7 +54,7 @@ def named(model: torch.nn.Module) -> Iterator[tuple[str, Any]]:
 
 
 def ignored_by_ddp(model: torch.nn.Module) -> list[str]:
-    """Plain parameters that the script has told DDP to leave different on each rank."""
+    """Names the plain parameters that the script has told DDP to leave different on each rank."""
     ignored = set()
     for module in model.modules():
         names = set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
@@ -64,7 +64,7 @@ def ignored_by_ddp(model: torch.nn.Module) -> list[str]:
 
 
 def peers(model: torch.nn.Module) -> list[int]:
-    """The ranks with which this one shares a DTensor's mesh or DDP's group."""
+    """Returns the ranks with which this one shares a DTensor's mesh or DDP's group."""
     meshes = {p.device_mesh for p in model.parameters() if is_distributed(p)}
     found = {rank for mesh in meshes for rank in mesh.mesh.flatten().tolist()}
     for module in model.modules():
@@ -74,13 +74,16 @@ def peers(model: torch.nn.Module) -> list[int]:
 
 
 def sparse_weights(model: torch.nn.Module) -> list[torch.Tensor]:
-    """The parameters whose gradients may be sparse."""
+    """Returns the parameters whose gradients may be sparse."""
     return [module.weight for module in model.modules()
             if isinstance(module, (torch.nn.Embedding, torch.nn.EmbeddingBag)) and module.sparse]
 
 
 def _data_ranks(tensor: DTensor, owner: torch.nn.Module | None) -> int:
-    """Over how many ranks FSDP2 averages this DTensor's gradient. Its axes are the mesh's first."""
+    """Returns over how many ranks FSDP2 averages this DTensor's gradient.
+
+    Its axes are the mesh's first.
+    """
     if owner is None:
         return 1
     hybrid = tensor.placements[0].is_replicate() and not is_a(owner, "ReplicateModule")
@@ -89,8 +92,10 @@ def _data_ranks(tensor: DTensor, owner: torch.nn.Module | None) -> int:
 
 def not_data_parallel(module: torch.nn.Module, ranks: int,
                       owner: torch.nn.Module | None = None, path: str = "") -> str:
-    """Why some of the ranks may have the same samples; empty if nothing says so. `owner` is the
-    nearest module around this one that FSDP2 manages."""
+    """Returns why some ranks may have the same samples, or an empty text if nothing says so.
+
+    `owner` is the nearest module around this one that FSDP2 manages.
+    """
     if isinstance(module, torch.nn.parallel.DistributedDataParallel):
         if module.process_group.size() != ranks:
             return f"DDP averages over {module.process_group.size()} of the {ranks} ranks"

@@ -1,4 +1,4 @@
-"""The calls that a site makes of the script's NCCL group. They order streams; the host goes on.
+"""Makes a site's calls of the script's NCCL group. They order streams; the host goes on.
 
 All but the all-to-all use the links that DDP or FSDP2 have opened, so NCCL needs no new buffers.
 """
@@ -18,14 +18,20 @@ def is_there() -> bool:
 
 @functools.cache
 def _mean_call() -> tuple[Any, Any]:
-    """A step makes it once per large tensor. So it skips the layers of Python above the group."""
+    """Returns the group's bare allreduce, and the options for a mean.
+
+    A step makes that call once per large tensor, so it skips the layers of Python above the group.
+    """
     options = dist.AllreduceOptions()
     options.reduceOp = dist.ReduceOp(dist.ReduceOp.AVG)
     return inspect.unwrap(dist.ProcessGroup.allreduce), options
 
 
 def begin_mean(flat: Tensor) -> Any:
-    """In place. A stream may use `flat` after the wait() of what this returns."""
+    """Begins to average `flat` over the site's ranks, in place.
+
+    A stream may use `flat` after the wait() of what this returns.
+    """
     call, options = _mean_call()
     return call(dist.group.WORLD, [flat], options)
 
@@ -39,7 +45,7 @@ def all_gather(table: Tensor, row: Tensor) -> None:
 
 
 def broadcast(flat: Tensor) -> None:
-    """From rank 0."""
+    """Overwrites `flat` with that of rank 0."""
     dist.broadcast(flat, 0)
 
 

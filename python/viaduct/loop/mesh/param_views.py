@@ -1,4 +1,4 @@
-"""A rank's part of one parameter, and its gradients or weights as plain tensors of real numbers."""
+"""Shows a rank's part of a parameter's gradients or weights as plain tensors of real numbers."""
 from __future__ import annotations
 
 from typing import Any
@@ -12,7 +12,7 @@ SPARSE, DENSE = -2, -1      # after a flag for each row: whether any rank gave a
 
 
 def real(tensor: torch.Tensor) -> torch.Tensor:
-    """A view with the shape that layout.py counts in."""
+    """Returns a view with the shape that layout.py counts in."""
     if tensor.is_complex():
         return torch.view_as_real(tensor)
     return tensor if tensor.dim() else tensor.unsqueeze(0)
@@ -25,7 +25,10 @@ def real_box(box: Box, pairs: bool) -> Box:
 
 
 def is_fixed(parameter: torch.Tensor) -> bool:
-    """Whether it is a frozen tensor of integers or quantized numbers, which nothing may average."""
+    """Returns whether a parameter is frozen, and holds integers or quantized numbers.
+
+    Nothing may average such a tensor.
+    """
     return not parameter.requires_grad and (
         not (parameter.is_floating_point() or parameter.is_complex())
         or parameter.dtype.itemsize == 1 or hasattr(local(parameter), "__tensor_flatten__"))
@@ -36,7 +39,10 @@ def real_dtype(tensor: torch.Tensor) -> torch.dtype:
 
 
 class Holding:
-    """Device and dtype are the parameter's at each call; its shape and placements must stay."""
+    """Describes this rank's part of one parameter.
+
+    Device and dtype are the parameter's at each call; its shape and placements must stay.
+    """
 
     def __init__(self, name: str, parameter: Any) -> None:
         self.name, self.parameter = name, parameter
@@ -52,7 +58,10 @@ class Holding:
             and value.device_mesh == self.parameter.device_mesh)
 
     def placed(self, value: Any) -> torch.Tensor:
-        """With the parameter's placements. For a partial sum, this is a collective of its mesh."""
+        """Returns the value with the parameter's placements.
+
+        For a partial sum, this is a collective of its mesh.
+        """
         if self._is_placed(value):
             return value.resolve_conj() if value.is_conj() else value
         if not self._spread:
@@ -60,11 +69,11 @@ class Holding:
         return value.redistribute(self.parameter.device_mesh, self.parameter.placements)
 
     def takes(self, value: torch.Tensor) -> bool:
-        """Whether a result can be written into it."""
+        """Returns whether a result can be written into this value."""
         return value.layout == torch.strided and self._is_placed(value) and not value.is_conj()
 
     def view(self, value: torch.Tensor) -> torch.Tensor:
-        """This rank's elements of a placed, dense value."""
+        """Returns this rank's elements of a placed, dense value."""
         mine = local(value)
         if mine.shape != self._count and (mine.numel() or all(self.box.count)):
             raise ValueError(f"this rank had {self._count} of '{self.name}' at viaduct.join, and "
@@ -72,19 +81,21 @@ class Holding:
         return real(mine)
 
     def new(self) -> torch.Tensor:
-        """Like the parameter, as its .grad must be; not initialized."""
+        """Returns an uninitialized tensor like the parameter, as its .grad must be."""
         p = self.parameter
         return torch.empty_like(p, dtype=getattr(p, "grad_dtype", None) or p.dtype)
 
 
 def to_dense(value: torch.Tensor) -> torch.Tensor:
-    """Rows that occur several times are added in at least fp32."""
+    """Makes a sparse value dense. Rows that occur several times are added in at least fp32."""
     return value.to(torch.promote_types(value.dtype, torch.float32)).coalesce().to_dense()
 
 
 def touched_rows(value: torch.Tensor | None, rows: int) -> torch.Tensor:
-    """Flags that can be added up. A touched row counts even with a gradient of zero: SparseAdam
-    moves it, and leaves the others."""
+    """Returns flags for the rows that a value touches, which can be added up.
+
+    A touched row counts even with a gradient of zero: SparseAdam moves it, and leaves the others.
+    """
     flags = torch.zeros(rows + 2, dtype=torch.float32, device="cpu")
     if value is not None:
         flags[SPARSE if value.is_sparse else DENSE] = 1
@@ -94,7 +105,7 @@ def touched_rows(value: torch.Tensor | None, rows: int) -> torch.Tensor:
 
 
 def as_given(dense: torch.Tensor, flags: torch.Tensor) -> torch.Tensor:
-    """Sparse, with all rows that any rank touched, if all values were sparse."""
+    """Makes a sum sparse again if all values were sparse, with all rows that any rank touched."""
     if flags[DENSE] or not flags[SPARSE]:
         return dense
     # A codec may have rounded a flag to zero.

@@ -1,4 +1,4 @@
-"""A rank's part in moving a set of tensors, remembered from step to step. No I/O."""
+"""Plans a rank's part in moving a set of tensors, and remembers it from step to step. No I/O."""
 from __future__ import annotations
 
 import functools
@@ -72,7 +72,7 @@ class Plans:
                 for turn in turns]
 
     def _sort_by_holders(self, names: Names) -> tuple[Names, Names, Names]:
-        """The tensors that have no replicas, those that all ranks hold whole, and the others."""
+        """Sorts tensors into those without replicas, those whole on all ranks, and the others."""
         found: tuple[list[str], ...] = [], [], []
         for name in names:
             counts = [len(holders) for _, holders in self._cells[name]]

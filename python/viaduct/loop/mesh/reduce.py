@@ -19,7 +19,10 @@ WIDE = (torch.float32, torch.float64)
 
 
 def _write(target: torch.Tensor, source: torch.Tensor | None, factor: float) -> None:
-    """One of the two has at least fp32, and the product is computed in that."""
+    """Writes source * factor into `target`, or zeros if there is no source.
+
+    One of the two has at least fp32, and the product is computed in that.
+    """
     if source is None:
         target.zero_()
     elif factor == 1:
@@ -48,7 +51,7 @@ def _take(now: Round, held: list[torch.Tensor], target: Find) -> None:
 
 
 def _add(piece: Piece, others: list[torch.Tensor], mine: torch.Tensor | None) -> torch.Tensor:
-    """The sum over the holders, in others[0]. The first two addends commute."""
+    """Returns the sum over the holders, in others[0]. The first two addends commute."""
     total, rest = others[0], others[1:]
     if mine is not None:
         rest.insert(max(piece.holders.index(piece.owner) - 1, 0), mine.to(total.device))
@@ -59,7 +62,7 @@ def _add(piece: Piece, others: list[torch.Tensor], mine: torch.Tensor | None) ->
 
 def to_owners(route: Route, wire: Collective | Shared, source: Find, target: Find,
               scale: Scale) -> None:
-    """The holders' mean of `source`, times the scale, into the owner's `target`."""
+    """Writes the holders' mean of `source`, times the scale, into the owner's `target`."""
     for piece in route.alone:
         _write(target(piece), source(piece), scale(piece))
     for now in route.rounds:
@@ -75,7 +78,7 @@ def to_owners(route: Route, wire: Collective | Shared, source: Find, target: Fin
 
 def to_holders(route: Route, wire: Collective | Shared, dtype: torch.dtype, source: Find,
                target: Find, scale: Scale) -> None:
-    """The owner's `source`, times the scale, into each holder's `target`."""
+    """Writes the owner's `source`, times the scale, into each holder's `target`."""
     for piece in route.alone:
         _write(target(piece), source(piece), scale(piece))
     for now in route.rounds:
@@ -92,7 +95,7 @@ def to_holders(route: Route, wire: Collective | Shared, dtype: torch.dtype, sour
 
 def among_holders(route: Route, wire: Collective | Shared, dtype: torch.dtype, value: Find,
                   scale: Scale) -> None:
-    """The holders' mean, times the scale, in place. Each owner is a holder."""
+    """Gives each holder the holders' mean, times the scale, in place. Each owner is a holder."""
     for piece in route.alone:
         if scale(piece) != 1:
             value(piece).mul_(scale(piece))

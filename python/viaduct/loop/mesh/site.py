@@ -1,4 +1,4 @@
-"""The ranks of one site: who they are, which have different samples, and their small messages."""
+"""Finds which ranks of a site have different samples, and carries their small messages."""
 from __future__ import annotations
 
 import atexit
@@ -32,7 +32,7 @@ _serial = itertools.count()
 
 
 def lost_peer(why: BaseException | None) -> bool:
-    """Whether this exception, or its cause, only says that another rank of the site is gone."""
+    """Returns whether this exception or its cause only says that a rank of the site is gone."""
     seen = set()
     while why is not None and id(why) not in seen:
         seen.add(id(why))
@@ -48,7 +48,7 @@ def lost_peer(why: BaseException | None) -> bool:
 
 
 def _start() -> None:
-    """torch.distributed, from torchrun's variables. NCCL connects at its first use."""
+    """Starts torch.distributed from torchrun's variables. NCCL connects at its first use."""
     has_nccl = torch.cuda.is_available() and dist.is_nccl_available()
     # In a run, coordinator.step_timeout ends a wait that is in vain.
     wait = (NCCL_WAIT if has_nccl else WAIT) if os.environ.get("VIADUCT_RUN") else None
@@ -60,9 +60,10 @@ def _tensor(data: bytearray) -> torch.Tensor:
 
 
 class Site:
-    """All ranks make it at the same place of the script, and call its methods in the same order,
-    from one thread at a time.
+    """Connects this rank with the other ranks of its site.
 
+    All ranks make it at the same place of the script, and call its methods in the same order, from
+    one thread at a time.
     data_mesh: the 1-D DeviceMesh or the ProcessGroup over which samples differ.
     """
 
@@ -106,7 +107,10 @@ class Site:
                 "doubt": models.not_data_parallel(self.model, self.size) if self.size > 1 else ""}
 
     def share(self, make: Callable[[], object]) -> list[Any]:
-        """Each rank's make(), as JSON. A ValueError on one rank is raised on all: none waits."""
+        """Returns each rank's make(), sent as JSON.
+
+        A ValueError on one rank is raised on all: none waits.
+        """
         try:
             mine = [None, make()]
         except ValueError as why:
@@ -119,7 +123,7 @@ class Site:
         return [value for _, value in found]
 
     def gather(self, data: bytes) -> list[bytes]:
-        """Each rank's data, by rank."""
+        """Returns each rank's data, by rank."""
         if self.size == 1:
             return [bytes(data)]
         room = self._room_bytes["gather"]
@@ -133,7 +137,7 @@ class Site:
         return found
 
     def broadcast(self, data: bytes, source: int = 0) -> bytes:
-        """The data of rank `source`."""
+        """Returns the data of rank `source`."""
         if self.size == 1:
             return bytes(data)
         room = self._room_bytes["broadcast"]
@@ -151,8 +155,11 @@ class Site:
             self.collective("barrier", dist.BarrierOptions())
 
     def all_come(self, key: str) -> bool:
-        """Whether all ranks call this with the key, which is new, within VOTE_WAIT. No collective:
-        a rank may stay away. All that ask get the same answer, as the first one written counts."""
+        """Returns whether all ranks call this with the key, which is new, within VOTE_WAIT.
+
+        No collective: a rank may stay away. All that ask get the same answer, as the first one
+        written counts.
+        """
         store, before, self._vote = self._store, self._vote, key
         try:
             is_last = store.add(f"{key}/ranks", 1) == self.size
@@ -169,7 +176,10 @@ class Site:
         return bool(answer == b"yes")
 
     def _widen(self, kind: str, length: int) -> None:
-        """So that the next message of this length takes one collective. Equal on all ranks."""
+        """Makes room, so that the next message of this length takes one collective.
+
+        The room is equal on all ranks.
+        """
         if length <= MOST_ROOM_BYTES:
             self._room_bytes[kind] = 1 << length.bit_length()
 
@@ -194,12 +204,18 @@ class Site:
         return found
 
     def close(self) -> None:
-        """No collective. torch.distributed stays, as the script may use it after the loop."""
+        """Drops the site's own group, without a collective.
+
+        torch.distributed stays, as the script may use it after the loop.
+        """
         self._group = self._store = None
 
     def _exit(self) -> None:
-        """A thread of gloo that frees a tensor while the interpreter ends aborts the process, so
-        the groups end first. A forked child does not have these threads and would wait for them."""
+        """Ends the process groups when the process exits.
+
+        A thread of gloo that frees a tensor while the interpreter ends aborts the process, so the
+        groups end first. A forked child does not have these threads and would wait for them.
+        """
         if os.getpid() != self._pid:
             return
         self.close()
@@ -211,7 +227,7 @@ class Site:
 
 
 class Description(TypedDict):
-    """What a rank tells the others about its part of the model."""
+    """Holds what a rank tells the others about its part of the model."""
 
     data: Any       # its index among the data ranks and their number, if the script names a mesh
     names: list[str]
@@ -246,8 +262,11 @@ def _check_ignored(found: list[Description]) -> None:
 
 
 def _check_namesakes(found: list[Description]) -> None:
-    """Ranks with the same samples divide the model. Where PyTorch does not know of that, tensors of
-    one name are most likely different layers or slices, which must not be averaged."""
+    """Refuses tensors of one name on ranks that have the same samples, but are no known peers.
+
+    Ranks with the same samples divide the model. Where PyTorch does not know of that, tensors of
+    one name are most likely different layers or slices, which must not be averaged.
+    """
     first: dict[tuple[int, str], int] = {}
     for rank, each in enumerate(found):
         peers = {rank, *each["peers"]}
@@ -263,7 +282,7 @@ def _check_namesakes(found: list[Description]) -> None:
 
 
 def _data_place(found: list[Description], rank: int) -> tuple[int, int]:
-    """This rank's index among those with different samples, and their number."""
+    """Returns this rank's index among those with different samples, and their number."""
     places = [each["data"] for each in found]
     if not any(places):
         doubt = next((each["doubt"] for each in found if each["doubt"]), "")

@@ -1,4 +1,4 @@
-"""Means of a site's gradients or weights, whatever its mesh, and their way to and from the link.
+"""Averages a site's gradients or weights on any mesh, and moves them to and from the link.
 
 The site's value of an element is the mean over the ranks that hold it; no value counts as zero.
 All methods are collective, with the same `used` and `scale` on all ranks.
@@ -39,7 +39,10 @@ CPU = torch.device("cpu")
 
 
 class Sums:
-    """modules: those outside the site's model that own some of the parameters."""
+    """Averages tensors over the ranks that hold them, and divides them into chunks for the link.
+
+    modules: those outside the site's model that own some of the parameters.
+    """
 
     def __init__(self, site: Site, parameters: Mapping[str, Tensor],
                  modules: Iterable[torch.nn.Module] = ()) -> None:
@@ -119,7 +122,10 @@ class Sums:
                                       if with_rows and name + ROWS in self._shapes}))
 
     def _begin(self, call: str, used: Collection[str], scale: float) -> Names:
-        """The names that move, in order. Ranks wait here, and not inside NCCL."""
+        """Checks that all ranks make the same call, and returns the names that move, in order.
+
+        Ranks wait here, and not inside NCCL.
+        """
         names = self._moving(tuple(used), call != "equalize")
         held = [self._held[name] for name in names if name in self._held]
         dtypes = {each.name: dtype for each in held if self._dtypes[each.name] != (
@@ -141,7 +147,7 @@ class Sums:
         return names
 
     def may_use(self, collective: transport_check.Trial) -> bool:
-        """Whether the site makes this collective on its GPUs."""
+        """Returns whether the site makes this collective on its GPUs."""
         return self._has_nccl and self._proofs.passes(collective, self.device)
 
     def _wire(self, by_nccl: bool = False) -> Any:
@@ -165,7 +171,7 @@ class Sums:
 
     def _given(self, names: Names,
                values: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        """The values, dense and placed like their parameters; and the flags of their rows."""
+        """Returns the values, dense and placed like their parameters, and their rows' flags."""
         dense, flags = {}, {}
         for name in (name for name in names if name in self._held):
             value = values.get(name)
@@ -187,8 +193,11 @@ class Sums:
         return {name: self._held[name].view(tensor) for name, tensor in tensors.items()}
 
     def _apart(self, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
-        """Views to write to. Autograd may give two parameters the same memory as their gradient;
-        the second is replaced by a copy."""
+        """Returns views to write to.
+
+        Autograd may give two parameters the same memory as their gradient; the second is replaced
+        by a copy.
+        """
         views, seen = self._views(tensors), set()
         for name, view in views.items():
             address = view.data_ptr()
@@ -206,7 +215,7 @@ class Sums:
                                  "or train at one site.")
 
     def _by_width(self, names: Names) -> Iterator[tuple[torch.dtype, Names]]:
-        """Each type in which some of these tensors are added up."""
+        """Yields each type in which some of these tensors are added up, with their names."""
         for dtype in reduce.WIDE:
             if same := tuple(name for name in names if (
                     self._dtypes[name] == "torch.float64") == (dtype == torch.float64)):
@@ -215,7 +224,7 @@ class Sums:
     # ---- inside the site ----
     @torch.no_grad()
     def equalize(self) -> None:
-        """Replicas take the values of their lowest holder, as in DDP's constructor."""
+        """Gives replicas the values of their lowest holder, as DDP's constructor does."""
         _, everywhere, names = self._plans.by_holders(
             self._begin("equalize", [n for n in self._shapes if not n.endswith(ROWS)], 1))
         views = self._views({name: self._held[name].parameter
@@ -236,8 +245,11 @@ class Sums:
     @torch.no_grad()
     def average(self, values: Mapping[str, Tensor], scale: float, used: Collection[str],
                 known: Mapping[str, Tensor] | None = None) -> dict[str, Tensor]:
-        """The site's value * scale of each used tensor that this rank holds. Mostly in place, but
-        only the returned tensors count. known: what Means.of_large has made of some values."""
+        """Returns the site's value * scale of each used tensor that this rank holds.
+
+        It works mostly in place, but only the returned tensors count. known: what Means.of_large
+        has made of some values.
+        """
         names = self._begin("average", used, scale)
         if self._site.size == 1 and scale == 1 and all(name in values for name in used):
             return {name: value if value.is_sparse else self._held[name].placed(value)
@@ -266,7 +278,7 @@ class Sums:
         return found
 
     def _average_in_buckets(self, names: Names, views: Mapping[str, Tensor], scale: float) -> Names:
-        """Returns the names that need a route."""
+        """Averages the tensors that need no route, and returns the names of the others."""
         alone, everywhere, others = self._plans.by_holders(names)
         buckets.scale_all([views[name] for name in alone if name in self._held], scale)
         if not everywhere or not self.may_use(transport_check.all_reduce):
@@ -286,16 +298,19 @@ class Sums:
 
     # ---- to the link and back ----
     def own_chunks(self, used: Collection[str]) -> list[int]:
-        """Of these tensors, with the flags of their rows. Not collective."""
+        """Returns this rank's chunks of these tensors, with the flags of their rows.
+
+        It is not collective.
+        """
         wanted = {*used, *(name + ROWS for name in used)}
         return [index for index in self.own if self._chunks[index].tensor in wanted]
 
     def moving_chunks(self, used: Collection[str]) -> list[int]:
-        """What collect() will return. Not collective."""
+        """Returns the chunks that collect() will return. It is not collective."""
         return self.own_chunks(self._moving(tuple(used), True))
 
     def turns(self, used: Collection[str], align: int) -> list[tuple[int, ...]]:
-        """This rank's chunks in each turn of deliver_batches(), after collect_batches().
+        """Returns this rank's chunks in each turn of deliver_batches(), after collect_batches().
 
         Empty if one call must make all turns: a sparse gradient needs the flags of all its rows.
         """
@@ -307,7 +322,7 @@ class Sums:
                 for batch, _ in self._plans.turns(names, align, False, by_table)]
 
     def batches(self, used: Collection[str], align: int = 1) -> list[Batch]:
-        """Those of collect_batches() and deliver_batches(). Not collective."""
+        """Returns the batches of collect_batches() and deliver_batches(). It is not collective."""
         return batching.batches_of(self.moving_chunks(used), self._chunks, align)
 
     def _slots(self, batch: Batch | None, flat: Tensor) -> dict[int, Tensor]:
@@ -347,8 +362,11 @@ class Sums:
     def collect_batches(self, values: Mapping[str, Tensor], scale: float, take: OnBatch,
                         used: Collection[str], first_only: bool = False,
                         align: int = 1) -> list[int]:
-        """As collect(), but take() gets each batch as a new fp32 tensor on `device`, with zeros
-        between its chunks. It may wait for the link, and must make no collective."""
+        """Collects as collect() does, but hands each batch to take().
+
+        take() gets a new fp32 tensor on `device`, with zeros between its chunks. It may wait for
+        the link, and must make no collective.
+        """
         names = self._begin(f"collect {first_only} {align}", used, scale)
         source, scales = self._source(names, values), _scales(scale)
         table, turns = self._plan(transport_check.reduce_scatter, names, align, first_only)
@@ -384,8 +402,11 @@ class Sums:
     @torch.no_grad()
     def deliver(self, inbox: Callable[[int], Tensor], used: Collection[str], scale: float,
                 into: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """The chunks * scale of each used tensor that this rank holds: in place where `into` has a
-        dense tensor that is placed like the parameter. Only the returned tensors count."""
+        """Returns the chunks * scale of each used tensor that this rank holds.
+
+        It works in place where `into` has a dense tensor that is placed like the parameter. Only
+        the returned tensors count.
+        """
         if self.on_gpus:
             return self.deliver_batches(lambda *batch: buckets.copy_all(
                 (slot, inbox(i)) for i, slot in self._slots(*batch).items()), used, scale, into)
@@ -399,8 +420,11 @@ class Sums:
     def deliver_batches(self, fill: OnBatch, used: Collection[str], scale: float,
                         into: Mapping[str, Tensor], align: int = 1,
                         order: Iterable[int] | None = None) -> dict[str, Tensor]:
-        """As deliver(), but fill() writes each batch into a new fp32 tensor on `device`. It may
-        wait for the link, and must make no collective. order: only these turns, on all ranks."""
+        """Delivers as deliver() does, but gets each batch from fill().
+
+        fill() writes it into a new fp32 tensor on `device`. It may wait for the link, and must make
+        no collective. order: only these turns, on all ranks.
+        """
         names, scales = self._begin(f"deliver {align}", used, scale), _scales(scale)
 
         def write(target: reduce.Find) -> None:

@@ -29,7 +29,7 @@ def _scale(target: Tensor, source: Tensor, parts: Sequence[Part], scale: Scale) 
 
 
 class Table:
-    """The memory for all windows of one call."""
+    """Holds the memory for all windows of one call."""
 
     def __init__(self, ranks: int, width: int, device: torch.device) -> None:
         self._ranks = ranks
@@ -37,7 +37,7 @@ class Table:
         self._row = self._table.new_empty(width) if ranks > 1 else self._table
 
     def to_owners(self, window: Window, source: Find, batch: Tensor, scale: Scale) -> None:
-        """The holders' mean of `source`, times the scale, into the owner's batch."""
+        """Writes the holders' mean of `source`, times the scale, into the owner's batch."""
         table, row = self._table[:self._ranks * window.width].zero_(), self._row[:window.width]
         copy_all((_view(table, part), value) for part in window.held
                  if (value := source(part.piece)) is not None)
@@ -49,7 +49,7 @@ class Table:
         _scale(mine, row[:len(mine)], window.owned, lambda piece: scale(piece) / len(piece.holders))
 
     def to_holders(self, window: Window, batch: Tensor, target: Find, scale: Scale) -> None:
-        """The owner's batch, times the scale, into each holder's `target`."""
+        """Writes the owner's batch, times the scale, into each holder's `target`."""
         table, row = self._table[:self._ranks * window.width], self._row[:window.width]
         mine = batch[window.span]
         _scale(row[:len(mine)], mine, window.owned, scale)

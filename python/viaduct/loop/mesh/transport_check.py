@@ -21,7 +21,7 @@ notices = devices.fallbacks
 
 
 def _pattern(site: Site, key: int) -> torch.Tensor:
-    """Small whole numbers, whose sums are exact in any order."""
+    """Returns small whole numbers, whose sums are exact in any order."""
     length = min(MESSAGE_ELEMENTS, TOTAL_ELEMENTS // site.size)
     return torch.randint(1, 256, (length,), generator=torch.Generator("cpu").manual_seed(key),
                          dtype=torch.float32, device="cpu")
@@ -74,14 +74,17 @@ def _is_off() -> bool:
 
 
 class Proofs:
-    """After one trial has failed, the site uses NCCL no more."""
+    """Remembers which of NCCL's collectives have passed their trial.
+
+    After one trial has failed, the site uses NCCL no more.
+    """
 
     def __init__(self, site: Site) -> None:
         self._site, self.is_trusted = site, True
         self._passed: set[Trial] = set()
 
     def passes(self, trial: Trial, gpu: torch.device) -> bool:
-        """Collective. Runs each trial once."""
+        """Runs a trial once, and returns whether NCCL is still trusted. It is collective."""
         if self.is_trusted and trial not in self._passed:
             self.is_trusted = not any(self._site.share(_is_off)) and self._run(trial, gpu)
             self._passed.add(trial)

@@ -1,4 +1,4 @@
-"""How the pieces of one round get from their holders to their owners, and back.
+"""Moves the pieces of one round from their holders to their owners, and back.
 
 A rank has a message for each other rank in both roles. `held[owner]` on a holder and
 `owned[holder]` on that owner are the same elements: to_owners() and to_holders() make them equal.
@@ -23,13 +23,16 @@ Messages = list[torch.Tensor]
 
 
 def message_bytes(ranks: int) -> int:
-    """The most that one rank sends to another in a round."""
+    """Returns the most bytes that one rank sends to another in a round."""
     size_bytes = max(BUCKET_BYTES // ranks, min(LEAST_MESSAGE_BYTES, MOST_BUCKET_BYTES // ranks))
     return max(size_bytes // mmap.PAGESIZE, 1) * mmap.PAGESIZE
 
 
 class Collective:
-    """An all-to-all: the site's gloo group for the CPU, the script's NCCL group for a GPU."""
+    """Moves the messages of a round by an all-to-all.
+
+    It uses the site's gloo group for the CPU, and the script's NCCL group for a GPU.
+    """
 
     def __init__(self, site: Site, device: torch.device) -> None:
         self._site, self.device = site, device
@@ -37,7 +40,7 @@ class Collective:
         self._bytes: list[list[int]] = []
 
     def begin(self, now: Round, dtype: torch.dtype) -> tuple[Messages, Messages]:
-        """(held, owned) for this round."""
+        """Returns the messages (held, owned) for this round."""
         self._bytes = [[n * dtype.itemsize for n in counts]
                        for counts in (now.held_elements, now.owned_elements)]
         self._room = [room if len(room) >= sum(counts) else room.new_empty(sum(counts))
@@ -66,7 +69,10 @@ class Collective:
 
 
 class Shared:
-    """Ranks of one host: both roles see the same memory, and only wait for each other."""
+    """Passes messages between the ranks of one host through shared memory.
+
+    Both roles see the same memory, and only wait for each other.
+    """
 
     device = torch.device("cpu")
 
@@ -81,7 +87,7 @@ class Shared:
 
 
 def _host() -> str:
-    """Equal for processes that see each other in /proc."""
+    """Returns an id that is equal for processes that see each other in /proc."""
     return Path("/proc/sys/kernel/random/boot_id").read_text() + os.readlink("/proc/self/ns/pid")
 
 
@@ -96,7 +102,10 @@ def _map(offer: dict[str, str] | None, length: int) -> mmap.mmap | None:
 
 
 def cpu_wire(site: Site) -> Shared | Collective:
-    """Collective. The memory has no name in a file system, so a killed rank leaves nothing."""
+    """Returns a transport through shared memory if all ranks can map it, or else through gloo.
+
+    It is collective. The memory has no name in a file system, so a killed rank leaves nothing.
+    """
     if site.size > NODE_RANKS:
         return Collective(site, torch.device("cpu"))
     length = site.size * site.size * message_bytes(site.size)

@@ -1,7 +1,8 @@
-"""What a rank does between two steps. Pure: facts go in, actions come out, and steps.py acts.
+"""Decides what a rank does between two steps.
 
-An exchange can bring news, such as a site that waits to come in. So there are three stages, and
-each gets fresh facts and the actions so far. All ranks have the same facts.
+Pure: facts go in, actions come out, and steps.py acts. An exchange can bring news, such as a site
+that waits to come in. So there are three stages, and each gets fresh facts and the actions so far.
+All ranks have the same facts.
 """
 from __future__ import annotations
 
@@ -49,14 +50,17 @@ class Facts(NamedTuple):
 
 
 def merging(facts: Facts, done: Collection[Action]) -> list[Action]:
-    """A site seals before it contributes."""
+    """Decides whether to end a round or to merge a change. A site seals before it contributes."""
     if facts.round_due:
         return [Action.END_ROUND] if facts.restored else [Action.SEAL, Action.END_ROUND]
     return [Action.MERGE] if facts.merge_due else []
 
 
 def checking(facts: Facts, done: Collection[Action]) -> list[Action]:
-    """No checkpoint gets weights that are not finite, or that have drifted apart."""
+    """Decides whether to compare the weights, or to check that they are finite.
+
+    No checkpoint gets weights that are not finite, or that have drifted apart.
+    """
     if facts.round_open:
         return [Action.CHECK_FINITE] if _saves(facts) else []
     wanted = _saves(facts) or (facts.across and drift.is_due(facts.step, facts.compared_step))
@@ -64,7 +68,10 @@ def checking(facts: Facts, done: Collection[Action]) -> list[Action]:
 
 
 def keeping(facts: Facts, done: Collection[Action]) -> list[Action]:
-    """Sites come in only where all have equal weights."""
+    """Decides whether to seal, to save, and to meet sites that wait.
+
+    Sites come in only where all have equal weights.
+    """
     uses = [Action.SAVE] if _saves(facts) else []
     if facts.newcomers and not facts.round_open:
         uses.append(Action.MEET)

@@ -21,7 +21,10 @@ from .snapshots import Snapshots
 
 
 class Steps:
-    """`sealing` is None outside a run, and `overlap` without overlap and top-k."""
+    """Does a rank's work between two steps, and at the end of a round, a loop or the run.
+
+    `sealing` is None outside a run, and `overlap` without overlap and top-k.
+    """
 
     def __init__(self, settings: Settings, *, state: State, position: Position, progress: Progress,
                  comm: Communicator, metrics: Metrics, weights: Weights, overlap: Overlap | None,
@@ -50,7 +53,10 @@ class Steps:
                 self._weights.outer.count_step()
 
     def end_round(self) -> None:
-        """Collective. After an epoch or a loop, so that an evaluation sees the common weights."""
+        """Ends the round after an epoch or a loop, so that an evaluation sees the common weights.
+
+        It is collective.
+        """
         self.end_step()
         if not self._weights.hooks.computed:        # else an accumulation goes on
             self._metrics.samples.defer_unused()
@@ -63,7 +69,7 @@ class Steps:
         self._weights.settle()
 
     def end_loop(self) -> None:
-        """Collective. The script may now evaluate or save its model."""
+        """Ends a loop, so that the script may evaluate or save its model. It is collective."""
         self._metrics.samples.defer_unused()
         self.end_round()
         if self._rollback:
@@ -71,7 +77,7 @@ class Steps:
             self._weights.settle()
 
     def boundary(self) -> None:
-        """Collective. Before the first batch of a step."""
+        """Carries out what is due before the first batch of a step. It is collective."""
         self.end_step()
         first = not self._progress.begun
         if first:
@@ -174,7 +180,7 @@ class Steps:
             self._notices.tell(*news)
 
     def leave(self) -> None:
-        """Collective. Gives all sites the same weights, and saves them."""
+        """Gives all sites the same weights, and saves them. It is collective."""
         self.end_step()
         self._metrics.samples.defer_unused()
         if self._sealing is None:

@@ -1,4 +1,4 @@
-"""Every exchange of a rank passes here, because one between the sites also commits.
+"""Makes every exchange of a rank, because one between the sites also commits.
 
 It commits the newest seal with its losses, and often the samples that the loaders have dealt. Its
 result shows which sites have gone, and which wait to come in.
@@ -32,7 +32,7 @@ COMMITS_SAMPLES = ("average", "merge", CODED)
 
 
 class Sealer(Protocol):
-    """What an exchange needs of the checkpoint manager."""
+    """Describes what an exchange needs of the checkpoint manager."""
 
     @property
     def sealed_at(self) -> tuple[int, int] | None: ...
@@ -44,7 +44,7 @@ class Sealer(Protocol):
 
 
 class Pacer(Protocol):
-    """What it needs of stepping/pace.py."""
+    """Describes what an exchange needs of stepping/pace.py."""
 
     @property
     def must_not_ask(self) -> bool: ...
@@ -55,7 +55,7 @@ class Pacer(Protocol):
 
 
 class Loaders(Protocol):
-    """What it needs of stepping/loader_set.py."""
+    """Describes what an exchange needs of stepping/loader_set.py."""
 
     def __iter__(self) -> Iterator[Loader]: ...
 
@@ -97,12 +97,18 @@ class Loaders(Protocol):
 
 
 class Communicator:
-    """exchange(), begin() and finish() are collective."""
+    """Adds loader positions and losses to a rank's exchanges, and acts on their results.
+
+    exchange(), begin() and finish() are collective.
+    """
 
     def __init__(self, settings: Settings, *, group: Group, progress: Progress, metrics: Metrics,
                  loaders: Loaders, notices: Notices, sealer: Sealer | None,
                  pacer: Pacer | None, started_at: tuple[int, int]) -> None:
-        """sealer: None outside a run. started_at: the step and the epoch of the first state."""
+        """Connects the parts that an exchange concerns.
+
+        sealer: None outside a run. started_at: the step and the epoch of the first state.
+        """
         self._settings, self._group, self._progress = settings, group, progress
         self._metrics, self._loaders, self._notices = metrics, loaders, notices
         self._sealer, self._pacer, self._started_at = sealer, pacer, started_at
@@ -128,13 +134,17 @@ class Communicator:
         self.samples, self.save_asked, self.newcomers = samples, save_asked, newcomers
 
     def note_cut_round(self) -> None:
-        """After a resume. Only the end of this round shows the sites' batches."""
+        """Notes that a resume has cut the open round.
+
+        Only the end of this round shows the sites' batches.
+        """
         self._was_cut = self.samples > 0
 
     def retell(self, is_own: bool) -> None:
-        """Collective. Commits the restored step, with its losses. is_own: this site sealed it.
+        """Commits the restored step, with its losses.
 
-        A round has one weight per site, so it ends before batch sizes in a new ratio begin.
+        A round has one weight per site, so it ends before batch sizes in a new ratio begin. It is
+        collective. is_own: this site sealed it.
         """
         growth = [each.batch_growth for each in self._loaders] if is_own else None
         told = self.exchange(RETELL, fields={"value": growth}).readers.values()
@@ -142,11 +152,17 @@ class Communicator:
             self._loaders.end_round_soon()
 
     def note_unrestored(self, step: int, sites: Collection[str]) -> None:
-        """A resume has not found their sealed losses. step: their last that the weights have."""
+        """Notes the sites whose sealed losses a resume has not found.
+
+        step: their last that the weights have.
+        """
         self._unrestored = step, sorted(sites)
 
     def _tell_unrestored(self) -> None:
-        """After the first exchange. The coordinator drops the notice if a line had that step."""
+        """Tells the user of losses that a resume has not found, after the first exchange.
+
+        The coordinator drops the notice if a line had that step.
+        """
         (step, sites), self._unrestored = self._unrestored, (0, [])
         if sites:
             self._notices.tell("partial_line", (
@@ -158,32 +174,47 @@ class Communicator:
         self.save_asked = False
 
     def follow_record(self) -> None:
-        """At each boundary of a replay, in place of the notes of sites that follow."""
+        """Takes the meetings and saves from the record, at each boundary of a replay.
+
+        The record stands in for the notes of sites that follow.
+        """
         step = self._progress.step
         self.newcomers |= self.roster.meets(step)
         self.save_asked |= self.roster.saves(step) and self._progress.saved_step < step
 
     def begin_recorded_resume(self, is_open: bool) -> bool:
-        """In a replay: whether the sites must meet now. One without its state starts again."""
+        """Returns whether the sites of a replay must meet now.
+
+        One without its state starts again.
+        """
         kept = self.roster.keepers_of_resume(self._progress.step, is_open)
         if kept and self._group.name not in kept:
             self._group.drop_out()
         return bool(kept)
 
     def note_end(self) -> None:
-        """After the last commit. A resume begins the next epoch, also after a `break`."""
+        """Ends the epoch and the loaders after the last commit.
+
+        A resume begins the next epoch, also after a `break`.
+        """
         self._loaders.end_epoch()
         for loader in self._loaders:
             loader.end()
 
     def note_meeting(self, members: Members, borrowers: Collection[str] = ()) -> None:
-        """The batches that `borrowers` had taken since their last commit are dealt again."""
+        """Takes over the members that a meeting has agreed on.
+
+        The batches that `borrowers` had taken since their last commit are dealt again.
+        """
         self.newcomers, self.pace = False, 1
         self._regroup(members, borrowers)
 
     def exchange(self, kind: str, *, fields: ReaderFields | None = None, data: bytes = b"",
                  values: Tensors | None = None, between_sites: bool = True) -> Result:
-        """All readers get each other's `fields` and `data`. Group.mean has the sum of `values`."""
+        """Gives all readers each other's `fields` and `data`.
+
+        Group.mean has the sum of `values`.
+        """
         if not between_sites:
             note = Note({"kind": kind, "step": self._progress.step, **(fields or {})}, data)
             return self._group.take(self._group.give(note, values or {}, None))
@@ -247,7 +278,7 @@ class Communicator:
             group.loss_samples = 1
 
     def _has_other_weights(self, kind: str, result: Result) -> bool:
-        """Whether the notes have shown other batches than the sum was weighted for."""
+        """Returns whether the notes have shown other batches than the sum was weighted for."""
         group, before = self._group, self._group.sample_weights
         self._weigh()
         ratios = [before.get(site, 1) / group.sample_weights.get(site, 1) for site in result.sites]
@@ -260,7 +291,7 @@ class Communicator:
 
     def begin(self, kind: str, *, fields: ReaderFields, data: bytes, values: Tensors,
               make_way: Callable[[str], None]) -> Pending:
-        """An exchange between the sites that goes on while the script computes.
+        """Begins an exchange between the sites that goes on while the script computes.
 
         Only one can be open. make_way gets the kind of one that cannot wait, and calls finish().
         """
@@ -320,16 +351,16 @@ class Communicator:
 
     @property
     def must_commit(self) -> bool:
-        """Whether the loaders need the end of a round now, to learn the sites' portions."""
+        """Returns whether the loaders need the end of a round now, to learn the sites' portions."""
         return self._loaders.must_commit(self._progress.step)
 
     def totals(self) -> Totals:
-        """The steps that the next contribution commits."""
+        """Returns the steps that the next contribution commits."""
         sealed_at = self._sealer.sealed_at if self._sealer else None
         return Totals(*(sealed_at or self._started_at))
 
     def global_batch(self) -> int | None:
-        """Samples in one batch of all readers, if run.loader makes them."""
+        """Returns the number of samples in one batch of all readers, if run.loader makes them."""
         size, found = self._loaders.batch_size, self._loaders.portions
         if dict(self._group.members).keys() <= self._loaders.last_portions.keys():
             found = self._loaders.last_portions     # so a site's part stays when others go
@@ -373,8 +404,11 @@ class Communicator:
         return self._group.give(note, values, last if kind == LEAVE else self.totals())
 
     def _check_sources(self, result: Result) -> None:
-        """The coordinator waits for their sites. But one that is back without its seals can only
-        ask for a meeting. A synchronous step is then repeated after that meeting."""
+        """Checks that each awaited source had a site in this exchange.
+
+        The coordinator waits for their sites. But one that is back without its seals can only
+        ask for a meeting. A synchronous step is then repeated after that meeting.
+        """
         source = self._settings.awaited_source(result.sites)
         if source and not result.newcomers:
             raise SourceError(f"no site that may read source '{source}' takes part any more. "

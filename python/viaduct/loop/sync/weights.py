@@ -1,4 +1,4 @@
-"""What the sites do to their gradients and weights together: average, merge, compare, copy."""
+"""Averages, merges, compares and copies the gradients and weights of the sites."""
 from __future__ import annotations
 
 import contextlib
@@ -32,7 +32,10 @@ from .sites import drift
 
 
 class Weights:
-    """All methods are collective."""
+    """Keeps a rank's gradients and weights in agreement with those of the other ranks.
+
+    The methods are collective.
+    """
 
     def __init__(self, settings: Settings, state: State, parameters: Tensors, *, group: Group,
                  comm: Communicator, hooks: GradHooks, buffers: Buffers, ddp: Handover,
@@ -54,7 +57,10 @@ class Weights:
                        if self._stays_on_gpus and site.size == site.data_size > 1 else None)
 
     def imitate(self, settings: Settings) -> None:
-        """Outside a run, for `viaduct plan`: keeps the outer state that such a run would keep."""
+        """Keeps the outer state that a run with these settings would keep.
+
+        `viaduct plan` needs that outside a run.
+        """
         self.outer = _outer_of(settings, self.parameters)
 
     def close(self) -> None:
@@ -66,7 +72,7 @@ class Weights:
             self._watch.close()
 
     def begin(self, resumed: bool) -> None:
-        """At the first boundary of a process."""
+        """Sets up the weights, buffers and followers at the first boundary of a process."""
         if not resumed:
             self._beginning.inside_site()
         self.buffers.remember()
@@ -75,7 +81,11 @@ class Weights:
 
     def average(self, only: Iterable[torch.Tensor] | None, count: float | None,
                 look: Callable[[], None] | None = None) -> None:
-        """With local steps, over this site only. look: only reads the rank's own gradients."""
+        """Replaces each .grad with its mean over the readers.
+
+        With local steps, the mean is over this site only. look: only reads the rank's own
+        gradients.
+        """
         names = self.parameters if only is None else self.hooks.names_of(only)
         fields: ReaderFields = {"count": count}
         if self._early:
@@ -109,7 +119,10 @@ class Weights:
             self.outer.track(means)
 
     def _average_on_gpus(self, fields: ReaderFields, gradients: Tensors) -> tuple[Result, Tensors]:
-        """Only queues kernels, so the host does this while the backward pass still runs."""
+        """Averages the site's gradients on its GPUs.
+
+        It only queues kernels, so the host does this while the backward pass still runs.
+        """
         sums, readers = self._group.sums, self._group.site.data_size
         given, data = None, b""
         if readers > 1 and self.buffers.rank_0_has_all and sums.may_use(transport_check.broadcast):
@@ -157,7 +170,10 @@ class Weights:
         return self.health.has_fault
 
     def end_round(self, outer: Outer, last: bool = False) -> tuple[Look, ReaderFields]:
-        """Before its change leaves the site. The fields are for its note."""
+        """Checks a round before its change leaves the site.
+
+        Returns the look at the followers, and the fields for the round's note.
+        """
         if self._watch:
             self._watch.end_step()
         fields: ReaderFields = self.health.give(outer, last) if self.health else {}
@@ -173,7 +189,10 @@ class Weights:
 
     @contextlib.contextmanager
     def merging(self, outer: Outer, look: Look, told: Result) -> Iterator[Result]:
-        """Around the outer step, which gets the judged result. Afterwards, its sum is gone."""
+        """Yields the judged result for the outer step, and updates the followers after that step.
+
+        Afterwards, the result's sum is gone.
+        """
         result = self.health.judge(told) if self.health else told
         if self._watch:
             self._watch.before_merge(outer.common)
@@ -206,23 +225,29 @@ class Weights:
             self.buffers.take(result.sites[source])
 
     def settle(self) -> None:
-        """After a merge, where the script may evaluate: also averages of the weights agree."""
+        """Makes the sites' averages of the weights agree too.
+
+        Call it after a merge, where the script may evaluate.
+        """
         if self.outer:
             self._followers.settle(self.outer)
 
     def drop_steps(self) -> None:
-        """Those of the open round are another site's. Not collective."""
+        """Drops the steps of the open round, which are another site's. It is not collective."""
         if self.outer:
             with self._followers.moving(self._followers.copies(self.outer.common)):
                 self.outer.drop_steps()
 
     def take_buffers(self, result: Result) -> None:
-        """Those of the first site."""
+        """Takes the first site's buffers from the result of an exchange."""
         if len(result.readers) > 1 and not (self.outer and result.faults):
             self.buffers.take(next(iter(result.sites.values())))
 
     def sound_digest(self, step: int, tensors: Tensors | None = None) -> drift.Digest:
-        """Of the parameters, or of `tensors` in their place. Raises if they are not finite."""
+        """Returns the digest of the parameters, or of `tensors` in their place.
+
+        Raises if they are not finite.
+        """
         digest = self._state.digest(step == 0 or tensors is not None, tensors)
         trained = {name for name, parameter in self.parameters.items() if parameter.requires_grad}
         broken = drift.not_finite(digest, trained)
@@ -233,7 +258,10 @@ class Weights:
         return digest
 
     def compare(self, step: int, last: bool) -> tuple[str, str] | None:
-        """All sites get the same weights. Returns a notice of what differed, if that is news."""
+        """Compares the sites' weights, and gives all the same ones.
+
+        Returns a notice of what differed, if that is news.
+        """
         digest = self.sound_digest(step)
         if len(self._group.members) == 1:
             return None
@@ -276,7 +304,7 @@ class Weights:
 
     def _vote(self, result: Result, digests: dict[str, drift.Digest],
               step: int) -> tuple[dict[str, list[str]], bool]:
-        """By site, the parameters that all take from it; and whether some site was faulty.
+        """Returns the parameters that all take from each site, and whether some site was faulty.
 
         The script may load weights on its first rank alone, so only a fault outvotes that site.
         """
@@ -298,7 +326,10 @@ class Weights:
         return sources, drift.has_outvoted(digests, source)
 
     def _untrained(self, digest: drift.Digest) -> set[str]:
-        """Those that no optimizer of any site has. With local steps, the digest has none."""
+        """Returns the parameters that no optimizer of any site has.
+
+        With local steps, the digest has none.
+        """
         if self.outer:
             return set()
         site = self._group.site

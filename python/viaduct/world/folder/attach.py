@@ -64,7 +64,10 @@ def keep(name: str, chunks: Chunks) -> None:
 
 
 def kept(name: str) -> bytes | None:
-    """Of the copy from which this start resumes. Newer copies replace that, so call it early."""
+    """Returns the state of this name in the copy from which this start resumes, or None.
+
+    Newer copies replace that copy, so call it early.
+    """
     if not _journals or not _journals[0].start.resumed:
         return None
     copy = stored.Copy(_journals[0].start.resumed)
@@ -72,7 +75,10 @@ def kept(name: str) -> bytes | None:
 
 
 def _part(optimizer: Any) -> tuple[int, int]:
-    """DeepSpeed calls one optimizer several times in a step, each time with other parameters."""
+    """Identifies a part of a step by its optimizer and its first parameter.
+
+    DeepSpeed calls one optimizer several times in a step, each time with other parameters.
+    """
     for group in optimizer.param_groups:
         for parameter in group["params"]:
             return id(optimizer), id(parameter)
@@ -80,11 +86,17 @@ def _part(optimizer: Any) -> tuple[int, int]:
 
 
 class Steps:
-    """Several optimizers that step in turn, or inside each other, make one step."""
+    """Counts the program's steps, and lets the watcher look at the folder before each.
+
+    Several optimizers that step in turn, or inside each other, make one step.
+    """
 
     def __init__(self, watch: Callable[[], Watcher | None] = lambda: None,
                  calls: Callable[[], int] = int) -> None:
-        """watch: is called at the first step, so a process that only launches has no watcher."""
+        """Begins without a watcher.
+
+        `watch` makes it at the first step, so a process that only launches has none.
+        """
         self._watch, self._calls, self._pid = watch, calls, 0
         self._watcher: Watcher | None = None
         self.has_optimizer: bool | None = None
@@ -103,12 +115,18 @@ class Steps:
         self._is_open = self._look()
 
     def _only_prepares(self, optimizer: Any) -> bool:
-        """torch.distributed.checkpoint makes an optimizer's state by a step with the rate 0."""
+        """Returns whether this step only creates the optimizer's state.
+
+        torch.distributed.checkpoint does that by a step with the rate 0.
+        """
         return not (self.has_gradients or self._pid) and bool(optimizer.param_groups) and all(
             group.get("lr", 1) == 0 for group in optimizer.param_groups)
 
     def _look(self) -> bool:
-        """False: this is a fork of the process that trains."""
+        """Lets the watcher note the folder's state before a step.
+
+        Returns False in a fork of the process that trains.
+        """
         if not self._pid:
             self._pid, self._watcher = os.getpid(), self._watch()
             if self.checks_export:
@@ -121,7 +139,10 @@ class Steps:
         return os.getpid() == self._pid
 
     def before_backward(self, optimizer_class: type) -> None:
-        """A program that updates its weights by hand makes a step with each backward pass."""
+        """Counts a backward pass as a step if the program has no optimizer.
+
+        Such a program updates its weights by hand.
+        """
         if self.has_optimizer is None:
             self.has_optimizer = any(issubclass(type(each), optimizer_class)
                                      for each in gc.get_objects())
@@ -147,7 +168,10 @@ def order_calls(place: Place) -> None:
 
 
 def attach(place: Place) -> None:
-    """Once per process. A world of one rank may never make a process group."""
+    """Installs the hooks that count steps and watch the folder, once per process.
+
+    A world of one rank may never make a process group.
+    """
     import torch
     from torch.optim.optimizer import (
         Optimizer,

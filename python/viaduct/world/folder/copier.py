@@ -23,7 +23,7 @@ LINK_POLLS = 300
 class Copier:
     def __init__(self, journal: Journal, shelf: Shelf, replica: Replica, keeper: Keeper | None,
                  link: Link) -> None:
-        """keeper: None at a site that shares an earlier site's disk."""
+        """Prepares the site's copier. keeper: None at a site that shares an earlier site's disk."""
         self._journal, self._shelf, self._link = journal, shelf, link
         self._replica, self._keeper, self._sites = replica, keeper, shelf.gatherer.supply.sites
         self.ending = shelf.gatherer.ending
@@ -39,7 +39,7 @@ class Copier:
         self._began_ns = time.clock_gettime_ns(disk.CLOCK_OF_FILES)
 
     def run(self) -> None:
-        """Until any site is ending, or all have copied their last cut."""
+        """Copies new cuts until any site is ending, or all have copied their last cut."""
         while True:
             self.ending.wait(POLL_S)
             found, is_ending = self.poll()
@@ -94,7 +94,10 @@ class Copier:
         assert claims is not None, "a later cut has fewer batches"
 
         def staged() -> bool:
-            """A second look may show that another site's part of this save came later."""
+            """Ends the hold, and returns whether the cut still counts.
+
+            A second look may show that another site's part of this save came later.
+            """
             self._journal.end_hold()
             self._shelf.gatherer.until(self._is_settled)
             found = self.poll()[0]

@@ -1,4 +1,7 @@
-"""The folder as a parent sees it. Each site's first parent works, and each node's first watches."""
+"""Restores, keeps and copies the folder for a parent.
+
+Each site's first parent works, and each node's first watches.
+"""
 from __future__ import annotations
 
 import contextlib
@@ -38,14 +41,17 @@ LAST_ROUNDS = 3
 
 
 def newest_key(site: str) -> tuple[int, int, int]:
-    """Generation, round and step of the newest copy on the site's disk."""
+    """Returns the generation, round and step of the newest copy on the site's disk."""
     return max(map(restoring.key_of, [None, *restoring.labels_in(folder_of(site)).values()]))
 
 
 class Copies:
     def __init__(self, place: Place, link: Link, mail: Mail | None, settings: Mapping[str, Any],
                  steps: Callable[[], int], batch: Callable[[], Sequence[int]] = tuple) -> None:
-        """settings: those of VIADUCT_LOOP. steps, batch: give those of this parent's program."""
+        """Prepares this parent's part in the copies.
+
+        settings: those of VIADUCT_LOOP. steps, batch: give those of this parent's program.
+        """
         self._place, self._link, self._steps = place, link, steps
         self._wires = Wires(mail, place.rank, self._failed)
         self._post, self._spec = self._wires.mail, settings["torchrun"]
@@ -77,7 +83,7 @@ class Copies:
 
     @property
     def step(self) -> int:
-        """Of the newest copy, in a site's first parent."""
+        """Returns the step of the newest copy, in a site's first parent."""
         return self._shelf.step
 
     def restore(self, node: str, scratch: str) -> Restored | None:
@@ -164,7 +170,10 @@ class Copies:
                              opened)
 
     def copy_last(self, clock: Sequence[int] | None, by_handler: bool) -> None:
-        """Collective, when the programs were ended. clock: by site, the batch of a whole save."""
+        """Copies the last finished save, after the programs were ended.
+
+        It is collective. clock: by site, the batch of a whole save.
+        """
         if not self._running or not self._live:
             return
         journal, (copier, thread) = self._live[0], self._running
@@ -177,7 +186,10 @@ class Copies:
             self._wires.check()
 
     def finish(self, step: int) -> int:
-        """Collective, when all programs have ended. Returns the step of the last copy."""
+        """Makes the last copy when all programs have ended, and returns its step.
+
+        It is collective.
+        """
         return int(self._by_first_parent(lambda: self._finish(step)))
 
     def close(self) -> None:

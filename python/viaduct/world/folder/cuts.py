@@ -31,7 +31,7 @@ class Clock:
 
 
 class Span(NamedTuple):
-    """The steps after which the folder had this state."""
+    """Describes the steps after which the folder had this state."""
 
     first: int
     last: int
@@ -40,7 +40,10 @@ class Span(NamedTuple):
 
 
 def spans_of(marks: Sequence[tuple[int, str]], step: int) -> list[Span]:
-    """Of a rank at this step. marks: from which step it saw which state; empty: it is unsure."""
+    """Returns the spans of a rank at this step.
+
+    marks: from which step it saw which state; empty: it is unsure.
+    """
     ends = [first - 1 for first, _ in marks[1:]]
     return [Span(first, min(last, step), state, i < len(ends))
             for i, ((first, state), last) in enumerate(zip(marks, [*ends, step]))
@@ -48,7 +51,7 @@ def spans_of(marks: Sequence[tuple[int, str]], step: int) -> list[Span]:
 
 
 def agreed(observers: Sequence[list[Span]]) -> list[Span]:
-    """What all have seen alike."""
+    """Returns the spans that all observers have seen alike."""
     def both(ours: list[Span], theirs: list[Span]) -> list[Span]:
         return [Span(max(a.first, b.first), min(a.last, b.last), a.state, a.is_over or b.is_over)
                 for a in ours for b in theirs
@@ -57,7 +60,7 @@ def agreed(observers: Sequence[list[Span]]) -> list[Span]:
 
 
 def cuts(sites: Sequence[list[Span]], disks: Sequence[int]) -> list[int]:
-    """One step for each finished state, the newest first. disks: by site."""
+    """Returns one step for each finished state, the newest first. disks: by site."""
     by_disk = [agreed([spans for spans, its in zip(sites, disks) if its == disk])
                for disk in set(disks)]
     found = []
@@ -75,7 +78,7 @@ def batches_at(sites: Sequence[list[Span]], disks: Sequence[int], cut: int) -> l
 
 
 def _is_split(around: list[Span], step: int) -> bool:
-    """Whether one disk changed at this step and another after it, which may be a single save.
+    """Returns whether one disk changed at this step and another after it, perhaps in one save.
 
     Without calls of the whole world, ranks with uneven inputs have different moments.
     """
@@ -84,7 +87,10 @@ def _is_split(around: list[Span], step: int) -> bool:
 
 
 class Position(NamedTuple):
-    """How far a site's folder has come. A site that shares an earlier one's disk has only spans."""
+    """Describes how far a site's folder has come.
+
+    A site that shares an earlier one's disk has only spans.
+    """
 
     disk: int
     spans: list[Span]

@@ -18,11 +18,14 @@ POLL_S = 0.2
 
 
 class Overwritten(Exception):
-    """The program has changed a file of the save before it was copied. All sites raise it."""
+    """Reports that the program has changed a file of the save before it was copied.
+
+    All sites raise it.
+    """
 
 
 class Ending(Exception):
-    """A site's copier has been told to end. All sites raise it."""
+    """Reports that a site's copier has been told to end. All sites raise it."""
 
 
 class Gatherer:
@@ -66,7 +69,7 @@ class Gatherer:
             self._catalog.need(held, COPY, -1)
 
     def until(self, is_done: Callable[[], bool]) -> None:
-        """Returns when that holds at all sites."""
+        """Waits until is_done() is true at all sites."""
         while True:
             self.supply.wires.check()
             told = self._sites.share([is_done(), self.ending.is_set()])

@@ -1,4 +1,4 @@
-"""What the ranks and the first parent of a site know of the folder, as files that outlast a kill.
+"""Keeps what a site's ranks and first parent know of the folder, in files that outlast a kill.
 
 They are in RUN/state/folder/SITE, which the site's nodes share. Each start has a folder there.
 """
@@ -62,7 +62,7 @@ class Journal:
 
     @staticmethod
     def has_begun(home: Path) -> bool:
-        """Whether a program of this run may have written into the site's folder."""
+        """Returns whether a program of this run may have written into the site's folder."""
         return (home / "latest").exists()
 
     def begin(self, logs: Iterable[str]) -> None:
@@ -75,7 +75,7 @@ class Journal:
 
     @property
     def is_shared(self) -> bool:
-        """Whether another node may write into the folder."""
+        """Returns whether another node may write into the folder."""
         return self.start.nodes > 1 or len(set(self.start.disks)) < len(self.start.disks)
 
     # ---- the changes, from which the next start can copy a save that has no copy yet ----
@@ -97,7 +97,7 @@ class Journal:
         return found
 
     def logs(self) -> set[str]:
-        """Files that have behaved like logs."""
+        """Returns the files that have behaved like logs."""
         return {path for file in (self.folder / "logs").glob("[!.]*") for path in _load(file, [])}
 
     def add_logs(self, paths: Iterable[str]) -> None:
@@ -106,7 +106,7 @@ class Journal:
 
     # ---- what the ranks have seen ----
     def counter(self, rank: int) -> Path:
-        """The last moment for which the rank's marks hold, as 8 bytes."""
+        """Returns the file with the last moment for which the rank's marks hold, as 8 bytes."""
         return self.folder / f"step-{rank}"
 
     def set_marks(self, rank: int, marks: list[tuple[int, str]], doubt: str) -> None:
@@ -123,7 +123,7 @@ class Journal:
                 os.pwrite(file.fileno(), cuts.LAST_MOMENT.to_bytes(8, "little"), 0)
 
     def spans(self) -> list[cuts.Span]:
-        """On which the site's ranks agree."""
+        """Returns the spans on which the site's ranks agree."""
         found = []
         for rank in self.start.ranks:
             try:
@@ -135,7 +135,7 @@ class Journal:
         return cuts.agreed(found)
 
     def doubt(self) -> str:
-        """Why a rank cannot tell whether a save is finished."""
+        """Returns why a rank cannot tell whether a save is finished, or an empty text."""
         for rank in self.start.ranks:
             doubt = _load(self.folder / f"marks-{rank}", [[], "no step was seen"])[1]
             if doubt:
@@ -155,6 +155,6 @@ class Journal:
 
     # ---- state of Viaduct's own that belongs to a save ----
     def extras(self) -> list[tuple[int, int, str, Path]]:
-        """Step, moment, name and file; the oldest first."""
+        """Lists the step, moment, name and file of each extra state, the oldest first."""
         return sorted((int(words[1]), int(words[2]), words[3], path)
                       for path in self.folder.glob("extra.*") if (words := path.name.split(".")))

@@ -1,4 +1,4 @@
-"""The changes that sites make to the folder, and the state to which they lead. No I/O.
+"""Records the changes that sites make to the folder, and the state to which they lead. No I/O.
 
 A change names the versions that it replaces. So sites that apply the same batches reach the same
 state in any order, and versions that two sites have written side by side both remain visible.
@@ -17,7 +17,7 @@ CLOCKS_KEPT = RENAMES_KEPT = 4096
 
 
 class Put(NamedTuple):
-    """A path gets a new version, or is deleted."""
+    """Records that a path gets a new version, or is deleted."""
 
     path: str
     entry: Entry
@@ -27,7 +27,7 @@ class Put(NamedTuple):
 
 
 class Growth(NamedTuple):
-    """A log gets further bytes."""
+    """Records that a log gets further bytes."""
 
     path: str
     inode: int          # of its version
@@ -38,7 +38,7 @@ class Growth(NamedTuple):
 
 
 class Batch(NamedTuple):
-    """What one site has changed between two looks."""
+    """Holds what one site has changed between two looks."""
 
     site: int
     clock: list[int]    # how many batches of each site it follows, itself included
@@ -52,7 +52,7 @@ class Batch(NamedTuple):
         return self.clock[self.site]
 
     def follows(self, clock: Sequence[int]) -> bool:
-        """Whether it is next for a site that has applied so many batches of each site."""
+        """Returns whether this batch is next after so many applied batches of each site."""
         return all(own == had + 1 if site == self.site else own <= had
                    for site, (own, had) in enumerate(zip(self.clock, clock)))
 
@@ -107,7 +107,7 @@ def decode(value: object, data: bytes, site_count: int) -> Batch:
 
 
 class Ledger:
-    """The versions of each path. Those from before the start have the tag 0."""
+    """Keeps the versions of each path. Those from before the start have the tag 0."""
 
     def __init__(self, listing: Listing, site_count: int) -> None:
         self.claims: Claims = {path: {0: entry} for path, entry in listing.items()}
@@ -116,7 +116,7 @@ class Ledger:
         self._renames: dict[tuple[str, int], tuple[str, int]] = {}      # a log's path and inode
 
     def apply(self, batch: Batch) -> list[Entry]:
-        """Returns the entries that the batch has replaced."""
+        """Applies a batch, and returns the entries that it has replaced."""
         own, replaced = union.tag(batch.site, batch.number), []
         self.clock[batch.site] = batch.number
         self._note_renames(batch.puts)
@@ -172,7 +172,7 @@ class Ledger:
 
 
 class History:
-    """A ledger that stays at the last cut, and the batches that have come since."""
+    """Keeps a ledger that stays at the last cut, and the batches that have come since."""
 
     def __init__(self, ledger: Ledger) -> None:
         self.ledger = ledger
@@ -207,7 +207,7 @@ class History:
         return claims
 
     def _is_unseen(self, tag: int, entry: Entry, move: Batch, folder: Entry) -> bool:
-        """Whether a version and a rename were made side by side."""
+        """Returns whether a version and a rename were made side by side."""
         site = union.site_of(tag)
         return (site != move.site and union.number_of(tag) > move.clock[site]
                 and entry.step <= folder.step and folder.content in self.ledger.claims

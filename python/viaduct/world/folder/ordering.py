@@ -14,7 +14,7 @@ from .live import board
 
 class Ordering(Observer):
     def __init__(self, place: Place, journal: Journal, is_rank: bool = True) -> None:
-        """is_rank: this process trains, unlike a child that only saves."""
+        """Opens the node's board. is_rank: this process trains, unlike a child that only saves."""
         self._place, self._counting = place, threading.Lock()
         self._board = board.Board(os.environ[board.VARIABLE], len(place.sites))
         self._has_other_disks = len(set(journal.start.disks)) > 1

@@ -23,7 +23,7 @@ from .union import Claims
 
 
 class Hooks(NamedTuple):
-    """How the maker of a copy takes part in it."""
+    """Lets the maker of a copy take part in it."""
 
     logs: Callable[[], Listing] = dict      # gives this disk's logs, as they are now
     staged: Callable[[], bool] = lambda: True   # the program may write again; whether to go on
@@ -43,7 +43,10 @@ def without_logs(claims: Claims, logs: Collection[str]) -> Claims:
 
 
 def _is_whole(listing: Listing) -> bool:
-    """torch.distributed.checkpoint, which may save in other processes, writes .metadata last."""
+    """Returns whether each folder with .distcp files of the newest save has its .metadata.
+
+    torch.distributed.checkpoint, which may save in other processes, writes .metadata last.
+    """
     saves = entries.saves(listing)
     step = max((entry.step for entry in saves.values()), default=0)
     finished = {entries.parent_of(path) for path in listing if path.endswith(".metadata")}
@@ -52,7 +55,10 @@ def _is_whole(listing: Listing) -> bool:
 
 
 def _state(listing: Listing) -> dict[str, object]:
-    """A change of anything else is not worth a copy."""
+    """Returns what identifies the saves and links of a listing.
+
+    A change of anything else is not worth a copy.
+    """
     return {**{path: (entry.size_bytes, entry.mtime_ns, entry.step)
                for path, entry in entries.saves(listing).items()},
             **{path: entry.content for path, entry in listing.items()
@@ -83,7 +89,10 @@ class Shelf:
                 **self.facts()}
 
     def _set_newest(self, copy: Copy) -> None:
-        """Its contents stay in the pool, so that none of them travels again."""
+        """Makes this copy the newest one.
+
+        Its contents stay in the pool, so that none of them travels again.
+        """
         new = stored.needed(copy.entries, copy.extras)
         old = stored.needed(self.newest.entries, self.newest.extras) if self.newest else set()
         self._catalog.need(new - old, COPY, 1)
@@ -179,7 +188,10 @@ class Shelf:
         return True
 
     def copy_nothing(self, step: int) -> None:
-        """A run ends with a checkpoint, also without checkpoint.folder."""
+        """Publishes an empty final copy.
+
+        A run ends with a checkpoint, also without checkpoint.folder.
+        """
         self._publish({}, {}, self.label(step, final=True))
 
     def _extras(self, journal: Journal, label: dict[str, Any]) -> dict[str, str] | None:

@@ -1,4 +1,7 @@
-"""One process of each site, in lockstep: all make the same calls in the same order."""
+"""Shares values among one process of each site.
+
+They work in lockstep: all make the same calls in the same order.
+"""
 from __future__ import annotations
 
 import json
@@ -12,7 +15,7 @@ MESSAGE_BYTES = 1 << 18
 
 
 def send(mail: Mail, to: Sequence[int], key: bytes, data: bytes) -> None:
-    """Of any size. A short one does not wait behind gradients."""
+    """Sends a message of any size. A short one does not wait behind gradients."""
     if not to:
         return
     head = URGENT_BYTES_MAX - 8
@@ -38,7 +41,7 @@ def take(mail: Mail, sender: int, key: bytes) -> bytes:
 
 class Sites:
     def __init__(self, names: Sequence[str], own: int, mail: Mail, ranks: Sequence[int]) -> None:
-        """ranks: the first of each site."""
+        """Notes which rank speaks for each site. ranks: the first of each site."""
         self.names, self.own, self.ranks, self._mail = list(names), own, list(ranks), mail
         self.others = [rank for site, rank in enumerate(ranks) if site != own]
 

@@ -42,13 +42,16 @@ def tell_aside(link: Link, shelf: Shelf, aside: Aside, reason: str) -> None:
 
 class Starter:
     def __init__(self, folder: str, place: Place, shelf: Shelf, link: Link) -> None:
-        """folder: as the spec names it."""
+        """Resolves the folder's path. folder: as the spec names it."""
         self._folder, self._root = folder, Path(folder).resolve()
         self._place, self._shelf, self._link = place, shelf, link
         self._sites = shelf.gatherer.supply.sites
 
     def run(self, resume_args: Sequence[str]) -> tuple[Journal, Listing, Restored | None]:
-        """Returns the new journal, the files that all sites now have, and the save among them."""
+        """Chooses a copy, and makes the site's folder equal to it.
+
+        Returns the new journal, the files that all sites now have, and the save among them.
+        """
         place, root, shelf, sites = self._place, self._root, self._shelf, self._sites
         home, supply = home_of(sites.names[sites.own]), shelf.gatherer.supply
         check(root)

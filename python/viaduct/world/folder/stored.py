@@ -1,4 +1,7 @@
-"""A copy of the folder as an ordinary checkpoint. docs/manual/file-formats.md has the format."""
+"""Stores a copy of the folder as an ordinary checkpoint.
+
+docs/manual/file-formats.md has the format.
+"""
 from __future__ import annotations
 
 import contextlib
@@ -24,7 +27,10 @@ _BLOB = re.compile(PACK + "[0-9a-f]{1,16}|" + LARGE + "[0-9a-f]{64}")
 
 
 class Piece(NamedTuple):
-    """A large content has several, so that several cores can hash it."""
+    """Names one piece of a content.
+
+    A large content has several, so that several cores can hash it.
+    """
 
     sha256: str
     size_bytes: int
@@ -79,7 +85,10 @@ def decode_index(value: object) -> Index:
 
 
 def write_file(path: Path, chunks: Iterable[bytes]) -> Path:
-    """With the run's key, if it has one. Returns the path with its suffix."""
+    """Writes a file, encrypted with the run's key if it has one.
+
+    Returns the path with its suffix.
+    """
     suffix, once = encrypted.suffix_in(path.parent), [chunks]
 
     def source() -> Iterable[bytes]:

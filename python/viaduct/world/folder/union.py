@@ -13,7 +13,7 @@ Claims = dict[str, Versions]
 
 
 class Conflict(ViaductError):
-    """Two sites have written different state under one name."""
+    """Reports that two sites have written different state under one name."""
 
 
 def tag(site: int, number: int) -> int:
@@ -54,7 +54,7 @@ def _newest(path: str, versions: Versions) -> Versions:
 
 
 def is_harmless(path: str, one: Entry, other: Entry) -> bool:
-    """Whether a program could resume with either of these."""
+    """Returns whether a program could resume with either of these."""
     kinds = {one.kind, other.kind}
     return DIR not in kinds and (
         LOG in kinds or names.is_log(path) or (kinds == {FILE} and names.may_differ(path)))

@@ -22,7 +22,10 @@ Chunks = Callable[[], Iterable[bytes]]
 class Watcher:
     def __init__(self, journal: Journal, rank: int, extras: Mapping[str, Chunks],
                  node: str = "") -> None:
-        """node: the value of board.VARIABLE, if it is not that of this process."""
+        """Opens the node's board and the rank's counter.
+
+        node: the value of board.VARIABLE, if it is not that of this process.
+        """
         self._journal, self._rank, self._extras = journal, rank, extras
         self.board = board.Board(node or os.environ[board.VARIABLE], len(journal.start.sites))
         self._counter = os.open(journal.counter(rank), os.O_WRONLY | os.O_CREAT, 0o600)
@@ -33,7 +36,10 @@ class Watcher:
         self._held_s = 0.0
 
     def before_step(self, step: int, calls: int = 0) -> None:
-        """step: how many the run has made. calls: of the whole world, in this start."""
+        """Notes in the journal which state the folder has before this step.
+
+        step: how many the run has made. calls: of the whole world, in this start.
+        """
         last, self._moment = self._moment, self._clock.moment(step, calls)
         now_s, words = time.monotonic(), self.board.words
         saver, is_stale = self._saver(now_s), self.board.is_stale()
@@ -70,7 +76,10 @@ class Watcher:
         return code.co_name if code and now_s - self._active_s <= THREAD_PATIENCE_S else ""
 
     def _obey_hold(self, now_s: float) -> None:
-        """The parent asks for it when a save was overwritten before it could copy it."""
+        """Pauses the rank during a hold, for a limited time.
+
+        The parent asks for it when a save was overwritten before it could copy it.
+        """
         hold = self._journal.hold()
         if hold and self._held_s < HOLD_BURST_S + HOLD_SHARE * (now_s - self._began_s):
             while self._journal.hold() == hold and time.monotonic() - now_s < HOLD_MAX_S:

@@ -26,7 +26,7 @@ Function = Callable[..., Any]
 
 
 def wrap_uncompiled(name: str, wrapper: Function) -> None:
-    """Like patches.wrap, for a function that torch.compile would trace."""
+    """Wraps a function as patches.wrap does, and keeps torch.compile from tracing it."""
     def make(original: Function) -> Any:
         @functools.wraps(original)
         def call(*arguments: Any, **keywords: Any) -> Any:
@@ -36,7 +36,10 @@ def wrap_uncompiled(name: str, wrapper: Function) -> None:
 
 
 class _Hook:
-    """Of one reducer. It has no reference to its DDP, which the reducer would keep alive."""
+    """Announces the buckets of one reducer, as its communication hook.
+
+    It has no reference to its DDP, which the reducer would keep alive.
+    """
 
     def __init__(self, models: Models, model: Model, group: dist.ProcessGroup) -> None:
         self._models, self.model, self._group = models, model, group
@@ -82,7 +85,10 @@ class DdpSums(Observer):
 
     def _make(self, original: Function, ddp: Any, module: torch.nn.Module, *arguments: Any,
               **keywords: Any) -> None:
-        """It broadcasts the weights of rank 0, which must have all sites' steps by then."""
+        """Ends the local steps of the models that a new DDP replaces, and then constructs it.
+
+        The constructor broadcasts the weights of rank 0, which must have all sites' steps by then.
+        """
         trained = {id(each) for each in module.parameters() if each.requires_grad}
         alive = {hook.model for hook in self._hooks.values()}
         self._models.finish([model for model, rounds in self._models.open.items()
@@ -145,7 +151,7 @@ class DdpSums(Observer):
 
     def _broadcast_buffers(self, original: Function, ddp: Any, tensors: Sequence[torch.Tensor],
                            *arguments: Any, **keywords: Any) -> None:
-        """They cross only with a merge."""
+        """Broadcasts buffers inside the site during local steps. They cross only with a merge."""
         hook = self._hooks.get(ddp)
         if not hook or not hook.model.rounds:
             original(ddp, tensors, *arguments, **keywords)
@@ -153,7 +159,10 @@ class DdpSums(Observer):
         hook.model.replicas.take_first(tensors, inside=True)
 
     def treat(self, ranks: Sequence[int], tensor: torch.Tensor) -> Treatment | None:
-        """The map of the parameters that were used belongs to the gradients."""
+        """Keeps the sum of DDP's map of used parameters inside the site, with local steps.
+
+        That map belongs to the gradients.
+        """
         if self._models.local and tensor.dtype == torch.int32:
             for hook in self._hooks.values():
                 if hook.used_map is not None and hook.used_map.data_ptr() == tensor.data_ptr():

@@ -21,7 +21,10 @@ FSDP = "torch.distributed.fsdp._fully_shard"
 
 
 def _groups(root: Any) -> list[Any]:
-    """Older versions have at most one group of parameters for each module."""
+    """Returns all groups of parameters under an FSDP2 root.
+
+    Older versions have at most one for each module.
+    """
     return [group for state in root._state_ctx.all_states
             for group in getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group]
             if group]
@@ -33,7 +36,10 @@ def _parameters(groups: Sequence[Any]) -> dict[str, torch.Tensor]:
 
 
 class FsdpSums:
-    """FSDP2's own objects hold the Models, so that they are freed together."""
+    """Reports FSDP2's forward passes, and announces its sums of gradients.
+
+    FSDP2's own objects hold the Models, so that they are freed together.
+    """
 
     def __init__(self, models: Models) -> None:
         self._models = models
@@ -75,7 +81,7 @@ class FsdpSums:
         found: list[bool] = []
 
         def choose(ranks: Sequence[int], tensor: torch.Tensor) -> Treatment | None:
-            """Only the first: the program's hooks come after it."""
+            """Treats only the first sum over the replicas: the program's hooks come after it."""
             if found or sorted(ranks) != sorted(model.replicas.ranks):
                 return None
             found.append(True)

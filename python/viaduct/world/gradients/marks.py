@@ -18,7 +18,7 @@ _thread = threading.local()
 
 @contextmanager
 def announced(choose: Choice) -> Iterator[None]:
-    """Meanwhile, `choose` decides on each all_reduce of this thread."""
+    """Lets `choose` decide on each all_reduce that this thread makes in the block."""
     before, _thread.choose = getattr(_thread, "choose", None), choose
     try:
         yield
@@ -28,7 +28,7 @@ def announced(choose: Choice) -> Iterator[None]:
 
 @contextmanager
 def treated(treatment: Treatment) -> Iterator[None]:
-    """For calls of this package itself."""
+    """Gives each all_reduce in the block this treatment, for calls of this package itself."""
     with announced(lambda ranks, tensor: treatment):
         yield
 

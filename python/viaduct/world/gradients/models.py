@@ -1,4 +1,4 @@
-"""The models whose gradients cross sites, and when their rounds begin and end."""
+"""Tracks the models whose gradients cross sites, and decides when their rounds begin and end."""
 from __future__ import annotations
 
 import threading
@@ -29,12 +29,15 @@ def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
 
 
 def _is_still(optimizer: torch.optim.Optimizer) -> bool:
-    """Distributed checkpoints make such a step inside a save, to create the optimizer's state."""
+    """Returns whether all learning rates of the optimizer are 0.
+
+    Distributed checkpoints make such a step inside a save, to create the optimizer's state.
+    """
     return all(group.get("lr") == 0 for group in optimizer.param_groups)
 
 
 def _frozen(parameters: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """The first elements of each."""
+    """Returns a copy of the first elements of each frozen floating-point parameter."""
     return {name: masters.sample(held, held).clone() for name, each in parameters.items()
             if not each.requires_grad and type(held := memory(each)) is torch.Tensor
             and held.layout == torch.strided and held.is_floating_point()
@@ -42,7 +45,7 @@ def _frozen(parameters: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
 
 
 class Model:
-    """What one DDP holds, or FSDP2 over one group of replicas."""
+    """Describes what one DDP holds, or FSDP2 over one group of replicas."""
 
     def __init__(self, module: torch.nn.Module, replicas: Replicas,
                  parameters: Callable[[], Mapping[str, torch.Tensor]]) -> None:
@@ -67,12 +70,18 @@ class Model:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether no backward pass needs the weights. A scaler may have skipped the step."""
+        """Returns whether no backward pass needs the weights.
+
+        A scaler may have skipped the step.
+        """
         return self.is_outside_backward and (self.is_counted or not self.is_in_step)
 
 
 class Models:
-    """ddp.py and fsdp.py report to it."""
+    """Decides how each model's gradients cross sites, and drives its rounds.
+
+    ddp.py and fsdp.py report to it.
+    """
 
     def __init__(self, place: Place, mail: Mail, local: LocalSteps | None, codec: str) -> None:
         self.place, self._mail, self.local, self._codec = place, mail, local, codec
@@ -89,7 +98,7 @@ class Models:
         channel.fail(f"this program cannot have {what}: {why}. {advice} {key} from sync.between.")
 
     def before_forward(self, model: Model) -> bool:
-        """Returns whether it has ended a round."""
+        """Prepares a model's weights for a forward pass, and returns whether a round has ended."""
         if torch._C._current_graph_task_id() >= 0:      # activation checkpointing repeats it
             return False
         rounds = self.open.get(model)
@@ -117,9 +126,10 @@ class Models:
         return has_merged
 
     def evaluates(self, model: Model, is_whole: bool = False) -> None:
-        """Perhaps this rank alone. It must judge the weights that a save would get, and ranks
-        that each evaluate must decide alike. What happens in each step belongs to the training.
+        """Shows the merged weights to an evaluation, which this rank may make alone.
 
+        It must judge the weights that a save would get, and ranks that each evaluate must decide
+        alike. What happens in each step belongs to the training.
         is_whole: eval() of the whole model, which may also follow micro-batches without a step.
         """
         if not (model.is_at_rest or (is_whole and model.is_outside_backward)):
@@ -134,7 +144,10 @@ class Models:
             self.open[model].show(saves=False)
 
     def treatment(self, model: Model, sizes: Iterable[int]) -> Treatment:
-        """Of an all_reduce of gradients with so many elements each."""
+        """Returns the treatment of an all_reduce of gradients with so many elements each.
+
+        With local steps, it also counts the sum for the round.
+        """
         self.has_summed = True
         if not self.local:
             return Treatment(rounding(self._codec, sizes))
@@ -225,7 +238,10 @@ class Models:
                             "them", "Keep the weights only in the model")
 
     def _check_optimized(self, model: Model, rounds: Rounds) -> None:
-        """A clamp after skipped steps, or a step's trial, may come before any optimizer."""
+        """Refuses a program in which a parameter changes without an optimizer of this rank.
+
+        A clamp after skipped steps, or a step's trial, may come before any optimizer.
+        """
         if self._stepping:      # this is its closure
             model.optimized.update(self._stepped_by(self._stepping).get(model, ()))
         sums = rounds.peers.position.sums
@@ -246,7 +262,10 @@ class Models:
                                "weights, and differs a little between the sites.")
 
     def show(self, model: Model, saves: bool, only: Collection[str] | None = None) -> None:
-        """For a reader that must not get this site's own weights unawares."""
+        """Shows the merged weights, and tells the user of tensors that stay as they are.
+
+        A reader must not get this site's own weights unawares.
+        """
         rounds = self.open[model]
         if (altered := rounds.show(saves, only)) and not rounds.was_loaded:
             channel.notice("local-steps/altered", f"the program has changed '{altered[0]}' since "
@@ -255,7 +274,10 @@ class Models:
                            "sites' newest local steps.")
 
     def finish(self, models: Iterable[Model], shows: bool) -> None:
-        """These train no more. shows: the program may still read them."""
+        """Closes the rounds of models that train no more.
+
+        shows: the program may still read them.
+        """
         for model in list(models):
             rounds = self.open.pop(model)
             if shows:
@@ -265,6 +287,6 @@ class Models:
             rounds.close()
 
     def holding(self, module: torch.nn.Module) -> list[Model]:
-        """The open models that have a part of it."""
+        """Returns the open models that have a part of this module."""
         return [model for model in self.open
                 if any(id(each) in model.module_ids for each in module.modules())]

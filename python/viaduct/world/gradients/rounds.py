@@ -1,4 +1,4 @@
-"""The local steps of one model.
+"""Counts and merges the local steps of one model.
 
 A round ends at the forward pass after its last gradient sum. All ranks get there, whichever steps
 a loss scaler has skipped. Before that, one rank alone can show its program the merged weights, and
@@ -31,18 +31,21 @@ Tensors = dict[str, torch.Tensor]
 
 
 def memory(parameter: torch.Tensor) -> torch.Tensor:
-    """Autograd does not see writes to it, so a graph that is still alive stays valid."""
+    """Returns this rank's data of a parameter.
+
+    Autograd does not see writes to it, so a graph that is still alive stays valid.
+    """
     return local(parameter).data
 
 
 def _holds(parameter: torch.Tensor, values: torch.Tensor) -> bool:
-    """Also after model.cpu() or model.half()."""
+    """Returns whether a parameter has these values, also after model.cpu() or model.half()."""
     now = memory(parameter)
     return not now.is_meta and torch.equal(now, values.to(now))
 
 
 class Rounds:
-    """Only merge() is collective."""
+    """Keeps the rounds of one model, and merges the sites' changes. Only merge() is collective."""
 
     def __init__(self, name: str, module: torch.nn.Module, replicas: Replicas, mail: Mail,
                  settings: LocalSteps, codec: str) -> None:
@@ -73,7 +76,7 @@ class Rounds:
         return bool(self._merged)
 
     def train(self, parameters: Mapping[str, torch.Tensor]) -> None:
-        """These have a part in a sum."""
+        """Tracks these parameters as trained, because they have a part in a sum."""
         is_first = not self.parameters
         with self.peers.lock:
             for name, parameter in parameters.items():
@@ -101,7 +104,7 @@ class Rounds:
         return self._outer.state_dict()["momentum"]
 
     def count_step(self, names: Collection[str]) -> None:
-        """An optimizer has changed these."""
+        """Counts an optimizer's step, and copies the parameters that it has changed."""
         if names:       # a closure may have shown the weights, which are outdated now
             self._merged, self._shown_state = {}, None
         with self.peers.lock:
@@ -114,7 +117,7 @@ class Rounds:
             self.stepped[name].data.copy_(memory(self.parameters[name]))
 
     def altered(self, names: Iterable[str]) -> list[str]:
-        """Those that are not as their optimizer left them."""
+        """Returns the names of the parameters that are not as their optimizer left them."""
         return [name for name in names if not _holds(self.parameters[name], self.stepped[name])]
 
     @torch.no_grad()
@@ -155,7 +158,10 @@ class Rounds:
         return True
 
     def end_step(self) -> None:
-        """Before a forward pass that trains. Call hide() first."""
+        """Tells the check for undone merges that a step has ended.
+
+        Call it before a forward pass that trains, and call hide() first.
+        """
         self.watch.undoing.end_step(self._sums)
 
     def _change(self, name: str, weights: torch.Tensor) -> torch.Tensor:
@@ -187,7 +193,10 @@ class Rounds:
                 and not (self._merged and _holds(self.parameters[name], self._merged[name]))]
 
     def merged(self, name: str) -> torch.Tensor | None:
-        """For a save that has a copy of that parameter. The model gets the merged weights too."""
+        """Returns the merged value of a parameter, for a save that has a copy of it.
+
+        The model gets the merged weights too.
+        """
         self.show(saves=True, only=[name])
         return self._merged.get(name)
 
@@ -257,21 +266,24 @@ class Rounds:
         self.watch.note_common(merged)
 
     def state(self) -> list[bytes]:
-        """What belongs to the weights of the newest save."""
+        """Returns the count of sums and the outer momentum for the weights of the newest save."""
         sums, momentum = self._saved_state or (self._sums, self._momentum())
         file = io.BytesIO()
         torch.save({"version": 1, "sums": sums, "momentum": {**self._resumed, **momentum}}, file)
         return [file.getvalue()]
 
     def resume(self, state: bytes) -> None:
-        """Before the first sum."""
+        """Loads what state() has returned. Call it before the first sum."""
         found = torch.load(io.BytesIO(state), map_location="cpu", weights_only=True)
         if found["version"] != 1:
             channel.fail("a newer Viaduct has saved the outer momentum of this copy. Upgrade it.")
         self._sums, self._resumed = found["sums"], found["momentum"]
 
     def close(self) -> None:
-        """The model keeps its weights. Only state() may follow."""
+        """Ends the rounds, and frees their copies of the weights.
+
+        The model keeps its weights. Only state() may follow.
+        """
         self.peers.close()
         self._saved_state = self._shown_state or self._saved_state or (self._sums, self._momentum())
         with self.peers.lock:
@@ -281,7 +293,10 @@ class Rounds:
 
 
 def _step(outer: Outer, mean: Tensors, is_replaced: bool) -> None:
-    """A jump to weights that the program has loaded is taken whole, and gives no momentum."""
+    """Makes the outer step.
+
+    A jump to weights that the program has loaded is taken whole, and gives no momentum.
+    """
     outer.apply(mean, last=is_replaced)
     if is_replaced:
         for momentum in outer.state_dict()["momentum"].values():

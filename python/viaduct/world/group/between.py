@@ -1,4 +1,4 @@
-"""One call between sites, as the first member at each site makes it.
+"""Carries out one call between sites, as the first member at each site makes it.
 
 Data leaves at once, and is read only after the names of the calls were compared. So the check
 costs no round trip. Every site adds in the order of the sites, and gets the same bits.
@@ -24,7 +24,10 @@ STRETCH_ELEMS = 4 * PIECE_ELEMS
 
 
 class Stretch(NamedTuple):
-    """Of a large sum. The link carries one while the site adds up or hands out another."""
+    """Holds one part of a large sum.
+
+    The link carries one while the site adds up or hands out another.
+    """
 
     values: torch.Tensor
     send: Callable[[], None]
@@ -57,7 +60,10 @@ class Between:
         self._subject = f"{self._number}/{number or ''}"
 
     def begin(self, fault: str) -> None:
-        """fault: why this site cannot make the call, or nothing."""
+        """Tells the other sites which call this site makes.
+
+        fault: why this site cannot make the call, or nothing.
+        """
         try:
             stamp = order.stamp()
         except Exception as error:      # agree() raises it, where the site's other members listen
@@ -92,7 +98,10 @@ class Between:
         self._look_for_bulk()
 
     def _look_for_bulk(self) -> None:
-        """Tells once all sites have begun. Most of their data arrives while this one sends."""
+        """Tells the intake that much data is coming, once all sites have begun.
+
+        Most of their data arrives while this one sends.
+        """
         if self._expected_bytes <= URGENT_BYTES_MAX or self.intake.is_open:
             return
         for site in self._others:
@@ -140,7 +149,7 @@ class Between:
         return fold(self._of_all("r", by_site[self._own]), combine)
 
     def send_addend(self, row: torch.Tensor, first: int, addend: torch.Tensor) -> None:
-        """Of the piece of `row` that begins there."""
+        """Sends the other sites this site's addend for the piece of `row` at `first`."""
         self._expect(row.nbytes)
         self._send(self._others, f"a{first}", addend, row.nbytes > URGENT_BYTES_MAX)
 
@@ -148,7 +157,10 @@ class Between:
         return self._of_all(f"a{first}", own)
 
     def all_reduce(self, row: torch.Tensor, combine: Combine, codec: Codec | None) -> list[Stretch]:
-        """In place. The caller sends all stretches, and then finishes all."""
+        """Returns the stretches that add up `row` over the sites, in place.
+
+        The caller sends all stretches, and then finishes all.
+        """
         bulk = row.nbytes > URGENT_BYTES_MAX
         sent: dict[int, torch.Tensor] = {}
         if len(self._sites) > 2 and bulk and codec is None:
@@ -176,7 +188,7 @@ class Between:
         return [stretch(begin) for begin in range(0, max(len(row), 1), STRETCH_ELEMS)]
 
     def _divided(self, pieces: Sequence[torch.Tensor], combine: Combine) -> None:
-        """Each site adds up some of the pieces, so its bytes hardly grow with the sites."""
+        """Lets each site add up some of the pieces, so its bytes hardly grow with the sites."""
         self._expect(pieces[0].nbytes)
         owners = [(self._number + index) % len(self._sites) for index in range(len(pieces))]
         foreign = [index for index, owner in enumerate(owners) if owner != self._own]

@@ -1,4 +1,4 @@
-"""The open calls of one group: their numbers, their threads, and which waits for which."""
+"""Numbers the open calls of one group, runs them in threads, and decides which waits for which."""
 from __future__ import annotations
 
 import sys
@@ -24,13 +24,13 @@ T = TypeVar("T")
 
 
 class Turn(NamedTuple):
-    """A call in its thread, once all members at this site have made it."""
+    """Serves a call in its thread, once all members at this site have made it."""
 
     inside: Inside
     between: Between
 
     def at_first(self, job: Callable[[], T], elsewhere: T) -> T:
-        """The site's first member does that, and the others wait. They get its error too."""
+        """Runs a job at the site's first member, while the others wait. They get its error too."""
         if not self.inside.is_first:
             kind, _, fault = self.inside.announce("").partition(" ")
             if kind:
@@ -55,7 +55,10 @@ class Call(NamedTuple):
 
 class Calls:
     def __init__(self, line: Line, gloo: Any) -> None:
-        """gloo: of the members at this site; None if there is one."""
+        """Prepares the threads for a group's calls.
+
+        gloo: the group of the members at this site; None if there is only one member.
+        """
         self._line, self._gloo = line, gloo
         self._small, self._large = Threads(SMALL_AT_ONCE), Threads(LARGE_AT_ONCE)
         self._called_back = Threads(sys.maxsize)        # ranks start these in different orders
@@ -64,7 +67,10 @@ class Calls:
         self._open: dict[Work, tuple[list[Span], list[Span]]] = {}
 
     def before(self, call: Call) -> list[Work]:
-        """The open calls that use its memory. Programs for NCCL rely on their order."""
+        """Returns the open calls that this one must follow, as they use its memory.
+
+        A fence follows all of them. Programs for NCCL rely on their order.
+        """
         reads, writes = spans(call.reads), spans(call.writes)
         with self._lock:
             return [work for work, (read, written) in self._open.items()
@@ -85,7 +91,7 @@ class Calls:
         return origin is not None and origin.group is self
 
     def _count(self, call: Call, size_bytes: int) -> tuple[int, int, Threads]:
-        """Its number between the sites, its tag inside this one, and its threads."""
+        """Gives a call its number between the sites, its tag inside this one, and its threads."""
         if (origin := callbacks.running()) and origin.group is self:
             number = origin.next_number()
             return number, TAGS + number % TAGS, self._called_back

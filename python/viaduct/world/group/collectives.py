@@ -1,4 +1,7 @@
-"""Every collective is a sum, a move or a barrier: inside each site, between sites, and back."""
+"""Carries out each collective as a sum, a move or a barrier.
+
+It runs inside each site, between the sites, and back.
+"""
 from __future__ import annotations
 
 import hashlib
@@ -37,7 +40,7 @@ Tensors = Sequence[torch.Tensor]
 
 
 def sized(tensors: Tensors) -> str:
-    """For the name of a call."""
+    """Describes the size and the type of tensors, for the name of a call."""
     if len({tensor.dtype for tensor in tensors}) != 1:
         raise RuntimeError("viaduct: the tensors of one collective must all have the same type")
     counts = [tensor.numel() for tensor in tensors]
@@ -48,10 +51,11 @@ def sized(tensors: Tensors) -> str:
 
 
 class SiteSum(NamedTuple):
-    """After add_up() of a part of row(), the first member has that sum on the host.
+    """Provides the sum over a site's members.
 
-    Of a call that stays inside the site, all members have it, and it may be on their devices.
-    With a codec it may be on the device too.
+    After add_up() of a part of row(), the first member has that sum on the host. Of a call that
+    stays inside the site, all members have it, and it may be on their devices. With a codec it may
+    be on the device too.
     """
 
     row: Callable[[Turn], torch.Tensor]
@@ -68,7 +72,10 @@ def _host_sum(call: Call, views: Tensors, how: Reduction, copy: bool) -> SiteSum
 
 class Collectives:
     def __init__(self, members: Members, calls: Calls, native: Any) -> None:
-        """native: PyTorch's own group of the members at this site, with the program's backend."""
+        """Prepares the collectives of one group.
+
+        native: PyTorch's own group of the members at this site, with the program's backend.
+        """
         self._members, self._calls, self._native = members, calls, native
         self._copies = sections.Copies()
         self._is_torn = False       # the members here may have called NCCL unequally often
@@ -135,7 +142,10 @@ class Collectives:
 
     def _native_sum(self, call: Call, views: Tensors, how: Reduction, limit_s: float, copy: bool,
                     is_coded: bool) -> SiteSum:
-        """The only call of NCCL: in the program's thread, and so in the program's order."""
+        """Begins the site's sum on its GPUs.
+
+        This is the only call of NCCL: in the program's thread, and so in the program's order.
+        """
         with torch.inference_mode(False), torch.no_grad():   # another thread changes it
             summed = how.before(flat(views, copy))
         if len(self._members.here) > 1:
@@ -203,7 +213,10 @@ class Collectives:
 
     def reduce_scatter(self, name: str, inputs: Mapping[int, torch.Tensor], output: torch.Tensor,
                        op: Any, limit_s: float) -> Work:
-        """inputs: by the member that gets their sum into `output`."""
+        """Starts a sum whose parts go to different members.
+
+        inputs: by the member that gets their sum into `output`.
+        """
         members, target = self._members, plain(output)
         parts = {member: plain(tensor) for member, tensor in inputs.items()}
         if parts.get(members.own, target).nbytes != target.nbytes:
@@ -233,7 +246,7 @@ class Collectives:
 
     def _carry(self, turn: Turn, given: Mapping[int, torch.Tensor],
                expected_bytes: int = 0) -> dict[int, torch.Tensor]:
-        """Bytes by receiver in, bytes by sender out."""
+        """Sends the bytes given for each receiver, and returns those that arrive, by sender."""
         site = turn.inside.collect({(self._members.own, to): data for to, data in given.items()})
         return turn.inside.hand_out(
             turn.at_first(lambda: turn.between.move(site, expected_bytes), {}))
@@ -241,8 +254,9 @@ class Collectives:
     def move(self, name: str, inputs: Mapping[int, torch.Tensor],
              outputs: Mapping[int, torch.Tensor], result: Tensors, limit_s: float,
              total_bytes: int = 0) -> Work:
-        """inputs: by receiver, or for EVERYONE. outputs: by sender.
+        """Starts a call that moves tensors between members.
 
+        inputs: by receiver, or for EVERYONE. outputs: by sender.
         total_bytes: of all members' inputs, if each member knows that number.
         """
         members = self._members

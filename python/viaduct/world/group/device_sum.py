@@ -1,4 +1,4 @@
-"""A sum with a codec whose values stay on the GPUs. Not run on a GPU.
+"""Makes a sum with a codec whose values stay on the GPUs. Not run on a GPU.
 
 The site's first member encodes, and hands the codes of all sites to the others. Each decodes and
 adds them up. Messages and bits are those of Between.all_reduce, so another site may have CPUs.
@@ -19,7 +19,7 @@ STRETCH_ELEMS = 32 * PIECE_ELEMS    # bounds the memory of a call; as large as a
 
 
 def all_reduce(turn: Turn, row: torch.Tensor, combine: Combine, codec: Codec) -> None:
-    """In place. The first member's `row` has the site's sum."""
+    """Adds up `row` over the sites, in place. The first member's `row` has the site's sum."""
     stretches = [range(begin, min(begin + STRETCH_ELEMS, len(row)), PIECE_ELEMS)
                  for begin in range(0, len(row), STRETCH_ELEMS)]
     sent: dict[int, torch.Tensor] = {}

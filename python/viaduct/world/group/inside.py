@@ -1,6 +1,7 @@
-"""One call among a group's members at this site. The first of them speaks to the other sites.
+"""Carries out one call among a group's members at this site.
 
-Gloo's tagged messages need no order between calls, so a small call can pass a large one.
+The first of them speaks to the other sites. Gloo's tagged messages need no order between calls, so
+a small call can pass a large one.
 """
 from __future__ import annotations
 
@@ -38,7 +39,7 @@ def _decode(data: torch.Tensor) -> str:
 
 
 class Inside:
-    """The members form a binomial tree."""
+    """Passes the data of one call among a site's members, which form a binomial tree."""
 
     def __init__(self, gloo: Any, members: Members, tag: int, limit_s: float) -> None:
         self._gloo, self._members, self._tag = gloo, members, tag
@@ -97,11 +98,11 @@ class Inside:
         return self.announce(fault)
 
     def announce(self, text: str) -> str:
-        """The first member's text."""
+        """Returns the first member's text to each member."""
         return text if self._gloo is None else _decode(self.spread(_encode(text)))
 
     def spread(self, row: torch.Tensor) -> torch.Tensor:
-        """Overwrites it with the first member's."""
+        """Overwrites `row` with that of the first member."""
         if not self.is_first:
             self._receive(self._parent, row)
         for child in reversed(self._children):
@@ -109,14 +110,14 @@ class Inside:
         return row
 
     def reduce(self, row: torch.Tensor, combine: Combine) -> None:
-        """Leaves the site's result with the first member."""
+        """Combines the members' rows, and leaves the site's result with the first member."""
         for child in self._children:
             combine(row, self._receive(child, torch.empty_like(row)))
         if not self.is_first:
             self._send(self._parent, row)
 
     def collect(self, parcels: Parcels) -> Parcels:
-        """The first member gets those of all."""
+        """Gathers the parcels of all members at the first one."""
         for child in self._children:
             parcels = {**parcels, **self._receive_parcels(child)}
         if not self.is_first:
@@ -124,7 +125,7 @@ class Inside:
         return parcels
 
     def hand_out(self, parcels: Parcels) -> dict[int, torch.Tensor]:
-        """Of the first member's parcels, those for this member, by sender."""
+        """Distributes the first member's parcels, and returns those for this member, by sender."""
         if not self.is_first:
             parcels = self._receive_parcels(self._parent)
         for child in reversed(self._children):

@@ -1,4 +1,4 @@
-"""Bytes of any size between the members of a group, through the parameter servers."""
+"""Carries bytes of any size between the members of a group, through the parameter servers."""
 from __future__ import annotations
 
 from collections.abc import Sequence
@@ -17,7 +17,7 @@ NEVER = Limit(None)
 
 
 class Late(dist.DistBackendError):
-    """Another rank has not answered in time."""
+    """Reports that another rank has not answered in time."""
 
 
 class Line:
@@ -35,7 +35,7 @@ class Line:
 
     def tell(self, to: Sequence[int], subject: str, body: bytes | memoryview,
              urgent: bool = True) -> None:
-        """One message."""
+        """Sends one message to these members."""
         ranks = [self.members.ranks[member] for member in to]
         self._mail.send(ranks, self._key(subject), body, urgent)
 
@@ -45,7 +45,7 @@ class Line:
         return got[1] if got else None
 
     def hear(self, sender: int, subject: str, limit: Limit = NEVER) -> tuple[int, bytearray]:
-        """One message and its sender."""
+        """Waits for one message, and returns its sender and its body."""
         rank = ANYONE if sender == ANYONE else self.members.ranks[sender]
         while not self.aborted:
             left_s = limit.left_s()
@@ -59,7 +59,10 @@ class Line:
 
     def send(self, to: Sequence[int], subject: str, data: torch.Tensor, bulk: bool = False,
              before_piece: Callable[[], None] = lambda: None) -> None:
-        """In pieces; one that is not full is the last. bulk: it is a part of something large."""
+        """Sends data in pieces; one that is not full is the last.
+
+        bulk: it is a part of something large.
+        """
         memory, urgent = memory_of(data), not bulk and data.numel() <= URGENT_BYTES_MAX
         for number, at in enumerate(range(0, len(memory) + 1, BODY_BYTES_MAX)):
             before_piece()
@@ -67,7 +70,10 @@ class Line:
 
     def receive(self, sender: int, subject: str, limit_s: float,
                 after_piece: Callable[[int], None] = lambda size_bytes: None) -> torch.Tensor:
-        """limit_s holds for each piece, so that a slow link is no error."""
+        """Receives the pieces of one send(), and joins them.
+
+        limit_s holds for each piece, so that a slow link is no error.
+        """
         pieces: list[torch.Tensor] = []
         while not pieces or pieces[-1].numel() == BODY_BYTES_MAX:
             _, piece = self.hear(sender, f"{subject}/{len(pieces)}", Limit(limit_s))

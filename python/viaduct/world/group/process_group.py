@@ -1,4 +1,4 @@
-"""A group over several sites, with the methods that PyTorch 2.4 and newer call."""
+"""Implements a group over several sites, with the methods that PyTorch 2.4 and newer call."""
 # PyTorch's types list the overloads of one version.
 # mypy: disable-error-code="override, assignment"
 from __future__ import annotations
@@ -50,7 +50,10 @@ def _is_meta(value: object) -> bool:
 
 
 def _call(title: str, inputs: int = 0) -> Callable[[Method], Method]:
-    """For the profiler: its title, and which argument holds its inputs."""
+    """Makes a decorator that checks, counts and profiles a call of the group.
+
+    The profiler gets `title`, and the argument at the index `inputs`.
+    """
     def wrap(method: Method) -> Method:
         _CALLS.append(method.__name__)
 
@@ -73,9 +76,10 @@ def _call(title: str, inputs: int = 0) -> Callable[[Method], Method]:
 class SitesGroup(dist.ProcessGroup):
     def __init__(self, line: Line, native: Any, gloo: Any, store: dist.Store, timeout: timedelta,
                  split: Callable[..., Any], gpu_type: str = "") -> None:
-        """native and gloo: groups of the members at this site, with the program's backend and for
-        the host. Neither is registered as a backend: a call that is missing here must fail.
+        """Builds the group from a line between the sites, and two groups inside this one.
 
+        native and gloo: groups of the members at this site, with the program's backend and for the
+        host. Neither is registered as a backend: a call that is missing here must fail.
         gpu_type: the type of device for which that backend is NCCL, if there is one.
         """
         super().__init__(line.members.own, len(line.members))
@@ -109,7 +113,7 @@ class SitesGroup(dist.ProcessGroup):
         return 0
 
     def _each(self, tensors: Any, like: Tensor | None = None) -> dict[int, Tensor]:
-        """By member, from a list or a list in a list."""
+        """Returns the tensors by member, from a list or a list in a list."""
         if len(tensors) == 1 and not isinstance(tensors[0], Tensor):
             tensors = tensors[0]
         if len(tensors) != self.size():
@@ -120,7 +124,7 @@ class SitesGroup(dist.ProcessGroup):
         return dict(enumerate(tensors))
 
     def _parts(self, whole: Tensor, like: Tensor, rows: Sequence[int] = ()) -> dict[int, Tensor]:
-        """Views of it: equal ones, or with so many rows."""
+        """Splits a tensor into a view for each member: equal ones, or with so many rows."""
         whole = plain(whole)
         if len(rows):       # they may be an array
             return self._each(whole.split([int(count) for count in rows]), like)
@@ -287,7 +291,10 @@ class SitesGroup(dist.ProcessGroup):
                            group_desc=group_desc)
 
     def close(self, limit_s: float) -> None:
-        """Calls that nobody has waited for get that long. Those that remain fail."""
+        """Closes the group after a wait of `limit_s` for calls that nobody has waited for.
+
+        Those that remain fail.
+        """
         if Limit(limit_s).wait(self._calls.drain):
             Limit(limit_s).wait(lambda left_s: self._pairs.drain(left_s, "send"))
         self._line.aborted = True

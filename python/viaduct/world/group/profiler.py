@@ -14,7 +14,7 @@ _thread = threading.local()
 
 
 def is_recording() -> bool:
-    """Not for the parts of a call."""
+    """Returns whether the profiler records a call now. It leaves out the parts of a call."""
     return (torch._C._autograd._profiler_type() == torch._C._profiler.ActiveProfilerType.KINETO
             and not getattr(_thread, "is_in_call", False))
 
@@ -28,7 +28,10 @@ def _tensors(value: object) -> Iterator[torch.Tensor]:
 
 
 def record(title: str, inputs: object, start: Callable[[], Work]) -> Work:
-    """The event ends at once: the profiler may free it while the call is still open."""
+    """Starts a call, and records it as an event of the profiler.
+
+    The event ends at once: the profiler may free it while the call is still open.
+    """
     ended: Any = torch.futures.Future()
     torch.ops.profiler._call_end_callbacks_on_jit_fut._RecordFunction(
         _autograd._record_function_with_args_enter(title, *_tensors(inputs)), ended)

@@ -1,4 +1,7 @@
-"""One start of one rank. Its threads only wait; the first that has an outcome ends the process."""
+"""Runs the parent process of one rank, for one start.
+
+Its threads only wait; the first that has an outcome ends the process.
+"""
 from __future__ import annotations
 
 import contextlib
@@ -53,11 +56,11 @@ HAS_ENDED = "program/ended"             # coordinator/shell_links.c
 
 
 class Finished(Exception):
-    """All programs have ended with code 0, and the coordinator knows the last copy."""
+    """Reports that all programs have ended with code 0, and the coordinator knows the last copy."""
 
 
 class Died(Exception):
-    """The program has ended with this code, or with a signal if it is negative."""
+    """Reports that the program has ended with this code, or with a signal if it is negative."""
 
     def __init__(self, code: int, text: str, kind: int = MAY_PASS) -> None:
         super().__init__(text)
@@ -65,7 +68,7 @@ class Died(Exception):
 
 
 class Late(Exception):
-    """A save on request takes too long."""
+    """Reports that a save on request takes too long."""
 
 
 def _take(post: Mail, sender: int, key: bytes) -> int:
@@ -75,7 +78,7 @@ def _take(post: Mail, sender: int, key: bytes) -> int:
 
 
 def _highest(post: Mail | None, place: Place, key: bytes, value: int) -> int:
-    """Of all ranks, when all have called this."""
+    """Returns the highest value of all ranks, when all have called this."""
     if not post:
         return value
     if place.rank:
@@ -88,12 +91,18 @@ def _highest(post: Mail | None, place: Place, key: bytes, value: int) -> int:
 
 
 def _is_for_the_agent(code: int) -> bool:
-    """An agent knows when the kernel has killed for lack of memory. mpirun would end its job."""
+    """Returns whether the agent should report this death, because SIGKILL has caused it.
+
+    An agent knows when the kernel has killed for lack of memory. mpirun would end its job.
+    """
     return code == -signal.SIGKILL and os.environ.get("VIADUCT_COLLECTIVES") != "mpi"
 
 
 def _exit_after_link(why: Exception) -> NoReturn:
-    """A rank that the run has ended is not to blame, so its code is 0."""
+    """Ends the process after its link has ended.
+
+    A rank that the run has ended is not to blame, so its code is 0.
+    """
     if isinstance(why, ViaductError) and why.code != GANG_OVER:
         print(f"viaduct: worker: {why}", file=sys.stderr)
         ending.exit_now(EXIT_AGAIN if why.code == MAY_PASS else 1)
@@ -181,7 +190,10 @@ class Parent:
                         + (self._post.sent_bytes if self._post else 0))
 
     def _tell_times(self) -> None:
-        """Of a site's first rank, which makes the calls between the sites."""
+        """Sends the times of new steps to the run.
+
+        Only a site's first rank does so, because it makes the calls between the sites.
+        """
         counts = self._requests.counts
         if not self._rounds.leads:
             return
@@ -218,7 +230,7 @@ class Parent:
 
     # ---- the program ----
     def _notice(self, kind: str, text: str) -> None:
-        """With the same step on all ranks, so that the run shows it once."""
+        """Sends a notice with the same step on all ranks, so that the run shows it once."""
         self._link.notice(kind, self._first.step, text)
 
     def _smaller_world(self, start: Start) -> str:
@@ -250,11 +262,11 @@ class Parent:
             self._link.value(TRAINS_AGAIN, 1, 0)
 
     def _shared_fingerprint(self, place: Place) -> int:
-        """Returns that of rank 0, when all ranks have called this."""
+        """Returns the fingerprint of rank 0's command, when all ranks have called this."""
         return _highest(self._post, place, b"life/command", self._fingerprint * (place.rank == 0))
 
     def _restore(self, copies: Copies, start: Start, place: Place) -> Sequence[str]:
-        """Returns the arguments for a resume."""
+        """Restores the folder and the step count, and returns the arguments for a resume."""
         try:
             check_packages()    # of the export, which would miss them only after the training
         except ExportError as why:
@@ -283,7 +295,11 @@ class Parent:
         return restored.args if restored else []
 
     def _refuse_missing(self, copies: Copies, code: int) -> None:
-        """Hydra, for one, prints an exception itself, so that sys.excepthook never sees it."""
+        """Raises Refused if the program died of a missing file whose absence Viaduct can explain.
+
+        It reads the output, because Hydra, for one, prints an exception itself, so that
+        sys.excepthook never sees it.
+        """
         cause = verdicts.cause(code, self._program.last_output())
         with contextlib.suppress(WorldLost):
             if (paths := missing.named_paths(RuntimeError(cause))) and (

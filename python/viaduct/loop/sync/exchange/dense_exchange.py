@@ -1,4 +1,4 @@
-"""Values that cross whole, so that the servers add them up.
+"""Gives and takes values that cross whole, so that the servers add them up.
 
 On CPUs they lie in the outbox, and the link encodes them. A GPU encodes its own, batch by batch,
 and the link sends each batch while the next ones are summed and copied.
@@ -23,7 +23,10 @@ CODECS = {number: word for word, number in ENCODINGS.items()}
 
 def collect(sums: Sums, exchanges: Exchanges, values: Mapping[str, torch.Tensor], *, scale: float,
             names: Collection[str], raw: bool) -> Share:
-    """Collective. raw: a copy of weights, which is rare and may include a whole frozen model."""
+    """Writes the site's sum into the link's boxes.
+
+    It is collective. raw: a copy of weights, which is rare and may include a whole frozen model.
+    """
     if not sums.on_gpus:
         return Share(sums.collect(values, scale, exchanges.outbox, names, first_only=raw))
     codec = "none" if raw else CODECS[exchanges.link.encoding]
@@ -51,7 +54,10 @@ def collect(sums: Sums, exchanges: Exchanges, values: Mapping[str, torch.Tensor]
 def deliver(sums: Sums, exchanges: Exchanges, total: Sum, *, into: Mapping[str, torch.Tensor],
             scale: float, names: Collection[str], raw: bool,
             order: Iterable[int] | None = None) -> dict[str, torch.Tensor]:
-    """Collective. As Sums.deliver and Sums.deliver_batches."""
+    """Hands a sum to the site's ranks, by Sums.deliver or Sums.deliver_batches.
+
+    It is collective.
+    """
     if not sums.on_gpus:
         return sums.deliver(total.chunk, names, scale, into)
 

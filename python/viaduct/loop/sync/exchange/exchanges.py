@@ -1,4 +1,4 @@
-"""The rounds between the sites, as a rank sees them. A committed round returns its stored sum.
+"""Carries out a rank's rounds between the sites. A committed round returns its stored sum.
 
 The layout has one note for each site, which rank 0 fills and reads, and then the chunks of sums.py.
 With top-k, each chunk is followed by one code for each site (topk_exchange.py).
@@ -34,7 +34,7 @@ Chunks = Callable[[int], torch.Tensor]
 
 
 class Sum(NamedTuple):
-    """Of one round. `chunk` is valid until the next exchange."""
+    """Holds the notes and the sum of one round. `chunk` is valid until the next exchange."""
 
     notes: dict[str, Note]      # of the sites that took part, in the spec's order
     chunk: Chunks
@@ -43,7 +43,7 @@ class Sum(NamedTuple):
 
 
 class Share(NamedTuple):
-    """The chunks that a rank has written, or whose codes of top-k."""
+    """Lists the chunks whose values, or whose codes of top-k, a rank has written."""
 
     chunks: Sequence[int]
     is_encoded: bool = False    # they lie in the codebox
@@ -54,7 +54,7 @@ def _memory(address: int, size_bytes: int) -> memoryview:
 
 
 def waiting(call: Callable[[], T]) -> T:
-    """Ends the script if the run ends during a call of the link."""
+    """Makes a call of the link, and ends the script if the run ends meanwhile."""
     try:
         return call()
     except Stopped:
@@ -66,7 +66,7 @@ def waiting(call: Callable[[], T]) -> T:
 
 
 def _in_background(call: Callable[[], T]) -> Future[T]:
-    """In a daemon, so that it does not keep the process."""
+    """Runs a call in a daemon thread, so that it does not keep the process alive."""
     future: Future[T] = Future()
 
     def work() -> None:
@@ -109,7 +109,10 @@ class Exchanges:
         self.needed_from = 0        # the newest seal does not contain this round
 
     def begin(self, journal_prefix: str) -> set[int]:
-        """Collective. Finds the newest version, and returns the rounds that all ranks have kept."""
+        """Finds the newest version, and returns the rounds that all ranks have kept.
+
+        It is collective.
+        """
         seen = [0, 1]
         while min(seen) != max(seen):       # a sum from before a restart may commit meanwhile
             self.version = waiting(lambda: self.link.wait(self.version))
@@ -121,27 +124,27 @@ class Exchanges:
         return set.intersection(*(set(json.loads(rounds)) for rounds in kept))
 
     def repeat_from(self, number: int, needed_from: int) -> None:
-        """After a restart: the next exchange is that round, which may be committed already."""
+        """Makes that round the next exchange after a restart. It may be committed already."""
         self.round, self.needed_from = number, needed_from
 
     def release_sums(self) -> None:
-        """No restart will repeat the rounds so far."""
+        """Lets the journal drop the rounds so far, because no restart will repeat them."""
         self.needed_from = self.round
 
     def _tensor(self, chunk: int, site: int = -1) -> int:
-        """The index of a chunk in the layout, or of a site's code of it."""
+        """Returns the index of a chunk in the layout, or of a site's code of it."""
         return len(self._names) + self._stride * chunk + 1 + site
 
     def outbox(self, chunk: int) -> torch.Tensor:
-        """Where this rank puts its share of a chunk."""
+        """Returns the tensor into which this rank puts its share of a chunk."""
         return self._view(self.link.outbox, self._tensor(chunk))
 
     def codebox(self, chunk: int) -> int:
-        """The address for that share, if the rank itself applies the link's codec."""
+        """Returns the address for a chunk's share, if the rank itself applies the link's codec."""
         return self.link.codebox(self._tensor(chunk)).address
 
     def code_outbox(self, chunk: int) -> torch.Tensor:
-        """Where it puts the top-k code of that share."""
+        """Returns the tensor into which this rank puts the top-k code of its share of a chunk."""
         return self._view(self.link.outbox, self._tensor(chunk, self.link.site))
 
     def _inbox(self, chunk: int) -> torch.Tensor:
@@ -160,22 +163,25 @@ class Exchanges:
 
     @property
     def received_bytes(self) -> int:
-        """What the journal would keep of the newest sum."""
+        """Returns how many bytes the journal would keep of the newest sum."""
         return 4 * sum(map(self.link.received, self._own))
 
     def stored(self, number: int) -> Sum:
-        """Collective. The sum of a committed round: the newest, or one in the journal."""
+        """Returns the sum of a committed round: the newest, or one in the journal.
+
+        It is collective.
+        """
         first, newest = len(self._names), number == self.version - 1
         kept = (self._received(range(0 if self._site.rank else first)) if newest
                 else self.journal.read(number))
         return self._sum(self._notes(kept), kept, newest)
 
     def own_share(self) -> dict[int, memoryview]:
-        """Of the sum in the inbox, by tensor."""
+        """Returns this rank's part of the sum in the inbox, by tensor."""
         return self._received(self._own)
 
     def sum_of(self, told: dict[str, Note], share: Mapping[int, memoryview]) -> Sum:
-        """share: a copy of own_share()."""
+        """Builds a Sum from these notes and a copy of own_share()."""
         return self._sum(told, share, False)
 
     def _sum(self, told: dict[str, Note], kept: Mapping[int, memoryview], newest: bool) -> Sum:
@@ -194,14 +200,17 @@ class Exchanges:
         return {note.fields["site"]: note for note in notes.decode(self._site.broadcast(data))}
 
     def exchange(self, note: Note, totals: Totals) -> Sum:
-        """Collective, after a gather. Rank 0's note counts."""
+        """Exchanges rank 0's note with the other sites. It is collective, and follows a gather."""
         self.give(note, totals)
         return self.take()
 
     @timing.part("link")
     def give(self, note: Note, totals: Totals, fill: Callable[[], Share] | None = None, *,
              raw: bool = False, coded: bool = False) -> None:
-        """The first half of an exchange. A committed round does not call fill()."""
+        """Contributes to the open round, as the first half of an exchange.
+
+        A committed round does not call fill().
+        """
         assert self._fetch is None
         number = self.round
         if number == self.version:
@@ -226,7 +235,10 @@ class Exchanges:
             self.link_is_free.set()
 
     def send_before(self, chunk: int, share: Share) -> None:
-        """For fill(), which will return this share: its earlier chunks are written."""
+        """Lets the link send the chunks before this one, which are written.
+
+        fill() calls it with the share that it will return.
+        """
         self.link.hold_from(self._tensor(chunk))
         self._offer_once(share)
 
@@ -252,39 +264,48 @@ class Exchanges:
         waiting(lambda: self.link.give(number, used, totals, raw, encoded))
 
     def drop_out(self, why: str) -> None:
-        """Collective. The site misses the open round, and starts again without a state."""
+        """Makes the site miss the open round, and start again without a state. It is collective."""
         self.exchange(Note({"kind": notes.FOLLOW, "enters": False}), Totals(meets=True))
         print(f"viaduct: starts again: {why}", flush=True)
         exit_now(EXIT_AGAIN)
 
     def fetch_meanwhile(self) -> None:
-        """After give(). The link sends by itself, but fetches only for a thread that waits."""
+        """Fetches the sum in a thread, after give().
+
+        The link sends by itself, but fetches only for a thread that waits.
+        """
         if self._fetch:
             self._arrival = _in_background(self._fetch)
             self._fetch = self._arrival.result
 
     def arrives(self, wait_s: float) -> bool:
-        """After fetch_meanwhile(): whether take() would return at once."""
+        """Waits up to `wait_s`, and returns whether take() would return at once.
+
+        Call fetch_meanwhile() first.
+        """
         return not (self._arrival and wait([self._arrival], wait_s).not_done)
 
     def arrived_once(self) -> Callable[[int], int]:
-        """Link.arrived_once at this moment, by chunk."""
+        """Returns the answer of Link.arrived_once at this moment, by chunk."""
         found = self.link.arrived_once()
         return lambda chunk: found[self._tensor(chunk) - self._own.start]
 
     def early_notes(self) -> bytes:
-        """Rank 0: those of the open round, once they have come. The commit may bring others."""
+        """Returns the notes of the open round on rank 0, once they have come.
+
+        The commit may bring others.
+        """
         count = len(self._names)
         is_whole = all(self.link.arrived_once()[:count])
         return b"".join(map(self.link.peek, range(count))) if is_whole else b""
 
     def early_sum(self, told: Sequence[Note]) -> Sum:
-        """The inbox while it fills."""
+        """Returns a Sum that shows the inbox while it fills."""
         return self._sum({note.fields["site"]: note for note in told}, {}, True)
 
     @timing.part("link")
     def take(self) -> Sum:
-        """Collective. The second half."""
+        """Waits for the round's sum, as the second half of an exchange. It is collective."""
         number, name = self.round, self._names[self.link.site]
         fetch, self._fetch = self._fetch, None
         if fetch:
@@ -300,7 +321,10 @@ class Exchanges:
         return result
 
     def _free_outbox(self) -> None:
-        """Makes room for the journal. New pages are slow, so a small outbox stays."""
+        """Frees the outbox's pages to make room for the journal.
+
+        New pages are slow, so a small outbox stays.
+        """
         sizes = {i: data.nbytes for i, data in self._received(self._own).items()}
         if sum(sizes.values()) < LARGE_BYTES:
             return

@@ -1,6 +1,7 @@
-"""All ranks of all sites that train together. An exchange first gathers a site, then the sites.
+"""Exchanges notes and sums among all ranks of all sites that train together.
 
-A reader is one data rank, such as "cloud/3". Ranks that hold one model together are one reader.
+An exchange first gathers a site, then the sites. A reader is one data rank, such as "cloud/3".
+Ranks that hold one model together are one reader.
 """
 from __future__ import annotations
 
@@ -39,7 +40,7 @@ CALLS = {"first": "calls run.average()", "average": "calls run.average()",
 
 
 class Result(NamedTuple):
-    """The result of an exchange."""
+    """Holds the result of an exchange."""
 
     sites: dict[str, Note]                  # that took part
     readers: dict[str, ReaderFields]        # what each of their readers told
@@ -49,17 +50,23 @@ class Result(NamedTuple):
     base_asked: bool = False                # one that follows needs a checkpoint
 
     def weight(self, reader: str) -> float:
-        """In the sum. The shares of data.sources, or unequal batches, make it other than 1."""
+        """Returns a reader's weight in the sum.
+
+        The shares of data.sources, or unequal batches, make it other than 1.
+        """
         return float(self.sites[reader.rpartition("/")[0]].fields.get("weight", 1))
 
     @property
     def total_weight(self) -> float:
-        """If all sites are faulty, the sum is zero, and so is its mean."""
+        """Returns the weight of all readers together, or 1 if they have none.
+
+        If all sites are faulty, the sum is zero, and so is its mean.
+        """
         return sum(map(self.weight, self.readers)) or 1.0
 
     @property
     def divisor(self) -> float:
-        """Of a sum of gradients."""
+        """Returns the number by which a sum of gradients is divided."""
         counts = [fields.get("count") for fields in self.readers.values()]
         if all(count is None for count in counts):
             return self.total_weight
@@ -71,20 +78,23 @@ class Result(NamedTuple):
 
     @property
     def weighting(self) -> object:
-        """While it stays the same, no sum has to be made again with other weights."""
+        """Returns the facts that decide the readers' weights.
+
+        While they stay the same, no sum has to be made again with other weights.
+        """
         return [(who, self.weight(who), each.get("count") is None,
                  [loader.get("portion") for loader in each.get("loaders", ())])
                 for who, each in self.readers.items()]
 
     @property
     def faults(self) -> dict[str, tuple[str, bool]]:
-        """Of the sites that have dropped their round."""
+        """Returns the faults of the sites that have dropped their round."""
         return {who.rpartition("/")[0]: fault for who, each in self.readers.items()
                 if (fault := each.get("fault"))}
 
 
 class Pending(NamedTuple):
-    """The first half of an exchange."""
+    """Describes an exchange that give() has begun, and take() will finish."""
 
     note: Note              # of this site
     round: int | None       # None: it stays inside the site
@@ -102,11 +112,17 @@ def _check_alike(calls: Mapping[str, Note]) -> None:
 
 
 class Group:
-    """`exchanges` is None outside a run."""
+    """Makes this rank's exchanges with its site and with the other sites.
+
+    `exchanges` is None outside a run.
+    """
 
     def __init__(self, settings: Settings, site: Site, members: Members, *, names: Iterable[str],
                  sums: Sums, topk: TopKExchange | None, exchanges: Exchanges | None) -> None:
-        """Collective. names: of this rank's parameters."""
+        """Learns the parameter names of all ranks of the site.
+
+        It is collective. names: of this rank's parameters.
+        """
         self.site, self.name, self.sums = site, settings.site, sums
         self._across, self._sources = settings.across, settings.sources
         self._awaited_source = settings.awaited_source
@@ -131,7 +147,7 @@ class Group:
 
     @property
     def leads(self) -> bool:
-        """Whether this is the first site, whose weights and buffers count."""
+        """Returns whether this is the first site, whose weights and buffers count."""
         return bool(self.members[0][0] == self.name)
 
     @property
@@ -140,19 +156,22 @@ class Group:
 
     @property
     def planned_readers(self) -> int:
-        """With all sites of the spec. One that is away is taken to divide a model as this one."""
+        """Returns the number of readers with all sites of the spec.
+
+        One that is away is taken to divide a model as this one.
+        """
         away = {name: max(ranks * self.site.data_size // self.site.size, 1)
                 for name, ranks in self._planned.items()}
         return sum({**away, **dict(self.members)}.values())
 
     def weight_of(self, site: str) -> float:
-        """Of each reader of a member, in the next sum."""
+        """Returns the weight that each reader of this site has in the next sum."""
         if not self._sources:
             return self.sample_weights.get(site, 1.0)
         return float(source_quotas.parts(self._sources, self.members)[site].weight)
 
     def loss_factor(self, site: str, fields: ReaderFields) -> float | None:
-        """Of a reader's losses. None: their mean counts by its samples."""
+        """Returns the factor of a reader's losses. None: their mean counts by its samples."""
         if self._sources:
             return self.weight_of(site) if site in dict(self.members) else None
         return None if self.loss_samples and "counted" not in fields else 1.0
@@ -164,8 +183,9 @@ class Group:
         return factor * total, factor * weight
 
     def give(self, mine: Note, values: Tensors, totals: Totals | None) -> Pending:
-        """Collective. Of the kind CODED, `values` keep what does not cross.
+        """Begins an exchange with this rank's note and values.
 
+        It is collective. With the kind CODED, `values` keep what does not cross.
         mine: "kind", "step", and ReaderFields. totals None: the exchange stays inside the site.
         """
         early, self._early = self._early, None
@@ -216,12 +236,12 @@ class Group:
         self._exchanges.drop_out(why)
 
     def fetch_meanwhile(self) -> None:
-        """After give(): the sum arrives while the script computes."""
+        """Lets the sum arrive after give(), while the script computes."""
         if self._exchanges:
             self._exchanges.fetch_meanwhile()
 
     def take(self, pending: Pending) -> Result:
-        """Collective. Waits for the other sites."""
+        """Waits for the other sites, and returns the result. It is collective."""
         if pending.round is None or self._exchanges is None:
             return self._result({self.name: pending.note}, None)
         if self._early and self._weighting:
@@ -246,13 +266,19 @@ class Group:
             base_asked=any(each.fields.get("asks") for each in total.notes.values()))
 
     def again(self, pending: Pending, result: Result) -> Result:
-        """Collective. With a sum that is valid after further exchanges, until the next seal."""
+        """Returns the result with a sum that outlasts further exchanges, until the next seal.
+
+        It is collective.
+        """
         if pending.round is None or self._exchanges is None:
             return result
         return result._replace(sum=self._exchanges.stored(pending.round))
 
     def mean(self, result: Result, values: Tensors, divisor: float) -> dict[str, torch.Tensor]:
-        """Collective. The sum over all readers by `divisor`, in `values` where they have a name."""
+        """Returns the sum over all readers, divided by `divisor`.
+
+        It is collective, and writes into `values` where they have the name.
+        """
         if result.sum is None or self._exchanges is None:
             return self.sums.average(values, self.site.data_size / divisor, result.used)
         kind = next(iter(result.sites.values())).kind

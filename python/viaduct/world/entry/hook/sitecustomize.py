@@ -1,4 +1,4 @@
-"""Python runs this file at its start, in each process below a rank of an own-loop run.
+"""Installs Viaduct's hooks in each Python process below a rank. Python runs this file at its start.
 
 Its folder is on PYTHONPATH and holds nothing else.
 """
@@ -12,7 +12,7 @@ _PACKAGE = os.path.normpath(f"{_FOLDER}/../../..")
 
 
 def _run_hidden_file() -> None:
-    """This file hides the sitecustomize of the system or of the user."""
+    """Runs the sitecustomize of the system or of the user, which this file hides."""
     at = [os.path.abspath(entry) for entry in sys.path].index(_FOLDER)
     sys.path[:] = [entry for entry in sys.path if os.path.abspath(entry) != _FOLDER]
     own = sys.modules.pop(__name__)
@@ -27,7 +27,10 @@ def _run_hidden_file() -> None:
 
 
 def _import_own_package() -> None:
-    """The program may have a Python of its own, with another Viaduct or with none."""
+    """Imports the Viaduct package to which this file belongs.
+
+    The program may have a Python of its own, with another Viaduct or with none.
+    """
     spec = importlib.util.spec_from_file_location("viaduct", f"{_PACKAGE}/__init__.py")
     if spec and spec.loader and spec.name not in sys.modules:
         package = sys.modules[spec.name] = importlib.util.module_from_spec(spec)

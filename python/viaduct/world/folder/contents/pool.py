@@ -20,7 +20,7 @@ TINY_PACK_BYTES = 1 << 14   # such packs are merged, so that their number does n
 
 
 class Pool(stored.Blobs):
-    """Any thread may call it. A piece stays while somebody holds it."""
+    """Keeps each piece while somebody holds it. Any thread may call it."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)

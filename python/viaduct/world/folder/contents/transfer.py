@@ -30,17 +30,17 @@ Job = dict[Piece, Item]
 
 
 class Cancelled(Exception):
-    """Nobody needs the pieces any more."""
+    """Reports that nobody needs the pieces any more."""
 
 
 class _Stream:
-    """Cuts chunks anew."""
+    """Cuts a stream of chunks into parts of other sizes."""
 
     def __init__(self, chunks: Iterator[bytes]) -> None:
         self._chunks, self._rest = chunks, memoryview(b"")
 
     def take(self, size_bytes: int) -> Iterator[bytes]:
-        """Gives fewer bytes at the end."""
+        """Yields the next `size_bytes` bytes, or fewer at the end of the stream."""
         while size_bytes and (rest := self._rest or memoryview(next(self._chunks, b""))):
             chunk, self._rest = rest[:size_bytes], rest[size_bytes:]
             size_bytes -= len(chunk)
@@ -94,7 +94,10 @@ class Transfer:
 
     # ---- the sender ----
     def _read(self, pieces: list[Piece]) -> Iterator[bytes]:
-        """Ends early at a piece that is gone. The receiver sees that by its hash."""
+        """Yields the bytes of these pieces, and ends early at one that is gone.
+
+        The receiver sees that by its hash.
+        """
         with contextlib.suppress(KeyError, FileNotFoundError, ViaductError):
             for piece in pieces:
                 yield from filter(None, self._catalog.pool.read_piece(piece.sha256))
@@ -166,7 +169,10 @@ class Transfer:
 
     def _chunks(self, peer: int, lane: int, job: Job, asked: collections.deque[tuple[int, float]],
                 end_turn: Callable[[], None]) -> Iterator[bytes]:
-        """asked: gets the size and the time of each chunk that has not arrived."""
+        """Asks a peer for the chunks of a job, and yields them as they arrive.
+
+        asked: gets the size and the time of each chunk that has not arrived.
+        """
         left_bytes, items = sum(piece.size_bytes for piece in job), set(job.values())
         window = self._turns[peer, LANES[lane]][1]
         while left_bytes or asked:

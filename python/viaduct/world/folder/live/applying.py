@@ -45,7 +45,7 @@ class Applier:
         self._show(list(self.deferred), {}, {})
 
     def _has_source(self, put: Put) -> bool:
-        """Whether the file that has got a new name is here."""
+        """Returns whether the file that has got a new name is here."""
         shown, versions = self._mirror.get(put.source), self._ledger.claims.get(put.source, {})
         return (put.entry.has_bytes and shown.tag in versions and shown.entry.equals(put.entry)
                 and any(each.inode == put.entry.inode for each in versions.values()))

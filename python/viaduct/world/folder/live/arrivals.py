@@ -39,7 +39,10 @@ class Arrival:
 
 
 def remove_placeholders(root: Path) -> None:
-    """Deletes those that a start has left. The sticky bit tells them from a user's sockets."""
+    """Deletes the placeholders that a start has left.
+
+    The sticky bit tells them from a user's sockets.
+    """
     for path in disk.walk(root):
         with contextlib.suppress(*disk.VANISHED):
             mode = os.lstat(f"{root}/{path}").st_mode
@@ -48,10 +51,16 @@ def remove_placeholders(root: Path) -> None:
 
 
 class Arrivals:
-    """Only size_of(), wait_for() and write() may be called without the keeper's lock."""
+    """Makes placeholders, and replaces each with its file when the content has arrived.
+
+    Only size_of(), wait_for() and write() may be called without the keeper's lock.
+    """
 
     def __init__(self, root: Path, supply: Supply, mirror: Mirror, has_guests: bool) -> None:
-        """has_guests: other sites use this disk, and may know its folders by other paths."""
+        """Begins without placeholders.
+
+        has_guests: other sites use this disk, and may know its folders by other paths.
+        """
         self._has_guests = has_guests
         self._root, self._supply, self._mirror = root, supply, mirror
         self.by_inode: dict[int, Arrival] = {}
@@ -133,7 +142,10 @@ class Arrivals:
 
     # ---- when the content is in the pool ----
     def write(self, arrival: Arrival) -> bool:
-        """Copies it, because the program may overwrite its file in place. False: it is gone."""
+        """Copies an arrived content out of the pool, and returns False if it is gone.
+
+        A link would not do, because the program may overwrite its file in place.
+        """
         catalog, key = self._supply.catalog, arrival.entry.key
         catalog.need([key], FOLDER, 1)
         if not arrival.made and catalog.has(key):

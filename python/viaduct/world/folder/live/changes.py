@@ -24,7 +24,10 @@ Hints = dict[str, int]
 
 
 class Changes:
-    """For one thread at a time. Without enough watches, each take() reports all paths."""
+    """Turns inotify's events into hints of changed paths, for one thread at a time.
+
+    Without enough watches, each take() reports all paths.
+    """
 
     def __init__(self, root: Path) -> None:
         self._root, self._libc = root, ctypes.CDLL(None, use_errno=True)
@@ -53,7 +56,10 @@ class Changes:
         self.is_urgent = True
 
     def _watch_root(self) -> None:
-        """The program may create, rename or delete the folder itself."""
+        """Watches the folder, and the nearest existing one above it.
+
+        The program may create, rename or delete the folder itself.
+        """
         watched = None
         while (nearest := disk.nearest_existing(self._root.parent)) != watched:
             self._above.add(self._add(nearest, _NAMES))
@@ -61,7 +67,10 @@ class Changes:
         self._watch(ROOT)
 
     def _watch(self, top: str, again: bool = False, flags: int = 0) -> None:
-        """Reports all in a new folder, because that may have been written before the watch."""
+        """Watches a folder and those below it.
+
+        It reports all paths in a new folder, because they may have been written before the watch.
+        """
         folders = [top]
         while folders:
             folder = folders.pop()

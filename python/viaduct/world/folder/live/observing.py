@@ -18,7 +18,10 @@ YOUNG_NS = 2 * 10 ** 9
 
 
 class Look:
-    """One look. It compares with the mirror as it was before, and changes it in commit()."""
+    """Finds what has changed at the reported paths.
+
+    It compares with the mirror as it was before, and changes it in commit().
+    """
 
     def __init__(self, parts: Parts, hints: Hints, step: int) -> None:
         self._parts, self._hints, self._step = parts, hints, step
@@ -118,7 +121,10 @@ class Look:
             self._puts[path] = new._replace(entry=entry), source
 
     def _is_log(self, path: str, now: Entry, flags: int) -> bool:
-        """Text that is appended, or that gets further lines, is a log from now on."""
+        """Returns whether a file is a log, and remembers a new one.
+
+        Text that is appended, or that gets further lines, is a log from now on.
+        """
         roles, old, full = self._parts.roles, self._mirror.get(path), self._root / path
         if roles.is_log(path) or now.kind == SOCKET or names.holds_state(path):
             return roles.is_log(path)
@@ -131,7 +137,7 @@ class Look:
         return roles.is_log(path)
 
     def _is_lost(self, old: Shown, is_renamed: bool) -> bool:
-        """Whether the content of a version cannot reach the pool any more."""
+        """Returns whether the content of a version cannot reach the pool any more."""
         catalog = self._parts.supply.catalog
         loan = catalog.item(old.entry.key).loan
         return catalog.is_lost(old.entry.key) or bool(is_renamed and loan and not loan.is_link)
@@ -226,7 +232,7 @@ class Look:
         return moved
 
     def _is_rival(self, path: str, tag: int, other: Entry) -> bool:
-        """Whether another site has saved this in the same step, with no call in between."""
+        """Returns whether another site has saved this in the same step, with no call in between."""
         site = union.site_of(tag)
         return (other.kind == FILE and other.step == self._step and names.holds_state(path)
                 and site != self._parts.replica.site

@@ -20,7 +20,10 @@ JOURNAL_PUTS_MIN = 10_000   # then the journal gets the ledger in place of its b
 
 
 class Replica:
-    """At a site that keeps a disk, the keeper applies the batches. Other sites do so at once."""
+    """Sends this site's batches, and receives those of the others.
+
+    At a site that keeps a disk, the keeper applies the batches. Other sites do so at once.
+    """
 
     def __init__(self, supply: Supply, journal: Journal, base: Listing) -> None:
         self._supply, self._journal, self.site = supply, journal, supply.sites.own
@@ -105,7 +108,10 @@ class Replica:
         self._supply.catalog.need(keys_of(self.ledger.apply(batch)), FOLDER, -1)
 
     def shorten_journal(self) -> None:
-        """Only for the thread that advances the history."""
+        """Replaces the old batches of a long journal with the ledger to which they lead.
+
+        Only the thread that advances the history may call it.
+        """
         if self._written_puts > max(JOURNAL_PUTS_MIN, len(self.ledger.claims)):
             with self._writing:
                 self._written_puts = 0
