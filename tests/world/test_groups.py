@@ -36,6 +36,7 @@ def test_bypass(root):
         env={**os.environ, place.VARIABLE: place.Place(1, sites, 0, "127.0.0.1", 1).encode(),
              "PYTHONPATH": f"{root / 'python'}:{root / 'python/viaduct/world/entry/hook'}",
              "GLOO_SOCKET_IFNAME": "lo"}).stdout
+    printed = re.sub(r"(?m)^\[Gloo\].*\n", "", printed)       # as PyTorch 2.8 prints
     *lines, notice = printed.replace("NCCL2", "NCCL").splitlines()
     assert "the program reads the FileStore" in notice
     assert [line.partition(f". {BYPASS}")[0] for line in lines] == [

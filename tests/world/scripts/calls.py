@@ -21,6 +21,7 @@ from torch.testing import assert_close
 RANK, SIZE = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 ALL, TOTAL = list(range(SIZE)), sum(range(SIZE))
 IS_NEW = torch.__version__ >= "2.9"
+BINDS_CPUS = torch.__version__ >= "2.16"    # bound_mesh.py splits groups with earlier versions
 
 
 def own(count=1):
@@ -58,7 +59,7 @@ def check_subgroups():
     assert type(groups[mine[0][0]]) is dist.ProcessGroup
     for group in groups.values():
         dist.destroy_process_group(group)
-    if torch.__version__ >= "2.14":     # earlier ones split only on GPUs: see bound_mesh.py
+    if BINDS_CPUS:
         assert summed(dist.split_group(split_ranks=[[0, 3], [1, 2]])) == 3
         assert summed(dist.split_group(split_ranks=[[0, 1], [2, 3]])) == (1, 5)[RANK // 2]
 
@@ -254,7 +255,7 @@ def check_meshes():
 def check_second_world():
     dist.barrier()
     dist.destroy_process_group()
-    device = torch.device("cpu:0") if IS_NEW else None
+    device = torch.device("cpu:0") if BINDS_CPUS else None
     dist.init_process_group("cpu:gloo", f"file://{os.getcwd()}/meet", rank=RANK, world_size=SIZE,
                             device_id=device)
     assert (dist.get_backend(), dist.group.WORLD.bound_device_id) == ("cpu:gloo", device)
