@@ -135,15 +135,27 @@ class Conductor:
             _, pid = max(self._wait(f"there is a {event.detail}", lambda: [
                 (event.site in words, pid) for pid, words in self.stage.processes(machine)
                 if words[1:2] == [event.detail]]))
+        accepted = None     # without its agent, a site can ask for no save at the next event
+        if event.detail == "agent" and machine != "run" and self.it.saves_on_request:
+            accepted = self.homes[machine] / f"state/agent-{machine}.accepted"
+            accepted.unlink(missing_ok=True)
         os.kill(pid, signal.SIGKILL)
         self._wait(f"the {event.detail} dies", lambda: harness.has_exited(pid))
+        if accepted:
+            self._wait("a new agent is accepted", accepted.exists)
 
     def _late(self, _event, _held):
         self._join(self.away)
         self._come_in(self.away)
 
-    def _drain(self, event, _held):
+    def _can_ask(self, site):
+        """A site that has not yet found a restarted coordinator can ask for no save."""
         self._site_names()
+        if self.it.saves_on_request:
+            self._wait_for_sites({site}, "up")
+
+    def _drain(self, event, _held):
+        self._can_ask(event.site)
         command = self.commands.pop(event.site)
         if event.detail == "signal":
             command.send_signal(signal.SIGTERM)
@@ -164,7 +176,7 @@ class Conductor:
         self._come_in({event.site})
 
     def _replace(self, event, _held):
-        self._site_names()
+        self._can_ask(event.site)
         command = self.commands.pop(event.site)
         if event.detail == "drained":
             command.send_signal(signal.SIGTERM)

@@ -3,7 +3,7 @@ import math
 from statistics import fmean
 
 from history import samples_of
-from situations import EPOCH_STEPS, away_after
+from situations import EPOCH_STEPS, STEPS, away_after
 from stage import LIMIT, RATE
 
 
@@ -166,12 +166,16 @@ def training_has_its_length(history):
         yield f"{missing} samples were left out without a notice"
 
 
+def _is_death(kind, detail):
+    return kind in ("crash", "kill", "takeover") or detail == "killed"
+
+
 def a_request_repeats_no_step(history):
     """An unchanged program that can save on request loses steps only to a death."""
     event, due = None, 0
     for line in history.log if history.situation.saves_on_request else ():
         if line["what"] == "event":
-            is_death = line["kind"] in ("crash", "kill", "takeover") or line["detail"] == "killed"
+            is_death = _is_death(line["kind"], line["detail"])
             event, due = line if line["can_save"] and not is_death else None, line["step"]
         elif event and line["what"] == "step" and line["rank"] == 0:
             if line["step"] != due:
@@ -250,6 +254,9 @@ def must_equal_torchrun(it):
         it.loader == "ragged" and it.framework in ("own", "lightning")))
     # With fewer ranks, a step's samples form other batches, and get other random numbers.
     other_batches |= it.shrinks and (it.dropout or it.buffers == "norm" or it.loader == "ragged")
+    # Lightning's own resume starts its loader processes before it sets the sampler's epoch.
+    other_batches |= (it.ported, it.framework, it.loader) == (False, "lightning", "workers") and (
+        any(_is_death(each.kind, each.detail) or each.step + 3 > STEPS for each in it.events))
     return (_is_unchanged(it) and (it.mode, it.codec) == ("sync", "none") and it.seeds != "none"
             and not other_batches)
 

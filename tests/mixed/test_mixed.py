@@ -34,6 +34,8 @@ MENDED = {
         events=(Event(7, "late", "others", "a"),)) for name in ("lightning", "accelerate")},
 }
 MENDED_FULL = {
+    **{f"unchanged program {seed} loses a site, which returns": situations.draw(
+        seed, parallel="torchrun") for seed in (1033, 1072, 1074, 1083)},
     "Lightning with loader processes saves at two drains": situations.draw(910014, shrinks=False),
     **{f"an unchanged {name} program saves on request inside a round": Situation(
         parallel="torchrun", framework=name, ranks=(1, 1), layout="joined", mode="local",
