@@ -226,7 +226,8 @@ def test_a_run_uploads_its_save_once_and_comes_back_from_the_store(s3, workspace
         assert not any(each.wait(200) for each in joined)
     assert 1 <= sum(up) / (8 << 20) <= 1.1
     shutil.rmtree(world.folder)
-    world = World(world.folder, "python3", "-c", PROGRAM, **how)
+    # With the same command, the resume would not start a program that has run to its end.
+    world = World(world.folder, "python3", "-u", "-c", PROGRAM, **how)
     world.completed("--resume", *(["--from", address] if hub else []))
     assert [world.output(name) for name in SITES] == ["found True\n"] * 2
     ckpt("verify", address)
