@@ -1,4 +1,4 @@
-"""Carries out one call between sites, as the first member at each site makes it.
+"""Carries out one call between sites, for the first member of a site or for a slice.
 
 Data leaves at once, and is read only after the names of the calls were compared. So the check
 costs no round trip. Every site adds in the order of the sites, and gets the same bits.
@@ -52,12 +52,18 @@ class Between:
         self._heard: dict[int, bytearray] = {}      # how the other sites have begun
         self._failure: Exception | None = None
         self.intake, self._expected_bytes = order.Intake(), 0
-        self._agreed = False
+        self._is_first = line.members.own in self._firsts
+        self._agreed = not self._is_first       # the others receive only once the first has agreed
         self._subject = f"{number}/"
+        self._peers: Sequence[int] = self._firsts
 
     def enter_section(self, number: int) -> None:
         """Gives the following messages their own subjects, since a small one may pass others."""
         self._subject = f"{self._number}/{number or ''}"
+
+    def enter_slice(self, name: str, peers: Sequence[int]) -> None:
+        """Exchanges the following data with `peers`, who carry that slice at each site."""
+        self._subject, self._peers = f"{self._number}/{name}", peers
 
     def begin(self, fault: str) -> None:
         """Tells the other sites which call this site makes.
@@ -102,7 +108,7 @@ class Between:
 
         Most of their data arrives while this one sends.
         """
-        if self._expected_bytes <= URGENT_BYTES_MAX or self.intake.is_open:
+        if self._expected_bytes <= URGENT_BYTES_MAX or self.intake.is_open or not self._is_first:
             return
         for site in self._others:
             if site not in self._heard:
@@ -112,13 +118,13 @@ class Between:
         self.intake.note(self._expected_bytes)
 
     def _send(self, sites: Sequence[int], part: str, row: torch.Tensor, bulk: bool = False) -> None:
-        self._line.send([self._firsts[site] for site in sites], self._subject + part,
+        self._line.send([self._peers[site] for site in sites], self._subject + part,
                         as_bytes(row), bulk, self._look_for_bulk)
 
     @link_clock.waiting()
     def _receive(self, site: int, part: str) -> torch.Tensor:
         self.agree()
-        return self._line.receive(self._firsts[site], self._subject + part, self._limit_s,
+        return self._line.receive(self._peers[site], self._subject + part, self._limit_s,
                                   self._expect)
 
     def _of_all(self, part: str, own: torch.Tensor) -> list[torch.Tensor]:
@@ -147,6 +153,22 @@ class Between:
         for site in self._others:
             self._send([site], "r", by_site[site])
         return fold(self._of_all("r", by_site[self._own]), combine)
+
+    def reduce(self, root: int, row: torch.Tensor, combine: Combine) -> Stretch:
+        """Returns the stretch that adds up `row` at the site `root`, in place."""
+        def finish() -> None:
+            row.copy_(fold(self._of_all("r", row), combine))
+        if root == self._own:
+            return Stretch(row, lambda: self._expect(row.nbytes), finish)
+        return Stretch(row, lambda: self._send([root], "r", row, bulk=True), lambda: None)
+
+    def broadcast(self, root: int, row: torch.Tensor) -> Stretch:
+        """Returns the stretch that overwrites `row` with that of the site `root`."""
+        def finish() -> None:
+            as_bytes(row).copy_(self._receive(root, "b"))
+        if root == self._own:
+            return Stretch(row, lambda: self._send(self._others, "b", row, bulk=True), lambda: None)
+        return Stretch(row, lambda: self._expect(row.nbytes), finish)
 
     def send_addend(self, row: torch.Tensor, first: int, addend: torch.Tensor) -> None:
         """Sends the other sites this site's addend for the piece of `row` at `first`."""

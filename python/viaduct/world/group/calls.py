@@ -18,9 +18,18 @@ from .line import Line
 from .tensors import Span, after_caller, is_on_device, overlap, spans
 from .work import Threads, Work
 
-SMALL_AT_ONCE, LARGE_AT_ONCE = 16, 4
-TAGS = 2**30        # of gloo's messages: so many for counted calls, and as many for callbacks
+# Enough of DDP's buckets must be under way to fill a fast link for a round trip.
+SMALL_AT_ONCE, LARGE_AT_ONCE, HUGE_AT_ONCE = 16, 16, 4
+LARGE_BYTES_MAX = 80 << 20
+TAGS = 2**30 - 1    # of gloo's messages: so many for counted calls, and as many for callbacks
 T = TypeVar("T")
+
+
+def _raise(said: str) -> None:
+    """Raises the error of another member, if it has reported one."""
+    kind, _, fault = said.partition(" ")
+    if kind:
+        raise (WorldLost if kind == WorldLost.__name__ else RuntimeError)(fault)
 
 
 class Turn(NamedTuple):
@@ -32,9 +41,7 @@ class Turn(NamedTuple):
     def at_first(self, job: Callable[[], T], elsewhere: T) -> T:
         """Runs a job at the site's first member, while the others wait. They get its error too."""
         if not self.inside.is_first:
-            kind, _, fault = self.inside.announce("").partition(" ")
-            if kind:
-                raise (WorldLost if kind == WorldLost.__name__ else RuntimeError)(fault)
+            _raise(self.inside.announce(""))
             return elsewhere
         try:
             result = job()
@@ -43,6 +50,15 @@ class Turn(NamedTuple):
             raise
         self.inside.announce("")
         return result
+
+    def at_each(self, job: Callable[[], object]) -> None:
+        """Runs a job at each member here, and waits for all. An error of one reaches the others."""
+        try:
+            job()
+        except Exception as error:
+            self.inside.announce(self.inside.report(f"{type(error).__name__} {error}"))
+            raise
+        _raise(self.inside.announce(self.inside.report("")))
 
 
 class Call(NamedTuple):
@@ -61,6 +77,7 @@ class Calls:
         """
         self._line, self._gloo = line, gloo
         self._small, self._large = Threads(SMALL_AT_ONCE), Threads(LARGE_AT_ONCE)
+        self._huge = Threads(HUGE_AT_ONCE)
         self._called_back = Threads(sys.maxsize)        # ranks start these in different orders
         self._lock = threading.RLock()
         self._begun = self._crossed = 0
@@ -99,7 +116,8 @@ class Calls:
         self._begun += 1
         self._crossed += call.crosses
         return (self._crossed if call.crosses else -tag, tag % TAGS,
-                self._small if size_bytes <= URGENT_BYTES_MAX else self._large)
+                self._small if size_bytes <= URGENT_BYTES_MAX else
+                self._large if size_bytes <= LARGE_BYTES_MAX else self._huge)
 
     def start(self, call: Call, work: Work, limit_s: float, job: Callable[[Turn], object]) -> Work:
         on_device = after_caller([*call.reads, *call.writes])
@@ -148,4 +166,5 @@ class Calls:
             raise RuntimeError(fault)
 
     def drain(self, limit_s: float | None) -> bool:
-        return all(each.drain(limit_s) for each in (self._small, self._large, self._called_back))
+        return all(each.drain(limit_s)
+                   for each in (self._small, self._large, self._huge, self._called_back))

@@ -97,6 +97,15 @@ class Inside:
                 self._send(self._parent, _encode(f"{call}\n{fault}"))
         return self.announce(fault)
 
+    def report(self, text: str) -> str:
+        """Gives the first member the first text that is not empty, once all have reported."""
+        for child in self._children:
+            said = _decode(self._receive(child, new_bytes(TEXT_BYTES)))
+            text = text or said
+        if not self.is_first:
+            self._send(self._parent, _encode(text))
+        return text
+
     def announce(self, text: str) -> str:
         """Returns the first member's text to each member."""
         return text if self._gloo is None else _decode(self.spread(_encode(text)))
