@@ -39,7 +39,8 @@ static bool read_manifest(struct state *t)
             continue;
         }
         t->folder_step = m.meta.step;
-        ckpt_sites_of(&m.meta, &t->members);
+        if (!ckpt_is_folder(&m)) /* of a folder, each site's copy has the files of all */
+            ckpt_sites_of(&m.meta, &t->members);
         ckpt_manifest_fini(&m);
         t->failure.code = 0;
         return true;

@@ -59,6 +59,8 @@ void backup_warn_of_missing_sites(const struct backup_catalog *c, uint32_t chose
     if (ckpt_open(&fs_real, dir, &m, &(struct err)ERR_INIT) < 0)
         return; /* its reader reports that */
     ckpt_sites_of(&m.meta, &sites);
+    if (ckpt_is_folder(&m))
+        sites.count = 0; /* each site's copy has the files of all */
     ckpt_manifest_fini(&m);
     unsigned copies = 0, named = 0;
     for (uint32_t i = chosen; i < c->count; i++) {

@@ -233,6 +233,17 @@ def test_a_run_uploads_its_save_once_and_comes_back_from_the_store(s3, workspace
     ckpt("verify", address)
 
 
+def test_one_sites_copy_of_a_folder_lacks_no_other_site(s3, workspace):
+    address = s3.address()
+    how = {"saves": "out", "resume_args": ["--resume"]}
+    World(workspace / "first", "python3", "-c", PROGRAM, checkpoint={"to": [address]},
+          **how).completed()
+    world = World(workspace / "second", "python3", "-u", "-c", PROGRAM, **how)
+    world.completed("--from", listed(address)[0]["path"])
+    assert [world.output(name) for name in SITES] == ["found True\n"] * 2
+    assert "lacks site" not in world.terminal()
+
+
 def test_a_resume_with_a_key_leaves_the_local_pool_but_no_plain_content(workspace):
     code = ("import os; pool = os.environ['VIADUCT_RUN'] + '/ckpt/b/.new-pool'; "
             "print(os.listdir(pool))")
