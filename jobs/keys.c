@@ -168,7 +168,7 @@ const struct key keys[] = {
     {"coordinator.step_timeout", KEY_DURATION, .word = "forever",
      .doc = "time limit for one step with its evaluation, 15s or more; the site's ranks then "
             "restart. Default: 30m in which a script neither computes nor prints, more for large "
-            "models and long steps"},
+            "models and long steps; none for an unchanged program"},
     {"coordinator.log", KEY_ENUM, CHOICES("sqlite"), .later = "etcd", .fallback = "sqlite",
      .doc = "storage of the coordinator's log"},
 
