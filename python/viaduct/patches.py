@@ -157,11 +157,9 @@ PATCHES: dict[str, Patch] = {
         "world/test_saves_elsewhere.py::test_a_part_of_a_save_is_named")),
 
     # ---- parallel: torchrun, saves on request ----
-    **dict.fromkeys(("signal:signal", "signal:getsignal", "sys:exit"), Patch(
-        "sees whether a handler's save is whole, and the rank's exit code",
+    **dict.fromkeys(("signal:signal", "signal:getsignal"), Patch(
+        "sees whether a handler's save is whole",
         "world/test_stops.py::test_which_save_of_a_handler_counts")),
-    **dict.fromkeys(("builtins:exit", "builtins:quit"), Patch(
-        "likewise", "world/test_stops.py::test_a_script_hides_no_death_of_its_rank")),
     "torch.utils.data._utils.signal_handling:_set_worker_signal_handlers": Patch(
         "a loader process outlasts a signal to all processes", _OF_FRAMEWORKS),
     **dict.fromkeys(("transformers.training_args:TrainingArguments.__post_init__",

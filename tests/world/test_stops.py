@@ -1,6 +1,7 @@
 """Which save counts when a stop, a signal or its own error ends a program. It has no torch."""
 import os
 import signal
+import sys
 
 import pytest
 from world.test_life import STEPS, Living
@@ -116,6 +117,38 @@ def test_a_script_hides_no_death_of_its_rank(workspace, code, cause):
     (restart,) = world.completed()["restarts"]
     assert cause in restart["cause"]
     world.check()
+
+
+@pytest.mark.parametrize("is_early", [False, True])
+def test_a_script_hides_no_exit_of_all_ranks(workspace, is_early):
+    early = '[ $TORCHELASTIC_RESTART_COUNT = 0 ] && set -- python3 -c "raise SystemExit(6)"; '
+    world = Living(workspace, script=early * is_early + '"$@" 2>&1 | tee')
+    for rank in 0, 1:
+        world.order(8, rank, "if START == '0': raise SystemExit(6)")
+    assert "code 6" in world.completed()["restarts"][0]["cause"]
+    world.check()
+
+
+@pytest.mark.parametrize("expires", [False, True])
+def test_a_script_may_limit_its_training_and_tolerate_other_failures(workspace, expires):
+    fails = "python3 -c 1/0"
+    world = Living(workspace, script=f'{fails}; timeout 1h "$@"; {fails}; true')
+    for rank in 0, 1:
+        world.order(8, rank, "from viaduct.world.entry import start; start.attach()" + expires * (
+            "; signal.signal(15, signal.SIG_DFL); post.close(); os.kill(os.getppid(), "
+            "signal.SIGALRM); time.sleep(600)"))
+    report = world.completed()
+    assert (report["steps"], report["restarts"]) == (8 if expires else 20, [])
+    assert len(world.notices("ended_after_signal")) == expires
+
+
+@pytest.mark.full
+def test_a_script_hides_no_kill_of_a_rank_without_a_group(workspace):
+    lone = ("import os, torch; torch.optim.SGD([torch.ones(1)], 0.1).step(); "
+            "$TORCHELASTIC_RESTART_COUNT or os.kill(os.getpid(), 9)")
+    world = Living(workspace, script=f'{sys.executable} -c "{lone}" | tee',
+                   sites=[{"name": "a", "ranks": 1}])
+    assert "code 137" in world.completed()["restarts"][0]["cause"]
 
 
 @pytest.mark.parametrize("is_sent", [True, False])

@@ -100,9 +100,14 @@ def stepped() -> None:
         _counts()[STEPS] += 1
 
 
+def stepping_pid() -> int:
+    """Returns the process that has made the rank's last step, or 0."""
+    return _counts()[STEPPING_PID]
+
+
 def is_stepping() -> bool:
     """Returns whether this process has made the rank's last step."""
-    return _counts()[STEPPING_PID] == os.getpid()
+    return stepping_pid() == os.getpid()
 
 
 def steps() -> int:

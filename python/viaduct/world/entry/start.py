@@ -29,7 +29,16 @@ def _notice_lone_steps(size: int) -> None:
         register_optimizer_step_post_hook(lambda *_: channel.notice(watch.NO_GROUP, text)))
 
 
-def _install(_torch: ModuleType) -> None:
+def _watch_lone_rank(torch: ModuleType) -> None:
+    """Makes the process that steps the rank. A pool may kill its workers, so those are exempt."""
+    from multiprocessing import parent_process
+
+    from torch.optim.optimizer import register_optimizer_step_post_hook
+    register_optimizer_step_post_hook(
+        torch._disable_dynamo(lambda *_: None if parent_process() else exits.begin()))
+
+
+def _install(torch: ModuleType) -> None:
     from .. import rank
     if os.environ.get("VIADUCT_HOST_INDEX"):
         from ...hosts import choose_interface
@@ -39,6 +48,7 @@ def _install(_torch: ModuleType) -> None:
     if size == 1:
         from ..folder.attach import attach as attach_folder
         attach_folder(place.from_environment())
+        _watch_lone_rank(torch)
     elif not watch.is_grouped(os.environ.get(channel.VARIABLE, "")):
         _notice_lone_steps(size)
         if folder := os.environ.get(channel.VARIABLE):
@@ -98,7 +108,7 @@ def hook() -> None:
     one_node.install()
     after_import("torch", _install)
     if folder := os.environ.get(channel.VARIABLE):
-        exits.install()
+        exits.install(folder)
         handlers.install()
         trainer.install()
         lightning.install()

@@ -23,7 +23,7 @@ from ...common.messages.post import Post
 from ...common.native.link import Stopped
 from ...compress.needs import ExportError, check_packages
 from ...errors import EXIT_AGAIN, GANG_OVER, JOB_FAILED, MAY_PASS, ViaductError
-from .. import channel, step_times
+from .. import channel
 from ..entry import watch
 from ..entry.command import program_command
 from ..equal.inputs import Inputs
@@ -38,9 +38,10 @@ from .calls import Calls
 from .leader import END_NEVER, END_NOW, Leader, positions
 from .member import Member
 from .program import Program
+from .progress import LOOK_S, Progress
 from .proofs import State
 from .requests import Requests
-from .rounds import LastError, Rounds, remember
+from .rounds import LastError, Rounds
 
 ROUND_S = 1.0
 LINK_WAIT_S = 0.2       # an error of one thread may only mean that the link has ended
@@ -50,8 +51,6 @@ ANSWER_S = 8.0          # for the leader to say that the program was meant to en
 SAVE_SHARE = 0.75       # of the time until Slurm's kill; the job must be requeued in the rest
 SWITCH_S = 0.0005       # a call of the program may wait for a thread, while another makes a copy
 PARENTS = 1             # the channel of the post
-LOST_SECONDS = "viaduct.lost_seconds"   # coordinator/shell_metrics.c
-TRAINS_AGAIN = "viaduct.trains_again"   # likewise
 HAS_ENDED = "program/ended"             # coordinator/shell_links.c
 
 
@@ -120,20 +119,17 @@ class Parent:
                               settings["torchrun"]["folder"])
         self._calls: Calls | None = None
         self._wish, self._last_error = END_NEVER, LastError()
-        self._first_step_s, self._fingerprint = 0.0, finished.fingerprint(argv)
-        self._last_step = 0, 0.0        # and when it was seen; the wait for a dead rank is no work
+        self._progress = Progress(rounds, self._member, self._requests.counts)
+        self._fingerprint = finished.fingerprint(argv)
         self._had_finished = False      # in an earlier start
         self._outcomes: queue.SimpleQueue[Exception] = queue.SimpleQueue()
         self._link_over, self._all_restored = threading.Event(), threading.Event()
         self._changed = threading.Event()   # the next round is due
         self._link_end: Exception = Finished()
-        self._remembering = threading.Lock()
-        self._is_restarting = False     # rank 0 has not yet reported the first step of a restart
-        self._timing, self._timed_step = threading.Lock(), 0
         self._post: Post | None = None
         self._copies: Copies | None = None
         # Written by _work() alone, the stage last.
-        self._stage, self._first, self._began, self._last_copy = RESTORES, Past(), 0.0, 0
+        self._stage, self._last_copy = RESTORES, 0
 
     def _spawn(self, function: Callable[..., object], *arguments: object) -> None:
         def guarded() -> None:
@@ -165,57 +161,24 @@ class Parent:
     def _tell_end(self) -> None:
         self._notice(HAS_ENDED, "the program has ended on request")
 
-    def _batch(self) -> list[int]:
-        return list(self._member.words[words.BATCH:])
-
-    def _set_batch(self, values: Sequence[int]) -> None:
-        for index, value in enumerate(values, words.BATCH):
-            self._member.words[index] = value
-
-    def _now(self) -> Past:
-        if not self._began:
-            return self._first
-        duration_s = (self._last_step[1] - self._first_step_s if self._first_step_s
-                      else time.monotonic() - self._began)
-        return Past(self._first.starts, self._requests.counts[channel.STEPS],
-                    self._first.first_step, int(1000 * duration_s), *self._batch())
-
-    def _remember(self) -> None:
-        with self._remembering:
-            if self._rounds.leads and self._began:
-                remember(self._now())
-
     def _count_bytes(self) -> None:
         self._link.sent(self._requests.counts[channel.SENT_BYTES]
                         + (self._post.sent_bytes if self._post else 0))
-
-    def _tell_times(self) -> None:
-        """Sends the times of new steps to the run.
-
-        Only a site's first rank does so, because it makes the calls between the sites.
-        """
-        counts = self._requests.counts
-        if not self._rounds.leads:
-            return
-        with self._timing:
-            after, self._timed_step = self._timed_step, counts[channel.STEPS]
-            for step, times in step_times.read(counts[channel.TIMES:], after, self._timed_step):
-                self._link.times(step, times)
 
     def _take_part(self) -> None:
         rounds = self._rounds
         newest = newest_key(os.environ["VIADUCT_SITE"])
         start = rounds.meet(newest)
         if start:
-            self._first = start.before._replace(step=max(start.before.step, newest[2]))
+            self._progress.first = start.before._replace(step=max(start.before.step, newest[2]))
             self._spawn(self._work, start)
         while rounds.leads and agreement.last_copy(rounds.notes) is None:
             if self._stage == agreement.stage_of(rounds.notes):
                 self._changed.wait(ROUND_S)
             self._changed.clear()
-            self._tell_times()
+            self._progress.tell_times()
             stage = agreement.stage_of(rounds.notes)
-            rounds.report(self._stage, self._now(), self._last_copy)
+            rounds.report(self._stage, self._progress.now(), self._last_copy)
             if stage < agreement.stage_of(rounds.notes) == ENDED:
                 self._tell_end()
             if agreement.stage_of(rounds.notes) >= RUNS:
@@ -231,7 +194,7 @@ class Parent:
     # ---- the program ----
     def _notice(self, kind: str, text: str) -> None:
         """Sends a notice with the same step on all ranks, so that the run shows it once."""
-        self._link.notice(kind, self._first.step, text)
+        self._link.notice(kind, self._progress.first.step, text)
 
     def _smaller_world(self, start: Start) -> str:
         return verdicts.smaller_world(start, self._settings["sites"], self._settings["ranks"])
@@ -248,18 +211,7 @@ class Parent:
             self._notice("other_world", text)
         if repeated := verdicts.repeated(start.before, copy_step, self._link.generation > 1):
             self._notice("restarted", repeated.text)
-            if repeated.seconds is not None:
-                self._link.value(LOST_SECONDS, repeated.seconds, 0)
-            self._is_restarting = True
-
-    def _report_first_step(self) -> None:
-        if self._began and (state := self._member.state()).has_work and (
-                state.steps > self._last_step[0]):
-            self._last_step = state.steps, time.monotonic()
-            self._first_step_s = self._first_step_s or self._last_step[1] - ROUND_S / 2
-        if self._is_restarting and self._requests.counts[channel.STEPS] > self._first.step:
-            self._is_restarting = False
-            self._link.value(TRAINS_AGAIN, 1, 0)
+            self._progress.tell_restart(repeated)
 
     def _shared_fingerprint(self, place: Place) -> int:
         """Returns the fingerprint of rank 0's command, when all ranks have called this."""
@@ -271,7 +223,7 @@ class Parent:
             check_packages()    # of the export, which would miss them only after the training
         except ExportError as why:
             raise channel.Refused(str(why)) from None
-        self._set_batch(start.before[4:])
+        self._progress.set_batch(start.before[4:])
         spec, restored = self._settings["torchrun"], copies.restore(os.environ["GROUP_RANK"],
                                                                     self._requests.folder)
         copy_step = restored.step if restored else None
@@ -283,10 +235,10 @@ class Parent:
             raise channel.Refused(text)
         step = self._requests.counts[channel.STEPS] = copy_step or 0
         if not start.before.batch_ranks:    # as on new machines
-            self._set_batch(copies.label.get("batch", ()))
+            self._progress.set_batch(copies.label.get("batch", ()))
         self._member.first_step = step
         self._member.words[words.LACKS_SITE] = bool(self._smaller_world(start))
-        self._first = Past(start.before.starts + 1, step, step, 0, *self._batch())
+        self._progress.first = Past(start.before.starts + 1, step, step, 0, *self._progress.batch())
         self._enter(RUNS)
         if self._rounds.leads:  # the coordinator goes back before it hears of new copies
             self._all_restored.wait()
@@ -307,8 +259,7 @@ class Parent:
                 raise channel.Refused(text)
 
     def _show_program(self, place: Place) -> Values:
-        def steps() -> int:
-            return self._requests.counts[channel.STEPS]
+        steps = self._progress.steps
         values = Values(self._link, self._requests.folder, place.rank, steps)
         self._spawn(values.serve)
         if self._post:
@@ -328,7 +279,7 @@ class Parent:
         inputs = Inputs(place, post, self._argv, self._settings["torchrun"]["folder"], self._notice,
                         is_restart=start.before.starts > 0)
         copies = self._copies = Copies(place, self._link, post, self._settings,
-                                       lambda: self._requests.counts[channel.STEPS], self._batch)
+                                       self._progress.steps, self._progress.batch)
         more = self._restore(copies, start, place)
         calls = self._follow_leader(place, copies)
         self._requests.handlers.update(copies.handlers, notice=self._notice, fail=self._link.fail)
@@ -339,13 +290,14 @@ class Parent:
         values = self._show_program(place)
         if not self._had_finished:
             self._spawn(watch.refuse_unhooked, folder)
-        self._began = time.monotonic()
-        self._remember()
+        self._progress.begin()
         code = 0 if self._had_finished else self._program.run(argv, env)
         values.flush()      # before the leader may end the run
+        if self._member.was_cut_short(code):
+            self._notice("ended_after_signal", verdicts.CUT_SHORT)
         code = self._member.note_end(code)
-        self._report_first_step()
-        self._tell_times()
+        self._progress.look()
+        self._progress.tell_times()
         with contextlib.suppress(WorldLost):
             calls.wake_leader()
         output = self._program.last_output()
@@ -362,8 +314,9 @@ class Parent:
     def _why_no_restart(self, calls: Calls, text: str) -> str:
         """Returns the message with which the program's own error ends the run; or nothing."""
         text = f"site {os.environ['VIADUCT_SITE']}: {text}"
+        now = self._progress.now()
         if repeats := self._member.state().is_culprit:
-            repeats = self._last_error.repeats(self._first.starts, self._now().step, text)
+            repeats = self._last_error.repeats(now.starts, now.step, text)
         with contextlib.suppress(WorldLost):
             files = cuts.unproven(positions(calls))
             states = [State(*each) for each in calls("state")]
@@ -373,7 +326,7 @@ class Parent:
                 return verdicts.unproven_save(text, max(files))
             if not self._member.state().is_culprit and any(each.is_finished for each in states):
                 text += ". Another rank's program has exited too early, with code 0"
-                repeats = self._last_error.repeats(self._first.starts, self._now().step, "")
+                repeats = self._last_error.repeats(now.starts, now.step, "")
         # run/resume_undo.c knows these first words.
         return f"the program died twice in the same step, at {text}" if repeats else ""
 
@@ -423,14 +376,14 @@ class Parent:
         remembered = time.monotonic()
         while True:
             with contextlib.suppress(queue.Empty):
-                return self._outcomes.get(timeout=ROUND_S)
+                return self._outcomes.get(timeout=LOOK_S)
             self._count_bytes()
-            self._report_first_step()
+            self._progress.look()
             if self._calls and self._member.state().wants_end:
                 self._spawn(self._calls.wake_leader)
             if time.monotonic() - remembered > REMEMBER_S:
                 remembered = time.monotonic()
-                self._remember()
+                self._progress.remember()
 
     def _report(self, outcome: Exception) -> int | None:
         """Tells the run of this rank's fault, and returns the exit code. None: it has none."""
@@ -460,7 +413,7 @@ class Parent:
         self._spawn(self._watch)
         self._spawn(self._take_part)
         outcome = self._outcome()
-        self._remember()
+        self._progress.remember()
         code, link_end = self._report(outcome), self._link_end
         self._member.end(RESTART_GRACE_S)
         self._requests.close()

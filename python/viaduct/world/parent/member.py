@@ -14,7 +14,7 @@ from ..folder.live import writers
 from ..saving import words
 from . import verdicts
 from .program import Program
-from .proofs import State
+from .proofs import GOOD_CODES, State
 
 SETTLE_S = 0.001    # Python has no memory fence
 RECENT_S = 30       # a signal from outside that is older belongs to no request
@@ -53,15 +53,37 @@ class Member:
     def note_idle(self) -> None:
         self._is_idle = True
 
+    def _rank_pid(self) -> int:
+        """Names the process whose end counts. A script may tolerate a failure after its training.
+
+        Before the first step, that is the process with a group, or else the last Python process.
+        """
+        return (self._counts[channel.STEPPING_PID] or self.words[words.RANK_PID]
+                or self.words[words.ENDED_PID])
+
+    def _hidden_code(self) -> int:
+        own, pid = self.words, self._rank_pid()
+        if own[words.HANDLER] or not self._program.has_hidden_end(pid):
+            return 0
+        if pid == own[words.ENDED_PID]:
+            return own[words.ENDED_CODE]
+        return (128 + signal.SIGKILL) * (pid == own[words.RANK_PID])
+
+    def was_cut_short(self, code: int) -> bool:
+        """Returns whether the program tolerates the end of a training that it has limited."""
+        return not (code or self.is_ending.is_set()) and (
+            self._rank_pid() == self.words[words.LIMITED_PID] and bool(self._hidden_code()))
+
     def note_end(self, code: int) -> int:
         """Takes the program's exit code. Returns the rank's own, if a script has hidden that."""
-        own = self.words
-        # A script may tolerate the failure of what follows its training.
-        has_trained = self._counts[channel.STEPPING_PID] in (0, own[words.RANK_PID])
-        is_hidden = has_trained and not (code or own[words.HANDLER]) and (
-            self._program.has_hidden_end(own[words.RANK_PID]))
-        self.code = own[words.RANK_CODE] if is_hidden else code
+        self.code = code if code or self.was_cut_short(code) else self._hidden_code()
         return self.code
+
+    def _exit(self) -> int:
+        """Returns how the process that trained has ended. A shell that has died cannot tell."""
+        own, pid = self.words, self._counts[channel.STEPPING_PID]
+        has_failed = own[words.ENDED_PID] == pid and own[words.ENDED_CODE] not in GOOD_CODES
+        return words.TORN if has_failed else own[words.EXIT] * (own[words.EXIT_PID] == pid)
 
     def state(self) -> State:
         own, steps, code = self.words, self._counts[channel.STEPS], self.code
@@ -70,13 +92,12 @@ class Member:
         is_finished = code == 0 and not was_handled and (was_deferred or not self._was_signalled)
         wants_end = was_deferred or self._was_signalled or (was_handled and code is not None)
         warning, left_s = note[1:] if note != self._old_note else (0, 0)
-        is_last_exit = own[words.EXIT_PID] == self._counts[channel.STEPPING_PID]
         return State(
             steps, steps > self.first_step and not self._is_idle, code, is_finished,
             is_culprit=code is not None and verdicts.is_own_end(code, self._program.last_output()),
             is_idle=self._is_idle, can_save=code is None and bool(own[words.CAN_SAVE]),
             has_trained=own[words.TRAINED_STEP] == steps > 0, saved=own[words.SAVED],
-            wants_end=wants_end, handler=own[words.HANDLER], exit=own[words.EXIT] * is_last_exit,
+            wants_end=wants_end, handler=own[words.HANDLER], exit=self._exit(),
             warning=warning, left_s=left_s)
 
     def _begin_end(self) -> State:

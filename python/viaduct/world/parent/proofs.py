@@ -9,7 +9,7 @@ from ..folder import entries
 from ..saving.words import ENTERED, ORDERLY, RETURNED, UNCALLED
 
 # A shell or a launcher dies of the signal, whatever its rank does.
-_GOOD_CODES = 0, -signal.SIGTERM, 128 + signal.SIGTERM
+GOOD_CODES = 0, -signal.SIGTERM, 128 + signal.SIGTERM
 
 
 class State(NamedTuple):
@@ -38,7 +38,7 @@ def doubt(states: Sequence[State], written: Sequence[Sequence[str]], files: Sequ
     that the signal interrupted has come to its end.
     """
     for rank, state in enumerate(states):
-        if state.code not in _GOOD_CODES or (state.handler != UNCALLED and state.exit != ORDERLY):
+        if state.code not in GOOD_CODES or (state.handler != UNCALLED and state.exit != ORDERLY):
             return f"rank {rank} has ended with an error, or while it wrote a file"
     new = {each for path in files for each in (path, *entries.ancestors(path))}
     steps = {state.steps for state, paths in zip(states, written) if not new.isdisjoint(paths)}

@@ -7,52 +7,68 @@ from __future__ import annotations
 import atexit
 import contextlib
 import os
-import signal
 import sys
-import threading
-from typing import Any, Callable
+from pathlib import Path
+from typing import Callable
 
 from ... import patches
 from .. import channel
 from . import words
-from .words import RANK_CODE, RANK_PID
+from .words import ENDED_CODE, ENDED_PID, RANK_PID
 
-Original = Callable[..., Any]
+before_exit: list[Callable[[], None]] = []      # judge the files that this process leaves
 
-_asked = [0, 0]     # the code of the last sys.exit(), and the step in which it was called
+
+def _has_time_limit() -> bool:
+    """Returns whether the program has started this process through the command `timeout`."""
+    above = Path(f"/proc/{os.getppid()}")
+    with contextlib.suppress(OSError):
+        while f"{channel.VARIABLE}=".encode() in (above / "environ").read_bytes():
+            name, _, rest = (above / "stat").read_text(errors="replace").rpartition(")")
+            if name.endswith("(timeout"):
+                return True
+            above = Path("/proc", rest.split()[1])
+    return False
 
 
 def begin() -> None:
     """Notes that this process is the rank. Only a signal can end it without a further note."""
-    words.own()[RANK_PID], words.own()[RANK_CODE] = os.getpid(), 128 + signal.SIGKILL
+    own = words.own()
+    if own[RANK_PID] != os.getpid():
+        own[RANK_PID] = os.getpid()
+        if _has_time_limit():
+            own[words.LIMITED_PID] = os.getpid()
 
 
-def _note(code: int) -> None:
-    with contextlib.suppress(FileNotFoundError):    # this process has outlived the parent
-        if words.own()[RANK_PID] == os.getpid() or channel.is_stepping():
-            words.own()[RANK_PID], words.own()[RANK_CODE] = os.getpid(), code & 255
+def _note(code: int) -> bool:
+    """Notes this process's end, unless another one is the rank. Returns whether it has done so."""
+    own = words.own()
+    if (channel.stepping_pid() or own[RANK_PID]) not in (0, os.getpid()):
+        return False
+    own[ENDED_CODE], own[ENDED_PID] = code & 255, os.getpid()
+    for judge in before_exit:
+        judge()
+    return True
 
 
-def _exit(original: Original, code: object = None) -> None:
-    if threading.current_thread() is threading.main_thread():
-        with contextlib.suppress(FileNotFoundError):
-            _asked[:] = code if isinstance(code, int) else code is not None, channel.steps()
-    original(code)
-
-
-def _exit_at_once(original: Original, status: int) -> None:
-    _note(status)
+def _exit_at_once(original: Callable[[int], None], status: int) -> None:
+    with contextlib.suppress(OSError):      # this process may have outlived the parent
+        _note(status)
     original(status)
 
 
-def _at_exit() -> None:
-    with contextlib.suppress(FileNotFoundError):
-        # A step after sys.exit() shows that the program has caught it.
-        _note(1 if hasattr(sys, "last_value") else _asked[0] * (_asked[1] == channel.steps()))
+def _at_exit(folder: str) -> None:
+    with contextlib.suppress(OSError, ImportError):
+        if not _note(hasattr(sys, "last_value")):
+            return
+        if channel.is_stepping() and not before_exit:
+            words.note_exit(words.ORDERLY)
+        from ... import library
+        descriptor = os.open(Path(folder, words.FILE), os.O_WRONLY)
+        os.lseek(descriptor, words.own().itemsize * ENDED_CODE, os.SEEK_SET)
+        library.load().viaduct_write_exit_code(descriptor)
 
 
-def install() -> None:
-    atexit.register(_at_exit)
-    for name in "sys:exit", "builtins:exit", "builtins:quit":
-        patches.wrap(name, _exit, optional=True)
+def install(folder: str) -> None:
+    atexit.register(_at_exit, folder)       # early, so that it follows the program's own
     patches.wrap("os:_exit", _exit_at_once)

@@ -1,11 +1,9 @@
 """Watches a program's own signal handlers, so that the parents can judge their save. No torch."""
 from __future__ import annotations
 
-import atexit
 import contextlib
 import os
 import signal
-import sys
 import time
 from collections.abc import Iterator
 from types import FrameType
@@ -20,7 +18,6 @@ SIGNALS = signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2
 Original = Callable[..., Any]
 
 _set_handler = signal.signal
-_before_exit: list[Callable[[bool], None]] = []
 _raised: list[BaseException] = []       # by a handler, such as SystemExit
 
 
@@ -40,9 +37,6 @@ class _Watched:
         self._is_running = True
         own[HANDLER], own[HANDLED_S] = words.ENTERED, int(time.monotonic())
         from . import last_writes
-        if not _before_exit:
-            _before_exit.append(last_writes.at_exit)
-            last_writes.install()
         last_writes.begin()
         try:
             self.handler(number, frame)
@@ -106,18 +100,7 @@ def _protect_loader(original: Callable[[], None]) -> None:
             library.load().viaduct_helper_of(parent.pid)
 
 
-def _at_exit() -> None:
-    is_good = not hasattr(sys, "last_value")
-    if _before_exit:
-        _before_exit[0](is_good)
-        return
-    with contextlib.suppress(FileNotFoundError):    # this process has outlived the parent
-        if is_good and channel.is_stepping():
-            words.note_exit(words.ORDERLY)
-
-
 def install() -> None:
-    atexit.register(_at_exit)       # early, so that it follows the program's own
     patches.wrap("signal:signal", _signal)
     patches.wrap("torch.autograd:backward", _backward)
     patches.wrap("signal:getsignal", lambda original, signalnum: _plain(original(signalnum)))

@@ -2,8 +2,8 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
-import signal
 import sys
 from pathlib import Path
 from typing import Any, Callable
@@ -13,10 +13,9 @@ from .. import channel
 from ..folder import attach as folder
 from ..folder import names
 from ..folder.live import writers
-from . import words
+from . import exits, words
 from .words import EXIT, ORDERLY, TORN
 
-GOOD_CODES = None, 0, 128 + signal.SIGTERM
 Original = Callable[..., Any]
 
 _list: list[int] = []       # the descriptor of words.WRITTEN
@@ -53,24 +52,26 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
     elif event in ("os.rename", "os.link"):
         _note(arguments[1])
     elif event == "os.kill" and arguments[0] == os.getpid():    # it passes the signal on
-        at_exit(True)
+        _at_exit()
 
 
-def at_exit(is_good: bool) -> None:
+def _at_exit() -> None:
     own = words.own()
     if channel.is_stepping() and own[EXIT] != TORN:
         folder.write_extras()
-        is_whole = is_good and not (_is_writing() or writers.saving_thread())
+        is_whole = not (_is_writing() or writers.saving_thread())
         words.note_exit(ORDERLY if is_whole else TORN)
 
 
 def begin() -> None:
     """At each call of the handler. Unless that returns, an open file remains half written."""
+    _install()
     os.ftruncate(_list[0], 0)
     words.note_exit(TORN if _is_writing() else words.UNKNOWN)
 
 
-def install() -> None:
+@functools.cache
+def _install() -> None:
     def writes(at: int) -> Original:
         def call(original: Original, *arguments: Any, **keywords: Any) -> Any:
             for path in arguments[at:at + 1]:
@@ -78,20 +79,10 @@ def install() -> None:
             return original(*arguments, **keywords)
         return call
 
-    def exits(original: Original, status: object = None) -> None:
-        if status not in GOOD_CODES:    # a shell that has died of the signal cannot tell the code
-            at_exit(False)
-        original(status)
-
-    def exits_at_once(original: Original, status: int) -> None:
-        at_exit(status in GOOD_CODES)
-        original(status)
-
     _list.append(os.open(Path(os.environ[channel.VARIABLE], words.WRITTEN),
                          os.O_WRONLY | os.O_APPEND))
     sys.addaudithook(_audit)
-    patches.wrap("sys:exit", exits)
-    patches.wrap("os:_exit", exits_at_once)
+    exits.before_exit.append(_at_exit)
     # These two open their files in native code.
     patches.wrap("torch.serialization:_open_zipfile_writer", writes(0), optional=True)
     patches.wrap("safetensors.torch:serialize_file", writes(1), optional=True)
