@@ -140,6 +140,7 @@ def main() -> None:
     parser.add_argument("--periods", type=int, default=2)
     given = parser.parse_args()
     os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_DISABLE_TELEMETRY="1")
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)     # pip leaves bytecode for all packages
     with compare.FarSites(1000, 5) as sites:
         figures = (kills(sites) if given.part == "kill" else
                    preemptions(sites, given.periods, NOTICE_S) if given.part == "notice" else
