@@ -7,8 +7,6 @@ import copy
 import os
 import socket
 import sys
-import threading
-import time
 import traceback
 from datetime import timedelta
 
@@ -148,32 +146,13 @@ def check_coalesced_and_futures():
 
 def check_other_groups_in_a_callback():
     for group in dist.new_subgroups(2)[0], dist.new_group():
-        ranks, release = sum(dist.get_process_group_ranks(group)), threading.Event()
-
-        def follow(scale, group=group):
-            def callback(_):
-                time.sleep(0.2 * (scale == 1 + RANK % 2))   # so the ranks differ in their order
-                dist.all_reduce(value := own() * scale, group=group)
-                return value.item()
-            return dist.all_reduce(own(), async_op=True).get_future().then(callback)
-        assert [each.wait() for each in (follow(1), follow(2))] == [ranks, 2 * ranks]
-
-        def late(_, group=group, release=release):
-            assert threading.current_thread() is not threading.main_thread()
-            return release.wait() and summed(group)
-        if RANK:
-            summed(group)
         future = dist.all_reduce(own(), async_op=True).get_future()
-        if RANK == 0:   # its sum cannot end before it has called the other group
-            future = future.then(late)
-            summed(group)
-            release.set()
         try:
-            said = future.wait()
+            said = future.then(lambda _, group=group: summed(group)).wait()
         except RuntimeError as error:
             said = error
-        assert ("meanwhile used elsewhere in the callback" in str(said)) == (RANK == 0)
-        assert summed(group) == ranks
+        assert "a call of another group in the callback" in str(said)
+        assert summed(group) == sum(dist.get_process_group_ranks(group))
 
 
 def check_what_frameworks_ask_of_a_backend():

@@ -61,7 +61,7 @@ def _call(title: str, inputs: int = 0) -> Callable[[Method], Method]:
         def call(self: SitesGroup, *arguments: Any, **keywords: Any) -> Work:
             if any(map(_is_meta, arguments)):       # it has no values
                 return together([])
-            callbacks.check(self._calls, (arguments, *keywords.values()))
+            callbacks.check(self._calls)
             start = functools.partial(method, self, *arguments, **keywords)
             work = (profiler.record(f"{self.name()}:{title}", arguments[inputs:inputs + 1], start)
                     if profiler.is_recording() else start())
@@ -109,7 +109,7 @@ class SitesGroup(dist.ProcessGroup):
         """Returns the tag that counts. NCCL matches a send and a recv only by their order."""
         if not (self.ignores_tags and is_on_device(_one(tensors))):
             return int(tag)
-        callbacks.refuse("a send or a recv")
+        callbacks.check(None, "a send or a recv")
         return 0
 
     def _each(self, tensors: Any, like: Tensor | None = None) -> dict[int, Tensor]:
