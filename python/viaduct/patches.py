@@ -91,7 +91,8 @@ PATCHES: dict[str, Patch] = {
         "a collective in a callback is matched by the call that it follows",
         "world/test_collectives.py::test_calls_in_callbacks_match_in_any_order")),
     "torch.distributed:ProcessGroup.recv": Patch(
-        "refuses a call of another group in such a callback, as all GROUP_METHODS do",
+        "refuses a call of another group in such a callback, as all GROUP_METHODS do; like "
+        "send, counts a step's bytes inside the site",
         "world/test_groups.py::test_calls"),
     "torch.distributed.distributed_c10d:_set_pg_timeout": Patch(
         "reaches a group over several sites", "world/test_groups.py::test_calls"),

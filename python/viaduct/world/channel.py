@@ -14,7 +14,7 @@ import os
 import socket
 import sys
 import threading
-from typing import Any, NoReturn
+from typing import Any, Callable, NoReturn
 
 from ..common.messages.mail import WorldLost
 from . import step_times
@@ -23,6 +23,7 @@ VARIABLE = "VIADUCT_PARENT"     # a folder with SOCKET and COUNTS that only this
 SOCKET, COUNTS = "socket", "counts"
 STEPS, STEPPING_PID, SENT_BYTES, TIMES = range(4)   # the words of COUNTS; a ring begins at the last
 COUNTS_BYTES = 8 * TIMES + step_times.RING_BYTES
+AFTER_STEP: list[Callable[[], None]] = []       # stepped() calls these
 
 _counting = threading.Lock()
 _told: set[str] = set()
@@ -98,6 +99,8 @@ def stepped() -> None:
         step_times.link_clock.note(_counts()[TIMES:], steps() + 1)
         _counts()[STEPPING_PID] = os.getpid()
         _counts()[STEPS] += 1
+    for listener in AFTER_STEP:
+        listener()
 
 
 def stepping_pid() -> int:

@@ -38,11 +38,13 @@ def _attach(place: Place) -> None:
     from .equal import attach as equal
     from .folder import attach as folder
     from .gradients import attach as gradients
+    from .layout import survey
     from .sight import probe
     if place.size > 1:
         probe.attach(place.rank, place.size)
     equal.attach(place, mail)
     folder.attach(place)
+    survey.attach(place, mail)
     gradients.attach(place, mail)
 
 

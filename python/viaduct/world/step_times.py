@@ -9,6 +9,7 @@ import os
 import threading
 import time
 from collections.abc import Iterator
+from typing import Callable
 
 from ..common.timing import Times
 
@@ -40,6 +41,17 @@ class LinkClock:
             yield
         finally:
             self._advance(-1)
+
+    def wait_since(self, began_ns: int) -> Callable[[], object]:
+        """Counts a wait that has begun already, and returns what ends it."""
+        with self._lock:
+            if not self._waits:
+                self._read_ns = max(self._read_ns, began_ns)
+            self._waits += 1
+        return lambda: self._advance(-1)
+
+    def spent_ns(self) -> int:
+        return self._advance(0)[1]
 
     def note(self, ring: memoryview, step: int) -> None:
         at = step % RING_STEPS * ROW_WORDS

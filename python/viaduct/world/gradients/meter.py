@@ -16,6 +16,7 @@ from ...common.messages.place import Place
 from ...common.tensors.local_shards import local
 from .. import channel
 from ..group.observers import Observer, Treatment
+from ..layout.dimensions import size_text
 from . import callers
 from .mesh import advice
 
@@ -40,13 +41,6 @@ class _Step:
     size_bytes: int = 0
     gathered_bytes: int = 0
     calls: set[str] = field(default_factory=set)    # with their lines
-
-
-def _size(size_bytes: float) -> str:
-    for unit, factor in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
-        if size_bytes >= factor:
-            return f"{size_bytes / factor:.1f} {unit}"
-    return f"{size_bytes:.0f} bytes"
 
 
 def _sharder(call: str) -> str:
@@ -141,7 +135,7 @@ class Meter(Observer):
         least = min(self._recent, key=lambda step: step.gathered_bytes)
         if least.gathered_bytes >= max(min(weights_bytes / 2, MUCH_BYTES), LITTLE_BYTES):
             channel.notice("sharded", f"the program gathers across sites "
-                           f"({self._largest_gather[1]}): {_size(least.size_bytes)} cross the "
+                           f"({self._largest_gather[1]}): {size_text(least.size_bytes)} cross the "
                            "link in each step, each way. Gather in a group of one site's ranks. If "
                            f"these are weights: {advice(self._place)}.")
         calls = sorted(set.intersection(*(step.calls for step in self._recent)))
@@ -156,10 +150,10 @@ class Meter(Observer):
         if not self.sharder or self._place.rank:
             return
         if self._steps > 1:
-            amount = f"{_size(self._recent[-1].size_bytes)} cross the link in each step"
+            amount = f"{size_text(self._recent[-1].size_bytes)} cross the link in each step"
         else:
             total = sum(step.size_bytes for step in [*self._recent, self._open])
-            amount = f"{_size(total)} have crossed the link before the second step has ended"
+            amount = f"{size_text(total)} have crossed the link before the second step has ended"
         with contextlib.suppress(WorldLost):
             channel.notice("sharded", f"{self.sharder} shards across sites: {amount}, each way. "
                            f"{advice(self._place)}. Then only gradients cross, and a codec or "

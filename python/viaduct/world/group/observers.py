@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     import torch
@@ -59,6 +59,9 @@ class Observer:
         call: its name in torch.distributed. size_bytes: about what this site sends or receives for
         it, whichever is more, without a codec.
         """
+
+    def started(self, group: Any, work: Any) -> None:
+        """Gets the group and the Work of each call, after crosses() and in the same thread."""
 
     def departs(self) -> str:
         """Returns a token for the changes of the folder that this site has made or seen.

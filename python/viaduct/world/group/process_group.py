@@ -20,6 +20,7 @@ from .calls import Calls
 from .collectives import Collectives, Tensors, sized
 from .limits import Limit
 from .line import SLICE_S, Line
+from .observers import OBSERVERS
 from .pairs import Pairs
 from .parcels import EVERYONE
 from .tensors import await_streams, is_on_device, plain
@@ -66,6 +67,8 @@ def _call(title: str, inputs: int = 0) -> Callable[[Method], Method]:
             work = (profiler.record(f"{self.name()}:{title}", arguments[inputs:inputs + 1], start)
                     if profiler.is_recording() else start())
             self._count += 1
+            for observer in OBSERVERS:
+                observer.started(self, work)
             if self._coalesced is not None:
                 self._coalesced.append(work)
             return work
