@@ -56,8 +56,6 @@ static const char *advice_for_link(const struct job_spec *spec, uint64_t step)
                "lets them grow faster";
     if (is_plain)
         return "Send fewer bytes with sync.between.codec, or raise sync.between.every";
-    if (spec->torchrun)
-        return "Raise sync.between.every";
     return spec->between.overlap
                ? "Raise sync.between.overlap and sync.between.every"
                : "Train during the exchange with sync.between.overlap, or raise sync.between.every";

@@ -128,18 +128,26 @@ static void print_hub(FILE *out, const char *address)
     fprintf(out, "}\n");
 }
 
-/* Sites that join are often far away, and may vanish. The setting is the first of plan/losses.c. */
+/* The first setting of plan/losses.c. */
+#define LOCAL_STEPS "mode: local, every: 30, overlap: 15, codec: int4, outer: auto"
+
+/* Sites that join are often far away, and may vanish. */
 static void print_local_steps(FILE *out, const struct job_init *w)
 {
     const unsigned sites = w->sites + (w->relay != NULL);
-    if (!w->script || !w->own_loop || w->torchrun || sites < 2)
+    if (!w->script || !(w->own_loop || w->torchrun) || sites < 2)
         return;
+    if (w->torchrun) { /* only a comment: the first run must compute what torchrun computes */
+        fputs("# For a slow link, with DDP or FSDP2. Local steps change the loss a little.\n"
+              "# sync: {between: {" LOCAL_STEPS "}}\n",
+              out);
+        return;
+    }
     const bool is_far = w->hub || w->relay || w->via == VIA_JOIN;
     fprintf(out,
             "# Local steps suit slow links, and sites that come and go. They change the loss a "
             "little.\n# With a quorum, call run.mean() after long work at one site, or that site "
-            "counts as late.\n%ssync: {between: {mode: local, every: 30, overlap: 15, codec: int4, "
-            "outer: auto, quorum: %u}}\n",
+            "counts as late.\n%ssync: {between: {" LOCAL_STEPS ", quorum: %u}}\n",
             is_far ? "" : "# ", (sites + 1) / 2);
 }
 

@@ -371,11 +371,11 @@ const struct key keys[] = {
      .of = "local",
      .doc = "local: a round continues into the next epoch; for slow links and short epochs"},
     {"sync.between.overlap", KEY_INT, 1, PACE_EVERY_MAX, SPEC(between.overlap), .of = "local",
-     .doc = "local, with `parallel: script`: steps that a site trains on while its change "
+     .doc = "local, without lanes: steps that a site trains on while its change "
             "crosses, at most 3/4 of `every`; default: it stands still"},
     {"sync.between.outer", KEY_MAP, .word = "auto", .of = "local",
-     .doc = "local: how the mean change is applied, by SGD with Nesterov momentum; auto, with "
-            "`parallel: script`: long epochs and loops end with the mean of the sites' weights"},
+     .doc = "local: how the mean change is applied, by SGD with Nesterov momentum; auto, without "
+            "lanes: long epochs, loops and an unchanged program's saves get the sites' mean"},
     {"sync.between.outer.lr", KEY_NUMBER, 0, 10, .exclusive_min = true, .fallback = "0.7",
      SPEC(between.lr),
      .doc = "learning rate; lr / (1 - momentum) is best between 1 and 1.75, but top-k with overlap "

@@ -1,5 +1,5 @@
 /* sync.between.overlap, its quorum, `outer: auto`, and the codec top-k. They need state at a site
- * between rounds, which only the seals of an own loop keep. */
+ * between rounds, which a lane does not keep. */
 #include <string.h>
 
 #include "base/base.h"
@@ -20,8 +20,8 @@ static void check_overlap(struct job *job, const struct tree *root)
         return; /* check.c tells of a key that is for another mode */
     if (!s->own_loop)
         problem_at(job, tree_at(root, OVERLAP), OVERLAP, own_loop_or(job, root, "remove it"),
-                   "this key is for `parallel: script`; a lane begins each round with the "
-                   "published weights");
+                   "this key is for `parallel: script` or `torchrun`; a lane begins each round "
+                   "with the published weights");
     else if (s->between.overlap > pace_overlap_max(s->between.every))
         problem_at(job, tree_at(root, OVERLAP), OVERLAP,
                    job_text(job, "lower it to %u, or raise sync.between.every to %u",
@@ -88,8 +88,8 @@ static void read_outer(struct job *job, const struct tree *root)
     if (!t || !scalar_is(t, "auto") || s->between.mode != BETWEEN_LOCAL)
         return;
     s->between.auto_outer = true;
-    if (!s->own_loop || s->torchrun)
-        problem_at(job, t, OUTER, "remove it", "auto is for `parallel: script`");
+    if (!s->own_loop)
+        problem_at(job, t, OUTER, "remove it", "auto is for `parallel: script` or `torchrun`");
     else if (s->between.codec == CODEC_TOP_K)
         problem_at(job, t, OUTER, "remove it, or use int4",
                    "auto ends with the mean of the sites' weights, and top-k sends only a part");

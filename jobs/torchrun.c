@@ -18,9 +18,6 @@ static const struct {
      "remove it, and use the program's own options in worker.args"},
     {"checkpoint.ram_every", "a restart continues from the program's last save",
      "remove it; `parallel: script` restarts from memory"},
-    {"sync.between.overlap",
-     "the program may save at any step, and its save cannot hold a change that is under way",
-     "remove it, or port the program to `parallel: script`"},
     {"data", "the program's collectives can carry samples to each site",
      "remove it; data residency needs `parallel: script`"},
 };

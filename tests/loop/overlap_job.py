@@ -78,7 +78,7 @@ class Faults:
 
 def main():
     import viaduct
-    from viaduct.loop.sync.merges import late_outer
+    from viaduct.common.local_steps import late_outer
     parser = argparse.ArgumentParser()
     parser.add_argument("folder", type=Path)
     parser.add_argument("--faults", default="")

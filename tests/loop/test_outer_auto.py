@@ -3,8 +3,8 @@ import pytest
 import torch
 from loop import forks, overlap_runs, own_runs
 
+from viaduct.common.local_steps.late_outer import LateOuter
 from viaduct.common.settings import LocalSteps, Settings
-from viaduct.loop.sync.merges.late_outer import LateOuter
 
 RANKS, RATES = (1, 1), {"lr": 0.7, "momentum": 0.7}     # those of auto in a long run
 LONG = "--long-run", 45     # the job has 46 steps

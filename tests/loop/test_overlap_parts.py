@@ -9,9 +9,9 @@ import torch
 from loop import overlap_runs
 
 import viaduct
+from viaduct.common.local_steps.late_outer import LateOuter
 from viaduct.common.native import topk
 from viaduct.common.settings import LocalSteps, Settings
-from viaduct.loop.sync.merges.late_outer import LateOuter
 
 
 def encoded(values, density):

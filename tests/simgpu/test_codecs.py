@@ -8,12 +8,12 @@ import torch
 
 import simgpu
 from viaduct.common.local_steps import tensor_lists
+from viaduct.common.local_steps.late_outer import LateOuter
 from viaduct.common.local_steps.outer import Outer
 from viaduct.common.native import topk
 from viaduct.common.native.link import ENCODINGS
 from viaduct.common.settings import LocalSteps, Settings
 from viaduct.common.tensors import codecs, topk_codec
-from viaduct.loop.sync.merges.late_outer import LateOuter
 from viaduct.world.gradients.codec import _load
 
 GPU = simgpu.DEVICE

@@ -63,6 +63,14 @@ def test_a_local_step_stays_on_the_gpus(run, kind, ranks):
         assert result["copied"][4] == {"pinned": 0, "pageable": 0}
 
 
+@pytest.mark.parametrize(("kind", "ranks"), [
+    ("ddp", (2, 1)), pytest.param("fsdp", (2, 2), marks=pytest.mark.full)])
+def test_an_overlap_and_a_save_in_it_give_the_weights_of_cpus(run, kind, ranks):
+    between = {**LOCAL, "overlap": 2, "outer": "auto"}
+    runs.assert_close(run("gpus", ranks, between, kind=kind),
+                      run("cpus", ranks, between, kind=kind, cpu="ab"))
+
+
 def test_a_group_over_sites_keeps_the_rules_of_nccl(socket, workspace, monkeypatch):
     monkeypatch.setattr(world_runs, "_can_mount", lambda: False)
     world_runs.World(workspace, forks.PRELOADED, socket, runs.HERE / "rules_job.py",

@@ -152,10 +152,11 @@ def test_the_open_changes_of_local_steps_order_the_files(folder):
     def rank(place, mail):
         folder.enter(place.site)
         replicas = SimpleNamespace(place=place, sites={0: [0], 1: [1]}, leads=True)
-        peers = Peers(mail, "model", replicas, lambda: {"w": torch.ones(LARGE, dtype=torch.uint8)})
+        peers = Peers(mail, "model", replicas,
+                      lambda _: {"w": torch.ones(LARGE, dtype=torch.uint8)})
         folder.write(place.rank)
         peers.advance(Position(1, 1))
-        got = peers.fetch(peers.position)[1 - place.site]["w"].sum().item(), folder.names()
+        got = peers.fetch(0, peers.position)[1 - place.site]["w"].sum().item(), folder.names()
         done.wait(60)
         return got
     assert World(1, 1).run(rank) == [(LARGE, set("01"))] * 2

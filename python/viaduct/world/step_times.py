@@ -22,6 +22,7 @@ class LinkClock:
 
     def __init__(self) -> None:
         self._spent_ns = self._read_ns = 0
+        self._thread = threading.local()
         self.forget_threads()
 
     def forget_threads(self) -> None:
@@ -34,13 +35,27 @@ class LinkClock:
             self._read_ns, self._waits = now_ns, self._waits + more_waits
             return now_ns, self._spent_ns
 
+    @property
+    def is_aside(self) -> bool:
+        return getattr(self._thread, "is_aside", False)
+
     @contextlib.contextmanager
-    def waiting(self) -> Iterator[None]:
-        self._advance(1)
+    def aside(self) -> Iterator[None]:
+        """Leaves out the waits of this thread, and of the calls that it begins in the block."""
+        before, self._thread.is_aside = self.is_aside, True
         try:
             yield
         finally:
-            self._advance(-1)
+            self._thread.is_aside = before
+
+    @contextlib.contextmanager
+    def waiting(self) -> Iterator[None]:
+        waits = int(not self.is_aside)
+        self._advance(waits)
+        try:
+            yield
+        finally:
+            self._advance(-waits)
 
     def wait_since(self, began_ns: int) -> Callable[[], object]:
         """Counts a wait that has begun already, and returns what ends it."""

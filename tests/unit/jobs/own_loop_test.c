@@ -234,7 +234,7 @@ static void overlap_and_top_k_need_local_steps_of_an_own_loop(void **state)
     assert_int_equal(a.spec.codec, ENCODING_FLOAT32);
     job_fini(&a);
     load_resolved("sync.between={mode: local, codec: int4}", NULL);
-    assert_true(!strstr(a.resolved_yaml, "overlap") && !strstr(a.resolved_yaml, "density"));
+    assert_true(!strstr(a.resolved_yaml, "overlap:") && !strstr(a.resolved_yaml, "density"));
     assert_int_equal(a.spec.codec, ENCODING_INT4);
     job_fini(&a);
     expect_refused(lanes, "sync.between.codec=bf16", "sync.between.codec", "with lanes");

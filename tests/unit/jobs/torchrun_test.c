@@ -17,7 +17,7 @@ static void keys_without_effect_are_refused(void **state)
         {"checkpoint.ram_every=5", "checkpoint.ram_every", "last save"},
         {"data.sources=[{name: x, share: 1, residency: [local]}]", "data", "carry samples"},
         {"sync.inside=allreduce", "sync.inside", "`parallel: torchrun`"},
-        {"sync.between={mode: local, overlap: 2}", "sync.between.overlap", "under way"},
+        {"sync.between={mode: local, overlap: 40}", "sync.between.overlap", "three quarters"},
         {"sync.between={mode: local, codec: top-k}", "sync.between.codec", "has not sent"},
         {"worker.env.RANK=0", "worker.env.RANK", "`parallel: torchrun`"},
         {"worker.resume_args=[]", "worker.resume_args", "names no folder"},

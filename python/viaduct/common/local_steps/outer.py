@@ -20,7 +20,7 @@ SHORT_ROUND_STEPS = 10      # base/pace.h has the reason, and the same rule
 
 
 class _LateState(TypedDict, total=False):
-    """Holds what companion_merge.py and LateOuter of loop/sync/merges/ add."""
+    """Holds what LateOuter and loop/sync/merges/companion_merge.py add."""
 
     twins: list[str]
     trail: str
@@ -91,6 +91,10 @@ class Outer:
     def count_step(self) -> None:
         self.steps += 1
         self.trail.count_step()
+
+    @property
+    def momentum(self) -> dict[str, torch.Tensor]:
+        return self._momentum
 
     @property
     def is_open(self) -> bool:

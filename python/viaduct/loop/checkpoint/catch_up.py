@@ -17,13 +17,13 @@ import torch
 
 from ...common.checkpoint.labels import Key, Label
 from ...common.checkpoint.restore import Restorer
+from ...common.local_steps.late_outer import LateOuter
 from ...common.native.link import Totals
 from ...common.settings import Settings
 from ...common.tensors.local_shards import is_distributed
 from ..state.capture import State
 from ..sync.exchange.exchanges import Exchanges, Sum
 from ..sync.exchange.group import Group
-from ..sync.merges.late_outer import LateOuter
 from ..sync.notes import FOLLOW, LEAVE, MEET, MERGES, Note
 from ..sync.overlap import is_long, is_plain
 from ..sync.sites import roster

@@ -19,6 +19,7 @@ from typing import Any, Callable, NamedTuple
 import torch
 
 from ...common import timing
+from ...common.local_steps.late_outer import LateOuter
 from ...common.tensors import devices
 from ...errors import exit_now
 from ..checkpoint import pace_policy
@@ -27,7 +28,6 @@ from ..run import Number, Parameters
 from ..state.frozen import Frozen
 from ..stepping.learned import Learned
 from ..sync.exchange.exchanges import LARGE_BYTES, NOTE_BYTES
-from ..sync.merges.late_outer import LateOuter
 from .base import ShortRun
 
 MIN_STEPS, MAX_STEPS, SECONDS = 3, 8, 3.0

@@ -11,6 +11,7 @@ from typing import NamedTuple, TypeVar
 
 import torch
 
+from ...common.local_steps.late_outer import LateOuter
 from ...common.settings import Settings
 from ...common.tensors import devices
 from ..checkpoint import origin
@@ -36,7 +37,6 @@ from ..sync.gradients.ddp import Handover
 from ..sync.gradients.grad_hooks import GradHooks
 from ..sync.merges.companion_merge import Followers
 from ..sync.merges.health import Health
-from ..sync.merges.late_outer import LateOuter
 from ..sync.merges.merge_watch import MergeWatch
 from ..sync.merges.writes import Writes
 from ..sync.overlap import Overlap

@@ -10,6 +10,7 @@ import socket
 from collections.abc import Iterable, Mapping
 from typing import Any, TypedDict
 
+from ...common.local_steps.late_outer import LateOuter
 from ...common.local_steps.watch import norms
 from ...common.tensors.local_shards import reshard
 from ...errors import TrainingError
@@ -23,7 +24,6 @@ from ..sync.equality import by_notes
 from ..sync.exchange.group import Group
 from ..sync.merges import mending
 from ..sync.merges.health import ADVICE, place_of, read_norms, send_away, without_overflow
-from ..sync.merges.late_outer import LateOuter
 from ..sync.notes import ReaderFields
 from ..sync.overlap import Overlap
 from ..sync.sites.health_policy import MOST_STRIKES

@@ -4,6 +4,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, TypedDict
 
+from ...common.local_steps.late_outer import LateOuter
 from ...common.local_steps.outer import OuterState
 from ..data import changes
 from ..mesh.site import Site
@@ -14,7 +15,6 @@ from ..state.reader import Source
 from ..state.tensor_file import Snapshot
 from ..sync.communicator import Communicator
 from ..sync.counts.metrics import Metrics, MetricsState, share_of
-from ..sync.merges.late_outer import LateOuter
 from ..sync.sites.drift import Witness
 from ..sync.weights import Weights
 from .loader_set import LoaderSet

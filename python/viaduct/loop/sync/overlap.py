@@ -12,6 +12,7 @@ import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
+from ...common.local_steps.late_outer import LateOuter
 from ...common.settings import Settings
 from ...common.tensors.local_shards import reshard
 from ..data.loader import Loader
@@ -21,7 +22,6 @@ from .communicator import Communicator
 from .exchange.group import Group, Pending, Result
 from .exchange.topk_exchange import CODED
 from .merges.companion_merge import Look
-from .merges.late_outer import LateOuter
 from .notes import BufferList
 from .sites import drift
 from .weights import Weights

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 import torch
 
+from ...common.local_steps.late_outer import LateOuter
 from ...common.local_steps.outer import Outer
 from ...common.settings import Settings
 from ...common.tensors.local_shards import reshard
@@ -24,7 +25,6 @@ from .gradients.early_sums import EarlySums
 from .gradients.grad_hooks import GradHooks
 from .merges.companion_merge import Followers, Look
 from .merges.health import Health, is_void
-from .merges.late_outer import LateOuter
 from .merges.merge_watch import MergeWatch
 from .merges.writes import Writes
 from .notes import ReaderFields, samples_of

@@ -17,7 +17,8 @@ def attach(place: Place, mail: Callable[[], Mail]) -> None:
     """Once. With one site nothing crosses, and all ranks make each step together."""
     if len(place.sites) == 1:
         return
-    local = settings.from_environment().local
+    spec = settings.from_environment()
+    local = spec.local
     codec = json.loads(os.environ["VIADUCT_LOOP"])["torchrun"]["codec"]
     meter = Meter(place, local is not None)
     OBSERVERS.append(meter)
@@ -25,4 +26,4 @@ def attach(place: Place, mail: Callable[[], Mail]) -> None:
     if local or codec != "none":
         from .models import Models
         from .slow_link import SlowLink
-        SlowLink(Models(place, mail(), local, codec), meter)
+        SlowLink(Models(place, mail(), spec, codec), meter)

@@ -35,6 +35,13 @@ def wrap_uncompiled(name: str, wrapper: Function) -> None:
     patches.replace(name, make)
 
 
+def _shared_buffers(ddp: Any) -> list[torch.Tensor]:
+    if not ddp.broadcast_buffers:
+        return []
+    ddp._assign_modules_buffers()
+    return list(ddp.modules_buffers)
+
+
 class _Hook:
     """Announces the buckets of one reducer, as its communication hook.
 
@@ -144,9 +151,7 @@ class DdpSums(Observer):
             hook.used_map = ddp.reducer._get_local_used_map()
         # Before the merge: a rank that has evaluated alone has made this broadcast of buffers.
         result = original(ddp, *inputs, **keywords)
-        if self._models.before_forward(hook.model) and ddp.broadcast_buffers:
-            ddp._assign_modules_buffers()
-            hook.model.replicas.take_first(ddp.modules_buffers, inside=False)
+        self._models.before_forward(hook.model, lambda: _shared_buffers(ddp))
         return result
 
     def _broadcast_buffers(self, original: Function, ddp: Any, tensors: Sequence[torch.Tensor],
@@ -156,7 +161,7 @@ class DdpSums(Observer):
         if not hook or not hook.model.rounds:
             original(ddp, tensors, *arguments, **keywords)
             return
-        hook.model.replicas.take_first(tensors, inside=True)
+        hook.model.replicas.take_first(tensors)
 
     def treat(self, ranks: Sequence[int], tensor: torch.Tensor) -> Treatment | None:
         """Keeps the sum of DDP's map of used parameters inside the site, with local steps.

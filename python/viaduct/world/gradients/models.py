@@ -11,14 +11,14 @@ import torch
 
 from ...common.messages.mail import Mail
 from ...common.messages.place import Place
-from ...common.settings import LocalSteps
+from ...common.settings import Settings
 from .. import channel
 from ..folder import attach as folder
 from ..group.observers import Treatment
 from . import callers, marks, masters
 from .codec import rounding
 from .replicas import Replicas
-from .rounds import Rounds, memory
+from .rounds import Buffers, Rounds, memory
 
 CHECKED_STEPS = 16      # of each optimizer; Lookahead makes its copy only after some
 SEARCHED_STEPS = (16, 128, 1024)        # for other weights of an optimizer's own
@@ -83,8 +83,9 @@ class Models:
     ddp.py and fsdp.py report to it.
     """
 
-    def __init__(self, place: Place, mail: Mail, local: LocalSteps | None, codec: str) -> None:
-        self.place, self._mail, self.local, self._codec = place, mail, local, codec
+    def __init__(self, place: Place, mail: Mail, settings: Settings, codec: str) -> None:
+        self.place, self._mail, self._settings, self._codec = place, mail, settings, codec
+        self.local = settings.local
         self.has_summed = False
         self.open: dict[Model, Rounds] = {}
         self._owners: dict[int, tuple[Model, str]] = {}     # by the id of a parameter
@@ -97,18 +98,18 @@ class Models:
         advice = f"{instead}, or remove" if instead else "Remove"
         channel.fail(f"this program cannot have {what}: {why}. {advice} {key} from sync.between.")
 
-    def before_forward(self, model: Model) -> bool:
-        """Prepares a model's weights for a forward pass, and returns whether a round has ended."""
+    def before_forward(self, model: Model, buffers: Buffers = tuple) -> None:
+        """Prepares a model's weights for a forward pass. buffers: those that cross with a merge."""
         if torch._C._current_graph_task_id() >= 0:      # activation checkpointing repeats it
-            return False
+            return
         rounds = self.open.get(model)
         if torch.is_grad_enabled():
             model.is_counted, model.thread = False, threading.get_ident()
         if not rounds:
-            return False
+            return
         if not (torch.is_grad_enabled() and (model.module.training or model.trains_in_eval_mode)):
             self.evaluates(model)
-            return False
+            return
         model.is_in_step = True
         if rounds.was_loaded:
             model.frozen = _frozen(model.parameters())
@@ -116,14 +117,14 @@ class Models:
         rounds.end_step()
         if rounds.is_due or rounds.peers.position.sums <= CHECKED_STEPS:
             self._check_optimized(model, rounds)
-        if not rounds.is_due:
-            return False
-        self._check_frozen(model, rounds)
-        name, largest = max(rounds.stepped.items(), key=lambda item: item[1].numel())
-        before = masters.sample(largest, largest).clone()
-        if has_merged := rounds.merge():
-            model.before_merge = name, before
-        return has_merged
+        if rounds.is_due:
+            self._check_frozen(model, rounds)
+            rounds.depart(buffers)
+        if rounds.is_merge_due:
+            name, largest = max(rounds.stepped.items(), key=lambda item: item[1].numel())
+            before = masters.sample(largest, largest).clone()
+            if rounds.merge(buffers):
+                model.before_merge = name, before
 
     def evaluates(self, model: Model, is_whole: bool = False) -> None:
         """Shows the merged weights to an evaluation, which this rank may make alone.
@@ -151,7 +152,7 @@ class Models:
         self.has_summed = True
         if not self.local:
             return Treatment(rounding(self._codec, sizes))
-        rounds = model.rounds or self._begin(model, self.local)
+        rounds = model.rounds or self._begin(model)
         backward = torch._C._current_graph_task_id()
         # Lightning makes one forward pass for both halves of a GAN, and freezes them in turn.
         if not model.is_counted or backward != model.backward:
@@ -173,11 +174,11 @@ class Models:
             rounds.count_sum()
         return marks.INSIDE
 
-    def _begin(self, model: Model, settings: LocalSteps) -> Rounds:
+    def _begin(self, model: Model) -> Rounds:
         first = min(model.replicas.ranks)
         name = f"outer-{self._begun}-{first}"
         self._begun += 1
-        rounds = Rounds(name, model.module, model.replicas, self._mail, settings, self._codec)
+        rounds = Rounds(name, model.module, model.replicas, self._mail, self._settings, self._codec)
         # A model that begins much later was not training at the save, whose copy may be gone.
         if channel.steps() - self._first_step <= CHECKED_STEPS and (state := folder.kept(name)):
             rounds.resume(state)

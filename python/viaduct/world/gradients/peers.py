@@ -1,9 +1,12 @@
 """Gets the open changes of the other sites without their programs, which may do anything meanwhile.
 
 The first replica at each site answers in a thread, once it has made the step that was asked for.
-A request is a Position as JSON. An answer is a line of JSON, [position, {name: bytes}], and those
-bytes, in as many messages as they need and an empty one. A message with the site's stamp leads
-them. An answer goes to all replicas of a site.
+A request is [round, position] as JSON. An answer is a line of JSON, [round, position, {name:
+bytes}], and those bytes, in as many messages as they need and an empty one. A message with the
+site's stamp leads them. An answer goes to all replicas of a site.
+
+With overlap, a site may be one round ahead of the rank that asks. It then answers with its whole
+change of that rank's round.
 """
 from __future__ import annotations
 
@@ -47,20 +50,22 @@ def _pieces(data: torch.Tensor) -> Iterator[memoryview]:
 
 
 class Peers:
-    """`encode` gives this site's change. Hold `lock` to alter what it reads."""
+    """`encode` gives this site's change in a round. Hold `lock` to alter what it reads."""
 
     def __init__(self, mail: Mail, name: str, replicas: Replicas,
-                 encode: Callable[[], Codes]) -> None:
+                 encode: Callable[[int], Codes]) -> None:
         self._mail, self._replicas, self._encode = mail, replicas, encode
         self._requests, self._answers = f"outer/{name}/?".encode(), f"outer/{name}/!".encode()
         self._others = [site for site in replicas.sites if site != replicas.place.site]
         self.lock = threading.Condition()
         self.position = Position()
+        self.round = 0
+        self._unmerged = 0      # the oldest such round
         self.is_stepping = False
         self._sending = threading.Lock()
-        self._sent = dict.fromkeys(self._others, Position())
+        self._sent: dict[tuple[int, int], Position] = {}    # by round and site, as is _received
         self._arrived = threading.Condition()
-        self._received: dict[int, tuple[Position, Codes]] = {}
+        self._received: dict[tuple[int, int], tuple[Position, Codes]] = {}
         self._errors: dict[int, Exception] = {}
         self._is_closed = False
         for site in self._others:
@@ -73,33 +78,35 @@ class Peers:
             self.position, self.is_stepping = position, False
             self.lock.notify_all()
 
-    def fetch(self, wanted: Position) -> dict[int, Codes]:
-        """Of each other site, at that position or later in the same round.
+    def fetch(self, number: int, wanted: Position) -> dict[int, Codes]:
+        """Returns each other site's change in the round of this number, at that position or later.
 
         It sends its own change too, before it trains on. So sites that all ask get the same.
         """
         def lacking() -> list[int]:
-            return [site for site in self._others
-                    if site not in self._received or self._received[site][0] < wanted]
+            return [site for site in self._others if (number, site) not in self._received
+                    or self._received[number, site][0] < wanted]
 
         for site in lacking():
             with contextlib.suppress(WorldLost):    # it may have ended, and sent all before
                 self._mail.send(self._replicas.sites[site][:1], self._requests,
-                                json.dumps(wanted).encode(), urgent=True)
+                                json.dumps([number, wanted]).encode(), urgent=True)
         if self._replicas.leads:
             with contextlib.suppress(WorldLost):
-                self._answer(self._others, wanted)
+                self._answer(self._others, number, wanted)
         with self._arrived:
             self._arrived.wait_for(lambda: all(site in self._errors for site in lacking()))
             for site in lacking():
                 raise WorldLost(f"viaduct: site {self._replicas.place.sites[site].name} is gone, "
                                 "and its last local steps with it") from self._errors[site]
-            return {site: codes for site, (_, codes) in self._received.items()}
+            return {site: self._received[number, site][1] for site in self._others}
 
     def forget(self) -> None:
-        """Before a merge, which outdates all answers."""
-        with self._arrived:
-            self._received.clear()
+        """Drops the answers for earlier rounds, which a merge has outdated."""
+        with self.lock, self._arrived:
+            self._unmerged = self.round
+            self._received = {key: answer for key, answer in self._received.items()
+                              if key[0] >= self.round and not self._is_closed}
 
     def close(self) -> None:
         """Sends the change unasked: others may save when this process has ended."""
@@ -107,7 +114,7 @@ class Peers:
         self.advance(END)
         if self._replicas.leads:
             with contextlib.suppress(WorldLost):
-                self._answer(self._others, END, last)
+                self._answer(self._others, self.round, END, last)
         self._is_closed = True
         self.forget()
 
@@ -115,9 +122,10 @@ class Peers:
         try:
             while not self._is_closed:
                 if found := self._mail.take(ANYONE, self._requests, POLL_S):
-                    wanted = Position(*json.loads(found[1]))
+                    number, position = json.loads(found[1])
+                    wanted = Position(*position)
                     self._reach(wanted)
-                    self._answer([self._replicas.place.site_of(found[0])], wanted)
+                    self._answer([self._replicas.place.site_of(found[0])], number, wanted)
         except WorldLost:
             pass
         except Exception as error:      # the rank that saves would wait for ever
@@ -133,28 +141,34 @@ class Peers:
     def _wait_for_move(self, position: Position) -> Callable[[float | None], bool]:
         return lambda left_s: self.lock.wait_for(lambda: self.position != position, left_s)
 
-    def _answer(self, sites: Iterable[int], wanted: Position, same: Position = END) -> None:
+    def _answer(self, sites: Iterable[int], number: int, wanted: Position,
+                same: Position = END) -> None:
         """same: a site that has this position needs only the new label."""
         with self._sending:
-            sites = [site for site in sites if self._sent[site] < wanted]
-            behind = [site for site in sites if self._sent[site] < same]
+            self._sent = {key: at for key, at in self._sent.items() if key[0] >= self._unmerged}
+            sent = {site: self._sent.get((number, site), Position()) for site in sites}
+            sites = [site for site in sent if sent[site] < wanted]
+            behind = [site for site in sites if sent[site] < same]
             with self.lock:
-                position, codes = max(self.position, wanted), self._encode() if behind else {}
-            self._send(behind, position, codes)
-            self._send([site for site in sites if site not in behind], position, {})
+                if not self._unmerged <= number <= self.round:      # nobody waits for it any more
+                    return
+                position, codes = max(self.position, wanted), self._encode(number) if behind else {}
+            self._send(behind, number, position, codes)
+            self._send([site for site in sites if site not in behind], number, position, {})
 
-    def _send(self, sites: list[int], position: Position, codes: Codes) -> None:
+    def _send(self, sites: list[int], number: int, position: Position, codes: Codes) -> None:
         if not sites:
             return
         to = [rank for site in sites for rank in self._replicas.sites[site]]
-        head = json.dumps([position, {name: code.numel() for name, code in codes.items()}]) + "\n"
+        sizes = {name: code.numel() for name, code in codes.items()}
+        head = json.dumps([number, position, sizes]) + "\n"
         self._mail.send(to, self._answers, order.stamp())
         for data in (torch.frombuffer(bytearray(head.encode()), dtype=torch.uint8),
                      *codes.values()):
             for piece in _pieces(data):
                 self._mail.send(to, self._answers, piece)
         self._mail.send(to, self._answers, b"")
-        self._sent.update(dict.fromkeys(sites, position))
+        self._sent.update({(number, site): position for site in sites})
 
     def _messages(self, site: int) -> Iterator[bytearray]:
         while True:
@@ -184,13 +198,14 @@ class Peers:
 
     def _keep(self, site: int, answer: bytearray) -> None:
         begin = answer.index(b"\n") + 1
-        position, sizes = json.loads(answer[:begin])
+        number, position, sizes = json.loads(answer[:begin])
+        key = number, site
         with self._arrived:
             if self._is_closed:
                 return
             if sizes:
                 parts = torch.frombuffer(answer, dtype=torch.uint8)[begin:].split([*sizes.values()])
-                self._received[site] = Position(*position), dict(zip(sizes, parts))
-            elif site in self._received:
-                self._received[site] = Position(*position), self._received[site][1]
+                self._received[key] = Position(*position), dict(zip(sizes, parts))
+            elif key in self._received:
+                self._received[key] = Position(*position), self._received[key][1]
             self._arrived.notify_all()

@@ -1,33 +1,40 @@
 """Counts and merges the local steps of one model.
 
 A round ends at the forward pass after its last gradient sum. All ranks get there, whichever steps
-a loss scaler has skipped. Before that, one rank alone can show its program the merged weights, and
-take them back when training goes on.
+a loss scaler has skipped. Its change departs then, and is merged `overlap` sums later. At any time,
+one rank alone can show its program the merged weights, and take them back when training goes on.
 """
 from __future__ import annotations
 
+import contextlib
 import io
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 import torch
+import torch.distributed as dist
 
-from ...common.local_steps.outer import Outer, as_held
-from ...common.messages.mail import Mail
-from ...common.settings import LocalSteps
+from ...common.local_steps import tensor_lists
+from ...common.local_steps.late_outer import LateOuter
+from ...common.local_steps.outer import as_held
+from ...common.messages.mail import Mail, WorldLost
+from ...common.settings import Settings
 from ...common.tensors.devices import is_gpu
 from ...common.tensors.local_shards import is_distributed, local, reshard
 from .. import channel
 from ..equal import attach as equal
 from ..group import streams
 from ..group.limits import local_steps
+from ..sight import loggers
 from . import changes
 from .codec import rounding
+from .flight import Flight, Note
 from .peers import Codes, Peers, Position
 from .replicas import Replicas
 from .watch import Watch
 
 Tensors = dict[str, torch.Tensor]
+Buffers = Callable[[], Sequence[torch.Tensor]]
 
 
 def memory(parameter: torch.Tensor) -> torch.Tensor:
@@ -45,17 +52,22 @@ def _holds(parameter: torch.Tensor, values: torch.Tensor) -> bool:
 
 
 class Rounds:
-    """Keeps the rounds of one model, and merges the sites' changes. Only merge() is collective."""
+    """Keeps the rounds of one model, and merges their changes. Only depart() is collective."""
 
     def __init__(self, name: str, module: torch.nn.Module, replicas: Replicas, mail: Mail,
-                 settings: LocalSteps, codec: str) -> None:
+                 settings: Settings, codec: str) -> None:
         self._name, self.module, self.replicas = name, module, replicas
         self._settings, self._codec = settings, codec
         self.parameters: Tensors = {}
         # As their optimizer left them. The program may put other weights into the model at any
         # time, and a thread reads these.
         self.stepped: Tensors = {}
-        self._outer = Outer(settings, self.stepped)
+        self._outer = LateOuter(settings, self.stepped)
+        self._flight: Flight | None = None
+        self._departed_at = Position()
+        self._was_trying = False        # at that departure
+        self._merge_sums = 0            # the count at which the flight is merged
+        self._owed: Tensors = {}        # of merges: what `stepped` has got, and the model not yet
         self._sums = 0                  # of the run, over all its starts
         self._resumed: Tensors = {}     # momentum that waits for its parameter
         self._merged: Tensors = {}      # what show() has put into the model
@@ -70,6 +82,10 @@ class Rounds:
     @property
     def is_due(self) -> bool:
         return self._outer.is_due(self._sums)
+
+    @property
+    def is_merge_due(self) -> bool:
+        return self._flight is not None and self._sums >= self._merge_sums
 
     @property
     def is_shown(self) -> bool:
@@ -90,83 +106,150 @@ class Rounds:
         local_steps.made += 1
         with self.peers.lock:
             self._outer.count_step()
+            self._outer.plan(loggers.last_step(), is_exact=True)
             self._sums += 1
             self.peers.advance(Position(self.peers.position.sums + 1))
 
     def _track(self, name: str, parameter: torch.Tensor) -> None:
         self.parameters[name], self.stepped[name] = parameter, memory(parameter).clone()
         self._outer.track([name])
-        momentum, kept = self._momentum()[name], self._resumed.pop(name, None)
+        momentum, kept = self._outer.momentum[name], self._resumed.pop(name, None)
         if kept is not None and kept.shape == momentum.shape:
             momentum.copy_(kept)
-
-    def _momentum(self) -> Tensors:
-        return self._outer.state_dict()["momentum"]
 
     def count_step(self, names: Collection[str]) -> None:
         """Counts an optimizer's step, and copies the parameters that it has changed."""
         if names:       # a closure may have shown the weights, which are outdated now
             self._merged, self._shown_state = {}, None
+        self._repay(names)
         with self.peers.lock:
             self._read(names)
             sums, steps = self.peers.position
             self.peers.advance(Position(sums, steps + 1))
 
+    @torch.no_grad()
     def _read(self, names: Iterable[str]) -> None:
-        for name in names:
-            self.stepped[name].data.copy_(memory(self.parameters[name]))
+        with self.peers.lock:
+            tensor_lists.copy((self.stepped[name], memory(self.parameters[name])) for name in names)
+
+    def _repay(self, names: Iterable[str]) -> None:
+        for name in self._owed.keys() & names if self._owed else ():
+            memory(self.parameters[name]).add_(self._owed.pop(name))
 
     def altered(self, names: Iterable[str]) -> list[str]:
         """Returns the names of the parameters that are not as their optimizer left them."""
         return [name for name in names if not _holds(self.parameters[name], self.stepped[name])]
 
-    @torch.no_grad()
-    def merge(self) -> bool:
-        """Ends the round, and returns whether it has. Call hide() first.
+    def _is_trying(self) -> bool:
+        """Returns whether a step tries other weights, as SAM and L-BFGS do.
 
-        It waits while a step tries other weights, as SAM and L-BFGS do: that would undo the merge.
+        The end of that step would undo a merge.
         """
-        position = self.peers.position
-        is_trying = not position.steps and bool(self.altered(self.parameters))
+        return not self.peers.position.steps and bool(self.altered(self.parameters))
+
+    def _note(self) -> Note:
+        return Note(self._is_replaced, not self._outer.is_long_run(self._sums))
+
+    @torch.no_grad()
+    def depart(self, buffers: Buffers) -> None:
+        """Ends the round, and sends its change. Call hide() first.
+
+        Without overlap, the sites wait for each other anyway. The round then outlasts any trial.
+        """
+        if self._flight:    # steps in eval mode have missed its merge
+            self.merge(buffers)
+        position, is_trying = self.peers.position, self._is_trying()
         self.peers.advance(Position(position.sums, math.inf))
-        is_trying_anywhere, is_replaced, steps = self.replicas.largest(
-            [is_trying, self._is_replaced, channel.steps()])
-        local_steps.note_merge()
-        # Each site's loss scaler skips other steps, and the parts of a save are matched by step.
-        while channel.steps() < steps:
-            channel.stepped()
-        if is_trying_anywhere:
+        if not self._settings.overlap and self.replicas.holds_anywhere(is_trying):
             self.peers.advance(position)
+            return
+        self.watch.end_round(self.stepped if is_trying else {
+            name: memory(each) for name, each in self.parameters.items()})
+        if not is_trying:
+            self._read(self.parameters)
+        flight = Flight(self.replicas, self._codec, self._outer.common, self._open_change,
+                        self._note(), buffers())
+        delay = self._outer.delay(self._sums)
+        with self.peers.lock:
+            self._outer.end_round(trains_on=delay > 0)
+            self._flight, self._merge_sums, self._is_replaced = flight, self._sums + delay, False
+            self._departed_at, self._was_trying = position, is_trying
+            self.peers.round += 1
+
+    @torch.no_grad()
+    def merge(self, buffers: Buffers) -> bool:
+        """Merges the change that has departed, and returns whether the model has the result.
+
+        A step that tries other weights gets it at its end.
+        """
+        assert self._flight
+        self._flight.land()
+        self._take_back()       # a signal's handler may have saved during that wait
+        self._flight.give_buffers(buffers())
+        if self._is_trying() if self._outer.steps else self._was_trying:
+            before = {name: each.clone() for name, each in self.stepped.items()}
+            self._apply(self._flight)
+            self._owed = {name: each - before.pop(name) + self._owed.get(name, 0)
+                          for name, each in self.stepped.items()}
             return False
-        self.peers.forget()
-        weights = {name: memory(each) for name, each in self.parameters.items()}
-        self.watch.end_round(weights)
+        if self._outer.steps:
+            self._read(self.parameters)
         self.watch.undoing.before_merge(self.parameters, self._sums)
         self.watch.constraints.before_merge(self.parameters)
-        means = {name: self._change(name, weights[name]) for name in self._outer.common}
-        self.replicas.average(means.values(), self._codec)
-        with self.peers.lock:
-            _step(self._outer, means, bool(is_replaced))
-        self._is_replaced = False
+        self._apply(self._flight)
         self._write(self.stepped)
-        equal.merged(self._name, self.replicas.ranks, self.stepped)
         self.watch.undoing.after_merge()
         self.watch.constraints.after_merge()
-        self.watch.note_common(self.stepped)
-        for stepped in self.stepped.values():
-            stepped.requires_grad_(False)       # Outer brings to rest what gets no more sums
+        if not self._outer.steps:
+            self.watch.note_common(self.stepped)
         return True
 
-    def end_step(self) -> None:
-        """Tells the check for undone merges that a step has ended.
+    def _apply(self, flight: Flight) -> None:
+        note = flight.land()
+        flight.level_counts()
+        with self.peers.lock:
+            self._step(self._outer, flight.means(), note, plain=False)
+            self._flight = None
+            self.peers.forget()
+        equal.merged(self._name, self.replicas.ranks, self._outer.common)
+        for stepped in self.stepped.values():
+            stepped.requires_grad_(False)       # Outer brings to rest what gets no more sums
 
-        Call it before a forward pass that trains, and call hide() first.
+    def _step(self, outer: LateOuter, mean: Tensors, note: Note, plain: bool) -> None:
+        """Makes the outer step, with the bits of an own loop that has the same settings.
+
+        A jump to weights that the program has loaded is taken whole, and gives no momentum.
         """
+        if self._settings.overlap or self._settings.ends_in_mean or plain:
+            outer.apply(mean, note.is_replaced, plain, is_long=not note.is_short_run)
+        else:
+            outer.apply_as_outer(mean, note.is_replaced)
+        if note.is_replaced:
+            for momentum in outer.momentum.values():
+                momentum.zero_()
+
+    def end_step(self) -> None:
+        """Notes before a forward pass that trains that a step has ended. Call hide() first."""
+        if self.peers.position.steps and self._outer.steps:
+            self._repay(self.parameters)
         self.watch.undoing.end_step(self._sums)
 
-    def _change(self, name: str, weights: torch.Tensor) -> torch.Tensor:
+    def _change(self, name: str, weights: torch.Tensor, is_replaced: bool) -> torch.Tensor:
         common = self._outer.common[name]
-        return (common if self._is_replaced else as_held([common], [weights])[0]) - weights
+        return (common if is_replaced else as_held([common], [weights])[0]) - weights
+
+    def _open_change(self, name: str) -> torch.Tensor:
+        """Returns what this site's steps since the newest departure have changed."""
+        if self._flight and not self._outer.steps:
+            return torch.zeros_like(self._outer.common[name])
+        if name in self._outer.sent:
+            return self._outer.sent[name].to(self._outer.common[name]) - self.stepped[name]
+        return self._change(name, self.stepped[name], self._is_replaced)
+
+    def _departed_change(self, name: str) -> torch.Tensor:
+        assert self._flight
+        weights = (self._outer.sent or self.stepped).get(name, self._outer.common[name])
+        return self._change(name, weights, self._flight.own_note.is_replaced)
 
     def _write(self, values: Tensors) -> None:
         reshard(self.module)
@@ -180,7 +263,7 @@ class Rounds:
         Returns the parameters that stay, because the program has given them other values.
         only: look at no others, if they were shown before.
         """
-        if not self._outer.is_open:
+        if not (self._outer.steps or self._flight):
             return []
         names = only if only and self._merged else self.parameters
         altered = set(self.altered(names))
@@ -211,63 +294,89 @@ class Rounds:
     @torch.no_grad()
     def hide(self) -> None:
         """Takes back what show() did, so that a save does not change the training."""
+        self._take_back()
+        if self.was_loaded and self.altered(self.parameters):
+            if self._flight:    # its change must not come on top of the loaded weights
+                self._apply(self._flight)
+            self._is_replaced, self._owed = True, {}
+            self._read(self.parameters)
+        self.was_loaded = False
+
+    def _take_back(self) -> None:
         while self.at_hide:
             self.at_hide.pop()()
         if self._merged:
             self._write({name: self.stepped[name] for name, merged in self._merged.items()
                          if _holds(self.parameters[name], merged)})
         self._merged, self._shown_state = {}, None
-        if self.was_loaded and self.altered(self.parameters):
-            self._is_replaced = True
-            with self.peers.lock:
-                self._read(self.parameters)
-        self.was_loaded = False
 
     @torch.no_grad()
-    def _encode(self) -> Codes:
+    def _encode(self, number: int) -> Codes:
         codec, codes = rounding(self._codec), {}
+        change = self._open_change if number == self.peers.round else self._departed_change
         for device in filter(is_gpu, {each.device for each in self._outer.common.values()}):
             streams.await_kernels(device)       # the optimizer may have another stream
         for name in self._outer.common:
-            codes.update(changes.encode(name, self._change(name, self.stepped[name]), codec))
+            codes.update(changes.encode(name, change(name), codec))
         return codes
+
+    def _codes(self, number: int, position: Position) -> dict[int, Codes]:
+        return {**self.peers.fetch(number, position),
+                self.replicas.place.site: self._encode(number)}
+
+    def _mean(self, name: str, codes: Mapping[int, Codes]) -> torch.Tensor:
+        """Adds in the order of the sites, so that all ranks get the same bits."""
+        common = self._outer.common[name]
+        mean = common.new_zeros(common.shape)
+        for site, ranks in self.replicas.sites.items() if codes else ():
+            changes.add(name, mean, codes[site], rounding(self._codec), len(ranks))
+        # CUDA would multiply by the reciprocal of a plain number, unlike a CPU.
+        return mean.div_(mean.new_full((), len(self.replicas.ranks)))
+
+    def _unmerged(self) -> tuple[Note, Tensors, dict[int, Codes]]:
+        """Collects all that the common weights lack.
+
+        Returns the note of the next merge, the mean of a flight, and the codes of later steps.
+        """
+        flight, peers = self._flight, self.peers
+        try:
+            note, landed = (flight.land(), flight.means()) if flight else (self._note(), {})
+        except WorldLost:       # a signal may have ended a slower site before its departure
+            return self._note(), {}, self._codes(peers.round - 1, self._departed_at)
+        return note, landed, self._codes(peers.round, peers.position) if self._outer.steps else {}
 
     @torch.inference_mode(False)
     @torch.no_grad()
     def _preview(self) -> None:
-        """Merges tensor by tensor, in the order of the sites: all ranks get the same bits.
+        """Computes the merged weights, tensor by tensor.
 
-        A round that is not over gives the plain mean, as at the end of `parallel: script`.
+        They are the plain mean of the sites. Only the end of a round without `outer: auto` gives
+        the outer step. The momentum has each round that is complete.
         """
         if self._merged:
             return
         self._look_for_folded()
-        codes = {**self.peers.fetch(self.peers.position), self.replicas.place.site: self._encode()}
-        codec, merged, momenta = rounding(self._codec), {}, {}
-        for name, common in self._outer.common.items():
-            mean = common.new_zeros(common.shape)
-            for site, ranks in self.replicas.sites.items():
-                changes.add(name, mean, codes[site], codec, len(ranks))
-            # CUDA would multiply by the reciprocal of a plain number, unlike a CPU.
-            mean.div_(mean.new_full((), len(self.replicas.ranks)))
-            stepped, momentum = self.stepped[name], self._momentum()[name].clone()
+        note, landed, codes = self._unmerged()
+        merged, momenta = {}, {}
+        for name, stepped in self.stepped.items():
+            mean = self._mean(name, codes)
             weights = torch.empty_like(stepped, requires_grad=stepped.requires_grad)
-            if self.is_due or self._is_replaced:
-                outer = Outer(self._settings, {name: weights})
-                outer.load_state_dict({"steps": self._outer.steps, "momentum": {name: momentum},
-                                       "common": {name: common.clone()}})
-                _step(outer, {name: mean}, self._is_replaced)
+            outer = self._outer.trial(name, weights, has_departed=name in landed)
+            if name in landed:
+                self._step(outer, {name: landed[name].clone()}, note, plain=True)
+            if not self._flight and (self.is_due or self._is_replaced):
+                self._step(outer, {name: mean}, note, plain=self._settings.ends_in_mean)
             else:
-                weights.copy_(torch.sub(common, mean, out=mean))
+                weights.copy_(outer.common[name].sub_(mean))
             # The device may have no room for two more copies of the model.
             merged[name] = weights.cpu().requires_grad_(stepped.requires_grad)
-            momenta[name] = momentum.cpu()
+            momenta[name] = outer.momentum[name].cpu()
         self._merged, self._shown_state = merged, (self._sums, momenta)
         self.watch.note_common(merged)
 
     def state(self) -> list[bytes]:
         """Returns the count of sums and the outer momentum for the weights of the newest save."""
-        sums, momentum = self._saved_state or (self._sums, self._momentum())
+        sums, momentum = self._saved_state or (self._sums, self._outer.momentum)
         file = io.BytesIO()
         torch.save({"version": 1, "sums": sums, "momentum": {**self._resumed, **momentum}}, file)
         return [file.getvalue()]
@@ -284,20 +393,13 @@ class Rounds:
 
         The model keeps its weights. Only state() may follow.
         """
+        if self._flight:    # other sites need this rank's part, and may still ask for its round
+            with contextlib.suppress(WorldLost, dist.DistBackendError):
+                self._flight.land()
         self.peers.close()
-        self._saved_state = self._shown_state or self._saved_state or (self._sums, self._momentum())
+        self._saved_state = (self._shown_state or self._saved_state
+                             or (self._sums, self._outer.momentum))
         with self.peers.lock:
-            self.parameters, self.stepped, self._merged = {}, {}, {}
-            self.module, self._outer = torch.nn.Module(), Outer(self._settings, {})
-            self.watch = Watch("", {})
-
-
-def _step(outer: Outer, mean: Tensors, is_replaced: bool) -> None:
-    """Makes the outer step.
-
-    A jump to weights that the program has loaded is taken whole, and gives no momentum.
-    """
-    outer.apply(mean, last=is_replaced)
-    if is_replaced:
-        for momentum in outer.state_dict()["momentum"].values():
-            momentum.zero_()
+            self.parameters, self.stepped, self._merged, self._owed = {}, {}, {}, {}
+            self.module, self._outer = torch.nn.Module(), LateOuter(self._settings, {})
+            self.watch, self._flight = Watch("", {}), None

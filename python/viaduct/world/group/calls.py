@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 
 from ...common.messages.mail import URGENT_BYTES_MAX, WorldLost
+from ..step_times import link_clock
 from . import callbacks, streams
 from .between import Between
 from .inside import Inside
@@ -154,7 +155,10 @@ class Calls:
             work.origin = callbacks.Origin(self, number)
             if any(map(is_on_device, [*call.reads[:1], *call.writes[:1]])):
                 streams.enter(work, self)
-            threads.start(run)
+            if link_clock.is_aside:     # it stays open for many steps, whose sums need the threads
+                self._called_back.start(link_clock.aside()(run))
+            else:
+                threads.start(run)
         return work
 
     @staticmethod

@@ -17,8 +17,9 @@ class LocalSteps:
     def __init__(self) -> None:
         self.made = self._merged = 0
 
-    def note_merge(self) -> None:
-        self._merged = self.made
+    def note_merge(self, made: int) -> None:
+        """Notes that all sites have got as far as this rank was when `made` had that value."""
+        self._merged = max(self._merged, made)
 
     def since(self, made: int) -> int:
         """Returns the steps since `made` had that value, or since a later merge."""

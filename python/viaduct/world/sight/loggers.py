@@ -54,11 +54,16 @@ def _is_rank_0() -> bool:
 def _plan(done_steps: int, all_steps: float) -> None:
     """Counts from the steps that are left, because a framework also counts skipped ones."""
     global _planned_steps
-    if 0 < all_steps < math.inf and _is_rank_0():
+    if 0 < all_steps < math.inf:
         planned_steps = channel.steps() + int(all_steps) - done_steps
-        if planned_steps != _planned_steps:
+        if planned_steps != _planned_steps and _is_rank_0():
             pipe.write({names.PLANNED_STEPS: planned_steps})
-            _planned_steps = planned_steps
+        _planned_steps = planned_steps
+
+
+def last_step() -> int:
+    """Returns the step of the run at which a framework plans to end, or 0 if none trains."""
+    return _planned_steps if _planned_steps > channel.steps() else 0
 
 
 # ---- Hugging Face ----

@@ -16,6 +16,7 @@ from typing import Any, NoReturn
 
 import torch
 
+from ....common.local_steps.late_outer import LateOuter
 from ....common.local_steps.outer import Outer
 from ....common.local_steps.watch import Measured, norms
 from ....common.settings import Settings
@@ -31,7 +32,6 @@ from ..notes import ReaderFields
 from ..sites.health_policy import MOST_STRIKES, Record, Report, Round, outliers
 from ..sites.roster import DROP, VOID, Roster
 from . import mending
-from .late_outer import LateOuter
 from .writes import Writes
 
 NODES_NAMED = 4

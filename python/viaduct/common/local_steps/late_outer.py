@@ -10,11 +10,11 @@ from collections.abc import Collection, Iterable, Mapping
 
 import torch
 
-from ....common import timing
-from ....common.local_steps import tensor_lists
-from ....common.local_steps.outer import Outer, OuterState, as_held
-from ....common.settings import Settings
-from ....common.tensors.local_shards import local
+from .. import timing
+from ..settings import Settings
+from ..tensors.local_shards import local
+from . import tensor_lists
+from .outer import Outer, OuterState, as_held
 
 RESIDUAL_DECAY = 0.95       # per round
 KEPT_SHARE = 0.98           # of what stays in the weights; it bounds how far the sites drift apart
@@ -87,9 +87,8 @@ class LateOuter(Outer):
     @torch.no_grad()
     def depart(self, trains_on: bool, coded: bool, last: bool = False) -> dict[str, torch.Tensor]:
         """Ends the round. coded: returns the residuals; take what is sent out of them."""
-        self._sent_steps, self.steps = self.steps, 0
+        self.end_round(trains_on)
         trained, self._trained = self._trained, set()
-        self._sent = self._copy_weights() if trains_on else None
         if not coded:
             return self.changes(last)
         self._hold(())      # after drop_residual()
@@ -103,6 +102,28 @@ class LateOuter(Outer):
                 torch._foreach_mul_(residual, RESIDUAL_DECAY * moves)
                 torch._foreach_add_(residual, torch._foreach_sub(as_held(common, weights), weights))
         return self._residual
+
+    @torch.no_grad()
+    def end_round(self, trains_on: bool) -> None:
+        """Ends the round in place of depart(), for a caller that computes the change itself."""
+        self._sent = self._copy_weights() if trains_on else None
+        self._sent_steps, self.steps = self.steps, 0
+
+    @property
+    def sent(self) -> Mapping[str, torch.Tensor]:
+        """Returns the weights at the departure, while the site trains on and awaits the merge."""
+        return self._sent or {}
+
+    def trial(self, name: str, weights: torch.Tensor, has_departed: bool) -> LateOuter:
+        """Returns a copy for one parameter, whose apply() shows what a merge would give.
+
+        It writes into `weights`. has_departed: the merge is not that of the open round.
+        """
+        copy = LateOuter(Settings(local=self._settings), {name: weights})
+        copy.common[name] = self.common[name].clone()
+        copy.momentum[name] = self._momentum[name].clone()
+        copy.skip_round(self._sent_steps if has_departed else self.steps)
+        return copy
 
     def skip_round(self, steps: int) -> None:
         """In place of depart(), at a site that only follows the others."""
@@ -155,6 +176,11 @@ class LateOuter(Outer):
         elif not keeps_first:
             self._keep_steps(sent)
         self._sent, self.merged_steps = None, self.steps
+
+    def apply_as_outer(self, mean: Mapping[str, torch.Tensor], last: bool) -> None:
+        """Makes the step with the rounding of Outer, if no step has followed the departure."""
+        self.steps = self._sent_steps
+        super().apply(mean, last)
 
     def _keep_steps(self, sent: Mapping[str, torch.Tensor]) -> None:
         """Puts the steps since the departure on top of the common weights."""

@@ -1,0 +1,145 @@
+"""overlap.py FOLDER: DDP trains on while a change crosses, and each save gets the plain mean."""
+import sys
+import time
+from pathlib import Path
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+from common import PLACE, RANK, SIZE, flat, loss, net, same, sgd, train
+from delayed import Sites, gradient, mean
+from torch.nn.parallel import DistributedDataParallel
+
+from viaduct.world import channel
+from viaduct.world.sight import loggers
+
+SITE = PLACE.site
+
+
+class Training:
+    def __init__(self, inner=None):
+        self.model, self.step = DistributedDataParallel(inner or net()), 0
+        self.weights, self.optimizer = list(self.model.parameters()), sgd(self.model)
+
+    def until(self, end, skips=()):
+        train(self.model, [self.optimizer], range(self.step, end), skips)
+        self.step = end
+        return self
+
+    def saved(self):
+        return self.model.state_dict().values()
+
+
+def after_site(site, name):
+    """Holds the other site until this one is here, without a call between them."""
+    gate = Path(sys.argv[1], name)
+    if site == SITE:
+        gate.touch()
+    while not gate.exists():
+        time.sleep(0.01)
+
+
+def saves_get_the_mean_and_change_no_bit():
+    quiet, wanted = Training().until(36), Sites()
+    own, it = flat(quiet.weights), Training()
+    for end in 3, 10, 11, 14, 15, 20, 23, 30, 36:
+        same(it.until(end).weights, wanted.until(end).weights[SITE])
+        last = flat(it.weights)
+        same(it.saved(), wanted.saved())
+        dist.broadcast(first := flat(it.weights), 0)
+        same(it.weights, first, 0)
+    assert torch.equal(last, own)
+
+
+def an_evaluation_gets_the_mean():
+    it = Training().until(10)
+    loss(it.model, 10)      # departs, and no step follows
+    same(it.saved(), Sites().until(10).saved())
+    it.until(12).model.eval()
+    same(it.weights, Sites().until(12).saved())
+
+
+def a_site_trains_on_before_the_other_has_departed():
+    it, wanted = Training().until(14 if SITE else 8), Sites().until(16)
+    after_site(1, "departed")
+    if RANK == 0:
+        same(it.saved(), mean([wanted.history[8][0], wanted.history[10][1]]))
+    same(it.until(16).saved(), wanted.saved())
+
+
+def rank_0_saves_in_an_overlap_that_the_other_site_has_left():
+    for ahead in 17, 23:
+        it, wanted = Training().until(ahead if SITE else 12), Sites().until(26)
+        after_site(1, f"at-{ahead}")
+        if RANK == 0:       # the other site's steps of that round count, but not its outer step
+            there, merged = wanted.history, Sites().until(15)
+            steps = there[min(ahead, 20)][1] - merged.common
+            same(it.saved(), mean([there[12][0], there[10][1] + steps]))
+            after_site(0, f"saved-{ahead}")
+        elif SITE:
+            after_site(0, f"saved-{ahead}")
+        same(it.until(26).saved(), wanted.saved())
+
+
+def a_short_run_has_less_momentum():
+    with mock.patch.object(loggers, "_planned_steps", channel.steps() + 26):
+        same(Training().until(26).saved(), Sites(momentum=0.6).until(26).saved())
+
+
+def one_site_skips_steps():
+    skips = {(1, 2), (1, 9), (0, 13), (1, 15)}
+    same(Training().until(26, skips).saved(), Sites().until(26, skips).saved())
+    dist.all_gather_object(counts := [0] * SIZE, channel.steps())
+    assert len(set(counts)) == 1, counts
+
+
+def a_change_does_not_land_on_loaded_weights():
+    it, wanted = Training().until(12), Sites(step=12).until(22)
+    it.model.module.load_state_dict(net().state_dict())
+    same(it.until(16).weights, wanted.history[16][SITE])
+    same(it.saved(), mean(wanted.history[16]))
+    same(it.until(22).saved(), wanted.saved())
+
+
+def buffers_cross_with_the_change():
+    inner = net()
+    inner.register_buffer("own", torch.tensor(0.0))
+    inner.register_buffer("count", torch.tensor(0))
+    it = Training(inner).until(2)
+    inner.own.fill_(-1 - SITE)
+    it.until(12)
+    inner.count.fill_(12)
+    assert it.until(14) and inner.own == -1 - SITE
+    assert it.until(15) and (inner.own, inner.count) == (-1, 12)
+
+
+def a_step_that_tries_other_weights_gets_the_merge_at_its_end():
+    """Its sums 10 and 14 are trials, so the departure and the merge both fall inside that step."""
+    it, wanted = Training().until(9), Sites().until(9)
+    kept = [each.data.clone() for each in it.weights]
+    loss(it.model, 9).backward()
+    for _ in range(6):
+        it.weights[0].data.add_(0.1)
+        (0 * loss(it.model, 9)).backward()
+    for each, value in zip(it.weights, kept):
+        each.data.copy_(value)
+    it.optimizer.step()
+    merged = wanted.common - 0.7 * 1.7 * (wanted.common - wanted.saved())
+    same(it.weights, merged - 0.1 * gradient(wanted.weights[SITE], 9, PLACE.ranks_of(SITE)))
+
+
+def the_other_site_ends_before_its_departure():
+    it, wanted = Training().until(8 if SITE else 12), Sites().until(12)
+    if RANK == 0:
+        same(it.saved(), mean([wanted.history[10][0], wanted.history[8][1]]))
+
+
+for case in (saves_get_the_mean_and_change_no_bit, an_evaluation_gets_the_mean,
+             a_site_trains_on_before_the_other_has_departed,
+             rank_0_saves_in_an_overlap_that_the_other_site_has_left,
+             a_short_run_has_less_momentum, one_site_skips_steps,
+             a_change_does_not_land_on_loaded_weights, buffers_cross_with_the_change,
+             a_step_that_tries_other_weights_gets_the_merge_at_its_end,
+             the_other_site_ends_before_its_departure):
+    print(case.__name__, flush=True)
+    case()

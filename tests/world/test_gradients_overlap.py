@@ -1,0 +1,53 @@
+"""`overlap` and `outer: auto` of unchanged programs, against a reference in one process."""
+import harness
+import pytest
+import safetensors.torch
+import torch
+from loop import forks
+from world.test_gradients import world_of
+from world.test_stops_frameworks import KINDS, MODULES, Training, samples, weights
+
+OVERLAP = {"mode": "local", "every": 10, "growth": 0, "overlap": 4, "outer": "auto"}
+pytestmark = pytest.mark.usefixtures("forked")
+
+
+def test_saves_evaluations_and_unequal_paces(workspace):
+    world = world_of(workspace, "overlap.py", workspace, between=OVERLAP, ranks=(2, 1))
+    world.completed()
+    assert not world.notices(), "\n".join(world.notices())
+
+
+@pytest.mark.parametrize(("kind", "ranks"), [
+    ("fsdp", (2, 2)), pytest.param("ddp", (1, 2, 1), marks=pytest.mark.full)])
+def test_a_kill_in_an_overlap_goes_back_to_a_save_in_one(workspace, kind, ranks):
+    world = world_of(workspace, "overlap_resumes.py", kind, workspace / "die", between=OVERLAP,
+                     ranks=ranks, saves="out", resume_args=["--resume"])
+    run = world.start()
+    world.wait_for(lambda: run.poll() is not None or harness.events(world.dir, "checkpoint"))
+    (workspace / "die").touch()
+    assert world.ends(run)["steps"] == 44
+    assert "resumed" in world.output("a") and "resumed" in world.output("b")
+    assert {each["kind"] for each in harness.events(world.dir, "notice")} == {"restarted"}
+
+
+@pytest.mark.full
+@KINDS
+def test_a_save_on_request_has_the_change_under_way(workspace, kind):
+    """Before the first merge, that save must equal one from the middle of a longer round."""
+    saved = []
+    with forks.python(MODULES[kind]) as python:
+        for every in 50, 4:
+            world = Training(workspace / str(every), kind, [5], forking=python,
+                             sync={"between": {**OVERLAP, "every": every, "overlap": 3}})
+            run = world.start()
+            world.at(5)
+            run.terminate()
+            assert world.ends(run, 143, "stopped")["steps"] == 6
+            out = world.site("a") / "out"
+            saved.append(torch.load(next(out.glob("*.ckpt")), weights_only=False)["state_dict"]
+                         if kind == "lightning" else
+                         safetensors.torch.load_file(out / "checkpoint-6/model.safetensors"))
+        assert world.completed("--resume")["steps"] == 16
+    torch.testing.assert_close(*saved, atol=1e-6, rtol=0)
+    assert [*map(len, samples(world.output("a") + world.output("b")).values())] == [4] * 16
+    assert weights(world.output("a")) == weights(world.output("b"))
