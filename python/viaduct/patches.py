@@ -96,6 +96,13 @@ PATCHES: dict[str, Patch] = {
         "world/test_groups.py::test_calls"),
     "torch.distributed.distributed_c10d:_set_pg_timeout": Patch(
         "reaches a group over several sites", "world/test_groups.py::test_calls"),
+    **{f"torch.distributed{module}:batch_isend_irecv": Patch(
+        "the calls with neighbours inside the site become one batch of NCCL",
+        "simgpu/test_world_runs.py::test_all_ranks_carry_the_load")
+       for module in ("", ".distributed_c10d")},
+    "torch.distributed.fsdp._fully_shard._fsdp_param_group:FSDPParamGroup.finalize_backward": Patch(
+        "waits for the sum over the replicas",
+        "simgpu/test_world_runs.py::test_fsdp_goes_on_while_its_sums_cross"),
     **dict.fromkeys(("torch._C:_cuda_synchronize", "torch._C:_accelerator_synchronizeDevice"),
                     Patch("waits for open calls on the device, as it does for NCCL's",
                           "world/test_collectives.py::test_a_device_has_the_order_of_nccl")),
@@ -184,7 +191,8 @@ PATCHES: dict[str, Patch] = {
     "torch.distributed.fsdp._fully_shard._fsdp_state:FSDPState._root_pre_forward": Patch(
         "finds the replicas, and ends a round", "world/test_gradients.py::test_fsdp"),
     "torch.distributed.fsdp._fully_shard._fsdp_param_group:FSDPParamGroup.post_backward": Patch(
-        "announces the sum over the replicas", "world/test_gradients.py::test_fsdp"),
+        "announces the sum over the replicas, and defers the wait for it",
+        "world/test_gradients.py::test_fsdp"),
     "torch.nn.modules.module:Module.state_dict": Patch(
         "a save gets merged weights", "world/test_gradients.py::test_local_steps"),
     "torch.nn.modules.module:Module.named_parameters": Patch(

@@ -21,6 +21,7 @@ COMBINE = {OP.SUM: torch.add, OP.AVG: torch.add, OP.PRODUCT: torch.mul, OP.MIN: 
 UNKNOWN_TYPES = (torch.int16, torch.uint16, torch.uint32, torch.uint64)
 Gloo = dist.ProcessGroupGloo
 _library = torch.library.Library("c10d", "IMPL")
+_batches = {}       # the transfers since _start_coalescing, by the name of the group
 
 
 def _gather(group, value):
@@ -101,10 +102,48 @@ def _call(name, group, inputs, outputs, compute, is_async, detail=None):
     assert len(set(names)) == 1, f"NCCL would hang: the ranks call {names}"
     _end(module.number(own), inputs, outputs, given, everyone,
          compute if detail is None else functools.partial(compute, details))
-    future = torch.futures.Future(devices=[device])
-    with module.device(device), module.stream(own):
-        future.set_result(outputs or inputs)        # without a tensor, it records no event
-    return _create_work_from_future(future).boxed()
+    return _work(own, outputs or inputs).boxed()
+
+
+def _work(stream, tensors):
+    future = torch.futures.Future(devices=[stream.device])
+    with module.device(stream.device), module.stream(stream):
+        future.set_result(tensors)      # without a tensor, it records no event
+    return _create_work_from_future(future)
+
+
+def _transfer_all(group, transfers, is_batch):
+    """Blocks until the peers have made theirs. As in NCCL, a batch matches only a batch."""
+    gloo, tensors = group._get_backend(torch.device("sim")), [each for _, each, _ in transfers]
+    own = _stream(group.group_name if is_batch else (group.group_name, transfers[0][2]),
+                  tensors[0].device)
+    ends = []
+    for name, tensor, peer in transfers:
+        sides = ([tensor], []) if name == "send" else ([], [tensor])
+        given = _begin(name, module.number(own), *sides)
+        data = bytearray(given[0] if given else tensor.nbytes) + b"\0"
+        ends.append((sides, given, data, getattr(gloo, name)(
+            [torch.frombuffer(data, dtype=torch.uint8)], peer, int(is_batch))))
+    for sides, given, data, work in ends:
+        work.wait()
+        _end(module.number(own), *sides, given, [[data[:-1]] * len(sides[1])], lambda got: got[0])
+    return _work(own, tensors)
+
+
+def _transfer(name, tensors, group, dst=None, src=None, **_):
+    transfer = name, tensors[0], src if dst is None else dst
+    if group.group_name not in _batches:
+        return _transfer_all(group, [transfer], False).boxed()
+    _batches[group.group_name].append(transfer)
+    return _work(module.current_stream(tensors[0].device), []).boxed()
+
+
+def _start_coalescing(group, _device):
+    _batches[group.group_name] = []
+
+
+def _end_coalescing(group, _device):
+    return _transfer_all(group, _batches.pop(group.group_name), True)
 
 
 def _reduced(boxed_op, everyone):
@@ -195,7 +234,11 @@ def _operator(schema, function, /, *arguments):
 
 def install():
     dist.Backend.register_backend("simnccl", Gloo, devices=["sim"])
+    dist.ProcessGroup._start_coalescing = _start_coalescing
+    dist.ProcessGroup._end_coalescing = _end_coalescing
     for name, function in {
+            "send": functools.partial(_transfer, "send"),
+            "recv_": functools.partial(_transfer, "recv"),
             "allreduce_": _all_reduce, "allreduce_coalesced_": _all_reduce, "reduce_": _reduce,
             "broadcast_": _broadcast, "allgather_": _gather_list, "gather_": _gather_list,
             "_allgather_base_": _all_gather, "allgather_into_tensor_coalesced_": _all_gather,

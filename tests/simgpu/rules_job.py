@@ -6,9 +6,9 @@ import torch
 import torch.distributed as dist
 
 import simgpu
-from viaduct.world.group import sections
+from viaduct.world.group import sections, slices
 
-SECTION_BYTES = sections.SECTION_BYTES = 1 << 16
+SECTION_BYTES = sections.SECTION_BYTES = slices.SMALL_BYTES_MAX = 1 << 16
 sections.COPIED_BYTES_MAX = 2 * SECTION_BYTES
 ELEMENTS = 3 * SECTION_BYTES        # 12 sections
 

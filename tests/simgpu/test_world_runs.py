@@ -71,10 +71,24 @@ def test_an_overlap_and_a_save_in_it_give_the_weights_of_cpus(run, kind, ranks):
                       run("cpus", ranks, between, kind=kind, cpu="ab"))
 
 
-def test_a_group_over_sites_keeps_the_rules_of_nccl(socket, workspace, monkeypatch):
+@pytest.fixture
+def complete(socket, workspace, monkeypatch):
     monkeypatch.setattr(world_runs, "_can_mount", lambda: False)
-    world_runs.World(workspace, forks.PRELOADED, socket, runs.HERE / "rules_job.py",
-                     ranks=(2, 1)).completed(VIADUCT_SPARE="off", TEST_SITECUSTOMIZE="1")
+    return lambda job, ranks: world_runs.World(
+        workspace, forks.PRELOADED, socket, runs.HERE / job, ranks=ranks).completed(
+        VIADUCT_SPARE="off", TEST_SITECUSTOMIZE="1")
+
+
+def test_a_group_over_sites_keeps_the_rules_of_nccl(complete):
+    complete("rules_job.py", (2, 1))
+
+
+def test_all_ranks_carry_the_load(complete):
+    complete("slices_job.py", (3, 1))
+
+
+def test_fsdp_goes_on_while_its_sums_cross(complete):
+    complete("deferred_job.py", (2, 2))
 
 
 @pytest.mark.full

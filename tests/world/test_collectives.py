@@ -10,7 +10,18 @@ import torch.distributed as dist
 from fake import World
 
 from viaduct.common.messages.mail import WorldLost
-from viaduct.world.group import callbacks, calls, collectives, pairs, parcels, sections, streams
+from viaduct.world.group import (
+    callbacks,
+    calls,
+    collectives,
+    nccl,
+    pairs,
+    parcels,
+    sections,
+    sliced,
+    slices,
+    streams,
+)
 from viaduct.world.group.line import Line
 from viaduct.world.group.members import Members
 from viaduct.world.group.process_group import SitesGroup
@@ -29,7 +40,8 @@ def loopback(monkeypatch):
 
 
 def act_as_gpu(monkeypatch):
-    for module in (calls, collectives, pairs):
+    monkeypatch.setattr(nccl.Nccl, "serves", lambda self, tensor: True)
+    for module in (calls, pairs):
         monkeypatch.setattr(module, "is_on_device", lambda tensor: True)
 
 
@@ -101,6 +113,7 @@ def test_drawn_calls_that_are_open_at_once(sites, as_on_gpu, monkeypatch):
 @pytest.mark.parametrize("sites, as_on_gpu", [((1, 1, 1), False), ((2, 1), True)])
 def test_drawn_calls_in_sections(sites, as_on_gpu, monkeypatch):
     monkeypatch.setattr(sections, "SECTION_BYTES", 700_000)
+    monkeypatch.setattr(slices, "SMALL_BYTES_MAX", 700_000)
     monkeypatch.setattr(sections, "COPIED_BYTES_MAX", 1_400_000)
     test_drawn_calls_that_are_open_at_once(sites, as_on_gpu, monkeypatch)
 
@@ -117,7 +130,7 @@ def test_sections_are_views_of_all_elements_in_their_order():
 
 def test_sections_bound_what_the_host_holds_and_change_no_bit(monkeypatch):
     def rank(group):
-        whole = torch.randn(3, 2000, generator=torch.Generator().manual_seed(group.rank()))
+        whole = torch.randn(3, 2048, generator=torch.Generator().manual_seed(group.rank()))
         own = whole[group.rank()]
         group.reduce_scatter_single(own, whole)
         group.all_gather_single(whole, own).wait()
@@ -127,15 +140,17 @@ def test_sections_bound_what_the_host_holds_and_change_no_bit(monkeypatch):
         group.broadcast(whole, 2).wait()
         return whole.tolist()
     right, sizes, write = in_group(World(2, 1), rank), [], collectives.write
-    monkeypatch.setattr(sections, "SECTION_BYTES", 6000)
-    monkeypatch.setattr(collectives, "write", lambda views, data, sender: (
-        sizes.append(len(data)), write(views, data, sender)))
+    monkeypatch.setattr(sections, "SECTION_BYTES", 6144)
+    monkeypatch.setattr(slices, "SMALL_BYTES_MAX", 6000)
+    for module in collectives, sliced:
+        monkeypatch.setattr(module, "write", lambda views, data, sender: (
+            sizes.append(len(data)), write(views, data, sender)))
     assert in_group(World(2, 1), rank) == right and max(sizes) < 7000
 
 
 @pytest.mark.parametrize("sites, factor", [((2, 2), 1), ((1, 2, 1), 4 / 3)])
 def test_a_sum_crosses_once_and_has_the_same_bits_everywhere(sites, factor):
-    values = torch.randn(4, 27 * 65536, generator=torch.Generator().manual_seed(1))
+    values = torch.randn(4, 36 * 65536, generator=torch.Generator().manual_seed(1))
     right, world = values.mean(0), World(*sites)
     in_group(world, lambda group: group.allreduce(values[group.rank()], dist.ReduceOp.AVG).wait())
     assert all(torch.equal(each, values[0]) for each in values)

@@ -12,8 +12,7 @@ from fake_folder import Folder
 from test_collectives import in_group, loopback  # noqa: F401
 from world import runs
 
-from viaduct.world.group import limits
-from viaduct.world.group.collectives import Collectives
+from viaduct.world.group import limits, nccl
 
 LIMIT_S = 0.1
 
@@ -110,8 +109,8 @@ def test_a_sum_of_nccl_is_aborted_only_if_it_hangs(folder):
     def start(is_completed):
         aborted = threading.Event()
         work = SimpleNamespace(wait=int, is_completed=is_completed)
-        return aborted, Collectives(None, None, SimpleNamespace(abort=aborted.set))._watch(
-            work, torch.device("cpu"), LIMIT_S)
+        return aborted, nccl.Nccl(SimpleNamespace(abort=aborted.set), "cpu").watch(
+            [work], torch.device("cpu"), LIMIT_S)
     asked = threading.Event()
     (spared, wait_for_sound), (aborted, wait) = start(lambda: not asked.set()), start(bool)
     outlast_limits(folder)
@@ -122,6 +121,19 @@ def test_a_sum_of_nccl_is_aborted_only_if_it_hangs(folder):
     assert not spared.is_set()
     with pytest.raises(RuntimeError, match="Timed out"):
         wait()
+
+
+def test_a_hang_for_which_only_the_gpu_waits_ends_the_process(folder, monkeypatch, capsys):
+    ended, asked, group = threading.Event(), threading.Event(), nccl.Nccl(None, "cpu")
+    monkeypatch.setattr(nccl.os, "abort", ended.set)
+    group.guard("a send", SimpleNamespace(is_completed=lambda: not asked.set()), LIMIT_S)
+    group.guard("a recv", SimpleNamespace(is_completed=bool), LIMIT_S)
+    outlast_limits(folder)
+    assert not ended.is_set()
+    folder.is_awaited = False
+    assert ended.wait(60) and asked.wait(60)
+    group.close()
+    assert capsys.readouterr().err == "viaduct: Timed out after 0.2 s, waiting for a recv\n"
 
 
 def test_the_timeouts_of_pytorch(workspace, forked):

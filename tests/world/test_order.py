@@ -13,7 +13,7 @@ from test_collectives import LARGE, in_group, loopback  # noqa: F401
 
 from viaduct.world.gradients.codec import rounding
 from viaduct.world.gradients.peers import Peers, Position
-from viaduct.world.group import collectives, device_sum, order
+from viaduct.world.group import collectives, device_sum, order, slices
 from viaduct.world.group.calls import Call
 from viaduct.world.group.observers import TOKEN_BYTES_MAX, Treatment
 from viaduct.world.group.tunnel import LOOPBACK, Tunnel
@@ -73,6 +73,12 @@ def test_a_collective_orders_the_files_of_all_members(folder, name, count):
     assert at_sites(folder, World(2, 1, 1), rank) == [set("0123")] * 4
     assert sorted(folder.departures) == [0, 1, 2]
     assert folder.intakes == {site: [1, -1] for site in TAKERS.get(name, range(3)) if count}
+
+
+@pytest.mark.parametrize("name", ["all_reduce", "reduce_scatter", "all_gather"])
+def test_a_call_in_slices_orders_them_too(folder, name, monkeypatch):
+    monkeypatch.setattr(slices, "SMALL_BYTES_MAX", 0)
+    test_a_collective_orders_the_files_of_all_members(folder, name, 40000)
 
 
 def test_pairs_order_the_files_by_way_of_third_ranks(folder):

@@ -19,7 +19,7 @@ from ..common.messages.mail import Mail, WorldLost
 from ..common.messages.place import Place, from_environment
 from . import channel, children, file_stores
 from .entry import one_node, start
-from .group import callbacks, native_limits, registry, streams
+from .group import batches, callbacks, native_limits, registry, streams
 from .group.tunnel import LOOPBACK, NEAR_PORTS
 
 if TYPE_CHECKING:
@@ -102,10 +102,12 @@ class _Rank:
             self._refuse("makes a process group in a fork of a rank", "Make it in the rank itself.")
         if self._groups is None:
             from ..common.messages.post import Post
+            from .group import deferred
             from .group.groups import Groups
             is_rank = start.claim()
             callbacks.install()
             streams.install()
+            deferred.install()
             native_limits.install()
             self._pid = os.getpid()
             self.post = Post(self.place, PROGRAMS if is_rank else children.CHANNEL)
@@ -237,3 +239,4 @@ def install() -> None:
                      _rank.record)
     patches.wrap("torch.distributed.rpc:init_rpc", _rank.init_rpc)
     file_stores.install()
+    batches.install()

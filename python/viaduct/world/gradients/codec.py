@@ -45,6 +45,11 @@ class Rounding:
         self.name, self._encoding = name, ENCODINGS[name]
         self._ends = list(itertools.accumulate(sizes))
 
+    def after(self, first: int) -> Rounding:
+        rest = Rounding(self.name)
+        rest._ends = [end - first for end in self._ends if end > first]
+        return rest
+
     def _counts(self, first: int, end: int) -> list[int]:
         """Of the spans of a piece."""
         edges = [first, *self._ends[bisect.bisect_right(self._ends, first):

@@ -5,35 +5,22 @@ It runs inside each site, between the sites, and back.
 from __future__ import annotations
 
 import hashlib
-import os
-import queue
 from collections.abc import Mapping, Sequence
-from typing import Any, Callable, NamedTuple
+from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from . import device_sum, sections
+from . import device_sum, sections, sliced, slices
 from .calls import Call, Calls, Turn
-from .line import Late
+from .inside import Inside
 from .members import Members
-from .observers import OBSERVERS, Treatment
+from .observers import OBSERVERS, Codec, Treatment
 from .parcels import EVERYONE, Parcels, as_bytes, as_type, joined, pack, unpack
 from .reductions import Reduction
 from .sections import Section
-from .tensors import (
-    flat,
-    host_like,
-    is_flat,
-    is_on_device,
-    on_host,
-    plain,
-    read,
-    refuse_capture,
-    wait_elsewhere,
-    write,
-)
-from .watchdog import Alarm
+from .site_sums import SiteSums, Summed
+from .tensors import host_like, plain, read, refuse_capture, write
 from .work import Work
 
 Tensors = Sequence[torch.Tensor]
@@ -50,130 +37,35 @@ def sized(tensors: Tensors) -> str:
     return f"{text} in unequal parts ({hashlib.sha256(repr(counts).encode()).hexdigest()[:8]})"
 
 
-class SiteSum(NamedTuple):
-    """Provides the sum over a site's members.
-
-    After add_up() of a part of row(), the first member has that sum on the host. Of a call that
-    stays inside the site, all members have it, and it may be on their devices. With a codec it may
-    be on the device too.
-    """
-
-    row: Callable[[Turn], torch.Tensor]
-    add_up: Callable[[Turn, torch.Tensor], None]
-
-
-def _host_sum(call: Call, views: Tensors, how: Reduction, copy: bool) -> SiteSum:
-    def add_up(turn: Turn, values: torch.Tensor) -> None:
-        turn.inside.reduce(values, how.combine)
-        if not call.crosses:
-            turn.inside.spread(values)
-    return SiteSum(lambda turn: on_host(how.before(flat(views, copy))), add_up)
+def _all_reduce_at_first(turn: Turn, row: torch.Tensor, how: Reduction,
+                         codec: Codec | None) -> torch.Tensor:
+    """Adds up a small row over the sites. The first member's has the site's sum."""
+    def cross() -> None:
+        stretches = turn.between.all_reduce(row, how.combine, codec)
+        for stretch in stretches:
+            stretch.send()
+        for stretch in stretches:
+            stretch.finish()
+    if codec and not row.is_cpu:
+        device_sum.all_reduce(turn, row, how.combine, codec)
+    else:
+        turn.at_first(cross, None)
+        turn.inside.spread(row)
+    return how.after(row)
 
 
 class Collectives:
-    def __init__(self, members: Members, calls: Calls, native: Any) -> None:
-        """Prepares the collectives of one group.
+    def __init__(self, members: Members, calls: Calls, sums: SiteSums, inside: Inside) -> None:
+        """Prepares the collectives of one group. All members at this site meet in `inside`."""
+        self._members, self._calls, self._sums = members, calls, sums
+        self._sliced, self._carriers = sliced.Sliced(members, inside), slices.Carriers(members)
 
-        native: PyTorch's own group of the members at this site, with the program's backend.
-        """
-        self._members, self._calls, self._native = members, calls, native
-        self._copies = sections.Copies()
-        self._is_torn = False       # the members here may have called NCCL unequally often
+    def close(self) -> None:
+        self._sliced.close()
 
     def _report(self, name: str, size_bytes: int, treatment: Treatment | None = None) -> None:
         for observer in OBSERVERS:
             observer.crosses(self._members.ranks, name.split()[0], size_bytes, treatment)
-
-    def _sum(self, call: Call, work: Work, how: Reduction, limit_s: float,
-             job: Callable[[Turn, Section, SiteSum], None], copy: bool = False,
-             is_coded: bool = False) -> Work:
-        """Starts a sum of call.reads, whose thread does the job for each section.
-
-        This thread calls NCCL for all sections. If their copies lack room, it waits for the link.
-        """
-        parts = sections.divide(
-            sum(each.nbytes for each in call.reads) if call.crosses and not is_coded else 0)
-        if not is_on_device(call.reads[0]) or self._calls.is_in_callback():
-            return self._start(call, work, limit_s, parts, lambda turn, part: job(
-                turn, part, _host_sum(call, part.of(call.reads), how, copy)))
-        if self._is_torn:
-            raise dist.DistBackendError("viaduct: an earlier sum of this group has failed halfway")
-        for earlier in self._calls.before(call):
-            earlier.settle()
-        sums: queue.SimpleQueue[SiteSum | None] = queue.SimpleQueue()
-        releases: list[Callable[[], None]] = []
-
-        def begin(part: Section) -> None:
-            views = part.of(call.reads)
-            copied_bytes = 0 if is_flat(views) and not copy else sum(each.nbytes for each in views)
-            if copied_bytes:
-                self._copies.await_room(copied_bytes)
-            if work.is_completed():     # it has failed
-                return
-            site_sum = self._native_sum(call, views, how, limit_s, copy, is_coded)
-            releases.append(self._copies.hold(copied_bytes))
-            work.at_end(releases[-1])
-            sums.put(site_sum)
-
-        def finish(turn: Turn, part: Section) -> None:
-            if (site_sum := sums.get()) is None:
-                raise RuntimeError("the sum inside this site could not begin")
-            job(turn, part, site_sum)
-            del site_sum
-            releases[part.number]()
-
-        begin(parts[0])
-        self._start(call, work, limit_s, parts, finish)
-        try:
-            for part in parts[1:]:
-                begin(part)
-        finally:
-            self._is_torn = len(releases) < len(parts)
-            sums.put(None)
-        return work
-
-    def _start(self, call: Call, work: Work, limit_s: float, parts: Sequence[Section],
-               job: Callable[[Turn, Section], None]) -> Work:
-        def each_section(turn: Turn) -> None:
-            for part in parts:
-                turn.between.enter_section(part.number)
-                job(turn, part)
-        return self._calls.start(call, work, limit_s, each_section)
-
-    def _native_sum(self, call: Call, views: Tensors, how: Reduction, limit_s: float, copy: bool,
-                    is_coded: bool) -> SiteSum:
-        """Begins the site's sum on its GPUs.
-
-        This is the only call of NCCL: in the program's thread, and so in the program's order.
-        """
-        with torch.inference_mode(False), torch.no_grad():   # another thread changes it
-            summed = how.before(flat(views, copy))
-        if len(self._members.here) > 1:
-            options: Any = dist.ReduceOptions() if call.crosses else dist.AllreduceOptions()
-            options.reduceOp = how.native
-            start = self._native.reduce if call.crosses else self._native.allreduce
-            wait = self._watch(start([summed], options), summed.device, limit_s)
-        else:
-            wait = wait_elsewhere(None, summed.device)
-
-        def row(turn: Turn) -> torch.Tensor:
-            wait()
-            if not call.crosses or (is_coded and len(summed)):
-                return summed
-            return host_like(summed).copy_(summed) if turn.inside.is_first else host_like(summed)
-        return SiteSum(row, lambda turn, values: None)
-
-    def _watch(self, work: Any, device: torch.device, limit_s: float) -> Callable[[], None]:
-        """Returns the wait for a call of NCCL. An alarm replaces NCCL's, which cannot pause."""
-        # Where PyTorch cannot abort a group, the process ends, as under NCCL's watchdog.
-        alarm = Alarm(limit_s, getattr(self._native, "abort", os.abort), work.is_completed)
-        wait = wait_elsewhere(work, device)
-
-        def checked() -> None:
-            wait()
-            if alarm.cancel():
-                raise Late(f"Timed out after {limit_s:g} s, waiting for the sum inside this site")
-        return checked
 
     def _treatment(self, tensors: Tensors) -> Treatment | None:
         asked = (observer.treat(self._members.ranks, tensors[0]) for observer in OBSERVERS)
@@ -187,29 +79,43 @@ class Collectives:
         way = " inside the site" if stays else f" as {codec.name}" if codec else ""
         call = Call(f"all_reduce with {how.name} of {sized(tensors)}{way}", tensors, tensors,
                     crosses=not stays)
-        if not stays:
-            self._report(call.name, sum(each.nbytes for each in tensors), treatment)
+        if stays:
+            scales = how.adds and how.name != "AVG" and tensors[0].is_floating_point()
+            return self._sums.start_local(
+                call, Work(given), how, len(members) / len(members.here) if scales else 1, limit_s)
+        elements = sum(each.numel() for each in tensors)
+        size_bytes = elements * tensors[0].element_size()
+        self._report(call.name, size_bytes, treatment)
+        if slices.is_large(size_bytes):
+            return self._all_reduce_in_slices(call, Work(given), how, codec, limit_s)
 
-        def job(turn: Turn, part: Section, site_sum: SiteSum) -> None:
-            row = site_sum.row(turn)
-            if stays:
-                site_sum.add_up(turn, row)
-                how.after(row)
-            elif codec and not row.is_cpu:
-                device_sum.all_reduce(turn, row, how.combine, codec)
-                how.after(row)
-            else:
-                stretches = turn.between.all_reduce(row, how.combine, codec)
-                for stretch in stretches:
-                    site_sum.add_up(turn, stretch.values)
-                    turn.at_first(stretch.send, None)
-                for stretch in stretches:
-                    turn.at_first(stretch.finish, None)
-                    how.after(turn.inside.spread(stretch.values))
-            if stays and how.adds and how.name != "AVG" and row.is_floating_point():
-                row.mul_(len(members) / len(members.here))
-            write(part.of(tensors), as_bytes(row), "the group")
-        return self._sum(call, Work(given), how, limit_s, job, is_coded=codec is not None)
+        def job(turn: Turn, summed: Summed) -> None:
+            row = summed(sections.WHOLE)
+            if not turn.inside.is_first:
+                row = host_like(tensors[0], elements) if row.is_cpu else row.new_empty(elements)
+            write(tensors, as_bytes(_all_reduce_at_first(turn, row, how, codec)), "the group")
+        return self._sums.start(call, Work(given), how, limit_s, [sections.WHOLE],
+                                lambda _: slices.at_first(members, elements), job,
+                                is_coded=bool(codec and elements))
+
+    def _all_reduce_in_slices(self, call: Call, work: Work, how: Reduction, codec: Codec | None,
+                              limit_s: float) -> Work:
+        parts = sections.divide(sum(each.nbytes for each in call.reads))
+        plans = {part: slices.evenly(self._members, sum(map(part.elements, call.reads)))
+                 for part in parts}
+
+        def job(turn: Turn, summed: Summed) -> None:
+            sliced.run(turn, parts, lambda part: self._sliced.all_reduce(
+                turn, part, plans[part], summed(part), part.of(call.writes), how,
+                codec.after(part.first(call.reads[0])) if codec else None))
+        return self._sums.start(call, work, how, limit_s, parts, lambda part: plans[part].widths,
+                                job, is_coded=codec is not None)
+
+    def _plans(self, by_owner: Mapping[int, torch.Tensor]) -> dict[Section, slices.Plan]:
+        """Divides a large call that has a tensor for each member into sections and slices."""
+        return {part: self._carriers.plan({owner: part.elements(each)
+                                           for owner, each in by_owner.items()})
+                for part in sections.divide(sum(each.nbytes for each in by_owner.values()))}
 
     def reduce_scatter(self, name: str, inputs: Mapping[int, torch.Tensor], output: torch.Tensor,
                        op: Any, limit_s: float) -> Work:
@@ -226,23 +132,54 @@ class Collectives:
         call = Call(f"{name} with {how.name} of {sized(reads)}", reads, [target])
         near = [member for member in members.here if member in parts]
         near_bytes = sum(parts[member].nbytes for member in near)
-        self._report(name, max(sum(each.nbytes for each in reads) - near_bytes, near_bytes))
+        size_bytes, counts = sum(each.nbytes for each in reads), [each.numel() for each in reads]
+        self._report(name, max(size_bytes - near_bytes, near_bytes))
+        if slices.is_large(size_bytes):
+            return self._reduce_scatter_in_slices(call, parts, Work([output]), how, limit_s)
 
-        def cross(turn: Turn, part: Section, row: torch.Tensor) -> Parcels:
-            of = dict(zip(parts, row.split([part.elements(each) for each in reads])))
+        def cross(turn: Turn, row: torch.Tensor) -> Parcels:
+            of = dict(zip(parts, row.split(counts)))
             by_site = [joined([of[member] for member in there if member in of] or [row[:0]])
                        for there in members.by_site]
             total = how.after(turn.between.reduce_scatter(by_site, how.combine))
             shares = total.split([of[member].numel() for member in near])
             return {(0, member): as_bytes(share) for member, share in zip(near, shares)}
 
-        def job(turn: Turn, part: Section, site_sum: SiteSum) -> None:
-            row = site_sum.row(turn)
-            site_sum.add_up(turn, row)
-            shares: Parcels = turn.at_first(lambda: cross(turn, part, row), {})
+        def job(turn: Turn, summed: Summed) -> None:
+            row = summed(sections.WHOLE)
+            shares: Parcels = turn.at_first(lambda: cross(turn, row), {})
             for data in turn.inside.hand_out(shares).values():
-                write(part.of([target]), data, "the group")
-        return self._sum(call, Work([output]), how, limit_s, job, copy=True)
+                write([target], data, "the group")
+        return self._sums.start(call, Work([output]), how, limit_s, [sections.WHOLE],
+                                lambda _: slices.at_first(members, sum(counts)), job, copy=True)
+
+    def _reduce_scatter_in_slices(self, call: Call, inputs: Mapping[int, torch.Tensor], work: Work,
+                                  how: Reduction, limit_s: float) -> Work:
+        plans = self._plans(inputs)
+        call = call._replace(reads=[inputs[owner] for owner in self._carriers.in_row(inputs)])
+
+        def job(turn: Turn, summed: Summed) -> None:
+            sliced.run(turn, list(plans), lambda part: self._sliced.reduce_scatter(
+                turn, part, plans[part], summed(part), part.of(call.writes), how))
+        return self._sums.start(call, work, how, limit_s, list(plans),
+                                lambda part: plans[part].widths, job, copy=True)
+
+    def all_gather(self, outputs: Mapping[int, torch.Tensor], own: torch.Tensor, result: Tensors,
+                   limit_s: float) -> Work:
+        members, name = self._members, f"all_gather into {sized(list(outputs.values()))}"
+        size_bytes = sum(each.nbytes for each in outputs.values())
+        if not slices.is_large(size_bytes):
+            return self.move(name, {EVERYONE: own}, outputs, result, limit_s)
+        if own.nbytes != outputs[members.own].nbytes:
+            raise RuntimeError("viaduct: all_gather: input and output differ in size")
+        plans = self._plans(outputs)
+        call = Call(name, [plain(own)],
+                    [plain(outputs[owner]) for owner in self._carriers.in_row(outputs)])
+        self._report(name, max(own.nbytes,
+                               size_bytes - sum(outputs[each].nbytes for each in members.here)))
+        return self._calls.start(call, Work(result), limit_s, lambda turn: sliced.run(
+            turn, list(plans), lambda part: self._sliced.all_gather(
+                turn, part, plans[part], part.of(call.reads), part.of(call.writes))))
 
     def _carry(self, turn: Turn, given: Mapping[int, torch.Tensor],
                expected_bytes: int = 0) -> dict[int, torch.Tensor]:
@@ -267,14 +204,17 @@ class Collectives:
                                for each in (gives, takes))
         self._report(name, max(out_bytes, in_bytes))
 
-        def job(turn: Turn, part: Section) -> None:
-            arrived = self._carry(turn, {to: read(part.of([each])) for to, each in gives.items()},
-                                  in_bytes)
-            # The own part is still in the input, which the others may overwrite.
-            for sender in sorted(takes, key=lambda sender: sender != members.own):
-                write(part.of([takes[sender]]), arrived[sender], members.describe(sender))
+        def job(turn: Turn) -> None:
+            for part in sections.divide(total_bytes):
+                turn.between.enter_section(part.number)
+                arrived = self._carry(
+                    turn, {to: read(part.of([each])) for to, each in gives.items()}, in_bytes)
+                # The own part is still in the input, which the others may overwrite.
+                for sender in sorted(takes, key=lambda sender: sender != members.own):
+                    write(part.of([takes[sender]]), arrived[sender], members.describe(sender))
+                del arrived
         call = Call(name, list(gives.values()), list(takes.values()))
-        return self._start(call, Work(result), limit_s, sections.divide(total_bytes), job)
+        return self._calls.start(call, Work(result), limit_s, job)
 
     def all_reduce_sparse(self, tensor: torch.Tensor, op: Any, limit_s: float) -> Work:
         if op != dist.ReduceOp.SUM:

@@ -1,11 +1,11 @@
 """Carries out one call among a group's members at this site.
 
-The first of them speaks to the other sites. Gloo's tagged messages need no order between calls, so
-a small call can pass a large one.
+Gloo's tagged messages need no order between calls, so a small call can pass a large one.
 """
 from __future__ import annotations
 
-from collections.abc import Iterator
+import copy
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, Callable
@@ -14,7 +14,7 @@ import torch
 
 from .line import Late
 from .members import Members
-from .parcels import Parcels, as_bytes, from_bytes, new_bytes, pack, to_bytes, unpack
+from .parcels import EVERYONE, Parcels, as_bytes, from_bytes, new_bytes, pack, to_bytes, unpack
 from .watchdog import Alarm
 
 TEXT_BYTES = 1024
@@ -44,11 +44,20 @@ class Inside:
     def __init__(self, gloo: Any, members: Members, tag: int, limit_s: float) -> None:
         self._gloo, self._members, self._tag = gloo, members, tag
         self._limit_s = limit_s
-        at, count = members.here.index(members.own), len(members.here)
-        self.is_first, self._parent = at == 0, at & (at - 1)
-        self._at, reach = at, at & -at or count
-        self._children = [at + 2**k for k in range(count.bit_length())
-                          if 2**k < min(reach, count - at)]
+        self.at = members.at
+        self._form_tree(range(len(members.here)))
+
+    def _form_tree(self, ats: Sequence[int]) -> None:
+        own, count = ats.index(self.at), len(ats)
+        self.is_first, self._parent = own == 0, ats[own & (own - 1)]
+        self._children = [ats[own + 2**k] for k in range(count.bit_length())
+                          if 2**k < min(own & -own or count, count - own)]
+
+    def among(self, ats: Sequence[int]) -> Inside:
+        """Returns the tree of only some members, for report(), announce() and spread()."""
+        some = copy.copy(self)
+        some._form_tree(ats)
+        return some
 
     def _send(self, to: int, data: torch.Tensor) -> None:
         if data.numel():
@@ -58,6 +67,25 @@ class Inside:
         if into.numel():
             self._gloo.recv([as_bytes(into)], sender, self._tag).wait(NO_LIMIT)
         return into
+
+    def tell(self, to: int, text: str) -> None:
+        self._send(to, _encode(text))
+
+    def hear(self, sender: int) -> str:
+        return _decode(self._receive(sender, new_bytes(TEXT_BYTES)))
+
+    def swap(self, sent: Mapping[int, torch.Tensor], received: Mapping[int, torch.Tensor]) -> None:
+        """Sends rows to some members, and fills rows from some, all at once."""
+        works = [start([as_bytes(row)], peer, self._tag)
+                 for start, rows in ((self._gloo.recv, received), (self._gloo.send, sent))
+                 for peer, row in rows.items() if len(row)]
+        for work in works:
+            work.wait(NO_LIMIT)
+
+    def share(self, text: str) -> list[str]:
+        """Returns the texts of all members to each."""
+        said = self.hand_out(self.collect({(self.at, EVERYONE): _encode(text)}))
+        return [_decode(said[at]) for at in sorted(said)]
 
     def _send_parcels(self, to: int, parcels: Parcels) -> None:
         packed = pack(parcels)
@@ -86,7 +114,7 @@ class Inside:
         members, fault = self._members, ""
         for child in self._children:
             with self._awaiting(child):
-                said = _decode(self._receive(child, new_bytes(TEXT_BYTES)))
+                said = self.hear(child)
             theirs, _, below = said.partition("\n")
             fault = fault or below
             if theirs != call:
@@ -94,16 +122,16 @@ class Inside:
                                  members.describe(members.here[child]), theirs)
         if not self.is_first:
             with self._awaiting(self._parent):
-                self._send(self._parent, _encode(f"{call}\n{fault}"))
+                self.tell(self._parent, f"{call}\n{fault}")
         return self.announce(fault)
 
     def report(self, text: str) -> str:
         """Gives the first member the first text that is not empty, once all have reported."""
         for child in self._children:
-            said = _decode(self._receive(child, new_bytes(TEXT_BYTES)))
+            said = self.hear(child)
             text = text or said
         if not self.is_first:
-            self._send(self._parent, _encode(text))
+            self.tell(self._parent, text)
         return text
 
     def announce(self, text: str) -> str:
@@ -125,6 +153,23 @@ class Inside:
         if not self.is_first:
             self._send(self._parent, row)
 
+    def reduce_scatter(self, row: torch.Tensor, widths: Sequence[int],
+                       combine: Combine) -> torch.Tensor:
+        """Combines the members' rows, and returns this member's slice of the result."""
+        if widths[0] == len(row):
+            self.reduce(row, combine)
+            return row if self.is_first else row[:0]
+        slices = dict(enumerate(row.split(list(widths))))
+        own = slices.pop(self.at)
+        addends = {at: torch.empty_like(own) for at in slices}
+        self.swap(slices, addends)
+        rows = [addends.get(at, own) for at in range(len(widths))]
+        while len(rows) > 1:        # in pairs, which gives the bits of reduce()
+            for total, other in zip(rows[::2], rows[1::2]):
+                combine(total, other)
+            rows = rows[::2]
+        return rows[0]
+
     def collect(self, parcels: Parcels) -> Parcels:
         """Gathers the parcels of all members at the first one."""
         for child in self._children:
@@ -138,7 +183,7 @@ class Inside:
         if not self.is_first:
             parcels = self._receive_parcels(self._parent)
         for child in reversed(self._children):
-            below = set(self._members.here[child:2 * child - self._at])
+            below = set(self._members.here[child:2 * child - self.at])
             self._send_parcels(child, {(sender, to): data for (sender, to), data in parcels.items()
                                        if to < 0 or to in below})
         return {sender: data for (sender, to), data in parcels.items()

@@ -19,6 +19,7 @@ class Members:
         self.site_of = {member: site for site, there in enumerate(self.by_site) for member in there}
         self.site = self.site_of[self.own]
         self.here = self.by_site[self.site]
+        self.at = self.here.index(self.own)
         self.other_sites = [site for site in range(len(self.by_site)) if site != self.site]
         self.key = hashlib.sha256(repr((name, self.ranks)).encode()).hexdigest()[:24]
 

@@ -39,10 +39,12 @@ def timeouts_of(group: Any) -> Iterator[Setting]:
 
 
 def yield_to_alarms(native: Any, timeout: timedelta, has_nccl: bool) -> None:
-    """Lifts the timeouts of a site's part of a larger group, whose calls Collectives watches."""
+    """Sets the timeout of a site's part of a larger group, so that it cannot fire for a file.
+
+    That group calls the part only if it is NCCL, and then alarms keep the timeout.
+    """
     for _, change in timeouts_of(native):
-        # An alarm cannot abort gloo, so its own timeout must end a hang.
-        change(NO_LIMIT if has_nccl else timeout + EXTENSION)
+        change(NO_LIMIT if has_nccl else timeout)
 
 
 def _set_timeout(original: Callable[..., None], timeout: timedelta, group: Any = None) -> None:

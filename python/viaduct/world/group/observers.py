@@ -13,10 +13,13 @@ TOKEN_BYTES_MAX = 200
 class Codec(Protocol):
     """Encodes and decodes the pieces of one sum.
 
-    Pieces are flat and on the CPU, and begin at multiples of 65,536 elements.
+    Pieces are flat and on the CPU, and all sites cut them alike.
     """
 
     name: str
+
+    def after(self, first: int) -> Codec:
+        """Returns the codec for the elements from `first` on, which it counts from 0."""
 
     def encode(self, piece: torch.Tensor, first: int) -> torch.Tensor:
         """Returns the bytes (uint8) for this site's addend, of the elements from `first` on."""

@@ -42,19 +42,26 @@ class Pairs:
         if is_on_device(tensor):
             streams.enter(work, object())       # as under NCCL, no other call waits for it
 
+        def in_order() -> None:
+            for other in earlier:
+                other.settle()
+            with on_device:
+                job()
+        return self.queue(call.name, peer, tag, work, in_order)
+
+    def queue(self, direction: str, peer: int, tag: int, work: Work,
+              job: Callable[[], None]) -> Work:
+        """Runs a job in a thread, and then ends the work."""
         def run() -> None:
             try:
-                for other in earlier:
-                    other.settle()
-                with on_device:
-                    job()
+                job()
             except Exception as error:      # the caller gets it from wait()
                 work.finish(error)
             else:
                 work.finish()
         with self._lock:
             self._queues = {key: queue for key, queue in self._queues.items() if not queue.drain(0)}
-            self._queues.setdefault((call.name, peer, tag), Threads(1, idle_s=0)).start(run)
+            self._queues.setdefault((direction, peer, tag), Threads(1, idle_s=0)).start(run)
         return work
 
     def send(self, given: torch.Tensor, to: int, tag: int, limit_s: float) -> Work:

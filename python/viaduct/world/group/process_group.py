@@ -15,14 +15,18 @@ from torch import Tensor
 
 from ...common.messages.mail import ANYONE
 from ...imports import after_import
-from . import callbacks, native_limits, profiler
-from .calls import Calls
+from . import callbacks, deferred, native_limits, profiler
+from .calls import TAGS, Calls
 from .collectives import Collectives, Tensors, sized
+from .inside import Inside
 from .limits import Limit
 from .line import SLICE_S, Line
+from .nccl import Nccl
+from .neighbours import Neighbours
 from .observers import OBSERVERS
 from .pairs import Pairs
 from .parcels import EVERYONE
+from .site_sums import SiteSums
 from .tensors import await_streams, is_on_device, plain
 from .work import Work, together
 
@@ -63,6 +67,9 @@ def _call(title: str, inputs: int = 0) -> Callable[[Method], Method]:
             if any(map(_is_meta, arguments)):       # it has no values
                 return together([])
             callbacks.check(self._calls)
+            if title != "all_reduce":       # which does so unless it is local too
+                self._sums.follow_local()
+            self._is_fresh &= title in ("send", "recv")
             start = functools.partial(method, self, *arguments, **keywords)
             work = (profiler.record(f"{self.name()}:{title}", arguments[inputs:inputs + 1], start)
                     if profiler.is_recording() else start())
@@ -71,7 +78,7 @@ def _call(title: str, inputs: int = 0) -> Callable[[Method], Method]:
                 observer.started(self, work)
             if self._coalesced is not None:
                 self._coalesced.append(work)
-            return work
+            return deferred.offer(self, work) if method.__name__ == "allreduce" else work
         return call
     return wrap
 
@@ -90,8 +97,13 @@ class SitesGroup(dist.ProcessGroup):
         self._store, self._split, self._gpu_type = store, split, gpu_type
         self.ignores_tags = False
         self._calls = Calls(line, gloo)
-        self._all = Collectives(line.members, self._calls, native)
+        self._nccl = Nccl(native, gpu_type)
+        self._sums = SiteSums(line.members, self._calls, self._nccl)
+        inside = Inside(gloo, line.members, 2 * TAGS, timeout.total_seconds())      # no call's tag
+        self._all = Collectives(line.members, self._calls, self._sums, inside)
         self._pairs = Pairs(line, self._calls)
+        self.neighbours = Neighbours(line.members, self._calls, self._pairs, self._nccl, inside)
+        self._is_fresh = True       # the program has made no collective
         self.begun_calls, self.awaited_senders = self._calls.begun, self._pairs.awaited_senders
         self._coalesced: list[Work] | None = None
         self._count = 0
@@ -114,6 +126,9 @@ class SitesGroup(dist.ProcessGroup):
             return int(tag)
         callbacks.check(None, "a send or a recv")
         return 0
+
+    def _is_neighbour(self, tensor: Tensor, peer: int) -> bool:
+        return self.ignores_tags and self.neighbours.takes(tensor, peer, self._is_fresh)
 
     def _each(self, tensors: Any, like: Tensor | None = None) -> dict[int, Tensor]:
         """Returns the tensors by member, from a list or a list in a list."""
@@ -183,20 +198,14 @@ class SitesGroup(dist.ProcessGroup):
         return self._all.move(f"broadcast from {root} of {sized([tensor])}", *ends, [tensor],
                               self._limit_s(opts), tensor.nbytes)
 
-    def _all_gather(self, outputs: dict[int, Tensor], own: Tensor, result: Tensors,
-                    opts: Options) -> Work:
-        return self._all.move(f"all_gather into {sized(list(outputs.values()))}", {EVERYONE: own},
-                              outputs, result, self._limit_s(opts),
-                              sum(each.nbytes for each in outputs.values()))
-
     @_call("all_gather", 1)
     def allgather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Options = None) -> Work:
         each = self._each(outputs, _one(inputs))
-        return self._all_gather(each, _one(inputs), list(each.values()), opts)
+        return self._all.all_gather(each, _one(inputs), list(each.values()), self._limit_s(opts))
 
     @_call("all_gather", 1)
     def all_gather_single(self, whole: Tensor, own: Tensor, opts: Options = None) -> Work:
-        return self._all_gather(self._parts(whole, own), own, [whole], opts)
+        return self._all.all_gather(self._parts(whole, own), own, [whole], self._limit_s(opts))
 
     @_call("all_gather", 1)
     def allgather_coalesced(self, outputs: Sequence[Tensors], inputs: Tensors,
@@ -244,16 +253,24 @@ class SitesGroup(dist.ProcessGroup):
 
     @_call("send")
     def send(self, tensors: Tensors, to: int, tag: int = 0) -> Work:
-        return self._pairs.send(_one(tensors), int(to), self._tag(tensors, tag), self._limit_s())
+        tensor, to, tag = _one(tensors), int(to), self._tag(tensors, tag)
+        if self._is_neighbour(tensor, to):
+            return self.neighbours.send(tensor, to, self._line.with_lag_s(self._limit_s()))
+        return self._pairs.send(tensor, to, tag, self._limit_s())
+
+    def _receive(self, tensors: Tensors, sender: int, tag: int) -> Work:
+        tensor, tag = _one(tensors), self._tag(tensors, tag)
+        if self._is_neighbour(tensor, sender):
+            return self.neighbours.receive(tensor, sender, self._line.with_lag_s(self._limit_s()))
+        return self._pairs.receive(tensor, sender, tag, self._limit_s())
 
     @_call("recv")
     def recv(self, tensors: Tensors, sender: int, tag: int = 0) -> Work:
-        return self._pairs.receive(_one(tensors), int(sender), self._tag(tensors, tag),
-                                   self._limit_s())
+        return self._receive(tensors, int(sender), tag)
 
     @_call("recvAnySource")
     def recv_anysource(self, tensors: Tensors, tag: int = 0) -> Work:
-        return self._pairs.receive(_one(tensors), ANYONE, self._tag(tensors, tag), self._limit_s())
+        return self._receive(tensors, ANYONE, tag)
 
     # ---- barriers ----
     @_call("barrier")
@@ -276,9 +293,11 @@ class SitesGroup(dist.ProcessGroup):
 
     def _start_coalescing(self, device: torch.device) -> None:
         self._coalesced = []
+        self.neighbours.begin_batch()
 
     def _end_coalescing(self, device: torch.device) -> Work:
         works, self._coalesced = self._coalesced or [], None
+        self.neighbours.end_batch()
         return together(works)
 
     # ---- the group itself ----
@@ -303,14 +322,17 @@ class SitesGroup(dist.ProcessGroup):
         self._line.aborted = True
         self._calls.drain(4 * SLICE_S)
         self._pairs.drain(4 * SLICE_S, "send", "recv")
+        self._all.close()
 
     def shutdown(self) -> None:
         self.close(self._line.with_lag_s(self._limit_s()))
         self._native.shutdown()
+        self._nccl.close()
 
     def abort(self) -> None:
         self.close(0)
         self._native.abort()
+        self._nccl.close()
 
     def set_timeout(self, timeout: timedelta) -> None:
         self._timeout = timeout

@@ -27,7 +27,7 @@ def _views(tensor: torch.Tensor, begin: int, end: int) -> list[torch.Tensor]:
 
 
 class Section(NamedTuple):
-    """The same share of each tensor of a call. A call ends one section before the next."""
+    """The same share of each tensor of a call. Only a few sections are open at once."""
 
     number: int
     total: int
@@ -44,8 +44,14 @@ class Section(NamedTuple):
         return [view for each in tensors for view in _views(
             each, self._edge(self.number, each.numel()), self._edge(self.number + 1, each.numel()))]
 
+    def first(self, tensor: torch.Tensor) -> int:
+        return self._edge(self.number, tensor.numel())
+
     def elements(self, tensor: torch.Tensor) -> int:
         return self._edge(self.number + 1, tensor.numel()) - self._edge(self.number, tensor.numel())
+
+
+WHOLE = Section(0, 1)
 
 
 def divide(size_bytes: int) -> Sequence[Section]:

@@ -1,8 +1,9 @@
 """The program's tensors: how a group's thread reads and writes them. Not run on a GPU."""
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any, Callable
 
 import torch
@@ -64,14 +65,35 @@ def flat(tensors: Sequence[torch.Tensor], copy: bool = False) -> torch.Tensor:
     return row.clone() if len(tensors) == 1 and (copy or row.is_inference()) else row
 
 
-def host_like(row: torch.Tensor) -> torch.Tensor:
-    if row.is_cpu or row.nbytes > PINNED_BYTES_MAX:
-        return torch.empty_like(row, device="cpu")
-    return devices.pinned_like(row)
+def host_like(row: torch.Tensor, elements: int | None = None) -> torch.Tensor:
+    """Returns an empty tensor on the host, of the same shape or with so many elements."""
+    shape = row.shape if elements is None else (elements,)
+    if row.is_cpu or math.prod(shape) * row.element_size() > PINNED_BYTES_MAX:
+        return torch.empty(shape, dtype=row.dtype, device="cpu")
+    return devices.pinned_like(torch.empty(shape, dtype=row.dtype, device="meta"))
+
+
+def _await_copies(one: torch.Tensor, other: torch.Tensor) -> None:
+    """Waits if copies between those two cross between host and GPU. A blocking copy would spin."""
+    if one.is_cpu != other.is_cpu:
+        device = (other if one.is_cpu else one).device
+        _wait_for(devices.module_of(device).current_stream(device))()
+
+
+def copy(target: torch.Tensor, source: torch.Tensor) -> torch.Tensor:
+    if target is not source and target.numel():
+        _await_copies(target.copy_(source, non_blocking=True), source)
+    return target
 
 
 def on_host(row: torch.Tensor) -> torch.Tensor:
-    return row if row.is_cpu else host_like(row).copy_(row)
+    return row if row.is_cpu else copy(host_like(row), row)
+
+
+def check_size(sent_bytes: int, size_bytes: int, sender: str) -> None:
+    if sent_bytes != size_bytes:
+        raise RuntimeError(f"viaduct: the calls do not match: {sender} sent {sent_bytes} bytes "
+                           f"for a tensor of {size_bytes}")
 
 
 def read(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
@@ -81,13 +103,12 @@ def read(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
 def write(tensors: Sequence[torch.Tensor], data: torch.Tensor, sender: str) -> None:
     """Fills them one after the other."""
     sizes = [each.nbytes for each in tensors]
-    if data.numel() != sum(sizes):
-        raise RuntimeError(f"viaduct: the calls do not match: {sender} sent {data.numel()} bytes "
-                           f"for a tensor of {sum(sizes)}")
+    check_size(data.numel(), sum(sizes), sender)
     for tensor, part in zip(tensors, data.split(sizes)):
         if part.data_ptr() != tensor.data_ptr():
             with torch.inference_mode():        # the tensor may have been made in that mode
-                tensor.copy_(as_type(part, tensor.dtype).view(tensor.shape))
+                tensor.copy_(as_type(part, tensor.dtype).view(tensor.shape), non_blocking=True)
+    _await_copies(tensors[0], data)
 
 
 def _own_stream(device: torch.device, purpose: str) -> Any:
@@ -114,23 +135,62 @@ def await_streams(gpu_type: str, indices: Sequence[int]) -> None:
         _wait_for(module.current_stream(index))()
 
 
-def wait_elsewhere(work: Any, device: torch.device) -> Callable[[], None]:
-    """Returns the wait for that call of NCCL, for another thread. The caller's kernels go on.
+def kept_for_stream(tensor: torch.Tensor) -> torch.Tensor:
+    """Keeps its memory from other use until the current stream is done with it."""
+    if devices.is_gpu(tensor.device):
+        tensor.record_stream(devices.module_of(tensor.device).current_stream(tensor.device))
+    return tensor
+
+
+@contextmanager
+def behind(works: Iterable[Any], device: torch.device, purpose: str) -> Iterator[None]:
+    """Runs a block on that purpose's stream, which waits for these works."""
+    with ExitStack() as stack:
+        if devices.is_gpu(device):
+            # At its end, stream() alone would open the current GPU, which may be another rank's.
+            stack.enter_context(devices.module_of(device).device(device))
+            stack.enter_context(devices.module_of(device).stream(_own_stream(device, purpose)))
+        for work in works:
+            work.wait()
+        yield
+
+
+@contextmanager
+def on_stream(purpose: str, tensors: Sequence[torch.Tensor]) -> Iterator[None]:
+    """Queues a block's work on these tensors beside the caller's later kernels."""
+    with behind([Queued(tensors[0].device)], tensors[0].device, purpose):
+        for each in tensors:
+            kept_for_stream(each)
+        yield
+
+
+class Queued:
+    """Stands for the kernels that the current stream has so far, as a work of NCCL does."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._event = self._stream().record_event() if devices.is_gpu(device) else None
+
+    def _stream(self) -> Any:
+        return devices.module_of(self._device).current_stream(self._device)
+
+    def wait(self) -> None:
+        if self._event is not None:
+            self._stream().wait_event(self._event)
+
+    def is_completed(self) -> bool:
+        return self._event is None or bool(self._event.query())
+
+
+def wait_elsewhere(works: Sequence[Any], device: torch.device) -> Callable[[], None]:
+    """Returns the wait for those calls of NCCL, for another thread. The caller's kernels go on.
 
     Without a call, it is the wait for the kernels that this thread has queued so far.
     """
-    if not devices.is_gpu(device):
-        if work:
-            work.wait()
-        return lambda: None
-    module = devices.module_of(device)
-    if not work:
-        return _wait_for(module.current_stream(device))
-    stream = _own_stream(device, "site sums")
-    # At its end, stream() alone would open the current GPU, which may be another rank's.
-    with module.device(device), module.stream(stream):
-        work.wait()
-    return _wait_for(stream)
+    with behind(works, device, "site sums") if works else nullcontext():
+        if not devices.is_gpu(device):
+            return lambda: None
+        return _wait_for(devices.module_of(device).current_stream(device))
 
 
 def after_caller(tensors: Iterable[torch.Tensor]) -> AbstractContextManager[None]:

@@ -6,7 +6,7 @@ import weakref
 from collections import deque
 from collections.abc import Sequence
 from datetime import timedelta
-from typing import Any, Callable
+from typing import Any, Callable, Protocol
 
 import torch
 import torch.distributed as dist
@@ -14,10 +14,19 @@ import torch.distributed as dist
 from ...common.tensors.devices import is_gpu
 from . import callbacks, native_limits, streams
 from .limits import Limit
+from .tensors import behind
 
 IDLE_S = 30.0
 # Before 2.7, C++ may hold a Work and let its Python half die. So the newest are kept here.
 _KEPT: deque[Work] = deque(maxlen=0 if torch.__version__ >= "2.7" else 8192)
+
+
+class Kernels(Protocol):
+    """Work on a device. A wait for it only orders the current stream."""
+
+    def wait(self) -> object: ...
+
+    def is_completed(self) -> bool: ...
 
 
 class Work(dist.Work):
@@ -31,6 +40,7 @@ class Work(dist.Work):
         self._promises: list[tuple[Any, list[torch.Tensor]]] = []
         self._at_end: list[Callable[[], None]] = []
         self.sender = -1
+        self.kernels: list[Kernels] = []        # they may outlast the host's part of the call
         self.origin: callbacks.Origin | None = None
         self.position: streams.Position | None = None
         _KEPT.append(self)
@@ -46,6 +56,14 @@ class Work(dist.Work):
         while self._at_end:
             self._at_end.pop()()
         for promise, outputs in promises:
+            self._keep(promise, outputs)
+
+    def _keep(self, promise: Any, outputs: list[torch.Tensor]) -> None:
+        """Sets the result of a future, which notes how far the current stream is."""
+        if self.kernels and outputs and not self._error:
+            with behind(self.kernels, outputs[0].device, "results"):
+                promise.set_result(outputs)
+        else:
             promise.set_result(outputs)
 
     def at_end(self, action: Callable[[], None]) -> None:
@@ -67,6 +85,8 @@ class Work(dist.Work):
     def wait(self, timeout: timedelta | None = None) -> bool:
         for work in (*streams.before(self.position), self):
             work._wait(timeout)
+        for each in self.kernels:
+            each.wait()
         return True
 
     def _wait(self, timeout: timedelta | None) -> None:
@@ -96,14 +116,15 @@ class Work(dist.Work):
             if not self._done.is_set():
                 self._promises.append((promise, outputs))
                 return future
-        promise.set_result(outputs)
+        self._keep(promise, outputs)
         return future
 
     def result(self) -> list[torch.Tensor]:
         return [tensor for each in self._outputs if (tensor := each()) is not None]
 
     def is_completed(self) -> bool:
-        return self._done.is_set()
+        return self._done.is_set() and (self._error is not None
+                                        or all(each.is_completed() for each in self.kernels))
 
     def is_success(self) -> bool:
         return self._error is None
@@ -125,6 +146,7 @@ def together(works: Sequence[Work]) -> Work:
     if len(works) == 1:
         return works[0]
     whole = Work([tensor for work in works for tensor in work.result()])
+    whole.kernels = [each for work in works for each in work.kernels]
     if works:
         whole.origin = works[-1].origin
         if works[-1].position:

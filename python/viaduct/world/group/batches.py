@@ -1,0 +1,27 @@
+"""Tells a group over several sites where a batch of send and recv begins and ends."""
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Callable
+
+import torch.distributed as dist
+
+from ... import patches
+
+
+def _as_batch(original: Callable[..., Any], p2p_op_list: Sequence[Any]) -> Any:
+    """Marks the ends of a batch. The caller still gets a work for each of its calls."""
+    first = p2p_op_list[0] if isinstance(p2p_op_list, list) and p2p_op_list else None
+    group = getattr(first, "group", None) or dist.group.WORLD
+    if (neighbours := getattr(group, "neighbours", None)) is None:
+        return original(p2p_op_list)
+    neighbours.begin_batch()
+    try:
+        return original(p2p_op_list)
+    finally:
+        neighbours.end_batch()
+
+
+def install() -> None:
+    for module in "torch.distributed", "torch.distributed.distributed_c10d":
+        patches.wrap(f"{module}:batch_isend_irecv", _as_batch)

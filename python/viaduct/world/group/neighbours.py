@@ -1,0 +1,120 @@
+"""Makes send and recv with NCCL, between GPUs of one site. Not run on a GPU.
+
+A batch of the program becomes one batch of NCCL, so whatever cannot deadlock there cannot here.
+"""
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import torch
+import torch.distributed as dist
+
+from ...common.messages.mail import ANYONE
+from . import streams
+from .calls import Call, Calls
+from .inside import Inside
+from .members import Members
+from .nccl import Nccl
+from .pairs import Pairs
+from .parcels import as_bytes
+from .tensors import Queued, check_size, flat, is_flat, on_stream, plain, write
+from .work import Kernels, Work
+
+QUEUE_TAG = -1      # no tag of a program
+
+
+class _Transfer(NamedTuple):
+    direction: str
+    data: torch.Tensor
+    at: int                         # the peer, among the members here
+    target: torch.Tensor | None     # of a recv that needs a copy
+    work: Work
+    limit_s: float
+
+
+class Neighbours:
+    """Takes the calls of pairs that need no link. The hosts only compare the sizes."""
+
+    def __init__(self, members: Members, calls: Calls, pairs: Pairs, nccl: Nccl,
+                 inside: Inside) -> None:
+        self._members, self._calls, self._pairs = members, calls, pairs
+        self._nccl, self._inside = nccl, inside
+        self._batch: list[_Transfer] = []
+        self._depth = 0
+        self._can_batch: bool | None = None
+
+    def begin_batch(self) -> None:
+        self._depth += 1
+
+    def end_batch(self) -> None:
+        self._depth = max(self._depth - 1, 0)
+        if self._batch:
+            batch, self._batch = self._batch, []
+            kernels = self._nccl.transfer_all([each[:3] for each in batch])
+            for each in batch:
+                self._follow(each, kernels)
+
+    def _connect(self, like: torch.Tensor, is_fresh: bool) -> bool:
+        """Returns whether NCCL can take batches, for which all members here must have connected.
+
+        NCCL demands that all ranks make a group's first batch, unless a collective came before.
+        """
+        if len(self._members.here) <= 2 or self._nccl.is_eager():
+            return True
+        if is_fresh:
+            self._nccl.all_reduce(like.new_zeros(1, dtype=torch.uint8), dist.ReduceOp.SUM).wait()
+        return is_fresh
+
+    def takes(self, tensor: torch.Tensor, peer: int, is_fresh: bool) -> bool:
+        """Returns whether NCCL makes a call. The peer decides alike.
+
+        is_fresh: the program has made no collective of this group.
+        """
+        members = self._members
+        if len(members.here) == 1 or not self._nccl.serves(tensor):
+            return False
+        if peer == ANYONE:
+            raise RuntimeError("viaduct: NCCL has no recv from any source. Name the sender")
+        if self._depth and self._can_batch is None:
+            self._can_batch = self._connect(tensor, is_fresh)
+        return peer != members.own and peer in members.here and (
+            not self._depth or bool(self._can_batch))
+
+    def send(self, given: torch.Tensor, to: int, limit_s: float) -> Work:
+        tensor, work, at = plain(given), Work([given]), self._members.here.index(to)
+        self._await_earlier(Call("send", reads=[tensor]))
+        size = str(tensor.nbytes)
+        self._pairs.queue("send", to, QUEUE_TAG, Work([]), lambda: self._inside.tell(at, size))
+        self._begin(_Transfer("send", as_bytes(flat([tensor])), at, None, work, limit_s))
+        work.finish()
+        return work
+
+    def receive(self, given: torch.Tensor, sender: int, limit_s: float) -> Work:
+        tensor, work, at = plain(given), Work([given], limit_s), self._members.here.index(sender)
+        self._await_earlier(Call("recv", writes=[tensor]))
+        work.sender, target = sender, None if is_flat([tensor]) else tensor
+        row = tensor.view(-1) if target is None else tensor.new_empty(tensor.numel())
+        self._begin(_Transfer("recv", as_bytes(row), at, target, work, limit_s))
+        streams.enter(work, object())
+        return self._pairs.queue("recv", sender, QUEUE_TAG, work, lambda: check_size(
+            int(self._inside.hear(at)), tensor.nbytes, self._members.describe(sender)))
+
+    def _await_earlier(self, call: Call) -> None:
+        for earlier in self._calls.before(call):
+            earlier.settle()
+
+    def _begin(self, transfer: _Transfer) -> None:
+        if self._depth:
+            self._batch.append(transfer)
+        else:
+            self._follow(transfer, self._nccl.transfer(*transfer[:3]))
+
+    def _follow(self, transfer: _Transfer, kernels: Kernels) -> None:
+        peer = self._members.describe(self._members.here[transfer.at])
+        self._nccl.guard(f"a {transfer.direction} with {peer}", kernels, transfer.limit_s)
+        if transfer.target is not None:
+            with on_stream(f"recv from {peer}", [transfer.data, transfer.target]):
+                kernels.wait()
+                write([transfer.target], transfer.data, peer)
+                kernels = Queued(transfer.data.device)
+        transfer.work.kernels.append(kernels)

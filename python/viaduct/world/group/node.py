@@ -1,0 +1,134 @@
+"""Gathers the slices of a site's members in host memory, which those on one node share.
+
+NCCL cannot gather them: its call would either wait for the link, or be made when the link answers.
+The memory has no name in a file system, so a killed rank leaves nothing. Not run on a GPU.
+"""
+from __future__ import annotations
+
+import ctypes
+import mmap
+import os
+import struct
+import threading
+import weakref
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import BinaryIO
+
+import torch
+
+from ...common.tensors import devices
+from .inside import Inside
+from .parcels import from_bytes, to_bytes
+
+MFD_CLOEXEC = 1
+_PLACE = struct.Struct("<qq")       # the offset and the size of a room
+
+
+def _create(name: str) -> BinaryIO:
+    """Makes memory that other processes can map. Some builds of Python lack os.memfd_create."""
+    descriptor = ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), MFD_CLOEXEC)
+    if descriptor < 0:
+        code = ctypes.get_errno()
+        raise OSError(code, f"viaduct: cannot make shared memory: {os.strerror(code)}")
+    return open(descriptor, "r+b", buffering=0)
+
+
+def _open(offer: str) -> BinaryIO | None:
+    """Opens another member's memory. Its random name proves that the path leads to that process."""
+    name, _, path = offer.partition(" ")
+    with suppress(OSError):
+        if os.readlink(path).startswith(f"/memfd:{name}"):
+            return open(path, "r+b", buffering=0)
+    return None
+
+
+def _rounded(size_bytes: int) -> int:
+    """Adds up to a quarter, so that calls of similar sizes can use the same room."""
+    step = max((1 << size_bytes.bit_length()) // 8, mmap.ALLOCATIONGRANULARITY)
+    return max(-(-size_bytes // step), 1) * step
+
+
+class Room:
+    """Holds the row of one section at a time."""
+
+    def __init__(self, file: BinaryIO, offset: int, size_bytes: int) -> None:
+        self.place = offset, size_bytes
+        self._data = torch.frombuffer(mmap.mmap(file.fileno(), size_bytes, offset=offset),
+                                      dtype=torch.uint8)
+        self._is_pinned = False
+
+    def row(self, elements: int, like: torch.Tensor) -> torch.Tensor:
+        """Returns its first elements, pinned if `like` is on a GPU."""
+        if devices.is_gpu(like.device) and not self._is_pinned:
+            self._is_pinned = True
+            pinned = devices.Pinned(like.device, self._data.data_ptr(), self._data.numel())
+            weakref.finalize(self, lambda mapped: pinned.release(), self._data).atexit = False
+        return self._data[:elements * like.element_size()].view(like.dtype)
+
+
+class Node:
+    """Serves the members of a group that can map the memory of the first of them.
+
+    That one hands out the rooms. It adds one if none is free, so no call waits for another.
+    """
+
+    def __init__(self, inside: Inside) -> None:
+        """Finds the nodes of the site. All its members call it."""
+        name = f"viaduct-slices-{os.urandom(8).hex()}"
+        own = _create(name)
+        offers = inside.share(f"{name} /proc/{os.getpid()}/fd/{own.fileno()}")
+        self._file, maker = next(((file, at) for at, offer in enumerate(offers[:inside.at])
+                                  if (file := _open(offer))), (own, inside.at))
+        weakref.finalize(self, self._file.close).atexit = False
+        nodes: dict[str, list[int]] = {}
+        for at, its_maker in enumerate(inside.share(str(maker))):
+            nodes.setdefault(its_maker, []).append(at)
+        if own is not self._file:
+            own.close()
+        self._near, self._far = nodes.pop(str(maker)), list(nodes.values())
+        self._lock = threading.Lock()
+        self._rooms: dict[int, Room] = {}       # by offset
+        self._free: list[tuple[int, int]] = []
+        self._size_bytes = 0
+
+    def close(self) -> None:
+        """Frees the memory, as far as no open call holds it."""
+        self._rooms.clear()
+        self._file.close()
+
+    def _find(self, size_bytes: int) -> tuple[int, int]:
+        with self._lock:
+            if fitting := [place for place in self._free if place[1] >= size_bytes]:
+                self._free.remove(place := min(fitting, key=lambda place: place[1]))
+                return place
+            place = self._size_bytes, _rounded(size_bytes)
+            self._size_bytes = self._file.truncate(sum(place))
+            return place
+
+    def take(self, inside: Inside, size_bytes: int) -> Room:
+        """Returns the same room to all members on this node."""
+        near = inside.among(self._near)
+        place = _PLACE.pack(*(self._find(size_bytes) if near.is_first else (0, 0)))
+        offset, room_bytes = _PLACE.unpack(to_bytes(near.spread(from_bytes(place))))
+        if offset not in self._rooms:
+            self._rooms[offset] = Room(self._file, offset, room_bytes)
+        return self._rooms[offset]
+
+    def complete(self, inside: Inside, slices: Sequence[torch.Tensor]) -> None:
+        """Fetches the slices of the other nodes into a room. Each enters a node only once."""
+        if not self._far:
+            return
+        inside.swap({node[inside.at % len(node)]: slices[inside.at] for node in self._far},
+                    {at: slices[at] for node in self._far for at in node
+                     if self._near[at % len(self._near)] == inside.at})
+        near = inside.among(self._near)
+        near.announce(near.report(""))
+
+    def give_back(self, inside: Inside, room: Room) -> None:
+        """Frees a room once all members on this node have read it."""
+        near = inside.among(self._near)
+        near.report("")
+        if near.is_first:
+            with self._lock:
+                self._free.append(room.place)
