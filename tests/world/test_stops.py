@@ -122,24 +122,30 @@ def test_a_script_hides_no_death_of_its_rank(workspace, code, cause):
 @pytest.mark.parametrize("is_early", [False, True])
 def test_a_script_hides_no_exit_of_all_ranks(workspace, is_early):
     early = '[ $TORCHELASTIC_RESTART_COUNT = 0 ] && set -- python3 -c "raise SystemExit(6)"; '
-    world = Living(workspace, script=early * is_early + '"$@" 2>&1 | tee')
+    world = Living(workspace, script=early * is_early + 'timeout 1h "$@" 2>&1 | tee')
     for rank in 0, 1:
-        world.order(8, rank, "if START == '0': raise SystemExit(6)")
+        world.order(8, rank, "from viaduct.world.entry import start; start.attach()\n"
+                             "if START == '0': raise SystemExit(6)")
     assert "code 6" in world.completed()["restarts"][0]["cause"]
     world.check()
 
 
-@pytest.mark.parametrize("expires", [False, True])
-def test_a_script_may_limit_its_training_and_tolerate_other_failures(workspace, expires):
-    fails = "python3 -c 1/0"
-    world = Living(workspace, script=f'{fails}; timeout 1h "$@"; {fails}; true')
+TERM, UNHANDLED = "post.close(); signal.raise_signal(15)", "signal.signal(15, signal.SIG_DFL); "
+DEFERRED = "from viaduct.world.saving.handlers import deferred; it = deferred(); it.__enter__(); "
+
+
+@pytest.mark.parametrize("limit, end", [("1", "pass"), ("1", UNHANDLED + TERM),
+                                        ("1", DEFERRED + TERM), ("1h", UNHANDLED + TERM)])
+def test_a_script_may_limit_its_training_and_tolerate_other_failures(workspace, limit, end):
+    fails, is_cut = "python3 -c 1/0", limit == "1" and end != "pass"
+    # The limit passes without harm, and the ranks send its signal at a known step.
+    world = Living(workspace, script=f'{fails}; timeout -s CONT {limit} "$@"; {fails}; true')
     for rank in 0, 1:
-        world.order(8, rank, "from viaduct.world.entry import start; start.attach()" + expires * (
-            "; signal.signal(15, signal.SIG_DFL); post.close(); os.kill(os.getppid(), "
-            "signal.SIGALRM); time.sleep(600)"))
+        world.order(8, rank, "from viaduct.world.entry import start; start.attach()\n"
+                             f"if START == '0': {end}")
     report = world.completed()
-    assert (report["steps"], report["restarts"]) == (8 if expires else 20, [])
-    assert len(world.notices("ended_after_signal")) == expires
+    assert (report["steps"], bool(report["restarts"])) == (8 if is_cut else 20, limit == "1h")
+    assert len(world.notices("ended_after_signal")) == is_cut
 
 
 @pytest.mark.full

@@ -293,8 +293,6 @@ class Parent:
         self._progress.begin()
         code = 0 if self._had_finished else self._program.run(argv, env)
         values.flush()      # before the leader may end the run
-        if self._member.was_cut_short(code):
-            self._notice("ended_after_signal", verdicts.CUT_SHORT)
         code = self._member.note_end(code)
         self._progress.look()
         self._progress.tell_times()
@@ -336,6 +334,8 @@ class Parent:
             if place.size > 1 and not (self._had_finished
                                        or watch.is_grouped(self._requests.folder)):
                 self._notice(watch.NO_GROUP, watch.no_group_text(place.size))
+            if self._member.was_cut_short:
+                self._notice("ended_after_signal", verdicts.CUT_SHORT)
             if number := self._member.words[words.STRAY_SIGNAL]:
                 self._notice("ended_after_signal", verdicts.ended_after_signal(number, step))
             self._requests.counts[channel.STEPS] = step

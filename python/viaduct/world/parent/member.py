@@ -11,7 +11,7 @@ from typing import Any, Callable
 
 from .. import channel
 from ..folder.live import writers
-from ..saving import words
+from ..saving import time_limit, words
 from . import verdicts
 from .program import Program
 from .proofs import GOOD_CODES, State
@@ -38,6 +38,7 @@ class Member:
         self.words, self._old_note = words.create(folder), _signal_note()
         self.first_step = 0
         self.code: int | None = None
+        self.was_cut_short = False      # its script has limited the training, and tolerates that
         self._is_idle = False   # the program only waits for other sites
         self._was_signalled = False
         self.is_ending = threading.Event()      # so the program's end is no death
@@ -69,14 +70,12 @@ class Member:
             return own[words.ENDED_CODE]
         return (128 + signal.SIGKILL) * (pid == own[words.RANK_PID])
 
-    def was_cut_short(self, code: int) -> bool:
-        """Returns whether the program tolerates the end of a training that it has limited."""
-        return not (code or self.is_ending.is_set()) and (
-            self._rank_pid() == self.words[words.LIMITED_PID] and bool(self._hidden_code()))
-
     def note_end(self, code: int) -> int:
         """Takes the program's exit code. Returns the rank's own, if a script has hidden that."""
-        self.code = code if code or self.was_cut_short(code) else self._hidden_code()
+        hidden = 0 if code else self._hidden_code()
+        if hidden and time_limit.is_over(self.words, self._rank_pid()):
+            self.was_cut_short = not verdicts.is_own_end(hidden, self._program.last_output())
+        self.code = 0 if self.was_cut_short else code or hidden
         return self.code
 
     def _exit(self) -> int:

@@ -13,7 +13,7 @@ from .agreement import Past, Start
 VICTIM_WAIT_S = 12.0
 # A scheduler signals all processes of a job at once, and the run then stops.
 SIGNAL_WAIT_S = 2.0
-CUT_SHORT = ("a training under the command `timeout` was ended or has failed, but its script has "
+CUT_SHORT = ("the command `timeout` has ended the training, and its script has "
              "ended with code 0. The run counts as completed, even if the training is unfinished")
 _ASKING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _TRACEBACK = "Traceback (most recent call last)"

@@ -7,28 +7,17 @@ from __future__ import annotations
 import atexit
 import contextlib
 import os
+import signal
 import sys
 from pathlib import Path
 from typing import Callable
 
 from ... import patches
 from .. import channel
-from . import words
+from . import time_limit, words
 from .words import ENDED_CODE, ENDED_PID, RANK_PID
 
 before_exit: list[Callable[[], None]] = []      # judge the files that this process leaves
-
-
-def _has_time_limit() -> bool:
-    """Returns whether the program has started this process through the command `timeout`."""
-    above = Path(f"/proc/{os.getppid()}")
-    with contextlib.suppress(OSError):
-        while f"{channel.VARIABLE}=".encode() in (above / "environ").read_bytes():
-            name, _, rest = (above / "stat").read_text(errors="replace").rpartition(")")
-            if name.endswith("(timeout"):
-                return True
-            above = Path("/proc", rest.split()[1])
-    return False
 
 
 def begin() -> None:
@@ -36,8 +25,7 @@ def begin() -> None:
     own = words.own()
     if own[RANK_PID] != os.getpid():
         own[RANK_PID] = os.getpid()
-        if _has_time_limit():
-            own[words.LIMITED_PID] = os.getpid()
+        time_limit.note()
 
 
 def _note(code: int) -> bool:
@@ -59,7 +47,9 @@ def _exit_at_once(original: Callable[[int], None], status: int) -> None:
 
 def _at_exit(folder: str) -> None:
     with contextlib.suppress(OSError, ImportError):
-        if not _note(hasattr(sys, "last_value")):
+        error = getattr(sys, "last_value", None)
+        code = 128 + signal.SIGINT if isinstance(error, KeyboardInterrupt) else error is not None
+        if not _note(code):
             return
         if channel.is_stepping() and not before_exit:
             words.note_exit(words.ORDERLY)

@@ -11,7 +11,7 @@ from typing import Any, Callable
 
 from ... import patches
 from .. import channel
-from . import words
+from . import time_limit, words
 from .words import EXIT, HANDLED_S, HANDLER, IS_ENDING
 
 SIGNALS = signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2
@@ -27,7 +27,8 @@ class _Watched:
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         own = words.own()
-        if not channel.is_stepping() or not (number == signal.SIGTERM or own[IS_ENDING]):
+        is_request = number == signal.SIGTERM and not time_limit.is_over(own, os.getpid())
+        if not channel.is_stepping() or not (is_request or own[IS_ENDING]):
             if channel.is_stepping():
                 own[words.STRAY_SIGNAL] = number
             self.handler(number, frame)
@@ -76,10 +77,10 @@ def deferred() -> Iterator[None]:
     pid = os.getpid()
 
     def on_term(number: int, _frame: object) -> None:
-        if os.getpid() == pid:
+        if os.getpid() == pid and not time_limit.is_over(words.own(), pid):
             words.own()[words.WANTS_END] = 1
         else:
-            _set_handler(number, signal.SIG_DFL)
+            _set_handler(number, before if before and os.getpid() == pid else signal.SIG_DFL)
             signal.raise_signal(number)
 
     before = _set_handler(signal.SIGTERM, on_term)

@@ -25,9 +25,10 @@ WRITTEN = "written"     # a file with the paths that the rank has written since 
  STRAY_SIGNAL,      # a SIGUSR1 or SIGUSR2 that the program has handled outside a request
  RANK_PID,          # the last process that has made a process group or a step
  LIMITED_PID,       # the last such process that the command `timeout` may end
+ LIMIT_END_S,       # when it does so, by CLOCK_BOOTTIME
  ENDED_PID,         # the last process whose end counts, and that no signal has ended
  ENDED_CODE,        # its exit code
- BATCH) = range(18)     # the first of the numbers of a batches.Batch
+ BATCH) = range(19)     # the first of the numbers of a batches.Batch
 SIZE_BYTES = 8 * (BATCH + 4)
 
 DECIDING, LEAVE = (1 << 64) - 1, (1 << 64) - 2      # of TARGET
