@@ -106,7 +106,7 @@ class Collectives:
 
         def job(turn: Turn, summed: Summed) -> None:
             sliced.run(turn, parts, lambda part: self._sliced.all_reduce(
-                turn, part, plans[part], summed(part), part.of(call.writes), how,
+                turn, part, plans[part], summed, part.of(call.writes), how,
                 codec.after(part.first(call.reads[0])) if codec else None))
         return self._sums.start(call, work, how, limit_s, parts, lambda part: plans[part].widths,
                                 job, is_coded=codec is not None)

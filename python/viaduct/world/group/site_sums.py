@@ -4,7 +4,7 @@ from __future__ import annotations
 import queue
 from collections.abc import Sequence
 from contextlib import nullcontext
-from typing import Callable
+from typing import Callable, Protocol
 
 import torch
 import torch.distributed as dist
@@ -19,9 +19,15 @@ from .sections import Section
 from .tensors import Queued, flat, is_flat, kept_for_stream, on_host, on_stream, write
 from .work import Work
 
-# Gives a call's thread this member's slice of the site's sum, for one section after the other.
-Summed = Callable[[Section], torch.Tensor]
 Widths = Callable[[Section], Sequence[int]]
+
+
+class Summed(Protocol):
+    def __call__(self, part: Section, room: torch.Tensor | None = None) -> torch.Tensor:
+        """Returns this member's slice of the site's sum, for one section after the other.
+
+        room: where to put the slice if it is copied to the host.
+        """
 
 
 class SiteSums:
@@ -90,7 +96,7 @@ class SiteSums:
         self.follow_local()
         if not self._prepare_nccl(call):
             return self._calls.start(call, work, limit_s, lambda turn: job(
-                turn, lambda part: on_hosts(turn, part)))
+                turn, lambda part, room=None: on_hosts(turn, part)))
         sums: queue.SimpleQueue[tuple[torch.Tensor, Callable[[], None]] | None]
         sums, releases, taken = queue.SimpleQueue(), [], 0
 
@@ -111,14 +117,14 @@ class SiteSums:
             work.at_end(releases[-1])
             sums.put((row.split(list(widths(part)))[self._members.at], wait))
 
-        def summed(part: Section) -> torch.Tensor:
+        def summed(part: Section, room: torch.Tensor | None = None) -> torch.Tensor:
             nonlocal taken
             if (begun := sums.get()) is None:
                 raise RuntimeError("the sum inside this site could not begin")
             own, wait = begun
             del begun
             wait()
-            own = kept_for_stream(own) if is_coded else on_host(own)
+            own = kept_for_stream(own) if is_coded else on_host(own, room)
             taken += 1
             releases[part.number]()
             return own

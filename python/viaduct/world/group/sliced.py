@@ -20,6 +20,7 @@ from .observers import Codec
 from .parcels import as_bytes
 from .reductions import Reduction
 from .sections import Section
+from .site_sums import Summed
 from .slices import Lane, Plan
 from .tensors import copy, flat, host_like, write
 
@@ -113,9 +114,10 @@ class Sliced:
                 node.give_back(turn.inside, room)
         return slices[turn.inside.at], deliver
 
-    def all_reduce(self, turn: Turn, part: Section, plan: Plan, own: torch.Tensor, targets: Views,
+    def all_reduce(self, turn: Turn, part: Section, plan: Plan, summed: Summed, targets: Views,
                    how: Reduction, codec: Codec | None) -> Steps:
-        place, deliver = self._gather(turn, plan, targets, lambda: own)
+        place, deliver = self._gather(turn, plan, targets, lambda: summed(part))
+        own = summed(part, place) if self._node else place
 
         def make(lane: Lane, values: torch.Tensor) -> list[Stretch]:
             its_codec = codec.after(lane.begin) if codec else None

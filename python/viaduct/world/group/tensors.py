@@ -86,8 +86,8 @@ def copy(target: torch.Tensor, source: torch.Tensor) -> torch.Tensor:
     return target
 
 
-def on_host(row: torch.Tensor) -> torch.Tensor:
-    return row if row.is_cpu else copy(host_like(row), row)
+def on_host(row: torch.Tensor, room: torch.Tensor | None = None) -> torch.Tensor:
+    return row if row.is_cpu else copy(host_like(row) if room is None else room, row)
 
 
 def check_size(sent_bytes: int, size_bytes: int, sender: str) -> None:
@@ -176,6 +176,7 @@ class Queued:
 
     def wait(self) -> None:
         if self._event is not None:
+            refuse_capture(self._device)
             self._stream().wait_event(self._event)
 
     def is_completed(self) -> bool:
