@@ -319,11 +319,12 @@ static void on_view(struct agent *a, const struct msg_view *m)
 
 /* How the run ended, the coordinator's own exit says; but a visitor is its own. It waits for the
  * next start of a stopped run where that is the usual course: when the run, or the visitor itself,
- * is a Slurm job. */
+ * is a Slurm job, or when the run is a service. */
 static void stop_asked(struct agent *a, enum stop_why why)
 {
-    bool waits = agent_is_visiting() && why == STOP_REQUESTED &&
-                 (slurm_first_site(&a->job.spec) >= 0 || slurm_environment_read().inside);
+    bool waits =
+        agent_is_visiting() && why == STOP_REQUESTED &&
+        (a->run_returns || slurm_first_site(&a->job.spec) >= 0 || slurm_environment_read().inside);
     if (agent_is_visiting() && why == STOP_FINISHED && a->job.spec.own_loop)
         mark(a, ENROL_COMPLETED_FILE); /* `viaduct join` may then follow into the recovery run */
     /* For python/viaduct/loop/checkpoint/manager.py, so it outlives the next `viaduct join`. */
@@ -379,9 +380,12 @@ static void keep_saved_step(struct agent *a, const struct msg_saved *m)
 
 static void end_refused(struct agent *a, const char *why)
 {
+    char path[PATH_MAX];
+    struct err err = ERR_INIT;
     a->put_out = true;
-    if (agent_is_visiting())
-        note_state(a, "refused");
+    snprintf(path, sizeof path, "%s/state/agent-%s.refused", a->run.path, a->name);
+    if (agent_is_visiting() && fs_publish_file(&fs_real, path, why, strlen(why), &err) < 0)
+        log_warn(&a->log, "%s", err.text);
     snprintf(a->lost_why, sizeof a->lost_why, "%.390s", why);
     agent_give_up(a, err_exit_code(ERR_DENIED));
 }
@@ -391,7 +395,9 @@ static void on_failed(struct agent *a, const struct msg_failed *m)
     /* With a large model, a visit that has died counts as silent only after SILENCE_MAX_MS / 2. */
     enum { TAKEN_MS = 40000 };
     const uint64_t now_ms = loop_now_ms(a->loop);
-    if (m->code != VISIT_TAKEN)
+    if (m->code == VISIT_PAUSED && !m->text[0])
+        a->run_returns = true;
+    else if (m->code != VISIT_TAKEN)
         log_error(&a->log, "coordinator: %s", m->text);
     else if (!a->taken_since_ms)
         a->taken_since_ms = now_ms;

@@ -94,6 +94,7 @@ struct agent {
     bool has_node_key;   /* in `identity` */
     uint64_t warned_ms;  /* of a failure to renew that key's certificates */
     uint64_t lost_since_ms;
+    bool run_returns;        /* see VISIT_PAUSED */
     uint64_t taken_since_ms; /* the first VISIT_TAKEN, or 0 */
     char lost_why[400];
     struct children children;

@@ -12,6 +12,8 @@
 /* Codes of MSG_FAILED in answer to that JOIN. */
 #define VISIT_TAKEN ERR_ABORTED /* an earlier visit still answers */
 #define VISIT_REPLACED ERR_JOB
+/* Code of a MSG_FAILED without text before MSG_STOP: the run will start again, so a site waits. */
+#define VISIT_PAUSED ERR_TEMPORARY
 
 /* ---- DIR/state/visit, at the site ---- */
 int visit_begin(const char *dir, bool in_slurm, struct err *err);

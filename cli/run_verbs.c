@@ -7,12 +7,15 @@
 #include "run/run.h"
 
 #define PATIENCE_HOURS_MAX 1000
+#define ATTEMPT_MAX 1000000
 
 int verb_run(int argc, char **argv)
 {
     struct args a;
     struct err err = ERR_INIT;
+    uint64_t attempt = 0;
     if (args_parse(&a, argc, argv, &err) < 0 ||
+        args_number(&a, "--attempt", ATTEMPT_MAX, &attempt, &err) < 0 ||
         args_one_spec(&a, "run SPEC [--dir RUN] [--resume] [key.path=value ...]", &err) < 0)
         return err_print("run", &err);
     const struct run_request q = {.spec = a.positional[0],
@@ -22,6 +25,8 @@ int verb_run(int argc, char **argv)
                                   .site = args_value(&a, "--site"),
                                   .worker = args_value(&a, "--worker"),
                                   .resume = args_value(&a, "--resume") != NULL,
+                                  .managed = args_value(&a, "--managed") != NULL,
+                                  .attempt = (unsigned)attempt,
                                   .from = args_value(&a, "--from"),
                                   .once = args_value(&a, "--once"),
                                   .coordinator = args_value(&a, "--coordinator"),

@@ -185,6 +185,7 @@ int verb_takeover(int argc, char **argv)
                                                    .dir = args_value(&a, "--dir"),
                                                    .door = args_value(&a, "--door"),
                                                    .door_address = args_value(&a, "--door-address"),
+                                                   .tokens = args_value(&a, "--token"),
                                                    .alone = args_value(&a, "--alone") != NULL,
                                                    .overrides = a.override,
                                                    .override_count = a.override_count});

@@ -163,6 +163,12 @@ static const struct verb verbs_of_runs[] = {
            "token of the site, from that run or `viaduct token`; not needed again with "
            "the same --dir",
            TAKES_FILE},
+          {"--managed", NULL,
+           "for systemd or Kubernetes: starts the run, or continues it after a signal or a crash. "
+           "A run that has completed, has failed or got `viaduct stop` stays ended"},
+          {"--attempt", "N",
+           "with --managed: a higher number than before resumes a run that has ended, default 1",
+           TAKES_NUMBER},
           {"--once", "ID", "if a start with this ID has used --from, resumes instead",
            .hidden = true},
           {"--external-gang", "NAME", "mpirun started the ranks of this site", .hidden = true},
@@ -296,6 +302,10 @@ static const struct verb verbs_of_runs[] = {
      .options = {{"--door", "HOST:PORT", "where the new hub listens", TAKES_TEXT},
                  {"--door-address", "HOST:PORT", "what all sites connect to, default: --door",
                   TAKES_TEXT},
+                 {"--token", "FILE,...",
+                  "reusable tokens that stay valid; their sites change over by themselves if one "
+                  "of their addresses leads to the new hub",
+                  TAKES_FILE},
                  {"--alone", NULL,
                   "do not wait for the other sites; steps that only they have are repeated"},
                  {"--dir", "RUN", "run directory of the new hub, default DIR/hub", TAKES_DIR}},

@@ -6,6 +6,7 @@
 #include <time.h>
 
 #include "base/base.h"
+#include "base/service.h"
 #include "cli/cli.h"
 #include "net/net.h"
 #include "report/report.h"
@@ -291,6 +292,17 @@ static void tell_repeated(const char *dir)
     free(job);
 }
 
+/* Keeps `viaduct run --managed` from continuing the run. A full disk must not prevent the stop. */
+static bool hold_service(const char *dir)
+{
+    struct err err = ERR_INIT;
+    if (!service_is_managed(dir))
+        return false;
+    if (service_set_held(dir, true, &err) < 0)
+        fprintf(stderr, "viaduct stop: warning: the run's service may continue it: %s\n", err.text);
+    return err.code == 0;
+}
+
 int verb_stop(int argc, char **argv)
 {
     struct args a;
@@ -307,7 +319,13 @@ int verb_stop(int argc, char **argv)
     wake(a.positional[0]);
     if (rundirs_has_joined(a.positional[0]))
         return leave(a.positional[0], &err) < 0 ? err_print("stop", &err) : 0;
+    const bool is_held = hold_service(a.positional[0]);
     if (cli_reach(&run, ANSWER_MS, NULL, &err) < 0 && !stop_by_signal(a.positional[0])) {
+        if (is_held && !unanswered_lives(a.positional[0], &(uint64_t){0})) {
+            fprintf(stderr, "%s is not running, and its service will not continue it\n",
+                    a.positional[0]);
+            return 0;
+        }
         not_running(a.positional[0], &err);
         return err_print("stop", &err);
     }

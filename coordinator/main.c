@@ -13,6 +13,7 @@
 #include "base/security/crypt.h"
 #include "base/patience.h"
 #include "coordinator/shell.h"
+#include "coordinator/shell_enrol.h"
 #include "launch/launch.h"
 
 #define TICK_MS 100
@@ -258,6 +259,7 @@ static int listen_at_door(struct shell *s, const char *site, struct err *err)
     rundir_door_socket(&s->run, shell_site(s, site), passing);
     snprintf(name, sizeof name, "coordinator.%s", s->run.job);
     const struct door_place place = {.address = door, .passing = passing, .name = name};
+    shell_kept_tokens_open(s, &place); /* first, because the next listener refuses those tokens */
     TRY(net_listen_at_door(s->loop, &place, s->identity, &s->hello, &shell_link_ops, s,
                            &s->listen_tls, err));
     listener_expect(s->listen_tls, shell_places(s) - MEMBERS_LEAST);
@@ -553,6 +555,7 @@ static void tear_down(struct shell *s)
         loop_free(s->loop);
     if (s->db)
         decision_log_sqlite.close(s->db);
+    shell_kept_tokens_free(s);
     shell_free(s);
 }
 

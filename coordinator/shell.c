@@ -1,5 +1,7 @@
 /* The core's actions, done in their order: what is logged before it is shown stands in the list. */
 #include "coordinator/shell.h"
+#include "base/service.h"
+#include "base/visit.h"
 #include "coordinator/shell_enrol.h"
 #include "base/security/patterns.h"
 
@@ -388,10 +390,15 @@ static void on_fail(struct shell *s, const char *text)
 
 static void send_stop(struct shell *s, const struct core_action *a)
 {
+    const struct msg_failed paused = {.who = {.role = ROLE_COORDINATOR}, .code = VISIT_PAUSED};
+    const bool returns = a->u.stop.why == STOP_REQUESTED && service_returns(s->run.path);
     for (unsigned i = 0; i < s->member_end; i++) {
         struct member *m = &s->member[i];
         if (m->link && m->joined && (a->to.role == ROLE_NONE || m->who.site == a->to.site)) {
-            shell_note_pods(s, m, false);
+            if (!returns)
+                shell_note_pods(s, m, false);
+            else if (m->who.role == ROLE_AGENT)
+                send_to(s, m, MSG_FAILED, &paused, NULL);
             send_to(s, m, MSG_STOP, &a->u.stop, NULL);
         }
     }

@@ -225,6 +225,7 @@ struct shell {
     struct rundir run;
     struct job job;
     struct identity *identity;
+    struct kept_token *kept_tokens; /* one per site */
     struct msg_hello hello;
     /* listen_tls: NULL until the front door it stands behind is there */
     struct listener *listen_tls, *listen_unix;
@@ -546,7 +547,6 @@ void shell_report(struct shell *s, const char *status);
 /* ---- shell_audit.c ---- */
 void shell_audit_join(struct shell *s, const struct member *me);
 void shell_audit_enrolled(struct shell *s, const char *site, const char *key);
-#define STOP_OF "viaduct stop of " /* a cause that names a person */
 void shell_audit_stop(struct shell *s, const char *cause);
 
 #endif

@@ -2,6 +2,7 @@
 #include <string.h>
 
 #include "base/security/audit.h"
+#include "base/service.h"
 #include "coordinator/shell.h"
 
 void shell_audit_join(struct shell *s, const struct member *me)

@@ -4,6 +4,7 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "base/service.h"
 #include "coordinator/core_replace.h"
 #include "slurm/slurm.h"
 
@@ -72,11 +73,12 @@ static struct applicant applicant_of(const struct shell *s, const struct questio
     return a;
 }
 
-/* A Slurm job stops at each time limit, so machines wait for its next start. */
+/* A Slurm job stops at each time limit, and a service at each reboot. Machines then wait. */
 static void dismiss(const struct shell *s, struct link *link)
 {
     struct err lost = ERR_INIT; /* the peer has a deadline */
-    if (s->end_why == STOP_REQUESTED && slurm_first_site(&s->job.spec) >= 0)
+    if (s->end_why == STOP_REQUESTED &&
+        (slurm_first_site(&s->job.spec) >= 0 || service_returns(s->run.path)))
         return;
     (void)link_send(link, MSG_STOP, 0, &(struct msg_stop){.why = STOP_REQUESTED}, NULL, 0, &lost);
 }

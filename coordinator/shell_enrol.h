@@ -11,6 +11,10 @@ void shell_dismiss_applicants(struct shell *s);
 /* One piece of it, to a new machine in a recovery run. */
 void shell_send_teacher(struct shell *s, const struct member *to, const struct msg_fetch *m);
 
+/* ---- shell_kept_tokens.c ---- */
+void shell_kept_tokens_open(struct shell *s, const struct door_place *place);
+void shell_kept_tokens_free(struct shell *s); /* after the loop */
+
 /* shell_visits.c. False: the link is closed, because a copy of that agent's folder is the site. */
 bool shell_admits_visit(struct shell *s, const struct member *me, const struct msg_join *m);
 

@@ -1,5 +1,6 @@
 /* Links and messages in. A peer that breaks the protocol loses its link, with a line in the log
  * that says how. */
+#include "base/service.h"
 #include "coordinator/shell.h"
 
 #include <signal.h>

@@ -8,6 +8,7 @@
 #include <unistd.h>
 
 #include "base/security/audit.h"
+#include "base/service.h"
 #include "coordinator/shell.h"
 #include "launch/launch.h"
 
@@ -152,6 +153,8 @@ static int execute(struct caller *c, const struct msg_command *m, const char *wh
         return 0;
     case ACTION_LOGS: return start_logs(c, m, err);
     case ACTION_STOP:
+        if (s->stop_asked) /* by a signal, perhaps */
+            TRY(service_set_held(s->run.path, true, err));
         c->awaits_end = true;
         shell_stop_by(s, who);
         return 0;

@@ -7,8 +7,10 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "base/service.h"
 #include "launch/launch.h"
 #include "report/report.h"
+#include "run/managed.h"
 #include "run/script_ends.h"
 #include "run/supervisor.h"
 
@@ -86,6 +88,10 @@ static void print_resume(const struct supervisor *s, int code)
         return;
     if (s->job.spec.torchrun && !s->job.spec.checkpoint_folder) {
         fprintf(stderr, "start a new run; a resume needs checkpoint.folder in the spec\n");
+        return;
+    }
+    if (service_is_managed(s->dir.run.path) && !rundirs_diverged(s->dir_name)) {
+        managed_print_next(s->dir.run.path);
         return;
     }
     fprintf(stderr, "%s", failed && !rundirs_diverged(s->dir_name) ? "after you fix this, " : "");

@@ -8,6 +8,7 @@
 
 #include "base/routes.h"
 #include "run/joining.h"
+#include "run/successor.h"
 #include "slurm/slurm.h"
 
 #define ANSWER_MS 10000 /* once the connection is open */
@@ -172,6 +173,11 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
     /* The first run's coordinator may still have the port. */
     bool early =
         why->code == ERR_TEMPORARY || (j->second && loop_now_ms(j->loop) - j->asked_ms < FIRST_MS);
+    if (!j->opened && !j->keeps_spec && successor_find(j->q->successor, !early)) {
+        err_set(&j->err, ERR_FAILED, "another hub has taken the run over");
+        loop_stop(j->loop);
+        return;
+    }
     if (!j->opened && early && loop_now_ms(j->loop) - j->asked_ms < early_ms(j)) {
         tell_silence(j);
         timer_start(j->loop, REDIAL_MS, 0, on_redial, j);

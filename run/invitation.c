@@ -3,7 +3,7 @@
 
 #include "base/leader.h"
 #include "coordinator/coordinator.h"
-#include "run/run.h"
+#include "run/takeover.h"
 
 /* With a hub, only the folders of the sites have checkpoints. */
 static bool needs_old_dir(const struct rundir *run, const struct job_spec *spec, const char *site)
@@ -40,7 +40,7 @@ void invitation_print(const struct rundir *run, const struct job_spec *spec, uns
             "  OLD_DIR: the site's folder with its checkpoints; a new one only if it has none\n");
     struct takeover took;
     if (s->token == TOKEN_REUSABLE && takeover_read(run->path, &took, &(struct err)ERR_INIT) == 0 &&
-        took.leader)
+        took.leader && !takeover_keeps_token(run->path, s->name))
         fprintf(stderr, "  give FILE to the site's scheduler too: tokens from before the takeover "
                         "admit no new machine\n");
     if (s->nodes > 1)

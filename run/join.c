@@ -20,10 +20,12 @@
 #include "run/echo.h"
 #include "run/joined.h"
 #include "run/joining.h"
+#include "run/managed.h"
 #include "run/mpi_hosts.h"
 #include "run/mpi_world.h"
 #include "run/orphans.h"
 #include "run/script_ends.h"
+#include "run/successor.h"
 #include "slurm/slurm.h"
 
 #define AGAIN_MS 1000
@@ -78,16 +80,10 @@ static void on_signal(int signo)
     signals++;
 }
 
-/* The first process of a container ignores a signal that it does not handle. */
-static void end_by_signal(int signo)
-{
-    _exit(128 + signo);
-}
-
 void join_end_at_sigterm(const struct join_request *q)
 {
     if (q->managed)
-        sigaction(SIGTERM, &(struct sigaction){.sa_handler = end_by_signal}, NULL);
+        managed_end_at_sigterm();
 }
 
 static const char *what_others_do(const struct joining *j)
@@ -244,7 +240,7 @@ static bool is_own(void *arg, pid_t child)
 {
     const struct joining *j = arg;
     return j->agent == child || steps_is_child(j->steps, child) ||
-           uploads_is_child(&j->uploads, child);
+           uploads_is_child(&j->uploads, child) || successor_is_child(j->q->successor, child);
 }
 
 /* The coordinator tells all nodes of the site at once. */
@@ -321,6 +317,9 @@ static int supervise(struct joining *j, struct echo *echo, struct err *err)
         TRY(follow_nodes(j, err));
         tell_progress(j);
         uploads_tend(&j->uploads);
+        if (j->q->successor && !j->q->node && !is_leaving(j))
+            successor_tend(j->q->successor, j->q,
+                           agent_is(j, "accepted") && joined_silence_s(j->dir) < 0);
         drain_or_kill(j);
         int beaten = rundirs_beat(&j->run, j->node_dir, err);
         if (beaten == ERR_CONFLICT || beaten == ERR_JOB)
@@ -527,7 +526,7 @@ static int tell_end(const struct joining *j)
             may_rejoin ? command : "");
     if (agent_is(j, "stopped"))
         rundirs_print_repeated(j->dir, j->site, UINT64_MAX, stderr);
-    if (again && j->q->managed && !agent_is(j, "ending"))
+    if (again && j->q->managed && (!agent_is(j, "ending") || j->code == 75))
         return 128 + newest_signal;
     return script_failed ? err_exit_code(ERR_JOB) : 0;
 }
@@ -546,6 +545,11 @@ int joining_visit(const struct join_request *q, bool second, bool *interrupted)
     if ((q->node ? settle_beside(&j, &err) : settle_in(&j, &err)) < 0) {
         nodes_close(j.nodes);
         joining_end_steps(&j, false);
+        if (successor_is_found(q->successor)) { /* join_site begins again */
+            lease_give_back(j.node_dir);
+            rundirs_give_back(&j.run);
+            return err_exit_code(ERR_TEMPORARY);
+        }
         if (j.is_dismissed)
             fprintf(stderr, "%s\n", err.text);
         return j.is_dismissed ? 0 : err_print(q->verb, &err);

@@ -9,6 +9,7 @@
 #include "base/shm.h"
 #include "run/join_leader.h"
 #include "run/joining.h"
+#include "run/successor.h"
 
 enum { PATH_BYTES = PATH_MAX + 64, PATIENCE_MS = 600000, EARLY_MS = 3000, ANSWER_MS = 15000 };
 enum { QUIET_TRIES = 10 };
@@ -76,7 +77,7 @@ static int find_run(const struct join_request *q, const struct part part[2], boo
         if (answers(&part[0], q->address))
             return 0;
         *is_late = answers(&part[1], q->address);
-        if (*is_late)
+        if (*is_late || successor_find(q->successor, false))
             return 0;
     }
     return waits ? err_set(err, ERR_TEMPORARY, "no coordinator of this token answers at %s (%s)",

@@ -6,9 +6,11 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "base/routes.h"
 #include "report/report.h"
 #include "run/join_leader.h"
 #include "run/joining.h"
+#include "run/successor.h"
 #include "slurm/slurm.h"
 
 #define TOKEN_BYTES_MAX ((size_t)1 << 20)
@@ -98,6 +100,7 @@ static int prepare(struct second *s, const struct join_request *q, const char *d
     s->q.token = s->token;
     s->q.address = s->address;
     s->q.job = NULL;
+    s->q.successor = NULL; /* nobody takes a recovery run over */
     s->q.keys_of = q->job ? q->job : &s->first;
     for (unsigned i = 0; !q->job && i < q->override_count; i++)
         if (strncmp(q->overrides[i], "encryption", strlen("encryption")) == 0)
@@ -175,14 +178,13 @@ static int name_address(const struct join_request *q, const char *dir, char *out
     return 0;
 }
 
-int join_site(const struct join_request *given)
+static int join_runs(const struct join_request *given, const char *dir)
 {
-    char dir[PATH_MAX], address[2 * ADDRESS_LIMIT];
+    char address[2 * ADDRESS_LIMIT];
     struct join_request adapted = *given, *q = &adapted;
     struct promise followed;
     struct err err = ERR_INIT;
     bool interrupted = false, done = false, is_late = false;
-    join_default_dir(q->site, q->dir, dir, sizeof dir);
     q->address = address;
     if (name_address(given, dir, address, sizeof address, &err) < 0 ||
         follow_takeover(q, dir, &followed, &done, &err) < 0)
@@ -193,6 +195,8 @@ int join_site(const struct join_request *given)
         return join_second(q, dir);
     if (join_is_late(q, dir, &is_late, &err) < 0)
         return err_print(q->verb, &err);
+    if (successor_is_found(q->successor))
+        return err_exit_code(ERR_TEMPORARY);
     if (is_late) {
         q->token = NULL; /* the stored one counts */
         return join_second(q, dir);
@@ -203,4 +207,23 @@ int join_site(const struct join_request *given)
     if (follows && join_leader_adapt(q, dir, &followed, &err) < 0)
         return err_print(q->verb, &err);
     return follows ? join_second(q, dir) : code;
+}
+
+int join_site(const struct join_request *given)
+{
+    char dir[PATH_MAX];
+    struct join_request q = *given;
+    int code = 0;
+    join_default_dir(q.site, q.dir, dir, sizeof dir);
+    join_end_at_sigterm(&q);
+    q.successor = successor_open(q.token, q.address, dir);
+    successor_adopt(q.successor, &q);
+    /* An old hub may answer at one address, and the hub that has taken over at another. */
+    if (routes_count(given->address) > 1 && successor_find(q.successor, false))
+        successor_adopt(q.successor, &q);
+    do
+        code = join_runs(&q, dir);
+    while (successor_is_found(q.successor) && successor_adopt(q.successor, &q));
+    successor_close(q.successor);
+    return code;
 }

@@ -12,6 +12,7 @@
 #include "base/base.h"
 #include "base/heard.h"
 #include "coordinator/coordinator.h"
+#include "launch/launch.h"
 #include "report/report.h"
 #include "run/rundirs.h"
 
@@ -186,6 +187,22 @@ static void rejoin_command(const char *dir, char out[RESUME_COMMAND_BYTES])
         snprintf(out, RESUME_COMMAND_BYTES, "viaduct join --dir %s", SHELL_WORD(dir));
 }
 
+/* The note of a refusal has its cause, except from earlier releases. */
+static void print_end(const char *dir, const struct end *end, FILE *out)
+{
+    char site[JOINED_SITE_BYTES], path[PATH_BYTES], cause[TEXT_LIMIT] = "";
+    if (end->note && joined_site(dir, site)) {
+        snprintf(path, sizeof path, NOTE_FILE, dir, site, end->note);
+        last_line_of(path, cause, sizeof cause);
+    }
+    static const char head[] = "refused by the peer: ";
+    const size_t skipped = memcmp(cause, head, strlen(head)) == 0 ? strlen(head) : 0;
+    if (*cause)
+        fprintf(out, "the coordinator refused this site: %s\n", text_plain(cause + skipped));
+    else
+        fprintf(out, "%s\n", end->text);
+}
+
 int joined_print_state(const char *first, bool json, FILE *out, struct err *err)
 {
     char command[RESUME_COMMAND_BYTES], second[PATH_MAX];
@@ -201,10 +218,10 @@ int joined_print_state(const char *first, bool json, FILE *out, struct err *err)
     fprintf(out, "%s: ", state);
     if (strcmp(state, "unreachable") == 0)
         joined_print_silence(dir, out);
+    else if (is_over)
+        print_end(dir, end, out);
     else
-        fprintf(
-            out, "%s\n",
-            is_over ? end->text : "this site waits for the coordinator, or for its other nodes");
+        fprintf(out, "this site waits for the coordinator, or for its other nodes\n");
     if (may_rejoin)
         fprintf(out, "%s: %s\n", end->way_back, command);
     struct heard h = {0}; /* a site that was killed has not lost the coordinator */

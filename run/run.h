@@ -37,6 +37,8 @@ struct run_request {
     unsigned override_count;
     const char *dir, *site, *worker;
     bool resume;
+    bool managed;     /* a service manager repeats this command */
+    unsigned attempt; /* 0: not given */
     const char *from; /* a checkpoint */
     const char *once; /* of a batch script, which uses `from` at its first start only */
     /* the run has another supervisor, and this machine joins it as `site` */
@@ -92,7 +94,8 @@ struct join_request {
     /* command line, kept for the line that comes again */
     int argc;
     char **argv;
-    const struct job *keys_of; /* not NULL: without `job`, its section `encryption` counts */
+    struct successor *successor; /* of a reusable token, or NULL */
+    const struct job *keys_of;   /* not NULL: without `job`, its section `encryption` counts */
 };
 #define JOINED_SITE_BYTES 80
 struct join_known {
@@ -116,6 +119,7 @@ struct takeover_request {
     const char *site_dir;            /* of `viaduct join` */
     const char *dir;                 /* of the new hub; NULL: SITE_DIR/hub */
     const char *door, *door_address; /* as in the spec; NULL: not given */
+    const char *tokens;              /* files, with commas between them; or NULL */
     bool alone;
     const char *const *overrides;
     unsigned override_count;

@@ -9,12 +9,14 @@
 
 #include "base/security/patterns.h"
 #include "base/security/crypt.h"
+#include "base/service.h"
 #include "coordinator/coordinator.h"
 #include "device/device.h"
 #include "export/export.h"
 #include "launch/launch.h"
 #include "run/audit_entries.h"
 #include "run/join.h"
+#include "run/managed.h"
 #include "run/mpi_world.h"
 #include "run/origin.h"
 #include "run/orphans.h"
@@ -233,10 +235,15 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
 {
     snprintf(s->fallback_dir, sizeof s->fallback_dir, "runs/%s", s->job.spec.name);
     const char *dir = s->dir_name = q->dir ? q->dir : s->fallback_dir;
-    bool completed = false, again = q->once && origin_is_used(dir, q->once),
-         resume = q->resume || again;
+    const bool again =
+        q->managed ? !s->recovery && managed_has_run(dir) : q->once && origin_is_used(dir, q->once);
+    bool completed = false, resume = q->resume || again;
     const char *from = again ? NULL : q->from;
-    *code = -1;
+    *code = managed_stays_ended(dir, q);
+    if (*code >= 0)
+        return 0;
+    if (q->managed && slurm_first_site(&s->job.spec) >= 0)
+        return err_set(err, ERR_USAGE, "--managed is not for `via: slurm`; use `viaduct submit`");
     if (resume)
         job_keep_servers(&s->job, dir);
     /* else the supervisor of an MPI world, which has used --site */
@@ -259,6 +266,8 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
     TRY(recovery_check_idle(dir, err));
     if (resume)
         TRY(takeover_fence(dir, &s->job.spec, err));
+    if (resume && q->managed)
+        TRY(takeover_fence_service(dir, &s->job.spec, err));
     s->job.goes_back = resume && from;
     TRY(run_check_file_limits("run", &s->job.spec, NULL, err));
     TRY(rundirs_open_from(&s->dir, dir, &s->job, resume, from, err));
@@ -268,7 +277,10 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
         TRY(origin_mark_used(dir, q->once, err));
     if (s->recovery)
         TRY(recovery_record(s->recovery, err));
-    /* the lock may have been waited for while another `run` completed it */
+    /* the lock may have been waited for while another `run` ended it */
+    *code = managed_stays_ended(dir, q);
+    if (*code >= 0)
+        return 0;
     if (resume && !from)
         TRY(rundirs_completed(dir, &s->job, &completed, err));
     if (completed)
@@ -297,6 +309,8 @@ static int supervise(struct supervisor *s, const struct run_request *q, int *cod
         TRY(crypt_check_memory(err));
     show_plan(s);
     recovery_link(s->dir.run.path);
+    const bool was_held = service_is_held(s->dir.run.path);
+    TRY(managed_begin(s->dir.run.path, q, err));
     TRY(supervisor_start(s, q->external_gang, err));
     loop_run(s->loop);
     live_close(s->live);
@@ -317,6 +331,11 @@ static int supervise(struct supervisor *s, const struct run_request *q, int *cod
     if (refused)
         fprintf(stderr, "viaduct run: the resume was refused; the run is as it was before, with "
                         "its earlier spec. Repeat your command when you have corrected it\n");
+    /* The report does not show a refused resume, or an error after the script's loop. */
+    if ((refused && was_held) || (q->managed && *code == err_exit_code(ERR_JOB)))
+        (void)service_set_held(s->dir.run.path, true, &(struct err)ERR_INIT);
+    if (q->managed)
+        *code = managed_exit_code(s->dir.run.path, *code);
     return 0;
 }
 
@@ -333,13 +352,16 @@ static int run_one(struct supervisor *s, const struct run_request *q)
 {
     struct err err = ERR_INIT;
     int code = 0;
+    if (q->managed)
+        managed_end_at_sigterm();
     if (supervise(s, q, &code, &err) < 0)
         code = err_print("run", &err);
     uploads_close(&s->uploads);
     if (s->dir.undo.is_kept && !s->loop) /* no process has started */
         (void)resume_settle(&s->dir.undo, s->dir.run.path, &s->job.spec, code != 0);
+    const bool pods_wait = q->managed && s->loop && managed_is_paused(s->dir.run.path);
     for (unsigned i = 0; i < SITES_MAX; i++) /* a start that took over has a Job of that name */
-        kubernetes_close(s->pods[i], s->lost.code != ERR_CONFLICT);
+        kubernetes_close(s->pods[i], s->lost.code != ERR_CONFLICT && !pods_wait);
     if (s->opened && !s->lost.code)
         recovery_link(s->dir.run.path);
     if (s->opened)
@@ -370,8 +392,11 @@ static int run_second(const char *dir, struct job *job, const struct run_request
     s->recovery = &r;
     s->follows_run = first != NULL;
     int code = recovery_prepare(&r, dir, &s->job, &err) < 0 ? err_print("run", &err) : 0;
-    const struct run_request q = {
-        .dir = r.dir, .resume = r.resume, .external_gang = first ? first->external_gang : NULL};
+    const struct run_request q = {.dir = r.dir,
+                                  .resume = r.resume,
+                                  .managed = first && first->managed,
+                                  .attempt = first ? first->attempt : 0,
+                                  .external_gang = first ? first->external_gang : NULL};
     if (code == 0) {
         fprintf(stderr, "viaduct run: the training is complete; its recovery run is in %s\n",
                 r.dir);
@@ -392,7 +417,7 @@ int run_start(const struct run_request *q)
 {
     struct err err = ERR_INIT;
     struct mpi_environment world = mpi_environment_read();
-    if (join_check_run(q, &err) < 0)
+    if (managed_check(q, world.ranks > 0, &err) < 0 || join_check_run(q, &err) < 0)
         return world.rank == 0 ? err_print("run", &err) : err_exit_code(err.code);
     if (world.ranks)
         return mpi_world_run(world, q);

@@ -295,12 +295,13 @@ static int prepare_run(struct taking *t, bool lives, bool again, struct err *err
                        "the coordinator of this run still answers, so there is nothing to take "
                        "over. To move it, end it first with `viaduct stop`");
     TRY(is_followed || lives ? keep_spec(t, err) : store_spec(t, err));
-    if (lives)
-        return 0;
     if (!again) {
         TRY(choose_terms(t, err));
         TRY(inherit_revocations(t, err));
     }
+    TRY(takeover_keep_tokens(t->q->tokens, t->run, t->site_dir.job, &t->hub.spec, err));
+    if (lives)
+        return 0;
     if (t->q->alone)
         TRY(go_alone(t, err));
     TRY(leader_write_made(t->site_dir.path, t->terms.leader, err));
@@ -426,8 +427,9 @@ static int change_over(struct taking *t, struct err *err)
     bool changed = false;
     TRY(join_find_site(&t->hub.spec, site_name(t), &own, err));
     enrol_address(&t->hub.spec, t->site_dir.job, t->address);
-    TRY(enrol_make_token(t->run, t->site_dir.job, &t->hub.spec, own,
-                         t->followed.leader < t->terms.leader, t->token, err));
+    const bool another =
+        t->followed.leader < t->terms.leader && !takeover_keeps_token(t->run, site_name(t));
+    TRY(enrol_make_token(t->run, t->site_dir.job, &t->hub.spec, own, another, t->token, err));
     const struct join_request q = join_of(t, t->token);
     TRY(join_leader_change(&q, t->site_dir.path, &changed, err));
     TRY(promise_read(t->site_dir.path, &t->followed, err));

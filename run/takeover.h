@@ -20,7 +20,15 @@ struct job_spec;
 int takeover_fence(const char *dir, const struct job_spec *spec, struct err *err);
 /* Its check of the host, for a folder that gets its job's ID from a checkpoint only later. */
 int takeover_fence_host(const char *job, const struct job_spec *spec, struct err *err);
+/* Asks at the run's own addresses for a hub that has kept one of its tokens. ERR_CONFLICT: there is
+ * one, and the service stays ended from now on. */
+int takeover_fence_service(const char *dir, const struct job_spec *spec, struct err *err);
 /* The highest that export.registry knows, or 0. */
 uint32_t takeover_registered_leader(const struct job_spec *spec, const char *job);
+
+/* Stores reusable tokens in the folder of a new hub. files: with commas between them, or NULL. */
+int takeover_keep_tokens(const char *files, const char *run_dir, const char *job,
+                         const struct job_spec *spec, struct err *err);
+bool takeover_keeps_token(const char *run_dir, const char *site);
 
 #endif

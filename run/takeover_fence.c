@@ -1,9 +1,11 @@
-/* What an old coordinator can learn of a takeover before it starts: from its host, and from the
- * registry. A registry that is out of reach must not prevent a start. */
+/* What an old coordinator can learn of a takeover before it starts: from its host, from the
+ * registry, and from the new hub. A registry that is out of reach must not prevent a start. */
 #include "base/base.h"
 #include "base/leader.h"
+#include "base/service.h"
 #include "base/shm.h"
 #include "export/export.h"
+#include "run/successor.h"
 #include "run/takeover.h"
 
 uint32_t takeover_registered_leader(const struct job_spec *spec, const char *job)
@@ -63,4 +65,21 @@ int takeover_fence(const char *dir, const struct job_spec *spec, struct err *err
         return 0;
     TRY(takeover_fence_host(run.job, spec, err));
     return spec->registry ? claim_registry(dir, spec, err) : 0;
+}
+
+int takeover_fence_service(const char *dir, const struct job_spec *spec, struct err *err)
+{
+    char token[PATH_MAX];
+    bool is_taken = false;
+    for (unsigned i = 0; spec->own_loop && i < spec->site_count && !is_taken; i++) {
+        snprintf(token, sizeof token, "%s/state/tokens/%s.token", dir, spec->sites[i].name);
+        struct successor *s = successor_open(token, NULL, NULL);
+        is_taken = successor_find(s, true);
+        successor_close(s);
+    }
+    if (!is_taken)
+        return 0;
+    TRY(service_set_held(dir, true, err));
+    return err_set(err, ERR_CONFLICT,
+                   "another hub has taken this run over; remove this service, and use that hub");
 }

@@ -23,12 +23,13 @@ LATER += $(patsubst %,tests/e2e/test_%.py,copies from gpu_safety long_history lo
 # CI has Slurm, mpirun, `viaduct join` and the commands in their usual forms. These are rarer forms.
 LATER += $(patsubst %,tests/e2e/%.sh,cluster_and_cloud nodes schema signals silence) \
     $(patsubst %,tests/e2e/test_%.py,doctor early_join init_hub mpi_hosts operator ordinary_hosts \
-    slurm_answers) $(patsubst %,tests/cloud/test_%.py,joined_nodes kubernetes_site)
+    slurm_answers) $(patsubst %,tests/cloud/test_%.py,hub_service joined_nodes kubernetes_site)
 # Single features of own loops. CI has most of their decisions as units, and draws mixtures of them.
 LATER += $(patsubst %,tests/loop/test_%.py,adopted_end balance between_seals changed_runs dealing \
     drill endings export_trial faulty_sites fetcher following following_% forgotten frozen_copies \
-    hf_adapters large_sites link merges missed_drains outer_auto own_adapter own_launchers \
-    own_origin own_restore own_stores own_weights phases plan_model records rehearse replacements \
+    hf_adapters large_sites link managed_runs merges missed_drains outer_auto own_adapter \
+    own_launchers own_origin own_restore own_stores own_weights phases plan_model records \
+    rehearse replacements \
     replay_donors residency residency_hf same schedules schedules_frameworks scratch seal_pace \
     second_run shrink_% site site_only state_meshes streams streams_in_runs sums thawing times)
 LATER += $(patsubst %,tests/simgpu/test_%.py,adapter_% exchanges merge_runs own_runs \

@@ -7,7 +7,6 @@
 #include "base/base.h"
 #include "base/text_file.h"
 
-#define FILE_BYTES_MAX ((size_t)1 << 20)
 #define DASHES "-----"
 enum { FIRST_LINE_WORDS = 5, PEM_COLUMNS = 64, DASH_COUNT = sizeof DASHES - 1 };
 
@@ -102,7 +101,7 @@ static int read_part(const char *path, bool second, void **text, size_t *size, s
     size_t saved_size = 0;
     if (stat(path, &st) == 0 && S_ISFIFO(st.st_mode))
         return err_set(err, ERR_USAGE, "%s is a pipe; save the token in a file", path);
-    TRY(fs_read_file(&fs_real, path, FILE_BYTES_MAX, &saved, &saved_size, err));
+    TRY(fs_read_file(&fs_real, path, TOKEN_FILE_BYTES_MAX, &saved, &saved_size, err));
     text_file_decode(&saved, &saved_size);
     /* A store for secrets may print it as a JSON string. */
     for (char *at = saved; (at = strchr(at, '\\')); at++)

@@ -4,6 +4,7 @@
 
 #include "base/err.h"
 
+#define TOKEN_FILE_BYTES_MAX ((size_t)1 << 20)
 #define TOKEN_WORD "viaduct-token-1"
 
 /* The token in `text`, with the lines that it was written with; "" if there is none. From malloc.

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import harness
 import pytest
-from cloud import pod_rig
+from cloud import pod_rig, service_rig
 from cloud.pod_rig import PATIENCE_S
 
 sys.path.append(str(harness.ROOT / "tests/loop"))
@@ -263,6 +263,24 @@ def test_an_old_hub_leaves_pods_that_have_changed_over(workspace, kubectl, monke
     job.check_result()
     kubectl(*job.printed_kubectl("delete"))
     assert not kubectl.objects("changed")
+
+
+@pytest.mark.usefixtures("forked")
+def test_a_service_keeps_its_pods_over_a_reboot(workspace, kubectl, monkeypatch):
+    kubectl("create", "--dry-run=server", "--validate=strict", "-f", service_rig.OBJECTS)
+    job = HubWithPod(workspace, kubectl, "service", monkeypatch)
+    words = service_rig.Kubernetes().words(job.spec, job.dir)
+    run = job.start(*words)
+    job.release(4)
+    job.at(8, "cloud")
+    run.terminate()
+    job.ends(run, code=143)
+    assert kubectl.objects("service") == job.objects
+    job.release(8)
+    job.ends(job.start(*words))
+    job.ends(job.pod)
+    job.check_result()
+    assert not kubectl.objects("service")
 
 
 @pytest.mark.full

@@ -55,6 +55,8 @@ def test_one_machine_at_a_time_until_the_revocation(workspace: Path) -> None:
     run.call("revoke", "--key", key)
     for process in first, second, run.start_join("edge", "third"):
         ends_as_revoked(process)
+    status = harness.viaduct("status", workspace / "second").stdout
+    assert "revoked" in status and "rejoin" not in status, status
     first = run.join("edge", "first")
     run.call("stop")
     assert code_of(first) == 0

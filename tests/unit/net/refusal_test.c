@@ -177,6 +177,9 @@ static void a_token_and_a_coordinator_speak_to_nobody_else(void **state)
     struct msg_hello token = hello_of(ROLE_JOIN, "job-a"), other = hello_of(ROLE_WORKER, "job-a");
     uint8_t f[1024];
     size_t n = raw_frame(f, MSG_HELLO, &token, 0, "");
+    listen_as(b, false, NULL, ROLE_JOIN, "job-a"); /* not for a kept token */
+    expect_end(b, false, f, n, ERR_DENIED, "only works with the coordinator");
+    listener_close(b->listener);
     listen_as(b, false, NULL, ROLE_PS, "job-a");
     expect_end(b, false, f, n, ERR_DENIED, "only works with the coordinator");
     listener_close(b->listener);

@@ -1,0 +1,23 @@
+/* Finds the hub that has taken a run over and has kept a reusable token. The search goes only to
+ * the addresses that the token already uses. All functions accept NULL, and then find nothing. */
+#ifndef VIADUCT_RUN_SUCCESSOR_H
+#define VIADUCT_RUN_SUCCESSOR_H
+
+#include "run/run.h"
+
+/* NULL unless that is a reusable token. address NULL: the token's. dir: the site's folder, which
+ * gets the new token; NULL: nothing is stored. */
+struct successor *successor_open(const char *token_file, const char *address, const char *dir);
+void successor_close(struct successor *s);
+/* Asks for a later hub than the one in use, and blocks meanwhile. It skips the question for some
+ * seconds after the last one, unless is_last says that the caller will not ask again. */
+bool successor_find(struct successor *s, bool is_last);
+/* Puts the token and the address of the hub that was found into q. False: there is no later one. */
+bool successor_adopt(struct successor *s, struct join_request *q);
+/* Whether successor_find has found a hub since then. */
+bool successor_is_found(const struct successor *s);
+/* Does the same for a site that runs, in a child process, which also changes the folder over. */
+void successor_tend(struct successor *s, const struct join_request *q, bool has_coordinator);
+bool successor_is_child(const struct successor *s, pid_t pid);
+
+#endif
