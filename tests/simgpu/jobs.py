@@ -33,7 +33,7 @@ def network():
 
 def parallel(model, make_mesh):
     if OPTIONS["kind"] == "ddp":
-        return nn.parallel.DistributedDataParallel(model)
+        return nn.parallel.DistributedDataParallel(model, bucket_cap_mb=OPTIONS.get("bucket_mb"))
     if OPTIONS["kind"] == "fsdp":
         dtype = torch.bfloat16 if OPTIONS.get("bf16") else None
         policy, mesh = MixedPrecisionPolicy(dtype, torch.float32), make_mesh()

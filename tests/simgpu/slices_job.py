@@ -52,6 +52,18 @@ def the_host_does_not_wait_for_a_local_sum():
     assert torch.stack([one, two, three])[:, 0].tolist() == [13, 13, 48]
 
 
+def the_last_bucket_of_a_local_step_is_compared():
+    buckets, group = torch.full((3, 8), float(rank), device=device), dist.new_group()
+    with simgpu.counted() as counts:
+        for future in [group.average_bucket(each, at == 2) for at, each in enumerate(buckets)]:
+            future.wait()
+    assert not counts["waits"] and not counts["kernels"]
+    assert buckets.tolist() == [[1 if rank < 3 else 3] * 8] * 3
+    if rank < 3:
+        with pytest.raises(RuntimeError, match="do not match"), marks.treated(marks.INSIDE):
+            (group.average_bucket(buckets[0], True) if rank else group.allreduce(buckets[0])).wait()
+
+
 def ring(group):
     """All send first, which needs a batch. Returns how often NCCL was called."""
     grid = torch.arange(6.0).view(2, 3)
@@ -99,8 +111,8 @@ OBSERVERS.append(marks.Marks())
 rank = dist.get_rank()
 here = 3 if rank < 3 else 1
 for case in (each_rank_brings_its_slice_to_the_host, a_site_of_cpus_gets_the_same_bits,
-             the_host_does_not_wait_for_a_local_sum, neighbours_use_nccl,
-             neighbours_check_their_calls):
+             the_host_does_not_wait_for_a_local_sum, the_last_bucket_of_a_local_step_is_compared,
+             neighbours_use_nccl, neighbours_check_their_calls):
     print(case.__name__, flush=True)
     case()
 dist.barrier()

@@ -57,7 +57,7 @@ def test_a_kill_and_the_fallback_change_no_bit(run):
 
 @pytest.mark.parametrize(("kind", "ranks"), [("ddp", (2, 1)), ("fsdp", (2, 2))])
 def test_a_local_step_stays_on_the_gpus(run, kind, ranks):
-    found = run("gpus", ranks, LOCAL, kind=kind)
+    found = run("gpus", ranks, LOCAL, kind=kind, bucket_mb=0.001)
     runs.assert_close(found, run("cpus", ranks, LOCAL, kind=kind, cpu="ab"))
     for result in found.values():
         assert result["copied"][4] == {"pinned": 0, "pageable": 0}

@@ -48,7 +48,7 @@ class _Hook:
     It has no reference to its DDP, which the reducer would keep alive.
     """
 
-    def __init__(self, models: Models, model: Model, group: dist.ProcessGroup) -> None:
+    def __init__(self, models: Models, model: Model, group: Any) -> None:
         self._models, self.model, self._group = models, model, group
         self.of_program: tuple[Function, Any] | None = None
         self.used_map: torch.Tensor | None = None
@@ -59,6 +59,11 @@ class _Hook:
         found: list[bool] = []
         if gradients.is_sparse:     # they cross as they are
             return hook(state, bucket)
+        if self._models.local and not self.of_program and gradients.is_floating_point():
+            mean = self._group.average_bucket(gradients, bucket.is_last())
+            if mean is not None:
+                self._models.treatment(self.model, ())      # counts the sum for the round
+                return mean.then(lambda done: done.value()[0])
 
         def choose(ranks: Sequence[int], tensor: torch.Tensor) -> Treatment | None:
             if (found or tensor.numel() != gradients.numel() or not tensor.is_floating_point()

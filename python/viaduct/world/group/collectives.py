@@ -71,6 +71,12 @@ class Collectives:
         asked = (observer.treat(self._members.ranks, tensors[0]) for observer in OBSERVERS)
         return next(filter(None, asked), None) if len(tensors) == 1 else None
 
+    def average_bucket(self, bucket: torch.Tensor, is_last: bool, limit_s: float) -> Any:
+        mean = self._sums.average_bucket(bucket, is_last, limit_s)
+        if mean is not None:
+            self._treatment([bucket])       # observers count the sums, as at a site of CPUs
+        return mean
+
     def all_reduce(self, given: Tensors, op: Any, limit_s: float) -> Work:
         members, tensors = self._members, [plain(each) for each in given]
         treatment = self._treatment(given)

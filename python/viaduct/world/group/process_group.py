@@ -167,6 +167,11 @@ class SitesGroup(dist.ProcessGroup):
         return together([self._all.all_reduce([each for each in tensors if each.dtype == dtype],
                                               _op(opts), self._limit_s(opts)) for dtype in kinds])
 
+    def average_bucket(self, bucket: Tensor, is_last: bool) -> Any:
+        """Serves DDP in a local step, as SiteSums.average_bucket describes."""
+        self._is_fresh = False
+        return self._all.average_bucket(bucket, is_last, self._limit_s())
+
     @_call("reduce")
     def reduce(self, tensors: Tensors, opts: Options = None, op: Any = None, root: int = 0) -> Work:
         tensor, root = _one(tensors), self._root(opts, root)

@@ -4,7 +4,7 @@ from __future__ import annotations
 import queue
 from collections.abc import Sequence
 from contextlib import nullcontext
-from typing import Callable, Protocol
+from typing import Any, Callable, Protocol
 
 import torch
 import torch.distributed as dist
@@ -16,9 +16,20 @@ from .nccl import Nccl
 from .parcels import as_bytes
 from .reductions import Reduction
 from .sections import Section
-from .tensors import Queued, flat, is_flat, kept_for_stream, on_host, on_stream, write
+from .tensors import (
+    Queued,
+    behind,
+    flat,
+    is_flat,
+    kept_for_stream,
+    on_host,
+    on_stream,
+    refuse_capture,
+    write,
+)
 from .work import Work
 
+LOCAL_SUM = "the sum inside this site"
 Widths = Callable[[Section], Sequence[int]]
 
 
@@ -54,6 +65,36 @@ class SiteSums:
             earlier.settle()
         return True
 
+    def average_bucket(self, bucket: torch.Tensor, is_last: bool, limit_s: float) -> Any:
+        """Returns the future of the site's mean of a bucket of DDP, or None without NCCL.
+
+        DDP has checked that its buckets are alike, and its backward pass ends only with the last.
+        So the members compare only that call, and the others cost little more than NCCL's.
+        """
+        call = Call(f"all_reduce of DDP's buckets inside the site, the last of {bucket.numel()} x "
+                    f"{bucket.dtype}", [bucket], [bucket], crosses=False)
+        if not self._prepare_nccl(call):
+            return None
+        refuse_capture(bucket.device)
+        is_alone = len(self._members.here) == 1
+        natives = [] if is_alone else [self._nccl.all_reduce(bucket, dist.ReduceOp.AVG)]
+        if natives and not is_last:
+            self._nccl.guard(LOCAL_SUM, natives[0], limit_s)
+            return natives[0].get_future()
+        work = Work([bucket])
+        with nullcontext() if is_alone else behind(natives, bucket.device, "site sums"):
+            work.kernels.append(Queued(bucket.device))
+        if natives:     # NCCL's work would keep the bucket alive when DDP makes new ones
+            self._nccl.guard(LOCAL_SUM, work.kernels[0], limit_s)
+        if not is_last:
+            work.finish()
+            return work.get_future()
+        return self._compare(call, work, limit_s).get_future()
+
+    def _compare(self, call: Call, work: Work, limit_s: float) -> Work:
+        """Ends the work once all members here have made the call, whatever their GPUs do."""
+        return self._calls.start(Call(call.name, crosses=False), work, limit_s, lambda turn: None)
+
     def start_local(self, call: Call, work: Work, how: Reduction, factor: float,
                     limit_s: float) -> Work:
         """Starts an all_reduce that stays inside the site, and multiplies its result.
@@ -79,8 +120,8 @@ class SiteSums:
             queued = self._newest_local = Queued(row.device)
         work.kernels.append(queued)
         if not is_alone:
-            self._nccl.guard("the sum inside this site", queued, limit_s)
-        return self._calls.start(Call(call.name, crosses=False), work, limit_s, lambda turn: None)
+            self._nccl.guard(LOCAL_SUM, queued, limit_s)
+        return self._compare(call, work, limit_s)
 
     def start(self, call: Call, work: Work, how: Reduction, limit_s: float,
               parts: Sequence[Section], widths: Widths, job: Callable[[Turn, Summed], None],
