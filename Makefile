@@ -79,6 +79,7 @@ CFLAGS_FILE_engine/int8_float := -O3 -fno-math-errno -Wno-psabi
 CFLAGS_FILE_optim/optim := -O3 -fno-math-errno
 # Sums and the memory limit they are held against: plain loops that should not wait for anything but memory. Addition by addition, so the same bits.
 CFLAGS_FILE_base/lanes := -O3
+CFLAGS_FILE_client/post_rows := -O3
 CFLAGS_FILE_ps/sums := -O3
 CFLAGS_FILE_base/encoding := -O3 -fno-math-errno
 CFLAGS_FILE_cli/bench_allreduce := -O3

@@ -1,4 +1,5 @@
 /* The boxes are address space only: a page takes memory when it is first written. */
+#include "base/cold.h"
 #include "client/boxes.h"
 
 #include <errno.h>
@@ -242,7 +243,7 @@ bool boxes_store(struct boxes *b, uint32_t first, uint32_t count, const uint8_t 
     }
     while (sparse_next(&reader, &block)) {
         const struct block_desc *d = &b->layout->blocks[first + block.block];
-        memcpy(b->in + (d->offset - b->first_offset), block.data, block.bytes);
+        cold_copy(b->in + (d->offset - b->first_offset), block.data, block.bytes);
         b->in_used[first + block.block - b->first_block] = block.elems;
     }
     return true;

@@ -18,12 +18,15 @@ void mailbox_put(struct mailbox *b, struct mail_item *item)
     b->last[i] = item;
 }
 
-struct mail_item *mailbox_take(struct mailbox *b, int sender, const struct mail_key *key)
+struct mail_item *mailbox_find(struct mailbox *b, int sender, const struct mail_key *key,
+                               bool takes)
 {
     unsigned i = mailbox_bucket(key);
     for (struct mail_item *item = b->first[i], *before = NULL; item; item = item->next) {
         if ((sender < 0 || item->rank == sender) && item->key.size == key->size &&
             memcmp(item->key.bytes, key->bytes, key->size) == 0) {
+            if (!takes)
+                return item;
             *(before ? &before->next : &b->first[i]) = item->next;
             if (b->last[i] == item)
                 b->last[i] = before;
@@ -40,6 +43,6 @@ void mailbox_clear(struct mailbox *b)
         while (b->first[i]) {
             struct mail_item *item = b->first[i];
             b->first[i] = item->next;
-            free(item);
+            mail_item_free(item);
         }
 }

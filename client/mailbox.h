@@ -13,7 +13,8 @@ struct mailbox { /* begins as zeros */
 unsigned mailbox_bucket(const struct mail_key *key);
 void mailbox_put(struct mailbox *b, struct mail_item *item);
 /* The oldest one, or NULL. sender -1: anyone. */
-struct mail_item *mailbox_take(struct mailbox *b, int sender, const struct mail_key *key);
+struct mail_item *mailbox_find(struct mailbox *b, int sender, const struct mail_key *key,
+                               bool takes);
 void mailbox_clear(struct mailbox *b);
 
 #endif

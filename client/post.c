@@ -5,6 +5,7 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "base/cold.h"
 #include "client/membership.h"
 #include "client/post_private.h"
 
@@ -95,7 +96,7 @@ static void destroy(struct viaduct_post *p)
 {
     for (unsigned i = 0; i < p->line_count; i++)
         for (struct mail_item *item; (item = spool_pop(&p->line[i].spool, UINT64_MAX));)
-            free(item);
+            mail_item_free(item);
     mailbox_clear(&p->mailbox);
     identity_free(p->identity);
     for (unsigned i = 0; i < POST_BELLS; i++)
@@ -146,7 +147,7 @@ int viaduct_post_connect(struct viaduct_post *p, uint32_t wait_ms)
 static void enqueue(struct viaduct_post *p, struct post_line *line, struct mail_item *item)
 {
     if (!item || (line && !spool_add(&line->spool, item))) {
-        free(item);
+        mail_item_free(item);
         fail(p, ERR_NO_MEMORY, "no memory for a message");
     } else if (line) {
         item->cost_bytes = (uint32_t)mail_cost(item->size - 2u * item->to_count, item->to_count);
@@ -163,7 +164,7 @@ static void tell_lines(struct viaduct_post *p, uint64_t lines, enum mail_kind ki
     const struct msg_mail m = {.kind = (uint8_t)kind, .rank = (uint16_t)rank};
     for (unsigned i = 0; i < p->line_count; i++)
         if (lines >> i & 1)
-            enqueue(p, &p->line[i], mail_item_new(&m, NULL, 0));
+            enqueue(p, &p->line[i], mail_item_new(&m, 0));
 }
 
 static bool has_room(const struct viaduct_post *p, const struct post_line *line)
@@ -183,10 +184,10 @@ int viaduct_post_send(struct viaduct_post *p, int32_t line, const void *to, uint
                                .key = key_of(key, key_size),
                                .to_count = over ? (uint16_t)to_count : 0};
     size_t list_bytes = 2 * (size_t)m.to_count;
-    struct mail_item *item = mail_item_new(&m, NULL, list_bytes + size);
+    struct mail_item *item = mail_item_new(&m, list_bytes + size);
     if (item) {
         memcpy(item->payload, to, list_bytes);
-        memcpy(item->payload + list_bytes, body, size);
+        cold_copy(item->payload + list_bytes, body, size);
     }
     pthread_mutex_lock(&p->lock);
     while (!has_room(p, over) && await(p, &p->changed, &deadline))
@@ -195,7 +196,7 @@ int viaduct_post_send(struct viaduct_post *p, int32_t line, const void *to, uint
     if (goes)
         enqueue(p, over, item);
     else
-        free(item);
+        mail_item_free(item);
     return unlock_with(p, goes);
 }
 
@@ -213,16 +214,15 @@ static bool has_ended(struct viaduct_post *p, int rank)
     return (s->ended & lines) == lines;
 }
 
-int viaduct_post_take(struct viaduct_post *p, int32_t sender, const void *key, uint32_t key_size,
-                      struct viaduct_post_taken *out, uint32_t wait_ms)
+int post_find(struct viaduct_post *p, int32_t sender, const struct mail_key *key, bool takes,
+              struct viaduct_post_taken *out, uint32_t wait_ms)
 {
     struct timespec deadline = deadline_after(wait_ms);
-    const struct mail_key wanted = key_of(key, key_size);
-    pthread_cond_t *bell = &p->bell[mailbox_bucket(&wanted) % POST_BELLS];
+    pthread_cond_t *bell = &p->bell[mailbox_bucket(key) % POST_BELLS];
     int result = VIADUCT_POST_AGAIN;
     pthread_mutex_lock(&p->lock);
     do {
-        struct mail_item *item = mailbox_take(&p->mailbox, sender, &wanted);
+        struct mail_item *item = mailbox_find(&p->mailbox, sender, key, takes);
         int suspect = sender < 0 ? p->first_dead : sender;
         if (item) {
             *out = (struct viaduct_post_taken){item, item->payload, item->size, item->rank};
@@ -238,9 +238,16 @@ int viaduct_post_take(struct viaduct_post *p, int32_t sender, const void *key, u
     return result;
 }
 
+int viaduct_post_take(struct viaduct_post *p, int32_t sender, const void *key, uint32_t key_size,
+                      struct viaduct_post_taken *out, uint32_t wait_ms)
+{
+    const struct mail_key wanted = key_of(key, key_size);
+    return post_find(p, sender, &wanted, true, out, wait_ms);
+}
+
 void viaduct_post_release(void *item)
 {
-    free(item);
+    mail_item_free(item);
 }
 
 /* ---- the end ---- */

@@ -41,6 +41,21 @@ struct viaduct_post_taken {
     uint32_t size, sender;
 };
 
+/* Bytes of any size, as the messages KEY/0, KEY/1, ... One that is not full is the last. */
+struct viaduct_post_row {
+    const void *key;
+    uint32_t key_size;
+    uint8_t *data;
+    uint64_t size, done; /* after VIADUCT_POST_AGAIN, the next call goes on at `done` */
+};
+#define VIADUCT_POST_TURN_PIECES 16 /* sent in one call, so that other receivers get their turn */
+
+enum viaduct_post_use {
+    VIADUCT_POST_MEASURE, /* the messages stay */
+    VIADUCT_POST_COPY,
+    VIADUCT_POST_ADD_FP32,
+};
+
 VIADUCT_API int viaduct_post_open(const struct viaduct_post_config *config,
                                   struct viaduct_post **out, struct viaduct_error *error);
 /* Done when all servers have answered. */
@@ -54,6 +69,14 @@ VIADUCT_API int viaduct_post_take(struct viaduct_post *p, int32_t sender, const 
                                   uint32_t key_size, struct viaduct_post_taken *out,
                                   uint32_t wait_ms);
 VIADUCT_API void viaduct_post_release(void *item);
+/* The messages take these lines in turn. */
+VIADUCT_API int viaduct_post_send_row(struct viaduct_post *p, const int8_t *lines,
+                                      uint32_t line_count, const void *to, uint32_t to_count,
+                                      struct viaduct_post_row *row, uint32_t wait_ms);
+/* In the end, `done` is what the sender has sent. Messages that reach beyond `size` are dropped. */
+VIADUCT_API int viaduct_post_take_row(struct viaduct_post *p, int32_t sender,
+                                      enum viaduct_post_use use, struct viaduct_post_row *row,
+                                      uint32_t wait_ms);
 /* Returns the line that failed, or -1. */
 VIADUCT_API int viaduct_post_loss(struct viaduct_post *p, struct viaduct_error *error);
 /* Done when the servers hold all that was sent, or cannot get it. */

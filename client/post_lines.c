@@ -9,6 +9,7 @@
 
 #define FULL_BYTES ((size_t)64 << 10)
 #define TURN_BYTES ((size_t)1 << 20) /* for one line, before urgent ones get their turn again */
+#define ACKNOWLEDGE_MS 10 /* at the latest, since the sender may lack credit until then */
 #define REDIAL_MS 200
 #define FIRST_DIAL_MS 20000
 
@@ -67,7 +68,7 @@ static void send_more(void *arg, struct link *link)
         if (!news)
             return;
         struct bytes payload = {item ? item->payload : NULL, item ? item->size : 0};
-        if (link_send(link, MSG_MAIL, 0, &m, &payload, 1, &err) < 0)
+        if (link_send_from(link, MSG_MAIL, &m, payload, item ? item->buffer : NULL, &err) < 0)
             lose(line, &err);
         moved += mail_cost(payload.size, 0);
     }
@@ -95,6 +96,17 @@ void post_kick(struct viaduct_post *p)
         p->kicked = loop_post(p->loop, on_kick, p) == 0; /* its queue holds nothing else */
 }
 
+static void acknowledge(void *arg)
+{
+    struct viaduct_post *p = arg;
+    p->acknowledges_soon = false;
+    pthread_mutex_lock(&p->lock);
+    for (unsigned i = 0; i < p->line_count; i++)
+        p->line[i].spool.owes_now = true;
+    post_kick(p);
+    pthread_mutex_unlock(&p->lock);
+}
+
 /* ---- in; locked ---- */
 static int on_welcome(struct post_line *line, const struct msg_mail *m, struct err *err)
 {
@@ -119,7 +131,7 @@ static void on_gone(struct post_line *line, const struct msg_mail *m)
     post_wake_all(p);
 }
 
-static int on_mail(struct post_line *line, const struct msg_mail *m, struct err *err)
+static int on_mail(struct post_line *line, const struct msg_mail *m, size_t size, struct err *err)
 {
     struct viaduct_post *p = line->post;
     if (m->kind == MAIL_OPEN || m->kind == MAIL_WATCH || (m->kind == MAIL_WELCOME) == line->flows ||
@@ -127,13 +139,18 @@ static int on_mail(struct post_line *line, const struct msg_mail *m, struct err 
         return err_set(err, ERR_CORRUPT, "an unexpected message of kind %u", m->kind);
     for (struct mail_item *item; (item = spool_pop(&line->spool, m->received));) {
         p->kept_bytes -= item->cost_bytes;
-        free(item);
+        mail_item_free(item);
     }
     line->credit_bytes = m->credit_bytes;
-    line->spool.received += m->kind >= MAIL_DATA;
+    if (m->kind >= MAIL_DATA)
+        spool_count(&line->spool, m->kind, size);
     pthread_cond_broadcast(&p->changed);
-    if (m->kind != MAIL_ACK || p->closing)
+    if (m->kind == MAIL_WELCOME || line->spool.owes_now || p->closing) {
         post_kick(p);
+    } else if (m->kind == MAIL_DATA && !p->acknowledges_soon) {
+        p->acknowledges_soon = true;
+        timer_start(p->loop, ACKNOWLEDGE_MS, 0, acknowledge, p);
+    }
     if (m->kind == MAIL_CLOSED || m->kind == MAIL_DIED)
         on_gone(line, m);
     return m->kind == MAIL_WELCOME ? on_welcome(line, m, err) : 0;
@@ -143,16 +160,19 @@ static int on_mail(struct post_line *line, const struct msg_mail *m, struct err 
 static int receive(struct post_line *line, const struct msg_mail *m, struct bytes body,
                    struct err *err)
 {
-    struct mail_item *item = m->kind == MAIL_DATA ? mail_item_new(m, body.data, body.size) : NULL;
+    struct mail_item *item =
+        m->kind == MAIL_DATA ? mail_item_of(m, body, link_buffer(line->link)) : NULL;
     if (m->kind == MAIL_DATA && !item)
         return err_set(err, ERR_NO_MEMORY, "this rank has no memory for a message");
     pthread_mutex_lock(&line->post->lock);
-    int rc = on_mail(line, m, err);
+    int rc = on_mail(line, m, body.size, err);
     if (rc == 0 && item)
-        post_arrive(line->post, item);
+        mailbox_put(&line->post->mailbox, item);
     else
-        free(item);
+        mail_item_free(item);
     pthread_mutex_unlock(&line->post->lock);
+    if (m->kind == MAIL_DATA) /* only now, or the thread that wakes would wait for the lock */
+        pthread_cond_broadcast(&line->post->bell[mailbox_bucket(&m->key) % POST_BELLS]);
     return rc;
 }
 
@@ -236,6 +256,12 @@ static void dial(void *arg)
         lose(line, &err);
 }
 
+static void trim(void *arg)
+{
+    (void)arg;
+    buffer_trim();
+}
+
 static void *serve(void *arg)
 {
     struct viaduct_post *p = arg;
@@ -243,6 +269,7 @@ static void *serve(void *arg)
         p->line[i].until_ms = loop_now_ms(p->loop) + patience_to_open_ms(FIRST_DIAL_MS);
         dial(&p->line[i]);
     }
+    timer_start(p->loop, BUFFER_TRIM_MS, BUFFER_TRIM_MS, trim, NULL);
     loop_run(p->loop);
     pthread_mutex_lock(&p->lock);
     for (unsigned i = 0; i < p->line_count; i++)

@@ -42,6 +42,8 @@ struct viaduct_post {
     uint64_t lines_from[SITES_LIMIT];
     struct post_line line[POST_LINES];
     pthread_t thread;
+    /* of the loop's thread */
+    bool acknowledges_soon;
 
     pthread_mutex_t lock;
     pthread_cond_t changed, bell[POST_BELLS];
@@ -56,6 +58,9 @@ struct viaduct_post {
 };
 
 int post_start(struct viaduct_post *p, struct err *err);
+/* As viaduct_post_take. Unless it `takes` the message, only the size and the sender are valid. */
+int post_find(struct viaduct_post *p, int32_t sender, const struct mail_key *key, bool takes,
+              struct viaduct_post_taken *out, uint32_t wait_ms);
 /* ---- locked ---- */
 void post_kick(struct viaduct_post *p); /* the loop has something to do */
 void post_wake_all(struct viaduct_post *p);

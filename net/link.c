@@ -18,8 +18,6 @@
 #define LINGER_MS 1000
 #define NO_ANSWER_MS 4000 /* to an opened connection: a refusal comes sooner */
 #define SILENT_MS 15000   /* without a confirmation: several repetitions by TCP were lost too */
-#define SEND_PER_TURN ((size_t)8 << 20)
-#define PIECES_PER_SEND 16
 
 static void on_timer(void *arg);
 
@@ -110,80 +108,27 @@ void link_drop_waiting(struct owned *o)
 }
 
 /* ---- out ---- */
-/* 1: all that may go is gone; 0: the socket takes no more; or an error. */
-static int flush(struct link *link, struct err *err)
+/* Whoever is gone may have said why before: a failed write waits for the reader to meet the end. */
+void link_fail_out(struct link *link, const struct err *why)
 {
-    struct iovec v[PIECES_PER_SEND];
-    for (size_t moved = 0; moved < SEND_PER_TURN;) {
-        bool early = link->state == LINK_HELLO && (link->accepted || link->hello_sent);
-        unsigned n =
-            early || link->state < LINK_HELLO
-                ? 0
-                : outbox_peek(&link->out, v, link->state == LINK_HELLO ? 1 : PIECES_PER_SEND);
-        if (n == 0)
-            return link->tls ? tls_flush(link->tls, err) : 1;
-        size_t rest = v[0].iov_len;
-        ssize_t put = link->tls ? tls_write(link->tls, v[0].iov_base, rest, err)
-                                : wire_send(&link->wire, v, n, err);
-        if (put <= 0)
-            return (int)put;
-        link->hello_sent = link->hello_sent || (size_t)put >= rest;
-        outbox_sent(&link->out, (size_t)put);
-        moved += (size_t)put;
+    link->no_more_out = true;
+    outbox_clear(&link->out);
+    if (link->state < LINK_ENDING) {
+        link->why = *why;
+        name_ends(link, &link->why);
+        link_arm(link, LINGER_MS);
     }
-    return 0;
 }
 
-/* Whoever is gone may have said why before: a failed write waits for the reader to meet the end. */
 void link_push(struct link *link)
 {
     struct err err = ERR_INIT;
-    int rc = flush(link, &err);
+    int rc = link_flush(link, &err);
     link->blocked = rc == 0;
     set_idle(link, false);
-    if (rc < 0) {
-        link->no_more_out = true;
-        outbox_clear(&link->out);
-        if (link->state < LINK_ENDING) {
-            link->why = err;
-            name_ends(link, &link->why);
-            link_arm(link, LINGER_MS);
-        }
-    }
+    if (rc < 0)
+        link_fail_out(link, &err);
     link_set_interest(link);
-}
-
-int link_queue_frame(struct link *link, enum msg_type type, uint32_t view, const void *msg,
-                     const struct bytes *payload, unsigned pieces, struct err *err)
-{
-    uint8_t body[MSG_BODY_MAX];
-    struct writer w = writer_over(body, sizeof body);
-    struct frame_head h = {
-        .version = FRAME_VERSION, .type = (uint16_t)type, .job_hash = link->job_hash, .view = view};
-    struct outgoing *f;
-    size_t total = 0;
-    if (!msg_encode(type, msg, &w))
-        return err_set(err, ERR_FAILED, "cannot encode a message (%s)", msg_type_name(type));
-    for (unsigned i = 0; i < pieces; i++)
-        total = payload[i].size > FRAME_PAYLOAD_MAX - total ? FRAME_PAYLOAD_MAX + 1
-                                                            : total + payload[i].size;
-    if (total > FRAME_PAYLOAD_MAX)
-        return err_set(err, ERR_FAILED, "a payload (%s) of more than %u MiB", msg_type_name(type),
-                       FRAME_PAYLOAD_MAX >> 20);
-    h.body_size = (uint32_t)w.pos;
-    h.payload_size = (uint32_t)total;
-    TRY(outbox_new(&link->out, frame_total(&h), &f, err));
-    memcpy(f->data + FRAME_HEAD_BYTES, body, w.pos);
-    uint8_t *to = f->data + FRAME_HEAD_BYTES + frame_padded(w.pos);
-    for (unsigned i = 0; i < pieces; i++) {
-        if (payload[i].size > 0)
-            memcpy(to, payload[i].data, payload[i].size);
-        to += payload[i].size;
-    }
-    h.sequence = link->next_out++;
-    frame_finish(&h, f->data);
-    outbox_add(&link->out, f);
-    return 0;
 }
 
 /* ---- the end ---- */
@@ -339,20 +284,35 @@ const char *link_silence(const struct link *link)
 }
 
 /* ---- for the owner ---- */
+static int push_queued(struct link *link, int rc, struct err *err)
+{
+    if (rc < 0)
+        name_ends(link, err);
+    else if (link->state == LINK_OPEN && !link->blocked && !link->no_more_out)
+        link_push(link);
+    return rc;
+}
+
 int link_send(struct link *link, enum msg_type type, uint32_t view, const void *msg,
               const struct bytes *payload, unsigned pieces, struct err *err)
 {
     CHECK(type != MSG_HELLO);
     if (link->state >= LINK_ENDING || link->no_more_out)
         return 0;
-    int rc = link_queue_frame(link, type, view, msg, payload, pieces, err);
-    if (rc < 0) {
-        name_ends(link, err);
-        return rc;
-    }
-    if (link->state == LINK_OPEN && !link->blocked)
-        link_push(link);
-    return 0;
+    return push_queued(link, link_queue_frame(link, type, view, msg, payload, pieces, err), err);
+}
+
+int link_send_from(struct link *link, enum msg_type type, const void *msg, struct bytes payload,
+                   struct buffer *in, struct err *err)
+{
+    if (!in || !link_is_bulk(link, payload.size) || link->no_more_out)
+        return link_send(link, type, 0, msg, &payload, 1, err);
+    return push_queued(link, link_queue_held(link, type, msg, payload, in, err), err);
+}
+
+struct buffer *link_buffer(const struct link *link)
+{
+    return link->in.buffer;
 }
 
 size_t link_queued(const struct link *link)

@@ -162,7 +162,8 @@ static int take_frame(struct link *link, struct err *err)
     const struct frame_head h = link->head;
     const uint8_t *frame = link->in.data + link->in.start, *body = frame + FRAME_HEAD_BYTES;
     enum msg_type type = (enum msg_type)h.type;
-    if (frame_sum(frame, link->need) != h.sum)
+    bool has_sum = h.sum != 0 || !link_is_bulk(link, h.payload_size);
+    if (has_sum && frame_sum(frame, link->need) != h.sum)
         return err_set(err, ERR_CORRUPT, "the checksum of a message (%s) does not match",
                        msg_type_name(type));
     struct reader r = reader_over(body, h.body_size);

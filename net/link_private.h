@@ -1,5 +1,5 @@
-/* The inside of a link: link.c (timers, sending, the end), link_open.c (how it begins),
- * link_in.c (what arrives) and link_rdma.c (the move from TCP to RDMA). */
+/* The inside of a link: link.c (timers, the end), link_open.c (how it begins), link_out.c (what
+ * leaves), link_in.c (what arrives) and link_rdma.c (the move from TCP to RDMA). */
 #ifndef VIADUCT_NET_LINK_PRIVATE_H
 #define VIADUCT_NET_LINK_PRIVATE_H
 
@@ -87,13 +87,19 @@ struct link {
     size_t cause; /* where it stands in why.text, behind the names of both ends */
 };
 
+/* Whether such a frame goes without a checksum of its contents (net/frame.h). */
+static inline bool link_is_bulk(const struct link *link, size_t payload_bytes)
+{
+    return link->state == LINK_OPEN && link->peer.features & FEATURE_BULK &&
+           payload_bytes >= FRAME_BULK_BYTES;
+}
+
 /* link.c */
 /* farewell: what is queued goes out first, if the other end takes it in time. */
 void link_end(struct link *link, const struct err *why, bool farewell);
 void link_arm(struct link *link, uint64_t ms); /* the timer of the present state */
 void link_set_interest(struct link *link);     /* in what the socket can do, by state */
-int link_queue_frame(struct link *link, enum msg_type type, uint32_t view, const void *msg,
-                     const struct bytes *payload, unsigned pieces, struct err *err);
+void link_fail_out(struct link *link, const struct err *why);
 void link_push(struct link *link);    /* as much as the socket takes */
 void link_discard(struct link *link); /* what still comes to a link that ends */
 void link_on_look(void *arg);         /* timer: does the other machine confirm? */
@@ -101,6 +107,14 @@ void link_drop_socket(struct link *link);
 void link_destroy(struct link *link);
 void link_drop_owned(struct owned *o);
 void link_drop_waiting(struct owned *o);
+
+/* link_out.c */
+/* 1: all that may go is gone; 0: the socket takes no more; or an error. */
+int link_flush(struct link *link, struct err *err);
+int link_queue_frame(struct link *link, enum msg_type type, uint32_t view, const void *msg,
+                     const struct bytes *payload, unsigned pieces, struct err *err);
+int link_queue_held(struct link *link, enum msg_type type, const void *msg, struct bytes payload,
+                    struct buffer *in, struct err *err); /* only if link_is_bulk */
 
 /* link_open.c */
 void link_on_ready(void *arg, bool readable, bool writable); /* may free a link that is over */

@@ -564,8 +564,9 @@ enum feature {
     FEATURE_ACCESS = 65536,
     /* Of a coordinator: it signs keys of nodes. Of others: this link only asks for that. */
     FEATURE_NODE_KEY = 1048576,
-    FEATURE_RELAY = 2097152, /* of a server: it takes links with FEATURE_MAIL */
-    FEATURE_MAIL = 4194304,  /* this link carries only MSG_MAIL */
+    FEATURE_RELAY = 2097152,  /* of a server: it takes links with FEATURE_MAIL */
+    FEATURE_MAIL = 4194304,   /* this link carries only MSG_MAIL */
+    FEATURE_BULK = 536870912, /* each link sets it by itself (net/frame.h) */
     FEATURE_EARLY_SUMS = 268435456,
     FEATURE_MIRROR = 1024
 };

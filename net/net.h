@@ -11,6 +11,7 @@
 #include "base/security/access.h"
 #include "base/err.h"
 #include "base/log.h"
+#include "net/buffer.h"
 #include "net/msg.h"
 
 /* ---- loop: all callbacks run in the thread that calls loop_run ---- */
@@ -158,6 +159,11 @@ int net_dial(struct loop *l, const char *address, const struct identity *identit
  * leaves once the other end is accepted. A link that is closing swallows it. */
 int link_send(struct link *link, enum msg_type type, uint32_t view, const void *msg,
               const struct bytes *payload, unsigned pieces, struct err *err);
+/* For message(): where its payload lies. That stays valid for whoever holds the buffer. */
+struct buffer *link_buffer(const struct link *link);
+/* As link_send, but it holds `in` instead of copying the payload out of it. NULL: it copies. */
+int link_send_from(struct link *link, enum msg_type type, const void *msg, struct bytes payload,
+                   struct buffer *in, struct err *err);
 /* bytes that the connection has not taken yet */
 size_t link_queued(const struct link *link);
 /* those, and what the other end's machine has not confirmed */

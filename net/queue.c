@@ -18,14 +18,16 @@
 static int grow(struct inbox *b, size_t need, struct err *err)
 {
     size_t wish = b->capacity == 0 && need <= INBOX_FIRST ? INBOX_FIRST : MAX(need, INBOX_USUAL);
-    size_t capacity = (wish + 4095) & ~(size_t)4095;
-    uint8_t *data = aligned_alloc(64, capacity);
-    if (!data)
+    struct buffer *buffer = buffer_new((wish + 4095) & ~(size_t)4095);
+    if (!buffer)
         return err_set(err, ERR_NO_MEMORY, "no memory for a message of %zu bytes", need);
     if (b->end > b->start)
-        memcpy(data, b->data + b->start, b->end - b->start);
-    free(b->data);
-    *b = (struct inbox){.data = data, .capacity = capacity, .end = b->end - b->start};
+        memcpy(buffer_data(buffer), b->data + b->start, b->end - b->start);
+    buffer_release(b->buffer);
+    *b = (struct inbox){.buffer = buffer,
+                        .data = buffer_data(buffer),
+                        .capacity = buffer_capacity(buffer),
+                        .end = b->end - b->start};
     return 0;
 }
 
@@ -41,44 +43,56 @@ int inbox_room(struct inbox *b, size_t need, uint8_t **at, size_t *room, struct 
     size_t least = need ? need : FRAME_HEAD_BYTES;
     if (b->start == b->end)
         b->start = b->end = 0;
-    if (least > b->capacity)
-        TRY(grow(b, least, err));
+    if (least > b->capacity || buffer_is_shared(b->buffer))
+        TRY(grow(b, MAX(least, b->capacity), err));
     else if (b->capacity - b->start < least)
         to_front(b);
     size_t missing = b->start + least - b->end;
     *at = b->data + b->end;
-    *room = MIN(MAX(missing, READ_AHEAD), b->capacity - b->end);
+    /* A large frame is often followed by another, which needs the front or a new buffer. */
+    size_t wish = need > READ_AHEAD ? missing + FRAME_HEAD_BYTES : READ_AHEAD;
+    *room = MIN(wish, b->capacity - b->end);
     return 0;
 }
 
 void inbox_free(struct inbox *b)
 {
-    free(b->data);
+    buffer_release(b->buffer);
     *b = (struct inbox){0};
 }
 
 /* ---- out ---- */
-int outbox_new(struct outbox *b, size_t size, struct outgoing **out, struct err *err)
+int outbox_check_room(const struct outbox *b, size_t size, struct err *err)
 {
     if (b->bytes > b->max || size > b->max - b->bytes)
         return err_set(err, ERR_TEMPORARY,
                        "%zu MiB already wait to be sent; the peer reads too slowly",
                        b->bytes >> 20);
+    return 0;
+}
+
+static struct outgoing *blank(struct outgoing *f, size_t size, size_t capacity)
+{
+    *f = (struct outgoing){.size = size, .capacity = capacity, .part = {{f->data, size}}};
+    return f;
+}
+
+int outbox_new(struct outbox *b, size_t size, struct outgoing **out, struct err *err)
+{
+    TRY(outbox_check_room(b, size, err));
     for (struct outgoing **p = &b->spare; *p; p = &(*p)->next) {
         struct outgoing *f = *p;
         if (f->capacity < size || f->capacity / 4 > size)
             continue;
         *p = f->next;
         b->spares--;
-        f->size = size;
-        *out = f;
+        *out = blank(f, size, f->capacity);
         return 0;
     }
     struct outgoing *f = malloc(sizeof *f + size);
     if (!f)
         return err_set(err, ERR_NO_MEMORY, "no memory for a message of %zu bytes", size);
-    f->size = f->capacity = size;
-    *out = f;
+    *out = blank(f, size, size);
     return 0;
 }
 
@@ -98,8 +112,11 @@ unsigned outbox_peek(const struct outbox *b, struct iovec *v, unsigned max)
     unsigned n = 0;
     size_t skip = b->sent;
     for (struct outgoing *f = b->first; f && n < max; f = f->next) {
-        v[n++] = (struct iovec){f->data + skip, f->size - skip};
-        skip = 0;
+        for (const struct iovec *p = f->part; p < f->part + 3 && n < max; p++) {
+            if (skip < p->iov_len)
+                v[n++] = (struct iovec){(uint8_t *)p->iov_base + skip, p->iov_len - skip};
+            skip -= MIN(skip, p->iov_len);
+        }
     }
     return n;
 }
@@ -111,6 +128,7 @@ static void drop_first(struct outbox *b)
     if (!b->first)
         b->last = NULL;
     b->bytes -= f->size;
+    buffer_release(f->held);
     if (b->spares == SPARES_MAX || f->capacity < SPARE_BYTES_MIN || f->capacity > SPARE_BYTES_MAX) {
         free(f);
         return;

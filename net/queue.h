@@ -8,9 +8,11 @@
 #include <sys/uio.h>
 
 #include "base/err.h"
+#include "net/buffer.h"
 
 /* Received bytes [start, end). Frames begin at multiples of 16. */
 struct inbox {
+    struct buffer *buffer; /* of `data`; it is replaced if somebody else holds it */
     uint8_t *data;
     size_t capacity, start, end;
 };
@@ -21,7 +23,9 @@ void inbox_free(struct inbox *b);
 
 struct outgoing {
     struct outgoing *next;
-    size_t size, capacity;
+    size_t size, capacity; /* of all parts; of `data` */
+    struct iovec part[3];  /* `data`; with `held` also the payload in that, and its padding */
+    struct buffer *held;
     uint8_t data[];
 };
 /* sent: of the first */
@@ -32,6 +36,7 @@ struct outbox {
 };
 /* Memory for a frame, to be filled and added; ERR_TEMPORARY when `max` bytes would be exceeded. */
 int outbox_new(struct outbox *b, size_t size, struct outgoing **out, struct err *err);
+int outbox_check_room(const struct outbox *b, size_t size, struct err *err); /* likewise */
 void outbox_add(struct outbox *b, struct outgoing *f);
 /* what to send next */
 unsigned outbox_peek(const struct outbox *b, struct iovec *v, unsigned max);

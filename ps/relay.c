@@ -74,7 +74,7 @@ static void release(struct relay *r, struct relay_room *room, struct mail_item *
         r->held_bytes -= item->cost_bytes;
         wake(r, from);
     }
-    free(item);
+    mail_item_free(item);
 }
 
 static void release_up_to(struct relay *r, struct relay_room *room, struct spool *s, uint64_t count)
@@ -106,7 +106,7 @@ static bool tell_gone(struct relay *r, const struct relay_seat *gone, struct rel
 {
     struct msg_mail m = {.kind = gone->state == SEAT_DEAD ? MAIL_DIED : MAIL_CLOSED,
                          .rank = rank_of(gone)};
-    struct mail_item *item = mail_item_new(&m, NULL, 0);
+    struct mail_item *item = mail_item_new(&m, 0);
     if (!item)
         return false;
     bool told = deliver(r, to, item);
@@ -163,7 +163,7 @@ static int check_data(const struct relay_seat *seat, unsigned to_count, struct r
 }
 
 static int route(struct relay *r, struct relay_seat *seat, const struct msg_mail *m,
-                 struct reader payload, struct err *err)
+                 struct reader payload, struct buffer *in, struct err *err)
 {
     struct relay_room *room = seat->room;
     TRY(check_data(seat, m->to_count, payload, err));
@@ -171,7 +171,8 @@ static int route(struct relay *r, struct relay_seat *seat, const struct msg_mail
     struct msg_mail out = {.kind = MAIL_DATA, .rank = rank_of(seat), .key = m->key};
     if (r->held_bytes >= RELAY_HELD_BYTES)
         return no_memory(err);
-    struct mail_item *item = mail_item_new(&out, payload.data + list_bytes, size);
+    struct mail_item *item =
+        mail_item_of(&out, (struct bytes){payload.data + list_bytes, size}, in);
     if (!item)
         return no_memory(err);
     item->cost_bytes = (uint32_t)mail_cost(size, m->to_count);
@@ -188,7 +189,7 @@ static int route(struct relay *r, struct relay_seat *seat, const struct msg_mail
 }
 
 int relay_receive(struct relay *r, struct relay_seat *seat, const struct msg_mail *m,
-                  const uint8_t *payload, size_t size, struct err *err)
+                  struct bytes payload, struct buffer *in, struct err *err)
 {
     TRY(acknowledge(r, seat, m->received, err));
     if (m->kind == MAIL_ACK)
@@ -196,12 +197,12 @@ int relay_receive(struct relay *r, struct relay_seat *seat, const struct msg_mai
     if (is_gone(seat))
         return err_set(err, ERR_CORRUPT, "a message after the rank's last one");
     switch (m->kind) {
-    case MAIL_DATA: TRY(route(r, seat, m, reader_over(payload, size), err)); break;
+    case MAIL_DATA: TRY(route(r, seat, m, reader_over(payload.data, payload.size), in, err)); break;
     case MAIL_WATCH: TRY(watch(r, seat, m->rank, err)); break;
     case MAIL_CLOSED: leave(r, seat, SEAT_CLOSED); break;
     default: return err_set(err, ERR_CORRUPT, "an unexpected message of kind %u", m->kind);
     }
-    seat->spool.received++;
+    spool_count(&seat->spool, m->kind, payload.size);
     wake(r, seat);
     return 0;
 }

@@ -32,9 +32,9 @@ struct relay {
 /* m: the first message of a connection. site: what its certificate says. */
 int relay_open(struct relay *r, void *peer, uint8_t site, const struct msg_mail *m,
                struct relay_seat **out, struct err *err);
-/* After an error, the shell ends the connection. */
+/* After an error, the shell ends the connection. in: as for mail_item_of. */
 int relay_receive(struct relay *r, struct relay_seat *seat, const struct msg_mail *m,
-                  const uint8_t *payload, size_t size, struct err *err);
+                  struct bytes payload, struct buffer *in, struct err *err);
 /* What to send over the seat's connection; see spool_next. */
 bool relay_next(struct relay_seat *seat, struct msg_mail *m, const struct mail_item **item);
 /* The connection has ended, and the shell forgets the seat. The rank may return until then. */

@@ -27,6 +27,7 @@ struct relay_links {
     struct relay relay;
     LIST_HEAD(, caller) callers;
     unsigned count;
+    uint64_t trimmed_ms;
     struct caller *ready; /* empty between events */
 };
 
@@ -71,7 +72,7 @@ static void send_more(void *arg, struct link *link)
     const struct mail_item *item;
     while (c->seat && link_queued(link) < FULL_BYTES && relay_next(c->seat, &m, &item)) {
         struct bytes payload = {item ? item->payload : NULL, item ? item->size : 0};
-        if (link_send(link, MSG_MAIL, 0, &m, &payload, 1, &err) < 0)
+        if (link_send_from(link, MSG_MAIL, &m, payload, item ? item->buffer : NULL, &err) < 0)
             refuse(c, &err);
     }
 }
@@ -96,7 +97,7 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
     if (type != MSG_MAIL || who->role != ROLE_WORKER)
         err_set(&err, ERR_DENIED, "it is not allowed to send a %s message", msg_type_name(type));
     else if (c->seat)
-        relay_receive(relay, c->seat, m, payload, size, &err);
+        relay_receive(relay, c->seat, m, (struct bytes){payload, size}, link_buffer(link), &err);
     else
         relay_open(relay, c, who->site, m, &c->seat, &err);
     if (err.code < 0)
@@ -136,8 +137,13 @@ void relay_links_adopt(struct relay_links *r, struct link *link)
 
 void relay_links_tick(struct relay_links *r)
 {
-    relay_tick(&r->relay, loop_now_ms(r->loop));
+    uint64_t now_ms = loop_now_ms(r->loop);
+    relay_tick(&r->relay, now_ms);
     serve_ready(r);
+    if (now_ms - r->trimmed_ms >= BUFFER_TRIM_MS) {
+        r->trimmed_ms = now_ms;
+        buffer_trim();
+    }
 }
 
 uint64_t relay_links_wan_bytes(const struct relay_links *r)

@@ -4,7 +4,7 @@
 #define VIADUCT_PS_SPOOL_H
 
 #include "base/err.h"
-#include "net/msg.h"
+#include "net/net.h"
 
 struct mail_item {
     struct mail_item *next; /* for a mailbox */
@@ -13,19 +13,27 @@ struct mail_item {
     uint16_t rank, to_count; /* as in struct msg_mail */
     uint8_t kind;
     struct mail_key key;
-    uint8_t payload[];
+    uint8_t *payload;
+    struct buffer *buffer; /* of the payload; NULL: that lies behind the item */
 };
-/* payload NULL: the caller fills it. Returns NULL without memory; free() ends it. */
-struct mail_item *mail_item_new(const struct msg_mail *m, const void *payload, size_t size);
+/* The caller fills the payload. Both return NULL without memory. */
+struct mail_item *mail_item_new(const struct msg_mail *m, size_t size);
+/* in: where the payload lies, or NULL. It is held instead of a copy if it is mostly payload. */
+struct mail_item *mail_item_of(const struct msg_mail *m, struct bytes payload, struct buffer *in);
+void mail_item_free(struct mail_item *item); /* NULL is none */
 
 struct spool_entry;
 struct spool { /* begins as zeros */
     struct spool_entry *first, *unsent, *last;
     uint64_t acknowledged, sent; /* counts of our messages */
-    uint64_t received, told;     /* of theirs; the owner counts `received` */
+    uint64_t received, told;     /* of theirs */
+    uint64_t untold_bytes;
+    bool owes_now; /* an acknowledgement is worth its own message; the owner may set it */
 };
 
 bool spool_add(struct spool *s, struct mail_item *item); /* false: no memory */
+/* Counts one of their messages. Data is acknowledged with later ones, or with one of ours. */
+void spool_count(struct spool *s, enum mail_kind kind, size_t size);
 /* Whether the other end can have received that many. */
 bool spool_is_plausible(const struct spool *s, uint64_t received);
 /* Removes the oldest item if it is among the first `received`; else NULL. */

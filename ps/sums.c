@@ -5,6 +5,7 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "base/cold.h"
 
 #define SMALLEST_BYTES ((size_t)64)
 #define DECODED_ELEMS 2048u /* at once: they stay in the nearest cache */
@@ -153,7 +154,7 @@ void block_set_fini(struct block_set *set)
 
 /* Looks at the values while it copies them: so no pass of its own searches for infinities. A
  * magnitude from LARGE on carries into the highest bit. */
-static bool copy_floats(uint8_t *restrict to, const uint8_t *restrict from, size_t bytes)
+static inline uint32_t copy_floats(uint8_t *restrict to, const uint8_t *restrict from, size_t bytes)
 {
     uint32_t carries = 0;
     for (size_t at = 0; at < bytes; at += sizeof(uint32_t)) {
@@ -179,7 +180,7 @@ bool block_set_store(struct block_set *set, uint32_t first, struct sparse_reader
         a->elems = in.elems;
         a->encoding = (uint8_t)in.encoding;
         if (in.encoding == ENCODING_FLOAT32) {
-            a->large = copy_floats(a->data, in.data, in.bytes);
+            a->large = cold_pass(copy_floats, a->data, in.data, in.bytes);
         } else {
             memcpy(a->data, in.data, in.bytes);
             a->large = !encoding_is_below(in.encoding, a->data, in.elems, LARGE);
@@ -213,12 +214,19 @@ static void add_floats(float *restrict sum, const float *restrict values, uint32
         sum[i] += values[i];
 }
 
+static inline uint32_t add_bytes(uint8_t *restrict sum, const uint8_t *restrict values,
+                                 size_t bytes)
+{
+    add_floats((void *)sum, (const void *)values, (uint32_t)(bytes / sizeof(float)));
+    return 0;
+}
+
 static void add_to(struct partial_sum *sum, const struct addend *a)
 {
     enum encoding e = (enum encoding)a->encoding;
     uint32_t both = MIN(sum->elems, a->elems);
     if (e == ENCODING_FLOAT32) {
-        add_floats(sum->values, (const float *)(const void *)a->data, both);
+        cold_pass(add_bytes, sum->values, a->data, both * sizeof(float));
         encoding_read(e, a->data, both, a->elems - both, sum->values + both);
     } else if (both == 0) {
         encoding_read(e, a->data, 0, a->elems, sum->values);

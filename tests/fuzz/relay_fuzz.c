@@ -35,7 +35,7 @@ static int receive(struct relay *relay, struct relay_seat **seat, uint8_t site, 
         return relay_open(relay, (void *)seat, site, &m, seat, &err);
     size_t size = get_u8(r) % 16;
     const uint8_t *payload = get_bytes(r, size);
-    return payload ? relay_receive(relay, *seat, &m, payload, size, &err) : 0;
+    return payload ? relay_receive(relay, *seat, &m, (struct bytes){payload, size}, NULL, &err) : 0;
 }
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);

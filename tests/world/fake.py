@@ -1,12 +1,17 @@
 """Mail without servers, for ranks that are threads of one process."""
+import ctypes
 import threading
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 
 from viaduct.common.messages.mail import (
+    ADD_FP32,
     ANYONE,
     BODY_BYTES_MAX,
+    COPY,
     KEY_BYTES_MAX,
+    MEASURE,
+    ROW_KEY_BYTES_MAX,
     URGENT_BYTES_MAX,
     WorldLost,
 )
@@ -37,9 +42,17 @@ class World:
         return [end.result() for end in ends]
 
 
+def add_fp32(address, body):
+    import torch
+    total, other = (torch.frombuffer(each, dtype=torch.float32)
+                    for each in ((ctypes.c_char * len(body)).from_address(address), body))
+    total.add_(other).masked_fill_(total.isnan(), torch.nan)
+
+
 class FakeMail:
     def __init__(self, world, place):
         self.world, self.place = world, place
+        self.measured = {}
 
     def send(self, to, key, body, urgent=False):
         world, place = self.world, self.place
@@ -66,6 +79,29 @@ class FakeMail:
             return None
         with world.changed:
             return world.changed.wait_for(oldest, timeout_s)
+
+    def send_row(self, to, row, urgent, meanwhile):
+        assert len(row.key) <= ROW_KEY_BYTES_MAX
+        for number, at in enumerate(range(0, row.size_bytes + 1, BODY_BYTES_MAX)):
+            size = min(row.size_bytes - at, BODY_BYTES_MAX)
+            self.send(to, b"%s/%d" % (row.key, number),
+                      ctypes.string_at(row.address + at, size) if size else b"", urgent)
+            meanwhile()
+
+    def take_row(self, sender, row, use, timeout_s):
+        name = sender, b"%s/%d" % (row.key, row.done_bytes // BODY_BYTES_MAX)
+        if not (got := self.measured.pop(name, None) or self.take(*name, timeout_s)):
+            return False
+        at, body = row.done_bytes, got[1]
+        row.done_bytes += len(body)
+        fits = body and row.done_bytes <= row.size_bytes
+        if use == MEASURE:
+            self.measured[name] = got
+        if fits and use == COPY:
+            ctypes.memmove(row.address + at, bytes(body), len(body))
+        if fits and use == ADD_FP32:
+            add_fp32(row.address + at, body)
+        return len(body) < BODY_BYTES_MAX
 
     def close(self):
         with self.world.changed:

@@ -1,5 +1,6 @@
 """The collectives of a group over sites against their definitions, with ranks as threads."""
 import functools
+import gc
 import random
 import threading
 from datetime import timedelta
@@ -318,6 +319,25 @@ def test_the_time_limit_names_the_rank_that_is_late():
             group.barrier().wait()
         return group.send(torch.ones(1), 1).wait(timedelta(minutes=2))
     in_group(World(1, 1), rank, limit_s=0.1)
+
+
+def test_a_small_call_is_one_message():
+    def rank(group):
+        group.allreduce(total := torch.ones(3)).wait()
+        group.broadcast(total.add_(group.rank()), 1).wait()
+        return total.tolist()
+    assert in_group(world := World(1, 1), rank) == [[3, 3, 3]] * 2
+    assert len(world.boxes) == 4
+
+
+def test_kept_memory_is_used_again_only_after_its_last_view():
+    view = parcels.new_bytes(LARGE).view(torch.float32)[1:]
+    address, other = view.data_ptr() - 4, parcels.new_bytes(LARGE)
+    assert other.data_ptr() != address
+    view.fill_(7)
+    gc.collect()        # now, so that no other test's memory comes back later
+    del view
+    assert parcels.new_bytes(LARGE).view(torch.float32)[1:].eq(7).all()
 
 
 def test_fuzz_packed_parcels():

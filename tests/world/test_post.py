@@ -1,8 +1,10 @@
 """Post against the servers of a real run. The ranks are objects in the test's process."""
+import array
 import contextlib
 import itertools
 import json
 import os
+import random
 import re
 import signal
 import socket
@@ -15,7 +17,16 @@ from pathlib import Path
 import harness
 import pytest
 
-from viaduct.common.messages.mail import ANYONE, BODY_BYTES_MAX, URGENT_BYTES_MAX, WorldLost
+from viaduct.common.messages.mail import (
+    ADD_FP32,
+    ANYONE,
+    BODY_BYTES_MAX,
+    COPY,
+    MEASURE,
+    URGENT_BYTES_MAX,
+    Row,
+    WorldLost,
+)
 from viaduct.common.messages.place import VARIABLE, Place, Site
 from viaduct.common.messages.post import Post
 
@@ -137,6 +148,57 @@ def test_bodies_and_what_crosses(run):
             a.send(*wrong)
 
 
+def row_of(values):
+    return Row(b"row", 3, values.buffer_info()[0], len(values) * values.itemsize)
+
+
+def send_row(post, to, values):
+    post.send_row(to, row_of(values), False, lambda: None)
+
+
+def take_row(post, sender, into, use=COPY):
+    row = row_of(into)
+    harness.wait_for(lambda: post.take_row(sender, row, use, WAIT_S))
+    return row.done_bytes
+
+
+@pytest.mark.parametrize("size", [0, 1, BODY_BYTES_MAX, 17 * BODY_BYTES_MAX + 800_001])
+def test_a_row_arrives_whole_although_its_sender_has_changed_it(run, size):
+    posts, right = [run.post(rank) for rank in range(4)], os.urandom(size)
+    send_row(posts[0], range(4), sent := array.array("B", right))
+    memoryview(sent)[:] = bytes(size)
+    assert size < posts[0].sent_bytes < size * 1.001 + 200
+    for post in posts:
+        into = array.array("B", bytes(size))
+        assert take_row(post, 0, into[:0], MEASURE) == take_row(post, 0, into) == size
+        assert into.tobytes() == right and not post.take_row(0, row_of(into), COPY, 0)
+
+
+def test_a_row_is_written_only_within_its_memory_and_its_call(run):
+    a, b, into = run.post(0), run.post(2), array.array("B", bytes(3 * BODY_BYTES_MAX))
+    assert not b.take_row(0, row := row_of(into), COPY, 0.01)
+    send_row(a, [2], array.array("B", b"x" * (len(into) - 1)))
+    assert take_row(b, 0, into, MEASURE) == len(into) - 1 and b"x" not in into.tobytes()
+    row.size_bytes = 2 * BODY_BYTES_MAX - 1
+    assert b.take_row(0, row, COPY, 0) and row.done_bytes == len(into) - 1
+    assert into.tobytes().rfind(b"x") == BODY_BYTES_MAX - 1
+    a.close()
+    with pytest.raises(WorldLost, match=r"rank 0 \(site a\) has ended"):
+        take_row(b, 0, into)
+
+
+def test_two_ranks_add_each_others_rows_to_the_same_bits(run):
+    posts, draw = [run.post(0), run.post(2)], random.Random(1)
+    rows = [array.array("f", draw.randbytes(BODY_BYTES_MAX + 44)) for _ in posts]
+    assert any(x != x and y != y for x, y in zip(*rows))
+    right = array.array("f", (x + y if x + y == x + y else float("nan") for x, y in zip(*rows)))
+    for post, other, row in zip(posts, (2, 0), rows):
+        send_row(post, [other], row)
+    for post, other, row in zip(posts, (2, 0), rows):
+        take_row(post, other, row, ADD_FP32)
+        assert row.tobytes() == right.tobytes()
+
+
 def test_starts_channels_and_programs_stay_apart(run):
     parent = run.post(0, channel=1)
     parent.send([2], b"k", b"parent")
@@ -212,7 +274,9 @@ def test_a_rank_must_be_at_the_site_of_its_certificate(run):
 
 
 class Breaking:
-    """Forwards to a port of the run, and breaks each connection after 700 kB in one direction."""
+    """Forwards to a port of the run, and breaks each connection after so many bytes one way."""
+
+    limit_bytes = 700_000
 
     def __init__(self, port):
         self.listener, self.breaks = socket.create_server(("127.0.0.1", 0)), 0
@@ -226,7 +290,7 @@ class Breaking:
                     threading.Thread(target=self.copy, args=pair, daemon=True).start()
 
     def copy(self, source, to):
-        left = 700_000
+        left = self.limit_bytes
         with source, contextlib.suppress(OSError):
             try:
                 while left and (data := source.recv(min(left, 65536))):
@@ -244,8 +308,11 @@ def test_through_a_hub_with_broken_connections_and_a_revocation(workspace):
         run.next_start()
         port = int(re.search(r"tls:127\.0\.0\.1:(\d+)", run.place(0).servers)[1])
         way = Breaking(port)
-        a, b = (run.post(rank, servers=run.place(rank).servers.replace(
-            f":{port}", f":{way.listener.getsockname()[1]}")) for rank in (0, 2))
+
+        def on_the_way(rank):
+            return run.post(rank, servers=run.place(rank).servers.replace(
+                f":{port}", f":{way.listener.getsockname()[1]}"))
+        a, b = map(on_the_way, (0, 2))
         bodies = [os.urandom(50_000) for _ in range(100)]
         for body in bodies:
             a.send([2], b"k", body)
@@ -254,6 +321,13 @@ def test_through_a_hub_with_broken_connections_and_a_revocation(workspace):
         with pytest.raises(WorldLost, match="has ended"):
             b.take(0, b"k", WAIT_S)
         assert way.breaks >= 10
+
+        run.next_start()
+        way.limit_bytes, way.breaks = 3_500_000, 0
+        a, b = map(on_the_way, (0, 2))
+        sent, into = (array.array("B", make(15_000_001)) for make in (os.urandom, bytes))
+        send_row(a, [2], sent)
+        assert take_row(b, 0, into) == len(sent) and into == sent and way.breaks >= 4
 
         run.next_start()
         way.listener.shutdown(socket.SHUT_RDWR)

@@ -21,8 +21,16 @@ def test_a_message_takes_the_shortest_way_to_its_receiver(public, joined, presen
     sites = tuple(Site("", number, 2) for number in present)
     ranks = [Relays(Place(1, sites, rank, "", 0), servers) for rank in range(2 * len(sites))]
     for a, b in itertools.permutations(range(len(ranks)), 2):
-        used = {ranks[a].lines[line] for key in KEYS for urgent in (False, True)
-                for line in ranks[a].split([b], key, urgent)}
+        used = {ranks[a].lines[lines[ranks[a].first(key, len(lines))]] for key in KEYS
+                for urgent in (False, True) for lines in ranks[a].split([b], urgent)}
         assert used == {ranks[b].lines[line] for line in ranks[b].lines_from[a // 2]}
         assert {line.server for line in used} == {
             server for server in servers if server.site == through[a // 2][b // 2]}
+
+
+def test_the_ranks_of_a_site_begin_at_different_servers():
+    servers = [Server(slot, slot // 8, "", 1, "address", True) for slot in range(16)]
+    sites = (Site("", 0, 8), Site("", 1, 8))
+    ranks = [Relays(Place(1, sites, rank, "", 0), servers) for rank in range(8)]
+    assert {own.lines[lines[own.first(KEYS[0], len(lines))]].server for i, own in enumerate(ranks)
+            for lines in own.split([i + 8], False)} == set(servers[8:])

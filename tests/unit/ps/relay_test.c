@@ -57,7 +57,7 @@ static int say(struct rank *r, enum mail_kind kind, uint8_t other, size_t body_b
 {
     struct msg_mail m = {.kind = kind, .rank = other, .received = r->received, .to_count = 1};
     payload[0] = other;
-    return relay_receive(&relay, r->seat, &m, payload, 2 + body_bytes, &e);
+    return relay_receive(&relay, r->seat, &m, (struct bytes){payload, 2 + body_bytes}, NULL, &e);
 }
 
 static int set_up(void **state)

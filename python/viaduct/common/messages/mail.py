@@ -1,17 +1,31 @@
 """What the ranks of a start need to send each other bytes. post.py implements it. No torch."""
 from __future__ import annotations
 
+import ctypes
 from collections.abc import Sequence
-from typing import Protocol
+from typing import Callable, Protocol
 
 ANYONE = -1
 KEY_BYTES_MAX = 96
 BODY_BYTES_MAX = 1 << 20
 URGENT_BYTES_MAX = 1 << 16
+ROW_KEY_BYTES_MAX = KEY_BYTES_MAX - 8
+MEASURE, COPY, ADD_FP32 = range(3)      # enum viaduct_post_use
 
 
 class WorldLost(RuntimeError):
     """A rank, a server or a connection of this start is gone. All ranks will start again."""
+
+
+class Row(ctypes.Structure):
+    """Names memory of any size, whose bytes travel as the messages KEY/0, KEY/1 and so on.
+
+    One that is not full is the last. The memory is touched only during a call of a Mail.
+    """
+
+    _fields_ = [("key", ctypes.c_char_p), ("key_bytes", ctypes.c_uint32),
+                ("address", ctypes.c_void_p), ("size_bytes", ctypes.c_uint64),
+                ("done_bytes", ctypes.c_uint64)]
 
 
 class Mail(Protocol):
@@ -29,6 +43,17 @@ class Mail(Protocol):
         """The sender and the body of the oldest such message; None after the timeout.
 
         Raises WorldLost if none is there and none can come, as after the sender's close().
+        """
+
+    def send_row(self, to: Sequence[int], row: Row, urgent: bool,
+                 meanwhile: Callable[[], None]) -> None:
+        """Copies a row for these ranks, and calls meanwhile() now and then if that takes long."""
+
+    def take_row(self, sender: int, row: Row, use: int, timeout_s: float) -> bool:
+        """Uses the messages from row.done_bytes on, and returns whether the last one has come.
+
+        It may return before the timeout. In the end, done_bytes is the size of the sender's row.
+        Messages that do not fit are dropped. With MEASURE, all stay for another call.
         """
 
     def close(self) -> None:

@@ -15,10 +15,18 @@ import threading
 import time
 import weakref
 from collections.abc import Sequence
-from typing import Any, Callable
+from typing import Any, Callable, NamedTuple
 
 from ... import library
-from .mail import ANYONE, BODY_BYTES_MAX, KEY_BYTES_MAX, URGENT_BYTES_MAX, WorldLost
+from .mail import (
+    ANYONE,
+    BODY_BYTES_MAX,
+    KEY_BYTES_MAX,
+    ROW_KEY_BYTES_MAX,
+    URGENT_BYTES_MAX,
+    Row,
+    WorldLost,
+)
 from .place import Place
 from .relays import Relays, Server
 
@@ -46,12 +54,23 @@ class _Taken(c.Structure):
                 ("sender", c.c_uint32)]
 
 
+class _Way(NamedTuple):
+    """Leads to some of a message's receivers, in the form that C takes."""
+
+    lines: tuple[int, ...]
+    ranks: bytes
+    rank_count: int
+    crossings: int
+
+
 _POST, _ERROR, _BYTES = c.c_void_p, c.POINTER(library.Error), (c.c_void_p, c.c_uint32)
 _FUNCTIONS: dict[str, Any] = {
     "open": c.CFUNCTYPE(c.c_int, c.POINTER(_Config), c.POINTER(_POST), _ERROR),
     "connect": c.CFUNCTYPE(c.c_int, _POST, c.c_uint32),
     "send": c.CFUNCTYPE(c.c_int, _POST, c.c_int32, *_BYTES, *_BYTES, *_BYTES, c.c_uint32),
     "take": c.CFUNCTYPE(c.c_int, _POST, c.c_int32, *_BYTES, c.POINTER(_Taken), c.c_uint32),
+    "send_row": c.CFUNCTYPE(c.c_int, _POST, *_BYTES, *_BYTES, c.POINTER(Row), c.c_uint32),
+    "take_row": c.CFUNCTYPE(c.c_int, _POST, c.c_int32, c.c_int, c.POINTER(Row), c.c_uint32),
     # It keeps the GIL, which takes milliseconds to get back from a busy thread.
     "release": c.PYFUNCTYPE(None, c.c_void_p),
     "loss": c.CFUNCTYPE(c.c_int, _POST, _ERROR),
@@ -97,9 +116,20 @@ def _pointer(body: bytes | memoryview) -> tuple[object, int]:
     return c.byref(c.c_char.from_buffer(view)), view.nbytes
 
 
-def _check_key(key: bytes) -> None:
-    if not isinstance(key, bytes) or len(key) > KEY_BYTES_MAX:
-        raise ValueError(f"a key has at most {KEY_BYTES_MAX} bytes, unlike {key!r}")
+def _check_key(key: bytes, limit: int = KEY_BYTES_MAX) -> None:
+    if not isinstance(key, bytes) or len(key) > limit:
+        raise ValueError(f"a key has at most {limit} bytes, unlike {key!r}")
+
+
+def _check_size(size: int, limit: float) -> None:
+    if size > limit:
+        raise ValueError(f"such a message has at most {limit} bytes, not {size}")
+
+
+def _ways(relays: Relays, to: Sequence[int], urgent: bool) -> list[_Way]:
+    return [_Way(lines, struct.pack(f"<{len(ranks)}H", *ranks), len(ranks),
+                 relays.crossings(lines[0], ranks))
+            for lines, ranks in relays.split(to, urgent).items()]
 
 
 def _free(handle: c.c_void_p, pid: int) -> None:
@@ -119,6 +149,7 @@ class Post:
         self.sent_bytes = 0     # that have left this site
         self._place, self._lib, self._pid = place, _load(), os.getpid()
         self._relays = Relays(place, [Server(**server) for server in told["servers"]])
+        self._ways = functools.lru_cache(256)(functools.partial(_ways, self._relays))
         self._counting = threading.RLock()
         self._handle, error = c.c_void_p(), library.Error()
         for server, _ in self._relays.lines:
@@ -160,15 +191,47 @@ class Post:
         """
         _check_key(key)
         pointer, size = _pointer(body)
-        limit = URGENT_BYTES_MAX if urgent else BODY_BYTES_MAX
-        if size > limit:
-            raise ValueError(f"such a message has at most {limit} bytes, not {size}")
-        for line, ranks in self._relays.split(to, key, urgent).items():
-            self._finish("send", line, struct.pack(f"<{len(ranks)}H", *ranks), len(ranks),
+        _check_size(size, URGENT_BYTES_MAX if urgent else BODY_BYTES_MAX)
+        for lines, ranks, rank_count, crossings in self._ways(tuple(to), urgent):
+            self._finish("send", lines[self._relays.first(key, len(lines))], ranks, rank_count,
                          key, len(key), pointer, size)
-            sent = self._relays.crossings(line, ranks) * (_HEADER_BYTES + len(key) + size)
             with self._counting:
-                self.sent_bytes += sent
+                self.sent_bytes += crossings * (_HEADER_BYTES + len(key) + size)
+
+    def send_row(self, to: Sequence[int], row: Row, urgent: bool,
+                 meanwhile: Callable[[], None]) -> None:
+        """Sends a row as Mail describes. Its messages take the servers of a site in turn."""
+        _check_key(row.key, ROW_KEY_BYTES_MAX)
+        _check_size(row.size_bytes, URGENT_BYTES_MAX if urgent else math.inf)
+        open_ways = [(way, 0) for way in self._ways(tuple(to), urgent)]
+        while open_ways:
+            way, before = open_ways.pop(0)
+            row.done_bytes, count = before, len(way.lines)
+            first = self._relays.first(row.key, count)
+            lines = struct.pack(f"{count}b", *way.lines[first:], *way.lines[:first])
+            is_whole = self._call("send_row", lines, count, way.ranks, way.rank_count, row,
+                                  _SLICE_MS) == _DONE
+            size = row.done_bytes - before
+            headers = (size // BODY_BYTES_MAX + is_whole) * (_HEADER_BYTES + row.key_bytes)
+            with self._counting:
+                self.sent_bytes += way.crossings * (headers + size)
+            if not is_whole:
+                open_ways.append((way, row.done_bytes))
+                meanwhile()
+
+    def _gone(self, sender: int, result: int) -> WorldLost:
+        how = "has ended" if result == _CLOSED else "has died or lost its connection"
+        return WorldLost(f"{self._place.describe(sender)} {how}")
+
+    def take_row(self, sender: int, row: Row, use: int, timeout_s: float) -> bool:
+        """Receives a row, or a part of it, as Mail describes."""
+        _check_key(row.key, ROW_KEY_BYTES_MAX)
+        self._relays.check(sender)
+        wait_ms = math.ceil(max(0, min(timeout_s * 1000, _SLICE_MS)))
+        result = self._call("take_row", sender, use, row, wait_ms)
+        if result not in (_DONE, _AGAIN):
+            raise self._gone(sender, result)
+        return result == _DONE
 
     def take(self, sender: int, key: bytes, timeout_s: float) -> tuple[int, bytearray] | None:
         """Returns a sender and its next message, or None after the timeout, as Mail describes.
@@ -187,8 +250,7 @@ class Post:
                 self._lib["release"](taken.item)
                 return taken.sender, body
             if result != _AGAIN:
-                how = "has ended" if result == _CLOSED else "has died or lost its connection"
-                raise WorldLost(f"{self._place.describe(taken.sender)} {how}")
+                raise self._gone(taken.sender, result)
             if not wait_ms:
                 return None
 

@@ -62,19 +62,22 @@ class Relays:
         if not 0 <= rank < len(self._site_of):
             raise ValueError(f"a world of {len(self._site_of)} ranks has no rank {rank}")
 
-    def split(self, to: Sequence[int], key: bytes, urgent: bool) -> dict[int, list[int]]:
-        """The receivers by line."""
+    def split(self, to: Sequence[int], urgent: bool) -> dict[tuple[int, ...], list[int]]:
+        """The receivers, by the lines that lead to them."""
         if len(to) > len(self._site_of):
             raise ValueError(f"{len(to)} receivers in a world of {len(self._site_of)} ranks")
-        # With the sender's rank, because the ranks of a site often send under one key.
-        spread = zlib.crc32(key) + self._place.rank
-        found: dict[int, list[int]] = {}
+        found: dict[tuple[int, ...], list[int]] = {}
         for rank in to:
             self.check(rank)
             lines = self._lines_to[self._site_of[rank]]
-            line = lines[0 if urgent else 1 + spread % (len(lines) - 1)]
-            found.setdefault(HERE if rank == self._place.rank else line, []).append(rank)
+            lines = [HERE] if rank == self._place.rank else lines[:1] if urgent else lines[1:]
+            found.setdefault(tuple(lines), []).append(rank)
         return found
+
+    def first(self, key: bytes, count: int) -> int:
+        """Which of so many lines a message takes. A row goes on with the next ones."""
+        # With the sender's rank, because the ranks of a site often send under one key.
+        return (zlib.crc32(key) + self._place.rank) % count
 
     def crossings(self, line: int, to: Sequence[int]) -> int:
         """How often such a message leaves this rank's site."""

@@ -5,22 +5,26 @@ costs no round trip. Every site adds in the order of the sites, and gets the sam
 """
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Sequence
 from typing import Callable, NamedTuple
 
 import torch
 
-from ...common.messages.mail import URGENT_BYTES_MAX
+from ...common.messages.mail import ADD_FP32, COPY, URGENT_BYTES_MAX
 from ..step_times import link_clock
 from . import order
 from .inside import Combine, mismatch
 from .limits import Limit
 from .line import Line
 from .observers import Codec
-from .parcels import EVERYONE, Parcels, as_bytes, as_type, pack, unpack
+from .parcels import EVERYONE, Parcels, as_type, from_bytes, new_bytes, pack, to_bytes, unpack
 
 PIECE_ELEMS = 3 * 65536     # whole blocks of a codec; as fp32, one message
-STRETCH_ELEMS = 4 * PIECE_ELEMS
+STRETCH_ELEMS = 16 * PIECE_ELEMS
+ENCLOSED_BYTES_MAX = 1 << 14        # of data that travels in the description of its call
+PACKED_BYTES_MAX = 1 << 18          # a larger parcel is not copied into one message with others
+APART = EVERYONE, EVERYONE          # this parcel has a flag for each other one that is so large
 
 
 class Stretch(NamedTuple):
@@ -31,7 +35,7 @@ class Stretch(NamedTuple):
 
     values: torch.Tensor
     send: Callable[[], None]
-    finish: Callable[[], None]
+    finish: Callable[[], object]
 
 
 def fold(addends: Iterable[torch.Tensor], combine: Combine) -> torch.Tensor:
@@ -50,6 +54,8 @@ class Between:
         self._sites, self._own = range(len(self._firsts)), line.members.site
         self._others = line.members.other_sites
         self._heard: dict[int, bytearray] = {}      # how the other sites have begun
+        self._unsaid = b""      # how this site has begun, while that waits for data to enclose
+        self._enclosed: dict[tuple[int, bytes], bytes] = {}     # by site and subject
         self._failure: Exception | None = None
         self.intake, self._expected_bytes = order.Intake(), 0
         self._is_first = line.members.own in self._firsts
@@ -63,33 +69,48 @@ class Between:
 
     def enter_slice(self, name: str, peers: Sequence[int]) -> None:
         """Exchanges the following data with `peers`, who carry that slice at each site."""
+        self.speak()
         self._subject, self._peers = f"{self._number}/{name}", peers
 
-    def begin(self, fault: str) -> None:
+    def begin(self, fault: str, is_small: bool = False) -> None:
         """Tells the other sites which call this site makes.
 
         fault: why this site cannot make the call, or nothing.
+        is_small: the message waits for the first data, or for speak().
         """
         try:
             stamp = order.stamp()
         except Exception as error:      # agree() raises it, where the site's other members listen
             self._failure, stamp, fault = error, order.NO_STAMP, fault or str(error) or repr(error)
-        self._line.tell([self._firsts[site] for site in self._others], str(self._number),
-                        stamp + f"{self._call}\n{fault}".encode())
+        self._unsaid = stamp + f"{self._call}\n{fault}".encode().replace(b"\0", b" ")
+        if fault or not is_small:
+            self.speak()
 
-    @link_clock.waiting()
+    def speak(self, enclosure: bytes = b"") -> None:
+        """Sends what begin() has held back."""
+        if self._unsaid:
+            said, self._unsaid = self._unsaid + enclosure, b""
+            self._line.tell([self._firsts[site] for site in self._others], str(self._number), said)
+
     def agree(self) -> None:
         """Waits until the other sites have made the same call, and their files are in order."""
         if self._failure:
             raise self._failure
-        if self._agreed:
-            return
+        if not self._agreed:
+            self.speak()
+            with link_clock.waiting():
+                self._compare()
+
+    def _compare(self) -> None:
         describe = self._members.describe
         for site in self._others:
             if site not in self._heard:
                 _, self._heard[site] = self._line.hear(self._firsts[site], str(self._number),
                                                        Limit(self._limit_s))
             token, said = order.split(self._heard[site])
+            said, _, enclosure = said.partition(b"\0")
+            subject, _, data = enclosure.partition(b"\0")
+            self._enclosed[site, subject] = data
             call, _, fault = said.decode(errors="replace").partition("\n")
             if fault or call != self._call:
                 raise RuntimeError(fault or mismatch(describe(self._members.own), self._call,
@@ -118,46 +139,88 @@ class Between:
         self.intake.note(self._expected_bytes)
 
     def _send(self, sites: Sequence[int], part: str, row: torch.Tensor, bulk: bool = False) -> None:
-        self._line.send([self._peers[site] for site in sites], self._subject + part,
-                        as_bytes(row), bulk, self._look_for_bulk)
+        subject = self._subject + part
+        if self._unsaid and sites == self._others and not bulk and row.nbytes <= ENCLOSED_BYTES_MAX:
+            self.speak(b"\0%s\0%s" % (subject.encode(), to_bytes(row)))
+            return
+        self.speak()
+        self._look_for_bulk()
+        self._line.send([self._peers[site] for site in sites], subject, row, bulk,
+                        self._look_for_bulk)
 
-    @link_clock.waiting()
     def _receive(self, site: int, part: str) -> torch.Tensor:
         self.agree()
-        return self._line.receive(self._peers[site], self._subject + part, self._limit_s,
-                                  self._expect)
+        subject = self._subject + part
+        if (data := self._enclosed.pop((site, subject.encode()), None)) is not None:
+            return from_bytes(data)
+        with link_clock.waiting():
+            return self._line.receive(self._peers[site], subject, self._limit_s, self._expect)
+
+    def _fill(self, site: int, part: str, row: torch.Tensor, use: int = COPY) -> None:
+        """Receives data that was not enclosed into `row`."""
+        self.agree()
+        with link_clock.waiting():
+            self._line.fill(self._peers[site], self._subject + part, self._limit_s, row, use)
+
+    def _add_up(self, part: str, row: torch.Tensor, combine: Combine) -> torch.Tensor:
+        """Replaces this site's addend by the sum over the sites."""
+        # The first two addends commute. With more sites, only one makes a sum of this size.
+        if (self._own < 2 and row.nbytes > URGENT_BYTES_MAX and row.dtype == torch.float32
+                and combine is torch.Tensor.add_):
+            for site in self._others:
+                self._fill(site, part, row, ADD_FP32)
+            return row
+        total = fold(self._of_all(part, row), combine)
+        return row if total is row else row.copy_(total)
 
     def _of_all(self, part: str, own: torch.Tensor) -> list[torch.Tensor]:
         return [own if site == self._own else as_type(self._receive(site, part), own.dtype)
                 for site in self._sites]
 
+    def _send_parcels(self, sites: Sequence[int], parcels: Parcels) -> None:
+        large = {ends: data for ends, data in parcels.items() if data.numel() > PACKED_BYTES_MAX}
+        if large:
+            parcels = {**parcels, **dict.fromkeys(large, new_bytes(0)),
+                       APART: from_bytes(bytes(ends in large for ends in parcels))}
+        self._send(sites, "m", pack(parcels))
+        for number, data in enumerate(large.values()):
+            self._send(sites, f"m{number}", data)
+
+    def _receive_parcels(self, site: int) -> Parcels:
+        parcels = unpack(self._receive(site, "m"))
+        flags = to_bytes(parcels.pop(APART)) if APART in parcels else b""
+        for number, ends in enumerate(itertools.compress(list(parcels), flags)):
+            self._expect(PACKED_BYTES_MAX)
+            parcels[ends] = self._receive(site, f"m{number}")
+        return parcels
+
     def move(self, parcels: Parcels, expected_bytes: int) -> Parcels:
         """Returns all parcels for this site. Either all are for EVERYONE, or none is."""
         self._expect(expected_bytes)
         if all(to == EVERYONE for _, to in parcels):
-            self._send(self._others, "m", pack(parcels))
+            self._send_parcels(self._others, parcels)
             arrived = dict(parcels)
         else:
             sorted_out: list[Parcels] = [{} for _ in self._sites]
             for ends, data in parcels.items():
                 sorted_out[self._members.site_of[ends[1]]][ends] = data
             for site in self._others:
-                self._send([site], "m", pack(sorted_out[site]))
+                self._send_parcels([site], sorted_out[site])
             arrived = sorted_out[self._own]
         for site in self._others:
-            arrived.update(unpack(self._receive(site, "m")))
+            arrived.update(self._receive_parcels(site))
         return arrived
 
     def reduce_scatter(self, by_site: Sequence[torch.Tensor], combine: Combine) -> torch.Tensor:
         self._expect(by_site[self._own].nbytes)
         for site in self._others:
             self._send([site], "r", by_site[site])
-        return fold(self._of_all("r", by_site[self._own]), combine)
+        return self._add_up("r", by_site[self._own], combine)
 
     def reduce(self, root: int, row: torch.Tensor, combine: Combine) -> Stretch:
         """Returns the stretch that adds up `row` at the site `root`, in place."""
         def finish() -> None:
-            row.copy_(fold(self._of_all("r", row), combine))
+            self._add_up("r", row, combine)
         if root == self._own:
             return Stretch(row, lambda: self._expect(row.nbytes), finish)
         return Stretch(row, lambda: self._send([root], "r", row, bulk=True), lambda: None)
@@ -165,7 +228,7 @@ class Between:
     def broadcast(self, root: int, row: torch.Tensor) -> Stretch:
         """Returns the stretch that overwrites `row` with that of the site `root`."""
         def finish() -> None:
-            as_bytes(row).copy_(self._receive(root, "b"))
+            self._fill(root, "b", row)
         if root == self._own:
             return Stretch(row, lambda: self._send(self._others, "b", row, bulk=True), lambda: None)
         return Stretch(row, lambda: self._expect(row.nbytes), finish)
@@ -183,31 +246,32 @@ class Between:
 
         The caller sends all stretches, and then finishes all.
         """
-        bulk = row.nbytes > URGENT_BYTES_MAX
-        sent: dict[int, torch.Tensor] = {}
-        if len(self._sites) > 2 and bulk and codec is None:
+        if len(self._sites) > 2 and row.nbytes > URGENT_BYTES_MAX and codec is None:
             return [Stretch(row, lambda: None,
                             lambda: self._divided(row.split(PIECE_ELEMS), combine))]
 
-        def send(firsts: range) -> None:
+        def plain(begin: int) -> Stretch:
+            values = row if row.numel() <= STRETCH_ELEMS else row[begin:begin + STRETCH_ELEMS]
+            return Stretch(values, lambda: self.send_addend(row, begin, values),
+                           lambda: self._add_up(f"a{begin}", values, combine))
+        return [self._coded(row, begin, combine, codec) if codec else plain(begin)
+                for begin in range(0, max(row.numel(), 1), STRETCH_ELEMS)]
+
+    def _coded(self, row: torch.Tensor, begin: int, combine: Combine, codec: Codec) -> Stretch:
+        firsts = range(begin, min(begin + STRETCH_ELEMS, len(row)), PIECE_ELEMS)
+        sent: dict[int, torch.Tensor] = {}
+
+        def send() -> None:
             for first in firsts:
-                piece = row[first:first + PIECE_ELEMS]
-                sent[first] = codec.encode(piece, first) if codec else piece
+                sent[first] = codec.encode(row[first:first + PIECE_ELEMS], first)
                 self.send_addend(row, first, sent[first])
 
-        def finish(firsts: range) -> None:
+        def finish() -> None:
             self.agree()
             for first in firsts:
-                piece = row[first:first + PIECE_ELEMS]
-                addends = self.addends(first, sent.pop(first))
-                piece.copy_(fold((codec.decode(each, piece) if codec else each
-                                  for each in addends), combine))
-
-        def stretch(begin: int) -> Stretch:
-            firsts = range(begin, min(begin + STRETCH_ELEMS, len(row)), PIECE_ELEMS)
-            return Stretch(row[begin:begin + STRETCH_ELEMS], lambda: send(firsts),
-                           lambda: finish(firsts))
-        return [stretch(begin) for begin in range(0, max(len(row), 1), STRETCH_ELEMS)]
+                piece, codes = row[first:first + PIECE_ELEMS], self.addends(first, sent.pop(first))
+                piece.copy_(fold((codec.decode(each, piece) for each in codes), combine))
+        return Stretch(row[begin:begin + STRETCH_ELEMS], send, finish)
 
     def _divided(self, pieces: Sequence[torch.Tensor], combine: Combine) -> None:
         """Lets each site add up some of the pieces, so its bytes hardly grow with the sites."""
@@ -218,7 +282,7 @@ class Between:
             self._send([owners[index]], f"a{index}", pieces[index], bulk=True)
         for index, piece in enumerate(pieces):
             if owners[index] == self._own:
-                piece.copy_(fold(self._of_all(f"a{index}", piece), combine))
+                self._add_up(f"a{index}", piece, combine)
                 self._send(self._others, f"s{index}", piece, bulk=True)
         for index in foreign:
-            as_bytes(pieces[index]).copy_(self._receive(owners[index], f"s{index}"))
+            self._fill(owners[index], f"s{index}", pieces[index])

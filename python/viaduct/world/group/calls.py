@@ -12,7 +12,7 @@ import torch.distributed as dist
 from ...common.messages.mail import URGENT_BYTES_MAX, WorldLost
 from ..step_times import link_clock
 from . import callbacks, streams
-from .between import Between
+from .between import ENCLOSED_BYTES_MAX, Between
 from .inside import Inside
 from .limits import local_steps
 from .line import Line
@@ -131,7 +131,8 @@ class Calls:
             try:
                 for other in earlier:
                     other.settle()
-                self._agree(call, turn)     # first, because NCCL hangs in calls that do not match
+                # First, because NCCL hangs in calls that do not match.
+                self._agree(call, turn, size_bytes)
                 with on_device, torch.no_grad(), turn.between.intake:
                     job(turn)
                 if call.crosses:
@@ -162,10 +163,10 @@ class Calls:
         return work
 
     @staticmethod
-    def _agree(call: Call, turn: Turn) -> None:
+    def _agree(call: Call, turn: Turn, size_bytes: int) -> None:
         fault = turn.inside.agree(call.name)
         if call.crosses and turn.inside.is_first:
-            turn.between.begin(fault)
+            turn.between.begin(fault, size_bytes <= ENCLOSED_BYTES_MAX)
         if fault:
             raise RuntimeError(fault)
 

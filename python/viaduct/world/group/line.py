@@ -7,10 +7,10 @@ from typing import Callable
 import torch
 import torch.distributed as dist
 
-from ...common.messages.mail import ANYONE, BODY_BYTES_MAX, URGENT_BYTES_MAX, Mail
+from ...common.messages.mail import ANYONE, COPY, MEASURE, URGENT_BYTES_MAX, Mail, Row
 from .limits import Limit, local_steps
 from .members import Members
-from .parcels import from_bytes, joined, memory_of
+from .parcels import new_bytes
 
 SLICE_S = 0.25      # an abort is noticed within this time
 NEVER = Limit(None)
@@ -53,30 +53,66 @@ class Line:
             if got is not None:
                 return self.members.ranks.index(got[0]), got[1]
             if left_s == 0:
-                raise Late(f"Timed out after {limit.limit_s:g} s, waiting for "
-                           f"{self.members.describe(sender)}")
-        raise dist.DistBackendError("the process group was closed")
+                break
+        raise self._given_up(sender, limit)
+
+    def _given_up(self, sender: int, limit: Limit) -> Exception:
+        if self.aborted:
+            return dist.DistBackendError("the process group was closed")
+        return Late(f"Timed out after {limit.limit_s:g} s, waiting for "
+                    f"{self.members.describe(sender)}")
+
+    def _row(self, subject: str, data: torch.Tensor) -> Row:
+        assert data.is_cpu and data.is_contiguous()
+        key = self._key(subject)
+        return Row(key, len(key), data.data_ptr(), data.nbytes)
 
     def send(self, to: Sequence[int], subject: str, data: torch.Tensor, bulk: bool = False,
-             before_piece: Callable[[], None] = lambda: None) -> None:
-        """Sends data in pieces; one that is not full is the last.
+             meanwhile: Callable[[], None] = lambda: None) -> None:
+        """Sends the memory of a tensor on the host.
 
         bulk: it is a part of something large.
         """
-        memory, urgent = memory_of(data), not bulk and data.numel() <= URGENT_BYTES_MAX
-        for number, at in enumerate(range(0, len(memory) + 1, BODY_BYTES_MAX)):
-            before_piece()
-            self.tell(to, f"{subject}/{number}", memory[at:at + BODY_BYTES_MAX], urgent)
+        self._mail.send_row([self.members.ranks[member] for member in to], self._row(subject, data),
+                            not bulk and data.nbytes <= URGENT_BYTES_MAX, meanwhile)
+
+    def _take(self, sender: int, row: Row, use: int, limit_s: float,
+              progress: Callable[[int], None] = lambda size_bytes: None) -> int:
+        """Returns the size of the sender's row.
+
+        limit_s holds for each message, so that a slow link is no error.
+        """
+        limit = Limit(limit_s)
+        while not self.aborted:
+            before, left_s = row.done_bytes, limit.left_s()
+            ended = self._mail.take_row(self.members.ranks[sender], row, use, min(left_s, SLICE_S))
+            progress(row.done_bytes)
+            if ended:
+                return int(row.done_bytes)
+            if row.done_bytes > before:
+                limit = Limit(limit_s)
+            elif left_s == 0:
+                break
+        raise self._given_up(sender, limit)
+
+    def fill(self, sender: int, subject: str, limit_s: float, into: torch.Tensor,
+             use: int = COPY) -> torch.Tensor:
+        """Copies or adds the bytes of one send() into a tensor on the host."""
+        self.check_size(sender, self._take(sender, self._row(subject, into), use, limit_s), into)
+        return into
+
+    def take(self, sender: int, subject: str, limit_s: float, into: torch.Tensor) -> int:
+        """Copies as fill() does, but returns the sender's size for a later check_size()."""
+        return self._take(sender, self._row(subject, into), COPY, limit_s)
+
+    def check_size(self, sender: int, size_bytes: int, into: torch.Tensor) -> None:
+        if size_bytes != into.nbytes:
+            raise RuntimeError(f"viaduct: the calls do not match: {self.members.describe(sender)} "
+                               f"sent {size_bytes} bytes for a tensor of {into.nbytes}")
 
     def receive(self, sender: int, subject: str, limit_s: float,
-                after_piece: Callable[[int], None] = lambda size_bytes: None) -> torch.Tensor:
-        """Receives the pieces of one send(), and joins them.
-
-        limit_s holds for each piece, so that a slow link is no error.
-        """
-        pieces: list[torch.Tensor] = []
-        while not pieces or pieces[-1].numel() == BODY_BYTES_MAX:
-            _, piece = self.hear(sender, f"{subject}/{len(pieces)}", Limit(limit_s))
-            after_piece(len(piece))
-            pieces.append(from_bytes(piece))
-        return joined(pieces)
+                progress: Callable[[int], None] = lambda size_bytes: None) -> torch.Tensor:
+        """Returns the bytes of one send(), whatever their number."""
+        key = self._key(subject)
+        size_bytes = self._take(sender, Row(key, len(key)), MEASURE, limit_s, progress)
+        return self.fill(sender, subject, limit_s, new_bytes(size_bytes))

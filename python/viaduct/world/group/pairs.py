@@ -14,7 +14,8 @@ from .calls import Call, Calls
 from .limits import Limit
 from .line import Late, Line
 from .observers import OBSERVERS
-from .tensors import after_caller, is_on_device, plain, read, write
+from .parcels import as_bytes, new_bytes
+from .tensors import after_caller, is_flat, is_on_device, plain, read, write
 from .work import Threads, Work
 
 # A fast sender must not fill the peer's memory. After so much, one send waits for its recv.
@@ -91,11 +92,14 @@ class Pairs:
             work.sender, said = self._line.hear(sender, f"t{tag}")
             token, subject = order.split(said)
             order.follow(token)
+            in_place = tensor.is_cpu and is_flat([tensor])
+            data = as_bytes(tensor) if in_place else new_bytes(tensor.nbytes)
             with order.Intake() as intake:
                 intake.note(tensor.nbytes if self._is_far(work.sender) else 0)
-                data = self._line.receive(work.sender, subject.decode(), limit_s)
+                size_bytes = self._line.take(work.sender, subject.decode(), limit_s, data)
             if subject.startswith(b"w"):
                 self._line.tell([work.sender], f"{subject.decode()}/taken", b"")
+            self._line.check_size(work.sender, size_bytes, data)
             write([tensor], data, self._members.describe(work.sender))
         return self._start(Call("recv", writes=[tensor]), sender, tag, work, job)
 

@@ -6,6 +6,8 @@ import struct
 
 import torch
 
+from . import spares
+
 EVERYONE = -1
 _COUNT, _ENTRY = struct.Struct("<q"), struct.Struct("<qqq")
 
@@ -13,6 +15,8 @@ Parcels = dict[tuple[int, int], torch.Tensor]      # bytes by sender and receive
 
 
 def new_bytes(count: int) -> torch.Tensor:
+    if count >= spares.SMALLEST_BYTES:      # the storage holds the object that it was made from
+        return torch.frombuffer(spares.lend(count), dtype=torch.uint8)
     return torch.empty(count, dtype=torch.uint8, device="cpu")
 
 
@@ -41,7 +45,7 @@ def from_bytes(body: bytes | bytearray) -> torch.Tensor:
 
 
 def to_bytes(data: torch.Tensor) -> bytes:
-    return bytes(memory_of(data))
+    return ctypes.string_at(data.data_ptr(), data.nbytes)
 
 
 def joined(parts: list[torch.Tensor]) -> torch.Tensor:
@@ -51,7 +55,8 @@ def joined(parts: list[torch.Tensor]) -> torch.Tensor:
 def pack(parcels: Parcels) -> torch.Tensor:
     """The count; sender, receiver and size of each; their bytes."""
     table = b"".join(_ENTRY.pack(*ends, data.numel()) for ends, data in parcels.items())
-    return torch.cat([from_bytes(_COUNT.pack(len(parcels)) + table), *parcels.values()])
+    parts = [from_bytes(_COUNT.pack(len(parcels)) + table), *parcels.values()]
+    return torch.cat(parts, out=new_bytes(sum(part.numel() for part in parts)))
 
 
 def unpack(packed: torch.Tensor) -> Parcels:
