@@ -1,6 +1,7 @@
 """Measures what crosses the link in a program's first steps, and says what could stay at home."""
 from __future__ import annotations
 
+import functools
 import contextlib
 import threading
 import time
@@ -61,6 +62,12 @@ def _switch() -> str:
     return " (average_tokens_across_devices of the Trainer)" if is_trainers else ""
 
 
+@functools.lru_cache(1024)
+def _origin(call: str, stack: int) -> tuple[str, str, str]:
+    """Returns the line, switch and sharder of the present call. `stack` is for the cache."""
+    return f"{call} at {callers.line()}", _switch(), _sharder(call)
+
+
 def _sets_up_ddp(call: str) -> bool:
     """It broadcasts weights, buffers and the order of its buckets in a model's first steps."""
     return call == "broadcast" and any(
@@ -94,13 +101,12 @@ class Meter(Observer):
         self._open.size_bytes += size_bytes
         if treatment:
             return
-        where = f"{call} at {callers.line()}"
+        where, switch, sharder = _origin(call, callers.stack())
         if not _sets_up_ddp(call):
-            self._open.calls.add(where + _switch())
+            self._open.calls.add(where + switch)
         if "reduce" in call or call in ("send", "recv"):
             self.summed_bytes += size_bytes
             self.largest_sum = max(self.largest_sum, (size_bytes, where))
-        sharder = _sharder(call)
         if not sharder and size_bytes >= MUCH_BYTES and _shards_by_hand(call):
             sharder = f"the program ({where})"
         if sharder or any(each in call for each in GATHERS):

@@ -122,7 +122,8 @@ class Calls:
 
     def start(self, call: Call, work: Work, limit_s: float, job: Callable[[Turn], object]) -> Work:
         on_device = after_caller([*call.reads, *call.writes])
-        reads, writes = spans(call.reads), spans(call.writes)
+        reads = spans(call.reads)
+        writes = reads if call.writes is call.reads else spans(call.writes)
         size_bytes = max(sum(high - low for low, high in each) for each in (reads, writes))
         steps = local_steps.made
 

@@ -99,7 +99,8 @@ class Collectives:
             row = summed(sections.WHOLE)
             if not turn.inside.is_first:
                 row = host_like(tensors[0], elements) if row.is_cpu else row.new_empty(elements)
-            write(tensors, as_bytes(_all_reduce_at_first(turn, row, how, codec)), "the group")
+            if (total := _all_reduce_at_first(turn, row, how, codec)) is not tensors[0]:
+                write(tensors, as_bytes(total), "the group")
         return self._sums.start(call, Work(given), how, limit_s, [sections.WHOLE],
                                 lambda _: slices.at_first(members, elements), job,
                                 is_coded=bool(codec and elements))

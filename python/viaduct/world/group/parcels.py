@@ -21,6 +21,8 @@ def new_bytes(count: int) -> torch.Tensor:
 
 
 def as_bytes(flat: torch.Tensor) -> torch.Tensor:
+    if flat.stride() == (1,):
+        return flat.view(torch.uint8)
     # A contiguous tensor of one element may have any stride, which view() refuses.
     return flat.as_strided((flat.numel(),), (1,)).view(torch.uint8)
 

@@ -43,6 +43,8 @@ def is_on_device(tensor: torch.Tensor) -> bool:
 def spans(tensors: Iterable[torch.Tensor]) -> list[Span]:
     """The addresses that they cover."""
     def span(tensor: torch.Tensor) -> Span:
+        if tensor.is_contiguous():
+            return tensor.data_ptr(), tensor.data_ptr() + tensor.nbytes
         last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride()))
         return tensor.data_ptr(), tensor.data_ptr() + (last + 1) * tensor.element_size()
     return [span(tensor) for tensor in tensors if not tensor.is_sparse and tensor.numel()]
@@ -61,6 +63,8 @@ def is_flat(tensors: Sequence[torch.Tensor]) -> bool:
 
 def flat(tensors: Sequence[torch.Tensor], copy: bool = False) -> torch.Tensor:
     """Their elements in one row. Without `copy`, that may be their own memory."""
+    if not copy and tensors[0].dim() == 1 and is_flat(tensors):
+        return tensors[0]
     row = joined([each.resolve_conj().resolve_neg().contiguous().view(-1) for each in tensors])
     return row.clone() if len(tensors) == 1 and (copy or row.is_inference()) else row
 
@@ -104,7 +108,7 @@ def write(tensors: Sequence[torch.Tensor], data: torch.Tensor, sender: str) -> N
     """Fills them one after the other."""
     sizes = [each.nbytes for each in tensors]
     check_size(data.numel(), sum(sizes), sender)
-    for tensor, part in zip(tensors, data.split(sizes)):
+    for tensor, part in zip(tensors, data.split(sizes) if len(sizes) > 1 else [data]):
         if part.data_ptr() != tensor.data_ptr():
             with torch.inference_mode():        # the tensor may have been made in that mode
                 tensor.copy_(as_type(part, tensor.dtype).view(tensor.shape), non_blocking=True)
