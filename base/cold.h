@@ -34,7 +34,13 @@ __attribute__((always_inline)) static inline uint32_t cold_pass(
 static inline uint32_t cold_copy_step(uint8_t *restrict to, const uint8_t *restrict from,
                                       size_t bytes)
 {
-    memcpy(to, from, bytes);
+    if (bytes != COLD_STEP_BYTES) {
+        memcpy(to, from, bytes);
+        return 0;
+    }
+    /* For a longer copy, compilers choose a string instruction, which is slow to start. */
+    memcpy(to, from, COLD_STEP_BYTES / 2);
+    memcpy(to + COLD_STEP_BYTES / 2, from + COLD_STEP_BYTES / 2, COLD_STEP_BYTES / 2);
     return 0;
 }
 
