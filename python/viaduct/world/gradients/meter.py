@@ -1,8 +1,8 @@
 """Measures what crosses the link in a program's first steps, and says what could stay at home."""
 from __future__ import annotations
 
-import functools
 import contextlib
+import functools
 import threading
 import time
 from collections import deque
