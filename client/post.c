@@ -9,6 +9,7 @@
 #include "client/membership.h"
 #include "client/post_private.h"
 
+/* Counts payloads. Their buffers can be twice as large. */
 #define KEPT_BYTES (256ull << 20) /* of all lines together, before bulk messages wait */
 
 _Static_assert(POST_LINES <= 64, "a bit for each line");
@@ -98,6 +99,8 @@ static void destroy(struct viaduct_post *p)
         for (struct mail_item *item; (item = spool_pop(&p->line[i].spool, UINT64_MAX));)
             mail_item_free(item);
     mailbox_clear(&p->mailbox);
+    buffer_trim(); /* no timer does that any more, and the first call spares what was in use */
+    buffer_trim();
     identity_free(p->identity);
     for (unsigned i = 0; i < POST_BELLS; i++)
         pthread_cond_destroy(&p->bell[i]);

@@ -47,6 +47,7 @@ def from_bytes(body: bytes | bytearray) -> torch.Tensor:
 
 
 def to_bytes(data: torch.Tensor) -> bytes:
+    assert data.is_cpu and data.is_contiguous()
     return ctypes.string_at(data.data_ptr(), data.nbytes)
 
 
