@@ -67,7 +67,7 @@ def the_last_bucket_of_a_local_step_is_compared():
 def ring(group):
     """All send first, which needs a batch. Returns how often NCCL was called."""
     grid = torch.arange(6.0).view(2, 3)
-    own, got = (grid + rank).to(device), torch.empty(3, 2, device=device).T
+    own, got = (torch.empty(3, 2, device=device).T.copy_(grid + rank) for _ in range(2))
     with simgpu.counted() as counts:
         for step in 1, -1:
             for work in dist.batch_isend_irecv([
@@ -79,6 +79,7 @@ def ring(group):
 
 
 def neighbours_use_nccl():
+    assert dist.batch_isend_irecv is dist.distributed_c10d.batch_isend_irecv
     group = dist.new_group()
     assert ring(group) == (2, 4, 2, 0)[rank]
     own, got = torch.full((2, 5), float(rank), device=device)

@@ -23,5 +23,7 @@ def _as_batch(original: Callable[..., Any], p2p_op_list: Sequence[Any]) -> Any:
 
 
 def install() -> None:
-    for module in "torch.distributed", "torch.distributed.distributed_c10d":
-        patches.wrap(f"{module}:batch_isend_irecv", _as_batch)
+    patches.wrap("torch.distributed.distributed_c10d:batch_isend_irecv", _as_batch)
+    # The compiler knows the function only if both names lead to the same one.
+    patches.replace("torch.distributed:batch_isend_irecv",
+                    lambda _: dist.distributed_c10d.batch_isend_irecv)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import threading
+from collections import deque
 from contextlib import ExitStack
 from typing import Any, Callable
 
@@ -21,7 +22,9 @@ from .work import Work
 GROUP = "torch.distributed.fsdp._fully_shard._fsdp_param_group:FSDPParamGroup"
 _IN_PLACE, _COPIES = ("aten::div_", "aten::add_"), ("aten::_to_copy", "aten::clone")
 _READS_NOTHING = ("aten::record_stream", "fsdp::record_grad_output_stream")
+SPARE_BYTES_MAX = 512 << 20     # of casts that FSDP2 would have freed after accumulating them
 _thread = threading.local()
+_with_spares: deque[Deferred] = deque()
 
 
 def _memory(tensor: torch.Tensor) -> int:
@@ -35,6 +38,7 @@ class Deferred(TorchDispatchMode):
         super().__init__()
         self._steps: list[Callable[[], object]] = [work.wait]
         self._awaited = {_memory(tensor)}
+        self._sum_memory, self.spare_bytes = _memory(tensor), 0
         self._device, self._module = tensor.device, devices.module_of(tensor.device)
         self._stream = self._module.current_stream(tensor.device)
 
@@ -47,6 +51,8 @@ class Deferred(TorchDispatchMode):
             return run()
         if name in _IN_PLACE and not types:
             result = args[0]
+            if isinstance(args[1], torch.Tensor) and _memory(args[1]) != self._sum_memory:
+                self.spare_bytes += args[1].nbytes
         elif name in _COPIES and not types and set(keywords) <= {"dtype", "memory_format"}:
             result = torch.empty_like(args[0], **keywords)
             run = functools.partial(result.data.copy_, args[0])
@@ -59,12 +65,21 @@ class Deferred(TorchDispatchMode):
 
     def end(self) -> None:
         """Waits for the sum, and runs the noted operators. The current stream follows them."""
-        steps, self._steps = self._steps, []
+        steps, self._steps, self.spare_bytes = self._steps, [], 0
         if steps:
             with self._module.stream(self._stream), torch.no_grad():
                 for step in steps:
                     step()
             self._module.current_stream(self._device).wait_stream(self._stream)
+
+
+def _bound_spares(newest: Deferred) -> None:
+    """Waits for the oldest sums, until the open ones hold little more than FSDP2 itself does."""
+    if newest.spare_bytes:
+        _with_spares.append(newest)
+    while _with_spares and (not _with_spares[0].spare_bytes or
+                            sum(each.spare_bytes for each in _with_spares) > SPARE_BYTES_MAX):
+        _with_spares.popleft().end()
 
 
 def offer(group: object, work: Work) -> Work:
@@ -74,7 +89,9 @@ def offer(group: object, work: Work) -> Work:
             or group is not layer.mesh_info.replicate_process_group):
         return work
     _thread.reducing, (tensor,) = None, work.result()
-    layer.viaduct_deferred = stack.enter_context(Deferred(work, tensor))
+    layer.viaduct_deferred = Deferred(work, tensor)
+    stack.callback(_bound_spares, layer.viaduct_deferred)
+    stack.enter_context(layer.viaduct_deferred)
     torch.autograd.Variable._execution_engine.queue_callback(layer.viaduct_deferred.end)
     (ended := Work([tensor])).finish()
     return ended

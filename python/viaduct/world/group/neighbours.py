@@ -4,6 +4,7 @@ A batch of the program becomes one batch of NCCL, so whatever cannot deadlock th
 """
 from __future__ import annotations
 
+import itertools
 from typing import NamedTuple
 
 import torch
@@ -27,8 +28,9 @@ class _Transfer(NamedTuple):
     direction: str
     data: torch.Tensor
     at: int                         # the peer, among the members here
-    target: torch.Tensor | None     # of a recv that needs a copy
+    tensor: torch.Tensor            # the program's, of which `data` may be a copy
     work: Work
+    compared: Work                  # ends when both hosts have made their calls
     limit_s: float
 
 
@@ -50,9 +52,7 @@ class Neighbours:
         self._depth = max(self._depth - 1, 0)
         if self._batch:
             batch, self._batch = self._batch, []
-            kernels = self._nccl.transfer_all([each[:3] for each in batch])
-            for each in batch:
-                self._follow(each, kernels)
+            self._follow(batch, self._nccl.transfer_all([each[:3] for each in batch]))
 
     def _connect(self, like: torch.Tensor, is_fresh: bool) -> bool:
         """Returns whether NCCL can take batches, for which all members here must have connected.
@@ -84,17 +84,18 @@ class Neighbours:
         tensor, work, at = plain(given), Work([given]), self._members.here.index(to)
         self._await_earlier(Call("send", reads=[tensor]))
         size = str(tensor.nbytes)
-        self._pairs.queue("send", to, QUEUE_TAG, Work([]), lambda: self._inside.tell(at, size))
-        self._begin(_Transfer("send", as_bytes(flat([tensor])), at, None, work, limit_s))
+        told = self._pairs.queue("send", to, QUEUE_TAG, Work([]),
+                                 lambda: self._inside.tell(at, size))
+        self._begin(_Transfer("send", as_bytes(flat([tensor])), at, tensor, work, told, limit_s))
         work.finish()
         return work
 
     def receive(self, given: torch.Tensor, sender: int, limit_s: float) -> Work:
         tensor, work, at = plain(given), Work([given], limit_s), self._members.here.index(sender)
         self._await_earlier(Call("recv", writes=[tensor]))
-        work.sender, target = sender, None if is_flat([tensor]) else tensor
-        row = tensor.view(-1) if target is None else tensor.new_empty(tensor.numel())
-        self._begin(_Transfer("recv", as_bytes(row), at, target, work, limit_s))
+        work.sender = sender
+        row = tensor.view(-1) if is_flat([tensor]) else tensor.new_empty(tensor.numel())
+        self._begin(_Transfer("recv", as_bytes(row), at, tensor, work, work, limit_s))
         streams.enter(work, object())
         return self._pairs.queue("recv", sender, QUEUE_TAG, work, lambda: check_size(
             int(self._inside.hear(at)), tensor.nbytes, self._members.describe(sender)))
@@ -107,14 +108,28 @@ class Neighbours:
         if self._depth:
             self._batch.append(transfer)
         else:
-            self._follow(transfer, self._nccl.transfer(*transfer[:3]))
+            self._follow([transfer], self._nccl.transfer(*transfer[:3]))
 
-    def _follow(self, transfer: _Transfer, kernels: Kernels) -> None:
+    def _name(self, transfer: _Transfer) -> str:
         peer = self._members.describe(self._members.here[transfer.at])
-        self._nccl.guard(f"a {transfer.direction} with {peer}", kernels, transfer.limit_s)
-        if transfer.target is not None:
-            with on_stream(f"recv from {peer}", [transfer.data, transfer.target]):
-                kernels.wait()
-                write([transfer.target], transfer.data, peer)
-                kernels = Queued(transfer.data.device)
-        transfer.work.kernels.append(kernels)
+        return f"a {transfer.direction} with {peer}"
+
+    def _follow(self, batch: list[_Transfer], kernels: Kernels) -> None:
+        name, limit_s = self._name(batch[0]), batch[0].limit_s
+        count, ended = len(batch), itertools.count(1)
+
+        def guard() -> None:        # not earlier: a peer may still wait for the link
+            if next(ended) == count:
+                self._nccl.guard(name, kernels, limit_s)
+        for each in batch:
+            each.compared.at_end(guard)
+            each.work.kernels.append(kernels if is_flat([each.tensor])
+                                     else self._follow_copy(each, kernels))
+
+    def _follow_copy(self, transfer: _Transfer, kernels: Kernels) -> Kernels:
+        """Keeps a copy until NCCL is done with it. NCCL keeps it only until any stream waits."""
+        with on_stream(self._name(transfer), [transfer.data, transfer.tensor]):
+            kernels.wait()
+            if transfer.direction == "recv":
+                write([transfer.tensor], transfer.data, "NCCL")
+            return Queued(transfer.data.device)
