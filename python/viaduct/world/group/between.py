@@ -247,8 +247,7 @@ class Between:
         The caller sends all stretches, and then finishes all.
         """
         if len(self._sites) > 2 and row.nbytes > URGENT_BYTES_MAX and codec is None:
-            return [Stretch(row, lambda: None,
-                            lambda: self._divided(row.split(PIECE_ELEMS), combine))]
+            return [self._divided(row, combine)]
 
         def plain(begin: int) -> Stretch:
             values = row if row.numel() <= STRETCH_ELEMS else row[begin:begin + STRETCH_ELEMS]
@@ -273,16 +272,22 @@ class Between:
                 piece.copy_(fold((codec.decode(each, piece) for each in codes), combine))
         return Stretch(row[begin:begin + STRETCH_ELEMS], send, finish)
 
-    def _divided(self, pieces: Sequence[torch.Tensor], combine: Combine) -> None:
+    def _divided(self, row: torch.Tensor, combine: Combine) -> Stretch:
         """Lets each site add up some of the pieces, so its bytes hardly grow with the sites."""
-        self._expect(pieces[0].nbytes)
+        pieces = row.split(PIECE_ELEMS)
         owners = [(self._number + index) % len(self._sites) for index in range(len(pieces))]
         foreign = [index for index, owner in enumerate(owners) if owner != self._own]
-        for index in foreign:
-            self._send([owners[index]], f"a{index}", pieces[index], bulk=True)
-        for index, piece in enumerate(pieces):
-            if owners[index] == self._own:
-                self._add_up(f"a{index}", piece, combine)
-                self._send(self._others, f"s{index}", piece, bulk=True)
-        for index in foreign:
-            self._fill(owners[index], f"s{index}", pieces[index])
+
+        def send() -> None:
+            self._expect(pieces[0].nbytes)
+            for index in foreign:
+                self._send([owners[index]], f"a{index}", pieces[index], bulk=True)
+
+        def finish() -> None:
+            for index, piece in enumerate(pieces):
+                if owners[index] == self._own:
+                    self._add_up(f"a{index}", piece, combine)
+                    self._send(self._others, f"s{index}", piece, bulk=True)
+            for index in foreign:
+                self._fill(owners[index], f"s{index}", pieces[index])
+        return Stretch(row, send, finish)
