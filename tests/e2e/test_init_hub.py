@@ -149,3 +149,13 @@ def test_a_refused_command_leaves_nothing(tmp_path: Path, line: str, code: int, 
     result = call(tmp_path, f"init {line}")
     assert result.returncode == code and error in result.stderr, result.stderr
     assert [(path.name, path.read_text()) for path in tmp_path.iterdir()] == [("notes", "mine\n")]
+
+
+def test_an_unchanged_program_gets_valid_local_steps_as_a_comment(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text("import torch\ntorch.distributed.init_process_group()\n")
+    assert call(tmp_path, "init --torch train.py --sites 2").returncode == 0
+    spec = (tmp_path / "train.yaml").read_text()
+    assert "\nparallel: torchrun" in spec
+    assert re.search(r"(?m)^# sync: .*overlap: 15, codec: int4, outer: auto}}$", spec)
+    (tmp_path / "train.yaml").write_text(spec.replace("# sync:", "sync:"))
+    assert call(tmp_path, "validate train.yaml").returncode == 0

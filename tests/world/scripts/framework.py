@@ -119,5 +119,5 @@ try:
     {"lightning": with_lightning, "handler": with_handler}.get(KIND, with_trainer)()
 finally:
     if not signals:
-        weight = line.weight.full_tensor() if KIND == "fsdp" else line.weight
+        weight = line.weight.full_tensor() if KIND == "fsdp" else line.state_dict()["weight"]
         sys.stdout.write(f"\nWEIGHTS {json.dumps(weight.flatten().tolist())}\n")

@@ -10,7 +10,7 @@ from common import PLACE, RANK, SIZE, flat, loss, net, same, sgd, train
 from delayed import Sites, gradient, mean
 from torch.nn.parallel import DistributedDataParallel
 
-from viaduct.world import channel
+from viaduct.world import channel, rank
 from viaduct.world.sight import loggers
 
 SITE = PLACE.site
@@ -81,6 +81,23 @@ def rank_0_saves_in_an_overlap_that_the_other_site_has_left():
         same(it.until(26).saved(), wanted.saved())
 
 
+def each_rank_carries_a_part_of_a_large_change():
+    line = torch.nn.Linear(1 << 19, 1, bias=False)
+    weight, ramp = torch.nn.init.zeros_(line.weight), torch.linspace(0, 0.1, line.in_features)
+    model, optimizer = DistributedDataParallel(line), sgd(line)
+    before_bytes = rank.mail().sent_bytes
+    for step in range(15):
+        model(ramp * (1 + SITE)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if step == (12 if SITE else 8):
+            after_site(1, "large")
+    same([weight], -0.1 * ramp * (0.7 * 1.7 * 10 * mean([1, 2]) + 5 * (1 + SITE)))
+    share = (rank.mail().sent_bytes - before_bytes) / weight.nbytes
+    dist.all_reduce(torch.zeros(1))     # no site asks for a save before that count
+    assert 0.7 < share * len(PLACE.ranks_of(SITE)) < 1.3, share
+
+
 def a_short_run_has_less_momentum():
     with mock.patch.object(loggers, "_planned_steps", channel.steps() + 26):
         same(Training().until(26).saved(), Sites(momentum=0.6).until(26).saved())
@@ -137,6 +154,7 @@ def the_other_site_ends_before_its_departure():
 for case in (saves_get_the_mean_and_change_no_bit, an_evaluation_gets_the_mean,
              a_site_trains_on_before_the_other_has_departed,
              rank_0_saves_in_an_overlap_that_the_other_site_has_left,
+             each_rank_carries_a_part_of_a_large_change,
              a_short_run_has_less_momentum, one_site_skips_steps,
              a_change_does_not_land_on_loaded_weights, buffers_cross_with_the_change,
              a_step_that_tries_other_weights_gets_the_merge_at_its_end,
