@@ -1,11 +1,13 @@
 """The loss of local steps above tuned synchronous training, from real runs.
 
-Only synchronous training is tuned, and each local run gets its script. `changes` alters one thing
-per run, with the tuning's seed. Its best setting with overlap and int4 is the candidate. `seeds`,
-`four`, `fine-tuning`, `cnn` and `muon` try the candidate on what the tuning never saw.
-`proposals` has the longer rounds that `viaduct plan --link` may propose.
+Only synchronous training is tuned, by its mean loss over three seeds, and each local run gets its
+script. It is one plain process; `baseline` shows that a run gives the same loss. `changes` alters
+one thing per run, with the first seed. Its best setting with overlap and int4 is the candidate.
+`seeds`, `four`, `fine-tuning`, `cnn` and `muon` try the candidate on what the tuning never saw.
+`unchanged` compares a DDP program with its port. `proposals` has the longer rounds that
+`viaduct plan --link` may propose.
 
-The same command continues, also inside a stopped run. The machine may be busy with other work.
+The same command continues, also inside a port's run. The machine may be busy with other work.
 After a change of Viaduct's arithmetic, use a new --folder.
 """
 from __future__ import annotations
@@ -28,7 +30,8 @@ SIZES = {       # `lr` is where the search begins
     "full": Job(steps=6000, batch=32, context=64, width=128, layers=3, held_back=8192, lr=3e-3),
     "small": Job(steps=4500, batch=16, context=32, width=64, layers=2, held_back=8192, lr=8e-3),
     "trial": Job(steps=60, batch=16, context=32, width=16, layers=1, held_back=256, lr=4e-3)}
-UNUSED_SEEDS = 11, 12, 13
+TUNING_SEEDS, UNUSED_SEEDS = (1, 2, 3), (11, 12, 13)
+BATCH_MIN = 4       # a row for each of four sites
 # By dictionary. The first has shown that `auto` needs less momentum; the second tries that.
 FINE_TUNING_STEPS = {"foldoc": 600, "wn": 1300}
 
@@ -65,11 +68,12 @@ def dictionary(name: str) -> str:
 
 
 class Benchmark:
-    """Synchronous training is one site with the samples of all."""
+    """Synchronous training is one process with the samples of all."""
 
     def __init__(self, args: argparse.Namespace, runs: Runs) -> None:
         self._runs, self._setting, self._tunes = runs, args.setting, args.size != "trial"
         self._first = SIZES[args.size]._replace(data=dictionary("gcide"))
+        self._batch: int | None = args.batch
         self._shown: set[str] = set()
 
     def _show(self, name: str, job: Job, result: Json, above: str = "") -> None:
@@ -92,21 +96,33 @@ class Benchmark:
         self._show(name, job, result, f"{above:+.2%}")
         return above
 
+    def _mean_loss(self, job: Job) -> float:
+        """Averages over the tuning's seeds, which can differ by more than two rates do."""
+        return statistics.mean(self._loss(job._replace(seed=seed)) for seed in TUNING_SEEDS)
+
     def _with_best_rate(self, job: Job) -> Job:
         """Halves or doubles it while the loss falls, so the best is never at the edge."""
         for factor in (0.5, 2) if self._tunes else ():
-            while self._loss(job) > self._loss(other := job._replace(lr=job.lr * factor)):
+            while self._mean_loss(job) > self._mean_loss(other := job._replace(lr=job.lr * factor)):
                 job = other
         return job
 
+    def _with_batch(self, job: Job, batch: int) -> Job:
+        """Returns the job with equally many letters, at the best rate for that batch."""
+        return self._with_best_rate(job._replace(
+            batch=batch, steps=self._first.steps * self._first.batch // batch))
+
     @functools.cached_property
     def _tuned(self) -> Job:
-        """Also tries half and twice the batch, with equally many letters."""
-        job = self._with_best_rate(self._first)
-        others = [job._replace(batch=int(job.batch * factor), steps=int(job.steps / factor),
-                               lr=float(f"{job.lr * math.sqrt(factor):.2g}"))
-                  for factor in (0.5, 2) if self._tunes]
-        return self._with_best_rate(min([job, *others], key=self._loss))
+        """Halves or doubles the batch while the loss falls."""
+        job = self._with_batch(self._first, self._batch or self._first.batch)
+        tried = {job.batch}
+        for factor in (0.5, 2) if self._tunes and not self._batch else ():
+            while (batch := int(job.batch * factor)) >= BATCH_MIN and batch not in tried:
+                tried.add(batch)
+                job = min(job, self._with_batch(job, batch), key=self._mean_loss)
+        print(f"baseline: rate {job.lr:g}, batch {job.batch} of {sorted(tried)}", flush=True)
+        return job
 
     @functools.cached_property
     def _candidate(self) -> Json:
@@ -115,6 +131,16 @@ class Benchmark:
             key=lambda name: self._above(name, self._tuned, CHANGES[name]))]
         print("candidate:", json.dumps(setting), flush=True)
         return setting
+
+    def baseline(self) -> None:
+        job = self._first._replace(steps=SIZES["trial"].steps, held_back=SIZES["trial"].held_back)
+        if self._above("a synchronous run", job, {"mode": "sync"}, sites=1):
+            raise RuntimeError("a plain process and a run of one site end at different losses")
+
+    def unchanged(self) -> None:
+        job = self._tuned._replace(seed=UNUSED_SEEDS[0])
+        self._above("candidate", job, self._candidate)
+        self._above("candidate, unchanged", job, {**self._candidate, "parallel": "torchrun"})
 
     def changes(self) -> None:
         for name, setting in ({"candidate": self._setting} if self._setting else CHANGES).items():
@@ -162,12 +188,14 @@ class Benchmark:
 
 
 def main() -> None:
-    parts = ["changes", "seeds", "proposals", "alone", "fine-tuning", "cnn", "four", "muon"]
+    parts = ["baseline", "changes", "seeds", "unchanged", "proposals", "alone", "fine-tuning",
+             "cnn", "four", "muon"]
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("parts", nargs="*", default=parts, help=", ".join(parts))
     parser.add_argument("--size", choices=SIZES, default="full",
                         help="trial shows only that the runs work")
     parser.add_argument("--folder", type=Path, default=ROOT / "build/bench/quality")
+    parser.add_argument("--batch", type=int, help="tunes only the rate, for this batch")
     parser.add_argument("--runs", type=int, default=math.inf, help="ends after so many new runs")
     parser.add_argument("--setting", type=lambda text: CHANGES.get(text) or {
         **SLOW_LINK, **json.loads(text)}, help="another candidate: a row's name, or keys as JSON")

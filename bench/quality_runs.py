@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 ROOT = Path(__file__).resolve().parents[1]
+SCRIPT = ROOT / "bench/quality_script.py"
 TRIES = 3       # a machine that stalls for minutes can end a run
 DAY_S = 86400
 Json = dict[str, Any]
@@ -65,19 +66,30 @@ def viaduct_run(folder: Path, spec: Json) -> Json:
 
 def _spec(folder: Path, job: Job, between: Json) -> Json:
     """No time is measured, so no deadline may end a run on a busy machine."""
+    between = dict(between)
+    parallel = between.pop("parallel", "script")
+    seals = {"checkpoint": {"every": 1500, "ram_every": 300, "keep": 1}}
     return {
-        "name": "quality",
-        "worker": {"program": str(ROOT / "bench/quality_script.py"), "grace": "1d",
-                   "args": [str(folder), json.dumps(job._asdict())]},
-        "checkpoint": {"every": 1500, "ram_every": 300, "keep": 1},
+        "name": "quality", "parallel": parallel, **(seals if parallel == "script" else {}),
+        "worker": {"program": str(SCRIPT), "grace": "1d",
+                   "args": [str(folder), json.dumps(job._asdict()), parallel]},
         "sync": {"between": {**between, "wait": "forever"}},
         "coordinator": {"silence_seconds": DAY_S, "start_seconds": DAY_S,
                         "step_timeout": "forever"},
         "sites": [{"name": name, "ranks": 1, "gpus": 0} for name in "abcdefgh"[:job.sites]]}
 
 
-def _train(folder: Path, job: Job, between: Json) -> Json:
-    cpu_before_s = sum(os.times()[2:4])
+def _train_alone(folder: Path, job: Job) -> Json:
+    if subprocess.call([ROOT / "build/venv-oracle/bin/python", SCRIPT, folder,
+                        json.dumps(job._asdict()), "alone"],
+                       env={**os.environ, "PYTHONPATH": str(ROOT / "python")}):
+        raise RuntimeError(f"the training in {folder} has failed")
+    return {**json.loads((folder / "loss.json").read_text()), "notices": {}, "events": {}}
+
+
+def _train_in_run(folder: Path, job: Job, between: Json) -> Json:
+    if between.get("parallel") == "torchrun":       # that program has no saves
+        shutil.rmtree(folder / "run", ignore_errors=True)
     for _ in range(TRIES):
         report = viaduct_run(folder, _spec(folder, job, between))
         if report.get("status") == "completed":
@@ -89,9 +101,16 @@ def _train(folder: Path, job: Job, between: Json) -> Json:
     else:
         raise RuntimeError(f"a run has failed {TRIES} times; see {folder / 'log'}")
     events = map(json.loads, (folder / "run/events.jsonl").read_text().splitlines())
-    return {**result, "job": job._asdict(), "between": between,
+    return {**result,
             "notices": collections.Counter(each["kind"] for each in report.get("notices", ())),
-            "events": collections.Counter(each["event"] for each in events),
+            "events": collections.Counter(each["event"] for each in events)}
+
+
+def _train(folder: Path, job: Job, between: Json) -> Json:
+    """Trains in one plain process if `between` is empty."""
+    cpu_before_s = sum(os.times()[2:4])
+    result = _train_in_run(folder, job, between) if between else _train_alone(folder, job)
+    return {**result, "job": job._asdict(), "between": between,
             "cpu_s": round(sum(os.times()[2:4]) - cpu_before_s, 1)}     # since the last stop
 
 

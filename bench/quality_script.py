@@ -1,4 +1,4 @@
-"""The script of bench/quality.py: quality_script.py FOLDER JOB_AS_JSON.
+"""The script of bench/quality.py: quality_script.py FOLDER JOB_AS_JSON alone|script|torchrun.
 
 With one seed, a step has the same samples for any number of sites. The first site writes the loss
 of held-back samples, and the last weights, into FOLDER.
@@ -9,10 +9,12 @@ import gzip
 import json
 import math
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 import torch
+import torch.distributed as dist
 from links import letters
 from quality_runs import Job
 from torch import nn
@@ -95,35 +97,69 @@ def rate(job: Job, step: int) -> float:
                                          last + (1 - last) * decay)
 
 
-def main() -> None:
-    folder, job = Path(sys.argv[1]), Job(**json.loads(sys.argv[2]))
-    torch.set_num_threads(1)
-    torch.manual_seed(job.seed)
-    model, optimizers, training, held_back = (image_task if job.optimizer == "sgd"
-                                              else text_task)(job)
-    parameters = list(model.parameters())
-    run = viaduct.join(model, state={"optimizers": optimizers})
-    batches = iter(run.loader(training, job.batch // job.sites))
+def update(job: Job, task: Task, step: int) -> None:
+    if job.optimizer != "sgd":
+        nn.utils.clip_grad_norm_(task.model.parameters(), 1.0, foreach=True)
+    for optimizer in task.optimizers:
+        optimizer.param_groups[0]["lr"] = rate(job, step)
+        optimizer.step()
+        optimizer.zero_grad()
+
+
+def judge(task: Task, folder: Path) -> None:
+    model, held_back = task.model.eval(), task.held_back
+    with torch.no_grad():
+        total = sum(float(model(rows)) * len(rows) for rows in held_back.split(32))
+    torch.save(model.state_dict(), folder / "weights.pt")
+    (folder / "loss.json").write_text(json.dumps({
+        "loss": total / len(held_back) if math.isfinite(total) else math.inf,
+        "parameters": sum(p.numel() for p in model.parameters())}))
+
+
+def plain_steps(job: Job, task: Task, model: nn.Module, rank: int) -> Iterator[int]:
+    """Trains without a call of Viaduct, and yields after each step."""
+    for step, rows in enumerate(task.training.split(job.batch)):
+        model(rows[rank::job.sites]).backward()
+        update(job, task, step)
+        yield step
+
+
+def train_alone(job: Job, task: Task, folder: Path) -> None:
+    list(plain_steps(job, task, task.model, 0))
+    judge(task, folder)
+
+
+def train_unchanged(job: Job, task: Task, folder: Path) -> None:
+    dist.init_process_group("gloo")
+    replica = nn.parallel.DistributedDataParallel(task.model)
+    list(plain_steps(job, task, replica, dist.get_rank()))
+    dist.barrier()
+    if dist.get_rank() == 0:
+        judge(task, folder)
+    dist.destroy_process_group()
+
+
+def train_port(job: Job, task: Task, folder: Path) -> None:
+    run = viaduct.join(task.model, state={"optimizers": task.optimizers})
+    batches = iter(run.loader(task.training, job.batch // job.sites))
     for step in run.steps(job.steps):
-        loss = model(next(batches))
+        loss = task.model(next(batches))
         loss.backward()
         run.average(loss=loss.detach())
         if run.world_size != job.sites:
             raise RuntimeError("a site was lost, so the loss means nothing")
-        if job.optimizer != "sgd":
-            nn.utils.clip_grad_norm_(parameters, 1.0, foreach=True)
-        for optimizer in optimizers:
-            optimizer.param_groups[0]["lr"] = rate(job, step)
-            optimizer.step()
-            optimizer.zero_grad()
+        update(job, task, step)
     if run.rank == 0:
-        model.eval()
-        with torch.no_grad():
-            total = sum(float(model(rows)) * len(rows) for rows in held_back.split(32))
-        torch.save(model.state_dict(), folder / "weights.pt")
-        (folder / "loss.json").write_text(json.dumps({
-            "loss": total / len(held_back), "parameters": sum(p.numel() for p in parameters)}))
+        judge(task, folder)
     run.leave()
+
+
+def main() -> None:
+    folder, job = Path(sys.argv[1]), Job(**json.loads(sys.argv[2]))
+    torch.set_num_threads(1)
+    torch.manual_seed(job.seed)
+    train = {"alone": train_alone, "script": train_port, "torchrun": train_unchanged}[sys.argv[3]]
+    train(job, (image_task if job.optimizer == "sgd" else text_task)(job), folder)
 
 
 if __name__ == "__main__":

@@ -37,7 +37,8 @@ void plan_print_loss(const struct run_plan *p, FILE *out)
             "    loss against synchronous training: %+.1f %% with this setting\n"
             "    that is for a tiny GPT at two sites, in one epoch of %u steps; other models and "
             "shorter runs can lose more (docs/benchmarks.md), so compare a run of your own\n"
-            "    the figure is of one run, and another can differ by a point\n",
+            "    the figure is of one run; against a better-tuned baseline, another was over a "
+            "point higher\n",
             w->above_sync_percent, MEASURED_STEPS);
     print_unlike_runs(p, out);
     if (w->hiding_steps > w->overlap)
