@@ -350,3 +350,21 @@ def test_workers_draw_by_position():
         return list(loader) + list(loader)
 
     assert drawn(num_workers=1) == drawn(num_workers=2, persistent_workers=True, prefetch_factor=4)
+
+
+class Prefetcher:
+    def __init__(self, loader):
+        self.loader = loader
+
+    def __iter__(self):
+        return iter(self.loader)
+
+
+def test_the_batches_of_a_wrapped_loader_are_not_taken_for_samples():
+    wrapped = Prefetcher(DataLoader(DATA, 5))
+    for data in wrapped, Prefetcher(wrapped), Prefetcher([wrapped]):
+        with pytest.raises(DataError, match="Prefetcher wraps a DataLoader"):
+            alone(data)
+    assert next(iter(alone(wrapped, batch_size=None))) == DATA[:5]
+    for data in Prefetcher(DATA), Prefetcher(DataLoader(DATA, None)):
+        assert next(iter(alone(data))) == [0]

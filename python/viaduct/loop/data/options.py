@@ -80,6 +80,15 @@ def _taken_over(loader: DataLoader[object]) -> dict[str, Any]:
             "sampler": loader.sampler}
 
 
+def _wraps_batches(data: object, depth: int = 3) -> bool:
+    """Tells whether an iterable holds a DataLoader that makes batches."""
+    if isinstance(data, DataLoader):
+        return data.batch_sampler is not None
+    held = data[:8] if isinstance(data, (list, tuple)) else getattr(data, "__dict__", {}).values()
+    return depth > 0 and any(_wraps_batches(each, depth - 1) for each in held
+                             if isinstance(each, Iterable))
+
+
 def _is_plain(sampler: object, kind: type[S]) -> TypeGuard[S]:
     return isinstance(sampler, kind) and type(sampler).__iter__ is kind.__iter__
 
@@ -157,6 +166,11 @@ def recipe_of(data: Any, batch_size: int | None, shuffle: bool | None, seed: int
     if size is not None and (type(size) is not int or size < 1):
         raise DataError(f"run.loader: batch_size must be a positive integer, not {size!r}.")
     is_stream = _is_stream(data)
+    if is_stream and "batch_size" not in given and _wraps_batches(data):
+        raise DataError(
+            f"run.loader: {type(data).__name__} wraps a DataLoader, whose batches would count as "
+            "samples. Pass that DataLoader, and wrap the result of run.loader instead. If the "
+            "wrapper yields single samples, pass batch_size.")
     chooser = batches if batches is not None else sampler
     if is_stream and chooser is not None:
         raise DataError("run.loader: a stream has no indices, so it takes no sampler.")
