@@ -15,6 +15,19 @@ def test_a_trainer_has_one_writer_from_its_first_callback(frameworks, workspace)
     assert sorted((workspace / "done").read_text().splitlines()) == [
         "last b", "main a", "should_save a"]
     assert [notice["kind"] for notice in report["notices"]] == ["size_counts_site"]
+    assert "total_train_batch_size: 16" in (workspace / "out/README.md").read_text()
+
+
+def test_a_site_sets_up_its_main_process_before_it_takes_that_part(frameworks, workspace):
+    report = own_runs.completed(own_runs.write_spec(workspace, JOB, workspace, "accelerate"))
+    assert (workspace / "done").read_text() == "0 a\n1 b\n"
+    assert (workspace / "run/log/worker-b-0.out").read_text().count("starts again") == 1
+    assert report["ledger"]["missing"] == 0
+
+
+def test_lightning_finds_its_best_model_after_a_restart_in_another_folder(frameworks, workspace):
+    own_runs.completed(own_runs.write_spec(workspace, JOB, workspace, "chdir", ranks=(1,)))
+    assert (workspace / "done").read_text() == "killed a\nzero a\n"
 
 
 def test_lightning_logs_and_saves_without_the_first_site(frameworks, workspace):

@@ -1,9 +1,11 @@
 """What only rank 0 shall do appends a line to FOLDER/done.
 
-usage: rank_zero_job.py FOLDER trainer|lightning
+usage: rank_zero_job.py FOLDER trainer|accelerate|lightning|chdir
 """
 import os
+import signal
 import sys
+import tempfile
 from pathlib import Path
 
 import torch
@@ -39,6 +41,23 @@ if sys.argv[2] == "trainer":
     trainer.accelerator.on_main_process(done)("main")
     trainer.accelerator.on_last_process(done)("last")
     trainer.train()
+    trainer.create_model_card(finetuned_from="nothing", license="mit")
+elif sys.argv[2] == "accelerate":
+    from viaduct.errors import FaultySiteError
+
+    accelerator, net = viaduct.Accelerator(cpu=True), Net(1, 1)
+    log = done if accelerator.is_main_process else None
+    net, optimizer, loader = accelerator.prepare(net, torch.optim.SGD(net.parameters(), 0.01),
+                                                 torch.utils.data.DataLoader(rows, 2))
+    for epoch in accelerator.epochs(2):
+        for index, batch in accelerator.enumerate(loader):
+            if (os.environ["VIADUCT_SITE"], epoch, index) == ("a", 1, 1):
+                raise FaultySiteError("site a leaves the run")
+            accelerator.backward(net(**batch)["loss"])
+            optimizer.step()
+            optimizer.zero_grad()
+        if accelerator.is_main_process:
+            log(epoch)
 else:
     import lightning
 
@@ -46,6 +65,10 @@ else:
         def training_step(self, batch, _):
             loss = self.net(**batch)["loss"]
             self.log("train_loss", loss)
+            self.log("rising", float(self.global_step))
+            if self.global_step == 6 and not (folder / "done").exists():
+                done("killed")
+                os.kill(os.getpid(), signal.SIGKILL)
             return loss
 
         def configure_optimizers(self):
@@ -53,9 +76,12 @@ else:
 
     module = Module()
     module.net = Net(1, 1)
-    trainer = lightning.Trainer(max_epochs=1, strategy=viaduct.LightningStrategy(),
-                                logger=lightning.pytorch.loggers.CSVLogger(folder),
-                                log_every_n_steps=1)
+    os.chdir(tempfile.mkdtemp(dir=folder))      # as Hydra does
+    saver = lightning.pytorch.callbacks.ModelCheckpoint(monitor="rising")
+    trainer = lightning.Trainer(max_epochs=1 + (sys.argv[2] == "chdir"), callbacks=[saver],
+                                strategy=viaduct.LightningStrategy(), log_every_n_steps=1,
+                                logger=lightning.pytorch.loggers.CSVLogger("logs"))
     trainer.fit(module, torch.utils.data.DataLoader(rows, 4))
+    assert torch.load(saver.best_model_path)["epoch"] == 0
     if trainer.is_global_zero:
         done("zero")

@@ -6,6 +6,7 @@ import copy
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Literal
 
+from ..errors import EXIT_AGAIN, exit_now
 from ..loop.position import EPOCHS
 from ..loop.settings import check_agrees
 from .guard import ResidencyGuard
@@ -217,6 +218,22 @@ class Hooks:
             ```
         """
         self._parts.start.arrive()
+
+    def restart(self, why: str) -> None:
+        """Starts this site's script again, from its newest seal. Outside a run it does nothing.
+
+        Args:
+            why: The reason, for the rank's log. One rank alone may make this call.
+
+        Example:
+            ```python
+            if run.rank == 0 and log is None:
+                hooks.restart("this rank must open the log")
+            ```
+        """
+        if self._run._link:
+            print(f"viaduct: starts again: {why}", flush=True)
+            exit_now(EXIT_AGAIN)
 
     # ---- data ----
     def pass_length(self, loader: Loader, ranks: int) -> int:

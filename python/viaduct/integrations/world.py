@@ -14,6 +14,7 @@ import torch.distributed as dist
 from .. import Run, join, rank
 from ..adapter import Hooks, launch
 from .adapt import OR_TORCHRUN, naming_torchrun
+from .first_site import FirstSite
 from .torch_objects import all_to, bytes_of, tensor_of
 
 TRAINER_WORDS = {"in state=": "in a callback's attribute or state_dict()"}
@@ -46,6 +47,7 @@ class World:
         self.repeats = True         # a restart makes the gathers before its step again
         self._run: Run | None = None
         self.hooks: Hooks           # after the join
+        self.first_site: FirstSite | None = None
         self._watched = False
         self._heard: tuple[object, list[str]] = None, []
 
@@ -58,6 +60,7 @@ class World:
 
     @naming_torchrun()
     def leave(self) -> None:
+        self._find_first()
         self.run.leave()
         self.left = True
 
@@ -87,6 +90,7 @@ class World:
     def new_batch(self) -> None:
         """A boundary may have taken a lost site back, and a restart there knows of no loss."""
         self._heard, self.in_pass = (None, []), True
+        self._find_first()
 
     @property
     def size(self) -> int:
@@ -103,9 +107,13 @@ class World:
     @property
     def in_first_site(self) -> bool:
         """Also after the run."""
-        if not self.joined:
-            return self._planned_rank == self.site_rank
-        return site_of(self.readers[0]) == site_of(self.reader)
+        return self._find_first()
+
+    def _find_first(self) -> bool:
+        """Tells whether this is the first site. One that has just become it may start again."""
+        is_first = (site_of(self.readers[0]) == site_of(self.reader) if self.joined
+                    else self._planned_rank == self.site_rank)
+        return self.first_site.answer(is_first) if self.first_site and not self.left else is_first
 
     @property
     def writes(self) -> bool:

@@ -25,6 +25,7 @@ from ...adapter import SourceError
 from .. import portion_words
 from ..adapt import OR_TORCHRUN, in_run, naming_torchrun
 from ..export_defaults import of_accelerator
+from ..first_site import FirstSite
 from ..model_copies import ModelCopies
 from ..world import world
 from .collectives import Collectives, check_accelerator
@@ -98,6 +99,8 @@ class InRun(Collectives, Alone):
     def __init__(self, *args: object, **options: object) -> None:
         super().__init__(*args, **options)
         check_accelerator(self)
+        if (folder := os.environ.get("VIADUCT_RUN")) and not world().in_phase:
+            world().first_site = world().first_site or FirstSite(folder)
         self._loaders: list[Loader] = []
         self._lead: Loader | None = None       # until this epoch has asked for its batches
         self._reading: list[str] = []           # the passes under way
@@ -183,6 +186,8 @@ class InRun(Collectives, Alone):
             lead.train().attach()
             world().hooks.plan_epochs(count)
             run.export(**of_accelerator(lead, self._loaders, export))
+            if first_site := world().first_site:
+                first_site.hooks = world().hooks
             for epoch in run.epochs(count):
                 self._lead, world().in_pass = lead, False       # the last may have been left open
                 yield epoch

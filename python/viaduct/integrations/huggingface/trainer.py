@@ -8,6 +8,7 @@ import inspect
 import itertools
 import numbers
 import os
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, NoReturn, SupportsIndex, TypeVar
 
@@ -58,6 +59,9 @@ class _Arguments(Base):
 
     @property
     def world_size(self) -> int:
+        # After the run, the world is one site, but a model card describes the training.
+        if world().left and sys._getframe(1).f_globals.get("__name__") == "transformers.modelcard":
+            return len(world().hooks.ranks)
         return world().size
 
     @property

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib
 import operator
+import os
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Callable
 
@@ -190,13 +191,19 @@ class Saver:
         self._callback, self._site = callback, site
 
     def state_dict(self) -> dict[str, Any]:
-        return {"site": self._site, "own": self._callback.state_dict(),
+        folder = self._callback.dirpath
+        base = {"cwd": os.getcwd()} if folder and not os.path.isabs(folder) else {}
+        return {"site": self._site, "own": self._callback.state_dict(), **base,
                 "more": _get(self._callback, OF_CHECKPOINT)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         callback, own = self._callback, dict(state["own"])
         if state["site"] == self._site:
             callback.dirpath = own["dirpath"]
+            # Hydra gives each start another working directory.
+            if "cwd" in state and not os.path.isdir(callback.dirpath) and os.path.isdir(
+                    earlier := os.path.join(state["cwd"], callback.dirpath)):
+                callback.dirpath = earlier
 
         def moved(path: object) -> Any:
             if not isinstance(path, str) or not path.startswith(state["own"]["dirpath"]):

@@ -1,0 +1,34 @@
+"""Lets a site become the first only if its script has run the set-up of a main process.
+
+Scripts open files and trackers under `if is_main_process` before their loop, and use them under the
+same test later. So a site that was told no before its loop starts again when it becomes the first.
+"""
+from __future__ import annotations
+
+from pathlib import Path
+
+from ..adapter import Hooks, launch
+
+
+class FirstSite:
+    """Remembers in an empty file that this site is the first, for the next start of its script."""
+
+    def __init__(self, run_folder: str) -> None:
+        self._mark = Path(run_folder, "state", f"first-{launch().site}")
+        self._is_marked = self._mark.exists()
+        self._has_skipped_set_up = False
+        self.hooks: Hooks | None = None     # from the start of the loop
+
+    def answer(self, is_first: bool) -> bool:
+        """Returns what the script is told. is_first: by the spec, or by the sites that train."""
+        if self.hooks is None:
+            self._has_skipped_set_up |= not (is_first or self._is_marked)
+            return is_first or self._is_marked
+        if is_first and not self._is_marked:
+            self._mark.touch(0o600)
+        elif self._is_marked and not is_first:
+            self._mark.unlink(missing_ok=True)
+        self._is_marked = is_first
+        if is_first and self._has_skipped_set_up:
+            self.hooks.restart("this site now has the main process, whose set-up it had skipped")
+        return is_first
