@@ -2,7 +2,8 @@
 
 usage: faulty_job.py FOLDER [WORD ...]
 Words: fsdp, scaler, moods, lone, gpu; and WHAT:SITES:FIRST[:END] for those steps. WHAT is nan,
-huge, flip, memory, shift, poison, skip, away, raise, kill or forget, which loses the seals.
+huge, flip, memory, shift, poison, skip, away, raise, kill, running_var, exp_avg_sq,
+or forget, which loses the seals.
 A correct script may do these: init, data (the same through `.data`), mask, and saved, which
 waits for a checkpoint.
 """
@@ -79,6 +80,10 @@ for _ in run.epochs(EPOCHS):
                 (model[0].weight if now("init") else model[0].weight.data).normal_(0, 8)
             if now("mask"):
                 model[1].bias[0] = -1e30
+            if now("running_var"):
+                model[1].running_var[0] = torch.nan
+            if now("exp_avg_sq"):       # that weight stays finite, and never moves again
+                optimizer.state[model[0].weight]["exp_avg_sq"][0, 0] = torch.inf
             if now("memory"):
                 run._parts.weights.outer.common["0.weight"].data[0, 0] += 8
             for follower, each in zip(average.parameters(), model[0].parameters()):

@@ -232,6 +232,24 @@ def test_a_nan_of_synchronous_steps_is_traced_and_never_saved(workspace, forked,
         result(workspace)
 
 
+@pytest.mark.parametrize("words", [[], ["raise:a:18"]], ids=["seen", "raised"])
+@pytest.mark.parametrize("name", ["running_var", "exp_avg_sq"])
+def test_a_spoiled_running_average_is_never_saved(workspace, forked, name, words):
+    text = train(workspace, "saved:a:13", f"{name}:a:14", *words, how=own_runs.failed, ranks=(1,),
+                 checkpoint={"every": "12 steps"})
+    assert f"{name}' is NaN or infinite" in text
+    assert {int(each.name[5:]) for each in workspace.glob("run/ckpt/*/step-*")} == {12}
+
+
+@pytest.mark.parametrize(("options", "kind"), [
+    ({"between": OVERLAP}, "round_dropped"), ({"train": ROLLBACK}, "rolled_back")])
+def test_a_spoiled_running_average_is_mended_like_a_weight(workspace, forked, options, kind):
+    report = train(workspace, "running_var:a:6", "exp_avg_sq:b:14", **options)
+    first, second = told(report, kind)
+    assert "running_var" in first["text"] and "exp_avg_sq" in second["text"]
+    result(workspace)
+
+
 def test_with_synchronous_steps_the_site_that_causes_each_nan_is_sent_away(workspace, forked):
     report = train(workspace, "nan:b:15:999", epochs=3, train=ROLLBACK)
     assert [each["site"] for each in told(report, "site_failed")] == ["b"]

@@ -36,7 +36,7 @@ from ..sync.exchange.topk_exchange import TopKExchange
 from ..sync.gradients.ddp import Handover
 from ..sync.gradients.grad_hooks import GradHooks
 from ..sync.merges.companion_merge import Followers
-from ..sync.merges.health import Health
+from ..sync.merges.health import Health, statistics_of
 from ..sync.merges.merge_watch import MergeWatch
 from ..sync.merges.writes import Writes
 from ..sync.overlap import Overlap
@@ -163,7 +163,8 @@ class Parts:
             settings, state, prepared.parameters, group=self.group, comm=self.comm,
             hooks=prepared.hooks, buffers=prepared.buffers, ddp=prepared.ddp,
             duplicates=prepared.duplicates, beginning=prepared.beginning, watch=watch,
-            followers=self.followers, health=health, writes=writes)
+            followers=self.followers, health=health, writes=writes,
+            statistics=functools.partial(statistics_of, site.model, prepared.named))
         rollback = Rollback(
             Learned(site.model, prepared.named, state.frozen, self.weights.outer), prepared.named,
             group=self.group, comm=self.comm, weights=self.weights, metrics=self.metrics,

@@ -23,7 +23,7 @@ from ..sync.counts.metrics import Metrics
 from ..sync.equality import by_notes
 from ..sync.exchange.group import Group
 from ..sync.merges import mending
-from ..sync.merges.health import ADVICE, place_of, read_norms, send_away, without_overflow
+from ..sync.merges.health import ADVICE, first_not_finite, place_of, read_norms, send_away
 from ..sync.notes import ReaderFields
 from ..sync.overlap import Overlap
 from ..sync.sites.health_policy import MOST_STRIKES
@@ -125,12 +125,13 @@ class Rollback:
         reshard(site.model)
         is_faulty = weights.check_open_round()
         trained = {name: each for name, each in weights.parameters.items() if each.requires_grad}
-        found = without_overflow(read_norms(norms(trained))[0], trained)
+        checked = {**trained, **weights.statistics()}
+        broken = first_not_finite(read_norms(norms(checked))[0], checked)
         window = self._metrics.take_window(keep=not is_whole)
         ranks = site.share(lambda: {
             "loss": [window.total, window.weight], "trained": len(trained),
             "bad": window.not_finite / max(window.count, 1), "node": socket.gethostname(),
-            "broken": [name for name in trained if not math.isfinite(found.get(name, 0))][:1],
+            "broken": broken,
             "fits": all(self._learned.fits(each["copy"], each["who"] == self._who)
                         for each in self._points)})
         total, weight = (sum(each["loss"][i] for each in ranks) for i in (0, 1))
@@ -138,7 +139,7 @@ class Rollback:
         value = {"window": [total / weight if weight and not is_faulty else math.nan,
                             mending.rate_of(self._named),
                             f"{self._position.loop} {sum(each['trained'] for each in ranks)}"],
-                 "broken": next((name for each in ranks for name in each["broken"]), ""),
+                 "broken": next((each["broken"] for each in ranks if each["broken"]), ""),
                  "point": self._points[0]["step"] if all(each["fits"] for each in ranks) else -1,
                  "is_faulty": is_faulty, "bad": bad,
                  "place": place_of(self._group.name, [each["node"] for each in ranks

@@ -8,6 +8,7 @@ import torch
 
 from ...common.local_steps.late_outer import LateOuter
 from ...common.local_steps.outer import Outer
+from ...common.local_steps.watch import norms
 from ...common.settings import Settings
 from ...common.tensors.local_shards import reshard
 from ...errors import TrainingError
@@ -24,7 +25,7 @@ from .gradients.ddp import Handover
 from .gradients.early_sums import EarlySums
 from .gradients.grad_hooks import GradHooks
 from .merges.companion_merge import Followers, Look
-from .merges.health import Health, is_void
+from .merges.health import Health, first_not_finite, is_void, read_norms
 from .merges.merge_watch import MergeWatch
 from .merges.writes import Writes
 from .notes import ReaderFields, samples_of
@@ -40,8 +41,11 @@ class Weights:
     def __init__(self, settings: Settings, state: State, parameters: Tensors, *, group: Group,
                  comm: Communicator, hooks: GradHooks, buffers: Buffers, ddp: Handover,
                  duplicates: DuplicateCheck, beginning: Beginning, followers: Followers,
-                 watch: MergeWatch | None, health: Health | None, writes: Writes) -> None:
+                 watch: MergeWatch | None, health: Health | None, writes: Writes,
+                 statistics: Callable[[], Tensors]) -> None:
         self.health, self._writes = health, writes
+        #: The running averages that must be finite. With local steps, `health` checks them.
+        self.statistics: Callable[[], Tensors] = dict if health else statistics
         self._compared_norm = 0.0
         self._overrules = settings.overrules
         self.before_step: Callable[[Iterable[str]], None] | None = None     # gets what will change
@@ -160,13 +164,13 @@ class Weights:
             return {name: each.zero_() for name, each in into.items()}
         return self._group.mean(judged, into, judged.total_weight)
 
-    def check_open_round(self) -> bool:
+    def check_open_round(self, only_weights: bool = False) -> bool:
         """Mends a site whose own steps have gone wrong. Returns whether it drops this round."""
         if not (self.health and self.outer and self.outer.is_open):
             return False
         if self._watch:
             self._watch.end_step()
-        self.health.check(self.outer)
+        self.health.check(self.outer, only_weights=only_weights)
         return self.health.has_fault
 
     def end_round(self, outer: Outer, last: bool = False) -> tuple[Look, ReaderFields]:
@@ -210,7 +214,8 @@ class Weights:
         if self.health:
             self.health.note_merged(outer)
         if any(value and value[0] for value in by_notes.values_of(result).values()):
-            self.check_open_round()     # followers cross as they are now, not as at the departure
+            # Followers cross as they are now. A faulty site gets sound buffers only below.
+            self.check_open_round(only_weights=True)
         self._followers.follow(outer, result)
         if result.faults:
             self._take_sound_buffers(result)
@@ -246,11 +251,15 @@ class Weights:
     def sound_digest(self, step: int, tensors: Tensors | None = None) -> drift.Digest:
         """Returns the digest of the parameters, or of `tensors` in their place.
 
-        Raises if they are not finite.
+        Raises if they or the running averages are not finite.
         """
         digest = self._state.digest(step == 0 or tensors is not None, tensors)
         trained = {name for name, parameter in self.parameters.items() if parameter.requires_grad}
         broken = drift.not_finite(digest, trained)
+        if step and not (broken or self.health):
+            averages = self.statistics()
+            broken = max(self._group.site.share(
+                lambda: first_not_finite(read_norms(norms(averages))[0], averages)))
         if broken and step:     # a checkpoint of these would replace a good one
             advice = self._comm.nan_origin.text or (
                 "Start a new run with a lower learning rate, or with gradient clipping")

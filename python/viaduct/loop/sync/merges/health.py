@@ -21,11 +21,13 @@ from ....common.local_steps.outer import Outer
 from ....common.local_steps.watch import Measured, norms
 from ....common.settings import Settings
 from ....common.tensors import hashes
+from ....common.tensors.inventory import Inventory
 from ....common.tensors.likeness import on_host
 from ....common.tensors.local_shards import local, reshard
 from ....errors import FaultySiteError, TrainingError
 from ...notices import Notices
 from ...progress import Progress
+from ...state import statistics
 from ..counts.metrics import Metrics
 from ..exchange.group import Group, Result, Tensors
 from ..notes import ReaderFields
@@ -50,6 +52,19 @@ def without_overflow(found: Mapping[str, float], tensors: Tensors) -> dict[str, 
     """A mask of -1e30 is finite, but its square in 32 bits is not."""
     return {name: math.sqrt(hashes.sum_of_squares(local(tensors[name]).detach()))
             if math.isinf(norm) else norm for name, norm in found.items()}
+
+
+def statistics_of(model: torch.nn.Module, named: Mapping[str, object]) -> Tensors:
+    """Returns the running averages of this rank's norm layers and optimizers."""
+    inventory = Inventory(model, named)
+    return statistics.of(inventory.parameters, inventory.buffer_tensors(),
+                         mending.optimizers_in(named).values())
+
+
+def first_not_finite(found: Mapping[str, float], tensors: Tensors) -> str:
+    """Names a tensor that is NaN or infinite, or returns nothing. found: their norms."""
+    exact = without_overflow(found, tensors)
+    return next((name for name in tensors if not math.isfinite(exact.get(name, 0))), "")
 
 
 def exploded_sites(merge: Result, overrules: bool, roster: Roster) -> list[str]:
@@ -111,11 +126,11 @@ class Health:
     def has_fault(self) -> bool:
         return bool(self._record.fault)
 
-    def check(self, outer: Outer, last: bool = False) -> None:
-        """Afterwards the state is fit for a seal. last: the script may have loaded any weights."""
+    def check(self, outer: Outer, last: bool = False, only_weights: bool = False) -> None:
+        """Makes the state fit for a seal. last: the script may have loaded any weights."""
         record, site, step = self._record, self._group.site, self._progress.step
         reshard(site.model)
-        ranks = site.share(lambda: self._measure(outer))
+        ranks = site.share(lambda: self._measure(outer, only_weights))
         root = math.sqrt(sum(each["elements"] for each in ranks) or 1)
         now = Round(math.hypot(*(each["norm"] for each in ranks)) / root,
                     math.hypot(*(each["common"] for each in ranks)) / root,
@@ -155,10 +170,11 @@ class Health:
             f"{self._record.fault}. The site has failed {MOST_STRIKES} rounds in a row, "
             f"and no other site has got those changes. {ADVICE}")
 
-    def _measure(self, outer: Outer) -> dict[str, Any]:
-        own, common, merged = read_norms(
+    def _measure(self, outer: Outer, only_weights: bool) -> dict[str, Any]:
+        averages = {} if only_weights else statistics_of(self._group.site.model, self._named)
+        own, common, merged, of_averages = read_norms(
             norms({name: self._parameters[name] for name in outer.common}), norms(outer.common),
-            self._merged)
+            self._merged, norms(averages))
         damaged = [name for name, was in merged.items() if math.isfinite(was)
                    and not math.isclose(common.get(name, was), was, rel_tol=NORM_TOLERANCE)
                    and (writes := _writes(outer.common[name]))
@@ -168,7 +184,7 @@ class Health:
         return {"norm": math.hypot(*own.values()), "common": math.hypot(*common.values()),
                 "tensors": len(own), "rate": mending.rate_of(self._named),
                 "elements": sum(local(outer.common[name]).numel() for name in own),
-                "broken": next((name for name in own if not math.isfinite(own[name])), ""),
+                "broken": first_not_finite(own | of_averages, {**self._parameters, **averages}),
                 "damaged": next(iter(damaged), ""), "node": socket.gethostname()}
 
     def _place(self, ranks: list[dict[str, Any]]) -> str:
