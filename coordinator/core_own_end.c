@@ -400,6 +400,9 @@ static void end_finished(struct core *c, struct core_out *out)
                    "no %s saved the last step, %llu. The run repeats it once a site is there. To "
                    "end the run instead: viaduct stop RUN",
                    which_site(c), (unsigned long long)own->step);
+        for (unsigned i = 0; i < c->next.site_count; i++)
+            if (own_awaits(c, i) && !c->agent[i].joined) /* it has had its wait */
+                own->away_ms[i] = c->now_ms - c->agent[i].heard_ms;
         view_roll_back(c, out);
         view_settle(c, out);
     } else if (!is_safe(c)) {

@@ -241,7 +241,16 @@ bool own_needs_guest(const struct core *c, unsigned site)
            !c->agent[site].sent_away && RULE_OWNGUEST;
 }
 
-/* Only time counts in which another site could have gone on, and in which this process ran. */
+/* Others wait for the state of a machine that does not answer. */
+static bool withholds_state(const struct core *c, unsigned site)
+{
+    bool waits = false;
+    for (unsigned i = 0; i < c->next.site_count; i++)
+        waits = waits || (own_has_lane(c, i) && own_is_there(c, i) && lacks_state(c, i));
+    return waits && keeps_state(c, site) && !c->agent[site].joined;
+}
+
+/* Only time counts in which another site was there to go on, and in which this process ran. */
 void own_wait(struct core *c, struct core_out *out)
 {
     struct own *own = &c->own;
@@ -261,6 +270,8 @@ void own_wait(struct core *c, struct core_out *out)
                 take_lane(c, out, i);
             else
                 name_away(c, out, i);
+        } else if (withholds_state(c, i)) {
+            own->away_ms[i] += passed_ms;
         }
     }
 }

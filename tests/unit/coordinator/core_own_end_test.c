@@ -154,6 +154,21 @@ static void test_a_site_that_was_left_out_repeats_a_last_step_that_is_lost(void 
     for (silent = 2; core_phase(core) == CORE_FINISHING;)
         pass(LEASE_MS);
     assert_true(core_phase(core) < CORE_DONE && strstr(events, "[not saved][rollback]"));
+    site_joins(0);
+    pass(3 * LEASE_MS);
+    assert_true(has_lane(0) && !has_lane(1));
+}
+
+static void test_a_vanished_site_with_the_only_state_is_awaited_once(void **state)
+{
+    (void)state;
+    trains(4);
+    assert_true(shards_hold(3, true, (struct totals){.with_state = 2, .own.step = 5}, 0));
+    silent = 2;
+    pass(GANG_MS - LEASE_MS);
+    assert_true(has_lane(1));
+    pass(3 * LEASE_MS);
+    assert_false(has_lane(1));
 }
 
 static void test_lost_sums_take_the_end_back_until_it_is_saved(void **state)
@@ -343,6 +358,7 @@ int main(void)
         OWN_TEST(test_the_first_copy_of_the_last_step_may_take_hours_but_not_fail),
         OWN_TEST(test_a_hub_outlives_the_only_site_with_the_last_step),
         OWN_TEST(test_a_site_that_was_left_out_repeats_a_last_step_that_is_lost),
+        OWN_TEST(test_a_vanished_site_with_the_only_state_is_awaited_once),
         OWN_TEST(test_lost_sums_take_the_end_back_until_it_is_saved),
         OWN_TEST(test_a_stop_ends_the_commits_and_waits_for_the_seals),
         OWN_TEST(test_a_stop_with_nothing_to_save_ends_at_once),
