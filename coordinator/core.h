@@ -239,6 +239,8 @@ void core_on_heartbeat(struct core *c, uint64_t now_ms, const struct msg_heartbe
 void core_on_stuck(struct core *c, uint64_t now_ms, const struct msg_stuck *m,
                    struct core_out *out); /* data does not reach some shards */
 /* a rank without lanes reaches all primaries */
+/* With a quorum, a site whose script evaluates is not late. */
+void core_note_evaluation(struct core *c, unsigned site);
 void core_on_ready(struct core *c, uint64_t now_ms, const struct msg_ready *m,
                    struct core_out *out);
 /* Measured: for how long a site computes in each step with its present lanes; 0: not measured. A

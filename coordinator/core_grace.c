@@ -119,6 +119,12 @@ static bool sound_quorum_has_waited(const struct core *c, uint64_t wait_ms)
     return sites >= (RULE_GRACEQUORUM ? c->config.quorum : 1U);
 }
 
+void core_note_evaluation(struct core *c, unsigned site)
+{
+    if (site < SITES_LIMIT)
+        c->own.grace.site[site].evaluated_ms = c->now_ms;
+}
+
 static bool is_late(const struct core *c, unsigned site, const struct quorum *q)
 {
     const struct grace_site *g = &c->own.grace.site[site];
@@ -127,6 +133,10 @@ static bool is_late(const struct core *c, unsigned site, const struct quorum *q)
         usual_ms = MAX(usual_ms, g->delay_ms[k]);
     for (unsigned k = 0; k < GRACE_DELAYS && k < g->checks && q->checks; k++)
         usual_ms = MAX(usual_ms, g->check_ms[k]);
+    /* A whole round of steps may follow an evaluation. */
+    if (g->evaluated_ms &&
+        c->now_ms - g->evaluated_ms <= ((GRACE_PARTS + 1) * q->grace_ms) + usual_ms)
+        return false;
     return (q->merges || q->checks) && g->merges >= GRACE_DELAYS &&
            !has_given(c, site, core_round(c)) && sound_quorum_has_waited(c, q->grace_ms + usual_ms);
 }

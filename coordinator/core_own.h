@@ -23,6 +23,7 @@ struct grace_site {
     uint64_t check_ms[GRACE_DELAYS], checks; /* likewise, at the checks inside rounds */
     uint32_t late_incarnation;               /* has lost its lane, and must start again; 0: none */
     uint64_t late_ms;
+    uint64_t evaluated_ms; /* when its script was last seen to evaluate; 0: never */
 };
 struct grace {
     struct grace_site site[SITES_LIMIT];

@@ -16,6 +16,7 @@
 #define PLANNED_STEPS "viaduct.steps" /* a value of an own loop that is no metric */
 #define LOST_SECONDS "viaduct.lost_seconds" /* likewise: what the newest restart repeats */
 #define TRAINS_AGAIN "viaduct.trains_again" /* likewise: it has made its first step */
+#define EVALUATES "viaduct.evaluates"       /* likewise: its model is in evaluation mode */
 
 struct shell_metrics {
     FILE *file;             /* metrics.jsonl */
@@ -366,6 +367,8 @@ static void take_own_value(struct shell *s, struct process_id who, const struct 
             restarts_lost_seconds(s->restarts, v->value);
     } else if (strcmp(v->name, TRAINS_AGAIN) == 0) {
         restarts_train_again(s->restarts, loop_now_ms(s->loop));
+    } else if (strcmp(v->name, EVALUATES) == 0) {
+        core_note_evaluation(s->core, who.site);
     } else if (strcmp(v->name, PLANNED_STEPS) != 0) {
         values_take(&s->metrics->values, who, v);
     } else if (v->value >= 0 && v->value < (double)OWN_ROUNDS &&

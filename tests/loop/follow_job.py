@@ -1,6 +1,7 @@
 """A script for runs with a quorum: follow_job.py GATES [--fsdp] [--average] [--no-relay].
 
 Each step adds a line to GATES/SITE-RANK.jsonl. A site stands still while GATES/hold-SITE exists.
+With GATES/evaluate-STEP, cloud evaluates for a long time after that step.
 With GATES/fault-STEP, cluster computes NaN in that step, and cloud is late.
 Steps are slow until GATES/hurry exists, so that the data last for all that a test does.
 $FOLLOW_SAMPLES is their number.
@@ -64,6 +65,10 @@ def main() -> None:
                 optimizer.step()
                 optimizer.zero_grad()
                 schedule.step()
+                if run.site == "cloud" and (gates / f"evaluate-{run.step}").exists():
+                    model.eval()
+                    time.sleep(LATE_S)
+                    model.train()
                 if average is not None:
                     average.lerp_(model[0].weight.detach(), 0.1)
     run.leave()

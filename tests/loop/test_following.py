@@ -123,6 +123,20 @@ def test_a_late_site_enters_again_and_a_replay_has_the_same_bits(workspace: Path
 
 
 @pytest.mark.full
+def test_a_site_that_evaluates_alone_is_not_left_out(workspace: Path) -> None:
+    job = Job(workspace)
+    processes = job.run(), job.join("cluster"), job.join("cloud")
+    job.trains("cloud", 2, steps=5 * EVERY)
+    step = job.lines("cloud")[-1]["step"] + 3 * EVERY
+    (job.gates / f"evaluate-{step}").touch()
+    job.wait_for(lambda: job.lines("cluster")[-1]["step"] > step + EVERY)
+    job.finish(*processes)
+    record = roster.parse((job.dir / "rounds.txt").read_text())
+    assert not [line for line in record if step < line.step <= step + EVERY]
+    assert "evaluates" not in (job.dir / "metrics.jsonl").read_text()
+
+
+@pytest.mark.full
 def test_a_faulty_site_gets_no_late_one_left_out(workspace: Path) -> None:
     job = Job(workspace)
     processes = job.run(), job.join("cluster"), job.join("cloud")

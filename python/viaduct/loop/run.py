@@ -36,6 +36,7 @@ from .stepping.assembly import FeedsT, Parts, Prepared
 from .stepping.batches import Feeds, RunLoader
 from .stepping.schedules import Schedules
 from .sync.equality.buffers import shares_by_default
+from .sync.sites.evaluations import Evaluations
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -94,6 +95,7 @@ class Run:
         self._site_only: SiteOnly | None = None
         self._forgotten: Forgotten | None = None
         self._mixture: Mixture | None = None
+        self._evaluations: Evaluations | None = None
         self._left = False
         self._end_call = "run.leave()"      # as the script knows it
         if settings:
@@ -133,6 +135,9 @@ class Run:
             self._site_only = SiteOnly(
                 link, self._site.data_ranks, self._settings.sites[self._settings.hub], parts.group)
             self._steps.observe(self._site_only.boundary)
+        if self._settings.across and self._settings.quorum and self._site.rank == 0:
+            self._evaluations = Evaluations(
+                self._site.model, lambda: link.value("viaduct.evaluates", 1, self.step))
         script = Script(self._site.model, prepared.state, self.state, parts.loaders)
         if self.step:
             self._forgotten = Forgotten(script, parts.position, parts.notices.tell)
@@ -541,6 +546,8 @@ class Run:
             self._parts.metrics.counted = amount is not None
         if self._link:
             self._link.progress()
+        if self._evaluations:
+            self._evaluations.note_step()
         self._feeds.check_average()
         if self._mixture is not None:
             self._mixture.check_used()
@@ -704,6 +711,8 @@ class Run:
         self._schedules.leave()
         self._steps.leave()
         self._left = True
+        if self._evaluations:
+            self._evaluations.close()
         self._parts.weights.close()
         self._site.close()
         if self._link:

@@ -361,6 +361,21 @@ static void test_a_late_site_loses_its_lane_and_restarts_at_its_next_exchange(vo
     assert_true(has_lane(1));
 }
 
+static void test_a_site_is_late_only_a_round_after_its_evaluation(void **state)
+{
+    (void)state;
+    trains_unequally();
+    gives(0, true);
+    for (unsigned i = 0; i < 60; i++) {
+        pass(1000);
+        core_note_evaluation(core, 1);
+    }
+    pass(20000 + 13000);
+    assert_true(has_lane(1));
+    pass(TICK_MS);
+    assert_false(has_lane(1));
+}
+
 static void test_other_exchanges_wait_for_a_late_site_but_not_for_a_dead_one(void **state)
 {
     (void)state;
@@ -500,6 +515,7 @@ int main(void)
         OWN_TEST(test_a_late_site_loses_its_lane_and_restarts_at_its_next_exchange),
         OWN_TEST(test_other_exchanges_wait_for_a_late_site_but_not_for_a_dead_one),
         OWN_TEST(test_a_check_inside_a_round_has_the_grace_and_its_own_usual_delay),
+        OWN_TEST(test_a_site_is_late_only_a_round_after_its_evaluation),
         OWN_TEST(test_a_faulty_site_is_no_part_of_the_quorum_against_a_late_one),
         OWN_TEST(test_a_faulty_site_does_not_make_a_sound_quorum_wait),
         OWN_TEST(test_the_only_reader_of_a_source_may_be_late),
