@@ -161,20 +161,12 @@ static void omit_one(struct restarts *b)
     json_array_remove(b->list, RESTARTS_LISTED_MAX / 10);
 }
 
-uint64_t report_restart_count(const void *report_json)
-{
-    const char *role;
-    json_t *omitted = json_object_get(report_json, "restarts_omitted"), *n;
-    uint64_t count = json_array_size(json_object_get(report_json, "restarts"));
-    json_object_foreach(omitted, role, n) count += count_at(omitted, role);
-    return count;
-}
-
 void restarts_died(struct restarts *b, const char *who, uint64_t at_step, const char *cause,
                    uint64_t now_ms)
 {
     json_t *e = json_pack("{s:o, s:I, s:o, s:i, s:n}", "who", text_of(who), "at_step",
                           (json_int_t)at_step, "cause", text_of(cause), "lost_steps", 0, "seconds");
+    restart_mark(b->list, e);
     b->added = true;
     b->died_ms = now_ms;
     while (json_array_size(b->list) >= RESTARTS_LISTED_MAX)

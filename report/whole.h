@@ -31,4 +31,7 @@ static inline uint64_t count_at(const json_t *object, const char *key)
 /* The report's `checkpoint`, with the sites that have it. */
 json_t *report_copies(const struct report *r);
 
+/* Marks a new entry of `restarts` that belongs to the newest failure of its site in the list. */
+void restart_mark(const json_t *list, json_t *entry);
+
 #endif

@@ -364,10 +364,34 @@ static void restarts_beyond_the_list_are_counted(void **state)
     json_decref(j);
 }
 
+static void a_lost_machine_is_one_restart(void **state)
+{
+    static const struct {
+        const char *who;
+        uint64_t step, count;
+    } deaths[] = {{"agent a/0", 5, 1},   {"ps a/1", 7, 1},     {"worker ab/0", 7, 2},
+                  {"worker a/0", 8, 2},  {"worker a/0", 8, 3}, {"ps a/1", 8, 3},
+                  {"coordinator", 8, 4}, {"ps ab/2", 9, 5}};
+    struct err e = ERR_INIT;
+    struct report r = bare("running");
+    struct restarts *b = restarts_open(dir, false);
+    (void)state;
+    for (size_t i = 0; i < sizeof deaths / sizeof deaths[0]; i++) {
+        restarts_died(b, deaths[i].who, deaths[i].step, "killed", 0);
+        assert_ok(report_write(dir, &r, b, &e));
+        json_t *j = read_file("report.json");
+        assert_int_equal(json_array_size(at(j, "restarts", NULL)), i + 1);
+        assert_int_equal(report_restart_count(j), deaths[i].count);
+        json_decref(j);
+    }
+    restarts_close(b);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test_setup_teardown(nothing_yet_is_null, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(a_lost_machine_is_one_restart, set_up, tear_down),
         cmocka_unit_test_setup_teardown(results_are_merged, set_up, tear_down),
         cmocka_unit_test_setup_teardown(restarts_outlive_a_process, set_up, tear_down),
         cmocka_unit_test_setup_teardown(the_rate_covers_all_starts, set_up, tear_down),
