@@ -55,7 +55,7 @@ class Sites:
             return True
         return False
 
-    def step(self):
+    def take(self):
         taken = dict.fromkeys(self.loaders, 0)
         while waiting := [name for name in taken if self.waits(name, taken)]:
             assert waiting == list(taken), "only some readers exchange"
@@ -63,6 +63,10 @@ class Sites:
                 loader._host.answer = {name: each._host.said for name, each in self.loaders.items()}
         for name in filter(taken.get, taken):
             self.loaders[name].count_step(taken[name])
+        return taken
+
+    def step(self):
+        taken = self.take()
         goes_on = {count / self.shapes[name[0]][2] for name, count in taken.items()}
         assert len(goes_on) == 1, "the sites' passes end in different steps"
         return goes_on.pop()
@@ -138,6 +142,19 @@ def test_a_site_is_lost_after_a_resume_has_dealt_around_its_open_round(data, sha
     for loader in sites.loaders.values():
         assert loader.ledger() == {"passes": 1, "missing": missing, "duplicated": 0}
         assert ("samples_missing" in loader._told) == bool(missing)
+
+
+@pytest.mark.parametrize("shape", [(2, 1), (4, 3)])
+@pytest.mark.parametrize("data", [range(200), Rows(200)])
+def test_a_resume_has_more_ranks_before_any_commit_has_shown_the_portions(data, shape):
+    sites = Sites(data, {"a": (1, 4, 1), "b": (1, *shape)})
+    sites.step()
+    sites.loaders["b/1"] = sites.loaders["b/0"]     # whose state it gets
+    sites.start({**sites.shapes, "b": (2, *shape)})
+    assert all(loader.awaits_commit for loader in sites.loaders.values())
+    sites.commit()
+    finish_pass(sites)
+    assert sites.seen == dict.fromkeys(range(200), 1)
 
 
 def test_that_open_round_may_have_ended_a_pass():
@@ -249,6 +266,32 @@ def test_a_new_site_gives_way_if_its_pass_would_end_in_another_step(shape):
         gave_way.append(expected.is_apart(shape[1], taken["b/0"], left))
         assert gave_way[-1] or first.has_next() == new.has_next()
     assert not any(gave_way[:7]) and any(gave_way) == (shape != (1, 4, 2))
+
+
+@pytest.mark.parametrize("shape", [(1, 4, 2), (1, 1, 2), (1, 4, 1), (1, 4, 3), (1, 16, 1)])
+@pytest.mark.parametrize("data", [
+    Rows(96), Shards([[first, 96, 3] for first in range(3)], lambda each, _: range(*each))])
+def test_a_new_site_gives_way_near_the_end_of_a_stream_or_reads_it_to_its_end(data, shape):
+    gave_way = []
+    for steps in range(6, 12):
+        sites = Sites(data, {"a": (1, 4, 2)})
+        for _ in range(steps):
+            sites.step()
+            sites.commit()
+        sites.start({**sites.shapes, "b": shape})
+        expected = sites.loaders["b/0"].take_over("a")
+        taken = sites.take()
+        for name in taken:
+            if taken[name] < sites.shapes[name[0]][2]:
+                assert next(sites.iterators[name], None) is None
+        if sites.loaders["b/0"].ends_apart(expected, taken["b/0"]):
+            gave_way.append(steps)
+            continue
+        sites.commit()
+        finish_pass(sites)
+        assert set(sites.seen.values()) == {1}
+        assert len(sites.seen) == 96 - sites.loaders["a/0"].ledger()["missing"]
+    assert 6 not in gave_way and not (gave_way and shape == (1, 4, 2))
 
 
 def test_each_stage_of_a_pipeline_takes_the_rates_of_that_stage():

@@ -192,6 +192,28 @@ def test_no_source_counts_the_batch_of_a_break(workspace):
     assert [each["sites"] for each in report["sources"]] == [{"a": 5, "b": 5}] * 2
 
 
+@pytest.mark.parametrize("between", [{}, {"mode": "local", "every": 3, "growth": 0}],
+                         ids=["sync", "local"])
+@pytest.mark.parametrize(("kind", "batches"), [      # by the length of the run
+    ("ahead", {16: 16}), ("ahead_steps", {5: 5}), ("rest", {1: 10, 2: 22}), ("merge", {1: 8}),
+    ("sources", {5: 5, 7: 7})])
+def test_only_trained_batches_count_at_the_end(workspace, monkeypatch, kind, batches, between):
+    monkeypatch.setenv("VIADUCT_SPARE", "off")
+    sources = {"data": {"sources": [{"name": name, "share": 0.5} for name in "xy"]}}
+    program, keys = ("break_job.py", sources) if kind == "sources" else ("untrained_job.py", {})
+    spec = own_runs.write_spec(workspace, own_runs.HERE / program, sync={"between": between},
+                               **keys)
+    for resumes, (length, trained) in enumerate(batches.items()):
+        report = own_runs.completed(spec, *["--resume"] * resumes,
+                                    f"worker.args=[{kind}, {length}]")
+        lines = harness.json_lines(workspace / "run/metrics.jsonl")
+        assert sum(line["samples"] for line in lines) == report["samples"] == 4 * trained
+        if keys:
+            assert [each["samples"] for each in report["sources"]] == [2 * trained] * 2
+        if kind == "ahead_steps" and not between:
+            assert {line["samples"] for line in lines} == {4}
+
+
 @pytest.mark.full
 def test_no_seal_counts_the_batch_of_a_break(workspace):
     assert report_after_break(workspace, ["loops", 5], checkpoint={"ram_every": 1})["samples"] == 20

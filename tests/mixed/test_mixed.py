@@ -44,6 +44,11 @@ MENDED_FULL = {
     "a lone site takes over inside its first round": Situation(
         layout="hub", mode="local", events=(Event(2, "takeover", "hub", "a"),)),
     "the metrics keep the steps before an earlier checkpoint": situations.draw(227009),
+    "unequal sites resume their first round with other ranks": situations.draw(910026),
+    **{f"a site that is {kind} enters at the end of its {loader}": Situation(
+        ranks=(1, 1), layout="joined", loader=loader, last_site=kind,
+        events=(Event(step, "late", "others", "a"),))
+       for kind, loader, step in [("smaller", "stream", 8), ("accumulates", "shards", 11)]},
     "an unequal site returns in a pass's last step": Situation(
         ranks=(1, 1), layout="hub", loop="steps", last_site="accumulates", token="reusable",
         events=(Event(13, "replace", "killed", "b"),)),

@@ -142,8 +142,8 @@ class Mixture(RunLoader):
         self._follow_readers()
         return self._mixer.mark()
 
-    def leave_out(self, samples: int) -> None:
-        self._mixer.untrained = samples
+    def leave_out(self, samples: int, for_good: bool) -> None:
+        self._mixer.leave_out(samples // self.recipe.units, for_good)
 
     def summary(self) -> dict[str, Json]:
         return {"sources": self._mixer.summary(), "epochs": None}

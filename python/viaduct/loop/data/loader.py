@@ -15,9 +15,9 @@ import torch
 from ..errors import DataError
 from .indexed import IndexedFeed
 from .options import UNSET, Recipe, attributes_of, recipe_of
-from .portions import FirstStep, Portions, among, guessed, remembered, site_of
+from .portions import FAR, FirstStep, Portions, among, guessed, remembered, site_of
 from .records import LoaderNote, Notes
-from .sampler import Dealer, Json, batch_count
+from .sampler import Deal, Dealer, Json, batch_count
 from .shard_assignment import Sharer
 from .shard_batches import ShardedFeed
 from .source_batches import MixedFeed
@@ -139,6 +139,7 @@ class Loader:
         self._is_new = True
         self._saved_portion = [recipe.units, 0]     # of the reader whose position was restored
         self.last_portions: Portions = {}           # also of sites that are away
+        self._expected_deals: list[Deal] = []       # by the other sites, when this one entered
         self._told: set[str] = set()
 
     def _feed_of(self, recipe: Recipe, host: Host) -> Feed:
@@ -228,10 +229,34 @@ class Loader:
         batches = self._saved_portion[1] * count // donor_count
         if known and isinstance(book, PORTIONED):
             book.step_batches = batches
-        if not (isinstance(self._feed, IndexedFeed) and book.is_open and self.position and batches):
+        if not (isinstance(book, PORTIONED) and book.is_open and self.position and batches):
             return None
-        left = self._feed.book.remaining_with(batch)
+        if isinstance(book, Sharer):
+            return FirstStep(batch, batches, FAR)
+        self._expected_deals = book.deals_with(batch)
+        counts = [deal.batches() for deal in self._expected_deals]
+        left = FAR if None in counts else sum(filter(None, counts))
         return FirstStep(batch, batches, left) if left or book.remaining() else None
+
+    def ends_apart(self, expected: FirstStep, taken: int) -> bool:
+        """Tells whether the pass may end in another step here than at the other sites.
+
+        taken: the batches of the first step of this site, which has just entered.
+        """
+        book, batch = self._book, self._recipe.units
+        left = book.remaining() if book.is_open else None
+        if book.is_open and left is None:
+            left = FAR
+        if expected.left == FAR and isinstance(book, Sharer):
+            if left == FAR:     # the readers must ask each other for rows in the same step
+                return taken != expected.batches and not book.is_sure(
+                    max(expected.batches - taken, 0))
+            expected = FirstStep(batch, expected.batches, taken + (left or 0))
+        elif expected.left == FAR and isinstance(self._feed, StreamFeed) and (
+                left is None or (batch, taken) != expected[:2]):
+            expected = expected._replace(
+                left=self._feed.count_batches(self._expected_deals, expected.batches + 1))
+        return expected.is_apart(batch, taken, left)
 
     @property
     def awaits_commit(self) -> bool:
@@ -465,8 +490,11 @@ class Loader:
     def ledger(self) -> Json | None:
         return self._book.ledger()
 
-    def leave_out(self, samples: int) -> None:
-        """At the end of the run: summary() must not count this reader's last `samples`."""
+    def leave_out(self, samples: int, for_good: bool) -> None:
+        """Takes this reader's last samples out of summary(), at the end of the run.
+
+        for_good: a longer run will not train them either.
+        """
 
     def summary(self) -> dict[str, Json]:
         """What it adds to the report."""

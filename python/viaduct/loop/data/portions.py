@@ -12,6 +12,7 @@ from typing import NamedTuple
 from .records import Notes
 
 Portions = dict[str, list[int]]     # by site; empty if all are equal
+FAR = 1 << 62                       # batches
 
 
 def site_of(reader: str) -> str:
@@ -46,7 +47,7 @@ class FirstStep(NamedTuple):
 
     batch: int
     batches: int    # in a step
-    left: int       # in the pass
+    left: int       # in the pass; FAR until a stream shows its end
 
     def is_apart(self, batch: int, taken: int, left: int | None) -> bool:
         """Whether the pass may end elsewhere for this site, before any commit can prevent that.

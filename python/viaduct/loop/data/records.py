@@ -19,7 +19,8 @@ class ShardReport(TypedDict):
 # A reader's progress in one pass. "pass" is a keyword, so these two cannot be classes.
 PassNote = TypedDict("PassNote", {
     "pass": int, "mark": object, "size": Optional[int], "order": object, "probe": Any,
-    "over": bool, "batches": list[int], "units": list[int]})
+    "over": bool, "batches": list[int], "units": list[int],
+    "cut": list[list[int]]})        # of Deal.own_cut; earlier releases tell none
 LoaderNote = TypedDict("LoaderNote", {
     "setup": list[object],
     # of map-style data and whole streams

@@ -202,6 +202,12 @@ class Deal:
         return [len(self.cuts), sum(self.cuts[-1][first:first + width]) if self.cuts else 0,
                 self.before(batches, reader)]
 
+    def own_cut(self, reader: str) -> list[list[int]]:
+        """Lists the columns of the last cut that hold a reader's open batches, with their units."""
+        return [[column, self.cuts[index][column]] for name, index, first, counted in self.unsure
+                if name == reader and index == len(self.cuts) - 1
+                for column in range(first, first + len(counted))]
+
     def cut_units(self, used: list[int], readers: Sequence[str], batch: int) -> None:
         if self.shares:
             used = [count for units, (width, _, _) in zip(used, self.shares)
@@ -313,12 +319,13 @@ class Dealer:
                 total += batches - deal.taken(self.reader)
         return total
 
-    def remaining_with(self, batch: int) -> int:
-        """If this reader had another batch size. Right after a cut, with known sizes."""
-        deals = [replace(deal, batch=batch) for deal in self.deals if deal.status in (OPEN, OWED)]
+    def deals_with(self, batch: int) -> list[Deal]:
+        """Copies the deals to come, as if this reader had another batch size. Right after a cut."""
+        deals = [Deal(**{**deal.copy(), "batch": batch}) for deal in self.deals
+                 if deal.status in (OPEN, OWED)]
         for deal in deals:
             deal.share_out(self.portions, self.reader)
-        return sum(deal.batches() or 0 for deal in deals)
+        return deals
 
     def length(self, units: int) -> int:
         """The batches of a new pass."""
@@ -343,6 +350,7 @@ class Dealer:
             {"pass": deal.number, "mark": deal.mark(), "size": deal.size, "order": deal.order,
              "probe": deal.probe, "over": deal.status in (ENDED, LEFT),
              "units": deal.counted_units(deal.taken(self.reader), deal.readers.index(self.reader)),
+             "cut": deal.own_cut(self.reader),
              "batches": [deal.taken(self.reader) - deal.ahead, deal.taken(self.reader)]}
             for deal in self.deals]}
 
@@ -405,6 +413,11 @@ class Dealer:
         # A reader that resumed with another batch size has made a cut by itself.
         common = min(cuts for cuts, _, _ in units)
         deal.cuts = deal.cuts[:common]
+        if common and all(cuts == common and not since for cuts, _, since in units):
+            # A resume made that cut while each site took the others' batches for its own size.
+            told = {column: count for entry in entries.values()
+                    for column, count in entry.get("cut", ())}
+            deal.cuts[-1] = [told.get(*each) for each in enumerate(deal.cuts[-1])]
         deal.cut_units([since + last * (cuts > common) for cuts, last, since in units],
                        list(entries), self._batch)
         deal.share_out(found, self.reader)

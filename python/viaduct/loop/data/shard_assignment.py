@@ -121,10 +121,11 @@ class Sharer:
         turn = self.portion(self.reader)[1]
         return (self._tail[1] - self._tail[0]) * turn - self._in_turn if self._tail else None
 
-    def is_sure(self) -> bool:
-        """Whether all readers know, without an exchange, if there is a next batch."""
+    def is_sure(self, after: int = 0) -> bool:
+        """Whether all readers know, without an exchange, if a batch follows `after` more turns."""
         return bool(self._tail or self._in_turn) or all(
-            share.have - share.skip >= self._reserve(name) for name, share in self.shares.items())
+            share.have - share.skip >= self._reserve(name) * (RESERVE + after) // RESERVE
+            for name, share in self.shares.items())
 
     def take(self) -> int:
         """Returns the rows of this reader's batch."""

@@ -65,7 +65,8 @@ class Mixer:
         self.edition = 0                        # rises when the coming batches change
         self.identities: dict[str, Json] = {}   # this reader's own
         self.starts: dict[str, list[int]] = {}
-        self.untrained = 0      # the last samples of each reader, on which the run has ended
+        # Batches on which a run has ended: index, site, samples by source, and whether for good.
+        self._untrained: list[list[Json]] = []
         self._committed_parts: dict[str, tuple[source_quotas.Part, int]] = {}
 
     def _set_readers(self, readers: Sequence[str]) -> None:
@@ -110,6 +111,7 @@ class Mixer:
                         own.append((name, range(first + skip, end, ranks)))
                         skip = (first + skip - end) % ranks
         self.taken += 1
+        self._untrained = [each for each in self._untrained if each[3]]
         return own
 
     def forget(self) -> None:
@@ -182,6 +184,8 @@ class Mixer:
                 self.queues[name].returned = sorted([*self.queues[name].returned, [first, end]])
                 self.edition += 1
         self._held = [held for held in self._held if held[0] in staying]
+        self._untrained = [each for each in self._untrained
+                           if each[1] in staying or each[0] < self._committed]
 
     def _epochs(self, name: str) -> int:
         """Those that are over."""
@@ -199,14 +203,20 @@ class Mixer:
                 "missing": sum(max(gap, 0) for gap in gaps),
                 "duplicated": sum(max(-gap, 0) for gap in gaps)}
 
+    def leave_out(self, batches: int, for_good: bool) -> None:
+        """Notes that the newest batches were not trained."""
+        for index in range(self.taken - batches, self.taken):
+            parts = self._committed_parts if index < self._committed else {}
+            for site, (part, ranks) in (parts or self._parts_of(self._ranks)).items():
+                counts = source_quotas.counts(part.mix, ranks * self._batch, index)
+                self._untrained.append([index, site, dict(counts), for_good])
+
     def _trained(self, name: str) -> dict[str, int]:
         """By site. A merge commits all batches, also one on which the script has left its loop."""
         counted = dict(self.queues[name].counted)
-        for index in range(self.taken - self.untrained // self._batch, self._committed):
-            for site, (part, ranks) in (self._committed_parts or self._parts_of(counted)).items():
-                counts = source_quotas.counts(part.mix, ranks * self._batch, index)
-                if site in counted:
-                    counted[site] -= counts.get(name, 0)
+        for index, site, counts, _ in self._untrained:
+            if index < self._committed and site in counted:
+                counted[site] -= counts.get(name, 0)
         return counted
 
     def summary(self) -> list[Json]:
@@ -223,7 +233,7 @@ class Mixer:
     def state(self) -> Json:
         return {"readers": list(self.readers), "number": self.number, "open": self.is_open,
                 "taken": self.taken, "epoch_from": self._epoch_from, "committed": self._committed,
-                "held": [list(held) for held in self._held],
+                "held": [list(held) for held in self._held], "untrained": list(self._untrained),
                 "queues": {name: asdict(queue) for name, queue in self.queues.items()}}
 
     def with_own_sources(self, state: Json) -> Json:
@@ -239,7 +249,7 @@ class Mixer:
         self._set_readers(state["readers"])
         self.number, self.is_open, self.taken = state["number"], state["open"], state["taken"]
         self._epoch_from, self._held = state["epoch_from"], state["held"]
-        self._committed = state["committed"]
+        self._committed, self._untrained = state["committed"], state.get("untrained", [])
         self.queues = {name: Queue(**queue) for name, queue in state["queues"].items()}
         self.edition += 1
         self._identify(self.reader, {name: own for name, own in self.identities.items()

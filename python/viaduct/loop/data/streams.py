@@ -124,6 +124,12 @@ class StreamFeed:
         # Several workers would each have to read the whole stream.
         return iter(pipeline(reads, 1, recipe.fetching) if recipe.workers else reads)
 
+    def count_batches(self, deals: Sequence[Deal], most: int) -> int:
+        """Reads the stream again, to count up to `most` batches of each of these deals."""
+        self.drop()     # a stream may not bear two readers at once
+        return sum(bool(read.samples) for deal in deals
+                   for read in itertools.islice(self._start(deal), most))
+
     def ready(self) -> bool:
         while (deal := self.book.current()) is not None:
             position = deal.number, deal.mark(), deal.taken(self.book.reader)

@@ -14,9 +14,10 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 
 from ..data.indexed import IndexedFeed
-from ..data.loader import Loader
+from ..data.loader import Loader, Pass
 from ..data.portions import FirstStep
 from ..data.sampler import Dealer
+from ..data.shard_assignment import Sharer
 from ..notices import Notices
 from ..position import EPOCHS, MANUAL, Position
 from ..progress import Progress
@@ -176,8 +177,12 @@ class Feeds:
         """A source has no more batches in this pass."""
         # A framework reads a short last group of batches before it computes them.
         self._dry = self.position.kind != MANUAL
+        if self._hooks.accumulates:
+            self._metrics.samples.note_unfinished()
         self._hooks.forget_backward()
         self._metrics.samples.end_pass()
+        if isinstance(source, RunLoader) and source.trains:
+            self._metrics.hold_back(0)
         if source is self._lead and self.position.kind == EPOCHS:
             self._ended = True
             self._steps.end_round()
@@ -192,7 +197,11 @@ class Feeds:
         self._metrics.take_deferred()
         for loader in self.loaders:
             if isinstance(loader, RunLoader):
+                ahead = self.loaders.course.ahead
+                was_unknown = ahead.surplus is None
                 loader.end_step(self._hooks)
+                if loader.trains and ahead.surplus is not None and not self._dry:
+                    self._metrics.hold_back(loader.newest_samples(ahead.surplus), was_unknown)
         self._check_own_ahead()
         if self._ended:
             self._leftover = self.after_leftover()
@@ -347,6 +356,7 @@ class RunLoader(Loader):
         self._computed_before = False       # in this step, on batches of the last pass
         self._asker: CodeType | None = None
         self._recent: collections.deque[Any] = collections.deque(maxlen=HELD_MAX)
+        self._sizes: collections.deque[int] = collections.deque(maxlen=HELD_MAX)
         # What len() has said: with all sites, and in this epoch.
         self._full_length = 0
         self._lengths: set[int] = set()
@@ -403,13 +413,19 @@ class RunLoader(Loader):
         self._lengths.clear()
 
     @property
-    def _trains(self) -> bool:
+    def trains(self) -> bool:
+        """Whether the steps train on this loader."""
         loaders = self._feeds.loaders
         return self is (loaders[0] if loaders and loaders.lead is None else loaders.lead)
 
     @property
     def _has_more(self) -> bool:
         return self._book.is_open and self._book.remaining() != 0
+
+    def newest_samples(self, batches: int) -> int:
+        """Counts the samples of the newest batches. Those before a restart count as whole ones."""
+        known = list(self._sizes)[-batches:] if batches else []
+        return sum(known) + (batches - len(known)) * max(known, default=0)
 
     def state_dict(self) -> dict[str, Any]:
         """Batches behind the last average count for the next step, also at a restarted site."""
@@ -422,18 +438,35 @@ class RunLoader(Loader):
     def _check_first_step(self) -> None:
         """Collective. The others cannot know the portion of a site that enters, so it gives way."""
         expected = self._feeds.loaders.first_steps.pop(self, None)
-        left = self._book.remaining() if self._book.is_open else None
-        if expected and expected.is_apart(self._recipe.units, self._taken, left):
-            self._feeds.peers.group.drop_out(
-                "this site has its own batches, and the pass is too near its end to deal them. "
-                "The site enters again by itself")
+        if expected and self.ends_apart(expected, self._taken):
+            self._give_way()
+
+    def _give_way(self) -> None:
+        self._feeds.peers.group.drop_out(
+            "this site has its own batches, and the pass is too near its end to deal them. "
+            "The site enters again by itself")
+
+    def _advance(self, iterator: Pass) -> bool:
+        self._check_answered(self._taken + 1)
+        return super()._advance(iterator)
+
+    def has_next(self) -> bool:
+        self._check_answered(self._taken)
+        return super().has_next()
+
+    def _check_answered(self, taken: int) -> None:
+        """Gives way before this site asks for rows while the others have ended their step."""
+        expected, book = self._feeds.loaders.first_steps.get(self), self._book
+        if expected and taken > expected.batches and isinstance(book, Sharer) and not (
+                book.is_sure()):
+            self._give_way()
 
     def _expect_second_step(self) -> None:
         """With its first batch. The others take the first step for a whole one."""
         self._is_doubted = False
-        if self.position > 1:
+        if self.position > 1 and (left := self._book.remaining()) is not None:
             self._feeds.loaders.first_steps[self] = FirstStep(
-                self._recipe.units, self._first_batches, (self._book.remaining() or 0) + 1)
+                self._recipe.units, self._first_batches, left + 1)
 
     def _check_short_step(self, taken: int, skips: bool) -> None:
         """Only the script knows by what it divides its loss, so nothing can mend such a step."""
@@ -471,7 +504,7 @@ class RunLoader(Loader):
         if not taken:
             return
         course = self._feeds.loaders.course
-        if self._trains and self._has_more:
+        if self.trains and self._has_more:
             wrapped = course.ahead.usual is None and self is self._feeds.loaders.lead and not any(
                 frame.f_code is self._asker for frame in _frames())
             if lost := course.ahead.step(taken + again, early + again, wrapped):
@@ -482,7 +515,7 @@ class RunLoader(Loader):
             if course.ahead.restarted and course.ahead.varies:
                 course.ahead.restarted = False
                 self._doubt_wrapper()
-        if self._trains:
+        if self.trains:
             held = course.ahead.held
             course.held = list(self._recent)[-held:] if 0 < held <= len(self._recent) else []
             if course.ahead.usual is None and not again and taken > held:
@@ -504,7 +537,7 @@ class RunLoader(Loader):
     def _held(self, resumes: bool) -> list[Any]:
         """With the first batch of an iterator: those that the script held before a restart."""
         course, kind = self._feeds.loaders.course, self._feeds.position.kind
-        if not self._trains:
+        if not self.trains:
             return []
         held = course.held if resumes and kind == EPOCHS else []
         if resumes or kind == EPOCHS:       # a loop over steps may keep its wrapper
@@ -532,7 +565,8 @@ class RunLoader(Loader):
             self._feeds.opened(self)
         with self._feeds.dealing():
             for index, batch in enumerate(batches):
-                self._feeds.took(self.samples - self._run_host.samples)
+                self._sizes.append(self.samples - self._run_host.samples)
+                self._feeds.took(self._sizes[-1])
                 again = [] if index else self._held(resumes=self.position > 1)
                 if self._is_doubted:
                     self._expect_second_step()

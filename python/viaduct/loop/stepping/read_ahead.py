@@ -24,6 +24,16 @@ class ReadAhead:
         self.plain |= self.usual is not None and self.first == self.usual
         self.first, self.usual, self.restarted = None, None, restarted
 
+    @property
+    def surplus(self) -> int | None:
+        """The batches that the first step took beyond a usual step. None: not known yet."""
+        if self.varies:
+            return 0
+        if self.first is None or self.usual is None:
+            return None
+        more = self.first[1] - self.usual[1]
+        return more if 0 < more <= self.first[0] - self.usual[0] else 0
+
     def step(self, batches: int, early: int, wrapped: bool) -> int:
         """After each step but the last of a pass. Returns the batches that a restart has lost.
 
@@ -33,8 +43,8 @@ class ReadAhead:
         if self.first is None:
             self.first = taken
         elif self.usual is None and not self.varies:
-            self.usual, more = taken, self.first[1] - early
-            more = more if 0 < more <= self.first[0] - batches else 0
+            self.usual = taken
+            more = self.surplus or 0
             self.held = more * (wrapped and not self.plain)
             return more * self.restarted
         elif taken != self.usual:

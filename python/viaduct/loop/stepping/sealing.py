@@ -115,8 +115,8 @@ class Sealing:
         has_gradients: of batches behind that step, which a longer run would still apply.
         """
         deferred = self._metrics.take_deferred_last()
-        if len(self._loaders) == 1:
-            self._loaders[0].leave_out(deferred)
+        for loader in self._loaders[:1]:        # run.sources allows no other
+            loader.leave_out(deferred, for_good=not has_gradients)
         untrained = 0 if has_gradients else self._metrics.samples_since_step
         self._metrics.seal()
         if not self._across:

@@ -60,6 +60,8 @@ class Steps:
         self.end_step()
         if not self._weights.hooks.computed:        # else an accumulation goes on
             self._metrics.samples.defer_unused()
+        elif self._weights.outer:
+            self._metrics.samples.note_unfinished()
         if self._weights.outer:     # else a rank that evaluates alone may come here
             self._last_epoch = None
         if self._overlap:
@@ -206,4 +208,4 @@ class Steps:
             self._comm.roster.end(self._progress.step, {
                 name: bits for name, (bits, _) in self._state.digest(False).items()})
         hooks = self._weights.hooks
-        self._sealing.leave(has_gradients=hooks.computed and bool(hooks.kept()))
+        self._sealing.leave(has_gradients=hooks.accumulates and bool(hooks.kept()))

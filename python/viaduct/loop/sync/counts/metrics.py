@@ -22,6 +22,7 @@ class _LaterState(TypedDict, total=False):
     in_epoch: list[float]           # the part of "sealed" that steps of that epoch have trained
     carried: int                    # samples behind an earlier end, which the next step trains
     deferred: int                   # samples that count only if a step follows
+    ahead: int                      # samples that the script holds, and that no line has
 
 
 class MetricsState(_LaterState):
@@ -52,6 +53,7 @@ def share_of(ranks: Sequence[MetricsState], readers_then: int, reader: int,
             "taken": part([each["taken"] for each in ranks], staying),
             "carried": part([each.get("carried", 0) for each in ranks], staying),
             "deferred": part([each.get("deferred", 0) for each in ranks], staying),
+            "ahead": part([each.get("ahead", 0) for each in ranks], staying),
             "counted": any(each.get("counted") for each in ranks)}
 
 
@@ -68,6 +70,7 @@ class Metrics:
     def __init__(self) -> None:
         self._open, self._sealed = _nothing(), _nothing()
         self.samples = SampleCount()    # restore() replaces it
+        self._ahead = 0
         self._optimizers: Sequence[torch.optim.Optimizer] = ()
         self._unread: list[torch.Tensor] = []       # losses of open steps, all on one GPU
         self._gpu_rate: float | None = None
@@ -95,7 +98,24 @@ class Metrics:
         """Before the last note, which leaves them out. Returns their number."""
         count = self.samples.deferred + self.samples.newly_deferred
         self._open[0] += self.samples.take_deferred()
-        return count
+        held = self._ahead + self.samples.unfinished
+        self.hold_back(0)
+        self.samples.take_back(held)
+        return count + held
+
+    def hold_back(self, ahead: int, were_sealed: bool = False) -> None:
+        """Keeps the samples that the script has read ahead out of the lines.
+
+        were_sealed: an earlier step took them. Those in a line already are left out of later lines.
+        """
+        if were_sealed:
+            sealed = max(min(ahead - self._ahead, int(self._sealed[0])), 0)
+            self._sealed = [self._sealed[0] - sealed, *self._sealed[1:]]
+            self._in_epoch = [max(self._in_epoch[0] - sealed, 0), *self._in_epoch[1:]]
+            self._ahead += sealed
+        more = min(ahead - self._ahead, int(self._open[0]))
+        self._open[0] -= more
+        self._ahead += more
 
     def _add_earlier(self, samples: int) -> None:
         self._open[0] += samples
@@ -241,6 +261,8 @@ class Metrics:
                                "step_epoch": self._step_epoch, "in_epoch": self._in_epoch,
                                "sealed_loss": dict(vars(self._sealed_loss)),
                                "counted": self.counted, "deferred": self.samples.deferred}
+        if self._ahead:
+            state["ahead"] = self._ahead
         if self._epoch:
             state["epoch_loss"] = dict(vars(self._epoch))
         return state
@@ -253,7 +275,7 @@ class Metrics:
         self._step_epoch, self.counted = state.get("step_epoch", 0), state.get("counted", False)
         self._in_epoch = state.get("in_epoch", state["sealed"])
         self._step_end, self._epoch_end = _Mark(state["open"]), None
-        self._unread, self._gpu_rate = [], None
+        self._unread, self._gpu_rate, self._ahead = [], None, state.get("ahead", 0)
         self._open, self._sealed = state["open"], state["sealed"]
         self.samples = SampleCount(state["taken"], state.get("carried", 0),
                                    state.get("deferred", 0))

@@ -10,6 +10,7 @@ class SampleCount:
         self.carried = carried  # from behind an earlier end; the next step trains them
         self._passed = 0        # the part of `taken` whose pass has ended
         self._unused = 0        # its part since the newest average, merge, seal or end of a pass
+        self.unfinished = 0     # of an accumulation, which a merge or the end of a pass has counted
         # Not in `taken`, because they count only if a step follows:
         self.deferred = deferred    # from before the newest seal
         self.newly_deferred = 0
@@ -20,7 +21,17 @@ class SampleCount:
 
     def note_used(self) -> None:
         """The batches so far were trained or skipped."""
+        self._unused = self.unfinished = 0
+
+    def note_unfinished(self) -> None:
+        """Notes that the unused batches have gradients, which no step may ever apply."""
+        self.unfinished += self._unused
+        self._passed += self._unused
         self._unused = 0
+
+    def take_back(self, samples: int) -> None:
+        """Makes the last note leave out samples, even if an exchange has counted them."""
+        self._passed -= samples
 
     def defer_unused(self) -> None:
         """Where the training may be over, before a merge or a seal counts them."""
@@ -32,6 +43,7 @@ class SampleCount:
         """Returns how many samples since the last seal this one must leave out."""
         left_out, self.newly_deferred, self._unused = self.newly_deferred, 0, 0
         self.deferred += left_out
+        self.unfinished = 0
         return left_out
 
     def take_deferred(self) -> int:
@@ -43,8 +55,7 @@ class SampleCount:
 
     def end_pass(self) -> None:
         """A loader has given its last batch. The script may have skipped that one."""
-        self._passed = self.taken
-        self.note_used()
+        self._passed, self._unused = self.taken, 0
 
     def tell(self) -> tuple[int, int]:
         """Taken and carried samples, each once. Only the first can decide a site's weight."""

@@ -47,6 +47,7 @@ class GradHooks:
         self.own: set[str] = set()          # gradients of this rank alone
         self._unused: set[str] = set()      # averaged, but no optimizer has made a step since
         self.computed = False               # a backward pass has run since forget_backward()
+        self.accumulates = False            # one has run since the last average
         self._passes: dict[str, int] = {}   # so many have reached each parameter
         self._is_sharded = any(map(is_distributed, parameters.values()))
         self._used: dict[str, tuple[weakref.ref[torch.Tensor], int]] = {}
@@ -84,6 +85,7 @@ class GradHooks:
         self._unused.update(names)
         self.own.difference_update(names)
         self._averages += 1
+        self.accumulates = False
 
     def forget_backward(self) -> None:
         self.computed, self._passes = False, {}
@@ -114,6 +116,7 @@ class GradHooks:
 
     def _on_gradient(self, name: str, parameter: torch.Tensor) -> None:
         self.own.add(name)
+        self.accumulates = True
         self.computed, self._passes[name] = True, self._passes.get(name, 0) + 1
         used = self._used.pop(name, None)
         gradient = parameter.grad
