@@ -60,7 +60,8 @@ class World:
 
     @naming_torchrun()
     def leave(self) -> None:
-        self._find_first()
+        if self.first_site:
+            self._find_first()
         self.run.leave()
         self.left = True
 
@@ -90,7 +91,8 @@ class World:
     def new_batch(self) -> None:
         """A boundary may have taken a lost site back, and a restart there knows of no loss."""
         self._heard, self.in_pass = (None, []), True
-        self._find_first()
+        if self.first_site:
+            self._find_first()
 
     @property
     def size(self) -> int:

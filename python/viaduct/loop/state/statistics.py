@@ -28,7 +28,7 @@ def of(parameters: Mapping[str, torch.Tensor], buffers: Mapping[str, torch.Tenso
        optimizers: Iterable[torch.optim.Optimizer]) -> dict[str, torch.Tensor]:
     """Returns this rank's averages by name, without quantized and sparse ones."""
     found = {name: each for name, each in buffers.items() if OF_LAYERS.search(name)}
-    for optimizer in optimizers:
+    for optimizer in (each for each in optimizers if isinstance(each.state, Mapping)):
         for name, weight in parameters.items():
             if isinstance(slot := optimizer.state.get(weight), dict):
                 found.update({f"{name}/{key}": each for key, each in slot.items()
