@@ -54,3 +54,12 @@ bool service_returns(const char *run_dir)
 {
     return service_is_managed(run_dir) && !service_is_held(run_dir);
 }
+
+void service_token_proof(const char *secret, const char *key_id, char out[SHA256_HEX])
+{
+    char text[200];
+    uint8_t digest[SHA256_BYTES];
+    (void)snprintf(text, sizeof text, "%.64s knows %.100s", key_id, secret);
+    sha256_of(text, strlen(text), digest);
+    hex_of(digest, sizeof digest, out);
+}

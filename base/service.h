@@ -5,7 +5,7 @@
 
 #include <stdbool.h>
 
-#include "base/err.h"
+#include "base/base.h"
 
 #define STOP_OF "viaduct stop of " /* begins a cause in RUN/state/stop that names a person */
 
@@ -20,10 +20,16 @@ bool service_is_held(const char *run_dir);
 bool service_returns(const char *run_dir);
 
 /* With a run directory and a site: the token that the site's scheduler had before a takeover. */
-#define KEPT_TOKEN_DIR "%s/state/kept-tokens/%.64s"
-/* With the ID of that token's key: its name at the new hub's gateway. */
-#define KEPT_TOKEN_NAME "token.%s"
-/* In the HELLO of both ends of a link to that name. */
-#define KEPT_TOKEN_INDEX 2
+#define KEPT_TOKEN_FILE "%s/state/kept-tokens/%.64s"
+/* With a folder and an earlier leader: the key and the agent's certificate that this machine had
+ * under that leader. The files have EARLIER_SITE in place of the site's name. */
+#define EARLIER_TLS_DIR "%s/state/earlier-tls/%u"
+#define EARLIER_SITE "member"
+/* With that leader and the job: the name at which a new hub shows that certificate. */
+#define KEPT_TOKEN_NAME "after%u.%s"
+/* In the HELLO of both ends of a link to that name. No node has this index. */
+#define KEPT_TOKEN_INDEX UINT16_MAX
+/* Shows that the owner of a key knows a token's secret. It is of no use with another key. */
+void service_token_proof(const char *secret, const char *key_id, char out[SHA256_HEX]);
 
 #endif

@@ -225,7 +225,7 @@ struct shell {
     struct rundir run;
     struct job job;
     struct identity *identity;
-    struct kept_token *kept_tokens; /* one per site */
+    struct kept_token *kept_tokens; /* a list */
     struct msg_hello hello;
     /* listen_tls: NULL until the front door it stands behind is there */
     struct listener *listen_tls, *listen_unix;

@@ -48,10 +48,11 @@ static int check_hello(struct link *link, const struct msg_hello *peer, struct e
                        we->version_min, we->version_max);
     bool one_asks = peer->who.role == ROLE_JOIN || we->who.role == ROLE_JOIN,
          one_answers = peer->who.role == ROLE_COORDINATOR || we->who.role == ROLE_COORDINATOR;
-    /* both owners then compare the peer's key with their own */
-    bool share_token = peer->who.role == we->who.role && we->who.index == KEPT_TOKEN_INDEX;
+    /* a hub that has taken over answers with the certificate of its site's agent */
+    bool seeks_hub = we->who.index == KEPT_TOKEN_INDEX &&
+                     (peer->who.role == ROLE_AGENT || we->who.role == ROLE_AGENT);
     /* any process of the run has a certificate that its authority signed */
-    if (one_asks && !one_answers && !share_token)
+    if (one_asks && !one_answers && !seeks_hub)
         return err_set(
             err, ERR_DENIED,
             "the peer is a %s, this process is a %s; a join token only works with the coordinator",

@@ -76,6 +76,17 @@ static bool can_go_on(int code)
            code != err_exit_code(ERR_DENIED);
 }
 
+/* The report may lack the code that tells a service's next start whether a person is needed. */
+static void hold_if_final(const struct supervisor *s)
+{
+    const char *dir = s->dir.run.path;
+    const int code = s->cause ? s->cause->code : err_exit_code(ERR_JOB);
+    if (service_is_managed(dir) && !s->signo &&
+        (code == err_exit_code(ERR_JOB) || !can_go_on(code)) &&
+        !resume_was_refused(&s->dir.undo, dir, &s->job.spec, code))
+        (void)service_set_held(dir, true, &(struct err)ERR_INIT);
+}
+
 static void print_resume(const struct supervisor *s, int code)
 {
     bool failed = s->cause && !s->wishes.first_ms && code != err_exit_code(ERR_TEMPORARY);
@@ -130,7 +141,9 @@ static void decide_on_recovery(struct supervisor *s, bool script_failed)
     s->goes_on =
         !s->signo && !s->cause && !script_failed && !rundir_stop_asked(s->dir.run.path, who);
     rundirs_resume_command(s->dir_name, command, sizeof command);
-    if (!s->goes_on)
+    if (!s->goes_on && !script_failed && service_returns(s->dir.run.path))
+        fprintf(stderr, "the recovery run has not started; the same command starts it\n");
+    else if (!s->goes_on)
         fprintf(stderr, "the recovery run has not started; start it with: %s\n", command);
 }
 
@@ -165,6 +178,8 @@ int supervisor_end(struct supervisor *s)
     rundirs_status(s->dir.run.path, status, sizeof status);
     bool over = strcmp(status, "completed") == 0 || strcmp(status, "stopped") == 0,
          script_failed = s->script.program && script_ends_tell(s->dir.run.path, over, stderr);
+    if (!over)
+        hold_if_final(s);
     if (*reason)
         fprintf(stderr, "viaduct run: %s\n", reason);
     if (!over && !rundirs_diverged(s->dir_name))
@@ -187,7 +202,11 @@ int supervisor_end(struct supervisor *s)
         return 128 + s->signo;
     if (s->cause)
         return s->cause->code;
-    return over && !script_failed ? 0 : err_exit_code(ERR_JOB);
+    if (!over || script_failed)
+        return err_exit_code(ERR_JOB);
+    /* Another process got the signal. A service must not succeed before its recovery run. */
+    const bool returns = strcmp(status, "stopped") == 0 && service_returns(s->dir.run.path);
+    return returns ? err_exit_code(ERR_TEMPORARY) : 0;
 }
 
 /* Everything is written and closed: Slurm may end this process from here on. */

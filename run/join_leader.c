@@ -12,6 +12,7 @@
 #include <unistd.h>
 
 #include "base/routes.h"
+#include "base/service.h"
 #include "base/shm.h"
 #include "run/joining.h"
 #include "run/locks.h"
@@ -34,14 +35,11 @@ void join_remove_stage(const char *stage)
     (void)nftw(stage, remove_one, 8, FTW_DEPTH | FTW_PHYS);
 }
 
-/* A file that the stage lacks is removed. */
-static int copy_file(const char *stage, const char *dir, const char *name, struct err *err)
+/* Without `from`, `to` is removed. */
+static int copy_path(const char *from, const char *to, struct err *err)
 {
-    char from[PATH_BYTES + 200], to[PATH_BYTES + 200];
     void *bytes = NULL;
     size_t size = 0;
-    snprintf(from, sizeof from, "%s/%s", stage, name);
-    snprintf(to, sizeof to, "%s/%s", dir, name);
     if (access(from, F_OK) < 0 && errno == ENOENT)
         return unlink(to) == 0 || errno == ENOENT ? 0
                                                   : err_errno(err, errno, "cannot remove %s", to);
@@ -50,6 +48,44 @@ static int copy_file(const char *stage, const char *dir, const char *name, struc
     explicit_bzero(bytes, size);
     free(bytes);
     return rc;
+}
+
+static int copy_file(const char *stage, const char *dir, const char *name, struct err *err)
+{
+    char from[PATH_BYTES + 200], to[PATH_BYTES + 200];
+    snprintf(from, sizeof from, "%s/%s", stage, name);
+    snprintf(to, sizeof to, "%s/%s", dir, name);
+    return copy_path(from, to, err);
+}
+
+static int keep_identity(const char *tls, const char *site, const char *dir, uint32_t leader,
+                         struct err *err)
+{
+    static const char *const ends[] = {"key", "pem"};
+    char kept[PATH_BYTES], from[PATH_BYTES + 200], to[PATH_BYTES + 200];
+    snprintf(kept, sizeof kept, EARLIER_TLS_DIR, dir, leader);
+    TRY(fs_mkdirs(&fs_real, kept, err));
+    for (unsigned i = 0; i < ARRAY_LEN(ends); i++) {
+        snprintf(from, sizeof from, "%s/agent-%.64s.%s", tls, site, ends[i]);
+        snprintf(to, sizeof to, "%s/agent-" EARLIER_SITE ".%s", kept, ends[i]);
+        TRY(copy_path(from, to, err));
+    }
+    TRY(copy_file(tls, kept, IDENTITY_OWN_KEY, err));
+    return copy_file(tls, kept, "ca.pem", err);
+}
+
+int join_leader_keep_identities(const char *dir, const char *site, const char *to, struct err *err)
+{
+    char tls[PATH_BYTES];
+    struct promise now;
+    TRY(promise_read(dir, &now, err));
+    for (uint32_t leader = 0; leader < now.leader && strcmp(dir, to) != 0; leader++) {
+        snprintf(tls, sizeof tls, EARLIER_TLS_DIR, dir, leader);
+        if (access(tls, F_OK) == 0)
+            TRY(keep_identity(tls, EARLIER_SITE, to, leader, err));
+    }
+    snprintf(tls, sizeof tls, "%s/state/tls", dir);
+    return promise_is_pending(&now) ? 0 : keep_identity(tls, site, to, now.leader, err);
 }
 
 static int copy_files(const char *stage, const char *dir, const char *site, struct err *err)
@@ -101,6 +137,7 @@ static int install(const char *stage, const char *dir, const char *site, struct 
     if (!next.address[0])
         return err_set(err, ERR_CORRUPT,
                        "%s is incomplete; get a new token from the hub, and join with it", stage);
+    TRY(join_leader_keep_identities(dir, site, dir, err));
     TRY(promise_write(dir, &(struct promise){.leader = next.leader}, err));
     TRY(copy_files(stage, dir, site, err));
     TRY(take_spec(stage, dir, err));

@@ -57,12 +57,17 @@ static bool has_status(const char *dir, const char *wanted)
     return strcmp(status, wanted) == 0 && !origin_outdates_report(dir);
 }
 
-/* A coordinator that could not save after `viaduct run` was killed also reports a failure. */
+/* Whether the report has a failure that another start would not mend. A report that the coordinator
+ * could not write has no code, and then the supervisor has decided whether the run is held. */
 static bool has_failed(const char *dir)
 {
+    static const int passing[] = {ERR_TEMPORARY, ERR_ABORTED, ERR_FAILED};
     char code[40];
     report_text(dir, "error_code", code, sizeof code);
-    return has_status(dir, "failed") && strcmp(code, err_code_name(ERR_TEMPORARY)) != 0;
+    for (unsigned i = 0; i < ARRAY_LEN(passing); i++)
+        if (strcmp(code, err_code_name(passing[i])) == 0)
+            return false;
+    return *code && has_status(dir, "failed");
 }
 
 /* The stored spec counts, so that an edited spec and a reboot do not reopen a finished run. */

@@ -23,14 +23,17 @@
 #define BOARD "tb"
 
 /* What says how the run ended, with which spec, and with which data. */
-static const char *const end_files[] = {
-    "spec.yaml",        "report.json",         "report.html",
-    "plan.json",        "export/result.json",  SECRETS_FILE,
-    "state/same-data0", "state/same-data1",    "state/same-data2",
-    "state/same-data3", "state/same-data4",    "state/same-data5",
-    "state/same-data6", "state/same-data7",    "state/same-data8",
-    "state/same-data9", "state/same-versions", AUDIT_SPEC_FILE,
-    "state/resume",     "state/same-script",   NULL};
+static const char *const end_files[] = {"spec.yaml",           "report.json",
+                                        "report.html",         "plan.json",
+                                        "export/result.json",  SECRETS_FILE,
+                                        "state/same-data0",    "state/same-data1",
+                                        "state/same-data2",    "state/same-data3",
+                                        "state/same-data4",    "state/same-data5",
+                                        "state/same-data6",    "state/same-data7",
+                                        "state/same-data8",    "state/same-data9",
+                                        "state/same-versions", AUDIT_SPEC_FILE,
+                                        "state/resume",        "state/same-script",
+                                        "state/attempt",       NULL};
 /* What going back cuts, or makes void. */
 static const char *const history_files[] = {"log/decisions.db-shm", "log/decisions.db-wal",
                                             "log/decisions.db",     "metrics.jsonl",

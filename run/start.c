@@ -266,8 +266,8 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
     TRY(recovery_check_idle(dir, err));
     if (resume)
         TRY(takeover_fence(dir, &s->job.spec, err));
-    if (resume && q->managed)
-        TRY(takeover_fence_service(dir, &s->job.spec, err));
+    if (resume)
+        TRY(takeover_fence_successor(dir, &s->job.spec, q->managed, err));
     s->job.goes_back = resume && from;
     TRY(run_check_file_limits("run", &s->job.spec, NULL, err));
     TRY(rundirs_open_from(&s->dir, dir, &s->job, resume, from, err));
@@ -332,7 +332,7 @@ static int supervise(struct supervisor *s, const struct run_request *q, int *cod
         fprintf(stderr, "viaduct run: the resume was refused; the run is as it was before, with "
                         "its earlier spec. Repeat your command when you have corrected it\n");
     /* The report does not show a refused resume, or an error after the script's loop. */
-    if ((refused && was_held) || (q->managed && *code == err_exit_code(ERR_JOB)))
+    if (refused ? was_held : q->managed && *code == err_exit_code(ERR_JOB))
         (void)service_set_held(s->dir.run.path, true, &(struct err)ERR_INIT);
     if (q->managed)
         *code = managed_exit_code(s->dir.run.path, *code);

@@ -17,9 +17,10 @@ enum { PAUSE_MS = 3000, ANSWER_MS = 3000, LAST_ANSWER_MS = 15000, PATH_BYTES = P
 
 struct successor {
     struct enrol_token given, in_use;
-    struct identity *identity;
+    uint32_t own_leader;       /* if `dir` belongs to a hub */
+    struct identity *identity; /* from the authority of in_use.leader */
     struct key_facts key;
-    char routes[2 * ADDRESS_LIMIT], dir[PATH_MAX], file[PATH_BYTES];
+    char hosts[2 * ADDRESS_LIMIT], dir[PATH_MAX], file[PATH_BYTES];
     uint64_t due_ms;
     pid_t child;
     bool is_found;
@@ -27,17 +28,27 @@ struct successor {
     unsigned links;
 };
 
+static int use_identity(struct successor *s, const char *dir, struct err *err)
+{
+    char tls[PATH_BYTES];
+    struct identity *identity = NULL;
+    (void)snprintf(tls, sizeof tls, "%s/state/tls", dir);
+    TRY(identity_load(tls, s->given.site, ROLE_JOIN, &identity, err));
+    identity_free(s->identity);
+    s->identity = identity;
+    s->key = identity_facts(tls, s->given.site, ROLE_JOIN);
+    return 0;
+}
+
 static int load_identity(struct successor *s, const char *token_file, struct err *err)
 {
-    char scratch[PATH_MAX], tls[PATH_BYTES];
+    char scratch[PATH_MAX];
     (void)snprintf(scratch, sizeof scratch, "%s/viaduct-token.XXXXXX", shm_dir());
     if (!mkdtemp(scratch))
         return err_errno(err, errno, "cannot create a folder in %s", shm_dir());
-    (void)snprintf(tls, sizeof tls, "%s/state/tls", scratch);
-    int rc = enrol_read_token(token_file, scratch, &s->given, err);
+    int rc = enrol_read_token(token_file, scratch, &(struct enrol_token){0}, err);
     if (rc == 0)
-        rc = identity_load(tls, s->given.site, ROLE_JOIN, &s->identity, err);
-    s->key = identity_facts(tls, s->given.site, ROLE_JOIN);
+        rc = use_identity(s, scratch, err);
     join_remove_stage(scratch);
     return rc;
 }
@@ -50,18 +61,19 @@ struct successor *successor_open(const char *token_file, const char *address, co
         return NULL;
     struct successor *s = calloc(1, sizeof *s);
     CHECK(s != NULL);
-    if (load_identity(s, token_file, &err) < 0) {
+    struct takeover took;
+    s->given = s->in_use = token;
+    if (takeover_read(dir, &took, &err) < 0 || load_identity(s, token_file, &err) < 0) {
         (void)fprintf(stderr, "viaduct: warning: this machine cannot notice a takeover: %s\n",
                       err.text);
         free(s);
         return NULL;
     }
-    s->in_use = s->given;
+    s->own_leader = took.leader;
     address = address ? address : token.address;
-    (void)snprintf(s->routes, sizeof s->routes, "%.*s/" KEPT_TOKEN_NAME, (int)strcspn(address, "/"),
-                   address, s->key.id);
-    (void)snprintf(s->dir, sizeof s->dir, "%s", dir ? dir : "");
-    (void)snprintf(s->file, sizeof s->file, "%s/state/hub.token", s->dir);
+    (void)snprintf(s->hosts, sizeof s->hosts, "%.*s", (int)strcspn(address, "/"), address);
+    (void)snprintf(s->dir, sizeof s->dir, "%s", dir);
+    (void)snprintf(s->file, sizeof s->file, SUCCESSOR_TOKEN_FILE, s->dir);
     return s;
 }
 
@@ -76,8 +88,9 @@ void successor_close(struct successor *s)
 static bool has_later_token(const struct successor *s, const char *file, struct enrol_token *out)
 {
     return enrol_look_at_token(file, out, &(struct err)ERR_INIT) == 0 &&
-           out->leader > s->in_use.leader && strcmp(out->job, s->given.job) == 0 &&
-           strcmp(out->site, s->given.site) == 0 && strcmp(out->secret, s->given.secret) == 0;
+           out->leader > MAX(s->in_use.leader, s->own_leader) &&
+           strcmp(out->job, s->given.job) == 0 && strcmp(out->site, s->given.site) == 0 &&
+           strcmp(out->secret, s->given.secret) == 0;
 }
 
 /* A draft comes first, because the hub of an earlier takeover may answer too. */
@@ -102,6 +115,7 @@ bool successor_adopt(struct successor *s, struct join_request *q)
     struct enrol_token token;
     if (!s || !has_later_token(s, s->file, &token))
         return false;
+    (void)load_identity(s, s->file, &(struct err)ERR_INIT); /* the join reports a damaged token */
     s->in_use = token;
     s->is_found = false;
     q->token = s->file;
@@ -115,15 +129,16 @@ bool successor_is_found(const struct successor *s)
 }
 
 /* ---- the question ---- */
-/* Only the key of this very token counts. Other sites have certificates of the same authority. */
+/* A hub needs two proofs. The link has checked the first: a site's key that the run's authority has
+ * certified, and that is not revoked. The second is the secret, so that is not sent. */
 static void on_opened(void *arg, struct link *link, const struct msg_hello *peer)
 {
     const struct successor *s = arg;
     struct msg_enrol m = {{0}, {0}};
     (void)snprintf(m.site, sizeof m.site, "%s", s->given.site);
-    (void)snprintf(m.secret, sizeof m.secret, "%s", s->given.secret);
+    service_token_proof(s->given.secret, s->key.id, m.secret);
     link_limit_payload(link, TOKEN_FILE_BYTES_MAX);
-    if (peer->who.role != ROLE_JOIN || strcmp(link_peer_key(link), s->key.id) != 0 ||
+    if (peer->who.role != ROLE_AGENT || link_peer_node_key(link)[0] ||
         link_send(link, MSG_ENROL, 0, &m, NULL, 0, &(struct err)ERR_INIT) < 0)
         link_close(link);
 }
@@ -134,8 +149,6 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
     struct successor *s = arg;
     struct err err = ERR_INIT;
     (void)msg;
-    if (type == MSG_ENROLLED && !s->dir[0])
-        s->is_found = true;
     if (type == MSG_ENROLLED && !s->is_found &&
         store_if_later(s, (struct bytes){payload, size}, &err) < 0)
         (void)fprintf(stderr, "viaduct: warning: cannot store the new hub's token: %s\n", err.text);
@@ -145,7 +158,9 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
 static void on_closed(void *arg, struct link *link, const struct err *why)
 {
     struct successor *s = arg;
-    (void)link, (void)why;
+    if (why && why->code == ERR_DENIED && link_peer_key(link)[0])
+        (void)fprintf(stderr, "viaduct: warning: ignored a hub that site %s has started: %s\n",
+                      link_peer_site(link), why->text);
     if (--s->links == 0 || s->is_found)
         loop_stop(s->loop);
 }
@@ -158,17 +173,25 @@ static void on_late(void *arg)
 bool successor_find(struct successor *s, bool is_last)
 {
     static const struct link_ops ops = {on_opened, on_message, on_closed};
-    char address[ADDRESS_BYTES];
+    char address[ADDRESS_BYTES], routes[sizeof s->hosts + RUNDIR_SERVER_NAME_BYTES];
+    struct access list = {0};
     struct err none = ERR_INIT;
-    if (!s || (!is_last && clock_now_ms() < s->due_ms) || loop_new(&s->loop, &none) < 0)
+    if (!s || (!is_last && clock_now_ms() < s->due_ms) || access_read(s->dir, &list, &none) < 0)
         return false;
+    if (loop_new(&s->loop, &none) < 0) {
+        access_free(&list);
+        return false;
+    }
+    loop_set_access(s->loop, &list);
+    (void)snprintf(routes, sizeof routes, "%s/" KEPT_TOKEN_NAME, s->hosts, s->in_use.leader,
+                   s->given.job);
     const struct process_id who = {
         .role = ROLE_JOIN, .site = (uint8_t)s->given.index, .index = KEPT_TOKEN_INDEX};
     const struct msg_hello hello = hello_from(who, s->given.job);
     s->links = 0;
-    for (unsigned i = 0; i < routes_count(s->routes); i++) {
+    for (unsigned i = 0; i < routes_count(routes); i++) {
         struct link *link = NULL;
-        routes_pick(s->routes, i, address);
+        routes_pick(routes, i, address);
         s->links += net_dial(s->loop, address, s->identity, &hello, &ops, s, &link, &none) == 0;
     }
     timer_start(s->loop, is_last ? LAST_ANSWER_MS : ANSWER_MS, 0, on_late, s);
@@ -185,8 +208,10 @@ static int change_over(struct successor *s, struct join_request q, struct err *e
     struct promise followed;
     bool changed = false;
     TRY(promise_read(s->dir, &followed, err));
-    if (!promise_is_pending(&followed))
+    if (!promise_is_pending(&followed) && followed.leader > s->in_use.leader) {
+        TRY(use_identity(s, s->dir, err)); /* an earlier authority counts no longer */
         s->in_use.leader = followed.leader;
+    }
     if (!successor_find(s, true) || !successor_adopt(s, &q))
         return 0;
     TRY(join_leader_change(&q, s->dir, &changed, err));

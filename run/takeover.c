@@ -299,6 +299,8 @@ static int prepare_run(struct taking *t, bool lives, bool again, struct err *err
         TRY(choose_terms(t, err));
         TRY(inherit_revocations(t, err));
     }
+    if (!again && t->q->tokens)
+        TRY(join_leader_keep_identities(t->site_dir.path, site_name(t), t->run, err));
     TRY(takeover_keep_tokens(t->q->tokens, t->run, t->site_dir.job, &t->hub.spec, err));
     if (lives)
         return 0;

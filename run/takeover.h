@@ -21,8 +21,9 @@ int takeover_fence(const char *dir, const struct job_spec *spec, struct err *err
 /* Its check of the host, for a folder that gets its job's ID from a checkpoint only later. */
 int takeover_fence_host(const char *job, const struct job_spec *spec, struct err *err);
 /* Asks at the run's own addresses for a hub that has kept one of its tokens. ERR_CONFLICT: there is
- * one, and the service stays ended from now on. */
-int takeover_fence_service(const char *dir, const struct job_spec *spec, struct err *err);
+ * one, now or at an earlier start. is_patient: nobody waits for this command. */
+int takeover_fence_successor(const char *dir, const struct job_spec *spec, bool is_patient,
+                             struct err *err);
 /* The highest that export.registry knows, or 0. */
 uint32_t takeover_registered_leader(const struct job_spec *spec, const char *job);
 

@@ -1,9 +1,12 @@
 /* What an old coordinator can learn of a takeover before it starts: from its host, from the
  * registry, and from the new hub. A registry that is out of reach must not prevent a start. */
+#include <string.h>
+
 #include "base/base.h"
 #include "base/leader.h"
 #include "base/service.h"
 #include "base/shm.h"
+#include "coordinator/coordinator.h"
 #include "export/export.h"
 #include "run/successor.h"
 #include "run/takeover.h"
@@ -67,19 +70,53 @@ int takeover_fence(const char *dir, const struct job_spec *spec, struct err *err
     return spec->registry ? claim_registry(dir, spec, err) : 0;
 }
 
-int takeover_fence_service(const char *dir, const struct job_spec *spec, struct err *err)
+static bool finds(const char *token, const char *address, const char *dir, bool is_patient)
 {
-    char token[PATH_MAX];
-    bool is_taken = false;
-    for (unsigned i = 0; spec->own_loop && i < spec->site_count && !is_taken; i++) {
-        snprintf(token, sizeof token, "%s/state/tokens/%s.token", dir, spec->sites[i].name);
-        struct successor *s = successor_open(token, NULL, NULL);
-        is_taken = successor_find(s, true);
-        successor_close(s);
-    }
+    struct successor *s = successor_open(token, address, dir);
+    const bool is_found = successor_find(s, is_patient);
+    successor_close(s);
+    return is_found;
+}
+
+static bool has_token(const char *file, struct enrol_token *out)
+{
+    return enrol_look_at_token(file, out, &(struct err)ERR_INIT) == 0 && out->address[0];
+}
+
+/* A later hub may be at the addresses of a kept token, and its site may never have joined here. */
+static bool finds_for_site(const char *dir, const char *site, bool is_patient)
+{
+    char own_file[PATH_MAX], kept_file[PATH_MAX];
+    struct enrol_token own, kept;
+    snprintf(own_file, sizeof own_file, "%s/state/tokens/%s.token", dir, site);
+    snprintf(kept_file, sizeof kept_file, KEPT_TOKEN_FILE, dir, site);
+    if (!has_token(own_file, &own)) /* also at the first start of a new hub */
+        return false;
+    if (finds(own_file, NULL, dir, is_patient))
+        return true;
+    if (!has_token(kept_file, &kept))
+        return false;
+    if (strcmp(own.address, kept.address) != 0 && finds(own_file, kept.address, dir, is_patient))
+        return true;
+    return finds(kept_file, NULL, dir, is_patient);
+}
+
+int takeover_fence_successor(const char *dir, const struct job_spec *spec, bool is_patient,
+                             struct err *err)
+{
+    char answer[PATH_MAX];
+    struct enrol_token later;
+    if (!spec->own_loop || rundirs_has_joined(dir))
+        return 0;
+    snprintf(answer, sizeof answer, SUCCESSOR_TOKEN_FILE, dir);
+    bool is_taken = has_token(answer, &later);
+    for (unsigned i = 0; i < spec->site_count && !is_taken; i++)
+        is_taken =
+            finds_for_site(dir, spec->sites[i].name, is_patient) && has_token(answer, &later);
     if (!is_taken)
         return 0;
-    TRY(service_set_held(dir, true, err));
     return err_set(err, ERR_CONFLICT,
-                   "another hub has taken this run over; remove this service, and use that hub");
+                   "another hub has taken this run over, at %.*s; use that hub, and remove any "
+                   "service of this one. To abandon that hub instead, end it, and remove %s",
+                   (int)strcspn(later.address, "/"), later.address, answer);
 }

@@ -15,7 +15,7 @@ enum { PATH_BYTES = PATH_MAX + 200 };
 bool takeover_keeps_token(const char *run_dir, const char *site)
 {
     char path[PATH_BYTES];
-    (void)snprintf(path, sizeof path, KEPT_TOKEN_DIR, run_dir, site);
+    (void)snprintf(path, sizeof path, KEPT_TOKEN_FILE, run_dir, site);
     return access(path, F_OK) == 0;
 }
 
@@ -34,6 +34,21 @@ static int keep_secret(const char *run_dir, const struct enrol_token *t, struct 
     hex_of(digest, sizeof digest, hash);
     (void)snprintf(path, sizeof path, "%s/state/tokens/%s.sha256", run_dir, t->site);
     return fs_publish_secret(&fs_real, path, hash, strlen(hash), err);
+}
+
+/* With the copy, this hub can ask for a later one as the site's machines do. */
+static int keep_copy(const char *file, const char *run_dir, const char *site, struct err *err)
+{
+    char path[PATH_BYTES];
+    void *text = NULL;
+    size_t size = 0;
+    (void)snprintf(path, sizeof path, KEPT_TOKEN_FILE, run_dir, "");
+    TRY(fs_mkdirs(&fs_real, path, err));
+    (void)snprintf(path, sizeof path, KEPT_TOKEN_FILE, run_dir, site);
+    TRY(token_text_read(file, &text, &size, err));
+    const int rc = fs_publish_secret(&fs_real, path, text, size, err);
+    free(text);
+    return rc;
 }
 
 static int keep_token(const char *file, const char *run_dir, const char *job,
@@ -62,10 +77,16 @@ static int keep_token(const char *file, const char *run_dir, const char *job,
     if (holder.revoked)
         return err_set(err, ERR_DENIED, "--token: site %s is revoked; leave %s out", token.site,
                        file);
-    (void)snprintf(path, sizeof path, KEPT_TOKEN_DIR, run_dir, token.site);
-    TRY(enrol_read_token(file, path, &token, err));
+    TRY(keep_copy(file, run_dir, token.site, err));
     (void)fprintf(stderr, "site %s keeps its token, and looks for this hub at %.*s\n", token.site,
                   (int)strcspn(token.address, "/"), token.address);
+    (void)snprintf(path, sizeof path, EARLIER_TLS_DIR, run_dir, token.leader);
+    if (access(path, F_OK) < 0)
+        (void)fprintf(stderr,
+                      "viaduct takeover: warning: new machines with %s will not trust this hub, "
+                      "because this machine never joined the hub that made that token. Give the "
+                      "scheduler of site %s its new token\n",
+                      file, token.site);
     return keep_secret(run_dir, &token, err);
 }
 
@@ -75,7 +96,7 @@ int takeover_keep_tokens(const char *files, const char *run_dir, const char *job
     char path[PATH_BYTES];
     (void)snprintf(path, sizeof path, "%s/state/job", run_dir);
     if (access(path, F_OK) < 0) { /* a refused command may have named other tokens */
-        (void)snprintf(path, sizeof path, KEPT_TOKEN_DIR, run_dir, "");
+        (void)snprintf(path, sizeof path, KEPT_TOKEN_FILE, run_dir, "");
         join_remove_stage(path);
         (void)snprintf(path, sizeof path, "%s/state/tokens", run_dir);
         join_remove_stage(path);

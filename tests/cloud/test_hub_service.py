@@ -1,4 +1,5 @@
 """The command of the examples for systemd and Kubernetes, with a program that needs no torch."""
+import contextlib
 import json
 import os
 import shutil
@@ -34,13 +35,18 @@ class Service(Living):
     def serve(self, *words: str, attempt: int = 0) -> Popen:
         return self.viaduct(*self.manager.words(self.spec, self.dir, attempt), *words)
 
-    def rent(self, site: str) -> Popen:
+    def rent(self, site: str, folder: str = "") -> Popen:
         token = self.folder / f"{site}.token"
         if not token.exists():
             self.wait_for((self.dir / "state/coordinator.addr").exists)
             shutil.copy(self.dir / "state/tokens" / token.name, token)
         return self.viaduct("join", "--managed", "--token", token,
-                            "--dir", self.folder / f"join-{site}")
+                            "--dir", self.folder / (folder or f"join-{site}"))
+
+    def take_over(self, site: str, folder: str, door: str) -> Popen:
+        return self.viaduct(
+            "takeover", self.folder / f"join-{site}", "--dir", self.folder / folder, "--door", door,
+            "--token", f"{self.folder}/a.token,{self.folder}/b.token")
 
     def code(self, process: Popen) -> int:
         self.wait_for(lambda: process.poll() is not None)
@@ -150,15 +156,12 @@ def test_sites_follow_a_takeover_with_their_first_tokens(workspace: Path, standb
         second.terminate()
         assert world.code(second) == 143
         second = world.rent("b")        # it waits with its token, and has no agent
-    hub = world.viaduct("takeover", workspace / "join-a", "--dir", workspace / "new",
-                        "--door", world.standby if standby else world.door,
-                        "--token", f"{workspace}/a.token,{workspace}/b.token")
+    hub = world.take_over("a", "new", world.standby if standby else world.door)
     world.release(7)
     world.reaches(12)
     if standby:
         world.stays_ended(6, *words)
         assert "another hub has taken this run over" in world.terminal()
-        world.stays_ended(0, *words)
 
     world.dir, world.spec = workspace / "new", workspace / "new/spec.yaml"
     world.copied(10)
@@ -178,3 +181,80 @@ def test_sites_follow_a_takeover_with_their_first_tokens(workspace: Path, standb
     world.ends(hub)
     assert [*map(world.code, (first, second))] == [0, 0], world.story()
     world.check()
+
+
+def test_an_earlier_machine_with_copies_of_the_tokens_is_not_followed(workspace: Path) -> None:
+    world = Service(workspace, Systemd, [7])
+    old, _, earlier = world.serve(), world.rent("a"), world.rent("b")
+    world.reaches(7)
+    world.copied(5)
+    earlier.terminate()
+    world.code(earlier)
+    world.rent("b", "next-b")
+    lists = [workspace / folder / "state/access" for folder in ("join-a", "next-b")]
+    world.wait_for(lambda: all(p.exists() and "its replacement" in p.read_text() for p in lists))
+    assert world.code(world.viaduct("token", world.dir, "--site", "b")) == 0
+    kill_all(world.dir)
+    world.code(old)
+    assert "ignored a hub" not in world.terminal()
+    world.take_over("b", "new", world.door)
+    world.wait_for(lambda: world.terminal().count("ignored a hub that site b has started") >= 4)
+    assert not any(path.with_name("hub.token").exists() for path in lists)
+
+
+def test_a_second_takeover_ends_the_first_new_hub_for_good(workspace: Path) -> None:
+    world = Service(workspace, Systemd, [7, 12, 17])
+    hub = world.serve(f"coordinator.other_addresses=['{world.standby}']")
+    sites = world.rent("a"), world.rent("b")
+    for step, site, door in (7, "a", world.standby), (12, "b", world.door):
+        world.reaches(step)
+        world.copied(step - 2)
+        kill_all(world.dir)
+        world.code(hub)
+        hub = world.take_over(site, f"hub-{site}", door)
+        world.dir = workspace / f"hub-{site}"
+        world.release(step)
+    world.reaches(17)
+    spare = world.rent("a", "spare")
+    world.wait_for((workspace / "spare/state/hub.token").exists)
+    spare.terminate()
+
+    world.dir, world.spec = workspace / "hub-a", workspace / "hub-a/spec.yaml"
+    assert world.code(world.start("--resume")) == 6, world.story()
+    world.release(17)
+    assert [*map(world.code, (hub, *sites))] == [0, 0, 0], world.story()
+    world.stays_ended(6, attempt=2)     # although no hub answers now
+    assert world.terminal().count(f"another hub has taken this run over, at {world.door}") == 2
+    assert "ignored a hub" not in world.terminal() and "will not trust" not in world.terminal()
+
+
+def test_a_coordinator_that_keeps_crashing_is_no_final_failure(workspace: Path) -> None:
+    world = Service(workspace, Systemd, [])
+    hub = world.listens()
+
+    def gives_up() -> bool:
+        with contextlib.suppress(StopIteration, ProcessLookupError):
+            os.kill(world.pid("coordinator"), signal.SIGKILL)
+        return hub.poll() is not None
+    world.wait_for(gives_up)
+    assert harness.report(world.dir)["status"] == "failed"
+    assert world.manager.repeats(hub.returncode), world.story()
+    hub = world.listens()
+    hub.terminate()
+    world.ends(hub, 143, "stopped")
+
+
+def test_a_refused_resume_does_not_use_up_its_attempt(workspace: Path) -> None:
+    world = Living(workspace, [7], ranks=(1,))
+    run = world.start("--managed")
+    world.at(7, 0, 1)
+    world.copied(5, 1)
+    assert harness.viaduct("stop", world.dir).returncode == 0
+    world.ends(run, 0, "stopped")
+    world.ends(world.start("--managed", "--attempt", 2, "worker.args=[]", "worker.resume_args=[]"),
+               3, "stopped")
+    assert "the resume was refused" in world.terminal()
+    world.ends(world.start("--managed"), 0, "stopped")
+    world.release(7)
+    world.completed("--managed", "--attempt", 2)
+    world.check(1, "a")

@@ -11,6 +11,10 @@ from takeover_runs import kill_all
 from test_replacements import Rented, memory  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("memory")
+LINGERS = """
+while (GATES / "hold").exists() and os.environ.get("VIADUCT_PHASE") != "export":
+    time.sleep(0.02)
+"""
 UNCHANGED = """
 import os, pathlib, sys, time, torch
 torch.distributed.init_process_group("gloo")
@@ -95,3 +99,25 @@ def test_the_rules_hold_for_the_recovery_run(workspace: Path) -> None:
     job.ends(job.start(*words))
     assert harness.report(job.second)["status"] == "completed"
     assert len(harness.events(job.second, "started")) == 2
+
+
+@pytest.mark.usefixtures("forked")
+@pytest.mark.parametrize("code", [143, 75])
+def test_a_signal_after_the_training_leaves_the_recovery_to_the_next_start(
+        workspace: Path, code: int) -> None:
+    script = workspace / "lingers.py"
+    script.write_text(Path(__file__).with_name("second_job.py").read_text() + LINGERS)
+    job = Pruned(workspace, [{"name": "home", "ranks": 1, "threads": 1}],
+                 worker={"program": str(script), "args": [str(workspace / "gates")]})
+    words = Systemd().words(job.spec, job.dir)
+    run = job.start(*words)
+    job.wait_for(lambda: harness.report(job.dir).get("status") == "completed")
+    if code == 143:
+        run.terminate()
+    else:       # the record of a signal that only the coordinator got
+        (job.dir / "state/stop").write_text("signal 15\n")
+    job.let_go()
+    job.ends(run, code=code)
+    assert Systemd().repeats(code) and not harness.report(job.second)
+    job.ends(job.start(*words))
+    job.check_recovered()
