@@ -122,7 +122,7 @@ static const struct verb verbs_of_runs[] = {
          "ranks each or this machine's GPUs, unless the script fails with those or you override "
          "`sites`. On GPUs, or with a million parameters, it prints the time of a step beside "
          "that under torchrun. It exports "
-         "nothing, and the code after the script's loop does not run. The code inside it does, "
+         "nothing, and only a short program can reach the code after its loop. The loop runs, "
          "but what it writes to its working folder is discarded. Files elsewhere are not "
          "protected.",
      .options = {{"--steps", "N",
@@ -145,11 +145,12 @@ static const struct verb verbs_of_runs[] = {
      .options =
          {{"--dir", "RUN",
            "run directory, default runs/NAME; must be empty, unless you add --resume", TAKES_RUN},
-          {"--resume", .help = "resumes from the newest valid checkpoint; you may change sites, "
-                               "ranks, threads, checkpoint, export and the number of steps"},
+          {"--resume", .help = "resumes from the newest valid checkpoint; you may change most "
+                               "keys, such as sites, worker.args, checkpoint and export"},
           {"--from", "CHECKPOINT",
            "starts a new run from the weights of this checkpoint; with --resume, goes back to this "
-           "checkpoint or step, sets later ones aside, and lets you change the learning rate",
+           "checkpoint or step, sets later ones aside, and lets you change the learning rate. An "
+           "unchanged program gets its whole save, not only the weights",
            TAKES_CKPT},
           {"--site", "NAME",
            "with mpirun: the site that the MPI ranks work for, default the first; with "
@@ -264,7 +265,8 @@ static const struct verb verbs_of_runs[] = {
      .overrides = true,
      .more = "The machine needs no open port. The token contains the address of the run; HOST:PORT "
              "overrides it. Several addresses of the run's gateway, with commas between them, are "
-             "tried in turn. If the data has another path on this machine, override data.*. All "
+             "tried in turn. If the data has another path on this machine, override data.* or "
+             "worker.args. You may also override the other keys of worker and encryption. All "
              "other keys come from the run. Ctrl-C leaves the run gracefully.",
      .options = {{"--site", "NAME",
                   "a site of the run with `via: join`, default: the site of the token", TAKES_TEXT},
@@ -286,7 +288,8 @@ static const struct verb verbs_of_runs[] = {
                  {"--managed", NULL,
                   "for a scheduler that restarts failed commands: exit with 143 after SIGTERM, "
                   "wait for a node that has left, and use a new token also in an old --dir"}},
-     .exits = "0 the run ended, or this machine left it|5 the token or the certificate was "
+     .exits = "0 the run ended, or this machine left it|3 the run failed, or sent this site away|"
+              "5 the token or the certificate was "
               "refused|75 the coordinator was unreachable, or another node did not come",
      .examples = {"viaduct join --token edge.token",
                   "viaduct join 10.0.0.1:7000 --site edge --token edge.token "

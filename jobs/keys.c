@@ -395,14 +395,14 @@ const struct key keys[] = {
      .doc = "with `parallel: script`: repeats the run whose `rounds.txt` has this text"},
     {"sync.between.wait", KEY_DURATION, .word = "forever", .fallback = "10m",
      .doc = "with `parallel: script` or `torchrun`: how long the other sites wait for a site that "
-            "is away, before they go on with a smaller global batch. With `parallel: torchrun`, "
-            "the default is forever"},
+            "is away, before they continue without it. With `parallel: torchrun`, "
+            "the default is forever instead of 10m"},
 
     {"checkpoint", KEY_MAP, .doc = "checkpoints"},
     {"checkpoint.every", KEY_STEPS, 1, 1e12, .fallback = "1000 steps", SPEC(checkpoint_every),
      .doc = "steps or time between checkpoints; the last step always gets one. With "
-            "`parallel: torchrun`: a time after which a Trainer or Lightning is asked to save; by "
-            "default, none"},
+            "`parallel: torchrun`: a time after which a Trainer or Lightning is asked to save; in "
+            "that mode, the key has no default"},
     {"checkpoint.folder", KEY_TEXT, SPEC(checkpoint_folder),
      .doc = "with `parallel: torchrun`: the folder in which the program saves, relative to "
             "`worker.folder`; Viaduct copies it to all sites"},
@@ -423,7 +423,8 @@ const struct key keys[] = {
      .doc = "earlier keys, which only decrypt"},
     {"encryption.old_keys[]", KEY_PATH, .doc = "file with one or more keys"},
 
-    {"export", KEY_MAP, .nullable = true, .doc = "export of the trained model; null: none"},
+    {"export", KEY_MAP, .nullable = true,
+     .doc = "export of the trained model; for this key, null turns the export off"},
     {"export.prune", KEY_MAP,
      .doc = "magnitude pruning with fine-tuning after training; default: none"},
     {"export.prune.sparsity", KEY_NUMBER, 0, 0.99, .exclusive_min = true, .fallback = "0.8",
@@ -473,8 +474,8 @@ const struct key keys[] = {
     {"export.quantize.scheme", KEY_ENUM, CHOICES("static", "dynamic", "weight-only", "auto"),
      .fallback = "static", SPEC(quantize.scheme),
      .doc = "static measures value ranges on training samples, dynamic while the model runs. With "
-            "4 bits or without ONNX, the default is weight-only. The scheme auto publishes the "
-            "smallest model that passes the gate"},
+            "4 bits or without ONNX, the default is weight-only instead of static. The scheme auto "
+            "publishes the smallest model that passes the gate"},
     {"export.quantize.bits", KEY_INT, 4, 8, SPEC(quantize.bits),
      .doc = "4 or 8 bits per weight, default 8; auto tries both"},
     {"export.quantize.aware", KEY_BOOL, SPEC(recovery.aware),
