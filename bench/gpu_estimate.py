@@ -1,7 +1,8 @@
-"""Estimates the step of a script on 8 H100 per site. Nothing here has run on a GPU.
+"""Estimates the step of an own loop or an unchanged program on 8 H100 per site.
 
-The real code runs on the simulated GPU of the tests, with tensors that have no storage. This file
-prices its counts. Run it on a quiet machine, with the Python of build/venv-oracle.
+Nothing here has run on a GPU. The real code runs on the simulated GPU of the tests, with tensors
+that have no storage. This file prices its counts. Run it on a quiet machine, with the Python of
+build/venv-oracle.
 """
 from __future__ import annotations
 
@@ -15,7 +16,7 @@ import tempfile
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
     from viaduct.common.settings import Settings
@@ -30,9 +31,12 @@ PRICES = {"host_s": 1, "kernels": 6e-6, "copies": 6e-6, "collectives": 20e-6, "w
           "to_host_pageable_bytes": 1 / 10e9, "to_device_pageable_bytes": 1 / 10e9,
           "journal_bytes": 1 / 2e9, "registered_bytes": 1 / 2e9, "gloo_calls": 0.3e-3,
           "rounds": 1e-3}
-CASES: dict[str, tuple[int, dict[str, object]]] = {
+CASES: dict[str, tuple[int, dict[str, Any]]] = {
     "one-site": (1, {}), "sync": (2, {}),
     "local": (2, {"mode": "local", "every": 50, "overlap": 25, "codec": "int4"})}
+# Of unchanged programs: how each model trains, and how many of its layers run.
+PROGRAMS = {"1B": ("ddp", 2), "8B": ("fsdp", 1)}
+CORE_RATIO = 3      # a server's core against one that encrypts 1.2 GB/s with AES-GCM
 TELLS_SETTINGS = """import os, time
 with open(f"{os.getpid()}", "w") as file:
     file.write(os.environ["VIADUCT_LOOP"])
@@ -104,22 +108,92 @@ def added_s(parts: Mapping[str, Counts], settings: Settings, alone_s: float,
     return added
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--models", nargs="+", choices=ALONE_S, default=list(ALONE_S))
-    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
-    parser.add_argument("--steps", type=int, default=4, help="whose medians count")
-    parser.add_argument("--link-ratio", type=float, default=1.1,
-                        help="an exchange's time over what the link needs for its bytes")
-    parser.add_argument("--counts", action="store_true", help="print them too")
-    options = parser.parse_args()
-    sys.path[:0] = [str(ROOT / "python"), str(ROOT / "tests")]
+class Costs(NamedTuple):
+    """Holds what an unchanged program pays on any link. plan/world.c has these numbers too."""
+
+    link_bytes: float   # of an exchange, each way
+    step_s: float       # holds up the program in each step
+    round_s: float      # and in each round of local steps
+    rank_s: float       # the busiest other thread of a rank needs this for an exchange
+    server_s: float
+    gpu_s: float        # likewise the streams beside the program's
+    ahead_bytes: float  # that a site sends before it needs an answer
+
+
+def costs_of(parts: Mapping[str, Counts]) -> Costs:
+    def priced_s(counts: Counts, prefix: str = "", alone: Counts | None = None) -> float:
+        def chosen(of: Counts) -> Counts:
+            return {key: of[prefix + key] / (CORE_RATIO if key == "host_s" else 1)
+                    for key in PRICES}
+        return price_s(chosen(counts), chosen(alone) if alone else None)
+    step_s, exchange = priced_s(parts["step"], "", parts["alone"]), parts["step"]
+    if "round" in parts:    # the GPU is busy all the time, so all its work counts
+        exchange = parts["round"]
+        round_s, gpu_s = priced_s(exchange), 0.0
+    else:
+        round_s, gpu_s = 0.0, min(priced_s(exchange, "beside:", parts["alone"]), step_s)
+    return Costs(exchange["link_bytes"], step_s - gpu_s, round_s,
+                 max(exchange["python_s"], exchange["thread_s"]) / CORE_RATIO,
+                 exchange["server_s"] / CORE_RATIO, gpu_s,
+                 parts.get("unanswered", exchange)["link_bytes"])
+
+
+def program_step_s(costs: Costs, between: Mapping[str, Any], alone_s: float, bytes_per_s: float,
+                   link_ratio: float) -> tuple[float, str]:
+    """Returns a mean step, and the slowest stage of an exchange. The stages work side by side."""
+    slowest_s, slowest = max(
+        (link_ratio * costs.link_bytes / bytes_per_s, "the link"), (costs.rank_s, "a rank"),
+        (costs.server_s, "a server"), (costs.gpu_s, "a GPU"),
+        (costs.link_bytes / costs.ahead_bytes * ROUND_TRIP_S / 2, "the wait for answers"))
+    step_s, exchange_s = alone_s + costs.step_s, slowest_s + ROUND_TRIP_S
+    unhidden_s = max(exchange_s - between.get("overlap", 0) * step_s, 0)
+    return step_s + (costs.round_s + unhidden_s) / between.get("every", 1), slowest
+
+
+def print_counts(parts: Mapping[str, Counts]) -> None:
+    for name, counts in parts.items():
+        print(f"    {name}:", json.dumps({key: float(f"{amount:.3g}") for key, amount
+                                          in sorted(counts.items()) if amount and ":" not in key}))
+
+
+def print_program(case: str, model: str, costs: Costs, link_ratio: float) -> None:
+    for rate in (10e9 / 8, 100e9 / 8) if case == "sync" else (LINK_BYTES_PER_S,):
+        alone_s, bytes_s = ALONE_S[model], costs.link_bytes / rate
+        step_s, slowest = program_step_s(costs, CASES[case][1], alone_s, rate, link_ratio)
+        ratio = (f"alone plus {(step_s - alone_s) / bytes_s:.2f} times the link's {bytes_s:.2f} s"
+                 if case == "sync" else f"{step_s / alone_s:.3f} times alone")
+        print(f"{case} {model}, {8 * rate / 1e9:g} Gbit/s: an estimated {step_s:.3f} s, {ratio}; "
+              f"the slowest stage is {slowest}")
+    print("   ", ", ".join(f"{name} {each:.3g}" for name, each in costs._asdict().items()))
+
+
+def estimate_programs(options: argparse.Namespace) -> None:
+    runs = importlib.import_module("simgpu.world_counts")
+    with runs.forking() as python:
+        for case in options.cases:
+            for model in options.models if case in CASES else ["8B"]:
+                kind, layers = PROGRAMS[model]
+                run = python, kind if case in CASES else case, model, layers, options.gpus
+                if case == "local":
+                    parts = runs.count_local(*run, {**CASES[case][1], "outer": "auto"})
+                else:
+                    parts = runs.count_sync(*run, options.steps if case == "sync" else 1)
+                if case in CASES:
+                    print_program(case, model, costs_of(parts), options.link_ratio)
+                if "memory" in parts:
+                    extra_bytes = max(part["extra_bytes"] for part in parts.values())
+                    print(f"{case} {model}: {extra_bytes / 1e9:.2f} GB more on a GPU")
+                print_counts(parts if options.counts else {})
+
+
+def estimate_own_loops(options: argparse.Namespace) -> None:
     count = importlib.import_module("simgpu.step_counts").count
     for case in options.cases:
         sites, between = CASES[case]
         settings, codec = settings_of(sites, between), between.get("codec", "none")
         for model in options.models:
-            parts, alone_s = count(model, settings, codec, options.steps), ALONE_S[model]
+            parts = count(model, settings, codec, options.steps, options.gpus)
+            alone_s = ALONE_S[model]
             added = added_s(parts, settings, alone_s, options.link_ratio)
             total_s = sum(added.values())
             bytes_s = parts["average"]["link_bytes"] / LINK_BYTES_PER_S
@@ -128,9 +202,27 @@ def main() -> None:
             print(f"{case} {model}: an estimated {alone_s + total_s:.3f} s, {ratio}; "
                   f"{parts['memory']['extra_bytes'] / 1e9:.2f} GB more on a GPU\n    ms:",
                   ", ".join(f"{name} {1e3 * each:.1f}" for name, each in added.items()), flush=True)
-            for name, counts in parts.items() if options.counts else ():
-                print(f"    {name}:", json.dumps({key: float(f"{counts[key]:.3g}")
-                                                  for key in PRICES if counts[key]}))
+            print_counts(parts if options.counts else {})
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--parallel", choices=["script", "torchrun"], default="script")
+    parser.add_argument("--models", nargs="+", choices=ALONE_S, default=list(ALONE_S))
+    parser.add_argument("--cases", nargs="+", choices=[*CASES, "megatron"],
+                        help="one-site is only for script, and megatron only for torchrun")
+    parser.add_argument("--gpus", type=int, default=8, help="of a site")
+    parser.add_argument("--steps", type=int, default=4, help="whose medians count")
+    parser.add_argument("--link-ratio", type=float, default=1.1,
+                        help="an exchange's time over what the link needs for its bytes")
+    parser.add_argument("--counts", action="store_true", help="print them too")
+    options = parser.parse_args()
+    cases = list(CASES) if options.parallel == "script" else ["sync", "local", "megatron"]
+    options.cases = options.cases or cases
+    if not set(options.cases) <= set(cases):
+        parser.error(f"--parallel {options.parallel} has the cases {', '.join(cases)}")
+    sys.path[:0] = [str(ROOT / folder) for folder in ("python", "tests", "tests/e2e")]
+    (estimate_own_loops if options.parallel == "script" else estimate_programs)(options)
 
 
 if __name__ == "__main__":

@@ -66,12 +66,12 @@ int plan_model_read(const struct args *a, const struct job_spec *spec, struct pl
     if (!model)
         return 0;
     if (!spec->own_loop)
-        return err_set(err, ERR_USAGE, "--model needs a spec with `parallel: script`");
-    if (spec->torchrun)
-        return err_set(
-            err, ERR_USAGE,
-            "--model predicts the memory and the exchanges of `parallel: script`. With `parallel: "
-            "torchrun` the program decides them, and the run measures what crosses the link");
+        return err_set(err, ERR_USAGE,
+                       "--model needs a spec with `parallel: script` or `torchrun`");
+    if (spec->torchrun && (!args_value(a, "--link") || args_value(a, "--state")))
+        return err_set(err, ERR_USAGE,
+                       "with `parallel: torchrun` the program decides its memory, so --model "
+                       "predicts only the step. Give --link and --step-time, and no --state");
     if (args_value(a, "--gpu-memory"))
         return err_set(err, ERR_USAGE, "--gpu-memory has to measure the script; remove --model");
     if (args_value(a, "--link") && !args_value(a, "--step-time"))

@@ -86,7 +86,8 @@ static const struct verb verbs_of_runs[] = {
      .overrides = true,
      .more = "If `worker` is a Python script, the command starts it once to measure it. It does "
              "not start or measure other programs. With --model it starts no script, and shows "
-             "what an own loop would cost each node. MODEL is a number such as 70B, a safetensors "
+             "what an own loop would cost each node, or the step of an unchanged program. "
+             "MODEL is a number such as 70B, a safetensors "
              "file or index, a Hugging Face config.json, or a folder with these.",
      .options = {JSON_OPTION("the plan as JSON, as in RUN/plan.json"),
                  {"--worker", "PROGRAM", "plans for your own training program", TAKES_FILE},

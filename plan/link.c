@@ -88,6 +88,8 @@ static double transfer_ms(const struct run_plan *p, const struct plan_way *w)
 static struct plan_way way_of(const struct run_plan *p, uint32_t every, enum encoding encoding)
 {
     struct plan_way w = {.every = every, .encoding = encoding};
+    if (p->own.torchrun)
+        return plan_world_way(p, w);
     w.exchange_ms = transfer_ms(p, &w) +
                     HOPS * p->link.delay_ms * (p->own.on && every == 1 ? p->own.exchanges : 1);
     /* Rounds end with their epoch if that is enough, because scripts may rely on it. */
@@ -130,6 +132,8 @@ static double unhidden_ms(const struct run_plan *p, const struct plan_way *w, ui
 /* Nothing hides the exchange at the end of an epoch. */
 static struct plan_way overlapped(const struct run_plan *p, struct plan_way w)
 {
+    if (p->own.torchrun)
+        return plan_world_way(p, w);
     w.exchange_ms = transfer_ms(p, &w) + HOPS * p->link.delay_ms;
     w.hiding_steps = (uint32_t)MIN(ceil(w.exchange_ms / compute_ms(p)), (double)UINT32_MAX);
     uint64_t epoch = ledger_epoch_steps(p->ledger), rounds = (epoch + w.every - 1) / w.every;
@@ -149,7 +153,7 @@ static struct plan_way with_overlap(const struct run_plan *p)
         w = overlapped(p, plan_measured[i]);
     /* Top-k does not make up for short epochs, whose ends no overlap hides. */
     if (w.hiding_steps <= plan_measured[PLAN_MEASURED - 2].overlap ||
-        p->with_codec[CODEC_TOP_K].too_large)
+        p->with_codec[CODEC_TOP_K].too_large || p->own.torchrun)
         return w;
     struct plan_way sparse = overlapped(p, plan_measured[PLAN_MEASURED - 1]);
     /* Otherwise the delay is to blame. */
@@ -208,16 +212,16 @@ int run_plan_link(struct run_plan *p, const char *text, struct err *err)
                        "--link %s: expected a rate and the delay of one way, such as "
                        "100Mbit/s,50ms",
                        text);
-    if (p->own.torchrun)
+    if (p->own.torchrun && !p->world.sites)
         return err_set(err, ERR_USAGE,
                        "--link needs the time of a step, but plan starts no unchanged program. "
-                       "Run it: the report has the bytes between the sites. For a slow link, begin "
+                       "Give --model and --step-time. For a slow link, begin "
                        "with `sync: {between: {mode: local, every: 50, codec: int4}}`");
-    if (!p->measured && !(p->shapes.step_ms > 0))
+    if (!p->measured && !(p->probe.lane_ms > 0))
         return err_set(err, ERR_USAGE,
                        "--link needs the time of a step, and the script could not be measured. "
                        "The plan without --link says why");
-    if (plan_wan_bytes(p) == 0)
+    if (p->own.torchrun ? p->world.sites < 2 : plan_wan_bytes(p) == 0)
         return err_set(err, ERR_USAGE, "--link: no data of this run crosses between sites");
     snprintf(p->link.text, sizeof p->link.text, "%s", text);
     p->link.step_ms = step_ms_of_spec(p);
@@ -225,6 +229,8 @@ int run_plan_link(struct run_plan *p, const char *text, struct err *err)
     p->link.best = best_of(p);
     if (p->own.on && p->link.best.every > 1)
         p->link.best = with_overlap(p);
+    if (p->own.torchrun) /* its length is not known, and no site follows it */
+        return 0;
     const struct plan_way *best = &p->link.best;
     struct pace pace = {
         .every = best->every, .growth = p->link.growth, .span_epochs = best->span_epochs};

@@ -521,6 +521,11 @@ int run_plan_make_shapes(const struct job_spec *spec, const struct plan_shapes *
                          struct run_plan **out, struct err *err)
 {
     struct subject s = {.shapes = *shapes};
+    if (spec->torchrun) {
+        TRY(run_plan_make_script(spec, NULL, NULL, out, err));
+        plan_world_shapes(*out, spec, shapes);
+        return 0;
+    }
     TRY(plan_shapes_check(shapes, spec, err));
     TRY(plan_shapes_layout(shapes, spec->site_count, &s.layout, err));
     struct plan_variant with[PLAN_ENCODINGS] = {0};

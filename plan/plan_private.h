@@ -105,6 +105,8 @@ struct plan_way {
     uint32_t hiding_steps;     /* the overlap that would hide an exchange */
     double exchange_ms, share; /* share: of the time, once rounds have their full length */
     double above_sync_percent; /* of the loss; with overlap only */
+    double step_ms;            /* of an unchanged program only, as is the next */
+    const char *slowest;       /* stage of an exchange; static */
 };
 
 enum { PLAN_MEASURED = 4 };
@@ -137,6 +139,11 @@ struct run_plan {
         double density; /* of top-k; 0: another codec */
         unsigned codes; /* that a rank without a replica fetches: one of each site with ranks */
     } own;
+    /* Of an unchanged program with --model; else zero. `ranks` are those of its smallest site, and
+     * `servers` those that relay between sites. */
+    struct {
+        uint32_t sites, ranks, shard, servers;
+    } world;
     struct plan_shapes shapes;                      /* parameters 0: it is no plan from shapes */
     struct plan_variant with_codec[PLAN_ENCODINGS]; /* by sync.between.codec */
     unsigned optimizer_slots;
@@ -256,6 +263,12 @@ void plan_shapes_variant(const struct run_plan *p, struct plan_variant *out);
 void plan_shapes_print_proposal(const struct run_plan *p, FILE *out); /* its memory, if more */
 void plan_shapes_print(const struct run_plan *p, FILE *out);
 void plan_shapes_json(const struct run_plan *p, FILE *out); /* members, each after a comma */
+/* world.c: an unchanged program. All but the first need the link. */
+void plan_world_shapes(struct run_plan *p, const struct job_spec *spec,
+                       const struct plan_shapes *m);
+struct plan_way plan_world_way(const struct run_plan *p, struct plan_way w); /* adds the times */
+void plan_world_print(const struct run_plan *p, FILE *out);
+void plan_world_json(const struct run_plan *p, FILE *out); /* members, each after a comma */
 /* explain.c: fills the reasons. why: a script was not measured; NULL: nobody tried */
 void plan_explain(struct run_plan *p, const struct job_spec *spec, const char *why);
 void plan_explain_gpus(struct run_plan *p); /* replaces the reasons about GPUs */

@@ -182,9 +182,11 @@ static void print_setting(const struct run_plan *p, FILE *out)
         fprintf(out, ", outer: auto");
     if (p->own.quorum && best->every > 1)
         fprintf(out, ", quorum: %u", p->own.quorum);
-    if (p->own.on && p->own.wait_s == WAIT_FOREVER)
+    const bool has_wait =
+        p->own.on && p->own.wait_s != (p->own.torchrun ? WAIT_FOREVER : DEFAULT_WAIT_S);
+    if (has_wait && p->own.wait_s == WAIT_FOREVER)
         fprintf(out, ", wait: forever");
-    else if (p->own.on && p->own.wait_s != DEFAULT_WAIT_S)
+    else if (has_wait)
         fprintf(out, ", wait: %us", p->own.wait_s);
     fprintf(out, "}}: ");
 }
@@ -310,7 +312,7 @@ static void print_sites(const struct run_plan *p, FILE *out)
 void run_plan_print(const struct run_plan *p, FILE *out)
 {
     (p->shapes.parameters ? plan_shapes_print : print_sites)(p, out);
-    plan_parts_print(p, out);
+    (p->world.sites ? plan_world_print : plan_parts_print)(p, out);
     if (*p->link.text)
         print_link(p, out);
     plan_sent_files_print(p, out);
@@ -476,6 +478,18 @@ static void json_steps(const struct run_plan *p, FILE *out)
             p->probe.link_bytes_per_second);
 }
 
+static void json_link(const struct run_plan *p, FILE *out)
+{
+    if (*p->link.text) {
+        fprintf(out, ",\"link\":{\"bytes_per_second\":%.0f,\"delay_ms\":%g,\"synchronous\":",
+                p->link.bytes_per_second, p->link.delay_ms);
+        json_way(&p->link.sync, out);
+        fprintf(out, ",\"proposed\":");
+        json_way(&p->link.best, out);
+        fprintf(out, "}");
+    }
+}
+
 static void json_traffic(const struct run_plan *p, FILE *out)
 {
     fprintf(out,
@@ -485,14 +499,7 @@ static void json_traffic(const struct run_plan *p, FILE *out)
             p->wan.pulled);
     if (pace_is_local(p->pace) && p->steps)
         fprintf(out, ",\"rounds\":%" PRIu64, p->rounds);
-    if (*p->link.text) {
-        fprintf(out, ",\"link\":{\"bytes_per_second\":%.0f,\"delay_ms\":%g,\"synchronous\":",
-                p->link.bytes_per_second, p->link.delay_ms);
-        json_way(&p->link.sync, out);
-        fprintf(out, ",\"proposed\":");
-        json_way(&p->link.best, out);
-        fprintf(out, "}");
-    }
+    json_link(p, out);
 }
 
 static void json_costs(const struct run_plan *p, FILE *out)
@@ -520,10 +527,14 @@ static void json_sites(const struct run_plan *p, FILE *out)
         json_shard(p, s, out);
     }
     fprintf(out, "]");
-    if (p->measured)
+    if (p->measured) {
         json_costs(p, out);
-    else
+    } else if (p->world.sites) {
+        plan_world_json(p, out);
+        json_link(p, out);
+    } else {
         json_unknown(out);
+    }
 }
 
 int run_plan_print_json(const struct run_plan *p, FILE *out)

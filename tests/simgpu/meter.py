@@ -9,6 +9,7 @@ import types
 from . import backend
 
 counts = collections.Counter()
+thread_inside_cpu_s = collections.Counter()
 _timed = set()      # threads
 switches = types.SimpleNamespace(pinning=True, streams=True, races=True, memory_bytes=80 << 30,
                                  stored_bytes=1 << 62)
@@ -49,6 +50,7 @@ def timed(function):
             counts["inside_s"] += wall_s
             cpu_s = time.thread_time() - began_cpu_s
             counts["inside_cpu_s"] += cpu_s
+            thread_inside_cpu_s[thread] += cpu_s
     return measured
 
 
