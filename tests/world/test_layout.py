@@ -69,6 +69,8 @@ def test_a_sum_counts_once_for_a_site_and_a_message_for_each_rank():
 def test_a_recorder_that_has_dropped_calls_gives_no_count(monkeypatch, kept, uses):
     group, entries = type("Group", (), {"group_name": "1", "group_desc": "mesh_tp"}), []
     monkeypatch.setitem(torch.distributed.distributed_c10d._world.pg_group_ranks, group, [0, 1])
+    # new_group() leaves this entry at the ranks that are no members.
+    monkeypatch.setitem(torch.distributed.distributed_c10d._world.pg_group_ranks, -100, [2, 3])
     monkeypatch.setattr(native_calls, "patches", mock.Mock())
     monkeypatch.setattr(torch._C._distributed_c10d, "_dump_nccl_trace",
                         lambda *_: pickle.dumps({"entries": entries[-kept:]}), raising=False)

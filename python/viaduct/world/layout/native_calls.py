@@ -45,7 +45,8 @@ class NativeCalls:
         here, self._sites = set(place.ranks_of(place.site)), len(place.sites)
         self._groups = {group.group_name: (name_of(group), tuple(sorted(ranks)))
                         for group, ranks in list(registry.c10d._world.pg_group_ranks.items())
-                        if len(ranks) > 1 and here.issuperset(ranks)}
+                        if group != registry.c10d.GroupMember.NON_GROUP_MEMBER
+                        and len(ranks) > 1 and here.issuperset(ranks)}
         self._collectives: dict[Key, list[float]] = defaultdict(list)
         self._messages: dict[Key, Counter[tuple[str, int]]] = defaultdict(Counter)
         self._calls: Counter[Key] = Counter()

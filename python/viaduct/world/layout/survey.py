@@ -48,6 +48,9 @@ class Survey(Observer):
         if local:       # one round, once the rounds have their full length
             first = max(first, local.every * (local.growth + 1))
         self._steps = range(first, first + (local.every if local else COUNTED_STEPS))
+        # With overlap, the change of the round before is still under way in those steps.
+        self._timed_steps = range(first - (local.every if local else 0), self._steps.stop)
+        self._earlier_ns: dict[Key, int] = {}
         self._call, self._lock = _Call(), threading.Lock()
         self._amounts: dict[Key, Counter[tuple[str, int]]] = defaultdict(Counter)   # name, step
         self._clocks: dict[Key, LinkClock] = defaultdict(LinkClock)
@@ -64,7 +67,7 @@ class Survey(Observer):
         if native := self._native:
             with self._lock:
                 native.read()
-        if channel.steps() in self._steps:
+        if channel.steps() in self._timed_steps:
             if treatment and treatment.codec:
                 self._has_codec = True
                 size_bytes = codecs.size_bytes(treatment.codec.name,
@@ -94,6 +97,7 @@ class Survey(Observer):
             elif step == self._steps.start:
                 self._uses, self._native = self._native.finish() if self._native else [], None
                 self._began_ns = time.monotonic_ns()
+                self._earlier_ns = {key: clock.spent_ns() for key, clock in self._clocks.items()}
             elif step == self._steps.stop:
                 self._hand_in()
         self.collect(0)
@@ -106,8 +110,9 @@ class Survey(Observer):
             per_step = {name: typical([amounts[name, step] for step in self._steps])
                         for name in {name for name, _ in amounts}}
             if any(per_step.values()):
-                uses.append(Use(key[0], key[1], **per_step, time_share=self._clocks[key].spent_ns()
-                                / (time.monotonic_ns() - self._began_ns)))
+                spent_ns = self._clocks[key].spent_ns() - self._earlier_ns.get(key, 0)
+                uses.append(Use(key[0], key[1], **per_step,
+                                time_share=spent_ns / (time.monotonic_ns() - self._began_ns)))
         self._mail.send([0], SUBJECT, dimensions.encode(uses))
         if not self._place.rank:
             self._awaited = list(self._place.ranks_of(0))
