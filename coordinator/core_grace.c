@@ -133,8 +133,8 @@ static bool is_late(const struct core *c, unsigned site, const struct quorum *q)
         usual_ms = MAX(usual_ms, g->delay_ms[k]);
     for (unsigned k = 0; k < GRACE_DELAYS && k < g->checks && q->checks; k++)
         usual_ms = MAX(usual_ms, g->check_ms[k]);
-    /* A whole round of steps may follow an evaluation. */
-    if (g->evaluated_ms &&
+    /* A whole round of steps may follow an evaluation. A rank may also hang in one. */
+    if (g->evaluated_ms && c->now_ms - q->since_ms <= hangs_stall_ms(c) &&
         c->now_ms - g->evaluated_ms <= ((GRACE_PARTS + 1) * q->grace_ms) + usual_ms)
         return false;
     return (q->merges || q->checks) && g->merges >= GRACE_DELAYS &&

@@ -376,6 +376,20 @@ static void test_a_site_is_late_only_a_round_after_its_evaluation(void **state)
     assert_false(has_lane(1));
 }
 
+static void test_a_site_that_hangs_in_an_evaluation_is_left_out(void **state)
+{
+    (void)state;
+    trains_unequally();
+    gives(0, true);
+    for (uint64_t waited_ms = 0; waited_ms < 180 * config.lease_ms; waited_ms += 1000) {
+        core_note_evaluation(core, 1);
+        pass(1000);
+    }
+    assert_true(has_lane(1));
+    pass(TICK_MS);
+    assert_true(!has_lane(1) && has_just_told("later than the grace"));
+}
+
 static void test_other_exchanges_wait_for_a_late_site_but_not_for_a_dead_one(void **state)
 {
     (void)state;
@@ -516,6 +530,7 @@ int main(void)
         OWN_TEST(test_other_exchanges_wait_for_a_late_site_but_not_for_a_dead_one),
         OWN_TEST(test_a_check_inside_a_round_has_the_grace_and_its_own_usual_delay),
         OWN_TEST(test_a_site_is_late_only_a_round_after_its_evaluation),
+        OWN_TEST(test_a_site_that_hangs_in_an_evaluation_is_left_out),
         OWN_TEST(test_a_faulty_site_is_no_part_of_the_quorum_against_a_late_one),
         OWN_TEST(test_a_faulty_site_does_not_make_a_sound_quorum_wait),
         OWN_TEST(test_the_only_reader_of_a_source_may_be_late),
