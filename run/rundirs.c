@@ -140,7 +140,7 @@ void rundirs_forget_earlier_start(const char *dir)
     for (struct dirent *e; d && (e = readdir(d));) {
         bool stale = strcmp(e->d_name, "coordinator.addr") == 0 ||
                      strncmp(e->d_name, "agent-", 6) == 0 || strncmp(e->d_name, "gang-", 5) == 0 ||
-                     strncmp(e->d_name, "door-", 5) == 0 ||
+                     strncmp(e->d_name, "door-", 5) == 0 || strncmp(e->d_name, "first-", 6) == 0 ||
                      strncmp(e->d_name, "sockets-", 8) == 0 ||
                      strncmp(e->d_name, "finished-", 9) == 0 || strcmp(e->d_name, "scripts") == 0;
         snprintf(path, sizeof path, "%s/state/%s", dir, e->d_name);

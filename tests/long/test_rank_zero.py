@@ -22,6 +22,7 @@ def test_a_site_sets_up_its_main_process_before_it_takes_that_part(frameworks, w
     report = own_runs.completed(own_runs.write_spec(workspace, JOB, workspace, "accelerate"))
     assert (workspace / "done").read_text() == "0 a\n1 b\n"
     assert (workspace / "run/log/worker-b-0.out").read_text().count("starts again") == 1
+    assert not list(workspace.glob("run/state/first-*"))        # a resume may have site a again
     assert report["ledger"]["missing"] == 0
 
 
@@ -39,3 +40,11 @@ def test_lightning_logs_and_saves_without_the_first_site(frameworks, workspace):
     assert len(job.notices("rank_0_away")) == 1
     assert (workspace / "done").read_text() == "zero cloud\n"
     assert "train_loss" in next(workspace.rglob("metrics.csv")).read_text()
+
+
+def test_a_resume_forgets_that_a_site_was_about_to_be_the_first(workspace):
+    spec = own_runs.write_spec(workspace, own_runs.HERE / "untrained_job.py", "rest", 1, ranks=(1,))
+    own_runs.completed(spec)
+    (mark := workspace / "run/state/first-b").touch()
+    own_runs.completed(spec, "--resume", "worker.args=[rest, 2]")
+    assert not mark.exists()

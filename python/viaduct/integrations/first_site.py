@@ -11,7 +11,10 @@ from ..adapter import Hooks, launch
 
 
 class FirstSite:
-    """Remembers in an empty file that this site is the first, for the next start of its script."""
+    """Tells the restarted script through an empty file that its site is the first.
+
+    The file lasts only until that script's loop. At any later start, another site may be the first.
+    """
 
     def __init__(self, run_folder: str) -> None:
         self._mark = Path(run_folder, "state", f"first-{launch().site}")
@@ -24,11 +27,10 @@ class FirstSite:
         if self.hooks is None:
             self._has_skipped_set_up |= not (is_first or self._is_marked)
             return is_first or self._is_marked
-        if is_first and not self._is_marked:
-            self._mark.touch(0o600)
-        elif self._is_marked and not is_first:
+        if self._is_marked:     # all ranks have read it before they joined
             self._mark.unlink(missing_ok=True)
-        self._is_marked = is_first
+            self._is_marked = False
         if is_first and self._has_skipped_set_up:
+            self._mark.touch(0o600)
             self.hooks.restart("this site now has the main process, whose set-up it had skipped")
         return is_first
