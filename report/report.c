@@ -161,12 +161,20 @@ static void omit_one(struct restarts *b)
     json_array_remove(b->list, RESTARTS_LISTED_MAX / 10);
 }
 
+bool restart_is_open(const struct restarts *b, const json_t *entry)
+{
+    for (unsigned i = 0; i < b->open_count; i++)
+        if (b->open[i].entry == entry)
+            return true;
+    return false;
+}
+
 void restarts_died(struct restarts *b, const char *who, uint64_t at_step, const char *cause,
                    uint64_t now_ms)
 {
     json_t *e = json_pack("{s:o, s:I, s:o, s:i, s:n}", "who", text_of(who), "at_step",
                           (json_int_t)at_step, "cause", text_of(cause), "lost_steps", 0, "seconds");
-    restart_mark(b->list, e);
+    restart_mark(b, b->list, e);
     b->added = true;
     b->died_ms = now_ms;
     while (json_array_size(b->list) >= RESTARTS_LISTED_MAX)

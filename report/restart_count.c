@@ -24,23 +24,28 @@ static bool is_marked(const json_t *entry)
     return json_is_true(json_object_get(entry, "same_failure"));
 }
 
-/* Other sites may train on while the processes of a lost machine are found dead. */
-static bool is_lost_agent(const json_t *entry)
+static bool has_role(const json_t *entry, const char *role)
 {
-    return strncmp(who_of(entry), "agent ", strlen("agent ")) == 0 &&
-           json_is_null(json_object_get(entry, "seconds"));
+    return strncmp(who_of(entry), role, strlen(role)) == 0;
 }
 
-void restart_mark(const json_t *list, json_t *entry)
+void restart_mark(const struct restarts *b, const json_t *list, json_t *entry)
 {
     for (size_t i = json_array_size(list); i-- > 0;) {
         const json_t *earlier = json_array_get(list, i);
-        if (strcmp(who_of(earlier), who_of(entry)) == 0)
-            return;
-        if (is_marked(earlier) || !is_same_site(who_of(earlier), who_of(entry)))
+        if (!is_same_site(who_of(earlier), who_of(entry)))
             continue;
-        if (is_lost_agent(earlier) ||
-            json_equal(json_object_get(earlier, "at_step"), json_object_get(entry, "at_step")))
+        const bool is_away = restart_is_open(b, earlier);
+        if (strcmp(who_of(earlier), who_of(entry)) == 0 ||
+            (has_role(earlier, "worker ") && !is_away))
+            return;
+        if (is_marked(earlier))
+            continue;
+        const bool is_same_step =
+            json_equal(json_object_get(earlier, "at_step"), json_object_get(entry, "at_step"));
+        /* Before the processes of a lost machine are found dead, other sites may train on, or the
+         * machine's agent may be back. */
+        if (has_role(earlier, "agent ") ? is_away || is_same_step : is_away && is_same_step)
             json_object_set_new(entry, "same_failure", json_true());
         return;
     }

@@ -32,6 +32,8 @@ static inline uint64_t count_at(const json_t *object, const char *key)
 json_t *report_copies(const struct report *r);
 
 /* Marks a new entry of `restarts` that belongs to the newest failure of its site in the list. */
-void restart_mark(const json_t *list, json_t *entry);
+void restart_mark(const struct restarts *b, const json_t *list, json_t *entry);
+/* Tells whether this coordinator has seen the entry's process die, and not yet return. */
+bool restart_is_open(const struct restarts *b, const json_t *entry);
 
 #endif

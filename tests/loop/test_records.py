@@ -214,6 +214,12 @@ def test_only_trained_batches_count_at_the_end(workspace, monkeypatch, kind, bat
             assert {line["samples"] for line in lines} == {4}
 
 
+@pytest.mark.parametrize(("epochs", "batches"), [(1, 5), (2, 16)])
+def test_a_skipped_batch_is_not_taken_for_one_read_ahead(workspace, forked, epochs, batches):
+    spec = own_runs.write_spec(workspace, own_runs.HERE / "untrained_job.py", "skip", epochs)
+    assert own_runs.completed(spec)["samples"] == 4 * batches
+
+
 @pytest.mark.full
 def test_no_seal_counts_the_batch_of_a_break(workspace):
     assert report_after_break(workspace, ["loops", 5], checkpoint={"ram_every": 1})["samples"] == 20

@@ -2,6 +2,7 @@
 
 `ahead` reads three batches ahead, and `ahead_steps` does so in run.steps(). Site b is killed once.
 `rest` accumulates two batches in each of STEPS epochs. `merge` evaluates inside an accumulation.
+`skip` skips the first batch of the last of STEPS epochs, and leaves after four more.
 """
 import collections
 import os
@@ -49,6 +50,14 @@ elif kind == "ahead":
                 os.kill(os.getpid(), signal.SIGKILL)
             train(batch)
             if run.state["batches"] == steps:
+                break
+elif kind == "skip":
+    for epoch in run.epochs(steps):
+        # With a generator, only an earlier pass shows that it holds no batch.
+        for index, batch in enumerate((each for each in loader) if steps > 1 else loader):
+            if (epoch, index) != (steps - 1, 0):
+                train(batch)
+            if (epoch, index) == (steps - 1, 4):
                 break
 else:
     for _ in run.epochs(steps):

@@ -387,11 +387,43 @@ static void a_lost_machine_is_one_restart(void **state)
     restarts_close(b);
 }
 
+static uint64_t count_after_death(struct restarts *b, const char *who, uint64_t step)
+{
+    struct err e = ERR_INIT;
+    struct report r = bare("running");
+    restarts_died(b, who, step, "killed", 0);
+    assert_ok(report_write(dir, &r, b, &e));
+    json_t *j = read_file("report.json");
+    const uint64_t count = report_restart_count(j);
+    json_decref(j);
+    return count;
+}
+
+static void separate_failures_count_apart(void **state)
+{
+    struct restarts *b = restarts_open(dir, false);
+    (void)state;
+    assert_int_equal(count_after_death(b, "worker a/0", 5), 1);
+    restarts_back(b, "worker a/0", 0);
+    assert_int_equal(count_after_death(b, "worker a/1", 5), 2);
+    assert_int_equal(count_after_death(b, "agent a/0", 6), 3);
+    restarts_back(b, "agent a/0", 0);
+    assert_int_equal(count_after_death(b, "worker a/0", 6), 3); /* found dead by the new agent */
+    restarts_back(b, "worker a/0", 0);
+    assert_int_equal(count_after_death(b, "worker a/1", 6), 4);
+    assert_int_equal(count_after_death(b, "agent a/0", 7), 5);
+    restarts_close(b);
+    b = restarts_open(dir, true);
+    assert_int_equal(count_after_death(b, "ps a/0", 9), 6);
+    restarts_close(b);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test_setup_teardown(nothing_yet_is_null, set_up, tear_down),
         cmocka_unit_test_setup_teardown(a_lost_machine_is_one_restart, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(separate_failures_count_apart, set_up, tear_down),
         cmocka_unit_test_setup_teardown(results_are_merged, set_up, tear_down),
         cmocka_unit_test_setup_teardown(restarts_outlive_a_process, set_up, tear_down),
         cmocka_unit_test_setup_teardown(the_rate_covers_all_starts, set_up, tear_down),

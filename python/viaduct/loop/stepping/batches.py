@@ -201,7 +201,7 @@ class Feeds:
                 was_unknown = ahead.surplus is None
                 loader.end_step(self._hooks)
                 if loader.trains and ahead.surplus is not None and not self._dry:
-                    self._metrics.hold_back(loader.newest_samples(ahead.surplus), was_unknown)
+                    self._metrics.hold_back(loader.samples_ahead(), was_unknown)
         self._check_own_ahead()
         if self._ended:
             self._leftover = self.after_leftover()
@@ -422,9 +422,17 @@ class RunLoader(Loader):
     def _has_more(self) -> bool:
         return self._book.is_open and self._book.remaining() != 0
 
-    def newest_samples(self, batches: int) -> int:
-        """Counts the samples of the newest batches. Those before a restart count as whole ones."""
-        known = list(self._sizes)[-batches:] if batches else []
+    def _is_wrapped(self) -> bool:
+        """Tells whether a function that has returned takes the batches, and so may hold some."""
+        return not any(frame.f_code is self._asker for frame in _frames())
+
+    def samples_ahead(self) -> int:
+        """Counts the samples that a wrapper holds. Batches before a restart count as whole ones."""
+        ahead = self._feeds.loaders.course.ahead
+        batches = ahead.surplus
+        if not batches or ahead.plain or not self._is_wrapped():     # the loop has skipped them
+            return 0
+        known = list(self._sizes)[-batches:]
         return sum(known) + (batches - len(known)) * max(known, default=0)
 
     def state_dict(self) -> dict[str, Any]:
@@ -505,8 +513,8 @@ class RunLoader(Loader):
             return
         course = self._feeds.loaders.course
         if self.trains and self._has_more:
-            wrapped = course.ahead.usual is None and self is self._feeds.loaders.lead and not any(
-                frame.f_code is self._asker for frame in _frames())
+            wrapped = (course.ahead.usual is None and self is self._feeds.loaders.lead
+                       and self._is_wrapped())
             if lost := course.ahead.step(taken + again, early + again, wrapped):
                 course.lost += lost * self._recipe.units
                 self._host.notice("samples_missing", (
@@ -528,7 +536,7 @@ class RunLoader(Loader):
     def _doubt_wrapper(self) -> None:
         """After a restart inside a pass, if the steps do not show what a wrapper holds."""
         asker = self._asker
-        if asker and not any(frame.f_code is asker for frame in _frames()) and _may_hold(asker):
+        if asker and self._is_wrapped() and _may_hold(asker):
             self._host.notice("batches_held", (
                 f"the steps take varying numbers of batches through {asker.co_name}(). If it keeps "
                 "some for the next step, the restart has lost those, and the report does not count "
