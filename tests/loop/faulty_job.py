@@ -5,7 +5,7 @@ Words: fsdp, scaler, moods, lone, gpu; and WHAT:SITES:FIRST[:END] for those step
 huge, flip, memory, shift, poison, skip, away, raise, kill, running_var, exp_avg_sq,
 or forget, which loses the seals.
 A correct script may do these: init, data (the same through `.data`), mask, and saved, which
-waits for a checkpoint.
+waits for a checkpoint. With the word placeholder, it has its own buffer of NaN.
 """
 import torch  # noqa: I001 (first, so that the spare process serves it)
 import copy
@@ -34,6 +34,8 @@ def now(what):
 torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(8, 16), nn.Identity() if "fsdp" in words else nn.BatchNorm1d(16),
                       nn.Tanh(), nn.Linear(16, 4))
+if "placeholder" in words:
+    model[2].register_buffer("running_mean", torch.tensor(torch.nan))
 average = copy.deepcopy(model[0]).requires_grad_("lone" in words)    # only site a updates it
 X = torch.randn(8 * EPOCH_STEPS * int(os.environ["FAULTY_RANKS"]), 8)
 Y = X @ torch.randn(8, 4) / 3 + 0.1 * torch.randn(len(X), 4)

@@ -232,19 +232,22 @@ def test_a_nan_of_synchronous_steps_is_traced_and_never_saved(workspace, forked,
         result(workspace)
 
 
-@pytest.mark.parametrize("words", [[], ["raise:a:18"]], ids=["seen", "raised"])
-@pytest.mark.parametrize("name", ["running_var", "exp_avg_sq"])
-def test_a_spoiled_running_average_is_never_saved(workspace, forked, name, words):
-    text = train(workspace, "saved:a:13", f"{name}:a:14", *words, how=own_runs.failed, ranks=(1,),
-                 checkpoint={"every": "12 steps"})
-    assert f"{name}' is NaN or infinite" in text
-    assert {int(each.name[5:]) for each in workspace.glob("run/ckpt/*/step-*")} == {12}
+@pytest.mark.parametrize(("name", "between"), [
+    ("running_var", None), ("running_var", LOCAL), ("exp_avg_sq", OVERLAP)])
+def test_a_spoiled_running_average_is_named_and_ends_no_run(workspace, forked, name, between):
+    report = train(workspace, f"{name}:ab:14", between=between, epochs=1)
+    assert f"{name}' is NaN or infinite" in told(report, "statistic_not_finite")[0]["text"]
+    assert report["ledger"].get("skipped", 0) == 0
+
+
+def test_a_placeholder_is_no_spoiled_running_average(workspace, forked):
+    assert not kinds(train(workspace, "placeholder", ranks=(1,), epochs=1, train=ROLLBACK))
 
 
 @pytest.mark.parametrize(("options", "kind"), [
-    ({"between": OVERLAP}, "round_dropped"), ({"train": ROLLBACK}, "rolled_back")])
+    ({"between": OVERLAP}, "round_dropped"), ({}, "rolled_back")])
 def test_a_spoiled_running_average_is_mended_like_a_weight(workspace, forked, options, kind):
-    report = train(workspace, "running_var:a:6", "exp_avg_sq:b:14", **options)
+    report = train(workspace, "running_var:a:6", "exp_avg_sq:b:14", train=ROLLBACK, **options)
     first, second = told(report, kind)
     assert "running_var" in first["text"] and "exp_avg_sq" in second["text"]
     result(workspace)

@@ -360,11 +360,23 @@ class Prefetcher:
         return iter(self.loader)
 
 
-def test_the_batches_of_a_wrapped_loader_are_not_taken_for_samples():
+def test_a_stand_in_for_a_loader_is_refused():
     wrapped = Prefetcher(DataLoader(DATA, 5))
-    for data in wrapped, Prefetcher(wrapped), Prefetcher([wrapped]):
-        with pytest.raises(DataError, match="Prefetcher wraps a DataLoader"):
-            alone(data)
-    assert next(iter(alone(wrapped, batch_size=None))) == DATA[:5]
+    vars(wrapped).update(vars(wrapped.loader))      # as Fabric does
+    with pytest.raises(DataError, match="Prefetcher wraps a DataLoader"):
+        Loader(Host(), wrapped)
+    for options in {"batch_size": None}, {"collate_fn": lambda rows: rows[0]}:
+        assert next(iter(Loader(host := Host(), wrapped, **options))).tolist() == DATA[:5]
+        assert not host.notices
+
+
+def test_another_wrapper_of_batches_works_with_a_notice():
+    wrapped = Prefetcher(DataLoader(DATA, 5))
+    for data in wrapped, Prefetcher(wrapped):
+        assert next(iter(Loader(host := Host(), data))).tolist() == [DATA[:5]]
+        assert "loader_wrapped" in str(host.notices)
+    Loader(host := Host(), Prefetcher([wrapped]))
+    assert "loader_wrapped" in str(host.notices)
     for data in Prefetcher(DATA), Prefetcher(DataLoader(DATA, None)):
-        assert next(iter(alone(data))) == [0]
+        assert next(iter(Loader(host := Host(), data))).tolist() == [0]
+        assert not host.notices

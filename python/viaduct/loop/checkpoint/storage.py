@@ -30,7 +30,6 @@ from ..mesh.site import Site
 from ..state import joined_model
 from ..state.frozen import Frozen
 from ..state.reader import Source
-from ..state.statistics import is_statistic
 from ..state.tensor_file import (
     DTYPES,
     MALFORMED,
@@ -57,10 +56,9 @@ def _rank_of(state_file: str) -> int:
 
 
 def _check_finite(seal: SealFile) -> None:
-    """Checks the trained parameters and the running averages that this rank writes."""
+    """Checks the trained parameters that this rank writes."""
     trained = {f"parameters/{name}": name
                for name, (_, _, is_trained, *_) in seal.tree["parameters"].items() if is_trained}
-    trained.update({piece.key: piece.key for piece in seal.pieces if is_statistic(piece.key)})
     for piece in seal.pieces:
         dtype = DTYPES[piece.dtype]
         # Most types of 8 bits have no isfinite().

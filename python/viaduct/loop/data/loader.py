@@ -122,6 +122,8 @@ class Loader:
                  **options: object) -> None:
         self._host = host
         self._recipe = recipe = recipe_of(data, batch_size, shuffle, seed, host.seed, options)
+        if recipe.doubt:
+            host.notice("loader_wrapped", recipe.doubt)
         self._setup = _setup_of(recipe)
         self._feed = self._feed_of(recipe, host)
         self._book = self._feed.book

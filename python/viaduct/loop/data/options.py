@@ -49,6 +49,7 @@ class Recipe:
     fetching: dict[str, Any]
     shards: Shards | None
     lookahead: int                  # batches of a sharded stream
+    doubt: str = ""                 # why the samples may be batches
 
     @property
     def workers(self) -> int:
@@ -87,6 +88,18 @@ def _wraps_batches(data: object, depth: int = 3) -> bool:
     held = data[:8] if isinstance(data, (list, tuple)) else getattr(data, "__dict__", {}).values()
     return depth > 0 and any(_wraps_batches(each, depth - 1) for each in held
                              if isinstance(each, Iterable))
+
+
+def _check_wrapper(data: object, given: Mapping[str, object]) -> str:
+    """Refuses a stand-in for a DataLoader. Returns a doubt about another stream that holds one."""
+    if "batch_size" in given or given.get("collate_fn") or not _wraps_batches(data):
+        return ""
+    text = (f"run.loader: {type(data).__name__} wraps a DataLoader, and each of its items counts "
+            "as one sample. If they are batches, pass that DataLoader, and wrap the result of "
+            "run.loader instead. Otherwise pass batch_size=1.")
+    if not isinstance(data, IterableDataset) and getattr(data, "batch_sampler", None) is not None:
+        raise DataError(text)
+    return text
 
 
 def _is_plain(sampler: object, kind: type[S]) -> TypeGuard[S]:
@@ -166,11 +179,7 @@ def recipe_of(data: Any, batch_size: int | None, shuffle: bool | None, seed: int
     if size is not None and (type(size) is not int or size < 1):
         raise DataError(f"run.loader: batch_size must be a positive integer, not {size!r}.")
     is_stream = _is_stream(data)
-    if is_stream and "batch_size" not in given and _wraps_batches(data):
-        raise DataError(
-            f"run.loader: {type(data).__name__} wraps a DataLoader, whose batches would count as "
-            "samples. Pass that DataLoader, and wrap the result of run.loader instead. If the "
-            "wrapper yields single samples, pass batch_size.")
+    doubt = _check_wrapper(data, given) if is_stream else ""
     chooser = batches if batches is not None else sampler
     if is_stream and chooser is not None:
         raise DataError("run.loader: a stream has no indices, so it takes no sampler.")
@@ -196,7 +205,7 @@ def recipe_of(data: Any, batch_size: int | None, shuffle: bool | None, seed: int
         int(seed), bool(given.get("drop_last")), bool(known.get("even")), sampler, chooser,
         batches is not None, given.get("collate_fn") or plain, generator is not None,
         {name: given[name] for name in FETCHING if given.get(name) is not None}, shards,
-        lookahead)
+        lookahead, doubt)
 
 
 def attributes_of(recipe: Recipe, data: object, options: Mapping[str, Any]) -> dict[str, Any]:

@@ -163,7 +163,7 @@ class Parts:
             settings, state, prepared.parameters, group=self.group, comm=self.comm,
             hooks=prepared.hooks, buffers=prepared.buffers, ddp=prepared.ddp,
             duplicates=prepared.duplicates, beginning=prepared.beginning, watch=watch,
-            followers=self.followers, health=health, writes=writes,
+            followers=self.followers, health=health, writes=writes, tell=self.notices.tell,
             statistics=functools.partial(statistics_of, site.model, prepared.named))
         rollback = Rollback(
             Learned(site.model, prepared.named, state.frozen, self.weights.outer), prepared.named,

@@ -42,10 +42,12 @@ class Weights:
                  comm: Communicator, hooks: GradHooks, buffers: Buffers, ddp: Handover,
                  duplicates: DuplicateCheck, beginning: Beginning, followers: Followers,
                  watch: MergeWatch | None, health: Health | None, writes: Writes,
-                 statistics: Callable[[], Tensors]) -> None:
+                 statistics: Callable[[], Tensors], tell: Callable[[str, str], None]) -> None:
         self.health, self._writes = health, writes
-        #: The running averages that must be finite. With local steps, `health` checks them.
-        self.statistics: Callable[[], Tensors] = dict if health else statistics
+        #: The running averages to check here. With local steps and rollbacks, `health` does that.
+        self.statistics: Callable[[], Tensors] = (dict if health and settings.rolls_back
+                                                  else statistics)
+        self._tell, self._told_statistic = tell, False
         self._compared_norm = 0.0
         self._overrules = settings.overrules
         self.before_step: Callable[[Iterable[str]], None] | None = None     # gets what will change
@@ -248,18 +250,27 @@ class Weights:
         if len(result.readers) > 1 and not (self.outer and result.faults):
             self.buffers.take(next(iter(result.sites.values())))
 
+    def _check_statistics(self) -> None:
+        """Names a spoiled running average. The run goes on, for the script may never use it."""
+        averages = self.statistics()
+        if name := max(self._group.site.share(
+                lambda: first_not_finite(read_norms(norms(averages))[0], averages))):
+            self._told_statistic = True
+            self._tell("statistic_not_finite", (
+                f"'{name}' is NaN or infinite, and checkpoints get that value. Evaluations may "
+                "give NaN, or a weight may stop learning. To prevent that, go back to an earlier "
+                "checkpoint, and set train.on_spike: rollback"))
+
     def sound_digest(self, step: int, tensors: Tensors | None = None) -> drift.Digest:
         """Returns the digest of the parameters, or of `tensors` in their place.
 
-        Raises if they or the running averages are not finite.
+        Raises if they are not finite.
         """
         digest = self._state.digest(step == 0 or tensors is not None, tensors)
         trained = {name for name, parameter in self.parameters.items() if parameter.requires_grad}
         broken = drift.not_finite(digest, trained)
-        if step and not (broken or self.health):
-            averages = self.statistics()
-            broken = max(self._group.site.share(
-                lambda: first_not_finite(read_norms(norms(averages))[0], averages)))
+        if step and not (broken or self._told_statistic):
+            self._check_statistics()
         if broken and step:     # a checkpoint of these would replace a good one
             advice = self._comm.nan_origin.text or (
                 "Start a new run with a lower learning rate, or with gradient clipping")

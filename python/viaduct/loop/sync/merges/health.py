@@ -58,7 +58,7 @@ def statistics_of(model: torch.nn.Module, named: Mapping[str, object]) -> Tensor
     """Returns the running averages of this rank's norm layers and optimizers."""
     inventory = Inventory(model, named)
     return statistics.of(inventory.parameters, inventory.buffer_tensors(),
-                         mending.optimizers_in(named).values())
+                         mending.optimizers_in(named).values(), model.modules())
 
 
 def first_not_finite(found: Mapping[str, float], tensors: Tensors) -> str:
@@ -171,7 +171,8 @@ class Health:
             f"and no other site has got those changes. {ADVICE}")
 
     def _measure(self, outer: Outer, only_weights: bool) -> dict[str, Any]:
-        averages = {} if only_weights else statistics_of(self._group.site.model, self._named)
+        averages = (statistics_of(self._group.site.model, self._named)
+                    if self._rolls_back and not only_weights else {})
         own, common, merged, of_averages = read_norms(
             norms({name: self._parameters[name] for name in outer.common}), norms(outer.common),
             self._merged, norms(averages))
