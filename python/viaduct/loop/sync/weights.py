@@ -252,6 +252,8 @@ class Weights:
 
     def _check_statistics(self) -> None:
         """Names a spoiled running average. The run goes on, for the script may never use it."""
+        if self._told_statistic:
+            return
         averages = self.statistics()
         if name := max(self._group.site.share(
                 lambda: first_not_finite(read_norms(norms(averages))[0], averages))):
@@ -269,7 +271,7 @@ class Weights:
         digest = self._state.digest(step == 0 or tensors is not None, tensors)
         trained = {name for name, parameter in self.parameters.items() if parameter.requires_grad}
         broken = drift.not_finite(digest, trained)
-        if step and not (broken or self._told_statistic):
+        if step and not (broken or self.health):
             self._check_statistics()
         if broken and step:     # a checkpoint of these would replace a good one
             advice = self._comm.nan_origin.text or (
@@ -283,6 +285,8 @@ class Weights:
         Returns a notice of what differed, if that is news.
         """
         digest = self.sound_digest(step)
+        if step and self.health:    # inside a round, a faulty site still waits for sound buffers
+            self._check_statistics()
         if len(self._group.members) == 1:
             return None
         if self.outer and step:     # the others are followers
