@@ -154,9 +154,9 @@ def parse(text):
 def _is_refused(it):
     """By design: see "Which modes combine" in docs/limits.md."""
     return (it.codec == "top-k" and it.mode == "sync") or not it.ported and (
-        it.mode == "overlap" or it.codec == "top-k" or it.seal_every > 1
+        it.codec == "top-k" or it.seal_every > 1
         or it.quorum or it.on_spike != "continue"
-        or (it.mode == "local" and it.optimizer == "master"))
+        or (it.mode != "sync" and it.optimizer == "master"))
 
 
 def _has_no_program(it):

@@ -17,6 +17,16 @@ def test_saves_evaluations_and_unequal_paces(workspace):
     assert not world.notices(), "\n".join(world.notices())
 
 
+def test_a_save_has_all_steps_of_sites_that_ended_around_a_departure(workspace):
+    world_of(workspace, "overlap_ends.py", "12", "8", "13", between=OVERLAP,
+             ranks=(1, 1, 1)).completed()
+
+
+def test_a_save_at_the_end_of_a_round_gets_the_mean_without_outer_auto(workspace):
+    between = {key: value for key, value in OVERLAP.items() if key != "outer"}
+    world_of(workspace, "overlap_ends.py", "10", "10", between=between, ranks=(1, 1)).completed()
+
+
 @pytest.mark.parametrize(("kind", "ranks"), [
     ("fsdp", (2, 2)), pytest.param("ddp", (1, 2, 1), marks=pytest.mark.full)])
 def test_a_kill_in_an_overlap_goes_back_to_a_save_in_one(workspace, kind, ranks):

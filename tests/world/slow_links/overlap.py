@@ -130,7 +130,20 @@ def buffers_cross_with_the_change():
     assert it.until(15) and (inner.own, inner.count) == (-1, 12)
 
 
-def a_step_that_tries_other_weights_gets_the_merge_at_its_end():
+def a_counter_keeps_its_newer_counts_and_its_reset():
+    inner = net()
+    for name in "tokens", "reset":
+        inner.register_buffer(name, torch.tensor(0))
+    it = Training(inner).until(2)
+    for counter in inner.buffers():
+        counter.fill_(100 + SITE)
+    it.until(12)
+    inner.tokens.add_(7)
+    inner.reset.zero_()
+    assert it.until(15) and (inner.tokens, inner.reset) == (107, 0)
+
+
+def before_a_step_that_has_tried_other_weights():
     """Its sums 10 and 14 are trials, so the departure and the merge both fall inside that step."""
     it, wanted = Training().until(9), Sites().until(9)
     kept = [each.data.clone() for each in it.weights]
@@ -140,15 +153,27 @@ def a_step_that_tries_other_weights_gets_the_merge_at_its_end():
         (0 * loss(it.model, 9)).backward()
     for each, value in zip(it.weights, kept):
         each.data.copy_(value)
-    it.optimizer.step()
     merged = wanted.common - 0.7 * 1.7 * (wanted.common - wanted.saved())
-    same(it.weights, merged - 0.1 * gradient(wanted.weights[SITE], 9, PLACE.ranks_of(SITE)))
+    return it, merged, 0.1 * gradient(wanted.weights[SITE], 9, PLACE.ranks_of(SITE))
+
+
+def a_step_that_tries_other_weights_gets_the_merge_at_its_end():
+    it, merged, step = before_a_step_that_has_tried_other_weights()
+    it.optimizer.step()
+    same(it.weights, merged - step)
+
+
+def a_save_gets_that_merge_if_the_step_is_skipped():
+    it, merged, step = before_a_step_that_has_tried_other_weights()
+    same(it.saved(), merged)
+    it.optimizer.step()
+    same(it.weights, merged - step)
 
 
 def the_other_site_ends_before_its_departure():
     it, wanted = Training().until(8 if SITE else 12), Sites().until(12)
     if RANK == 0:
-        same(it.saved(), mean([wanted.history[10][0], wanted.history[8][1]]))
+        same(it.saved(), mean([wanted.history[12][0], wanted.history[8][1]]))
 
 
 for case in (saves_get_the_mean_and_change_no_bit, an_evaluation_gets_the_mean,
@@ -158,6 +183,8 @@ for case in (saves_get_the_mean_and_change_no_bit, an_evaluation_gets_the_mean,
              a_short_run_has_less_momentum, one_site_skips_steps,
              a_change_does_not_land_on_loaded_weights, buffers_cross_with_the_change,
              a_step_that_tries_other_weights_gets_the_merge_at_its_end,
+             a_save_gets_that_merge_if_the_step_is_skipped,
+             a_counter_keeps_its_newer_counts_and_its_reset,
              the_other_site_ends_before_its_departure):
     print(case.__name__, flush=True)
     case()

@@ -26,6 +26,19 @@ class Note(NamedTuple):
     is_short_run: bool
 
 
+def _follow(buffer: torch.Tensor, own: torch.Tensor, first: torch.Tensor) -> None:
+    """Gives a buffer the first rank's bytes. `own` has its bytes at the departure.
+
+    A counter keeps what it has counted since, or its reset. Other buffers cannot keep their newer
+    changes: a variance could become negative, and an index could leave its range.
+    """
+    if buffer.numel() > 1 or buffer.dtype not in (torch.int32, torch.int64):
+        set_bytes(buffer, first)
+    elif (counted := int(buffer) - int(own.clone().view(buffer.dtype))) >= 0:
+        set_bytes(buffer, first)
+        buffer.data.add_(counted)
+
+
 class Flight:
     """Holds a change from its departure to its merge, on the device of the weights."""
 
@@ -90,4 +103,4 @@ class Flight:
         if len(buffers) == len(self._buffers):
             for buffer, (own, first) in zip(buffers, self._buffers):
                 if buffer.nbytes == len(first) and not torch.equal(own, first):
-                    set_bytes(buffer, first)
+                    _follow(buffer, own, first)

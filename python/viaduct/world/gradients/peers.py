@@ -6,7 +6,8 @@ bytes}], and those bytes, in as many messages as they need and an empty one. A m
 site's stamp leads them. An answer goes to all replicas of a site.
 
 With overlap, a site may be one round ahead of the rank that asks. It then answers with its whole
-change of that rank's round.
+change of that rank's round. A site that has ended may be one round behind, so its last answer is
+an empty change of its next round.
 """
 from __future__ import annotations
 
@@ -108,13 +109,16 @@ class Peers:
             self._received = {key: answer for key, answer in self._received.items()
                               if key[0] >= self.round and not self._is_closed}
 
-    def close(self) -> None:
-        """Sends the change unasked: others may save when this process has ended."""
+    def close(self, first_round: int) -> None:
+        """Sends the changes from that round on unasked: others may save after this process ends."""
         last = self.position
         self.advance(END)
         if self._replicas.leads:
             with contextlib.suppress(WorldLost):
-                self._answer(self._others, self.round, END, last)
+                for number in range(first_round, self.round + 1):
+                    self._answer(self._others, number, END, last)
+                with self._sending:
+                    self._send(self._others, self.round + 1, END, {})
         self._is_closed = True
         self.forget()
 
@@ -205,7 +209,8 @@ class Peers:
                 return
             if sizes:
                 parts = torch.frombuffer(answer, dtype=torch.uint8)[begin:].split([*sizes.values()])
-                self._received[key] = Position(*position), dict(zip(sizes, parts))
-            elif key in self._received:
-                self._received[key] = Position(*position), self._received[key][1]
+                codes = dict(zip(sizes, parts))
+            else:
+                codes = self._received[key][1] if key in self._received else {}
+            self._received[key] = Position(*position), codes
             self._arrived.notify_all()

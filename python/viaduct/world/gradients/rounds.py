@@ -6,7 +6,6 @@ one rank alone can show its program the merged weights, and take them back when 
 """
 from __future__ import annotations
 
-import contextlib
 import io
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -67,7 +66,7 @@ class Rounds:
         self._departed_at = Position()
         self._was_trying = False        # at that departure
         self._merge_sums = 0            # the count at which the flight is merged
-        self._owed: Tensors = {}        # of merges: what `stepped` has got, and the model not yet
+        self._owed: Tensors = {}        # `stepped` before the merges that the model still lacks
         self._sums = 0                  # of the run, over all its starts
         self._resumed: Tensors = {}     # momentum that waits for its parameter
         self._merged: Tensors = {}      # what show() has put into the model
@@ -134,18 +133,22 @@ class Rounds:
 
     def _repay(self, names: Iterable[str]) -> None:
         for name in self._owed.keys() & names if self._owed else ():
-            memory(self.parameters[name]).add_(self._owed.pop(name))
+            memory(self.parameters[name]).add_(self.stepped[name].data - self._owed.pop(name))
+
+    def _own(self, name: str) -> torch.Tensor:
+        """Returns what the model holds between two steps."""
+        return self._owed.get(name, self.stepped[name])
 
     def altered(self, names: Iterable[str]) -> list[str]:
         """Returns the names of the parameters that are not as their optimizer left them."""
-        return [name for name in names if not _holds(self.parameters[name], self.stepped[name])]
+        return [name for name in names if not _holds(self.parameters[name], self._own(name))]
 
     def _is_trying(self) -> bool:
         """Returns whether a step tries other weights, as SAM and L-BFGS do.
 
         The end of that step would undo a merge.
         """
-        return not self.peers.position.steps and bool(self.altered(self.parameters))
+        return not self.peers.position.steps and bool(self._owed or self.altered(self.parameters))
 
     def _note(self) -> Note:
         return Note(self._is_replaced, not self._outer.is_long_run(self._sums))
@@ -187,10 +190,8 @@ class Rounds:
         self._take_back()       # a signal's handler may have saved during that wait
         self._flight.give_buffers(buffers())
         if self._is_trying() if self._outer.steps else self._was_trying:
-            before = {name: each.clone() for name, each in self.stepped.items()}
+            self._owed = {name: self._own(name).clone() for name in self.stepped}
             self._apply(self._flight)
-            self._owed = {name: each - before.pop(name) + self._owed.get(name, 0)
-                          for name, each in self.stepped.items()}
             return False
         if self._outer.steps:
             self._read(self.parameters)
@@ -306,7 +307,7 @@ class Rounds:
         while self.at_hide:
             self.at_hide.pop()()
         if self._merged:
-            self._write({name: self.stepped[name] for name, merged in self._merged.items()
+            self._write({name: self._own(name) for name, merged in self._merged.items()
                          if _holds(self.parameters[name], merged)})
         self._merged, self._shown_state = {}, None
 
@@ -324,34 +325,38 @@ class Rounds:
         return {**self.peers.fetch(number, position),
                 self.replicas.place.site: self._encode(number)}
 
-    def _mean(self, name: str, codes: Mapping[int, Codes]) -> torch.Tensor:
+    def _mean(self, name: str, rounds: Iterable[Mapping[int, Codes]]) -> torch.Tensor:
         """Adds in the order of the sites, so that all ranks get the same bits."""
         common = self._outer.common[name]
         mean = common.new_zeros(common.shape)
-        for site, ranks in self.replicas.sites.items() if codes else ():
-            changes.add(name, mean, codes[site], rounding(self._codec), len(ranks))
+        for codes in rounds:
+            for site, ranks in self.replicas.sites.items():
+                changes.add(name, mean, codes[site], rounding(self._codec), len(ranks))
         # CUDA would multiply by the reciprocal of a plain number, unlike a CPU.
         return mean.div_(mean.new_full((), len(self.replicas.ranks)))
 
-    def _unmerged(self) -> tuple[Note, Tensors, dict[int, Codes]]:
+    def _unmerged(self) -> tuple[Note, Tensors, list[dict[int, Codes]]]:
         """Collects all that the common weights lack.
 
-        Returns the note of the next merge, the mean of a flight, and the codes of later steps.
+        Returns the note of the next merge, the mean of a flight, and the codes of other rounds.
         """
-        flight, peers = self._flight, self.peers
+        flight, peers, codes = self._flight, self.peers, []
         try:
             note, landed = (flight.land(), flight.means()) if flight else (self._note(), {})
         except WorldLost:       # a signal may have ended a slower site before its departure
-            return self._note(), {}, self._codes(peers.round - 1, self._departed_at)
-        return note, landed, self._codes(peers.round, peers.position) if self._outer.steps else {}
+            note, landed = self._note(), {}
+            codes.append(self._codes(peers.round - 1, self._departed_at))
+        if self._outer.steps:
+            codes.append(self._codes(peers.round, peers.position))
+        return note, landed, codes
 
     @torch.inference_mode(False)
     @torch.no_grad()
     def _preview(self) -> None:
         """Computes the merged weights, tensor by tensor.
 
-        They are the plain mean of the sites. Only the end of a round without `outer: auto` gives
-        the outer step. The momentum has each round that is complete.
+        They are the plain mean of the sites. Only the end of a round with neither overlap nor
+        `outer: auto` gives the outer step. The momentum has each round that is complete.
         """
         if self._merged:
             return
@@ -365,7 +370,8 @@ class Rounds:
             if name in landed:
                 self._step(outer, {name: landed[name].clone()}, note, plain=True)
             if not self._flight and (self.is_due or self._is_replaced):
-                self._step(outer, {name: mean}, note, plain=self._settings.ends_in_mean)
+                self._step(outer, {name: mean}, note,
+                           plain=self._settings.ends_in_mean or bool(self._settings.overlap))
             else:
                 weights.copy_(outer.common[name].sub_(mean))
             # The device may have no room for two more copies of the model.
@@ -393,10 +399,13 @@ class Rounds:
 
         The model keeps its weights. Only state() may follow.
         """
+        first_round = self.peers.round
         if self._flight:    # other sites need this rank's part, and may still ask for its round
-            with contextlib.suppress(WorldLost, dist.DistBackendError):
+            try:
                 self._flight.land()
-        self.peers.close()
+            except (WorldLost, dist.DistBackendError):
+                first_round -= 1
+        self.peers.close(first_round)
         self._saved_state = (self._shown_state or self._saved_state
                              or (self._sums, self._outer.momentum))
         with self.peers.lock:
