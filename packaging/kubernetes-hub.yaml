@@ -36,7 +36,7 @@ spec:
       labels: {app.kubernetes.io/name: viaduct-hub}
     spec:
       restartPolicy: Never
-      terminationGracePeriodSeconds: 300     # for the save of the sites
+      terminationGracePeriodSeconds: 900     # for the save of the sites
       enableServiceLinks: false              # their variables would begin with VIADUCT_
       automountServiceAccountToken: false    # a site with `via: kubernetes` needs an account
       containers:
