@@ -166,6 +166,7 @@ def a_step_that_tries_other_weights_gets_the_merge_at_its_end():
 def a_save_gets_that_merge_if_the_step_is_skipped():
     it, merged, step = before_a_step_that_has_tried_other_weights()
     same(it.saved(), merged)
+    dist.barrier()      # a late save would also get the next step of a site that has ended
     it.optimizer.step()
     same(it.weights, merged - step)
 
