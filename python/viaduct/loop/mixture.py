@@ -142,7 +142,7 @@ class Mixture(RunLoader):
         self._follow_readers()
         return self._mixer.mark()
 
-    def leave_out(self, samples: int, for_good: bool) -> None:
+    def leave_out(self, samples: int, for_good: bool = False) -> None:
         self._mixer.leave_out(samples // self.recipe.units, for_good)
 
     def summary(self) -> dict[str, Json]:

@@ -492,7 +492,7 @@ class Loader:
     def ledger(self) -> Json | None:
         return self._book.ledger()
 
-    def leave_out(self, samples: int, for_good: bool) -> None:
+    def leave_out(self, samples: int, for_good: bool = False) -> None:
         """Takes this reader's last samples out of summary(), at the end of the run.
 
         for_good: a longer run will not train them either.
