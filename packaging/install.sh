@@ -85,7 +85,8 @@ case $1 in
         files | put_all
         [ -n "$DESTDIR" ] || ldconfig 2>/dev/null || true
         # Users cannot write there, so each start of a rank would compile the package again.
-        [ -n "$DESTDIR" ] || python3 -m compileall -qq "$PREFIX/lib/viaduct/python" 2>/dev/null || true
+        # A bundle, which sets PC_PREFIX, must have the same bytes in each build.
+        [ -n "$DESTDIR${PC_PREFIX:-}" ] || python3 -m compileall -qq "$PREFIX/lib/viaduct/python" 2>/dev/null || true
         echo "installed into $DESTDIR$PREFIX: bin/viaduct, ${LIBDIR#"$PREFIX"/}/$SONAME, include/viaduct/viaduct.h" ;;
     uninstall)
         files | while read -r _ _ target; do
