@@ -130,6 +130,17 @@ def test_a_script_hides_no_exit_of_all_ranks(workspace, is_early):
     world.check()
 
 
+@pytest.mark.parametrize("start", [0, 1])
+def test_a_later_python_process_hides_no_error_before_the_training(workspace, start):
+    early = f'[ $TORCHELASTIC_RESTART_COUNT = {start} ] && set -- python3 -c "exit(6)"; '
+    world = Living(workspace, script=early + '"$@"; python3 -c pass')
+    world.order(8, 1, "if START == '0': 1 / 0")
+    report = world.completed()
+    if start:
+        assert "code 6" in report["restarts"][1]["cause"] and report["steps"] == STEPS
+    assert ["code 6" in each for each in world.notices("no_process_group")] == [True] * (not start)
+
+
 TERM, UNHANDLED = "post.close(); signal.raise_signal(15)", "signal.signal(15, signal.SIG_DFL); "
 DEFERRED = "from viaduct.world.saving.handlers import deferred; it = deferred(); it.__enter__(); "
 
@@ -146,6 +157,7 @@ def test_a_script_may_limit_its_training_and_tolerate_other_failures(workspace, 
     report = world.completed()
     assert (report["steps"], bool(report["restarts"])) == (8 if is_cut else 20, limit == "1h")
     assert len(world.notices("ended_after_signal")) == is_cut
+    assert not world.notices("no_process_group")
 
 
 @pytest.mark.full

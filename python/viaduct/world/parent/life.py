@@ -331,8 +331,10 @@ class Parent:
     def _follow_leader(self, place: Place, copies: Copies) -> Calls:
         def finish(step: int) -> None:
             copies.command = self._shared_fingerprint(place)
-            if place.size > 1 and not (self._had_finished
-                                       or watch.is_grouped(self._requests.folder)):
+            if code := self._member.early_failure():
+                self._notice(watch.NO_GROUP, verdicts.failed_early(code))
+            elif place.size > 1 and not (self._had_finished
+                                         or watch.is_grouped(self._requests.folder)):
                 self._notice(watch.NO_GROUP, watch.no_group_text(place.size))
             if self._member.was_cut_short:
                 self._notice("ended_after_signal", verdicts.CUT_SHORT)

@@ -70,11 +70,18 @@ class Member:
             return own[words.ENDED_CODE]
         return (128 + signal.SIGKILL) * (pid == own[words.RANK_PID])
 
+    def early_failure(self) -> int:
+        """Returns the code of a failed Python process, if no process has become the rank."""
+        has_rank = self._counts[channel.STEPPING_PID] or self.words[words.RANK_PID]
+        return 0 if has_rank or self.words[words.HANDLER] else self.words[words.EARLIER_CODE]
+
     def note_end(self, code: int) -> int:
         """Takes the program's exit code. Returns the rank's own, if a script has hidden that."""
         hidden = 0 if code else self._hidden_code()
         if hidden and time_limit.is_over(self.words, self._rank_pid()):
             self.was_cut_short = not verdicts.is_own_end(hidden, self._program.last_output())
+        if self.first_step:     # the program is known to train, and this start has not got there
+            hidden = hidden or self.early_failure()
         self.code = 0 if self.was_cut_short else code or hidden
         return self.code
 

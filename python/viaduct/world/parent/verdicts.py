@@ -145,3 +145,9 @@ def ended_after_signal(number: int, step: int) -> str:
     return (f"the program has handled a {signal.Signals(number).name} that Viaduct did not send, "
             f"and has ended with code 0 after step {step}. The run counts as completed, even if "
             "that signal has cut the training short. To pause a run, use `viaduct stop`")
+
+
+def failed_early(code: int) -> str:
+    return (f"the program has made no process group, and a Python process in it has ended with "
+            f"code {code}. The run counts as completed, because the program itself has ended with "
+            "code 0. Read its output, and begin its shell script with `set -eo pipefail`")

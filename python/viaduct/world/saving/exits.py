@@ -15,7 +15,7 @@ from typing import Callable
 from ... import patches
 from .. import channel
 from . import time_limit, words
-from .words import ENDED_CODE, ENDED_PID, RANK_PID
+from .words import EARLIER_CODE, ENDED_CODE, ENDED_PID, RANK_PID
 
 before_exit: list[Callable[[], None]] = []      # judge the files that this process leaves
 
@@ -33,6 +33,7 @@ def _note(code: int) -> bool:
     own = words.own()
     if (channel.stepping_pid() or own[RANK_PID]) not in (0, os.getpid()):
         return False
+    own[EARLIER_CODE] = own[ENDED_CODE] or own[EARLIER_CODE]
     own[ENDED_CODE], own[ENDED_PID] = code & 255, os.getpid()
     for judge in before_exit:
         judge()
