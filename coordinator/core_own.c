@@ -125,12 +125,16 @@ void own_record(const struct core *c, const struct line *l, struct record *r)
 }
 
 /* The loss is of the step that the record seals, the sum of the step after it. A single site
- * exchanges no gradients, so there only the loss can tell. */
+ * exchanges no gradients, so there only the loss can tell.
+ * Several steps in one seal count only if all were bad. Their loss is NaN then, and infinite if
+ * some were finite (loop/sync/counts/metrics.py). */
 static uint32_t bad_steps_before(const struct own *own, const struct record *r)
 {
     if (r->totals.own.step <= own->step)
         return own->bad_steps;
-    return own->bad || !isfinite(r->totals.loss_sum) ? own->bad_steps + 1 : 0;
+    uint64_t steps = r->totals.own.step - own->step;
+    bool bad_loss = steps > 1 ? isnan(r->totals.loss_sum) : !isfinite(r->totals.loss_sum);
+    return own->bad_sums >= steps || bad_loss ? own->bad_steps + 1 : 0;
 }
 
 bool own_record_is_sound(struct core *c, const struct line *l, struct core_out *out,
@@ -157,7 +161,7 @@ void own_committed(struct core *c, const struct record *r)
     struct own *own = &c->own;
     uint64_t step = r->totals.own.step;
     own->bad_steps = bad_steps_before(own, r);
-    own->bad = (own->bad && step <= own->step) || r->flags & RECORD_SKIPPED;
+    own->bad_sums = (step <= own->step ? own->bad_sums : 0) + !!(r->flags & RECORD_SKIPPED);
     if (step > own->step || own_record_is_firm(r) || !RULE_OWNMEETS) {
         if (step < own->step) {
             own_forget_copies_above(c, step);

@@ -42,9 +42,9 @@ struct own {
     uint64_t step;    /* committed */
     uint64_t reached; /* the most of this start */
     uint64_t unsaved; /* until a hub's resume trains: the step that only seals have; 0: none */
-    /* steps in a row with a sum that is not finite, before the open one; the open one has one */
+    /* steps in a row with a sum that is not finite, before the open one; such sums since */
     uint32_t bad_steps;
-    bool bad;
+    uint32_t bad_sums;
     bool trained; /* in this start, a record has said where the sites are */
 
     /* sites */

@@ -11,13 +11,14 @@ static struct due_line *due_at(struct steps *st, unsigned i)
 
 static struct metric metric_of(const struct totals *t, double seconds)
 {
-    struct metric m = {.step = t->own.step,
-                       .epoch = (uint64_t)t->own.pass + 1,
-                       .samples = t->samples,
-                       .loss = t->weight > 0 ? t->loss_sum / t->weight : NAN,
-                       .lr = (double)t->lr,
-                       .accuracy = NAN,
-                       .seconds = seconds};
+    struct metric m = {
+        .step = t->own.step,
+        .epoch = (uint64_t)t->own.pass + 1,
+        .samples = t->samples,
+        .loss = t->weight > 0 && isfinite(t->loss_sum) ? t->loss_sum / t->weight : NAN,
+        .lr = (double)t->lr,
+        .accuracy = NAN,
+        .seconds = seconds};
     for (unsigned k = 0; k < METRIC_PARTS; k++)
         m.part[k] = m.part_max[k] = NAN;
     return m;

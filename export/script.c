@@ -5,6 +5,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
+#include <math.h>
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -58,6 +59,32 @@ static int hash_kind(const struct stage *s, struct ckpt_reader *r, const struct 
     return rc;
 }
 
+/* Other buffers may be masks or placeholders. world/export/files.py has the same rule. */
+static bool is_statistic(const struct tensor_desc *d)
+{
+    const char *dot = strrchr(d->name, '.'), *key = dot ? dot + 1 : d->name;
+    return d->dim_count == 1 && !d->alias &&
+           (strcmp(key, "running_mean") == 0 || strcmp(key, "running_var") == 0);
+}
+
+static int find_spoiled(struct ckpt_reader *r, const struct layout *l, struct script_tensors *out,
+                        struct err *err)
+{
+    float *block = malloc(BLOCK_ELEMS * sizeof *block);
+    CHECK(block != NULL);
+    int rc = 0;
+    out->spoiled[0] = 0;
+    for (const struct tensor_desc *d = l->tensors; d < l->tensors + l->tensor_count; d++)
+        for (uint32_t b = 0; rc == 0 && b < d->block_count && is_statistic(d); b++) {
+            rc = ckpt_reader_block(r, d->first_block + b, block, err);
+            for (uint32_t i = 0; rc == 0 && i < l->blocks[d->first_block + b].elems; i++)
+                if (!isfinite(block[i]) && !out->spoiled[0])
+                    text_shorten(out->spoiled, sizeof out->spoiled, d->name);
+        }
+    free(block);
+    return rc;
+}
+
 static int hash(const struct stage *s, const char *dir, const struct ckpt_manifest *m,
                 struct script_tensors *out, struct err *err)
 {
@@ -67,6 +94,8 @@ static int hash(const struct stage *s, const char *dir, const struct ckpt_manife
     int rc = hash_kind(s, r, &m->layout, TENSOR_PARAMETER, out->weights_sha256, &zeros, err);
     if (rc == 0)
         rc = hash_kind(s, r, &m->layout, TENSOR_STATE, out->state_sha256, &zeros, err);
+    if (rc == 0)
+        rc = find_spoiled(r, &m->layout, out, err);
     ckpt_reader_close(r);
     for (uint32_t t = 0; t < m->layout.tensor_count; t++)
         prunable += result_is_pruned(s, &m->layout, t) ? m->layout.tensors[t].elems : 0;
@@ -411,10 +440,22 @@ static int without_model(struct stage *s, struct err *err)
     return 0;
 }
 
+/* The training loss does not show such a value, and not every export evaluates its model. */
+static int refuse_spoiled(struct stage *s, struct err *err)
+{
+    err_set(err, ERR_JOB,
+            "'%s' is NaN or infinite, so that layer is broken outside the training. Train again "
+            "from an earlier checkpoint. `viaduct ckpt convert` writes the tensors as they are",
+            s->script.last.spoiled);
+    return job_starts_recovery(&s->job.spec) ? err->code : without_model(s, err);
+}
+
 int script_run(struct stage *s, struct err *err)
 {
     char request[PATH_MAX], answer[PATH_MAX];
     struct process_end end = {0};
+    if (s->script.last.spoiled[0])
+        return refuse_spoiled(s, err);
     if (s->job.spec.torchrun && !s->job.spec.checkpoint_folder) {
         err_set(err, ERR_JOB, "the spec has no checkpoint.folder, so the run has no saved model");
         return without_model(s, err);

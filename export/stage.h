@@ -22,7 +22,8 @@ struct published {
 struct script_tensors {
     bool there;
     char weights_sha256[SHA256_HEX], state_sha256[SHA256_HEX];
-    double sparsity; /* share of the prunable weights that are zero */
+    double sparsity;   /* share of the prunable weights that are zero */
+    char spoiled[256]; /* a norm layer's running statistic that is not finite; "": none */
 };
 /* A model that only its trainer can run. */
 struct script_model {
@@ -30,7 +31,7 @@ struct script_model {
     bool python; /* a PyTorch script: it is started once more and writes the other formats */
     struct script_tensors last, trained;
     char checkpoint[PATH_MAX]; /* the folder of `last` */
-    char missing[520];         /* `parallel: torchrun`: why no model is exported; "": one is */
+    char missing[520];         /* why no model is exported; "": one is */
     /* from its answer */
     bool pretrained;                        /* it wrote model.safetensors, as transformers does */
     bool trained_pretrained;                /* likewise in the folder `trained` */

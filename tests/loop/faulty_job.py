@@ -1,11 +1,13 @@
 """A small regression in which sites or data go wrong.
 
 usage: faulty_job.py FOLDER [WORD ...]
-Words: fsdp, scaler, moods, lone, gpu; and WHAT:SITES:FIRST[:END] for those steps. WHAT is nan,
-huge, flip, memory, shift, poison, skip, away, raise, kill, running_var, exp_avg_sq,
+Words: fsdp, scaler, moods, lone, gpu, bf16; and WHAT:SITES:FIRST[:END] for those steps. WHAT is
+nan, huge, flip, memory, shift, poison, skip, away, raise, kill, running_var, exp_avg_sq,
 or forget, which loses the seals.
 A correct script may do these: init, data (the same through `.data`), mask, and saved, which
 waits for a checkpoint. With the word placeholder, it has its own buffer of NaN.
+With rate, site b has another learning rate. With gaps or void, every second loss or each is NaN, as
+for a batch without labels, and the gradients stay finite.
 """
 import torch  # noqa: I001 (first, so that the spare process serves it)
 import copy
@@ -49,7 +51,7 @@ if "fsdp" in words:
     torch.distributed.init_process_group("gloo")
     fully_shard(model)
     fully_shard(average)
-optimizer = torch.optim.Adam(model.parameters(), 0.01)
+optimizer = torch.optim.Adam(model.parameters(), 0.02 if "rate" in words and site == "b" else 0.01)
 scaler = torch.amp.GradScaler("cpu", 2.0 ** 126, growth_interval=5, enabled="scaler" in words)
 run = viaduct.join(model, state={"optimizer": optimizer, "average": nn.Sequential(average),
                                  "scaler": scaler})
@@ -68,7 +70,8 @@ for _ in run.epochs(EPOCHS):
         model.train(not now("skip"))
         loss = (model(x * torch.nan if now("nan") else x) - y - 30 * now("poison")).square().mean()
         scaler.scale(loss).backward()
-        run.average(loss=loss)
+        is_void = "void" in words or ("gaps" in words and run.step % 2)
+        run.average(loss=torch.nan if is_void else loss)
         if not now("skip"):
             scaler.step(optimizer)
             scaler.update()
@@ -103,5 +106,7 @@ found = {name: each.full_tensor() if hasattr(each, "placements") else each for n
          {**model.state_dict(), **average.state_dict(prefix="average.")}.items()}
 with torch.no_grad():
     found["loss"] = (model.eval()(X.to(device)).cpu() - Y).square().mean()
+if "bf16" in words:
+    model[1].running_var = model[1].running_var.bfloat16()
 run.leave()
 torch.save({name: each.cpu() for name, each in found.items()}, folder / f"{site}{rank}.pt")

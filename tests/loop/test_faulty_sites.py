@@ -14,6 +14,7 @@ OVERLAP = {**LOCAL, "overlap": 2, "codec": "int8"}
 TOP_K = {**LOCAL, "overlap": 2, "codec": "top-k", "density": 0.25}
 QUORUM = {"quorum": 2}      # growth can be a fault, but nobody is left out
 ROLLBACK = {"on_spike": "rollback"}
+WEIGHTS = {"to": ["safetensors"], "script": "skip"}
 BATCH, GOOD_LOSS = 8, 0.15
 full = pytest.mark.full
 
@@ -235,13 +236,40 @@ def test_a_nan_of_synchronous_steps_is_traced_and_never_saved(workspace, forked,
 @pytest.mark.parametrize(("name", "between"), [
     ("running_var", None), ("running_var", LOCAL), ("exp_avg_sq", OVERLAP)])
 def test_a_spoiled_running_average_is_named_and_ends_no_run(workspace, forked, name, between):
-    report = train(workspace, f"{name}:ab:14", between=between, epochs=1)
+    report = train(workspace, f"{name}:ab:14", *["bf16"] * bool(between), between=between, epochs=1,
+                   export=WEIGHTS)
+    is_sound = name != "running_var"
+    assert (workspace / "run/export/float").exists() == is_sound
+    assert is_sound or "'1.running_var' is NaN or infinite" in report["export"]["missing"]
     assert f"{name}' is NaN or infinite" in told(report, "statistic_not_finite")[0]["text"]
     assert report["ledger"].get("skipped", 0) == 0
 
 
 def test_a_placeholder_is_no_spoiled_running_average(workspace, forked):
-    assert not kinds(train(workspace, "placeholder", ranks=(1,), epochs=1, train=ROLLBACK))
+    assert not kinds(train(workspace, "placeholder", ranks=(1,), epochs=1, train=ROLLBACK,
+                           export=WEIGHTS))
+    assert (workspace / "run/export/float/model.safetensors").exists()
+
+
+def test_a_spoiled_running_average_is_not_registered(workspace, forked):
+    text = train(workspace, "running_var:a:14", ranks=(1,), epochs=1, how=own_runs.failed,
+                 export={"to": ["onnx"], "registry": str(workspace / "models")})
+    assert "so that layer is broken" in text
+    assert not list(workspace.rglob("model.onnx"))
+
+
+@pytest.mark.parametrize("options", [
+    {"ranks": (1,), "checkpoint": {"ram_every": 2}},
+    pytest.param({"between": {**LOCAL, "every": 2}}, marks=full)])
+def test_losses_of_nan_end_a_run_only_if_none_is_finite(workspace, forked, options):
+    assert train(workspace / "gaps", "gaps", epochs=4, **options)["steps"] == 128
+    assert "the loss is NaN" in train(workspace, "void", epochs=4, how=own_runs.failed, **options)
+
+
+def test_sites_with_other_rates_drift_only_once_also_through_a_kill(workspace, forked):
+    (notice,) = told(train(workspace, "rate", "kill:a:1", epochs=1), "weights_drifted")
+    assert notice["step"] == 1 and "lr is 0.01 at site a, but 0.02 at site b" in notice["text"]
+    assert_same(*(torch.load(workspace / f"{site}0.pt")["0.weight"] for site in "ab"))
 
 
 @pytest.mark.parametrize(("options", "kind"), [

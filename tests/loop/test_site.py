@@ -14,6 +14,7 @@ from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
+from torch.distributed.pipelining import PipelineStage
 from torch.distributed.tensor import DTensor, Partial, Shard
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 from torch.distributed.tensor.placement_types import _StridedShard
@@ -21,6 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 PYTHON = str(Path(__file__).resolve().parents[2] / "python")
 sys.path.insert(0, PYTHON)
+from viaduct import join  # noqa: E402
 from viaduct.common.tensors import local_shards  # noqa: E402
 from viaduct.loop.mesh import models, nccl, transport_check  # noqa: E402
 from viaduct.loop.mesh.site import ROOM_BYTES, Site, _start, lost_peer  # noqa: E402
@@ -63,6 +65,21 @@ def check_early_close():
 
 def test_a_rank_that_closes_first_does_not_break_the_last_message(ranks):
     ranks(check_early_close)
+
+
+def check_stages():
+    model = nn.Linear(2, 2)
+    run = join(model)
+    stage = PipelineStage(model, dist.get_rank(), 4, torch.device("cpu"))
+    with pytest.raises(ValueError, match="stages of a pipeline"):
+        next(iter(run.steps(1)))
+    Site(nn.Linear(2, 2)).check_stages()        # a student beside a teacher in stages
+    mesh = init_device_mesh("cpu", (4, 1), mesh_dim_names=("pp", "dp"))
+    Site(nn.ModuleDict({str(stage.stage_index): model}), mesh["dp"]).check_stages()
+
+
+def test_pipeline_stages_with_equal_names_are_no_replicas(ranks):
+    ranks(check_stages)
 
 
 def check_data_places():

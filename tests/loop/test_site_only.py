@@ -64,3 +64,27 @@ def test_rank_and_size_are_those_of_torchrun_with_all_ranks(monkeypatch):
     assert (viaduct.rank(), viaduct.world_size()) == (4, 5)
     monkeypatch.setenv("VIADUCT_PHASE", "probe")
     assert (viaduct.rank(), viaduct.world_size()) == (1, 5)
+
+
+def test_only_seeds_that_follow_the_rank_in_a_site_count_as_repeated():
+    assert rank_uses.repeats_seeds([[7], [7, 8], [7, 8, 9]])
+    for seeds in [[7, 7], [7, 7]], [[7, 8], [9, 10]], [[7], [7]], [[None, None]] * 2, []:
+        assert not rank_uses.repeats_seeds(seeds)
+
+
+def test_repeated_seeds_are_found_wherever_the_script_sets_them(forked, workspace):
+    (workspace / "helpers.py").write_text("import os\nplace = int(os.environ['RANK'])\n")
+    (workspace / "train.py").write_text("""import torch
+import helpers
+import viaduct
+torch.manual_seed(helpers.place)
+model = torch.nn.Linear(1, 1)
+run = viaduct.join(model)
+for step in run.steps(1):
+    model(torch.ones(1) * run.rank).backward()
+    run.average()
+run.leave()
+""")
+    spec = own_runs.write_spec(workspace, workspace / "train.py", ranks=(2, 2))
+    told = {each["kind"]: each["text"] for each in own_runs.completed(spec)["notices"]}
+    assert "another site repeats them" in told["rank_counts_site"]

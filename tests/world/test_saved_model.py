@@ -4,6 +4,8 @@ tests/long/test_saved_models.py has models of transformers, a hub, a key and a s
 """
 import hashlib
 import json
+import math
+import struct
 from pathlib import Path
 from typing import Optional
 
@@ -11,6 +13,7 @@ import harness
 import pytest
 from world.runs import World
 
+from viaduct import safetensors_header
 from viaduct.compress.needs import ExportError
 from viaduct.world.export import choice, files, outlook
 
@@ -75,6 +78,30 @@ def test_pickles_fail_only_an_export_that_was_asked_for(workspace: Path) -> None
     assert "not exported" in world.terminal() and not (world.dir / "export/float").exists()
     done = harness.viaduct("export", world.dir)
     assert done.returncode == 3 and "opens no pickles" in done.stderr
+
+
+def test_a_spoiled_running_statistic_is_not_published(workspace: Path) -> None:
+    world = world_of(workspace)
+    (workspace / "train.py").write_text(
+        SAVES + 'save("model.safetensors", "norm.running_var", [2], 1, float("nan"))')
+    assert "'norm.running_var' is NaN" in world.completed()["export"]["missing"]
+    assert not (world.dir / "export/float").exists()
+
+
+@pytest.mark.parametrize(("dtype", "code", "largest"), [
+    ("F64", "d", 1.7e308), ("F32", "f", 3.4e38), ("BF16", "f", 3.4e38), ("F16", "e", 65504)])
+def test_only_a_statistic_must_be_finite(tmp_path: Path, dtype: str, code: str,
+                                         largest: float) -> None:
+    def check(name: str, value: float) -> None:
+        data = struct.pack(f"<{code}", value)[2 * (dtype == "BF16"):]
+        path = tmp_path / "model.safetensors"
+        path.write_bytes(safetensors_header.encode([(name, dtype, [1], len(data))]) + data)
+        files.check_statistics(path)
+
+    check("mask", -math.inf)
+    check("running_mean", -largest)
+    with pytest.raises(ExportError, match="NaN or infinite"):
+        check("running_mean", -math.inf)
 
 
 def test_the_spec_keeps_the_file_and_needs_the_folder(workspace: Path) -> None:

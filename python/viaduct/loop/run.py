@@ -133,7 +133,8 @@ class Run:
             seed=self._settings.seed)
         if self._settings.across:
             self._site_only = SiteOnly(
-                link, self._site.data_ranks, self._settings.sites[self._settings.hub], parts.group)
+                link, self._site.data_ranks, self._settings.sites[self._settings.hub], parts.group,
+                lambda: parts.weights.seeds)
             self._steps.observe(self._site_only.boundary)
         if self._settings.across and self._settings.quorum and self._site.rank == 0:
             self._evaluations = Evaluations(

@@ -125,6 +125,19 @@ static void test_so_do_sixty_losses(void **state)
     assert_ended(STOP_FAILED, "step 60: the loss is NaN");
 }
 
+static void test_steps_in_one_seal_count_only_if_all_are_bad(void **state)
+{
+    (void)state;
+    trains(0);
+    for (uint64_t step = 0; step < 258; step++) { /* two in a seal; at first, one is finite */
+        const struct totals sealed = {.loss_sum = step % 2 ? 0 : INFINITY,
+                                      .own.step = step - step % 2};
+        assert_true(shards_hold(3, true, sealed, step % 2 || step >= 140));
+    }
+    assert_false(shards_hold(3, true, (struct totals){.own.step = 258}, 1));
+    assert_int_equal(core_failure(core), ERR_DIVERGED);
+}
+
 /* ---- sites that are away ---- */
 static void test_a_silent_joined_site_keeps_its_lane_for_the_wait(void **state)
 {
@@ -545,6 +558,7 @@ int main(void)
         OWN_TEST(test_deaths_between_steps_go_on_and_between_meetings_end_the_job),
         OWN_TEST(test_sixty_steps_that_are_not_finite_end_the_job),
         OWN_TEST(test_so_do_sixty_losses),
+        OWN_TEST(test_steps_in_one_seal_count_only_if_all_are_bad),
         OWN_TEST(test_a_silent_joined_site_keeps_its_lane_for_the_wait),
         OWN_TEST(test_a_site_that_lost_its_lane_gets_it_when_it_is_whole),
         OWN_TEST(test_another_machine_takes_the_lane_over_and_a_drain_does_not_wait),

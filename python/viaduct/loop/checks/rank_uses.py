@@ -7,6 +7,7 @@ from __future__ import annotations
 import ast
 import re
 import warnings
+from collections.abc import Sequence
 
 READS = re.compile(r"get_rank\(\)|[\"']RANK[\"']")
 OF_RUN = re.compile(r"run\.(rank|site)\b|viaduct\.rank\(|VIADUCT_SITE")
@@ -75,3 +76,9 @@ def _lines(nodes: list[ast.AST]) -> list[int]:
         names |= more
     return sorted({each.lineno for node in nodes for each in _choices(node)
                    if _carries(each, names) and not _knows_run(ast.unparse(each), right)})
+
+
+def repeats_seeds(sites: Sequence[Sequence[int | None]]) -> bool:
+    """Tells whether a site's first readers have their own seeds, which another site has too."""
+    pairs = [tuple(seeds[:2]) for seeds in sites if len(set(seeds[:2])) > 1]
+    return len(set(pairs)) < len(pairs)

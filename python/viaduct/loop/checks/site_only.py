@@ -36,6 +36,7 @@ RANK_OF_RUN = re.compile(r"run\.rank|viaduct\.rank\(|\.process_index|\.global_ra
 SIZE_OF_STATE = re.compile(r"(accelerator\.state|distributed_state|State\(\))\.num_processes")
 WAY_OUT = "or run the unchanged script with `parallel: torchrun`"
 Tell = Callable[[str, str], None]
+Seeds = Sequence[Sequence[Any]]     # by site and reader
 
 
 class Watch:
@@ -50,7 +51,7 @@ class Watch:
         self._told: set[str] = set()
         self._notices = 0
 
-    def boundary(self, data_ranks: Sequence[int], tell: Tell) -> None:
+    def boundary(self, data_ranks: Sequence[int], tell: Tell, seeds: Seeds = ()) -> None:
         """data_ranks: empty when the loop is over."""
         self._data_ranks = data_ranks
         if not self._has_looped:
@@ -64,6 +65,10 @@ class Watch:
                 tell("rank_counts_site", (
                     f"RANK and get_rank() begin at 0 at each site, so the sites choose the same "
                     f"random numbers or data at {_listed(ranks)}. Use viaduct.rank(), {WAY_OUT}"))
+            elif rank_uses.repeats_seeds(seeds):
+                tell("rank_counts_site", (
+                    "the ranks of a site have different seeds, but another site repeats them, and "
+                    f"draws the same random numbers. Seed by viaduct.rank(), {WAY_OUT}"))
         sizes, self._sizes.places = self._sizes.places, []
         found, self._collectives = self._collectives, {}
         calls = [f"{name} at {place}" for place, name in found.items() if place not in self._told]
@@ -234,8 +239,8 @@ class SiteOnly:
     """The notices of one Run with several sites."""
 
     def __init__(self, link: Link, data_ranks: Sequence[int], first_site: str,
-                 group: Group) -> None:
-        self._link, self._data_ranks = link, data_ranks
+                 group: Group, seeds: Callable[[], Seeds]) -> None:
+        self._link, self._data_ranks, self._seeds = link, data_ranks, seeds
         self._first_site, self._group = first_site, group
         self._told_of_rank_0 = False
 
@@ -243,7 +248,7 @@ class SiteOnly:
         self._link.notice(kind, 0, text)        # with one step, a restart does not repeat it
 
     def boundary(self) -> None:
-        watch().boundary(self._data_ranks, self._tell)
+        watch().boundary(self._data_ranks, self._tell, self._seeds())
         if "torch._dynamo" in sys.modules:
             hide_from_compiler()
         if "rank" in planned.asked and not self._told_of_rank_0 and (

@@ -1,7 +1,9 @@
 """Finds how a model is spread over a site's ranks, and refuses the ways that cannot work."""
 from __future__ import annotations
 
+import gc
 import math
+import sys
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -71,6 +73,16 @@ def peers(model: torch.nn.Module) -> list[int]:
         if isinstance(module, torch.nn.parallel.DistributedDataParallel):
             found.update(torch.distributed.get_process_group_ranks(module.process_group))
     return sorted(found)
+
+
+def is_pipelined(model: torch.nn.Module) -> bool:
+    """Tells whether PyTorch runs the model, or a part, as a pipeline stage beside other ranks."""
+    pipelining = sys.modules.get("torch.distributed.pipelining")
+    if pipelining is None:
+        return False
+    own = set(map(id, model.parameters()))
+    return any(each.group_size > 1 and not own.isdisjoint(map(id, each.submod.parameters()))
+               for each in gc.get_objects() if issubclass(type(each), pipelining.PipelineStage))
 
 
 def sparse_weights(model: torch.nn.Module) -> list[torch.Tensor]:

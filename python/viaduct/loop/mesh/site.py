@@ -71,7 +71,7 @@ class Site:
 
     def __init__(self, model: torch.nn.Module,
                  data_mesh: DeviceMesh | dist.ProcessGroup | None = None) -> None:
-        self.model = model
+        self.model, self._has_mesh = model, data_mesh is not None
         self._group: Any = None
         self._store: Any = None
         self._vote = ""     # the key of the latest
@@ -105,6 +105,14 @@ class Site:
                 "peers": models.peers(self.model),
                 "ignored": models.ignored_by_ddp(self.model),
                 "doubt": models.not_data_parallel(self.model, self.size) if self.size > 1 else ""}
+
+    def check_stages(self) -> None:
+        """Refuses pipeline stages that look like replicas. They may be made after the join."""
+        if not self._has_mesh and models.is_pipelined(self.model):
+            raise ValueError(
+                "the ranks hold stages of a pipeline whose parameters have the same names, and "
+                "would be averaged. Let the stages keep the names of the whole model (an "
+                'nn.ModuleDict does), and call viaduct.join(model, data_mesh=mesh["dp"]).')
 
     def share(self, make: Callable[[], object]) -> list[Any]:
         """Returns each rank's make(), sent as JSON.

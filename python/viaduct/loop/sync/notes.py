@@ -30,6 +30,7 @@ class ReaderFields(TypedDict, total=False):
     round: Sequence[Any]    # at the end of one: a Report of health_policy.py
     grown: str              # the site's weights have exploded, unless the script meant that
     votes: Sequence[Any]    # in a comparison: a Witness of drift.py. Earlier releases tell none
+    seed: int               # in the first comparison: of PyTorch's default generator
     plain: bool             # of a round: the weights move by the mean change alone
     long_run: bool          # and its outer step has the momentum of a long run
     has_grace: bool         # with a quorum, a site can be too late for this exchange
@@ -43,7 +44,7 @@ class ReaderFields(TypedDict, total=False):
     batch: int | None       # before the first step: its size
     lost: int               # samples that were read ahead before a restart
     length: bool            # the script has asked for that of a loader, outside its loop
-    rates: dict[str, list[dict[str, Any]]]      # by stage, if the sites' batches differ
+    rates: dict[str, list[dict[str, Any]]]      # by stage; see sites/rates.py
     save: bool
     points: list[list[int]]     # for sites that follow: the step and tries of each rollback point
     samples: float

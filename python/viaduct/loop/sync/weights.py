@@ -49,6 +49,7 @@ class Weights:
                                                   else statistics)
         self._tell, self._told_statistic = tell, False
         self._compared_norm = 0.0
+        self.seeds: list[list[int | None]] = []     # by site and reader, before the first step
         self._overrules = settings.overrules
         self.before_step: Callable[[Iterable[str]], None] | None = None     # gets what will change
         self._beginning, self._followers, self._watch = beginning, followers, watch
@@ -80,6 +81,7 @@ class Weights:
     def begin(self, resumed: bool) -> None:
         """Sets up the weights, buffers and followers at the first boundary of a process."""
         if not resumed:
+            self._group.site.check_stages()
             self._beginning.inside_site()
         self.buffers.remember()
         if self.outer:
@@ -293,11 +295,15 @@ class Weights:
             digest = {name: digest[name] for name in digest if name in self.outer.common}
         fields: ReaderFields = {"first": digest, "votes": self.witness}
         if not step:
-            fields["value"] = self._beginning.rest()
-        elif self.outer and last:
+            fields["value"], fields["seed"] = self._beginning.rest(), torch.initial_seed()
+        elif not self.outer:
+            fields.update(self._comm.tell_rates())
+        elif last:
             fields["value"] = self._followers.look(self.outer, last=True).value
         result = self._comm.exchange("last" if last else "compare", fields=fields)
         digests = {site: note.fields["first"] for site, note in result.sites.items()}
+        self.seeds = [[each.get("seed") for each in note.fields["readers"]]
+                      for note in result.sites.values() if not step]
         taken = () if step else self._beginning.take_rest(result, self._group.name, self._comm)
         names = [name for name in drift.differing(digests) if name not in taken]
         sources, is_fault = {next(iter(digests)): names}, False
@@ -315,8 +321,8 @@ class Weights:
         self.restore_witness(drift.Witness(0, drift.norm_of(digests[source]) if step else 0.0))
         if not (names and step):
             return None
-        return ("site_outvoted" if is_fault else "weights_drifted",
-                drift.describe({source: digests[source], **digests}, some))
+        return ("site_outvoted" if is_fault else "weights_drifted", drift.describe(
+            {source: digests[source], **digests}, some, self._comm.compare_rates(result)))
 
     @property
     def witness(self) -> drift.Witness:

@@ -11,6 +11,8 @@ from ...compress.needs import ExportError
 from .choice import ADAPTER, INDEX, Saved
 
 BLOCK_BYTES = 8 << 20
+# By type: its 16-bit words, and the exponent's bits in the last one.
+EXPONENTS = {"F64": (4, 0x7FF0), "F32": (2, 0x7F80), "BF16": (1, 0x7F80), "F16": (1, 0x7C00)}
 
 
 def _header(path: Path) -> safetensors_header.Header:
@@ -57,6 +59,21 @@ def as_one_file(saved: Saved, top: Path) -> Path:
                           f"({type(why).__name__}: {why}). For another save, let export.script "
                           'return {"weights": PATH}') from None
     return weights
+
+
+def check_statistics(weights: Path) -> None:
+    """Refuses a norm layer whose running statistics are not finite, as export/script.c does."""
+    with weights.open("rb") as file:
+        for name, each in _header(weights).tensors.items():
+            if (name.rpartition(".")[2] in ("running_mean", "running_var")
+                    and len(each.shape) == 1 and each.dtype in EXPONENTS):
+                count, bits = EXPONENTS[each.dtype]
+                file.seek(each.offset)
+                words = memoryview(file.read(each.size_bytes)).cast("H")
+                if any(word & bits == bits for word in words[count - 1::count]):
+                    raise ExportError(
+                        f"'{name}' is NaN or infinite, so that layer is broken outside the "
+                        'training. For another save, let export.script return {"weights": PATH}')
 
 
 def sha256_of(path: Path) -> str:

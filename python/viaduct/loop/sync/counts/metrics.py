@@ -1,6 +1,7 @@
 """A rank's samples, losses and learning rate, on their way into the commit records."""
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any, TypedDict
 
@@ -71,6 +72,7 @@ class Metrics:
         self._open, self._sealed = _nothing(), _nothing()
         self.samples = SampleCount()    # restore() replaces it
         self._ahead = 0
+        self._saw_finite = False        # a loss, since the seal
         self._optimizers: Sequence[torch.optim.Optimizer] = ()
         self._unread: list[torch.Tensor] = []       # losses of open steps, all on one GPU
         self._gpu_rate: float | None = None
@@ -152,6 +154,7 @@ class Metrics:
 
     def _add(self, total: float) -> None:
         self._open[1] += total
+        self._saw_finite |= math.isfinite(total)
         self.window.add(total)
         if self._epoch:
             self._epoch.own_sum += total
@@ -193,7 +196,12 @@ class Metrics:
         self._open[0] -= self.samples.seal()
         self._gpu_rate = None
         self._rate()
+        has_finite = self._saw_finite or (self._sealed[2] and not math.isnan(self._sealed[1]))
         self._sealed = [a + b for a, b in zip(self._sealed, self._open)]
+        if not math.isfinite(self._sealed[1]):
+            # coordinator/core_own.c must know whether all were bad. NaN survives the ranks' sum.
+            self._sealed[1] = math.inf if has_finite else math.nan
+        self._saw_finite = False
         # Batches behind the newest step were skipped.
         trained = [min(self._step_end.sums[0], self._open[0]), *self._open[1:]]
         self._in_epoch = ([a - b for a, b in zip(trained, self._epoch_end.sums)] if self._epoch_end
