@@ -454,10 +454,13 @@ int enrol_take_configuration(const char *dir, struct bytes *image, struct err *e
 {
     char path[700];
     struct reader r = reader_over(image->data, image->size);
-    for (uint32_t size; (size = get_u32(&r)) != CONFIGURATION_FOLLOWS; get_bytes(&r, size))
-        if (r.bad)
-            return 0;
-    image->size = r.pos - sizeof(uint32_t);
+    uint32_t size = 0;
+    while (!r.bad && !reader_done(&r) && (size = get_u32(&r)) != CONFIGURATION_FOLLOWS)
+        get_bytes(&r, size);
+    if (r.bad)
+        return 0;
+    if (size == CONFIGURATION_FOLLOWS) /* else an empty file says that the run has none */
+        image->size = r.pos - sizeof(uint32_t);
     TRY(path_in(path, dir, ENROL_CONFIGURATION_FILE, "", err));
     return fs_publish_secret(&fs_real, path, r.data + r.pos, reader_left(&r), err);
 }

@@ -129,7 +129,7 @@ int worker_pack(const char *program, void **out, size_t *size, struct err *err)
 
 /* ---- on the machine that joins ---- */
 /* Names come from another machine: below the folder, and nowhere else. */
-static bool is_safe(const char *name)
+bool pack_is_safe(const char *name)
 {
     if (!*name || *name == '/' || strlen(name) >= PACK_NAME_BYTES)
         return false;
@@ -148,7 +148,7 @@ bool pack_get(struct reader *r, struct packed_file *out)
     out->flags = get_u8(r);
     out->size = get_count(r, WORKER_PACK_BYTES);
     out->bytes = get_bytes(r, out->size);
-    return !r->bad && is_safe(out->name);
+    return !r->bad && pack_is_safe(out->name);
 }
 
 char *worker_pack_names(const void *image, size_t size)
@@ -193,5 +193,6 @@ int worker_unpack(const void *image, size_t size, const char *folder, char *prog
     TRY(unpack_file(&r, folder, program, err));
     while (!reader_done(&r))
         TRY(unpack_file(&r, folder, path, err));
+    pack_settle_code(reader_over(image, size), folder, stderr);
     return 0;
 }

@@ -31,6 +31,10 @@ struct packed_file {
 void pack_put(struct writer *w, const char *name, uint8_t flags, const void *bytes, size_t size);
 /* False: the image has ended or is damaged, or the name leads out of its folder. */
 bool pack_get(struct reader *r, struct packed_file *out);
+/* Whether the name stays below its folder, and is neither hidden nor that of a folder. */
+bool pack_is_safe(const char *name);
+/* Lists the code that `folder` has just received, and removes code that the run no longer sends. */
+void pack_settle_code(struct reader image, const char *folder, FILE *tell);
 /* Folders of installed packages, and of runs. */
 bool pack_is_foreign(const char *folder, const char *name);
 /* Whether the first part of this relative path is a name such as `conf`. */

@@ -182,6 +182,12 @@ static void configuration_files_leave_the_rest_as_it_was(void **state)
         .program = "sh", .folder = r->run, .arg_count = 1, .args = (const char *[]){"a.json"}};
     assert_ok(enrol_pack(r->run, SITE, "sh", &r->certificates, &image, &size, &e));
     const size_t before = size;
+    assert_ok(enrol_take_configuration(r->visitor, &(struct bytes){image, size - 1}, &e));
+    assert_false(visitor_has(r, ENROL_CONFIGURATION_FILE));
+    assert_ok(enrol_take_configuration(r->visitor, &(struct bytes){image, size}, &e));
+    assert_true(visitor_has(r, ENROL_CONFIGURATION_FILE)); /* so the last file can be removed too */
+    snprintf(path, sizeof path, "%s/" ENROL_CONFIGURATION_FILE, r->visitor);
+    assert_ok(unlink(path));
     enrol_add_configuration(&spec, &image, &size);
     for (size_t n = 0; n <= size; n++) {
         struct bytes rest = {image, n};
