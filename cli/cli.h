@@ -107,6 +107,7 @@ int verb_help(int argc, char **argv);
  * overrides. */
 #define CLI_POSITIONALS_MAX 33 /* `ckpt merge` and its sources */
 #define CLI_OVERRIDES_MAX 64
+#define PATIENCE_HOURS_MAX 1000
 struct args {
     const struct verb *verb;
     const char *positional[CLI_POSITIONALS_MAX];

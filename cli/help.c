@@ -377,8 +377,9 @@ int verb_help(int argc, char **argv)
 static void key_text(const struct job_key *k, char *out, size_t size)
 {
     size_t n = (size_t)snprintf(out, size, "%s", k->takes);
-    if (k->fallback && n < size)
-        n += (size_t)snprintf(out + n, size - n, "; default %s", k->fallback);
+    if (k->fallback && n < size) /* a description names a default only as an exception */
+        n += (size_t)snprintf(out + n, size - n, "; default %s%s", k->fallback,
+                              k->doc && strstr(k->doc, "default") ? " in the other cases" : "");
     if (k->required && n < size)
         snprintf(out + n, size - n, "; required");
 }

@@ -21,6 +21,7 @@ static void warn_of_pairs(const struct args *a)
         {"bench", "--steps", "--full", "with --full, which trains as long as the spec says", true},
         {"help", "--markdown", "--man", "with --man", true},
         {"schema", "--markdown", "--man", "with --man", true},
+        {"slurm", "--patience", "--site", "without --site", false},
         {"slurm", "--token", "--site", "without --site", false},
     };
     for (unsigned i = 0; i < ARRAY_LEN(pairs); i++)

@@ -6,7 +6,6 @@
 #include "cli/cli.h"
 #include "run/run.h"
 
-#define PATIENCE_HOURS_MAX 1000
 #define ATTEMPT_MAX 1000000
 
 int verb_run(int argc, char **argv)

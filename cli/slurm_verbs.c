@@ -176,6 +176,8 @@ static int render_join(const struct job *job, const struct job_site *site, const
                        "site '%s' joins the run: give --token FILE, the path of its token on its "
                        "cluster (`viaduct run` and `viaduct token` create the token)",
                        site->name);
+    uint64_t patience_hours = 0;
+    TRY(args_number(a, "--patience", PATIENCE_HOURS_MAX, &patience_hours, err));
     TRY(overrides_of_visitor(a, overrides, &count, err));
     snprintf(fallback, sizeof fallback, "runs/join-%.100s", site->name);
     TRY(whole_path(in ? in : fallback, dir, sizeof dir, err));
@@ -187,6 +189,7 @@ static int render_join(const struct job *job, const struct job_site *site, const
                                 .spec = "",
                                 .run_dir = dir,
                                 .token = token,
+                                .patience_hours = patience_hours,
                                 .overrides = overrides,
                                 .override_count = count};
     return slurm_render_join(&job->spec, (unsigned)(site - job->spec.sites), &what, stdout, err);

@@ -84,8 +84,10 @@ static const struct verb verbs_of_runs[] = {
 
     {"plan", "SPEC", "predicts memory, step time and the bytes between sites", .takes = TAKES_SPEC,
      .overrides = true,
-     .more = "If `worker` is a Python script, the command starts it once to measure it. It does "
-             "not start or measure other programs. With --model it starts no script, and shows "
+     .more = "With `parallel: torchrun`, the command does not start the program. In the other "
+             "modes, it starts a Python script once to measure it, but no other program. It also "
+             "lists the files that a joining site receives. With --model it starts no script, and "
+             "shows "
              "what an own loop would cost each node, or the step of an unchanged program. "
              "MODEL is a number such as 70B, a safetensors "
              "file or index, a Hugging Face config.json, or a folder with these.",
@@ -215,6 +217,10 @@ static const struct verb verbs_of_runs[] = {
                  JOB_RESUME_OPTION,
                  {"--token", "FILE", "with --site: path of the token file on that cluster",
                   TAKES_FILE},
+                 {"--patience", "HOURS",
+                  "with --site: how long the job waits while the run is unreachable, as for "
+                  "`viaduct join`",
+                  TAKES_NUMBER},
                  {"--program", "PATH",
                   "path of `viaduct` on the nodes, if it differs from this one: inside a "
                   "container, or a script that starts one",
@@ -256,10 +262,12 @@ static const struct verb verbs_of_runs[] = {
 
     {"stop", "RUN", "saves a checkpoint and stops a run", .takes = TAKES_RUN,
      .more = "With `parallel: torchrun`, a Trainer or Lightning saves at once. Another program "
-             "gets SIGTERM, and saves only if it has a handler for that.",
+             "gets SIGTERM, and saves only if it has a handler for that. The command waits for 30 "
+             "s. A longer save continues after that, so resume only when `viaduct status` shows "
+             "that the run has stopped.",
      .exits = "0 stopped or completed|6 the run was not active|75 still saving after 30 s",
      .examples = {"viaduct stop runs/fashion-mnist",
-                  "viaduct stop runs/fashion-mnist && viaduct run job.yaml --resume"},
+                  "viaduct stop runs/fashion-mnist && viaduct status runs/fashion-mnist"},
      .main = verb_stop},
 
     {"join", "[HOST:PORT]", "adds this machine to an active run as a site", .takes = TAKES_TEXT,
@@ -353,9 +361,11 @@ static const struct verb verbs_of_runs[] = {
 
     {"grant", "RUN", "gives a person a role, and creates a token for `viaduct login`",
      .takes = TAKES_RUN,
+     .more = "A viewer may use status and logs. An operator may also use stop and drain. An owner "
+             "may also use `drain --give-up`, access and revoke.",
      .options = {{"--user", "NAME", "the person", TAKES_TEXT, .required = true},
-                 {"--role", "ROLE", "viewer: status, logs; operator: also stop, drain; owner: all",
-                  .choices = "viewer|operator|owner", .required = true}},
+                 {"--role", "ROLE", "the person's role", .choices = "viewer|operator|owner",
+                  .required = true}},
      .examples = {"viaduct grant runs/fashion-mnist --user oncall --role operator",
                   "viaduct grant runs/fashion-mnist --user guest --role viewer"},
      .main = verb_grant},

@@ -164,7 +164,8 @@ const struct key keys[] = {
     {"coordinator.start_seconds", KEY_INT, 30, 604800, SPEC(start_s),
      .doc = "how long ranks may take from their start until they join; default 30, or 600 for "
             "scripts and GPUs, plus 20 for each GB of weights and optimizer state. It also limits "
-            "`viaduct plan`, and the wait for the hosts of an MPI job"},
+            "`viaduct plan`, and the wait for the hosts of an MPI job. With `parallel: script` or "
+            "`torchrun`, a slow start has no limit unless you set this key"},
     {"coordinator.step_timeout", KEY_DURATION, .word = "forever",
      .doc = "time limit for one step with its evaluation, 15s or more; the site's ranks then "
             "restart. Default: 30m in which a script neither computes nor prints, more for large "

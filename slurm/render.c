@@ -288,6 +288,8 @@ int slurm_render_join(const struct job_spec *spec, unsigned site, const struct s
         quote(out, spec->address);
     }
     fprintf(out, " --site %s --token \"$token\" --dir \"$run\"", s->name);
+    if (what->patience_hours)
+        fprintf(out, " --patience %llu", (unsigned long long)what->patience_hours);
     print_overrides(out, what);
     return 0;
 }

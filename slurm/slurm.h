@@ -21,7 +21,8 @@ struct slurm_script {
     /* "key.path=value" for the command line of the run */
     const char *const *overrides;
     unsigned override_count;
-    const char *token; /* of a site that joins */
+    const char *token;       /* of a site that joins */
+    uint64_t patience_hours; /* likewise; 0: the default of `viaduct join` */
     /* a person named the program: steps start it under that name too */
     bool wrapped;
     /* --from of the first start, or NULL; `once` tells later starts that it is done */

@@ -60,3 +60,16 @@ def test_the_page_of_commands_is_current() -> None:
 def test_no_reserved_value_is_offered(words: str) -> None:
     text = said(*words.split())
     assert text and not re.search(r"\b(resnet|jpeg|bce|etcd|ssp|model\.file)\b", text)
+
+
+def test_a_default_that_depends_on_the_mode_says_so() -> None:
+    rows = dict(re.findall(r"^\| `(\S+)` .*; (default .*) \|$", said("schema", "--markdown"), re.M))
+    assert rows["sync.between.wait"] == "default 10m in the other cases"
+    assert rows["checkpoint.keep"] == "default 3"
+
+
+def test_a_joining_slurm_job_gets_a_patience() -> None:
+    words = ("slurm", "render", str(harness.ROOT / "jobs/examples/join.yaml"), "--site", "edge",
+             "--token", "edge.token")
+    assert said(*words, "--patience", "48") == said(*words).rstrip() + " --patience 48\n"
+    assert harness.viaduct(*words, "--patience", "48; true").returncode == 2
