@@ -32,6 +32,17 @@ struct script_end {
 /* False: no line is left. */
 bool script_end_read(FILE *f, struct script_end *out);
 
+/* ---- for the command that starts an agent; `agent` is SITE, or SITE.NODE ---- */
+struct log;
+bool agent_has_launched(const char *run_dir, const char *agent);
+/* Whether this zombie is a rank whose exit code is still unread. Nobody may reap it then. */
+bool agent_awaits_rank(const char *run_dir, const char *agent, pid_t pid);
+/* Whether a script of that agent runs the code after its loop, on this host. */
+bool agent_has_finishing_script(const char *run_dir, const char *agent, const char *site);
+/* Adds the scripts that have outlived their last agent to RUN/state/scripts, if they failed. */
+void agent_keep_unseen_ends(const char *run_dir, const char *agent, const char *site,
+                            struct log *log);
+
 /* ---- also for the ranks of `mpirun viaduct run`, which no agent starts ---- */
 struct script_rank {
     const char *run_dir, *site;

@@ -299,22 +299,16 @@ static bool is_it(const struct child *k)
 
 static int adopt(struct children *c, const char *line, struct err *err)
 {
-    unsigned role, site, index, instance;
-    int pid;
-    unsigned long long ticks, from = 0; /* from: not of an agent of an earlier version */
-    if (sscanf(line, "alive %u %u %u %u %d %llu %llu", &role, &site, &index, &instance, &pid,
-               &ticks, &from) < 6)
+    struct child listed;
+    if (!children_parse_alive(line, &listed))
         return 0;
-    struct process_id who = {.role = (uint8_t)role,
-                             .site = (uint8_t)site,
-                             .index = (uint16_t)index,
-                             .instance = instance};
-    mark(c, role, index, instance);
+    const struct process_id who = listed.who;
+    mark(c, who.role, who.index, who.instance);
     struct child *k = free_place(c);
     if (!k)
         return err_set(err, ERR_CORRUPT, "%s lists more than %d processes; remove the file",
                        c->record_path, CHILDREN_MAX);
-    *k = (struct child){.who = who, .pid = pid, .start_ticks = ticks, .output_from = from};
+    *k = listed;
     if (is_it(k)) {
         TRY(watch(c, k, err));
         /* still: from here on the watch means this process, whatever becomes of its number */
@@ -322,10 +316,12 @@ static int adopt(struct children *c, const char *line, struct err *err)
     }
     if (k->used) {
         log_info(c->log, "adopted %s %s/%u (pid %d, instance %u)", role_word(who.role), c->site,
-                 index, pid, instance);
+                 who.index, (int)k->pid, who.instance);
         return 0;
     }
     process_unwatch(k->watch);
+    if (c->worker && who.role == ROLE_WORKER)
+        children_keep_unseen_end(c->run_dir, c->site, k, c->log);
     struct msg_exited m = {.who = who, .code = -1, .signal = -1};
     snprintf(m.text, sizeof m.text, "ended while no agent was running");
     add_death(c, &m);

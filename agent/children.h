@@ -100,4 +100,11 @@ void children_remember_death(struct children *c, const struct msg_exited *m);
 void children_forget(struct children *c, bool (*over)(void *arg, const struct process_id *who),
                      void *arg);
 
+#define AGENT_RECORD_FILE "%s/state/agent-%s.children"
+/* Reads a line of that record. False: it is not the line of a living process. */
+bool children_parse_alive(const char *line, struct child *out);
+/* Notes the failure of a script that has ended after its loop, while no agent watched it. */
+void children_keep_unseen_end(const char *run_dir, const char *site, const struct child *k,
+                              struct log *log);
+
 #endif

@@ -199,8 +199,7 @@ static int take_over(struct agent *a, struct err *err)
         TRY(mpirun_find(a->mpirun, sizeof a->mpirun, err));
         c->mpirun = a->mpirun;
     }
-    snprintf(c->record_path, sizeof c->record_path, "%s/state/agent-%s.children", a->run.path,
-             a->name);
+    snprintf(c->record_path, sizeof c->record_path, AGENT_RECORD_FILE, a->run.path, a->name);
     TRY(probe_folders(a, err));
     if (c->withholds_output)
         TRY(mark_restricted(a, err));

@@ -176,8 +176,12 @@ int supervisor_end(struct supervisor *s)
     tell_end(s, reason);
     end_uploads(s);
     rundirs_status(s->dir.run.path, status, sizeof status);
-    bool over = strcmp(status, "completed") == 0 || strcmp(status, "stopped") == 0,
-         script_failed = s->script.program && script_ends_tell(s->dir.run.path, over, stderr);
+    bool over = strcmp(status, "completed") == 0 || strcmp(status, "stopped") == 0;
+    if (over && s->script.program)
+        supervisor_keep_unseen_ends(s);
+    bool script_failed = s->script.program && script_ends_tell(s->dir.run.path, over, stderr);
+    for (unsigned i = 0; i < SITES_MAX && strcmp(status, "completed") == 0; i++)
+        kubernetes_release(s->pods[i]); /* nobody needs their steps any more */
     if (!over)
         hold_if_final(s);
     if (*reason)

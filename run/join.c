@@ -12,6 +12,7 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "agent/agent.h"
 #include "base/visit.h"
 #include "launch/launch.h"
 #include "report/report.h"
@@ -240,6 +241,7 @@ static bool is_own(void *arg, pid_t child)
 {
     const struct joining *j = arg;
     return j->agent == child || steps_is_child(j->steps, child) ||
+           agent_awaits_rank(j->dir, j->agent_name, child) ||
            uploads_is_child(&j->uploads, child) || successor_is_child(j->q->successor, child);
 }
 

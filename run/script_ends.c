@@ -80,7 +80,7 @@ static void print_end(const char *run_dir, const struct script_end *e, FILE *out
                 e->site, e->rank);
     else if (e->signo < 0)
         fprintf(out,
-                "the exit code of worker %s/%u is unknown, because its agent was restarted; its "
+                "the exit code of worker %s/%u is unknown, because its agent has died; its "
                 "last output (%s):\n",
                 e->site, e->rank, path);
     else if (e->signo)
@@ -142,6 +142,10 @@ static void add_event(const char *run_dir, const struct script_end *e, bool firs
     snprintf(who, sizeof who, "worker %s/%u", e->site, e->rank);
     if (e->when == SCRIPT_LATE)
         snprintf(text, sizeof text, "was stopped, because it still ran when worker.grace was over");
+    else if (e->signo < 0)
+        snprintf(text, sizeof text,
+                 "may have failed after its training loop, because its exit code was lost with its "
+                 "agent");
     else
         snprintf(text, sizeof text, "ended with %s %d after its training loop",
                  e->signo ? "signal" : "code", e->signo ? e->signo : e->code);
@@ -171,10 +175,6 @@ bool script_ends_tell(const char *run_dir, bool run_over, FILE *out)
     for (unsigned i = 0; run_over && i < count; i++) {
         if (ends[i].when == SCRIPT_TRAINS)
             continue; /* another was started in its place */
-        if (ends[i].when == SCRIPT_AFTER && ends[i].signo < 0) {
-            print_end(run_dir, &ends[i], out);
-            continue;
-        }
         add_event(run_dir, &ends[i], failed == 0);
         if (failed++ == 0)
             print_end(run_dir, &ends[i], out);

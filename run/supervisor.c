@@ -12,6 +12,7 @@
 #include <sys/prctl.h>
 #include <unistd.h>
 
+#include "agent/agent.h"
 #include "coordinator/coordinator.h"
 #include "launch/launch.h"
 #include "report/report.h"
@@ -85,14 +86,27 @@ static void tell_grace(void *arg)
     live_note(s->live, note);
 }
 
+static const char *agent_name(const struct minder *m)
+{
+    return m->name + strlen("agent-");
+}
+
+static bool has_died(const struct minder *m)
+{
+    return m->site && (m->restarts || m->code);
+}
+
 /* An agent that had not joined has missed the stop, and would dial for a minute. The signal ends
- * only such an agent. srun would pass it on to the scripts too. */
+ * only such an agent. srun would pass it on to the scripts too, so a step without processes is
+ * cancelled instead. */
 static void end_untold_agents(void *arg)
 {
     const struct supervisor *s = arg;
-    for (unsigned i = 1; s->minder[0].over && i < s->minder_count; i++)
-        if (s->minder[i].pid && !s->minder[i].step)
-            kill(s->minder[i].pid, SIGUSR1);
+    for (unsigned i = 1; s->minder[0].over && i < s->minder_count; i++) {
+        const struct minder *m = &s->minder[i];
+        if (m->pid && !(m->step && agent_has_launched(s->dir.run.path, agent_name(m))))
+            kill(m->pid, m->step ? SIGTERM : SIGUSR1);
+    }
 }
 
 /* The coordinator is over: the agents have been told, and get a moment. */
@@ -120,10 +134,18 @@ static void begin_farewell(struct supervisor *s)
 
 static void end_when_all_over(struct supervisor *s)
 {
-    for (unsigned i = 0; i < s->minder_count; i++)
-        if (!s->minder[i].over)
+    for (const struct minder *m = s->minder; m < s->minder + s->minder_count; m++)
+        if (!m->over ||
+            (has_died(m) && agent_has_finishing_script(s->dir.run.path, agent_name(m), m->site)))
             return;
     loop_stop(s->loop);
+}
+
+void supervisor_keep_unseen_ends(struct supervisor *s)
+{
+    for (const struct minder *m = s->minder; m < s->minder + s->minder_count; m++)
+        if (has_died(m))
+            agent_keep_unseen_ends(s->dir.run.path, agent_name(m), m->site, &s->log);
 }
 
 /* The coordinator has failed, and may not have told them. An agent answers SIGTERM with a question
@@ -208,8 +230,9 @@ static void on_end(void *arg, pid_t pid, int code, int signo)
 static bool is_minded(void *arg, pid_t child)
 {
     const struct supervisor *s = arg;
-    for (unsigned i = 0; i < s->minder_count; i++)
-        if (s->minder[i].pid == child)
+    for (const struct minder *m = s->minder; m < s->minder + s->minder_count; m++)
+        if (m->pid == child ||
+            (m->site && !m->step && agent_awaits_rank(s->dir.run.path, agent_name(m), child)))
             return true;
     for (unsigned i = 0; i < SITES_MAX; i++)
         if (kubernetes_is_child(s->pods[i], child))
@@ -259,6 +282,7 @@ static void on_tick(void *arg)
     struct supervisor *s = arg;
     struct err err = ERR_INIT;
     process_reap_adopted(is_minded, s); /* those whose agent died */
+    end_when_all_over(s);               /* nothing reports the end of a script without an agent */
     live_tick(s->live);
     uploads_tend(&s->uploads);
     replace_hung_coordinator(s);
@@ -347,7 +371,7 @@ static void on_drain_time(void *arg)
 static void add_minder(struct supervisor *s, const char *role, const char *site, const char *flag)
 {
     struct minder *m = &s->minder[s->minder_count++];
-    *m = (struct minder){.s = s, .is_coordinator = !site};
+    *m = (struct minder){.s = s, .site = site, .is_coordinator = !site};
     snprintf(m->name, sizeof m->name, "%s%s%s", role, site ? "-" : "", site ? site : "");
     unsigned n = 0;
     m->argv[n++] = role;

@@ -14,6 +14,7 @@
 struct supervisor;
 struct minder { /* one process that we keep alive */
     struct supervisor *s;
+    const char *site; /* of an agent */
     char name[80];
     const char *argv[16];
     /* the coordinator's arguments from here on are for its first start */
@@ -74,5 +75,8 @@ int supervisor_end(struct supervisor *s);
 int supervisor_end_slurm_job(struct supervisor *s, const char *run_dir, int code);
 /* The summary of a run that is over already. */
 void supervisor_print_report(const char *dir);
+
+/* Notes the failures of scripts that have outlived their agents. */
+void supervisor_keep_unseen_ends(struct supervisor *s);
 
 #endif

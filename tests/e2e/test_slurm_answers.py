@@ -1,8 +1,10 @@
 """A slow or lost answer of Slurm neither loses a job nor doubles it."""
+import json
 import os
 import shutil
 import signal
 
+import harness
 import pytest
 from slurm_jobs import TIMED_OUT, Job, cluster_in, playing
 
@@ -67,8 +69,25 @@ def removed_directory(job):
     assert not job.dir.exists()
 
 
+def late_agent(job):
+    """A stop does not wait for an agent that starts only after the coordinator has ended."""
+    job.spec = job.folder / "job.yaml"
+    job.spec.write_text(json.dumps({
+        "viaduct": "v1", "name": job.name, "parallel": "script", "export": None,
+        "worker": {"program": "/bin/true"}, "sites": [job.site()]}))
+    job.wrap("srun", "agent", """until grep -qs '"stopped"' run/report.json; do sleep 0.2; done
+        sleep 1""")
+    assert job.submit().returncode == 0
+    job.wait_for(lambda: job.calls("srun") and (job.dir / "state/coordinator.addr").exists())
+    harness.viaduct("stop", job.dir)
+    job.wait_for(lambda: job.jobs() == ["COMPLETED"])
+    assert harness.report(job.dir)["status"] == "stopped"
+    for log in job.dir.glob("log/agent-*"):
+        assert "no connection to the coordinator" not in log.read_text()
+
+
 CASES = {slow_scontrol: CANCELS, lost_requeue: "", lost_resubmission: "", no_grace_time: "",
-         step_options: "", removed_directory: ""}
+         step_options: "", removed_directory: "", late_agent: ""}
 
 
 @pytest.fixture(scope="module")

@@ -1,6 +1,8 @@
 """How the end of a script is told after a restart of its agent."""
+import contextlib
 import os
 import signal
+import time
 from pathlib import Path
 
 import harness
@@ -28,31 +30,83 @@ os._exit(int(sys.argv[2]))
 """
 
 
-@pytest.mark.parametrize(("code", "reaped"), [(0, False), (7, False), (0, True)])
-def test_an_adopted_script_ends_after_its_loop(workspace, code, reaped):
-    (workspace / "train.py").write_text(SCRIPT)
-    job = Job(workspace, [{"name": "home"}], ("step", "end"), worker={
-        "program": str(workspace / "train.py"), "args": [str(workspace / "gates"), str(code)]})
+class Held(Job):
+    def __init__(self, folder, code, holds):
+        (folder / "train.py").write_text(SCRIPT)
+        super().__init__(folder, [{"name": "home"}], holds, worker={
+            "program": str(folder / "train.py"), "args": [str(folder / "gates"), str(code)]})
+        self.process = self.run()
 
-    def logged(words):
-        return any(words in log.read_text() for log in job.dir.glob("log/agent-*.jsonl"))
+    def script_at(self, name):
+        self.wait_for((self.gates / f"at-{name}").is_symlink)
+        return os.readlink(self.gates / f"at-{name}")
 
-    run = job.run()
-    job.wait_for((job.gates / "at-step").is_symlink)
-    pid = os.readlink(job.gates / "at-step")
-    os.kill(harness.processes(job.dir, "agent")[0][0], signal.SIGKILL)
-    job.wait_for(lambda: logged("adopted worker"))
-    job.release("step")
-    job.wait_for((job.gates / "at-end").is_symlink)
-    # The agent and `viaduct run` race for the exit code.
-    loser = harness.processes(job.dir, "agent")[0][0] if reaped else run.pid
-    os.kill(loser, signal.SIGSTOP)
+    def agent(self):
+        return harness.processes(self.dir, "agent")[0][0]
+
+    def logged(self, words):
+        return any(words in log.read_text() for log in self.dir.glob("log/agent-*.jsonl"))
+
+    def let_script_end(self):
+        status = Path("/proc", self.script_at("end"), "status")
+        self.release("end")
+        with contextlib.suppress(OSError):
+            self.wait_for(lambda: "zombie" in status.read_text())
+
+    def await_farewell(self):
+        self.script_at("end")
+        self.wait_for(lambda: "the run is ending" in self.output.read_text())
+
+    def check_end(self, error):
+        self.ends(self.process, 3 if error else 0)
+        report = harness.report(self.dir)
+        assert report["status"] == "completed" and "signal -1" not in self.output.read_text()
+        assert error in report["error"] if error else not report.get("error")
+
+
+@contextlib.contextmanager
+def suspended(pid):
+    os.kill(pid, signal.SIGSTOP)
     try:
-        job.release("end")
-        job.wait_for(lambda: not Path("/proc", pid).exists() if reaped else logged(") ended: "))
+        yield
     finally:
-        os.kill(loser, signal.SIGCONT)
-    assert bool(run.wait(harness.TIMEOUT_S)) == bool(code), job.story()
-    said = job.output.read_text()
-    assert harness.report(job.dir)["status"] == "completed" and "signal -1" not in said
-    assert ("ended with code 7" in said, "is unknown" in said) == (bool(code), reaped), said
+        os.kill(pid, signal.SIGCONT)
+
+
+@pytest.mark.parametrize(("code", "is_agent_slow"), [(7, False), (0, True)])
+def test_an_adopted_script_ends_after_its_loop(workspace, code, is_agent_slow):
+    job = Held(workspace, code, ("step", "end"))
+    job.script_at("step")
+    os.kill(job.agent(), signal.SIGKILL)
+    job.wait_for(lambda: job.logged("adopted worker"))
+    job.release("step")
+    job.script_at("end")
+    # The agent and `viaduct run` race for the exit code.
+    with suspended(job.agent() if is_agent_slow else job.process.pid):
+        job.let_script_end()
+        if is_agent_slow:
+            time.sleep(1)   # `viaduct run` gets several chances to reap the script
+        else:
+            job.wait_for(lambda: job.logged(") ended: "))
+    job.check_end(code and "ended with code 7")
+
+
+@pytest.mark.parametrize("code", [0, 7])
+def test_a_script_outlives_its_last_agent(workspace, code):
+    job = Held(workspace, code, ("end",))
+    job.await_farewell()
+    agent = job.agent()
+    os.kill(agent, signal.SIGKILL)
+    job.wait_for(lambda: not Path(f"/proc/{agent}").exists())
+    job.release("end")
+    job.check_end(code and "ended with code 7")
+
+
+def test_a_lost_exit_code_is_no_success(workspace):
+    job = Held(workspace, 0, ("end",))
+    job.await_farewell()
+    record = job.dir / "state/agent-home.children"
+    with suspended(job.process.pid):    # the record now names a process of another host
+        os.kill(job.agent(), signal.SIGKILL)
+        record.write_text(record.read_text().replace(f" {job.script_at('end')} ", " 99999999 "))
+    job.check_end("its exit code was lost")
