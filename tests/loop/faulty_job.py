@@ -1,13 +1,13 @@
 """A small regression in which sites or data go wrong.
 
 usage: faulty_job.py FOLDER [WORD ...]
-Words: fsdp, scaler, moods, lone, gpu, bf16; and WHAT:SITES:FIRST[:END] for those steps. WHAT is
+Words: fsdp, scaler, moods, lone, gpu; and WHAT:SITES:FIRST[:END] for those steps. WHAT is
 nan, huge, flip, memory, shift, poison, skip, away, raise, kill, running_var, exp_avg_sq,
 or forget, which loses the seals.
 A correct script may do these: init, data (the same through `.data`), mask, and saved, which
 waits for a checkpoint. With the word placeholder, it has its own buffer of NaN.
-With rate, site b has another learning rate. With gaps or void, every second loss or each is NaN, as
-for a batch without labels, and the gradients stay finite.
+With gaps or void, every second loss or each is NaN, as for a batch without labels, and the
+gradients stay finite. With bf16 or fp64, the running variance has that type.
 """
 import torch  # noqa: I001 (first, so that the spare process serves it)
 import copy
@@ -37,7 +37,7 @@ torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(8, 16), nn.Identity() if "fsdp" in words else nn.BatchNorm1d(16),
                       nn.Tanh(), nn.Linear(16, 4))
 if "placeholder" in words:
-    model[2].register_buffer("running_mean", torch.tensor(torch.nan))
+    model[2].register_buffer("running_mean", torch.tensor([torch.nan]))
 average = copy.deepcopy(model[0]).requires_grad_("lone" in words)    # only site a updates it
 X = torch.randn(8 * EPOCH_STEPS * int(os.environ["FAULTY_RANKS"]), 8)
 Y = X @ torch.randn(8, 4) / 3 + 0.1 * torch.randn(len(X), 4)
@@ -51,7 +51,7 @@ if "fsdp" in words:
     torch.distributed.init_process_group("gloo")
     fully_shard(model)
     fully_shard(average)
-optimizer = torch.optim.Adam(model.parameters(), 0.02 if "rate" in words and site == "b" else 0.01)
+optimizer = torch.optim.Adam(model.parameters(), 0.01)
 scaler = torch.amp.GradScaler("cpu", 2.0 ** 126, growth_interval=5, enabled="scaler" in words)
 run = viaduct.join(model, state={"optimizer": optimizer, "average": nn.Sequential(average),
                                  "scaler": scaler})
@@ -108,5 +108,7 @@ with torch.no_grad():
     found["loss"] = (model.eval()(X.to(device)).cpu() - Y).square().mean()
 if "bf16" in words:
     model[1].running_var = model[1].running_var.bfloat16()
+if "fp64" in words:
+    model[1].running_var = model[1].running_var.double()
 run.leave()
 torch.save({name: each.cpu() for name, each in found.items()}, folder / f"{site}{rank}.pt")

@@ -246,13 +246,13 @@ def test_a_spoiled_running_average_is_named_and_ends_no_run(workspace, forked, n
 
 
 def test_a_placeholder_is_no_spoiled_running_average(workspace, forked):
-    assert not kinds(train(workspace, "placeholder", ranks=(1,), epochs=1, train=ROLLBACK,
+    assert not kinds(train(workspace, "placeholder", "fp64", ranks=(1,), epochs=1, train=ROLLBACK,
                            export=WEIGHTS))
     assert (workspace / "run/export/float/model.safetensors").exists()
 
 
 def test_a_spoiled_running_average_is_not_registered(workspace, forked):
-    text = train(workspace, "running_var:a:14", ranks=(1,), epochs=1, how=own_runs.failed,
+    text = train(workspace, "running_var:a:14", "fp64", ranks=(1,), epochs=1, how=own_runs.failed,
                  export={"to": ["onnx"], "registry": str(workspace / "models")})
     assert "so that layer is broken" in text
     assert not list(workspace.rglob("model.onnx"))
@@ -264,12 +264,6 @@ def test_a_spoiled_running_average_is_not_registered(workspace, forked):
 def test_losses_of_nan_end_a_run_only_if_none_is_finite(workspace, forked, options):
     assert train(workspace / "gaps", "gaps", epochs=4, **options)["steps"] == 128
     assert "the loss is NaN" in train(workspace, "void", epochs=4, how=own_runs.failed, **options)
-
-
-def test_sites_with_other_rates_drift_only_once_also_through_a_kill(workspace, forked):
-    (notice,) = told(train(workspace, "rate", "kill:a:1", epochs=1), "weights_drifted")
-    assert notice["step"] == 1 and "lr is 0.01 at site a, but 0.02 at site b" in notice["text"]
-    assert_same(*(torch.load(workspace / f"{site}0.pt")["0.weight"] for site in "ab"))
 
 
 @pytest.mark.parametrize(("options", "kind"), [

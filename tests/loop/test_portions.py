@@ -297,24 +297,11 @@ def test_a_new_site_gives_way_near_the_end_of_a_stream_or_reads_it_to_its_end(da
 def test_each_stage_of_a_pipeline_takes_the_rates_of_that_stage():
     def taken(stage, **told):
         groups = [{"lr": 9}]
-        stages = {name: [{"lr": rate}] for name, rate in told.items()}
-        rates.take(groups, rates.wanted(groups, stages, stage))
+        rates.take(groups, {name: [{"lr": rate}] for name, rate in told.items()}, stage)
         return groups[0]["lr"]
 
     assert [taken(stage, x=1, y=2) for stage in "xyz"] == [1, 2, 9]
     assert taken("z", x=1, y=1) == 1
-
-
-def test_a_site_with_other_stages_or_groups_finds_its_rates_by_the_parameters():
-    def told(*groups):
-        return rates.of([{"lr": rate, "params": bits} for rate, *bits in groups], sum)
-
-    first = {"x": told((0.1, 1, 2)), "y": told((0.2, 4, 8))}
-    assert rates.wanted(told((9, 1)), first, "z") == [{"lr": 0.1}]
-    assert rates.wanted(told((9, 4, 8), (9, 2)), first, "z") == [{"lr": 0.2}, {"lr": 0.1}]
-    assert rates.wanted(told((9, 2, 4)), first, "z") == [{}]
-    assert not rates.difference({"a": {"x": told((0.1, 1), (0.3, 2))}, "earlier": {},
-                                 "b": {"x": told((0.1 + 0.2, 2), (0.1, 1))}})
 
 
 def test_a_stream_whose_order_follows_the_batch_size_needs_the_same_everywhere():

@@ -121,3 +121,16 @@ def test_the_loss_of_an_epoch_that_begins_between_seals_needs_no_wait():
     restarted.restore(own.state_dict())
     restarted.hear(2, [(restarted.tell(), 1.0)])
     assert restarted.summary() == {"train_loss": 3.0}
+
+
+@pytest.mark.parametrize(("steps", "told"), [
+    ("1,nan 1,nan", "nan"), ("inf,1 inf,1", "nan"), ("1,1 1,nan", "inf"), ("nan,1 1,1", "inf")])
+def test_a_seal_tells_nan_only_if_each_step_had_a_bad_loss(steps, told):
+    for device in ("cpu", simgpu.DEVICE):
+        own = metrics.Metrics()
+        for step in steps.split():
+            for loss in step.split(","):
+                own.add_loss(torch.tensor(float(loss)).to(device), 1.0)
+            own.end_step(0)
+        own.seal()
+        assert str(own.tell()["loss"][0]) == told

@@ -80,10 +80,16 @@ def test_pickles_fail_only_an_export_that_was_asked_for(workspace: Path) -> None
     assert done.returncode == 3 and "opens no pickles" in done.stderr
 
 
+def layer_with(key: str, dtype: str, data: bytes, sibling: str = "num_batches_tracked") -> bytes:
+    tensors = [(f"norm.{sibling}", "I64", [1], 8), (f"norm.{key}", dtype, [1], len(data))]
+    return safetensors_header.encode(tensors) + bytes(8) + data
+
+
 def test_a_spoiled_running_statistic_is_not_published(workspace: Path) -> None:
     world = world_of(workspace)
+    saved = layer_with("running_var", "F32", struct.pack("<f", math.nan))
     (workspace / "train.py").write_text(
-        SAVES + 'save("model.safetensors", "norm.running_var", [2], 1, float("nan"))')
+        SAVES + f'pathlib.Path("out/model.safetensors").write_bytes({saved!r})')
     assert "'norm.running_var' is NaN" in world.completed()["export"]["missing"]
     assert not (world.dir / "export/float").exists()
 
@@ -92,13 +98,14 @@ def test_a_spoiled_running_statistic_is_not_published(workspace: Path) -> None:
     ("F64", "d", 1.7e308), ("F32", "f", 3.4e38), ("BF16", "f", 3.4e38), ("F16", "e", 65504)])
 def test_only_a_statistic_must_be_finite(tmp_path: Path, dtype: str, code: str,
                                          largest: float) -> None:
-    def check(name: str, value: float) -> None:
+    def check(name: str, value: float, **options: str) -> None:
         data = struct.pack(f"<{code}", value)[2 * (dtype == "BF16"):]
         path = tmp_path / "model.safetensors"
-        path.write_bytes(safetensors_header.encode([(name, dtype, [1], len(data))]) + data)
+        path.write_bytes(layer_with(name, dtype, data, **options))
         files.check_statistics(path)
 
     check("mask", -math.inf)
+    check("running_mean", math.nan, sibling="count")
     check("running_mean", -largest)
     with pytest.raises(ExportError, match="NaN or infinite"):
         check("running_mean", -math.inf)

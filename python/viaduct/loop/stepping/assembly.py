@@ -144,7 +144,7 @@ class Parts:
         self.comm = Communicator(
             settings, group=self.group, progress=progress, metrics=self.metrics,
             loaders=self.loaders, notices=self.notices, sealer=joined.manager if joined else None,
-            pacer=joined.pace if joined else None, parameters=prepared.parameters,
+            pacer=joined.pace if joined else None,
             started_at=(label["step"], label["epoch"]) if label else (0, 0))
         if settings.across:
             self.comm.roster = _roster_of(settings, outcome)

@@ -131,8 +131,7 @@ class LoaderSet(list[Loader]):
 
     def groups(self) -> list[dict[str, Any]]:
         return [group for each in flat(self._named.values())
-                if isinstance(each, torch.optim.Optimizer)
-                for group in getattr(each, "param_groups", ())]
+                if isinstance(each, torch.optim.Optimizer) for group in each.param_groups]
 
     def tell_lost(self) -> int:
         lost, self.course.lost = self.course.lost, 0

@@ -26,7 +26,6 @@ StateCheck = Callable[[Mapping[str, object]], None]
 class _LaterCounters(TypedDict, total=False):
     pace: int       # absent: 1
     skipped: int    # absent: 0
-    rates_differed: bool
 
 
 class Counters(_LaterCounters):
@@ -91,8 +90,6 @@ class Snapshots:
             counters["pace"] = comm.pace
         if comm.skipped:
             counters["skipped"] = comm.skipped
-        if comm.rates_differed:
-            counters["rates_differed"] = True
         health = self._weights.health
         return {"who": [site, rank, size], "progress": counters,
                 "tally": self._metrics.state_dict(), "batches": dict(loaders.open_batches),
@@ -142,7 +139,6 @@ class Snapshots:
         self._metrics.follow(self._state.optimizers())      # an exchange may precede the boundary
         self._weights.hooks.restore(saved["gradients"], pending)
         self._comm.skipped = counters.get("skipped", 0)
-        self._comm.rates_differed = counters.get("rates_differed", False)
         if health := self._weights.health:
             health.load_state_dict(saved.get("health") or {}, saved["who"][0] == self._who[0])
         if self._rollback and (rollback := saved.get("rollback")):

@@ -104,7 +104,7 @@ class Communicator:
 
     def __init__(self, settings: Settings, *, group: Group, progress: Progress, metrics: Metrics,
                  loaders: Loaders, notices: Notices, sealer: Sealer | None,
-                 pacer: Pacer | None, started_at: tuple[int, int], parameters: Tensors) -> None:
+                 pacer: Pacer | None, started_at: tuple[int, int]) -> None:
         """Connects the parts that an exchange concerns.
 
         sealer: None outside a run. started_at: the step and the epoch of the first state.
@@ -112,7 +112,6 @@ class Communicator:
         self._settings, self._group, self._progress = settings, group, progress
         self._metrics, self._loaders, self._notices = metrics, loaders, notices
         self._sealer, self._pacer, self._started_at = sealer, pacer, started_at
-        self._names = {id(each): name for name, each in parameters.items()}
         self._make_way: Callable[[str], None] | None = None
         self._balance = Balance(settings, loaders, notices)
         self._was_cut = False       # by a resume, since the last commit
@@ -129,7 +128,6 @@ class Communicator:
         self.save_asked = False     # by some site's timer
         self.newcomers = False      # some site waits for a meeting
         self.pace = 1               # steps between two seals, if those come by time
-        self.rates_differed = False     # so each step takes those of the first site
 
     def restore(self, *, samples: int, save_asked: bool, newcomers: bool, pace: int) -> None:
         self.pace = pace
@@ -245,30 +243,8 @@ class Communicator:
             self._commit(result)
         first, told = next(iter(result.readers.items()))
         if "rates" in told and portions.site_of(first) != self._group.name:
-            rates.take(self._loaders.groups(),
-                       rates.wanted(self._rates(), told["rates"], self._group.stage))
+            rates.take(self._loaders.groups(), told["rates"], self._group.stage)
         return result
-
-    def _rates(self) -> list[dict[str, Any]]:
-        return rates.of(self._loaders.groups(), lambda held: self._group.bits_of(
-            {self._names[key] for key in map(id, held) if key in self._names}))
-
-    def tell_rates(self) -> ReaderFields:
-        """Returns the optimizers' settings for a note, at the first reader of a site."""
-        return {} if self._group.site.data_rank else {"rates": {self._group.stage: self._rates()}}
-
-    def compare_rates(self, result: Result) -> str:
-        """Describes a difference in those settings, if the steps have not shared them so far."""
-        if self._shares_rates:
-            return ""
-        text = rates.difference({site: result.readers[f"{site}/0"].get("rates", {})
-                                 for site in result.sites})
-        self.rates_differed = bool(text)
-        return text
-
-    @property
-    def _shares_rates(self) -> bool:
-        return self.rates_differed or self._loaders.were_unequal
 
     def _commit(self, result: Result) -> None:
         for i, loader in enumerate(self._loaders):
@@ -417,8 +393,9 @@ class Communicator:
         if self._loaders.tell_length():
             fields["length"] = True
         # Each site tells them, because the first may be lost in this exchange.
-        if kind == "average" and self._shares_rates:
-            fields.update(self.tell_rates())
+        if kind == "average" and self._loaders.were_unequal and (
+                self._group.reader == f"{self._group.name}/0"):
+            fields["rates"] = {self._group.stage: rates.of(self._loaders.groups())}
         fields.update(self._metrics.tell())
         if pacer:
             fields.update(pacer.tell(self.pace, fields["loss"]))

@@ -44,7 +44,7 @@ class ReaderFields(TypedDict, total=False):
     batch: int | None       # before the first step: its size
     lost: int               # samples that were read ahead before a restart
     length: bool            # the script has asked for that of a loader, outside its loop
-    rates: dict[str, list[dict[str, Any]]]      # by stage; see sites/rates.py
+    rates: dict[str, list[dict[str, Any]]]      # by stage, if the sites' batches differ
     save: bool
     points: list[list[int]]     # for sites that follow: the step and tries of each rollback point
     samples: float

@@ -296,9 +296,7 @@ class Weights:
         fields: ReaderFields = {"first": digest, "votes": self.witness}
         if not step:
             fields["value"], fields["seed"] = self._beginning.rest(), torch.initial_seed()
-        elif not self.outer:
-            fields.update(self._comm.tell_rates())
-        elif last:
+        elif self.outer and last:
             fields["value"] = self._followers.look(self.outer, last=True).value
         result = self._comm.exchange("last" if last else "compare", fields=fields)
         digests = {site: note.fields["first"] for site, note in result.sites.items()}
@@ -321,8 +319,8 @@ class Weights:
         self.restore_witness(drift.Witness(0, drift.norm_of(digests[source]) if step else 0.0))
         if not (names and step):
             return None
-        return ("site_outvoted" if is_fault else "weights_drifted", drift.describe(
-            {source: digests[source], **digests}, some, self._comm.compare_rates(result)))
+        return ("site_outvoted" if is_fault else "weights_drifted",
+                drift.describe({source: digests[source], **digests}, some))
 
     @property
     def witness(self) -> drift.Witness:

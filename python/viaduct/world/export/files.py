@@ -63,10 +63,12 @@ def as_one_file(saved: Saved, top: Path) -> Path:
 
 def check_statistics(weights: Path) -> None:
     """Refuses a norm layer whose running statistics are not finite, as export/script.c does."""
+    tensors = _header(weights).tensors
     with weights.open("rb") as file:
-        for name, each in _header(weights).tensors.items():
-            if (name.rpartition(".")[2] in ("running_mean", "running_var")
-                    and len(each.shape) == 1 and each.dtype in EXPONENTS):
+        for name, each in tensors.items():
+            layer, dot, key = name.rpartition(".")
+            if (key in ("running_mean", "running_var") and each.dtype in EXPONENTS
+                    and f"{layer}{dot}num_batches_tracked" in tensors):
                 count, bits = EXPONENTS[each.dtype]
                 file.seek(each.offset)
                 words = memoryview(file.read(each.size_bytes)).cast("H")

@@ -65,6 +65,22 @@ class _Mark:
         self.sums, self.unread = list(sums), unread
 
 
+class _FiniteSteps:
+    """Finds out whether some step had only finite losses. A step of a GAN has several."""
+
+    def __init__(self) -> None:
+        self._step, self._earlier, self._newest = -1, False, False
+
+    def add(self, loss: float, step: int) -> None:
+        if step != self._step:
+            self._step, self._earlier, self._newest = step, self.found, True
+        self._newest &= math.isfinite(loss)
+
+    @property
+    def found(self) -> bool:
+        return self._earlier or self._newest
+
+
 class Metrics:
     """Values on a GPU are read at a seal, so that other steps do not wait for the device."""
 
@@ -72,9 +88,9 @@ class Metrics:
         self._open, self._sealed = _nothing(), _nothing()
         self.samples = SampleCount()    # restore() replaces it
         self._ahead = 0
-        self._saw_finite = False        # a loss, since the seal
+        self._step, self._finite = 0, _FiniteSteps()    # the latter: since the seal
         self._optimizers: Sequence[torch.optim.Optimizer] = ()
-        self._unread: list[torch.Tensor] = []       # losses of open steps, all on one GPU
+        self._unread: list[tuple[torch.Tensor, int]] = []   # losses on one GPU, and their steps
         self._gpu_rate: float | None = None
         self._epoch: EpochLoss | None = EpochLoss()     # None: not known, or no local steps
         self._step_epoch, self._in_epoch, self._sealed_loss = 0, _nothing(), SealedLoss()
@@ -124,6 +140,7 @@ class Metrics:
         self._step_end.sums[0] += samples
 
     def end_step(self, epoch: int) -> None:
+        self._step += 1
         if epoch != self._step_epoch:
             self._step_epoch, self._epoch_end = epoch, self._step_end
             self._forget_earlier_epoch()
@@ -145,16 +162,18 @@ class Metrics:
             self._epoch.own_weight += weight
         if type(total) is torch.Tensor and devices.is_gpu(total.device) and total.numel() == 1:
             if self._unread and (len(self._unread) == MOST_UNREAD
-                                 or self._unread[0].device != total.device):
+                                 or self._unread[0][0].device != total.device):
                 self._read_losses()
-            self._unread.append(total.detach().reshape(()).to(torch.float64, copy=True))
+            loss = total.detach().reshape(()).to(torch.float64, copy=True)
+            self._unread.append((loss, self._step))
         else:
             self._read_losses()
-            self._add(float(total.detach() if isinstance(total, torch.Tensor) else total))
+            self._add(float(total.detach() if isinstance(total, torch.Tensor) else total),
+                      self._step)
 
-    def _add(self, total: float) -> None:
+    def _add(self, total: float, step: int) -> None:
         self._open[1] += total
-        self._saw_finite |= math.isfinite(total)
+        self._finite.add(total, step)
         self.window.add(total)
         if self._epoch:
             self._epoch.own_sum += total
@@ -163,9 +182,9 @@ class Metrics:
         unread, self._unread = self._unread, []
         if not unread:
             return
-        losses = torch.stack(unread).cpu().tolist()
-        for loss in losses:
-            self._add(loss)
+        losses = torch.stack([loss for loss, _ in unread]).cpu().tolist()
+        for loss, (_, step) in zip(losses, unread):
+            self._add(loss, step)
         for mark in filter(None, (self._step_end, self._epoch_end)):
             mark.sums[1] += sum(losses[:mark.unread])
             mark.unread = 0
@@ -196,12 +215,12 @@ class Metrics:
         self._open[0] -= self.samples.seal()
         self._gpu_rate = None
         self._rate()
-        has_finite = self._saw_finite or (self._sealed[2] and not math.isnan(self._sealed[1]))
+        has_finite = self._finite.found or (self._sealed[2] and not math.isnan(self._sealed[1]))
         self._sealed = [a + b for a, b in zip(self._sealed, self._open)]
         if not math.isfinite(self._sealed[1]):
             # coordinator/core_own.c must know whether all were bad. NaN survives the ranks' sum.
             self._sealed[1] = math.inf if has_finite else math.nan
-        self._saw_finite = False
+        self._finite = _FiniteSteps()
         # Batches behind the newest step were skipped.
         trained = [min(self._step_end.sums[0], self._open[0]), *self._open[1:]]
         self._in_epoch = ([a - b for a, b in zip(trained, self._epoch_end.sums)] if self._epoch_end

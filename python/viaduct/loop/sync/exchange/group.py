@@ -192,7 +192,7 @@ class Group:
         if early and early.delivered and mine.kind == "average":    # the gradients are gone
             print("viaduct: starts again: the sites' batches changed during a sum", flush=True)
             exit_now(EXIT_AGAIN)
-        used = self.bits_of(values)
+        used = sum(self._bit[name] for name in values)
         note = self._of_site(Note({**mine.fields, "reader": self.site.data_rank,
                                    "used": f"{used:x}"}, mine.data))
         if totals is None or self._exchanges is None:
@@ -316,10 +316,6 @@ class Group:
         return Note({"kind": mine.kind, "step": mine.fields["step"], "used": f"{used:x}",
                      "buffers": buffers, "readers": readers, "first": ranks[0].fields.get("first")},
                     b"".join(note.data for note in ranks))
-
-    def bits_of(self, names: Iterable[str]) -> int:
-        """Returns these parameters as a set of bits, which means the same at all sites."""
-        return sum(self._bit[name] for name in names)
 
     def _used(self, bits: int) -> list[str]:
         return [name for name, bit in zip(self._names, reversed(f"{bits:b}")) if bit == "1"]

@@ -100,19 +100,17 @@ def no_majority(digests: Mapping[str, Digest], step: int) -> str:
             "alike. Then resume with --from an earlier checkpoint.")
 
 
-def describe(digests: Mapping[str, Digest], names: list[str], setting: str = "") -> str:
-    """For the terminal and the report. setting: what differs between the sites' optimizers."""
+def describe(digests: Mapping[str, Digest], names: list[str]) -> str:
+    """For the terminal and the report."""
     (leader, first), *others = digests.items()
     share, name, site = max(
         (abs(other[name][1] - first[name][1]) / (first[name][1] or 1), name, site)
         for name in names for site, other in others
         if name in other and other[name][0] != first[name][0])
-    cause = (f"One cause: {setting}. From now on, run.average() gives all sites the first site's "
-             "settings. Compute them from run.step or run.mean()." if setting else
-             "Different hardware causes small differences; large ones come from a script that "
-             "changes weights or learning rates by values of its own rank, or from a faulty GPU.")
     return (f"the sites' weights differ in {len(names)} tensors, most in '{name}' at site {site} "
-            f"({share:.1e} of its norm). All go on with those of site {leader}. {cause}")
+            f"({share:.1e} of its norm). All go on with those of site {leader}. Different hardware "
+            "causes small differences; large ones come from a script that changes weights or "
+            "learning rates by values of its own rank, or from a faulty GPU.")
 
 
 def not_finite(digest: Digest, trained: set[str]) -> str | None:
