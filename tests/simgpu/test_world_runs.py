@@ -67,8 +67,8 @@ def test_a_local_step_stays_on_the_gpus(run, kind, ranks):
     ("ddp", (2, 1)), pytest.param("fsdp", (2, 2), marks=pytest.mark.full)])
 def test_an_overlap_and_a_save_in_it_give_the_weights_of_cpus(run, kind, ranks):
     between = {**LOCAL, "overlap": 2, "outer": "auto"}
-    runs.assert_close(run("gpus", ranks, between, kind=kind),
-                      run("cpus", ranks, between, kind=kind, cpu="ab"))
+    runs.assert_close(run("gpus", ranks, between, kind=kind, buffers=True),
+                      run("cpus", ranks, between, kind=kind, buffers=True, cpu="ab"))
 
 
 @pytest.fixture

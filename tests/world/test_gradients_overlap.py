@@ -1,4 +1,6 @@
 """`overlap` and `outer: auto` of unchanged programs, against a reference in one process."""
+from unittest import mock
+
 import harness
 import pytest
 import safetensors.torch
@@ -6,6 +8,8 @@ import torch
 from loop import forks
 from world.test_gradients import world_of
 from world.test_stops_frameworks import KINDS, MODULES, Training, samples, weights
+
+from viaduct.world.gradients import peers
 
 OVERLAP = {"mode": "local", "every": 10, "growth": 0, "overlap": 4, "outer": "auto"}
 pytestmark = pytest.mark.usefixtures("forked")
@@ -20,6 +24,21 @@ def test_saves_evaluations_and_unequal_paces(workspace):
 def test_a_save_has_all_steps_of_sites_that_ended_around_a_departure(workspace):
     world_of(workspace, "overlap_ends.py", "12", "8", "13", between=OVERLAP,
              ranks=(1, 1, 1)).completed()
+
+
+def test_a_long_backward_pass_is_not_taken_for_a_skipped_step(monkeypatch):
+    def expire(*_):
+        site.further_sums += buckets.pop(0)
+        return False
+    site, buckets = peers.Peers(None, "", mock.Mock(sites={}, leads=False), dict), [2, 1, 0]
+    monkeypatch.setattr(peers.Limit, "wait", expire)
+    site.advance(peers.Position(5))
+    site._reach(peers.Position(5, 1))
+    assert not buckets
+
+
+def test_a_site_keeps_its_buffers_if_the_first_has_ended_in_the_overlap(workspace):
+    world_of(workspace, "overlap_buffers.py", between=OVERLAP, ranks=(1, 1)).completed()
 
 
 def test_a_save_at_the_end_of_a_round_gets_the_mean_without_outer_auto(workspace):

@@ -118,29 +118,56 @@ def a_change_does_not_land_on_loaded_weights():
     same(it.until(22).saved(), wanted.saved())
 
 
-def buffers_cross_with_the_change():
-    inner = net()
-    inner.register_buffer("own", torch.tensor(0.0))
-    inner.register_buffer("count", torch.tensor(0))
-    it = Training(inner).until(2)
-    inner.own.fill_(-1 - SITE)
-    it.until(12)
-    inner.count.fill_(12)
-    assert it.until(14) and inner.own == -1 - SITE
-    assert it.until(15) and (inner.own, inner.count) == (-1, 12)
+def change(buffers, step, site):
+    """Changes a running variance, a counter that is reset in an overlap, and a ring's indices."""
+    variance, tokens, indices = buffers[:3]
+    variance.lerp_(torch.tensor(0.5 ** step + 9 * site), 0.1)
+    tokens.mul_(step != 22).add_(7 + site)
+    indices.add_(1 + site).remainder_(17)
 
 
-def a_counter_keeps_its_newer_counts_and_its_reset():
+def with_buffers():
     inner = net()
-    for name in "tokens", "reset":
-        inner.register_buffer(name, torch.tensor(0))
-    it = Training(inner).until(2)
-    for counter in inner.buffers():
-        counter.fill_(100 + SITE)
-    it.until(12)
-    inner.tokens.add_(7)
-    inner.reset.zero_()
-    assert it.until(15) and (inner.tokens, inner.reset) == (107, 0)
+    for name, value in {"variance": torch.ones(3), "tokens": torch.tensor(0),
+                        "indices": torch.arange(6).view(2, 3).T, "empty": torch.ones(0),
+                        "table": torch.ones(1 << 16)}.items():
+        inner.register_buffer(name, value)
+    it = Training(inner)
+    inner.register_forward_pre_hook(
+        lambda *_: change(list(inner.buffers()), it.step, SITE) if inner.training else None)
+    return it
+
+
+def a_merge_gives_all_sites_the_present_buffers_of_rank_0():
+    it = with_buffers()
+    wanted = [[each.clone() for each in it.model.buffers()] for _ in range(2)]
+    for step in range(36):
+        if step == 8:
+            before_bytes = rank.mail().sent_bytes
+        if step == 24 and RANK == 0:
+            with torch.no_grad():
+                loss(it.model.eval(), 0)
+            it.model.train()
+        if step in (14, 24, 34):
+            wanted[1] = [each.clone() for each in wanted[0]]
+        for site, buffers in enumerate(wanted):
+            change(buffers, step, site)
+        assert all(map(torch.equal, it.until(step + 1).model.buffers(), wanted[SITE])), step
+    assert rank.mail().sent_bytes - before_bytes < it.model.module.table.nbytes
+
+
+def the_first_site_does_not_wait_for_buffers():
+    it = with_buffers().until(12 if SITE else 18)
+    after_site(0, "shared")
+    assert it.until(18).model.module.tokens == 18 * 7 + 4 * SITE
+
+
+def no_site_waits_for_equal_buffers():
+    inner = net()
+    inner.register_buffer("table", torch.ones(3))
+    it = Training(inner).until(18 if SITE else 12)
+    after_site(1, "equal")
+    it.until(18)
 
 
 def before_a_step_that_has_tried_other_weights():
@@ -182,10 +209,11 @@ for case in (saves_get_the_mean_and_change_no_bit, an_evaluation_gets_the_mean,
              rank_0_saves_in_an_overlap_that_the_other_site_has_left,
              each_rank_carries_a_part_of_a_large_change,
              a_short_run_has_less_momentum, one_site_skips_steps,
-             a_change_does_not_land_on_loaded_weights, buffers_cross_with_the_change,
+             a_change_does_not_land_on_loaded_weights,
+             a_merge_gives_all_sites_the_present_buffers_of_rank_0,
+             the_first_site_does_not_wait_for_buffers, no_site_waits_for_equal_buffers,
              a_step_that_tries_other_weights_gets_the_merge_at_its_end,
              a_save_gets_that_merge_if_the_step_is_skipped,
-             a_counter_keeps_its_newer_counts_and_its_reset,
              the_other_site_ends_before_its_departure):
     print(case.__name__, flush=True)
     case()

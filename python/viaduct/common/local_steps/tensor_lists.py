@@ -9,41 +9,43 @@ from ..tensors.devices import is_gpu
 from ..tensors.local_shards import local
 
 MOST_ELEMENTS = 1 << 25     # of a list on a GPU; it bounds the temporaries
+COPIED_ELEMENTS = 1 << 30   # a copy has no temporaries, but its kernel may count in 32 bits
 CACHED_ELEMENTS = 1 << 16   # for each thread of a CPU
 Row = Sequence[torch.Tensor]
 
 
-def columns(rows: Iterable[Row]) -> Iterator[list[list[torch.Tensor]]]:
+def columns(rows: Iterable[Row], most_elements: int = 0) -> Iterator[list[list[torch.Tensor]]]:
     """A row has tensors of one shape and placement. Yields the columns of some rows at a time.
 
     A column has views of this rank's elements, of one device and dtype. On a CPU it has only one,
     which then stays in the cache from one operation to the next.
     """
     alike: dict[object, list[Row]] = {}
+    most = most_elements or MOST_ELEMENTS
     for row in rows:
-        mine = [local(tensor) for tensor in row]
-        if not is_gpu(mine[0].device):
+        mine = list(map(local, row))
+        if not is_gpu(device := mine[0].device):
             yield [[tensor] for tensor in mine]
         elif mine[0].numel():
-            kind = mine[0].device, *(tensor.dtype for tensor in mine)
-            alike.setdefault(kind, []).extend(_cut(mine))
+            kind = device, *[tensor.dtype for tensor in mine]
+            alike.setdefault(kind, []).extend(_cut(mine, most))
     for parts in alike.values():
         first = elements = 0
         for end, part in enumerate(parts, 1):
             elements += part[0].numel()
-            if end == len(parts) or elements + parts[end][0].numel() > MOST_ELEMENTS:
+            if end == len(parts) or elements + parts[end][0].numel() > most:
                 yield [list(column) for column in zip(*parts[first:end])]
                 first, elements = end, 0
 
 
-def _cut(row: Row) -> Iterator[Row]:
-    if row[0].numel() <= MOST_ELEMENTS:
+def _cut(row: Row, most: int) -> Iterator[Row]:
+    if row[0].numel() <= most:
         yield row
-    elif count := MOST_ELEMENTS // row[0].shape[1:].numel():
+    elif count := most // row[0].shape[1:].numel():
         yield from zip(*(tensor.split(count) for tensor in row))
     else:
         for inner in zip(*(tensor.unbind() for tensor in row)):
-            yield from _cut(inner)
+            yield from _cut(inner, most)
 
 
 def cache_sized(lists: Iterable[list[list[torch.Tensor]]]) -> Iterator[list[list[torch.Tensor]]]:
@@ -63,7 +65,7 @@ def cache_sized(lists: Iterable[list[list[torch.Tensor]]]) -> Iterator[list[list
 
 def copy(pairs: Iterable[Row]) -> None:
     """The second of each pair into the first."""
-    for targets, sources in columns(pairs):
+    for targets, sources in columns(pairs, COPIED_ELEMENTS):
         torch._foreach_copy_(targets, sources)
 
 

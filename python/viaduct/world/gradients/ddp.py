@@ -63,7 +63,7 @@ class _Hook:
             mean = self._group.average_bucket(gradients, bucket.is_last())
             if mean is not None:
                 self._models.treatment(self.model, ())      # counts the sum for the round
-                return mean.then(lambda done: done.value()[0])
+                return mean
 
         def choose(ranks: Sequence[int], tensor: torch.Tensor) -> Treatment | None:
             if (found or tensor.numel() != gradients.numel() or not tensor.is_floating_point()
@@ -161,12 +161,16 @@ class DdpSums(Observer):
 
     def _broadcast_buffers(self, original: Function, ddp: Any, tensors: Sequence[torch.Tensor],
                            *arguments: Any, **keywords: Any) -> None:
-        """Broadcasts buffers inside the site during local steps. They cross only with a merge."""
+        """Broadcasts buffers inside the site during local steps. They cross only with a merge.
+
+        All ranks get here together, also if one of them evaluates alone and merges later.
+        """
         hook = self._hooks.get(ddp)
         if not hook or not hook.model.rounds:
             original(ddp, tensors, *arguments, **keywords)
             return
         hook.model.replicas.take_first(tensors)
+        hook.model.rounds.share_buffers(tensors)
 
     def treat(self, ranks: Sequence[int], tensor: torch.Tensor) -> Treatment | None:
         """Keeps the sum of DDP's map of used parameters inside the site, with local steps.

@@ -5,7 +5,7 @@ All replicas begin a flight together. Each can land it alone, and at any time.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 import torch
@@ -16,7 +16,7 @@ from ..group.limits import local_steps
 from ..group.observers import Treatment
 from ..step_times import link_clock
 from .codec import rounding
-from .replicas import Replicas, bytes_in, reals, set_bytes
+from .replicas import Replicas, reals
 
 
 class Note(NamedTuple):
@@ -26,27 +26,13 @@ class Note(NamedTuple):
     is_short_run: bool
 
 
-def _follow(buffer: torch.Tensor, own: torch.Tensor, first: torch.Tensor) -> None:
-    """Gives a buffer the first rank's bytes. `own` has its bytes at the departure.
-
-    A counter keeps what it has counted since, or its reset. Other buffers cannot keep their newer
-    changes: a variance could become negative, and an index could leave its range.
-    """
-    if buffer.numel() > 1 or buffer.dtype not in (torch.int32, torch.int64):
-        set_bytes(buffer, first)
-    elif (counted := int(buffer) - int(own.clone().view(buffer.dtype))) >= 0:
-        set_bytes(buffer, first)
-        buffer.data.add_(counted)
-
-
 class Flight:
     """Holds a change from its departure to its merge, on the device of the weights."""
 
     _added_steps = 0    # by the landings of all models
 
     def __init__(self, replicas: Replicas, codec: str, common: Mapping[str, torch.Tensor],
-                 change: Callable[[str], torch.Tensor], note: Note,
-                 buffers: Sequence[torch.Tensor]) -> None:
+                 change: Callable[[str], torch.Tensor], note: Note) -> None:
         """Begins the mean of the changes, in which a site counts once for each of its ranks."""
         self._common, self._ranks, self.own_note = dict(common), len(replicas.ranks), note
         self._made, self._own_steps = local_steps.made, channel.steps() - Flight._added_steps
@@ -62,12 +48,6 @@ class Flight:
         self._works = [
             replicas.begin(self._notes, dist.ReduceOp.MAX, Treatment()),
             replicas.begin(self._flat, dist.ReduceOp.SUM, Treatment(rounding(codec, sizes)))]
-        self._buffers: list[tuple[torch.Tensor, torch.Tensor]] = []     # own, and the first rank's
-        if any(sizes := [each.nbytes for each in buffers]):
-            own = bytes_in(buffers, replicas.device)
-            first = own.clone() if replicas.place.rank == replicas.ranks[0] else own * 0
-            self._works.append(replicas.begin(first, dist.ReduceOp.MAX, Treatment()))
-            self._buffers = list(zip(own.split(sizes), first.split(sizes)))
 
     def land(self) -> Note:
         """Waits for the other sites, and returns the note of all."""
@@ -94,13 +74,3 @@ class Flight:
         while self._own_steps + Flight._added_steps < int(self._notes[-1]):
             Flight._added_steps += 1
             channel.stepped()
-
-    def give_buffers(self, buffers: Sequence[torch.Tensor]) -> None:
-        """Gives the buffers the first rank's values, after land().
-
-        Those are as old as the departure, so a buffer that agreed then stays as it is.
-        """
-        if len(buffers) == len(self._buffers):
-            for buffer, (own, first) in zip(buffers, self._buffers):
-                if buffer.nbytes == len(first) and not torch.equal(own, first):
-                    _follow(buffer, own, first)

@@ -18,7 +18,7 @@ from ..group.observers import Treatment
 from . import callers, marks, masters
 from .codec import rounding
 from .replicas import Replicas
-from .rounds import Buffers, Rounds, memory
+from .rounds import FindBuffers, Rounds, memory
 
 CHECKED_STEPS = 16      # of each optimizer; Lookahead makes its copy only after some
 SEARCHED_STEPS = (16, 128, 1024)        # for other weights of an optimizer's own
@@ -98,7 +98,7 @@ class Models:
         advice = f"{instead}, or remove" if instead else "Remove"
         channel.fail(f"this program cannot have {what}: {why}. {advice} {key} from sync.between.")
 
-    def before_forward(self, model: Model, buffers: Buffers = tuple) -> None:
+    def before_forward(self, model: Model, buffers: FindBuffers = tuple) -> None:
         """Prepares a model's weights for a forward pass. buffers: those that cross with a merge."""
         if torch._C._current_graph_task_id() >= 0:      # activation checkpointing repeats it
             return
@@ -123,7 +123,7 @@ class Models:
         if rounds.is_merge_due:
             name, largest = max(rounds.stepped.items(), key=lambda item: item[1].numel())
             before = masters.sample(largest, largest).clone()
-            if rounds.merge(buffers):
+            if rounds.merge():
                 model.before_merge = name, before
 
     def evaluates(self, model: Model, is_whole: bool = False) -> None:
@@ -165,7 +165,7 @@ class Models:
                     self.refuse(f"two DDP models train '{name}' in turn", "Wrap it once")
             rounds.train(trained)
         if model.is_counted:    # a long backward pass must not look like a skipped step
-            rounds.peers.advance(rounds.peers.position)
+            rounds.peers.further_sums += 1
         else:
             if rounds.is_due and not (model.module.training or model.trains_in_eval_mode):
                 channel.notice("local-steps/eval-mode", "a rank trains on in eval mode, and has "

@@ -63,6 +63,7 @@ class Peers:
         self.round = 0
         self._unmerged = 0      # the oldest such round
         self.is_stepping = False
+        self.further_sums = 0   # of buckets or layers, after the first of their backward pass
         self._sending = threading.Lock()
         self._sent: dict[tuple[int, int], Position] = {}    # by round and site, as is _received
         self._arrived = threading.Condition()
@@ -138,7 +139,9 @@ class Peers:
     def _reach(self, wanted: Position) -> None:
         with self.lock:
             while self.position < wanted:
-                moved = Limit(SKIPPED_AFTER_S).wait(self._wait_for_move(self.position))
+                further_sums = self.further_sums
+                moved = (Limit(SKIPPED_AFTER_S).wait(self._wait_for_move(self.position))
+                         or self.further_sums != further_sums)
                 if not moved and self.position.sums == wanted.sums and not self.is_stepping:
                     return
 

@@ -22,8 +22,9 @@ def bytes_in(tensors: Sequence[torch.Tensor], device: torch.device) -> torch.Ten
                       for each in tensors if each.numel()])
 
 
-def set_bytes(tensor: torch.Tensor, data: torch.Tensor) -> None:
-    tensor.data.copy_(data.clone().view(tensor.dtype).view(tensor.shape))
+def set_bytes(tensors: Sequence[torch.Tensor], row: torch.Tensor) -> None:
+    for tensor, part in zip(tensors, row.split([each.nbytes for each in tensors])):
+        tensor.data.copy_(part.clone().view(tensor.dtype).view(tensor.shape))
 
 
 class Replicas:
@@ -70,5 +71,4 @@ class Replicas:
             flat.zero_()
         with marks.treated(marks.INSIDE):
             dist.all_reduce(flat, dist.ReduceOp.MAX, self._group)
-        for tensor, part in zip(tensors, flat.split([each.nbytes for each in tensors])):
-            set_bytes(tensor, part)
+        set_bytes(tensors, flat)

@@ -1,4 +1,4 @@
-"""Counts and merges the local steps of one model.
+"""Reads the local steps from the program's model, and writes merged weights into it.
 
 A round ends at the forward pass after its last gradient sum. All ranks get there, whichever steps
 a loss scaler has skipped. Its change departs then, and is merged `overlap` sums later. At any time,
@@ -11,29 +11,19 @@ import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 import torch
-import torch.distributed as dist
 
 from ...common.local_steps import tensor_lists
-from ...common.local_steps.late_outer import LateOuter
-from ...common.local_steps.outer import as_held
-from ...common.messages.mail import Mail, WorldLost
+from ...common.messages.mail import Mail
 from ...common.settings import Settings
-from ...common.tensors.devices import is_gpu
 from ...common.tensors.local_shards import is_distributed, local, reshard
 from .. import channel
-from ..equal import attach as equal
-from ..group import streams
-from ..group.limits import local_steps
-from ..sight import loggers
-from . import changes
-from .codec import rounding
-from .flight import Flight, Note
-from .peers import Codes, Peers, Position
+from .buffers import Buffers
+from .ledger import Ledger, Tensors
+from .peers import Position
 from .replicas import Replicas
 from .watch import Watch
 
-Tensors = dict[str, torch.Tensor]
-Buffers = Callable[[], Sequence[torch.Tensor]]
+FindBuffers = Callable[[], Sequence[torch.Tensor]]
 
 
 def memory(parameter: torch.Tensor) -> torch.Tensor:
@@ -51,40 +41,32 @@ def _holds(parameter: torch.Tensor, values: torch.Tensor) -> bool:
 
 
 class Rounds:
-    """Keeps the rounds of one model, and merges their changes. Only depart() is collective."""
+    """Keeps the rounds of one model. Only depart() and share_buffers() are collective."""
 
     def __init__(self, name: str, module: torch.nn.Module, replicas: Replicas, mail: Mail,
                  settings: Settings, codec: str) -> None:
-        self._name, self.module, self.replicas = name, module, replicas
-        self._settings, self._codec = settings, codec
+        self.module, self.replicas, self._settings = module, replicas, settings
         self.parameters: Tensors = {}
-        # As their optimizer left them. The program may put other weights into the model at any
-        # time, and a thread reads these.
-        self.stepped: Tensors = {}
-        self._outer = LateOuter(settings, self.stepped)
-        self._flight: Flight | None = None
-        self._departed_at = Position()
-        self._was_trying = False        # at that departure
-        self._merge_sums = 0            # the count at which the flight is merged
+        self._ledger = Ledger(name, replicas, mail, settings, codec)
+        self.stepped, self.peers = self._ledger.stepped, self._ledger.peers
+        self._buffers = Buffers(replicas)
+        self._was_trying = False        # at the newest departure
         self._owed: Tensors = {}        # `stepped` before the merges that the model still lacks
-        self._sums = 0                  # of the run, over all its starts
         self._resumed: Tensors = {}     # momentum that waits for its parameter
         self._merged: Tensors = {}      # what show() has put into the model
         self.at_hide: list[Callable[[], None]] = []     # for other tensors that got them
         self._shown_state: tuple[int, Tensors] | None = None
         self._saved_state: tuple[int, Tensors] | None = None
         self.was_loaded = False         # by load_state_dict(), since the last step
-        self._is_replaced = False       # the round's change is not the work of its steps
         self.watch = Watch(replicas.place.sites[replicas.place.site].name, self.stepped)
-        self.peers = Peers(mail, name, replicas, self._encode)
 
     @property
     def is_due(self) -> bool:
-        return self._outer.is_due(self._sums)
+        return self._ledger.is_due
 
     @property
     def is_merge_due(self) -> bool:
-        return self._flight is not None and self._sums >= self._merge_sums
+        return self._ledger.flight is not None and not self._ledger.is_in_overlap
 
     @property
     def is_shown(self) -> bool:
@@ -102,17 +84,12 @@ class Rounds:
             self.watch.note_common(self.stepped)
 
     def count_sum(self) -> None:
-        local_steps.made += 1
-        with self.peers.lock:
-            self._outer.count_step()
-            self._outer.plan(loggers.last_step(), is_exact=True)
-            self._sums += 1
-            self.peers.advance(Position(self.peers.position.sums + 1))
+        self._ledger.count_sum()
 
     def _track(self, name: str, parameter: torch.Tensor) -> None:
         self.parameters[name], self.stepped[name] = parameter, memory(parameter).clone()
-        self._outer.track([name])
-        momentum, kept = self._outer.momentum[name], self._resumed.pop(name, None)
+        self._ledger.outer.track([name])
+        momentum, kept = self._ledger.outer.momentum[name], self._resumed.pop(name, None)
         if kept is not None and kept.shape == momentum.shape:
             momentum.copy_(kept)
 
@@ -129,7 +106,7 @@ class Rounds:
     @torch.no_grad()
     def _read(self, names: Iterable[str]) -> None:
         with self.peers.lock:
-            tensor_lists.copy((self.stepped[name], memory(self.parameters[name])) for name in names)
+            tensor_lists.copy((self.stepped[name], self.parameters[name]) for name in names)
 
     def _repay(self, names: Iterable[str]) -> None:
         for name in self._owed.keys() & names if self._owed else ():
@@ -150,17 +127,14 @@ class Rounds:
         """
         return not self.peers.position.steps and bool(self._owed or self.altered(self.parameters))
 
-    def _note(self) -> Note:
-        return Note(self._is_replaced, not self._outer.is_long_run(self._sums))
-
     @torch.no_grad()
-    def depart(self, buffers: Buffers) -> None:
+    def depart(self, buffers: FindBuffers) -> None:
         """Ends the round, and sends its change. Call hide() first.
 
         Without overlap, the sites wait for each other anyway. The round then outlasts any trial.
         """
-        if self._flight:    # steps in eval mode have missed its merge
-            self.merge(buffers)
+        if self._ledger.flight:    # steps in eval mode have missed its merge
+            self.merge()
         position, is_trying = self.peers.position, self._is_trying()
         self.peers.advance(Position(position.sums, math.inf))
         if not self._settings.overlap and self.replicas.holds_anywhere(is_trying):
@@ -170,87 +144,46 @@ class Rounds:
             name: memory(each) for name, each in self.parameters.items()})
         if not is_trying:
             self._read(self.parameters)
-        flight = Flight(self.replicas, self._codec, self._outer.common, self._open_change,
-                        self._note(), buffers())
-        delay = self._outer.delay(self._sums)
-        with self.peers.lock:
-            self._outer.end_round(trains_on=delay > 0)
-            self._flight, self._merge_sums, self._is_replaced = flight, self._sums + delay, False
-            self._departed_at, self._was_trying = position, is_trying
-            self.peers.round += 1
+        self._buffers.compare(found := buffers())
+        self._ledger.depart(position)
+        self._was_trying = is_trying
+        self.share_buffers(found)
+
+    def share_buffers(self, buffers: Sequence[torch.Tensor]) -> None:
+        """Gives all sites the first rank's buffers, if this is the step of a merge."""
+        if not self._ledger.is_in_overlap:
+            self._buffers.share(buffers)
 
     @torch.no_grad()
-    def merge(self, buffers: Buffers) -> bool:
+    def merge(self) -> bool:
         """Merges the change that has departed, and returns whether the model has the result.
 
         A step that tries other weights gets it at its end.
         """
-        assert self._flight
-        self._flight.land()
+        assert self._ledger.flight
+        self._ledger.flight.land()
         self._take_back()       # a signal's handler may have saved during that wait
-        self._flight.give_buffers(buffers())
-        if self._is_trying() if self._outer.steps else self._was_trying:
+        if self._is_trying() if self._ledger.outer.steps else self._was_trying:
             self._owed = {name: self._own(name).clone() for name in self.stepped}
-            self._apply(self._flight)
+            self._ledger.merge()
             return False
-        if self._outer.steps:
+        if self._ledger.outer.steps:
             self._read(self.parameters)
-        self.watch.undoing.before_merge(self.parameters, self._sums)
+        self.watch.undoing.before_merge(self.parameters, self._ledger.sums)
         self.watch.constraints.before_merge(self.parameters)
-        self._apply(self._flight)
+        self._ledger.merge()
         self._write(self.stepped)
         self.watch.undoing.after_merge()
         self.watch.constraints.after_merge()
-        if not self._outer.steps:
+        if not self._ledger.outer.steps:
             self.watch.note_common(self.stepped)
         return True
 
-    def _apply(self, flight: Flight) -> None:
-        note = flight.land()
-        flight.level_counts()
-        with self.peers.lock:
-            self._step(self._outer, flight.means(), note, plain=False)
-            self._flight = None
-            self.peers.forget()
-        equal.merged(self._name, self.replicas.ranks, self._outer.common)
-        for stepped in self.stepped.values():
-            stepped.requires_grad_(False)       # Outer brings to rest what gets no more sums
-
-    def _step(self, outer: LateOuter, mean: Tensors, note: Note, plain: bool) -> None:
-        """Makes the outer step, with the bits of an own loop that has the same settings.
-
-        A jump to weights that the program has loaded is taken whole, and gives no momentum.
-        """
-        if self._settings.overlap or self._settings.ends_in_mean or plain:
-            outer.apply(mean, note.is_replaced, plain, is_long=not note.is_short_run)
-        else:
-            outer.apply_as_outer(mean, note.is_replaced)
-        if note.is_replaced:
-            for momentum in outer.momentum.values():
-                momentum.zero_()
-
     def end_step(self) -> None:
         """Notes before a forward pass that trains that a step has ended. Call hide() first."""
-        if self.peers.position.steps and self._outer.steps:
+        if self.peers.position.steps and self._ledger.outer.steps:
             self._repay(self.parameters)
-        self.watch.undoing.end_step(self._sums)
-
-    def _change(self, name: str, weights: torch.Tensor, is_replaced: bool) -> torch.Tensor:
-        common = self._outer.common[name]
-        return (common if is_replaced else as_held([common], [weights])[0]) - weights
-
-    def _open_change(self, name: str) -> torch.Tensor:
-        """Returns what this site's steps since the newest departure have changed."""
-        if self._flight and not self._outer.steps:
-            return torch.zeros_like(self._outer.common[name])
-        if name in self._outer.sent:
-            return self._outer.sent[name].to(self._outer.common[name]) - self.stepped[name]
-        return self._change(name, self.stepped[name], self._is_replaced)
-
-    def _departed_change(self, name: str) -> torch.Tensor:
-        assert self._flight
-        weights = (self._outer.sent or self.stepped).get(name, self._outer.common[name])
-        return self._change(name, weights, self._flight.own_note.is_replaced)
+        self.watch.undoing.end_step(self._ledger.sums)
 
     def _write(self, values: Tensors) -> None:
         reshard(self.module)
@@ -264,7 +197,7 @@ class Rounds:
         Returns the parameters that stay, because the program has given them other values.
         only: look at no others, if they were shown before.
         """
-        if not (self._outer.steps or self._flight):
+        if not (self._ledger.outer.steps or self._ledger.flight):
             return []
         names = only if only and self._merged else self.parameters
         altered = set(self.altered(names))
@@ -297,9 +230,9 @@ class Rounds:
         """Takes back what show() did, so that a save does not change the training."""
         self._take_back()
         if self.was_loaded and self.altered(self.parameters):
-            if self._flight:    # its change must not come on top of the loaded weights
-                self._apply(self._flight)
-            self._is_replaced, self._owed = True, {}
+            if self._ledger.flight:    # its change must not come on top of the loaded weights
+                self._ledger.merge()
+            self._ledger.is_replaced, self._owed = True, {}
             self._read(self.parameters)
         self.was_loaded = False
 
@@ -311,78 +244,19 @@ class Rounds:
                          if _holds(self.parameters[name], merged)})
         self._merged, self._shown_state = {}, None
 
-    @torch.no_grad()
-    def _encode(self, number: int) -> Codes:
-        codec, codes = rounding(self._codec), {}
-        change = self._open_change if number == self.peers.round else self._departed_change
-        for device in filter(is_gpu, {each.device for each in self._outer.common.values()}):
-            streams.await_kernels(device)       # the optimizer may have another stream
-        for name in self._outer.common:
-            codes.update(changes.encode(name, change(name), codec))
-        return codes
-
-    def _codes(self, number: int, position: Position) -> dict[int, Codes]:
-        return {**self.peers.fetch(number, position),
-                self.replicas.place.site: self._encode(number)}
-
-    def _mean(self, name: str, rounds: Iterable[Mapping[int, Codes]]) -> torch.Tensor:
-        """Adds in the order of the sites, so that all ranks get the same bits."""
-        common = self._outer.common[name]
-        mean = common.new_zeros(common.shape)
-        for codes in rounds:
-            for site, ranks in self.replicas.sites.items():
-                changes.add(name, mean, codes[site], rounding(self._codec), len(ranks))
-        # CUDA would multiply by the reciprocal of a plain number, unlike a CPU.
-        return mean.div_(mean.new_full((), len(self.replicas.ranks)))
-
-    def _unmerged(self) -> tuple[Note, Tensors, list[dict[int, Codes]]]:
-        """Collects all that the common weights lack.
-
-        Returns the note of the next merge, the mean of a flight, and the codes of other rounds.
-        """
-        flight, peers, codes = self._flight, self.peers, []
-        try:
-            note, landed = (flight.land(), flight.means()) if flight else (self._note(), {})
-        except WorldLost:       # a signal may have ended a slower site before its departure
-            note, landed = self._note(), {}
-            codes.append(self._codes(peers.round - 1, self._departed_at))
-        if self._outer.steps:
-            codes.append(self._codes(peers.round, peers.position))
-        return note, landed, codes
-
     @torch.inference_mode(False)
     @torch.no_grad()
     def _preview(self) -> None:
-        """Computes the merged weights, tensor by tensor.
-
-        They are the plain mean of the sites. Only the end of a round with neither overlap nor
-        `outer: auto` gives the outer step. The momentum has each round that is complete.
-        """
         if self._merged:
             return
         self._look_for_folded()
-        note, landed, codes = self._unmerged()
-        merged, momenta = {}, {}
-        for name, stepped in self.stepped.items():
-            mean = self._mean(name, codes)
-            weights = torch.empty_like(stepped, requires_grad=stepped.requires_grad)
-            outer = self._outer.trial(name, weights, has_departed=name in landed)
-            if name in landed:
-                self._step(outer, {name: landed[name].clone()}, note, plain=True)
-            if not self._flight and (self.is_due or self._is_replaced):
-                self._step(outer, {name: mean}, note,
-                           plain=self._settings.ends_in_mean or bool(self._settings.overlap))
-            else:
-                weights.copy_(outer.common[name].sub_(mean))
-            # The device may have no room for two more copies of the model.
-            merged[name] = weights.cpu().requires_grad_(stepped.requires_grad)
-            momenta[name] = outer.momentum[name].cpu()
-        self._merged, self._shown_state = merged, (self._sums, momenta)
-        self.watch.note_common(merged)
+        self._merged, momenta = self._ledger.preview()
+        self._shown_state = self._ledger.sums, momenta
+        self.watch.note_common(self._merged)
 
     def state(self) -> list[bytes]:
         """Returns the count of sums and the outer momentum for the weights of the newest save."""
-        sums, momentum = self._saved_state or (self._sums, self._outer.momentum)
+        sums, momentum = self._saved_state or (self._ledger.sums, self._ledger.outer.momentum)
         file = io.BytesIO()
         torch.save({"version": 1, "sums": sums, "momentum": {**self._resumed, **momentum}}, file)
         return [file.getvalue()]
@@ -392,23 +266,16 @@ class Rounds:
         found = torch.load(io.BytesIO(state), map_location="cpu", weights_only=True)
         if found["version"] != 1:
             channel.fail("a newer Viaduct has saved the outer momentum of this copy. Upgrade it.")
-        self._sums, self._resumed = found["sums"], found["momentum"]
+        self._ledger.sums, self._resumed = found["sums"], found["momentum"]
 
     def close(self) -> None:
         """Ends the rounds, and frees their copies of the weights.
 
         The model keeps its weights. Only state() may follow.
         """
-        first_round = self.peers.round
-        if self._flight:    # other sites need this rank's part, and may still ask for its round
-            try:
-                self._flight.land()
-            except (WorldLost, dist.DistBackendError):
-                first_round -= 1
-        self.peers.close(first_round)
         self._saved_state = (self._shown_state or self._saved_state
-                             or (self._sums, self._outer.momentum))
-        with self.peers.lock:
-            self.parameters, self.stepped, self._merged, self._owed = {}, {}, {}, {}
-            self.module, self._outer = torch.nn.Module(), LateOuter(self._settings, {})
-            self.watch, self._flight = Watch("", {}), None
+                             or (self._ledger.sums, self._ledger.outer.momentum))
+        self._ledger.close()
+        self._buffers.close()
+        self.parameters, self.stepped, self._merged, self._owed = {}, {}, {}, {}
+        self.module, self.watch = torch.nn.Module(), Watch("", {})

@@ -14,10 +14,13 @@ import weakref
 from types import ModuleType
 from typing import Any, Callable
 
+import torch
+
 from ... import patches
 from ...imports import after_import
 
 _thread = threading.local()
+_unmarked_then = torch.Future.then
 
 
 class Origin:
@@ -83,6 +86,11 @@ def _chain(original: Callable[..., Any], future: Any, callback: Callable[[Any], 
     if following is not None:
         ORIGINS[following] = origin
     return following
+
+
+def of_tensor(future: Any) -> Any:
+    """Returns the future of a call's only tensor. This callback makes no call, so is not marked."""
+    return _unmarked_then(future, lambda done: done.value()[0])
 
 
 def install() -> None:

@@ -89,6 +89,8 @@ class Calls:
 
         A fence follows all of them. Programs for NCCL rely on their order.
         """
+        if not self._open:
+            return []
         reads, writes = spans(call.reads), spans(call.writes)
         with self._lock:
             return [work for work, (read, written) in self._open.items()
@@ -152,7 +154,7 @@ class Calls:
             number, tag, threads = self._count(call, size_bytes)
             turn = Turn(Inside(self._gloo, self._line.members, tag, limit_s),
                         Between(self._line, number, call.name, self._line.with_lag_s(limit_s)))
-            earlier = self.before(call) if self._open else []
+            earlier = self.before(call)
             self._open[work] = reads, writes
             work.origin = callbacks.Origin(self, number)
             if any(map(is_on_device, [*call.reads[:1], *call.writes[:1]])):

@@ -68,8 +68,10 @@ class Collectives:
             observer.crosses(self._members.ranks, name.split()[0], size_bytes, treatment)
 
     def _treatment(self, tensors: Tensors) -> Treatment | None:
-        asked = (observer.treat(self._members.ranks, tensors[0]) for observer in OBSERVERS)
-        return next(filter(None, asked), None) if len(tensors) == 1 else None
+        for observer in OBSERVERS if len(tensors) == 1 else ():
+            if treatment := observer.treat(self._members.ranks, tensors[0]):
+                return treatment
+        return None
 
     def average_bucket(self, bucket: torch.Tensor, is_last: bool, limit_s: float) -> Any:
         mean = self._sums.average_bucket(bucket, is_last, limit_s)

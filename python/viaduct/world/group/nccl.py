@@ -38,11 +38,15 @@ class Nccl:
     def __init__(self, native: Any, gpu_type: str) -> None:
         self._native = native
         self._gpu_type = "" if os.environ.get("VIADUCT_NCCL") == "off" else gpu_type
+        self._averaging = _options(dist.AllreduceOptions, dist.ReduceOp.AVG)    # for each bucket
         self._guards: dict[str, Alarm] = {}
 
     def serves(self, tensor: torch.Tensor) -> bool:
         """Returns whether the backend for a tensor is NCCL. An alarm could not abort gloo."""
         return tensor.device.type == self._gpu_type
+
+    def average(self, row: torch.Tensor) -> Any:
+        return self._native.allreduce([row], self._averaging)
 
     def all_reduce(self, row: torch.Tensor, op: Any) -> Any:
         return self._native.allreduce([row], _options(dist.AllreduceOptions, op))

@@ -9,7 +9,7 @@ from typing import Any, Callable, Protocol
 import torch
 import torch.distributed as dist
 
-from . import sections
+from . import callbacks, sections
 from .calls import Call, Calls, Turn
 from .members import Members
 from .nccl import Nccl
@@ -71,25 +71,25 @@ class SiteSums:
         DDP has checked that its buckets are alike, and its backward pass ends only with the last.
         So the members compare only that call, and the others cost little more than NCCL's.
         """
-        call = Call(f"all_reduce of DDP's buckets inside the site, the last of {bucket.numel()} x "
-                    f"{bucket.dtype}", [bucket], [bucket], crosses=False)
-        if not self._prepare_nccl(call):
+        if not self._prepare_nccl(Call("all_reduce", [bucket], [bucket])):
             return None
         refuse_capture(bucket.device)
         is_alone = len(self._members.here) == 1
-        natives = [] if is_alone else [self._nccl.all_reduce(bucket, dist.ReduceOp.AVG)]
+        natives = [] if is_alone else [self._nccl.average(bucket)]
         if natives and not is_last:
             self._nccl.guard(LOCAL_SUM, natives[0], limit_s)
-            return natives[0].get_future()
+            return callbacks.of_tensor(natives[0].get_future())
         work = Work([bucket])
         with nullcontext() if is_alone else behind(natives, bucket.device, "site sums"):
             work.kernels.append(Queued(bucket.device))
         if natives:     # NCCL's work would keep the bucket alive when DDP makes new ones
             self._nccl.guard(LOCAL_SUM, work.kernels[0], limit_s)
-        if not is_last:
+        if is_last:
+            self._compare(Call("all_reduce of DDP's buckets inside the site, the last of "
+                               f"{bucket.numel()} x {bucket.dtype}"), work, limit_s)
+        else:
             work.finish()
-            return work.get_future()
-        return self._compare(call, work, limit_s).get_future()
+        return callbacks.of_tensor(work.get_future())
 
     def _compare(self, call: Call, work: Work, limit_s: float) -> Work:
         """Ends the work once all members here have made the call, whatever their GPUs do."""
