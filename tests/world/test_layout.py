@@ -47,6 +47,15 @@ def test_a_codec_and_local_steps_shrink_the_bytes(workspace, forked, between, si
     assert not any("crossed it" in each for each in notices)
 
 
+def test_growing_rounds_get_an_early_line_too(workspace, forked):
+    world = World(workspace, PROGRAM, "copies", "parts", ranks=(2, 2),
+                  sync={"between": {"mode": "local", "every": 2, "growth": 6}})
+    world.completed(STEPS="16")
+    early, late = re.findall("viaduct: per step, the link carries (.*)", world.terminal())
+    assert early.startswith("4.0 MB for 'copies'") and early.endswith("to 2 steps by step 12")
+    assert late.startswith("2.0 MB for 'copies'") and late.endswith("of the time")
+
+
 @pytest.mark.parametrize(("uses", "is_advised"), [
     ([*COPIES, STAGES], True),
     ([*COPIES, STAGES._replace(site_bytes=1.5e9)], False),      # it saves little

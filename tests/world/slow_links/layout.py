@@ -18,7 +18,7 @@ optimizer, parts = torch.optim.SGD(model.parameters(), 1e-5), mesh.get_group("pa
 first, second = dist.get_process_group_ranks(parts)
 compiled_sum = torch.compile(lambda values: functional.all_reduce(values, "sum", parts) + 1,
                              backend="eager", fullgraph=True, disable=not os.getenv("TEST_FULL"))
-for step in range(12):
+for step in range(int(os.getenv("STEPS", "12"))):
     model(torch.ones(250)).sum().backward()
     assert compiled_sum(torch.ones(1000))[0] == 3
     dist.all_gather_into_tensor(torch.empty(4000), torch.ones(2000), parts)

@@ -10,7 +10,7 @@ import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Sequence
-from typing import Any, Callable
+from typing import Any, Callable, NamedTuple
 
 import torch
 
@@ -33,6 +33,32 @@ OF_ONE_RANK = {"send": ["sent_bytes"], "recv": ["received_bytes"],
                "all_to_all": ["sent_bytes", "received_bytes"]}
 
 
+class Window(NamedTuple):
+    """Names the steps that one line describes."""
+
+    steps: range
+    timed_steps: range      # with overlap, the change of the round before is still under way
+    remark: str = ""
+
+
+def windows(step: int, local: settings.LocalSteps | None) -> list[Window]:
+    """Plans the counts of a start at that step. Rounds that still grow get an early one too."""
+    def window(first: int, count: int, round_steps: int, remark: str = "") -> Window:
+        end = first + count
+        return Window(range(first, end), range(first - round_steps, end), remark)
+    first = step + WARM_STEPS
+    if not local or local.every == 1:
+        return [window(first, COUNTED_STEPS, 0)]
+    full = window(max(first, local.every * (local.growth + 1)), local.every, local.every)
+    length = first // local.growth if local.growth else local.every
+    early = window(first, max(COUNTED_STEPS, length), length,
+                   f". The rounds are still short, and grow to {local.every} steps by step "
+                   f"{local.every * local.growth}")
+    if early.steps.stop >= full.timed_steps.start:
+        return [full]
+    return [early, full]
+
+
 class _Call(threading.local):
     """Holds the call that this thread is making."""
 
@@ -44,12 +70,8 @@ class Survey(Observer):
     def __init__(self, place: Place, mail: Mail, local: settings.LocalSteps | None) -> None:
         self._place, self._mail, self._pid = place, mail, os.getpid()
         self._is_local = local is not None
-        first = channel.steps() + WARM_STEPS
-        if local:       # one round, once the rounds have their full length
-            first = max(first, local.every * (local.growth + 1))
-        self._steps = range(first, first + (local.every if local else COUNTED_STEPS))
-        # With overlap, the change of the round before is still under way in those steps.
-        self._timed_steps = range(first - (local.every if local else 0), self._steps.stop)
+        self._windows = windows(channel.steps(), local)
+        self._steps, self._timed_steps, self._remark = self._windows.pop(0)
         self._earlier_ns: dict[Key, int] = {}
         self._call, self._lock = _Call(), threading.Lock()
         self._amounts: dict[Key, Counter[tuple[str, int]]] = defaultdict(Counter)   # name, step
@@ -57,7 +79,7 @@ class Survey(Observer):
         self._began_ns, self._has_codec = time.monotonic_ns(), False
         self._native: NativeCalls | None = None
         self._uses: list[Use] = []
-        self._awaited: list[int] = []
+        self._awaited: list[tuple[list[int], list[Use], str]] = []     # ranks, uses and remark
 
     def treat(self, ranks: Sequence[int], tensor: torch.Tensor) -> None:
         self._call.element_bytes = tensor.element_size()
@@ -115,7 +137,9 @@ class Survey(Observer):
                                 time_share=spent_ns / (time.monotonic_ns() - self._began_ns)))
         self._mail.send([0], SUBJECT, dimensions.encode(uses))
         if not self._place.rank:
-            self._awaited = list(self._place.ranks_of(0))
+            self._awaited.append((list(self._place.ranks_of(0)), [], self._remark))
+        if self._windows:
+            self._steps, self._timed_steps, self._remark = self._windows.pop(0)
 
     def collect(self, limit_s: float) -> None:
         """Takes the counts that have reached rank 0, and tells the result once all are there."""
@@ -123,15 +147,21 @@ class Survey(Observer):
             return
         with contextlib.suppress(WorldLost, OSError, ValueError):     # stderr may be closed
             while self._awaited:
-                if not (got := self._mail.take(self._awaited[-1], SUBJECT, limit_s)):
-                    return
-                self._uses += dimensions.decode(bytes(got[1]), self._place.size)
-                self._awaited.pop()
-            found = dimensions.add_up(self._uses, self._place)
-            if text := dimensions.description(found, self._place):
-                print(f"viaduct: {text}\n", end="", file=sys.stderr, flush=True)
-            if text := dimensions.advice(found, self._place):
-                channel.notice("layout", text)
+                ranks, uses, remark = self._awaited[0]
+                while ranks:
+                    if not (got := self._mail.take(ranks[-1], SUBJECT, limit_s)):
+                        return
+                    uses += dimensions.decode(bytes(got[1]), self._place.size)
+                    ranks.pop()
+                del self._awaited[0]
+                self._tell(uses, remark)
+
+    def _tell(self, uses: list[Use], remark: str) -> None:
+        found = dimensions.add_up(uses, self._place)
+        if text := dimensions.description(found, self._place):
+            print(f"viaduct: {text}{remark}\n", end="", file=sys.stderr, flush=True)
+        if text := dimensions.advice(found, self._place):
+            channel.notice("layout", text)
 
 
 def attach(place: Place, mail: Callable[[], Mail]) -> None:
