@@ -191,7 +191,7 @@ const struct key keys[] = {
             "a node has and requests none from Slurm"},
     {"sites[].ps_shards", KEY_INT, 0, SERVERS_MAX, SITE(ps_shards),
      .doc = "number of parameter-server processes, default: 1 per site, or 0 if the run has one "
-            "site. With `parallel: script` or `torchrun`, several sites get up to 8 each, by the "
+            "site. With `parallel: script` or `torchrun`, several sites get up to 16 each, by the "
             "GPUs and cores of the largest node. With 2 or more at the only site, each part has a "
             "replica. At most 16 without `parallel: script` or `torchrun`"},
     {"sites[].ps_nodes", KEY_INT, 1, SERVERS_MAX, SITE(ps_nodes),

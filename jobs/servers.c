@@ -22,6 +22,23 @@ static uint32_t servers_wanted(const struct job_site *site)
     return MAX(MIN(gpus, ranks), ranks * site->threads / CORES_PER_SERVER);
 }
 
+/* Joined sites relay nothing for an unchanged program. If a single site does, it carries both
+ * directions, so on large nodes it gets the servers of two. */
+static void double_only_relay(struct job_spec *s, uint32_t open_sites)
+{
+    uint32_t total = 0, relays = 0, relay = 0;
+    for (uint32_t i = 0; i < s->site_count; i++) {
+        total += s->sites[i].ps_shards;
+        if (s->sites[i].via != VIA_JOIN && s->sites[i].ranks) {
+            relay = i;
+            relays++;
+        }
+    }
+    if (relays == 1 && open_sites >> relay & 1 && total + DEFAULT_SERVERS_MAX <= SERVERS_MAX &&
+        s->sites[relay].ps_shards == DEFAULT_SERVERS_MAX)
+        s->sites[relay].ps_shards *= 2;
+}
+
 void choose_servers(struct job_spec *s, uint32_t open_sites)
 {
     uint32_t each = 1, room = SERVERS_MAX, primaries = 0;
@@ -42,6 +59,8 @@ void choose_servers(struct job_spec *s, uint32_t open_sites)
     for (uint32_t i = 0; primaries && i < s->site_count; i++)
         if (open_sites >> i & 1)
             s->sites[i].ps_shards = MIN(each, primaries);
+    if (s->torchrun)
+        double_only_relay(s, open_sites);
 }
 
 /* A stored spec has all numbers, so it does not show which of them its author gave. */

@@ -8,7 +8,8 @@
 #include "plan/plan_private.h"
 
 #define LINK_RATIO 1.1    /* an exchange's time over what the link needs for its bytes */
-#define COUNTED_RANKS 8.0 /* of each of the benchmark's two sites, and its servers in all */
+#define COUNTED_RANKS 8.0 /* of each of the benchmark's two sites */
+#define COUNTED_SERVERS 8.0
 
 /* As `Costs` of the benchmark, and the table in bench/README.md. */
 struct costs {
@@ -68,7 +69,7 @@ static struct costs costs_of(const struct run_plan *p, const struct plan_way *w)
                           .rank_s = fmax(size * sums->rank_s, plain * model->sync.rank_s) *
                                     COUNTED_RANKS / p->world.ranks,
                           .server_s = bytes / sums->link_bytes * sums->server_s * p->world.sites /
-                                      2 * COUNTED_RANKS / p->world.servers,
+                                      2 * COUNTED_SERVERS / p->world.servers,
                           .gpu_s = held * steps->gpu_s,
                           .ahead_bytes = local ? bytes : steps->ahead_bytes * plain / size};
 }

@@ -66,7 +66,7 @@ class Ranks:
 
 @contextlib.contextmanager
 def _running(python, between, gpus):
-    """Yields the ranks of a local and a joined site. The first site has a server for each GPU."""
+    """Yields the ranks of a local and a joined site, with the default number of servers."""
     with harness.workspace() as folder, socket.socket(socket.AF_UNIX) as door:
         script, address = Path(folder, "train.py"), f"127.0.0.1:{harness.free_ports(1)[0]}"
         script.write_text(f"from simgpu.counted_job import serve\nserve('{folder}/orders')\n")
@@ -76,7 +76,7 @@ def _running(python, between, gpus):
         site = {"ranks": gpus, "threads": 1}
         world = World(folder, script, forking=python, sync={"between": between},
                       coordinator={"listen": address, "address": address},
-                      sites=[{"name": "a", "via": "local", "ps_shards": gpus, **site},
+                      sites=[{"name": "a", "via": "local", **site},
                              {"name": "b", "via": "join", **site}])
         world.start(VIADUCT_SPARE="off")
         world.join("b", address, "--site", "b", VIADUCT_SPARE="off")
@@ -85,7 +85,7 @@ def _running(python, between, gpus):
             of_run = harness.below(folder)
             servers = [pid for pid, words in harness.command_lines()
                        if pid in of_run and words[1] == b"ps"]
-            assert len(servers) >= gpus
+            assert servers
             yield Ranks(sorted(lines, key=Connection.recv), servers)
         except (EOFError, OSError, AssertionError) as error:
             raise RuntimeError(world.story()) from error

@@ -8,6 +8,7 @@ import pytest
 
 BENCH = runpy.run_path(str(harness.ROOT / "bench/gpu_estimate.py"))
 PARAMETERS = {"1B": 1_235_814_400, "8B": 8_030_261_248}
+SERVERS = 8     # of the run that gave the published costs
 
 
 @pytest.fixture
@@ -18,8 +19,8 @@ def plan(workspace):
             "viaduct": "v1", "name": "gpt", "parallel": "torchrun", "export": None,
             "worker": {"program": str(workspace / "train.py")},
             "coordinator": {"listen": "127.0.0.1:7000", "address": "127.0.0.1:7000"},
-            "sites": [{"name": f"s{i}", "via": "join" if i else "local", "ranks": 8, "ps_shards": 8}
-                      for i in range(sites)]}))
+            "sites": [{"name": f"s{i}", "via": "join" if i else "local", "ranks": 8,
+                       "ps_shards": 0 if i else SERVERS} for i in range(sites)]}))
         result = harness.viaduct(
             "plan", workspace / "job.yaml", "--model", PARAMETERS[model], "--link", link,
             "--shard", 1 if model == "1B" else 8, "--step-time", BENCH["ALONE_S"][model], *words)

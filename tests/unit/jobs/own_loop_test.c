@@ -204,6 +204,34 @@ static void servers_follow_the_largest_node(void **state)
     }
 }
 
+static void the_only_relay_of_large_nodes_has_twice_the_servers(void **state)
+{
+    (void)state;
+    static const struct {
+        const char *sites;
+        uint32_t servers[3];
+    } cases[] = {
+        {"{name: a, ranks: 8}, {name: b, via: join}", {16, 8}},
+        {"{name: a, ranks: 8}, {name: b}", {8, 8}},
+        {"{name: a, ranks: 2}, {name: b, via: join}", {1, 1}},
+        {"{name: a, ranks: 8, ps_shards: 8}, {name: b, via: join}", {8, 8}},
+        {"{name: a, ranks: 0}, {name: b, via: join, ranks: 8}, {name: c, via: join}", {8, 8, 8}},
+        {"{name: a, ranks: 8}, {name: b, via: join, ps_shards: 20}", {8, 20}}};
+    for (unsigned i = 0; i < ARRAY_LEN(cases); i++) {
+        char text[400];
+        struct err err = ERR_INIT;
+        snprintf(text, sizeof text,
+                 "viaduct: v1\nname: job\nworker: {program: /bin/sh}\nparallel: torchrun\n"
+                 "coordinator: {listen: '0.0.0.0:7443', address: 'a:7443'}\nsites: [%s]\n",
+                 cases[i].sites);
+        assert_int_equal(job_load_text(&a, "spec.yaml", text, strlen(text), NULL, 0, true, &err),
+                         0);
+        for (unsigned k = 0; k < a.spec.site_count; k++)
+            assert_int_equal(a.spec.sites[k].ps_shards, cases[i].servers[k]);
+        job_fini(&a);
+    }
+}
+
 static void overlap_and_top_k_need_local_steps_of_an_own_loop(void **state)
 {
     (void)state;
@@ -381,6 +409,7 @@ int main(void)
         cmocka_unit_test(keys_without_effect_are_refused),
         cmocka_unit_test(only_own_loops_have_large_sites),
         cmocka_unit_test(servers_follow_the_largest_node),
+        cmocka_unit_test(the_only_relay_of_large_nodes_has_twice_the_servers),
         cmocka_unit_test(the_export_of_a_large_site_starts_no_script),
         cmocka_unit_test(recovery_keys_are_checked),
         cmocka_unit_test(a_hub_is_the_first_site_and_all_others_join),
