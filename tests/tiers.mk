@@ -33,7 +33,7 @@ LATER += $(patsubst %,tests/loop/test_%.py,adopted_end balance between_seals cha
     replay_donors residency residency_hf same schedules schedules_frameworks scratch seal_pace \
     second_run shrink_% site site_only state_meshes streams streams_in_runs sums thawing times)
 LATER += $(patsubst %,tests/simgpu/test_%.py,adapter_% exchanges merge_runs own_runs \
-    rehearse_gpu site_sums step_counts titan_runs) tests/spare/test_spare_pytorch.py
+    rehearse_gpu site_sums step_counts titan_runs world_counts) tests/spare/test_spare_pytorch.py
 # These start or install large programs: servers, compilers, linters and a browser.
 LATER += $(patsubst %,tests/compress/test_compress_%.py,gate language onnx) \
     $(patsubst %,tests/serve/test_%.py,losses registry_copies serve_deploy serve_triton \

@@ -4,7 +4,7 @@ from torch import nn
 
 # width, width of the MLP, layers, width of keys and values, vocabulary, has a head of its own
 SIZES = {"tiny": (32, 64, 2, 16, 96, True), "1B": (2048, 8192, 16, 512, 128256, False),
-         "8B": (4096, 14336, 32, 1024, 128256, True)}
+         "8B": (4096, 14336, 32, 1024, 128256, True), "small": (256, 512, 2, 128, 512, True)}
 
 
 class _Use(torch.autograd.Function):

@@ -50,7 +50,7 @@ def _bytes(twins):
 
 
 @order.inside
-def _begin(name, stream, inputs, outputs):
+def _begin(name, stream, inputs, outputs, is_kept=True):
     """The inputs' bytes, or None if they have none."""
     tensors = inputs + outputs
     if threading.current_thread().name == "viaduct-group":
@@ -65,7 +65,7 @@ def _begin(name, stream, inputs, outputs):
     order.need(stream, order.queue(name, stream, inputs, outputs))
     count(stream, collectives=1, **{f"op:{name}": 1},
           collective_bytes=max(sum(each.nbytes for each in side) for side in (inputs, outputs)))
-    for each in filter(torch.numel, tensors):
+    for each in filter(torch.numel, tensors if is_kept else ()):
         memory.block_of(each).kept_for.add(stream)
     return None if any(map(memory.is_hollow, tensors)) else _bytes(map(memory.twin, inputs))
 
@@ -112,6 +112,22 @@ def _work(stream, tensors):
     return _create_work_from_future(future)
 
 
+class _Batch(dist.Work):
+    """Keeps the tensors of a batch only until any stream waits for it, as NCCL's work does."""
+
+    def __init__(self, stream, tensors):
+        super().__init__()
+        self._device, self._event, self._tensors = stream.device, stream.record_event(), tensors
+
+    def wait(self, timeout=None):
+        module.current_stream(self._device).wait_event(self._event)
+        self._tensors = []
+        return True
+
+    def is_completed(self):
+        return self._event.query()
+
+
 def _transfer_all(group, transfers, is_batch):
     """Blocks until the peers have made theirs. As in NCCL, a batch matches only a batch."""
     gloo, tensors = group._get_backend(torch.device("sim")), [each for _, each, _ in transfers]
@@ -120,14 +136,14 @@ def _transfer_all(group, transfers, is_batch):
     ends = []
     for name, tensor, peer in transfers:
         sides = ([tensor], []) if name == "send" else ([], [tensor])
-        given = _begin(name, module.number(own), *sides)
+        given = _begin(name, module.number(own), *sides, is_kept=not is_batch)
         data = bytearray(given[0] if given else tensor.nbytes) + b"\0"
         ends.append((sides, given, data, getattr(gloo, name)(
             [torch.frombuffer(data, dtype=torch.uint8)], peer, int(is_batch))))
     for sides, given, data, work in ends:
         work.wait()
         _end(module.number(own), *sides, given, [[data[:-1]] * len(sides[1])], lambda got: got[0])
-    return _work(own, tensors)
+    return _Batch(own, tensors) if is_batch else _work(own, tensors)
 
 
 def _transfer(name, tensors, group, dst=None, src=None, **_):

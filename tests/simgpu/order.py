@@ -82,6 +82,9 @@ def read_log():
         elif kind == FREE:
             block = memory.blocks.pop(subject)
             if len(block.uses) > 1:
+                # The allocator waits for those streams, and so for all that they have waited for.
+                block.kept_for |= {other for other in block.uses for kept in block.kept_for
+                                   if all(use[0] != other for use in _unordered(block, kept))}
                 _freed[block.stream].append(block)
         elif kind == MOVE:
             _move(memory.blocks[subject], memory.blocks[value])

@@ -1,4 +1,8 @@
 """For 3 + 1 ranks: each carries a slice of a large call, and NCCL does what needs no link."""
+import os
+import threading
+from unittest import mock
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -7,6 +11,8 @@ import simgpu
 from viaduct.world.gradients import marks
 from viaduct.world.gradients.codec import rounding
 from viaduct.world.group import sections, slices
+from viaduct.world.group.inside import Inside
+from viaduct.world.group.nccl import Nccl
 from viaduct.world.group.observers import OBSERVERS, Treatment
 
 sections.SECTION_BYTES = slices.SMALL_BYTES_MAX = 1 << 18
@@ -97,6 +103,53 @@ def neighbours_use_nccl():
     assert rank > 1 or not (counts["waits"] or counts["copies"])
 
 
+def the_copy_of_a_send_outlasts_its_transfer():
+    grid, group = torch.arange(6.0).view(2, 3), dist.new_group([0, 1, 3])
+    if rank < 2:
+        own, got = (torch.empty(3, 2, device=device).T.copy_(grid + rank) for _ in range(2))
+        works = dist.batch_isend_irecv([dist.P2POp(dist.isend, own, 1 - rank, group),
+                                        dist.P2POp(dist.irecv, got, 1 - rank, group)])
+        torch.zeros(6, device=device)       # it may get the memory of a copy that was freed
+        for work in works:
+            work.wait()
+        assert torch.equal(got.cpu(), grid + 1 - rank)
+
+
+def no_limit_runs_before_the_neighbour_has_made_its_call():
+    """It may still wait for the link. Here only its word is late, as simnccl blocks the host."""
+    def late(*given):
+        may_hear.wait()
+        return hear(*given)
+    hear, may_hear, is_guarded = Inside.hear, threading.Event(), threading.Event()
+    if rank == 0:
+        dist.send(torch.ones(2, device=device), 1)
+    if rank == 1:
+        with mock.patch.object(Inside, "hear", late), \
+                mock.patch.object(Nccl, "guard", lambda *_: is_guarded.set()):
+            work = dist.irecv(torch.ones(2, device=device), 0)
+            was_early = is_guarded.is_set()
+            may_hear.set()
+            work.wait()
+            assert not was_early and is_guarded.wait(120)
+
+
+def a_switch_keeps_all_calls_from_nccl():
+    with mock.patch.dict(os.environ, VIADUCT_NCCL="off"):
+        group = dist.new_group()
+    large, small, local = (VALUES * rank).to(device), *torch.ones(2, 3, device=device)
+    with simgpu.counted() as counts:
+        ring(group)
+        dist.all_reduce(large, group=group)
+        dist.all_reduce(small, group=group)
+        assert group.average_bucket(local, True) is None
+        with marks.treated(marks.INSIDE):
+            dist.all_reduce(local.mul_(3), group=group)
+        if rank < 2:        # NCCL has no recv from any source
+            dist.recv(small, group=group) if rank else dist.send(small + 1, 1, group)
+    assert not counts["collectives"] and torch.equal(large.cpu(), 6 * VALUES)
+    assert (small.tolist(), local.tolist()) == ([4 + (rank == 1)] * 3, [12] * 3)
+
+
 def neighbours_check_their_calls():
     if rank == 0:
         dist.send(torch.ones(2, device=device), 1)
@@ -113,7 +166,9 @@ rank = dist.get_rank()
 here = 3 if rank < 3 else 1
 for case in (each_rank_brings_its_slice_to_the_host, a_site_of_cpus_gets_the_same_bits,
              the_host_does_not_wait_for_a_local_sum, the_last_bucket_of_a_local_step_is_compared,
-             neighbours_use_nccl, neighbours_check_their_calls):
+             neighbours_use_nccl, the_copy_of_a_send_outlasts_its_transfer,
+             no_limit_runs_before_the_neighbour_has_made_its_call,
+             a_switch_keeps_all_calls_from_nccl, neighbours_check_their_calls):
     print(case.__name__, flush=True)
     case()
 dist.barrier()

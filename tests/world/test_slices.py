@@ -12,7 +12,7 @@ from test_collectives import in_group, loopback  # noqa: F401
 
 from viaduct.common.messages.mail import WorldLost
 from viaduct.world.gradients.codec import rounding
-from viaduct.world.group import between, collectives, node, sections, slices
+from viaduct.world.group import between, collectives, node, sections, sliced, slices
 from viaduct.world.group.members import Members
 from viaduct.world.group.observers import Treatment
 
@@ -73,6 +73,25 @@ def test_unequal_sites_get_equal_bits_and_each_tensor_keeps_its_scale(codec, mon
              lambda group: group.allreduce(values[group.rank()], dist.ReduceOp.AVG).wait())
     assert all(torch.equal(each, values[0]) for each in values)
     assert ((values[0] - right) / scales).abs().max() < (1e-5 if codec == "none" else 0.02)
+
+
+def test_three_sites_send_several_sections_before_any_answer(monkeypatch):
+    sent, send = collections.defaultdict(set), between.Between._send
+    early, agree = {}, between.Between.agree
+
+    def noted_send(self, *given, **more):
+        sent[self._own].add(self._subject)
+        send(self, *given, **more)
+
+    def noted_agree(self):
+        early.setdefault(self._own, len(sent[self._own]))
+        agree(self)
+    monkeypatch.setattr(between.Between, "_send", noted_send)
+    monkeypatch.setattr(between.Between, "agree", noted_agree)
+    monkeypatch.setattr(sections, "SECTION_BYTES", 8 * between.PIECE_ELEMS)
+    values = torch.ones(3, 8 * between.PIECE_ELEMS)
+    in_group(World(1, 1, 1), lambda group: group.allreduce(values[group.rank()]).wait())
+    assert list(early.values()) == [sliced.SECTIONS_AT_ONCE] * 3 and (values == 3).all()
 
 
 def test_a_node_uses_its_rooms_again(monkeypatch):
