@@ -105,6 +105,7 @@ static void destroy(struct viaduct_post *p)
     for (unsigned i = 0; i < POST_BELLS; i++)
         pthread_cond_destroy(&p->bell[i]);
     pthread_cond_destroy(&p->changed);
+    pthread_rwlock_destroy(&p->loop_lives);
     pthread_mutex_destroy(&p->lock);
     free(p->sender);
     free(p);
@@ -123,6 +124,7 @@ int viaduct_post_open(const struct viaduct_post_config *config, struct viaduct_p
     pthread_condattr_t monotonic;
     pthread_condattr_init(&monotonic);
     pthread_condattr_setclock(&monotonic, CLOCK_MONOTONIC);
+    pthread_rwlock_init(&p->loop_lives, NULL);
     pthread_mutex_init(&p->lock, NULL);
     pthread_cond_init(&p->changed, &monotonic);
     for (unsigned i = 0; i < POST_BELLS; i++)
@@ -156,7 +158,6 @@ static void enqueue(struct viaduct_post *p, struct post_line *line, struct mail_
         item->cost_bytes = (uint32_t)mail_cost(item->size - 2u * item->to_count, item->to_count);
         line->spent_bytes += item->kind == MAIL_DATA ? item->cost_bytes : 0;
         p->kept_bytes += item->cost_bytes;
-        post_kick(p);
     } else {
         post_arrive(p, item);
     }
@@ -168,6 +169,7 @@ static void tell_lines(struct viaduct_post *p, uint64_t lines, enum mail_kind ki
     for (unsigned i = 0; i < p->line_count; i++)
         if (lines >> i & 1)
             enqueue(p, &p->line[i], mail_item_new(&m, 0));
+    post_kick(p);
 }
 
 static bool has_room(const struct viaduct_post *p, const struct post_line *line)
@@ -200,7 +202,10 @@ int viaduct_post_send(struct viaduct_post *p, int32_t line, const void *to, uint
         enqueue(p, over, item);
     else
         mail_item_free(item);
-    return unlock_with(p, goes);
+    if (!goes || !over || is_over(p))
+        return unlock_with(p, goes);
+    post_unlock_and_kick(p);
+    return VIADUCT_POST_DONE;
 }
 
 /* ---- taking ---- */

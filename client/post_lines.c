@@ -96,6 +96,18 @@ void post_kick(struct viaduct_post *p)
         p->kicked = loop_post(p->loop, on_kick, p) == 0; /* its queue holds nothing else */
 }
 
+/* Under the lock, the thread would wake only to wait for it. */
+void post_unlock_and_kick(struct viaduct_post *p)
+{
+    bool kicks = !p->kicked && !p->ending;
+    p->kicked = true;
+    pthread_rwlock_rdlock(&p->loop_lives);
+    pthread_mutex_unlock(&p->lock);
+    if (kicks)
+        CHECK(loop_post(p->loop, on_kick, p) == 0); /* its queue holds nothing else */
+    pthread_rwlock_unlock(&p->loop_lives);
+}
+
 static void acknowledge(void *arg)
 {
     struct viaduct_post *p = arg;
@@ -274,7 +286,9 @@ static void *serve(void *arg)
     pthread_mutex_lock(&p->lock);
     for (unsigned i = 0; i < p->line_count; i++)
         p->line[i].fd = -1;
+    pthread_rwlock_wrlock(&p->loop_lives);
     loop_free(p->loop);
+    pthread_rwlock_unlock(&p->loop_lives);
     p->ending = p->ended = true;
     post_wake_all(p);
     pthread_mutex_unlock(&p->lock);

@@ -45,6 +45,7 @@ struct viaduct_post {
     /* of the loop's thread */
     bool acknowledges_soon;
 
+    pthread_rwlock_t loop_lives; /* for a kick without `lock`, under which it is taken */
     pthread_mutex_t lock;
     pthread_cond_t changed, bell[POST_BELLS];
     struct loop *loop; /* the thread frees it once `ending` is set */
@@ -63,6 +64,7 @@ int post_find(struct viaduct_post *p, int32_t sender, const struct mail_key *key
               struct viaduct_post_taken *out, uint32_t wait_ms);
 /* ---- locked ---- */
 void post_kick(struct viaduct_post *p); /* the loop has something to do */
+void post_unlock_and_kick(struct viaduct_post *p);
 void post_wake_all(struct viaduct_post *p);
 void post_arrive(struct viaduct_post *p, struct mail_item *item);
 void post_lose(struct viaduct_post *p, int line, const struct err *why); /* the first one stays */

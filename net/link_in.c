@@ -217,6 +217,8 @@ static int pull(struct link *link, struct err *err)
             return (int)n;
         link->in.end += (size_t)n;
         TRY(take_frames(link, err));
+        if (link->local && (size_t)n < room) /* the socket is empty, and the loop tells of more */
+            break;
     }
     return 0;
 }

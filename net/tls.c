@@ -282,6 +282,13 @@ void tls_free(struct tls *t)
 }
 
 /* ---- what went wrong ---- */
+/* OpenSSL would go through all its slots, for each record. */
+static void clear_errors(void)
+{
+    if (ERR_peek_error())
+        ERR_clear_error();
+}
+
 static bool peer_refused_us(int reason)
 {
     switch (reason) {
@@ -319,8 +326,6 @@ static int ssl_failed(struct tls *t, int ret, struct err *err)
     unsigned long code = ERR_peek_last_error();
     int reason = ERR_GET_REASON(code);
     long verdict = SSL_get_verify_result(t->ssl);
-    char text[160];
-    ERR_error_string_n(code, text, sizeof text);
     ERR_clear_error();
     if (kind == SSL_ERROR_WANT_READ && t->over.code) {
         *err = t->over;
@@ -345,6 +350,8 @@ static int ssl_failed(struct tls *t, int ret, struct err *err)
                        "the certificate of the peer is invalid (%s); do both processes belong to "
                        "the same run?",
                        X509_verify_cert_error_string(verdict));
+    char text[160];
+    ERR_error_string_n(code, text, sizeof text);
     return err_set(err, ERR_CORRUPT, "TLS failed: %s", code ? text : "unexpected end");
 }
 
@@ -387,7 +394,7 @@ ssize_t tls_write(struct tls *t, const void *p, size_t n, struct err *err)
         if (rc == 0)
             break;
         size_t left = n - done;
-        ERR_clear_error();
+        clear_errors();
         /* Each end updates only its own key, so that reading never has to write. */
         if (t->records >= t->records_per_key) {
             if (SSL_key_update(t->ssl, SSL_KEY_UPDATE_NOT_REQUESTED) != 1)
@@ -427,7 +434,11 @@ void tls_fill(struct tls *t)
 
 ssize_t tls_read(struct tls *t, void *p, size_t n, struct err *err)
 {
-    ERR_clear_error();
+    /* OpenSSL reads no further than the record at hand, so it has nothing else. */
+    if (t->in.start == t->in.end && !t->over.code && SSL_pending(t->ssl) == 0 &&
+        !(SSL_get_shutdown(t->ssl) & SSL_RECEIVED_SHUTDOWN))
+        return 0;
+    clear_errors();
     int got = SSL_read(t->ssl, p, n < (1u << 30) ? (int)n : 1 << 30);
     return got > 0 ? got : ssl_failed(t, got, err);
 }
