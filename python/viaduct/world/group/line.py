@@ -76,14 +76,17 @@ class Line:
         self._mail.send_row([self.members.ranks[member] for member in to], self._row(subject, data),
                             not bulk and data.nbytes <= URGENT_BYTES_MAX, meanwhile)
 
-    def _take(self, sender: int, row: Row, use: int, limit_s: float,
+    def _take(self, sender: int, subject: str, into: torch.Tensor, use: int, limit_s: float,
               progress: Callable[[int], None] = lambda size_bytes: None) -> int:
         """Returns the size of the sender's row.
 
         limit_s holds for each message, so that a slow link is no error.
         """
-        limit = Limit(limit_s)
+        row, limit = self._row(subject, into), Limit(limit_s)
         while not self.aborted:
+            if into.data_ptr() != (row.address or 0):       # as after a wait() that has timed out
+                raise RuntimeError("viaduct: the program has resized or moved the tensor of an "
+                                   "open call")
             before, left_s = row.done_bytes, limit.left_s()
             ended = self._mail.take_row(self.members.ranks[sender], row, use, min(left_s, SLICE_S))
             progress(row.done_bytes)
@@ -98,12 +101,12 @@ class Line:
     def fill(self, sender: int, subject: str, limit_s: float, into: torch.Tensor,
              use: int = COPY) -> torch.Tensor:
         """Copies or adds the bytes of one send() into a tensor on the host."""
-        self.check_size(sender, self._take(sender, self._row(subject, into), use, limit_s), into)
+        self.check_size(sender, self._take(sender, subject, into, use, limit_s), into)
         return into
 
     def take(self, sender: int, subject: str, limit_s: float, into: torch.Tensor) -> int:
         """Copies as fill() does, but returns the sender's size for a later check_size()."""
-        return self._take(sender, self._row(subject, into), COPY, limit_s)
+        return self._take(sender, subject, into, COPY, limit_s)
 
     def check_size(self, sender: int, size_bytes: int, into: torch.Tensor) -> None:
         if size_bytes != into.nbytes:
@@ -113,6 +116,5 @@ class Line:
     def receive(self, sender: int, subject: str, limit_s: float,
                 progress: Callable[[int], None] = lambda size_bytes: None) -> torch.Tensor:
         """Returns the bytes of one send(), whatever their number."""
-        key = self._key(subject)
-        size_bytes = self._take(sender, Row(key, len(key)), MEASURE, limit_s, progress)
+        size_bytes = self._take(sender, subject, new_bytes(0), MEASURE, limit_s, progress)
         return self.fill(sender, subject, limit_s, new_bytes(size_bytes))

@@ -73,7 +73,7 @@ class Pairs:
             waits = self._ahead_bytes[to] > AHEAD_BYTES
             if waits:
                 self._ahead_bytes[to] = 0
-        subject = f"{'w' if waits else 'p'}{next(self._numbers)}"
+        subject = f"{'w' if waits else 'p'}{next(self._numbers)}-{tensor.nbytes}"
 
         def job() -> None:
             stamp = order.stamp() if self._is_far(to) else order.NO_STAMP
@@ -92,7 +92,8 @@ class Pairs:
             work.sender, said = self._line.hear(sender, f"t{tag}")
             token, subject = order.split(said)
             order.follow(token)
-            in_place = tensor.is_cpu and is_flat([tensor])
+            fits = subject.endswith(b"-%d" % tensor.nbytes)     # or the tensor stays as it is
+            in_place = fits and tensor.is_cpu and is_flat([tensor])
             data = as_bytes(tensor) if in_place else new_bytes(tensor.nbytes)
             with order.Intake() as intake:
                 intake.note(tensor.nbytes if self._is_far(work.sender) else 0)
