@@ -3,6 +3,7 @@ import functools
 import gc
 import random
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
@@ -26,6 +27,7 @@ from viaduct.world.group import (
 from viaduct.world.group.line import Line
 from viaduct.world.group.members import Members
 from viaduct.world.group.process_group import SitesGroup
+from viaduct.world.group.work import Latch
 
 OPS = {"SUM": torch.add, "PRODUCT": torch.mul, "MIN": torch.minimum, "MAX": torch.maximum,
        "BAND": torch.bitwise_and, "BOR": torch.bitwise_or, "BXOR": torch.bitwise_xor}
@@ -328,6 +330,37 @@ def test_a_small_call_is_one_message():
         return total.tolist()
     assert in_group(world := World(1, 1), rank) == [[3, 3, 3]] * 2
     assert len(world.boxes) == 4
+
+
+@pytest.mark.parametrize("sent", [LARGE, 3 * LARGE])
+def test_a_recv_of_another_size_raises_and_leaves_its_tensor(sent):
+    def rank(group):
+        if group.rank() == 0:
+            return all(group.send(torch.ones(count), 1).wait() for count in (sent, 2 * LARGE))
+        got = torch.zeros(2 * LARGE)
+        with pytest.raises(RuntimeError, match=f"sent {4 * sent} bytes for a tensor of"):
+            group.recv(got, 0).wait()
+        assert not got.any()
+        return group.recv(got, 0).wait() and bool(got.all())
+    assert in_group(World(1, 1), rank) == [True, True]
+
+
+def test_a_row_does_not_arrive_in_memory_that_its_tensor_has_left():
+    def rank(place, mail):
+        into = torch.zeros(4)
+        mail.take_row = lambda *_: into.resize_(LARGE) is None      # nothing has come yet
+        with pytest.raises(RuntimeError, match="resized or moved"):
+            Line(mail, Members(place, range(2), "test")).fill(1 - place.rank, "row", 60, into)
+    World(1, 1).run(rank)
+
+
+def test_a_latch_wakes_all_who_wait():
+    latch = Latch()
+    assert not latch.wait(0) and not latch.wait(0.001)
+    with ThreadPoolExecutor(4) as pool:
+        waits = [pool.submit(latch.wait) for _ in range(8)]
+        latch.set()
+        assert all(each.result() for each in waits)
 
 
 def test_kept_memory_is_used_again_only_after_its_last_view():

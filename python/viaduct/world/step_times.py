@@ -48,14 +48,14 @@ class LinkClock:
         finally:
             self._thread.is_aside = before
 
-    @contextlib.contextmanager
-    def waiting(self) -> Iterator[None]:
-        waits = int(not self.is_aside)
-        self._advance(waits)
-        try:
-            yield
-        finally:
-            self._advance(-waits)
+    def waiting(self) -> contextlib.AbstractContextManager[None]:
+        return contextlib.nullcontext() if self.is_aside else self
+
+    def __enter__(self) -> None:
+        self._advance(1)
+
+    def __exit__(self, *_: object) -> None:
+        self._advance(-1)
 
     def wait_since(self, began_ns: int) -> Callable[[], object]:
         """Counts a wait that has begun already, and returns what ends it."""

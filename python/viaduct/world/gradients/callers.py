@@ -34,3 +34,13 @@ def line() -> str:
 def stack() -> int:
     """Equal for calls that came the same way."""
     return hash(tuple((frame.f_code.co_filename, frame.f_lineno) for frame in frames()))
+
+
+def quick_stack() -> int:
+    """Returns a key for caches. It looks up no lines, so one way may have several keys."""
+    frame, places = inspect.currentframe(), []
+    while frame:
+        code = frame.f_code
+        places.append((code.co_filename, code.co_firstlineno, frame.f_lasti))
+        frame = frame.f_back
+    return hash(tuple(places))

@@ -101,7 +101,7 @@ class Meter(Observer):
         self._open.size_bytes += size_bytes
         if treatment:
             return
-        where, switch, sharder = _origin(call, callers.stack())
+        where, switch, sharder = _origin(call, callers.quick_stack())
         if not _sets_up_ddp(call):
             self._open.calls.add(where + switch)
         if "reduce" in call or call in ("send", "recv"):

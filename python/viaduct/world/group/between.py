@@ -148,13 +148,14 @@ class Between:
         self._line.send([self._peers[site] for site in sites], subject, row, bulk,
                         self._look_for_bulk)
 
-    def _receive(self, site: int, part: str) -> torch.Tensor:
+    def _receive(self, site: int, part: str, dtype: torch.dtype = torch.uint8) -> torch.Tensor:
         self.agree()
         subject = self._subject + part
         if (data := self._enclosed.pop((site, subject.encode()), None)) is not None:
-            return from_bytes(data)
+            return from_bytes(data, dtype)
         with link_clock.waiting():
-            return self._line.receive(self._peers[site], subject, self._limit_s, self._expect)
+            return as_type(
+                self._line.receive(self._peers[site], subject, self._limit_s, self._expect), dtype)
 
     def _fill(self, site: int, part: str, row: torch.Tensor, use: int = COPY) -> None:
         """Receives data that was not enclosed into `row`."""
@@ -174,7 +175,7 @@ class Between:
         return row if total is row else row.copy_(total)
 
     def _of_all(self, part: str, own: torch.Tensor) -> list[torch.Tensor]:
-        return [own if site == self._own else as_type(self._receive(site, part), own.dtype)
+        return [own if site == self._own else self._receive(site, part, own.dtype)
                 for site in self._sites]
 
     def _send_parcels(self, sites: Sequence[int], parcels: Parcels) -> None:
@@ -255,6 +256,18 @@ class Between:
                            lambda: self._add_up(f"a{begin}", values, combine))
         return [self._coded(row, begin, combine, codec) if codec else plain(begin)
                 for begin in range(0, max(row.numel(), 1), STRETCH_ELEMS)]
+
+    def all_reduce_now(self, row: torch.Tensor, combine: Combine, codec: Codec | None) -> None:
+        """Sends and finishes all stretches of all_reduce()."""
+        if codec is None and row.nbytes <= ENCLOSED_BYTES_MAX:
+            self._send(self._others, "a0", row)
+            self._add_up("a0", row, combine)
+            return
+        stretches = self.all_reduce(row, combine, codec)
+        for stretch in stretches:
+            stretch.send()
+        for stretch in stretches:
+            stretch.finish()
 
     def _coded(self, row: torch.Tensor, begin: int, combine: Combine, codec: Codec) -> Stretch:
         firsts = range(begin, min(begin + STRETCH_ELEMS, len(row)), PIECE_ELEMS)

@@ -33,6 +33,13 @@ def _raise(said: str) -> None:
         raise (WorldLost if kind == WorldLost.__name__ else RuntimeError)(fault)
 
 
+def _covered_bytes(covered: Sequence[Span]) -> int:
+    size_bytes = 0
+    for low, high in covered:
+        size_bytes += high - low
+    return size_bytes
+
+
 class Turn(NamedTuple):
     """Serves a call in its thread, once all members at this site have made it."""
 
@@ -126,7 +133,7 @@ class Calls:
         on_device = after_caller([*call.reads, *call.writes])
         reads = spans(call.reads)
         writes = reads if call.writes is call.reads else spans(call.writes)
-        size_bytes = max(sum(high - low for low, high in each) for each in (reads, writes))
+        size_bytes = max(_covered_bytes(reads), _covered_bytes(writes))
         steps = local_steps.made
 
         def run() -> None:
@@ -136,7 +143,7 @@ class Calls:
                     other.settle()
                 # First, because NCCL hangs in calls that do not match.
                 self._agree(call, turn, size_bytes)
-                with on_device, torch.no_grad(), turn.between.intake:
+                with on_device, torch.set_grad_enabled(False), turn.between.intake:
                     job(turn)
                 if call.crosses:
                     self._line.met_at = max(self._line.met_at, steps)

@@ -28,6 +28,8 @@ Tensors = Sequence[torch.Tensor]
 
 def sized(tensors: Tensors) -> str:
     """Describes the size and the type of tensors, for the name of a call."""
+    if len(tensors) == 1:
+        return f"{tensors[0].numel()} x {tensors[0].dtype}"
     if len({tensor.dtype for tensor in tensors}) != 1:
         raise RuntimeError("viaduct: the tensors of one collective must all have the same type")
     counts = [tensor.numel() for tensor in tensors]
@@ -40,16 +42,10 @@ def sized(tensors: Tensors) -> str:
 def _all_reduce_at_first(turn: Turn, row: torch.Tensor, how: Reduction,
                          codec: Codec | None) -> torch.Tensor:
     """Adds up a small row over the sites. The first member's has the site's sum."""
-    def cross() -> None:
-        stretches = turn.between.all_reduce(row, how.combine, codec)
-        for stretch in stretches:
-            stretch.send()
-        for stretch in stretches:
-            stretch.finish()
     if codec and not row.is_cpu:
         device_sum.all_reduce(turn, row, how.combine, codec)
     else:
-        turn.at_first(cross, None)
+        turn.at_first(lambda: turn.between.all_reduce_now(row, how.combine, codec), None)
         turn.inside.spread(row)
     return how.after(row)
 
@@ -91,7 +87,7 @@ class Collectives:
             scales = how.adds and how.name != "AVG" and tensors[0].is_floating_point()
             return self._sums.start_local(
                 call, Work(given), how, len(members) / len(members.here) if scales else 1, limit_s)
-        elements = sum(each.numel() for each in tensors)
+        elements = sum(map(torch.Tensor.numel, tensors))
         size_bytes = elements * tensors[0].element_size()
         self._report(call.name, size_bytes, treatment)
         if slices.is_large(size_bytes):

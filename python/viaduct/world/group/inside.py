@@ -5,6 +5,7 @@ Gloo's tagged messages need no order between calls, so a small call can pass a l
 from __future__ import annotations
 
 import copy
+import functools
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
@@ -38,6 +39,15 @@ def _decode(data: torch.Tensor) -> str:
     return to_bytes(data).rstrip(b"\0").decode(errors="replace")
 
 
+@functools.lru_cache(256)
+def _place_in_tree(at: int, ats: Sequence[int]) -> tuple[bool, int, tuple[int, ...]]:
+    """Returns whether a member is the first of these, its parent, and its children."""
+    own, count = ats.index(at), len(ats)
+    children = tuple(ats[own + 2**k] for k in range(count.bit_length())
+                     if 2**k < min(own & -own or count, count - own))
+    return own == 0, ats[own & (own - 1)], children
+
+
 class Inside:
     """Passes the data of one call among a site's members, which form a binomial tree."""
 
@@ -47,16 +57,13 @@ class Inside:
         self.at = members.at
         self._form_tree(range(len(members.here)))
 
-    def _form_tree(self, ats: Sequence[int]) -> None:
-        own, count = ats.index(self.at), len(ats)
-        self.is_first, self._parent = own == 0, ats[own & (own - 1)]
-        self._children = [ats[own + 2**k] for k in range(count.bit_length())
-                          if 2**k < min(own & -own or count, count - own)]
+    def _form_tree(self, ats: range | tuple[int, ...]) -> None:
+        self.is_first, self._parent, self._children = _place_in_tree(self.at, ats)
 
     def among(self, ats: Sequence[int]) -> Inside:
         """Returns the tree of only some members, for report(), announce() and spread()."""
         some = copy.copy(self)
-        some._form_tree(ats)
+        some._form_tree(tuple(ats))
         return some
 
     def _send(self, to: int, data: torch.Tensor) -> None:
@@ -156,6 +163,8 @@ class Inside:
     def reduce_scatter(self, row: torch.Tensor, widths: Sequence[int],
                        combine: Combine) -> torch.Tensor:
         """Combines the members' rows, and returns this member's slice of the result."""
+        if len(widths) == 1:
+            return row
         if widths[0] == len(row):
             self.reduce(row, combine)
             return row if self.is_first else row[:0]

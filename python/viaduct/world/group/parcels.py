@@ -40,10 +40,10 @@ def memory_of(data: torch.Tensor) -> memoryview:
     return memoryview((ctypes.c_ubyte * data.numel()).from_address(data.data_ptr())).cast("B")
 
 
-def from_bytes(body: bytes | bytearray) -> torch.Tensor:
+def from_bytes(body: bytes | bytearray, dtype: torch.dtype = torch.uint8) -> torch.Tensor:
     if not body:
-        return new_bytes(0)
-    return torch.frombuffer(bytearray(body) if isinstance(body, bytes) else body, dtype=torch.uint8)
+        return torch.empty(0, dtype=dtype, device="cpu")
+    return torch.frombuffer(bytearray(body) if isinstance(body, bytes) else body, dtype=dtype)
 
 
 def to_bytes(data: torch.Tensor) -> bytes:

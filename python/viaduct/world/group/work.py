@@ -1,6 +1,7 @@
 """A call that is under way, and the threads that carry it out."""
 from __future__ import annotations
 
+import queue
 import threading
 import weakref
 from collections import deque
@@ -29,13 +30,38 @@ class Kernels(Protocol):
     def is_completed(self) -> bool: ...
 
 
+class Latch:
+    """Acts as a threading.Event that is never cleared, at a fraction of its cost."""
+
+    def __init__(self) -> None:
+        self.is_set = False
+        self._bells: list[queue.SimpleQueue[None]] = []
+
+    def set(self) -> None:
+        self.is_set = True
+        for bell in self._bells.copy():
+            bell.put(None)
+
+    def wait(self, limit_s: float | None = None) -> bool:
+        bell: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._bells.append(bell)        # before the look, so that set() cannot miss it
+        try:
+            if not self.is_set:
+                bell.get(timeout=limit_s)
+        except queue.Empty:
+            pass
+        finally:
+            self._bells.remove(bell)
+        return self.is_set
+
+
 class Work(dist.Work):
     def __init__(self, outputs: Sequence[torch.Tensor], limit_s: float | None = None) -> None:
         """limit_s: of wait(), for a call that has no time limit of its own."""
         super().__init__()
         self._held, self._outputs = list(outputs), [weakref.ref(each) for each in outputs]
         self._limit_s = limit_s
-        self._done, self._lock = threading.Event(), threading.Lock()
+        self._done, self._lock = Latch(), threading.Lock()
         self._error: BaseException | None = None
         self._promises: list[tuple[Any, list[torch.Tensor]]] = []
         self._at_end: list[Callable[[], None]] = []
@@ -69,7 +95,7 @@ class Work(dist.Work):
     def at_end(self, action: Callable[[], None]) -> None:
         """Does that at the end, good or bad, and before the program's callbacks."""
         with self._lock:
-            if not self._done.is_set():
+            if not self._done.is_set:
                 self._at_end.append(action)
                 return
         action()
@@ -91,7 +117,9 @@ class Work(dist.Work):
 
     def _wait(self, timeout: timedelta | None) -> None:
         limit_s = timeout.total_seconds() if timeout else self._limit_s
-        if not Limit(limit_s).wait(self._done.wait):
+        if limit_s is None:
+            self._done.wait()
+        elif not Limit(limit_s).wait(self._done.wait):
             raise dist.DistBackendError(f"viaduct: Timed out after {limit_s:g} s, waiting for "
                                         "a call of another rank")
         self._release()
@@ -113,7 +141,7 @@ class Work(dist.Work):
         self._release()
         streams.leave(self)
         with self._lock:
-            if not self._done.is_set():
+            if not self._done.is_set:
                 self._promises.append((promise, outputs))
                 return future
         self._keep(promise, outputs)
@@ -123,7 +151,7 @@ class Work(dist.Work):
         return [tensor for each in self._outputs if (tensor := each()) is not None]
 
     def is_completed(self) -> bool:
-        return self._done.is_set() and (self._error is not None
+        return self._done.is_set and (self._error is not None
                                         or all(each.is_completed() for each in self.kernels))
 
     def is_success(self) -> bool:
@@ -164,16 +192,15 @@ class Threads:
 
     def __init__(self, most: int, idle_s: float = IDLE_S) -> None:
         self._most, self._idle_s = most, idle_s
-        self._jobs: deque[Callable[[], None]] = deque()
+        self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._lock = threading.Lock()
-        self._came, self._ended = threading.Condition(self._lock), threading.Condition(self._lock)
-        self._threads = self._open = 0
+        self._ended = threading.Condition(self._lock)
+        self._threads = self._open = self._drains = 0
 
     def start(self, job: Callable[[], None]) -> None:
         with self._lock:
-            self._jobs.append(job)
+            self._jobs.put(job)
             self._open += 1
-            self._came.notify()
             if self._threads < min(self._open, self._most):
                 self._threads += 1
                 threading.Thread(target=self._serve, name="viaduct-group", daemon=True).start()
@@ -181,17 +208,25 @@ class Threads:
     def drain(self, limit_s: float | None) -> bool:
         """Whether all jobs have ended within that time."""
         with self._lock:
-            return self._ended.wait_for(lambda: self._open == 0, limit_s)
+            self._drains += 1
+            try:
+                return self._ended.wait_for(lambda: self._open == 0, limit_s)
+            finally:
+                self._drains -= 1
 
     def _serve(self) -> None:
         while True:
-            with self._lock:
-                if not self._came.wait_for(lambda: self._jobs, self._idle_s):
-                    self._threads -= 1
-                    return
-                job = self._jobs.popleft()
+            try:
+                job = self._jobs.get(timeout=self._idle_s)
+            except queue.Empty:
+                with self._lock:
+                    if self._jobs.empty():
+                        self._threads -= 1
+                        return
+                continue
             job()
             del job     # freeing a tensor while the interpreter ends would abort the process
             with self._lock:
                 self._open -= 1
-                self._ended.notify_all()
+                if self._drains:
+                    self._ended.notify_all()
