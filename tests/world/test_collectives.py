@@ -42,7 +42,17 @@ def loopback(monkeypatch):
     torch.set_num_threads(1)
 
 
+def scatter_with_any_op(native, output, values, options):
+    """Gloo stands in for NCCL, but that of PyTorch 2.4 adds whatever the operation is."""
+    whole = values.clone()
+    work = native.allreduce([whole], options.reduceOp)
+    work.wait()
+    output.copy_(whole.chunk(native.size())[native.rank()])
+    return work
+
+
 def act_as_gpu(monkeypatch):
+    monkeypatch.setattr(dist.ProcessGroupGloo, "_reduce_scatter_base", scatter_with_any_op, False)
     monkeypatch.setattr(nccl.Nccl, "serves", lambda self, tensor: True)
     for module in (calls, pairs):
         monkeypatch.setattr(module, "is_on_device", lambda tensor: True)
