@@ -139,6 +139,7 @@ static void print_local_steps(FILE *out, const struct job_init *w)
         return;
     if (w->torchrun) { /* only a comment: the first run must compute what torchrun computes */
         fputs("# For a slow link, with DDP or FSDP2. Local steps change the loss a little.\n"
+              "# In a run of fewer than 2,250 steps, leave out the key outer.\n"
               "# sync: {between: {" LOCAL_STEPS "}}\n",
               out);
         return;

@@ -102,7 +102,7 @@ static void print_resume(const struct supervisor *s, int code)
         return;
     }
     if (service_is_managed(s->dir.run.path) && !rundirs_diverged(s->dir_name)) {
-        managed_print_next(s->dir.run.path);
+        managed_print_next(s->dir.run.path, stderr);
         return;
     }
     fprintf(stderr, "%s", failed && !rundirs_diverged(s->dir_name) ? "after you fix this, " : "");

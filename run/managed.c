@@ -89,12 +89,13 @@ bool managed_is_paused(const char *dir)
     return service_returns(dir) && !has_failed(dir) && !has_status(dir, "completed");
 }
 
-void managed_print_next(const char *dir)
+void managed_print_next(const char *dir, FILE *out)
 {
     if (managed_is_paused(dir))
-        (void)fprintf(stderr, "the same command continues this run; joined sites wait for it\n");
+        (void)fprintf(out,
+                      "repeat its `viaduct run --managed` to continue; joined sites wait for it\n");
     else
-        (void)fprintf(stderr, "this run stays ended until you resume it with --attempt %lu\n",
+        (void)fprintf(out, "this run stays ended until you resume it with --attempt %lu\n",
                       last_attempt(dir) + 1);
 }
 
@@ -108,7 +109,7 @@ int managed_stays_ended(const char *dir, const struct run_request *q)
         !(service_is_held(dir) || has_failed(dir) || is_finished(dir)))
         return -1;
     supervisor_print_report(dir);
-    managed_print_next(dir);
+    managed_print_next(dir, stderr);
     return has_status(dir, "failed") ? err_exit_code(ERR_JOB) : 0;
 }
 

@@ -2,6 +2,8 @@
 #ifndef VIADUCT_RUN_MANAGED_H
 #define VIADUCT_RUN_MANAGED_H
 
+#include <stdio.h>
+
 #include "run/run.h"
 
 /* Refuses the options that do not go with --managed, or that need it. */
@@ -15,7 +17,7 @@ int managed_begin(const char *dir, const struct run_request *q, struct err *err)
 /* Whether the start that has just ended expects another one. */
 bool managed_is_paused(const char *dir);
 /* Prints what follows a start that has not completed, in place of the command for a resume. */
-void managed_print_next(const char *dir);
+void managed_print_next(const char *dir, FILE *out);
 /* Turns the exit code of a start into one that tells a service manager whether to repeat it. */
 int managed_exit_code(const char *dir, int code);
 /* Handles SIGTERM by an exit. The first process of a container would ignore the signal. */

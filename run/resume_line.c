@@ -8,7 +8,9 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/service.h"
 #include "report/report.h"
+#include "run/managed.h"
 #include "run/rundirs.h"
 #include "slurm/slurm.h"
 #include "coordinator/coordinator.h"
@@ -222,6 +224,10 @@ void rundirs_print_resume(const char *dir, FILE *out)
 {
     if (rundirs_diverged(dir)) {
         print_anew(dir, out);
+        return;
+    }
+    if (service_is_managed(dir)) {
+        managed_print_next(dir, out);
         return;
     }
     char command[RESUME_COMMAND_BYTES];

@@ -102,6 +102,9 @@ def test_a_stop_and_a_failure_last_until_a_person_resumes(workspace: Path) -> No
     world.ends(hub, 0, "stopped")
     assert world.code(site) == 0
     world.stays_ended(0)
+    before = len(world.terminal())
+    world.code(world.viaduct("status", world.dir))
+    assert "--attempt 2" in world.terminal()[before:]
     assert "--attempt 2" in world.terminal()
 
     world.release(7)

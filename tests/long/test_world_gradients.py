@@ -43,8 +43,9 @@ def test_the_notice_about_shards_waits_for_no_step(workspace):
     assert "416 bytes have crossed the link before the second step has ended" in notice
 
 
-def test_plain_ddp_gets_no_notice(workspace):
-    world = world_of(workspace, "plain.py", "ddp")
+@pytest.mark.parametrize("way", ["ddp", "tensor wide"])
+def test_a_cheap_layout_gets_no_notice(workspace, way):
+    world = world_of(workspace, "plain.py", *way.split())
     world.completed()
     assert world.notices() == []
 

@@ -348,7 +348,7 @@ class Loader:
 
         Example:
             ```python
-            ends_step = loader.position % 4 == 0 or not loader.has_next()
+            ends_step = batches_since_average == 4 or not loader.has_next()
             ```
         """
         return self._ready()

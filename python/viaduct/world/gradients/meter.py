@@ -17,7 +17,7 @@ from ...common.messages.place import Place
 from ...common.tensors.local_shards import local
 from .. import channel
 from ..group.observers import Observer, Treatment
-from ..layout.dimensions import size_text
+from ..layout.dimensions import is_much_less, size_text
 from . import callers
 from .mesh import advice
 
@@ -32,7 +32,9 @@ GATHERS = ("gather", "scatter", "all_to_all")
 # By a part of the path of their files: the name, and the calls with which they shard.
 SHARDERS = {"/torch/distributed/fsdp/": ("FSDP", GATHERS),
             "/torch/distributed/_composable/fsdp/": ("FSDP", GATHERS),      # before PyTorch 2.6
-            "/torch/distributed/tensor/parallel/": ("tensor parallelism", (*GATHERS, "reduce")),
+            # Its plain scatter only distributes the first weights.
+            "/torch/distributed/tensor/parallel/": (
+                "tensor parallelism", ("gather", "all_to_all", "reduce")),
             "/deepspeed/runtime/zero/": ("ZeRO", GATHERS),
             "/zero_redundancy_optimizer.py": ("ZeroRedundancyOptimizer", ("broadcast",))}
 
@@ -86,6 +88,7 @@ class Meter(Observer):
         self._steps, self._first_step = 0, channel.steps()
         self._weights_bytes: dict[int, int] = {}    # by the id of a parameter of this step
         self._calls = 0
+        self._is_cheap = False      # the gradients of replicas would need far more bytes
         self.sharder = ""
         self._largest_gather = (0, "")
         self.summed_bytes = 0       # in sums and messages that nobody has announced
@@ -134,12 +137,14 @@ class Meter(Observer):
                                     for each in group["params"]})
 
     def _judge(self, weights_bytes: int) -> None:
+        self._is_cheap = is_much_less(self._recent[-1].size_bytes, weights_bytes)
         if self.sharder and self._steps > 1 and self._recent[-1].gathered_bytes:
             self.conclude()
         if self._place.rank or len(self._recent) < IN_A_ROW:
             return
         least = min(self._recent, key=lambda step: step.gathered_bytes)
-        if least.gathered_bytes >= max(min(weights_bytes / 2, MUCH_BYTES), LITTLE_BYTES):
+        if not (self.sharder and self._is_cheap) and least.gathered_bytes >= max(
+                min(weights_bytes / 2, MUCH_BYTES), LITTLE_BYTES):
             channel.notice("sharded", f"the program gathers across sites "
                            f"({self._largest_gather[1]}): {size_text(least.size_bytes)} cross the "
                            "link in each step, each way. Gather in a group of one site's ranks. If "
@@ -153,7 +158,7 @@ class Meter(Observer):
 
     def conclude(self) -> None:
         """Also if the steps are slow, or the run is short."""
-        if not self.sharder or self._place.rank:
+        if not self.sharder or self._is_cheap or self._place.rank:
             return
         if self._steps > 1:
             amount = f"{size_text(self._recent[-1].size_bytes)} cross the link in each step"

@@ -120,6 +120,11 @@ def description(dimensions: Sequence[Dimension], place: Place) -> str:
     return f"per step, the link carries {'; '.join(parts)}" if parts else ""
 
 
+def is_much_less(size_bytes: float, other_bytes: float) -> bool:
+    """Returns whether the saving per step is worth another layout."""
+    return size_bytes <= min(other_bytes / GAIN_MIN, other_bytes - SAVED_BYTES_MIN)
+
+
 def advice(dimensions: Sequence[Dimension], place: Place) -> str:
     """Names a dimension inside the sites that would cross much more cheaply, if there is one."""
     now = [each for each in dimensions if each.crosses]
@@ -135,7 +140,7 @@ def advice(dimensions: Sequence[Dimension], place: Place) -> str:
                 if len(_distances(each.groups[0]) & _distances(other.groups[0])) > 1]
         then_bytes = sum(each.size_bytes for each in then)
         cost = then_bytes + CALL_BYTES * max(sum(each.calls for each in then) - now_calls, 0)
-        if cost <= min(now_bytes / GAIN_MIN, now_bytes - SAVED_BYTES_MIN):
+        if is_much_less(cost, now_bytes):
             choices.append((cost, then_bytes, other, next(one for one in now if one not in then)))
     if not choices:
         return ""
