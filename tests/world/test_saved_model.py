@@ -96,19 +96,22 @@ def test_a_spoiled_running_statistic_is_not_published(workspace: Path) -> None:
 
 @pytest.mark.parametrize(("dtype", "code", "largest"), [
     ("F64", "d", 1.7e308), ("F32", "f", 3.4e38), ("BF16", "f", 3.4e38), ("F16", "e", 65504)])
-def test_only_a_statistic_must_be_finite(tmp_path: Path, dtype: str, code: str,
-                                         largest: float) -> None:
+def test_only_a_statistic_or_a_weight_must_be_finite(tmp_path: Path, dtype: str, code: str,
+                                                     largest: float) -> None:
     def check(name: str, value: float, **options: str) -> None:
         data = struct.pack(f"<{code}", value)[2 * (dtype == "BF16"):]
         path = tmp_path / "model.safetensors"
         path.write_bytes(layer_with(name, dtype, data, **options))
-        files.check_statistics(path)
+        files.check_finite(path)
 
     check("mask", -math.inf)
     check("running_mean", math.nan, sibling="count")
     check("running_mean", -largest)
     with pytest.raises(ExportError, match="NaN or infinite"):
         check("running_mean", -math.inf)
+    check("weight", largest)
+    with pytest.raises(ExportError, match="NaN or infinite"):
+        check("weight", math.nan)
 
 
 def test_the_spec_keeps_the_file_and_needs_the_folder(workspace: Path) -> None:

@@ -10,7 +10,8 @@ from ... import safetensors_header
 from ...compress.needs import ExportError
 from .choice import ADAPTER, INDEX, Saved
 
-BLOCK_BYTES = 8 << 20
+BLOCK_BYTES, SAMPLE_BYTES = 8 << 20, 1 << 12
+STATISTICS = ("running_mean", "running_var")    # as in export/script.c
 # By type: its 16-bit words, and the exponent's bits in the last one.
 EXPONENTS = {"F64": (4, 0x7FF0), "F32": (2, 0x7F80), "BF16": (1, 0x7F80), "F16": (1, 0x7C00)}
 
@@ -61,21 +62,33 @@ def as_one_file(saved: Saved, top: Path) -> Path:
     return weights
 
 
-def check_statistics(weights: Path) -> None:
-    """Refuses a norm layer whose running statistics are not finite, as export/script.c does."""
+def _are_spoiled(data: bytes, dtype: str) -> set[bool]:
+    """Returns the answers of all elements to the question whether they are NaN or infinite."""
+    count, bits = EXPONENTS[dtype]
+    return {word & bits == bits for word in memoryview(data).cast("H")[count - 1::count]}
+
+
+def check_finite(weights: Path) -> None:
+    """Refuses a model that has diverged, or whose norm layers have spoiled running statistics.
+
+    After a divergence, whole weights are NaN. Single elements may be a mask, or never be used.
+    """
     tensors = _header(weights).tensors
     with weights.open("rb") as file:
         for name, each in tensors.items():
+            if each.dtype not in EXPONENTS:
+                continue
             layer, dot, key = name.rpartition(".")
-            if (key in ("running_mean", "running_var") and each.dtype in EXPONENTS
-                    and f"{layer}{dot}num_batches_tracked" in tensors):
-                count, bits = EXPONENTS[each.dtype]
-                file.seek(each.offset)
-                words = memoryview(file.read(each.size_bytes)).cast("H")
-                if any(word & bits == bits for word in words[count - 1::count]):
-                    raise ExportError(
-                        f"'{name}' is NaN or infinite, so that layer is broken outside the "
-                        'training. For another save, let export.script return {"weights": PATH}')
+            file.seek(each.offset)
+            if key in STATISTICS and f"{layer}{dot}num_batches_tracked" in tensors:
+                is_broken = True in _are_spoiled(file.read(each.size_bytes), each.dtype)
+            else:
+                is_broken = key == "weight" and {True} == _are_spoiled(
+                    file.read(min(each.size_bytes, SAMPLE_BYTES)), each.dtype)
+            if is_broken:
+                raise ExportError(
+                    f"'{name}' is NaN or infinite, so the saved model is broken. For another "
+                    'save, let export.script return {"weights": PATH}')
 
 
 def sha256_of(path: Path) -> str:

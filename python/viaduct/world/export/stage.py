@@ -50,7 +50,7 @@ def _export(request: dict[str, Any], options: dict[str, Any]) -> dict[str, Any]:
     (top / "saved").mkdir()
     copy.unpack(top / "saved", lambda path: path in found and saved.needs(path))
     weights = files.as_one_file(saved, top / "saved")
-    files.check_statistics(weights)
+    files.check_finite(weights)
     answer: dict[str, Any] = {"models": [{"folder": "float", "format": "safetensors",
                                           "method": "float", "passed": True, "published": True}]}
     if request["formats"] or options.keys() & {"model", "eval"}:
