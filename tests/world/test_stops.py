@@ -141,6 +141,12 @@ def test_a_later_python_process_hides_no_error_before_the_training(workspace, st
     assert ["code 6" in each for each in world.notices("no_process_group")] == [True] * (not start)
 
 
+def test_a_program_may_tolerate_its_own_child(workspace):
+    world = Living(workspace, script="python3 -c \"import os; os.system('python3 -c 1/0')\"",
+                   sites=[{"name": "a", "ranks": 1}])
+    assert not world.completed()["restarts"] and not world.notices("no_process_group")
+
+
 TERM, UNHANDLED = "post.close(); signal.raise_signal(15)", "signal.signal(15, signal.SIG_DFL); "
 DEFERRED = "from viaduct.world.saving.handlers import deferred; it = deferred(); it.__enter__(); "
 

@@ -73,10 +73,7 @@ class Member:
     def early_failure(self) -> int:
         """Returns the code of a failed Python process, if no process has become the rank."""
         has_rank = self._counts[channel.STEPPING_PID] or self.words[words.RANK_PID]
-        if has_rank or self.words[words.HANDLER]:
-            return 0
-        # A program in Python sees the codes of its children, and has decided to tolerate them.
-        return self.words[words.EARLIER_CODE] * self._program.has_hidden_end(self._rank_pid())
+        return 0 if has_rank or self.words[words.HANDLER] else self.words[words.EARLIER_CODE]
 
     def note_end(self, code: int) -> int:
         """Takes the program's exit code. Returns the rank's own, if a script has hidden that."""

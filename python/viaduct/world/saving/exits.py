@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import functools
 import os
 import signal
 import sys
@@ -28,12 +29,19 @@ def begin() -> None:
         time_limit.note()
 
 
+@functools.cache
+def _earlier_code() -> int:
+    """Returns the last failure before this process began. It sees those of its children itself."""
+    own = words.own()
+    return own[ENDED_CODE] or own[EARLIER_CODE]
+
+
 def _note(code: int) -> bool:
     """Notes this process's end, unless another one is the rank. Returns whether it has done so."""
     own = words.own()
     if (channel.stepping_pid() or own[RANK_PID]) not in (0, os.getpid()):
         return False
-    own[EARLIER_CODE] = own[ENDED_CODE] or own[EARLIER_CODE]
+    own[EARLIER_CODE] = _earlier_code()
     own[ENDED_CODE], own[ENDED_PID] = code & 255, os.getpid()
     for judge in before_exit:
         judge()
@@ -61,5 +69,7 @@ def _at_exit(folder: str) -> None:
 
 
 def install(folder: str) -> None:
+    with contextlib.suppress(OSError):
+        _earlier_code()
     atexit.register(_at_exit, folder)       # early, so that it follows the program's own
     patches.wrap("os:_exit", _exit_at_once)

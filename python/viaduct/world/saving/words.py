@@ -28,7 +28,7 @@ WRITTEN = "written"     # a file with the paths that the rank has written since 
  LIMIT_END_S,       # when it does so, by CLOCK_BOOTTIME
  ENDED_PID,         # the last process whose end counts, and that no signal has ended
  ENDED_CODE,        # its exit code
- EARLIER_CODE,      # of the last such process before it that has failed
+ EARLIER_CODE,      # of the last such process that had failed before that one began
  BATCH) = range(20)     # the first of the numbers of a batches.Batch
 SIZE_BYTES = 8 * (BATCH + 4)
 
