@@ -168,6 +168,7 @@ def after_rounds(device, seed, *kind):
 @KINDS
 def test_the_outer_step_has_the_bits_of_a_cpu(seed, monkeypatch, overlap, density):
     monkeypatch.setattr(tensor_lists, "MOST_ELEMENTS", 100)
+    monkeypatch.setattr(tensor_lists, "COPIED_ELEMENTS", 100)
     assert same_bits(*(after_rounds(device, seed, overlap, density) for device in (GPU, "cpu")))
 
 

@@ -162,6 +162,15 @@ def the_first_site_does_not_wait_for_buffers():
     assert it.until(18).model.module.tokens == 18 * 7 + 4 * SITE
 
 
+def buffers_cross_also_without_a_broadcast_of_ddp():
+    """Lightning's manual optimization turns that broadcast off."""
+    it = with_buffers()
+    for step in range(21):
+        it.model.require_forward_param_sync = False
+        it.until(step + 1)
+    assert it.model.module.tokens == 21 * 7 + SITE
+
+
 def no_site_waits_for_equal_buffers():
     inner = net()
     inner.register_buffer("table", torch.ones(3))
@@ -204,7 +213,8 @@ def the_other_site_ends_before_its_departure():
         same(it.saved(), mean([wanted.history[12][0], wanted.history[8][1]]))
 
 
-for case in (saves_get_the_mean_and_change_no_bit, an_evaluation_gets_the_mean,
+for case in (buffers_cross_also_without_a_broadcast_of_ddp,
+             saves_get_the_mean_and_change_no_bit, an_evaluation_gets_the_mean,
              a_site_trains_on_before_the_other_has_departed,
              rank_0_saves_in_an_overlap_that_the_other_site_has_left,
              each_rank_carries_a_part_of_a_large_change,

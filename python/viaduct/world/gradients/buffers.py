@@ -37,7 +37,8 @@ class Buffers:
     def share(self, buffers: Sequence[torch.Tensor]) -> None:
         """Gives those buffers the first rank's values, once after each compare().
 
-        That rank's site does not wait. The others fall behind it by one transfer, and stay there.
+        That rank's site does not wait. A second site falls behind it by one transfer, and stays
+        there. Further sites also wait for each other.
         """
         marks, self._marks = self._marks, None
         if marks is None or not self._await():

@@ -144,7 +144,8 @@ class Rounds:
             name: memory(each) for name, each in self.parameters.items()})
         if not is_trying:
             self._read(self.parameters)
-        self._buffers.compare(found := buffers())
+        self._buffers.share(found := buffers())     # if DDP has made no broadcast since the merge
+        self._buffers.compare(found)
         self._ledger.depart(position)
         self._was_trying = is_trying
         self.share_buffers(found)
