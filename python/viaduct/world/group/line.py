@@ -20,6 +20,11 @@ class Late(dist.DistBackendError):
     """Reports that another rank has not answered in time."""
 
 
+def _check_unmoved(tensor: torch.Tensor, address: int | None) -> None:
+    if tensor.data_ptr() != (address or 0):     # as after a wait() that has timed out
+        raise RuntimeError("viaduct: the program has resized or moved the tensor of an open call")
+
+
 class Line:
     def __init__(self, mail: Mail, members: Members) -> None:
         self._mail, self.members = mail, members
@@ -84,11 +89,10 @@ class Line:
         """
         row, limit = self._row(subject, into), Limit(limit_s)
         while not self.aborted:
-            if into.data_ptr() != (row.address or 0):       # as after a wait() that has timed out
-                raise RuntimeError("viaduct: the program has resized or moved the tensor of an "
-                                   "open call")
+            _check_unmoved(into, row.address)
             before, left_s = row.done_bytes, limit.left_s()
             ended = self._mail.take_row(self.members.ranks[sender], row, use, min(left_s, SLICE_S))
+            _check_unmoved(into, row.address)
             progress(row.done_bytes)
             if ended:
                 return int(row.done_bytes)

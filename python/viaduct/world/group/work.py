@@ -1,6 +1,7 @@
 """A call that is under way, and the threads that carry it out."""
 from __future__ import annotations
 
+import contextlib
 import queue
 import threading
 import weakref
@@ -35,21 +36,21 @@ class Latch:
 
     def __init__(self) -> None:
         self.is_set = False
-        self._bells: list[queue.SimpleQueue[None]] = []
+        self._bells: list[threading.Lock] = []
 
     def set(self) -> None:
         self.is_set = True
         for bell in self._bells.copy():
-            bell.put(None)
+            with contextlib.suppress(RuntimeError):     # it is set twice
+                bell.release()
 
     def wait(self, limit_s: float | None = None) -> bool:
-        bell: queue.SimpleQueue[None] = queue.SimpleQueue()
+        bell = threading.Lock()     # a SimpleQueue waits forever if it wakes after its timeout
+        bell.acquire()
         self._bells.append(bell)        # before the look, so that set() cannot miss it
         try:
             if not self.is_set:
-                bell.get(timeout=limit_s)
-        except queue.Empty:
-            pass
+                bell.acquire(timeout=-1 if limit_s is None else max(limit_s, 0))
         finally:
             self._bells.remove(bell)
         return self.is_set
@@ -217,7 +218,7 @@ class Threads:
     def _serve(self) -> None:
         while True:
             try:
-                job = self._jobs.get(timeout=self._idle_s)
+                job = self._jobs.get(self._idle_s > 0, self._idle_s)
             except queue.Empty:
                 with self._lock:
                     if self._jobs.empty():

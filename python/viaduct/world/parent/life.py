@@ -122,7 +122,7 @@ class Parent:
         self._progress = Progress(rounds, self._member, self._requests.counts)
         self._fingerprint = finished.fingerprint(argv)
         self._had_finished = False      # in an earlier start
-        self._outcomes: queue.SimpleQueue[Exception] = queue.SimpleQueue()
+        self._outcomes: queue.Queue[Exception] = queue.Queue()
         self._link_over, self._all_restored = threading.Event(), threading.Event()
         self._changed = threading.Event()   # the next round is due
         self._link_end: Exception = Finished()

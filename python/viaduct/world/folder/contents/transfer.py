@@ -52,8 +52,8 @@ class Transfer:
         self._catalog, self._wires, self._peers = catalog, wires, peers
         self._taken_bytes: dict[Piece, int] = {}        # of the pieces that are under way
         self._hurried: set[int] = set()     # the peers whose third lane is in use
-        self._orders: dict[tuple[int, int], queue.SimpleQueue[list[Piece] | int]] = {
-            (peer, lane): queue.SimpleQueue() for peer in peers for lane in range(len(LANES))}
+        self._orders: dict[tuple[int, int], queue.Queue[list[Piece] | int]] = {
+            (peer, lane): queue.Queue() for peer in peers for lane in range(len(LANES))}
         self.is_link_busy: Callable[[], bool] = bool
         self._turns = {(peer, need): (threading.Lock(), pacing.Window())
                        for peer in peers for need in LANES}
