@@ -37,11 +37,13 @@ struct log;
 bool agent_has_launched(const char *run_dir, const char *agent);
 /* Whether this zombie is a rank whose exit code is still unread. Nobody may reap it then. */
 bool agent_awaits_rank(const char *run_dir, const char *agent, pid_t pid);
-/* Whether a script of that agent runs the code after its loop, on this host. */
-bool agent_has_finishing_script(const char *run_dir, const char *agent, const char *site);
+/* Whether a script of that agent runs the code after its loop, on this host.
+ * was_stopped: the run was, so a loop that has ended early counts too. */
+bool agent_has_finishing_script(const char *run_dir, const char *agent, const char *site,
+                                bool was_stopped);
 /* Adds the scripts that have outlived their last agent to RUN/state/scripts, if they failed. */
 void agent_keep_unseen_ends(const char *run_dir, const char *agent, const char *site,
-                            struct log *log);
+                            bool was_stopped, struct log *log);
 
 /* ---- also for the ranks of `mpirun viaduct run`, which no agent starts ---- */
 struct script_rank {

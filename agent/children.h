@@ -105,6 +105,6 @@ void children_forget(struct children *c, bool (*over)(void *arg, const struct pr
 bool children_parse_alive(const char *line, struct child *out);
 /* Notes the failure of a script that has ended after its loop, while no agent watched it. */
 void children_keep_unseen_end(const char *run_dir, const char *site, const struct child *k,
-                              struct log *log);
+                              bool was_stopped, struct log *log);
 
 #endif

@@ -76,32 +76,38 @@ bool agent_awaits_rank(const char *run_dir, const char *agent, pid_t pid)
     return is_listed;
 }
 
-static bool has_trained(const char *run_dir, const char *site, const struct child *k)
+/* A rank also writes RUNDIR_STOPPED at a drain or a failure, where its exit code means nothing. */
+static bool has_left_loop(const char *run_dir, const char *site, const struct child *k,
+                          bool was_stopped)
 {
-    return rundir_has_finished(run_dir, site, k->who.index, k->who.instance) == RUNDIR_WHOLE;
+    return rundir_has_finished(run_dir, site, k->who.index, k->who.instance) >=
+           (was_stopped ? RUNDIR_STOPPED : RUNDIR_WHOLE);
 }
 
-bool agent_has_finishing_script(const char *run_dir, const char *agent, const char *site)
+bool agent_has_finishing_script(const char *run_dir, const char *agent, const char *site,
+                                bool was_stopped)
 {
     struct child k;
     bool runs = false;
     FILE *record = open_record(run_dir, agent);
     while (!runs && next_rank(record, &k))
         runs = k.start_ticks && process_start_ticks(k.pid) == k.start_ticks &&
-               has_trained(run_dir, site, &k);
+               has_left_loop(run_dir, site, &k, was_stopped);
     close_record(record);
     return runs;
 }
 
 void children_keep_unseen_end(const char *run_dir, const char *site, const struct child *k,
-                              struct log *log)
+                              bool was_stopped, struct log *log)
 {
     char output[PATH_MAX];
     struct err err = ERR_INIT;
     const struct process_end end = process_zombie_end(k->pid, k->start_ticks);
     /* At a joined site, a rank without a trace is one of an earlier `viaduct join`. */
     const bool is_earlier = end.signo < 0 && launch_variables_read().visiting.set;
-    if (end.code == 0 || is_earlier || !has_trained(run_dir, site, k))
+    /* A preemption may take the codes with it, and that must not fail a stop. */
+    if (end.code == 0 || is_earlier ||
+        !has_left_loop(run_dir, site, k, was_stopped && end.signo >= 0))
         return;
     (void)snprintf(output, sizeof output, "%s/log/worker-%s-%u.out", run_dir, site, k->who.index);
     struct script_end e = {.rank = k->who.index,
@@ -116,11 +122,11 @@ void children_keep_unseen_end(const char *run_dir, const char *site, const struc
 }
 
 void agent_keep_unseen_ends(const char *run_dir, const char *agent, const char *site,
-                            struct log *log)
+                            bool was_stopped, struct log *log)
 {
     struct child k;
     FILE *record = open_record(run_dir, agent);
     while (next_rank(record, &k))
-        children_keep_unseen_end(run_dir, site, &k, log);
+        children_keep_unseen_end(run_dir, site, &k, was_stopped, log);
     close_record(record);
 }

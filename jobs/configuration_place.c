@@ -1,18 +1,15 @@
 /* Writes the configuration files that a joining site has received, except over its own files.
  * Each folder lists what Viaduct wrote there, in the format of sha256sum. So a later run may
- * replace a file that nobody has edited since, and the same run may remove it. */
+ * replace a file that nobody has edited since. */
 #include <limits.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
-#include <unistd.h>
 
-#include "base/leader.h"
 #include "jobs/pack.h"
 
 #define RECEIVED_FILE ".viaduct-received" /* also in python/viaduct/world/equal/inputs.py */
 #define CODE_FILE ".viaduct-code"         /* the same list for the script and its modules */
-#define SENDER ".run/" /* before a name: the line has the hash of the last run that sent the file */
 #define RECEIVED_BYTES (16U << 20)
 #define HEX_BYTES ((size_t)2 * SHA256_BYTES)
 #define PATH_BYTES (PATH_MAX + PACK_NAME_BYTES + 16)
@@ -20,8 +17,7 @@
 struct target {
     const char *folder;
     char list[PATH_BYTES];
-    char sender[HEX_BYTES + 1]; /* empty: this join may remove nothing */
-    char *received;             /* the text of its list; malloc */
+    char *received; /* the text of its list; malloc */
     bool has_changed;
 };
 
@@ -49,7 +45,7 @@ static void hash_text(const void *bytes, size_t size, char out[HEX_BYTES + 1])
 /* The hash in the line of that file, or NULL. */
 static char *find_received(const struct target *t, const char *name)
 {
-    char end[sizeof SENDER + PACK_NAME_BYTES + 4];
+    char end[PACK_NAME_BYTES + 4];
     snprintf(end, sizeof end, "  %s\n", name);
     char *found = strstr(t->received, end);
     return found && (size_t)(found - t->received) >= HEX_BYTES ? found - HEX_BYTES : NULL;
@@ -90,7 +86,7 @@ static bool holds(const char *path, const char *hash)
     void *bytes = NULL;
     size_t size = 0;
     struct err none = ERR_INIT;
-    if (!hash || fs_read_file(&fs_real, path, WORKER_PACK_BYTES, &bytes, &size, &none) < 0)
+    if (!hash || fs_read_file(&fs_real, path, CONFIGURATION_FILE_BYTES, &bytes, &size, &none) < 0)
         return false;
     hash_text(bytes, size, found);
     free(bytes);
@@ -132,30 +128,15 @@ static bool is_sent(struct reader image, const char *name)
     return false;
 }
 
-/* Runs may share a working folder, so only the last run that has sent a file removes it. */
-static void settle_file(struct target *t, struct reader image, const char *name, FILE *tell)
+/* Never removes it. A run also leaves out files that still exist, and runs may share a folder. */
+static void name_if_stale(const char *folder, struct reader image, const char *name, FILE *tell)
 {
-    char path[PATH_BYTES], key[sizeof SENDER + PACK_NAME_BYTES], nothing[HEX_BYTES + 1];
+    char path[PATH_BYTES];
     struct stat st;
-    snprintf(path, sizeof path, "%s/%s", t->folder, name);
-    snprintf(key, sizeof key, SENDER "%s", name);
-    memset(nothing, '0', HEX_BYTES);
-    nothing[HEX_BYTES] = '\0';
-    if (is_sent(image, name)) {
-        note_received(t, key, *t->sender ? t->sender : nothing);
-        return;
-    }
-    if (lstat(path, &st) < 0)
-        return;
-    const char *sender = find_received(t, key);
-    if (sender && memcmp(sender, t->sender, HEX_BYTES) == 0 && S_ISREG(st.st_mode) &&
-        holds(path, find_received(t, name)) && unlink(path) == 0) {
-        note_received(t, name, nothing); /* a file that the user puts back is the site's own */
-        fprintf(tell, "removed %s, which the run no longer sends\n", path);
-    } else {
+    snprintf(path, sizeof path, "%s/%s", folder, name);
+    if (!is_sent(image, name) && lstat(path, &st) == 0)
         fprintf(tell, "this machine keeps %s from an earlier join; the run does not send it\n",
                 path);
-    }
 }
 
 /* ---- one folder ---- */
@@ -177,36 +158,21 @@ static void close_target(struct target *t, struct reader image, FILE *tell, stru
     CHECK(lines != NULL);
     for (const char *line; (line = strsep(&rest, "\n"));)
         if (strlen(line) > HEX_BYTES + 2 && pack_is_safe(line + HEX_BYTES + 2))
-            settle_file(t, image, line + HEX_BYTES + 2, tell);
+            name_if_stale(t->folder, image, line + HEX_BYTES + 2, tell);
     if (t->has_changed)
         fs_publish_secret(&fs_real, t->list, t->received, strlen(t->received), err);
     free(lines);
     free(t->received);
 }
 
-/* The hub of a takeover counts as another sender, because it has only the files of one site. */
-static void find_sender(struct target *t, const char *dir)
-{
-    struct rundir run;
-    struct promise followed;
-    struct err none = ERR_INIT;
-    char text[sizeof run.job + 16];
-    if (rundir_look(&run, dir, &none) < 0 || promise_read(dir, &followed, &none) < 0)
-        return;
-    snprintf(text, sizeof text, "%s %u", run.job, followed.leader);
-    hash_text(text, strlen(text), t->sender);
-}
-
 /* A folder that cannot be written is no error, because the program may need none of the files. */
-static void place_all(const char *dir, struct reader image, unsigned places, const char *folder,
-                      FILE *tell)
+static void place_all(struct reader image, unsigned places, const char *folder, FILE *tell)
 {
     struct target t;
     struct packed_file f;
     struct reader r = image;
     struct err err = ERR_INIT;
     open_target(&t, folder, RECEIVED_FILE);
-    find_sender(&t, dir);
     get_str(&r, f.name, sizeof f.name);
     while (pack_get(&r, &f)) {
         const unsigned here = f.flags & places;
@@ -218,16 +184,14 @@ static void place_all(const char *dir, struct reader image, unsigned places, con
         fprintf(tell, "warning: this machine lacks configuration files of the run: %s\n", err.text);
 }
 
-void pack_settle_code(struct reader image, const char *folder, FILE *tell)
+void pack_list_code(struct reader image, const char *folder, FILE *tell)
 {
-    char hash[HEX_BYTES + 1], dir[PATH_BYTES];
+    char hash[HEX_BYTES + 1];
     struct target t;
     struct packed_file f;
     struct reader r = image;
     struct err err = ERR_INIT;
     open_target(&t, folder, CODE_FILE);
-    snprintf(dir, sizeof dir, "%s/..", folder);
-    find_sender(&t, dir);
     get_str(&r, f.name, sizeof f.name);
     while (pack_get(&r, &f)) {
         hash_text(f.bytes, f.size, hash);
@@ -248,9 +212,9 @@ int configuration_place(const void *image, size_t size, const char *dir,
         return err_set(err, ERR_CORRUPT, "the run sent configuration files that are damaged");
     const size_t n = (size_t)snprintf(script, sizeof script, "%s/script", dir);
     if (strncmp(worker->program, script, n) == 0) { /* else the site has its own checkout */
-        place_all(dir, r, BESIDE_SCRIPT, script, tell);
-        place_all(dir, r, ABOVE_SCRIPT, dir, tell);
+        place_all(r, BESIDE_SCRIPT, script, tell);
+        place_all(r, ABOVE_SCRIPT, dir, tell);
     }
-    place_all(dir, r, IN_WORKING_FOLDER | IN_NEW_SUBFOLDER, worker->folder, tell);
+    place_all(r, IN_WORKING_FOLDER | IN_NEW_SUBFOLDER, worker->folder, tell);
     return 0;
 }

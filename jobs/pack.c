@@ -193,6 +193,6 @@ int worker_unpack(const void *image, size_t size, const char *folder, char *prog
     TRY(unpack_file(&r, folder, program, err));
     while (!reader_done(&r))
         TRY(unpack_file(&r, folder, path, err));
-    pack_settle_code(reader_over(image, size), folder, stderr);
+    pack_list_code(reader_over(image, size), folder, stderr);
     return 0;
 }

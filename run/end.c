@@ -180,8 +180,6 @@ int supervisor_end(struct supervisor *s)
     if (over && s->script.program)
         supervisor_keep_unseen_ends(s);
     bool script_failed = s->script.program && script_ends_tell(s->dir.run.path, over, stderr);
-    for (unsigned i = 0; i < SITES_MAX && strcmp(status, "completed") == 0; i++)
-        kubernetes_release(s->pods[i]); /* nobody needs their steps any more */
     if (!over)
         hold_if_final(s);
     if (*reason)

@@ -413,6 +413,8 @@ static int open_nodes(struct joining *j, const struct job_spec *spec, struct err
     if (j->q->node >= count)
         return err_set(err, ERR_USAGE, "--node %u: site '%s' has `nodes: %u`, and the first is 0",
                        j->q->node, j->site, count);
+    struct job_worker worker;
+    j->has_script = job_worker_of(spec, &worker);
     j->own_loop = spec->own_loop, j->torchrun = spec->torchrun;
     j->nodes = nodes_open(j->dir, j->q, count, patience_of(&j->patience));
     return 0;
@@ -533,6 +535,13 @@ static int tell_end(const struct joining *j)
     return script_failed ? err_exit_code(ERR_JOB) : 0;
 }
 
+/* No agent follows one that has died while this machine leaves. A second Ctrl-C is no failure. */
+static void keep_unseen_ends(const struct joining *j)
+{
+    if (j->has_script && j->code != 0 && is_leaving(j) && !j->wishes.again)
+        agent_keep_unseen_ends(j->dir, j->agent_name, j->site, agent_is(j, "stopped"), NULL);
+}
+
 int joining_visit(const struct join_request *q, bool second, bool *interrupted)
 {
     struct err err = ERR_INIT;
@@ -561,6 +570,7 @@ int joining_visit(const struct join_request *q, bool second, bool *interrupted)
     echo_close(echo);
     nodes_close(j.nodes);
     joining_end_steps(&j, rc == 0 && was_told_to_end(&j));
+    keep_unseen_ends(&j);
     rundirs_end_all(&j.run);
     if (j.code == err_exit_code(ERR_DENIED))
         uploads_close_if_empty(&j.uploads);

@@ -40,7 +40,7 @@ struct joining {
     struct link *idle_link; /* it is open, and no question is under way */
     char waits_for[TEXT_LIMIT];
     char job_name[128];
-    bool own_loop, torchrun; /* of the run's spec */
+    bool own_loop, torchrun, has_script; /* of the run's spec */
     struct err err;
     /* the agent */
     struct opened_run run;

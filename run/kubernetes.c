@@ -486,12 +486,6 @@ static int end_job(struct kubernetes *k, struct err *err)
     return stays ? refuse_deletion(k, "missed this end, and stay", err) : delete_objects(k, err);
 }
 
-void kubernetes_release(const struct kubernetes *k)
-{
-    if (k)
-        unlink(k->joined_file);
-}
-
 void kubernetes_close(struct kubernetes *k, bool deletes)
 {
     struct err why = ERR_INIT;

@@ -23,8 +23,6 @@ void kubernetes_watch(struct kubernetes *k, struct live *live, struct log *log);
 bool kubernetes_is_child(const struct kubernetes *k, pid_t pid);
 /* deletes: the Job and the Secret too, unless a takeover may need the pods. */
 void kubernetes_close(struct kubernetes *k, bool deletes);
-/* Lets kubernetes_close also delete pods that have missed the end. k may be NULL. */
-void kubernetes_release(const struct kubernetes *k);
 
 /* ---- kubernetes_objects.c: JSON, without I/O ---- */
 #define KUBERNETES_NAME_BYTES 64

@@ -132,11 +132,18 @@ static void begin_farewell(struct supervisor *s)
         timer_start(s->loop, UNTOLD_MS, 0, end_untold_agents, s);
 }
 
+static bool was_stopped(const struct supervisor *s)
+{
+    char status[32];
+    rundirs_status(s->dir.run.path, status, sizeof status);
+    return strcmp(status, "stopped") == 0;
+}
+
 static void end_when_all_over(struct supervisor *s)
 {
     for (const struct minder *m = s->minder; m < s->minder + s->minder_count; m++)
-        if (!m->over ||
-            (has_died(m) && agent_has_finishing_script(s->dir.run.path, agent_name(m), m->site)))
+        if (!m->over || (has_died(m) && agent_has_finishing_script(s->dir.run.path, agent_name(m),
+                                                                   m->site, was_stopped(s))))
             return;
     loop_stop(s->loop);
 }
@@ -145,7 +152,8 @@ void supervisor_keep_unseen_ends(struct supervisor *s)
 {
     for (const struct minder *m = s->minder; m < s->minder + s->minder_count; m++)
         if (has_died(m))
-            agent_keep_unseen_ends(s->dir.run.path, agent_name(m), m->site, &s->log);
+            agent_keep_unseen_ends(s->dir.run.path, agent_name(m), m->site, was_stopped(s),
+                                   &s->log);
 }
 
 /* The coordinator has failed, and may not have told them. An agent answers SIGTERM with a question

@@ -13,7 +13,6 @@ from cloud.pod_rig import PATIENCE_S
 
 sys.path.append(str(harness.ROOT / "tests/loop"))
 from takeover_runs import Lost, kill_all
-from test_own_launchers import Job
 
 
 @pytest.fixture(scope="module")
@@ -321,25 +320,6 @@ def test_a_hub_that_was_killed_replaces_a_failed_job(workspace, kubectl, monkeyp
     harness.viaduct("stop", job.dir)
     job.ends(run)
     assert not kubectl.objects("failed")
-
-
-@pytest.mark.usefixtures("forked")
-def test_a_completed_run_deletes_pods_that_missed_the_end(workspace, kubectl, monkeypatch):
-    for name, value in kubectl.env.items():
-        monkeypatch.setenv(name, value)
-    kubectl.create(pod_rig.namespace("missed"))
-    job = Job(workspace, [
-        {"name": "home", "door": f"127.0.0.1:{harness.free_ports(1)[0]}"},
-        {"name": "cloud", "via": "kubernetes", "kubernetes": {
-            "image": "train:1", "volume": "data", "namespace": "missed"}}],
-        (2,), coordinator={"door": "home"})
-    run = job.run()
-    job.ranks_at(2, 1)
-    assert kubectl.objects("missed")
-    (job.dir / "state/kubernetes/cloud.joined").touch()     # the trace of a pod that is cut off
-    job.release(2)
-    job.ends(run)
-    assert not kubectl.objects("missed")
 
 
 def test_a_run_does_not_start_without_its_job(workspace, kubectl):

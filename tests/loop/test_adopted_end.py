@@ -18,23 +18,27 @@ def hold(name):
         time.sleep(0.05)
 model = torch.nn.Linear(1, 1)
 run = viaduct.join(model)
-batches = iter(run.loader(torch.ones(8, 1), batch_size=2))
-for step in run.steps(3):
-    if step == 1:
-        hold("step")
-    model(next(batches)).sum().backward()
-    run.average()
-run.leave()
+batches = iter(run.loader(torch.ones(2 * int(sys.argv[3]) + 2, 1), batch_size=2))
+try:
+    for step in run.steps(int(sys.argv[3])):
+        if step == 1:
+            hold("step")
+        model(next(batches)).sum().backward()
+        run.average()
+    run.leave()
+except SystemExit:
+    pass
 hold("end")
 os._exit(int(sys.argv[2]))
 """
 
 
 class Held(Job):
-    def __init__(self, folder, code, holds):
+    def __init__(self, folder, code, holds, steps=3, sites=({"name": "home"},), **top):
         (folder / "train.py").write_text(SCRIPT)
-        super().__init__(folder, [{"name": "home"}], holds, worker={
-            "program": str(folder / "train.py"), "args": [str(folder / "gates"), str(code)]})
+        super().__init__(folder, sites, holds, **top, worker={
+            "program": str(folder / "train.py"),
+            "args": [str(folder / "gates"), str(code), str(steps)]})
         self.process = self.run()
 
     def script_at(self, name):
@@ -110,3 +114,37 @@ def test_a_lost_exit_code_is_no_success(workspace):
         os.kill(job.agent(), signal.SIGKILL)
         record.write_text(record.read_text().replace(f" {job.script_at('end')} ", " 99999999 "))
     job.check_end("its exit code was lost")
+    job.ends(job.run("--resume"))
+    assert "this run is complete" in job.output.read_text()
+
+
+@pytest.mark.parametrize("code", [0, 7])
+def test_a_stopped_script_outlives_its_last_agent(workspace, code):
+    job = Held(workspace, code, ("end",), steps=100_000)
+    job.script_at("step")
+    stop = job.start("stop", job.dir)
+    job.await_farewell()
+    agent = job.agent()
+    os.kill(agent, signal.SIGKILL)
+    job.wait_for(lambda: not Path(f"/proc/{agent}").exists())
+    job.release("end")
+    job.ends(job.process, 3 if code else 0)
+    stop.wait()
+    assert harness.report(job.dir)["status"] == "stopped"
+
+
+@pytest.mark.parametrize("code", [0, 7])
+def test_an_agent_dies_while_its_machine_leaves(workspace, code):
+    address = f"127.0.0.1:{harness.free_ports(1)[0]}"
+    job = Held(workspace, code, ("end",), coordinator={"listen": address, "address": address},
+               sites=[{"name": "hub", "ranks": 0}, {"name": "edge", "via": "join"}])
+    job.wait_for(job.takes_joins)
+    joined = job.start("join", *job.way_in())
+    job.ends(job.process)
+    agent = harness.processes(workspace / "edge", "agent")[0][0]
+    os.kill(agent, signal.SIGSTOP)
+    job.let_script_end()
+    joined.terminate()
+    job.wait_for(lambda: "leaving the run" in job.output.read_text())
+    os.kill(agent, signal.SIGKILL)
+    job.ends(joined, 3 if code else 0)

@@ -185,7 +185,7 @@ static void configuration_files_leave_the_rest_as_it_was(void **state)
     assert_ok(enrol_take_configuration(r->visitor, &(struct bytes){image, size - 1}, &e));
     assert_false(visitor_has(r, ENROL_CONFIGURATION_FILE));
     assert_ok(enrol_take_configuration(r->visitor, &(struct bytes){image, size}, &e));
-    assert_true(visitor_has(r, ENROL_CONFIGURATION_FILE)); /* so the last file can be removed too */
+    assert_true(visitor_has(r, ENROL_CONFIGURATION_FILE)); /* so the last file can be named too */
     snprintf(path, sizeof path, "%s/" ENROL_CONFIGURATION_FILE, r->visitor);
     assert_ok(unlink(path));
     enrol_add_configuration(&spec, &image, &size);

@@ -4,7 +4,6 @@
 #include <unistd.h>
 #include <ftw.h>
 
-#include "base/leader.h"
 #include "jobs/pack.h"
 #include "tests/unit/jobs/specs.h"
 
@@ -113,43 +112,19 @@ static void a_wrong_place_is_refused_and_a_blocked_one_is_named(void **state)
     assert_non_null(strstr(told, "lacks configuration files"));
 }
 
-static void put(const char *path, const char *text)
-{
-    struct err e = ERR_INIT;
-    assert_ok(fs_mkdirs(&fs_real, "site/state", &e));
-    assert_ok(fs_write_file(&fs_real, path, text, strlen(text), &e));
-}
-
-static void a_deleted_file_goes_unless_the_site_has_edited_it(void **state)
+static void a_file_that_is_no_longer_sent_stays_and_is_named(void **state)
 {
     (void)state;
     struct err e = ERR_INIT;
-    put("site/state/job", "0123456789abcdef\n");
-    assert_ok(receive("a.json", BESIDE_SCRIPT | IN_WORKING_FOLDER, "1"));
-    put("work/a.json", "mine");
-    assert_ok(receive("conf/b.json", IN_WORKING_FOLDER, "2"));
-    assert_int_equal(access("site/script/a.json", F_OK), -1);
-    assert_holds("work/a.json", "mine");
-    assert_ok(receive("", 0, ""));
-    assert_int_equal(access("work/conf/b.json", F_OK), -1);
-    assert_non_null(strstr(told, "removed work/conf/b.json"));
-    put("work/conf/b.json", "2");
-    assert_ok(receive("", 0, ""));
-    assert_holds("work/conf/b.json", "2");
-}
-
-static void a_file_of_another_run_or_hub_is_only_named(void **state)
-{
-    (void)state;
-    struct err e = ERR_INIT;
-    put("site/state/job", "0123456789abcdef\n");
-    assert_ok(receive("a.json", IN_WORKING_FOLDER, "1"));
-    put("site/state/job", "fedcba9876543210\n");
+    assert_ok(receive("conf/a.json", IN_WORKING_FOLDER, "1"));
+    assert_string_equal(told, "");
     assert_ok(receive("b.json", IN_WORKING_FOLDER, "2"));
-    assert_non_null(strstr(told, "keeps work/a.json from an earlier join"));
-    assert_ok(promise_write("site", &(struct promise){.leader = 9, .address = "hub:1"}, &e));
+    assert_non_null(strstr(told, "keeps work/conf/a.json from an earlier join"));
+    assert_holds("work/conf/a.json", "1");
+    assert_ok(unlink("work/conf/a.json"));
     assert_ok(receive("", 0, ""));
-    assert_holds("work/a.json", "1");
+    assert_non_null(strstr(told, "keeps work/b.json"));
+    assert_null(strstr(told, "a.json"));
     assert_holds("work/b.json", "2");
 }
 
@@ -161,26 +136,27 @@ static void receive_code(void)
     size_t size = 0;
     assert_ok(worker_pack("work/train.py", &image, &size, &e));
     assert_ok(worker_unpack(image, size, "site/script", program, &e));
+    *told = '\0';
+    FILE *tell = fmemopen(told, sizeof told, "w");
+    pack_list_code(reader_over(image, size), "site/script", tell);
+    fclose(tell);
     free(image);
 }
 
-static void a_deleted_module_goes_too(void **state)
+static void a_module_that_is_no_longer_sent_stays_and_is_named(void **state)
 {
     (void)state;
     struct err e = ERR_INIT;
-    put("site/state/job", "0123456789abcdef\n");
-    put("work/train.py", "1");
-    put("work/old.py", "2");
-    put("work/edited.py", "3");
+    assert_ok(fs_mkdirs(&fs_real, "work/lib", &e));
+    assert_ok(fs_write_file(&fs_real, "work/train.py", "1", 1, &e));
+    assert_ok(fs_write_file(&fs_real, "work/lib/a.py", "2", 1, &e));
     receive_code();
-    put("site/script/edited.py", "mine");
-    put("site/script/own.py", "mine");
-    assert_ok(unlink("work/old.py") | unlink("work/edited.py"));
+    assert_string_equal(told, "");
+    assert_ok(rename("work/lib", "moved"));
+    assert_ok(symlink("../moved", "work/lib")); /* the script can still import it */
     receive_code();
-    assert_int_equal(access("site/script/old.py", F_OK), -1);
-    assert_holds("site/script/edited.py", "mine");
-    assert_holds("site/script/own.py", "mine");
-    assert_holds("site/script/train.py", "1");
+    assert_non_null(strstr(told, "keeps site/script/lib/a.py"));
+    assert_holds("site/script/lib/a.py", "2");
 }
 
 #define T(f) cmocka_unit_test_setup_teardown(f, set_up, tear_down)
@@ -190,9 +166,8 @@ int main(void)
         T(a_received_file_is_renewed_until_the_site_edits_it),
         T(an_own_file_stays_although_it_once_was_equal),
         T(an_own_subfolder_gets_only_what_is_named),
-        T(a_deleted_file_goes_unless_the_site_has_edited_it),
-        T(a_file_of_another_run_or_hub_is_only_named),
-        T(a_deleted_module_goes_too),
+        T(a_file_that_is_no_longer_sent_stays_and_is_named),
+        T(a_module_that_is_no_longer_sent_stays_and_is_named),
         T(a_wrong_place_is_refused_and_a_blocked_one_is_named),
     };
     return cmocka_run_group_tests_name("configuration", tests, NULL, NULL);
