@@ -30,7 +30,7 @@ const struct subcommand ckpt_subcommands[] = {
      .options = "--json", .json = "the manifest", .exits = CKPT_EXITS,
      .examples = {"viaduct ckpt show runs/train/ckpt/onprem/step-00000200"}},
     {"verify", "CKPT|RUN|ADDRESS", "reads every byte, and compares it with the manifest",
-     .more = "With RUN, the command verifies all published checkpoints. It finds damage in "
+     .more = "With RUN, the command verifies all complete checkpoints. It finds damage in "
              "encrypted files also without the key.",
      .options = "--json", .json = "one object per line", .exits = CKPT_EXITS,
      .examples = {"viaduct ckpt verify runs/train", "viaduct ckpt verify s3://bucket/train"}},
@@ -100,7 +100,7 @@ const struct subcommand models_subcommands[] = {
      .options = "--registry|--json", .exits = "3 a file is damaged|4 no such registry",
      .examples = {"viaduct models verify --registry /srv/models"}},
     {"serve", "MODEL [serve.KEY=VALUE ...]",
-     "runs the champion in a model server, and follows promotions",
+     "runs the champion in a model server, and switches at promotions",
      .options = "--registry|--timeout|--listen|--replay-every|--spec|--sync-every",
      .exits = "3 the server failed|4 no such model, champion or program",
      .examples = {"viaduct models serve chat --listen 127.0.0.1:8080"}},

@@ -17,11 +17,10 @@
             "--resume, it goes back to this checkpoint or step",                                \
             TAKES_CKPT                                                                          \
     }
-#define JOB_RESUME_OPTION                                                                       \
-    {                                                                                           \
-        "--resume",                                                                             \
-            .help =                                                                             \
-                "with --from: goes back; without --from, a job always resumes the run in --dir" \
+#define JOB_RESUME_OPTION                                                                   \
+    {                                                                                       \
+        "--resume", .help = "with --from: takes the run in --dir back to that checkpoint; " \
+                            "without --from, a job always resumes the run in --dir"         \
     }
 
 static const struct verb verbs_of_runs[] = {
@@ -37,7 +36,9 @@ static const struct verb verbs_of_runs[] = {
                "for your own PyTorch model. If NAME is a script, a module or a command of the "
                "PATH, writes its spec, chooses `parallel`, and prints why. If NAME is a folder, "
                "writes train.yaml there, and an example train.py unless it has Python files"},
-          {"--sites", "N", "number of sites that train, default 1; 2 if sites join", TAKES_NUMBER},
+          {"--sites", "N",
+           "number of sites that train, default 1, or 2 if the sites have `via: join`",
+           TAKES_NUMBER},
           {"--gpus", "N",
            "number of GPUs per site, with one rank each; default: the GPUs of this machine, or one "
            "rank per site with --hub",
@@ -85,27 +86,27 @@ static const struct verb verbs_of_runs[] = {
     {"plan", "SPEC", "predicts memory, step time and the bytes between sites", .takes = TAKES_SPEC,
      .overrides = true,
      .more = "With `parallel: torchrun`, the command does not start the program. In the other "
-             "modes, it starts a Python script once to measure it, but no other program. It also "
-             "lists the files that a joining site receives. With --model it starts no script, and "
-             "shows "
-             "what an own loop would cost each node, or the step of an unchanged program. "
-             "MODEL is a number such as 70B, a safetensors "
-             "file or index, a Hugging Face config.json, or a folder with these.",
-     .options = {JSON_OPTION("the plan as JSON, as in RUN/plan.json"),
-                 {"--worker", "PROGRAM", "plans for your own training program", TAKES_FILE},
-                 {"--link", "RATE,DELAY", "proposes sync.between for this link between the sites",
-                  TAKES_TEXT},
-                 {"--gpu-memory", "GB", "checks that the ranks fit GPUs with this much memory each",
-                  TAKES_NUMBER},
-                 {"--in-place", .help = "lets an own loop write to its real working folder"},
-                 {"--model", "MODEL", "plans from the shapes of a model, without loading it",
-                  TAKES_FILE},
-                 {"--state", "BYTES", "with --model: weight and optimizer state per parameter (12)",
-                  TAKES_NUMBER},
-                 {"--shard", "RANKS", "with --model: ranks that divide one copy of the state (all)",
-                  TAKES_NUMBER},
-                 {"--step-time", "SECONDS", "with --model: the time of a step, for --link",
-                  TAKES_NUMBER}},
+             "modes, it starts a Python script once to measure it. It does not start a program in "
+             "another language. It also lists the files that a joining site receives. With --model "
+             "it starts no script, and estimates each node's memory for an own loop, or the step "
+             "time of an unchanged program. MODEL is a number such as 70B, a safetensors file or "
+             "index, a Hugging Face config.json, or a folder with these.",
+     .options =
+         {JSON_OPTION("the plan as JSON, as in RUN/plan.json"),
+          {"--worker", "PROGRAM", "plans for your own training program", TAKES_FILE},
+          {"--link", "RATE,DELAY", "proposes sync.between for this link between the sites",
+           TAKES_TEXT},
+          {"--gpu-memory", "GB", "checks that the ranks fit GPUs with this much memory each",
+           TAKES_NUMBER},
+          {"--in-place", .help = "lets an own loop write to its real working folder"},
+          {"--model", "MODEL", "plans from the shapes of a model, without loading it", TAKES_FILE},
+          {"--state", "BYTES",
+           "with --model: bytes of weights and optimizer state per parameter, default 12",
+           TAKES_NUMBER},
+          {"--shard", "RANKS",
+           "with --model: number of ranks that shard the state, default all of a site; 1 for DDP",
+           TAKES_NUMBER},
+          {"--step-time", "SECONDS", "with --model: the time of a step, for --link", TAKES_NUMBER}},
      .exits = "1 --gpu-memory could not measure the program|2 the spec has errors",
      .examples = {"viaduct plan job.yaml", "viaduct plan job.yaml --link 100Mbit/s,50ms",
                   "viaduct plan job.yaml 'sites=[{name: a, via: local, ranks: 2}]' --json"},
@@ -114,20 +115,18 @@ static const struct verb verbs_of_runs[] = {
     {"rehearse", "SPEC", "checks that a restart does not change your training", .takes = TAKES_SPEC,
      .overrides = true,
      .more =
-         "With `parallel: torchrun`, the command hides the sites' folders from each other. It "
-         "trains until a save has its copy, kills a rank, lets the program resume for a few steps, "
-         "and "
-         "compares with plain torchrun. Your checkpoint.folder stays as it is. "
-         "With `parallel: script`, it trains a few steps twice: "
-         "undisturbed, and with a kill, a stop and a resume. It prints `same`, or the first "
-         "step and value that differ. With several sites, it also compares the script with plain "
-         "torchrun, up to rounding. It uses the first two sites, as local ones with two "
-         "ranks each or this machine's GPUs, unless the script fails with those or you override "
-         "`sites`. On GPUs, or with a million parameters, it prints the time of a step beside "
-         "that under torchrun. It exports "
-         "nothing, and only a short program can reach the code after its loop. The loop runs, "
-         "but what it writes to its working folder is discarded. Files elsewhere are not "
-         "protected.",
+         "With `parallel: torchrun`, the command gives each site its own folder, as on separate "
+         "machines. It trains until Viaduct has copied the first save, kills a rank, lets the "
+         "program resume for a few steps, and compares with plain torchrun. Your checkpoint.folder "
+         "stays as it is. With `parallel: script`, it trains a few steps twice: undisturbed, and "
+         "with a kill, a stop and a resume. It prints `same`, or the first step and value that "
+         "differ. With several sites, it also compares the script with plain torchrun, up to "
+         "rounding. It runs the first two sites on this machine, where they have two ranks each or "
+         "divide the GPUs. It uses the spec's numbers of ranks if the script then fails, or if you "
+         "override `sites`. On GPUs, or with at least a million parameters, it prints the time of "
+         "a step beside that under torchrun. It exports nothing, and usually ends the program "
+         "before the code after its loop. The program's changes to its working folder are "
+         "discarded, but it can overwrite files elsewhere.",
      .options = {{"--steps", "N",
                   "number of steps, default 16; with `parallel: torchrun`, after the kill",
                   TAKES_NUMBER},
@@ -151,9 +150,9 @@ static const struct verb verbs_of_runs[] = {
           {"--resume", .help = "resumes from the newest valid checkpoint; you may change most "
                                "keys, such as sites, worker.args, checkpoint and export"},
           {"--from", "CHECKPOINT",
-           "starts a new run from the weights of this checkpoint; with --resume, goes back to this "
-           "checkpoint or step, sets later ones aside, and lets you change the learning rate. An "
-           "unchanged program gets its whole save, not only the weights",
+           "starts a new run from the weights of this checkpoint. With --resume, goes back to this "
+           "checkpoint or step, moves later checkpoints to a set-aside folder, and lets you change "
+           "the learning rate. An unchanged program gets its whole save, not only the weights",
            TAKES_CKPT},
           {"--site", "NAME",
            "with mpirun: the site that the MPI ranks work for, default the first; with "
@@ -169,7 +168,7 @@ static const struct verb verbs_of_runs[] = {
            TAKES_FILE},
           {"--managed", NULL,
            "for systemd or Kubernetes: starts the run, or continues it after a signal or a crash. "
-           "A run that has completed, has failed or got `viaduct stop` stays ended"},
+           "A run that has completed, has failed or got `viaduct stop` is not started again"},
           {"--attempt", "N",
            "with --managed: a higher number than before resumes a run that has ended, default 1",
            TAKES_NUMBER},
@@ -295,11 +294,12 @@ static const struct verb verbs_of_runs[] = {
                   "nodes itself",
                   TAKES_NUMBER},
                  {"--managed", NULL,
-                  "for a scheduler that restarts failed commands: exit with 143 after SIGTERM, "
-                  "wait for a node that has left, and use a new token also in an old --dir"}},
-     .exits = "0 the run ended, or this machine left it|3 the run failed, or sent this site away|"
-              "5 the token or the certificate was "
-              "refused|75 the coordinator was unreachable, or another node did not come",
+                  "for a scheduler that restarts failed commands: exits with 143 after SIGTERM, "
+                  "and waits for the return of another node that has left. It uses a new token "
+                  "even if --dir has joined before"}},
+     .exits = "0 the run ended, or this machine left it|3 the run failed, or refused this site|5 "
+              "the token or the certificate was refused|75 the coordinator was unreachable, or "
+              "another node did not come",
      .examples = {"viaduct join --token edge.token",
                   "viaduct join 10.0.0.1:7000 --site edge --token edge.token "
                   "data.train.images=/data/images.gz"},
@@ -315,8 +315,8 @@ static const struct verb verbs_of_runs[] = {
                  {"--door-address", "HOST:PORT", "what all sites connect to, default: --door",
                   TAKES_TEXT},
                  {"--token", "FILE,...",
-                  "reusable tokens that stay valid; their sites change over by themselves if one "
-                  "of their addresses leads to the new hub",
+                  "reusable tokens that stay valid; their sites reconnect by themselves if one of "
+                  "their addresses leads to the new hub",
                   TAKES_FILE},
                  {"--alone", NULL,
                   "do not wait for the other sites; steps that only they have are repeated"},
@@ -331,8 +331,8 @@ static const struct verb verbs_of_runs[] = {
      .more = "Start it on a host that other machines can reach, such as the login node of a "
              "cluster. The spec needs `coordinator: {door: SITE}`, and that site needs a "
              "`door_address` with this host and a port. You can start the relay before the run. It "
-             "follows the run when Slurm requeues it, and ends when the run completes. It forwards "
-             "encrypted bytes and has no keys.",
+             "finds the run's new node after Slurm has requeued the job, and ends when the run "
+             "completes. It forwards encrypted bytes and has no keys.",
      .options =
          {{"--listen", "HOST:PORT",
            "address to listen on, default: the port of door_address on all addresses of this host",
@@ -351,8 +351,8 @@ static const struct verb verbs_of_runs[] = {
 
     {"drain", "RUN", "removes a joined site gracefully", .takes = TAKES_RUN,
      .options = {{"--site", "NAME", "the site to remove", TAKES_SITE, .required = true},
-                 {"--give-up", .help = "with a hub: the site is lost, so the run repeats the steps "
-                                       "that only this site has saved"}},
+                 {"--give-up", .help = "with a hub: ends the wait for a lost site; the run repeats "
+                                       "the steps that only this site has saved"}},
      .exits = "4 no such site|6 the run is not active|75 the coordinator does not answer",
      .examples =
          {"viaduct drain runs/fashion-mnist --site edge",
@@ -373,7 +373,7 @@ static const struct verb verbs_of_runs[] = {
     {"login", "[HOST:PORT]", "gets access to a run on another machine", .takes = TAKES_TEXT,
      .more = "Then give DIR in place of RUN to status, logs, stop, drain, access and revoke.",
      .options = {{"--token", "FILE", "from `viaduct grant`", TAKES_FILE, .required = true},
-                 {"--dir", "DIR", "new folder for the key", TAKES_DIR, .required = true}},
+                 {"--dir", "DIR", "new folder for your access key", TAKES_DIR, .required = true}},
      .exits = "5 the token was refused|75 the coordinator does not answer",
      .examples = {"viaduct login --token user.oncall.token --dir mnist",
                   "viaduct login localhost:7400 --token user.guest.token --dir mnist"},
@@ -401,7 +401,8 @@ static const struct verb verbs_of_runs[] = {
 
     {"audit", "RUN", "verifies the audit log and the configuration, and writes a report",
      .takes = TAKES_RUN,
-     .options = {{"--head", "HEAD", "head of an earlier audit, which the log must contain",
+     .options = {{"--head", "HEAD",
+                  "the newest hash that an earlier audit printed; the log must still contain it",
                   TAKES_TEXT},
                  {"--out", "FILE", "the HTML report; default: RUN/audit.html", TAKES_FILE},
                  JSON_OPTION("{head, counts, findings, entries}; writes HTML only with --out")},
@@ -422,7 +423,8 @@ static const struct verb other_verbs[] = {
                   "checks this machine as a node of that site; default: as the machine that starts "
                   "the run",
                   TAKES_SITE},
-                 JSON_OPTION("the result as JSON, with the names of all failpoints")},
+                 JSON_OPTION("the result as JSON, with the names of all failpoints, where tests "
+                             "can inject faults")},
      .exits = "0 nothing that is needed is missing|1 something is missing|2 invalid spec|4 no such "
               "file or site",
      .examples = {"viaduct doctor train.yaml",
@@ -431,7 +433,7 @@ static const struct verb other_verbs[] = {
      .main = verb_doctor},
 
     {"schema", "", "prints the JSON Schema of job specs",
-     .options = {JSON_OPTION("no effect: the output is always JSON"),
+     .options = {JSON_OPTION("no effect: JSON is the default"),
                  {"--man", .help = "prints the man page viaduct-spec(5) instead"},
                  {"--markdown", .help = "prints docs/manual/spec.md instead"}},
      .examples = {"viaduct schema > viaduct.schema.json", "viaduct schema --man | man -l -"},

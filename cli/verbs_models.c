@@ -53,25 +53,28 @@ const struct verb verbs_of_models[] = {
      .more = "CKPT is a folder like RUN/ckpt/SITE/step-00000200. ADDRESS is a place in an object "
              "store, like s3://bucket/run. To copy a checkpoint, copy the whole folder: model.h5 "
              "reads the weights from the files beside it.",
-     .options =
-         {{"--dtype", "TYPE", "type of the weights, default: as in the model",
-           .choices = "fp32|fp16|bf16"},
-          {"--split", "SIZE",
-           "writes several files of at most SIZE, like 5GB, and an index, in the "
-           "format of Hugging Face",
-           TAKES_TEXT},
-          {"--out", "DIR", "the folder to create", TAKES_DIR},
-          {"--undo", NULL, "lets the run delete the checkpoint again", TAKES_NOTHING},
-          {"--weights", "LIST", "a weight for each source, like 2,1,1; default: equal", TAKES_TEXT},
-          {"--run", "RUN", "the run to compare with, default: the one around COPY", TAKES_RUN},
-          {"--steps", "N", "steps to train, default 8", TAKES_NUMBER},
-          {"--spec", "SPEC", "replaces the spec in the checkpoint", TAKES_SPEC},
-          {"--site", "NAME", "the site of this machine, if the spec restricts data", TAKES_TEXT},
-          {"--tolerance", "X",
-           "allowed relative difference of the losses, default 0.001; 1e-6 if the restore is not "
-           "exact",
-           TAKES_NUMBER},
-          JSON_OPTION("the output as JSON")},
+     .options = {{"--dtype", "TYPE", "type of the weights, default: as in the model",
+                  .choices = "fp32|fp16|bf16"},
+                 {"--split", "SIZE",
+                  "writes several files of at most SIZE, like 5GB, and an index, in the "
+                  "format of Hugging Face",
+                  TAKES_TEXT},
+                 {"--out", "DIR", "the folder to create", TAKES_DIR},
+                 {"--undo", NULL, "lets the run delete the checkpoint again", TAKES_NOTHING},
+                 {"--weights", "LIST", "a weight for each source, like 2,1,1; default: equal",
+                  TAKES_TEXT},
+                 {"--run", "RUN",
+                  "the run to compare with, default: the run directory that contains COPY",
+                  TAKES_RUN},
+                 {"--steps", "N", "steps to train, default 8", TAKES_NUMBER},
+                 {"--spec", "SPEC", "replaces the spec in the checkpoint", TAKES_SPEC},
+                 {"--site", "NAME",
+                  "the site of this machine, if only some sites may read the data", TAKES_TEXT},
+                 {"--tolerance", "X",
+                  "allowed relative difference of the losses, default 0.001; 1e-6 if the ranks' "
+                  "random states cannot be restored, so that a match by chance does not pass",
+                  TAKES_NUMBER},
+                 JSON_OPTION("the output as JSON")},
      .examples = {"viaduct ckpt ls runs/fashion-mnist",
                   "viaduct ckpt verify runs/fashion-mnist/ckpt/onprem/step-00000200",
                   "viaduct ckpt convert runs/fashion-mnist model.safetensors",
@@ -92,9 +95,13 @@ const struct verb verbs_of_models[] = {
          "Afterwards no earlier key opens them. The command names each copy in the run's stores "
          "and registry that still needs an old key. After an interruption, repeat the command with "
          "the old key in VIADUCT_KEY.",
-     .options = {{"--stores", .help = "also replaces the run's encrypted copies in object stores"},
-                 {"--skip-sites", .help = "joined sites give no exit code 6; rekey each yourself"},
-                 {"--registry", "DIR", "a further registry to check", TAKES_DIR}},
+     .options =
+         {{"--stores", .help = "also replaces the run's encrypted copies in object stores"},
+          {"--skip-sites",
+           .help =
+               "does not exit with 6 because of joined sites; run rekey at each of them yourself"},
+          {"--registry", "DIR", "another registry to search for models that need an old key",
+           TAKES_DIR}},
      .exits = "3 a file is damaged|4 no such run|5 a key is wrong or missing|6 the run is active, "
               "or a copy or a joined site may still need an old key",
      .examples = {"viaduct rekey runs/secret new.key",
@@ -110,16 +117,16 @@ const struct verb verbs_of_models[] = {
                   "name of the model, default export.model of the run's spec, or the job's name",
                   .takes = TAKES_TEXT},
                  {"--alias", "NAME",
-                  "alias to change, default champion; servers see another alias as "
-                  "MODEL.NAME",
+                  "alias to change, default champion; any other alias is served under the model "
+                  "name MODEL.NAME",
                   .takes = TAKES_TEXT},
                  {"--expect", "N",
                   "change the alias only if it points to version N now (0: to "
                   "none)",
                   .takes = TAKES_NUMBER},
                  {"--reason", "TEXT", "a reason for the audit log", .takes = TAKES_TEXT},
-                 {"--force", .help = "overrides a failed comparison, replay score or limit; needs "
-                                     "--reason, and is logged"},
+                 {"--force", .help = "accepts a version that fails the checks of its quality or of "
+                                     "serve.limits; needs --reason, and is logged"},
                  {"--max-drop", "X", "largest loss of quality against the champion, default 0.02",
                   .takes = TAKES_NUMBER},
                  {"--server", "URL", "also waits until this Triton serves the version",
@@ -136,17 +143,18 @@ const struct verb verbs_of_models[] = {
                  {"--listen", "HOST:PORT", "address for clients, default 127.0.0.1:8000",
                   .takes = TAKES_TEXT},
                  {"--replay-every", "SECONDS",
-                  "interval between replays of the evaluation, default 600; 0: none",
+                  "interval between tests of the server with the stored evaluation samples, "
+                  "default 600; 0: none",
                   .takes = TAKES_NUMBER},
                  {"--spec", "SPEC", "uses the section `serve` of this spec", .takes = TAKES_SPEC},
                  {"--out", "DIR", "folder for the files", .takes = TAKES_DIR},
                  {"--sync-every", "SECONDS",
-                  "interval between exchanges with the copies, default 30; 0: none",
+                  "interval between syncs with the registry's copies, default 30; 0: none",
                   .takes = TAKES_NUMBER},
                  {"--samples", .help = "also copies the evaluation samples"},
                  {"--remove", .help = "sends no more changes to this copy"},
-                 {"--repair", .help =
-                                  "reads all versions on both sides, and replaces damaged ones"},
+                 {"--repair",
+                  .help = "reads all versions on both sides, and replaces damaged ones"},
                  {"--audit", .help = "prints who changed which alias, when and why"},
                  JSON_OPTION("the output as JSON")},
      .examples = {"viaduct models register runs/fashion-mnist",

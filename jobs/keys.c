@@ -59,8 +59,8 @@ const struct key keys[] = {
     {"data.sources[].residency[]", KEY_NAME, .doc = "name of a site"},
     {"data.sources[].away", KEY_ENUM, CHOICES("wait", "skip"), .fallback = "wait",
      IN(job_source, away),
-     .doc = "when all those sites are away: wait without a limit, or train without this source "
-            "after `sync.between.wait`"},
+     .doc = "if no site that may read this source is present, the run waits without a limit, or "
+            "skips the source after `sync.between.wait`"},
 
     {"worker", KEY_MAP,
      .doc = "your own training script, instead of `model` and `data`; every rank of every site "
@@ -72,16 +72,16 @@ const struct key keys[] = {
     {"worker.args", KEY_LIST, 0, 200, .doc = "arguments of the script"},
     {"worker.args[]", KEY_TEXT, .doc = "one argument"},
     {"worker.resume_args", KEY_LIST, 0, 200,
-     .doc = "with `parallel: torchrun`: arguments that follow `args` when the program starts with "
-            "a copy of `checkpoint.folder`; `[]`: it resumes by itself"},
+     .doc = "with `parallel: torchrun`: arguments that are added after `args` when the program "
+            "restarts from a save; use `[]` if it finds its save by itself"},
     {"worker.resume_args[]", KEY_TEXT, .doc = "one argument"},
     {"worker.env", KEY_VARIABLES, 0, 200, .doc = "environment variables for the script"},
     {"worker.folder", KEY_PATH,
      .doc = "working directory of the script, default: the folder in which you start the run"},
     {"worker.grace", KEY_DURATION, .fallback = "10m",
      .doc =
-         "time limit for the code after the training loop, counted from the end of the run. "
-         "Before a restart, a script's clean-up gets a tenth of it, plus 20s per GB of its memory. "
+         "time limit for the code after the training loop, counted from the end of the run. Before "
+         "a restart, a script gets a tenth of that time to exit, plus 20s per GB of its memory. "
          "With `parallel: torchrun`, also the time limit for the save at a stop or a drain"},
 
     {"train", KEY_MAP, .doc = "training settings"},
@@ -93,8 +93,8 @@ const struct key keys[] = {
      .doc = "global batch: largest number of samples per step, over all sites; the steps of an "
             "epoch differ by at most one sample"},
     {"train.lanes", KEY_INT, 1, 64, .fallback = "8", SPEC(lanes),
-     .doc = "number of fixed micro-batches that the global batch consists of; ranks share them; "
-            "with local steps the default is one per rank"},
+     .doc = "number of micro-batches in the global batch, which the ranks divide among them; with "
+            "local steps the default is one per rank"},
     {"train.optimizer", KEY_MAP, .doc = "optimizer and learning rate schedule"},
     {"train.optimizer.name", KEY_ENUM, CHOICES("sgd", "adamw"), .fallback = "adamw",
      SPEC(optimizer.config.kind), .doc = "optimizer"},
@@ -151,16 +151,16 @@ const struct key keys[] = {
             "coordinator.door is set"},
     {"coordinator.other_addresses", KEY_LIST, 1, OTHER_ADDRESSES_MAX,
      SPEC_TEXTS(other_addresses, other_address_count),
-     .doc = "further ways to the gateway of coordinator.door; machines that join change over when "
-            "one way fails"},
+     .doc = "more addresses of the gateway of coordinator.door; a joined site tries the next "
+            "address when one fails"},
     {"coordinator.other_addresses[]", KEY_ADDRESS, .doc = "HOST:PORT that leads to the gateway"},
     {"coordinator.metrics", KEY_ADDRESS, SPEC(metrics),
      .doc = "HOST:PORT of the Prometheus metrics, default: none; port 0: any free port; plain HTTP "
             "on loopback, else TLS with the run's certificates"},
     {"coordinator.silence_seconds", KEY_INT, 10, 86400, SPEC(silence_s),
      .doc = "silence after which a process counts as dead; default 8 for each GB of weights and "
-            "optimizer state, from 10 to 60. Deadlines for the coordinator, a host or a GPU are at "
-            "least as long"},
+            "optimizer state, from 10 to 60. Viaduct waits at least as long for a silent "
+            "coordinator, host or GPU"},
     {"coordinator.start_seconds", KEY_INT, 30, 604800, SPEC(start_s),
      .doc = "how long ranks may take from their start until they join; default 30, or 600 for "
             "scripts and GPUs, plus 20 for each GB of weights and optimizer state. It also limits "
@@ -171,7 +171,7 @@ const struct key keys[] = {
             "restart. Default: 30m in which a script neither computes nor prints, more for large "
             "models and long steps; none for an unchanged program"},
     {"coordinator.log", KEY_ENUM, CHOICES("sqlite"), .later = "etcd", .fallback = "sqlite",
-     .doc = "storage of the coordinator's log"},
+     .doc = "database for the coordinator's decisions"},
 
     {"sites", KEY_LIST, 1, SITES_MAX,
      .doc = "list of sites, default: one local site with one rank"},
@@ -180,23 +180,24 @@ const struct key keys[] = {
     {"sites[].via", KEY_ENUM, CHOICES("local", "mpirun", "slurm", "join", "kubernetes"),
      .fallback = "local", SITE(via), .doc = "how the processes of the site start"},
     {"sites[].token", KEY_ENUM, CHOICES("single-use", "reusable"), SITE(token),
-     .doc = "a reusable join token admits one new machine after another; default: single-use"},
+     .doc = "with reusable, a machine that replaces a lost one joins with the same token; default: "
+            "single-use"},
     {"sites[].ranks", KEY_INT, 0, SITE_RANKS_MAX, .fallback = "1", SITE(ranks),
      .doc = "number of training processes of the site, over all its nodes; 0: the site is a hub. "
             "At most 64 per node, and 64 in all without `parallel: script` or `torchrun`"},
     {"sites[].threads", KEY_INT, 1, 64, .fallback = "1", SITE(threads),
-     .doc = "number of lanes (micro-batches) that a rank computes in parallel"},
+     .doc = "CPU threads per rank: a script's OMP_NUM_THREADS, or lanes computed in parallel"},
     {"sites[].gpus", KEY_INT, 0, NODE_GPUS_MAX, .word = "auto", SITE(gpus),
      .doc = "number of GPUs per node; 0: train on CPUs; default: auto, which uses the GPUs that "
             "a node has and requests none from Slurm"},
     {"sites[].ps_shards", KEY_INT, 0, SERVERS_MAX, SITE(ps_shards),
      .doc = "number of parameter-server processes, default: 1 per site, or 0 if the run has one "
             "site. With `parallel: script` or `torchrun`, several sites get up to 16 each, by the "
-            "GPUs and cores of the largest node. With 2 or more at the only site, each part has a "
-            "replica. At most 16 without `parallel: script` or `torchrun`"},
+            "GPUs and cores of the largest node. If a run's only site has 2 or more, each shard "
+            "has a replica. At most 16 without `parallel: script` or `torchrun`"},
     {"sites[].ps_nodes", KEY_INT, 1, SERVERS_MAX, SITE(ps_nodes),
-     .doc = "with `parallel: script` or `torchrun`: number of nodes that share the parameter "
-            "servers, and then the default of `ps_shards`; default: all servers run on the first "
+     .doc = "with `parallel: script` or `torchrun`: spreads the parameter servers over this many "
+            "nodes, one on each unless you set `ps_shards`; default: all servers run on the first "
             "node"},
     {"sites[].door", KEY_ADDRESS, SITE(door),
      .doc = "HOST:PORT of the site's gateway: one TLS port for all its processes; port 0: any free "
@@ -230,7 +231,7 @@ const struct key keys[] = {
     {"sites[].kubernetes.overrides", KEY_LIST, 0, POD_OVERRIDES_MAX,
      .at = offsetof(struct job_site, kubernetes.overrides),
      .count_at = offsetof(struct job_site, kubernetes.override_count), .field = FIELD_TEXTS,
-     .doc = "keys that differ in the pods, as for `viaduct join`"},
+     .doc = "overrides of the spec for the pods, as for `viaduct join`"},
     {"sites[].kubernetes.overrides[]", KEY_TEXT,
      .doc = "KEY=VALUE, for data.train.*, data.eval.*, encryption.* or worker.*"},
     {"sites[].kubernetes.patch", KEY_PATH, .beside = true, SITE(kubernetes.patch),
@@ -297,7 +298,7 @@ const struct key keys[] = {
     {"sites[].slurm.exclusive", KEY_BOOL, .doc = "sbatch: no other jobs on the same nodes"},
     {"sites[].slurm.contiguous", KEY_BOOL, .doc = "sbatch: contiguous nodes"},
     {"sites[].slurm.spread-job", KEY_BOOL,
-     .doc = "sbatch: spreads the job over many leaf switches"},
+     .doc = "sbatch: spreads the job over as many nodes as possible"},
     {"sites[].slurm.job-name", KEY_WORD, .refused = "the job name is the name in the spec"},
     {"sites[].slurm.nodes", KEY_WORD, .refused = "set it as a key of the site, beside `via`"},
     {"sites[].slurm.time", KEY_WORD, .refused = "set it as a key of the site, beside `via`"},
@@ -345,10 +346,10 @@ const struct key keys[] = {
      .refused = "set `gpus` as a key of the site, beside `via`"},
 
     {"parallel", KEY_MAP, .word = "auto", .modes = {"torchrun", "script"},
-     .doc = "with `worker`. With torchrun, an unchanged program runs, and `torch.distributed` "
-            "spans all sites. With script, the script has its own loop, optimizers and mesh "
-            "(`viaduct.join`). A map is for the earlier interface: how many ranks of a site hold "
-            "one model together"},
+     .doc = "the mode of a run with `worker`. With torchrun, an unchanged program runs, and "
+            "`torch.distributed` spans all sites. With script, the script has its own loop, "
+            "optimizers and mesh (`viaduct.join`). With auto or a map, the run has lanes; the map "
+            "splits the model over ranks"},
     {"parallel.shard", KEY_INT, 1, RANKS_MAX, .fallback = "1", SPEC(parallel.shard),
      .doc = "number of ranks that shard parameters and gradients (FSDP)"},
     {"parallel.tensor", KEY_INT, 1, RANKS_MAX, .fallback = "1", SPEC(parallel.tensor),
@@ -363,20 +364,21 @@ const struct key keys[] = {
             "steps by itself, and then "
             "the sites exchange what changed"},
     {"sync.between.every", KEY_INT, 2, PACE_EVERY_MAX, .fallback = "50", SPEC(between.every),
-     .of = "local", .doc = "local: most steps between two exchanges"},
+     .of = "local", .doc = "local: largest number of steps in a round, between two exchanges"},
     {"sync.between.growth", KEY_INT, 0, PACE_GROWTH_MAX, .fallback = "16", SPEC(between.growth),
      .of = "local",
-     .doc = "local: a round has at most 1 / growth of the steps before it, so that a new model "
-            "learns well; 0: no such limit"},
+     .doc = "local: keeps early rounds short, so that a new model learns well. With 16, a round "
+            "that begins at step 160 has at most 10 steps; 0: full rounds from the start"},
     {"sync.between.span_epochs", KEY_BOOL, .fallback = "false", SPEC(between.span_epochs),
      .of = "local",
      .doc = "local: a round continues into the next epoch; for slow links and short epochs"},
     {"sync.between.overlap", KEY_INT, 1, PACE_EVERY_MAX, SPEC(between.overlap), .of = "local",
-     .doc = "local, without lanes: steps that a site trains on while its change "
-            "crosses, at most 3/4 of `every`; default: it stands still"},
+     .doc = "local, without lanes: steps that a site trains while its last round's change crosses "
+            "the link, at most 3/4 of `every`; default: the site waits"},
     {"sync.between.outer", KEY_MAP, .word = "auto", .of = "local",
-     .doc = "local: how the mean change is applied, by SGD with Nesterov momentum; auto, without "
-            "lanes: long epochs, loops and an unchanged program's saves get the sites' mean"},
+     .doc = "local: the SGD step with Nesterov momentum that applies the sites' mean change. With "
+            "auto (not with lanes), Viaduct chooses its settings, and the training ends with the "
+            "plain mean of the sites' weights"},
     {"sync.between.outer.lr", KEY_NUMBER, 0, 10, .exclusive_min = true, .fallback = "0.7",
      SPEC(between.lr),
      .doc = "learning rate; lr / (1 - momentum) is best between 1 and 1.75, but top-k with overlap "
@@ -391,9 +393,11 @@ const struct key keys[] = {
     {"sync.between.density", KEY_NUMBER, 0, 0.25, .exclusive_min = true, SPEC(between.density),
      .doc = "top-k: fraction of the elements that a round sends, default 0.03125"},
     {"sync.between.quorum", KEY_INT, 1, SITES_MAX, SPEC(between.quorum), .of = "local",
-     .doc = "local, with `parallel: script`: so many sites go on without one that is late"},
+     .doc = "local, with `parallel: script`: once this many sites have ended a round, they may "
+            "merge without a late site"},
     {"sync.between.replay", KEY_TEXT, SPEC(between.replay),
-     .doc = "with `parallel: script`: repeats the run whose `rounds.txt` has this text"},
+     .doc = "with `parallel: script`: the content of an earlier run's `rounds.txt`; sites then "
+            "leave and enter at the same steps as in that run"},
     {"sync.between.wait", KEY_DURATION, .word = "forever", .fallback = "10m",
      .doc = "with `parallel: script` or `torchrun`: how long the other sites wait for a site that "
             "is away, before they continue without it. With `parallel: torchrun`, "
@@ -401,9 +405,9 @@ const struct key keys[] = {
 
     {"checkpoint", KEY_MAP, .doc = "checkpoints"},
     {"checkpoint.every", KEY_STEPS, 1, 1e12, .fallback = "1000 steps", SPEC(checkpoint_every),
-     .doc = "steps or time between checkpoints; the last step always gets one. With "
-            "`parallel: torchrun`: a time after which a Trainer or Lightning is asked to save; in "
-            "that mode, the key has no default"},
+     .doc = "steps or time between checkpoints; the last step always gets one. With `parallel: "
+            "torchrun`: the time between the saves that Viaduct requests from a Trainer or "
+            "Lightning; in that mode, the key has no default"},
     {"checkpoint.folder", KEY_TEXT, SPEC(checkpoint_folder),
      .doc = "with `parallel: torchrun`: the folder in which the program saves, relative to "
             "`worker.folder`; Viaduct copies it to all sites"},
@@ -415,8 +419,9 @@ const struct key keys[] = {
      SPEC_TEXTS(checkpoint_to, checkpoint_to_count)},
     {"checkpoint.to[]", KEY_TEXT, .doc = "address that begins with s3://, gs://, az://, rclone://"},
     {"checkpoint.ram_every", KEY_INT, 1, 1000000, SPEC(ram_every),
-     .doc = "steps between two snapshots in memory, from which a restarted rank continues; "
-            "default 1, and on GPUs or between local steps as often as 1 % of the time allows"},
+     .doc = "steps between two snapshots in memory, from which a restarted rank continues; default "
+            "1. On GPUs, or with lanes and local steps, Viaduct spaces them to take about 1 % of "
+            "the time"},
 
     {"encryption", KEY_MAP, .nullable = true, .doc = "encrypts stored weights and state with age"},
     {"encryption.key", KEY_PATH, SPEC(encryption.key), .doc = "file from `age-keygen -o FILE`"},
@@ -431,7 +436,7 @@ const struct key keys[] = {
     {"export.prune.sparsity", KEY_NUMBER, 0, 0.99, .exclusive_min = true, .fallback = "0.8",
      SPEC(prune.sparsity),
      .doc = "fraction of the weights of convolutions and dense layers to set to zero; embeddings, "
-            "the head and frozen tensors stay"},
+            "the head and frozen tensors are not pruned"},
     {"export.prune.epochs", KEY_NUMBER, 0, 1e6, .exclusive_min = true, .fallback = "1",
      SPEC(prune.epochs), .doc = "number of epochs for pruning and fine-tuning"},
     {"export.shrink", KEY_MAP, SPEC(recovery.shrinks),
@@ -455,28 +460,29 @@ const struct key keys[] = {
     {"export.recover.epochs", KEY_NUMBER, 0, 1e6, .exclusive_min = true, SPEC(recovery.epochs),
      .doc = "number of epochs; default: export.prune.epochs, or 1"},
     {"export.recover.lr", KEY_NUMBER, 0, 10, .exclusive_min = true, SPEC(recovery.lr),
-     .doc = "learning rate; default: by the size of the weights"},
+     .doc = "learning rate; default: derived from the magnitude of the weights"},
     {"export.recover.batch", KEY_INT, 1, 1e6, SPEC(recovery.batch),
      .doc = "samples per rank and step; default: as in the script"},
     {"export.recover.distill", KEY_NUMBER, 0, 1, .fallback = "0.9", SPEC(recovery.distill),
-     .doc = "the teacher's share of the loss; the labels have the rest"},
+     .doc = "weight of the distillation loss; the loss on the labels has 1 minus that weight"},
     {"export.recover.temperature", KEY_NUMBER, 0, 100, .exclusive_min = true, .fallback = "1",
      SPEC(recovery.temperature), .doc = "softens the probabilities of teacher and student"},
     {"export.recover.freeze", KEY_LIST, 1, LAYER_PATTERNS_MAX,
      SPEC_TEXTS(recovery.freeze, recovery.freeze_count), .doc = "layers that do not train"},
     {"export.recover.freeze[]", KEY_TEXT, .doc = "name of a layer; * stands for any text"},
     {"export.recover.precision", KEY_ENUM, CHOICES("auto", "fp32", "bf16"), .fallback = "auto",
-     SPEC(recovery.precision), .doc = "auto computes as the script's first step does"},
+     SPEC(recovery.precision),
+     .doc = "auto: bf16 if the script uses autocast or 16-bit weights, else fp32"},
     {"export.recover.teacher", KEY_TEXT, SPEC(recovery.teacher),
-     .doc = "checkpoint folder of the original, which makes this spec that of a second run. "
-            "Viaduct sets it. It counts from the run directory, and {site} is the site's name"},
+     .doc = "set by Viaduct in the spec of the second run: the original model's checkpoint folder. "
+            "The path is relative to the run directory, and {site} is the site's name"},
     {"export.quantize", KEY_MAP, SPEC(quantize.on),
      .doc = "quantization to integers; a built-in model needs data.eval to check the accuracy"},
     {"export.quantize.scheme", KEY_ENUM, CHOICES("static", "dynamic", "weight-only", "auto"),
      .fallback = "static", SPEC(quantize.scheme),
-     .doc = "static measures value ranges on training samples, dynamic while the model runs. With "
-            "4 bits or without ONNX, the default is weight-only instead of static. The scheme auto "
-            "publishes the smallest model that passes the gate"},
+     .doc = "static measures the ranges of activations on training samples, dynamic while the "
+            "model runs. With 4 bits or without ONNX, the default is weight-only instead of "
+            "static. The scheme auto publishes the smallest model that passes the gate"},
     {"export.quantize.bits", KEY_INT, 4, 8, SPEC(quantize.bits),
      .doc = "4 or 8 bits per weight, default 8; auto tries both"},
     {"export.quantize.aware", KEY_BOOL, SPEC(recovery.aware),
@@ -491,7 +497,8 @@ const struct key keys[] = {
     {"export.quantize.images", KEY_INT, 16, 100000, .fallback = "1024", SPEC(quantize.images),
      .doc = "number of training images to measure the ranges on; train.seed selects them"},
     {"export.quantize.calibration", KEY_ENUM, CHOICES("mse", "percentile", "entropy", "minmax"),
-     .fallback = "mse", SPEC(quantize.calibration), .doc = "method that selects the range"},
+     .fallback = "mse", SPEC(quantize.calibration),
+     .doc = "method that selects the range of each activation"},
     {"export.gate", KEY_MAP, .doc = "quality check before a compressed model is published"},
     {"export.gate.max_drop", KEY_NUMBER, -1, 1, .fallback = "0.005", SPEC(quantize.max_drop),
      .doc = "largest accepted loss of accuracy against the float model, with 95 % confidence"},
@@ -507,10 +514,11 @@ const struct key keys[] = {
             "three are for scripts with a model of transformers"},
     {"export.script", KEY_ENUM, CHOICES("auto", "start", "skip"), SPEC(export_script),
      .file_at = offsetof(struct job_spec, export_file),
-     .doc = "whether the export starts the script, as one process with the whole model. With "
-            "skip, it writes only the joined model, as safetensors. The default, auto, skips if "
-            "that is the only format and a site has more than 64 ranks. With `parallel: torchrun`, "
-            "the program never starts again, and FILE.py in worker.folder gives model and samples"},
+     .doc = "with start, the export runs the script again, as one process with the whole model. "
+            "With skip, it only writes the checkpoint's weights as safetensors. The default, auto, "
+            "skips if that is the only format and a site has more than 64 ranks. With `parallel: "
+            "torchrun`, the program never starts again, and a function in FILE.py (in "
+            "worker.folder) returns the model and samples"},
     {"export.registry", KEY_PATH, SPEC(registry),
      .doc = "folder of the model registry, at the first site; the exported model becomes a new "
             "version there; default: none"},
@@ -526,7 +534,7 @@ const struct key keys[] = {
     {"serve.cpus", KEY_INT, 1, 1024, .fallback = "1", .doc = "cores of one replica"},
     {"serve.gpus", KEY_INT, 0, 16, .fallback = "0", .doc = "GPUs of one replica"},
     {"serve.memory_mib", KEY_INT, 64, 1e7,
-     .doc = "memory of one replica on Kubernetes; default: twice the model and 1 GiB"},
+     .doc = "memory of one replica on Kubernetes; default: twice the model's size plus 1 GiB"},
     {"serve.instances", KEY_INT, 1, 256,
      .doc = "requests that a replica computes at once: Triton's instances (default 1), "
             "llama.cpp's slots (4), vLLM's sequences"},
@@ -546,10 +554,11 @@ const struct key keys[] = {
      .doc = "99th percentile of that latency"},
     {"serve.limits.memory_mib", KEY_INT, 1, 1e7, .doc = "peak resident memory of the server"},
     {"serve.limits.min_accuracy", KEY_NUMBER, 0, 1,
-     .doc = "classifiers: accuracy on the stored evaluation"},
+     .doc = "classifiers: accuracy on the evaluation samples stored with the version"},
     {"serve.limits.max_perplexity", KEY_NUMBER, 0, 1e9, .exclusive_min = true,
-     .doc = "language models: perplexity on the stored text"},
-    {"serve.image", KEY_WORD, .doc = "container image of the server; default: its maker's"},
+     .doc = "language models: perplexity on the evaluation text stored with the version"},
+    {"serve.image", KEY_WORD,
+     .doc = "container image of the server; default: the server's official image"},
     {"serve.claim", KEY_NAME, .fallback = "models",
      .doc = "PersistentVolumeClaim whose root is the registry"},
     {"serve.key_secret", KEY_NAME, .doc = "encrypted versions: Secret whose entries are key files"},
