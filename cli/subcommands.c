@@ -46,8 +46,9 @@ const struct subcommand ckpt_subcommands[] = {
      .options = "--undo", .exits = "4 no such checkpoint|" STORE_EXITS,
      .examples = {"viaduct ckpt keep runs/train/ckpt/onprem/step-00000200"}},
     {"upload", "RUN [ADDRESS]", "brings the object stores of an ended run up to date",
-     .more = "Without ADDRESS, the command uses the stores in checkpoint.to. It also reads all "
-             "copies, and replaces damaged ones that the run still has.",
+     .more = "Without ADDRESS, the command uses the stores in checkpoint.to. It also verifies each "
+             "checkpoint in the stores, and uploads a damaged one again if the run directory still "
+             "has that checkpoint.",
      .exits = CKPT_EXITS,
      .examples = {"viaduct ckpt upload runs/train",
                   "viaduct ckpt upload runs/train s3://archive/train"}},

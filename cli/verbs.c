@@ -399,7 +399,7 @@ static const struct verb verbs_of_runs[] = {
                   "viaduct report runs/killed && xdg-open runs/killed/report.html"},
      .main = verb_report},
 
-    {"audit", "RUN", "verifies the audit log and the configuration, and writes a report",
+    {"audit", "RUN", "verifies the audit log, and reports how a run's data is protected",
      .takes = TAKES_RUN,
      .options = {{"--head", "HEAD",
                   "the newest hash that an earlier audit printed; the log must still contain it",

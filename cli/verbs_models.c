@@ -154,7 +154,7 @@ const struct verb verbs_of_models[] = {
                  {"--samples", .help = "also copies the evaluation samples"},
                  {"--remove", .help = "sends no more changes to this copy"},
                  {"--repair",
-                  .help = "reads all versions on both sides, and replaces damaged ones"},
+                  .help = "checks the registry and its copy; replaces damaged versions"},
                  {"--audit", .help = "prints who changed which alias, when and why"},
                  JSON_OPTION("the output as JSON")},
      .examples = {"viaduct models register runs/fashion-mnist",

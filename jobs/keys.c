@@ -520,7 +520,7 @@ const struct key keys[] = {
             "torchrun`, the program never starts again, and a function in FILE.py (in "
             "worker.folder) returns the model and samples"},
     {"export.registry", KEY_PATH, SPEC(registry),
-     .doc = "folder of the model registry, at the first site; the exported model becomes a new "
+     .doc = "folder of the model registry, at the exporting site; the exported model becomes a new "
             "version there; default: none"},
     {"export.model", KEY_NAME, SPEC(registry_model),
      .doc = "name of the model in the registry, default: name of the job"},

@@ -129,7 +129,8 @@ class Starter:
                     continue
                 self._link.notice("folder_paths", self._shelf.step, (
                     f"checkpoint.folder is {path} at site {name}, but {root} at site "
-                    f"{sites.names[sites.own]}, which uses the first path for other files. An "
+                    f"{sites.names[sites.own]}, where the first path overlaps with that folder, "
+                    "the working folder or the run directory. So an "
                     "absolute path that one rank sends to another leads out of the folder. Let "
                     "the sites work in the same path"))
         return found
