@@ -104,7 +104,8 @@ static void name_is_held(void **state)
     wait_for(b, spoke, 1);
     assert_int_equal(b->guest[0].answered_by, 1);
     listener_close(first);
-    wait_for(b, registered, 0);
+    /* In this turn the door sees the close. The name may be free too briefly to wait for that. */
+    wait_for(b, strange, 2);
     wait_for(b, registered, 1);
     b->guest[1].messages = 0;
     dial(b, 1, "ps-1.here.job-a");
