@@ -9,7 +9,7 @@
 
 #define LINK_RATIO 1.1    /* an exchange's time over what the link needs for its bytes */
 #define COUNTED_RANKS 8.0 /* of each of the benchmark's two sites */
-#define COUNTED_SERVERS 8.0
+#define COUNTED_SERVERS 16.0
 
 /* As `Costs` of the benchmark, and the table in bench/README.md. */
 struct costs {
@@ -20,11 +20,11 @@ static const struct counted {
     double parameters;
     struct costs sync, local; /* the first without a codec, the second with int4 */
 } ddp = {1235814400,
-         {4.94e9, 0.0602, 0, 0.74, 0.885, 0.223, 1.6e9},
-         {6.58e8, 0.0241, 0.448, 0.889, 0.447, 0, 6.58e8}},
+         {4.94e9, 0.0431, 0, 0.677, 0.435, 0.223, 1.6e9},
+         {6.58e8, 0.0225, 0.424, 0.143, 0.0852, 0, 6.58e8}},
   fsdp = {8030261248,
-          {3.21e10, 0.0801, 0, 3.88, 6.08, 0.322, 2.4e9},
-          {4.27e9, 0.0758, 0.472, 2.07, 2.1, 0, 4.27e9}};
+          {3.21e10, 0.219, 0, 5.97, 3.48, 0.322, 2.28e9},
+          {4.27e9, 0.0503, 0.534, 0.882, 0.64, 0, 4.27e9}};
 
 void plan_world_shapes(struct run_plan *p, const struct job_spec *spec, const struct plan_shapes *m)
 {

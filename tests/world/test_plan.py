@@ -8,7 +8,7 @@ import pytest
 
 BENCH = runpy.run_path(str(harness.ROOT / "bench/gpu_estimate.py"))
 PARAMETERS = {"1B": 1_235_814_400, "8B": 8_030_261_248}
-SERVERS = 8     # of the run that gave the published costs
+SERVERS = 16    # of the run that gave the published costs
 
 
 @pytest.fixture
