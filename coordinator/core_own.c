@@ -134,7 +134,7 @@ static uint32_t bad_steps_before(const struct own *own, const struct record *r)
         return own->bad_steps;
     uint64_t steps = r->totals.own.step - own->step;
     bool bad_loss = steps > 1 ? isnan(r->totals.loss_sum) : !isfinite(r->totals.loss_sum);
-    return own->bad_sums >= steps || bad_loss ? own->bad_steps + 1 : 0;
+    return own->bad_sums >= MIN(steps, (uint64_t)UINT8_MAX) || bad_loss ? own->bad_steps + 1 : 0;
 }
 
 bool own_record_is_sound(struct core *c, const struct line *l, struct core_out *out,
@@ -161,7 +161,10 @@ void own_committed(struct core *c, const struct record *r)
     struct own *own = &c->own;
     uint64_t step = r->totals.own.step;
     own->bad_steps = bad_steps_before(own, r);
-    own->bad_sums = (step <= own->step ? own->bad_sums : 0) + !!(r->flags & RECORD_SKIPPED);
+    if (step > own->step)
+        own->bad_sums = 0;
+    if (r->flags & RECORD_SKIPPED && own->bad_sums < UINT8_MAX)
+        own->bad_sums++;
     if (step > own->step || own_record_is_firm(r) || !RULE_OWNMEETS) {
         if (step < own->step) {
             own_forget_copies_above(c, step);

@@ -44,8 +44,8 @@ struct own {
     uint64_t unsaved; /* until a hub's resume trains: the step that only seals have; 0: none */
     /* steps in a row with a sum that is not finite, before the open one; such sums since */
     uint32_t bad_steps;
-    uint32_t bad_sums;
-    bool trained; /* in this start, a record has said where the sites are */
+    uint8_t bad_sums; /* saturates; stored digests have one byte for it */
+    bool trained;     /* in this start, a record has said where the sites are */
 
     /* sites */
     uint64_t away_ms[SITES_LIMIT]; /* for which the others have waited */

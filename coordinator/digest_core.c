@@ -51,7 +51,7 @@ static void digest_own(struct codec *c, struct own *own)
     digest_u64(c, &own->reached);
     digest_bool(c, &own->trained);
     digest_u32(c, &own->bad_steps);
-    digest_u32(c, &own->bad_sums);
+    digest_u8(c, &own->bad_sums);
     digest_u8(c, &own->starting);
     digest_u8(c, &own->with_state);
     own->copies_count = (uint8_t)digest_count(c, own->copies_count, OWN_CHECKPOINTS);
