@@ -23,6 +23,8 @@ from one_world import HERE, Json, compare
 
 BETWEEN: Json = {**quality.AUTO, "growth": 0}
 FIRST_STEPS = BETWEEN["every"] + BETWEEN["overlap"] + 1
+DEPARTURE = -BETWEEN["overlap"] - 1
+PARTS = {"idle_link": slice(DEPARTURE), "overlap": slice(DEPARTURE, -1), "merge": slice(-1, None)}
 INT4_BITS = 4.25        # with the scales
 RESERVE = 1.08          # later steps may be slower than those that set the link's rate
 
@@ -47,15 +49,18 @@ def measure(task: quality_runs.Job, turns: int, exchange_steps: float, rtt_ms: f
         mbits = parameters * INT4_BITS / exchange_s / 1e6
         slow = start(stack, task, compare.FarSites(mbits, rtt_ms / 2))
         slow.ask("steps", FIRST_STEPS)
-        rounds = [[sum(job.seconds("steps", BETWEEN["every"])) for job in (fast, slow)]
-                  for _ in range(turns)]
+        steps = [[job.seconds("steps", BETWEEN["every"]) for job in (fast, slow)]
+                 for _ in range(turns)]
         losses = {each for job in (fast, slow) for each in job.ask("loss")}
+    rounds = [list(map(sum, turn)) for turn in steps]
     fast_s, slow_s = (sum(each) / turns / BETWEEN["every"] for each in zip(*rounds))
     ratios = quantiles([a / b for a, b in rounds], method="inclusive")
     return {"parameters": parameters, "mbit_s": round(mbits, 1), "rtt_ms": rtt_ms, "turns": turns,
             "exchange_steps": round(exchange_s / fast_s, 2),
             "fast_step_ms": round(1e3 * fast_s, 1), "slow_step_ms": round(1e3 * slow_s, 1),
             "speed": round(fast_s / slow_s, 3), "quartiles": [round(q, 3) for q in ratios],
+            "lost_ms": {name: round(1e3 * mean(sum(b[part]) - sum(a[part]) for a, b in steps))
+                        for name, part in PARTS.items()},
             "same_loss": len(losses) == 1, "loss": round(max(losses), 4)}
 
 
