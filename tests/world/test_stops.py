@@ -2,13 +2,15 @@
 import os
 import signal
 import sys
+import threading
+from unittest.mock import Mock
 
 import pytest
 from world.test_life import STEPS, Living
 
 from viaduct.world import channel
 from viaduct.world.folder import cuts, entries, resume
-from viaduct.world.parent import agreement, proofs
+from viaduct.world.parent import agreement, leader, proofs
 from viaduct.world.saving import batches
 from viaduct.world.saving.batches import Batch
 from viaduct.world.saving.words import ENTERED, ORDERLY, RETURNED, TORN
@@ -285,3 +287,20 @@ def test_only_a_program_that_does_not_adapt_gets_another_accumulation(size, samp
 
 def test_what_an_earlier_release_knew_of_its_last_start_is_read():
     assert agreement.past_of([2, 30, 10, 4000]) == agreement.Past(2, 30, 10, 4000)
+
+
+def test_the_leader_hears_of_an_end_just_after_its_wait():
+    class Late(threading.Event):
+        has_timed_out = False
+
+        def wait(self, timeout=None):
+            if self.has_timed_out:
+                assert self.is_set(), "the leader would wait for ever"
+                return True
+            self.has_timed_out = True
+            self.set()
+            return False
+
+    calls = Mock(woken=Late(), return_value=[proofs.State(10, code=0, is_finished=True)])
+    leader.Leader(calls, Mock(step=5), lambda: leader.END_NEVER, 0, Mock(), Mock()).run()
+    calls.assert_called_with("finish", 10)

@@ -98,8 +98,8 @@ class Leader:
         saved_s, copied, steps = time.monotonic(), self._copies.step, None
         has_offered = False
         while True:
-            is_woken = self._calls.woken.wait(0 if self._is_ending else IDLE_S)
-            self._calls.woken.clear()
+            if is_woken := self._calls.woken.wait(0 if self._is_ending else IDLE_S):
+                self._calls.woken.clear()   # only before a look: a program's end is told once
             has_copied, copied = copied != self._copies.step, self._copies.step
             is_time = 0 < self._every_s <= time.monotonic() - saved_s
             if not (is_woken or is_time or self._is_ending or self._wish()):
