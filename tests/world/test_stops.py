@@ -168,6 +168,22 @@ def test_a_script_may_limit_its_training_and_tolerate_other_failures(workspace, 
     assert not world.notices("no_process_group")
 
 
+@pytest.mark.parametrize(("lines", "is_condition"), [
+    ("exit(1)", True), ("1 / 0", False), ("sys.modules['torch'] = sys; exit(1)", False),
+    ("import subprocess; exit(subprocess.call([sys.executable, '-c', '1 / 0']))", False)],
+    ids=["condition", "exception", "training", "launcher"])
+@pytest.mark.parametrize("after", ["", pytest.param("; python3 -c pass", marks=pytest.mark.full)])
+def test_a_condition_may_skip_the_training(workspace, lines, is_condition, after):
+    (workspace / "asks.py").write_text(f"import sys\n{lines}\n")
+    world = Living(workspace, script='if [ $TORCHELASTIC_RESTART_COUNT != 1 ] || '
+                   f'python3 "{workspace}/asks.py"; then "$@"; fi{after}')
+    world.order(8, 1, "if START == '0': 1 / 0")
+    report = world.completed()
+    assert (len(report["restarts"]), report["steps"] == STEPS) == (
+        (1, False) if is_condition else (2, True))
+    assert ["code 1" in each for each in world.notices("no_process_group")] == [True] * is_condition
+
+
 @pytest.mark.full
 def test_a_script_hides_no_kill_of_a_rank_without_a_group(workspace):
     lone = ("import os, torch; torch.optim.SGD([torch.ones(1)], 0.1).step(); "

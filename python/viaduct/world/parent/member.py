@@ -67,13 +67,18 @@ class Member:
         if own[words.HANDLER] or not self._program.has_hidden_end(pid):
             return 0
         if pid == own[words.ENDED_PID]:
-            return own[words.ENDED_CODE]
+            return 0 if words.says_no(own) else own[words.ENDED_CODE]
         return (128 + signal.SIGKILL) * (pid == own[words.RANK_PID])
 
-    def early_failure(self) -> int:
-        """Returns the code of a failed Python process, if no process has become the rank."""
+    def _without_rank(self, code: int) -> int:
         has_rank = self._counts[channel.STEPPING_PID] or self.words[words.RANK_PID]
-        return 0 if has_rank or self.words[words.HANDLER] else self.words[words.EARLIER_CODE]
+        return 0 if has_rank or self.words[words.HANDLER] else code
+
+    def early_failure(self) -> int:
+        """Returns the error code of any Python process, if no process has become the rank."""
+        own = self.words
+        return self._without_rank(
+            own[words.EARLIER_CODE] or own[words.SAID_NO] or int(words.says_no(own)))
 
     def note_end(self, code: int) -> int:
         """Takes the program's exit code. Returns the rank's own, if a script has hidden that."""
@@ -81,7 +86,7 @@ class Member:
         if hidden and time_limit.is_over(self.words, self._rank_pid()):
             self.was_cut_short = not verdicts.is_own_end(hidden, self._program.last_output())
         if self.first_step:     # the program is known to train, and this start has not got there
-            hidden = hidden or self.early_failure()
+            hidden = hidden or self._without_rank(self.words[words.EARLIER_CODE])
         self.code = 0 if self.was_cut_short else code or hidden
         return self.code
 

@@ -150,4 +150,5 @@ def ended_after_signal(number: int, step: int) -> str:
 def failed_early(code: int) -> str:
     return (f"the program has made no process group, and a Python process in it has ended with "
             f"code {code}. The run counts as completed, because the program itself has ended with "
-            "code 0. Read its output, and begin its shell script with `set -eo pipefail`")
+            "code 0. Unless its shell script has skipped the training on purpose, read the "
+            "output, and begin the script with `set -eo pipefail`")

@@ -16,7 +16,7 @@ from typing import Callable
 from ... import patches
 from .. import channel
 from . import time_limit, words
-from .words import EARLIER_CODE, ENDED_CODE, ENDED_PID, RANK_PID
+from .words import EARLIER_CODE, ENDED_CODE, ENDED_PID, PLAIN_PID, RANK_PID, SAID_NO
 
 before_exit: list[Callable[[], None]] = []      # judge the files that this process leaves
 
@@ -33,6 +33,9 @@ def begin() -> None:
 def _earlier_code() -> int:
     """Returns the last failure before this process began. It sees those of its children itself."""
     own = words.own()
+    if words.says_no(own):
+        own[SAID_NO] = 1
+        return own[EARLIER_CODE]
     return own[ENDED_CODE] or own[EARLIER_CODE]
 
 
@@ -54,10 +57,20 @@ def _exit_at_once(original: Callable[[int], None], status: int) -> None:
     original(status)
 
 
-def _at_exit(folder: str) -> None:
+def _may_be_training(ended_pid: int) -> bool:
+    """Returns whether this process could have trained, or passes on the failure of a child."""
+    own = words.own()
+    return bool("torch" in sys.modules or own[RANK_PID] or channel.stepping_pid()
+                or (own[ENDED_PID] != ended_pid and own[ENDED_CODE]))
+
+
+def _at_exit(folder: str, ended_pid: int) -> None:
+    """Notes an orderly end. ended_pid: of the last process that had ended when this one began."""
     with contextlib.suppress(OSError, ImportError):
         error = getattr(sys, "last_value", None)
         code = 128 + signal.SIGINT if isinstance(error, KeyboardInterrupt) else error is not None
+        if not (code or _may_be_training(ended_pid)):
+            words.own()[PLAIN_PID] = os.getpid()
         if not _note(code):
             return
         if channel.is_stepping() and not before_exit:
@@ -71,5 +84,6 @@ def _at_exit(folder: str) -> None:
 def install(folder: str) -> None:
     with contextlib.suppress(OSError):
         _earlier_code()
-    atexit.register(_at_exit, folder)       # early, so that it follows the program's own
+        # Early, so that it follows the program's own.
+        atexit.register(_at_exit, folder, words.own()[ENDED_PID])
     patches.wrap("os:_exit", _exit_at_once)

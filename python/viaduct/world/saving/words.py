@@ -29,7 +29,9 @@ WRITTEN = "written"     # a file with the paths that the rank has written since 
  ENDED_PID,         # the last process whose end counts, and that no signal has ended
  ENDED_CODE,        # its exit code
  EARLIER_CODE,      # of the last such process that had failed before that one began
- BATCH) = range(20)     # the first of the numbers of a batches.Batch
+ PLAIN_PID,         # the last such process that shows no sign of being the training
+ SAID_NO,           # says_no() was true of an earlier process
+ BATCH) = range(22)     # the first of the numbers of a batches.Batch
 SIZE_BYTES = 8 * (BATCH + 4)
 
 DECIDING, LEAVE = (1 << 64) - 1, (1 << 64) - 2      # of TARGET
@@ -56,6 +58,11 @@ def own() -> memoryview:
         return _map(Path(os.environ[channel.VARIABLE], FILE))
     except (KeyError, FileNotFoundError):
         return memoryview(bytearray(SIZE_BYTES)).cast("Q")
+
+
+def says_no(told: memoryview) -> bool:
+    """Returns whether the last process may have been a shell's condition, and was false."""
+    return told[ENDED_CODE] == 1 and told[ENDED_PID] == told[PLAIN_PID]
 
 
 def note_exit(how: int) -> None:
