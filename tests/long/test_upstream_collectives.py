@@ -36,6 +36,7 @@ def outcomes(folder, size):
     ids=["equal", "unequal", "subgroups"])
 def test_all_that_pass_with_gloo(workspace, packages, ranks, pattern, least, monkeypatch):
     monkeypatch.setattr(runs, "TIMEOUT_S", 1800)
+    monkeypatch.setattr(runs.World, "patience_s", runs.TIMEOUT_S)
     ours, theirs = workspace / "ours", workspace / "theirs"
     ours.mkdir()
     runs.World(workspace, SCRIPT, ours, pattern, ranks=ranks).completed(PYTHONPATH=packages)
