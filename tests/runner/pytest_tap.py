@@ -19,7 +19,9 @@ class TapWriter:
     def result(self, report: pytest.TestReport | pytest.CollectReport) -> None:
         name = " ".join(report.nodeid.split("::", 1)[-1].replace("#", "").split()) or "collection"
         if report.failed:
-            notes = report.longreprtext.splitlines()[-60:]
+            notes = report.longreprtext.splitlines()
+            if len(notes) > 60:     # the cause comes first, and a run's logs follow it
+                notes[20:-39] = ["..."]
             self.write("\n# ".join([f"not ok - {name}", *notes]))
         elif report.skipped:
             # An expected failure shows as little as a skip does.
