@@ -54,7 +54,9 @@ def test_the_other_package_of_lightning(workspace: Path) -> None:
 
 def test_the_command_of_trl(workspace: Path) -> None:
     import tiny_llama
-    words, base, data = tiny_llama.tokenizer(), workspace / "base", workspace / "data"
+    import tiny_tokenizer
+    words = tiny_tokenizer.of_words(" ".join(tiny_llama.SENTENCES))     # `frameworks` is offline
+    base, data = workspace / "base", workspace / "data"
     tiny_llama.new_model(words).save_pretrained(base)
     words.save_pretrained(base)
     data.mkdir()
