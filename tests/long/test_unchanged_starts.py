@@ -36,7 +36,7 @@ def test_plan_and_rehearse(workspace: Path) -> None:
             plan = harness.viaduct("plan", spec, env=env, timeout=own_runs.TIMEOUT_S)
             assert plan.returncode == 0 and " parameters" in plan.stdout, plan.stdout + plan.stderr
             done = harness.viaduct("rehearse", spec, "--json", "--steps", 3, "--in-place", env=env,
-                                   timeout=3 * own_runs.TIMEOUT_S)     # it makes several runs
+                                   timeout=own_runs.TIMEOUT_S)
             assert done.returncode == 0, done.stdout + done.stderr
             said = json.loads(done.stdout)
             assert (said["verdict"], said["torchrun"]["verdict"]) == ("same", "same")
