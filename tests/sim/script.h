@@ -223,6 +223,7 @@ struct script_site {
     struct key gave; /* the newest round that it has told of while it had the state */
     uint64_t gave_us;
     bool drained; /* a file on its disk, until its next checkpoint */
+    bool needed;  /* the hub has told its user so, and the site has not joined since */
 };
 
 /* How a script has come to a boundary, and what it does there. */

@@ -38,6 +38,13 @@ void hub_knobs(struct world *w)
 }
 
 /* ---- faults ---- */
+/* The hub waits for such a site without a limit. The notice and the loss come in either order. */
+static void give_up_if_lost(struct world *w, unsigned site)
+{
+    if (w->site[site].script.needed && w->site[site].gone_for_good)
+        at(w, 100000, EV_STOP, 0, 1, site, true);
+}
+
 /* One site at most stays away for good. Another may come back as a new machine. */
 void hub_site_lost(struct world *w, unsigned site)
 {
@@ -45,6 +52,7 @@ void hub_site_lost(struct world *w, unsigned site)
     s->gone_for_good = s->gone_for_good && w->k.sites == 3 && !w->site[3 - site].gone_for_good;
     if (site > 0 && odds(w, 300))
         hub_lose_disk(w, site);
+    give_up_if_lost(w, site);
 }
 
 void hub_lose_disk(struct world *w, unsigned site)
@@ -177,8 +185,12 @@ bool hub_act(struct world *w, const struct core_action *a)
     if (a->kind != CORE_EVENT)
         return false;
     unsigned site = a->u.event.who.site;
-    if (strcmp(a->u.event.kind, "site needed") == 0 && w->site[site].gone_for_good)
-        at(w, 100000, EV_STOP, 0, 1, site, true); /* its person gives the site up */
+    if (strcmp(a->u.event.kind, "site joined") == 0)
+        w->site[site].script.needed = false;
+    if (strcmp(a->u.event.kind, "site needed") == 0) {
+        w->site[site].script.needed = true;
+        give_up_if_lost(w, site);
+    }
     if (strcmp(a->u.event.kind, "steps lost") == 0 && a->u.event.who.role == ROLE_COORDINATOR) {
         takeover_check_loss(w);
         return true;
