@@ -151,4 +151,5 @@ def failed_early(code: int) -> str:
     return (f"the program has made no process group, and a Python process in it has ended with "
             f"code {code}. The run counts as completed, because the program itself has ended with "
             "code 0. Unless its shell script has skipped the training on purpose, read the "
-            "output, and begin the script with `set -eo pipefail`")
+            "output. Begin the script with `set -eo pipefail`, and put each command on its own "
+            "line instead of behind `&&`")
