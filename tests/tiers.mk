@@ -16,8 +16,8 @@ LATER := build/tsan/% build/asan/tests/fake/% build/asan/tests/gpu/% \
 LATER += $(patsubst %,tests/oracle/%.sh,examples gpu_% init_torch int8 manual_pytorch parallel \
     pytorch pytorch_gpu pytorch_local pytorch_staging pytorch_trainer scripts tensorboard)
 LATER += $(patsubst %,tests/e2e/%.sh,bits codec elsewhere errors faults filesystems gpu_% hosts \
-    large library local memory mpi_coll nccl odd_host pruning rdma registry scripts snapshots \
-    split steps traffic tuned unequal void wan)
+    large library local memory mpi_coll nccl odd_host pruning rdma registry resume scripts \
+    snapshots split steps traffic tuned unequal void wan)
 LATER += $(patsubst %,tests/e2e/test_%.py,copies from gpu_safety long_history losses merge pulse \
     trainer_ends) tests/fake/mutants.py
 # CI has Slurm, mpirun, `viaduct join` and the commands in their usual forms. These are rarer forms.
@@ -29,11 +29,11 @@ LATER += $(patsubst %,tests/loop/test_%.py,adopted_end balance between_seals cha
     drill endings export_trial faulty_sites fetcher following following_% forgotten frozen_copies \
     hf_adapters large_sites link managed_runs merges missed_drains outer_auto own_adapter \
     own_launchers own_origin own_restore own_stores own_weights phases plan_model records \
-    rehearse replacements \
+    overlap rehearse replacements unchanged \
     replay_donors residency residency_hf same schedules schedules_frameworks scratch seal_pace \
     second_run shrink_% site site_only state_meshes streams streams_in_runs sums thawing times)
 LATER += $(patsubst %,tests/simgpu/test_%.py,adapter_% exchanges merge_runs own_runs \
-    rehearse_gpu site_sums step_counts titan_runs world_counts) tests/spare/test_spare_pytorch.py
+    rehearse_gpu site_sums step_counts titan_runs world_%) tests/spare/test_spare_pytorch.py
 # These start or install large programs: servers, compilers, linters and a browser.
 LATER += $(patsubst %,tests/compress/test_compress_%.py,gate language onnx) \
     $(patsubst %,tests/serve/test_%.py,losses registry_copies serve_deploy serve_triton \
@@ -45,8 +45,8 @@ LATER += $(patsubst %,tests/compress/test_compress_%.py,gate language onnx) \
 
 # ---- `make test-ci`: all others, so CI runs a new program unless LATER names it ----
 # `make lint` holds the programs of CI to this sum of their rows in tests/costs.txt.
-# With it and the preparation, .ci/run stays within 35 minutes on two cores of a Xeon with 2 GHz.
-CI_CORE_MINUTES := 48
+# It aims at 35 minutes for .ci/run, with the preparation, on two cores of a Xeon with 2 GHz.
+CI_CORE_MINUTES := 45
 
 TIER_test := $(filter $(QUICK),$(TESTS))
 TIER_test-ci := $(filter-out $(QUICK) $(LATER),$(TESTS))
