@@ -37,25 +37,13 @@ run.leave()
 """
 
 
-def drawn_kills(draws, between):
-    """Ten kills. No site gets four within one round, because those end the run (limits.md)."""
-    round_steps = between["every"] + between.get("overlap", 0)
-    while True:
-        kills = [f"{draws.choice(['a/0', 'a/1', 'b/0'])}:backward:{step}"
-                 for step in draws.sample(range(30), 6)]
-        kills += ["a/0:sent:7", "b/0:merged:14", "a/1:evaluated:14", "b/0:sent:29"]
-        of_sites = [sorted(int(kill.split(":")[2]) for kill in kills if kill[0] == site)
-                    for site in "ab"]
-        if all(fourth - first > round_steps
-               for steps in of_sites for first, fourth in zip(steps, steps[3:])):
-            return kills
-
-
 @pytest.mark.parametrize("way", WAYS)
 def test_kills_anywhere_change_no_bit(program, workspace, seed, way):
     draws, ranks = random.Random(f"{seed} {way}"), (2, 1)
     means = draws.sample(range(30), 5)
-    faults = drawn_kills(draws, WAYS[way])
+    faults = [f"{draws.choice(['a/0', 'a/1', 'b/0'])}:backward:{step}"
+              for step in draws.sample(range(30), 6)]
+    faults += ["a/0:sent:7", "b/0:merged:14", "a/1:evaluated:14", "b/0:sent:29"]
     checkpoint = {"every": draws.choice([3, 5, "1s"]), "ram_every": draws.choice([1, 3])}
     own_runs.completed(overlap_runs.spec_of(workspace, ranks, WAYS[way], faults=faults,
                                             means=means, checkpoint=checkpoint))
