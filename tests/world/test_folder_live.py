@@ -106,6 +106,20 @@ def test_each_ordered_read_equals_that_of_one_shared_disk(make, monkeypatch, tmp
     assert not list(tmp_path.rglob(".viaduct-*"))
 
 
+@pytest.mark.parametrize("size_bytes", [5, MIB])
+def test_a_hard_link_that_gets_its_name_late_stays_a_link(make, size_bytes):
+    run = started(make)
+    run.write(0, "last/model.pt", b"old")
+    run.barrier()
+    shutil.rmtree(run.roots[0] / "last")
+    run.write(0, "2.pt", content(1, size_bytes))
+    os.link(run.roots[0] / "2.pt", run.roots[0] / "last")
+    run.barrier()
+    run.write(1, "2.pt", b"new")
+    run.barrier()
+    assert run.files() == {"2.pt": b"new", "last": b"new"}
+
+
 def test_without_a_call_a_change_arrives_by_itself(make, monkeypatch):
     monkeypatch.setattr(keeper, "DELAY_S", 0)
     run = started(make)

@@ -126,10 +126,12 @@ class Applier:
         return plan
 
     def _show(self, paths: Iterable[str], sources: Mapping[str, Put], gone: Listing) -> None:
+        waited = set(self.deferred)
         plan = self._plan(paths, sources)
         tops: dict[str, str] = {}
         made: dict[str, Path] = {}
-        links = {each[1].entry.inode: each for each in self._kept.values()}
+        links = self._placed([plan[path].entry for path in waited & plan.keys()])
+        links.update({each[1].entry.inode: each for each in self._kept.values()})
         self._keep(sources)
         members: dict[str, list[str]] = {}      # by the path whose rename gives them their names
         for path, wanted in list(plan.items()):
@@ -171,6 +173,16 @@ class Applier:
         growths, self._growths = self._growths, []
         for growth in growths:
             self._grow(self._ledger.follow(growth))
+
+    def _placed(self, late: Iterable[Entry]) -> dict[int, tuple[Path, Shown]]:
+        """Finds the files that are here under one name, while another of their names had to wait.
+
+        A second file in place of a hard link would miss later writes through the first name.
+        """
+        if not (inodes := {entry.inode for entry in late if entry.has_bytes}):
+            return {}
+        return {shown.entry.inode: (self._root / path, shown)
+                for path, shown in self._mirror.paths.items() if shown.entry.inode in inodes}
 
     def _keep(self, sources: Mapping[str, Put]) -> None:
         """Holds on to the files whose new names must wait, because the old ones go now."""
