@@ -20,8 +20,10 @@ for step in range(12):
 
 
 def world_of(workspace, source, *args, **keys):
-    write(workspace, {"work/src/train.py": source})
-    return World(workspace, workspace / "work/src/train.py", *args, **keys)
+    # The mount of a local site's own folder hides work/. A joined site gets its files from there.
+    program = "work/src/train.py" if keys.get("hub") else "src/train.py"
+    write(workspace, {program: source})
+    return World(workspace, workspace / program, *args, **keys)
 
 
 @pytest.mark.parametrize("other", ["0.1 2.0", "0.2 2.1"])
