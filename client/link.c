@@ -332,6 +332,14 @@ void viaduct_link_fail(struct viaduct_link *l, int code, const char *text)
 }
 
 /* ---- beside the protocol ---- */
+int viaduct_link_sealed(struct viaduct_link *l, uint64_t step, struct viaduct_error *error)
+{
+    struct err err = ERR_INIT;
+    const struct msg_progress m = {.generation = l->generation,
+                                   .saved = (uint32_t)MIN(step, (uint64_t)UINT32_MAX)};
+    return result(membership_letter(l->member, MSG_PROGRESS, &m, &err), &err, error);
+}
+
 int viaduct_link_value(struct viaduct_link *l, const char *name, double value, uint64_t step,
                        struct viaduct_error *error)
 {

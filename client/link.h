@@ -76,6 +76,8 @@ VIADUCT_API bool viaduct_link_order(struct viaduct_link *l, uint64_t *version, u
 VIADUCT_API int viaduct_link_saved(struct viaduct_link *l, uint64_t step, bool final,
                                    const char *why_not, const char *summary_json,
                                    struct viaduct_error *error);
+VIADUCT_API int viaduct_link_sealed(struct viaduct_link *l, uint64_t step,
+                                    struct viaduct_error *error);
 VIADUCT_API int viaduct_link_finish(struct viaduct_link *l, struct viaduct_error *error);
 VIADUCT_API int viaduct_link_value(struct viaduct_link *l, const char *name, double value,
                                    uint64_t step, struct viaduct_error *error);

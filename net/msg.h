@@ -396,7 +396,7 @@ struct msg_times {
 };
 
 /* rank -> coordinator with FEATURE_PROGRESS: how far it is in the round of local steps that begins
- * with this version */
+ * with this version. An own loop reports a contribution, or else the step of a seal as `saved`. */
 struct msg_progress {
     uint64_t version;
     uint32_t generation;

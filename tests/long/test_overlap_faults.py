@@ -50,10 +50,20 @@ def test_kills_anywhere_change_no_bit(program, workspace, seed, way):
     overlap_runs.assert_as_the_reference(workspace, ranks, WAYS[way], faults, means)
 
 
-def test_four_kills_in_one_round_end_the_run_and_a_resume_has_the_same_bits(program, workspace):
+@pytest.mark.parametrize("overlap", [{}, {"overlap": 2}])
+def test_kills_between_the_seals_of_one_round_do_not_end_the_run(program, workspace, overlap):
+    between = {"every": 10, "growth": 0, "outer": OUTER, **overlap}
+    faults = [f"a/0:backward:{step}" for step in range(14, 19)]
+    own_runs.completed(overlap_runs.spec_of(workspace, (1, 1), between, faults=faults,
+                                            checkpoint={"ram_every": 1}))
+    overlap_runs.assert_as_the_reference(workspace, (1, 1), between, faults)
+
+
+def test_four_kills_in_one_step_end_the_run_and_a_resume_has_the_same_bits(program, workspace):
     between = {**DENSE, "every": 10}
-    faults = [f"a/0:backward:{step}" for step in (15, 16, 17, 18)]
-    spec = overlap_runs.spec_of(workspace, (1, 1), between, faults=faults, checkpoint={"every": 5})
+    faults = ["a/0:backward:17"] * 4
+    spec = overlap_runs.spec_of(workspace, (1, 1), between, faults=faults,
+                                checkpoint={"every": 5, "ram_every": 1})
     assert "died 4 times without progress" in own_runs.failed(spec)
     own_runs.completed(spec, "--resume")
     overlap_runs.assert_as_the_reference(workspace, (1, 1), between, faults)

@@ -101,6 +101,29 @@ static void test_deaths_between_steps_go_on_and_between_meetings_end_the_job(voi
     assert_ended(STOP_FAILED, "died 4 times without progress");
 }
 
+static void seals(uint8_t site, uint32_t step)
+{
+    core_on_progress(core, now, rank_of(site), &(struct msg_progress){.saved = step}, out);
+    took();
+}
+
+static void test_only_a_further_seal_of_the_same_site_is_progress(void **state)
+{
+    (void)state;
+    trains(1);
+    for (uint32_t step = 2; step < 12; step++) {
+        seals(0, step);
+        seals(1, step < 9 ? step : 9);
+        rank_dies(1);
+        assert_null(find(CORE_SEND_KEEP));
+        rank_joins(1);
+    }
+    rank_dies(1);
+    saves(0, 1, false, true);
+    pass(2 * LEASE_MS);
+    assert_ended(STOP_FAILED, "died 4 times without progress");
+}
+
 static void test_sixty_steps_that_are_not_finite_end_the_job(void **state)
 {
     (void)state;
@@ -556,6 +579,7 @@ int main(void)
         OWN_TEST(test_only_sites_that_have_met_take_steps_back),
         OWN_TEST(test_a_rollback_keeps_round_and_step_and_a_resume_does_not),
         OWN_TEST(test_deaths_between_steps_go_on_and_between_meetings_end_the_job),
+        OWN_TEST(test_only_a_further_seal_of_the_same_site_is_progress),
         OWN_TEST(test_sixty_steps_that_are_not_finite_end_the_job),
         OWN_TEST(test_so_do_sixty_losses),
         OWN_TEST(test_steps_in_one_seal_count_only_if_all_are_bad),

@@ -93,6 +93,7 @@ _FUNCTIONS: dict[str, tuple[Any, list[Any]]] = {
     "peek": (c.c_uint64, [_LINK, c.c_uint32, c.c_void_p, c.c_uint64]),
     "order": (c.c_bool, [_LINK, _OUT, _OUT]),
     "saved": (c.c_int, [_LINK, c.c_uint64, c.c_bool, c.c_char_p, c.c_char_p, _ERROR]),
+    "sealed": (c.c_int, [_LINK, c.c_uint64, _ERROR]),
     "finish": (c.c_int, [_LINK, _ERROR]),
     "value": (c.c_int, [_LINK, c.c_char_p, c.c_double, c.c_uint64, _ERROR]),
     "notice": (c.c_int, [_LINK, c.c_char_p, c.c_uint64, c.c_char_p, _ERROR]),
@@ -315,6 +316,13 @@ class Link:
         Only the site's rank 0 calls it.
         """
         self._tell(self._lib.viaduct_link_saved, step, final, _text(error), _text(summary))
+
+    def sealed(self, step: int) -> None:
+        """Reports a seal inside a round of local steps, so that it counts as progress.
+
+        Only the site's rank 0 calls it.
+        """
+        self._tell(self._lib.viaduct_link_sealed, step)
 
     def finish(self) -> None:
         """Waits until the coordinator knows the site's last checkpoint; the loop is then over."""

@@ -76,9 +76,12 @@ class Sealing:
 
     def seal(self, thorough: bool = False, final: bool = False) -> None:
         with self.timed():
-            began_s = time.monotonic()
+            began_s, before = time.monotonic(), self._manager.newest
             self._metrics.seal()
             written = self._manager.seal(self._label(final), self._snapshots.capture(thorough))
+            # The first seal of a site that comes in has only the steps of other sites.
+            if before and self._outer and self._outer.is_open and self._group.site.rank == 0:
+                self._exchanges.link.sealed(self._progress.step)
             self._exchanges.release_sums()
             if self._pace:
                 self._pace.note_seal(time.monotonic() - began_s, written.slot_s, written.size_bytes)
