@@ -107,17 +107,41 @@ def test_each_ordered_read_equals_that_of_one_shared_disk(make, monkeypatch, tmp
 
 
 @pytest.mark.parametrize("size_bytes", [5, MIB])
-def test_a_hard_link_that_gets_its_name_late_stays_a_link(make, size_bytes):
+@pytest.mark.parametrize("name", ["last", "renamed"])
+def test_a_hard_link_that_gets_its_name_late_stays_a_link(make, size_bytes, name):
     run = started(make)
     run.write(0, "last/model.pt", b"old")
     run.barrier()
     shutil.rmtree(run.roots[0] / "last")
     run.write(0, "2.pt", content(1, size_bytes))
     os.link(run.roots[0] / "2.pt", run.roots[0] / "last")
+    run.call([0], [])
+    (run.roots[0] / "last").rename(run.roots[0] / name)
     run.barrier()
     run.write(1, "2.pt", b"new")
     run.barrier()
-    assert run.files() == {"2.pt": b"new", "last": b"new"}
+    assert run.files() == {"2.pt": b"new", name: b"new"}
+
+
+def test_a_late_name_gets_no_copy_of_a_file_in_mid_write(make, monkeypatch):
+    def refuse(*_, **__):
+        raise OSError(errno.EPERM, "as on a mounted bucket")
+
+    def copy_during_a_write(source, target):
+        source.write_bytes(b"half")
+        copy(source, target)
+
+    link, copy = os.link, shutil.copyfile
+    monkeypatch.setattr(os, "link", refuse)
+    run = started(make)
+    run.write(0, "last/model.pt", b"old")
+    run.barrier()
+    shutil.rmtree(run.roots[0] / "last")
+    run.write(0, "2.pt", b"whole")
+    link(run.roots[0] / "2.pt", run.roots[0] / "last")
+    monkeypatch.setattr(shutil, "copyfile", copy_during_a_write)
+    run.call([0], [1])
+    assert files_in(run.roots[1]) == {"2.pt": b"half", "last": b"whole"}
 
 
 def test_without_a_call_a_change_arrives_by_itself(make, monkeypatch):

@@ -126,12 +126,10 @@ class Applier:
         return plan
 
     def _show(self, paths: Iterable[str], sources: Mapping[str, Put], gone: Listing) -> None:
-        waited = set(self.deferred)
         plan = self._plan(paths, sources)
         tops: dict[str, str] = {}
         made: dict[str, Path] = {}
-        links = self._placed([plan[path].entry for path in waited & plan.keys()])
-        links.update({each[1].entry.inode: each for each in self._kept.values()})
+        links = {each[1].entry.inode: each for each in self._kept.values()}
         self._keep(sources)
         members: dict[str, list[str]] = {}      # by the path whose rename gives them their names
         for path, wanted in list(plan.items()):
@@ -142,7 +140,8 @@ class Applier:
                   else self._parts.supply.scratch.new_path())
             if put and put.entry == wanted.entry:
                 links[wanted.entry.inode] = self._root / put.source, self._mirror.get(put.source)
-            plan[path] = self._make(path, wanted, at, links.get(wanted.entry.inode))
+            same = links.get(wanted.entry.inode) or self._other_name(path, wanted.entry)
+            plan[path] = self._make(path, wanted, at, same)
             if plan[path] is NOTHING:
                 continue
             if put and put.source != path and put.source in plan:
@@ -174,15 +173,19 @@ class Applier:
         for growth in growths:
             self._grow(self._ledger.follow(growth))
 
-    def _placed(self, late: Iterable[Entry]) -> dict[int, tuple[Path, Shown]]:
-        """Finds the files that are here under one name, while another of their names had to wait.
+    def _other_name(self, path: str, entry: Entry) -> tuple[Path, Shown] | None:
+        """Finds an unchanged file that has this version under a name that came earlier.
 
         A second file in place of a hard link would miss later writes through the first name.
         """
-        if not (inodes := {entry.inode for entry in late if entry.has_bytes}):
-            return {}
-        return {shown.entry.inode: (self._root / path, shown)
-                for path, shown in self._mirror.paths.items() if shown.entry.inode in inodes}
+        for name in self._mirror.showing(entry.inode):
+            shown = self._mirror.get(name)
+            if name == path or shown.has_grown or not shown.entry.equals(entry):
+                continue
+            now = disk.look(self._root, name, self._parts.journal.is_shared)
+            if now.stamp == shown.found.stamp:
+                return self._root / name, shown
+        return None
 
     def _keep(self, sources: Mapping[str, Put]) -> None:
         """Holds on to the files whose new names must wait, because the old ones go now."""
@@ -219,7 +222,10 @@ class Applier:
         entry, found = wanted.entry, shown.found
         try:
             placing.link_or_copy(source, at)
-            if source.lstat().st_ino != found.inode:
+            now = disk.look(source.parent, source.name)
+            # The next look sees a write into a linked file, but none that a copy has caught.
+            if now.inode != found.inode or (entry.kind == FILE and now.stamp != found.stamp
+                                            and at.lstat().st_ino != found.inode):
                 raise FileNotFoundError
         except disk.VANISHED:
             at.unlink(missing_ok=True)

@@ -25,12 +25,18 @@ class Shown(NamedTuple):
 NOTHING = Shown()
 
 
+def _unlist(index: dict[int, tuple[str, ...]], inode: int, path: str) -> None:
+    if others := tuple(each for each in index.pop(inode, ()) if each != path):
+        index[inode] = others
+
+
 class Mirror:
     def __init__(self) -> None:
         self.paths: dict[str, Shown] = {}
         self.unsent: list[Growth] = []      # own lines that lie before another site's
         self._children: dict[str, set[str]] = {}
         self._names: dict[int, tuple[str, ...]] = {}
+        self._showing: dict[int, tuple[str, ...]] = {}
 
     def get(self, path: str) -> Shown:
         return self.paths.get(path, NOTHING)
@@ -42,10 +48,16 @@ class Mirror:
         """Returns the paths of a file, or of a placeholder."""
         return self._names.get(inode, ())
 
+    def showing(self, inode: int) -> tuple[str, ...]:
+        """Returns the paths that show a version, given by the inode that all sites know."""
+        return self._showing.get(inode, ())
+
     def set(self, path: str, shown: Shown) -> None:
-        before = self.get(path).found.inode
-        if others := tuple(each for each in self._names.pop(before, ()) if each != path):
-            self._names[before] = others
+        before = self.get(path)
+        _unlist(self._names, before.found.inode, path)
+        _unlist(self._showing, before.entry.inode, path)
+        if shown.entry.has_bytes and shown.entry.inode:
+            self._showing[shown.entry.inode] = *self.showing(shown.entry.inode), path
         if shown.found.has_bytes or shown.found.kind == SOCKET:
             self._names[shown.found.inode] = *self.names(shown.found.inode), path
         siblings = self._children.setdefault(parent_of(path), set())
