@@ -208,8 +208,8 @@ static int listen_all(struct shell *s, struct err *err)
     char address[ADDRESS_LIMIT];
     s->hello = hello_from((struct process_id){.role = ROLE_COORDINATOR}, s->run.job);
     s->hello.features = FEATURE_TIMES | FEATURE_BRINGS | FEATURE_READY | FEATURE_SILENCE |
-                        FEATURE_VALUES | FEATURE_PROGRESS | FEATURE_NOTICES | FEATURE_PULSE |
-                        FEATURE_MIRROR | FEATURE_ACCESS | FEATURE_NODE_KEY;
+                        FEATURE_VALUES | FEATURE_PROGRESS | FEATURE_SEALS | FEATURE_NOTICES |
+                        FEATURE_PULSE | FEATURE_MIRROR | FEATURE_ACCESS | FEATURE_NODE_KEY;
     struct crypt_keys keys = {0};
     if (s->job.spec.encryption.key)
         TRY(crypt_keys_find(s->run.path, &keys, err));

@@ -568,6 +568,7 @@ enum feature {
     FEATURE_MAIL = 4194304,   /* this link carries only MSG_MAIL */
     FEATURE_BULK = 536870912, /* each link sets it by itself (net/frame.h) */
     FEATURE_EARLY_SUMS = 268435456,
+    FEATURE_SEALS = 2048, /* of a coordinator: it takes a MSG_PROGRESS that names only a seal */
     FEATURE_MIRROR = 1024
 };
 /* Of a coordinator and an agent: these bits of crypt_key_id(). 0: it does not encrypt. */

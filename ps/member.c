@@ -284,9 +284,12 @@ void ps_member_send(struct ps_member *m, enum msg_type type, uint32_t view, cons
 {
     struct err err = ERR_INIT;
     bool silence = type == MSG_SILENT || type == MSG_STUCK;
+    const struct msg_progress *progress = type == MSG_PROGRESS ? msg : NULL;
+    bool is_seal = progress && progress->saved && !progress->lanes;
     if ((type == MSG_TIMES && !(m->features & FEATURE_TIMES)) ||
         (type == MSG_VALUES && !(m->features & FEATURE_VALUES)) ||
         (type == MSG_PROGRESS && !(m->features & FEATURE_PROGRESS)) ||
+        (is_seal && !(m->features & FEATURE_SEALS)) ||
         (type == MSG_NOTICE && !(m->features & FEATURE_NOTICES)) ||
         (type == MSG_READY && !(m->features & FEATURE_READY)) ||
         (silence && !(m->features & FEATURE_SILENCE)))

@@ -54,9 +54,13 @@ def test_kills_anywhere_change_no_bit(program, workspace, seed, way):
 def test_kills_between_the_seals_of_one_round_do_not_end_the_run(program, workspace, overlap):
     between = {"every": 10, "growth": 0, "outer": OUTER, **overlap}
     faults = [f"a/0:backward:{step}" for step in range(14, 19)]
-    own_runs.completed(overlap_runs.spec_of(workspace, (1, 1), between, faults=faults,
-                                            checkpoint={"ram_every": 1}))
-    overlap_runs.assert_as_the_reference(workspace, (1, 1), between, faults)
+    (quiet := workspace / "quiet").mkdir()
+    for folder, kills in (quiet, []), (workspace, faults):
+        own_runs.completed(overlap_runs.spec_of(folder, (1, 1), between, faults=kills,
+                                                checkpoint={"ram_every": 1}))
+    assert len(list(workspace.glob("fault-*"))) == len(faults)
+    assert len(found := overlap_runs.results(workspace)) == 2
+    torch.testing.assert_close(found, overlap_runs.results(quiet), rtol=0, atol=0)
 
 
 def test_four_kills_in_one_step_end_the_run_and_a_resume_has_the_same_bits(program, workspace):
