@@ -112,8 +112,8 @@ def test_a_hard_link_that_gets_its_name_late_stays_a_link(make, size_bytes, name
     run = started(make)
     run.write(0, "last/model.pt", b"old")
     run.barrier()
-    shutil.rmtree(run.roots[0] / "last")
     run.write(0, "2.pt", content(1, size_bytes))
+    shutil.rmtree(run.roots[0] / "last")
     os.link(run.roots[0] / "2.pt", run.roots[0] / "last")
     run.call([0], [])
     (run.roots[0] / "last").rename(run.roots[0] / name)
@@ -128,8 +128,9 @@ def test_a_late_name_gets_no_copy_of_a_file_in_mid_write(make, monkeypatch):
         raise OSError(errno.EPERM, "as on a mounted bucket")
 
     def copy_during_a_write(source, target):
-        source.write_bytes(b"half")
-        copy(source, target)
+        if source == run.roots[1] / "2.pt":
+            source.write_bytes(b"half")
+        return copy(source, target)
 
     link, copy = os.link, shutil.copyfile
     monkeypatch.setattr(os, "link", refuse)
@@ -140,6 +141,7 @@ def test_a_late_name_gets_no_copy_of_a_file_in_mid_write(make, monkeypatch):
     run.write(0, "2.pt", b"whole")
     link(run.roots[0] / "2.pt", run.roots[0] / "last")
     monkeypatch.setattr(shutil, "copyfile", copy_during_a_write)
+    run.step(1)     # two saves of one step would end the run
     run.call([0], [1])
     assert files_in(run.roots[1]) == {"2.pt": b"half", "last": b"whole"}
 
