@@ -1,4 +1,5 @@
 """Each way into an own loop uses the store: the table in docs/design/object-stores.md."""
+import contextlib
 import glob
 import json
 import os
@@ -53,6 +54,11 @@ class Stored(Lost):
                       == 2 * len(sites) * len(self.addresses))
         for path in ends:
             path.unlink(missing_ok=True)
+            # An uploader that has seen the file would end without the run's later checkpoints.
+            for pid, words in harness.command_lines():
+                if words[1:4] == [b"uploader", b"--run", bytes(path.parents[1])]:
+                    with contextlib.suppress(ProcessLookupError):
+                        os.kill(pid, signal.SIGKILL)
         (self.gates / "trained").unlink()
 
     def power_cut(self, *folders):
@@ -249,6 +255,7 @@ def test_a_complete_run_gets_its_result_back(workspace):
     job = Stored(workspace, "ab")
     job.finish(*job.train("a", "b"))
     weights = job.weights()
+    assert {copy.split("-")[-2] for copy in job.copies(10)} == {"1", "2"}, job.story()    # sites
     job.remove("a", "b", "run")
     for process in job.run("--resume"), job.join("a"), job.join("b"):
         job.ends(process)
