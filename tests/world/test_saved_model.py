@@ -81,8 +81,9 @@ def test_pickles_fail_only_an_export_that_was_asked_for(workspace: Path) -> None
 
 
 def layer_with(key: str, dtype: str, data: bytes, sibling: str = "num_batches_tracked") -> bytes:
-    tensors = [(f"norm.{sibling}", "I64", [1], 8), (f"norm.{key}", dtype, [1], len(data))]
-    return safetensors_header.encode(tensors) + bytes(8) + data
+    tensors = [(f"norm.{sibling}", "I64", [1], 8), ("norm.bias", "F32", [2], 8),
+               (f"norm.{key}", dtype, [1], len(data))]
+    return safetensors_header.encode(tensors) + bytes(16) + data
 
 
 def test_a_spoiled_running_statistic_is_not_published(workspace: Path) -> None:
@@ -112,6 +113,26 @@ def test_only_a_statistic_or_a_weight_must_be_finite(tmp_path: Path, dtype: str,
     check("weight", largest)
     with pytest.raises(ExportError, match="NaN or infinite"):
         check("weight", math.nan)
+    for name in ("weight_ih_l0", "in_proj_weight", "parametrizations.weight.original0"):
+        with pytest.raises(ExportError, match=f"'norm.{name}' is NaN"):
+            check(name, math.nan)
+    check("last_weights", math.nan)
+    check("weight_fake_quant.activation_post_process.min_val", math.inf)
+
+
+def test_a_diverged_model_is_refused_whatever_its_tensors_are_called(tmp_path: Path) -> None:
+    def check(**tensors: list[float]) -> None:
+        path = tmp_path / "model.safetensors"
+        path.write_bytes(safetensors_header.encode(
+            (name, "F32", [len(values)], 4 * len(values)) for name, values in tensors.items())
+            + b"".join(struct.pack(f"<{len(values)}f", *values) for values in tensors.values()))
+        files.check_finite(path)
+
+    check(w_in=[1.0] * 3, placeholder=[math.nan] * 3, weight=[])
+    check(w_in=[1.0], mask=[-math.inf] * 9)
+    check(w_in=[math.nan, 1.0])
+    with pytest.raises(ExportError, match="'w_out' is NaN"):
+        check(w_in=[math.nan] * 2, w_out=[-math.nan] * 3, positions=[1.0] * 4)
 
 
 def test_the_spec_keeps_the_file_and_needs_the_folder(workspace: Path) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+import re
 from pathlib import Path
 
 from ... import safetensors_header
@@ -62,33 +63,46 @@ def as_one_file(saved: Saved, top: Path) -> Path:
     return weights
 
 
-def _are_spoiled(data: bytes, dtype: str) -> set[bool]:
-    """Returns the answers of all elements to the question whether they are NaN or infinite."""
+def _kinds(data: bytes, dtype: str) -> set[str]:
+    """Returns which of "finite", "infinite" and "NaN" occur among the elements."""
     count, bits = EXPONENTS[dtype]
-    return {word & bits == bits for word in memoryview(data).cast("H")[count - 1::count]}
+    sizes = {word & 0x7FFF for word in memoryview(data).cast("H")[count - 1::count]}
+    return {"finite" if size < bits else "infinite" if size == bits else "NaN" for size in sizes}
+
+
+def _broken(name: str) -> ExportError:
+    return ExportError(f"'{name}' is NaN or infinite, so the saved model is broken. For another "
+                       'save, let export.script return {"weights": PATH}')
 
 
 def check_finite(weights: Path) -> None:
     """Refuses a model that has diverged, or whose norm layers have spoiled running statistics.
 
     After a divergence, whole weights are NaN. Single elements may be a mask, or never be used.
+    A file does not tell weights from placeholders, so their names or their share must tell.
     """
     tensors = _header(weights).tensors
+    floats = {name: each for name, each in tensors.items()
+              if each.dtype in EXPONENTS and each.size_bytes}
+    nan_bytes: dict[str, int] = {}
     with weights.open("rb") as file:
-        for name, each in tensors.items():
-            if each.dtype not in EXPONENTS:
-                continue
+        for name, each in floats.items():
             layer, dot, key = name.rpartition(".")
             file.seek(each.offset)
             if key in STATISTICS and f"{layer}{dot}num_batches_tracked" in tensors:
-                is_broken = True in _are_spoiled(file.read(each.size_bytes), each.dtype)
-            else:
-                is_broken = key == "weight" and {True} == _are_spoiled(
-                    file.read(min(each.size_bytes, SAMPLE_BYTES)), each.dtype)
-            if is_broken:
-                raise ExportError(
-                    f"'{name}' is NaN or infinite, so the saved model is broken. For another "
-                    'save, let export.script return {"weights": PATH}')
+                if _kinds(file.read(each.size_bytes), each.dtype) != {"finite"}:
+                    raise _broken(name)
+                continue
+            kinds = _kinds(file.read(min(each.size_bytes, SAMPLE_BYTES)), each.dtype)
+            if "finite" in kinds:
+                continue
+            # Infinity alone is usual elsewhere, as in weight_fake_quant's unused minimum.
+            if key == "weight" or ("NaN" in kinds and "weight" in re.split("[._]", name)):
+                raise _broken(name)
+            if "NaN" in kinds:
+                nan_bytes[name] = each.size_bytes
+    if 2 * sum(nan_bytes.values()) > sum(each.size_bytes for each in floats.values()):
+        raise _broken(max(nan_bytes, key=nan_bytes.__getitem__))
 
 
 def sha256_of(path: Path) -> str:
