@@ -81,7 +81,7 @@ def test_pickles_fail_only_an_export_that_was_asked_for(workspace: Path) -> None
 
 
 def layer_with(key: str, dtype: str, data: bytes, sibling: str = "num_batches_tracked") -> bytes:
-    tensors = [(f"norm.{sibling}", "I64", [1], 8), ("norm.bias", "F32", [2], 8),
+    tensors = [(f"norm.{sibling}", "I64", [1], 8), ("norm.scale", "F32", [2], 8),
                (f"norm.{key}", dtype, [1], len(data))]
     return safetensors_header.encode(tensors) + bytes(16) + data
 
@@ -113,10 +113,11 @@ def test_only_a_statistic_or_a_weight_must_be_finite(tmp_path: Path, dtype: str,
     check("weight", largest)
     with pytest.raises(ExportError, match="NaN or infinite"):
         check("weight", math.nan)
-    for name in ("weight_ih_l0", "in_proj_weight", "parametrizations.weight.original0"):
+    for name in ("bias_k", "weight_ih_l0", "in_proj_weight", "parametrizations.weight.original0"):
         with pytest.raises(ExportError, match=f"'norm.{name}' is NaN"):
             check(name, math.nan)
-    check("last_weights", math.nan)
+    for name in ("last_weights", "best_weight_norm", "weight_net.last_loss"):
+        check(name, math.nan)
     check("weight_fake_quant.activation_post_process.min_val", math.inf)
 
 
@@ -131,6 +132,10 @@ def test_a_diverged_model_is_refused_whatever_its_tensors_are_called(tmp_path: P
     check(w_in=[1.0] * 3, placeholder=[math.nan] * 3, weight=[])
     check(w_in=[1.0], mask=[-math.inf] * 9)
     check(w_in=[math.nan, 1.0])
+    check(bank=[math.nan] * 1024 + [1.0] * 50_000)
+    for name in ("weight", "table"):        # an embedding's padding gets no gradient
+        with pytest.raises(ExportError, match=f"'{name}' is NaN"):
+            check(**{name: [0.0] * 16 + [math.nan] * 50_000})
     with pytest.raises(ExportError, match="'w_out' is NaN"):
         check(w_in=[math.nan] * 2, w_out=[-math.nan] * 3, positions=[1.0] * 4)
 

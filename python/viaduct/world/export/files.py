@@ -5,13 +5,17 @@ import hashlib
 import json
 import math
 import re
+from collections.abc import Iterator
 from pathlib import Path
+from typing import BinaryIO
 
 from ... import safetensors_header
 from ...compress.needs import ExportError
 from .choice import ADAPTER, INDEX, Saved
 
-BLOCK_BYTES, SAMPLE_BYTES = 8 << 20, 1 << 12
+BLOCK_BYTES, SAMPLE_BYTES, SAMPLES = 8 << 20, 1 << 12, 8
+# The names that PyTorch's layers give their parameters, such as weight_ih_l0 or in_proj_bias.
+PARAMETER = re.compile(r"(^|\.)((weight|bias)(_\w+|\.original\d*)?|\w+_(weight|bias))$")
 STATISTICS = ("running_mean", "running_var")    # as in export/script.c
 # By type: its 16-bit words, and the exponent's bits in the last one.
 EXPONENTS = {"F64": (4, 0x7FF0), "F32": (2, 0x7F80), "BF16": (1, 0x7F80), "F16": (1, 0x7C00)}
@@ -70,6 +74,14 @@ def _kinds(data: bytes, dtype: str) -> set[str]:
     return {"finite" if size < bits else "infinite" if size == bits else "NaN" for size in sizes}
 
 
+def _samples(file: BinaryIO, tensor: safetensors_header.Entry) -> Iterator[set[str]]:
+    """Gives the kinds of the elements in a few pieces, which are spread over the tensor."""
+    pieces = math.ceil(tensor.size_bytes / SAMPLE_BYTES)
+    for start in sorted({n * pieces // SAMPLES * SAMPLE_BYTES for n in range(SAMPLES)}):
+        file.seek(tensor.offset + start)
+        yield _kinds(file.read(min(tensor.size_bytes - start, SAMPLE_BYTES)), tensor.dtype)
+
+
 def _broken(name: str) -> ExportError:
     return ExportError(f"'{name}' is NaN or infinite, so the saved model is broken. For another "
                        'save, let export.script return {"weights": PATH}')
@@ -78,29 +90,28 @@ def _broken(name: str) -> ExportError:
 def check_finite(weights: Path) -> None:
     """Refuses a model that has diverged, or whose norm layers have spoiled running statistics.
 
-    After a divergence, whole weights are NaN. Single elements may be a mask, or never be used.
-    A file does not tell weights from placeholders, so their names or their share must tell.
+    After a divergence, whole rows are NaN. Single elements may be a mask, or never be used.
+    A file does not mark its placeholders, so only a tensor's name or size shows that it matters.
     """
     tensors = _header(weights).tensors
     floats = {name: each for name, each in tensors.items()
               if each.dtype in EXPONENTS and each.size_bytes}
-    nan_bytes: dict[str, int] = {}
+    nan_bytes: dict[str, float] = {}
     with weights.open("rb") as file:
         for name, each in floats.items():
             layer, dot, key = name.rpartition(".")
-            file.seek(each.offset)
             if key in STATISTICS and f"{layer}{dot}num_batches_tracked" in tensors:
+                file.seek(each.offset)
                 if _kinds(file.read(each.size_bytes), each.dtype) != {"finite"}:
                     raise _broken(name)
                 continue
-            kinds = _kinds(file.read(min(each.size_bytes, SAMPLE_BYTES)), each.dtype)
-            if "finite" in kinds:
-                continue
-            # Infinity alone is usual elsewhere, as in weight_fake_quant's unused minimum.
-            if key == "weight" or ("NaN" in kinds and "weight" in re.split("[._]", name)):
+            samples = list(_samples(file, each))
+            spoiled = [kinds for kinds in samples if "finite" not in kinds]
+            # Under other names, infinity is usual: in a mask, or as a minimum not yet observed.
+            nan_count = sum("NaN" in kinds for kinds in spoiled)
+            if (spoiled and key == "weight") or (nan_count and PARAMETER.search(name)):
                 raise _broken(name)
-            if "NaN" in kinds:
-                nan_bytes[name] = each.size_bytes
+            nan_bytes[name] = each.size_bytes * nan_count / len(samples)
     if 2 * sum(nan_bytes.values()) > sum(each.size_bytes for each in floats.values()):
         raise _broken(max(nan_bytes, key=nan_bytes.__getitem__))
 
