@@ -22,6 +22,8 @@ loader = data.NumpyDataLoaderConfig(global_batch_size=24 * module.world_mesh.siz
     tokens, dp_process_group=module.dp_process_group)
 saver = callbacks.CheckpointerCallback(ephemeral_save_interval=4, save_async=False,
                                        pre_train_checkpoint=False)
-train.TrainerConfig(save_folder="out", max_duration=train.Duration.steps(12),
+# It deletes old saves one step after a new save, and a restart may or may not undo that deletion.
+# With a step after the last regular save, both cases end with the same files.
+train.TrainerConfig(save_folder="out", max_duration=train.Duration.steps(13),
                     callbacks={"checkpointer": saver}).build(module, loader).fit()
 train.teardown_training_environment()
