@@ -393,12 +393,8 @@ void core_on_progress(struct core *c, uint64_t now_ms, struct process_id from,
                       const struct msg_progress *m, struct core_out *out)
 {
     begin(c, now_ms, out);
-    if (rank_is(c, &from) && c->plan.own && m->saved && from.index == 0)
-        deaths_saved(c, from, 0, m->saved);
-    else if (rank_is(c, &from) && c->plan.own)
-        grace_heard(c, out, from, m);
-    else if (rank_is(c, &from) && from.index < LANES_MAX)
-        local_heard(c, from, m);
+    if (rank_is(c, &from))
+        progress_heard(c, out, from, m);
     settle(c, out);
 }
 

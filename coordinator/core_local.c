@@ -3,13 +3,24 @@
 
 #include "base/base.h"
 
-void local_heard(struct core *c, struct process_id who, const struct msg_progress *m)
+static void local_heard(struct core *c, struct process_id who, const struct msg_progress *m)
 {
     if (m->generation != c->view.generation)
         return;
     c->gang[who.site].local[who.index] = *m;
     if (m->saved && m->version == core_round(c))
         deaths_saved(c, who, m->version, m->saved);
+}
+
+void progress_heard(struct core *c, struct core_out *out, struct process_id who,
+                    const struct msg_progress *m)
+{
+    if (c->plan.own && m->saved && who.index == 0)
+        deaths_saved(c, who, 0, m->saved);
+    else if (c->plan.own)
+        grace_heard(c, out, who, m);
+    else if (who.index < LANES_MAX)
+        local_heard(c, who, m);
 }
 
 /* By its slowest rank. It does not know yet whether other sites compute. */

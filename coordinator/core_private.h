@@ -508,7 +508,8 @@ static inline uint64_t silence_ms(const struct core *c)
 }
 
 /* core_local.c */
-void local_heard(struct core *c, struct process_id who, const struct msg_progress *m);
+void progress_heard(struct core *c, struct core_out *out, struct process_id who,
+                    const struct msg_progress *m);
 /* Local steps that the fastest site has made and that no commit holds. */
 uint32_t local_open_steps(const struct core *c);
 
