@@ -133,6 +133,10 @@ def test_a_diverged_model_is_refused_whatever_its_tensors_are_called(tmp_path: P
     check(w_in=[1.0], mask=[-math.inf] * 9)
     check(w_in=[math.nan, 1.0])
     check(bank=[math.nan] * 1024 + [1.0] * 50_000)
+    for rows in (1024, 2048, 50_000):
+        check(weight=[0.0] * rows + [-math.inf])        # the padding's row is masked
+    with pytest.raises(ExportError, match="'weight' is NaN"):
+        check(weight=[1.0] * 50_000 + [math.nan] * 1024)        # only new tokens were trained
     for name in ("weight", "table"):        # an embedding's padding gets no gradient
         with pytest.raises(ExportError, match=f"'{name}' is NaN"):
             check(**{name: [0.0] * 16 + [math.nan] * 50_000})

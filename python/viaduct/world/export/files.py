@@ -75,11 +75,14 @@ def _kinds(data: bytes, dtype: str) -> set[str]:
 
 
 def _samples(file: BinaryIO, tensor: safetensors_header.Entry) -> Iterator[set[str]]:
-    """Gives the kinds of the elements in a few pieces, which are spread over the tensor."""
-    pieces = math.ceil(tensor.size_bytes / SAMPLE_BYTES)
-    for start in sorted({n * pieces // SAMPLES * SAMPLE_BYTES for n in range(SAMPLES)}):
-        file.seek(tensor.offset + start)
-        yield _kinds(file.read(min(tensor.size_bytes - start, SAMPLE_BYTES)), tensor.dtype)
+    """Gives the kinds of the elements in a few pieces, from the tensor's start to its end."""
+    # All pieces have one length, because a short last piece could hold only a masked row.
+    length_bytes = min(tensor.size_bytes, SAMPLE_BYTES)
+    element_bytes = 2 * EXPONENTS[tensor.dtype][0]
+    last = (tensor.size_bytes - length_bytes) // element_bytes
+    for first in sorted({n * last // (SAMPLES - 1) for n in range(SAMPLES)}):
+        file.seek(tensor.offset + first * element_bytes)
+        yield _kinds(file.read(length_bytes), tensor.dtype)
 
 
 def _broken(name: str) -> ExportError:
