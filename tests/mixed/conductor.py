@@ -1,12 +1,13 @@
 """Runs a situation as its operator. Each event comes while all ranks wait at the gate of a step."""
 import hashlib
 import json
+import math
 import os
 import shutil
 import signal
 
 import harness
-from situations import ROUND_STEPS, away_after
+from situations import EPOCH_STEPS, ROUND_STEPS, away_after
 from stage import SCRIPTS, Broken, between, new_address, script_of
 
 
@@ -30,6 +31,7 @@ class Conductor:
         self.homes = {site: stage.folder / f"site-{site}" for site in situation.joining}
         self.commands = {}      # by machine: "run", and the sites that join
         self.away = set()
+        self.epoch_steps = EPOCH_STEPS      # what the script plans with, if its data have no length
 
     def play(self):
         it, stage = self.it, self.stage
@@ -104,7 +106,7 @@ class Conductor:
 
     def _continue(self, *words, new_spec=False):
         it = self.it
-        self.stage.write_settings(it, self.samples)
+        self.stage.write_settings(it, self.samples, epoch_steps=self.epoch_steps)
         self._start("run", self.dir / "spec.yaml", "--dir", self.dir, "--resume",
                     f"sync.between={json.dumps(between(it))}", *words)
         if new_spec and (it.layout, it.token) == ("joined", "single-use"):      # as join.md asks
@@ -194,6 +196,10 @@ class Conductor:
         names = self._site_names()
         self._stop()
         self.it, words = self.it.after(event), []
+        # Without a checkpoint, the run begins anew, so a correct script plans for the new sizes.
+        if (event.detail in ("ranks", "batch") and self.it.loop == "epochs"
+                and not harness.report(self.dir)["checkpoint"]):
+            self.epoch_steps = math.ceil(self.samples / self.it.step_samples)
         if event.detail == "ranks":
             words = [f"sites.{names.index(self.it.sites[-1])}.ranks={self.it.ranks[-1]}"]
         elif event.detail == "back":

@@ -111,10 +111,13 @@ class Situation(dataclasses.make_dataclass(
         return found
 
     @property
+    def step_samples(self):
+        return sum(ranks * size * count
+                   for ranks, (size, count) in zip(self.ranks, self.batches.values()))
+
+    @property
     def samples(self):
-        per_step = sum(ranks * size * count
-                       for ranks, (size, count) in zip(self.ranks, self.batches.values()))
-        return EPOCH_STEPS * per_step - (self.loader == "ragged")
+        return EPOCH_STEPS * self.step_samples - (self.loader == "ragged")
 
     def has(self, kind, *details):
         return any(each.kind == kind and each.detail in (details or DETAILS[kind])

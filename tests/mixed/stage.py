@@ -73,12 +73,12 @@ class Stage:
             process.wait()
         self._memory.cleanup()
 
-    def write_settings(self, it, samples, width=4):
+    def write_settings(self, it, samples, width=4, epoch_steps=EPOCH_STEPS):
         """What the script reads."""
         path = self.folder / "drawn.json"
         path.write_text(json.dumps({
             **vars(it), "folder": str(self.folder), "samples": samples, "batches": it.batches,
-            "steps": it.epochs * EPOCH_STEPS, "rate": RATE, "limit": LIMIT, "width": width}))
+            "steps": it.epochs * epoch_steps, "rate": RATE, "limit": LIMIT, "width": width}))
         return path
 
     def write_spec(self, it):

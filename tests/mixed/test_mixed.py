@@ -45,6 +45,9 @@ MENDED_FULL = {
         layout="hub", mode="local", events=(Event(2, "takeover", "hub", "a"),)),
     "the metrics keep the steps before an earlier checkpoint": situations.draw(227009),
     "unequal sites resume their first round with other ranks": situations.draw(910026),
+    "a stream begins anew with more ranks, because the stop has saved nothing": Situation(
+        ranks=(1, 1), mode="local", schedule="cosine", loader="stream",
+        events=(Event(2, "resume", "ranks", "b"),)),
     **{f"a site that is {kind} enters at the end of its {loader}": Situation(
         ranks=(1, 1), layout="joined", loader=loader, last_site=kind,
         events=(Event(step, "late", "others", "a"),))
