@@ -45,6 +45,10 @@ MENDED_FULL = {
         layout="hub", mode="local", events=(Event(2, "takeover", "hub", "a"),)),
     "the metrics keep the steps before an earlier checkpoint": situations.draw(227009),
     "unequal sites resume their first round with other ranks": situations.draw(910026),
+    "a site that accumulates enters between passes, and holds no batches": Situation(
+        ranks=(1, 1), layout="hub", loop="steps", last_site="accumulates", events=(
+            Event(3, "resume", "same"), Event(11, "drain", "signal", "b"),
+            Event(16, "return", "same-folder", "b"))),
     "a stream begins anew with more ranks, because the stop has saved nothing": Situation(
         ranks=(1, 1), mode="local", schedule="cosine", loader="stream",
         events=(Event(2, "resume", "ranks", "b"),)),

@@ -548,7 +548,8 @@ class RunLoader(Loader):
         if not self.trains:
             return []
         held = course.held if resumes and kind == EPOCHS else []
-        if resumes or kind == EPOCHS:       # a loop over steps may keep its wrapper
+        # A loop over steps may keep its wrapper from pass to pass, but a new process has a new one.
+        if resumes or kind == EPOCHS or self._asker is None:
             # What a site held when it left was counted then.
             counted = course.ahead.held and isinstance(self._feed, IndexedFeed)
             course.ahead.begin(restarted=resumes and not held and not counted)
