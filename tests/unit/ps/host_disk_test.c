@@ -100,7 +100,7 @@ static void test_a_checkpoint_brings_back_the_same_bits(void **state)
     r->view.number = r->view.generation = 3;
     r->view.base = 7;
     show(r);
-    wait_for(r, &r->fail_count, 1);
+    wait_for(r, &r->fail_count, 2); /* both copies: a read that is under way would leak */
     assert_non_null(strstr(r->fail_text, "step 7"));
     free(saved);
     free(later);
