@@ -60,7 +60,7 @@ static int hash_kind(const struct stage *s, struct ckpt_reader *r, const struct 
 }
 
 /* PyTorch's norm layers count their batches. Other buffers may be masks or placeholders.
- * world/export/files.py has the same rule. */
+ * world/export/finite.py has the same rule. */
 static bool is_statistic(const struct layout *l, const struct tensor_desc *d)
 {
     static const char counter[] = "num_batches_tracked";

@@ -11,11 +11,13 @@ from typing import Optional
 
 import harness
 import pytest
+import safetensors.torch
+import torch
 from world.runs import World
 
 from viaduct import safetensors_header
 from viaduct.compress.needs import ExportError
-from viaduct.world.export import choice, files, outlook
+from viaduct.world.export import choice, files, finite, outlook
 
 SAVES = """
 import json, os, pathlib, struct, sys
@@ -54,6 +56,7 @@ def test_bare_weights_are_published_and_later_judged(workspace: Path) -> None:
     assert report["weights_sha256"] == hashlib.sha256(weights.read_bytes()).hexdigest()
     assert report["export"]["saved"]["path"] == "net.safetensors.index.json"
     assert [each["passed"] for each in report["export"]["models"]] == [None]
+    assert "warning" not in report["export"]
 
     for script, code, words in ((workspace / "train.py", 3, "must define a function export()"),
                                 ("none.py", 3, "is no file"), ("start", 2, "never starts")):
@@ -103,7 +106,7 @@ def test_only_a_statistic_or_a_weight_must_be_finite(tmp_path: Path, dtype: str,
         data = struct.pack(f"<{code}", value)[2 * (dtype == "BF16"):]
         path = tmp_path / "model.safetensors"
         path.write_bytes(layer_with(name, dtype, data, **options))
-        files.check_finite(path)
+        finite.check(path)
 
     check("mask", -math.inf)
     check("running_mean", math.nan, sibling="count")
@@ -127,7 +130,7 @@ def test_a_diverged_model_is_refused_whatever_its_tensors_are_called(tmp_path: P
         path.write_bytes(safetensors_header.encode(
             (name, "F32", [len(values)], 4 * len(values)) for name, values in tensors.items())
             + b"".join(struct.pack(f"<{len(values)}f", *values) for values in tensors.values()))
-        files.check_finite(path)
+        finite.check(path)
 
     check(w_in=[1.0] * 3, placeholder=[math.nan] * 3, weight=[])
     check(w_in=[1.0], mask=[-math.inf] * 9)
@@ -142,6 +145,53 @@ def test_a_diverged_model_is_refused_whatever_its_tensors_are_called(tmp_path: P
             check(**{name: [0.0] * 16 + [math.nan] * 50_000})
     with pytest.raises(ExportError, match="'w_out' is NaN"):
         check(w_in=[math.nan] * 2, w_out=[-math.nan] * 3, positions=[1.0] * 4)
+
+
+def checked(folder: Path, tensors: dict) -> Optional[str]:
+    safetensors.torch.save_file(tensors, folder / "model.safetensors")
+    return finite.check(folder / "model.safetensors")
+
+
+def test_masks_and_observers_get_no_warning(tmp_path: Path) -> None:
+    observer = {"min_val": torch.tensor(math.inf), "max_val": torch.tensor(-math.inf)}
+    for masked in (slice(1024), slice(20_000, 40_000), slice(-1024, None)):
+        table = torch.zeros(50_000, 2)
+        table[masked] = -math.inf
+        assert checked(tmp_path, {"weight": table, "bias": table[:, 0].clone(), **observer}) is None
+
+
+@pytest.mark.parametrize("name", ["best_weight", "bias_scale", "bank", "prompt"])
+def test_what_may_be_a_placeholder_only_gets_a_warning(tmp_path: Path, name: str) -> None:
+    said = checked(tmp_path, {"weight": torch.ones(4), name: torch.full((3000,), math.nan)})
+    assert f"'{name}' has NaN or infinity in 3000 of 3000 numbers" in said
+
+
+@pytest.mark.parametrize("dtype", [name for name, code in safetensors_header.TYPES.items()
+                                   if code[0] in "FC" or code == "BF16"])
+def test_nan_is_found_in_any_place(tmp_path: Path, monkeypatch, dtype: str) -> None:
+    monkeypatch.setattr(finite, "BLOCK_BYTES", 16)      # so that rows span blocks
+    kind = getattr(torch, dtype)
+    nan = complex(math.nan, math.nan) if kind.is_complex else math.nan
+    sound = torch.full((9, 7), -torch.finfo(kind).max, dtype=kind)
+    sound[4:] = 1
+    assert checked(tmp_path, {"weight": sound}) is None
+    for row in range(9):
+        table = sound.clone()
+        table[row, 1:] = nan
+        assert f"in {12 if kind.is_complex else 6} of" in checked(tmp_path, {"weight": table})
+        table[row, 0] = nan
+        with pytest.raises(ExportError, match="'weight' is NaN"):
+            checked(tmp_path, {"weight": table})
+
+
+def test_a_weight_that_has_overflowed_is_published_with_a_warning(workspace: Path) -> None:
+    world = world_of(workspace)
+    (workspace / "train.py").write_text(
+        SAVES + 'save("model.safetensors", "head.weight", [2], 1, float("inf"))')
+    words = "'head.weight' has NaN or infinity in 1 of 2 numbers"
+    assert words in world.completed()["export"]["warning"]
+    assert words in " ".join(world.terminal().split())
+    assert (world.dir / "export/float/model.safetensors").exists()
 
 
 def test_the_spec_keeps_the_file_and_needs_the_folder(workspace: Path) -> None:

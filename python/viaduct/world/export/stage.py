@@ -13,7 +13,7 @@ from typing import Any
 
 from ...compress.needs import ExportError, check_packages, outlasts_training, without_nan
 from ..folder import stored
-from . import choice, files
+from . import choice, files, finite
 
 OPTIONS = ("weights", "model", "eval", "calibration", "metric", "inputs", "tokenizer")
 
@@ -50,12 +50,14 @@ def _export(request: dict[str, Any], options: dict[str, Any]) -> dict[str, Any]:
     (top / "saved").mkdir()
     copy.unpack(top / "saved", lambda path: path in found and saved.needs(path))
     weights = files.as_one_file(saved, top / "saved")
-    files.check_finite(weights)
+    warning = finite.check(weights)
     answer: dict[str, Any] = {"models": [{"folder": "float", "format": "safetensors",
                                           "method": "float", "passed": True, "published": True}]}
     if request["formats"] or options.keys() & {"model", "eval"}:
         from .work import export
         answer = export(request, options, saved.kind, weights, answer)
+    if warning:
+        answer["warning"] = warning
     answer.update(pretrained=True, saved={"path": saved.path, "step": saved.written.step,
                                           "sha256": files.sha256_of(weights)})
     if answer["models"][0]["format"] == "safetensors":
