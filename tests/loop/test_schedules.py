@@ -249,6 +249,34 @@ def test_a_restart_keeps_the_count_of_batches_behind_the_last_average():
     assert again.loader.step_batches == job.loader.step_batches == 2
 
 
+def prefetched(batches, count):
+    held = list(itertools.islice(batches, count))
+    for batch in batches:
+        held.append(batch)
+        yield held.pop(0)
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+@pytest.mark.parametrize("ahead", [0, 1, 2])
+def test_a_restart_anywhere_in_a_pass_counts_what_was_read_ahead(ahead, parts):
+    for restart in range(1, 9):
+        saved = None
+        for steps in restart, 6:
+            with alone(0, DATA[:14]) as job:
+                loaders = job.run._parts.loaders
+                if saved:
+                    job.loader.load_state_dict(saved[0])
+                    loaders.load_state_dict(saved[1], ())
+                batches = prefetched((x for _ in range(9) for x in job.loader), ahead)
+                for _ in job.run.steps(steps):
+                    for _ in range(parts - 1):
+                        (0 * job.model(next(batches))).sum().backward()
+                    job.step(next(batches))
+                saved = job.loader.state_dict(), loaders.state_dict(())
+        assert loaders.course.missing + loaders.course.lost == 2 * ahead, restart
+        assert "a restart has lost those" in job.told if ahead else not job.told, restart
+
+
 @pytest.mark.parametrize(("position", "by_position"), [(4, True), (4, False), (3, True)])
 def test_a_short_step_after_another_accumulation_is_named(position, by_position):
     with alone(0) as job:
@@ -373,6 +401,33 @@ def test_a_batch_that_was_read_ahead_is_kept_or_counted(forked, workspace):
     report, a, _ = trained(workspace / "lost", ahead=True, kill=[["a", 1], ["b", 1]])
     assert report["ledger"]["missing"] == a["weights"].count(0.25)
     assert ("samples_missing" in kinds(report)) == (0.25 in a["weights"])
+
+
+@pytest.mark.parametrize("between", [{}, pytest.param(LOCAL, marks=pytest.mark.full)])
+def test_kills_at_the_end_of_a_pass_count_the_batches_read_ahead(forked, workspace, between):
+    script = workspace / "prefetches.py"
+    script.write_text("""import torch
+import os, viaduct
+def prefetched(batches):
+    held = next(batches)
+    for batch in batches:
+        yield held
+        held = batch
+model = torch.nn.Linear(1, 1)
+run = viaduct.join(model)
+loader = run.loader(torch.ones(24, 1), 2)
+batches = prefetched(x for _ in range(9) for x in loader)
+for step in run.steps(18):
+    if step == 11 and not run.resumed:
+        os.kill(os.getpid(), 9)
+    model(next(batches)).sum().backward()
+    run.average()
+    model.zero_grad()
+run.leave()
+""")
+    report = own_runs.completed(own_runs.write_spec(
+        workspace, script, ranks=(1, 1), sync={"between": between}, checkpoint={"ram_every": 1}))
+    assert report["ledger"]["missing"] == 4 and "samples_missing" in kinds(report)
 
 
 def test_a_site_that_packs_or_skips_batches_keeps_its_weight(forked, workspace):

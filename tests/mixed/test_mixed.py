@@ -49,6 +49,11 @@ MENDED_FULL = {
         ranks=(1, 1), layout="hub", loop="steps", last_site="accumulates", events=(
             Event(3, "resume", "same"), Event(11, "drain", "signal", "b"),
             Event(16, "return", "same-folder", "b"))),
+    **{f"it also holds none after a kill, with {mode} steps": Situation(
+        ranks=(1, 1), layout="hub", mode=mode, loop="steps", last_site="accumulates", events=(
+            Event(3, "resume", "same"), Event(11, "drain", "signal", "b"),
+            Event(16, "return", "same-folder", "b"), Event(20, "kill", "rank", "b")))
+       for mode in ("sync", "local")},
     "a stream begins anew with more ranks, because the stop has saved nothing": Situation(
         ranks=(1, 1), mode="local", schedule="cosine", loader="stream",
         events=(Event(2, "resume", "ranks", "b"),)),

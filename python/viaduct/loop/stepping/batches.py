@@ -19,7 +19,7 @@ from ..data.portions import FirstStep
 from ..data.sampler import Dealer
 from ..data.shard_assignment import Sharer
 from ..notices import Notices
-from ..position import EPOCHS, MANUAL, Position
+from ..position import EPOCHS, MANUAL, STEPS, Position
 from ..progress import Progress
 from ..sync.communicator import Communicator
 from ..sync.counts.metrics import Metrics
@@ -355,6 +355,7 @@ class RunLoader(Loader):
         self._taken = self._early = self._again = 0
         self._computed_before = False       # in this step, on batches of the last pass
         self._asker: CodeType | None = None
+        self._restored_at_end = False       # of a pass, whose last batches a wrapper may have held
         self._recent: collections.deque[Any] = collections.deque(maxlen=HELD_MAX)
         self._sizes: collections.deque[int] = collections.deque(maxlen=HELD_MAX)
         # What len() has said: with all sites, and in this epoch.
@@ -512,7 +513,9 @@ class RunLoader(Loader):
         if not taken:
             return
         course = self._feeds.loaders.course
-        if self.trains and self._has_more:
+        # A pass's last step may be short, but a wrapper that outlasts the pass fills up only once.
+        fills = self._feeds.position.kind == STEPS and course.ahead.first is None
+        if self.trains and (self._has_more or fills):
             wrapped = (course.ahead.usual is None and self is self._feeds.loaders.lead
                        and self._is_wrapped())
             if lost := course.ahead.step(taken + again, early + again, wrapped):
@@ -552,7 +555,8 @@ class RunLoader(Loader):
         if resumes or kind == EPOCHS or self._asker is None:
             # What a site held when it left was counted then.
             counted = course.ahead.held and isinstance(self._feed, IndexedFeed)
-            course.ahead.begin(restarted=resumes and not held and not counted)
+            continues = resumes or (kind == STEPS and self._restored_at_end)
+            course.ahead.begin(restarted=continues and not held and not counted)
             self._early = 0     # the rest of an accumulation in the last pass was not read ahead
         self._asker = next((frame.f_code for frame in _frames() if not str(
             frame.f_globals.get("__name__")).startswith(("viaduct.", "tqdm"))), None)
@@ -589,6 +593,7 @@ class RunLoader(Loader):
                     self.position += 1
                 self._feeds.delivered(batch)
                 yield batch
+        self._restored_at_end = self._asker is None
         self._check_first_step()
         self._computed_before |= self._feeds.has_computed and self._feeds.position.kind != EPOCHS
         self._feeds.ended(self)

@@ -35,7 +35,7 @@ class ReadAhead:
         return more if 0 < more <= self.first[0] - self.usual[0] else 0
 
     def step(self, batches: int, early: int, wrapped: bool) -> int:
-        """After each step but the last of a pass. Returns the batches that a restart has lost.
+        """Notes the batches of a step, and returns how many a restart has lost.
 
         wrapped: a function that has returned took them. Else the loop may have skipped one.
         """
