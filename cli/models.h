@@ -14,6 +14,8 @@ struct models_command {
 
 int models_integer(const char *what, const char *text, int64_t least, int64_t *out,
                    struct err *err);
+/* Prints the warning of a version's export, if there was one. */
+void models_repeat_warning(struct registry *r, const char *model, int64_t version);
 
 /* models_promote.c */
 int models_promote(const struct models_command *c, struct err *err);

@@ -248,6 +248,7 @@ static int promote(const struct models_command *c, struct promotion *p, bool as_
                        "serve %.70s%s`, or use `promote`. `rollout` does not control pods: "
                        "for Kubernetes, see \"A new version\" in docs/manual/deploy.md",
                        p->move.model, p->move.model, REGISTRY_OPTION(c->root));
+    models_repeat_warning(c->r, p->move.model, p->move.version);
     TRY(check(c, p, &is_new, err));
     if (as_canary && is_new)
         TRY(try_canary(c, p, err));

@@ -169,6 +169,23 @@ static int find_total(void *arg, const struct registry_audit *a, struct err *err
     return 0;
 }
 
+static int print_warning(void *arg, const struct registry_audit *a, struct err *err)
+{
+    const int64_t *version = arg;
+    (void)err;
+    if (a->to == *version && strcmp(a->action, "warning") == 0)
+        fprintf(stderr, "viaduct models: warning from the export of version %lld: %s\n",
+                (long long)*version, a->reason);
+    return 0;
+}
+
+void models_repeat_warning(struct registry *r, const char *model, int64_t version)
+{
+    char head[SHA256_HEX];
+    struct err ignored = ERR_INIT; /* `show` and `verify` report a damaged log */
+    (void)registry_audit(r, model, print_warning, &version, head, &ignored);
+}
+
 /* A version of one model, as `key value` lines. */
 static int show_version(void *arg, const struct registry_version *v, const char *aliases,
                         struct err *err)
@@ -220,6 +237,8 @@ static int show(const struct models_command *c, struct err *err)
     if (a->positional_count == 3)
         TRY(models_integer("version", a->positional[2], 1, &to.version, err));
     TRY(check_there(r, model, to.version, err));
+    if (to.version)
+        models_repeat_warning(r, model, to.version);
     struct err later = ERR_INIT; /* the log is read again below */
     if (json)                    /* half of it would be none */
         TRY(registry_audit(r, NULL, NULL, NULL, head, err));
@@ -255,6 +274,8 @@ static int enter(struct registry *r, const struct args *a, const char *model, st
     if (run == second)
         fprintf(stderr, "viaduct models: takes the model of the recovery run in %s\n", run);
     int rc = registry_register(r, run, model, v, err);
+    if (rc == 0)
+        models_repeat_warning(r, v->model, v->version);
     if (rc == 0 && v->needs_vnni)
         fprintf(stderr,
                 "viaduct models: warning: an earlier version wrote this model with 8-bit weights. "

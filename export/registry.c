@@ -366,6 +366,8 @@ static int enter(struct registry *r, struct registration *g, struct err *err)
     TRY(add_line(r, "register", v->model, "", 0, v->version, what, err));
     if (*g->from.total)
         TRY(add_line(r, "total", v->model, "", 0, v->version, g->from.total, err));
+    if (*g->from.warning)
+        TRY(add_line(r, "warning", v->model, "", 0, v->version, g->from.warning, err));
     const char *measured = g->from.measured;
     return *measured ? add_line(r, "gate", v->model, "", 0, v->version, measured, err) : 0;
 }

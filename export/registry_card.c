@@ -106,6 +106,8 @@ static bool read_served(const json_t *export, struct registry_version *out,
     out->score = real(served, "score");
     text(json_object_get(served, "server"), "text", from->measured, sizeof from->measured);
     read_total(export, from);
+    const char *warning = json_string_value(json_object_get(export, "warning"));
+    text_shorten(from->warning, sizeof from->warning, warning ? warning : "");
     if (!text(served, "format", out->format, sizeof out->format) ||
         !text(served, "folder", from->folder, sizeof from->folder) ||
         !text(served, "file", from->main_file, sizeof from->main_file))

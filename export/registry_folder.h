@@ -15,6 +15,7 @@ struct version_source {
     char folder[REGISTRY_NAME_MAX];                             /* `model`, below RUN/export */
     char measured[REGISTRY_REASON_MAX]; /* what its server showed during the export */
     char total[REGISTRY_REASON_MAX];    /* its loss against the model as trained, and the cut */
+    char warning[REGISTRY_REASON_MAX];  /* of its export */
     bool pruned_by_release;             /* whose gate did not look at the model before pruning */
 };
 

@@ -59,52 +59,6 @@ static int hash_kind(const struct stage *s, struct ckpt_reader *r, const struct 
     return rc;
 }
 
-/* PyTorch's norm layers count their batches. Other buffers may be masks or placeholders.
- * world/export/finite.py has the same rule. */
-static bool is_statistic(const struct layout *l, const struct tensor_desc *d)
-{
-    static const char counter[] = "num_batches_tracked";
-    char sibling[TENSOR_NAME_MAX + sizeof counter];
-    const char *dot = strrchr(d->name, '.'), *key = dot ? dot + 1 : d->name;
-    if (strcmp(key, "running_mean") != 0 && strcmp(key, "running_var") != 0)
-        return false;
-    snprintf(sibling, sizeof sibling, "%.*s%s", (int)(key - d->name), d->name, counter);
-    return layout_find(l, sibling) >= 0;
-}
-
-/* wide: the block has doubles, with one byte in each element. */
-static bool block_is_finite(const float *block, uint32_t elems, bool wide)
-{
-    for (uint32_t i = 0; i < elems; i++) {
-        bool exponent_is_full = wide && i % sizeof(double) == sizeof(double) - 1 &&
-                                (block[i] == 0x7F || block[i] == 0xFF) && block[i - 1] >= 0xF0;
-        if (exponent_is_full || !isfinite(block[i]))
-            return false;
-    }
-    return true;
-}
-
-static int find_spoiled(struct ckpt_reader *r, const struct ckpt_manifest *m,
-                        struct script_tensors *out, struct err *err)
-{
-    const struct layout *l = &m->layout;
-    float *block = malloc(BLOCK_ELEMS * sizeof *block);
-    CHECK(block != NULL);
-    int rc = 0;
-    out->spoiled[0] = 0;
-    for (uint32_t b = 0; b < l->block_count && rc == 0 && !out->spoiled[0]; b++) {
-        const struct tensor_desc *d = &l->tensors[l->blocks[b].tensor];
-        if (!is_statistic(l, d))
-            continue;
-        bool wide = m->meta.script_json && d->type == TENSOR_FP64;
-        rc = ckpt_reader_block(r, b, block, err);
-        if (rc == 0 && !block_is_finite(block, l->blocks[b].elems, wide))
-            text_shorten(out->spoiled, sizeof out->spoiled, d->name);
-    }
-    free(block);
-    return rc;
-}
-
 static int hash(const struct stage *s, const char *dir, const struct ckpt_manifest *m,
                 struct script_tensors *out, struct err *err)
 {
@@ -115,7 +69,7 @@ static int hash(const struct stage *s, const char *dir, const struct ckpt_manife
     if (rc == 0)
         rc = hash_kind(s, r, &m->layout, TENSOR_STATE, out->state_sha256, &zeros, err);
     if (rc == 0)
-        rc = find_spoiled(r, m, out, err);
+        rc = finite_scan(r, m, out, err);
     ckpt_reader_close(r);
     for (uint32_t t = 0; t < m->layout.tensor_count; t++)
         prunable += result_is_pruned(s, &m->layout, t) ? m->layout.tensors[t].elems : 0;

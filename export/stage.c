@@ -339,6 +339,11 @@ static bool has_quantize(const struct stage *s)
 {
     return has_export(s) && s->model.graph && s->job.spec.quantize.on && s->verdicts.at[0].passed;
 }
+static bool has_nan(const struct stage *s)
+{
+    return has_files(s) && s->script.last.doubtful[0];
+}
+
 static bool has_script(const struct stage *s)
 {
     return has_files(s) && s->script.python;
@@ -353,6 +358,7 @@ static const struct step {
     {"key", always, encrypted_begin},
     {"checkpoint", always, open_model},
     {"script", has_script, script_run},
+    {"warning", has_nan, finite_warn},
     {"evaluate", has_eval, evaluate},
     {"gate", has_files, judge},
     {"quantize", has_quantize, quantize},

@@ -22,8 +22,9 @@ struct published {
 struct script_tensors {
     bool there;
     char weights_sha256[SHA256_HEX], state_sha256[SHA256_HEX];
-    double sparsity;   /* share of the prunable weights that are zero */
-    char spoiled[256]; /* a norm layer's running statistic that is not finite; "": none */
+    double sparsity;    /* share of the prunable weights that are zero */
+    char spoiled[256];  /* a norm layer's running statistic that is not finite; "": none */
+    char doubtful[160]; /* the first other tensor with NaN; "": none */
 };
 /* A model that only its trainer can run. */
 struct script_model {
@@ -138,6 +139,11 @@ int script_keep_trained(struct stage *s, struct err *err);
 int script_sync(const struct stage *s, const char *name, struct err *err);
 /* The ONNX file of a folder under another name. */
 int script_copy_onnx(const struct stage *s, const char *name, const char *dir, struct err *err);
+/* finite.c. Fills `spoiled` and `doubtful`. */
+int finite_scan(struct ckpt_reader *r, const struct ckpt_manifest *m, struct script_tensors *out,
+                struct err *err);
+/* Adds the doubtful tensor to the warning of the script's answer. */
+int finite_warn(struct stage *s, struct err *err);
 /* answer.c. Whether a manifest's description of the model names a framework. */
 bool script_framework(const char *model_json);
 int script_answer_decode(const void *text, size_t size, struct stage *s, struct err *err);

@@ -39,6 +39,8 @@ model = nn.Sequential(nn.Linear(8, 16), nn.Identity() if "fsdp" in words else nn
 if "placeholder" in words:
     model[2].register_buffer("running_mean", torch.tensor([torch.nan]))
 average = copy.deepcopy(model[0]).requires_grad_("lone" in words)    # only site a updates it
+if "placeholder" in words:
+    average.register_buffer("spare", torch.tensor([1, torch.nan]))
 X = torch.randn(8 * EPOCH_STEPS * int(os.environ["FAULTY_RANKS"]), 8)
 Y = X @ torch.randn(8, 4) / 3 + 0.1 * torch.randn(len(X), 4)
 device = "cpu"

@@ -240,15 +240,28 @@ def test_a_spoiled_running_average_is_named_and_ends_no_run(workspace, forked, n
                    export=WEIGHTS)
     is_sound = name != "running_var"
     assert (workspace / "run/export/float").exists() == is_sound
+    assert "warning" not in report["export"]
     assert is_sound or "'1.running_var' is NaN or infinite" in report["export"]["missing"]
     assert f"{name}' is NaN or infinite" in told(report, "statistic_not_finite")[0]["text"]
     assert report["ledger"].get("skipped", 0) == 0
 
 
 def test_a_placeholder_is_no_spoiled_running_average(workspace, forked):
-    assert not kinds(train(workspace, "placeholder", "fp64", ranks=(1,), epochs=1, train=ROLLBACK,
-                           export=WEIGHTS))
+    report = train(workspace, "placeholder", "fp64", ranks=(1,), epochs=1, train=ROLLBACK,
+                   export=WEIGHTS)
+    assert not kinds(report) and "'2.running_mean' contains NaN" in report["export"]["warning"]
     assert (workspace / "run/export/float/model.safetensors").exists()
+
+
+@pytest.mark.parametrize("words", [["placeholder"], []])
+def test_the_registry_repeats_the_warning_of_an_export(workspace, forked, words):
+    train(workspace, *words, ranks=(1,), epochs=1, name="net",
+          export={"to": ["onnx", "safetensors"]})
+    for command in ("register", workspace / "run"), ("show", "net", "1"), ("promote", "net", "1"):
+        done = harness.viaduct("models", *command, "--registry", workspace / "models")
+        assert done.returncode == 0, done.stderr
+        for text in "warning", "'2.running_mean' contains NaN", "'state-average.0.spare' has NaN":
+            assert (text in done.stderr) == bool(words), done.stderr
 
 
 def test_a_spoiled_running_average_is_not_registered(workspace, forked):

@@ -16,8 +16,9 @@ import torch
 from world.runs import World
 
 from viaduct import safetensors_header
+from viaduct.compress import finite
 from viaduct.compress.needs import ExportError
-from viaduct.world.export import choice, files, finite, outlook
+from viaduct.world.export import choice, files, outlook
 
 SAVES = """
 import json, os, pathlib, struct, sys
@@ -164,10 +165,13 @@ def test_masks_and_observers_get_no_warning(tmp_path: Path) -> None:
 def test_what_may_be_a_placeholder_only_gets_a_warning(tmp_path: Path, name: str) -> None:
     said = checked(tmp_path, {"weight": torch.ones(4), name: torch.full((3000,), math.nan)})
     assert f"'{name}' has NaN or infinity in 3000 of 3000 numbers" in said
+    with pytest.raises(ExportError, match=f"'{name}' is NaN"):
+        finite.check(tmp_path / "model.safetensors", is_adapter=True)
 
 
-@pytest.mark.parametrize("dtype", [name for name, code in safetensors_header.TYPES.items()
-                                   if code[0] in "FC" or code == "BF16"])
+@pytest.mark.parametrize("dtype", [
+    "float64", "float32", "float16", "bfloat16", "complex64", "float8_e4m3fn", "float8_e5m2",
+    "float8_e4m3fnuz", "float8_e5m2fnuz"])
 def test_nan_is_found_in_any_place(tmp_path: Path, monkeypatch, dtype: str) -> None:
     monkeypatch.setattr(finite, "BLOCK_BYTES", 16)      # so that rows span blocks
     kind = getattr(torch, dtype)
@@ -177,9 +181,9 @@ def test_nan_is_found_in_any_place(tmp_path: Path, monkeypatch, dtype: str) -> N
     assert checked(tmp_path, {"weight": sound}) is None
     for row in range(9):
         table = sound.clone()
-        table[row, 1:] = nan
-        assert f"in {12 if kind.is_complex else 6} of" in checked(tmp_path, {"weight": table})
-        table[row, 0] = nan
+        table[row] = nan        # it may be the padding
+        assert f"in {14 if kind.is_complex else 7} of" in checked(tmp_path, {"weight": table})
+        table[row - 3, 0] = nan
         with pytest.raises(ExportError, match="'weight' is NaN"):
             checked(tmp_path, {"weight": table})
 

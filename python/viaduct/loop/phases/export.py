@@ -21,6 +21,7 @@ from ...common.native import hdf5
 from ...common.settings import DataSource
 from ...common.tensors.inventory import Inventory
 from ...common.tensors.local_shards import canonical_name, local, unwrap
+from ...compress import finite
 from ...compress.batches import is_indexed
 from ...compress.needs import outlasts_training
 from ...compress.offered import is_offer
@@ -220,6 +221,9 @@ class ExportRun(ShortRun):
         apart = _exported_apart(work.model, work.trained, others)
         answer = work.run_all() if self.runs_model else work.run_without_samples()
         warnings = []
+        # export/finite.c checks the joined model.
+        if spoiled := finite.warning_for(Path(self.request["dir"]).glob("float/state-*")):
+            warnings.append(spoiled)
         if not is_trial and (edited := facts.edited_since_training(self.request.get("run", ""))):
             warnings.append(f"The export ran another version of {edited[0]} than the training. If "
                             "the model's code differs, the exported model and its scores are "

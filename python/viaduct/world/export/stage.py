@@ -11,9 +11,10 @@ import traceback
 from pathlib import Path
 from typing import Any
 
+from ...compress import finite
 from ...compress.needs import ExportError, check_packages, outlasts_training, without_nan
 from ..folder import stored
-from . import choice, files, finite
+from . import choice, files
 
 OPTIONS = ("weights", "model", "eval", "calibration", "metric", "inputs", "tokenizer")
 
@@ -50,7 +51,7 @@ def _export(request: dict[str, Any], options: dict[str, Any]) -> dict[str, Any]:
     (top / "saved").mkdir()
     copy.unpack(top / "saved", lambda path: path in found and saved.needs(path))
     weights = files.as_one_file(saved, top / "saved")
-    warning = finite.check(weights)
+    warning = finite.check(weights, is_adapter=saved.kind == "adapter")
     answer: dict[str, Any] = {"models": [{"folder": "float", "format": "safetensors",
                                           "method": "float", "passed": True, "published": True}]}
     if request["formats"] or options.keys() & {"model", "eval"}:

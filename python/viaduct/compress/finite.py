@@ -6,24 +6,21 @@ purpose. So only the clear signs of a divergence stop the export, and the others
 from __future__ import annotations
 
 import functools
-import math
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
-from ... import safetensors_header
-from ...compress.needs import ExportError
+from .. import safetensors_header
+from .needs import ExportError
 
 BLOCK_BYTES = 1 << 18
-MAX_ROW_NUMBERS = 1024
-MAX_NAME_LETTERS = 200      # export/verdict.h limits the whole warning
+MAX_NAME_LETTERS = 160      # export/registry.h limits the whole warning
 # The names that PyTorch's layers and reparametrizations give their parameters.
 PARAMETER = re.compile(r"(^|\.)((in|[qkv])_proj_)?(weight|bias)"
                        r"(_(ih|hh|hr)(_l\d+)?(_reverse)?)?(_[gkv]|_orig|\.original\d*)?$")
-STATISTICS = ("running_mean", "running_var")    # as in export/script.c
+STATISTICS = ("running_mean", "running_var")    # as in export/finite.c
 FINITE, NAN, PLUS_INFINITY, MINUS_INFINITY = range(4)
-NOT_FINITE = bytes(kind != FINITE for kind in range(256))
 
 
 class Encoding(NamedTuple):
@@ -38,7 +35,9 @@ _F32 = Encoding(4, range(0x7F81, 0x8000), 0x7F80)
 ENCODINGS = {"F64": Encoding(8, range(0x7FF1, 0x8000), 0x7FF0), "F32": _F32, "C64": _F32,
              "BF16": _F32._replace(size_bytes=2), "F16": Encoding(2, range(0x7C01, 0x8000), 0x7C00),
              "F8_E5M2": Encoding(1, range(0x7D, 0x80), 0x7C),
-             "F8_E4M3": Encoding(1, range(0x7F, 0x80))}
+             "F8_E4M3": Encoding(1, range(0x7F, 0x80)),
+             # These two use the bits of minus zero for NaN.
+             **dict.fromkeys(("F8_E4M3FNUZ", "F8_E5M2FNUZ"), Encoding(1, range(0x80, 0x81)))}
 
 
 class Counts(NamedTuple):
@@ -48,7 +47,7 @@ class Counts(NamedTuple):
     nan: int
     plus_infinity: int
     total: int
-    has_lost_row: bool      # as many successive numbers as a row has are not finite
+    per_row: int
 
 
 @functools.cache
@@ -65,7 +64,7 @@ def _tables(encoding: Encoding) -> tuple[bytes, bytes]:
 
 
 def _kinds(file: BinaryIO, tensor: safetensors_header.Entry) -> Iterator[bytes]:
-    """Gives one byte for each number, in blocks. A finite block is empty, which saves time."""
+    """Gives the kind of each number, in blocks. It leaves out blocks that are plainly finite."""
     encoding = ENCODINGS[tensor.dtype]
     (kinds, suspects), size = _tables(encoding), encoding.size_bytes
     file.seek(tensor.offset)
@@ -73,8 +72,8 @@ def _kinds(file: BinaryIO, tensor: safetensors_header.Entry) -> Iterator[bytes]:
         data = file.read(min(left, BLOCK_BYTES))
         firsts = data[size - 1::size]
         if not any(byte in firsts for byte in suspects):
-            yield b""
-        elif size == 1:
+            continue
+        if size == 1:
             yield data.translate(kinds)
         else:
             words = memoryview(data).cast("H")[size // 2 - 1::size // 2]
@@ -83,27 +82,28 @@ def _kinds(file: BinaryIO, tensor: safetensors_header.Entry) -> Iterator[bytes]:
 
 def _count(file: BinaryIO, tensor: safetensors_header.Entry) -> Counts:
     total = tensor.size_bytes // ENCODINGS[tensor.dtype].size_bytes
-    rows = tensor.shape[0] if math.prod(tensor.shape[1:]) > 1 else 1
-    lost_row = b"\1" * min(total // max(rows, 1), MAX_ROW_NUMBERS)
     nan = plus = minus = 0
-    marks, has_lost_row = b"", False
     for kinds in _kinds(file, tensor):
         nan += kinds.count(NAN)
         plus += kinds.count(PLUS_INFINITY)
         minus += kinds.count(MINUS_INFINITY)
-        marks = marks[-len(lost_row):] + kinds.translate(NOT_FINITE) if kinds else b""
-        has_lost_row = has_lost_row or lost_row in marks
-    return Counts(total - nan - plus - minus, nan, plus, total, has_lost_row)
+    rows = max((1, *tensor.shape[:1]))
+    return Counts(total - nan - plus - minus, nan, plus, total, total // rows)
 
 
-def _is_broken(name: str, counts: Counts, names: Collection[str]) -> bool:
+def _floats(header: safetensors_header.Header) -> dict[str, safetensors_header.Entry]:
+    return {name: each for name, each in header.tensors.items()
+            if each.dtype in ENCODINGS and each.size_bytes}
+
+
+def _is_broken(name: str, counts: Counts, names: Collection[str], is_trained: bool) -> bool:
     layer, dot, key = name.rpartition(".")
     if key in STATISTICS and f"{layer}{dot}num_batches_tracked" in names:
         return counts.finite < counts.total
-    if key == "weight" and not counts.finite:
-        return True
-    # Single NaNs may lie in memory that the model has neither initialized nor used.
-    return bool(counts.nan and counts.has_lost_row and PARAMETER.search(name))
+    if not counts.finite:
+        return key == "weight" or (is_trained and counts.nan > 0)
+    # An embedding may have a row for padding, which a normalization has turned into NaN.
+    return is_trained and counts.nan > counts.per_row
 
 
 def _broken(name: str) -> ExportError:
@@ -125,16 +125,26 @@ def _warning(found: dict[str, Counts]) -> str | None:
             "values are placeholders, the model is broken. Evaluate the model before you serve it.")
 
 
-def check(weights: Path) -> str | None:
+def warning_for(files: Iterable[Path]) -> str | None:
+    """Returns a warning if one of these files has doubtful values. It refuses nothing."""
+    found: dict[str, Counts] = {}
+    for path in files:
+        with path.open("rb") as file:
+            for name, tensor in _floats(safetensors_header.decode(file.read)).items():
+                found[f"{path.stem}.{name}"] = _count(file, tensor)
+    return _warning(found)
+
+
+def check(weights: Path, is_adapter: bool = False) -> str | None:
     """Raises ExportError for a model that has diverged, and returns a warning if it may have."""
     found: dict[str, Counts] = {}
     with weights.open("rb") as file:
-        tensors = safetensors_header.decode(file.read).tensors
-        for name, tensor in tensors.items():
-            if tensor.dtype in ENCODINGS and tensor.size_bytes:
-                found[name] = _count(file, tensor)
-                if _is_broken(name, found[name], tensors):
-                    raise _broken(name)
+        header = safetensors_header.decode(file.read)
+        for name, tensor in _floats(header).items():
+            found[name] = _count(file, tensor)
+            is_trained = is_adapter or bool(PARAMETER.search(name))
+            if _is_broken(name, found[name], header.tensors, is_trained):
+                raise _broken(name)
     # One placeholder may be larger than the model, and small ones may outnumber its tensors.
     nans = [each.nan for each in found.values() if each.nan]
     if 2 * len(nans) > len(found) and 2 * sum(nans) > sum(each.total for each in found.values()):
