@@ -207,7 +207,8 @@ class Rounds:
             self._write({name: self._merged[name] for name in names if name not in altered})
         if saves:
             self._saved_state = self._shown_state
-        return [name for name in names if name in altered
+        # A diverged parameter stays too, but only because NaN differs from itself.
+        return [name for name in names if name in altered and not self._own(name).isnan().any()
                 and not (self._merged and _holds(self.parameters[name], self._merged[name]))]
 
     def merged(self, name: str) -> torch.Tensor | None:
