@@ -284,8 +284,8 @@ static const struct verb verbs_of_runs[] = {
                   "joined needs no token to join again",
                   TAKES_DIR},
                  {"--patience", "HOURS",
-                  "how long to retry while the run is unreachable, for example because it waits in "
-                  "the Slurm queue, and how long to wait for other nodes. Default: ten minutes, "
+                  "whole hours to retry while the run is unreachable, for example because it waits "
+                  "in the Slurm queue, and to wait for other nodes. Default: ten minutes, "
                   "but a first join without --managed retries for only 3 s",
                   TAKES_NUMBER},
                  {"--node", "N",

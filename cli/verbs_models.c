@@ -19,15 +19,16 @@ const struct verb verbs_of_models[] = {
      .takes = TAKES_MODEL, .overrides = true,
      .more = "With a run directory, the command exports the newest valid checkpoint into "
              "RUN/export, and updates result.json and report.json. With a checkpoint folder, it "
-             "writes model.onnx and model.safetensors into --out DIR. You can override export.* "
+             "writes model.onnx and model.safetensors into --out DIR, except with "
+             "parallel: torchrun. You can override export.* "
              "and data.*, except export.prune, which belongs to training.",
      .options = {{"--out", "DIR",
                   "writes only the model files, into this folder, default exported; the run does "
                   "not change",
                   TAKES_DIR},
                  JSON_OPTION("{files, model}")},
-     .exits = "3 the accuracy gate failed, or the checkpoint is damaged|4 no checkpoint|6 the run "
-              "is active",
+     .exits = "3 the accuracy gate failed, the model has diverged, or the checkpoint is damaged|"
+              "4 no checkpoint|6 the run is active",
      .examples = {"viaduct export runs/fashion-mnist export.gate.max_drop=0.002",
                   "viaduct export runs/fashion-mnist/ckpt/cloud/step-00000200 --out exported"},
      .main = verb_export},

@@ -240,10 +240,10 @@ void card_markdown(const struct stage *s, struct page *p)
                      0 - r->gate.drop, r->gate.low95, r->gate.passed ? "yes" : "no");
         }
     }
-    page_add(p,
-             "\n## Lineage\n\nStep %llu, seed %llu. weights_sha256 `%s`, "
-             "spec_sha256 `%s`, viaduct " VIADUCT_VERSION ".\n",
-             (unsigned long long)s->trained_steps, (unsigned long long)s->job.spec.seed,
+    page_add(p, "\n## Lineage\n\nStep %llu", (unsigned long long)s->trained_steps);
+    if (!s->job.spec.torchrun) /* an unchanged program chooses its own */
+        page_add(p, ", seed %llu", (unsigned long long)s->job.spec.seed);
+    page_add(p, ". weights_sha256 `%s`, spec_sha256 `%s`, viaduct " VIADUCT_VERSION ".\n",
              s->weights_sha256, s->spec_sha256);
     char sources[LINEAGE_TEXT_BYTES];
     lineage_text(s, sources);

@@ -149,16 +149,17 @@ static void ladder(const struct stage *s, struct page *p)
 static void lineage(const struct stage *s, struct page *p)
 {
     const struct model_config *c = &s->model.config;
-    char batch[64] = "";
+    char batch[64] = "", seed[32] = "";
+    if (!s->job.spec.torchrun) /* an unchanged program chooses its own */
+        snprintf(seed, sizeof seed, "seed %llu, ", (unsigned long long)s->job.spec.seed);
     if (!s->job.spec.own_loop)
         snprintf(batch, sizeof batch, "batch %u in %u lanes, ", s->job.spec.batch,
                  s->job.spec.lanes);
     page_add(p,
-             "<h2>Lineage</h2><p>Step %llu, seed %llu, %s"
+             "<h2>Lineage</h2><p>Step %llu, %s%s"
              "viaduct " VIADUCT_VERSION "<br>weights_sha256 <code>%s</code>"
              "<br>spec_sha256 <code>%s</code></p>",
-             (unsigned long long)s->trained_steps, (unsigned long long)s->job.spec.seed, batch,
-             s->weights_sha256, s->spec_sha256);
+             (unsigned long long)s->trained_steps, seed, batch, s->weights_sha256, s->spec_sha256);
     char sources[LINEAGE_TEXT_BYTES];
     lineage_text(s, sources);
     if (*sources) {

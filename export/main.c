@@ -74,12 +74,32 @@ static void passed_over(void *log, const char *text)
     log_warn((struct log *)log, "skipped: %s", text);
 }
 
+static bool has_hub(const char *run)
+{
+    char spec[PATH_MAX];
+    struct err ignored = ERR_INIT;
+    struct job *job = calloc(1, sizeof *job);
+    CHECK(job != NULL);
+    bool has = path_in(run, "spec.yaml", spec, &ignored) == 0 &&
+               job_load(job, spec, NULL, 0, false, &ignored) == 0 && job_has_hub(&job->spec);
+    job_fini(job);
+    free(job);
+    return has;
+}
+
 static int newest(struct stage *s, struct ckpt_found *found, struct err *err)
 {
     char root[PATH_MAX];
     struct ckpt_manifest m;
     TRY(path_in(s->run, "ckpt", root, err));
-    TRY(ckpt_newest(&fs_real, root, found, &m, NULL, passed_over, &s->log, err));
+    int rc = ckpt_newest(&fs_real, root, found, &m, NULL, passed_over, &s->log, err);
+    if (rc == ERR_NOT_FOUND && has_hub(s->run))
+        return err_set(err, ERR_NOT_FOUND,
+                       "%s contains no valid checkpoint. A hub gets one only when the training is "
+                       "complete. Until then, run `viaduct export DIR` at a site that has saved, "
+                       "with the --dir of its `viaduct join`",
+                       root);
+    TRY(rc);
     s->step = m.meta.step;
     s->generation = m.meta.generation;
     s->site = found->site;

@@ -131,6 +131,14 @@ static bool read_interface(const json_t *card, struct registry_version *out)
            text(card, "signature", out->signature, sizeof out->signature);
 }
 
+static bool has_only_safetensors(const json_t *export)
+{
+    const json_t *models = json_object_get(export, "models");
+    const char *format = json_string_value(json_object_get(json_array_get(models, 0), "format"));
+    return json_array_size(models) == 1 && format && strcmp(format, "safetensors") == 0 &&
+           json_array_size(json_object_get(export, "rejected")) == 0;
+}
+
 static int read_card(const json_t *card, struct registry_version *out, struct version_source *from,
                      struct err *err)
 {
@@ -147,6 +155,11 @@ static int read_card(const json_t *card, struct registry_version *out, struct ve
             "its gate failed: accuracy dropped by %.4f with a lower 95 %% bound of %+.4f, and "
             "export.gate.max_drop is %g; only models that pass the gate can be registered",
             out->drop, out->low95, out->max_drop);
+    if (json_is_null(served) && has_only_safetensors(export))
+        return err_set(err, ERR_JOB,
+                       "its export has only safetensors, which no server loads. First run "
+                       "`viaduct export RUN 'export.to=[onnx]'`, or the same with huggingface for "
+                       "a model of transformers");
     if (json_is_null(served))
         return err_set(err, ERR_JOB,
                        "its gate failed or could not judge it, or export.to names no format that a "

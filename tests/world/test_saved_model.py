@@ -58,6 +58,9 @@ def test_bare_weights_are_published_and_later_judged(workspace: Path) -> None:
     assert report["export"]["saved"]["path"] == "net.safetensors.index.json"
     assert [each["passed"] for each in report["export"]["models"]] == [None]
     assert "warning" not in report["export"]
+    assert "seed" not in (world.dir / "export/card/model-card.md").read_text()
+    done = harness.viaduct("models", "register", world.dir, "--registry", workspace / "models")
+    assert done.returncode == 3 and "has only safetensors" in done.stderr, done.stderr
 
     for script, code, words in ((workspace / "train.py", 3, "must define a function export()"),
                                 ("none.py", 3, "is no file"), ("start", 2, "never starts")):
@@ -196,6 +199,18 @@ def test_a_weight_that_has_overflowed_is_published_with_a_warning(workspace: Pat
     assert words in world.completed()["export"]["warning"]
     assert words in " ".join(world.terminal().split())
     assert (world.dir / "export/float/model.safetensors").exists()
+
+
+@pytest.mark.parametrize("hub", [True, False])
+def test_a_hub_without_a_checkpoint_points_to_its_sites(workspace: Path, hub: bool) -> None:
+    (workspace / "train.py").write_text("raise SystemExit(1)")
+    world = World(workspace, workspace / "train.py", ranks=(1,), saves="out", export={}, hub=hub)
+    run = world.start()
+    if hub:
+        world.join("a")
+    world.wait_for(lambda: run.poll() is not None)
+    done = harness.viaduct("export", world.dir)
+    assert (done.returncode, "at a site that has saved" in done.stderr) == (4, hub), done.stderr
 
 
 def test_the_spec_keeps_the_file_and_needs_the_folder(workspace: Path) -> None:

@@ -108,7 +108,8 @@ def _is_broken(name: str, counts: Counts, names: Collection[str], is_trained: bo
 
 def _broken(name: str) -> ExportError:
     return ExportError(f"'{name}' is NaN or infinite, so the saved model is broken. For another "
-                       'save, let export.script return {"weights": PATH}')
+                       'save, let export.script return {"weights": PATH}, with a path relative '
+                       "to checkpoint.folder")
 
 
 def _warning(found: dict[str, Counts]) -> str | None:
