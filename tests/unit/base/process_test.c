@@ -6,6 +6,7 @@
 #include <signal.h>
 #include <sys/resource.h>
 #include <sys/stat.h>
+#include <sys/wait.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -187,8 +188,9 @@ static void test_reaps_only_what_it_did_not_start(void **state)
     if (adopted == 0)
         _exit(0);
     pid_t none = 0;
-    while (process_start_ticks(adopted))
-        nanosleep(&(struct timespec){0, 1000000}, NULL);
+    /* /proc shows a zombie too early if the child has a second thread, as under qemu-user */
+    assert_int_equal(waitid(P_PID, (id_t)adopted, &(siginfo_t){0}, WEXITED | WNOWAIT), 0);
+    assert_int_equal(process_start_ticks(adopted), 0);
     process_reap_adopted(is, &adopted);
     assert_int_equal(process_look(adopted, &end), PROCESS_ENDED);
     process_reap_adopted(is, &none);
