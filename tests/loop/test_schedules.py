@@ -254,27 +254,52 @@ def prefetched(batches, count):
     for batch in batches:
         held.append(batch)
         yield held.pop(0)
+    yield from held
+
+
+def endless(loader):
+    while True:
+        yield from loader
+
+
+def restarted_at(step, wrap, parts=1):
+    """Returns the lost samples and the notices. wrap(loader, resumed) gives 7 batches a pass."""
+    saved = None
+    for steps in step, 6:
+        with alone(0, DATA[:14]) as job:
+            loaders = job.run._parts.loaders
+            if saved:
+                job.loader.load_state_dict(saved[0])
+                loaders.load_state_dict(saved[1], ())
+            batches = wrap(job.loader, bool(saved))
+            for _ in job.run.steps(steps):
+                for _ in range(parts - 1):
+                    (0 * job.model(next(batches))).sum().backward()
+                job.step(next(batches))
+            saved = job.loader.state_dict(), loaders.state_dict(())
+    return loaders.course.missing + loaders.course.lost, job.told
 
 
 @pytest.mark.parametrize("parts", [1, 2])
 @pytest.mark.parametrize("ahead", [0, 1, 2])
 def test_a_restart_anywhere_in_a_pass_counts_what_was_read_ahead(ahead, parts):
-    for restart in range(1, 9):
-        saved = None
-        for steps in restart, 6:
-            with alone(0, DATA[:14]) as job:
-                loaders = job.run._parts.loaders
-                if saved:
-                    job.loader.load_state_dict(saved[0])
-                    loaders.load_state_dict(saved[1], ())
-                batches = prefetched((x for _ in range(9) for x in job.loader), ahead)
-                for _ in job.run.steps(steps):
-                    for _ in range(parts - 1):
-                        (0 * job.model(next(batches))).sum().backward()
-                    job.step(next(batches))
-                saved = job.loader.state_dict(), loaders.state_dict(())
-        assert loaders.course.missing + loaders.course.lost == 2 * ahead, restart
-        assert "a restart has lost those" in job.told if ahead else not job.told, restart
+    for step in range(1, 9):
+        lost, told = restarted_at(step, lambda loader, _: prefetched(endless(loader), ahead), parts)
+        assert lost == 2 * ahead, step
+        assert "a restart has lost those" in told if ahead else not told, step
+
+
+def test_a_prefetcher_for_each_pass_holds_nothing_between_passes():
+    def wrap(loader, _):
+        while True:
+            yield from prefetched(iter(loader), 1)
+
+    assert [restarted_at(step, wrap)[0] for step in range(1, 8)] == [2] * 6 + [0]
+
+
+def test_a_batch_that_is_skipped_after_a_restart_between_passes_is_not_lost():
+    assert restarted_at(7, lambda loader, resumed: itertools.islice(
+        endless(loader), int(resumed), None)) == (0, "")
 
 
 @pytest.mark.parametrize(("position", "by_position"), [(4, True), (4, False), (3, True)])

@@ -510,11 +510,13 @@ class RunLoader(Loader):
         taken, early, again = self._taken, self._early, self._again
         self._taken = self._early = self._again = 0
         self._computed_before = False
+        course, in_steps = self._feeds.loaders.course, self._feeds.position.kind == STEPS
         if not taken:
+            if in_steps and self.trains and not self._book.is_open:
+                course.ahead.run_empty()
             return
-        course = self._feeds.loaders.course
         # A pass's last step may be short, but a wrapper that outlasts the pass fills up only once.
-        fills = self._feeds.position.kind == STEPS and course.ahead.first is None
+        fills = in_steps and course.ahead.first is None and self._book.is_open
         if self.trains and (self._has_more or fills):
             wrapped = (course.ahead.usual is None and self is self._feeds.loaders.lead
                        and self._is_wrapped())
@@ -555,7 +557,8 @@ class RunLoader(Loader):
         if resumes or kind == EPOCHS or self._asker is None:
             # What a site held when it left was counted then.
             counted = course.ahead.held and isinstance(self._feed, IndexedFeed)
-            continues = resumes or (kind == STEPS and self._restored_at_end)
+            continues = resumes or (kind == STEPS and self._restored_at_end
+                                    and not course.ahead.began_as_usual)
             course.ahead.begin(restarted=continues and not held and not counted)
             self._early = 0     # the rest of an accumulation in the last pass was not read ahead
         self._asker = next((frame.f_code for frame in _frames() if not str(

@@ -21,8 +21,18 @@ class ReadAhead:
 
     def begin(self, restarted: bool) -> None:
         """The script has made a new wrapper, if it has any."""
-        self.plain |= self.usual is not None and self.first == self.usual
+        self.plain |= self.began_as_usual
         self.first, self.usual, self.restarted = None, None, restarted
+
+    def run_empty(self) -> None:
+        """Notes that the wrapper ends with its pass, so the next wrapper's first step counts."""
+        if self.usual is None:
+            self.first = None
+
+    @property
+    def began_as_usual(self) -> bool:
+        """Tells whether the first step took the same batches as the second."""
+        return self.usual is not None and self.first == self.usual
 
     @property
     def surplus(self) -> int | None:
