@@ -299,7 +299,7 @@ static const struct verb verbs_of_runs[] = {
                   "even if --dir has joined before"}},
      .exits = "0 the run ended, or this machine left it|3 the run failed, or refused this site|5 "
               "the token or the certificate was refused|75 the coordinator was unreachable, or "
-              "another node did not come",
+              "another node did not come|143 this machine left after SIGTERM, with --managed",
      .examples = {"viaduct join --token edge.token",
                   "viaduct join 10.0.0.1:7000 --site edge --token edge.token "
                   "data.train.images=/data/images.gz"},

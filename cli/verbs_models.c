@@ -18,9 +18,9 @@ const struct verb verbs_of_models[] = {
     {"export", "RUN|CKPT", "exports a trained model again, with quantization and checks",
      .takes = TAKES_MODEL, .overrides = true,
      .more = "With a run directory, the command exports the newest valid checkpoint into "
-             "RUN/export, and updates result.json and report.json. With a checkpoint folder, it "
-             "writes model.onnx and model.safetensors into --out DIR, except with "
-             "parallel: torchrun. You can override export.* "
+             "RUN/export, and updates result.json and report.json. With a checkpoint folder of a "
+             "built-in model, it writes model.onnx and model.safetensors into --out DIR. RUN may "
+             "also be the --dir of a joined site. You can override export.* "
              "and data.*, except export.prune, which belongs to training.",
      .options = {{"--out", "DIR",
                   "writes only the model files, into this folder, default exported; the run does "

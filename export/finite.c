@@ -52,18 +52,21 @@ int finite_scan(struct ckpt_reader *r, const struct ckpt_manifest *m, struct scr
     float *block = malloc(BLOCK_ELEMS * sizeof *block);
     CHECK(block != NULL);
     int rc = 0;
-    out->spoiled[0] = out->doubtful[0] = 0;
+    const struct tensor_desc *counted = NULL;
+    out->spoiled[0] = 0;
+    out->doubtful_count = 0;
     for (uint32_t b = 0; b < l->block_count && rc == 0 && !out->spoiled[0]; b++) {
         const struct tensor_desc *d = &l->tensors[l->blocks[b].tensor];
         bool strict = is_statistic(l, d), wide = m->meta.script_json && d->type == TENSOR_FP64;
-        if (!strict && out->doubtful[0])
+        if (d == counted)
             continue;
         rc = ckpt_reader_block(r, b, block, err);
         if (rc < 0 || block_is_sound(block, l->blocks[b].elems, wide, !strict))
             continue;
+        counted = d;
         if (strict)
             text_shorten(out->spoiled, sizeof out->spoiled, d->name);
-        else
+        else if (out->doubtful_count++ == 0)
             text_shorten(out->doubtful, sizeof out->doubtful, d->name);
     }
     free(block);
@@ -72,12 +75,15 @@ int finite_scan(struct ckpt_reader *r, const struct ckpt_manifest *m, struct scr
 
 int finite_warn(struct stage *s, struct err *err)
 {
-    char own[400], all[sizeof own + sizeof s->verdicts.warning];
+    const struct script_tensors *last = &s->script.last;
+    char others[64] = "", own[400], all[sizeof own + sizeof s->verdicts.warning];
     (void)err;
+    if (last->doubtful_count > 1)
+        snprintf(others, sizeof others, " In all, %u tensors do.", last->doubtful_count);
     snprintf(own, sizeof own,
-             "The tensor '%s' contains NaN. Unless that value is a placeholder, the model is "
-             "broken. Evaluate the model before you serve it.",
-             s->script.last.doubtful);
+             "The tensor '%s' contains NaN.%s Unless these values are placeholders, the model is "
+             "broken.",
+             last->doubtful, others);
     log_warn(&s->log, "%s", own);
     snprintf(all, sizeof all, "%s%s%s", own, s->verdicts.warning[0] ? " " : "",
              s->verdicts.warning);

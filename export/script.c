@@ -175,6 +175,9 @@ int script_ask(const struct stage *s, const char *request, const char *answer, s
     if (spec->export_file) {
         page_add(&p, "\"script\":");
         page_quote(&p, spec->export_file);
+        struct job_worker w;
+        page_add(&p, ",\"program\":");
+        page_quote(&p, job_worker_of(spec, &w) ? w.program : "");
         page_add(&p, ",");
     }
     add_wishes(spec, &p);

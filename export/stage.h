@@ -24,7 +24,8 @@ struct script_tensors {
     char weights_sha256[SHA256_HEX], state_sha256[SHA256_HEX];
     double sparsity;    /* share of the prunable weights that are zero */
     char spoiled[256];  /* a norm layer's running statistic that is not finite; "": none */
-    char doubtful[160]; /* the first other tensor with NaN; "": none */
+    char doubtful[160]; /* the first other tensor with NaN */
+    unsigned doubtful_count;
 };
 /* A model that only its trainer can run. */
 struct script_model {

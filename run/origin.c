@@ -129,9 +129,11 @@ int origin_check_spec(const struct origin *o, const struct job_spec *spec, bool 
         !(resume && spec->checkpoint_to_count && store_is_address(o->given)))
         return err_set(err, ERR_USAGE,
                        "--from is not possible with a hub, which cannot give a checkpoint to the "
-                       "sites that join. A script can load the file that `viaduct ckpt convert` "
-                       "makes of the checkpoint. To continue a lost run, use `viaduct takeover`, "
-                       "or --resume with its store in checkpoint.to, or a spec without the hub");
+                       "sites that join. %s. To continue a lost run, use `viaduct takeover`, "
+                       "or --resume with its store in checkpoint.to, or a spec without the hub",
+                       spec->torchrun ? "To go back, see \"Go back\" in docs/manual/resume.md"
+                                      : "A script can load the file that `viaduct ckpt convert` "
+                                        "makes of the checkpoint");
     return 0;
 }
 

@@ -38,6 +38,7 @@ model = nn.Sequential(nn.Linear(8, 16), nn.Identity() if "fsdp" in words else nn
                       nn.Tanh(), nn.Linear(16, 4))
 if "placeholder" in words:
     model[2].register_buffer("running_mean", torch.tensor([torch.nan]))
+    model[3].register_buffer("spare", torch.tensor([1, torch.nan], dtype=torch.float64))
 average = copy.deepcopy(model[0]).requires_grad_("lone" in words)    # only site a updates it
 if "placeholder" in words:
     average.register_buffer("spare", torch.tensor([1, torch.nan]))

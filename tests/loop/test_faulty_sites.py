@@ -249,7 +249,8 @@ def test_a_spoiled_running_average_is_named_and_ends_no_run(workspace, forked, n
 def test_a_placeholder_is_no_spoiled_running_average(workspace, forked):
     report = train(workspace, "placeholder", "fp64", ranks=(1,), epochs=1, train=ROLLBACK,
                    export=WEIGHTS)
-    assert not kinds(report) and "'2.running_mean' contains NaN" in report["export"]["warning"]
+    assert not kinds(report)
+    assert "'2.running_mean' contains NaN. In all, 2 tensors do." in report["export"]["warning"]
     assert (workspace / "run/export/float/model.safetensors").exists()
 
 

@@ -71,7 +71,8 @@ def test_bare_weights_are_published_and_later_judged(workspace: Path) -> None:
         done = harness.viaduct(*words)
         assert done.returncode == 2 and "torchrun" in done.stderr, done.stderr
 
-    (workspace / "work/gives.py").write_text(GIVES)
+    (workspace / "beside_the_program.py").touch()
+    (workspace / "work/gives.py").write_text("import beside_the_program" + GIVES)
     assert world.viaduct("export", world.dir, "export.script=gives.py").wait() == 0, world.story()
     (judged,) = harness.report(world.dir)["export"]["models"]
     assert (judged["metric"], judged["score"], judged["passed"]) == ("accuracy", 0.75, True)

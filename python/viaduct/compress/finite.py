@@ -123,7 +123,7 @@ def _warning(found: dict[str, Counts]) -> str | None:
     others = f" In all, {len(doubtful)} tensors have such values." if doubtful[1:] else ""
     return (f"The saved tensor '{name[-MAX_NAME_LETTERS:]}' has NaN or infinity in "
             f"{counts.total - counts.finite} of {counts.total} numbers.{others} Unless these "
-            "values are placeholders, the model is broken. Evaluate the model before you serve it.")
+            "values are placeholders, the model is broken.")
 
 
 def warning_for(files: Iterable[Path]) -> str | None:

@@ -221,13 +221,13 @@ class ExportRun(ShortRun):
         apart = _exported_apart(work.model, work.trained, others)
         answer = work.run_all() if self.runs_model else work.run_without_samples()
         warnings = []
-        # export/finite.c checks the joined model.
-        if spoiled := finite.warning_for(Path(self.request["dir"]).glob("float/state-*")):
-            warnings.append(spoiled)
         if not is_trial and (edited := facts.edited_since_training(self.request.get("run", ""))):
             warnings.append(f"The export ran another version of {edited[0]} than the training. If "
                             "the model's code differs, the exported model and its scores are "
                             "wrong: restore the file, and run `viaduct export RUN`.")
+        # export/finite.c checks the joined model.
+        if spoiled := finite.warning_for(Path(self.request["dir"]).glob("float/state-*")):
+            warnings.append(spoiled)
         if apart and self.runs_model and self.request["safetensors"] and (
                 not answer.get("pretrained")):
             warnings.append("model.safetensors has the joined model. The scores and the other "

@@ -19,7 +19,7 @@ from . import choice, files
 OPTIONS = ("weights", "model", "eval", "calibration", "metric", "inputs", "tokenizer")
 
 
-def _options(script: str | None) -> dict[str, Any]:
+def _options(script: str | None, program: str = "") -> dict[str, Any]:
     """The file is read before it runs, because it could be the training program."""
     if script is None:
         return {}
@@ -30,6 +30,8 @@ def _options(script: str | None) -> dict[str, Any]:
                for node in ast.parse(path.read_bytes(), script).body):
         raise ExportError(f"export.script: {script} must define a function export()")
     sys.path.insert(0, str(path.parent))
+    if program.endswith(".py"):     # a joined site has the program's modules in another folder
+        sys.path.append(str(Path(program).absolute().parent))
     options = runpy.run_path(str(path))["export"]()
     if not isinstance(options, dict) or not options.keys() <= set(OPTIONS):
         raise ExportError(f"export() of {script} must return a dict with some of the keys "
@@ -77,7 +79,7 @@ def main() -> int:
     options = None
     try:
         check_packages(",".join(request["formats"]))
-        options = _options(request.get("script"))
+        options = _options(request.get("script"), request.get("program", ""))
         answer = _export(request, options)
     except Exception as why:        # also of a library, or of the user's functions
         text = str(why)

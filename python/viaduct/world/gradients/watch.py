@@ -44,7 +44,8 @@ class Watch(BaseWatch):
                         for each in (weights, self._stepped))
         for name, size in now.items():
             if not size.isfinite():
-                channel.fail(not_finite(self._site, channel.steps(), name))
+                channel.fail(not_finite(self._site, channel.steps(), name) + " A save since the "
+                             "last merge may have that value too, so resume from an earlier one.")
             if size != stepped[name] and "outside" not in self._told:
                 self._outside[name] += not likeness.agree(weights[name], self._stepped[name]).all()
             if self._keeps_changing(name):
