@@ -12,6 +12,8 @@ import harness
 import pytest
 from world.runs import World
 
+from viaduct.world.parent.leader import IDLE_S
+
 STEPS = 20
 OPEN_MPI = {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
             "OMPI_MCA_rmaps_base_oversubscribe": "1", "OMPI_MCA_oob_tcp_if_include": "lo"}
@@ -283,6 +285,7 @@ def test_a_smaller_world_starts_after_a_drain_and_grows_at_the_next_save(workspa
     world.release(8)
     (alone,) = world.at(13, 1, size=1)
     world.copied(10, sites=1)
+    time.sleep(4 * IDLE_S)      # a site enters at once at a copy that the leader has not yet seen
     first = world.join("a")
     world.wait_for(lambda: world.notices("site_waits"))
     assert not harness.has_exited(alone[0])
