@@ -111,7 +111,8 @@ def manual_is_right():
     test("docs/manual/spec.md is what the table of keys says (viaduct schema --markdown)", viaduct("schema", "--markdown").stdout == (ROOT / "docs/manual/spec.md").read_text())
     sources = "".join(f.read_text() for f in [*ROOT.glob("*/*.c"), *ROOT.glob("base/*/*.c"), *ROOT.glob("cli/*/*.c"),
                                               *ROOT.glob("python/viaduct/common/**/*.py"), *ROOT.glob("python/viaduct/world/**/*.py"),
-                                              *ROOT.glob("python/viaduct/loop/**/*.py"), *ROOT.glob("python/viaduct/integrations/**/*.py")])
+                                              *ROOT.glob("python/viaduct/loop/**/*.py"), *ROOT.glob("python/viaduct/integrations/**/*.py"),
+                                              *ROOT.glob("python/viaduct/compress/*.py")])
     sources = re.sub(r'"\s*\n\s*"', "", sources) + os.strerror(28)      # long texts are written in several pieces
     messages = re.findall(r"^\| (`+ ?)(.+?) ?`+ \|", (ROOT / "docs/manual/messages.md").read_text().split("## By message")[1].split("\n## ")[0], re.M)
     wrong = [m for _, m in messages if m not in sources]
