@@ -10,8 +10,8 @@ unit-python: $(LIBVIADUCT)
 unit: $(foreach f,$(FOLDERS),$(UNIT_$f)) $(LIBVIADUCT)
 	@tests/run.sh $(filter-out $(LIBVIADUCT),$^) $(PYTHON_UNITS)
 
-#: lint           lint-new, then layout, include rules, prose, and the table of the tests' costs
-lint: lint-new lint-costs
+#: lint           lint-new, then layout, include rules, prose, and the budgets of the tests
+lint: lint-new lint-costs lint-suites
 	@bash tests/lint.sh
 #: lint-new       import-linter; ruff, mypy, shellcheck and clang-tidy on the files added after 833f3ff
 lint-new:
@@ -79,21 +79,17 @@ test-programs: $(UNITS) $(if $(filter release,$(MODE)),$(SIM_PROGRAMS) $(E2E_DRI
 
 # ---- all test programs; tests/tiers.mk says which command runs each ----
 # Each script and pytest file in a folder of tests/ is a test, unless it is named here.
-NOT_TESTS := tests/long/% tests/oracle/venv.sh tests/oracle/bare.sh tests/gpu/run.sh \
+GUEST_TESTS := $(wildcard tests/cluster/test_guest*.py)
+NOT_TESTS := tests/long/% $(GUEST_TESTS) $(filter-out %_test.sh,$(wildcard tests/cluster/*.sh)) \
+    tests/oracle/venv.sh tests/oracle/bare.sh tests/gpu/run.sh \
     tests/gpu/find.sh tests/fake/ptx.sh tests/oracle/tools.sh tests/oracle/compress_tools.sh \
     tests/oracle/triton_install.sh
 FOUND_TESTS := $(filter-out $(NOT_TESTS),$(wildcard tests/*/*.sh) \
     $(shell find tests -name 'test_*.py' -o -name '*_test.py' -o -name '*_test.sh'))
-# It has one thread, and takes a minute with this sanitizer. `make check-all` runs it.
+# It has one thread, and takes a minute with this sanitizer. `make check-rest` runs it.
 LONG_UNITS := build/tsan/tests/unit/ckpt/crash_test
 TESTS := $(filter-out $(LONG_UNITS),$(sort $(FOUND_TESTS) $(SIM_TESTS) $(KERNEL_CHECKS) $(UNITS) \
     $(UNITS:$B/%=build/asan/%) $(TSAN_UNITS:$B/%=build/tsan/%)))
-# These do more with TEST_FULL=1, or start real interpreters in place of forks.
-FULLER_TESTS = $(shell grep -lE 'mark\.full|FULL|import .*, cases\b|, forked|"forked"|forking_path|forks\.(path|python)' \
-    $(filter-out tests/spare/%,$(filter %.py,$(FOUND_TESTS)))) \
-    tests/e2e/test_slurm_answers.py $(patsubst %,tests/e2e/%.sh,bits cli manual sanitized slurm) \
-    $(patsubst %,tests/oracle/%.sh,examples gpu_bench int8 manual_pytorch parallel pytorch \
-    gpu_script init_torch pytorch_binding pytorch_gpu pytorch_local pytorch_trainer scripts)
 
 # At most seven, and no more than a container's quota, which nproc does not know.
 CORES := $(shell awk -v n=$$(nproc) '$$1 + 0 && $$1 / $$2 < n {n = int(($$1 + $$2 - 1) / $$2)} \
@@ -106,6 +102,7 @@ RESULTS = $@
 # One more job than cores, because installs wait for the network.
 IN_PARALLEL = --no-print-directory -j$(shell echo $$(($(CORES) + 1)))
 
+include tests/suites.mk
 include tests/tiers.mk
 
 #: oracle         the tests that compare with PyTorch, ONNX Runtime, Triton, TensorBoard and Grafana
@@ -120,28 +117,3 @@ test-gpu: test-builds
 test-builds:
 	@$(MAKE) $(IN_PARALLEL) all test-programs asan-builds tsan-builds
 .PHONY: test-gpu test-builds
-
-#: sim-campaign   100,000 seeds of the protocol's simulator, and 50,000 own-loop runs each without a hub, with one, with a store and with a quorum, 300,000 with takeovers, and 100,000 with local steps
-sim-campaign: $B/tests/sim/sim
-	@$B/tests/sim/sim --seeds 100000
-	@$B/tests/sim/sim --seeds 50000 --script
-	@$B/tests/sim/sim --seeds 50000 --hub
-	@$B/tests/sim/sim --seeds 50000 --store
-	@$B/tests/sim/sim --seeds 50000 --quorum
-	@$B/tests/sim/sim --seeds 100000 --local
-	@$B/tests/sim/sim --seeds 300000 --takeover
-.PHONY: sim-campaign
-
-# Each script and pytest file in tests/long is a test, except for these parts of others.
-LONG_TESTS := $(filter-out $(patsubst %,tests/long/%.sh,chroot_base emulated service_check), \
-    $(wildcard tests/long/*.sh tests/long/test_*.py))
-RANDOM_TESTS := $(foreach f,$(FOLDERS),$(UNIT_$f)) $(PYTHON_UNITS) $B/tests/sim/sim \
-    tests/e2e/schema.sh tests/e2e/kills.sh tests/oracle/optimizers.sh tests/fuzz/smoke.sh
-#: check-all      tests/long, the full forms of tests, and the random tests with a fresh seed; continues where it was stopped
-check-all: export VIADUCT_TEST_SEED ?= fresh
-check-all: export TEST_TIMEOUT_S ?= 14400
-check-all:
-	@$(MAKE) --no-print-directory test-prepare LINT=
-	@bash tests/deps.sh long
-	@export TEST_FULL=1 FUZZ_SECONDS=60; $(RUN_TESTS) --continue \
-	    $(sort $(FULLER_TESTS) $(LONG_UNITS) $(LONG_TESTS) $(RANDOM_TESTS))

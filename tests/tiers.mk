@@ -60,7 +60,9 @@ $(if $(filter 0,$(.SHELLSTATUS)),,$(error SINCE must name a commit of this clone
 endif
 
 GOALS := $(filter $(TIERS) test-changed,$(sort $(MAKECMDGOALS)))
-CHOSEN := $(sort $(foreach goal,$(or $(GOALS),$(TIERS)),$(TIER_$(goal))))
+# A suite of tests/suites.mk sets SUITE, to get only its own preparation.
+SUITE :=
+CHOSEN := $(sort $(or $(SUITE_$(SUITE)),$(foreach goal,$(or $(GOALS),$(TIERS)),$(TIER_$(goal)))))
 # $(call if_chosen,PATTERNS,THEN)
 if_chosen = $(if $(filter $1,$(CHOSEN)),$2)
 
@@ -103,8 +105,8 @@ BUILDS := $(if $(IS_QUICK),$(filter $B/%,$(CHOSEN)),test-programs all-tools) \
     $(call if_chosen,build/tsan/% tests/e2e/sanitized.sh,tsan-builds) \
     $(call if_chosen,tests/compat/%,release-builds) $(call if_chosen,tests/fuzz/smoke.sh,fuzz) \
     $(call if_chosen,tests/oracle/gpu_% tests/packaging/test_install.py,bundle)
-# The units that need a sanitizer's build. `make check-all` names no tier, and needs them all.
-SANITIZED := $(filter build/asan/% build/tsan/%,$(if $(GOALS),$(CHOSEN),$(TESTS) $(LONG_UNITS)))
+# The units that need a sanitizer's build.
+SANITIZED := $(filter build/asan/% build/tsan/%,$(CHOSEN))
 
 #: test-prepare   the installs, lint and builds of all tiers, without the tests
 test-prepare:

@@ -1,5 +1,9 @@
 #!/usr/bin/env bash
-# `make sim-campaign` as one test. Prints TAP.
+# sim_campaign.sh KIND-FIRST-LAST: one piece of `make sim-campaign`. Prints TAP. B: the object tree.
 cd "$(dirname "$0")/../.." || exit 1
-MAKEFLAGS='' make -s sim-campaign >&2 || printf 'not '
-printf 'ok 1 - the campaigns of the simulator\n1..1\n'
+IFS=- read -r kind first last <<<"${1:?name a piece, such as hub-1-50000}"
+words=("--$kind" --from "$first" --seeds "$((last - first + 1))")
+told=$("${B:-build/release}/tests/sim/sim" "${words[@]}" 2>&1) || printf 'not '
+echo "ok 1 - sim ${words[*]}"
+echo "# ${told//$'\n'/$'\n'# }"
+echo 1..1

@@ -9,7 +9,6 @@ from __future__ import annotations
 import statistics
 import sys
 from dataclasses import dataclass
-from fnmatch import fnmatchcase
 from pathlib import Path
 
 import results
@@ -31,11 +30,6 @@ class Cost:
     @property
     def core_s(self) -> float:
         return self.cores * self.wall_s
-
-
-# The table has only programs of the tiers. Those of tests/long begin before them.
-LONG_COSTS = [("tests/long/sim_campaign.sh", Cost(1, 6000)),
-              ("tests/long/test_*", Cost(1, 500)), ("tests/long/*", Cost(1, 400))]
 
 
 def measured(result: results.Result) -> Cost:
@@ -82,8 +76,7 @@ class Costs:
         self.rows = {name: Cost(float(cores), float(s)) for name, cores, s in rows(self.path, 3)}
 
     def of(self, program: str) -> Cost:
-        return self.rows.get(program) or next(
-            (cost for glob, cost in LONG_COSTS if fnmatchcase(program, glob)), Cost())
+        return self.rows.get(program, Cost())
 
     def found_in(self, ended: list[results.Result]) -> dict[str, Cost]:
         """Returns the costs that these results show. Any result is better than no row."""

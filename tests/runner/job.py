@@ -24,6 +24,19 @@ def is_pytest(program: str) -> bool:
     return path.name.startswith("test_") and path.suffix == ".py"
 
 
+def must_be_alone(program: str) -> bool:
+    try:
+        return bool(re.search(rb"(?m)^# alone: ", Path(program.split("::")[0]).read_bytes()))
+    except OSError:
+        return False  # it fails when it is started
+
+
+def table_name(program: str) -> str:
+    """The name of a program in the tables: its path from the top folder."""
+    path, separator, test = program.partition("::")
+    return os.path.relpath(Path(path).parent.resolve() / Path(path).name, ROOT) + separator + test
+
+
 def interpreter(program: str) -> list[str]:
     """A pytest file that imports PyTorch runs in a fork of a process that has done so."""
     modules = []
@@ -47,7 +60,7 @@ def tree_cpu_s(pid: int) -> float:
 
 
 class Job:
-    def __init__(self, program: str, folder: Path, timeout_s: str) -> None:
+    def __init__(self, program: str, folder: Path, timeout_s: str, seed: str) -> None:
         self.program = program
         self.output = Output()
         self.wall_s = self.cpu_s = 0.0
@@ -60,15 +73,19 @@ class Job:
         self._bytes_read = 0
         self._began_s = time.monotonic()
         with self._out.open("ab") as out, self._err.open("ab") as err:
-            command, stdout = [program], out
+            # After "::", a script has its argument, and a pytest file has a test or a piece.
+            command, stdout = program.split("::", 1), out
             if is_pytest(program):
                 stdout = err
+                is_piece = re.fullmatch(r"\d+/\d+", command[-1])
+                tests = [f"--piece={command[1]}", command[0]] if is_piece else [program]
                 command = [*interpreter(program), "-m", "pytest", "-q", f"-c{ROOT}/pytest.ini",
-                           "-p", "runner.pytest_tap", f"--tap-file={self._out}", program]
+                           "-p", "runner.pytest_tap", f"--tap-file={self._out}", *tests]
             # timeout(1) passes signals on to the program's whole process group.
             self._process = subprocess.Popen(
                 ["timeout", "--kill-after=10", timeout_s, *command], stdin=subprocess.DEVNULL,
                 stdout=stdout, stderr=err, env=dict(os.environ, CMOCKA_MESSAGE_OUTPUT="TAP",
+                                                    VIADUCT_TEST_SEED=seed,
                                                     TEST_FORK_TIMES=str(self._fork_times)))
 
     def has_ended(self) -> bool:

@@ -16,16 +16,17 @@ import tempfile
 import time
 from pathlib import Path
 
-from costs import Costs
-from job import Job, is_pytest
+from costs import Cost, Costs
+from job import Job, is_pytest, must_be_alone, table_name
 from load import Load
 from pool import Entry, Pool, split
 from report import Report
 from results import progress_in
+from suite import Suite, slice_s
 from tables import ROOT, AcceptedSkips
 
 POLL_S = 0.08
-OPTIONS = ("--continue", "--update-costs")
+OPTIONS = ("--continue", "--update-costs", "--record", "--no-skips")
 MOST_PARTS = 1000
 
 
@@ -41,19 +42,6 @@ def chosen_part(entries: list[Entry], text: str) -> list[Entry]:
     part = split(entries, int(found[2]))[int(found[1]) - 1]
     print(f"part {text} has {len(part)} of {len(entries)} programs")
     return part
-
-
-def must_be_alone(program: str) -> bool:
-    try:
-        return bool(re.search(rb"(?m)^# alone: ", Path(program.split("::")[0]).read_bytes()))
-    except OSError:
-        return False  # it fails when it is started
-
-
-def table_name(program: str) -> str:
-    """The name of a program in the tables: its path from the top folder."""
-    path, separator, test = program.partition("::")
-    return os.path.relpath(Path(path).parent.resolve() / Path(path).name, ROOT) + separator + test
 
 
 def prepare_environment(seed: str) -> None:
@@ -85,7 +73,7 @@ def refuse_skips(job: Job, accepted: AcceptedSkips) -> None:
             test.notes = [f"# skipped, and tests/skips.txt does not list the reason: {test.reason}"]
 
 
-def run(pool: Pool, report: Report, folder: str) -> bool:
+def run(pool: Pool, report: Report, folder: str, suite: Suite | None) -> bool:
     """Returns False if a signal ended the run."""
     signals: list[int] = []
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
@@ -99,9 +87,12 @@ def run(pool: Pool, report: Report, folder: str) -> bool:
     fills_machine = pool.cores > load.cores
     try:
         while (pool.waiting or jobs) and not signals:
+            if suite:
+                suite.trim(pool)
             while entry := pool.take() or (
                     pool.take_extra() if fills_machine and load.has_idle_core() else None):
-                jobs[entry] = Job(entry.program, Path(tempfile.mkdtemp(dir=folder)), timeout_s)
+                jobs[entry] = Job(entry.program, Path(tempfile.mkdtemp(dir=folder)), timeout_s,
+                                  entry.seed or os.environ["VIADUCT_TEST_SEED"])
             time.sleep(POLL_S)
             threads_per_core = load.sample()
             for job in jobs.values():
@@ -125,7 +116,7 @@ def run(pool: Pool, report: Report, folder: str) -> bool:
 def main(words: list[str]) -> int:
     programs = [word for word in words if word not in OPTIONS]
     if not programs:
-        sys.exit("usage: tests/run.sh [--continue] [--update-costs] "
+        sys.exit("usage: tests/run.sh [--continue] [--update-costs] [--record [--no-skips]] "
                  "PROGRAM|test_NAME.py[::TEST]...")
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True, errors="backslashreplace")
@@ -133,12 +124,16 @@ def main(words: list[str]) -> int:
         cores = float(os.environ.get("TEST_JOBS") or 0)
     except ValueError:
         sys.exit(f"TEST_JOBS is '{os.environ['TEST_JOBS']}'; use a number of cores")
-    # Both leave the environment, because they do not hold for a runner inside a test.
+    # These leave the environment, because they do not hold for a runner inside a test.
     part = os.environ.pop("TEST_PART", "")
+    limit_s = slice_s(os.environ.pop("SLICE_MINUTES", ""))
     path = Path(os.environ.pop("TEST_RESULTS", "") or ROOT / "build/results/last.jsonl")
     path.parent.mkdir(parents=True, exist_ok=True)
     costs = Costs()
-    entries = [Entry(p, costs.of(table_name(p)), must_be_alone(p)) for p in programs]
+    is_suite = "--record" in words
+    # The costs of a suite change while it runs, so they must not decide its parts.
+    entries = [Entry(p, Cost() if is_suite else costs.of(table_name(p)), must_be_alone(p))
+               for p in programs]
     if part:
         entries = chosen_part(entries, part)
         programs = [entry.program for entry in entries]
@@ -153,21 +148,24 @@ def main(words: list[str]) -> int:
     install = ["bash", "tests/oracle/venv.sh", "pytest"]
     if any(map(is_pytest, programs)) and subprocess.call(install, cwd=ROOT) != 0:
         sys.exit("pytest could not be installed")
-    pool = Pool(entries, cores)
+    suite = Suite(programs, limit_s) if is_suite else None
+    pool = suite.pool(cores) if suite else Pool(entries, cores)
     began_s = time.monotonic()
     with path.open("w") as results, tempfile.TemporaryDirectory(prefix="viaduct-run-") as folder:
         os.environ["TEST_FORKS"] = f"{os.getpid()}:{folder}"     # see tests/loop/forks.py
-        report = Report(results)
+        report = Report(results, suite.note if suite else None)
         if progress:
             print(json.dumps({"inputs": progress.inputs, "seed": os.environ["VIADUCT_TEST_SEED"]}),
                   file=results, flush=True)
             for result in progress.ended:
                 report.record(result)
-        if not run(pool, report, folder):
+        if not run(pool, report, folder, suite):
             return 130
         # CI leaves its clone alone. And a changed table would move programs between the parts.
         if "--update-costs" in words and not (is_ci() or part or os.environ.get("TEST_FULL")):
             costs.update(report.ended)
+        if suite:
+            suite.close(report, needs_all="--no-skips" in words)
         report.close(time.monotonic() - began_s)
     return 1 if report.counts["failed"] else 0
 

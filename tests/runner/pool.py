@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from itertools import takewhile
 
 from costs import Cost
 
@@ -15,6 +16,7 @@ class Entry:
     program: str
     cost: Cost
     alone: bool = False
+    seed: str = ""      # if it is not the run's
 
 
 def split(entries: list[Entry], count: int) -> list[list[Entry]]:
@@ -29,21 +31,23 @@ def split(entries: list[Entry], count: int) -> list[list[Entry]]:
 
 
 class Pool:
-    def __init__(self, entries: list[Entry], cores: float) -> None:
+    def __init__(self, entries: list[Entry], cores: float, keeps_order: bool = False) -> None:
+        """Unless it keeps their order, long programs begin first."""
         self.cores = cores
-        self.waiting = sorted(entries, key=lambda entry: (entry.alone, -entry.cost.wall_s))
+        self.waiting = list(entries) if keeps_order else sorted(
+            entries, key=lambda entry: (entry.alone, -entry.cost.wall_s))
         self.running: list[Entry] = []
 
     def take(self) -> Entry | None:
-        """The longest program that may begin now."""
+        """The first program that may begin now."""
         if not self.running:
             return self._begin(self.waiting[0]) if self.waiting else None
         if self.running[0].alone or len(self.running) >= PROGRAMS_PER_CORE * self.cores:
             return None
         free = self.cores - sum(entry.cost.cores for entry in self.running) + 1e-9
-        for entry in self.waiting:
+        for entry in self._sharing():
             # Cores come free one at a time, so a program that waited for more would begin last.
-            if min(entry.cost.cores, 1) <= free and not entry.alone:
+            if min(entry.cost.cores, 1) <= free:
                 return self._begin(entry)
         return None
 
@@ -53,11 +57,15 @@ class Pool:
                 or len(self.running) >= PROGRAMS_PER_CORE * self.cores):
             return None
         free = self.cores + EXTRA_CORES - sum(entry.cost.cores for entry in self.running) + 1e-9
-        fitting = [entry for entry in self.waiting if not entry.alone and entry.cost.cores <= free]
+        fitting = [entry for entry in self._sharing() if entry.cost.cores <= free]
         return self._begin(min(fitting, key=lambda entry: entry.cost.wall_s)) if fitting else None
 
     def release(self, entry: Entry) -> None:
         self.running.remove(entry)
+
+    def _sharing(self) -> list[Entry]:
+        """None passes a program that must be alone, or the pool would never empty for it."""
+        return list(takewhile(lambda entry: not entry.alone, self.waiting))
 
     def _begin(self, entry: Entry) -> Entry:
         self.waiting.remove(entry)

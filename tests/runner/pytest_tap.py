@@ -1,6 +1,7 @@
 """A pytest plugin that writes TAP while the tests run, so that the runner reads one format."""
 from __future__ import annotations
 
+import zlib
 from pathlib import Path
 
 import pytest
@@ -49,6 +50,13 @@ class TapWriter:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--tap-file", type=Path, help="append the results to this file as TAP")
+    parser.addoption("--piece", default="1/1", help="K/N runs one of N shares of the tests")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """By the name, so that a test which has failed stays in its piece when others are added."""
+    number, count = map(int, config.getoption("--piece").split("/"))
+    items[:] = [item for item in items if zlib.crc32(item.name.encode()) % count == number - 1]
 
 
 def pytest_configure(config: pytest.Config) -> None:

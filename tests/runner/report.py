@@ -4,7 +4,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from statistics import fmean
-from typing import TextIO
+from typing import Callable, TextIO
 
 from job import Job, is_pytest
 from results import Result
@@ -19,8 +19,9 @@ def show(lines: list[str], prefix: str = "    ") -> None:
 
 
 class Report:
-    def __init__(self, results: TextIO) -> None:
-        self.results = results
+    def __init__(self, results: TextIO, note: Callable[[Result], None] | None = None) -> None:
+        """`note` gets the result of each program, and each failure as soon as it appears."""
+        self.results, self._note = results, note or (lambda _result: None)
         self.ended: list[Result] = []
         self.counts: Counter[str] = Counter()
         self._tests_seen: Counter[Job] = Counter()
@@ -34,6 +35,7 @@ class Report:
         """Names the new failures of a program that still runs."""
         for test in job.output.tests[self._tests_seen[job]:]:
             if test.status == "failed":
+                self._note(Result(job.program, job.wall_s, job.cpu_s, [test]))
                 print(f"FAILING {job.program}: {test.name}")
                 print(json.dumps({"program": job.program, "failing": test.name,
                                   "notes": test.notes}), file=self.results, flush=True)
@@ -54,6 +56,7 @@ class Report:
                 show(job.stdout().splitlines()[-15:], "    out: ")
             show(job.stderr.splitlines()[-40:], "    err: ")
         self.record(Result(job.program, job.wall_s, job.cpu_s, tests, fmean(job.loads)))
+        self._note(self.ended[-1])
 
     def close(self, wall_s: float) -> None:
         tests = [(job, test) for job in self.ended for test in job.tests]

@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import json
 import os
+import stat
 import subprocess
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -43,15 +44,21 @@ def read(path: Path) -> list[Result]:
             for record in records(path) if "tests" in record]
 
 
-def inputs_of(programs: list[str]) -> str:
-    """A hash of the work tree, and of what chooses the tests."""
+def files_key(without: Path | None = None) -> str:
+    """A hash of the work tree. It is the same in each clone, whatever its umask is."""
     listed = subprocess.run(["git", "ls-files", "-z", "-co", "--exclude-standard"],
                             stdout=subprocess.PIPE, check=False)
     if listed.returncode != 0:
-        raise SystemExit("--continue needs a git clone, to see whether a file has changed")
+        raise SystemExit("the runner needs a git clone, to see whether a file has changed")
     paths = sorted(filter(Path.is_file, map(Path, os.fsdecode(listed.stdout).split("\0"))))
+    return key_of(*(key_of(f"{path} {path.stat().st_mode & stat.S_IXUSR}", path.read_bytes())
+                    for path in paths if path.absolute() != without))
+
+
+def inputs_of(programs: list[str]) -> str:
+    """A hash of the work tree, and of what chooses the tests."""
     return key_of(*programs, *(os.environ.get(n, "") for n in ("CI", "TEST_FULL", "FUZZ_SECONDS")),
-                  *(key_of(f"{path} {path.stat().st_mode}", path.read_bytes()) for path in paths))
+                  files_key())
 
 
 def progress_in(path: Path, programs: list[str], seed: str) -> Progress:

@@ -1,4 +1,4 @@
-"""`tests/run.sh --continue`, as `make test-all` and `make check-all` call it."""
+"""`tests/run.sh --continue`, as `make test-all` calls it."""
 import os
 import subprocess
 

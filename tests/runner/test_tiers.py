@@ -96,16 +96,89 @@ def test_the_chosen_tiers_run_in_one_pool(root, tiers, goals):
     assert ("--update-costs" in words) == (goals != ["test"])
 
 
-def test_check_all_builds_its_units_and_does_not_lint(root):
-    plan = subprocess.check_output(["make", "-n", "MAKE=true", "test-prepare", "LINT="], cwd=root)
-    assert b"build/tsan/tests/unit/ckpt/crash_test" in plan and b"lint-when" not in plan
+@pytest.fixture(scope="module")
+def suites(root):
+    return listed_suites(root)
 
 
-def test_check_all_finds_the_long_tests(root):
-    _, words = planned(root, "check-all")
-    long = {str(path.relative_to(root)) for path in root.glob("tests/long/test_*.py")}
-    assert long and {"--continue", "tests/long/model.sh", *long} <= set(words)
-    assert all(os.access(root / word, os.X_OK) for word in words if word.endswith(".sh"))
+def listed_suites(root, *words):
+    listed = subprocess.check_output(["make", "-s", "check-list", *words], cwd=root, text=True)
+    return [tuple(line.split()) for line in listed.splitlines() if line.startswith("check")]
+
+
+def test_each_program_is_in_one_suite(root, tiers, suites):
+    pieces = [piece for _, piece in suites]
+    assert len(pieces) == len(set(pieces))
+    programs = {piece.split("::")[0] for piece in pieces}
+    assert not {piece.split("::")[0] for piece in pieces if "::" in piece} & set(pieces)
+    found = {str(path.relative_to(root)) for pattern in ("long/test_*.py", "cluster/test_*.py")
+             for path in (root / "tests").glob(pattern)}
+    found |= {program for _, program in tiers if program.startswith("build/release/tests/unit/")
+              or program.startswith("tests/")}
+    assert found - programs == set()
+    parts = {path.name for path in root.glob("tests/long/*.sh")
+             if str(path.relative_to(root)) not in programs}
+    assert parts == {"chroot_base.sh", "emulated.sh", "service_check.sh"}
+    assert all(os.access(root / name, os.X_OK) for name in programs if name.endswith(".sh"))
+
+
+def test_the_release_has_the_unchanged_program_the_cluster_and_new_long_tests(root, tiers, suites):
+    for pattern in ("tests/long/test_world_*", "tests/long/test_public_programs.py::*",
+                    "tests/long/test_torch_versions.py", "tests/long/test_folder_losses.py"):
+        assert {suite for suite, name in suites if fnmatch.fnmatch(name, pattern)} == {
+            "check-release"}
+    assert not fnmatch.filter([program for _, program in tiers], "tests/cluster/test_guest*")
+    new = ["tests/long/test_new.py", "tests/cluster/test_guest_new.py"]
+    assert [row for row in listed_suites(root, f"LONG_TESTS={new[0]}", f"GUEST_TESTS={new[1]}")
+            if row[1] in new] == [("check-release", name) for name in sorted(new)]
+
+
+def test_each_pattern_and_each_row_of_the_suites_names_a_program(root, suites):
+    """A failure in the row of a program that was renamed or cut anew would count no more."""
+    show = "show: ; @echo $(PLATFORMS) $(SOAK) $(OTHER_MODES)"
+    patterns = subprocess.check_output(["make", "-s", f"--eval={show}", "show"], cwd=root,
+                                       text=True)
+    rows = [line.split()[0] for line in (root / "tests/checked.txt").read_text().splitlines()
+            if not line.startswith("#")]
+    assert patterns.split() and rows
+    assert [pattern for pattern in (*patterns.split(), *rows)
+            if not fnmatch.filter([name for _, name in suites], pattern.replace("%", "*"))] == []
+
+
+def test_the_pieces_of_the_campaign_have_each_seed_once(suites):
+    ends = {}
+    for _, name in suites:
+        if "sim_campaign.sh" in name:
+            kind, first, last = name.split("::")[1].split("-")
+            assert int(first) == ends.get(kind, 0) + 1
+            ends[kind] = int(last)
+    assert (len(ends), sum(ends.values())) == (7, 700_000)
+
+
+@pytest.mark.parametrize("goal", ["release", "platforms", "soak", "rest", "all"])
+def test_a_suite_runs_its_programs_in_their_full_form(root, suites, goal):
+    before, words = planned(root, f"check-{goal}", "SLICE_MINUTES=7")
+    assert [word for word in words if not word.startswith("--")] == sorted(
+        name for suite, name in suites if goal in ("all", suite.removeprefix("check-")))
+    assert "--record" in words and ("--no-skips" in words) == (goal == "release")
+    minutes = "" if goal in ("release", "all") else "7"
+    assert {"TEST_FULL=1", f"SLICE_MINUTES='{minutes}';", f"SUITE=check-{goal}"} <= set(before)
+
+
+@pytest.mark.parametrize("goal", ["release", "rest", "all"])
+def test_a_suite_builds_only_its_units_and_does_not_lint(root, goal):
+    plan = subprocess.check_output(
+        ["make", "-n", "MAKE=true", "test-prepare", "LINT=", f"SUITE=check-{goal}"], cwd=root)
+    assert (b"build/tsan/tests/unit/ckpt/crash_test" in plan) == (goal != "release")
+    assert b"lint-when" not in plan and b"all-packages" in plan
+
+
+def test_lint_holds_the_release_to_its_budget(root):
+    assert "lint-suites" in subprocess.check_output(
+        ["grep", "^lint:", "tests/tests.mk"], cwd=root, text=True).split()
+    done = subprocess.run(["make", "-s", "lint-suites", "RELEASE_TEST_MINUTES=1"], cwd=root,
+                          capture_output=True, text=True, check=False)
+    assert done.returncode != 0 and "may take 1;" in done.stderr
 
 
 GOOD = 'echo "2 passed, 0 failed, 1 skipped"'
