@@ -106,6 +106,10 @@ PATCHES: dict[str, Patch] = {
     **dict.fromkeys(("torch._C:_cuda_synchronize", "torch._C:_accelerator_synchronizeDevice"),
                     Patch("waits for open calls on the device, as it does for NCCL's",
                           "world/test_collectives.py::test_a_device_has_the_order_of_nccl")),
+    **dict.fromkeys(("torch.cuda.graphs:CUDAGraph.capture_begin",
+                     "torch.accelerator.graphs:Graph.capture_begin"), Patch(
+        "waits for open calls on the device, and for the callbacks of their futures",
+        "simgpu/test_world_runs.py::test_a_group_over_sites_keeps_the_rules_of_nccl")),
 
     # ---- parallel: torchrun, tools that start ranks ----
     "torch.distributed.launcher.api:launch_agent": Patch(
