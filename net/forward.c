@@ -16,6 +16,7 @@
 
 #include "base/base.h"
 #include "net/passage.h"
+#include "net/wire.h"
 
 #define PIECE_BYTES 65536
 #define DIAL_MS 10000
@@ -40,7 +41,8 @@ int forward_resolve(const char *host_port, bool listens, struct addrinfo **out, 
     return rc == 0 ? 0 : err_set(err, ERR_TEMPORARY, "%s: %s", host_port, gai_strerror(rc));
 }
 
-static void notice_silence(int fd)
+/* A link's own choice of congestion control ends at this host, so each leg makes its own. */
+static void tune(int fd)
 {
     int one = 1, idle = 10, every = 5, silent = SILENT_MS;
     setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &one, sizeof one);
@@ -48,6 +50,7 @@ static void notice_silence(int fd)
     setsockopt(fd, IPPROTO_TCP, TCP_KEEPIDLE, &idle, sizeof idle);
     setsockopt(fd, IPPROTO_TCP, TCP_KEEPINTVL, &every, sizeof every);
     setsockopt(fd, IPPROTO_TCP, TCP_USER_TIMEOUT, &silent, sizeof silent);
+    wire_tune_distance(&(struct wire){.fd = fd});
 }
 
 static int dial_one(const struct addrinfo *a)
@@ -137,8 +140,8 @@ void forward_connection(int fd, const char *host_port)
     int onward = dial(host_port);
     if (onward < 0)
         return;
-    notice_silence(onward);
-    notice_silence(fd);
+    tune(onward);
+    tune(fd);
     pass_on(fd, onward);
     close(onward);
 }
