@@ -25,11 +25,12 @@ struct endings {
     uint64_t launch_ms;        /* of the newest gang, or the earliest time for the next */
 };
 
-/* The addresses of a joined site that has several; see base/routes.h. */
+/* The ways of a joined site to the run; see base/routes.h. */
 struct routes {
-    char list[ADDRESS_LIMIT]; /* empty: it has one */
+    char list[ADDRESS_LIMIT]; /* empty: the run directory has the address */
     unsigned at;
     uint64_t since_ms; /* that one has been tried */
+    bool has_worked, proxy_failed, told_refusal;
 };
 
 /* Of a joined site; see base/leader.h. */

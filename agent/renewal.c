@@ -97,7 +97,7 @@ static int tend_node(struct agent *a, struct node_key *k, struct err *err)
         if (!a->link)
             TRY(routes_next(a, address, err));
         else if (a->routes.list[0])
-            routes_pick(a->routes.list, a->routes.at, address);
+            routes_way(a->routes.list, a->routes.at, address);
         TRY(node_key_ask(k, *address ? address : NULL, err));
     }
     if (a->has_node_key || !node_key_is_ready(k))

@@ -1,5 +1,6 @@
 #include "base/host.h"
 
+#include <arpa/inet.h>
 #include <stdio.h>
 #include <string.h>
 #include <strings.h>
@@ -24,6 +25,18 @@ bool host_is_localhost(const char *host)
     return strncasecmp(host, "localhost", 9) == 0 || strcasecmp(host, "ip6-localhost") == 0 ||
            strcasecmp(host, "ip6-loopback") == 0 ||
            (n > 10 && strcasecmp(host + n - 10, ".localhost") == 0);
+}
+
+bool host_is_this_one(const char *host)
+{
+    struct in_addr four;
+    struct in6_addr six;
+    if (inet_pton(AF_INET6, host, &six) == 1)
+        return IN6_IS_ADDR_LOOPBACK(&six) || IN6_IS_ADDR_UNSPECIFIED(&six) ||
+               (IN6_IS_ADDR_V4MAPPED(&six) && six.s6_addr[12] == 127);
+    if (inet_aton(host, &four))
+        return ntohl(four.s_addr) >> 24 == 127 || four.s_addr == 0;
+    return host_is_localhost(host);
 }
 
 bool host_join(const char *prefix, const char *host, const char *port, char *out, size_t size)

@@ -13,6 +13,8 @@
 bool host_is_everywhere(const char *host);
 /* "localhost" and its relatives, which stand for this host only. */
 bool host_is_localhost(const char *host);
+/* Those names, and the addresses with which a caller reaches its own host. Without a port. */
+bool host_is_this_one(const char *host);
 /* PREFIX, HOST with the brackets that IPv6 needs, ":" and PORT. false: it does not fit. */
 bool host_join(const char *prefix, const char *host, const char *port, char *out, size_t size);
 

@@ -4,14 +4,15 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <unistd.h>
 
 #include "base/base.h"
 #include "base/fs.h"
+#include "base/proxy.h"
 
 #define LIST_FILE "%s/state/routes"
 #define CHOSEN_FILE "%s/state/coordinator.addr"
 #define GATEWAY "gateway" /* a line of that file: GATEWAY:SITE:HOST:PORT */
+#define PROXIED "proxied" /* PROXIED:SITE: is the own site, which uses the proxy for all others */
 
 unsigned routes_count(const char *list)
 {
@@ -27,6 +28,31 @@ void routes_pick(const char *list, unsigned index, char out[ADDRESS_BYTES])
     for (index %= routes_count(list); index > 0; index--)
         list += strcspn(list, ",") + 1;
     snprintf(out, ADDRESS_BYTES, "tls:%.*s%s", (int)strcspn(list, ",/"), list, name);
+}
+
+/* Returns the number of ways, and writes the one with that index if it uses the proxy. */
+static unsigned walk_ways(const char *list, unsigned index, char out[ADDRESS_BYTES])
+{
+    const char *name = list + strcspn(list, "/");
+    unsigned ways = routes_count(list);
+    for (const char *at = list; at < name; at += strcspn(at, ",/") + 1)
+        if (proxy_serves(at) && ways++ == index)
+            snprintf(out, ADDRESS_BYTES, "tls:" PROXY_MARK "%.*s%s", (int)strcspn(at, ",/"), at,
+                     name);
+    return ways;
+}
+
+unsigned routes_ways(const char *list)
+{
+    char unused[ADDRESS_BYTES];
+    return walk_ways(list, 0, unused);
+}
+
+void routes_way(const char *list, unsigned index, char out[ADDRESS_BYTES])
+{
+    index %= routes_ways(list);
+    routes_pick(list, index, out);
+    walk_ways(list, index, out);
 }
 
 static bool has_host_and_port(const char *text, size_t length)
@@ -60,11 +86,8 @@ int routes_begin(const char *dir, const char *list, unsigned index, struct err *
 {
     char path[PATH_MAX + 64], address[ADDRESS_BYTES], line[ADDRESS_BYTES + 1];
     snprintf(path, sizeof path, LIST_FILE, dir);
-    if (routes_count(list) > 1)
-        TRY(fs_publish_file(&fs_real, path, list, strlen(list), err));
-    else
-        unlink(path);
-    routes_pick(list, index, address);
+    TRY(fs_publish_file(&fs_real, path, list, strlen(list), err));
+    routes_way(list, index, address);
     snprintf(line, sizeof line, "%s\n", address);
     snprintf(path, sizeof path, CHOSEN_FILE, dir);
     return fs_publish_file(&fs_real, path, line, strlen(line), err);
@@ -84,31 +107,53 @@ void routes_stored(const struct rundir *r, char list[ADDRESS_BYTES], unsigned *i
     snprintf(list, ADDRESS_BYTES, "%s", (const char *)text);
     free(text);
     (void)rundir_coordinator(r, "tls", chosen, &none);
-    for (unsigned i = routes_count(list); i-- > 0;) {
-        routes_pick(list, i, address);
+    for (unsigned i = routes_ways(list); i-- > 0;) {
+        routes_way(list, i, address);
         *index = strcmp(address, chosen) == 0 ? i : *index;
     }
 }
 
-int routes_choose(const struct rundir *r, const char *address, unsigned site, struct err *err)
+int routes_choose(const struct rundir *r, const char *way, struct routes_sites sites,
+                  struct err *err)
 {
-    char path[PATH_MAX + 64], text[(2 * ADDRESS_BYTES) + 32];
-    const char *host_port = address + strlen("tls:");
-    snprintf(text, sizeof text, "%s\n" GATEWAY ":%u:%.*s\n", address, site,
-             (int)strcspn(host_port, "/"), host_port);
+    char path[PATH_MAX + 64], text[(2 * ADDRESS_BYTES) + 64];
+    const char *host_port = way + strlen("tls:");
+    size_t n = (size_t)snprintf(text, sizeof text, "%s\n", way);
+    if (sites.gateway >= 0)
+        n += (size_t)snprintf(text + n, sizeof text - n, GATEWAY ":%d:%.*s\n", sites.gateway,
+                              (int)strcspn(host_port, "/"), host_port);
+    if (strncmp(host_port, PROXY_MARK, strlen(PROXY_MARK)) == 0)
+        snprintf(text + n, sizeof text - n, PROXIED ":%u:\n", sites.own);
     snprintf(path, sizeof path, CHOSEN_FILE, r->path);
     return fs_publish_file(&fs_real, path, text, strlen(text), err);
+}
+
+/* Finds the line of that kind. Returns what follows its site, and NULL if there is no line. */
+static const char *find_line(const struct rundir *r, const char *kind, char line[ADDRESS_BYTES],
+                             unsigned *site)
+{
+    char *rest = NULL;
+    struct err none = ERR_INIT;
+    if (rundir_coordinator(r, kind, line, &none) < 0)
+        return NULL;
+    *site = (unsigned)strtoul(line + strlen(kind) + 1, &rest, 10);
+    return *rest == ':' ? rest + 1 : NULL;
 }
 
 void routes_to_site(const struct rundir *r, unsigned site, const char *address,
                     char out[ADDRESS_BYTES])
 {
-    char line[ADDRESS_BYTES], start[32];
-    struct err none = ERR_INIT;
-    const char *name = strncmp(address, "tls:", strlen("tls:")) == 0 ? strchr(address, '/') : NULL;
-    size_t length = (size_t)snprintf(start, sizeof start, GATEWAY ":%u:", site);
-    bool leads = r && name && rundir_coordinator(r, GATEWAY, line, &none) == 0 &&
-                 strncmp(line, start, length) == 0;
-    if (!leads || snprintf(out, ADDRESS_BYTES, "tls:%s%s", line + length, name) >= ADDRESS_BYTES)
+    char line[ADDRESS_BYTES];
+    unsigned named = 0;
+    int length = -1;
+    if (r && strncmp(address, "tls:", strlen("tls:")) == 0) {
+        const char *host_port = address + strlen("tls:"), *name = strchr(address, '/');
+        const char *gateway = name ? find_line(r, GATEWAY, line, &named) : NULL;
+        if (gateway && named == site)
+            length = snprintf(out, ADDRESS_BYTES, "tls:%s%s", gateway, name);
+        else if (proxy_serves(host_port) && find_line(r, PROXIED, line, &named) && named != site)
+            length = snprintf(out, ADDRESS_BYTES, "tls:" PROXY_MARK "%s", host_port);
+    }
+    if (length < 0 || length >= ADDRESS_BYTES)
         snprintf(out, ADDRESS_BYTES, "%s", address);
 }

@@ -65,7 +65,7 @@ void link_set_interest(struct link *link)
 {
     if (!link->watch)
         return;
-    bool in = link->state >= LINK_TLS && link->state != LINK_ENDING && !link->no_more_in;
+    bool in = link->state >= LINK_PROXY && link->state != LINK_ENDING && !link->no_more_in;
     bool out = link->blocked && !link->no_more_out && !link->wire.sends_rdma;
     watch_set(link->watch, in, link->state == LINK_CONNECT || out);
 }
@@ -88,6 +88,7 @@ void link_destroy(struct link *link)
     timer_stop(link->look);
     link_drop_socket(link);
     link_rdma_drop(link);
+    link_proxy_drop(link);
     inbox_free(&link->in);
     outbox_clear(&link->out);
     owned_remove(&link->waiting);
@@ -157,6 +158,7 @@ void link_end(struct link *link, const struct err *why, bool farewell)
         return;
     struct err reason = *why;
     blame_path(link, &reason);
+    link_proxy_blame(link, &reason);
     if (reason.code)
         name_ends(link, &reason);
     link->why = reason;
@@ -231,10 +233,9 @@ static void on_timer(void *arg)
         link->state = LINK_ENDING;
         report(link);
     } else {
-        const char *what = link->state <= LINK_CONNECT ? "no answer" : "no identification";
-        err_set(
-            &err, ERR_TEMPORARY, "%s within %d s", what,
-            (int)(link->state <= LINK_CONNECT ? DIAL_MS : patience_to_open_ms(HELLO_MS)) / 1000);
+        const char *what = link->state < LINK_TLS ? "no answer" : "no identification";
+        err_set(&err, ERR_TEMPORARY, "%s within %d s", what,
+                (int)(link->state < LINK_TLS ? DIAL_MS : patience_to_open_ms(HELLO_MS)) / 1000);
         link_end(link, &err, false);
     }
 }

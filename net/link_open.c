@@ -59,6 +59,17 @@ static void connected(struct link *link)
         link_push(link);
 }
 
+static void ask_proxy(struct link *link)
+{
+    struct err err = ERR_INIT;
+    link->state = LINK_PROXY;
+    int rc = link_proxy_talk(link, &err);
+    if (rc < 0)
+        link_end(link, &err, false);
+    else if (rc == 1)
+        connected(link);
+}
+
 static int try_target(struct link *link, unsigned i, struct err *err)
 {
     int rc = wire_connect(&link->targets.list[i], link->targets.size[i], SOCK_STREAM, link->segment,
@@ -105,7 +116,7 @@ static void finish_connect(struct link *link)
     socklen_t size = sizeof why;
     getsockopt(link->wire.fd, SOL_SOCKET, SO_ERROR, &why, &size);
     if (why == 0) {
-        connected(link);
+        (link->proxy ? ask_proxy : connected)(link);
         return;
     }
     err_set(&err, ERR_TEMPORARY, "cannot connect: %s", strerror(why));
@@ -118,6 +129,7 @@ void link_on_ready(void *arg, bool readable, bool writable)
     switch (link->state) {
     case LINK_RESOLVE: break;
     case LINK_CONNECT: finish_connect(link); break;
+    case LINK_PROXY: ask_proxy(link); break;
     case LINK_TLS: handshake(link); break;
     case LINK_HELLO:
     case LINK_OPEN:
@@ -186,16 +198,20 @@ int link_accepted(struct loop *l, int fd, bool local, const char *address,
     return 0;
 }
 
-static int start_dial(struct link *link, const struct address *to, struct err *err)
+static int start_dial(struct link *link, struct address *to, struct err *err)
 {
+    struct err why = ERR_INIT;
     TRY(link_queue_frame(link, MSG_HELLO, 0, &link->hello, NULL, 0, err));
+    if (to->proxied && link_proxy_prepare(link, to, &why) < 0) {
+        link_end(link, &why, false);
+        return 0;
+    }
     memcpy(link->server_name, to->name, sizeof link->server_name);
     memcpy(link->host, to->host, sizeof link->host);
     link->segment = paths_segment(loop_paths(link->loop), link->host);
     link_arm(link, DIAL_MS);
     if (address_numeric(to, &link->targets.list[0], &link->targets.size[0])) {
         link->targets.count = 1;
-        struct err why = ERR_INIT;
         try_next(link, &why);
         return 0;
     }

@@ -19,6 +19,7 @@
 enum link_state {
     LINK_RESOLVE,
     LINK_CONNECT,
+    LINK_PROXY,
     LINK_TLS,
     LINK_HELLO,
     LINK_OPEN,
@@ -57,6 +58,8 @@ struct link {
     struct resolving *resolving;
     struct resolved targets;
     unsigned target;
+    struct link_proxy *proxy; /* until the proxy has opened the tunnel */
+    bool proxy_refused;
     struct wire wire;
     struct watch *watch;
     struct tls *tls;
@@ -118,6 +121,12 @@ int link_queue_held(struct link *link, enum msg_type type, const void *msg, stru
 
 /* link_open.c */
 void link_on_ready(void *arg, bool readable, bool writable); /* may free a link that is over */
+
+/* link_proxy.c */
+int link_proxy_prepare(struct link *link, struct address *to, struct err *err); /* changes `to` */
+int link_proxy_talk(struct link *link, struct err *err); /* 1: the tunnel is open; 0: not yet */
+void link_proxy_blame(const struct link *link, struct err *why); /* if it is not open yet */
+void link_proxy_drop(struct link *link);
 
 /* link_rdma.c */
 void link_rdma_offer(struct link *link); /* once, when the link has opened */

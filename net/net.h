@@ -186,6 +186,8 @@ const char *link_cause(const struct link *link);
 /* For closed(), when a connection opened and then nothing passed, or nothing large: what was seen.
  * NULL: it ended in another way. */
 const char *link_silence(const struct link *link);
+/* For closed(): the proxy has refused it, or cannot be used. Waiting will hardly change that. */
+bool link_proxy_refused(const struct link *link);
 const struct msg_hello *link_peer(const struct link *link);
 /* Bytes written and read on the wire, TLS and headers included. */
 void link_traffic(const struct link *link, uint64_t *sent, uint64_t *received);

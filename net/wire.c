@@ -13,6 +13,7 @@
 #include <unistd.h>
 
 #include "base/host.h"
+#include "base/proxy.h"
 #include "net/rdma_stream.h"
 #include "net/wire.h"
 
@@ -76,6 +77,11 @@ int address_parse(const char *text, struct address *out, struct err *err)
 {
     if (strncmp(text, "unix:", 5) == 0)
         return parse_local(text + 5, out, err);
+    if (strncmp(text, "tls:" PROXY_MARK, 4 + strlen(PROXY_MARK)) == 0) {
+        TRY(parse_host(text + 4 + strlen(PROXY_MARK), out, err));
+        out->proxied = true;
+        return 0;
+    }
     if (strncmp(text, "tls:", 4) == 0)
         return parse_host(text + 4, out, err);
     return err_set(err, ERR_USAGE, "'%s' is not an address; write tls:HOST:PORT or unix:/path",

@@ -14,9 +14,9 @@
 #include "net/client_hello.h"
 
 /* local: unix:/path; else tls:HOST:PORT, with /NAME behind it when the process is reached through a
- * front door. */
+ * front door, and with PROXY_MARK before HOST when it is reached through the proxy. */
 struct address {
-    bool local;
+    bool local, proxied;
     char path[108];
     char host[HOST_BYTES], port[8], name[SERVER_NAME_MAX + 1];
 };

@@ -94,6 +94,9 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
 {
     struct joining *j = arg;
     j->opened = true;
+    /* The run may have started after the direct ways had their turn. The agent tries them again. */
+    if (j->proxy_failed && j->route >= routes_count(j->address))
+        j->route = 0;
     if (!(peer->features & FEATURE_ACCESS)) {
         err_set(
             &j->err, ERR_DENIED,
@@ -138,20 +141,39 @@ static void on_redial(void *arg)
         loop_stop(j->loop);
 }
 
-static void tell_silence(struct joining *j)
+static void tell_silence(struct joining *j, const struct link *link)
 {
     if (j->second || j->put_off || j->told_silence || loop_now_ms(j->loop) - j->asked_ms < EARLY_MS)
         return;
     j->told_silence = true;
+    if (link_proxy_refused(link))
+        fprintf(stderr, "%s\n", link_cause(link));
     if (j->token.reusable)
         fprintf(stderr, JOIN_SILENCE_TEXT, j->address);
     else
         fprintf(stderr, "no coordinator answers at %s yet; this machine waits\n", j->address);
 }
 
-static void on_closed(void *arg, struct link *link, const struct err *why)
+/* Why no way has opened so far. If the run itself has refused a direct one, that counts. */
+static struct err note_failure(struct joining *j, const struct link *link, const struct err *why)
+{
+    struct err all = *why;
+    if (why->code == ERR_TEMPORARY) /* who the link is says nothing to a person */
+        err_set(&all, why->code, "no coordinator answers at %s: %s", j->address, link_cause(link));
+    if (j->route < routes_count(j->address))
+        return j->direct = all;
+    j->proxy_failed = true;
+    if (why->code == ERR_TEMPORARY && j->direct.code != ERR_TEMPORARY)
+        return j->direct;
+    if (why->code == ERR_TEMPORARY)
+        err_set(&all, why->code, "%s; %s", j->direct.text, link_cause(link));
+    return all;
+}
+
+static void on_closed(void *arg, struct link *link, const struct err *cause)
 {
     struct joining *j = arg;
+    const struct err all = j->opened ? *cause : note_failure(j, link, cause), *why = &all;
     j->idle_link = NULL;
     if (j->token.reusable && j->opened && !j->answered && j->err.code == 0 &&
         loop_now_ms(j->loop) - j->asked_ms < early_ms(j)) { /* the coordinator may restart */
@@ -165,7 +187,7 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
             loop_stop(j->loop);
         return;
     }
-    if (!j->opened && ++j->route < routes_count(j->address)) {
+    if (!j->opened && ++j->route < routes_ways(j->address)) {
         on_redial(j);
         return;
     }
@@ -179,16 +201,14 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
         return;
     }
     if (!j->opened && early && loop_now_ms(j->loop) - j->asked_ms < early_ms(j)) {
-        tell_silence(j);
+        tell_silence(j, link);
         timer_start(j->loop, REDIAL_MS, 0, on_redial, j);
         return;
     }
     if (!j->answered && j->err.code == 0) {
         j->err = *why;
-        /* who the link is says nothing to a person */
         if (!j->opened && why->code == ERR_TEMPORARY)
-            err_set(&j->err, why->code, "no coordinator answers at %s: %s" WAIT_HINT, j->address,
-                    link_cause(link));
+            err_set(&j->err, why->code, "%s" WAIT_HINT, why->text);
     }
     loop_stop(j->loop);
 }
@@ -229,7 +249,7 @@ static int dial(struct joining *j, struct err *err)
     const struct msg_hello hello = hello_from(who, j->token.job);
     struct link *link;
     j->dials++;
-    routes_pick(j->address, j->route, j->tls_address);
+    routes_way(j->address, j->route, j->tls_address);
     return net_dial(j->loop, j->tls_address, j->identity, &hello, &ops, j, &link, err);
 }
 

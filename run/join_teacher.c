@@ -115,7 +115,7 @@ static int try_once(const struct joining *j, const struct identity *own, unsigne
         (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)j->token.index}, j->token.job);
     char address[ADDRESS_LIMIT];
     struct link *link = NULL;
-    routes_pick(j->address, route % routes_count(j->address), address);
+    routes_way(j->address, route, address);
     TRY(loop_new(&f->loop, &f->err));
     if (net_dial(f->loop, address, own, &hello, &ops, f, &link, &f->err) == 0)
         loop_run(f->loop);

@@ -25,7 +25,9 @@ struct joining {
     struct loop *loop;
     const struct identity *identity; /* of the token */
     struct pem request;              /* for this machine's own key */
-    unsigned dials, route;           /* route: which of several addresses */
+    unsigned dials, route;           /* route: which of several ways */
+    struct err direct;               /* why the last way without the proxy has failed */
+    bool proxy_failed;
     uint64_t asked_ms;
     bool opened, answered;
     bool second; /* it follows into a recovery run, which may not have started yet */

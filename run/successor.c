@@ -189,9 +189,9 @@ bool successor_find(struct successor *s, bool is_last)
         .role = ROLE_JOIN, .site = (uint8_t)s->given.index, .index = KEPT_TOKEN_INDEX};
     const struct msg_hello hello = hello_from(who, s->given.job);
     s->links = 0;
-    for (unsigned i = 0; i < routes_count(routes); i++) {
+    for (unsigned i = 0; i < routes_ways(routes); i++) {
         struct link *link = NULL;
-        routes_pick(routes, i, address);
+        routes_way(routes, i, address);
         s->links += net_dial(s->loop, address, s->identity, &hello, &ops, s, &link, &none) == 0;
     }
     timer_start(s->loop, is_last ? LAST_ANSWER_MS : ANSWER_MS, 0, on_late, s);

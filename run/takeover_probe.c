@@ -53,9 +53,9 @@ bool probe_coordinator(const char *list, const struct identity *identity,
     struct probe p = {0};
     if (loop_new(&p.loop, &none) < 0)
         return false;
-    for (unsigned i = 0; i < routes_count(list); i++) {
+    for (unsigned i = 0; i < routes_ways(list); i++) {
         struct link *link = NULL;
-        routes_pick(list, i, address);
+        routes_way(list, i, address);
         p.open += net_dial(p.loop, address, identity, hello, &ops, &p, &link, &none) == 0;
     }
     timer_start(p.loop, p.open ? longest_ms : 0, 0, on_late, &p);

@@ -26,6 +26,8 @@ for f in build/fuzz/*; do
                             printf '%b' "$(tr -d ' ' <<<"$hex" | sed 's/../\\x&/g')" >"$work/$(tr -d ' ' <<<"$name")"; done ;;
         */access) printf 'viaduct-access-1\nedge - site revoked 1 a b\nuser.a %032d viewer valid 2 c\nend\n' 7 >"$work/list" ;;
         */http) printf 'GET /metrics?a=b HTTP/1.1\r\nHost: localhost:9464\r\nAccept: text/plain\r\nContent-Length: 0\r\n\r\n' >"$work/get" ;;
+        */proxy) printf 'HTTP/1.1 200 OK\r\nVia: a\r\n\r\n' >"$work/answer"; printf 'http://a:%%40@[::1]:8/' >"$work/url"
+                 printf '.example:443,10.0.0.0/8' >"$work/list" ;;
         */sparse) printf '\0\0\5%b%b' '\1\0\0\0\0\0\0\0\1\0\0\0\0\0\200\177'{,} >"$work/two" ;;
         */idx) printf '\0\0\10\3\0\0\0\1\0\0\0\1\0\0\0\1\5' >"$work/images"; printf '\0\0\10\1\0\0\0\1\1' >"$work/labels" ;;
     esac

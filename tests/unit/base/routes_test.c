@@ -54,16 +54,28 @@ static void only_the_site_of_the_gateway_is_reached_the_chosen_way(void **state)
     routes_stored(&r, list, &index);
     assert_true(strcmp(list, LIST) == 0 && index == 2);
 
-    assert_ok(routes_choose(&r, "tls:[::1]:2/coordinator.job", 1, &e));
+    assert_ok(routes_choose(&r, "tls:[::1]:2/coordinator.job", (struct routes_sites){2, 1}, &e));
     expect_way(&r, 1, "tls:a:1/ps-0.hub.job", "tls:[::1]:2/ps-0.hub.job");
     expect_way(&r, 0, "tls:d:4/ps-1.other.job", "tls:d:4/ps-1.other.job");
     expect_way(&r, 1, "unix:/run/ps-0", "unix:/run/ps-0");
 
+    assert_int_equal(setenv("https_proxy", "p:1", 1), 0);
+    expect_way(&r, 0, "tls:d:4", "tls:d:4");
+    assert_ok(routes_choose(&r, "tls:proxy@c.example:3/coordinator.job",
+                            (struct routes_sites){2, 1}, &e));
+    routes_stored(&r, list, &index);
+    assert_true(index == 4 && routes_ways(list) == 5); /* none to the loopback address */
+    expect_way(&r, 1, "tls:a:1/ps-0.hub.job", "tls:proxy@c.example:3/ps-0.hub.job");
+    expect_way(&r, 0, "tls:d:4", "tls:proxy@d:4");
+    expect_way(&r, 2, "tls:e:5", "tls:e:5");
+
     assert_ok(routes_begin(r.path, "a:1/coordinator.job", 0, &e)); /* a later `viaduct join` */
     routes_stored(&r, list, &index);
-    assert_string_equal(list, "");
+    assert_string_equal(list, "a:1/coordinator.job");
     expect_way(&r, 1, "tls:a:1/ps-0.hub.job", "tls:a:1/ps-0.hub.job");
     snprintf(path, sizeof path, "%s/state/coordinator.addr", r.path);
+    assert_int_equal(unlink(path), 0);
+    snprintf(path, sizeof path, "%s/state/routes", r.path);
     assert_int_equal(unlink(path), 0);
     *strrchr(path, '/') = '\0';
     assert_true(rmdir(path) == 0 && rmdir(r.path) == 0);
@@ -71,6 +83,9 @@ static void only_the_site_of_the_gateway_is_reached_the_chosen_way(void **state)
 
 int main(void)
 {
+    if (unsetenv("https_proxy") || unsetenv("HTTPS_PROXY") || unsetenv("no_proxy") ||
+        unsetenv("NO_PROXY"))
+        return 1;
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(each_address_gets_the_name), cmocka_unit_test(wrong_lists_are_refused),
         cmocka_unit_test(only_the_site_of_the_gateway_is_reached_the_chosen_way)};
