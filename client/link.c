@@ -372,7 +372,8 @@ int viaduct_link_waits_for(struct viaduct_link *l, const char *text, struct viad
     return result(membership_letter(l->member, MSG_NOTICE, &wait, &err), &err, error);
 }
 
-bool viaduct_link_server(struct viaduct_link *l, uint32_t slot, struct viaduct_link_server *out)
+bool viaduct_link_server(struct viaduct_link *l, uint32_t slot, uint32_t public_sites,
+                         struct viaduct_link_server *out)
 {
     _Static_assert(sizeof out->address >= ADDRESS_LIMIT, "any address fits");
     const struct standing *is = l->is;
@@ -383,7 +384,8 @@ bool viaduct_link_server(struct viaduct_link *l, uint32_t slot, struct viaduct_l
     const struct view_gang *gang = &is->view.gang[out->site];
     bool takes_part = gang->ranks == 0 || gang->lanes.lo < gang->lanes.hi;
     out->instance = is->view.slot[slot].instance;
-    out->is_public = slot < is->plan.shard_count;       /* those of joined sites come last */
+    /* those of joined sites come last */
+    out->is_public = slot < is->plan.shard_count || public_sites >> out->site & 1;
     for (unsigned s = 0; s < is->view.shard_count; s++) /* a small model has fewer shards */
         out->is_public = out->is_public || is->view.shard[s].copy[0].slot == slot;
     out->is_expected = goes_on(l) && (out->site == is->who.site || (out->is_public && takes_part));

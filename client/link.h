@@ -85,8 +85,9 @@ VIADUCT_API int viaduct_link_notice(struct viaduct_link *l, const char *kind, ui
                                     const char *text, struct viaduct_error *error);
 VIADUCT_API int viaduct_link_waits_for(struct viaduct_link *l, const char *text,
                                        struct viaduct_error *error);
-/* False: the run has no such slot. */
-VIADUCT_API bool viaduct_link_server(struct viaduct_link *l, uint32_t slot,
+/* False: the run has no such slot. public_sites: a bit for each site whose servers all count as
+ * public, even if they hold no shard. */
+VIADUCT_API bool viaduct_link_server(struct viaduct_link *l, uint32_t slot, uint32_t public_sites,
                                      struct viaduct_link_server *out);
 VIADUCT_API void viaduct_link_sent(struct viaduct_link *l, uint64_t size_bytes);
 VIADUCT_API void viaduct_link_times(struct viaduct_link *l, uint64_t step, float compute_s,

@@ -69,7 +69,6 @@ static int configure(struct viaduct_post *p, const struct viaduct_post_config *c
                            c->site_ranks[i]);
         p->open.world.site[i] = (uint8_t)c->site_index[i];
         p->open.world.ranks[i] = (uint16_t)c->site_ranks[i];
-        p->lines_from[c->site_index[i]] = c->lines_from[i];
     }
     p->rank = c->rank;
     p->size = mail_world_size(&p->open.world);
@@ -90,6 +89,8 @@ static int configure(struct viaduct_post *p, const struct viaduct_post_config *c
     p->sender = calloc(p->size, sizeof *p->sender);
     if (!p->sender)
         return err_set(err, ERR_NO_MEMORY, "no memory for %u ranks", p->size);
+    for (unsigned rank = 0; rank < p->size; rank++)
+        p->sender[rank].lines = c->lines_from[rank];
     return node_key_load(c->node_key, p->run.path, c->site, ROLE_WORKER, &p->identity, err);
 }
 
@@ -215,11 +216,10 @@ static bool has_ended(struct viaduct_post *p, int rank)
     if (rank < 0 || (unsigned)rank == p->rank || is_over(p))
         return false;
     struct post_sender *s = &p->sender[rank];
-    uint64_t lines = p->lines_from[mail_site_of(&p->open.world, (unsigned)rank)];
     if (!s->watched)
-        tell_lines(p, lines, MAIL_WATCH, (unsigned)rank);
+        tell_lines(p, s->lines, MAIL_WATCH, (unsigned)rank);
     s->watched = true;
-    return (s->ended & lines) == lines;
+    return (s->ended & s->lines) == s->lines;
 }
 
 int post_find(struct viaduct_post *p, int32_t sender, const struct mail_key *key, bool takes,

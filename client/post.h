@@ -31,7 +31,7 @@ struct viaduct_post_config {
     uint32_t channel, rank, site_rank, site_count, line_count;
     const uint32_t *site_index, *site_ranks;
     const struct viaduct_post_line *line;
-    /* for each site, a bit for each line that brings its messages */
+    /* for each rank, a bit for each line that brings its messages */
     const uint64_t *lines_from;
 };
 

@@ -28,7 +28,8 @@ struct post_line {
 };
 
 struct post_sender {
-    uint64_t ended; /* a bit for each line that brings nothing more from it */
+    uint64_t lines; /* constant: a bit for each line that brings its messages */
+    uint64_t ended; /* likewise, for each that brings nothing more from it */
     bool watched, died;
 };
 
@@ -39,7 +40,6 @@ struct viaduct_post {
     struct msg_hello hello;
     struct mail_open open;
     uint32_t rank, size, line_count;
-    uint64_t lines_from[SITES_LIMIT];
     struct post_line line[POST_LINES];
     pthread_t thread;
     /* of the loop's thread */

@@ -59,8 +59,13 @@ void choose_servers(struct job_spec *s, uint32_t open_sites)
     for (uint32_t i = 0; primaries && i < s->site_count; i++)
         if (open_sites >> i & 1)
             s->sites[i].ps_shards = MIN(each, primaries);
-    if (s->torchrun)
-        double_only_relay(s, open_sites);
+    if (!s->torchrun)
+        return;
+    /* Those of a joined site relay only inside that site, and each costs a connection. */
+    for (uint32_t i = 0; i < s->site_count; i++)
+        if (open_sites >> i & 1 && s->sites[i].via == VIA_JOIN)
+            s->sites[i].ps_shards = 1;
+    double_only_relay(s, open_sites);
 }
 
 /* A stored spec has all numbers, so it does not show which of them its author gave. */

@@ -56,11 +56,26 @@ static void print_export(FILE *f, const struct job_spec *s)
     fprintf(f, "\", \"script\": %s}", s->export_file ? "true" : "false");
 }
 
+/* For python/viaduct/world/parent/rounds.py. */
+static void print_connections(FILE *f, const struct job_spec *s)
+{
+    uint32_t public_sites = 0;
+    if (!job_saves_connections(s))
+        return;
+    for (uint32_t i = 0; i < s->site_count; i++) {
+        public_sites |= (uint32_t)(s->sites[i].via != VIA_JOIN) << i;
+        fprintf(f, "%s%u", i ? ", " : ", \"few_connections\": {\"lines\": [",
+                job_site_lines(s, &s->sites[i]));
+    }
+    fprintf(f, "], \"public_sites\": %u}", public_sites);
+}
+
 static void print_torchrun(FILE *f, const struct job_spec *s)
 {
     const struct job_worker *w = &s->worker;
     print_text(f, ", \"torchrun\": {\"folder\": ", s->checkpoint_folder);
     print_export(f, s);
+    print_connections(f, s);
     fprintf(f, ", \"grace_s\": %u", w->grace_s);
     fprintf(f, ", \"resume_args\": %s", w->resume_args ? "[" : "null");
     for (uint32_t i = 0; w->resume_args && i < w->resume_arg_count; i++)

@@ -71,6 +71,8 @@ static void place_own_loop(const struct job_spec *spec, struct placement *p)
     p->hub = job_has_hub(spec);
     if (job_servers_follow_model(spec))
         p->shards_per_server = (uint8_t)(p->plan.shard_count / spec->sites[0].ps_shards);
+    if (job_saves_connections(spec)) /* each rank dials each shard, which holds only notes */
+        p->plan.shard_count = 1;
     p->plan.rounds = OWN_ROUNDS;
     p->plan.optim = (struct optim_config){.kind = OPTIM_SGD};
     p->plan.checkpoint_every = 0;

@@ -488,8 +488,10 @@ int run_plan_make_script(const struct job_spec *spec, const struct plan_script *
     if (script)
         TRY(layout_init(&s.layout, script->tensors, script->tensor_count, err));
     int rc = make(spec, &s, out, err);
-    if (rc == 0)
+    if (rc == 0) {
+        plan_connections(*out, spec);
         plan_sent_files(*out, spec);
+    }
     layout_fini(&s.layout);
     return rc;
 }

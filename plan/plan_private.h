@@ -196,6 +196,10 @@ struct run_plan {
     /* worker_pack_names() of the code and of the configuration; NULL: no site gets them */
     char *sent[PLAN_SENT_KINDS];
     struct err sent_error;
+    struct {
+        uint32_t count; /* 0: nothing to tell */
+        char site[64], text[CONNECTIONS_TEXT_BYTES];
+    } connections[SITES_MAX];
     unsigned reason_count, first_gpu_reason;
     char reason[PLAN_REASONS_MAX][PLAN_REASON_TEXT];
 };
@@ -248,6 +252,11 @@ void plan_seals(struct run_plan *p, const struct job_spec *spec, const struct pl
 /* parts.c: nothing, unless it is an own loop whose step is known */
 void plan_parts_print(const struct run_plan *p, FILE *out);
 void plan_parts_json(const struct run_plan *p, FILE *out); /* a member, after a comma */
+/* connections.c */
+void plan_connections(struct run_plan *p, const struct job_spec *spec);
+void plan_connections_print(const struct run_plan *p, FILE *out);
+void plan_connections_json(const struct run_plan *p, FILE *out); /* a member, after a comma */
+
 /* sent_files.c */
 void plan_sent_files(struct run_plan *p, const struct job_spec *spec);
 void plan_sent_files_print(const struct run_plan *p, FILE *out);

@@ -100,6 +100,16 @@ static void take_given(struct own_places *o, const struct job_spec *given)
     add_own(o, "worker.folder", given->worker.folder);
 }
 
+static void tell_connections(const struct joining *j, const struct job_spec *spec)
+{
+    char text[CONNECTIONS_TEXT_BYTES];
+    for (const struct job_site *s = spec->sites; s < spec->sites + spec->site_count; s++)
+        if (strcmp(s->name, j->site) == 0 && job_node_connections(spec, s) > USUAL_CONNECTIONS) {
+            job_connections_text(spec, s, text);
+            fprintf(stderr, "%s\n", text);
+        }
+}
+
 static int load_own(struct joining *j, const struct own_places *o, const char *path,
                     struct err *err)
 {
@@ -129,6 +139,8 @@ static int load_own(struct joining *j, const struct own_places *o, const char *p
                 "viaduct %s: warning: ${%s} has another value on this machine, which the script "
                 "gets here; to use the stored value, unset the variable\n",
                 j->q->verb, job_renewed_variable(job));
+    if (rc == 0)
+        tell_connections(j, &job->spec);
     if (rc == 0 && !j->q->job)
         job_warn_of_secrets(job, j->q->verb, j->q->overrides, j->q->override_count);
     job_fini(job);

@@ -15,6 +15,7 @@ class Site(NamedTuple):
     number: int     # its index in the spec
     ranks: int
     nodes: int = 1
+    lines: int = 0  # how many servers of another site each rank uses for large messages; 0: all
 
 
 class Place(NamedTuple):

@@ -30,6 +30,7 @@ from .mail import (
 from .place import Place
 from .relays import Relays, Server
 
+MAIN_CHANNEL = 0        # it gets most connections of a site that has few
 _DONE, _AGAIN, _LOST, _CLOSED, _DIED = range(5)     # enum viaduct_post_result
 _SLICE_MS = 100         # Python runs signal handlers only between two calls
 _HEADER_BYTES = 120     # of a message's frame and its first TLS record, without the key
@@ -103,7 +104,8 @@ def _config(place: Place, channel: int, told: dict[str, Any], relays: Relays) ->
         site_index=_array(c.c_uint32, [site.number for site in place.sites]),
         site_ranks=_array(c.c_uint32, [site.ranks for site in place.sites]),
         line_count=len(lines), line=_array(_Line, lines),
-        lines_from=_array(c.c_uint64, [sum(1 << i for i in each) for each in relays.lines_from]))
+        lines_from=_array(c.c_uint64, [sum(1 << i for i in relays.lines_from(rank))
+                                       for rank in range(place.size)]))
 
 
 def _pointer(body: bytes | memoryview) -> tuple[object, int]:
@@ -148,7 +150,8 @@ class Post:
         told = json.loads(place.servers)
         self.sent_bytes = 0     # that have left this site
         self._place, self._lib, self._pid = place, _load(), os.getpid()
-        self._relays = Relays(place, [Server(**server) for server in told["servers"]])
+        self._relays = Relays(place, [Server(**server) for server in told["servers"]],
+                              channel == MAIN_CHANNEL)
         self._ways = functools.lru_cache(256)(functools.partial(_ways, self._relays))
         self._counting = threading.RLock()
         self._handle, error = c.c_void_p(), library.Error()

@@ -28,6 +28,14 @@ class Line(NamedTuple):
     urgent: bool
 
 
+class _Way(NamedTuple):
+    """The servers between two sites, and this rank's lines to them."""
+
+    servers: list[Server]
+    urgent: int
+    bulk: dict[Server, int]
+
+
 def _between(servers: Sequence[Server], sites: Sequence[int], sender: int,
              receiver: int) -> list[Server]:
     """The receiver's site comes first, because a message for several ranks then crosses once.
@@ -41,22 +49,47 @@ def _between(servers: Sequence[Server], sites: Sequence[int], sender: int,
 
 
 class Relays:
-    """The lines of one rank. Lists by site have the order of `place.sites`."""
+    """The lines of one rank. Lists by site have the order of `place.sites`.
 
-    def __init__(self, place: Place, servers: Sequence[Server]) -> None:
-        self._place = place
+    A rank of a site with `lines` connects to only so many servers of each other site. Two ranks use
+    the servers that both have. If there is none, all their messages take the urgent line.
+    """
+
+    def __init__(self, place: Place, servers: Sequence[Server], is_main: bool = True) -> None:
+        """is_main: for the program's calls. Otherwise only a site's first rank sends much."""
+        self._place, self._is_main = place, is_main
         self.lines: list[Line] = []
         sites = [site.number for site in place.sites]
         self._own = own = sites[place.site]
         self._site_of = [i for i, site in enumerate(place.sites) for _ in range(site.ranks)]
+        self._firsts = [place.ranks_of(site).start for site in range(len(sites))]
         self._lines_to = [self._add(_between(servers, sites, own, site)) for site in sites]
-        self.lines_from = [self._add(_between(servers, sites, site, own)) for site in sites]
+        self._lines_from = [self._add(_between(servers, sites, site, own)) for site in sites]
 
-    def _add(self, servers: list[Server]) -> list[int]:
-        """The urgent line, then the others."""
-        lines = [Line(servers[0], True), *(Line(server, False) for server in servers)]
+    def _servers_of(self, rank: int, servers: list[Server]) -> list[Server]:
+        """Ranks with the same slice of a sum begin at the same server, also at unequal sites."""
+        site = self._place.sites[self._site_of[rank]]
+        if not site.lines or servers[0].site == site.number:
+            return servers
+        index = rank - self._firsts[self._site_of[rank]]
+        count = site.lines if self._is_main else int(index == 0)
+        first = index * len(servers) // site.ranks
+        return [each for i, each in enumerate(servers) if (i - first) % len(servers) < count]
+
+    def _add(self, servers: list[Server]) -> _Way:
+        own = self._servers_of(self._place.rank, servers)
+        lines = [Line(servers[0], True), *(Line(server, False) for server in own)]
         self.lines += [line for line in lines if line not in self.lines]
-        return [self.lines.index(line) for line in lines]
+        return _Way(servers, self.lines.index(lines[0]),
+                    {line.server: self.lines.index(line) for line in lines[1:]})
+
+    def _bulk_lines(self, way: _Way, rank: int) -> list[int]:
+        return [way.bulk[each] for each in self._servers_of(rank, way.servers) if each in way.bulk]
+
+    def lines_from(self, rank: int) -> list[int]:
+        """The lines that can bring a message of that rank."""
+        way = self._lines_from[self._site_of[rank]]
+        return [way.urgent, *self._bulk_lines(way, rank)]
 
     def check(self, rank: int) -> None:
         if not 0 <= rank < len(self._site_of):
@@ -69,9 +102,9 @@ class Relays:
         found: dict[tuple[int, ...], list[int]] = {}
         for rank in to:
             self.check(rank)
-            lines = self._lines_to[self._site_of[rank]]
-            lines = [HERE] if rank == self._place.rank else lines[:1] if urgent else lines[1:]
-            found.setdefault(tuple(lines), []).append(rank)
+            way = self._lines_to[self._site_of[rank]]
+            lines = ([] if urgent else self._bulk_lines(way, rank)) or [way.urgent]
+            found.setdefault((HERE,) if rank == self._place.rank else tuple(lines), []).append(rank)
         return found
 
     def first(self, key: bytes, count: int) -> int:

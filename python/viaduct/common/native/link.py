@@ -98,7 +98,7 @@ _FUNCTIONS: dict[str, tuple[Any, list[Any]]] = {
     "value": (c.c_int, [_LINK, c.c_char_p, c.c_double, c.c_uint64, _ERROR]),
     "notice": (c.c_int, [_LINK, c.c_char_p, c.c_uint64, c.c_char_p, _ERROR]),
     "waits_for": (c.c_int, [_LINK, c.c_char_p, _ERROR]),
-    "server": (c.c_bool, [_LINK, c.c_uint32, c.POINTER(_Server)]),
+    "server": (c.c_bool, [_LINK, c.c_uint32, c.c_uint32, c.POINTER(_Server)]),
     "sent": (None, [_LINK, c.c_uint64]),
     "times": (None, [_LINK, c.c_uint64, *[c.c_float] * 4]),
     "has_secret": (c.c_bool, [c.c_void_p, c.c_char_p]),
@@ -161,6 +161,7 @@ class Link:
         self._handle = c.c_void_p()
         self._idle = threading.Condition()
         self._calls, self._left = 0, False
+        self.public_sites = 0       # as viaduct_link_server takes them
         self.stopped = False        # a call has raised Stopped
         self.before_free: list[Callable[[], None]] = []     # leave() calls them, to unpin boxes
         self._elements = [elements for _, elements, _ in tensors]
@@ -356,7 +357,8 @@ class Link:
         with self._held() as is_open:
             if not is_open:
                 raise ViaductError("this process has left the run", WRONG_USE)
-            while self._lib.viaduct_link_server(self._handle, len(found), server := _Server()):
+            while self._lib.viaduct_link_server(self._handle, len(found), self.public_sites,
+                                                server := _Server()):
                 found.append(server)
         return found
 

@@ -39,6 +39,9 @@ class Note(NamedTuple):
     copy: int = 0           # when DONE: the step of the last copy
     before: Past = Past()   # stays as it is during a start
     now: Past = Past()
+    # That of Site, in a run that saves connections. Earlier releases then refuse the note, as they
+    # must: their ranks would choose other servers, and wait for ever.
+    lines: int | None = None
 
 
 Notes = Mapping[int, Note]  # by the site's index in the spec
@@ -51,7 +54,7 @@ class Start(NamedTuple):
 
 
 def encode(note: Note) -> bytes:
-    return json.dumps(note).encode().ljust(NOTE_BYTES)
+    return json.dumps(note[:-1] if note.lines is None else note).encode().ljust(NOTE_BYTES)
 
 
 def _counts(values: object, length: int) -> list[int]:
@@ -71,10 +74,12 @@ def decode(data: bytes) -> Note:
     values = json.loads(data[:NOTE_BYTES])
     if not isinstance(values, list):
         raise ValueError("a site's note is no list")
+    lines = _counts([values.pop()], 1)[0] if len(values) == len(Note._fields) else None
     launch, nonce, ranks, nodes, stage, copy = _counts(values[:-2], 6)
     if not 0 < nodes <= ranks <= RANKS_MAX or stage > DONE:
         raise ValueError("a site's note is out of range")
-    return Note(launch, nonce, ranks, nodes, stage, copy, past_of(values[-2]), past_of(values[-1]))
+    return Note(launch, nonce, ranks, nodes, stage, copy, past_of(values[-2]), past_of(values[-1]),
+                lines)
 
 
 def stage_of(notes: Notes) -> int:
@@ -106,5 +111,6 @@ def start_of(notes: Notes, names: Sequence[str], site: int, launch: int) -> Star
     launches = [(number, note.launch, note.nonce) for number, note in ordered]
     digest = hashlib.sha256(json.dumps(launches).encode()).digest()
     return Start(int.from_bytes(digest[:8], "little") >> 1,
-                 tuple(Site(names[n], n, note.ranks, note.nodes) for n, note in ordered),
+                 tuple(Site(names[n], n, note.ranks, note.nodes, note.lines or 0)
+                       for n, note in ordered),
                  max(note.before for note in notes.values()))
