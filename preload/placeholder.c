@@ -3,7 +3,7 @@
 
 #include <time.h>
 
-/* An NFS client may show the placeholder for a minute after the file has arrived. */
+/* With `nocto`, an NFS client shows the placeholder for a minute after the file has arrived. */
 #define STALE_PAUSE_MS 20
 #define STALE_LIMIT_MS 90000
 /* A call may have a socket's errno for another reason, and then has it each time. */
@@ -11,9 +11,21 @@
 
 enum verdict { TRY_AGAIN, NO_PLACEHOLDER, FAILED };
 
+/* `out` shows a regular file if the name has gone. */
+static bool is_socket(struct name name, struct stat *out)
+{
+    if (raw_stat(name.at, name.path, out, name.flags) != 0)
+        out->st_mode = S_IFREG;
+    return S_ISSOCK(out->st_mode);
+}
+
+/* NFS asks its server at each open of a file, but shows a socket from its cache. */
 static bool find_socket(struct name name, struct stat *out)
 {
-    return raw_stat(name.at, name.path, out, name.flags) == 0 && S_ISSOCK(out->st_mode);
+    if (!is_socket(name, out))
+        return false;
+    refresh_parent(name);
+    return !is_cached() || is_socket(name, out);
 }
 
 /* The time tells a new placeholder that has got the number of a freed inode. */
@@ -73,6 +85,7 @@ static bool replace_by_empty(struct name name, const struct stat *node)
         return false;
     fchmod(fd, node->st_mode & ACCESSPERMS);
     close(fd);
+    TAKES_NAME(taken, name, false);
     if (is_still_there((struct name){AT_FDCWD, target, AT_SYMLINK_NOFOLLOW}, node) &&
         syscall(SYS_renameat2, AT_FDCWD, draft, AT_FDCWD, target, 0) == 0)
         return true;
@@ -163,8 +176,8 @@ void tries_end(struct tries *t)
 bool try_again(struct tries *t, int symptom)
 {
     enum verdict verdict = TRY_AGAIN;
-    struct stat node = {.st_mode = S_IFREG}; /* A name that has gone gets another try too. */
-    if (t->path != t->name.path && errno == ENOENT) {
+    struct stat node; /* A name that has gone gets another try too. */
+    if (t->path != t->name.path && (errno == ENOENT || errno == symptom)) {
         t->path = t->name.path;
     } else if (errno != symptom || !server_folder()) {
         return false;

@@ -43,6 +43,9 @@ const char *server_folder(void);
 const char *appends_path(void);
 const char *folder_paths(void);
 
+/* Tells whether the folder lies on a file system like NFS. It keeps errno. */
+bool is_cached(void);
+
 /* Room for two paths, from neither the stack nor malloc. A SCRATCH is freed with its scope. */
 #define SCRATCH_BYTES ((size_t)2 * PATH_MAX)
 #define SCRATCH __attribute__((cleanup(scratch_free))) char *
@@ -104,8 +107,30 @@ bool is_inside(int at, const char *path);
 /* Reads the answer without its newline. Returns 0, EIO, or EINTR if that is allowed. */
 int server_ask(const char *verb, uint64_t inode, bool interruptible, char *answer, size_t bytes);
 
+/* The same, but returns the open connection, or minus the error. */
+int server_ask_and_hold(const char *verb, uint64_t inode, bool interruptible, char *answer,
+                        size_t bytes);
+
 /* Records in `appends` how a file was opened. It ignores a negative `fd`, and keeps errno. */
 void note_open(int fd, int flags);
+
+/* ---- cached.c: these do nothing on other file systems, and keep errno ---- */
+
+/* Makes this node see what others have done in the directory of a name. */
+void refresh_parent(struct name name);
+
+/* Surrounds a call that takes a name away from a file. The scope ends when Viaduct has let go of
+ * that file. With `keeps_file`, the file only gets another name. */
+#define TAKES_NAME(label, name, keeps_file) \
+    __attribute__((cleanup(taking_end))) const uint64_t label = taking_begin(name, keeps_file)
+uint64_t taking_begin(struct name name, bool keeps_file);
+void taking_end(const uint64_t *inode);
+
+/* ---- tools.c ---- */
+
+/* Waits for all files if this library cannot enter the program. `searches`: as execvp does. Returns
+ * a descriptor that the program must inherit, or -1. It keeps errno. */
+int before_program(const char *path, bool searches, char *const *arguments, char *const *variables);
 
 /* ---- placeholder.c ---- */
 

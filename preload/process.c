@@ -86,8 +86,10 @@ const char *server_folder(void)
 const char *folder_paths(void)
 {
     static char *_Atomic kept;
-    if (!kept && variable(&kept, "VIADUCT_FOLDER_PATHS", ""))
+    if (!kept && variable(&kept, "VIADUCT_FOLDER_PATHS", "")) {
         appends_path(); /* The environment may be gone when the other variable is needed. */
+        is_cached();
+    }
     return kept;
 }
 
@@ -95,6 +97,19 @@ const char *appends_path(void)
 {
     static char *_Atomic kept;
     return server_folder() ? variable(&kept, "VIADUCT_FOLDER", "/appends") : NULL;
+}
+
+bool is_cached(void)
+{
+    static char *_Atomic kept;
+    static atomic_int known; /* 1 for no, and 2 for yes */
+    if (!known && server_folder()) {
+        int before = errno;
+        const char *mark = variable(&kept, "VIADUCT_FOLDER", "/cached");
+        known = 1 + (mark && syscall(SYS_faccessat, AT_FDCWD, mark, F_OK) == 0);
+        errno = before;
+    }
+    return known == 2;
 }
 
 /* dlsym takes a lock and much stack, so no later call may need it. */

@@ -40,18 +40,29 @@ static int read_line(int connection, bool interruptible, char *line, size_t byte
     return EIO;
 }
 
-int server_ask(const char *verb, uint64_t inode, bool interruptible, char *answer, size_t bytes)
+int server_ask_and_hold(const char *verb, uint64_t inode, bool interruptible, char *answer,
+                        size_t bytes)
 {
     char request[32];
     long length = stpcpy(put_number(stpcpy(stpcpy(request, verb), " "), inode), "\n") - request;
     int error = EIO, connection = socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0);
     if (connection < 0)
-        return error;
+        return -error;
     if (connect_to_server(connection) &&
         TEMP_FAILURE_RETRY(send(connection, request, (size_t)length, MSG_NOSIGNAL)) == length)
         error = read_line(connection, interruptible, answer, bytes);
+    if (error)
+        close(connection);
+    return error ? -error : connection;
+}
+
+int server_ask(const char *verb, uint64_t inode, bool interruptible, char *answer, size_t bytes)
+{
+    int connection = server_ask_and_hold(verb, inode, interruptible, answer, bytes);
+    if (connection < 0)
+        return -connection;
     close(connection);
-    return error;
+    return 0;
 }
 
 static void update_slot(uint64_t inode, bool appends)

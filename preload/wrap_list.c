@@ -7,13 +7,23 @@
 typedef int (*entry_filter)(const struct dirent *);
 typedef int (*entry_order)(const struct dirent **, const struct dirent **);
 
+/* Viaduct's reads and arrivals can make NFS keep a file under a name of this form. */
+#define NFS_PREFIX ".nfs"
+#define NFS_NAME_BYTES 28
+
+static bool is_hidden(const char *name)
+{
+    return strncmp(name, INCOMING_PREFIX, strlen(INCOMING_PREFIX)) == 0 ||
+           (strncmp(name, NFS_PREFIX, strlen(NFS_PREFIX)) == 0 && strlen(name) == NFS_NAME_BYTES &&
+            is_cached());
+}
+
 /* Corrects an entry. False: the program must not see it. */
 static bool show(struct dirent *entry)
 {
     if (entry->d_type == DT_SOCK && server_folder())
         entry->d_type = DT_UNKNOWN;
-    return strncmp(entry->d_name, INCOMING_PREFIX, strlen(INCOMING_PREFIX)) != 0 ||
-           !server_folder();
+    return !is_hidden(entry->d_name) || !server_folder();
 }
 
 static int show_all(struct dirent ***entries, int count)

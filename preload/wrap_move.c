@@ -1,4 +1,5 @@
-/* Renames and links. Nothing replaces a placeholder outside the folder, so none may get there. */
+/* Renames, links and deletions. Nothing replaces a placeholder outside the folder, so none may get
+ * there. */
 #include "preload/preload.h"
 
 #include <stdio.h>
@@ -31,37 +32,57 @@ static bool may_move(struct name from, struct name to)
     return !may_wait || await_all(from, source.st_mode) >= 0;
 }
 
-/* The body of a wrapper. */
-#define MOVE_BODY(from_at, to_at, follows, exchanges, call)                    \
-    OWN(from, -1);                                                             \
-    OWN(to, -1);                                                               \
-    struct name source = {from_at, from, (follows) ? 0 : AT_SYMLINK_NOFOLLOW}; \
-    struct name target = {to_at, to, AT_SYMLINK_NOFOLLOW};                     \
-    return may_move(source, target) && (!(exchanges) || may_move(target, source)) ? (call) : -1
+/* The beginning of a wrapper. */
+#define MOVE_HEAD(from_at, to_at, follows, exchanges)                            \
+    OWN(from, -1);                                                               \
+    OWN(to, -1);                                                                 \
+    struct name source = {from_at, from, (follows) ? 0 : AT_SYMLINK_NOFOLLOW};   \
+    struct name target = {to_at, to, AT_SYMLINK_NOFOLLOW};                       \
+    if (!may_move(source, target) || ((exchanges) && !may_move(target, source))) \
+    return -1
+
+#define RENAME_BODY(from_at, to_at, exchanges, call) \
+    MOVE_HEAD(from_at, to_at, false, exchanges);     \
+    TAKES_NAME(moved, source, true);                 \
+    TAKES_NAME(replaced, target, false);             \
+    return call
 
 WRAPPER(int, rename, const char *from, const char *to)
 {
-    MOVE_BODY(AT_FDCWD, AT_FDCWD, false, false, NEXT(rename)(from, to));
+    RENAME_BODY(AT_FDCWD, AT_FDCWD, false, NEXT(rename)(from, to));
 }
 
 WRAPPER(int, renameat, int from_at, const char *from, int to_at, const char *to)
 {
-    MOVE_BODY(from_at, to_at, false, false, NEXT(renameat)(from_at, from, to_at, to));
+    RENAME_BODY(from_at, to_at, false, NEXT(renameat)(from_at, from, to_at, to));
 }
 
 WRAPPER(int, renameat2, int from_at, const char *from, int to_at, const char *to, unsigned flags)
 {
-    MOVE_BODY(from_at, to_at, false, flags & RENAME_EXCHANGE,
-              NEXT(renameat2)(from_at, from, to_at, to, flags));
+    RENAME_BODY(from_at, to_at, flags & RENAME_EXCHANGE,
+                NEXT(renameat2)(from_at, from, to_at, to, flags));
 }
 
 WRAPPER(int, link, const char *from, const char *to)
 {
-    MOVE_BODY(AT_FDCWD, AT_FDCWD, false, false, NEXT(link)(from, to));
+    MOVE_HEAD(AT_FDCWD, AT_FDCWD, false, false);
+    return NEXT(link)(from, to);
 }
 
 WRAPPER(int, linkat, int from_at, const char *from, int to_at, const char *to, int flags)
 {
-    MOVE_BODY(from_at, to_at, flags & AT_SYMLINK_FOLLOW, false,
-              NEXT(linkat)(from_at, from, to_at, to, flags));
+    MOVE_HEAD(from_at, to_at, flags & AT_SYMLINK_FOLLOW, false);
+    return NEXT(linkat)(from_at, from, to_at, to, flags);
 }
+
+#define DELETE(function, at, parameters, ...)                                       \
+    WRAPPER(int, function, UNPACK parameters)                                       \
+    {                                                                               \
+        OWN(path, -1);                                                              \
+        TAKES_NAME(deleted, ((struct name){at, path, AT_SYMLINK_NOFOLLOW}), false); \
+        return NEXT(function)(__VA_ARGS__);                                         \
+    }
+
+DELETE(remove, AT_FDCWD, (const char *path), path)
+DELETE(unlink, AT_FDCWD, (const char *path), path)
+DELETE(unlinkat, at, (int at, const char *path, int flags), at, path, flags)

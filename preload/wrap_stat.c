@@ -53,6 +53,7 @@ static bool shows_root(const char *path, int flags)
         if (size >= 0) {                                                              \
             out->st##_mode = S_IFREG | (out->st##_mode & ~(S_IFMT | S_ISVTX));        \
             out->st##_size = size;                                                    \
+            out->st##_nlink -= out->st##_nlink > 1; /* one name is Viaduct's */       \
             out->st##_blocks = size / BLOCK_BYTES + (size % BLOCK_BYTES != 0);        \
         }                                                                             \
         if (!IS_SAME_TIME(out->st##_c##tim, out->st##_m##tim) && is_inside(at, path)) \

@@ -163,10 +163,12 @@ PATCHES: dict[str, Patch] = {
         "keeps a rehearsal that runs in a copy from the user's own files",
         "world/test_rehearsal.py::test_the_guard_refuses_each_change_and_no_read"),
     **dict.fromkeys(("torch.serialization:_save", "torch.serialization:_legacy_save",
-                     "torch.distributed.checkpoint.filesystem:FileSystem.create_stream",
-                     "safetensors.torch:serialize_file"), Patch(
+                     "torch.distributed.checkpoint.filesystem:FileSystem.create_stream"), Patch(
         "sees what a rank saves, and where",
         "world/test_saves_elsewhere.py::test_a_part_of_a_save_is_named")),
+    **dict.fromkeys(("safetensors.torch:serialize_file", "safetensors.numpy:serialize_file"), Patch(
+        "leads another site's path into the folder; with torch, also sees where a rank saves",
+        "world/test_folder_tools.py::test_safetensors_saves_at_the_path_of_another_site")),
 
     # ---- parallel: torchrun, saves on request ----
     **dict.fromkeys(("signal:signal", "signal:getsignal"), Patch(

@@ -67,6 +67,10 @@ class Site:
                 self.connection.sendall(self.answer(verb, int(inode)))
 
     def answer(self, verb, inode):
+        if verb == "tool":
+            for each in list(self.pending):
+                self.arrive(each)
+            return b"\n"
         if inode not in self.pending:
             return b"-\n"
         if verb == "size":

@@ -4,6 +4,7 @@ import errno
 import json
 import os
 import random
+import re
 import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +17,7 @@ from world.folder_sites import files_in
 
 from viaduct.common.messages.mail import WorldLost
 from viaduct.errors import ViaductError
-from viaduct.world.folder import disk, entries, ledger, placing, stored
+from viaduct.world.folder import cached, disk, entries, ledger, placing, stored
 from viaduct.world.folder.contents import catalog, pacing, staging
 from viaduct.world.folder.live import board, keeper
 
@@ -54,6 +55,7 @@ def test_each_ordered_read_equals_that_of_one_shared_disk(make, monkeypatch, tmp
         monkeypatch.setattr(keeper, "TICK_S", 0.01)
     if number % 3 == 1:     # as on NFS
         monkeypatch.setattr(placing, "_rename", lambda *_: False)
+        monkeypatch.setattr(cached, "is_cached", lambda _: True)
     run = make((2, 1, 1), has_nodes=number % 3 == 1)
 
     def at(site, action):
@@ -240,6 +242,7 @@ def test_a_save_that_is_renamed_at_once_arrives_without_hard_links(make, monkeyp
 
     may_read, read = threading.Event(), disk.read
     monkeypatch.setattr(os, "link", refuse)
+    monkeypatch.setattr(cached, "is_cached", lambda _: True)
     monkeypatch.setattr(disk, "read", lambda *given: may_read.wait() and read(*given))
     run = started(make)
     run.write(0, "tmp/model.pt", content(1, MIB))
@@ -389,9 +392,10 @@ def test_a_full_disk_is_named_and_loses_no_save(make, monkeypatch, site):
         run.write(0, "ckpt.pt", content(1, 2 * MIB))
         run.step()
         has_stepped.set()
-        message = f"site {site} cannot keep checkpoint.folder: .Errno 28. No space left"
-        assert wait_for(lambda: run.link.failures)[0].startswith(message[:36])
-        with pytest.raises(ViaductError, match=message):
+        message = (f"site {site} has no room for a copy of checkpoint.folder in the run "
+                   f"directory, {run.folder}/run: No space left")
+        assert wait_for(lambda: run.link.failures)[0].startswith(message)
+        with pytest.raises(ViaductError, match=re.escape(message)):
             run.start()
         run.kill()
     assert run.start().step == 1 and run.files() == {"ckpt.pt": content(1, 2 * MIB)}

@@ -15,8 +15,9 @@ from ...common.messages.place import Place, from_environment
 from .. import channel
 from ..export import outlook
 from ..group.observers import OBSERVERS
-from . import elsewhere, missing, names, stored
+from . import direct_calls, elsewhere, missing, names, stored
 from .journal import Journal, home_of
+from .live import board
 from .ordering import Ordering
 from .watcher import Chunks, Watcher
 
@@ -192,6 +193,8 @@ def attach(place: Place) -> None:
         if place.rank == 0:
             steps.checks_export = True
         elsewhere.install(journal.root)
+        direct_calls.install(journal.root, ordering.board)
+        os.environ[board.BELOW_RANK] = "1"
     # torch.compiler.disable would import the compiler, which takes seconds.
     # It sets an attribute, which a method cannot have.
     register_optimizer_step_pre_hook(torch._disable_dynamo(lambda *given: steps.before(*given)))

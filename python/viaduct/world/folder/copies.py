@@ -5,6 +5,7 @@ Each site's first parent works, and each node's first watches.
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import os
 import shutil
@@ -151,7 +152,15 @@ class Copies:
                 SIGNAL_S if isinstance(error, InterruptedError) else 0):
             if not isinstance(error, (OSError, ViaductError)):
                 traceback.print_exception(type(error), error, error.__traceback__)
-            self._link.fail(f"site {self._name} cannot keep checkpoint.folder: {error}")
+            self._link.fail(self._describe(error))
+
+    def _describe(self, error: Exception) -> str:
+        run = Path(os.environ["VIADUCT_RUN"]).absolute()
+        if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT) and (
+                Path(str(error.filename)).is_relative_to(run)):
+            return (f"site {self._name} has no room for a copy of checkpoint.folder in the run "
+                    f"directory, {run}: {error.strerror}. Make room on that disk, and resume")
+        return f"site {self._name} cannot keep checkpoint.folder: {error}"
 
     def _check_resume(self) -> None:
         if self._opens and not self._opens[0].close():
@@ -201,6 +210,7 @@ class Copies:
             if self._keeper:
                 self._keeper.close()
         if self._is_first:
+            self._supply.catalog.end_loans()
             self._supply.scratch.close()
 
     def _collect(self, ranks: Sequence[int], value: object) -> list[Any]:
@@ -229,8 +239,7 @@ class Copies:
             raise ViaductError(f"{what} in checkpoint.folder has changed while the program was not "
                                "running. End the process that writes it, and resume.") from None
         except OSError as error:
-            raise ViaductError(
-                f"site {self._name} cannot keep checkpoint.folder: {error}") from None
+            raise ViaductError(self._describe(error)) from None
 
     @contextlib.contextmanager
     def _showing_progress(self) -> Iterator[None]:

@@ -14,10 +14,11 @@ from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Callable, TypeVar
 
-from . import entries, names
+from . import cached, entries, names
 from .entries import ABSENT, DIR, FILE, LINK, LOG, ROOT, SOCKET, Entry, Listing
 
 CHUNK_BYTES = 1 << 20
+OPEN_BYTES = 4 << 20    # a file is closed again after so much; cached.py has the reason
 CLOCK_OF_FILES = 5      # CLOCK_REALTIME_COARSE
 _SECOND_NS = 10 ** 9
 _JSON_TRIES = _STALE_TRIES = 20
@@ -28,6 +29,21 @@ _RETRIED = errno.ESTALE, errno.EINVAL, errno.ENXIO, errno.EISDIR    # a path was
 
 class Changed(Exception):
     """A file is no longer the one that was listed."""
+
+
+class Moved(Changed):
+    """A file has lost its name. It may have another one."""
+
+
+@contextlib.contextmanager
+def naming(path: Path) -> Iterator[None]:
+    """Gives an error this path if it has none. A write to a full disk names no file."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno and not error.filename:
+            error.filename = str(path)
+        raise
 
 
 @contextlib.contextmanager
@@ -41,7 +57,7 @@ def stale_as_gone() -> Iterator[None]:
         raise
 
 
-def _again_if_stale(function: Callable[..., _T]) -> Callable[..., _T]:
+def again_if_stale(function: Callable[..., _T]) -> Callable[..., _T]:
     """A lasting error means a broken mount. That must not look as if all files were deleted."""
     @functools.wraps(function)
     def repeated(*arguments: object, **keywords: object) -> _T:
@@ -61,14 +77,14 @@ def entry_of(kind: str, status: os.stat_result) -> Entry:
                  status.st_mode & 0o777, status.st_ino)
 
 
-@_again_if_stale
+@again_if_stale
+@cached.access()
 def look(root: Path, path: str, revalidate: bool = False) -> Entry:
     """revalidate: another node may have written it, which NFS shows only to open()."""
     full = f"{root}/{path}"
     try:
         if revalidate:
-            with contextlib.suppress(PermissionError):
-                os.close(os.open((root / path).parent, os.O_DIRECTORY))
+            cached.refresh((root / path).parent)
         status = os.lstat(full)
         if stat.S_ISLNK(status.st_mode):
             target = os.readlink(full)
@@ -87,7 +103,7 @@ def look(root: Path, path: str, revalidate: bool = False) -> Entry:
         return ABSENT
 
 
-@_again_if_stale
+@again_if_stale
 def children(root: Path, folder: str) -> list[tuple[str, bool]]:
     """Returns the paths in a folder, and whether each is a folder itself."""
     try:
@@ -131,31 +147,43 @@ def await_tick(files: Iterable[Entry]) -> None:
         time.sleep(0.0005)
 
 
-def read(file_path: Path, entry: Entry, offset: int = 0,
-         size_bytes: int | None = None) -> Iterator[bytes]:
-    """Raises Changed, at the latest after the last chunk. A log may have grown."""
+@cached.access()
+def _read_span(file_path: Path, entry: Entry, offset: int, end: int) -> tuple[list[bytes], int]:
+    """Returns the chunks, and the file's inode."""
+    chunks: list[bytes] = []
     try:
         with stale_as_gone(), open(file_path, "rb", buffering=0) as file:
-            file.seek(offset)
-            left = entry.size_bytes if size_bytes is None else size_bytes
-            while entry.kind == LOG or entry_of(FILE, os.fstat(file.fileno())).stamp == entry.stamp:
-                if not left:
-                    return
-                chunk = file.read(min(left, CHUNK_BYTES))
-                if not chunk:
-                    break
-                left -= len(chunk)
-                yield chunk
+            inode = os.fstat(fd := file.fileno()).st_ino
+            if entry.inode not in (0, inode):
+                raise FileNotFoundError
+            while offset < end and (chunk := os.pread(fd, min(end - offset, CHUNK_BYTES), offset)):
+                chunks.append(chunk)
+                offset += len(chunk)
+            if offset < end or (entry.kind != LOG
+                                and entry_of(FILE, os.fstat(fd)).stamp != entry.stamp):
+                raise Changed(file_path.name)
     except (*VANISHED, IsADirectoryError):
-        pass
-    raise Changed(file_path.name)
+        raise Moved(file_path.name) from None
+    return chunks, inode
+
+
+def read(file_path: Path, entry: Entry, offset: int = 0,
+         size_bytes: int | None = None) -> Iterator[bytes]:
+    """Raises Changed instead of giving bytes of another version. A log may have grown."""
+    end = offset + (entry.size_bytes if size_bytes is None else size_bytes)
+    for at in range(offset, max(end, offset + 1), OPEN_BYTES):
+        chunks, inode = _read_span(file_path, entry, at, min(end, at + OPEN_BYTES))
+        entry = entry._replace(inode=inode)
+        while chunks:
+            yield chunks.pop(0)
 
 
 def whole_json(root: Path, path: str) -> bytes | None:
     """A version of a file that the program rewrites all the time. None: it is no JSON."""
     for _ in range(_JSON_TRIES):
         try:
-            data = (root / path).read_bytes()
+            with cached.access(), stale_as_gone():
+                data = (root / path).read_bytes()
             json.loads(data)
             return data
         except (*VANISHED, ValueError, RecursionError):

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from . import cuts, entries
+from . import cached, cuts, disk, entries
 
 MARKS_KEPT = 32
 BATCHES, CONTENTS = "batches", "contents"       # the files with rows
@@ -37,16 +37,25 @@ def home_of(site: str) -> Path:
     return Path(os.environ["VIADUCT_RUN"], "state", "folder", site).absolute()
 
 
-def _load(path: Path, default: Any = None) -> Any:
+@disk.again_if_stale
+def _read(path: Path) -> bytes:
+    return path.read_bytes()
+
+
+def _load(path: Path, default: Any = None, is_refreshed: bool = False) -> Any:
+    """Reads a file that another node may have written. is_refreshed: its folder was just now."""
+    if not is_refreshed:
+        cached.refresh(path.parent)
     try:
-        return entries.loads(path.read_bytes())
+        return entries.loads(_read(path))
     except (FileNotFoundError, entries.Malformed):      # a crash of the machine may empty it
         return default
 
 
 def _store(path: Path, value: object) -> None:
     made = path.with_name(f".{secrets.token_hex(8)}")
-    made.write_text(json.dumps(value))
+    with disk.naming(path):
+        made.write_text(json.dumps(value))
     made.replace(path)
 
 
@@ -63,6 +72,7 @@ class Journal:
     @staticmethod
     def has_begun(home: Path) -> bool:
         """Returns whether a program of this run may have written into the site's folder."""
+        cached.refresh(home)
         return (home / "latest").exists()
 
     def begin(self, logs: Iterable[str]) -> None:
@@ -80,7 +90,7 @@ class Journal:
 
     # ---- the changes, from which the next start can copy a save that has no copy yet ----
     def append(self, name: str, rows: Iterable[object]) -> None:
-        with open(self.folder / name, "a") as file:
+        with disk.naming(self.folder), open(self.folder / name, "a") as file:
             file.writelines(json.dumps(row) + "\n" for row in rows)
 
     def replace(self, name: str, rows: Iterable[object]) -> None:
@@ -90,6 +100,7 @@ class Journal:
     def rows(self, name: str) -> list[Any]:
         """Returns what was appended, without a last row that a kill has cut short."""
         found = []
+        cached.refresh(self.folder)
         with contextlib.suppress(FileNotFoundError, entries.Malformed):
             with open(self.folder / name, "rb") as file:
                 for line in file:
@@ -98,7 +109,8 @@ class Journal:
 
     def logs(self) -> set[str]:
         """Returns the files that have behaved like logs."""
-        return {path for file in (self.folder / "logs").glob("[!.]*") for path in _load(file, [])}
+        return {path for file in (self.folder / "logs").glob("[!.]*")
+                for path in _load(file, [], is_refreshed=True)}
 
     def add_logs(self, paths: Iterable[str]) -> None:
         if new := sorted(paths):
@@ -124,15 +136,16 @@ class Journal:
 
     def spans(self) -> list[cuts.Span]:
         """Returns the spans on which the site's ranks agree."""
-        found = []
-        for rank in self.start.ranks:
-            try:
-                counted = self.counter(rank).read_bytes()      # the rank writes this last
-            except FileNotFoundError:
-                return []
-            marks = _load(self.folder / f"marks-{rank}", [[]])[0]
-            found.append(cuts.spans_of(marks, int.from_bytes(counted, "little")))
-        return cuts.agreed(found)
+        cached.refresh(self.folder)
+        try:    # a rank writes its counter last, so the marks must be read later
+            counters = [_read(self.counter(rank)) for rank in self.start.ranks]
+        except FileNotFoundError:
+            return []
+        cached.refresh(self.folder)
+        return cuts.agreed([
+            cuts.spans_of(_load(self.folder / f"marks-{rank}", [[]], is_refreshed=True)[0],
+                          int.from_bytes(counted, "little"))
+            for rank, counted in zip(self.start.ranks, counters)])
 
     def doubt(self) -> str:
         """Returns why a rank cannot tell whether a save is finished, or an empty text."""

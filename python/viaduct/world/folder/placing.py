@@ -53,6 +53,11 @@ def put(made: Path, target: Path, expected: Entry) -> bool:
         raise
 
 
+def write(path: Path, chunks: Iterable[bytes], mode: str = "wb") -> None:
+    with disk.naming(path), open(path, mode) as file:
+        file.writelines(chunks)
+
+
 def set_attributes(path: Path, entry: Entry, more_mode: int = 0o400) -> None:
     with contextlib.suppress(PermissionError):      # as on a mounted bucket
         path.chmod(entry.mode | more_mode)
@@ -86,6 +91,21 @@ def _can_rename(source: Path, target: Path) -> bool:
     except OSError:
         shutil.rmtree(source / name, ignore_errors=True)
         return False
+
+
+def obstacle(root: Path) -> str:
+    """Tries to give a new file and a new folder their names. Returns the error, if there is one."""
+    probe = disk.nearest_existing(root) / f"{OURS}probe-{secrets.token_hex(8)}"
+    try:
+        (probe / "new").mkdir(parents=True)
+        (probe / "new/new").touch()
+        (probe / "new/new").rename(probe / "new/file")
+        (probe / "new").rename(probe / "folder")
+        return ""
+    except OSError as error:
+        return str(error.strerror)
+    finally:
+        shutil.rmtree(probe, ignore_errors=True)
 
 
 class Scratch:
@@ -138,8 +158,7 @@ class Incoming:
 
     def add(self, sha256: str, chunks: Iterable[bytes]) -> None:
         self._folder.mkdir(0o700, parents=True, exist_ok=True)
-        with open(self._folder / sha256, "wb") as out:
-            out.writelines(chunks)
+        write(self._folder / sha256, chunks)
 
     def place(self, listing: Listing) -> None:
         """Equal files do not become hard links, because the program may overwrite one in place."""

@@ -16,7 +16,7 @@ from ...common.messages.place import Place
 from ...common.native import hdf5
 from ...common.native.link import Link
 from ...errors import ViaductError
-from . import disk, entries, levelling, names
+from . import cached, disk, entries, levelling, names
 from .entries import ABSENT, DIR, LOG, ROOT, Listing
 from .journal import Journal, home_of
 from .live import writers
@@ -42,6 +42,7 @@ def boot() -> list[str]:
 
 def _probe_stem(root: Path) -> tuple[Path, str]:
     """A folder in which to leave a probe, and how its name begins. root may not exist yet."""
+    cached.refresh(root)    # or the nodes would choose different folders
     folder = disk.nearest_existing(root)
     return folder, f"{names.OURS}probe-{entries.hash_of(str(root.relative_to(folder)))}-"
 
@@ -95,6 +96,7 @@ def find_disks(root: Path, sites: Sites, start: int) -> list[int]:
 def went_back(sites: Sites, generation: int) -> list[int]:
     """The last generation before `--resume --from`, and the key of its checkpoint."""
     path = Path(os.environ["VIADUCT_RUN"], "state", "went-back")
+    cached.refresh(path.parent)
     numbers = list(map(int, path.read_text().split())) if path.exists() else [0]
     return list(max(sites.share(numbers if numbers[0] < generation else [0])))
 

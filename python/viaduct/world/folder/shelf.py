@@ -13,7 +13,7 @@ from ...common.checkpoint.labels import Label
 from ...common.messages.place import Place
 from ...common.native import hdf5
 from ...errors import ViaductError
-from . import entries, names, stored, union
+from . import disk, entries, names, stored, union
 from .contents.catalog import COPY, keys_of
 from .entries import ABSENT, DIR, Entry, Key, Listing
 from .gathering import Gatherer, Overwritten, keys_in
@@ -108,14 +108,16 @@ class Shelf:
         draft = self.directory.folder / f"{NEW}{self._place.start}"
         contents = self._hashes([*keys_of(listing.values()), *extras.values()])
         try:
-            draft.mkdir(parents=True)
-            locations, blobs = self._catalog.pool.link_into(
-                draft, {each for hashes in contents for each in hashes})
-            stored.seal(draft, stored.Index(
-                {path: self._catalog.hashed(entry)._replace(inode=0, version=0)
-                 for path, entry in listing.items()}, extras, locations,
-                {stored.digest_of(each): each for each in contents if len(each) > 1}), blobs, label)
-            self.directory.publish(draft, cast(Label, label))
+            with disk.naming(draft):
+                draft.mkdir(parents=True)
+                locations, blobs = self._catalog.pool.link_into(
+                    draft, {each for hashes in contents for each in hashes})
+                index = stored.Index(
+                    {path: self._catalog.hashed(entry)._replace(inode=0, version=0)
+                     for path, entry in listing.items()}, extras, locations,
+                    {stored.digest_of(each): each for each in contents if len(each) > 1})
+                stored.seal(draft, index, blobs, label)
+                self.directory.publish(draft, cast(Label, label))
         finally:
             shutil.rmtree(draft, ignore_errors=True)
         self._set_newest(Copy(self.directory.folder / folder_name(cast(Label, label))))

@@ -13,7 +13,7 @@ from . import disk, entries, levelling, restoring, resume, salvage
 from .entries import Listing
 from .journal import Journal, Start, home_of
 from .live.arrivals import remove_placeholders
-from .placing import Aside
+from .placing import Aside, obstacle
 from .shelf import Hooks, Shelf
 
 
@@ -70,6 +70,7 @@ class Starter:
                       restoring.find_disks(root, sites, place.start),
                       list(place.ranks_of(place.site)), place.sites[place.site].nodes,
                       restored.step if restored else 0, "", "", restoring.boot())
+        self._check_receiving(start)
         if shelf.newest:
             logs |= {path for path, each in shelf.newest.entries.items()
                      if each.kind == entries.LOG}
@@ -83,6 +84,21 @@ class Starter:
         journal = Journal(home, start)
         journal.begin(logs)
         return journal, base, restored
+
+    def _check_receiving(self, start: Start) -> None:
+        """Refuses a folder that cannot take the files of other sites."""
+        own = self._sites.own
+        if len(set(start.disks)) == 1 or start.disks[own] != own or not (
+                error := obstacle(self._root)):
+            return
+        text = (f"checkpoint.folder at site {start.sites[own]}, {self._root}, cannot receive files "
+                f"from other sites, because a rename fails there ({error}), as on a mounted "
+                "bucket. Put the folder on a disk, and name the bucket in checkpoint.to")
+        if own:
+            raise ViaductError(text)
+        # In many programs, only rank 0 writes.
+        self._link.notice("folder_waits", start.step, (
+            f"{text}. Otherwise the run fails as soon as a rank of another site writes a file"))
 
     def _level(self, journal: Journal, logs: set[str], is_first: bool) -> Listing:
         root, shelf, aside, found = self._root, self._shelf, Aside(self._root), None

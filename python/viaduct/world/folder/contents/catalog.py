@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import collections
+import contextlib
 import threading
 import time
 from collections.abc import Iterable, Iterator
@@ -24,12 +25,14 @@ class Loan:
     """A file of the program that is not in the pool yet."""
 
     path: Path
-    is_link: bool       # it is Viaduct's own hard link, which outlasts a rename or a deletion
     found: Entry
     is_announced: bool
     spans: list[tuple[int, int]]        # offset and size of the pieces that nobody reads yet
     count: int
     done: dict[int, Piece] = field(default_factory=dict)    # by offset
+    is_astray: bool = False     # the file has left its path, and the keeper is to look for it
+    users: int = 1      # its item, and the threads that read it
+    cleanup: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
 
 
 class Item:
@@ -156,8 +159,22 @@ class Catalog:
             self.changed.notify_all()
         if loan:
             self.pool.release(each.sha256 for each in loan.done.values())
-            if loan.is_link:
-                loan.path.unlink(missing_ok=True)
+            self.leave(loan)
+
+    def end_loans(self) -> None:
+        """Closes all files, because the parent outlives a start."""
+        with self.changed:
+            for item in self._items.values():
+                if loan := item.loan:
+                    item.loan = None
+                    self.leave(loan)
+
+    def leave(self, loan: Loan) -> None:
+        with self.changed:
+            loan.users -= 1
+            is_last = not loan.users
+        if is_last:     # outside the lock, because it may free a large file
+            loan.cleanup.close()
 
     def expire(self) -> list[Key]:
         """Frees what nobody has needed for a while. Returns what other sites await in vain."""

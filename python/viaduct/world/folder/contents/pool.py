@@ -13,7 +13,7 @@ from pathlib import Path
 from ....common.checkpoint.directory import sync
 from ....common.native import encrypted, hdf5
 from ....errors import ViaductError
-from .. import disk, placing, stored
+from .. import disk, names, placing, stored
 from ..stored import LARGE, PACK, PACK_BYTES, SMALL_BYTES, Location
 
 TINY_PACK_BYTES = 1 << 14   # such packs are merged, so that their number does not grow
@@ -100,8 +100,9 @@ class Pool(stored.Blobs):
         self.folder.mkdir(parents=True, exist_ok=True)
         stem, ending = self.folder / (self._stem + secrets.token_hex(8)), ""
         try:
-            made = stored.write_file(stem, counted())
-            sync(made)
+            with disk.naming(self.folder):
+                made = stored.write_file(stem, counted())
+                sync(made)
             if made.suffix:
                 cipher = disk.sha256_of(disk.read(made, disk.look(self.folder, made.name)))
                 ending = encrypted.tag(hasher.hexdigest(), cipher)
@@ -127,7 +128,8 @@ class Pool(stored.Blobs):
             for sha256, data in pieces.items():
                 rows[sha256] = Location(blob, offset, len(data))
                 offset += len(data)
-            (self.folder / f"rows-{blob}").write_text(json.dumps(rows))
+            with disk.naming(self.folder):
+                (self.folder / f"rows-{blob}").write_text(json.dumps(rows))
             self._enter(self.files.get(blob) or made.replace(self.folder / (blob + ending)),
                         whole, rows)
 
@@ -220,7 +222,8 @@ class Pool(stored.Blobs):
             kept = {name for blob, path in self.files.items()
                     for name in (path.name, f"rows-{blob}")}
             for path in self.folder.glob("*"):
-                if path.name not in kept and not path.name.startswith(self._stem):
+                if not (path.name in kept or path.name.startswith(self._stem)
+                        or names.is_ignored(path.name)):
                     path.unlink(missing_ok=True)
 
 

@@ -1,21 +1,28 @@
-"""Copies the program's files into the pool and hashes them, in one reading on several cores."""
+"""Copies the program's files into the pool and hashes them, in one reading on several cores.
+
+Until then, a descriptor keeps a file through a rename or a deletion. Where the program would notice
+a descriptor (cached.py), the file is read by its name, and the keeper follows its renames.
+"""
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
+import resource
 import secrets
+import threading
 from pathlib import Path
 from typing import Callable
 
-from .. import disk, stored, union
+from .. import cached, disk, stored, union
 from ..entries import LOG, Entry, Key
-from ..placing import Scratch
 from ..stored import Piece
 from ..wires import Wires
 from .catalog import Catalog, Item, Loan
 
 THREADS_MAX = 8
 PIECE_BYTES_MIN, PIECE_BYTES_MAX = 32 << 20, 1 << 30
+DESCRIPTORS_SHARE = 4   # loans take at most a quarter of the process's limit
 NEWS_MAX = 256      # small contents in one message
 News = list[tuple[Key, list[Piece]]]
 
@@ -30,8 +37,12 @@ def spans_of(found: Entry) -> list[tuple[int, int]]:
 
 
 class Stager:
-    def __init__(self, catalog: Catalog, wires: Wires, scratch: Scratch, site: int) -> None:
-        self._catalog, self._wires, self._scratch, self._site = catalog, wires, scratch, site
+    def __init__(self, catalog: Catalog, wires: Wires, root: Path, site: int) -> None:
+        self._catalog, self._wires, self._site = catalog, wires, site
+        self._descriptors = threading.Semaphore(0 if cached.is_cached(root) else (
+            resource.getrlimit(resource.RLIMIT_NOFILE)[0] // DESCRIPTORS_SHARE))
+        self._strays: dict[Loan, Item] = {}
+        self.is_followed = False    # a keeper calls follow()
         self._numbers = itertools.count(1 << 56 | secrets.randbits(56))     # unlike other starts'
         self._news: News = []
         self.announce: Callable[[News], None] = lambda news: None
@@ -42,24 +53,46 @@ class Stager:
     def new_inode(self) -> int:
         return union.tag(self._site, next(self._numbers))
 
-    def lend(self, path: Path, found: Entry, is_announced: bool = False, inode: int = 0) -> Entry:
-        """Returns the file's entry for other sites. It is read once somebody needs it."""
-        entry, link = found._replace(inode=inode or self.new_inode()), self._scratch.new_path()
-        try:
-            os.link(path, link, follow_symlinks=False)
-        except OSError:
-            link = path
-        spans = spans_of(found)[::-1]
+    def lend(self, path: Path, found: Entry, is_announced: bool = False, inode: int = 0,
+             is_draft: bool = False) -> Entry:
+        """Returns the file's entry for other sites. It is read once somebody needs it.
+
+        is_draft: the file is Viaduct's own, and is deleted afterwards.
+        """
+        entry, spans = found._replace(inode=inode or self.new_inode()), spans_of(found)[::-1]
+        loan = Loan(path, found, is_announced, spans, len(spans))
+        if is_draft:
+            loan.cleanup.callback(path.unlink, missing_ok=True)
+        elif self._descriptors.acquire(blocking=False):
+            loan.cleanup.callback(self._descriptors.release)
+            with contextlib.suppress(OSError):
+                loan.cleanup.callback(os.close, fd := os.open(path, os.O_PATH | os.O_NOFOLLOW))
+                loan.path = Path(f"/proc/self/fd/{fd}")
         with self._catalog.changed:
             item = self._catalog.item(entry.key)
-            item.loan = Loan(link, link != path, found, is_announced, spans, len(spans))
-            item.source = self._wires.rank
+            self._catalog.end_loan(item)
+            item.loan, item.source = loan, self._wires.rank
             self._catalog.enqueue(item)
         return entry
 
+    def strays(self) -> list[Loan]:
+        """Returns the loans whose files have left their paths."""
+        with self._catalog.changed:
+            return list(self._strays)
+
+    def follow(self, loan: Loan, path: Path | None) -> None:
+        """Continues such a loan at the file's new path. None: the file is gone."""
+        with self._catalog.changed:
+            item = self._strays.pop(loan)
+            if path:
+                loan.path, loan.is_astray = path, False
+            elif item.loan is loan:
+                self._end(item, loan, [])
+            self._catalog.changed.notify_all()
+
     def _next(self) -> tuple[Item, Loan] | None:
         return next(((item, item.loan) for item in self._catalog.wanted(self._wires.rank)
-                     if item.loan and item.loan.spans), None)
+                     if item.loan and item.loan.spans and not item.loan.is_astray), None)
 
     def _work(self) -> None:
         changed = self._catalog.changed
@@ -67,21 +100,30 @@ class Stager:
             with changed:
                 self._wires.wait(changed, lambda: self._news or self._next())
                 task, news = self._next(), []
-                span = task[1].spans.pop() if task else (0, 0)
+                span = 0, 0
+                if task:
+                    span = task[1].spans.pop()
+                    task[1].users += 1
                 if not task or span[1] >= stored.SMALL_BYTES or len(self._news) >= NEWS_MAX:
                     news, self._news = self._news, []
             if news:
                 self.announce(news)
             if task:
                 self._stage(*task, *span)
+                self._catalog.leave(task[1])
 
     def _stage(self, item: Item, loan: Loan, offset: int, size_bytes: int) -> None:
         catalog, piece = self._catalog, None
         try:
             piece = catalog.pool.add(disk.read(loan.path, loan.found, offset, size_bytes),
                                      size_bytes)
-        except disk.Changed:
-            pass
+        except disk.Changed as change:
+            if isinstance(change, disk.Moved) and self.is_followed:
+                with catalog.changed:
+                    loan.spans.append((offset, size_bytes))
+                    loan.is_astray, self._strays[loan] = True, item
+                    catalog.changed.notify_all()
+                return
         if piece and loan.is_announced and loan.count > 1:
             self.announce_piece(item.key, piece)
         with catalog.changed:
@@ -92,7 +134,9 @@ class Stager:
                 loan.done[offset] = piece
                 if len(loan.done) < loan.count:
                     return
-            pieces = [loan.done[each] for each in sorted(loan.done)] if piece else []
-            catalog.learn(item.key, pieces)
-            self._news += [(item.key, pieces)] * loan.is_announced
-        catalog.end_loan(item)
+            self._end(item, loan, [loan.done[each] for each in sorted(loan.done)] if piece else [])
+
+    def _end(self, item: Item, loan: Loan, pieces: list[Piece]) -> None:
+        self._catalog.learn(item.key, pieces)
+        self._news += [(item.key, pieces)] * loan.is_announced
+        self._catalog.end_loan(item)

@@ -25,7 +25,7 @@ class Supply:
         self.scratch = Scratch(root, None if encrypted.suffix_in(state) else state, name)
         self.pool = Pool(pool_folder)
         self.catalog = Catalog(self.pool)
-        self.stager = Stager(self.catalog, wires, self.scratch, sites.own)
+        self.stager = Stager(self.catalog, wires, root, sites.own)
         self.transfer = Transfer(self.catalog, wires, sites.others)
         self.stager.announce_piece = self.transfer.announce_piece
 

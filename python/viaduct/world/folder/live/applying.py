@@ -12,7 +12,7 @@ import stat
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from .. import disk, entries, names, placing, union
+from .. import cached, disk, entries, names, placing, union
 from ..entries import ABSENT, DIR, FILE, GONE, LINK, LOG, ROOT, SOCKET, Entry, Listing
 from ..ledger import Batch, Growth, Put
 from . import tails
@@ -86,7 +86,8 @@ class Applier:
             return True
         if not self._catalog.has(entry.key) or entry.size_bytes > LINES_BYTES:
             return False
-        with contextlib.suppress(*disk.VANISHED), open(self._root / path, "r+b", 0) as file:
+        with contextlib.suppress(*disk.VANISHED), disk.stale_as_gone(), cached.access(), open(
+                self._root / path, "r+b", 0) as file:
             if os.fstat(file.fileno()).st_ino != shown.found.inode:
                 return False
             file.truncate()     # in place, as on one disk, because the rank goes on writing
@@ -206,9 +207,8 @@ class Applier:
         elif same and (linked := self._link(*same, wanted, at)):
             return linked
         elif self._catalog.has(entry.key) and (
-                entry.size_bytes <= SMALL_BYTES or not parts.has_placeholders):
-            with open(at, "wb") as file:
-                file.writelines(self._catalog.read(entry.key))
+                entry.size_bytes <= SMALL_BYTES or parts.needs_whole_files):
+            placing.write(at, self._catalog.read(entry.key))
             placing.set_attributes(at, entry)
             wanted = wanted._replace(fingerprint=tails.fingerprint_of(at, path, entry),
                                      is_young=True)
@@ -280,14 +280,17 @@ class Applier:
         if shown is NOTHING:
             return
         if shown.found.kind != DIR:
-            with contextlib.suppress(*disk.VANISHED):
+            with contextlib.suppress(*disk.VANISHED), disk.stale_as_gone():
                 if full.lstat().st_ino == shown.found.inode:
-                    full.unlink()
+                    # If a rank here has it open, NFS's .nfsXXXX must not keep its folder.
+                    (full.rename(self._parts.supply.scratch.new_path())
+                     if self._parts.is_cached else full).unlink()
             self._mirror.set(path, NOTHING)
             return
         for child, _ in disk.children(self._root, path):
             self._take_along(child, gone)
         shutil.rmtree(full / "__pycache__", ignore_errors=True)
+        cached.await_accesses()
         with contextlib.suppress(OSError):      # this site has written into it meanwhile
             full.rmdir()
             # Else the next look must publish the end of what this site has written.

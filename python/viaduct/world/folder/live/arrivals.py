@@ -6,21 +6,22 @@ asks here when a process opens it. Any other reader gets an error from the kerne
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import stat
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from .. import disk, placing, union
+from .. import cached, disk, placing, union
 from ..contents.catalog import FOLDER
 from ..contents.supply import Supply
-from ..entries import LOG, SOCKET, Entry
+from ..entries import ABSENT, LOG, SOCKET, Entry
 from . import tails
 from .mirror import Mirror
 
 KEPT_S = 60.0       # another node's cache may show a placeholder for so long after it has gone
-OPEN_S = 5.0        # a reader that has got its answer opens the file within this time
+OPEN_S = 5.0        # a process that has got its answer makes its call within this time
 
 
 @dataclass(eq=False)
@@ -32,9 +33,11 @@ class Arrival:
     size_bytes: int
     lines: list[bytes] = field(default_factory=list)    # that a log has got since
     readers: list[float] = field(default_factory=list)  # since when each waits
-    made: Path | None = None
+    made: Path | None = None    # the file, until it has a name in the folder
+    file: Entry = ABSENT        # as the disk had it then
     is_whole: bool = False
     is_pinned: bool = False     # it holds its content, which no version needs any more
+    spared_until_s: float = 0.0     # the program is about to take the placeholder's name away
     used_s: float = field(default_factory=time.monotonic)
 
 
@@ -53,15 +56,10 @@ def remove_placeholders(root: Path) -> None:
 class Arrivals:
     """Makes placeholders, and replaces each with its file when the content has arrived.
 
-    Only size_of(), wait_for() and write() may be called without the keeper's lock.
+    Only size_of(), wait_for(), release() and write() may be called without the keeper's lock.
     """
 
-    def __init__(self, root: Path, supply: Supply, mirror: Mirror, has_guests: bool) -> None:
-        """Begins without placeholders.
-
-        has_guests: other sites use this disk, and may know its folders by other paths.
-        """
-        self._has_guests = has_guests
+    def __init__(self, root: Path, supply: Supply, mirror: Mirror) -> None:
         self._root, self._supply, self._mirror = root, supply, mirror
         self.by_inode: dict[int, Arrival] = {}
         self.awaited: list[Arrival] = []    # once for each reader
@@ -105,27 +103,49 @@ class Arrivals:
         supply.wires.wait(catalog.changed, lambda: catalog.has(key) or catalog.is_lost(key))
         if not catalog.has(key):
             return None
-        with open(made := supply.scratch.new_path(), "wb") as file:
-            file.writelines(catalog.read(key))
-            file.writelines(arrival.lines)
-        entry = supply.stager.lend(made, disk.look(made.parent, made.name), is_announced=True)
-        made.unlink()
-        return entry
+        placing.write(made := supply.scratch.new_path(),
+                      itertools.chain(catalog.read(key), arrival.lines))
+        return supply.stager.lend(made, disk.look(made.parent, made.name), is_announced=True,
+                                  is_draft=True)
 
     # ---- the requests of the preloaded library ----
     def size_of(self, inode: int) -> str:
         return str(arrival.size_bytes) if (arrival := self.by_inode.get(inode)) else "-"
 
-    def wait_for(self, inode: int) -> str:
-        """Returns a path with the content, which outlasts a deletion. Empty: open it again."""
-        if not (arrival := self.by_inode.get(inode)):
-            return "-"
+    def spare(self, inode: int) -> None:
+        """Leaves a placeholder alone until release(), because the program changes its name.
+
+        NFS cannot replace a name only if it still is the placeholder's. So place() could undo a
+        deletion, or overwrite a file that the program has just put there.
+        """
+        if arrival := self.by_inode.get(inode):
+            arrival.spared_until_s = time.monotonic() + OPEN_S
+
+    def release(self, inode: int) -> None:
+        """Returns when the keeper has let go of a file whose name the program has taken away."""
+        if arrival := self.by_inode.get(inode):
+            arrival.spared_until_s = 0.0
+        cached.await_accesses()
+
+    def path_of(self, arrival: Arrival) -> str:
+        """Returns where a reader finds the file, which may have been renamed or deleted meanwhile.
+
+        A path in the folder begins with a dot. Empty: the reader is to open its own name again.
+        """
+        if not arrival.is_whole:
+            return ""
+        return next((f"./{path}" for path in self._mirror.names(arrival.file.inode)
+                     if self._mirror.get(path).found.stamp == arrival.file.stamp),
+                    str(arrival.made or ""))
+
+    def wait_for(self, arrival: Arrival, even_if_lost: bool = True) -> None:
+        """even_if_lost: if its writer has overwritten it too early, wait for the next version."""
         supply, key, since_s = self._supply, arrival.entry.key, time.monotonic()
-        origin, name = self._origin(arrival), self.name_of(arrival)
+        origin, inode = self._origin(arrival), arrival.inode
 
         def is_over() -> bool:
             return arrival.is_whole or (supply.catalog.is_lost(key)
-                                        and not self._mirror.names(inode))
+                                        and not (even_if_lost and self._mirror.names(inode)))
 
         with supply.catalog.changed:
             arrival.readers.append(since_s)
@@ -137,8 +157,6 @@ class Arrivals:
             arrival.used_s = time.monotonic()
             arrival.readers.remove(since_s)
             self.awaited.remove(arrival)
-            return str(arrival.made) if arrival.is_whole and arrival.made and not (
-                self._has_guests and self._mirror.get(name).entry.key == key) else ""
 
     # ---- when the content is in the pool ----
     def write(self, arrival: Arrival) -> bool:
@@ -150,37 +168,52 @@ class Arrivals:
         catalog.need([key], FOLDER, 1)
         if not arrival.made and catalog.has(key):
             arrival.is_whole = False
-            with open(made := self._supply.scratch.new_path(), "wb") as file:
-                file.writelines(catalog.read(key))
+            placing.write(made := self._supply.scratch.new_path(), catalog.read(key))
             arrival.made = made
         catalog.need([key], FOLDER, -1)
         return bool(arrival.made)
 
     def place(self, arrival: Arrival) -> None:
-        if not (made := arrival.made):
+        """Gives the file the placeholder's names.
+
+        It keeps no name of Viaduct's, which would show in its ctime and keep it alive on NFS.
+        """
+        if not (made := arrival.made) or time.monotonic() < arrival.spared_until_s:
             return
         node = disk.look(arrival.node.parent, arrival.node.name)    # the program may touch it
         if not arrival.is_whole:
-            with open(made, "ab") as file:
-                file.writelines(arrival.lines)
+            placing.write(made, arrival.lines, "ab")
             placing.set_attributes(made, node)
         found = disk.look(made.parent, made.name)
         fingerprint = tails.fingerprint_of(made, arrival.path, found._replace(
             kind=LOG if arrival.lines else arrival.entry.kind))
-        for path in self._mirror.names(arrival.inode):
-            shown, target = self._mirror.get(path), self._root / path
+        paths, placed = self._mirror.names(arrival.inode), made
+        for path in paths:
+            shown, target, source = self._mirror.get(path), self._root / path, made
             folder = disk.look(target.parent, ".")
-            os.link(made, link := self._supply.scratch.new_path())
-            if placing.put(link, target, shown.found):
+            if path != paths[-1]:
+                os.link(made, source := self._supply.scratch.new_path())
+            if placing.put(source, target, shown.found):
+                placed = target
                 placing.set_time(target.parent, folder.mtime_ns)    # programs sort saves by it
                 # With the earlier mode and time, so that the next look sees a change of them.
                 known = found._replace(mode=shown.found.mode, mtime_ns=shown.found.mtime_ns)
                 self._mirror.set(path, shown._replace(found=known, fingerprint=fingerprint))
-            link.unlink(missing_ok=True)
-        if (last := disk.look(arrival.node.parent, arrival.node.name)) != node:
-            placing.set_attributes(made, last)
+            elif source != made:
+                source.unlink()
+        if placed != made:
+            made.unlink(missing_ok=True)
+            if arrival.node.lstat().st_nlink > 1:   # a new hard link must get the same file
+                with contextlib.suppress(*disk.VANISHED):
+                    os.link(placed, made)
+                    if made.lstat().st_ino != found.inode:
+                        made.unlink()
+        if (last := disk.look(arrival.node.parent, arrival.node.name)) != node and (
+                disk.look(placed.parent, placed.name).stamp == found.stamp):
+            placing.set_attributes(placed, last)
         with self._supply.catalog.changed:
-            arrival.is_whole = True
+            arrival.made = made if made.exists() else None
+            arrival.file, arrival.is_whole = found, True
             arrival.used_s = time.monotonic() - (0 if arrival.readers else OPEN_S)
             self._supply.catalog.changed.notify_all()
 

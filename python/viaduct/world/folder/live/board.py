@@ -13,9 +13,11 @@ from collections.abc import Sequence
 
 from ....common.messages.mail import WorldLost
 
-VARIABLE = "VIADUCT_FOLDER"     # a folder with these three files; the preloaded library reads it
+VARIABLE = "VIADUCT_FOLDER"     # a folder with these files; the preloaded library reads it
 PATHS = "VIADUCT_FOLDER_PATHS"
+BELOW_RANK = "VIADUCT_FOLDER_BELOW_RANK"    # tells the tools of a rank from its launchers
 SOCKET, WORDS, APPENDS = "socket", "words", "appends"
+CACHED = "cached"       # exists only if the program's folder lies on a file system like NFS
 APPEND_SLOTS, SITES_MAX = 1 << 16, 16
 (IS_DIRTY,          # the node has seen a change that the other words do not include
  EVENTS,            # grows while the node writes anything but logs
@@ -44,6 +46,7 @@ class Board:
     def __init__(self, folder: str, site_count: int) -> None:
         self._folder, self._site_count = os.open(folder, os.O_PATH), site_count
         self.words = map_words(folder)
+        self.is_cached = os.path.exists(os.path.join(folder, CACHED))
         self._events = self.ask("events")
 
     def ask(self, name: str, *numbers: int) -> list[int]:

@@ -9,7 +9,7 @@ import struct
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
-from .. import disk, entries, names
+from .. import cached, disk, entries, names
 from ..entries import ROOT
 from . import writers
 
@@ -18,8 +18,9 @@ _CONTENTS, _NAMES = 0x00e, 0xfc0    # written, touched, closed; moved, created, 
 _OVERFLOW, _UNWATCHED, _IS_DIR = 0x4000, 0x8000, 0x40000000
 _ONLY_FOLDER = 0x7000000            # follows no link, and ignores files that have lost their name
 _EVENT = struct.Struct("iIII")
-# What is known of a path. With FOLDER, all its contents are among the hints too.
-WRITTEN, CLOSED, FOLDER, OPEN, APPENDED, RENAMED = (1 << bit for bit in range(6))
+# What is known of a path. With FOLDER, all its contents are among the hints too. With RELISTED,
+# a name in that folder has changed, which other nodes may still have in their caches.
+WRITTEN, CLOSED, FOLDER, OPEN, APPENDED, RENAMED, RELISTED = (1 << bit for bit in range(7))
 Hints = dict[str, int]
 
 
@@ -42,7 +43,10 @@ class Changes:
         self._moved = 0, 0                      # a rename's cookie, and the hint of its source
         self._writing: dict[str, bool] = {}     # not closed yet; whether it was renamed meanwhile
         self._moving: dict[int, list[str]] = {}     # by cookie: the ends of such paths
+        # Both read each folder, so the node forgets the files that a restart has set aside.
         self._watch_root()
+        if self.is_blind:
+            self._watch(ROOT, again=True)
         self.hints, self.is_urgent = {}, False
 
     def _add(self, folder: Path, mask: int) -> int:
@@ -61,6 +65,7 @@ class Changes:
         The program may create, rename or delete the folder itself.
         """
         watched = None
+        cached.refresh(self._root.parent)
         while (nearest := disk.nearest_existing(self._root.parent)) != watched:
             self._above.add(self._add(nearest, _NAMES))
             watched = nearest
@@ -111,12 +116,14 @@ class Changes:
         elif watch not in self._folders:
             if watch in self._above and (not name or name in self._root.parts):
                 self._unwatch(ROOT)
-                self._hint(ROOT)
+                self._hint(ROOT, RELISTED)
                 self._watch_root()
         elif name and not names.is_ignored(name):
             path = entries.below(self._folders[watch], name)
             self.count += not names.is_log(path)
             self._follow_writers(path, mask, cookie)
+            if mask & _NAMES:
+                self._hint(self._folders[watch], RELISTED)
             if not mask & _IS_DIR:
                 self._note_file(path, mask, cookie)
                 return
@@ -161,12 +168,14 @@ class Changes:
     def take(self, folders: Iterable[str], asked: Collection[str]) -> Hints:
         """Returns the hints since the last call, and all open files.
 
-        folders: that another node has made, which inotify does not show.
+        folders: that another node has made or changed, which inotify does not show.
         asked: further paths to report.
         """
         self.read()
-        for folder in folders:
-            disk.look(self._root, folder, revalidate=True)      # NFS remembers missing names
+        for folder in sorted(folders, key=entries.top_down):
+            if folder == ROOT:
+                cached.refresh(self._root.parent)
+            cached.refresh(self._root / folder)
             self._watch(folder)
         if self.is_blind:
             self._watch(ROOT, again=True)

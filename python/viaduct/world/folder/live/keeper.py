@@ -5,13 +5,14 @@ import contextlib
 import threading
 import time
 from collections.abc import Collection, Iterator
+from pathlib import Path
 from typing import Callable
 
 from ....common.native.link import Link
-from .. import disk, entries, names, union
+from .. import cached, disk, entries, names, union
 from ..contents.catalog import keys_of
 from ..contents.supply import Supply
-from ..entries import ABSENT, DIR, FILE, LINK, LOG, SOCKET, Listing
+from ..entries import ABSENT, DIR, FILE, LINK, LOG, SOCKET, Entry, Listing
 from ..journal import Journal
 from ..ledger import Batch
 from . import board, tails
@@ -45,10 +46,10 @@ class Keeper:
         base = {path: versions[0] for path, versions in replica.ledger.claims.items()}
         roles = Roles(journal, not all(map(names.is_pulse, entries.saves(base))))
         mirror = self._mirror = Mirror()
-        has_guests = journal.start.disks.count(replica.site) > 1
         ordered = list(replica.ledger.clock)
-        arrivals = Arrivals(journal.root, supply, mirror, has_guests)
-        parts = self.parts = Parts(journal, supply, replica, mirror, roles, arrivals, ordered)
+        arrivals = Arrivals(journal.root, supply, mirror)
+        parts = self.parts = Parts(journal, supply, replica, mirror, roles, arrivals, ordered,
+                                   cached.is_cached(journal.root))
         for path, entry in base.items():
             found = disk.look(journal.root, path)._replace(size_bytes=entry.size_bytes)
             fingerprint = tails.fingerprint_of(journal.root / path, path, entry)
@@ -63,7 +64,10 @@ class Keeper:
         nodes.show({board.HAS_OTHER_NODES: len(nodes.ranks) > 1, board.KEEPER: self._wires.rank})
         nodes.serve({"look": self.look, "step": self.look, "learn": self._learn,
                      "reach": self.reach, "size": parts.arrivals.size_of,
-                     "await": parts.arrivals.wait_for, "bare": self._without_library})
+                     "await": self._await_file, "bare": self._without_library,
+                     "spare": self._spare, "release": parts.arrivals.release,
+                     "begin_tool": self._begin_tool, "end_tool": self._end_tool})
+        supply.stager.is_followed = True
         if len(set(journal.start.disks)) > 1 and not parts.arrivals.are_possible():
             self.hold_calls("the folder's file system has no sockets or no hard links")
         for work in self._tick, self._scan, self._fill:
@@ -87,6 +91,32 @@ class Keeper:
                 f"at site {self._journal.start.sites[self._replica.site]}, a call waits until the "
                 f"new files of checkpoint.folder have arrived whole, because {reason}"))
         self._await_arrivals()
+
+    def _await_file(self, inode: int) -> str:
+        if not (arrival := self.parts.arrivals.by_inode.get(inode)):
+            return "-"
+        self.parts.arrivals.wait_for(arrival)
+        with self._lock:    # by then, all nodes see the file
+            return self.parts.arrivals.path_of(arrival)
+
+    def _begin_tool(self) -> None:
+        """Gives whole files to a process that the preloaded library cannot enter."""
+        with self._lock:
+            self.parts.bare_tools += 1
+        arrivals = self.parts.arrivals
+        while left := [each for each in arrivals.needed()
+                       if not self._catalog.is_lost(each.entry.key)]:
+            for each in left:
+                arrivals.wait_for(each, even_if_lost=False)
+            self.look()     # so that other nodes forget the placeholders
+
+    def _end_tool(self) -> None:
+        with self._lock:
+            self.parts.bare_tools -= 1
+
+    def _spare(self, inode: int) -> None:
+        with self._lock:
+            self.parts.arrivals.spare(inode)
 
     @contextlib.contextmanager
     def _turn(self) -> Iterator[None]:
@@ -152,6 +182,19 @@ class Keeper:
             self._look(step)
             self.parts.roles.at_step(step, self.open_state())
 
+    def _follow_renames(self) -> None:
+        """Tells the stager where the files are now that have left their paths."""
+        stager = self.parts.supply.stager
+        if strays := stager.strays():
+            self._look()
+        for loan in strays:
+            stager.follow(loan, self._path_of(loan.found))
+
+    def _path_of(self, found: Entry) -> Path | None:
+        root = self._journal.root
+        return next((root / path for path in self._mirror.names(found.inode)
+                     if disk.look(root, path, revalidate=True).inode == found.inode), None)
+
     def _look_at_all(self) -> None:
         found, shown = disk.scan(self._journal.root), dict(self._mirror.paths)
         differing = {path: found.get(path, ABSENT) for path in {*found, *shown} if
@@ -169,7 +212,7 @@ class Keeper:
 
     # ---- the changes of other disks ----
     def _is_ready(self, batch: Batch) -> bool:
-        return self.parts.has_placeholders or all(
+        return not self.parts.needs_whole_files or all(
             self._catalog.has(key) or self._catalog.is_lost(key)
             for key in keys_of(put.entry for put in batch.puts))
 
@@ -182,13 +225,16 @@ class Keeper:
         for batch in self._replica.due(lambda _, batch: id(batch) in due):
             self._applier.apply(batch)
             self._note(batch)
-        for _ in range(RETRIES if due or self._applier.deferred else 0):
-            self._look()    # also lets the other nodes watch the new folders
+        if not due and not self._applier.deferred:
+            return
+        for _ in range(RETRIES):
+            self._look()    # also shows the new names to the other nodes
             if not (deferred := set(self._applier.deferred)):
-                break
+                return
             self._applier.retry()
             if deferred == self._applier.deferred <= self.parts.opened:
-                break
+                return
+        self._look()
 
     def reach(self, *clock: int) -> None:
         """Makes the folder show so many batches of each site."""
@@ -231,6 +277,7 @@ class Keeper:
             with self._turn():
                 if not self._is_last:
                     self._apply(lambda at_s, _: time.monotonic() - at_s > DELAY_S)
+                self._follow_renames()
                 self._disputes.judge()
                 self._tell_differences()
                 self.parts.arrivals.tidy()
@@ -253,6 +300,7 @@ class Keeper:
                     self._look()    # the program may have renamed them
                     for each in written:
                         arrivals.place(each)
+                    self._look()    # shows the files to the other nodes
 
     def _await_arrivals(self) -> None:
         self._wires.wait(self._lock, lambda: all(

@@ -14,7 +14,7 @@ import threading
 import time
 from pathlib import Path
 
-from .. import disk, names
+from .. import cached, disk, names
 from ..wires import WAIT_S, Wires
 from . import board
 from .changes import APPENDED, WRITTEN, Changes
@@ -30,6 +30,8 @@ class Node:
         self._root, self._wires, self._keeper = root, wires, keeper
         os.mkdir(folder)
         Path(folder, board.WORDS).write_bytes(bytes(board.WORDS_BYTES))
+        if cached.is_cached(root):
+            Path(folder, board.CACHED).touch()
         self.words = board.map_words(folder)
         with open(Path(folder, board.APPENDS), "wb") as file:
             file.truncate(8 * board.APPEND_SLOTS)
@@ -116,11 +118,29 @@ class Node:
             name, *words = lines.readline(LINE_BYTES_MAX).split() or [b""]
             if name == b"events":
                 socket.send_fds(connection, [b"\n"], [self._changes.fd] * (self._changes.fd >= 0))
+            elif name == b"tool":
+                self._serve_tool(connection)
             elif name.isalpha() and all(map(bytes.isdigit, words)):
                 answer = self._ask(name.decode(), list(map(int, words)))
+                if answer.startswith("./"):     # sites may know one folder by different paths
+                    answer = "" if "\n" in answer else str(self._root / answer)
                 connection.sendall(os.fsencode(answer) + b"\n")
 
+    def _serve_tool(self, connection: socket.socket) -> None:
+        """Keeps placeholders out of the folder until a tool has closed this connection."""
+        self._ask("begin_tool", [])
+        with contextlib.suppress(ConnectionError):
+            connection.sendall(b"\n")
+            connection.settimeout(WAIT_S)
+            while not self._wires.ended.is_set():
+                with contextlib.suppress(socket.timeout):
+                    if not connection.recv(LINE_BYTES_MAX):
+                        break
+        self._ask("end_tool", [])
+
     def _ask(self, name: str, numbers: list[int]) -> str:
+        if name == "release":
+            cached.await_accesses()
         is_local = name == "step" or (name == "look" and not self.words[board.HAS_OTHER_NODES])
         if is_local and not self._read():
             return ""

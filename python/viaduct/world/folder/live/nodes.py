@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Callable
 
 from ..wires import Wires
-from .changes import CLOSED, FOLDER, OPEN, WRITTEN, Hints
+from .changes import CLOSED, FOLDER, OPEN, RELISTED, WRITTEN, Hints
 from .node import TO_KEEPER, TO_NODE, Node
 
 
@@ -36,7 +36,10 @@ class Nodes:
             self._reported.notify_all()
 
     def hints(self, folders: Collection[str], asked: Collection[str]) -> Hints:
-        """Returns what all nodes have changed. Each node then watches all new folders."""
+        """Returns what all nodes have changed.
+
+        Each node then watches all new folders, and has none of the changed names in its cache.
+        """
         found: Hints = {}
         told = set(folders)
         while True:
@@ -52,7 +55,7 @@ class Nodes:
             for hints, _ in self._reports.values():     # one node's close ends no other's writing
                 found.update({path: found[path] & ~CLOSED for path, flags in hints.items()
                               if flags & (OPEN | WRITTEN | CLOSED) == OPEN | WRITTEN})
-            folders = {path for path, flags in found.items() if flags & FOLDER} - told
+            folders = {path for path, flags in found.items() if flags & (FOLDER | RELISTED)} - told
             told.update(folders)
             if not folders or len(self.ranks) == 1:
                 return found

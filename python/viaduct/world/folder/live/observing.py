@@ -94,7 +94,7 @@ class Look:
             if (shown := self._mirror.get(path)).found.kind == SOCKET:
                 self._updates[path] = shown._replace(found=Entry(FILE))     # it needs no content
             return
-        if now.kind == FILE and source and self._is_lost(old, path != source):
+        if now.kind == FILE and source and self._parts.supply.catalog.is_lost(old.entry.key):
             old = NOTHING
         # State needs all its bytes in its entry, and so do the other names of its file.
         needs_entry = now.inode in self._fresh or (old.has_grown and not all(
@@ -136,12 +136,6 @@ class Look:
             roles.add([path])
         return roles.is_log(path)
 
-    def _is_lost(self, old: Shown, is_renamed: bool) -> bool:
-        """Returns whether the content of a version cannot reach the pool any more."""
-        catalog = self._parts.supply.catalog
-        loan = catalog.item(old.entry.key).loan
-        return catalog.is_lost(old.entry.key) or bool(is_renamed and loan and not loan.is_link)
-
     def _is_same(self, path: str, now: Entry, old: Shown, flags: int) -> bool:
         if now.stamp != old.found.stamp or now.kind == SOCKET:
             return now.stamp == old.found.stamp
@@ -163,8 +157,10 @@ class Look:
         item = supply.catalog.item(key)
         if old.was_open:    # else this may be the late close of a save, for which nobody must wait
             supply.catalog.need([key], READER, 1)
-            supply.wires.wait(supply.catalog.changed, lambda: not item.loan)
+            supply.wires.wait(supply.catalog.changed, lambda: not item.loan or item.loan.is_astray)
             supply.catalog.need([key], READER, -1)
+            if item.loan:
+                return False
         return not supply.catalog.is_lost(key) and disk.begins_with(self._root / path, item.pieces)
 
     def _fits(self, size_bytes: int) -> bool:
@@ -276,6 +272,8 @@ class Look:
         for path, shown in self._updates.items():
             self._mirror.set(path, shown)
         entries.check_count(len(self._mirror.paths))
+        for inode in {each[0] for each in self._lent} - {put.entry.inode for put in puts}:
+            self._parts.supply.catalog.end_loan(self._parts.supply.catalog.item(inode))
         if not puts and not growths:
             return None
         times = {path: self.found[path].mtime_ns for put in puts

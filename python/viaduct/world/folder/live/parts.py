@@ -23,8 +23,14 @@ class Parts:
     roles: Roles
     arrivals: Arrivals
     ordered: list[int]      # the batches of each site that calls have asked for
+    is_cached: bool         # the folder lies on a file system like NFS
     has_placeholders: bool = True
+    bare_tools: int = 0     # processes that use the folder without the preloaded library
     opened: set[str] = field(default_factory=set)       # for writing, on any node of the disk
     postponed: set[str] = field(default_factory=set)    # hard links of files in mid-write
     taken_along: set[str] = field(default_factory=set)  # old paths in a folder that has moved
     differing: set[str] = field(default_factory=set)    # they lack what another site has written
+
+    @property
+    def needs_whole_files(self) -> bool:
+        return bool(self.bare_tools) or not self.has_placeholders

@@ -5,7 +5,7 @@ import contextlib
 import os
 from pathlib import Path
 
-from .. import disk, names, placing
+from .. import cached, disk, names, placing
 from ..entries import FILE, LOG, Entry
 from ..ledger import Growth
 from .mirror import Mirror
@@ -13,6 +13,7 @@ from .mirror import Mirror
 SAMPLE_BYTES, TEXT_BYTES = 1 << 18, 4096
 
 
+@cached.access()
 def read(path: Path, offset: int, size_bytes: int) -> bytes:
     """Returns fewer bytes if the file has shrunk or is gone."""
     with contextlib.suppress(*disk.VANISHED, IsADirectoryError), disk.stale_as_gone():
@@ -55,6 +56,7 @@ def _further(path: Path, size_bytes: int, growth: Growth) -> bytes | None:
     return growth.data
 
 
+@cached.access()
 def extend(root: Path, mirror: Mirror, growth: Growth) -> bool:
     """Adds lines while the site's own ranks may append too. False: they do not fit."""
     with contextlib.suppress(*disk.VANISHED, IsADirectoryError), disk.stale_as_gone():
@@ -74,7 +76,8 @@ def _extend(root: Path, mirror: Mirror, growth: Growth) -> bool:
         if not (data := _further(path, before.st_size, growth)):
             return data is not None
         while data:
-            count = file.write(data)
+            with disk.naming(path):
+                count = file.write(data)
             begin, data = file.tell() - count, data[count:]
             if own := os.pread(fd, max(begin - known_bytes, 0), known_bytes):
                 mirror.unsent.append(growth._replace(inode=shown.entry.inode, offset=begin,

@@ -16,7 +16,7 @@ from types import CodeType, FrameType
 from typing import Callable
 
 from ...frames import of_threads
-from .. import disk, names
+from .. import cached, disk, names
 
 LEASES_MAX = 1000       # more of them take longer than a search of all processes
 _SHARED = re.compile(rb"^0*(\w+)-0*(\w+) .w.s ", re.MULTILINE)      # a line of /proc/PID/maps
@@ -40,6 +40,7 @@ def is_writer(descriptor: str, file_path: str) -> bool:
         return False
 
 
+@cached.access()
 def _may_be_open(file_path: str) -> bool:
     """The kernel grants a lease only if nobody writes. Most network disks grant none."""
     try:
