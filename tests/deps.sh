@@ -9,7 +9,8 @@ build="gcc g++ make pkg-config $(bash "$libraries" apt)
 quick="age ccache git iproute2 openssl"
 lint="git clang-14 clang-format-14 clang-tidy-14 shellcheck"
 # The releases that tests/compat builds need libzstd.
-test="$quick $lint clang libclang-rt-14-dev iptables chromium libzstd-dev"
+test="$quick $lint clang libclang-rt-14-dev iptables chromium libzstd-dev
+ tinyproxy-bin socat"
 wanted="$build"
 [ "${1:-build}" = quick ] && wanted="$build $quick"
 [ "${1:-build}" = lint ] && wanted="$build $lint"
