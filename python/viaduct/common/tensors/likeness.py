@@ -209,7 +209,7 @@ class Likeness:
         if votes <= 0 or not (is_whole or any(each.is_correlated for each in judged.values())):
             return []
         return [name for name in names
-                if counts[shape := self._found[name].tensor.shape] <= self._shapes[shape]
+                if counts[(shape := self._found[name].tensor.shape)] <= self._shapes[shape]
                 and ((is_whole and len(shape))
                      or (name in judged and judged[name].distance < NEAR))]
 
