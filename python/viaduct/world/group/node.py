@@ -8,6 +8,7 @@ from __future__ import annotations
 import ctypes
 import mmap
 import os
+import socket
 import struct
 import threading
 import weakref
@@ -17,12 +18,14 @@ from typing import BinaryIO
 
 import torch
 
+from ...common.messages.mail import WorldLost
 from ...common.tensors import devices
 from .inside import Inside
 from .parcels import from_bytes, to_bytes
 
 MFD_CLOEXEC = 1
 _PLACE = struct.Struct("<qq")       # the offset and the size of a room
+_CREDENTIALS = struct.Struct("iII")     # of SO_PEERCRED: process, user, group
 
 
 def _create(name: str) -> BinaryIO:
@@ -34,13 +37,41 @@ def _create(name: str) -> BinaryIO:
     return open(descriptor, "r+b", buffering=0)
 
 
-def _open(offer: str) -> BinaryIO | None:
-    """Opens another member's memory. Its random name proves that the path leads to that process."""
-    name, _, path = offer.partition(" ")
+def _is_own_user(connection: socket.socket) -> bool:
+    """Anybody on the node can reach an abstract socket."""
+    peer = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    return int(_CREDENTIALS.unpack(peer)[1]) == os.geteuid()
+
+
+def _open(offer: str) -> socket.socket | None:
+    """Connects to another member, if that is on this node. It works between containers too."""
+    connection = socket.socket(socket.AF_UNIX)
+    connection.settimeout(None)     # the program may have set a default
     with suppress(OSError):
-        if os.readlink(path).startswith(f"/memfd:{name}"):
-            return open(path, "r+b", buffering=0)
+        connection.connect(f"\0{offer}")
+        if _is_own_user(connection):
+            return connection
+    connection.close()
     return None
+
+
+def _hand_out(listener: socket.socket, file: BinaryIO) -> None:
+    """Sends the memory to the members that have connected."""
+    listener.setblocking(False)
+    with suppress(BlockingIOError):
+        while True:
+            with listener.accept()[0] as connection, suppress(ConnectionError):
+                if _is_own_user(connection):
+                    socket.send_fds(connection, [b"\n"], [file.fileno()])
+
+
+def _receive(connection: socket.socket) -> BinaryIO:
+    with connection:
+        descriptors = socket.recv_fds(connection, 1, 1)[1]
+    if not descriptors:
+        raise WorldLost("viaduct: another rank of this node has not handed over its shared memory")
+    os.set_inheritable(descriptors[0], False)
+    return open(descriptors[0], "r+b", buffering=0)
 
 
 def _rounded(size_bytes: int) -> int:
@@ -76,16 +107,19 @@ class Node:
     def __init__(self, inside: Inside) -> None:
         """Finds the nodes of the site. All its members call it."""
         name = f"viaduct-slices-{os.urandom(8).hex()}"
-        own = _create(name)
-        offers = inside.share(f"{name} /proc/{os.getpid()}/fd/{own.fileno()}")
-        self._file, maker = next(((file, at) for at, offer in enumerate(offers[:inside.at])
-                                  if (file := _open(offer))), (own, inside.at))
+        with socket.socket(socket.AF_UNIX) as listener:
+            listener.bind(f"\0{name}")
+            listener.listen(socket.SOMAXCONN)
+            offers = inside.share(name)
+            to_maker, maker = next(((link, at) for at, offer in enumerate(offers[:inside.at])
+                                    if (link := _open(offer))), (None, inside.at))
+            nodes: dict[str, list[int]] = {}
+            for at, its_maker in enumerate(inside.share(str(maker))):
+                nodes.setdefault(its_maker, []).append(at)
+            self._file = _receive(to_maker) if to_maker else _create(name)
+            if not to_maker:
+                _hand_out(listener, self._file)
         weakref.finalize(self, self._file.close).atexit = False
-        nodes: dict[str, list[int]] = {}
-        for at, its_maker in enumerate(inside.share(str(maker))):
-            nodes.setdefault(its_maker, []).append(at)
-        if own is not self._file:
-            own.close()
         self._near, self._far = nodes.pop(str(maker)), list(nodes.values())
         self._lock = threading.Lock()
         self._rooms: dict[int, Room] = {}       # by offset
