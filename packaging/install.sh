@@ -20,7 +20,7 @@ files() {
     echo "644 ${PLUGINS:-build/release/plugins}/viaduct-preload.so $PREFIX/lib/viaduct/viaduct-preload.so"
     for f in jobs/examples/*.yaml; do echo "644 $f $share/viaduct/examples/${f##*/}"; done
     echo "644 $made/own_trainer.c $share/viaduct/examples/own_trainer.c"
-    find python/viaduct -name '*.py' -o -name py.typed | while read -r f; do echo "644 $f $PREFIX/lib/viaduct/$f"; done
+    find python/viaduct -name '*.py' -o -name '*.env' -o -name py.typed | while read -r f; do echo "644 $f $PREFIX/lib/viaduct/$f"; done
     echo "644 $made/viaduct.1 $share/man/man1/viaduct.1"
     echo "644 $made/viaduct-spec.5 $share/man/man5/viaduct-spec.5"
     echo "644 $made/viaduct.bash $share/bash-completion/completions/viaduct"

@@ -3,21 +3,24 @@
 It imports no torch, and any thread may call it. A request is one line of JSON on a connection of
 its own, so threads and forks need no lock. The counts are words of a file that both processes map,
 so they cost no system call, and outlast a kill. Without a parent, notices go to stderr and the
-counts nowhere.
+counts nowhere. Whatever says which process has done something holds a name of processes.py.
 """
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import mmap
 import os
 import socket
 import sys
+import tempfile
 import threading
+from collections.abc import Iterator
 from typing import Any, Callable, NoReturn
 
 from ..common.messages.mail import WorldLost
-from . import step_times
+from . import processes, step_times
 
 VARIABLE = "VIADUCT_PARENT"     # a folder with SOCKET and COUNTS that only this user can enter
 SOCKET, COUNTS = "socket", "counts"
@@ -27,6 +30,8 @@ AFTER_STEP: list[Callable[[], None]] = []       # stepped() calls these
 
 _counting = threading.Lock()
 _told: set[str] = set()
+_names: dict[int, int] = {}     # by os.getpid()
+os.register_at_fork(after_in_child=_names.clear)
 
 
 class Refused(RuntimeError):
@@ -34,6 +39,17 @@ class Refused(RuntimeError):
 
     The text says why.
     """
+
+
+@contextlib.contextmanager
+def naming_tmpdir() -> Iterator[None]:
+    """Surrounds a parent's writes into its private folder. A full disk names no path by itself."""
+    try:
+        yield
+    except OSError as why:
+        raise Refused(f"cannot write into {tempfile.gettempdir()} on {socket.gethostname()}: "
+                      f"{why.strerror}. Make room there, or set TMPDIR to another folder on a "
+                      "local disk") from None
 
 
 def map_counts(folder: str) -> memoryview:
@@ -72,6 +88,20 @@ def ask(name: str, /, **arguments: Any) -> Any:
     return answer["result"]
 
 
+def own_name() -> int:
+    """Returns this process's name. The kernel tells the parent who asks, across any container."""
+    if (pid := os.getpid()) not in _names:
+        with contextlib.suppress(Refused, WorldLost):
+            _names[pid] = ask("name")
+        _names[pid] = _names.get(pid) or processes.name_of(pid)
+    return _names[pid]
+
+
+def is_own(name: int) -> bool:
+    """Returns whether that is this process's name. A fork that has not asked for one has none."""
+    return name == _names.get(os.getpid())
+
+
 def notice(kind: str, text: str) -> None:
     """Sends a notice to the terminal and the report, once per kind.
 
@@ -97,20 +127,20 @@ def stepped() -> None:
     """Counts one more step of the program, and records its times."""
     with _counting:
         step_times.link_clock.note(_counts()[TIMES:], steps() + 1)
-        _counts()[STEPPING_PID] = os.getpid()
+        _counts()[STEPPING_PID] = own_name()
         _counts()[STEPS] += 1
     for listener in AFTER_STEP:
         listener()
 
 
 def stepping_pid() -> int:
-    """Returns the process that has made the rank's last step, or 0."""
+    """Names the process that has made the rank's last step, or 0."""
     return _counts()[STEPPING_PID]
 
 
 def is_stepping() -> bool:
     """Returns whether this process has made the rank's last step."""
-    return stepping_pid() == os.getpid()
+    return is_own(stepping_pid())
 
 
 def steps() -> int:

@@ -10,7 +10,7 @@ from ...imports import after_import, hasten_import
 from .. import channel
 from ..saving import exits, handlers, lightning, trainer
 from ..sight import loggers, stacks
-from . import frameworks, launchers, one_node, watch
+from . import container, frameworks, launchers, one_node, watch
 
 if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
@@ -101,16 +101,22 @@ def refuse_join() -> None:
 def hook() -> None:
     if place.VARIABLE not in os.environ:
         return
+    if folder := os.environ.get(channel.VARIABLE):
+        try:
+            watch.mark_hooked(folder)
+        except OSError as why:
+            container.refuse_unreachable(folder, why)
+            return
+        container.install()
     for name in LARGE_MODULES:
         hasten_import(name)
     launchers.install()
     frameworks.install()
     one_node.install()
     after_import("torch", _install)
-    if folder := os.environ.get(channel.VARIABLE):
+    if folder:
         exits.install(folder)
         handlers.install()
         trainer.install()
         lightning.install()
         loggers.install()
-        watch.mark_hooked(folder)

@@ -3,9 +3,9 @@ from __future__ import annotations
 
 import contextlib
 import os
-from pathlib import Path
+from collections.abc import Collection, Sequence
 
-PARENT, BEGAN = 1, 19   # in /proc/PID/stat, behind the name
+from .. import processes
 
 
 def _input(pid: int) -> str:
@@ -14,22 +14,24 @@ def _input(pid: int) -> str:
     return ""
 
 
-def others(group: int, rank_pid: int) -> list[int]:
-    """Returns the group's processes without its filters, the oldest first; nothing if it has none.
+def members(groups: Collection[int], keeper: int) -> list[int]:
+    """Returns the processes of these groups except the keeper, the oldest first."""
+    found = []
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        with contextlib.suppress(OSError):
+            if pid != keeper and os.getpgid(pid) in groups and (status := processes.status_of(pid)):
+                found.append((status.began_ticks, pid))
+    return [pid for _, pid in sorted(found)]
+
+
+def others(pids: Sequence[int], rank_pid: int) -> list[int]:
+    """Returns these processes without the filters among them.
 
     A filter reads from a pipe, and ends with its input. If it ended earlier, the rank's next
     print() would fail, and with it the save of its handler.
     """
-    found, parents, starters = [], {}, [rank_pid]
-    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
-        with contextlib.suppress(OSError):
-            if pid != group and os.getpgid(pid) == group:
-                fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-                parents[pid] = int(fields[PARENT])
-                found.append((int(fields[BEGAN]), pid, _input(pid)))
-    while starters[-1] in parents:      # such as xargs, which would start the next training
-        starters.append(parents.pop(starters[-1]))
+    # Such as xargs, which would start the next training.
+    starters = rank_pid, *processes.starters_of(rank_pid)
     inherited = _input(os.getpid()), _input(rank_pid)
-    kept = [pid for _, pid, source in sorted(found)
-            if pid in starters or source in inherited or not source.startswith("pipe:")]
-    return kept if rank_pid in kept and len(kept) < len(found) else []
+    return [pid for pid in pids if pid in starters or (source := _input(pid)) in inherited
+            or not source.startswith("pipe:")]

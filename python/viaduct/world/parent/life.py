@@ -29,7 +29,7 @@ from ..entry.command import program_command
 from ..equal.inputs import Inputs
 from ..folder import cuts, missing
 from ..folder.copies import Copies, newest_key
-from ..saving import words
+from ..saving import time_limit, words
 from ..sight import hangs
 from ..sight.values import Values
 from . import agreement, finished, verdicts
@@ -112,7 +112,8 @@ class Parent:
     def __init__(self, argv: Sequence[str], settings: dict[str, Any], rounds: Rounds) -> None:
         self._argv, self._settings = argv, settings
         self._rounds, self._link = rounds, rounds.link
-        self._requests = Requests()
+        with channel.naming_tmpdir():
+            self._requests = Requests()
         self._program = Program(self._requests.folder,
                                 lambda: self._requests.counts[channel.STEPPING_PID])
         self._member = Member(self._program, self._requests.counts, self._requests.folder,
@@ -122,6 +123,7 @@ class Parent:
         self._progress = Progress(rounds, self._member, self._requests.counts)
         self._fingerprint = finished.fingerprint(argv)
         self._had_finished = False      # in an earlier start
+        self._obstacles: dict[int, str] = {}    # by the program's count of steps
         self._outcomes: queue.Queue[Exception] = queue.Queue()
         self._link_over, self._all_restored = threading.Event(), threading.Event()
         self._changed = threading.Event()   # the next round is due
@@ -246,6 +248,18 @@ class Parent:
             self._announce(start, copy_step, copies.label)
         return restored.args if restored else []
 
+    def _note_obstacle(self, text: str) -> None:
+        """Takes an error that each start would meet. The program may catch it and train on."""
+        self._obstacles[self._requests.counts[channel.STEPS]] = text
+
+    def _refuse_restart(self, watcher: watch.Watch, cause: str, earlier_step: int) -> None:
+        """Raises Refused if the next start would die of the same cause."""
+        steps = self._progress.steps()
+        if steps in self._obstacles:
+            raise channel.Refused(self._obstacles[steps])
+        if not (steps or earlier_step) and (text := watcher.explain(cause)):
+            raise channel.Refused(f"site {os.environ['VIADUCT_SITE']}: {text}")
+
     def _refuse_missing(self, copies: Copies, code: int) -> None:
         """Raises Refused if the program died of a missing file whose absence Viaduct can explain.
 
@@ -268,6 +282,15 @@ class Parent:
             self._spawn(waits.serve)
         return values
 
+    def _watch_program(self, env: dict[str, str]) -> watch.Watch:
+        watcher = watch.Watch(env, self._settings["torchrun"]["folder"],
+                              lambda: bool(self._requests.counts[channel.STEPPING_PID]))
+        self._requests.about_caller.update({**watcher.requests,
+                                            time_limit.REQUEST: time_limit.end_s})
+        if not self._had_finished:
+            self._spawn(watcher.refuse_unhooked)
+        return watcher
+
     def _work(self, start: Start) -> None:
         first = sum(site.ranks for site in start.sites if site.number < self._link.site)
         place = Place(start.number, start.sites, first + int(os.environ["RANK"]),
@@ -282,14 +305,14 @@ class Parent:
                                        self._progress.steps, self._progress.batch)
         more = self._restore(copies, start, place)
         calls = self._follow_leader(place, copies)
-        self._requests.handlers.update(copies.handlers, notice=self._notice, fail=self._link.fail)
+        self._requests.handlers.update(copies.handlers, notice=self._notice, fail=self._link.fail,
+                                       recurs=self._note_obstacle)
         folder = self._requests.folder
         argv, env = program_command(place, [*self._argv, *more],
                                     {**os.environ, **copies.environment, channel.VARIABLE: folder},
                                     start.before.starts)
         values = self._show_program(place)
-        if not self._had_finished:
-            self._spawn(watch.refuse_unhooked, folder)
+        watcher = self._watch_program(env)
         self._progress.begin()
         code = 0 if self._had_finished else self._program.run(argv, env)
         values.flush()      # before the leader may end the run
@@ -302,9 +325,11 @@ class Parent:
         wait_s = ANSWER_S if self._wish == END_NOW or self._member.state().wants_end else (
             verdicts.wait_before_blame_s(code, output))
         if code and not self._member.is_ending.wait(wait_s):
+            cause = verdicts.cause(code, output)
+            if not verdicts.was_killed(code, output):
+                self._refuse_restart(watcher, cause, start.before.step)
             if len(place.sites) > 1:
                 self._refuse_missing(copies, code)
-            cause = verdicts.cause(code, output)
             text = verdicts.with_hint(cause, inputs.hint(cause, output) if code > 0 else "")
             final = "" if verdicts.was_killed(code, output) else self._why_no_restart(calls, text)
             raise Died(code, final, JOB_FAILED) if final else Died(code, text)
@@ -335,7 +360,8 @@ class Parent:
                 self._notice(watch.NO_GROUP, verdicts.failed_early(code))
             elif place.size > 1 and not (self._had_finished
                                          or watch.is_grouped(self._requests.folder)):
-                self._notice(watch.NO_GROUP, watch.no_group_text(place.size))
+                self._notice(watch.NO_GROUP,
+                             watch.lone_ranks_text(self._requests.folder, place.size))
             if self._member.was_cut_short:
                 self._notice("ended_after_signal", verdicts.CUT_SHORT)
             if number := self._member.words[words.STRAY_SIGNAL]:
@@ -440,4 +466,10 @@ def main(argv: Sequence[str]) -> NoReturn:
     except (Stopped, ViaductError) as why:
         _exit_after_link(why)
     ending.begin(0)     # so the agent leaves it to this process to end the program
-    Parent(argv, settings, rounds).run()
+    try:
+        Parent(argv, settings, rounds).run()
+    except channel.Refused as why:
+        rounds.link.fail(str(why))
+    except Exception:
+        traceback.print_exc()
+    ending.exit_now(1)      # Python's own exit would free libraries that the link's threads use

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Callable
 
+from .. import processes
 from . import filters
 
 TAIL_BYTES = 1 << 15
@@ -24,9 +25,9 @@ RESET_SIGNALS = (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGINT)
 
 
 class Program:
-    def __init__(self, scratch: str, rank_pid: Callable[[], int] = int) -> None:
-        """scratch: is removed when the parent ends. rank_pid: of the process that trains, or 0."""
-        self._rank_pid = rank_pid
+    def __init__(self, scratch: str, rank_name: Callable[[], int] = int) -> None:
+        """scratch: is removed when the parent ends. rank_name: of the process that trains, or 0."""
+        self._rank_name = rank_name
         watched, self._lifeline = os.pipe()
         self._group = os.posix_spawn(
             "/bin/sh", ["viaduct-keeper", "-c", KEEPER, "viaduct-keeper", scratch],
@@ -37,6 +38,7 @@ class Program:
         self._copier: threading.Thread | None = None
         self._pid, self._ends, self._is_terminated = 0, False, False
         self.awaits_rank = False    # the program has got SIGTERM
+        self._was_held = False      # see _hold()
         self._tail = b""
 
     def run(self, argv: Sequence[str], env: Mapping[str, str]) -> int:
@@ -56,49 +58,78 @@ class Program:
             self._copier = threading.Thread(target=self._copy, args=[output], daemon=True)
             self._copier.start()
         code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+        if self._was_held:      # Apptainer may report the SIGCONT; the rank has noted its own code
+            code = -signal.SIGTERM
         # A shell or a launcher dies of SIGTERM at once, while its rank still saves.
         self.awaits_rank |= code in (-signal.SIGTERM, 128 + signal.SIGTERM)
-        while self.awaits_rank and self._rank_status():
+        while self.awaits_rank and self._rank_pid():
             time.sleep(LOOK_S)
         self._exited.set()
         self._copier.join(OUTPUT_WAIT_S)
         return -signal.SIGTERM if self._ends else code     # Lightning answers SIGTERM with code 0
 
-    def _rank_status(self) -> dict[str, str]:
-        """Returns what /proc says of the process that trains, or nothing if that has ended."""
-        with contextlib.suppress(OSError):
-            text = Path(f"/proc/{self._rank_pid()}/status").read_text(errors="replace")
-            status = dict(line.split(":\t", 1) for line in text.splitlines() if ":\t" in line)
-            return status if status["State"][0] not in "ZX" else {}
-        return {}
+    def _rank_pid(self) -> int:
+        """Returns the number of the process that trains, or 0 if none runs."""
+        return processes.pid_of(self._rank_name())
 
-    def has_hidden_end(self, pid: int) -> bool:
+    def _groups(self) -> set[int]:
+        """Adds the group of a rank that has left the program's, as some containers make it do."""
+        rank = processes.status_of(pid := self._rank_pid())
+        is_own = rank and rank.group in (pid, *processes.starters_of(pid))
+        return {self._group, rank.group} if rank and is_own else {self._group}
+
+    def has_hidden_end(self, name: int) -> bool:
         """Returns whether that process has ended, and another one has got its exit code."""
-        return pid not in (0, self._pid) and not os.path.exists(f"/proc/{pid}")
+        return bool(name) and processes.number_in(name) != self._pid and not processes.exists(name)
 
     def is_child(self, pid: int) -> bool:
         """Returns whether that process belongs to the program, and is not the one that trains."""
         with contextlib.suppress(ProcessLookupError):
-            return pid != self._rank_pid() and os.getpgid(pid) in (self._group, self._pid)
+            return pid != self._rank_pid() and os.getpgid(pid) in (*self._groups(), self._pid)
         return False
 
     def warn(self, number: int) -> bool:
         """Sends that signal to the process that trains, if it has a handler for it."""
-        if not int(self._rank_status().get("SigCgt", "0"), 16) >> (number - 1) & 1:
-            return False
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(self._rank_pid(), number)
-        return True
+        with contextlib.suppress(OSError):
+            status = Path(f"/proc/{self._rank_pid()}/status").read_bytes()
+            if int(status.rpartition(b"\nSigCgt:")[2].split()[0], 16) >> (number - 1) & 1:
+                processes.send(self._rank_name(), number)
+                return True
+        return False
 
     def terminate(self) -> None:
         """Sends SIGTERM to all processes, except those that filter the rank's output."""
         self._is_terminated = self.awaits_rank = True
-        pids = filters.others(self._group, self._rank_pid())
-        for pid in pids:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGTERM)
-        if not pids:
+        rank_pid, members = self._rank_pid(), filters.members(self._groups(), self._group)
+        pids = filters.others(members, rank_pid)
+        starters = processes.starters_of(rank_pid) if processes.is_contained(rank_pid) else []
+        if rank_pid not in pids or (pids == members and not starters):
             self._signal(signal.SIGTERM)
+            return
+        self._hold(list(map(processes.name_of, starters)))
+        for pid in pids:
+            if pid not in starters:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGTERM)
+
+    def _hold(self, starters: Sequence[int]) -> None:
+        """Stops the processes above a rank in a container, and ends them after the rank.
+
+        With an earlier SIGTERM, some would pass it on, so that the rank gets several. Others would
+        die, and take the container with them. Without any, a script would run its next command.
+        """
+        def release(rank: int) -> None:
+            while processes.pid_of(rank):
+                time.sleep(LOOK_S)
+            for number in signal.SIGTERM, signal.SIGCONT:
+                for name in reversed(starters):
+                    processes.send(name, number)
+
+        for name in starters:
+            processes.send(name, signal.SIGSTOP)
+        if starters:
+            self._was_held = True
+            threading.Thread(target=release, args=[self._rank_name()], daemon=True).start()
 
     def _copy(self, output: int) -> None:
         while data := os.read(output, TAIL_BYTES):
@@ -111,12 +142,14 @@ class Program:
         return self._tail.decode(errors="replace")
 
     def _signal(self, number: int) -> None:
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self._group, number)
+        groups = self._groups()
         with contextlib.suppress(ProcessLookupError):
             # Such as `timeout`, which makes a group of its own.
             if not self._exited.is_set() and os.getpgid(self._pid) == self._pid:
-                os.killpg(self._pid, number)
+                groups.add(self._pid)
+        for group in groups:
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                os.killpg(group, number)
 
     def end(self, grace_s: float) -> None:
         """SIGTERM, then SIGKILL. The output shows whether the child of a shell script lives."""
@@ -128,7 +161,12 @@ class Program:
         if not self._is_terminated:
             self.terminate()
         self._exited.wait(grace_s)
-        if self._rank_status() or not self._rank_pid():     # loaders outlast SIGTERM
+        if self._rank_pid() or not self._rank_name():    # loaders outlast SIGTERM
             self._copier.join(max(deadline - time.monotonic(), 0))
+        # Such as the server of an image's files, which has a process group of its own.
+        contained = [processes.name_of(pid) for pid in processes.descendants(os.getpid())
+                     if processes.is_contained(pid)]
         self._signal(signal.SIGKILL)
+        for name in contained:
+            processes.send(name, signal.SIGKILL)
         self._exited.wait(KILL_WAIT_S)

@@ -9,6 +9,7 @@ import subprocess
 import time
 from typing import Any
 
+from .. import processes
 from . import files, pinned, saves
 from .orders import Orders
 from .verdict import SITES
@@ -78,7 +79,7 @@ class _Run:
             f"resuming for {orders.steps} steps")
         self._saved_ns = max((time_ns for _, time_ns in self._saved()), default=0)
         second = orders.start(1, orders.steps)
-        os.kill(first.progress[rank]["pid"], signal.SIGKILL)
+        processes.send(first.progress[rank]["name"], signal.SIGKILL)
         second.await_halt(self._check)
 
     def _saved(self) -> list[tuple[str, int]]:

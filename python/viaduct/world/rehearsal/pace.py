@@ -7,6 +7,7 @@ import signal
 import time
 from pathlib import Path
 
+from .. import channel
 from ..folder.entries import Listing
 from ..saving import chances
 from . import files, saves
@@ -36,7 +37,7 @@ class Pace:
             self._next_listing_s = time.monotonic() + cost_s / LISTING_SHARE
 
     def after_update(self, step: int) -> None:
-        progress = {"step": step, "pid": os.getpid(), "has_saved": self._pauses > 0}
+        progress = {"step": step, "name": channel.own_name(), "has_saved": self._pauses > 0}
         files.write(self._progress, progress)
         until_s = time.monotonic() + PAUSE_S * (self._pauses > 0)
         self._pauses -= 1

@@ -24,8 +24,8 @@ before_exit: list[Callable[[], None]] = []      # judge the files that this proc
 def begin() -> None:
     """Notes that this process is the rank. Only a signal can end it without a further note."""
     own = words.own()
-    if own[RANK_PID] != os.getpid():
-        own[RANK_PID] = os.getpid()
+    if own[RANK_PID] != channel.own_name():
+        own[RANK_PID] = channel.own_name()
         time_limit.note()
 
 
@@ -42,10 +42,10 @@ def _earlier_code() -> int:
 def _note(code: int) -> bool:
     """Notes this process's end, unless another one is the rank. Returns whether it has done so."""
     own = words.own()
-    if (channel.stepping_pid() or own[RANK_PID]) not in (0, os.getpid()):
+    if (rank := channel.stepping_pid() or own[RANK_PID]) and not channel.is_own(rank):
         return False
     own[EARLIER_CODE] = _earlier_code()
-    own[ENDED_CODE], own[ENDED_PID] = code & 255, os.getpid()
+    own[ENDED_CODE], own[ENDED_PID] = code & 255, channel.own_name()
     for judge in before_exit:
         judge()
     return True
@@ -70,7 +70,7 @@ def _at_exit(folder: str, ended_pid: int) -> None:
         error = getattr(sys, "last_value", None)
         code = 128 + signal.SIGINT if isinstance(error, KeyboardInterrupt) else error is not None
         if not (code or _may_be_training(ended_pid)):
-            words.own()[PLAIN_PID] = os.getpid()
+            words.own()[PLAIN_PID] = channel.own_name()
         if not _note(code):
             return
         if channel.is_stepping() and not before_exit:
@@ -82,6 +82,7 @@ def _at_exit(folder: str, ended_pid: int) -> None:
 
 
 def install(folder: str) -> None:
+    channel.own_name()      # after an exec, this process may be the rank already
     with contextlib.suppress(OSError):
         _earlier_code()
         # Early, so that it follows the program's own.

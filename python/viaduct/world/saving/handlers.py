@@ -27,7 +27,7 @@ class _Watched:
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         own = words.own()
-        is_request = number == signal.SIGTERM and not time_limit.is_over(own, os.getpid())
+        is_request = number == signal.SIGTERM and not time_limit.is_over(own, channel.own_name())
         if not channel.is_stepping() or not (is_request or own[IS_ENDING]):
             if channel.is_stepping():
                 own[words.STRAY_SIGNAL] = number
@@ -74,10 +74,10 @@ def _signal(original: Original, signalnum: int, handler: Any) -> Any:
 @contextlib.contextmanager
 def deferred() -> Iterator[None]:
     """Turns SIGTERM into a request for a save. Slurm and systemd send it to every process."""
-    pid = os.getpid()
+    pid, name = os.getpid(), channel.own_name()
 
     def on_term(number: int, _frame: object) -> None:
-        if os.getpid() == pid and not time_limit.is_over(words.own(), pid):
+        if os.getpid() == pid and not time_limit.is_over(words.own(), name):
             words.own()[words.WANTS_END] = 1
         else:
             _set_handler(number, before if before and os.getpid() == pid else signal.SIG_DFL)

@@ -28,7 +28,13 @@ def _inside(path: object) -> str:
         return ""
     given = Path(os.fsdecode(path))
     full = given.parent.resolve() / given.name
-    return str(full.relative_to(root)) if full.is_relative_to(root) else ""
+    if full.is_relative_to(root):
+        return str(full.relative_to(root))
+    for above in full.parents:      # a container may have mounted the folder at a second path
+        with contextlib.suppress(OSError):
+            if above.samefile(root):
+                return str(full.relative_to(above))
+    return ""
 
 
 def _is_writing() -> bool:

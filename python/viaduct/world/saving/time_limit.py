@@ -12,13 +12,14 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from .. import channel
+from ...common.messages.mail import WorldLost
+from .. import channel, processes
 from . import words
 
+REQUEST = "time_limit"
 EARLY_S = 10    # the limit of another rank may end first
 _UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 _OPTIONS = "fpvk:s:", ["foreground", "preserve-status", "verbose", "kill-after=", "signal="]
-_PARENT, _STARTED = 1, 19       # fields of /proc/PID/stat, behind the name
 
 
 def limit_s(argv: Sequence[str]) -> float:
@@ -30,20 +31,30 @@ def limit_s(argv: Sequence[str]) -> float:
     return math.inf
 
 
+def end_s(pid: int) -> int | None:
+    """Returns when the first limit of the program's commands above that process ends.
+
+    The parent calls this, because a container hides the commands outside it.
+    """
+    first_s = math.inf
+    for above in processes.starters_of(pid):
+        with contextlib.suppress(OSError):
+            argv = Path(f"/proc/{above}/cmdline").read_text(errors="replace").split("\0")
+            if status := processes.status_of(above):
+                began_s = status.began_ticks / os.sysconf("SC_CLK_TCK")
+                first_s = min(first_s, began_s + limit_s(argv))
+    return int(first_s) if 0 <= first_s < 2**63 else None
+
+
 def note() -> None:
-    """Notes when the first limit of the program's commands above this process ends."""
-    above, end_s = Path(f"/proc/{os.getppid()}"), math.inf
-    with contextlib.suppress(OSError):
-        while f"{channel.VARIABLE}=".encode() in (above / "environ").read_bytes():
-            fields = (above / "stat").read_text(errors="replace").rpartition(")")[2].split()
-            argv = (above / "cmdline").read_text(errors="replace").split("\0")
-            end_s = min(end_s, int(fields[_STARTED]) / os.sysconf("SC_CLK_TCK") + limit_s(argv))
-            above = Path("/proc", fields[_PARENT])
-    if 0 <= end_s < 2**63:
-        words.own()[words.LIMIT_END_S], words.own()[words.LIMITED_PID] = int(end_s), os.getpid()
+    """Notes the end of this process's limit, if it has one."""
+    with contextlib.suppress(channel.Refused, WorldLost):
+        if (at_s := channel.ask(REQUEST)) is not None:
+            own = words.own()
+            own[words.LIMIT_END_S], own[words.LIMITED_PID] = at_s, channel.own_name()
 
 
-def is_over(own: memoryview, pid: int) -> bool:
+def is_over(own: memoryview, name: int) -> bool:
     """Returns whether that process has reached its limit, while Viaduct asks for no end."""
-    return own[words.LIMITED_PID] == pid and not own[words.IS_ENDING] and (
+    return own[words.LIMITED_PID] == name and not own[words.IS_ENDING] and (
         time.clock_gettime(time.CLOCK_BOOTTIME) > own[words.LIMIT_END_S] - EARLY_S)

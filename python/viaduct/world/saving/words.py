@@ -1,4 +1,7 @@
-"""What a rank and its parent tell each other about saves, in a file that both map. No torch."""
+"""What a rank and its parent tell each other about saves, in a file that both map. No torch.
+
+The words that end in _PID hold names of processes.py.
+"""
 from __future__ import annotations
 
 import functools
@@ -46,8 +49,9 @@ def _map(path: Path) -> memoryview:
 
 def create(folder: str) -> memoryview:
     """Makes the words in a parent's private folder."""
-    Path(folder, FILE).write_bytes(bytes(SIZE_BYTES))
-    Path(folder, WRITTEN).touch()
+    with channel.naming_tmpdir():
+        Path(folder, FILE).write_bytes(bytes(SIZE_BYTES))
+        Path(folder, WRITTEN).touch()
     return _map(Path(folder, FILE))
 
 
@@ -66,4 +70,4 @@ def says_no(told: memoryview) -> bool:
 
 
 def note_exit(how: int) -> None:
-    own()[EXIT], own()[EXIT_PID] = how, os.getpid()
+    own()[EXIT], own()[EXIT_PID] = how, channel.own_name()

@@ -14,6 +14,8 @@ import traceback
 from pathlib import Path
 from types import FrameType
 
+from .. import channel, processes
+
 PREFIX = "viaduct: stack: "     # run/echo.c keeps such lines off the terminal
 SIGNAL = signal.SIGWINCH        # it ends no process, and any program in a terminal may get it
 PID, DUMP = "stack-pid", "stack"    # files in the folder of channel.VARIABLE
@@ -36,13 +38,13 @@ def offer(folder: str) -> None:
         # Other threads may run meanwhile, so their frames are not safe to read. With `chain`,
         # an interrupted system call would fail instead of continuing.
         faulthandler.register(SIGNAL, dump, all_threads=False)
-        Path(folder, PID).write_text(str(os.getpid()))
+        Path(folder, PID).write_text(str(channel.own_name()))
 
 
 def by_signal(folder: str) -> list[str]:
     with contextlib.suppress(OSError, ValueError):
         os.truncate(Path(folder, DUMP), 0)
-        os.kill(int(Path(folder, PID).read_text()), SIGNAL)
+        processes.send(int(Path(folder, PID).read_text()), SIGNAL)
         time.sleep(DUMP_S)
         if lines := Path(folder, DUMP).read_text(errors="replace").splitlines()[1:]:
             return lines

@@ -1,0 +1,94 @@
+"""Names processes so that a name never leads to another process. No torch.
+
+A number alone may: it differs inside a container, and the kernel reuses it. So a name has the
+number and the start time, as the rank's parent sees them. channel.own_name() gives a process its
+name. Names fit into 64 bits, and 0 is nobody.
+"""
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+_PID_BITS = 22      # PID_MAX_LIMIT of Linux
+
+
+class Status(NamedTuple):
+    """What /proc/PID/stat says."""
+
+    has_ended: bool
+    parent: int
+    group: int
+    began_ticks: int
+
+
+def status_of(pid: int) -> Status | None:
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+        return Status(fields[0] in b"ZX", int(fields[1]), int(fields[2]), int(fields[19]))
+    except (OSError, IndexError):
+        return None
+
+
+def name_of(pid: int) -> int:
+    """A process that /proc does not show gets a name which leads nowhere."""
+    status = status_of(pid)
+    return status.began_ticks << _PID_BITS | pid if status else pid << _PID_BITS
+
+
+def number_in(name: int) -> int:
+    """Returns the number that the process had. Another one may have it by now."""
+    return name % (1 << _PID_BITS)
+
+
+def exists(name: int) -> bool:
+    """It does so until its parent has taken its exit code."""
+    return bool(number_in(name)) and name_of(number_in(name)) == name
+
+
+def pid_of(name: int) -> int:
+    """Returns the number of that process while it runs, and else 0."""
+    status = status_of(pid := number_in(name))
+    return pid if status and not status.has_ended and status.began_ticks == name >> _PID_BITS else 0
+
+
+def send(name: int, signal_number: int) -> None:
+    if pid := pid_of(name):
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.kill(pid, signal_number)
+
+
+def starters_of(pid: int) -> list[int]:
+    """Returns the processes between this one and its descendant `pid`, the oldest first."""
+    found: list[int] = []
+    while status := status_of(pid):
+        if (pid := status.parent) == os.getpid():
+            return found
+        found.insert(0, pid)
+    return []
+
+
+def descendants(pid: int) -> Iterator[int]:
+    children = []
+    with contextlib.suppress(OSError):
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            with contextlib.suppress(OSError):
+                children += Path(f"/proc/{pid}/task/{thread}/children").read_text().split()
+    for child in map(int, children):
+        yield child
+        yield from descendants(child)
+
+
+def differs_in(pid: int, *links: str) -> bool:
+    """Returns whether one of these links in /proc, such as ns/net, leads elsewhere than ours."""
+    with contextlib.suppress(OSError):
+        return not all(os.path.samefile(f"/proc/{pid}/{link}", f"/proc/self/{link}")
+                       for link in links)
+    return False
+
+
+def is_contained(pid: int) -> bool:
+    """Returns whether that process sees other files or processes than this one."""
+    return differs_in(pid, "ns/mnt", "ns/pid", "root")
