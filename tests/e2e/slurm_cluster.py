@@ -83,6 +83,8 @@ class Cluster:
             more="CommunicationParameters=EnableIPv6" if ":" in self._address(login or nodes[0]) else "",
             nodes="\n".join(f"NodeName={n} NodeHostname={n} NodeAddr={self._address(n)} Port={p} CPUs={4 + 2 * gpus} RealMemory=2000{gres} State=UNKNOWN" for n, p in zip(nodes, ports[1:])),
             partitions="\n".join(f"PartitionName={p} Nodes={','.join(on)} MaxTime=600 State=UP {more}" for p, (on, more) in partitions.items())))
+        if not subprocess.check_output(["slurmctld", "-V"], env=self.env, text=True).split()[1].startswith("22."):
+            (self.dir / "cgroup.conf").write_text("CgroupPlugin=disabled\n")    # it would ask systemd
         if gpus:
             self._make_gpus(gpus)
         m = self.dir / "munge"
