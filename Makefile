@@ -65,6 +65,10 @@ CFLAGS_FILE_tests/unit/engine/int8_test := -fno-tree-vectorize
 endif
 ALL_LDFLAGS := $(CFLAGS_$(MODE)) -Wl,--as-needed -rdynamic $(LDFLAGS)
 LIBS := $(PKG_LIBS) -lpthread -ldl -lm
+# These calls go through base/fresh_calls.c, so that none gets an old answer from the cache of NFS.
+FRESH_CALLS := open fopen access stat lstat __xstat __lxstat opendir scandir glob nftw realpath __realpath_chk readlink \
+    chdir mkdir rmdir unlink remove link rename json_load_file
+FRESH := $(FRESH_CALLS:%=-Wl,--wrap=%) -Wl,--undefined=__wrap_open
 
 # Kernels: one object per instruction set, chosen at run time. Fused multiply-add is wanted here: their bits may differ between sets, and are
 # tested against double references; weights change only in optim/optim.c, which rounds step by step.
@@ -115,7 +119,7 @@ $$B/lib/$1.a: $$(OBJ_$1)
 	@mkdir -p $$(@D) && rm -f $$@ && ar rcsD $$@ $$^
 UNIT_$1 := $$(patsubst tests/unit/$1/%.c,$$B/tests/unit/$1/%,$$(wildcard tests/unit/$1/*_test.c))
 $$(UNIT_$1): $$B/%: $$B/%.o $$(foreach f,$$(CLOSURE_$1),$$B/lib/$$f.a)
-	@mkdir -p $$(@D) && $$(CC) $$(ALL_LDFLAGS) $$(UNIT_LINKER) -o $$@ $$< -Wl,--start-group $$(filter %.a,$$^) -Wl,--end-group $$(LIBS) -lcmocka
+	@mkdir -p $$(@D) && $$(CC) $$(ALL_LDFLAGS) $$(UNIT_LINKER) $$(FRESH) -o $$@ $$< -Wl,--start-group $$(filter %.a,$$^) -Wl,--end-group $$(LIBS) -lcmocka
 .PHONY: unit-$1
 unit-$1: $$(UNIT_$1)
 	@tests/run.sh $$(UNIT_$1)
@@ -181,14 +185,14 @@ $(PRELOAD): $(wildcard preload/*.[ch]) | $(NOT_READY)
 PROGRAM := $(if $(filter release,$(MODE)),viaduct,$B/viaduct)
 $(PROGRAM): $(foreach f,$(FOLDERS),$B/lib/$f.a)
 	@echo "  LD $@"
-	@mkdir -p $(@D) && $(CC) $(ALL_LDFLAGS) -o $@ -Wl,--start-group $^ -Wl,--end-group $(LIBS)
+	@mkdir -p $(@D) && $(CC) $(ALL_LDFLAGS) $(FRESH) -o $@ -Wl,--start-group $^ -Wl,--end-group $(LIBS)
 
 # What a training program of one's own links: client/viaduct.h and nothing else is visible. The soname's number changes with that header's meaning.
 SONAME := libviaduct.so.1
 LIBVIADUCT := $(if $(filter release,$(MODE)),libviaduct.so,$B/libviaduct.so)
 $(LIBVIADUCT): $(foreach f,$(CLOSURE_client),$B/lib/$f.a)
 	@echo "  LD $@"
-	@mkdir -p $(@D) && $(CC) $(filter-out -rdynamic,$(ALL_LDFLAGS)) -shared -Wl,-soname,$(SONAME) -o $@ -Wl,--whole-archive $B/lib/client.a \
+	@mkdir -p $(@D) && $(CC) $(filter-out -rdynamic,$(ALL_LDFLAGS)) $(FRESH) -shared -Wl,-soname,$(SONAME) -o $@ -Wl,--whole-archive $B/lib/client.a \
 	    -Wl,--no-whole-archive -Wl,--start-group $(filter-out %/client.a,$^) -Wl,--end-group $(LIBS)
 	@ln -sf $(@F) $(@D)/$(SONAME)
 
@@ -213,6 +217,11 @@ deps:
 
 include packaging/packaging.mk
 include tests/tests.mk
+
+# It tests what FRESH does, so it is linked as the program is.
+$B/tests/e2e/files_driver: $B/tests/e2e/files_driver.o $(foreach f,$(CLOSURE_coordinator),$B/lib/$f.a)
+	@$(CC) $(ALL_LDFLAGS) $(FRESH) -o $@ $< -Wl,--start-group $(filter %.a,$^) -Wl,--end-group $(LIBS)
+test-programs: $(if $(filter release,$(MODE)),$B/tests/e2e/files_driver)
 
 #: man            build/viaduct.1 and build/viaduct-spec.5, made of the tables of verbs and keys (man -l build/viaduct.1)
 man: build/viaduct.1 build/viaduct-spec.5

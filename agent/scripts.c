@@ -9,6 +9,7 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
+#include "base/folder_lock.h"
 #include "report/report.h"
 #include "agent/offspring.h"
 
@@ -120,16 +121,9 @@ int script_end_add(const char *run_dir, const struct script_end *e, struct err *
 {
     char path[700], line[300];
     snprintf(path, sizeof path, "%s/state/scripts", run_dir);
-    int n = snprintf(line, sizeof line, "%s %u %d %d %s %llu %llu\n", e->site, e->rank, e->code,
-                     e->signo, when_words[e->when], (unsigned long long)e->from,
-                     (unsigned long long)e->to),
-        /* several agents write one file */
-        fd = open(path, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
-    bool ok = fd >= 0 && write(fd, line, (size_t)n) == n;
-    int why = errno;
-    if (fd >= 0)
-        close(fd);
-    return ok ? 0 : err_errno(err, why, "cannot write %s", path);
+    snprintf(line, sizeof line, "%s %u %d %d %s %llu %llu\n", e->site, e->rank, e->code, e->signo,
+             when_words[e->when], (unsigned long long)e->from, (unsigned long long)e->to);
+    return folder_lock_append(path, line, err); /* the agents of all nodes write this file */
 }
 
 bool script_end_read(FILE *f, struct script_end *out)

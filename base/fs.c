@@ -11,6 +11,10 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "base/fresh.h"
+
+#define FIRST_READ_BYTES 4096
+
 #define OR_ERRNO(call)                               \
     do {                                             \
         __typeof__(call) r_ = (call);                \
@@ -136,47 +140,68 @@ int fs_write_file(const struct fs *fs, const char *path, const void *p, size_t n
     return write_file(fs, path, 0644, p, n, err);
 }
 
-static int read_all(const struct fs *fs, int fd, const char *path, uint8_t *out, size_t n,
-                    struct err *err)
+struct contents {
+    uint8_t *bytes;
+    size_t size, room;
+};
+
+/* The file's size is only a hint: by now, its name may lead to another file. 0 or -errno. */
+static int make_room(const struct fs *fs, const char *path, size_t max_bytes, struct contents *c)
 {
-    size_t done = 0;
-    while (done < n) {
-        ssize_t k = fs->pread(fs->state, fd, out + done, n - done, (off_t)done);
-        if (k == -EINTR)
-            continue;
-        if (k < 0)
-            return err_errno(err, (int)-k, "cannot read %s", path);
-        if (k == 0)
-            return err_set(err, ERR_CORRUPT, "%s ends after %zu of %zu bytes", path, done, n);
-        done += (size_t)k;
-    }
+    const int64_t hint = c->room ? fs->size(fs->state, path) : FIRST_READ_BYTES - 1;
+    if (c->size > max_bytes || (c->room && hint > 0 && (uint64_t)hint > max_bytes))
+        return -EFBIG;
+    const size_t room = hint >= (int64_t)c->room ? (size_t)hint + 1 : 2 * c->room;
+    uint8_t *more = realloc(c->bytes, room);
+    if (!more)
+        return -ENOMEM;
+    c->bytes = more;
+    c->room = room;
     return 0;
+}
+
+/* Leaves room for one more byte. 0 or -errno. */
+static int read_to_end(const struct fs *fs, const char *path, size_t max_bytes, struct contents *c)
+{
+    const int fd = fs->open(fs->state, path, O_RDONLY, 0);
+    if (fd < 0)
+        return fd;
+    int rc = 0;
+    c->size = 0;
+    for (ssize_t k = 1; rc == 0 && k != 0;) {
+        if (c->size == c->room && (rc = make_room(fs, path, max_bytes, c)) < 0)
+            break;
+        k = fs->pread(fs->state, fd, c->bytes + c->size, c->room - c->size, (off_t)c->size);
+        if (k > 0)
+            c->size += (size_t)k;
+        else if (k != -EINTR)
+            rc = (int)k;
+    }
+    fs->close(fs->state, fd);
+    return rc == 0 && c->size > max_bytes ? -EFBIG : rc;
 }
 
 int fs_read_file(const struct fs *fs, const char *path, size_t max_bytes, void **out, size_t *n,
                  struct err *err)
 {
-    int64_t size = fs->size(fs->state, path);
-    if (size < 0)
-        return err_errno(err, (int)-size, "cannot read %s", path);
-    if ((uint64_t)size > max_bytes)
-        return err_set(err, ERR_CORRUPT, "%s has %lld bytes; at most %zu are allowed", path,
-                       (long long)size, max_bytes);
-    int fd = fs->open(fs->state, path, O_RDONLY, 0);
-    if (fd < 0)
-        return err_errno(err, -fd, "cannot open %s", path);
-    uint8_t *bytes = malloc((size_t)size + 1);
-    int rc = bytes ? read_all(fs, fd, path, bytes, (size_t)size, err)
-                   : err_set(err, ERR_NO_MEMORY, "no memory for %s", path);
-    fs->close(fs->state, fd);
-    if (rc < 0) {
-        free(bytes);
-        return rc;
+    struct contents c = {0};
+    int rc = -ESTALE;
+    for (unsigned attempt = 0; rc == -ESTALE && attempt < FRESH_ATTEMPTS; attempt++)
+        rc = read_to_end(fs, path, max_bytes, &c);
+    if (rc == 0) {
+        c.bytes[c.size] = 0;
+        *out = c.bytes;
+        *n = c.size;
+        return 0;
     }
-    bytes[size] = 0;
-    *out = bytes;
-    *n = (size_t)size;
-    return 0;
+    free(c.bytes);
+    if (rc == -ENOMEM)
+        return err_set(err, ERR_NO_MEMORY, "no memory for %s", path);
+    if (rc != -EFBIG)
+        return err_errno(err, -rc, "cannot read %s", path);
+    const int64_t size = fs->size(fs->state, path);
+    return err_set(err, ERR_CORRUPT, "%s has %lld bytes; at most %zu are allowed", path,
+                   (long long)(size > (int64_t)c.size ? size : (int64_t)c.size), max_bytes);
 }
 
 int fs_read_stream(int fd, const char *name, size_t max_bytes, void **out, size_t *n,

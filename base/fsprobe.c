@@ -5,10 +5,12 @@
 #include <limits.h>
 #include <stdint.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/file.h>
 #include <sys/mman.h>
 #include <sys/stat.h>
+#include <sys/sysmacros.h>
 #include <sys/vfs.h>
 #include <unistd.h>
 
@@ -17,32 +19,58 @@
 #define PROBE_BYTES 4096
 #define LOCK_AT 64 /* nobody else locks anything in a probe's file */
 
+enum sharing { ONE_HOST, COHERENT, CACHED }; /* CACHED: a host may have old names and sizes */
+
 struct file_system {
     uint32_t magic;
     const char *name;
-    bool network;
+    enum sharing sharing;
 };
+
+#define FUSE_MAGIC 0x65735546 /* anything may be behind it, such as sshfs or a bucket */
 
 /* Numbers of statfs(2): linux/magic.h has not all of them. */
 static const struct file_system file_systems[] = {
-    {0x0000ef53, "ext4", false},  {0x58465342, "xfs", false},      {0x9123683e, "btrfs", false},
-    {0x01021994, "tmpfs", false}, {0x794c7630, "overlay", false},  {0x2fc12fc1, "zfs", false},
-    {0xf2f52010, "f2fs", false},  {0x00004d44, "vfat", false},     {0x2011bab0, "exfat", false},
-    {0x5346544e, "ntfs", false},  {0x7366746e, "ntfs", false},     {0x65735546, "fuse", false},
-    {0x00006969, "nfs", true},    {0xff534d42, "smb", true},       {0xfe534d42, "smb", true},
-    {0x0000517b, "smb", true},    {0x0bd00bd0, "lustre", true},    {0x47504653, "gpfs", true},
-    {0x19830326, "beegfs", true}, {0x00c36400, "ceph", true},      {0x5346414f, "afs", true},
-    {0x01021997, "9p", true},     {0x6a656a62, "virtiofs", false}, {0x013111a8, "panfs", true},
+    {0x0000ef53, "ext4", ONE_HOST},     {0x58465342, "xfs", ONE_HOST},
+    {0x9123683e, "btrfs", ONE_HOST},    {0x01021994, "tmpfs", ONE_HOST},
+    {0x794c7630, "overlay", ONE_HOST},  {0x2fc12fc1, "zfs", ONE_HOST},
+    {0xf2f52010, "f2fs", ONE_HOST},     {0x00004d44, "vfat", ONE_HOST},
+    {0x2011bab0, "exfat", ONE_HOST},    {0x5346544e, "ntfs", ONE_HOST},
+    {0x7366746e, "ntfs", ONE_HOST},     {FUSE_MAGIC, "fuse", CACHED},
+    {0x00006969, "nfs", CACHED},        {0xff534d42, "smb", CACHED},
+    {0xfe534d42, "smb", CACHED},        {0x0000517b, "smb", CACHED},
+    {0x0bd00bd0, "lustre", COHERENT},   {0x47504653, "gpfs", COHERENT},
+    {0x19830326, "beegfs", CACHED},     {0x00c36400, "ceph", COHERENT},
+    {0x5346414f, "afs", COHERENT},      {0x01021997, "9p", COHERENT},
+    {0x6a656a62, "virtiofs", ONE_HOST}, {0x013111a8, "panfs", COHERENT},
 };
+
+static const struct file_system *type_of(uint32_t magic)
+{
+    for (size_t i = 0; i < sizeof file_systems / sizeof *file_systems; i++)
+        if (file_systems[i].magic == magic)
+            return &file_systems[i];
+    return NULL;
+}
 
 static const struct file_system *find_type(const char *path, uint32_t *magic)
 {
     struct statfs s;
     *magic = statfs(path, &s) == 0 ? (uint32_t)s.f_type : 0;
-    for (size_t i = 0; i < sizeof file_systems / sizeof *file_systems; i++)
-        if (file_systems[i].magic == *magic)
-            return &file_systems[i];
-    return NULL;
+    return type_of(*magic);
+}
+
+bool fs_type_caches_names(uint32_t magic)
+{
+    const struct file_system *f = type_of(magic);
+    return f && f->sharing == CACHED;
+}
+
+bool fs_is_networked(const char *path)
+{
+    uint32_t magic;
+    const struct file_system *f = find_type(path, &magic);
+    return f && f->sharing != ONE_HOST;
 }
 
 const char *fs_type_name(const char *path, char out[24])
@@ -120,10 +148,43 @@ int fs_probe(const char *dir, struct err *err)
 }
 
 /* ---- locks ---- */
+bool fs_options_keep_locks_local(const char *options)
+{
+    static const char *const words[] = {"nolock",           "local_lock=all", "local_lock=flock",
+                                        "local_lock=posix", "localflock",     "nobrl"};
+    for (size_t n; *options; options += n + (options[n] != '\0')) {
+        n = strcspn(options, ", \n");
+        for (size_t i = 0; i < sizeof words / sizeof *words; i++)
+            if (strlen(words[i]) == n && strncmp(options, words[i], n) == 0)
+                return true;
+    }
+    return false;
+}
+
+bool fs_locks_are_local(int fd)
+{
+    struct statfs s;
+    struct stat st;
+    const struct file_system *type = fstatfs(fd, &s) == 0 ? type_of((uint32_t)s.f_type) : NULL;
+    if (!type || type->sharing == ONE_HOST || fstat(fd, &st) < 0)
+        return false;
+    char device[32], *line = NULL;
+    size_t size = 0;
+    bool local = type->magic == FUSE_MAGIC; /* it does not tell */
+    snprintf(device, sizeof device, " %u:%u /", major(st.st_dev), minor(st.st_dev));
+    FILE *mounts = fopen("/proc/self/mountinfo", "re");
+    while (mounts && !local && getline(&line, &size, mounts) > 0)
+        local = strstr(line, device) && fs_options_keep_locks_local(strrchr(line, ' '));
+    free(line);
+    if (mounts)
+        fclose(mounts);
+    return local;
+}
+
 static bool locks(int fd)
 {
     struct flock l = {.l_type = F_WRLCK, .l_whence = SEEK_SET, .l_start = LOCK_AT, .l_len = 1};
-    return fcntl(fd, F_SETLK, &l) == 0;
+    return fcntl(fd, F_SETLK, &l) == 0 && !fs_locks_are_local(fd);
 }
 
 static bool shares_memory(int fd)
@@ -158,12 +219,10 @@ bool fs_probe_locks(const char *path)
 bool fs_probe_wal(const char *path)
 {
     char dir[PATH_MAX];
-    uint32_t magic;
     snprintf(dir, sizeof dir, "%s", path);
     char *slash = strrchr(dir, '/');
     snprintf(slash ? slash + 1 : dir, 2, ".");
-    const struct file_system *f = find_type(dir, &magic);
-    return !(f && f->network) && fs_probe_locks(path) && try_beside(path, shares_memory);
+    return !fs_is_networked(dir) && fs_probe_locks(path) && try_beside(path, shares_memory);
 }
 
 bool fs_lock_excludes(const char *path)

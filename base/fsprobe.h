@@ -5,18 +5,27 @@
 #define VIADUCT_BASE_FSPROBE_H
 
 #include <stdbool.h>
+#include <stdint.h>
 #include "base/err.h"
 
 /* "nfs", "lustre", "exfat", ... of the file system that has this path; out >= 24 bytes. */
 const char *fs_type_name(const char *path, char out[24]);
+/* Whether other hosts may write to the file system that has this path. */
+bool fs_is_networked(const char *path);
+/* Whether a host may then have old names and sizes in its cache. magic: f_type of statfs. */
+bool fs_type_caches_names(uint32_t magic);
 
 #define FS_PROBE_PREFIX ".probe-" /* of the files that it makes for a moment */
 /* Creates, syncs, replaces and removes files in DIR. The error names DIR, the file system, what it
  * lacks and the remedy. */
 int fs_probe(const char *dir, struct err *err);
 
-/* Whether POSIX locks work beside the file PATH. Never tried on PATH itself: to close a file gives
- * back the process's locks on it. */
+/* Whether other hosts may not see a lock on this file, as with NFS's option nolock. */
+bool fs_locks_are_local(int fd);
+/* The same by the options of a mount, as /proc/self/mountinfo lists them. */
+bool fs_options_keep_locks_local(const char *options);
+/* Whether POSIX locks work beside the file PATH, for all hosts. Never tried on PATH itself: to close
+ * a file gives back the process's locks on it. */
 bool fs_probe_locks(const char *path);
 /* Whether they and shared memory do, for all hosts that see PATH: what SQLite's WAL needs. */
 bool fs_probe_wal(const char *path);

@@ -248,9 +248,13 @@ bool rundir_stop_asked(const char *run_path, char who[200])
 
 int rundir_ask_stop(const char *run_path, const char *who, struct err *err)
 {
+    char first[200];
+    return rundir_stop_asked(run_path, first) ? 0 : rundir_rename_stop(run_path, who, err);
+}
+
+int rundir_rename_stop(const char *run_path, const char *who, struct err *err)
+{
     char file[700], text[202];
-    if (rundir_stop_asked(run_path, text))
-        return 0;
     stop_path(run_path, file);
     int n = snprintf(text, sizeof text, "%.199s\n", who);
     return fs_publish_file(&fs_real, file, text, (size_t)n, err);

@@ -55,6 +55,8 @@ void rundir_server_name(const struct rundir *r, const char *site, unsigned slot,
 /* RUN/state/stop is there while a stop is under way, also over a restart of the coordinator, and
  * says who asked for it: the first one counts. */
 int rundir_ask_stop(const char *run_path, const char *who, struct err *err);
+/* Replaces the first one's words by more exact ones. */
+int rundir_rename_stop(const char *run_path, const char *who, struct err *err);
 bool rundir_stop_asked(const char *run_path, char who[200]);
 int rundir_forget_stop(const char *run_path, struct err *err);
 /* RUN/state/failing is there while the run only saves its last step, and will then fail. */

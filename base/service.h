@@ -8,6 +8,8 @@
 #include "base/base.h"
 
 #define STOP_OF "viaduct stop of " /* begins a cause in RUN/state/stop that names a person */
+#define STOP_BY_AGENT \
+    "a signal to the agent of site " /* ... and one of coordinator/shell_links.c */
 
 /* RUN/state/managed: the newest start had --managed. */
 int service_set_managed(const char *run_dir, bool managed, struct err *err);

@@ -3,6 +3,7 @@
  */
 #include <dirent.h>
 #include <errno.h>
+#include <fcntl.h>
 #include <poll.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -10,6 +11,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/fsprobe.h"
 #include "base/security/secrets.h"
 #include "cli/cli.h"
 #include "cli/json_fields.h"
@@ -232,15 +234,26 @@ static struct source *next_place(struct reading *r)
     return &r->source[r->count];
 }
 
+/* NFS shows the growth of an open file up to a minute late, unless the file is opened again. */
+static void renew(DIR *d, const char *name)
+{
+    int fd = openat(dirfd(d), name, O_RDONLY | O_NONBLOCK | O_CLOEXEC);
+    if (fd >= 0)
+        close(fd);
+}
+
 static int open_new(struct reading *r, struct err *err)
 {
     int rc = 0;
     DIR *d = opendir(r->dir);
     if (!d)
         return err_errno(err, errno, "cannot read %s", r->dir);
+    const bool is_cached = r->count && fs_is_networked(r->dir);
     for (struct dirent *e; (e = readdir(d));) {
         char path[900];
         const char *dot = strrchr(e->d_name, '.');
+        if (is_cached)
+            renew(d, e->d_name);
         if (!dot || is_open(r, e->d_name))
             continue;
         struct printed *printed = open_printed(r, e->d_name);

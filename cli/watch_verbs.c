@@ -4,8 +4,10 @@
 #include <stdlib.h>
 #include <string.h>
 #include <time.h>
+#include <unistd.h>
 
 #include "base/base.h"
+#include "base/security/audit.h"
 #include "base/service.h"
 #include "cli/cli.h"
 #include "net/net.h"
@@ -45,13 +47,13 @@ int cli_reach(const struct rundir *run, uint64_t wait_ms, char **json, struct er
 }
 
 /* A run on another host, whose coordinator is out of reach: who runs it; false: nobody, as far as
- * can be seen from here. */
+ * can be seen from here. While a run starts, its report is still that of the start before. */
 static bool runs_elsewhere(const char *dir, struct holder *owner)
 {
     char status[32];
     struct holder me = holder_self();
     rundirs_status(dir, status, sizeof status);
-    return strcmp(status, "running") == 0 && unanswered_elsewhere(dir, owner) &&
+    return strcmp(status, "completed") != 0 && unanswered_elsewhere(dir, owner) &&
            lease_owner_lives(dir, &me, BEAT_MS);
 }
 
@@ -70,6 +72,14 @@ static bool lacks_recovery(const char *dir)
     return lacks;
 }
 
+static void print_queued(const char *dir, unsigned long long job, const char *resume)
+{
+    printf("queued: Slurm job %llu has not started yet; `squeue -j %llu` shows why it waits\n", job,
+           job);
+    live_print_checkpoint(dir, stdout);
+    printf("if that job is gone, see %s/slurm/%llu.out, and resume with: %s\n", dir, job, resume);
+}
+
 int cli_status_of_ended(const char *dir, bool json, struct err *err)
 {
     char status[32], who[200], resume[RESUME_COMMAND_BYTES];
@@ -79,13 +89,22 @@ int cli_status_of_ended(const char *dir, bool json, struct err *err)
         return live_summary_json(dir, "running", NULL, stdout, err);
     if (elsewhere) {
         holder_text(&owner, who, sizeof who);
-        printf("running: %s; see %s/metrics.jsonl for the newest step\n", who, dir);
+        printf("running: %s", who);
+        live_from_files(dir, stdout);
+        printf("\n");
         return 0;
     }
     rundirs_end_status(dir, status, sizeof status);
     bool completed = strcmp(status, "completed") == 0;
     rundirs_resume_command(dir, resume, sizeof resume);
     bool waits = completed && lacks_recovery(dir);
+    const uint64_t queued = slurm_notes_queued_job(dir);
+    if (queued && json)
+        return live_queued_json(dir, status, resume, queued, stdout, err);
+    if (queued) {
+        print_queued(dir, queued, resume);
+        return 0;
+    }
     if (json && waits)
         return live_summary_json(dir, "interrupted", resume, stdout, err);
     if (json)
@@ -104,6 +123,7 @@ static int status_from_files(const char *dir, bool json, struct err *err)
 {
     if (json)
         return live_summary_json(dir, "running", NULL, stdout, err);
+    printf("running");
     live_from_files(dir, stdout);
     printf("   (read from files, because the coordinator does not answer; see %s/log)\n", dir);
     return 0;
@@ -202,21 +222,18 @@ int verb_status(int argc, char **argv)
 static int not_running(const char *dir, struct err *err)
 {
     char status[32], resume[RESUME_COMMAND_BYTES];
-    struct holder owner;
-    if (runs_elsewhere(dir, &owner) && owner.job)
-        return err_set(err, ERR_TEMPORARY,
-                       "%s runs on node %s; to save a checkpoint and stop it: scancel %llu", dir,
-                       owner.host, (unsigned long long)owner.job);
-    if (runs_elsewhere(dir, &owner))
-        return err_set(err, ERR_TEMPORARY,
-                       "%s runs on host %s (process %ld); run `viaduct stop` there", dir,
-                       owner.host, owner.pid);
+    const unsigned long long queued = slurm_notes_queued_job(dir);
     if (rundirs_lives(dir))
         return err_set(
             err, ERR_TEMPORARY,
             "%s is running, but its coordinator does not answer, and its `viaduct run` is not "
             "visible from here. Stop it on the host or in the container where you started it",
             dir);
+    if (queued)
+        return err_set(err, ERR_CONFLICT,
+                       "%s is not running, but Slurm job %llu was queued for it; to cancel that "
+                       "job: scancel %llu",
+                       dir, queued, queued);
     rundirs_end_status(dir, status, sizeof status);
     rundirs_resume_command(dir, resume, sizeof resume);
     bool over = strcmp(status, "completed") == 0 || rundirs_diverged(dir);
@@ -227,10 +244,7 @@ static int not_running(const char *dir, struct err *err)
 /* The way to a run whose coordinator cannot be asked. */
 static bool stop_by_signal(const char *dir)
 {
-    struct holder owner;
-    /* Slurm's jobs end by scancel, which also says why */
-    bool here = rundirs_lives(dir) && !runs_elsewhere(dir, &owner);
-    pid_t run = here ? unanswered_supervisor(dir) : 0;
+    pid_t run = rundirs_lives(dir) ? unanswered_supervisor(dir) : 0;
     if (run <= 0 || kill(run, SIGTERM) < 0)
         return false;
     fprintf(stderr,
@@ -303,6 +317,42 @@ static bool hold_service(const char *dir)
     return err.code == 0;
 }
 
+static int tell_stopped(const char *dir)
+{
+    char status[32];
+    rundirs_end_status(dir, status, sizeof status);
+    fprintf(stderr, "%s: %s\n", dir, status);
+    if (strcmp(status, "stopped") == 0)
+        tell_repeated(dir);
+    return 0;
+}
+
+/* The coordinator finds the request in the run directory. One that is just starting removes the
+ * request as an old one, so it is repeated until the owner has ended. */
+static int stop_elsewhere(const char *dir, const struct holder *owner, struct err *err)
+{
+    char person[AUDIT_WHO_BYTES], who[200], otherwise[100];
+    struct holder now;
+    audit_user(geteuid(), person);
+    snprintf(who, sizeof who, STOP_OF "%.160s", person);
+    if (owner->job)
+        snprintf(otherwise, sizeof otherwise, "scancel %llu", (unsigned long long)owner->job);
+    else
+        snprintf(otherwise, sizeof otherwise, "run `viaduct stop` on that host");
+    for (uint64_t until = clock_now_ms() + STOP_WAIT_MS;
+         lease_owner(dir, &now) && strcmp(now.id, owner->id) == 0;
+         nanosleep(&(struct timespec){0, AGAIN_MS}, NULL)) {
+        if (rundir_ask_stop(dir, who, err) < 0)
+            return err_wrap(err, "%s runs on host %s; to stop it: %s", dir, owner->host, otherwise);
+        if (clock_now_ms() >= until)
+            return err_set(err, ERR_TEMPORARY,
+                           "%s is asked to stop on host %s, but has not ended yet; check with: "
+                           "viaduct status %s. If it continues to train: %s",
+                           dir, owner->host, SHELL_WORD(dir), otherwise);
+    }
+    return tell_stopped(dir);
+}
+
 int verb_stop(int argc, char **argv)
 {
     struct args a;
@@ -320,7 +370,11 @@ int verb_stop(int argc, char **argv)
     if (rundirs_has_joined(a.positional[0]))
         return leave(a.positional[0], &err) < 0 ? err_print("stop", &err) : 0;
     const bool is_held = hold_service(a.positional[0]);
-    if (cli_reach(&run, ANSWER_MS, NULL, &err) < 0 && !stop_by_signal(a.positional[0])) {
+    struct holder owner;
+    const bool is_asked = cli_reach(&run, ANSWER_MS, NULL, &err) == 0;
+    if (!is_asked && runs_elsewhere(a.positional[0], &owner))
+        return stop_elsewhere(a.positional[0], &owner, &err) < 0 ? err_print("stop", &err) : 0;
+    if (!is_asked && !stop_by_signal(a.positional[0])) {
         if (is_held && !unanswered_lives(a.positional[0], &(uint64_t){0})) {
             fprintf(stderr, "%s is not running, and its service will not continue it\n",
                     a.positional[0]);
@@ -340,8 +394,5 @@ int verb_stop(int argc, char **argv)
                 a.positional[0], SHELL_WORD(a.positional[0]));
         return err_print("stop", &err);
     }
-    fprintf(stderr, "%s: %s\n", a.positional[0], status);
-    if (strcmp(status, "stopped") == 0)
-        tell_repeated(a.positional[0]);
-    return 0;
+    return tell_stopped(a.positional[0]);
 }

@@ -8,7 +8,9 @@
  * without locks, its index in this process. What the leader's number does elsewhere, a file does
  * then, PATH-leader: a leader writes its name into it, then copies the log to a file of its own,
  * and looks into PATH-leader after each append, before it tells anyone. An old leader that wakes up
- * writes into files that have no name any more, and sees that it is not the leader. */
+ * writes into files that have no name any more, and sees that it is not the leader.
+ *
+ * The NFS server itself sees a local disk. So PATH-leader makes every host open the log alone. */
 #include "coordinator/log.h"
 
 #include <errno.h>
@@ -119,6 +121,18 @@ static int set_up(struct decision_log *l, struct err *err)
     return l->wal_fd < 0 ? err_errno(err, errno, "cannot open %s", wal) : 0;
 }
 
+static void leader_path(const struct decision_log *l, char out[PATH_MAX])
+{
+    snprintf(out, PATH_MAX, "%.*s-leader", PATH_MAX - 8, l->path);
+}
+
+static bool is_led_alone(const struct decision_log *l)
+{
+    char path[PATH_MAX];
+    leader_path(l, path);
+    return access(path, F_OK) == 0;
+}
+
 static void disconnect(struct decision_log *l)
 {
     sqlite3_finalize(l->insert);
@@ -134,6 +148,8 @@ static void log_close_sqlite(struct decision_log *l)
 {
     if (!l)
         return;
+    if (l->db && is_led_alone(l)) /* the WAL of that name may be another leader's */
+        sqlite3_db_config(l->db, SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1, NULL);
     disconnect(l);
     pthread_mutex_destroy(&l->syncing);
     free(l);
@@ -156,7 +172,7 @@ static int log_open_sqlite(const char *path, struct decision_log **out, struct e
     l->wal_fd = -1;
     pthread_mutex_init(&l->syncing, NULL);
     snprintf(l->path, sizeof l->path, "%s", path);
-    l->alone = !fs_probe_wal(path);
+    l->alone = is_led_alone(l) || !fs_probe_wal(path);
     int rc = connect_to(l, err);
     if (rc < 0) {
         log_close_sqlite(l);
@@ -167,11 +183,6 @@ static int log_open_sqlite(const char *path, struct decision_log **out, struct e
 }
 
 /* ---- alone ---- */
-static void leader_path(const struct decision_log *l, char out[PATH_MAX])
-{
-    snprintf(out, PATH_MAX, "%.*s-leader", PATH_MAX - 8, l->path);
-}
-
 static int superseded(const struct decision_log *l, struct err *err)
 {
     return err_set(err, ERR_CONFLICT,
@@ -179,11 +190,14 @@ static int superseded(const struct decision_log *l, struct err *err)
                    (unsigned long long)l->leader);
 }
 
+/* That no other process has begun to lead alone. */
 static int check_alone(const struct decision_log *l, struct err *err)
 {
     char path[PATH_MAX];
     void *bytes;
     size_t size;
+    if (!l->alone)
+        return is_led_alone(l) ? superseded(l, err) : 0;
     leader_path(l, path);
     TRY(fs_read_file(&fs_real, path, sizeof l->name, &bytes, &size, err));
     bool same = strcmp(bytes, l->name) == 0;
@@ -191,8 +205,25 @@ static int check_alone(const struct decision_log *l, struct err *err)
     return same ? 0 : superseded(l, err);
 }
 
+/* Gives the log files that no earlier leader has open. The slow part comes before the check. */
+static int replace_files(struct decision_log *l, const void *bytes, size_t size, struct err *err)
+{
+    char copy[PATH_MAX], wal[PATH_MAX];
+    snprintf(copy, sizeof copy, "%.*s.tmp-%.8s", PATH_MAX - 16, l->path, l->name);
+    snprintf(wal, sizeof wal, "%.*s-wal", PATH_MAX - 8, l->path);
+    int rc = fs_write_file(&fs_real, copy, bytes, size, err);
+    if (rc == 0)
+        rc = check_alone(l, err);
+    if (rc == 0 && ((unlink(wal) < 0 && errno != ENOENT) || rename(copy, l->path) < 0))
+        rc = err_errno(err, errno, "cannot replace the decision log %s", l->path);
+    if (rc < 0)
+        unlink(copy);
+    return rc < 0 ? rc : fs_fsync_parent(&fs_real, l->path, err);
+}
+
 /* What the leader before this one appends from here on, it tells nobody: so the copy has all that
- * anyone was told. */
+ * anyone was told. Another process may be doing the same. So each step that changes a file first
+ * opens the file, and then checks who leads. */
 static int lead_alone(struct decision_log *l, struct err *err)
 {
     char path[PATH_MAX];
@@ -205,13 +236,15 @@ static int lead_alone(struct decision_log *l, struct err *err)
     TRY(fs_publish_file(&fs_real, path, l->name, strlen(l->name), err));
     disconnect(l);
     TRY(connect_to(l, err)); /* reads the WAL again */
+    TRY(check_alone(l, err));
     TRY(run(l, "PRAGMA wal_checkpoint(TRUNCATE);", "lead", err));
-    sqlite3_db_config(l->db, SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 0, NULL);
-    disconnect(l); /* removes the WAL: all is in one file */
+    disconnect(l); /* all is in one file */
     TRY(fs_read_file(&fs_real, l->path, LOG_BYTES_MAX, &bytes, &size, err));
-    int rc = fs_publish_file(&fs_real, l->path, bytes, size, err);
+    int rc = replace_files(l, bytes, size, err);
     free(bytes);
-    return rc < 0 ? rc : connect_to(l, err);
+    TRY(rc);
+    TRY(connect_to(l, err));
+    return check_alone(l, err);
 }
 
 /* May run in one thread while another appends: SQLite overwrites the WAL only after it has synced
@@ -229,6 +262,7 @@ static int sync_wal(struct decision_log *l, struct err *err)
 
 static int log_take_over(struct decision_log *l, uint64_t *leader, struct err *err)
 {
+    l->alone = l->alone || is_led_alone(l);
     if (l->alone)
         TRY(lead_alone(l, err));
     TRY(run(l, "BEGIN IMMEDIATE; UPDATE leader SET number = number + 1; COMMIT;", "lead", err));
@@ -292,12 +326,16 @@ static int raise_version(struct decision_log *l, uint64_t version, struct err *e
 static int log_append(struct decision_log *l, const struct log_entry *entry, const void *blob,
                       size_t blob_size, bool sync, uint64_t *position, struct err *err)
 {
-    TRY(raise_version(l, version_for(entry), err));
-    TRY(insert(l, l->next, entry, blob, blob_size, err));
-    if (sync)
-        TRY(sync_wal(l, err));
-    if (l->alone)
-        TRY(check_alone(l, err));
+    struct err lead = ERR_INIT;
+    int rc = raise_version(l, version_for(entry), err);
+    if (rc == 0)
+        rc = insert(l, l->next, entry, blob, blob_size, err);
+    if (rc == 0 && sync)
+        rc = sync_wal(l, err);
+    /* On NFS, a write fails after another leader has replaced the files. */
+    if (check_alone(l, &lead) < 0 && (rc == 0 || lead.code == ERR_CONFLICT))
+        return *err = lead, lead.code;
+    TRY(rc);
     *position = l->next++;
     return 0;
 }
@@ -305,8 +343,9 @@ static int log_append(struct decision_log *l, const struct log_entry *entry, con
 static int log_check_lead(struct decision_log *l, struct err *err)
 {
     uint64_t leader = 0;
+    TRY(check_alone(l, err));
     if (l->alone)
-        return check_alone(l, err);
+        return 0;
     TRY(number(l, "SELECT number FROM leader", &leader, err));
     return leader == l->leader ? 0 : superseded(l, err);
 }

@@ -338,6 +338,9 @@ static int watch_parent(struct shell *s, struct err *err)
 static void on_report_timer(void *arg)
 {
     struct shell *s = arg;
+    char who[200];
+    if (!s->stop_asked && rundir_stop_asked(s->run.path, who)) /* `viaduct stop` on another host */
+        shell_stop_asked(s, who);
     if (!s->ending)
         shell_report(s, "running");
 }

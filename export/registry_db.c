@@ -1,14 +1,17 @@
 /* The registry's database. A rollback journal, not a WAL: a registry may lie on a file system that
  * several hosts share, where a WAL cannot be used, who only reads needs no right to write, and one
- * change a promote costs nothing. Where locks fail, a folder beside the file is the lock (SQLite's
+ * change a promote costs nothing. Where locks fail or stay on one host, a folder beside the file is the lock (SQLite's
  * unix-dotfile). synchronous=EXTRA: what is committed is on the disk, its journal's end too. */
 #include "export/registry_db.h"
 
+#include <fcntl.h>
 #include <libgen.h>
 #include <stdlib.h>
 #include <string.h>
+#include <unistd.h>
 
 #include "base/base.h"
+#include "base/fresh.h"
 #include "base/fsprobe.h"
 #include "export/registry_sql.h"
 
@@ -128,6 +131,38 @@ static int set_up(struct registry_db *d, struct err *err)
                                             d->path, (long long)have, SCHEMA_VERSION);
 }
 
+/* A POSIX lock also makes NFS forget the pages that it has cached. After the lock of a folder, an
+ * open must do that. */
+struct dotfile_methods {
+    sqlite3_io_methods own;
+    const sqlite3_io_methods *real;
+    const char *path;
+};
+
+static int lock_and_renew(sqlite3_file *file, int level)
+{
+    const struct dotfile_methods *m = (const struct dotfile_methods *)file->pMethods;
+    fresh_names(m->path); /* the host may remember the folder of another holder */
+    int rc = m->real->xLock(file, level);
+    int fd =
+        rc == SQLITE_OK && level == SQLITE_LOCK_SHARED ? open(m->path, O_RDONLY | O_CLOEXEC) : -1;
+    if (fd >= 0)
+        close(fd);
+    return rc;
+}
+
+static void renew_at_each_lock(struct registry_db *d)
+{
+    sqlite3_file *file = NULL;
+    sqlite3_file_control(d->db, "main", SQLITE_FCNTL_FILE_POINTER, &file);
+    CHECK(file && file->pMethods);
+    d->methods = malloc(sizeof *d->methods);
+    CHECK(d->methods != NULL);
+    *d->methods = (struct dotfile_methods){*file->pMethods, file->pMethods, d->path};
+    d->methods->own.xLock = lock_and_renew;
+    file->pMethods = &d->methods->own;
+}
+
 int registry_db_open(const char *path, bool create, struct registry_db **out, struct err *err)
 {
     struct registry_db *d = calloc(1, sizeof *d);
@@ -138,6 +173,8 @@ int registry_db_open(const char *path, bool create, struct registry_db **out, st
     int rc = sqlite3_open_v2(path, &d->db, flags, d->dotfile ? "unix-dotfile" : NULL) == SQLITE_OK
                  ? 0
                  : sql_fail(d, "open", err);
+    if (rc == 0 && d->dotfile)
+        renew_at_each_lock(d);
     if (rc == 0)
         rc = set_up(d, err);
     if (rc < 0) {
@@ -150,8 +187,10 @@ int registry_db_open(const char *path, bool create, struct registry_db **out, st
 
 void registry_db_close(struct registry_db *d)
 {
-    if (d)
-        sqlite3_close(d->db); /* ends a transaction that is open */
+    if (!d)
+        return;
+    sqlite3_close(d->db); /* ends a transaction that is open */
+    free(d->methods);
     free(d);
 }
 

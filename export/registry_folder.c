@@ -11,6 +11,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/fsprobe.h"
 #include "export/file_list.h"
 #include "export/parts.h"
 #include "export/registry_db.h"
@@ -273,9 +274,10 @@ static bool is_abandoned(const char *dir)
     int fd = open(lock, O_RDONLY | O_CLOEXEC);
     if (fd < 0)
         return errno == ENOENT;
-    bool abandoned =
-        flock(fd, LOCK_SH | LOCK_NB) == 0 ||
-        (errno != EWOULDBLOCK && fstat(fd, &st) == 0 && time(NULL) - st.st_mtime > ABANDONED_S);
+    const bool is_free = flock(fd, LOCK_SH | LOCK_NB) == 0,
+               is_held = !is_free && errno == EWOULDBLOCK;
+    bool abandoned = (is_free && !fs_locks_are_local(fd)) ||
+                     (!is_held && fstat(fd, &st) == 0 && time(NULL) - st.st_mtime > ABANDONED_S);
     close(fd);
     return abandoned;
 }

@@ -9,7 +9,8 @@
 struct registry_db {
     sqlite3 *db;
     char path[PATH_MAX];
-    bool dotfile; /* the file system has no locks: a folder PATH.lock is one */
+    bool dotfile; /* the file system has no locks for all hosts: a folder PATH.lock is one */
+    struct dotfile_methods *methods;
 };
 
 /* The error of the last call; what: "read", "write", ... */

@@ -1,6 +1,5 @@
 /* Where the ranks of a site find the store of torch.distributed: a port that nobody else can get,
  * and the files by which nodes tell each other of it. */
-#include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
@@ -73,22 +72,9 @@ int store_publish(const struct store_board *b, unsigned writer, const struct sto
     return fs_publish_file(&fs_real, path, line, (size_t)n, err);
 }
 
-/* A network file system may remember for a minute that a file is not there, but lists anew. */
-static void refresh(const struct store_board *b)
-{
-    char path[PATH_MAX];
-    snprintf(path, sizeof path, "%s/state", b->run_dir);
-    DIR *d = opendir(path);
-    if (!d)
-        return;
-    (void)readdir(d);
-    closedir(d);
-}
-
 bool store_find(const struct store_board *b, unsigned writer, struct store_address *out)
 {
     char path[PATH_MAX], line[512] = "", start[16], end[164];
-    refresh(b);
     path_of(b, writer, path);
     FILE *f = fopen(path, "re");
     if (!f)

@@ -19,10 +19,10 @@ BUNDLE := build/bundle
 BUNDLE_LINK := $(CC) $(filter-out -rdynamic,$(ALL_LDFLAGS)) -s -Wl,--build-id=none,--disable-new-dtags
 $(BUNDLE)/made/viaduct: $(foreach f,$(FOLDERS),$B/lib/$f.a)
 	@echo "  LD $@"
-	@mkdir -p $(@D) && $(BUNDLE_LINK) -Wl,-rpath,'$$ORIGIN/../lib' -o $@ -Wl,--start-group $^ -Wl,--end-group $(LIBS)
+	@mkdir -p $(@D) && $(BUNDLE_LINK) $(FRESH) -Wl,-rpath,'$$ORIGIN/../lib' -o $@ -Wl,--start-group $^ -Wl,--end-group $(LIBS)
 $(BUNDLE)/made/libviaduct.so: $(foreach f,$(CLOSURE_client),$B/lib/$f.a)
 	@echo "  LD $@"
-	@mkdir -p $(@D) && $(BUNDLE_LINK) -Wl,-rpath,'$$ORIGIN' -shared -Wl,-soname,$(SONAME) -o $@ -Wl,--whole-archive $B/lib/client.a \
+	@mkdir -p $(@D) && $(BUNDLE_LINK) $(FRESH) -Wl,-rpath,'$$ORIGIN' -shared -Wl,-soname,$(SONAME) -o $@ -Wl,--whole-archive $B/lib/client.a \
 	    -Wl,--no-whole-archive -Wl,--start-group $(filter-out %/client.a,$^) -Wl,--end-group $(LIBS)
 $(BUNDLE)/made/viaduct-mpi.so: $B/collectives/mpi_plugin.o $B/lib/collectives.a $B/lib/base.a
 	@mkdir -p $(@D) && $(BUNDLE_LINK) -shared -o $@ $^ $(shell pkg-config --libs ompi-c 2>/dev/null) $(LIBS)

@@ -140,12 +140,16 @@ uint64_t report_checkpoint_step(const char *run_dir)
 
 void report_refresh(const char *run_dir)
 {
-    char path[PATH_MAX + 32];
+    char path[PATH_MAX + 32], who[200];
     struct store_status any;
     struct err none = ERR_INIT;
     (void)snprintf(path, sizeof path, "%s/report.json", run_dir);
-    json_t *all = store_status_read(run_dir, 0, &any) ? json_load_file(path, 0, NULL) : NULL;
-    if (all && report_write_whole(run_dir, all, &none) == 0)
+    json_t *all = json_load_file(path, 0, NULL);
+    const char *by = json_string_value(json_object_get(all, "stopped_by"));
+    const bool is_renamed = by && rundir_stop_asked(run_dir, who) && strcmp(by, who) != 0;
+    if (!is_renamed && !store_status_read(run_dir, 0, &any))
+        json_decref(all);
+    else if (all && report_write_whole(run_dir, all, &none) == 0)
         (void)page_write(run_dir, &none);
 }
 

@@ -3,7 +3,6 @@
  * start counts, and no clocks are compared. */
 #include "run/join_nodes.h"
 
-#include <dirent.h>
 #include <fcntl.h>
 #include <stdlib.h>
 #include <string.h>
@@ -59,18 +58,6 @@ static void hash_word(const void *bytes, size_t size, char out[WORD_BYTES])
     uint8_t digest[SHA256_BYTES];
     sha256_of(bytes, size, digest);
     hex_of(digest, WORD_BYTES / 2, out);
-}
-
-/* A network file system may remember for a minute that a file is not there, but lists anew. */
-static void refresh(const char *dir)
-{
-    char path[PATH_MAX + 16];
-    snprintf(path, sizeof path, "%s/state", dir);
-    DIR *d = opendir(path);
-    if (!d)
-        return;
-    (void)readdir(d);
-    closedir(d);
 }
 
 static void read_line(const char *dir, const char *name, char out[LINE_BYTES])
@@ -195,7 +182,6 @@ int nodes_await_first(const char *dir, const struct join_request *q, uint64_t pa
             tell_wait(dir, "0");
             told = true;
         }
-        refresh(dir);
         read_beat(dir, 0, WAITING_MS, &first);
     }
     hash_overrides(q, overrides);
@@ -317,7 +303,6 @@ int nodes_look(struct nodes *n, bool agent_runs, bool *ready, struct err *err)
     if (now_ms - n->looked_ms < n->pause_ms)
         return 0;
     n->looked_ms = now_ms;
-    refresh(n->dir);
     if (n->node) {
         TRY(follow_first(n, agent_runs, err));
     } else {
@@ -358,7 +343,6 @@ bool nodes_one_has_left(struct nodes *n)
     if (!n)
         return false;
     for (unsigned waited_ms = 0;; waited_ms += WAITING_MS) {
-        refresh(n->dir);
         read_line(n->dir, LEFT_FILE, now);
         if (strcmp(now, n->left) != 0)
             break;

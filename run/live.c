@@ -287,7 +287,8 @@ void live_from_files(const char *run_dir, FILE *out)
         fclose(f);
     json_t *report = report_of(run_dir);
     double steps = number(report, "planned_steps");
-    fprintf(out, "running");
+    if (number(report, "steps") > (double)newest.step) /* NFS holds appended lines back */
+        newest = (struct metric){.step = (uint64_t)number(report, "steps"), .loss = NAN};
     if (newest.step)
         fprintf(out, steps > 0 ? "  step %llu/%.0f" : "  step %llu",
                 (unsigned long long)newest.step, steps);
@@ -342,6 +343,15 @@ int live_summary_json(const char *run_dir, const char *status, const char *resum
                       struct err *err)
 {
     return print_summary(summary_of(run_dir, status, resume), out, err);
+}
+
+int live_queued_json(const char *run_dir, const char *status, const char *resume, uint64_t job,
+                     FILE *out, struct err *err)
+{
+    json_t *o = summary_of(run_dir, status, resume);
+    json_object_set_new(o, "phase", json_string("queued"));
+    json_object_set_new(o, "slurm_job", json_integer((json_int_t)job));
+    return print_summary(o, out, err);
 }
 
 int live_heard_json(const char *dir, const char *heard, FILE *out, struct err *err)

@@ -3,7 +3,6 @@
 #include "run/mpi_hosts.h"
 
 #include <arpa/inet.h>
-#include <dirent.h>
 #include <errno.h>
 #include <ifaddrs.h>
 #include <limits.h>
@@ -48,18 +47,6 @@ int mpi_hosts_check(const struct job_spec *spec, struct err *err)
 }
 
 /* ---- the files ---- */
-void mpi_hosts_refresh(const char *dir)
-{
-    char path[PATH_MAX];
-    snprintf(path, sizeof path, "%s/state", dir);
-    /* Opening a folder asks the server. If it is missing, the one above it knows better. */
-    DIR *d = opendir(path);
-    for (char *slash; !d && (slash = strrchr(path, '/')); d = opendir(path))
-        *slash = '\0';
-    if (d || (d = opendir(".")))
-        closedir(d);
-}
-
 static void path_of(const struct mpi_roll *roll, const char *kind, unsigned rank, char *out)
 {
     snprintf(out, PATH_MAX, "%s/state/gang-%s.%s.%u", roll->dir, roll->site, kind, rank);
@@ -177,7 +164,6 @@ int mpi_hosts_place(const struct mpi_roll *roll, unsigned rank, struct mpi_place
                     struct err *err)
 {
     char line[LINE_BYTES], *address = line;
-    mpi_hosts_refresh(roll->dir);
     if (read_line(roll, "place", rank, line))
         out->host_index = (unsigned)strtoul(line, &address, 10);
     if (address == line || *address != ' ')
@@ -217,7 +203,6 @@ static int collect(const struct mpi_roll *roll, unsigned ranks, uint32_t limit_s
     uint64_t until_ms = clock_now_ms() + limit_s * 1000ULL;
     TRY(write_line(roll, "call", 0, "describe your host\n", err));
     for (unsigned r = 0; r < ranks;) {
-        mpi_hosts_refresh(roll->dir);
         if (read_line(roll, "host", r, line) && mpi_host_parse(line, &of_rank[r]))
             r++;
         else if (!world_lives())

@@ -23,8 +23,6 @@ int mpi_hosts_answer(const struct mpi_roll *roll, unsigned rank, bool *answered,
 /* For a rank whose gang may begin. */
 int mpi_hosts_place(const struct mpi_roll *roll, unsigned rank, struct mpi_place *out,
                     struct err *err);
-/* Makes a network file system forget which files of RUN/state it has not found. */
-void mpi_hosts_refresh(const char *dir);
 
 /* The newest start of a rank's script that has ended; 0: none. */
 int mpi_hosts_say_ended(const struct mpi_roll *roll, unsigned rank, unsigned incarnation,

@@ -75,8 +75,6 @@ bool mpi_rank_is_over(const struct mpi_rank *r, int *code)
     char path[700], world[160] = "";
     int told;
     path_of(r, "gang-end", path);
-    if (r->spread)
-        mpi_hosts_refresh(r->dir);
     FILE *f = fopen(path, "re");
     bool over = f && fscanf(f, "%159s %d", world, &told) == 2 && strcmp(world, r->world) == 0;
     if (f)
@@ -198,8 +196,6 @@ static void say_ended(const struct mpi_rank *r)
 static bool scripts_run(const struct mpi_rank *r, bool cleaning)
 {
     const struct mpi_roll roll = {r->dir, r->site, r->world};
-    if (r->spread)
-        mpi_hosts_refresh(r->dir);
     for (unsigned rank = 0; r->script && rank < r->ranks; rank++)
         if (mpi_hosts_ended(&roll, rank) < r->incarnation &&
             (!cleaning || script_cleans_up(script_of(r, rank))))
@@ -223,8 +219,6 @@ static void look_for_next_start(struct life *l)
     const struct mpi_rank *r = l->r;
     unsigned wanted;
     l->look_ms = clock_now_ms() + INVITATION_MS;
-    if (r->spread)
-        mpi_hosts_refresh(r->dir);
     if (!mpi_rank_is_invited(r, &wanted) || wanted <= MAX(r->incarnation, l->next))
         return;
     bool cleans = l->worker && script_cleans_up(script_of(r, r->rank));

@@ -4,7 +4,6 @@
  * for that line: a file of an earlier start never starts a worker. */
 #include "run/mpi_world.h"
 
-#include <dirent.h>
 #include <fcntl.h>
 #include <poll.h>
 #include <signal.h>
@@ -311,13 +310,10 @@ static int take_part(struct world *w, bool completed, int *code, struct err *err
     return 0;
 }
 
-/* As the supervisor decides. Another host may have the report of a moment ago. */
+/* As the supervisor decides. */
 static bool has_trained(const struct world *w)
 {
     char status[32], who[200];
-    DIR *fresh = opendir(w->dir);
-    if (fresh)
-        closedir(fresh);
     rundirs_status(w->dir, status, sizeof status);
     return strcmp(status, "completed") == 0 && !rundir_stop_asked(w->dir, who);
 }
@@ -327,7 +323,6 @@ static int visit_both(struct world *w, int *code, struct err *err)
     char second[PATH_MAX];
     if (!join_second_is_next(w->dir, w->run->token)) {
         TRY(take_part(w, false, code, err));
-        mpi_hosts_refresh(w->dir);
         if (*code != 0 || !join_second_is_next(w->dir, w->run->token))
             return 0;
     }

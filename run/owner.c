@@ -10,6 +10,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/fsprobe.h"
 #include "run/locks.h"
 #include "run/rundirs.h"
 
@@ -118,7 +119,7 @@ int rundirs_take(struct opened_run *o, const char *dir, bool resume, struct err 
 /* Two starts of one moment, and no lock between them: the one whose record stays has the run. */
 int rundirs_settle(const struct opened_run *o, const char *dir, struct err *err)
 {
-    if (!o->lockless)
+    if (!o->lockless && !fs_is_networked(dir)) /* another host may have local locks */
         return 0;
     nanosleep(&(struct timespec){0, SETTLE_MS * 1000000l}, NULL);
     return lease_is_lost(dir, &o->me) ? in_use(dir, err) : 0;
@@ -260,7 +261,7 @@ int rundirs_hold(const char *dir, int *lock, struct err *err)
     struct holder me = holder_self();
     TRY(lock_open(dir, "lock", O_CLOEXEC, lock, err));
     enum lock_result r = lock_within(*lock, 0);
-    if (r != LOCK_HELD && !lease_owner_lives_here(dir, &me) &&
+    if (r != LOCK_HELD && !lease_owner_lives(dir, &me, WATCH_MS) &&
         !(r == LOCK_NONE && lock_any_heir(*lock)))
         return 0;
     close(*lock);

@@ -166,6 +166,10 @@ void rundirs_print_repeated(const char *dir, const char *site, uint64_t step, FI
 #define RESUME_COMMAND_BYTES 8192
 void rundirs_resume_command(const char *dir, char *out, size_t size);
 
+/* The Slurm job that was submitted or requeued for DIR, and has not started since; 0: none. Slurm is
+ * not asked, so the job may have been cancelled. */
+uint64_t slurm_notes_queued_job(const char *run_dir);
+
 /* ---- the `viaduct run` that holds it ---- */
 struct holder {
     char host[64];
@@ -233,6 +237,9 @@ int live_summary_json(const char *run_dir, const char *status, const char *resum
                       struct err *err);
 /* The same of a joined site that runs, with the fields of the JSON object `heard` on top. */
 int live_heard_json(const char *dir, const char *heard, FILE *out, struct err *err);
+/* The same of a run whose Slurm job waits for its next start. */
+int live_queued_json(const char *run_dir, const char *status, const char *resume, uint64_t job,
+                     FILE *out, struct err *err);
 
 /* The folder of a joined site or of a login, not a run directory. */
 bool rundirs_has_joined(const char *dir);

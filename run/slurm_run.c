@@ -13,8 +13,8 @@
 #include "base/shell.h"
 #include "run/preemption.h"
 #include "run/slurm_nodes.h"
+#include "run/slurm_notes.h"
 
-#define BOOK_BYTES_MAX (1 << 20)
 /* How long Slurm is asked. At the start, only a controller that answers can start the steps. */
 #define START_MS 300000
 #define END_S 3600         /* at the end: until the job's time is over, and at most so long */
@@ -297,6 +297,7 @@ static int begin(struct slurm_run *r, struct err *err)
     snprintf(line, sizeof line, "start %llu %u %s %lld\n", (unsigned long long)r->env.job,
              r->env.restart, r->env.node, (long long)now_s());
     TRY(append(r, line, err));
+    slurm_notes_set_queued(r->run_dir, false);
     TRY(slurm_nodes_note(r->path, r->env.heterogeneous ? slurm_site_count(r->spec) : 0, err));
     return read_book(r, err);
 }
@@ -375,7 +376,7 @@ const char *slurm_run_signal(struct slurm_run *r, int signo)
         return "Slurm's time limit is near";
     }
     r->terminated = true;
-    return "Slurm preempts the job";
+    return SLURM_SIGNALLED;
 }
 
 static uint64_t left_ms(const struct slurm_run *r)
@@ -555,6 +556,7 @@ int slurm_run_end(struct slurm_run *r, const char *status, int code)
         ask_job(r->verb, r->job, r->until_ms, &job);
     enum slurm_cause cause = why(r, &end, &job);
     r->terminated = end.terminated;
+    slurm_notes_name_stop(r->run_dir, cause, end.terminated);
     bool requeued = slurm_was_requeued(&job, r->env.restart),
          again = slurm_may_retry(&r->book, cause, r->settings->retries);
     if (again && !requeued && cause == CAUSE_TIME_LIMIT && r->spec->torchrun &&
@@ -563,10 +565,12 @@ int slurm_run_end(struct slurm_run *r, const char *status, int code)
         (void)append_end(r, "end", cause, now_s(), &err);
         return err_exit_code(ERR_JOB);
     }
+    slurm_notes_set_queued(r->run_dir, requeued || again);
     int rc = requeued ? leave_to_next_start(r, cause, &err)
              : again  ? start_again(r, &end, cause, &err)
                       : give_up(r, cause, &err);
     if (rc < 0) {
+        slurm_notes_set_queued(r->run_dir, requeued);
         fprintf(stderr, "viaduct %s: %s: %s. Resume with: %s\n", r->verb,
                 requeued ? "the end is not recorded" : "the job is not restarted", err.text,
                 r->go_on);

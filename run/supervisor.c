@@ -194,6 +194,9 @@ static void restart(void *arg)
     struct err err = ERR_INIT;
     if (m->is_coordinator)
         m->argv[m->once] = NULL; /* without --fresh: what lives is taken over */
+    /* A coordinator would take the log from the new owner. The next beat ends this start. */
+    if (rundirs_is_lost(&m->s->dir))
+        return;
     if (m->s->farewell && !m->is_coordinator) {
         process_over(m, 0);
     } else if (start(m, &err) < 0) {

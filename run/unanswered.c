@@ -21,7 +21,7 @@ bool unanswered_lives(const char *dir, uint64_t *quiet)
     if (rundirs_lives(dir))
         return true;
     rundirs_status(dir, status, sizeof status);
-    if (strcmp(status, "running") != 0 || !unanswered_elsewhere(dir, &owner) ||
+    if (strcmp(status, "completed") == 0 || !unanswered_elsewhere(dir, &owner) ||
         owner.beat == *quiet)
         return false;
     if (lease_owner_lives(dir, &me, BEAT_MS))

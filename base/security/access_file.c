@@ -3,13 +3,13 @@
 #include <fcntl.h>
 #include <stdio.h>
 #include <stdlib.h>
-#include <sys/file.h>
 #include <time.h>
 #include <unistd.h>
 
 #include "base/security/access.h"
 #include "base/security/audit.h"
 #include "base/base.h"
+#include "base/folder_lock.h"
 
 /* Without a list, each key that the authority has signed would work. So a copy lies beside it. */
 #define COPY "tls/access"
@@ -61,28 +61,20 @@ int access_write(const char *run_dir, const struct access *a, struct err *err)
     return rc;
 }
 
-/* On a file system without locks, the change goes ahead. */
-static int take_lock(int fd, const char *path, struct err *err)
-{
-    uint64_t until_ms = clock_now_ms() + LOCK_MS;
-    while (flock(fd, LOCK_EX | LOCK_NB) < 0 && (errno == EWOULDBLOCK || errno == EINTR)) {
-        if (clock_now_ms() > until_ms)
-            return err_set(err, ERR_TEMPORARY, "another process holds %s; try again", path);
-        nanosleep(&(struct timespec){0, 5000000}, NULL);
-    }
-    return 0;
-}
-
 static int store(const char *run_dir, struct access_entry e, bool alone, struct err *err)
 {
-    char path[PATH_BYTES];
+    char path[PATH_BYTES], taken[PATH_BYTES];
     struct access a = {0};
     path_of(run_dir, "access.lock", path);
+    path_of(run_dir, "access-taken", taken);
     int fd = open(path, O_RDWR | O_CREAT | O_CLOEXEC, 0600);
     if (fd < 0)
         return err_errno(err, errno, "cannot write %s", path);
     e.changed_s = (uint64_t)time(NULL);
-    int rc = take_lock(fd, path, err);
+    const struct folder_lock lock = {
+        .fd = fd, .file = path, .folder = taken, .written = path, .wait_ms = LOCK_MS};
+    int rc = folder_lock_take(&lock, err);
+    const bool is_held = rc == 0;
     if (rc == 0)
         rc = access_read(run_dir, &a, err);
     bool is_known = !alone && e.key[0] && !e.revoked && access_find(&a, e.name, e.key);
@@ -91,6 +83,8 @@ static int store(const char *run_dir, struct access_entry e, bool alone, struct 
     if (rc == 0 && !is_known)
         rc = access_write(run_dir, &a, err);
     access_free(&a);
+    if (is_held)
+        folder_lock_release(&lock);
     close(fd);
     return rc;
 }

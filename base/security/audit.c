@@ -8,12 +8,11 @@
 #include <pwd.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/file.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
 #include "base/base.h"
-#include "base/fsprobe.h"
+#include "base/folder_lock.h"
 #include "base/security/secrets.h"
 
 #define PATH_BYTES (PATH_MAX + 64)
@@ -21,13 +20,9 @@
 #define FACTS_BYTES 6000
 #define LOCK_WAIT_MS 10000
 #define LOOP_WAIT_MS 3000 /* well below the deadline of a heartbeat */
-#define ABANDONED_MS 5000
-#define ABANDONED_LOCAL_MS 500
-#define POLL_US 2000
 
 struct appender {
-    char folder[PATH_MAX], path[PATH_BYTES], taken[PATH_BYTES];
-    bool in_loop; /* the caller has an event loop to serve */
+    char folder[PATH_MAX], path[PATH_BYTES];
     int fd;
     char *tail; /* the end of the log, terminated */
     size_t tail_bytes;
@@ -93,57 +88,6 @@ static int write_head(const struct appender *w, struct err *err)
     int n = snprintf(text, sizeof text, "%" PRIu64 ":%s\n", w->head.position, w->head.chain);
     TRY(fs_publish_secret(&fs_real, path, text, (size_t)n, err));
     return give_to_owner(w, path, err);
-}
-
-/* ---- one writer at a time ---- */
-static uint64_t sign_of_progress(const struct appender *w)
-{
-    struct stat taken = {0}, log = {0};
-    (void)stat(w->taken, &taken);
-    (void)stat(w->path, &log);
-    const int64_t signs[] = {taken.st_mtim.tv_sec, taken.st_mtim.tv_nsec, log.st_size};
-    return xxh64_of(signs, sizeof signs, 0);
-}
-
-/* A suspended command may hold the lock for hours. A loop waits for it once, not once per entry. */
-static bool wait_for_flock(const struct appender *w, int fd)
-{
-    static _Thread_local uint64_t stuck_sign;
-    uint64_t until_ms = clock_now_ms() + (w->in_loop ? LOOP_WAIT_MS : LOCK_WAIT_MS);
-    for (; flock(fd, LOCK_EX | LOCK_NB) < 0 && errno == EWOULDBLOCK; usleep(POLL_US)) {
-        uint64_t sign = sign_of_progress(w);
-        if (clock_now_ms() > until_ms || (w->in_loop && sign == stuck_sign)) {
-            stuck_sign = sign;
-            return false;
-        }
-    }
-    return true;
-}
-
-/* flock may be missing, or hold on one host only. So the lock is a folder, which counts as
- * abandoned after a time without progress. Where flock works, it protects a slow writer. */
-static int take_lock(const struct appender *w, int fd, const char *lock, struct err *err)
-{
-    uint64_t since_ms = clock_now_ms(), seen = 0, patience_ms = 0;
-    if (!wait_for_flock(w, fd))
-        return err_set(err, ERR_TEMPORARY, "another process holds %s; try again", lock);
-    for (; mkdir(w->taken, 0700) < 0; usleep(POLL_US)) {
-        if (errno != EEXIST)
-            return err_errno(err, errno, "cannot create %s", w->taken);
-        if (!patience_ms) { /* waiters give up at different times */
-            uint8_t jitter_ms;
-            random_bytes(&jitter_ms, 1);
-            bool local = fs_lock_excludes(lock) && fs_probe_wal(lock);
-            patience_ms = local ? ABANDONED_LOCAL_MS : ABANDONED_MS + 4u * jitter_ms;
-        }
-        uint64_t now_ms = clock_now_ms(), sign = sign_of_progress(w);
-        if (sign != seen)
-            since_ms = now_ms;
-        seen = sign;
-        if (now_ms - since_ms > patience_ms && rmdir(w->taken) < 0 && errno != ENOENT)
-            return err_errno(err, errno, "cannot remove %s", w->taken);
-    }
-    return 0;
 }
 
 /* ---- lines ---- */
@@ -264,24 +208,29 @@ static int append(struct appender *w, const char *facts, bool once, struct err *
 
 static int add(const char *run_dir, const struct audit_entry *e, bool in_loop, struct err *err)
 {
-    char lock[PATH_BYTES], facts[FACTS_BYTES];
-    struct appender w = {.in_loop = in_loop};
+    char lock[PATH_BYTES], taken[PATH_BYTES], facts[FACTS_BYTES];
+    struct appender w = {0};
     audit_folder(run_dir, w.folder);
     facts_of(run_dir, e, facts);
     snprintf(w.path, sizeof w.path, "%s/" AUDIT_FILE, w.folder);
-    snprintf(w.taken, sizeof w.taken, "%s/state/audit-taken", w.folder);
+    snprintf(taken, sizeof taken, "%s/state/audit-taken", w.folder);
     snprintf(lock, sizeof lock, "%s/state/audit-lock", w.folder);
     int fd = open(lock, O_RDWR | O_CREAT | O_NOFOLLOW | O_CLOEXEC, 0600);
     if (fd < 0)
         return err_errno(err, errno, "cannot open %s", lock);
+    const struct folder_lock held = {.fd = fd,
+                                     .file = lock,
+                                     .folder = taken,
+                                     .written = w.path,
+                                     .wait_ms = in_loop ? LOOP_WAIT_MS : LOCK_WAIT_MS,
+                                     .in_loop = in_loop};
     int rc = give_to_owner(&w, lock, err);
     if (rc == 0)
-        rc = take_lock(&w, fd, lock, err);
+        rc = folder_lock_take(&held, err);
     if (rc == 0) {
         rc = append(&w, facts, e->once, err);
-        rmdir(w.taken);
+        folder_lock_release(&held);
     }
-    flock(fd, LOCK_UN); /* a child of another thread may have the descriptor, too */
     close(fd);
     return rc;
 }

@@ -108,9 +108,9 @@ def time_limit(s):
     seen = subprocess.run(login + ["status", s.run_dir], capture_output=True, text=True)
     s.check("status on another host: running, by which job, and where", seen.returncode == 0 and f"running: Slurm job {job} (start 0) on node a" in seen.stdout,
             seen.stdout + seen.stderr)
-    seen = subprocess.run(login + ["stop", s.run_dir], capture_output=True, text=True)
-    s.check("stop on another host says what stops it", seen.returncode == 75 and f"scancel {job}" in seen.stderr, seen.stdout + seen.stderr)
     s.check("Slurm's signal: saved and requeued", wait_for(lambda: s.cluster.job(job).get("Restarts") == "1", 130, 1))
+    asked = [e["text"] for e in events(s.run_dir, "stop asked")]
+    s.check("... and the stop is called a time limit", asked[0].startswith("by Slurm's time limit is near"), asked)
     durable = [e for e in events(s.run_dir, "checkpoint")]
     margin = end - utc(durable[0]["time"]) if durable else -1
     s.completed()
@@ -130,6 +130,7 @@ def cancelled(s):
     wait_for(lambda: s.cluster.job(job).get("JobState") == "CANCELLED", 30, 0.2)
     s.check("... and not started again", s.cluster.job(job).get("JobState") == "CANCELLED", s.cluster.job(job))
     seen = viaduct("status", s.run_dir)
+    s.check("status names the cancellation", "Slurm ends the job: cancelled\n" in seen.stdout, seen.stdout)
     s.check("status says the line that goes on: a submission", f"viaduct submit {s.run_dir}/spec.yaml --dir {s.run_dir}\n" in seen.stdout, seen.stdout)
     (s.run_dir.parent / "waits/slurm").mkdir(parents=True)
     (s.run_dir.parent / "waits/slurm/id").write_text("4711")
@@ -166,6 +167,8 @@ def preempted(s):
     urgent = s.cluster.command("sbatch", "--parsable", "--partition=urgent", f"--nodelist={node}", "--cpus-per-task=4", "--output=/dev/null",
                                "--wrap=sleep 3").stdout.strip()
     s.check("preempted: saved", s.status("stopped", 60), s.cluster.job(job))
+    s.check("... and the stop is called a preemption",
+            wait_for(lambda: report(s.run_dir).get("stopped_by") == "Slurm ends the job: preemption", 60, story=s.explain))
     s.completed()
     s.check("... for a job that ran meanwhile", s.cluster.job(urgent).get("JobState") == "COMPLETED", s.cluster.job(urgent))
     r = s.restart_of("preemption")

@@ -126,6 +126,17 @@ static void test_databases(void **state)
     assert_false(fs_probe_locks(path) || fs_probe_wal(path));
 }
 
+static void test_options_that_keep_locks_local(void **state)
+{
+    (void)state;
+    assert_true(fs_options_keep_locks_local(" rw,vers=3,hard,nolock,proto=tcp,local_lock=all\n"));
+    assert_true(fs_options_keep_locks_local(" rw,vers=4.2,local_lock=posix,addr=10.0.0.1\n"));
+    assert_true(fs_options_keep_locks_local("rw,localflock"));
+    assert_false(fs_options_keep_locks_local(" rw,vers=4.2,local_lock=none,addr=10.0.0.1\n"));
+    assert_false(fs_options_keep_locks_local("rw,flock,nolocker,"));
+    assert_false(fs_options_keep_locks_local(""));
+}
+
 static void test_private_folders(void **state)
 {
     (void)state;
@@ -149,6 +160,7 @@ int main(void)
         cmocka_unit_test_setup_teardown(test_no_room_for_another_file, set_up, tear_down),
         cmocka_unit_test_setup_teardown(test_folders_that_cannot_be_synced, set_up, tear_down),
         cmocka_unit_test_setup_teardown(test_databases, set_up, tear_down),
+        cmocka_unit_test(test_options_that_keep_locks_local),
         cmocka_unit_test_setup_teardown(test_private_folders, set_up, tear_down),
     };
     return cmocka_run_group_tests_name("file systems", tests, NULL, NULL);

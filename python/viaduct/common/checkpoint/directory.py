@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import json
 import os
+import secrets
 import shutil
 from pathlib import Path
 
 from ...errors import ViaductError
+from .. import fresh
 from ..native import hdf5
 from .labels import Label
 
@@ -55,7 +57,8 @@ class Directory:
         self.folder, self._keep = folder, keep
 
     def _sites(self) -> list[Path]:
-        others = sorted(path for path in self.folder.parent.glob("*") if path != self.folder)
+        sites = fresh.renewed(self.folder).parent.glob("*")
+        others = sorted(path for path in sites if path != self.folder)
         return [self.folder, *others]
 
     def labels(self) -> list[Label]:
@@ -86,7 +89,9 @@ class Directory:
         final = self.folder / folder_name(label)
         old = self.folder / (OLD + final.name)
         shutil.rmtree(old, ignore_errors=True)
-        if (final / KEPT).exists():
+        if old.exists():        # NFS keeps the files that this host has open; tidy() removes them
+            old.rename(self.folder / (NEW + secrets.token_hex(4)))
+        if fresh.renewed(final / KEPT).exists():
             (made / KEPT).touch()
         if final.exists():
             final.rename(old)

@@ -13,6 +13,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
+from .. import fresh
 from ..native.link import Link
 from .labels import Key
 
@@ -57,7 +58,7 @@ class Restorer:
 
     def can_ask(self) -> bool:
         """Tells whether a process of this site takes requests for the stores."""
-        return (self._state / "restore").is_dir()
+        return fresh.renewed(self._state / "restore").is_dir()
 
     def download(self, since: Key) -> Key:
         """Waits for the newest copy from `since` on, and returns its key, or START."""
@@ -101,7 +102,7 @@ class Restorer:
     def _saved_step(self) -> int:
         """Of the run's newest checkpoint, as the site's agent has heard it."""
         try:
-            return int((self._state / f"saved-{self._site}").read_text())
+            return int(fresh.read_text(self._state / f"saved-{self._site}"))
         except (FileNotFoundError, ValueError):
             return 0
 
@@ -128,7 +129,7 @@ class Restorer:
             if time.monotonic() - told_s > PROGRESS_S:
                 self._link.progress()
                 told_s = time.monotonic()
-        answer = Path(f"{request}.answer")
+        answer = fresh.renewed(Path(f"{request}.answer"))
         lines = answer.read_text(errors="replace").splitlines() if answer.exists() else []
         answer.unlink(missing_ok=True)
         return lines

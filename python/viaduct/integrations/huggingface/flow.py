@@ -57,7 +57,8 @@ class Flow(transformers.TrainerCallback):
         assert self.progress
         sites = list(map(site_of, world().readers))
         earlier = set(sites[:sites.index(site_of(world().reader))])
-        alone = not any(self._mark(site).exists() for site in earlier)
+        marks = set(Path(self.trainer.args.output_dir).glob(".viaduct-site-*"))    # NFS lists anew
+        alone = not any(self._mark(site) in marks for site in earlier)
         self.progress.writes = world().of_first_in_site(alone)
 
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl,

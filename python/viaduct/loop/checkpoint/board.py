@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
+from ...common import fresh
 from ...errors import ViaductError
 
 POLL_S = 0.005, 0.25        # at first, and at most
@@ -34,7 +35,7 @@ class Board:
     def check(self) -> set[str]:
         """The names in the folder. NFS caches a single file's absence for longer than a listing."""
         try:
-            names = set(os.listdir(self._folder))
+            names = set(os.listdir(fresh.renewed(self._folder)))
             for name in sorted(name for name in names if name.startswith(FAILED)):
                 text = (self._folder / name).read_text().strip() or "its files cannot be written"
                 raise Abandoned(f"rank {name.removeprefix(FAILED)}: {text}")

@@ -10,6 +10,7 @@ from concurrent.futures import Future, wait
 from pathlib import Path
 from typing import Protocol
 
+from ...common import fresh
 from ...common.checkpoint.directory import folder_name, label_of
 from ...common.checkpoint.labels import Key, Label
 from ...common.settings import Settings
@@ -102,7 +103,7 @@ class CheckpointManager:
     @property
     def was_drained(self) -> bool:
         """And has neither a seal nor a periodic checkpoint since. Only rank 0 knows."""
-        return not any(self.slots) and self._drain_note.exists()
+        return not any(self.slots) and fresh.renewed(self._drain_note).exists()
 
     @property
     def sealed_at(self) -> tuple[int, int] | None:
@@ -205,7 +206,7 @@ class CheckpointManager:
             self._periodic_saving = saving
         if self._site.rank == 0:
             saving.add_done_callback(lambda done: self._tell_saved(label, final, done))
-        if self._site.rank == 0 and periodic and self._drain_note.exists():
+        if self._site.rank == 0 and periodic and fresh.renewed(self._drain_note).exists():
             saving.add_done_callback(self._forget_drain)
         return saving
 

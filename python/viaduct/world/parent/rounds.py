@@ -10,6 +10,7 @@ import secrets
 from collections.abc import Sequence
 from pathlib import Path
 
+from ...common import fresh
 from ...common.messages.mail import WorldLost
 from ...common.native.link import Link, Totals
 from . import agreement
@@ -26,7 +27,7 @@ def _past_path() -> Path:
 
 def _recall() -> Past:
     try:
-        return agreement.past_of(json.loads(_past_path().read_bytes()))
+        return agreement.past_of(json.loads(fresh.read_text(_past_path())))
     except (OSError, ValueError):
         return Past()
 
@@ -45,7 +46,7 @@ class LastError:
     def __init__(self) -> None:
         self._path, self._before = _past_path().with_suffix(".error"), ""
         with contextlib.suppress(OSError):
-            self._before = self._path.read_text(errors="replace")
+            self._before = fresh.read_text(self._path)
 
     def repeats(self, start: int, step: int, text: str) -> bool:
         """Notes an error, and returns whether the start before had the same one in that step."""

@@ -1,0 +1,113 @@
+#include "base/folder_lock.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <limits.h>
+#include <stdio.h>
+#include <string.h>
+#include <sys/file.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+#include "base/checksum.h"
+#include "base/fs.h"
+#include "base/fsprobe.h"
+
+#define ABANDONED_MS 5000
+#define ABANDONED_LOCAL_MS 500
+#define JITTER_STEP_MS 4U
+#define APPEND_WAIT_MS 3000
+#define POLL_US 2000
+
+static uint64_t sign_of_progress(const struct folder_lock *l)
+{
+    struct stat taken = {0}, written = {0};
+    (void)stat(l->folder, &taken);
+    (void)stat(l->written, &written);
+    const int64_t signs[] = {taken.st_mtim.tv_sec, taken.st_mtim.tv_nsec, written.st_size};
+    return xxh64_of(signs, sizeof signs, 0);
+}
+
+/* A suspended command may hold the lock for hours. A loop waits for it once, not once per entry. */
+static bool wait_for_flock(const struct folder_lock *l)
+{
+    static _Thread_local uint64_t stuck_sign;
+    uint64_t until_ms = clock_now_ms() + l->wait_ms;
+    for (; flock(l->fd, LOCK_EX | LOCK_NB) < 0 && errno == EWOULDBLOCK; usleep(POLL_US)) {
+        uint64_t sign = sign_of_progress(l);
+        if (clock_now_ms() > until_ms || (l->in_loop && sign == stuck_sign)) {
+            stuck_sign = sign;
+            return false;
+        }
+    }
+    return true;
+}
+
+static int make_folder(const struct folder_lock *l, struct err *err)
+{
+    uint64_t since_ms = clock_now_ms(), seen = 0, patience_ms = 0;
+    for (; mkdir(l->folder, 0700) < 0; usleep(POLL_US)) {
+        if (errno != EEXIST)
+            return err_errno(err, errno, "cannot create %s", l->folder);
+        if (!patience_ms) { /* waiters give up at different times */
+            uint8_t jitter;
+            random_bytes(&jitter, 1);
+            bool local = fs_lock_excludes(l->file) && fs_probe_wal(l->file);
+            patience_ms = local ? ABANDONED_LOCAL_MS : ABANDONED_MS + (JITTER_STEP_MS * jitter);
+        }
+        uint64_t now_ms = clock_now_ms(), sign = sign_of_progress(l);
+        if (sign != seen)
+            since_ms = now_ms;
+        seen = sign;
+        if (now_ms - since_ms > patience_ms && rmdir(l->folder) < 0 && errno != ENOENT)
+            return err_errno(err, errno, "cannot remove %s", l->folder);
+    }
+    return 0;
+}
+
+int folder_lock_take(const struct folder_lock *l, struct err *err)
+{
+    int rc = wait_for_flock(l)
+                 ? make_folder(l, err)
+                 : err_set(err, ERR_TEMPORARY, "another process holds %s; try again", l->file);
+    if (rc < 0)
+        flock(l->fd, LOCK_UN);
+    return rc;
+}
+
+void folder_lock_release(const struct folder_lock *l)
+{
+    rmdir(l->folder);
+    flock(l->fd, LOCK_UN); /* a child of another thread may have the descriptor, too */
+}
+
+static int append(const char *path, const char *line, struct err *err)
+{
+    const ssize_t size = (ssize_t)strlen(line);
+    const int fd = open(path, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
+    const ssize_t put = fd < 0 ? -1 : write(fd, line, (size_t)size);
+    int why = put == size ? 0 : ENOSPC;
+    if (put < 0)
+        why = errno;
+    if (fd >= 0 && close(fd) < 0 && !why)
+        why = errno;
+    return why ? err_errno(err, why, "cannot write %s", path) : 0;
+}
+
+/* A line that cannot get the lock is still written. */
+int folder_lock_append(const char *path, const char *line, struct err *err)
+{
+    char folder[PATH_MAX];
+    const int fd = open(path, O_RDWR | O_CREAT | O_CLOEXEC, 0600);
+    const struct folder_lock lock = {
+        .fd = fd, .file = path, .folder = folder, .written = path, .wait_ms = APPEND_WAIT_MS};
+    const bool is_held = fd >= 0 && fs_is_networked(path) &&
+                         snprintf(folder, sizeof folder, "%s-taken", path) < (int)sizeof folder &&
+                         folder_lock_take(&lock, &(struct err)ERR_INIT) == 0;
+    const int rc = append(path, line, err);
+    if (is_held)
+        folder_lock_release(&lock);
+    if (fd >= 0)
+        close(fd);
+    return rc;
+}
