@@ -175,9 +175,10 @@ $B/plugins/viaduct-mpi.so: $B/collectives/mpi_plugin.o $B/lib/collectives.a $B/l
 	@mkdir -p $(@D) && $(CC) $(ALL_LDFLAGS) -shared -o $@ $^ $(shell pkg-config --libs ompi-c 2>/dev/null) $(LIBS)
 
 # It enters every process of a user's program, so all modes share one build without a sanitizer.
-# Lazy binding would take kilobytes of a caller's stack.
+# Lazy binding would take kilobytes of a caller's stack. An older glibc in a container has dlsym in libdl.
 PRELOAD_LINK := $(CC) $(filter-out -fsanitize%,-std=c11 -D_GNU_SOURCE -I. -fPIC -fvisibility=hidden $(WARN) $(CFLAGS_release) \
-    $(CPPFLAGS) $(CFLAGS) $(LDFLAGS)) -shared -Wl,--as-needed,-z,now,-z,defs $(sort $(wildcard preload/*.c)) -ldl
+    $(CPPFLAGS) $(CFLAGS) $(LDFLAGS)) -shared -Wl,--as-needed,-z,now,-z,defs -include preload/old_glibc.h \
+    $(sort $(wildcard preload/*.c)) -Wl,--no-as-needed -l:libdl.so.2
 $(PRELOAD): $(wildcard preload/*.[ch]) | $(NOT_READY)
 	@echo "  LD $@"
 	@mkdir -p $(@D) && $(PRELOAD_LINK) -o $@.$(MODE) && mv $@.$(MODE) $@

@@ -55,7 +55,7 @@ wheel-files: $(MOVABLE)
 	@install -D -m 755 $(BUNDLE)/made/libviaduct.so build/$@/lib/$(SONAME)
 	@mkdir build/$@/lib/viaduct
 	@umask 022 && cp --parents --no-preserve=mode -t build/$@/lib/viaduct \
-	    $$(find python/viaduct -name '*.py' -o -name py.typed)
+	    $$(find python/viaduct -name '*.py' -o -name '*.env' -o -name py.typed)
 	@for plugin in $(notdir $(PLUGINS)); do install -m 644 $(BUNDLE)/made/$$plugin build/$@/lib/viaduct || exit; done
 
 #: wheel          build/wheel/viaduct-VERSION-*.whl: the Python package, the program and its libraries, for `pip install`

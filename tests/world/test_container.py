@@ -185,3 +185,9 @@ def test_a_remedy_names_each_mount_once():
     assert needs.refusal([*lacks, needs.NO_NETWORK]) == (
         "the program's container lacks a and the node's network. With Apptainer, add "
         "`--bind '/a,/data/my run'` and leave out `--net`")
+
+
+def test_the_preloaded_library_needs_no_recent_glibc():
+    headers = subprocess.check_output(["objdump", "-p", preload.library()], text=True)
+    assert max(map(int, re.findall(r"GLIBC_2\.(\d+)", headers))) <= 17
+    assert re.search(r"NEEDED +libdl\.so\.2", headers)
