@@ -108,22 +108,24 @@ static void print_sites(const struct world *w, char *out, size_t size)
     size_t n = (size_t)snprintf(out, size, "sites=[");
     for (unsigned i = 0; i < spec->site_count && n < size; i++) {
         const struct job_site *s = &spec->sites[i];
-        char gpus[24] = "", nodes[24] = "", ps_nodes[24] = "";
+        char gpus[24] = "", nodes[24] = "", ps_nodes[24] = "", connections[32] = "";
         if (s->gpus != GPUS_AUTO)
             snprintf(gpus, sizeof gpus, ", gpus: %u", s->gpus);
         if (s->via == VIA_JOIN && s->nodes > 1)
             snprintf(nodes, sizeof nodes, ", nodes: %u", s->nodes);
         if (*nodes && s->ps_nodes)
             snprintf(ps_nodes, sizeof ps_nodes, ", ps_nodes: %u", s->ps_nodes);
+        if (s->connections)
+            snprintf(connections, sizeof connections, ", connections: %u", s->connections);
         n += (size_t)snprintf(
             out + n, size - n,
-            "%s{name: \"%s\", via: %s, ranks: %u, threads: %u, ps_shards: %u%s%s%s%s%s%s%s%s%s}",
+            "%s{name: \"%s\", via: %s, ranks: %u, threads: %u, ps_shards: %u%s%s%s%s%s%s%s%s%s%s}",
             i ? ", " : "", s->name,
             job_via_word(i == w->site_index && s->via == VIA_SLURM ? VIA_MPIRUN : s->via),
             i == w->site_index ? w->mpi.ranks : s->ranks, s->threads, s->ps_shards, gpus, nodes,
-            ps_nodes, s->door ? ", door: \"" : "", s->door ? s->door : "", s->door ? "\"" : "",
-            s->door_address ? ", door_address: \"" : "", s->door_address ? s->door_address : "",
-            s->door_address ? "\"" : "");
+            ps_nodes, connections, s->door ? ", door: \"" : "", s->door ? s->door : "",
+            s->door ? "\"" : "", s->door_address ? ", door_address: \"" : "",
+            s->door_address ? s->door_address : "", s->door_address ? "\"" : "");
     }
     CHECK(n + 2 < size);
     snprintf(out + n, size - n, "]");

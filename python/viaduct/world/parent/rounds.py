@@ -60,6 +60,7 @@ class Rounds:
     """For one thread. The constructor blocks until the run has accepted this rank."""
 
     def __init__(self, names: Sequence[str]) -> None:
+        few = json.loads(os.environ["VIADUCT_LOOP"])["torchrun"].get("few_connections")
         self.link = Link([(f"note.{n}", NOTE_ELEMENTS, True) for n in range(TENSORS)],
                          range(TENSORS))
         self.leads = os.environ["RANK"] == "0"
@@ -68,6 +69,9 @@ class Rounds:
         self._mine = Note(int(os.environ["VIADUCT_INCARNATION"]),
                           secrets.randbelow(agreement.COUNT_MAX), int(os.environ["WORLD_SIZE"]),
                           int(os.environ["GROUP_WORLD_SIZE"]), now=_recall())
+        if few:
+            self.link.public_sites = few["public_sites"]
+            self._mine = self._mine._replace(lines=few["lines"][self.link.site])
 
     def _read(self) -> None:
         link = self.link
