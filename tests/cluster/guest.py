@@ -1,7 +1,7 @@
 """Runs a command in a guest whose kernel has NFS: guest.py [--nfs VERSION] COMMAND...
 
 The guest is Debian's User-Mode Linux, which is a process and needs no KVM. It has one CPU and no
-network, and sees this machine's files read-only. Its output and its exit code are the command's.
+network, and sees this machine's files. Its output and its exit code are the command's.
 """
 import argparse
 import compileall
@@ -26,9 +26,10 @@ INIT = """#!/bin/bash
 export PATH={path}
 mount -t proc proc /proc; mount -t sysfs sysfs /sys; mount -t devtmpfs dev /dev
 mkdir -p /dev/shm; ln -s /proc/self/fd /dev/fd; mount -t tmpfs tmpfs /dev/shm
-mount -t cgroup2 none /sys/fs/cgroup
 mount -t tmpfs tmpfs /run; mkdir /run/outside /run/disk
 mount -t hostfs -o {work} none /run/outside
+# Even a look at the clock is a slow system call here, so threads that poll would fill the CPU.
+echo 100000000 >/proc/self/timerslack_ns
 exec >>/run/outside/output 2>&1 </dev/null
 mount /dev/ubda /run/disk && chmod 1777 /run/disk && modprobe -d {work} -a {modules} &&
     ip link set lo up && cd {folder} && env {variables} {command}

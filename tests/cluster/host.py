@@ -79,7 +79,7 @@ class Host:
             f"mkdir -p {user.home}",
             *(f"printf %s {shlex.quote(text)} >/run/{Path(path).name}\n"
               f"mount --bind /run/{Path(path).name} {path}" for path, text in files.items()),
-            "echo $pid", "exec env --ignore-signal=CHLD cat"]      # it leaves no zombies
+            "echo $pid", "cat", "exit"]     # while bash waits, it reaps the orphans
         self._first = subprocess.Popen(
             ["unshare", "--mount", "--uts", "--net", "--ipc", "--pid", "--fork", "--kill-child",
              "bash", "-ec", "\n".join(script)], stdin=subprocess.PIPE, stdout=subprocess.PIPE,

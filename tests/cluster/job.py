@@ -36,6 +36,8 @@ class Job(harness.Watched):
         # In the reference, the login node stands in for the cloud, because it has a mount.
         self._places = [(node, node_ranks) for node in cluster.nodes]
         self._places.insert(0 if cloud_first else len(self._places), (cluster.login, cloud_ranks))
+        self.hosts = [cluster.cloud if host is cluster.login else host      # by rank
+                      for host, ranks in self._places for _ in range(ranks)]
         self.spec = {
             "viaduct": "v1", "name": name, "parallel": "torchrun",
             "worker": {"program": "train.py", "args": self._words[1:], "resume_args": []},

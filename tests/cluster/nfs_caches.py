@@ -1,4 +1,5 @@
 """What one NFS client remembers of the server's files, by the rules and defaults of Linux."""
+import contextlib
 import errno
 import os
 import stat
@@ -56,6 +57,12 @@ class Inode:
             self._valid_s = min(2 * self._valid_s, self._limits_s[1])
         self._learned_s = now_s
 
+    def still_has(self, name, inode):
+        """What the server would say of this folder. The caches learn nothing from it."""
+        with contextlib.suppress(OSError):
+            return os.lstat(name, dir_fd=self.fd).st_ino == inode.st.st_ino
+        return False
+
     def revalidate(self):
         """Asks the server only if the attributes have expired."""
         if self.is_stale or time.monotonic() - self._learned_s >= self._valid_s:
@@ -102,6 +109,11 @@ class Inodes:
 
     def _release(self, inode):
         os.close(self._living.pop(inode.st.st_ino).fd)
+        # The kernel walks a path only once more, and must not meet a stale folder then.
+        folder, _ = inode.found_as or (None, None)
+        if folder and not folder.is_stale and not os.fstat(folder.fd).st_nlink:
+            with contextlib.suppress(OSError):
+                folder.learn()
 
     def ask_for(self, folder, name):
         """Looks a name up at the server, and remembers the answer, even if it is None."""

@@ -14,12 +14,13 @@ import struct
 import sys
 import time
 
-from cluster import fuse
+from cluster import callers, fuse
 from cluster.fuse import Op, Set, fail, libc
 from cluster.nfs_caches import DIRTY_MAX_S, Inode, Inodes
 
 FLOCK_LAYOUT = "hhqqi4x"
 LOCK_POLL_S = 0.02
+WRONG_MODES = (fcntl.F_WRLCK, os.O_RDONLY), (fcntl.F_RDLCK, os.O_WRONLY)    # as in version 4
 
 
 @dataclasses.dataclass
@@ -67,7 +68,12 @@ class Client:
 
     def lookup(self, folder, request):
         name, = request.names()
-        return self._entry(folder, name, self.inodes.look_up(folder, name))
+        inode = self.inodes.look_up(folder, name)
+        if inode and not folder.still_has(name, inode):
+            with as_root():
+                if callers.makes_anew(request.pid, name):       # only the server may refuse that
+                    return self._made(folder, name)
+        return self._entry(folder, name, inode)
 
     def mknod(self, folder, request):
         (mode,), (name,) = request.fields("I"), request.names(16)
@@ -260,6 +266,8 @@ class Client:
     def _lock(self, inode, request, command):
         """Each owner has a descriptor on the server. A flock is a lock of all bytes there."""
         handle, owner, start, end, kind, is_flock = request.fields("4QI4xI")
+        if is_flock and (kind, fcntl.fcntl(handle, fcntl.F_GETFL) & os.O_ACCMODE) in WRONG_MODES:
+            fail(errno.EBADF)
         inode.flush()
         key = inode, handle if is_flock else owner
         if key not in self._lockers:

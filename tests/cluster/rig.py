@@ -110,7 +110,7 @@ class Cluster(contextlib.ExitStack, harness.Watched):
     @functools.cached_property
     def slurm(self):
         """It starts at the first use."""
-        return Slurm(self.folder, self.login, self.nodes, self.wait_for)
+        return Slurm(self.folder, self.login, self.nodes, self.story)
 
     @contextlib.contextmanager
     def link_paused(self):

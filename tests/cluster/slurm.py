@@ -1,7 +1,8 @@
 """The cluster's Slurm: the controller on the login node, and slurmd on each node."""
 import os
 
-from cluster.host import ROOT
+import harness
+from cluster.host import PATIENCE_S, ROOT
 
 CONF = """ClusterName=test
 SlurmctldHost={login}
@@ -26,8 +27,8 @@ PartitionName=main Nodes={nodes} MaxTime=600 State=UP Default=YES
 
 
 class Slurm:
-    def __init__(self, folder, login, nodes, wait_for):
-        self._login, self._wait_for = login, wait_for
+    def __init__(self, folder, login, nodes, story):
+        self._login, self._story = login, story
         conf, key = folder / "slurm.conf", folder / "munge.key"
         conf.write_text(CONF.format(login=login.name, nodes=",".join(node.name for node in nodes)))
         key.touch(0o600)
@@ -37,13 +38,17 @@ class Slurm:
             host.administer("mkdir /run/munge /run/slurm",
                             f"munged --force --key-file={key} --log-file=/run/munge/log "
                             "--seed-file=/run/munge/seed")
-        if int(self.ask("sinfo", "--version").split()[1].split(".")[0]) > 22:
-            (folder / "cgroup.conf").write_text("CgroupPlugin=disabled\n")
-        login.start("slurmctld", "-D", "-c", user=ROOT)
-        wait_for(lambda: login.run("scontrol", "ping", check=False).returncode == 0)
-        for node in nodes:
-            node.start("slurmd", "-D", user=ROOT)
-        wait_for(lambda: self.ask("sinfo", "-h", "-N", "-o", "%T").split() == ["idle"] * len(nodes))
+        # Slurm 22 needs a plugin for cgroups. With these settings, that of version 1 does nothing.
+        is_old = int(self.ask("sinfo", "--version").split()[1].split(".")[0]) <= 22
+        plugin = "cgroup/v1" if is_old else "disabled"
+        (folder / "cgroup.conf").write_text(f"CgroupPlugin={plugin}\n")
+        self._daemons = [login.start("slurmctld", "-D", "-c", user=ROOT)]
+        self._wait_for(lambda: login.run("scontrol", "ping", check=False).returncode == 0)
+        self._daemons += [node.start("slurmd", "-D", user=ROOT) for node in nodes]
+        self._wait_for(lambda: self.ask("sinfo", "-hN", "-o%T").split() == ["idle"] * len(nodes))
+
+    def _wait_for(self, condition):
+        harness.wait_for(condition, PATIENCE_S, 0.2, running=self._daemons, story=self._story)
 
     def ask(self, *words):
         """Returns what a command prints for Slurm's administrator."""
