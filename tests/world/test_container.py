@@ -18,6 +18,7 @@ from world.test_stops import SAVE, handler, holding, resumes_after, stop
 
 from viaduct.world import processes
 from viaduct.world.entry import needs, preload
+from viaduct.world.folder.live import writers
 from viaduct.world.parent.program import Program
 
 OWN_PIDS = "unshare --map-root-user --mount --pid --fork --mount-proc"
@@ -71,6 +72,17 @@ def test_an_open_file_is_seen_through_a_second_mount_of_the_folder(workspace):
         workspace, "file = RANK or SAVE.open('w'); " + handler("os._exit(0)"), script=script)
     assert stop(world, run)["checkpoint"]["step"] == 5
     resumes_after(world, 5)
+
+
+def test_a_writer_is_found_through_a_second_mount_of_the_folder(tmp_path):
+    for name in "out", "alias":
+        (tmp_path / name).mkdir()
+    script = "mount -B out alias && exec 3>alias/save && echo && read -r _"
+    with subprocess.Popen(["unshare", "-rm", "sh", "-c", script], cwd=tmp_path,
+                          stdin=subprocess.PIPE, stdout=subprocess.PIPE) as writer:
+        writer.stdout.readline()
+        assert writers.open_files(tmp_path / "out", ["save"]) == {
+            "save": f"/proc/{writer.pid}/fd/3"}
 
 
 def test_a_process_that_has_the_ranks_number_is_neither_signalled_nor_awaited(tmp_path):
@@ -170,7 +182,7 @@ def test_a_tool_in_a_bare_container_is_no_fault(workspace):
     world.check()
 
 
-@pytest.mark.parametrize("size", ["4k", pytest.param("8k", marks=pytest.mark.full)])
+@pytest.mark.parametrize("size", ["12k", "4k", "8k"])
 def test_a_full_tmpdir_is_named_at_the_first_start(workspace, size):
     world, small = Living(workspace, ranks=(1,)), workspace / "small"
     small.mkdir()

@@ -13,6 +13,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from ...common import fresh
+
 # statfs(2): ext2 to ext4, XFS, Btrfs, F2FS, bcachefs, ZFS, tmpfs, overlay, Lustre and GPFS.
 _COHERENT = frozenset((0xEF53, 0x58465342, 0x9123683E, 0xF2F52010, 0xCA451A4E, 0x2FC12FC1,
                        0x01021994, 0x794C7630, 0x0BD00BD0, 0x47504653))
@@ -34,12 +36,8 @@ def refresh(folder: Path) -> None:
     """Makes this node see what other nodes have created, renamed and deleted in a folder."""
     try:
         os.close(os.open(folder, os.O_DIRECTORY))
-    except FileNotFoundError:       # the node may remember that the folder itself is missing
-        refresh(folder.parent)
-        with contextlib.suppress(OSError):
-            os.close(os.open(folder, os.O_DIRECTORY))
-    except OSError:
-        pass
+    except OSError:     # the node may remember that this folder, or one above it, is missing
+        fresh.renewed(folder / "any")
 
 
 @contextlib.contextmanager

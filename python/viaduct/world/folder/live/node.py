@@ -14,6 +14,7 @@ import threading
 import time
 from pathlib import Path
 
+from ... import channel
 from .. import cached, disk, names
 from ..wires import WAIT_S, Wires
 from . import board
@@ -28,14 +29,15 @@ class Node:
     def __init__(self, root: Path, folder: str, wires: Wires, keeper: int) -> None:
         """folder: the value of board.VARIABLE. keeper: the rank whose parent keeps the disk."""
         self._root, self._wires, self._keeper = root, wires, keeper
-        os.mkdir(folder)
-        Path(folder, board.WORDS).write_bytes(bytes(board.WORDS_BYTES))
-        if cached.is_cached(root):
-            Path(folder, board.CACHED).touch()
+        with channel.naming_tmpdir():
+            os.mkdir(folder)
+            Path(folder, board.WORDS).write_bytes(bytes(board.WORDS_BYTES))
+            # Not sparse: on a full disk, the preloaded library would lose its notes in silence.
+            Path(folder, board.APPENDS).write_bytes(bytes(8 * board.APPEND_SLOTS))
+            if cached.is_cached(root):
+                Path(folder, board.CACHED).touch()
         self.words = board.map_words(folder)
-        with open(Path(folder, board.APPENDS), "wb") as file:
-            file.truncate(8 * board.APPEND_SLOTS)
-        self._appends = open(file.name, "rb", buffering=0)
+        self._appends = open(Path(folder, board.APPENDS), "rb", buffering=0)
         self._lock, self._changes = threading.RLock(), Changes(root)
         self._is_unanswered = False     # the keeper has hints of this node, and works on them
         self._tickets, self._answered = itertools.count(), threading.Condition()

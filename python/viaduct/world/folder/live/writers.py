@@ -32,10 +32,13 @@ def _names_in(folder: str) -> list[str]:
 
 
 def is_writer(descriptor: str, file_path: str) -> bool:
-    """Whether that descriptor in /proc has the file open for writing."""
+    """Whether that descriptor in /proc has the file open for writing.
+
+    A container may have mounted the folder at a second path.
+    """
     try:
-        return os.readlink(descriptor) == file_path and bool(
-            os.lstat(descriptor).st_mode & stat.S_IWUSR)
+        return bool(os.lstat(descriptor).st_mode & stat.S_IWUSR) and (
+            os.readlink(descriptor) == file_path or os.path.samefile(descriptor, file_path))
     except OSError:
         return False
 
@@ -74,12 +77,15 @@ def _mappings(pid: str, prefix: str) -> Iterator[str]:
 def _search(prefix: str, paths: Collection[str],
             links_of: Callable[[str], Iterator[str]]) -> dict[str, str]:
     found = {}
+    by_name: dict[str, list[str]] = {}
+    for path in paths:
+        by_name.setdefault(os.path.basename(path), []).append(path)
     for pid in filter(str.isdecimal, _names_in("/proc")):
         for link in links_of(pid):
             with contextlib.suppress(OSError):
-                path = os.readlink(link)[len(prefix):]
-                if path in paths and is_writer(link, prefix + path):
-                    found[path] = link
+                for path in by_name.get(os.path.basename(os.readlink(link)), ()):
+                    if is_writer(link, prefix + path):
+                        found[path] = link
     return found
 
 
