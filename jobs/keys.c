@@ -199,6 +199,10 @@ const struct key keys[] = {
      .doc = "with `parallel: script` or `torchrun`: spreads the parameter servers over this many "
             "nodes, one on each unless you set `ps_shards`; default: all servers run on the first "
             "node"},
+    {"sites[].connections", KEY_INT, 1, 65535, SITE(connections),
+     .doc = "join, kubernetes, with `parallel: torchrun`: how many connections a node may hold to "
+            "one gateway. Each rank uses fewer servers to stay below it; default: 60, which fits "
+            "a cloud's NAT"},
     {"sites[].door", KEY_ADDRESS, SITE(door),
      .doc = "HOST:PORT of the site's gateway: one TLS port for all its processes; port 0: any free "
             "port; default: none"},

@@ -166,6 +166,8 @@ class Post:
         _open.add(self)
 
     def _without(self, server: Server, cause: str) -> WorldLost:
+        if cause.startswith("no answer"):
+            cause += "; a firewall may drop the connection, or a NAT may have too few ports"
         return WorldLost(f"{self._place.describe(self._place.rank)} has lost parameter server "
                          f"{server.slot} (site {server.site_name}): {cause}")
 
