@@ -127,6 +127,18 @@ def test_validate_warns_only_if_it_is_sure(source, command, resume_args, why):
     assert [why in each for each in said] == ([True] if why else [])
 
 
+@pytest.mark.parametrize(("source", "command", "is_titan"), [
+    ("", "torchrun -m torchtitan.train --module m --config c", True),
+    ("from torchtitan.trainer import Trainer", "t.py", True),
+    ("import torchtitan.train", "python3 t.py", True),
+    ("", "./run.sh", True),
+    (PASSES + "  # faster than torchtitan", "t.py --output_dir torchtitan", False)])
+def test_init_names_the_switch_for_the_graphs_of_torchtitan(source, command, is_titan):
+    Path("run.sh").write_text('#!/bin/sh\ntorchrun -m torchtitan.train "$@"\n')
+    said = [text for _, text in answers.propose(start_of(source, command))]
+    assert any("config.training.disable_cuda_graphs = True" in text for text in said) == is_titan
+
+
 def test_saves_by_time_make_up_for_those_of_the_program():
     start = start_of(PASSES, "t.py --output_dir o --save_strategy no")
     assert "save_strategy" in next(answers.check(start, "o", NEWEST.split()))

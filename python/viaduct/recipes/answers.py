@@ -16,6 +16,8 @@ Answer = Iterator[tuple[str, str]]
 NEW_FOLDER = "out"
 _DROPS_ARGS = ('the shell script ignores its arguments, so worker.resume_args have no effect. Add '
                '"$@" to the command that trains')
+_CAPTURES = ("torchtitan captures CUDA graphs by default, which cannot hold a call between sites. "
+             "For GPUs, its recipe must set `config.training.disable_cuda_graphs = True`")
 
 
 @dataclasses.dataclass
@@ -74,6 +76,8 @@ def _complete(start: Start) -> Training:
 
 def propose(start: Start) -> Answer:
     given = len(start.args)
+    if commands.uses_torchtitan(start.program, start.args):
+        yield "lack", _CAPTURES
     try:
         found = _complete(start)
         resume_args = start.resume_args()

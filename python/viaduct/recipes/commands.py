@@ -1,6 +1,7 @@
 """Finds the script behind a command, and describes its training."""
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import glob
 import importlib.util
@@ -138,6 +139,16 @@ def _of_shell(text: bytes) -> Training:
     if re.search(rb"\$\{?[@*1-9#]|getopts|\bsource\b|^\s*\. ", text, re.MULTILINE):
         raise Unreadable("it is a shell script")
     return Training(drops_args=True)
+
+
+def uses_torchtitan(program: str, args: Sequence[str]) -> bool:
+    """Returns whether the command starts a module of torchtitan, or a script that names it."""
+    texts = [os.fsencode(word) for before, word in zip(args, args[1:]) if before == "-m"]
+    for path in (shutil.which(program) or program, *(each for each in args if each[-3:] == ".py")):
+        with contextlib.suppress(OSError, Unreadable):
+            texts.append(options.read(path))
+    return any(re.search(rb"\b(import|from) torchtitan\b|\btorchtitan\.train\b", text)
+               for text in texts)
 
 
 def training(program: str, args: Sequence[str], setting: Setting) -> Training:
