@@ -113,6 +113,13 @@ group_deepspeed() {
     DS_ACCELERATOR=cpu imports_from deepspeed deepspeed
 }
 
+# The zero.Init of this version casts a tensor even if the caller has named its type.
+group_old_deepspeed() {
+    need torch
+    PIP_CONSTRAINT='' DS_ACCELERATOR=cpu DS_BUILD_OPS=0 install_into old_deepspeed --no-deps \
+        deepspeed==0.19.6
+}
+
 group_sentence_transformers() {
     need frameworks
     install_into sentence_transformers --no-deps sentence-transformers scikit-learn scipy joblib \

@@ -1,5 +1,8 @@
 """For 2 + 1 ranks: what a program may expect of NCCL holds in a group over two sites."""
+import functools
 import os
+import time
+from unittest import mock
 
 import pytest
 import torch
@@ -60,6 +63,49 @@ def a_graph_is_refused():
             call(value)
 
 
+def _as_inductor(begun):
+    """The path of torch.compile(mode="reduce-overhead"), down to the calls of the driver."""
+    from torch._inductor.graph_tree_backend import CUDAGraphTreeGraphInterface
+    graph = mock.Mock(spec=torch.cuda.CUDAGraph, _tracker=None, _capture_start_hooks={})
+    graph.capture_begin = functools.partial(torch.cuda.CUDAGraph.capture_begin, graph)
+    names = ("synchronize", "current_device", "stream")
+    with mock.patch.multiple(torch.cuda, **{name: getattr(torch.sim, name) for name in names}), \
+            mock.patch.object(torch._C, "_host_emptyCache"), \
+            mock.patch.object(torch._C._CUDAGraph, "capture_begin", begun):
+        interface, stream = CUDAGraphTreeGraphInterface(), torch.sim.current_stream()
+        with interface.capture(graph, stream=stream, pool=(0, 1), mode=None):
+            pass
+
+
+def _as_accelerator(begun):
+    graph = mock.Mock(spec=torch.accelerator.Graph, graph_pool=None, capture_error_mode="default")
+    with mock.patch.object(torch._C._acceleratorGraph, "capture_begin", begun):
+        torch.accelerator.Graph.capture_begin(graph)
+
+
+def a_capture_waits_for_futures():
+    """Also for a call that a callback makes, and for one without a future."""
+    def again(_):
+        time.sleep(0.1)     # a capture that waited only for the call would begin now
+        dist.all_reduce(value, async_op=True).get_future().then(last)
+
+    def last(_):
+        time.sleep(0.1)
+        events.append("called back")
+
+    for capture in _as_inductor, _as_accelerator:
+        value, events = torch.ones(1, device=device), []
+        capture(mock.Mock())        # its imports take time
+        if rank == 2:
+            time.sleep(0.2)
+        dist.all_reduce(value, async_op=True).get_future().then(again)
+        capture(lambda *_, events=events, **__: events.append("begun"))
+        assert events == ["called back", "begun"]
+        work = dist.all_reduce(torch.ones(1, device=device), async_op=True)
+        capture(lambda *_, work=work, events=events, **__: events.append(work.is_completed()))
+        assert events[-1] is True
+
+
 def a_callback_keeps_the_order():
     site, value = dist.new_subgroups_by_enumeration([[0, 1], [2]])[0], torch.ones(1, device=device)
     for call in lambda _: dist.all_reduce(value, group=site), lambda _: dist.irecv(value):
@@ -79,7 +125,8 @@ torch.sim.is_bf16_supported()       # as nanoGPT does, before it chooses its GPU
 dist.init_process_group("simnccl")
 rank, device = dist.get_rank(), torch.device("sim", int(os.environ["LOCAL_RANK"]))
 for case in (no_other_gpu_is_opened, large_calls_copy_little, tags_do_not_count, a_graph_is_refused,
-             a_callback_keeps_the_order, a_sum_that_fails_halfway_ends):
+             a_capture_waits_for_futures, a_callback_keeps_the_order,
+             a_sum_that_fails_halfway_ends):
     print(case.__name__, flush=True)
     case()
 assert not simgpu.counts["spins"]

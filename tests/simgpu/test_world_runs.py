@@ -1,5 +1,6 @@
 """Whole runs with `parallel: torchrun` on the simulated GPU."""
 import json
+import subprocess
 
 import harness
 import pytest
@@ -81,6 +82,34 @@ def complete(socket, workspace, monkeypatch):
 
 def test_a_group_over_sites_keeps_the_rules_of_nccl(complete):
     complete("rules_job.py", (2, 1))
+
+
+def test_host_buffers_keep_their_type_inside_zero_init(complete, root):
+    subprocess.run(["bash", "tests/oracle/venv.sh", "old_deepspeed"], cwd=root, check=True)
+    complete("zero_job.py", (2, 1))
+
+
+@pytest.fixture
+def captured(socket, workspace, monkeypatch):
+    monkeypatch.setattr(world_runs, "_can_mount", lambda: False)
+    return lambda kind: world_runs.World(workspace, forks.PRELOADED, socket,
+                                         runs.HERE / "captured_job.py", kind, saves="out",
+                                         resume_args=["--resume"])
+
+
+def test_a_capture_by_torchtitan_ends_the_run_and_names_the_switch(captured, root):
+    subprocess.run(["bash", "tests/oracle/venv.sh", "rare_frameworks"], cwd=root, check=True)
+    world = captured("titan")
+    world.failed(VIADUCT_SPARE="off", TEST_SITECUSTOMIZE="1")
+    assert "config.training.disable_cuda_graphs = True" in json.dumps(harness.report(world.dir))
+    assert [world.output(site).count("a start") for site in "ab"] == [1, 1]
+
+
+def test_a_program_that_does_without_its_graph_still_restarts(captured):
+    world = captured("catches")
+    assert "CUDA graph" not in json.dumps(
+        world.completed(VIADUCT_SPARE="off", TEST_SITECUSTOMIZE="1"))
+    assert world.output("a").count("a start") == 2
 
 
 def test_all_ranks_carry_the_load(complete):

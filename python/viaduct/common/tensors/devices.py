@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
@@ -90,11 +90,20 @@ def beside(device: torch.device, purpose: str) -> Iterator[Any]:
         yield stream
 
 
+def empty(shape: Sequence[int], dtype: torch.dtype, is_pinned: bool = False) -> torch.Tensor:
+    """A host tensor as from torch.empty, which a program may have replaced in all threads.
+
+    Inside zero.Init of DeepSpeed 0.19, torch.empty and its kin cast each float tensor to 16 bits.
+    """
+    return torch.empty(0, dtype=torch.uint8, device="cpu").new_empty(
+        shape, dtype=dtype, device="cpu", pin_memory=is_pinned)
+
+
 def pinned_like(tensor: torch.Tensor) -> torch.Tensor:
     """An empty, contiguous host tensor from PyTorch's cache of pinned memory, or a plain one."""
     if "pin host memory" not in _told:
         try:
-            return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
+            return empty(tensor.shape, tensor.dtype, is_pinned=True)
         except RuntimeError as why:
             _fall_back("pin host memory", why, "Check `ulimit -l`")
-    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
+    return empty(tensor.shape, tensor.dtype)

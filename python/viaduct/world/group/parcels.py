@@ -42,7 +42,7 @@ def memory_of(data: torch.Tensor) -> memoryview:
 
 def from_bytes(body: bytes | bytearray, dtype: torch.dtype = torch.uint8) -> torch.Tensor:
     if not body:
-        return torch.empty(0, dtype=dtype, device="cpu")
+        return as_type(new_bytes(0), dtype)
     return torch.frombuffer(bytearray(body) if isinstance(body, bytes) else body, dtype=dtype)
 
 

@@ -2,6 +2,9 @@
 
 Such a program may wait only for its last call, or only synchronize the device. Whoever has taken
 a call's future waits for that, so other calls may pass it: a small sum passes DDP's buckets.
+
+The capture of a CUDA graph waits for all calls. A call's thread uses the device, and each callback
+of its future takes one of PyTorch's 32 streams, which may be the capturing one.
 """
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from ...common.tensors.devices import module_of
 from . import callbacks
 
 if TYPE_CHECKING:
-    from .work import Work
+    from .work import Latch, Work
 
 
 class Position(NamedTuple):
@@ -26,6 +29,7 @@ class Position(NamedTuple):
 
 _numbers, _thread = itertools.count(), threading.local()
 _queued: dict[Work, Position] = {}      # a call that has failed stays until the program has heard
+promised: dict[Work, Latch] = {}        # calls on a device, until their futures' callbacks have run
 
 
 def enter(work: Work, stream: object) -> None:
@@ -50,6 +54,16 @@ def _synchronize(original: Callable[..., Any], *arguments: Any) -> Any:
     return original(*arguments)
 
 
+def _begin_capture(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+    while callbacks.running() is None and (_queued or promised):    # a callback may add calls
+        for work in _queued.copy():
+            work.wait()
+        for work, called_back in promised.copy().items():
+            work.wait()
+            called_back.wait()
+    return original(*arguments, **keywords)
+
+
 def await_kernels(device: torch.device) -> None:
     """Without the open calls, which may wait for a rank that waits for the caller."""
     _thread.passes = True
@@ -60,6 +74,8 @@ def await_kernels(device: torch.device) -> None:
 
 
 def install() -> None:
+    patches.wrap("torch.cuda.graphs:CUDAGraph.capture_begin", _begin_capture)
+    patches.wrap("torch.accelerator.graphs:Graph.capture_begin", _begin_capture)
     if hasattr(torch._C, "_cuda_synchronize"):
         patches.wrap("torch._C:_cuda_synchronize", _synchronize)
     if hasattr(torch._C, "_accelerator_synchronizeDevice"):

@@ -2,8 +2,9 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from typing import Any, Callable
 
 import torch
@@ -20,9 +21,15 @@ def refuse_capture(device: torch.device) -> None:
     """Raises inside a CUDA graph, whose replays would leave out all that the host does."""
     if devices.is_gpu(device) and getattr(devices.module_of(device),
                                           "is_current_stream_capturing", bool)():
-        raise RuntimeError("viaduct: a CUDA graph cannot capture a call of a group over several "
-                           "sites. Make the call outside the graph, or turn CUDA graphs off, as "
-                           'with torch.compile(mode="default")')
+        text = "a CUDA graph cannot capture a call of a group over several sites. " + (
+            "torchtitan captures graphs by default: set `config.training.disable_cuda_graphs = "
+            "True` in its recipe" if "torchtitan" in sys.modules else
+            "Make the call outside the graph, or turn CUDA graphs off, as with "
+            'torch.compile(mode="default")')
+        # The failed capture raises errors of its own, which would hide this one.
+        with suppress(channel.Refused):
+            channel.ask("recurs", text=text)
+        raise RuntimeError(f"viaduct: {text}")
 
 
 def plain(tensor: torch.Tensor) -> torch.Tensor:
@@ -73,8 +80,8 @@ def host_like(row: torch.Tensor, elements: int | None = None) -> torch.Tensor:
     """Returns an empty tensor on the host, of the same shape or with so many elements."""
     shape = row.shape if elements is None else (elements,)
     if row.is_cpu or math.prod(shape) * row.element_size() > PINNED_BYTES_MAX:
-        return torch.empty(shape, dtype=row.dtype, device="cpu")
-    return devices.pinned_like(torch.empty(shape, dtype=row.dtype, device="meta"))
+        return devices.empty(shape, row.dtype)
+    return devices.pinned_like(devices.empty((), row.dtype).expand(shape))
 
 
 def _await_copies(one: torch.Tensor, other: torch.Tensor) -> None:

@@ -82,8 +82,12 @@ class Work(dist.Work):
             promises, self._promises = self._promises, []
         while self._at_end:
             self._at_end.pop()()
-        for promise, outputs in promises:
-            self._keep(promise, outputs)
+        try:
+            for promise, outputs in promises:
+                self._keep(promise, outputs)
+        finally:
+            if called_back := streams.promised.pop(self, None):
+                called_back.set()
 
     def _keep(self, promise: Any, outputs: list[torch.Tensor]) -> None:
         """Sets the result of a future, which notes how far the current stream is."""
@@ -134,8 +138,8 @@ class Work(dist.Work):
                 raise self._error
             return done.value()
         outputs = self.result()
-        promise: Any = torch.futures.Future(
-            devices=list({each.device for each in outputs if is_gpu(each.device)}))
+        gpus: list[Any] = list({each.device for each in outputs if is_gpu(each.device)})
+        promise: Any = torch.futures.Future(devices=gpus)
         future = promise.then(checked)
         if self.origin:
             callbacks.ORIGINS[future] = self.origin
@@ -144,6 +148,8 @@ class Work(dist.Work):
         with self._lock:
             if not self._done.is_set:
                 self._promises.append((promise, outputs))
+                if gpus:
+                    streams.promised.setdefault(self, Latch())
                 return future
         self._keep(promise, outputs)
         return future
