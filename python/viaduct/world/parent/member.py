@@ -9,6 +9,7 @@ import time
 from pathlib import Path
 from typing import Any, Callable
 
+from ...common import fresh
 from .. import channel
 from ..folder.live import writers
 from ..saving import time_limit, words
@@ -24,7 +25,7 @@ def _signal_note() -> tuple[int, ...]:
     """Returns the time, the signal and the seconds left that run/preemption.c has noted."""
     path = Path(os.environ["VIADUCT_RUN"], "state", "signal")
     with contextlib.suppress(OSError, ValueError):
-        number, left_s = map(int, path.read_text().split())
+        number, left_s = map(int, fresh.read_text(path).split())
         return path.stat().st_mtime_ns, number, left_s
     return 0, 0, 0
 
