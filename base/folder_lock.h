@@ -1,5 +1,5 @@
-/* A short lock that holds for all hosts. flock may be missing, or hold on one host only. So the lock
- * is a folder, which counts as abandoned after a time without progress. Where flock works, it
+/* A short lock that holds for all hosts. flock may be missing, or hold on one host only. So the
+ * lock is a folder, which counts as abandoned after a time without progress. Where flock works, it
  * protects a slow holder. */
 #ifndef VIADUCT_BASE_FOLDER_LOCK_H
 #define VIADUCT_BASE_FOLDER_LOCK_H

@@ -1,5 +1,5 @@
-/* If a host deletes a file that it has open, NFS keeps the file as .nfsXXXX until it is closed. Such
- * remains cannot be deleted, and neither can their folder. For fresh_calls.c. */
+/* If a host deletes a file that it has open, NFS keeps the file as .nfsXXXX until it is closed.
+ * Such remains cannot be deleted, and neither can their folder. For fresh_calls.c. */
 #ifndef VIADUCT_BASE_REMAINS_H
 #define VIADUCT_BASE_REMAINS_H
 

@@ -1,7 +1,8 @@
 /* The registry's database. A rollback journal, not a WAL: a registry may lie on a file system that
  * several hosts share, where a WAL cannot be used, who only reads needs no right to write, and one
- * change a promote costs nothing. Where locks fail or stay on one host, a folder beside the file is the lock (SQLite's
- * unix-dotfile). synchronous=EXTRA: what is committed is on the disk, its journal's end too. */
+ * change a promote costs nothing. Where locks fail or stay on one host, a folder beside the file is
+ * the lock (SQLite's unix-dotfile). synchronous=EXTRA: what is committed is on the disk, its
+ * journal's end too. */
 #include "export/registry_db.h"
 
 #include <fcntl.h>

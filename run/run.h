@@ -166,8 +166,8 @@ void rundirs_print_repeated(const char *dir, const char *site, uint64_t step, FI
 #define RESUME_COMMAND_BYTES 8192
 void rundirs_resume_command(const char *dir, char *out, size_t size);
 
-/* The Slurm job that was submitted or requeued for DIR, and has not started since; 0: none. Slurm is
- * not asked, so the job may have been cancelled. */
+/* The Slurm job that was submitted or requeued for DIR, and has not started since; 0: none. Slurm
+ * is not asked, so the job may have been cancelled. */
 uint64_t slurm_notes_queued_job(const char *run_dir);
 
 /* ---- the `viaduct run` that holds it ---- */

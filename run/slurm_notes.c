@@ -19,14 +19,14 @@ static const char *path_of(const char *run_dir, const char *name, char out[PATH_
     return out;
 }
 
-/* Slurm signals the supervisor and the agents in any order, and in a grace time only the agents. */
+/* Slurm signals the processes of a job in any order, and in a grace time only the agents. */
 void slurm_notes_name_stop(const char *run_dir, enum slurm_cause cause, bool terminated)
 {
     char who[200];
     if (cause == CAUSE_NONE || cause == CAUSE_UNKNOWN || cause == CAUSE_JOB_FAILURE ||
         (cause == CAUSE_CANCELLED && !terminated) || !rundir_stop_asked(run_dir, who))
         return;
-    if (strcmp(who, SLURM_SIGNALLED) != 0 &&
+    if (strcmp(who, SLURM_SIGNALLED) != 0 && strcmp(who, "SIGTERM to the coordinator") != 0 &&
         strncmp(who, STOP_BY_AGENT, strlen(STOP_BY_AGENT)) != 0)
         return;
     (void)snprintf(who, sizeof who, SLURM_SIGNALLED ": %s", slurm_cause_text(cause));

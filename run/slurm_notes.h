@@ -5,7 +5,8 @@
 #include "slurm/slurm.h"
 
 #define BOOK_BYTES_MAX (1 << 20)
-/* SIGTERM does not tell scancel from a preemption, and the save must not wait for Slurm's answer. */
+/* SIGTERM does not tell scancel from a preemption, and the save must not wait for Slurm's
+ * answer. */
 #define SLURM_SIGNALLED "Slurm ends the job"
 
 /* Adds the cause to the report's `stopped_by`, if a signal of Slurm has stopped the run.

@@ -12,10 +12,10 @@ import threading
 
 import harness
 import pytest
-from viaduct.common import fresh
-
 from cluster import rig
 from cluster.job import Job
+
+from viaduct.common import fresh
 
 READERS = ("table", "stream", "json")
 TRAINS = """

@@ -2,6 +2,7 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
+#include "run/slurm_notes.h"
 #include "run/slurm_run.h"
 #include "tests/unit/unit.h"
 
@@ -74,9 +75,35 @@ static void half_a_line_is_written_over(void **state)
     }
 }
 
+static void a_stop_by_slurm_gets_its_cause(void **state)
+{
+    static const struct {
+        const char *first;
+        enum slurm_cause cause;
+        bool terminated;
+        const char *named;
+    } cases[] = {
+        {SLURM_SIGNALLED, CAUSE_CANCELLED, true, "Slurm ends the job: cancelled"},
+        {"SIGTERM to the coordinator", CAUSE_TIME_LIMIT, true, "Slurm ends the job: time limit"},
+        {"a signal to the agent of site a", CAUSE_PREEMPTION, false,
+         "Slurm ends the job: preemption"},
+        {"a signal to the agent of site a", CAUSE_CANCELLED, false, NULL}, /* a person's kill */
+        {"viaduct stop of ada", CAUSE_CANCELLED, true, NULL},
+        {SLURM_SIGNALLED, CAUSE_UNKNOWN, true, NULL}};
+    (void)state;
+    for (unsigned i = 0; i < ARRAY_LEN(cases); i++) {
+        char who[200];
+        write_text("state/stop", cases[i].first);
+        slurm_notes_name_stop(run.path, cases[i].cause, cases[i].terminated);
+        assert_true(rundir_stop_asked(run.path, who));
+        assert_string_equal(who, cases[i].named ? cases[i].named : cases[i].first);
+    }
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        cmocka_unit_test_setup_teardown(a_stop_by_slurm_gets_its_cause, set_up, tear_down),
         cmocka_unit_test_setup_teardown(half_a_line_is_written_over, set_up, tear_down)};
     return cmocka_run_group_tests_name("slurm_run", tests, NULL, NULL);
 }
