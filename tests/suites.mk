@@ -19,7 +19,7 @@ CHECKS := $(sort $(PIECES) $(filter-out $(subst ::, ,$(PIECES)),$(FOUND_TESTS) \
 
 # ---- `make check-platforms`: other systems, and the packages for them ----
 PLATFORMS := tests/packaging/% tests/e2e/packaging.sh \
-    $(patsubst %,tests/long/%.sh,apptainer apptainer_cuda chroot debian soft_roce) \
+    $(patsubst %,tests/long/%.sh,apptainer apptainer_cuda chroot debian new_slurm soft_roce) \
     $(patsubst %,tests/long/test_%.py,aarch64 glibc_2_28 oldest_packages)
 
 # ---- `make check-soak`: what searches with seeds ----
@@ -29,20 +29,24 @@ SOAK := $(SIM_CAMPAIGN) $B/% tests/unit/% tests/fuzz/% tests/mixed/% tests/oracl
 
 # ---- `make check-release`: the unchanged program, and the test cluster ----
 # New work goes into that mode. So a file of tests/long belongs here unless a list names it.
-RELEASE := tests/long/% tests/cluster/% tests/world/test_folder%
+RELEASE := tests/long/% tests/cluster/% tests/world/test_folder_live.py
 OTHER_MODES := $(patsubst %,tests/long/%.sh,accuracy bits gpt2 heartbeats) \
     $(patsubst %,tests/long/test_%.py,cloud_sites compress_ways hf_adapters_more host_keys \
     hub_faults lightning_runs long_waits more_endings mpi_layouts overlap_faults own_mpi_join \
     rank_zero rehearse_mistakes rehearse_torchrun_runs second_run_sites serve_canaries \
     slurm_and_kubernetes slurm_loaders slurm_mishaps takeover_faults torchtitan unchanged_starts \
     vllm_pins)
+# The budget has no room for the commands around such a run.
+AROUND_A_RUN := $(patsubst %,tests/long/test_%.py,init_survives rehearse_unchanged saved_models \
+    sight_runs)
 # The command may take 90 minutes on two cores. This leaves 10 of them to the preparation.
 RELEASE_TEST_MINUTES := 80
 
 # ---- `make check-rest`: all others ----
 SUITE_check-platforms := $(filter $(PLATFORMS),$(CHECKS))
 SUITE_check-soak := $(filter $(SOAK),$(CHECKS))
-SUITE_check-release := $(filter-out $(PLATFORMS) $(SOAK) $(OTHER_MODES),$(filter $(RELEASE),$(CHECKS)))
+SUITE_check-release := $(filter-out $(PLATFORMS) $(SOAK) $(OTHER_MODES) $(AROUND_A_RUN), \
+    $(filter $(RELEASE),$(CHECKS)))
 SUITE_check-rest := $(filter-out $(SUITE_check-release) $(PLATFORMS) $(SOAK),$(CHECKS))
 SUITE_check-all := $(CHECKS)
 SUITES := check-release check-platforms check-soak check-rest

@@ -135,7 +135,7 @@ def test_the_release_has_the_unchanged_program_the_cluster_and_new_long_tests(ro
 
 def test_each_pattern_and_each_row_of_the_suites_names_a_program(root, suites):
     """A failure in the row of a program that was renamed or cut anew would count no more."""
-    show = "show: ; @echo $(PLATFORMS) $(SOAK) $(OTHER_MODES)"
+    show = "show: ; @echo $(PLATFORMS) $(SOAK) $(OTHER_MODES) $(AROUND_A_RUN)"
     patterns = subprocess.check_output(["make", "-s", f"--eval={show}", "show"], cwd=root,
                                        text=True)
     rows = [line.split()[0] for line in (root / "tests/checked.txt").read_text().splitlines()
