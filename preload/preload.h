@@ -43,6 +43,9 @@ const char *server_folder(void);
 const char *appends_path(void);
 const char *folder_paths(void);
 
+/* Tells whether this process is a rank or was started by one. */
+bool is_below_rank(void);
+
 /* Tells whether the folder lies on a file system like NFS. It keeps errno. */
 bool is_cached(void);
 
@@ -110,6 +113,9 @@ int server_ask(const char *verb, uint64_t inode, bool interruptible, char *answe
 /* The same, but returns the open connection, or minus the error. */
 int server_ask_and_hold(const char *verb, uint64_t inode, bool interruptible, char *answer,
                         size_t bytes);
+
+/* Sends a pidfd of that process, if the kernel has them. It keeps errno. */
+void server_send_process(int connection, pid_t pid);
 
 /* Records in `appends` how a file was opened. It ignores a negative `fd`, and keeps errno. */
 void note_open(int fd, int flags);

@@ -99,6 +99,14 @@ const char *appends_path(void)
     return server_folder() ? variable(&kept, "VIADUCT_FOLDER", "/appends") : NULL;
 }
 
+bool is_below_rank(void)
+{
+    static atomic_bool was; /* `env -i` clears the environment before it starts a tool. */
+    if (getenv("VIADUCT_FOLDER_BELOW_RANK"))
+        was = true;
+    return was;
+}
+
 bool is_cached(void)
 {
     static char *_Atomic kept;
@@ -118,5 +126,6 @@ __attribute__((constructor)) static void start(void)
     for (struct next *next = first_next; next != end_of_nexts; next++)
         next_function(next);
     started = true;
+    is_below_rank();
     folder_paths();
 }

@@ -6,6 +6,7 @@
 #include <sys/un.h>
 
 #define APPENDS_SLOTS 65536
+#define CALL_PIDFD_OPEN 434 /* on all architectures; older headers lack it */
 
 static bool connect_to_server(int connection)
 {
@@ -63,6 +64,25 @@ int server_ask(const char *verb, uint64_t inode, bool interruptible, char *answe
         return -connection;
     close(connection);
     return 0;
+}
+
+void server_send_process(int connection, pid_t pid)
+{
+    int before = errno, pidfd = (int)syscall(CALL_PIDFD_OPEN, pid, 0);
+    if (pidfd >= 0) {
+        _Alignas(struct cmsghdr) char control[CMSG_SPACE(sizeof pidfd)] = {0};
+        struct iovec line = {"\n", 1};
+        struct msghdr message = {.msg_iov = &line,
+                                 .msg_iovlen = 1,
+                                 .msg_control = control,
+                                 .msg_controllen = sizeof control};
+        *(struct cmsghdr *)control = (struct cmsghdr){
+            .cmsg_len = CMSG_LEN(sizeof pidfd), .cmsg_level = SOL_SOCKET, .cmsg_type = SCM_RIGHTS};
+        memcpy(CMSG_DATA((struct cmsghdr *)control), &pidfd, sizeof pidfd);
+        sendmsg(connection, &message, MSG_NOSIGNAL);
+        close(pidfd);
+    }
+    errno = before;
 }
 
 static void update_slot(uint64_t inode, bool appends)

@@ -111,7 +111,8 @@ static bool names_folder(char *const *arguments)
 static bool is_bare(const char *name, bool searches, char *const *variables)
 {
     SCRATCH path = find_program(name, searches);
-    if (!path)
+    /* ctypes and Triton run this static program to find libraries, which must not cost a wait. */
+    if (!path || strcmp(basename(path), "ldconfig") == 0)
         return false;
     TRIES t = tries_begin(AT_FDCWD, path, O_RDWR);
     await_file(&t); /* The program itself may be on its way. */
@@ -130,8 +131,8 @@ int before_program(const char *path, bool searches, char *const *arguments, char
     /* No placeholder comes while the connection is open, so calls between sites wait for whole
      * files. That is too dear for the rank's launcher, and for a service that lives on but is not
      * told of the folder. */
-    if (connection >= 0 && !(getenv("VIADUCT_FOLDER_BELOW_RANK") && names_folder(arguments) &&
-                             fcntl(connection, F_SETFD, 0) == 0)) {
+    if (connection >= 0 &&
+        !(is_below_rank() && names_folder(arguments) && fcntl(connection, F_SETFD, 0) == 0)) {
         close(connection);
         connection = -1;
     }

@@ -37,12 +37,24 @@ WRAPPER(int, execvp, const char *path, char *const *arguments)
     START_BODY(true, environ, NEXT(execvp)(path, arguments));
 }
 
+/* The caller's actions may close the connection in the new process. */
+static int spawned(int error, const pid_t *child, pid_t *pid, int connection)
+{
+    if (!error && pid)
+        *pid = *child;
+    if (!error && connection >= 0)
+        server_send_process(connection, *child);
+    return error;
+}
+
 #define SPAWN(name, searches)                                                                    \
     WRAPPER(int, name, pid_t *pid, const char *path, const posix_spawn_file_actions_t *actions,  \
             const posix_spawnattr_t *attributes, char *const *arguments, char *const *variables) \
     {                                                                                            \
+        pid_t child;                                                                             \
         START_BODY(searches, variables,                                                          \
-                   NEXT(name)(pid, path, actions, attributes, arguments, variables));            \
+                   spawned(NEXT(name)(&child, path, actions, attributes, arguments, variables),  \
+                           &child, pid, connection));                                            \
     }
 
 SPAWN(posix_spawn, false)

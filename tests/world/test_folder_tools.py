@@ -2,12 +2,17 @@
 import json
 import os
 import subprocess
+import sys
 
 import harness
 import pytest
 from loop import forks
 from world.preload_site import CONTENT, Site
 from world.runs import World
+
+from viaduct.world.entry import preload
+from viaduct.world.folder import cached, direct_calls
+from viaduct.world.folder.live import board
 
 STARTS = {
     "execve": "subprocess.run([program, 'out/save'], env=dict(os.environ))",
@@ -81,6 +86,7 @@ def test_a_usual_program_and_a_missing_one_wait_for_nothing(site):
     site.python("""
         import subprocess
         subprocess.run(["sh", "-c", "env true"], check=True)
+        subprocess.run(["/sbin/ldconfig", "-p"], env={}, check=True)
         assert error_of(subprocess.run, ["no-such-program"]) == "ENOENT"
         """)
     assert not site.requests
@@ -100,9 +106,28 @@ def test_only_a_ranks_tool_that_is_told_of_the_folder_keeps_placeholders_away(si
                                                                               argument, holds):
     site.announce()
     marked = ["VIADUCT_FOLDER_BELOW_RANK=1"] * bool(below_rank)
-    listed = site.run("env", *marked, "env", "-u", "LD_PRELOAD", "/bin/sh", "-c",
-                      "ls -l /proc/$$/fd/[3-9] || :", argument)
+    listed = site.run("env", *marked, "env", "-i", "/bin/sh", "-c", "ls -l /proc/$$/fd/[3-9] || :",
+                      argument)
     assert ("socket:" in listed, site.requests.count("tool")) == (holds, 1)
+
+
+def test_a_spawned_tool_keeps_placeholders_away_although_it_has_no_connection(make):
+    run = make()
+    run.start()
+    parts = run.copies[1]._keeper.parts
+    env = {**os.environ, board.VARIABLE: run.nodes[1], board.PATHS: str(run.roots[1]),
+           board.BELOW_RANK: "1"}
+    run.roots[1].mkdir()
+    code = """import os
+os.posix_spawn("/bin/cat", ["cat", "-", "out"], {}, file_actions=[
+    (os.POSIX_SPAWN_CLOSE, fd) for fd in range(3, 10)])     # as Python 3.13 does"""
+    with subprocess.Popen([sys.executable, "-S", "-c", code], cwd=run.roots[1].parent,
+                          env={**env, **preload.variables(env)}, stdin=subprocess.PIPE) as starter:
+        assert starter.wait(60) == 0
+        run.write(0, "best.pt", bytes(1 << 20))
+        run.barrier()
+        assert parts.bare_tools == 1 and (run.roots[1] / "best.pt").is_file()
+    harness.wait_for(lambda: not parts.bare_tools, 60, 0.01)
 
 
 def test_rclone_uploads_the_shard_of_another_site(workspace, forked, rclone):
@@ -148,3 +173,15 @@ dist.destroy_process_group()
     files = {f"{kind}-{rank}": [1] * 4 for kind in ("torch", "numpy") for rank in (0, 1)}
     assert [json.loads(world.output(name).splitlines()[-1]) for name in "ab"] == [
         [True, files], [False, files]]
+
+
+def test_on_nfs_safetensors_replaces_a_file_through_libc(tmp_path, monkeypatch):
+    wrappers, replaced, replace = [], [], os.replace
+    monkeypatch.setattr(direct_calls.patches, "wrap", lambda _, each, **__: wrappers.append(each))
+    monkeypatch.setattr(cached, "is_cached", lambda _: True)
+    monkeypatch.setattr(os, "replace", lambda *paths: replaced.append(paths[1]) or replace(*paths))
+    direct_calls.install(root := tmp_path.resolve())
+    for text in "first", "second":
+        wrappers[0](lambda given, path: (root / path).write_text(given), text, root / "save")
+    assert (replaced, os.listdir(root)) == ([root / "save"], ["save"])
+    assert (root / "save").read_text() == "second"

@@ -117,6 +117,40 @@ def test_more_files_than_descriptors(make, monkeypatch, may_stage):
     assert run.files() == {f"save/{name}": data for name, data in files.items()}
 
 
+def test_a_large_log_does_not_get_the_bytes_of_a_file_with_its_inode(make, monkeypatch, may_stage):
+    monkeypatch.setattr(cached, "is_cached", lambda _: True)
+    run, other = started(make), content(1, MIB)
+    run.write(0, "out.jsonl", b"line\n" * (MIB // 5))
+    run.barrier()
+    with ThreadPoolExecutor() as pool:
+        reader = pool.submit(run.read, 1, "out.jsonl")
+        wait_for(lambda: run.link.waits)
+        (run.roots[0] / "out.jsonl").rename(run.roots[0] / "model.pt")      # ext4 reuses a number
+        run.write(0, "model.pt", other)
+        run.barrier()
+        may_stage.set()
+        assert isinstance(reader.exception(60), FileNotFoundError)
+    assert run.files() == {"model.pt": other}
+
+
+def test_a_tool_waits_for_the_version_that_follows_a_lost_one(make, monkeypatch, may_stage):
+    monkeypatch.setattr(cached, "is_cached", lambda _: True)
+    run = started(make)
+    run.write(0, "last.pt", content(1, MIB))
+    run.barrier()
+    with ThreadPoolExecutor() as pool:
+        begun = pool.submit(run.copies[1]._keeper._begin_tool)
+        wait_for(lambda: run.link.waits)
+        with run.open(0, "last.pt", "wb") as file:
+            may_stage.set()
+            arrival, = run.copies[1]._keeper.parts.arrivals.needed()
+            wait_for(lambda: run.copies[1]._supply.catalog.is_lost(arrival.entry.key))
+            file.write(content(2, MIB))
+        run.barrier()
+        begun.result(60)
+    assert files_in(run.roots[1]) == {"last.pt": content(2, MIB)}
+
+
 def test_a_long_read_takes_no_bytes_of_another_file(tmp_path, monkeypatch):
     monkeypatch.setattr(disk, "OPEN_BYTES", 4)
     (tmp_path / "a.log").write_bytes(b"old line")

@@ -193,7 +193,7 @@ def attach(place: Place) -> None:
         if place.rank == 0:
             steps.checks_export = True
         elsewhere.install(journal.root)
-        direct_calls.install(journal.root, ordering.board)
+        direct_calls.install(journal.root)
         os.environ[board.BELOW_RANK] = "1"
     # torch.compiler.disable would import the compiler, which takes seconds.
     # It sets an attribute, which a method cannot have.

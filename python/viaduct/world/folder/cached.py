@@ -24,7 +24,7 @@ _accesses: set[object] = set()
 
 
 def is_cached(path: Path) -> bool:
-    """Returns whether a path may lie on such a file system. A wrong yes only costs time."""
+    """Returns whether a path may lie on such a file system. A wrong yes is the harmless one."""
     answer = (ctypes.c_uint64 * _STATFS_WORDS)()
     for each in path, *path.parents:
         if not ctypes.CDLL(None).statfs(os.fsencode(each), answer):

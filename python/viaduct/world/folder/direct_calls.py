@@ -4,14 +4,13 @@ safetensors writes a temporary file through libc, but renames it with a direct s
 """
 from __future__ import annotations
 
-import contextlib
 import os
-from collections.abc import Iterator
+import secrets
 from pathlib import Path
 from typing import Any, Callable
 
 from ... import patches
-from .live import board
+from . import cached
 
 WRITERS = "safetensors.torch:serialize_file", "safetensors.numpy:serialize_file"
 
@@ -28,30 +27,21 @@ def _at_this_site(target: Path) -> Path:
         os.close(folder)
 
 
-@contextlib.contextmanager
-def _replacing(target: Path, node: board.Board) -> Iterator[None]:
-    """Tells the keeper that a file loses its name, as preload/cached.c does."""
-    inode = 0
-    if node.is_cached:
-        with contextlib.suppress(OSError):
-            inode = target.lstat().st_ino
-    if inode:
-        node.ask("spare", inode)
-    try:
-        yield
-    finally:
-        if inode:
-            node.ask("release", inode)
-
-
-def install(root: Path, node: board.Board) -> None:
+def install(root: Path) -> None:
     def serialize_file(original: Callable[..., Any], tensors: object, filename: Any,
                        *more: Any, **named: Any) -> Any:
         target = _at_this_site(Path(os.fsdecode(filename)))
         if not target.is_relative_to(root):
             return original(tensors, filename, *more, **named)
-        with _replacing(target, node):
+        if not (cached.is_cached(root) and target.is_file()) or target.is_symlink():
             return original(tensors, str(target), *more, **named)
+        # On NFS, the keeper must hear of a file that is replaced, so that rename goes through libc.
+        draft = target.with_name(f".tmp{secrets.token_hex(4)}")
+        try:
+            original(tensors, str(draft), *more, **named)
+            return os.replace(draft, target)
+        finally:
+            draft.unlink(missing_ok=True)
 
     for name in WRITERS:
         patches.wrap(name, serialize_file, optional=True)

@@ -30,6 +30,7 @@ class Loan:
     spans: list[tuple[int, int]]        # offset and size of the pieces that nobody reads yet
     count: int
     done: dict[int, Piece] = field(default_factory=dict)    # by offset
+    ends: str | None = None     # a hash of the two ends of a log that no descriptor keeps
     is_astray: bool = False     # the file has left its path, and the keeper is to look for it
     users: int = 1      # its item, and the threads that read it
     cleanup: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)

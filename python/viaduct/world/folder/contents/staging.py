@@ -11,6 +11,7 @@ import os
 import resource
 import secrets
 import threading
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Callable
 
@@ -24,6 +25,8 @@ THREADS_MAX = 8
 PIECE_BYTES_MIN, PIECE_BYTES_MAX = 32 << 20, 1 << 30
 DESCRIPTORS_SHARE = 4   # loans take at most a quarter of the process's limit
 NEWS_MAX = 256      # small contents in one message
+ENDS_BYTES = 4096
+_KEEPING = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW     # Lustre's server hears of no O_PATH
 News = list[tuple[Key, list[Piece]]]
 
 
@@ -34,6 +37,13 @@ def spans_of(found: Entry) -> list[tuple[int, int]]:
     each = min(max(share, stored.SMALL_BYTES if found.kind == LOG else PIECE_BYTES_MIN),
                PIECE_BYTES_MAX)
     return [(at, min(each, size_bytes - at)) for at in range(0, max(size_bytes, 1), each)]
+
+
+def _ends_of(path: Path, found: Entry) -> str:
+    """Tells a log that has grown from another file that has got its inode number."""
+    size_bytes = min(found.size_bytes, ENDS_BYTES)
+    return disk.sha256_of(chunk for at in (0, found.size_bytes - size_bytes)
+                          for chunk in disk.read(path, found, at, size_bytes))
 
 
 class Stager:
@@ -66,8 +76,12 @@ class Stager:
         elif self._descriptors.acquire(blocking=False):
             loan.cleanup.callback(self._descriptors.release)
             with contextlib.suppress(OSError):
-                loan.cleanup.callback(os.close, fd := os.open(path, os.O_PATH | os.O_NOFOLLOW))
+                loan.cleanup.callback(os.close, fd := os.open(path, _KEEPING))
                 loan.path = Path(f"/proc/self/fd/{fd}")
+        if found.kind == LOG and loan.path == path:
+            loan.ends = ""
+            with contextlib.suppress(disk.Changed):
+                loan.ends = _ends_of(path, found)
         with self._catalog.changed:
             item = self._catalog.item(entry.key)
             self._catalog.end_loan(item)
@@ -112,11 +126,16 @@ class Stager:
                 self._stage(*task, *span)
                 self._catalog.leave(task[1])
 
+    @staticmethod
+    def _read(loan: Loan, offset: int, size_bytes: int) -> Iterator[bytes]:
+        yield from disk.read(path := loan.path, loan.found, offset, size_bytes)
+        if loan.ends is not None and loan.ends != _ends_of(path, loan.found):
+            raise disk.Changed(path.name)
+
     def _stage(self, item: Item, loan: Loan, offset: int, size_bytes: int) -> None:
         catalog, piece = self._catalog, None
         try:
-            piece = catalog.pool.add(disk.read(loan.path, loan.found, offset, size_bytes),
-                                     size_bytes)
+            piece = catalog.pool.add(self._read(loan, offset, size_bytes), size_bytes)
         except disk.Changed as change:
             if isinstance(change, disk.Moved) and self.is_followed:
                 with catalog.changed:

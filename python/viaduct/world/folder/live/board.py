@@ -46,7 +46,6 @@ class Board:
     def __init__(self, folder: str, site_count: int) -> None:
         self._folder, self._site_count = os.open(folder, os.O_PATH), site_count
         self.words = map_words(folder)
-        self.is_cached = os.path.exists(os.path.join(folder, CACHED))
         self._events = self.ask("events")
 
     def ask(self, name: str, *numbers: int) -> list[int]:

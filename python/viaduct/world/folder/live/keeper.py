@@ -104,10 +104,9 @@ class Keeper:
         with self._lock:
             self.parts.bare_tools += 1
         arrivals = self.parts.arrivals
-        while left := [each for each in arrivals.needed()
-                       if not self._catalog.is_lost(each.entry.key)]:
+        while left := arrivals.needed():
             for each in left:
-                arrivals.wait_for(each, even_if_lost=False)
+                arrivals.wait_for(each)
             self.look()     # so that other nodes forget the placeholders
 
     def _end_tool(self) -> None:

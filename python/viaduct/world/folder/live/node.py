@@ -129,16 +129,25 @@ class Node:
                 connection.sendall(os.fsencode(answer) + b"\n")
 
     def _serve_tool(self, connection: socket.socket) -> None:
-        """Keeps placeholders out of the folder until a tool has closed this connection."""
+        """Keeps placeholders out of the folder until a tool has closed this connection.
+
+        posix_spawn may close it in the tool, so that call also sends the tool's pidfd.
+        """
         self._ask("begin_tool", [])
-        with contextlib.suppress(ConnectionError):
+        with contextlib.suppress(ConnectionError), contextlib.ExitStack() as pidfds:
             connection.sendall(b"\n")
-            connection.settimeout(WAIT_S)
-            while not self._wires.ended.is_set():
-                with contextlib.suppress(socket.timeout):
-                    if not connection.recv(LINE_BYTES_MAX):
-                        break
+            self._await_readable(connection.fileno())
+            for pidfd in socket.recv_fds(connection, 1, 1)[1]:
+                pidfds.callback(os.close, pidfd)
+                self._await_readable(pidfd)
+            self._await_readable(connection.fileno())
         self._ask("end_tool", [])
+
+    def _await_readable(self, descriptor: int) -> None:
+        ready = select.poll()
+        ready.register(descriptor, select.POLLIN)
+        while not ready.poll(1000 * WAIT_S):
+            self._wires.check()
 
     def _ask(self, name: str, numbers: list[int]) -> str:
         if name == "release":

@@ -18,6 +18,7 @@ class Nodes:
         self._reports: dict[int, tuple[Hints, bool]] = {}
         self._unanswered: set[int] = set()
         self._words: dict[int, int] = {}
+        self._relisted: set[str] = set()    # while the nodes were refreshing them
         self.is_blind = False
 
     def serve(self, handlers: Mapping[str, Callable[..., str | None]]) -> None:
@@ -41,6 +42,7 @@ class Nodes:
         Each node then watches all new folders, and has none of the changed names in its cache.
         """
         found: Hints = {}
+        folders, self._relisted = {*folders, *self._relisted}, set()
         told = set(folders)
         while True:
             self._reports = {}
@@ -52,6 +54,7 @@ class Nodes:
                 self._unanswered.update([node] * bool(hints))
                 for path, flags in hints.items():
                     found[path] = found.get(path, 0) | flags
+                    self._relisted.update([path] * bool(flags & RELISTED and path in told))
             for hints, _ in self._reports.values():     # one node's close ends no other's writing
                 found.update({path: found[path] & ~CLOSED for path, flags in hints.items()
                               if flags & (OPEN | WRITTEN | CLOSED) == OPEN | WRITTEN})
