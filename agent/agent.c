@@ -231,6 +231,7 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
     struct msg_join *m = calloc(1, sizeof *m);
     CHECK(m != NULL);
     m->who = a->hello.who;
+    m->samples_per_pass = a->accepted;
     m->layout_hash = agent_is_visiting() ? visit_read(a->run.path) : 0;
     for (unsigned i = 0; i < CHILDREN_MAX; i++) {
         const struct child *k = &a->children.child[i];
@@ -514,12 +515,15 @@ void agent_tick(void *arg)
     if (renewal_tend_node(a) && !a->link)
         dial(a);
     uint64_t lost = a->lost_since_ms ? loop_now_ms(a->loop) - a->lost_since_ms : 0;
-    if (lost <= (a->orphan || a->drain ? ORPHAN_MS : patience_at_least_ms(LOST_MS)))
+    const bool keeps_ranks = a->have_view && patience_outlasts_pauses();
+    const uint64_t limit_ms = keeps_ranks ? patience_alone_ms() : patience_at_least_ms(LOST_MS);
+    if (lost <= (a->orphan || a->drain ? ORPHAN_MS : limit_ms))
         return;
     log_error(&a->log,
               "no connection to the coordinator for %llu s; this site stops%s%s"
-              " (coordinator.silence_seconds sets a longer time)",
-              (unsigned long long)(lost / 1000), a->lost_why[0] ? "; last: " : "", a->lost_why);
+              " (%s sets a longer time)",
+              (unsigned long long)(lost / 1000), a->lost_why[0] ? "; last: " : "", a->lost_why,
+              keeps_ranks && agent_is_visiting() ? "--patience" : "coordinator.silence_seconds");
     agent_give_up(a, err_exit_code(ERR_TEMPORARY));
 }
 

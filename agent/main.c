@@ -54,6 +54,7 @@ static int read_spec(struct agent *a, struct err *err)
     snprintf(path, sizeof path, "%s/spec.yaml", a->run.path);
     int rc = job_load(&a->job, path, NULL, 0, false, err);
     patience_set(rc == 0 ? a->job.spec.silence_s : 0);
+    patience_set_unchanged_program(rc == 0 && a->job.spec.torchrun);
     patience_set_crowded(rc == 0 && job_has_large_site(&a->job.spec));
     unsigned i = 0;
     while (rc == 0 && i < a->job.spec.site_count && strcmp(a->job.spec.sites[i].name, a->site) != 0)

@@ -6,21 +6,54 @@
 #include "base/base.h"
 
 #define VARIABLE "VIADUCT_SILENCE_SECONDS"
+#define UNCHANGED "VIADUCT_UNCHANGED_PROGRAM"
+#define ALONE "VIADUCT_ALONE_SECONDS"
+#define ALONE_MS 600000
 #define CROWDED "VIADUCT_CROWDED"
 #define CROWDED_OPEN_MS 50000 /* less than a process waits for its coordinator */
 
-void patience_set(uint32_t seconds)
+static void set_number(const char *variable, uint32_t number)
 {
     char text[16];
-    snprintf(text, sizeof text, "%u", seconds);
-    CHECK((seconds ? setenv(VARIABLE, text, 1) : unsetenv(VARIABLE)) == 0);
+    snprintf(text, sizeof text, "%u", number);
+    CHECK((number ? setenv(variable, text, 1) : unsetenv(variable)) == 0);
+}
+
+static uint64_t number_of(const char *variable)
+{
+    const char *text = getenv(variable);
+    uint64_t number = text ? strtoull(text, NULL, 10) : 0;
+    return number <= UINT32_MAX ? number : 0;
+}
+
+void patience_set(uint32_t seconds)
+{
+    set_number(VARIABLE, seconds);
 }
 
 uint64_t patience_at_least_ms(uint64_t usual_ms)
 {
-    const char *text = getenv(VARIABLE);
-    uint64_t seconds = text ? strtoull(text, NULL, 10) : 0;
-    return seconds <= UINT32_MAX ? MAX(usual_ms, seconds * 1000) : usual_ms;
+    return MAX(usual_ms, number_of(VARIABLE) * 1000);
+}
+
+void patience_set_unchanged_program(bool is_unchanged)
+{
+    set_number(UNCHANGED, is_unchanged);
+}
+
+bool patience_outlasts_pauses(void)
+{
+    return number_of(UNCHANGED) && !number_of(VARIABLE);
+}
+
+void patience_set_alone(uint64_t ms)
+{
+    set_number(ALONE, (uint32_t)(ms / 1000));
+}
+
+uint64_t patience_alone_ms(void)
+{
+    return number_of(ALONE) ? number_of(ALONE) * 1000 : ALONE_MS;
 }
 
 void patience_set_crowded(bool crowded)

@@ -14,6 +14,15 @@ void patience_set(uint32_t seconds);
 /* usual_ms, or the key's value if that is more. */
 uint64_t patience_at_least_ms(uint64_t usual_ms);
 
+/* Without that key, the processes of an unchanged program outlast a pause of the link: only the
+ * coordinator and their agent end them (coordinator/core_torchrun_pauses.c). Like patience_set. */
+void patience_set_unchanged_program(bool is_unchanged);
+bool patience_outlasts_pauses(void);
+
+/* How long a site waits for a coordinator that is away. Like patience_set; 0: the default. */
+void patience_set_alone(uint64_t ms);
+uint64_t patience_alone_ms(void);
+
 /* The ranks of a large site dial all at once, and one thread answers them in turn. If they gave up
  * as early as usual, it would work only for those who have left. Like patience_set. */
 void patience_set_crowded(bool crowded);

@@ -11,6 +11,7 @@
 #define TURN_BYTES ((size_t)1 << 20) /* for one line, before urgent ones get their turn again */
 #define ACKNOWLEDGE_MS 10 /* at the latest, since the sender may lack credit until then */
 #define REDIAL_MS 200
+#define PAUSE_REDIAL_MS 1000 /* all lines of a site may dial for hours */
 #define FIRST_DIAL_MS 20000
 
 static int index_of(const struct post_line *line)
@@ -242,14 +243,19 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
     struct loop *loop = line->post->loop;
     struct err err = ERR_INIT;
     bool flowed = line->flows;
-    if (flowed)
+    /* Only the server can tell a pause from a rank that is late, and says so when it is reached. */
+    if (flowed && line->server.site != line->post->hello.who.site && link_is_tls(link) &&
+        patience_outlasts_pauses())
+        line->until_ms = UINT64_MAX;
+    else if (flowed)
         line->until_ms = loop_now_ms(loop) + spool_grace_ms(link_is_tls(link), link_silence(link),
                                                             why->code, patience_at_least_ms(0));
     line->link = NULL;
     line->fd = -1;
     line->flows = false;
     if (why->code < 0 && why->code != ERR_DENIED && loop_now_ms(loop) < line->until_ms) {
-        timer_start(loop, flowed ? 0 : REDIAL_MS, 0, dial, line);
+        const uint64_t again_ms = line->until_ms == UINT64_MAX ? PAUSE_REDIAL_MS : REDIAL_MS;
+        timer_start(loop, flowed ? 0 : again_ms, 0, dial, line);
         return;
     }
     err_set(&err, ERR_ABORTED, "%s", link_cause(link));

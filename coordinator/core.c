@@ -568,6 +568,7 @@ void core_on_tick(struct core *c, uint64_t now_ms, struct core_out *out)
     if (c->started && !core_over(c) && stood && !slow)
         view_slept(c, since);
     else if (c->started && !core_over(c)) {
+        pauses_tick(c);
         view_leases(c, out);
         if (c->plan.own && !core_over(c))
             own_wait(c, out);

@@ -38,6 +38,10 @@ struct program_end {
     bool was_asked, is_abandoned;
     bool is_planned; /* the restart that is just being decided has no death */
 };
+struct pauses {
+    uint64_t until_ms[SITES_LIMIT]; /* no deadline runs for the site's processes before that */
+    uint8_t silent;                 /* sites that have paused for so long that they count as away */
+};
 struct own {
     uint64_t step;    /* committed */
     uint64_t reached; /* the most of this start */
@@ -62,6 +66,7 @@ struct own {
     bool timed;
     uint8_t returned; /* an event has said that they wait for a restart */
     struct program_end ending;
+    struct pauses pauses;
 
     struct own_copies copies[OWN_CHECKPOINTS]; /* by rising step */
     uint8_t copies_count;
@@ -96,7 +101,7 @@ void own_committed(struct core *c, const struct record *r); /* also in a replay 
 
 /* core_own_sites.c */
 bool own_has_lane(const struct core *c, unsigned site);
-bool own_is_there(const struct core *c, unsigned site); /* all its ranks have a link */
+bool own_is_there(const struct core *c, unsigned site); /* all its ranks have a link that works */
 bool own_can_spare(const struct core *c, unsigned site);
 /* It has joined, and the permanent sites are still catching up with it. */
 bool own_needs_guest(const struct core *c, unsigned site);
@@ -141,6 +146,12 @@ void torchrun_death(struct core *c, struct core_out *out, unsigned site, const c
 void torchrun_tick(struct core *c, struct core_out *out);
 bool torchrun_can_enter(const struct core *c, unsigned site);
 uint8_t torchrun_whole_world(const struct core *c); /* its sites; 0: none runs, or one has died */
+
+/* core_torchrun_pauses.c */
+void pauses_tick(struct core *c); /* before any deadline is judged */
+/* Nothing is heard of the site, or it has only just returned. */
+bool pauses_excuse(const struct core *c, unsigned site);
+bool pauses_excuse_any(const struct core *c); /* then no site can make a step */
 
 /* core_torchrun_end.c */
 void torchrun_rank_joined(struct core *c, struct core_out *out, struct process_id who);

@@ -11,7 +11,8 @@ bool own_has_lane(const struct core *c, unsigned site)
 
 bool own_is_there(const struct core *c, unsigned site)
 {
-    return gang_whole(c, site) && c->gang[site].linked.count >= c->next.gang[site].ranks;
+    return gang_whole(c, site) && c->gang[site].linked.count >= c->next.gang[site].ranks &&
+           !(c->own.pauses.silent >> site & 1);
 }
 
 /* Its workers may be dead, but its machine is there, or may still come back. */

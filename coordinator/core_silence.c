@@ -435,6 +435,19 @@ static void name_export(struct core *c, struct core_out *out)
         (unsigned long long)waited / 1000);
 }
 
+/* While a site pauses, nobody else is to blame. Afterwards the round gets its whole time. */
+static void wait_out_pauses(struct core *c, struct core_out *out)
+{
+    c->silence.between = c->silence.gap = true;
+    for (unsigned i = 0; i < c->next.site_count; i++) {
+        c->gang[i].owes_ms = c->now_ms;
+        if (c->own.pauses.silent >> i & 1 && torchrun_is_running(c))
+            name_site(c, out, i,
+                      "it does not answer. If only its link has paused, the ranks continue "
+                      "afterwards. If its machine is gone, start that site again");
+    }
+}
+
 /* ---- every tick ---- */
 void silence_tick(struct core *c, struct core_out *out)
 {
@@ -459,6 +472,10 @@ void silence_tick(struct core *c, struct core_out *out)
     }
     if (!saves && !works && !closed)
         name_absent(c, out);
+    if (pauses_excuse_any(c)) {
+        wait_out_pauses(c, out);
+        return;
+    }
     if (c->silence.between && !saves && works) { /* steps get their whole time */
         c->silence.waits_ms = c->now_ms;
         c->silence.named = 0;

@@ -160,7 +160,8 @@ static void time_steps(struct core *c, struct core_out *out)
     struct own *own = &c->own;
     if (!living || own->step < own->timed_step || own->ending.wish == END_NOW)
         own->stepped_ms = 0; /* a start may take any time until its first step */
-    else if (own->step > own->timed_step && own->timed)
+    else if ((own->step > own->timed_step && own->timed) ||
+             (own->stepped_ms && pauses_excuse_any(c)))
         own->stepped_ms = c->now_ms;
     own->timed = living != 0;
     own->timed_step = own->step;

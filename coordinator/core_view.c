@@ -285,10 +285,9 @@ static void roll_back_embedded(struct core *c, struct core_out *out)
 }
 
 /* ---- deaths and joins ---- */
-/* Nobody could dial a primary at a visiting site. */
 static void promote_another(struct core *c, struct view_shard *vs)
 {
-    int best = -1;
+    int best = -1; /* not at a visiting site: nobody could dial a primary there */
     for (unsigned i = 0; i < vs->copy_count; i++)
         if ((vs->copy[i].role == COPY_SYNC ||
              (!RULE_PROMOTE && vs->copy[i].role == COPY_COPYING)) &&
@@ -460,6 +459,8 @@ static void slot_lease(struct core *c, struct core_out *out, unsigned slot)
     const unsigned site = c->next.slot[slot].site;
     if (!s->joined && visiting(c, site) && core_site_has_left(c, site))
         s->offered = false; /* nobody will start it */
+    if (pauses_excuse(c, site))
+        return;
     if (s->joined && c->now_ms - s->heard_ms > silence_ms(c))
         slot_died(c, out, slot, true, deaths_silent(!s->linked));
     else if (!s->joined && own_awaits_servers(c))
@@ -480,7 +481,7 @@ static bool another_gang_works(const struct core *c, unsigned site)
 static void gang_lease(struct core *c, struct core_out *out, unsigned site)
 {
     struct gang_state *g = &c->gang[site];
-    if (!c->next.gang[site].wanted || !gang_needed(c, site))
+    if (!c->next.gang[site].wanted || !gang_needed(c, site) || pauses_excuse(c, site))
         return;
     for (unsigned r = 0; r < c->next.gang[site].ranks; r++)
         if (rank_set_has(&g->joined, r) && c->now_ms - g->rank[r].heard_ms > silence_ms(c)) {
@@ -506,8 +507,7 @@ static void gang_lease(struct core *c, struct core_out *out, unsigned site)
     }
 }
 
-/* This process itself was stopped or starved: what the others said meanwhile has not been read
- * yet. */
+/* This process was stopped or starved: it has not yet read what the others said meanwhile. */
 void view_slept(struct core *c, uint64_t ms)
 {
     for (unsigned i = 0; i < SITES_LIMIT; i++) {

@@ -160,7 +160,8 @@ const struct key keys[] = {
     {"coordinator.silence_seconds", KEY_INT, 10, 86400, SPEC(silence_s),
      .doc = "silence after which a process counts as dead; default 8 for each GB of weights and "
             "optimizer state, from 10 to 60. Viaduct waits at least as long for a silent "
-            "coordinator, host or GPU"},
+            "coordinator, host or GPU. Without this key, an unchanged program waits for a site "
+            "that is wholly silent"},
     {"coordinator.start_seconds", KEY_INT, 30, 604800, SPEC(start_s),
      .doc = "how long ranks may take from their start until they join; default 30, or 600 for "
             "scripts and GPUs, plus 20 for each GB of weights and optimizer state. It also limits "

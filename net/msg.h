@@ -110,9 +110,9 @@ const char *msg_type_name(enum msg_type type);
 
 struct msg_join { /* process -> coordinator, after HELLO */
     struct process_id who;
-    uint64_t layout_hash; /* worker: of the layout in the payload (the encoded layout), and */
-    uint64_t samples_per_pass;
-    uint32_t every; /* worker: local steps of a round at most; 0: none */
+    uint64_t layout_hash;      /* worker: of the layout in the payload (the encoded layout), and */
+    uint64_t samples_per_pass; /* agent: 1 if this process has joined before */
+    uint32_t every;            /* worker: local steps of a round at most; 0: none */
     /* embedded worker: versions held whole in its RAM segment, + 1; 0: none */
     uint64_t ram_version[2];
     uint32_t ram_generation[2];

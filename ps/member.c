@@ -180,6 +180,12 @@ static void knock(struct ps_member *m)
     m->agent_there = loop_read_lines(m->config.loop, fd, on_door, m, &err) == 0;
 }
 
+/* Once it has joined, its agent decides for how long. */
+static bool outlasts_pauses(const struct ps_member *m)
+{
+    return m->features && m->agent_socket && patience_outlasts_pauses();
+}
+
 static void on_retry(void *arg)
 {
     struct ps_member *m = arg;
@@ -194,7 +200,8 @@ static void on_retry(void *arg)
     }
     if (!m->link)
         dial(m);
-    if (m->link_lost_ms && now - m->link_lost_ms > patience_at_least_ms(COORDINATOR_LOST_MS)) {
+    if (m->link_lost_ms && !outlasts_pauses(m) &&
+        now - m->link_lost_ms > patience_at_least_ms(COORDINATOR_LOST_MS)) {
         err_set(&err, ERR_TEMPORARY,
                 "the coordinator did not answer for %d s (%s); resume the run when the coordinator "
                 "is reachable again; " PATIENCE_ADVICE,

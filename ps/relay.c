@@ -6,6 +6,7 @@
 #include "ps/relay.h"
 
 #define ROOM_SEATS_MIN 64u /* what a smaller room counts, which bounds the number of rooms */
+#define PAUSE_MS 3000      /* less than any grace of a connection between sites */
 
 enum seat_state { SEAT_EMPTY, SEAT_TAKEN, SEAT_CLOSED, SEAT_DEAD };
 
@@ -14,6 +15,7 @@ struct relay_seat {
     void *peer;              /* NULL: no connection */
     enum seat_state state;
     bool welcomed;
+    uint8_t site;
     uint64_t nonce, until_ms;
     struct spool spool;
     uint64_t spent_bytes, freed_bytes, grown_bytes, told_credit_bytes; /* as a sender */
@@ -191,6 +193,7 @@ static int route(struct relay *r, struct relay_seat *seat, const struct msg_mail
 int relay_receive(struct relay *r, struct relay_seat *seat, const struct msg_mail *m,
                   struct bytes payload, struct buffer *in, struct err *err)
 {
+    r->was_heard[seat->site] = true;
     TRY(acknowledge(r, seat, m->received, err));
     if (m->kind == MAIL_ACK)
         return 0;
@@ -285,6 +288,7 @@ int relay_open(struct relay *r, void *peer, uint8_t site, const struct msg_mail 
     if (seat->state == SEAT_DEAD || (seat->state == SEAT_EMPTY && m->open.again))
         return err_set(err, ERR_ABORTED, "the connection was broken for too long");
     seat->room = room;
+    seat->site = site;
     TRY(acknowledge(r, seat, m->received, err));
     if (seat->peer) {
         r->replaced(seat->peer);
@@ -335,12 +339,28 @@ static bool is_over(const struct relay *r, uint64_t start)
     return true;
 }
 
+/* The coordinator judges a silent site. An earlier start that all have left waits for nobody. */
+static bool has_paused(const struct relay *r, const struct relay_seat *seat, uint64_t now_ms)
+{
+    return r->outlasts_pauses && seat->until_ms && seat->site != r->site &&
+           now_ms - r->heard_ms[seat->site] > PAUSE_MS &&
+           (seat->room->is.world.start == r->newest_start || seat->room->connected > 0);
+}
+
 void relay_tick(struct relay *r, uint64_t now_ms)
 {
+    for (unsigned site = 0; site < SITES_LIMIT; site++) {
+        r->heard_ms[site] = r->was_heard[site] ? now_ms : r->heard_ms[site];
+        r->was_heard[site] = false;
+    }
     for (struct relay_room *room = r->rooms; room; room = room->next)
         for (unsigned rank = 0; rank < room->size && room->awaited; rank++) {
             struct relay_seat *seat = &room->seat[rank];
-            if (seat->state != SEAT_TAKEN || seat->peer || now_ms < seat->until_ms)
+            if (seat->state != SEAT_TAKEN || seat->peer)
+                continue;
+            if (has_paused(r, seat, now_ms))
+                seat->until_ms = MAX(seat->until_ms, now_ms + SPOOL_SILENCE_GRACE_MS);
+            if (now_ms < seat->until_ms)
                 continue;
             room->awaited--;
             leave(r, seat, SEAT_DEAD);

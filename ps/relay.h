@@ -17,11 +17,15 @@
 struct relay_room;
 struct relay_seat;
 
-/* The shell sets the first three, and zeros. The callbacks must not call the relay. */
+/* The shell sets the first four, and zeros. The callbacks must not call the relay. */
 struct relay {
     void (*ready)(void *peer);    /* relay_next may have something for it */
     void (*replaced)(void *peer); /* another connection has its seat now */
     uint8_t site;
+    /* The time of a rank of another site runs out only while something arrives from that site. */
+    bool outlasts_pauses;
+    bool was_heard[SITES_LIMIT]; /* since the last tick */
+    uint64_t heard_ms[SITES_LIMIT];
     struct relay_room *rooms; /* oldest first */
     uint64_t newest_start;
     uint32_t seats;
@@ -37,7 +41,8 @@ int relay_receive(struct relay *r, struct relay_seat *seat, const struct msg_mai
                   struct bytes payload, struct buffer *in, struct err *err);
 /* What to send over the seat's connection; see spool_next. */
 bool relay_next(struct relay_seat *seat, struct msg_mail *m, const struct mail_item **item);
-/* The connection has ended, and the shell forgets the seat. The rank may return until then. */
+/* The connection has ended, and the shell forgets the seat. The rank may return until then;
+ * 0: it will not. */
 void relay_detach(struct relay_seat *seat, uint64_t until_ms);
 /* Gives up ranks that have not returned, and drops earlier starts that all ranks have left. */
 void relay_tick(struct relay *r, uint64_t now_ms);

@@ -111,7 +111,7 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
     uint64_t grace_ms =
         spool_grace_ms(link_is_tls(link), link_silence(link), why->code, patience_at_least_ms(0));
     if (c->seat)
-        relay_detach(c->seat, loop_now_ms(c->owner->loop) + grace_ms);
+        relay_detach(c->seat, grace_ms ? loop_now_ms(c->owner->loop) + grace_ms : 0);
     c->owner->count--;
     LIST_REMOVE(c, all);
     free(c);
@@ -158,7 +158,10 @@ int relay_links_open(struct loop *loop, struct log *log, struct process_id who,
     if (!r)
         return err_set(err, ERR_NO_MEMORY, "no memory to relay messages");
     *r = (struct relay_links){.loop = loop, .log = log, .who = who};
-    r->relay = (struct relay){.ready = on_ready, .replaced = on_replaced, .site = who.site};
+    r->relay = (struct relay){.ready = on_ready,
+                              .replaced = on_replaced,
+                              .site = who.site,
+                              .outlasts_pauses = patience_outlasts_pauses()};
     *out = r;
     return 0;
 }

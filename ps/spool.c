@@ -6,7 +6,6 @@
 #include "ps/spool.h"
 
 #define RESET_GRACE_MS 5000 /* packets pass, so a process that lives is back at once */
-#define SILENCE_GRACE_MS 60000
 #define UNTOLD_BYTES (2u << 20)
 #define UNTOLD_MESSAGES 64
 
@@ -130,5 +129,5 @@ uint64_t spool_grace_ms(bool is_tls, bool fell_silent, int code, uint64_t patien
 {
     if (!is_tls || code == ERR_DENIED || code == ERR_NONE)
         return 0;
-    return fell_silent ? MAX(patience_ms, SILENCE_GRACE_MS) : RESET_GRACE_MS;
+    return fell_silent ? MAX(patience_ms, SPOOL_SILENCE_GRACE_MS) : RESET_GRACE_MS;
 }

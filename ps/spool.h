@@ -42,6 +42,7 @@ void spool_rewind(struct spool *s); /* for a new connection */
 /* Fills in the next message, or an acknowledgement with *item NULL. False: it has no news. */
 bool spool_next(struct spool *s, struct msg_mail *m, const struct mail_item **item);
 
+#define SPOOL_SILENCE_GRACE_MS 60000
 /* How long both ends wait for a new connection, after one has ended with that code. */
 uint64_t spool_grace_ms(bool is_tls, bool fell_silent, int code, uint64_t patience_ms);
 

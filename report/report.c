@@ -147,6 +147,14 @@ double restarts_count(const struct restarts *b, const char *role)
     return n;
 }
 
+static void remove_entry(struct restarts *b, size_t at)
+{
+    for (unsigned i = b->open_count; i-- > 0;)
+        if (b->open[i].entry == json_array_get(b->list, at))
+            b->open[i] = b->open[--b->open_count];
+    json_array_remove(b->list, at);
+}
+
 /* The first and the newest ones stay. */
 static void omit_one(struct restarts *b)
 {
@@ -155,10 +163,7 @@ static void omit_one(struct restarts *b)
     const char *who = json_string_value(json_object_get(e, "who"));
     snprintf(role, sizeof role, "%.*s", who ? (int)strcspn(who, " ") : 0, who ? who : "");
     json_object_set_new(b->omitted, role, json_integer((json_int_t)count_at(b->omitted, role) + 1));
-    for (unsigned i = b->open_count; i-- > 0;)
-        if (b->open[i].entry == e)
-            b->open[i] = b->open[--b->open_count];
-    json_array_remove(b->list, RESTARTS_LISTED_MAX / 10);
+    remove_entry(b, RESTARTS_LISTED_MAX / 10);
 }
 
 bool restart_is_open(const struct restarts *b, const json_t *entry)
@@ -199,12 +204,18 @@ void restarts_back(struct restarts *b, const char *who, uint64_t now_ms)
     }
 }
 
+void restarts_withdraw(struct restarts *b, const char *who)
+{
+    const json_t *e;
+    for (size_t i = json_array_size(b->list); (e = json_array_get(b->list, --i));)
+        if (restart_is_open(b, e) && strcmp(json_string_value(json_object_get(e, "who")), who) == 0)
+            remove_entry(b, i);
+}
+
 void restarts_lost(struct restarts *b, uint64_t steps)
 {
-    size_t n = json_array_size(b->list);
-    if (n)
-        json_object_set_new(json_array_get(b->list, n - 1), "lost_steps",
-                            json_integer((json_int_t)steps));
+    json_object_set_new(json_array_get(b->list, json_array_size(b->list) - 1), "lost_steps",
+                        json_integer((json_int_t)steps));
 }
 
 void restarts_lost_seconds(struct restarts *b, double seconds)

@@ -101,6 +101,8 @@ void restarts_died(struct restarts *b, const char *who, uint64_t at_step, const 
                    uint64_t now_ms);
 /* closes the open entries of that name */
 void restarts_back(struct restarts *b, const char *who, uint64_t now_ms);
+/* removes its open entries: it had only lost its connection */
+void restarts_withdraw(struct restarts *b, const char *who);
 /* a rollback: belongs to the newest entry */
 void restarts_lost(struct restarts *b, uint64_t steps);
 void restarts_lost_seconds(struct restarts *b, double seconds); /* which those steps took */

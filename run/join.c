@@ -13,6 +13,7 @@
 #include <unistd.h>
 
 #include "agent/agent.h"
+#include "base/patience.h"
 #include "base/visit.h"
 #include "launch/launch.h"
 #include "report/report.h"
@@ -30,7 +31,6 @@
 #include "slurm/slurm.h"
 
 #define AGAIN_MS 1000
-#define PATIENCE_MS 600000 /* without a coordinator, before this machine gives up */
 /* an agent that finds no coordinator ends within a minute: one that lived longer had one */
 #define COMPANY_MS 120000
 /* not accepted after this: the person is told what this machine waits for */
@@ -140,7 +140,7 @@ static void drain_or_kill(struct joining *j)
 
 static uint64_t patience_of(const struct join_patience *p)
 {
-    return p->longest_ms ? p->longest_ms : PATIENCE_MS;
+    return p->longest_ms ? p->longest_ms : patience_alone_ms();
 }
 
 bool join_again(struct join_patience *p, uint64_t lived_ms, uint64_t now_ms, bool alone)
@@ -228,6 +228,9 @@ static bool agent_ended(struct joining *j, int code)
         return false;
     if (code == 75 && j->q->ranks) /* an MPI world is for once */
         return false;
+    if (code == 75 && now - j->started_ms > patience_of(&j->patience) &&
+        joined_silence_s(j->dir) * 1000 >= (int64_t)patience_of(&j->patience))
+        return false; /* it has kept its ranks for that whole time */
     /* With a long coordinator.silence_seconds, an agent also lives long without a coordinator. */
     uint64_t lived_ms = MIN(now - j->started_ms, agent_is(j, "accepted") ? UINT64_MAX : COMPANY_MS);
     bool first = !j->patience.alone_since_ms,
@@ -553,6 +556,7 @@ int joining_visit(const struct join_request *q, bool second, bool *interrupted)
                         .patience.longest_ms = q->patience_ms};
     snprintf(j.agent_name, sizeof j.agent_name, q->node ? "%.64s.%u" : "%.64s", j.site, q->node);
     join_end_at_sigterm(q);
+    patience_set_alone(q->patience_ms);
     if ((q->node ? settle_beside(&j, &err) : settle_in(&j, &err)) < 0) {
         nodes_close(j.nodes);
         joining_end_steps(&j, false);

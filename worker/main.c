@@ -357,8 +357,10 @@ static int load(struct rank *r, struct err *err)
     struct job_worker script;
     snprintf(path, sizeof path, "%s/spec.yaml", r->run);
     TRY(job_load(&r->job, path, NULL, 0, false, err));
-    if (mpi_environment_read().ranks) /* all other ranks have it from their agent */
+    if (mpi_environment_read().ranks) { /* all other ranks have it from their agent */
         patience_set(r->job.spec.silence_s);
+        patience_set_unchanged_program(r->job.spec.torchrun);
+    }
     for (uint32_t i = 0; i < r->job.spec.site_count; i++) {
         if (strcmp(r->job.spec.sites[i].name, r->site) != 0)
             continue;

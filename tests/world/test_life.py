@@ -215,11 +215,12 @@ def test_a_hub_waits_for_all_sites_and_for_a_new_machine_of_the_first(workspace,
     ranks = world.at(8, 0)
     world.copied(5)
     world.lose("a", first)
-    world.gone(*ranks[0], ranks[1][0])
+    world.gone(*ranks[0])
     if token == "single-use":
         assert world.viaduct("token", world.dir, "--site", "a").wait() == 0, world.story()
     world.release(8)
     first = world.join("a")
+    world.gone(ranks[1][0])     # not before, because only the link might have paused
     report = world.ends(run)
     assert (first.wait(), second.wait()) == (0, 0), world.story()
     world.check()

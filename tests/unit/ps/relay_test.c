@@ -122,6 +122,61 @@ static void a_new_connection_gets_what_the_old_one_lost(void **state)
     assert_int_equal(dial(&c), ERR_ABORTED);
 }
 
+static void c_talks(uint64_t from_ms, uint64_t until_ms)
+{
+    for (uint64_t now_ms = from_ms; now_ms <= until_ms; now_ms += 1000) {
+        assert_int_equal(say(&c, MAIL_ACK, 0, 0), 0);
+        relay_tick(&relay, now_ms);
+    }
+}
+
+/* Rank a is at the relay's site. The other two are at another site, and b loses its connection. */
+static void b_is_cut_off(void)
+{
+    relay.outlasts_pauses = true;
+    relay.site = 1;
+    enter(&a, 0);
+    enter(&b, 1);
+    enter(&c, 2);
+    c_talks(10000, 10000);
+    relay_detach(b.seat, 15000);
+}
+
+static void a_rank_dies_in_time_while_its_site_is_heard(void **state)
+{
+    (void)state;
+    b_is_cut_off();
+    c_talks(11000, 15000);
+    assert_int_equal(fetch(&a), 1);
+}
+
+static void the_time_of_a_rank_begins_again_after_a_pause_of_its_site(void **state)
+{
+    (void)state;
+    b_is_cut_off();
+    relay_tick(&relay, 14000);
+    relay_tick(&relay, 1000000);
+    c_talks(1001000, 1000000 + SPOOL_SILENCE_GRACE_MS - 1);
+    assert_int_equal(fetch(&a), 0);
+    c_talks(1000000 + SPOOL_SILENCE_GRACE_MS, 1000000 + SPOOL_SILENCE_GRACE_MS);
+    assert_int_equal(fetch(&a), 1);
+}
+
+static void a_pause_spares_neither_the_own_site_nor_an_earlier_start(void **state)
+{
+    (void)state;
+    b_is_cut_off();
+    assert_int_equal(say(&a, MAIL_DATA, 1, 1), 0);
+    relay_detach(a.seat, 15000);
+    relay_tick(&relay, 20000);
+    assert_true(fetch(&c) == 1 && c.last.kind == MAIL_DIED && c.last.rank == 0);
+    relay_detach(c.seat, 25000);
+    world.start++;
+    enter(&a, 0);
+    relay_tick(&relay, 20000 + SPOOL_SILENCE_GRACE_MS);
+    assert_int_equal(relay.held_bytes, 0);
+}
+
 static void a_close_follows_the_last_message_and_goes_to_those_who_ask(void **state)
 {
     (void)state;
@@ -178,6 +233,9 @@ int main(void)
     const struct CMUnitTest tests[] = {
         TEST(a_large_world_has_small_windows_that_grow_with_use),
         TEST(a_new_connection_gets_what_the_old_one_lost),
+        TEST(a_rank_dies_in_time_while_its_site_is_heard),
+        TEST(the_time_of_a_rank_begins_again_after_a_pause_of_its_site),
+        TEST(a_pause_spares_neither_the_own_site_nor_an_earlier_start),
         TEST(a_close_follows_the_last_message_and_goes_to_those_who_ask),
         TEST(an_earlier_start_goes_with_its_last_rank),
         TEST(bad_input_is_refused),

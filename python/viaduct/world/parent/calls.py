@@ -2,11 +2,13 @@
 from __future__ import annotations
 
 import itertools
+import math
 import threading
+import time
 from collections.abc import Mapping
 from typing import Any, Callable
 
-from ...common.messages.mail import Mail
+from ...common.messages.mail import Mail, WorldLost
 from ...common.messages.place import Place
 from ..folder.wires import Wires
 
@@ -24,7 +26,7 @@ class Calls:
 
     def serve(self, functions: Mapping[str, Callable[..., Any]]) -> None:
         """Each call gets a thread, so a function may wait for the other parents."""
-        self._functions = functions
+        self._functions = {**functions, "echo": lambda: None}
         self._wires.listen(KEY, {"call": self._begin, "answer": self._take,
                                  "wake": lambda _sender: self.woken.set()})
 
@@ -37,14 +39,26 @@ class Calls:
 
     def _take(self, sender: int, ticket: int, result: Any) -> None:
         with self._answered:
-            self._answers[ticket][sender] = result
+            self._answers.get(ticket, {})[sender] = result     # the caller may have given up
             self._answered.notify_all()
 
     def __call__(self, name: str, *arguments: Any) -> list[Any]:
         """Returns the results by rank."""
-        ticket = next(self._tickets)
+        answers = self._ask(math.inf, name, *arguments)
+        return [answers[rank] for rank in range(self._size)]
+
+    def is_one_silent(self, limit_s: float) -> bool:
+        """Returns whether a parent gives no answer in that time, although it has not died."""
+        try:
+            return len(self._ask(limit_s, "echo")) < self._size
+        except WorldLost:
+            return False
+
+    def _ask(self, limit_s: float, name: str, *arguments: Any) -> dict[int, Any]:
+        ticket, until_s = next(self._tickets), time.monotonic() + limit_s
         answers = self._answers[ticket] = {}
         self._wires.send(range(self._size), KEY, "call", ticket, name, *arguments)
-        self._wires.wait(self._answered, lambda: len(answers) == self._size)
+        self._wires.wait(self._answered,
+                         lambda: len(answers) == self._size or time.monotonic() > until_s)
         del self._answers[ticket]
-        return [answers[rank] for rank in range(self._size)]
+        return answers
