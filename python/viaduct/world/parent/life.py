@@ -336,6 +336,8 @@ class Parent:
 
     def _why_no_restart(self, calls: Calls, text: str) -> str:
         """Returns the message with which the program's own error ends the run; or nothing."""
+        if calls.is_one_silent(ANSWER_S):   # a pause of the link may have outlasted its timeout
+            return ""
         text = f"site {os.environ['VIADUCT_SITE']}: {text}"
         now = self._progress.now()
         if repeats := self._member.state().is_culprit:
