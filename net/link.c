@@ -233,7 +233,6 @@ static void on_timer(void *arg)
         link->state = LINK_ENDING;
         report(link);
     } else {
-        link->unanswered = link->state == LINK_CONNECT;
         const char *what = link->state < LINK_TLS ? "no answer" : "no identification";
         err_set(&err, ERR_TEMPORARY, "%s within %d s", what,
                 (int)(link->state < LINK_TLS ? DIAL_MS : patience_to_open_ms(HELLO_MS)) / 1000);
@@ -274,11 +273,6 @@ void link_on_look(void *arg)
 const char *link_cause(const struct link *link)
 {
     return link->why.text + MIN(link->cause, strlen(link->why.text));
-}
-
-bool link_unanswered(const struct link *link)
-{
-    return link->unanswered;
 }
 
 const char *link_silence(const struct link *link)

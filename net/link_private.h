@@ -59,7 +59,7 @@ struct link {
     struct resolved targets;
     unsigned target;
     struct link_proxy *proxy; /* until the proxy has opened the tunnel */
-    bool proxy_refused, unanswered;
+    bool proxy_refused;
     struct wire wire;
     struct watch *watch;
     struct tls *tls;

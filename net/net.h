@@ -186,10 +186,6 @@ const char *link_cause(const struct link *link);
 /* For closed(), when a connection opened and then nothing passed, or nothing large: what was seen.
  * NULL: it ended in another way. */
 const char *link_silence(const struct link *link);
-/* For closed(): nothing has answered the dial. That is also how a NAT without free ports looks. It
- * keeps those of closed connections for up to NAT_HOLD_MS. */
-bool link_unanswered(const struct link *link);
-#define NAT_HOLD_MS 120000
 /* For closed(): the proxy has refused it, or cannot be used. Waiting will hardly change that. */
 bool link_proxy_refused(const struct link *link);
 const struct msg_hello *link_peer(const struct link *link);

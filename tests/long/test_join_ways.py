@@ -56,7 +56,7 @@ def test_eight_ranks_train_and_restart_behind_a_nat_of_64_ports(workspace):
         (workspace / "gates/hold-7").unlink()
         world.ends(run)
     assert total(9) in world.output("edge", 7)
-    assert "no answer" not in world.terminal(), world.story()
+    assert len(world.notices("restarted")) == 1, world.story()
 
 
 def test_a_proxy_that_closes_idle_connections_restarts_nothing(workspace):

@@ -309,10 +309,15 @@ def test_through_a_hub_with_broken_connections_and_a_revocation(workspace):
         port = int(re.search(r"tls:127\.0\.0\.1:(\d+)", run.place(0).servers)[1])
         way = Breaking(port)
 
-        def on_the_way(rank):
-            return run.post(rank, servers=run.place(rank).servers.replace(
-                f":{port}", f":{way.listener.getsockname()[1]}"))
-        a, b = map(on_the_way, (0, 2))
+        def lead_to(gateway_port):
+            for site in "ab":
+                path = workspace / f"join-{site}/state/coordinator.addr"
+                draft = path.with_suffix(".draft")
+                draft.write_text(re.sub(r"(gateway:.*:)\d+", rf"\g<1>{gateway_port}",
+                                        path.read_text()))
+                draft.replace(path)
+        lead_to(way.listener.getsockname()[1])
+        a, b = run.post(0), run.post(2)
         bodies = [os.urandom(50_000) for _ in range(100)]
         for body in bodies:
             a.send([2], b"k", body)
@@ -324,13 +329,14 @@ def test_through_a_hub_with_broken_connections_and_a_revocation(workspace):
 
         run.next_start()
         way.limit_bytes, way.breaks = 3_500_000, 0
-        a, b = map(on_the_way, (0, 2))
+        a, b = run.post(0), run.post(2)
         sent, into = (array.array("B", make(15_000_001)) for make in (os.urandom, bytes))
         send_row(a, [2], sent)
         assert take_row(b, 0, into) == len(sent) and into == sent and way.breaks >= 4
 
         run.next_start()
         way.listener.shutdown(socket.SHUT_RDWR)
+        lead_to(port)
         a, b = run.post(0), run.post(2)
         assert run.viaduct("revoke", run.dir, "--site", "b").wait(WAIT_S) == 0
         with pytest.raises(WorldLost, match=r"rank 2 \(site b\) has died or lost"):
