@@ -132,8 +132,8 @@ static int set_up(struct registry_db *d, struct err *err)
                                             d->path, (long long)have, SCHEMA_VERSION);
 }
 
-/* A POSIX lock also makes NFS forget the pages that it has cached. After the lock of a folder, an
- * open must do that. */
+/* A POSIX lock also makes NFS forget what it has cached. After the lock of a folder, an open renews
+ * the size. But NFS keeps the pages of a file that is open for writing, until they are dropped. */
 struct dotfile_methods {
     sqlite3_io_methods own;
     const sqlite3_io_methods *real;
@@ -147,8 +147,10 @@ static int lock_and_renew(sqlite3_file *file, int level)
     int rc = m->real->xLock(file, level);
     int fd =
         rc == SQLITE_OK && level == SQLITE_LOCK_SHARED ? open(m->path, O_RDONLY | O_CLOEXEC) : -1;
-    if (fd >= 0)
-        close(fd);
+    if (fd < 0)
+        return rc;
+    posix_fadvise(fd, 0, 0, POSIX_FADV_DONTNEED);
+    close(fd);
     return rc;
 }
 

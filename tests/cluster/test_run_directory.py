@@ -28,8 +28,12 @@ while not (ranks.notes / "end").exists():
 
 @pytest.fixture(scope="module")
 def hosts(program):
-    """One cluster for the tests of single operations."""
+    """One cluster for the tests of single operations. On real NFS 3, its locks stay local."""
     with rig.Cluster() as started:
+        for host in (started.login, *started.nodes) if started.nfs_version == "3" else ():
+            host.administer(f"umount {host.home}",
+                            f"mount -t nfs -o vers=3,nolock server:{started.export} {host.home}")
+            assert "nolock" in host.administer("cat /proc/mounts")
         yield started
 
 
