@@ -11,10 +11,12 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/fsprobe.h"
 #include "slurm/slurm.h"
 
 /* an owner beats each second; network file systems show it late */
 #define SILENT_S 60
+#define REPLACE_NS 50000000
 
 static void read_place(char out[64])
 {
@@ -102,8 +104,15 @@ void lease_give_back(const char *run_dir)
     unlink(path);
 }
 
+/* If the owner's host has the record open, NFS replaces it in two steps, and it is missing between
+ * them. */
 bool lease_owner(const char *run_dir, struct holder *out)
 {
+    if (read_holder(run_dir, "owner", out))
+        return true;
+    if (!fs_is_networked(run_dir))
+        return false;
+    nanosleep(&(struct timespec){0, REPLACE_NS}, NULL);
     return read_holder(run_dir, "owner", out);
 }
 int lease_claim(const char *run_dir, const struct holder *me, struct err *err)

@@ -121,6 +121,8 @@ class Inodes:
             inode = self._adopt(os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=folder.fd))
             inode.learn()
         except OSError as error:
+            if error.errno == errno.ESTALE and not folder.is_stale:
+                return self.ask_for(folder, name)   # replaced just now; a server's lookup is atomic
             if error.errno not in (errno.ENOENT, errno.ESTALE):
                 raise
             inode = None

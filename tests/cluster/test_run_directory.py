@@ -95,10 +95,11 @@ def test_a_file_that_is_replaced_all_the_time_is_read_whole(hosts, folder):
     path, done = f"{folder}/report.json", threading.Event()
     publish(hosts.login, path, "[1]")
 
-    def replace():
+    def replace():      # on the server: a client that has the file open first renames it away
+        final, draft = hosts.export / path, hosts.export / f"{path}.new"
         while not done.wait(0.01):
-            publish(hosts.login, path, "[1]" if hosts.export.joinpath(path).stat().st_size > 3
-                    else "[123456]")
+            draft.write_text("[1]" if final.stat().st_size > 3 else "[123456]")
+            draft.replace(final)
 
     writer = threading.Thread(target=replace)
     writer.start()
