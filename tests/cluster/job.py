@@ -99,16 +99,18 @@ class Job(harness.Watched):
                        for folder in (self.folder, self.cloud_folder)
                        for log in sorted(folder.glob("run/log/worker-*.out")))
 
-    def reference(self):
+    def reference(self, torch=None):
         """Runs the same ranks without Viaduct, all on NFS. Returns what they have printed.
 
         They work in the folder `name`-reference. With PyTorch, torchrun starts them.
+        torch: overrides the job's choice.
         """
+        torch = self._torch if torch is None else torch
         folder = self._install(self.cluster.login, f"{self.name}-reference")
-        variables = {**self.variables, "CLUSTER_JOB": folder}
+        variables = {**self.variables, "CLUSTER_JOB": folder, "CLUSTER_TORCH": "1" * torch}
         size, started = sum(ranks for _, ranks in self._places), []
         for index, (host, ranks) in enumerate(self._places):
-            if self._torch:
+            if torch:
                 launchers = [["torchrun", f"--nnodes={len(self._places)}", f"--node-rank={index}",
                               f"--nproc-per-node={ranks}", "--master-port=29500",
                               f"--master-addr={self._places[0][0].name}"]]

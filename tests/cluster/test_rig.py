@@ -4,7 +4,9 @@ import sys
 from pathlib import Path
 
 import harness
+import pytest
 from cluster import rig
+from cluster.job import Job
 
 # Answers each connection with its sender's address, and keeps it open.
 SERVER = """
@@ -61,6 +63,13 @@ def test_one_command_runs_a_job_of_the_user_on_both_nodes():
          'echo "$(hostname) $(id -un) $(findmnt -no TARGET --target .)"'],
         capture_output=True, text=True, check=True, timeout=harness.TIMEOUT_S).stdout
     assert sorted(printed.splitlines()) == ["n0 alice /home/alice", "n1 alice /home/alice"]
+
+
+@pytest.mark.parametrize("torch", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_the_reference_has_the_ranks_of_the_job(cluster, torch):
+    program = "import ranks, socket; print('HOSTS', *ranks.gather(socket.gethostname()))"
+    job = Job(cluster, program, node_ranks=1, cloud_first=True, torch=torch)
+    assert job.reference().count("HOSTS login n0 n1\n") == 3
 
 
 def test_all_processes_end_when_the_test_is_killed(tmp_path):
