@@ -30,16 +30,6 @@ class OpenFile:
 
 
 @contextlib.contextmanager
-def changing(*folders):
-    """The answer to a change has the attributes of its folders from before and after it."""
-    for folder in folders:
-        folder.learn()
-    yield
-    for folder in folders:
-        folder.learn(is_own_change=True)
-
-
-@contextlib.contextmanager
 def as_root():
     before = libc.setfsuid(0)
     try:
@@ -55,6 +45,23 @@ class Client:
         self.inodes = Inodes(export)
         self._files, self._listings, self._lockers = {}, {}, {}
         self._count = itertools.count(1)
+        self._server = os.open(export, os.O_DIRECTORY)
+
+    @contextlib.contextmanager
+    def _changing(self, *folders):
+        """The answer to a change has the attributes of its folders from before and after it.
+
+        No other client may come between the two, or its change would pass for an own one.
+        """
+        fcntl.flock(self._server, fcntl.LOCK_EX)
+        try:
+            for folder in folders:
+                folder.learn()
+            yield
+            for folder in folders:
+                folder.learn(is_own_change=True)
+        finally:
+            fcntl.flock(self._server, fcntl.LOCK_UN)
 
     # ---- names ----
     def _entry(self, folder, name, inode):
@@ -77,19 +84,19 @@ class Client:
 
     def mknod(self, folder, request):
         (mode,), (name,) = request.fields("I"), request.names(16)
-        with changing(folder):
+        with self._changing(folder):
             os.mknod(name, mode, dir_fd=folder.fd)
         return self._made(folder, name)
 
     def mkdir(self, folder, request):
         (mode,), (name,) = request.fields("I"), request.names(8)
-        with changing(folder):
+        with self._changing(folder):
             os.mkdir(name, mode, dir_fd=folder.fd)
         return self._made(folder, name)
 
     def symlink(self, folder, request):
         name, target = request.names()
-        with changing(folder):
+        with self._changing(folder):
             os.symlink(target, name, dir_fd=folder.fd)
         return self._made(folder, name)
 
@@ -97,12 +104,12 @@ class Client:
         inode, (name,) = self.inodes[request.fields("Q")[0]], request.names(8)
         inode.flush()
         inode.learn()
-        with changing(folder):
+        with self._changing(folder):
             os.link(inode.path, name, dst_dir_fd=folder.fd, follow_symlinks=True)
         return self._made(folder, name)
 
     def _move(self, folder, name, to, new_name):
-        with changing(folder, to):
+        with self._changing(folder, to):
             os.rename(name, new_name, src_dir_fd=folder.fd, dst_dir_fd=to.fd)
         folder.names[name] = None
         moved = self.inodes.ask_for(to, new_name)
@@ -128,7 +135,7 @@ class Client:
 
     def _remove(self, folder, name, remove):
         inode = folder.names.get(name)
-        with changing(folder):
+        with self._changing(folder):
             remove(name, dir_fd=folder.fd)
         folder.names[name] = None
         self._lost_a_name(inode)
@@ -202,7 +209,7 @@ class Client:
     def create(self, folder, request):
         (flags, mode), (name,) = request.fields("II"), request.names(16)
         flags &= os.O_ACCMODE | os.O_EXCL | os.O_TRUNC
-        with changing(folder):
+        with self._changing(folder):
             handle = os.open(name, flags | os.O_CREAT, mode, dir_fd=folder.fd)
         return self._made(folder, name) + self._opened(folder.names[name], handle)
 

@@ -72,6 +72,13 @@ def test_the_reference_has_the_ranks_of_the_job(cluster, torch):
     assert job.reference().count("HOSTS login n0 n1\n") == 3
 
 
+def test_nodes_that_make_a_folder_at_once_all_find_it(cluster):
+    program = ("import os, ranks\nfor name in range(200):\n"
+               "    ranks.barrier(); os.makedirs(str(name), exist_ok=True)")
+    Job(cluster, program, node_ranks=1).reference()
+    assert len(list(cluster.export.glob("job-reference/[0-9]*"))) == 200
+
+
 def test_all_processes_end_when_the_test_is_killed(tmp_path):
     with subprocess.Popen(
             [sys.executable, Path(__file__).with_name("up.py"), "srun", "-N2", "sh", "-c",
