@@ -14,7 +14,8 @@ LATER := build/tsan/% build/asan/tests/fake/% build/asan/tests/gpu/% \
     export/quantize jobs/keys model/qdq plan/plan ps/limits)
 # Runs with lanes and the earlier Python interface get no new features, so they seldom change.
 LATER += $(patsubst %,tests/oracle/%.sh,examples gpu_% init_torch int8 manual_pytorch parallel \
-    pytorch pytorch_gpu pytorch_local pytorch_staging pytorch_trainer scripts tensorboard)
+    pytorch pytorch_binding pytorch_gpu pytorch_local pytorch_staging pytorch_trainer scripts \
+    tensorboard) tests/earlier/test_earlier_checks.py
 LATER += $(patsubst %,tests/e2e/%.sh,bits codec elsewhere errors faults filesystems gpu_% hosts \
     large library local memory mpi_coll nccl odd_host pruning rdma registry resume scripts \
     snapshots split steps traffic tuned unequal void wan)
@@ -36,8 +37,9 @@ LATER += $(patsubst %,tests/simgpu/test_%.py,adapter_% exchanges merge_runs own_
     rehearse_gpu site_sums step_counts titan_runs world_%) tests/spare/test_spare_pytorch.py
 # These start or install large programs: servers, compilers, linters and a browser.
 LATER += $(patsubst %,tests/compress/test_compress_%.py,gate language onnx) \
-    $(patsubst %,tests/serve/test_%.py,losses registry_copies serve_deploy serve_triton \
-    serve_walks) tests/oracle/triton.sh tests/audit/test_masking.py tests/e2e/page.sh \
+    $(patsubst %,tests/serve/test_%.py,losses registry_copies serve_deploy serve_llama \
+    serve_triton serve_walks) tests/oracle/triton.sh tests/audit/test_masking.py \
+    tests/e2e/page.sh \
     tests/e2e/packaging.sh tests/packaging/test_install.py tests/packaging/test_build_needs.py \
     tests/store/test_checkpoint_stores.py tests/store/test_disaster_recovery.py \
     tests/store/test_shared_contents.py \
