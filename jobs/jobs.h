@@ -15,6 +15,7 @@
 #include "base/optimizer.h"
 #include "base/phases.h"
 #include "base/security/secrets.h"
+#include "jobs/connections.h"
 
 #define SITES_MAX 8
 #define MODEL_INPUT_DIMS_MAX 4
@@ -353,19 +354,6 @@ struct job {
 void job_keep_servers(struct job *job, const char *dir);
 /* Whether a script's sites have several servers each, and just as many as without ps_shards. */
 bool job_servers_follow_model(const struct job_spec *spec);
-
-/* ---- connections of joined sites, with `parallel: torchrun` ---- */
-#define USUAL_CONNECTIONS 60 /* a cloud's NAT gives a machine 64 ports */
-#define CONNECTIONS_TEXT_BYTES 300
-const struct job_site *job_gateway_site(const struct job_spec *spec); /* of coordinator.door */
-/* Then the sites' notes have one shard, and no process has a second link to the coordinator. */
-bool job_saves_connections(const struct job_spec *spec);
-/* How many servers of another site each rank uses for large messages; 0: all. */
-uint32_t job_site_lines(const struct job_spec *spec, const struct job_site *site);
-/* The most that a node holds to one gateway; 0: the site does not join, or there is no gateway. */
-uint32_t job_node_connections(const struct job_spec *spec, const struct job_site *site);
-void job_connections_text(const struct job_spec *spec, const struct job_site *site,
-                          char out[CONNECTIONS_TEXT_BYTES]);
 
 /* Loads a spec file and overrides ("key.path=value"; YAML values). Returns 0 with job->spec
  * complete when there is no error-level problem, ERR_USAGE with job->problems filled otherwise (all
