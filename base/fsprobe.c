@@ -184,7 +184,7 @@ bool fs_locks_are_local(int fd)
 static bool locks(int fd)
 {
     struct flock l = {.l_type = F_WRLCK, .l_whence = SEEK_SET, .l_start = LOCK_AT, .l_len = 1};
-    return fcntl(fd, F_SETLK, &l) == 0 && !fs_locks_are_local(fd);
+    return fcntl(fd, F_SETLK, &l) == 0;
 }
 
 static bool shares_memory(int fd)

@@ -24,7 +24,7 @@ int fs_probe(const char *dir, struct err *err);
 bool fs_locks_are_local(int fd);
 /* The same by the options of a mount, as /proc/self/mountinfo lists them. */
 bool fs_options_keep_locks_local(const char *options);
-/* Whether POSIX locks work beside the file PATH, for all hosts. Never tried on PATH itself: to
+/* Whether POSIX locks work beside the file PATH, on this host. Never tried on PATH itself: to
  * close a file gives back the process's locks on it. */
 bool fs_probe_locks(const char *path);
 /* Whether they and shared memory do, for all hosts that see PATH: what SQLite's WAL needs. */

@@ -1,7 +1,7 @@
 /* The registry's database. A rollback journal, not a WAL: a registry may lie on a file system that
  * several hosts share, where a WAL cannot be used, who only reads needs no right to write, and one
  * change a promote costs nothing. Where locks fail or stay on one host, a folder beside the file is
- * the lock (SQLite's unix-dotfile). synchronous=EXTRA: what is committed is on the disk, its
+ * a second lock (registry_lock.h). synchronous=EXTRA: what is committed is on the disk, its
  * journal's end too. */
 #include "export/registry_db.h"
 
@@ -12,12 +12,13 @@
 #include <unistd.h>
 
 #include "base/base.h"
-#include "base/fresh.h"
 #include "base/fsprobe.h"
+#include "export/registry_lock.h"
 #include "export/registry_sql.h"
 
 #define SCHEMA_VERSION 3
 #define BUSY_MS 30000
+#define ABANDONED_MS 10000
 
 /* ---- open ---- */
 /* Versions and lines stay as they were written, whoever holds the file open with whatever
@@ -132,38 +133,16 @@ static int set_up(struct registry_db *d, struct err *err)
                                             d->path, (long long)have, SCHEMA_VERSION);
 }
 
-/* A POSIX lock also makes NFS forget what it has cached. After the lock of a folder, an open renews
- * the size. But NFS keeps the pages of a file that is open for writing, until they are dropped. */
-struct dotfile_methods {
-    sqlite3_io_methods own;
-    const sqlite3_io_methods *real;
-    const char *path;
-};
-
-static int lock_and_renew(sqlite3_file *file, int level)
+/* Asks the folder, because to close the file would release this process's locks on it. */
+static bool locks_may_be_local(const char *path)
 {
-    const struct dotfile_methods *m = (const struct dotfile_methods *)file->pMethods;
-    fresh_names(m->path); /* the host may remember the folder of another holder */
-    int rc = m->real->xLock(file, level);
-    int fd =
-        rc == SQLITE_OK && level == SQLITE_LOCK_SHARED ? open(m->path, O_RDONLY | O_CLOEXEC) : -1;
-    if (fd < 0)
-        return rc;
-    posix_fadvise(fd, 0, 0, POSIX_FADV_DONTNEED);
-    close(fd);
-    return rc;
-}
-
-static void renew_at_each_lock(struct registry_db *d)
-{
-    sqlite3_file *file = NULL;
-    sqlite3_file_control(d->db, "main", SQLITE_FCNTL_FILE_POINTER, &file);
-    CHECK(file && file->pMethods);
-    d->methods = malloc(sizeof *d->methods);
-    CHECK(d->methods != NULL);
-    *d->methods = (struct dotfile_methods){*file->pMethods, file->pMethods, d->path};
-    d->methods->own.xLock = lock_and_renew;
-    file->pMethods = &d->methods->own;
+    char copy[PATH_MAX];
+    snprintf(copy, sizeof copy, "%s", path);
+    const int fd = open(dirname(copy), O_PATH | O_CLOEXEC);
+    const bool are_local = fd >= 0 && fs_locks_are_local(fd);
+    if (fd >= 0)
+        close(fd);
+    return are_local;
 }
 
 int registry_db_open(const char *path, bool create, struct registry_db **out, struct err *err)
@@ -172,12 +151,12 @@ int registry_db_open(const char *path, bool create, struct registry_db **out, st
     CHECK(d != NULL);
     snprintf(d->path, sizeof d->path, "%s", path);
     int flags = SQLITE_OPEN_READWRITE | SQLITE_OPEN_NOMUTEX | (create ? SQLITE_OPEN_CREATE : 0);
-    d->dotfile = !fs_probe_locks(path);
-    int rc = sqlite3_open_v2(path, &d->db, flags, d->dotfile ? "unix-dotfile" : NULL) == SQLITE_OK
+    const bool has_locks = fs_probe_locks(path);
+    int rc = sqlite3_open_v2(path, &d->db, flags, has_locks ? NULL : "unix-none") == SQLITE_OK
                  ? 0
                  : sql_fail(d, "open", err);
-    if (rc == 0 && d->dotfile)
-        renew_at_each_lock(d);
+    if (rc == 0 && (!has_locks || locks_may_be_local(path)))
+        d->lock = registry_lock_add(d->db, path, ABANDONED_MS);
     if (rc == 0)
         rc = set_up(d, err);
     if (rc < 0) {
@@ -193,7 +172,7 @@ void registry_db_close(struct registry_db *d)
     if (!d)
         return;
     sqlite3_close(d->db); /* ends a transaction that is open */
-    free(d->methods);
+    registry_lock_free(d->lock);
     free(d);
 }
 

@@ -18,12 +18,11 @@ int sql_fail(struct registry_db *d, const char *what, struct err *err)
         : rc == SQLITE_READONLY || rc == SQLITE_PERM || rc == SQLITE_AUTH || rc == SQLITE_CANTOPEN
             ? ERR_DENIED
             : ERR_IO;
-    if (code == ERR_TEMPORARY && d->dotfile)
-        return err_set(
-            err, code,
-            "cannot %s the registry %s: another process holds %s.lock; try again. If no process "
-            "uses the registry, a process was killed; then remove that folder with rmdir",
-            what, d->path, d->path);
+    if (d->lock && sqlite3_extended_errcode(d->db) == SQLITE_IOERR_LOCK)
+        return err_set(err, ERR_TEMPORARY,
+                       "cannot %s the registry %s: this process could not get or keep the lock "
+                       "%s.lock; try again",
+                       what, d->path, d->path);
     if (rc == SQLITE_READONLY)
         return err_set(err, code,
                        "cannot %s the registry %s: %s; its owner can allow that to a group with "

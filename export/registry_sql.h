@@ -9,8 +9,7 @@
 struct registry_db {
     sqlite3 *db;
     char path[PATH_MAX];
-    bool dotfile; /* the file system has no locks for all hosts: a folder PATH.lock is one */
-    struct dotfile_methods *methods;
+    struct registry_lock *lock; /* NULL where POSIX locks hold for all hosts */
 };
 
 /* The error of the last call; what: "read", "write", ... */

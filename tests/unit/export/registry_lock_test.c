@@ -1,0 +1,126 @@
+/* The folder as the only lock of a database, as on a mount without locks. */
+#include <signal.h>
+#include <sys/stat.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+#include "export/registry_lock.h"
+#include "export/registry_sql.h"
+#include "tests/unit/unit.h"
+
+#define ABANDONED_MS 1000
+#define LONG_MS 60000
+
+static char dir[64], path[100], folder[100];
+
+struct user {
+    sqlite3 *db;
+    struct registry_lock *lock;
+};
+
+static struct user connect_for(int busy_ms)
+{
+    struct user u;
+    assert_int_equal(
+        sqlite3_open_v2(path, &u.db, SQLITE_OPEN_READWRITE | SQLITE_OPEN_CREATE, "unix-none"), 0);
+    u.lock = registry_lock_add(u.db, path, ABANDONED_MS);
+    sqlite3_busy_timeout(u.db, busy_ms);
+    return u;
+}
+
+static int run(struct user u, const char *sql)
+{
+    return sqlite3_exec(u.db, sql, NULL, NULL, NULL);
+}
+
+static void leave(struct user u)
+{
+    sqlite3_close(u.db);
+    registry_lock_free(u.lock);
+}
+
+static int set_up(void **state)
+{
+    (void)state;
+    (void)snprintf(dir, sizeof dir, "/tmp/viaduct-test-XXXXXX");
+    assert_non_null(mkdtemp(dir));
+    (void)snprintf(path, sizeof path, "%s/registry.db", dir);
+    (void)snprintf(folder, sizeof folder, "%s/registry.db.lock", dir);
+    const struct user u = connect_for(0);
+    const int rc = run(u, "CREATE TABLE t (n UNIQUE)");
+    leave(u);
+    return rc;
+}
+
+/* No lock may be left. */
+static int tear_down(void **state)
+{
+    (void)state;
+    return unlink(path) + rmdir(dir);
+}
+
+static void a_slow_holder_keeps_the_lock(void **state)
+{
+    (void)state;
+    const struct user holder = connect_for(0);
+    const struct user waiter = connect_for(2 * ABANDONED_MS);
+    assert_int_equal(run(holder, "BEGIN IMMEDIATE; INSERT INTO t VALUES (1)"), SQLITE_OK);
+    assert_int_equal(run(waiter, "SELECT * FROM t"), SQLITE_BUSY);
+    assert_int_equal(run(holder, "COMMIT"), SQLITE_OK);
+    assert_int_equal(run(waiter, "INSERT INTO t VALUES (1)"), SQLITE_CONSTRAINT);
+    leave(holder);
+    leave(waiter);
+}
+
+/* It gets the signal in the middle of a change. Its exit code is the result of the commit. */
+static pid_t start_holder(int signo)
+{
+    int status;
+    const pid_t pid = fork();
+    if (pid == 0) {
+        const struct user u = connect_for(0);
+        if (run(u, "BEGIN IMMEDIATE; INSERT INTO t VALUES (1)") == SQLITE_OK)
+            (void)raise(signo);
+        const int rc = run(u, "COMMIT");
+        leave(u);
+        _exit(rc);
+    }
+    assert_int_equal(waitpid(pid, &status, WUNTRACED), pid);
+    assert_int_equal(access(folder, F_OK), 0);
+    return pid;
+}
+
+static void a_killed_holder_loses_the_lock(void **state)
+{
+    (void)state;
+    start_holder(SIGKILL);
+    const struct user next = connect_for(LONG_MS);
+    assert_int_equal(run(next, "INSERT INTO t VALUES (1)"), SQLITE_OK);
+    leave(next);
+}
+
+static void a_holder_that_wakes_up_too_late_does_not_commit(void **state)
+{
+    (void)state;
+    int status;
+    const pid_t pid = start_holder(SIGSTOP);
+    const struct user next = connect_for(LONG_MS);
+    const int rc = run(next, "INSERT INTO t VALUES (2); BEGIN IMMEDIATE");
+    kill(pid, SIGCONT);
+    assert_int_equal(waitpid(pid, &status, 0), pid);
+    assert_int_equal(rc, SQLITE_OK);
+    assert_int_equal(WEXITSTATUS(status), SQLITE_IOERR);
+    assert_int_equal(access(folder, F_OK), 0);
+    assert_int_equal(run(next, "INSERT INTO t VALUES (1); COMMIT"), SQLITE_OK);
+    leave(next);
+}
+
+int main(void)
+{
+    const struct CMUnitTest tests[] = {
+        cmocka_unit_test_setup_teardown(a_slow_holder_keeps_the_lock, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(a_killed_holder_loses_the_lock, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(a_holder_that_wakes_up_too_late_does_not_commit, set_up,
+                                        tear_down)};
+    return cmocka_run_group_tests_name("registry_lock", tests, NULL, NULL);
+}
