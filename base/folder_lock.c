@@ -2,6 +2,7 @@
 
 #include <errno.h>
 #include <fcntl.h>
+#include <libgen.h>
 #include <limits.h>
 #include <stdio.h>
 #include <string.h>
@@ -94,16 +95,25 @@ static int append(const char *path, const char *line, struct err *err)
     return why ? err_errno(err, why, "cannot write %s", path) : 0;
 }
 
-/* A line that cannot get the lock is still written. */
+static bool is_in_networked_folder(const char *path)
+{
+    char copy[PATH_MAX];
+    (void)snprintf(copy, sizeof copy, "%s", path);
+    return fs_is_networked(dirname(copy));
+}
+
+/* A line that cannot get the lock is still written. The flock is on a file of its own, because
+ * SMB refuses writes to a locked file through another descriptor. */
 int folder_lock_append(const char *path, const char *line, struct err *err)
 {
-    char folder[PATH_MAX];
-    const int fd = open(path, O_RDWR | O_CREAT | O_CLOEXEC, 0600);
+    char file[PATH_MAX], folder[PATH_MAX];
+    const bool fits = snprintf(file, sizeof file, "%s-lock", path) < (int)sizeof file &&
+                      snprintf(folder, sizeof folder, "%s-taken", path) < (int)sizeof folder;
+    const int fd =
+        fits && is_in_networked_folder(path) ? open(file, O_RDWR | O_CREAT | O_CLOEXEC, 0600) : -1;
     const struct folder_lock lock = {
-        .fd = fd, .file = path, .folder = folder, .written = path, .wait_ms = APPEND_WAIT_MS};
-    const bool is_held = fd >= 0 && fs_is_networked(path) &&
-                         snprintf(folder, sizeof folder, "%s-taken", path) < (int)sizeof folder &&
-                         folder_lock_take(&lock, &(struct err)ERR_INIT) == 0;
+        .fd = fd, .file = file, .folder = folder, .written = path, .wait_ms = APPEND_WAIT_MS};
+    const bool is_held = fd >= 0 && folder_lock_take(&lock, &(struct err)ERR_INIT) == 0;
     const int rc = append(path, line, err);
     if (is_held)
         folder_lock_release(&lock);

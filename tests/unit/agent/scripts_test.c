@@ -1,4 +1,9 @@
 /* Last words of scripts, and how their ends are kept. */
+#include <errno.h>
+#include <fcntl.h>
+#include <sys/file.h>
+#include <sys/syscall.h>
+#include <sys/vfs.h>
 #include <unistd.h>
 
 #include "agent/scripts.h"
@@ -32,6 +37,23 @@ static const struct {
      "no data"},
     {"", ""},
 };
+
+/* In place of libc's, as on SMB: a flock makes writes through other descriptors fail. */
+int statfs(const char *path, struct statfs *out)
+{
+    const int rc = (int)syscall(SYS_statfs, path, out);
+    out->f_type = 0xfe534d42;
+    return rc;
+}
+
+ssize_t write(int fd, const void *bytes, size_t size)
+{
+    if (fd > STDERR_FILENO && (fcntl(fd, F_GETFL) & O_APPEND) && flock(fd, LOCK_SH | LOCK_NB) < 0) {
+        errno = EACCES;
+        return -1;
+    }
+    return syscall(SYS_write, fd, bytes, size);
+}
 
 static void test_last_words(void **state)
 {
@@ -80,6 +102,8 @@ static void test_ends_are_read_as_they_were_written(void **state)
     assert_false(script_end_read(f, &got));
     fclose(f);
     unlink(path);
+    snprintf(path, sizeof path, "%s/state/scripts-lock", dir);
+    assert_int_equal(unlink(path), 0);
     snprintf(path, sizeof path, "%s/state", dir);
     rmdir(path);
     rmdir(dir);
