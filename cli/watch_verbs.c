@@ -306,25 +306,29 @@ static void tell_repeated(const char *dir)
     free(job);
 }
 
-/* Keeps `viaduct run --managed` from continuing the run. A full disk must not prevent the stop. */
+/* Keeps `viaduct run --managed` and a Slurm job from continuing the run. Returns whether a service
+ * is held. A full disk must not prevent the stop. */
 static bool hold_service(const char *dir)
 {
     struct err err = ERR_INIT;
-    if (!service_is_managed(dir))
+    struct holder owner;
+    const bool is_managed = service_is_managed(dir);
+    if (!is_managed && !(lease_owner(dir, &owner) && owner.job))
         return false;
     if (service_set_held(dir, true, &err) < 0)
-        fprintf(stderr, "viaduct stop: warning: the run's service may continue it: %s\n", err.text);
-    return err.code == 0;
+        fprintf(stderr, "viaduct stop: warning: the run's %s may continue it: %s\n",
+                is_managed ? "service" : "Slurm job", err.text);
+    return is_managed && err.code == 0;
 }
 
-static int tell_stopped(const char *dir)
+static int tell_stopped(const char *dir, struct err *err)
 {
     char status[32];
     rundirs_end_status(dir, status, sizeof status);
     fprintf(stderr, "%s: %s\n", dir, status);
     if (strcmp(status, "stopped") == 0)
         tell_repeated(dir);
-    return 0;
+    return slurm_notes_queued_job(dir) ? not_running(dir, err) : 0;
 }
 
 /* The coordinator finds the request in the run directory. One that is just starting removes the
@@ -350,7 +354,7 @@ static int stop_elsewhere(const char *dir, const struct holder *owner, struct er
                            "viaduct status %s. If it continues to train: %s",
                            dir, owner->host, SHELL_WORD(dir), otherwise);
     }
-    return tell_stopped(dir);
+    return tell_stopped(dir, err);
 }
 
 int verb_stop(int argc, char **argv)
@@ -394,5 +398,5 @@ int verb_stop(int argc, char **argv)
                 a.positional[0], SHELL_WORD(a.positional[0]));
         return err_print("stop", &err);
     }
-    return tell_stopped(a.positional[0]);
+    return tell_stopped(a.positional[0], &err) < 0 ? err_print("stop", &err) : 0;
 }

@@ -10,6 +10,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/service.h"
 #include "base/shell.h"
 #include "run/preemption.h"
 #include "run/slurm_nodes.h"
@@ -274,6 +275,19 @@ static void tell_ended(struct slurm_run *r, enum slurm_cause cause)
     r->ended[3] = r->ago;
 }
 
+/* Slurm requeues a preempted job by itself, even if a person has stopped the run meanwhile. */
+static int check_not_stopped(const struct slurm_run *r, struct err *err)
+{
+    if (r->book.job != r->env.job || r->book.restart >= r->env.restart ||
+        !service_is_held(r->run_dir))
+        return 0;
+    slurm_notes_set_queued(r->run_dir, false);
+    return err_set(err, ERR_CONFLICT,
+                   "Slurm restarted the job after `viaduct stop`, so the run stays stopped. "
+                   "Resume with: %s",
+                   r->go_on);
+}
+
 static int begin(struct slurm_run *r, struct err *err)
 {
     char line[200];
@@ -288,6 +302,7 @@ static int begin(struct slurm_run *r, struct err *err)
     if (named && *named)
         snprintf(r->program, sizeof r->program, "%s", named);
     TRY(read_book(r, err));
+    TRY(check_not_stopped(r, err));
     if (r->book.open)
         TRY(settle_silent_end(r, &cause, err));
     else
@@ -532,7 +547,7 @@ static int give_up(const struct slurm_run *r, enum slurm_cause cause, struct err
     TRY(append_end(r, "end", cause, now_s(), err));
     if (cause == CAUSE_UNKNOWN)
         return err_set(err, ERR_TEMPORARY, "Slurm does not say whether it was preempted");
-    if (cause < (enum slurm_cause)RETRIES)
+    if (cause < (enum slurm_cause)RETRIES && !service_is_held(r->run_dir))
         fprintf(stderr,
                 "viaduct %s: the job is not restarted, because slurm.retries.%s is %u. Resume "
                 "with: %s\n",
@@ -558,7 +573,8 @@ int slurm_run_end(struct slurm_run *r, const char *status, int code)
     r->terminated = end.terminated;
     slurm_notes_name_stop(r->run_dir, cause, end.terminated);
     bool requeued = slurm_was_requeued(&job, r->env.restart),
-         again = slurm_may_retry(&r->book, cause, r->settings->retries);
+         again =
+             slurm_may_retry(&r->book, cause, r->settings->retries) && !service_is_held(r->run_dir);
     if (again && !requeued && cause == CAUSE_TIME_LIMIT && r->spec->torchrun &&
         (strcmp(r->verb, "run") == 0 || preemption_has_run(r->run_dir, r->started_s)) &&
         preemption_gets_no_further(r->run_dir, r->verb, r->go_on)) {

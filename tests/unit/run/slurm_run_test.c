@@ -1,12 +1,20 @@
 /* The book of a run under Slurm on disk, with commands of Slurm that say nothing. */
+#include <signal.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
+#include "base/service.h"
+#include "run/run.h"
 #include "run/slurm_notes.h"
 #include "run/slurm_run.h"
 #include "tests/unit/unit.h"
 
 static struct rundir run;
+static const struct job_spec spec = {.site_count = 1,
+                                     .sites = {{.name = (char *)(uintptr_t) "a",
+                                                .via = VIA_SLURM,
+                                                .nodes = 1,
+                                                .slurm.retries = {9, 9, 9, 9}}}};
 
 static void write_text(const char *name, const char *text)
 {
@@ -52,11 +60,6 @@ static void half_a_line_is_written_over(void **state)
     static const char *const left[] = {
         "start 7 0 n1 100\nend node_fa", "start 7 0 n1 100\n", "start 7 0 n1 100\ne",
         "start 7 0 n1 100\nend time_limit 1234567890 and more than the next"};
-    static const struct job_spec spec = {.site_count = 1,
-                                         .sites = {{.name = (char *)(uintptr_t) "a",
-                                                    .via = VIA_SLURM,
-                                                    .nodes = 1,
-                                                    .slurm.retries = {9, 9, 9, 9}}}};
     (void)state;
     for (unsigned i = 0; i < ARRAY_LEN(left); i++) {
         struct err e = ERR_INIT;
@@ -100,9 +103,44 @@ static void a_stop_by_slurm_gets_its_cause(void **state)
     }
 }
 
+/* The stop comes before the signal, or it finds the signal as the first cause and leaves a mark. */
+static void the_time_limit_does_not_undo_a_stop(void **state)
+{
+    static const char *const records[][2] = {{"state/stop", STOP_OF "ada"}, {"state/held", ""}};
+    (void)state;
+    for (unsigned i = 0; i < ARRAY_LEN(records); i++) {
+        struct err e = ERR_INIT;
+        struct slurm_run *r;
+        assert_ok(slurm_run_open(&spec, 0, &run, &r, &e));
+        write_text("state/stop", slurm_run_signal(r, SIGUSR1));
+        write_text(records[i][0], records[i][1]);
+        assert_int_equal(slurm_run_end(r, "stopped", 0), 0); /* a requeue would fail here */
+        assert_int_equal(slurm_notes_queued_job(run.path), 0);
+        slurm_run_free(r);
+    }
+}
+
+static void only_a_new_job_resumes_a_stopped_run(void **state)
+{
+    struct err e = ERR_INIT;
+    struct slurm_run *r;
+    (void)state;
+    write_text("state/slurm", "start 7 0 n1 100\n");
+    write_text("state/held", "");
+    slurm_notes_set_queued(run.path, true);
+    assert_int_equal(slurm_run_open(&spec, 0, &run, &r, &e), ERR_CONFLICT);
+    assert_non_null(strstr(e.text, "Resume with: viaduct submit"));
+    assert_int_equal(slurm_notes_queued_job(run.path), 0);
+    assert_int_equal(setenv("SLURM_JOB_ID", "8", 1), 0);
+    assert_ok(slurm_run_open(&spec, 0, &run, &r, &e));
+    slurm_run_free(r);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        cmocka_unit_test_setup_teardown(the_time_limit_does_not_undo_a_stop, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(only_a_new_job_resumes_a_stopped_run, set_up, tear_down),
         cmocka_unit_test_setup_teardown(a_stop_by_slurm_gets_its_cause, set_up, tear_down),
         cmocka_unit_test_setup_teardown(half_a_line_is_written_over, set_up, tear_down)};
     return cmocka_run_group_tests_name("slurm_run", tests, NULL, NULL);
