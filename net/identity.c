@@ -17,6 +17,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/fresh.h"
 #include "base/fsprobe.h"
 #include "net/tls.h"
 
@@ -105,6 +106,7 @@ static int write_pem(const char *path, X509 *cert, EVP_PKEY *key, struct err *er
 
 static BIO *open_pem(const char *path)
 {
+    fresh_names(path); /* the linker does not wrap the calls of OpenSSL */
     return BIO_new_file(path, "r");
 }
 

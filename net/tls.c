@@ -12,6 +12,7 @@
 #include <time.h>
 
 #include "base/checksum.h"
+#include "base/fresh.h"
 #include "base/patience.h"
 #include "net/tls.h"
 
@@ -150,6 +151,7 @@ static bool set_up(SSL_CTX *ctx, const struct renewable *r)
     SSL_CTX_set_verify(ctx, SSL_VERIFY_PEER | SSL_VERIFY_FAIL_IF_NO_PEER_CERT, on_verified);
     /* Each peer has the authority's certificate, so a handshake need not carry and decode it. */
     SSL_CTX_set_mode(ctx, SSL_MODE_ACCEPT_MOVING_WRITE_BUFFER | SSL_MODE_NO_AUTO_CHAIN);
+    fresh_names(r->files.ca); /* the linker does not wrap the calls of OpenSSL */
     return SSL_CTX_set_min_proto_version(ctx, TLS1_3_VERSION) &&
            SSL_CTX_set_max_proto_version(ctx, TLS1_3_VERSION) && SSL_CTX_set_num_tickets(ctx, 0) &&
            SSL_CTX_set_ciphersuites(

@@ -24,6 +24,7 @@ while not (ranks.notes / "end").exists():
     ranks.step()
     time.sleep(0.2)
 """
+SAVES_SLOWLY = "import signal\nsignal.signal(signal.SIGTERM, lambda *_: None)" + TRAINS
 
 
 @pytest.fixture(scope="module")
@@ -136,6 +137,27 @@ def test_no_change_of_the_registry_is_lost(hosts, folder):
         assert db.execute("PRAGMA integrity_check").fetchone() == ("ok",)
 
 
+def test_a_host_with_a_folder_as_lock_respects_posix_locks(cluster):
+    """The model is FUSE with working locks. On the server, the registry has only POSIX locks."""
+    on_server = cluster.export / "registry.db"
+    assert files(cluster.login, "registry", on_server) == ""
+    users = [(cluster.login, on_server)] * 3 + [(node, on_server.name) for node in cluster.nodes]
+    started = [host.start(harness.driver("files_driver"), "registry", path) for host, path in users]
+    cluster.wait_for(lambda: None not in [each.poll() for each in started])
+    assert not any(each.returncode for each in started), cluster.story()
+    with contextlib.closing(sqlite3.connect(on_server)) as db:
+        assert db.execute("SELECT count(*) FROM standing").fetchone() == (6 * 40,)
+
+
+def test_a_host_reads_a_certificate_that_has_just_arrived(hosts, folder):
+    writer, reader = hosts.nodes
+    assert files(writer, "issue", f"{folder}/made") == ""
+    assert files(reader, "certificate", f"{folder}/state") is None
+    assert files(reader, "certificate", f"{folder}/state") is None
+    writer.run("sh", "-c", f"mv {folder}/made/* {folder}/state")
+    assert files(reader, "certificate", f"{folder}/state") == ""
+
+
 def test_a_checkpoint_is_removed_while_its_host_reads_it(hosts, folder):
     host, step = hosts.nodes[0], f"{folder}/state/step-00000001"
     for _ in range(3):
@@ -178,9 +200,9 @@ def test_only_the_newest_coordinator_writes_the_log(hosts, folder, first, second
     assert files(hosts.login, "replay", path).split() == ["1", "2", "3", "5"]
 
 
-def alone(cluster):
+def alone(cluster, source=TRAINS):
     """A job of the cluster's site only."""
-    job = Job(cluster, TRAINS, node_ranks=1)
+    job = Job(cluster, source, node_ranks=1)
     job.spec["sites"] = job.spec["sites"][:1]
     del job.spec["coordinator"], job.spec["sites"][0]["door_address"]
     return job
@@ -220,6 +242,21 @@ def test_the_login_node_shows_and_stops_a_job(cluster):
     assert ": completed\n" in viaduct("status", "run").stdout
 
 
+def test_a_stop_holds_while_the_job_saves_for_its_time_limit(cluster):
+    job = alone(cluster, SAVES_SLOWLY)
+    job.submit()
+    job.wait_for(lambda: harness.report(job.run_dir).get("steps", 0) > 0)
+    cluster.slurm.ask("scancel", "--batch", "--signal=USR1", job.number)
+    job.wait_for((job.run_dir / "state/stop").exists)
+    stop = cluster.login.start("viaduct", "stop", "run", cwd=job.name)
+    job.wait_for((job.run_dir / "state/held").exists)
+    (cluster.notes / "end").touch()
+    job.wait_for(lambda: stop.poll() is not None and not cluster.slurm.ask("squeue", "-h"))
+    assert stop.returncode == 0, job.story()
+    assert cluster.slurm.job(job.number)["Restarts"] == "0"
+    assert harness.report(job.run_dir)["status"] == "stopped"
+
+
 def start_waiting_program(host, *more):
     """Without Slurm. The program prints LAST and ends when the notes have a file `end`."""
     host.path("train.py").write_text(
@@ -231,6 +268,14 @@ def start_waiting_program(host, *more):
         "worker": {"program": "train.py", "resume_args": []},
         "sites": [{"name": "a", "ranks": 1}]}))
     return host.start("viaduct", "run", "job.yaml", "--dir", "run", *more)
+
+
+def test_a_stop_names_a_job_that_is_still_queued(cluster):
+    start_waiting_program(cluster.nodes[0])
+    cluster.wait_for(lambda: harness.report(cluster.export / "run").get("status") == "running")
+    cluster.login.run("sh", "-c", "mkdir -p run/slurm && echo 99 >run/slurm/id")
+    stop = cluster.login.run("viaduct", "stop", "run", check=False)
+    assert stop.returncode == 6 and "scancel 99" in stop.stderr, stop.stderr
 
 
 def test_the_login_node_follows_the_logs_to_their_end(cluster):

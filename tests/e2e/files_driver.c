@@ -17,6 +17,7 @@
 #include "coordinator/log.h"
 #include "export/registry_db.h"
 #include "export/registry_sql.h"
+#include "net/net.h"
 
 #define TEXT_BYTES 200
 #define ROUNDS 40
@@ -82,6 +83,17 @@ static int read_often(char **words)
         TRY(by_json(words));
     }
     return 0;
+}
+
+static int issue(char **words)
+{
+    TRY(identity_make_ca(words[0], "job", &err));
+    return identity_issue(words[0], "job", "a", ROLE_AGENT, &err);
+}
+
+static int by_openssl(char **words)
+{
+    return or_errno(identity_facts(words[0], "a", ROLE_AGENT).until_s > 0);
 }
 
 /* ---- what several hosts change: PATH NAME ---- */
@@ -182,6 +194,8 @@ int main(int argc, char **argv)
                     {"access", by_access},
                     {"stat", by_stat},
                     {"unlink", by_unlink},
+                    {"issue", issue},
+                    {"certificate", by_openssl},
                     {"read-often", read_often},
                     {"append", append_lines},
                     {"revoke", revoke_people},
