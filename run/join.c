@@ -143,6 +143,11 @@ static uint64_t patience_of(const struct join_patience *p)
     return p->longest_ms ? p->longest_ms : patience_alone_ms();
 }
 
+bool join_has_waited(const struct join_patience *p, uint64_t lived_ms, int64_t silent_s)
+{
+    return p->keeps_ranks && MIN((int64_t)lived_ms, silent_s * 1000) >= (int64_t)patience_of(p);
+}
+
 bool join_again(struct join_patience *p, uint64_t lived_ms, uint64_t now_ms, bool alone)
 {
     p->quick = lived_ms < QUICK_MS ? p->quick + 1 : 0;
@@ -228,9 +233,8 @@ static bool agent_ended(struct joining *j, int code)
         return false;
     if (code == 75 && j->q->ranks) /* an MPI world is for once */
         return false;
-    if (code == 75 && now - j->started_ms > patience_of(&j->patience) &&
-        joined_silence_s(j->dir) * 1000 >= (int64_t)patience_of(&j->patience))
-        return false; /* it has kept its ranks for that whole time */
+    if (code == 75 && join_has_waited(&j->patience, now - j->started_ms, joined_silence_s(j->dir)))
+        return false;
     /* With a long coordinator.silence_seconds, an agent also lives long without a coordinator. */
     uint64_t lived_ms = MIN(now - j->started_ms, agent_is(j, "accepted") ? UINT64_MAX : COMPANY_MS);
     bool first = !j->patience.alone_since_ms,
@@ -419,6 +423,7 @@ static int open_nodes(struct joining *j, const struct job_spec *spec, struct err
     struct job_worker worker;
     j->has_script = job_worker_of(spec, &worker);
     j->own_loop = spec->own_loop, j->torchrun = spec->torchrun;
+    j->patience.keeps_ranks = spec->torchrun && !spec->silence_s;
     j->nodes = nodes_open(j->dir, j->q, count, patience_of(&j->patience));
     return 0;
 }

@@ -15,7 +15,10 @@ int join_run(const struct run_request *q);
 struct join_patience {
     unsigned quick;
     uint64_t alone_since_ms, longest_ms;
+    bool keeps_ranks; /* the agent itself waits that long: see patience_outlasts_pauses() */
 };
+/* Whether an agent that has ended without a coordinator has used up the patience. */
+bool join_has_waited(const struct join_patience *p, uint64_t lived_ms, int64_t silent_s);
 bool join_again(struct join_patience *p, uint64_t lived_ms, uint64_t now_ms, bool alone);
 /* Whether the run that DIR has joined is complete, and a token for its recovery run is at hand. */
 bool join_second_is_next(const char *dir, const char *token_file);

@@ -55,11 +55,25 @@ static void what_ends_at_once_will_do_no_better(void **state)
     assert_true(join_again(&p, 5000, 1000 * starts, false));
 }
 
+/* Any other agent has waited for coordinator.silence_seconds, and the patience begins then. */
+static void only_an_agent_that_keeps_its_ranks_uses_up_the_patience(void **state)
+{
+    (void)state;
+    struct join_patience p = {0};
+    assert_false(join_has_waited(&p, 300 * MINUTE, 900));
+    p.keeps_ranks = true;
+    assert_true(join_has_waited(&p, 300 * MINUTE, 600));
+    assert_false(join_has_waited(&p, 300 * MINUTE, 599));
+    assert_false(join_has_waited(&p, 300 * MINUTE, -1));
+    assert_false(join_has_waited(&p, ALONE, 900));
+}
+
 int main(void)
 {
-    const struct CMUnitTest tests[] = {cmocka_unit_test(each_outage_has_ten_minutes),
-                                       cmocka_unit_test(patience_may_be_longer),
-                                       cmocka_unit_test(a_crash_is_no_outage),
-                                       cmocka_unit_test(what_ends_at_once_will_do_no_better)};
+    const struct CMUnitTest tests[] = {
+        cmocka_unit_test(each_outage_has_ten_minutes), cmocka_unit_test(patience_may_be_longer),
+        cmocka_unit_test(a_crash_is_no_outage),
+        cmocka_unit_test(what_ends_at_once_will_do_no_better),
+        cmocka_unit_test(only_an_agent_that_keeps_its_ranks_uses_up_the_patience)};
     return cmocka_run_group_tests_name("join", tests, NULL, NULL);
 }
