@@ -411,7 +411,7 @@ void gang_died(struct core *c, struct core_out *out, unsigned site, bool counts,
 
 void slot_joined(struct core *c, struct core_out *out, unsigned slot)
 {
-    bool role = false;
+    bool role = c->config.torchrun; /* each server relays messages there */
     c->next.slot[slot].up = true;
     for (unsigned s = 0; s < c->next.shard_count; s++) {
         struct view_shard *vs = &c->next.shard[s];

@@ -231,6 +231,24 @@ static void test_a_drain_does_not_wait_for_a_silent_site(void **state)
     assert_true(core_site_has_left(core, 1));
 }
 
+/* Ranks send their messages through it, although it holds no copy. */
+static void test_all_hear_of_a_new_server_without_a_role(void **state)
+{
+    (void)state;
+    config.placement.plan.shard_count = 1;
+    config.placement.plan.slot_count = 3;
+    config.placement.plan.slot_site[2] = 0;
+    trains(5);
+    join(core, now, ROLE_PS, 0, 2, core_view(core)->slot[2].instance);
+    dies(core, now, ROLE_PS, 0, 2, core_view(core)->slot[2].instance);
+    assert_false(core_view(core)->slot[2].up);
+    join(core, now, ROLE_PS, 0, 2, core_view(core)->slot[2].instance);
+    bool to_all = false;
+    for (unsigned i = 0; i < out->count; i++)
+        to_all |= out->action[i].kind == CORE_SEND_VIEW && out->action[i].to.role != ROLE_PS;
+    assert_true(to_all && core_view(core)->slot[2].up);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -249,6 +267,7 @@ int main(void)
         PAUSE_TEST(test_a_stop_does_not_wait_for_a_silent_site),
         PAUSE_TEST(test_but_its_save_has_the_grace_to_outlast_a_pause),
         PAUSE_TEST(test_a_drain_does_not_wait_for_a_silent_site),
+        PAUSE_TEST(test_all_hear_of_a_new_server_without_a_role),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
