@@ -38,6 +38,18 @@ def test_sites_agree_on_one_start_whatever_dead_launches_have_left_in_the_open_r
     assert agreement.last_copy({**later, 2: later[2]._replace(stage=DONE)}) == 0
 
 
+def test_sites_that_disagree_about_saving_connections_are_refused():
+    def start(stage, *lines):
+        notes = {site: Note(1, site, 1, 1, stage, lines=n) for site, n in enumerate(lines, 1)}
+        return agreement.start_of(notes, NAMES, 1, 1)
+
+    assert start(RESTORES, None, None) and start(RESTORES, 0, 3)
+    assert start(MEETS, 0, None) is None        # that may be the note of a dead launch
+    for lines, names in ((0, None), "a and b"), ((None, 3), "b and a"):
+        with pytest.raises(channel.Refused, match=f"sites {names} disagree"):
+            start(RESTORES, *lines)
+
+
 def test_a_damaged_note_is_a_value_error_or_a_sound_note(seed):
     most = agreement.COUNT_MAX - 1
     note = Note(most, most, 9, 3, DONE, most, Past(*[most] * 4), Past(*[most] * 4))

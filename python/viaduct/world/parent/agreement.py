@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from ...common.messages.place import Site
+from ..channel import Refused
 
 NOTE_BYTES = 512
 COUNT_MAX = 1 << 40
@@ -104,10 +105,20 @@ def answer(mine: Note, site: int, notes: Notes) -> Note:
 
 
 def start_of(notes: Notes, names: Sequence[str], site: int, launch: int) -> Start | None:
-    """The start in which this launch of a site takes part; the same in each of its rounds."""
+    """The start in which this launch of a site takes part; the same in each of its rounds.
+
+    Raises Refused if the ranks of the sites would choose different servers, and wait for ever.
+    """
     if stage_of(notes) == MEETS or site not in notes or notes[site].launch != launch:
         return None
     ordered = sorted(notes.items())
+    by_saving = {note.lines is not None: names[number] for number, note in ordered}
+    if len(by_saving) > 1:
+        raise Refused(
+            f"the specs of sites {by_saving[True]} and {by_saving[False]} disagree: only the first "
+            "limits the connections of joined nodes. A joined site keeps the spec with which it "
+            "first joined. Undo the change of `connections` or of the sites' sizes, or join again "
+            "with a new token")
     launches = [(number, note.launch, note.nonce) for number, note in ordered]
     digest = hashlib.sha256(json.dumps(launches).encode()).digest()
     return Start(int.from_bytes(digest[:8], "little") >> 1,
