@@ -27,6 +27,13 @@ static struct member *twin_of(struct shell *s, const struct member *me, enum rol
     return twin && strcmp(link_peer_key(twin->link), link_peer_key(me->link)) == 0 ? twin : NULL;
 }
 
+/* The ranks of an unchanged program outlast their connections. */
+static bool has_earlier_ranks(struct shell *s, const struct member *me)
+{
+    return twin_of(s, me, ROLE_WORKER) ||
+           (s->config.torchrun && !core_site_has_left(s->core, me->who.site));
+}
+
 /* That machine may wake up, and must not have ranks that count. */
 static void end_earlier_visit(struct shell *s, const struct member *me, const struct msg_join *m)
 {
@@ -35,7 +42,7 @@ static void end_earlier_visit(struct shell *s, const struct member *me, const st
         struct link *stale = agent->link;
         *agent = (struct member){0};
         link_close(stale);
-    } else if (m->alive_count || me->brings || !twin_of(s, me, ROLE_WORKER)) {
+    } else if (m->alive_count || me->brings || !has_earlier_ranks(s, me)) {
         return;
     }
     /* A JOIN does not name the folder's checkpoints, so all of them still count. */

@@ -2,6 +2,7 @@
 import contextlib
 import os
 import signal
+import subprocess
 import time
 
 import harness
@@ -40,6 +41,7 @@ def test_a_link_that_holds_bytes_and_then_loses_all_connections(workspace, tunne
     assert not world.ends(run)["restarts"] and join.wait() == 0, world.story()
     world.check()
     assert "start 1" not in world.output("a") and not world.notices()
+    assert "has not reached" not in world.terminal()
 
 
 @pytest.mark.full
@@ -77,6 +79,47 @@ def test_a_new_machine_takes_the_place_and_the_old_one_is_refused(workspace, tun
     world.release(13)
     world.ends(run)
     assert new.wait() == 0 and "start 2" not in world.output("a"), world.story()
+    world.check()
+
+
+@pytest.mark.full
+def test_a_copy_of_the_folder_ends_the_ranks_of_a_machine_without_connections(workspace, tunnel):
+    world, run, old = at_step_8(workspace, tunnel)
+    frozen = [old.pid, *world.pids_of("b")]
+    for pid in frozen:
+        os.kill(pid, signal.SIGSTOP)
+    tunnel.cut()
+    tunnel.mend()
+    world.wait_for(lambda: SILENT in world.terminal())
+    subprocess.run(["cp", "-a", workspace / "join-b", workspace / "copy"], check=True)
+    (workspace / "copy/state/agent-b.children").unlink()    # as in an image made before the start
+    new = world.viaduct("join", "--dir", workspace / "copy")
+    world.at(8, 1)
+    for pid in frozen:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGCONT)
+    world.gone(*frozen[1:])
+    world.release(8)
+    restarts = world.ends(run)["restarts"]
+    assert "its machine has left" in str(restarts) and new.wait() == 0, restarts
+    assert "another site has started again" not in world.terminal(), world.story()
+    world.check()
+
+
+@pytest.mark.full
+def test_a_join_after_a_stop_and_a_resume_ends_no_ranks(workspace):
+    world = Living(workspace, [8], hub=True)
+    run, joins = world.start(), [world.join(name) for name in "ab"]
+    world.at(8, 0)
+    world.copied(5)
+    assert world.viaduct("stop", world.dir).wait() == 0, world.story()
+    world.ends(run, 0, "stopped")
+    assert not any(each.wait() for each in joins), world.story()
+    world.release(8)
+    run = world.start("--resume")
+    joins = [world.viaduct("join", "--dir", workspace / f"join-{name}") for name in "ab"]
+    assert not world.ends(run)["restarts"], world.story()
+    assert not any(each.wait() for each in joins) and "has left" not in world.terminal()
     world.check()
 
 
