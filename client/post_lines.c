@@ -1,5 +1,6 @@
 /* The thread of a post: dials the servers, sends the spools, and fills the mailbox. */
 #include <signal.h>
+#include <stdio.h>
 #include <stdlib.h>
 
 #include "base/base.h"
@@ -235,6 +236,20 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
         lose(line, &err);
 }
 
+/* The coordinator may hear both ends, and then says nothing. Once per outage. */
+static void tell_pause(struct post_line *line, const char *cause)
+{
+    struct viaduct_post *p = line->post;
+    if (loop_now_ms(p->loop) - line->broke_ms < SPOOL_SILENCE_GRACE_MS ||
+        line->broke_ms < p->told_ms)
+        return;
+    p->told_ms = loop_now_ms(p->loop);
+    fprintf(stderr,
+            "viaduct: rank %u has not reached parameter server %u at %s for a minute, and keeps "
+            "trying (%s). Check the link between the two sites\n",
+            p->rank, line->server.index, line->address, cause);
+}
+
 static void dial(void *arg);
 
 static void on_closed(void *arg, struct link *link, const struct err *why)
@@ -250,6 +265,10 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
     else if (flowed)
         line->until_ms = loop_now_ms(loop) + spool_grace_ms(link_is_tls(link), link_silence(link),
                                                             why->code, patience_at_least_ms(0));
+    if (flowed)
+        line->broke_ms = loop_now_ms(loop);
+    else if (line->until_ms == UINT64_MAX)
+        tell_pause(line, link_cause(link));
     line->link = NULL;
     line->fd = -1;
     line->flows = false;

@@ -22,6 +22,7 @@ struct post_line {
     int fd;            /* of an open link, or -1 */
     bool flows, known; /* the server has welcomed this link; any link */
     uint64_t until_ms; /* while it does not flow: when to give up */
+    uint64_t broke_ms; /* when it last ceased to flow */
     /* locked */
     struct spool spool;
     uint64_t spent_bytes, credit_bytes;
@@ -44,6 +45,7 @@ struct viaduct_post {
     pthread_t thread;
     /* of the loop's thread */
     bool acknowledges_soon;
+    uint64_t told_ms; /* when the user last heard of a line that does not flow */
 
     pthread_rwlock_t loop_lives; /* for a kick without `lock`, under which it is taken */
     pthread_mutex_t lock;

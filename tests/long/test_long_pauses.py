@@ -125,6 +125,26 @@ def test_a_pause_beyond_the_timeout_of_the_program_costs_one_restart(workspace, 
     assert re.findall(r"begins after step (\d+)", world.output("b")) == ["0", "5"]
 
 
+def test_a_cut_that_the_coordinator_does_not_see_is_told(workspace):
+    port, own_port, door = harness.free_ports(3)
+    words = "rank 1 has not reached parameter server"
+    with Tunnel(port, own_port) as tunnel:
+        world = Living(workspace, [8], coordinator={"door": "a"}, sites=[
+            {"name": "a", "ranks": 1, "threads": 1, "door": f"127.0.0.1:{door}"},
+            {"name": "b", "ranks": 1, "threads": 1, "via": "join"},
+            {"name": "c", "ranks": 1, "threads": 1, "door": f"127.0.0.1:{own_port}",
+             "door_address": f"127.0.0.1:{port}"}])
+        run, join = world.start(), world.join("b")
+        world.at(8, 0, size=3)
+        assert words not in world.terminal()
+        tunnel.cut()
+        world.release(8)
+        world.wait_for(lambda: words in world.terminal())
+        tunnel.mend()
+        assert not world.ends(run)["restarts"] and join.wait() == 0, world.story()
+        assert world.output("b").count(words) <= 2      # the program and its parent
+
+
 def test_a_site_keeps_its_ranks_for_its_patience_and_then_gives_up(workspace):
     with Tunnel(*harness.free_ports(2)) as tunnel:
         world = Living(workspace, [8], **tunnel.spec)
