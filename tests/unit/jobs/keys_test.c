@@ -38,6 +38,8 @@ static const char *const specs[] = {
     "data: {sources: [{name: a, share: 1}, {name: b, share: 1}]}\n",
     CNN "sites: [{name: two}]\n",
     "viaduct: v1\nname: job\nworker: {program: trl}\nparallel: torchrun\ncheckpoint: {folder: o}\n",
+    "viaduct: v1\nname: job\nworker: {program: trl}\nparallel: torchrun\ncoordinator: {door: two}\n"
+    "sites: [{name: one, via: join}, {name: two, door: 'two.example:2'}]\n",
 };
 
 static bool load(struct job *job, const char *text, const char *override)
