@@ -35,6 +35,8 @@ LATER += $(patsubst %,tests/loop/test_%.py,adopted_end balance between_seals cha
     second_run shrink_% site site_only state_meshes streams streams_in_runs sums thawing times)
 LATER += $(patsubst %,tests/simgpu/test_%.py,adapter_% exchanges merge_runs own_runs \
     rehearse_gpu site_sums step_counts titan_runs world_%) tests/spare/test_spare_pytorch.py
+# The test cluster's own tests. `make check-release` runs them too.
+LATER += tests/cluster/test_rig.py
 # These start or install large programs: servers, compilers, linters and a browser.
 LATER += $(patsubst %,tests/compress/test_compress_%.py,gate language onnx) \
     $(patsubst %,tests/serve/test_%.py,losses registry_copies serve_deploy serve_llama \

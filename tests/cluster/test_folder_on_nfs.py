@@ -26,7 +26,7 @@ def test_each_rank_reads_each_save_after_a_collective(cluster):
             each[1] for each in lines(job.reference(), "WRONG") if each[0] == "site"), wrong
 
 
-@pytest.mark.parametrize("cloud_first", [False, True])
+@pytest.mark.parametrize("cloud_first", [False, pytest.param(True, marks=pytest.mark.full)])
 def test_a_program_packs_and_deletes_a_save_while_viaduct_reads_it(cluster, cloud_first):
     job = Job(cluster, (PROGRAMS / "tidies.py").read_text(), node_ranks=1, cloud_first=cloud_first)
     printed = job.start().finish()
