@@ -1,7 +1,9 @@
 """Large calls, of which each rank carries a slice, with ranks as threads."""
 import collections
 import random
+import socket
 import threading
+import uuid
 
 import pytest
 import test_collectives
@@ -92,6 +94,27 @@ def test_three_sites_send_several_sections_before_any_answer(monkeypatch):
     values = torch.ones(3, 8 * between.PIECE_ELEMS)
     in_group(World(1, 1, 1), lambda group: group.allreduce(values[group.rank()]).wait())
     assert list(early.values()) == [sliced.SECTIONS_AT_ONCE] * 3 and (values == 3).all()
+
+
+@pytest.mark.parametrize("refused", [(1, 2), (1,), (2,)])
+def test_a_full_backlog_holds_up_no_member(refused, monkeypatch):
+    """These members find the socket of the first one full."""
+    own, share, open_offer = threading.local(), node.Inside.share, node._open
+    name = f"viaduct-test-{uuid.uuid4()}"
+
+    def noted(inside, text):
+        own.at, own.texts = inside.at, share(inside, text)
+        return own.texts
+    monkeypatch.setattr(node.Inside, "share", noted)
+    monkeypatch.setattr(node, "_open", lambda offer: open_offer(
+        name if own.at in refused and offer == own.texts[0] else offer))
+    values = torch.ones(4, 200_000)
+    with socket.socket(socket.AF_UNIX) as full, socket.socket(socket.AF_UNIX) as caller:
+        full.bind(f"\0{name}")
+        full.listen(0)
+        caller.connect(f"\0{name}")
+        in_group(World(3, 1), lambda group: group.allreduce(values[group.rank()]).wait())
+    assert (values == 4).all()
 
 
 def test_a_node_uses_its_rooms_again(monkeypatch):

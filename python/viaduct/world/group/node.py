@@ -46,10 +46,11 @@ def _is_own_user(connection: socket.socket) -> bool:
 def _open(offer: str) -> socket.socket | None:
     """Connects to another member, if that is on this node. It works between containers too."""
     connection = socket.socket(socket.AF_UNIX)
-    connection.settimeout(None)     # the program may have set a default
+    connection.setblocking(False)   # fails at once if somebody has filled the backlog
     with suppress(OSError):
         connection.connect(f"\0{offer}")
         if _is_own_user(connection):
+            connection.setblocking(True)
             return connection
     connection.close()
     return None
@@ -59,7 +60,7 @@ def _hand_out(listener: socket.socket, file: BinaryIO) -> None:
     """Sends the memory to the members that have connected."""
     listener.setblocking(False)
     with suppress(BlockingIOError):
-        while True:
+        for _ in range(socket.SOMAXCONN + 1):   # the backlog; later callers are no members
             with listener.accept()[0] as connection, suppress(ConnectionError):
                 if _is_own_user(connection):
                     socket.send_fds(connection, [b"\n"], [file.fileno()])
@@ -111,16 +112,17 @@ class Node:
             listener.bind(f"\0{name}")
             listener.listen(socket.SOMAXCONN)
             offers = inside.share(name)
-            to_maker, maker = next(((link, at) for at, offer in enumerate(offers[:inside.at])
+            to_giver, giver = next(((link, at) for at, offer in enumerate(offers[:inside.at])
                                     if (link := _open(offer))), (None, inside.at))
-            nodes: dict[str, list[int]] = {}
-            for at, its_maker in enumerate(inside.share(str(maker))):
-                nodes.setdefault(its_maker, []).append(at)
-            self._file = _receive(to_maker) if to_maker else _create(name)
-            if not to_maker:
-                _hand_out(listener, self._file)
+            makers = list(map(int, inside.share(str(giver))))
+            nodes: dict[int, list[int]] = {}
+            for at, its_giver in enumerate(makers):
+                makers[at] = makers[its_giver]      # they differ if the maker's backlog was full
+                nodes.setdefault(makers[at], []).append(at)
+            self._file = _receive(to_giver) if to_giver else _create(name)
+            _hand_out(listener, self._file)
         weakref.finalize(self, self._file.close).atexit = False
-        self._near, self._far = nodes.pop(str(maker)), list(nodes.values())
+        self._near, self._far = nodes.pop(makers[inside.at]), list(nodes.values())
         self._lock = threading.Lock()
         self._rooms: dict[int, Room] = {}       # by offset
         self._free: list[tuple[int, int]] = []
