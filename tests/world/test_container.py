@@ -34,6 +34,12 @@ sys.exit(child.wait())'"""
 TORCH = """import ctypes, os
 ctypes.CDLL(os.path.join(os.path.dirname(__file__), "libtorch.so"))
 """
+STEPS_ONCE = """import os, sys, time
+if "viaduct.world.channel" in sys.modules and os.path.isdir(os.environ["VIADUCT_PARENT"]):
+    sys.modules["viaduct.world.channel"].stepped()
+import torch
+time.sleep(300)
+"""
 
 
 @pytest.mark.parametrize("is_last", [True, pytest.param(False, marks=pytest.mark.full)])
@@ -50,6 +56,24 @@ def test_a_stop_reaches_the_rank_once_and_keeps_its_save(workspace, is_last):
         assert (site / "signals").read_bytes() == bytes([signal.SIGTERM])
         assert not {"inner", "outer"} & set(os.listdir(site))
     resumes_after(world, 8)
+
+
+def test_a_wrapper_reads_the_output_of_a_rank_that_saves(workspace):
+    wrapper = "python3 -I -c 'import subprocess, sys; subprocess.check_output(sys.argv[1:])'"
+    world, run, _ = holding(workspace, handler("print('.' * 300_000)", SAVE, "sys.exit(0)"),
+                            script=f'{wrapper} {OWN_PIDS} "$@"; touch outer')
+    assert stop(world, run)["checkpoint"]["step"] == 8 and not world.notices()
+    assert not list(workspace.glob("sites/*/outer"))
+
+
+def test_a_failed_save_does_not_count_in_an_image_that_cannot_load_the_library(workspace):
+    world = Living(workspace, [8], ranks=(1,), script=f'exec {OWN_PIDS} "$@"')
+    world.order(8, 0, "from viaduct import library; library._loaded = None; "
+                "os.environ['VIADUCT_LIBRARY'] = '/dev/null'; "
+                + handler("SAVE.write_text('[8,')", "sys.exit(1)"))
+    run = world.start()
+    world.at(8, 0, size=1)
+    assert stop(world, run)["checkpoint"]["step"] == 5 and world.notices("save_not_counted")
 
 
 def test_a_script_in_a_container_hides_no_death_and_its_own_limit_is_none(workspace):
@@ -115,7 +139,7 @@ def test_a_kill_leaves_no_helper_of_a_container(tmp_path):
         time.sleep(0.05)
 
 
-def refusal(workspace, before, program="import time, torch; time.sleep(300)", ranks=1):
+def refusal(workspace, before, program=STEPS_ONCE, ranks=1):
     """The message of a run whose container runs these shell commands first."""
     (workspace / "tmp").mkdir()
     (workspace / "empty").mkdir()
@@ -149,6 +173,15 @@ def test_the_first_start_ends_with_the_option_to_add(workspace, before, what, op
     assert f"container lacks {what}. With Apptainer, add `{options}`" in refusal(workspace, before)
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("call", ["claim", "attach"])
+def test_a_process_group_needs_the_folder_too(workspace, call):
+    """With several sites, a group begins with the first call, and with one site with the second."""
+    program = f"from viaduct.world.entry import start; start.{call}()"
+    assert "container lacks checkpoint.folder" in refusal(
+        workspace, "mkdir out; mount -t tmpfs - out;", program)
+
+
 def test_a_container_that_fails_before_any_hook_gets_all_options(workspace):
     said = refusal(workspace, "sleep 2; exec env -i", "exit('no such file')")
     assert re.search(r"no Python has reached Viaduct.*--bind .* --pwd .* --env-file ", said)
@@ -180,6 +213,32 @@ def test_a_tool_in_a_bare_container_is_no_fault(workspace):
     world = Living(workspace, script=f'{tool}; {early}; exec "$@"')
     assert len(world.completed()["restarts"]) == 1
     world.check()
+
+
+def test_helpers_in_sandboxes_use_torch_before_during_and_after_the_training(workspace):
+    """They lack the run directory, or the parent's folder. None needs much of PyTorch."""
+    (workspace / "helper.py").write_text("""import os, sys, types
+from viaduct import imports
+from viaduct.world.entry import start
+for callback in imports._FINDER.waiting.get("torch", ()):
+    if callback is start._install:
+        assert os.access(os.environ["VIADUCT_PARENT"], os.W_OK)     # it maps files there
+    else:
+        callback(types.ModuleType("torch"))
+open(sys.argv[1], "w")
+""")
+
+    def helper(hidden, name, how="-t tmpfs -"):
+        return (f"""unshare -rm sh -c 'mount {how} ${hidden} && """
+                f"""exec python3 {workspace}/helper.py {name}'""")
+
+    world = Living(workspace, ranks=(1,), script=(
+        f'{helper("VIADUCT_RUN", "before")} && "$@" && {helper("VIADUCT_RUN", "after")}'))
+    world.order(8, 0, f"os.system({helper('VIADUCT_PARENT', 'during')!r})")
+    read_only = helper("VIADUCT_PARENT", "read-only", "-B -o ro $VIADUCT_PARENT")
+    world.order(9, 0, f"os.system({read_only!r})")
+    assert not world.completed()["restarts"] and not world.notices()
+    assert {"before", "during", "read-only", "after"} <= set(os.listdir(world.site("a")))
 
 
 @pytest.mark.parametrize("size", ["12k", "4k", "8k"])

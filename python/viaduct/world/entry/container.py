@@ -1,11 +1,12 @@
 """Checks from inside whether a container gives the program what it needs. No torch.
 
-Only a Python that imports PyTorch is refused, because a script may also use containers for tools.
+Only a Python that begins the training is refused. A program may also use containers for helpers.
 """
 from __future__ import annotations
 
 import contextlib
 import ctypes
+import functools
 import importlib
 import os
 import platform
@@ -13,9 +14,8 @@ import re
 import socket
 import sys
 import time
-from collections.abc import Sequence
 
-from ... import library
+from ... import library, patches
 from ...common.messages import place
 from ...common.messages.mail import WorldLost
 from ...imports import after_import
@@ -28,14 +28,16 @@ UNREACHABLE_WAIT_S = 5.0    # until then, the parent has usually named the optio
 _ABSENT = re.compile(r"^([\w.+-]+\.so[\w.]*): (?!.*version)")
 _NEWER = re.compile(r"GLIBC_([\d.]+)")
 
+_unchecked: list[list[Lack]] = []       # has one item in a container, until check()
+
 
 def refuse_unreachable(folder: str, why: OSError) -> None:
-    """Ends a Python that cannot tell its parent anything, as soon as it imports PyTorch."""
-    def refuse(_: object) -> None:
+    """Ends a Python that cannot tell its parent anything, if it asks for a process group."""
+    def refuse(*_arguments: object, **_keywords: object) -> None:
         time.sleep(UNREACHABLE_WAIT_S)
         sys.exit(f"viaduct: the program cannot reach its parent through {folder} "
                  f"({why.strerror}). In a container, mount {os.path.dirname(folder)} at that path")
-    after_import("torch", refuse)
+    patches.wrap("torch.distributed.rendezvous:_rendezvous_helper", refuse)
 
 
 def _load(path: str, borrowed: set[str]) -> None:
@@ -53,13 +55,14 @@ def _load(path: str, borrowed: set[str]) -> None:
         _load(copy, borrowed)
 
 
+@functools.cache
 def _why_no_library() -> str:
     for name in "ssl", "sqlite3", "zlib":   # Python's own versions of their libraries come first
         with contextlib.suppress(ImportError):
             importlib.import_module(name)
     try:
         _load(library.places()[0], set())
-    except OSError as why:
+    except (OSError, channel.Refused, WorldLost) as why:
         cause = str(why)
         if newer := _NEWER.search(cause):
             cause = (f"the image has glibc {platform.libc_ver()[1]}, and this build needs at "
@@ -69,15 +72,19 @@ def _why_no_library() -> str:
     return ""
 
 
-def _check(lacks: Sequence[Lack]) -> None:
-    own = place.from_environment()
+def check() -> None:
+    """Ends the run if the container lacks something. Called at a process group, and at a step."""
+    if not _unchecked:
+        return
+    lacks, own = _unchecked.pop(), place.from_environment()
     site = f"site {own.sites[own.site].name}"
     if lacks:
         channel.fail(f"{site}: {needs.refusal(lacks)}")
     if text := _why_no_library():
         if len(own.sites) > 1:
             channel.fail(f"{site}: {text}")
-        print(f"viaduct: {text}. Without it, a script can hide an exit code", file=sys.stderr)
+        print(f"viaduct: {text}. Without it, a script can hide an exit code, and a save at a stop "
+              "may not count", file=sys.stderr)
 
 
 def _is_cut_off() -> bool:
@@ -86,14 +93,23 @@ def _is_cut_off() -> bool:
 
 
 def install() -> None:
-    """Tells the parent of this Python. The answer is empty outside a container."""
+    """Tells the parent of this Python. The answer is empty outside a container.
+
+    Raises OSError in a helper that cannot write into the parent's folder, and so can be no rank.
+    """
     cwd = os.path.realpath("/proc/self/cwd")
     with contextlib.suppress(channel.Refused, WorldLost):
         if not (told := channel.ask(ARRIVES, cwd=cwd, identity=needs.identity_of("."))):
+            return
+        if told["trains"]:
+            channel.map_counts(os.environ[channel.VARIABLE])
+        after_import("torch", lambda _: _why_no_library())      # borrows, also for a later training
+        if told["trains"]:
             return
         lacks = [need.lack() for need in (Need(*row) for row in told["needs"]) if not need.is_met()]
         lacks += [Lack(*row) for row in told["lacks"]]
         lacks += [needs.NO_VARIABLES] * any(name not in os.environ for name in told["variables"])
         lacks += [needs.NO_NETWORK] * (told["has_own_network"] and _is_cut_off())
         channel.ask(LACKS, rows=lacks)
-        after_import("torch", lambda _: _check(lacks))
+        _unchecked.append(lacks)
+        channel.AFTER_STEP.append(check)    # a lone rank needs no process group

@@ -75,6 +75,7 @@ def is_child() -> bool:
 
 def claim() -> bool:
     """Makes this process the rank until it ends, or else the rank's one child. True: the rank."""
+    container.check()
     if _lock("claim", os.F_TLOCK):
         return True
     if not _lock("claim-child", os.F_TLOCK):        # two could be mixed up between the ranks
@@ -86,6 +87,7 @@ def claim() -> bool:
 
 def attach() -> None:
     """This process has become the rank."""
+    container.check()
     while _until_grouped:
         _until_grouped.pop().remove()
     if folder := os.environ.get(channel.VARIABLE):
@@ -104,10 +106,10 @@ def hook() -> None:
     if folder := os.environ.get(channel.VARIABLE):
         try:
             watch.mark_hooked(folder)
+            container.install()
         except OSError as why:
             container.refuse_unreachable(folder, why)
             return
-        container.install()
     for name in LARGE_MODULES:
         hasten_import(name)
     launchers.install()

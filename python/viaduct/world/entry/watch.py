@@ -101,14 +101,16 @@ class Watch:
         if not processes.is_contained(pid):
             return {}
         self._has_entered = True
+        if self._trains():      # so this is a helper, such as an evaluation in a sandbox
+            return {"trains": True}
         is_at_home = identity == needs.identity_of(".")
         has_own_network = processes.differs_in(pid, "ns/net")
         elsewhere = [] if is_at_home else needs.no_working_folder(os.getcwd())
         self._hints = elsewhere + [needs.NO_NETWORK] * has_own_network
         # A relative path would lead into a folder that only the container has.
-        is_adrift = self._saves and not os.path.isabs(self._saves) and not self._trains() and (
+        is_adrift = self._saves and not os.path.isabs(self._saves) and (
             identity != needs.identity_of(cwd))
-        return {"needs": needs.of_program(self._environ, self._saves),
+        return {"trains": False, "needs": needs.of_program(self._environ, self._saves),
                 "lacks": elsewhere if is_adrift else [], "has_own_network": has_own_network,
                 "variables": needs.required_variables(self._environ)}
 

@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import stat
 from collections.abc import Collection, Sequence
 
 from .. import processes
@@ -35,3 +36,23 @@ def others(pids: Sequence[int], rank_pid: int) -> list[int]:
     inherited = _input(os.getpid()), _input(rank_pid)
     return [pid for pid in pids if pid in starters or (source := _input(pid)) in inherited
             or not source.startswith("pipe:")]
+
+
+def _sources(pid: int) -> set[str]:
+    """Returns the pipes, sockets and devices from which that process can read."""
+    found = set()
+    for name in os.listdir(f"/proc/{pid}/fd"):
+        with contextlib.suppress(FileNotFoundError):
+            mode = os.stat(link := f"/proc/{pid}/fd/{name}").st_mode
+            if os.lstat(link).st_mode & stat.S_IRUSR and not (
+                    stat.S_ISREG(mode) or stat.S_ISDIR(mode)):
+                found.add(os.readlink(link))
+    return found
+
+
+def may_serve(pid: int) -> bool:
+    """Returns whether the rank may wait for that process, as for one that reads its output."""
+    try:
+        return not _sources(pid) <= {os.devnull, *_sources(os.getpid())}
+    except OSError:
+        return True

@@ -58,7 +58,7 @@ class Program:
             self._copier = threading.Thread(target=self._copy, args=[output], daemon=True)
             self._copier.start()
         code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-        if self._was_held:      # Apptainer may report the SIGCONT; the rank has noted its own code
+        if self._was_held:      # the code is that of a race; exits.py has noted the rank's own
             code = -signal.SIGTERM
         # A shell or a launcher dies of SIGTERM at once, while its rank still saves.
         self.awaits_rank |= code in (-signal.SIGTERM, 128 + signal.SIGTERM)
@@ -113,19 +113,26 @@ class Program:
                     os.kill(pid, signal.SIGTERM)
 
     def _hold(self, starters: Sequence[int]) -> None:
-        """Stops the processes above a rank in a container, and ends them after the rank.
+        """Ends the processes above a rank in a container only after the rank.
 
         With an earlier SIGTERM, some would pass it on, so that the rank gets several. Others would
-        die, and take the container with them. Without any, a script would run its next command.
+        die, and take the container with them. A script would run its next command, so it is
+        stopped until then, unless the rank may need it.
         """
         def release(rank: int) -> None:
             while processes.pid_of(rank):
                 time.sleep(LOOK_S)
-            for number in signal.SIGTERM, signal.SIGCONT:
-                for name in reversed(starters):
-                    processes.send(name, number)
+            for name in starters:
+                processes.send(name, signal.SIGTERM)
+            pids = filters.others(filters.members(self._groups(), self._group), 0)
+            for name in set(map(processes.name_of, pids)) - earlier:    # such a next command
+                processes.send(name, signal.SIGTERM)
+            for name in reversed(stopped):
+                processes.send(name, signal.SIGCONT)
 
-        for name in starters:
+        earlier = set(map(processes.name_of, filters.members(self._groups(), self._group)))
+        stopped = [name for name in starters if not filters.may_serve(processes.number_in(name))]
+        for name in stopped:
             processes.send(name, signal.SIGSTOP)
         if starters:
             self._was_held = True

@@ -78,7 +78,11 @@ def _at_exit(folder: str, ended_pid: int) -> None:
         from ... import library
         descriptor = os.open(Path(folder, words.FILE), os.O_WRONLY)
         os.lseek(descriptor, words.own().itemsize * ENDED_CODE, os.SEEK_SET)
-        library.load().viaduct_write_exit_code(descriptor)
+        try:
+            library.load().viaduct_write_exit_code(descriptor)
+        except ImportError:     # so `code` stays a guess, which misses a sys.exit(1)
+            if channel.is_stepping():
+                words.note_exit(words.UNKNOWN)
 
 
 def install(folder: str) -> None:
