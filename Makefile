@@ -178,8 +178,8 @@ $B/plugins/viaduct-mpi.so: $B/collectives/mpi_plugin.o $B/lib/collectives.a $B/l
 # Lazy binding would take kilobytes of a caller's stack. An older glibc in a container has dlsym in libdl.
 PRELOAD_LINK := $(CC) $(filter-out -fsanitize%,-std=c11 -D_GNU_SOURCE -I. -fPIC -fvisibility=hidden $(WARN) $(CFLAGS_release) \
     $(CPPFLAGS) $(CFLAGS) $(LDFLAGS)) -shared -Wl,--as-needed,-z,now,-z,defs -include preload/old_glibc.h \
-    $(sort $(wildcard preload/*.c)) -Wl,--no-as-needed -l:libdl.so.2
-$(PRELOAD): $(wildcard preload/*.[ch]) | $(NOT_READY)
+    $(sort $(wildcard preload/*.c)) client/exit_code.c -Wl,--no-as-needed -l:libdl.so.2
+$(PRELOAD): $(wildcard preload/*.[ch]) client/exit_code.c Makefile | $(NOT_READY)
 	@echo "  LD $@"
 	@mkdir -p $(@D) && $(PRELOAD_LINK) -o $@.$(MODE) && mv $@.$(MODE) $@
 

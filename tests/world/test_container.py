@@ -66,14 +66,16 @@ def test_a_wrapper_reads_the_output_of_a_rank_that_saves(workspace):
     assert not list(workspace.glob("sites/*/outer"))
 
 
-def test_a_failed_save_does_not_count_in_an_image_that_cannot_load_the_library(workspace):
+@pytest.mark.parametrize("code, step", [(1, 5), (0, 8)])
+def test_the_exit_code_decides_in_an_image_that_cannot_load_the_library(workspace, code, step):
     world = Living(workspace, [8], ranks=(1,), script=f'exec {OWN_PIDS} "$@"')
     world.order(8, 0, "from viaduct import library; library._loaded = None; "
                 "os.environ['VIADUCT_LIBRARY'] = '/dev/null'; "
-                + handler("SAVE.write_text('[8,')", "sys.exit(1)"))
+                + handler(SAVE, f"sys.exit({code})"))
     run = world.start()
     world.at(8, 0, size=1)
-    assert stop(world, run)["checkpoint"]["step"] == 5 and world.notices("save_not_counted")
+    assert stop(world, run)["checkpoint"]["step"] == step
+    assert len(world.notices("save_not_counted")) == code
 
 
 def test_a_script_in_a_container_hides_no_death_and_its_own_limit_is_none(workspace):

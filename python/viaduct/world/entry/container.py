@@ -83,8 +83,8 @@ def check() -> None:
     if text := _why_no_library():
         if len(own.sites) > 1:
             channel.fail(f"{site}: {text}")
-        print(f"viaduct: {text}. Without it, a script can hide an exit code, and a save at a stop "
-              "may not count", file=sys.stderr)
+        print(f"viaduct: {text}. Without it, a signal to all processes can cost a save",
+              file=sys.stderr)
 
 
 def _is_cut_off() -> bool:

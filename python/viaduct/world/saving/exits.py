@@ -11,7 +11,7 @@ import os
 import signal
 import sys
 from pathlib import Path
-from typing import Callable
+from typing import Any, Callable
 
 from ... import patches
 from .. import channel
@@ -64,6 +64,18 @@ def _may_be_training(ended_pid: int) -> bool:
                 or (own[ENDED_PID] != ended_pid and own[ENDED_CODE]))
 
 
+def _library() -> Any:
+    """An image that is too old for libviaduct can still load the preloaded library."""
+    import ctypes
+
+    from ... import library
+    from ..entry import preload
+    try:
+        return library.load()
+    except ImportError:
+        return ctypes.CDLL(str(preload.library()))
+
+
 def _at_exit(folder: str, ended_pid: int) -> None:
     """Notes an orderly end. ended_pid: of the last process that had ended when this one began."""
     with contextlib.suppress(OSError, ImportError):
@@ -75,12 +87,11 @@ def _at_exit(folder: str, ended_pid: int) -> None:
             return
         if channel.is_stepping() and not before_exit:
             words.note_exit(words.ORDERLY)
-        from ... import library
         descriptor = os.open(Path(folder, words.FILE), os.O_WRONLY)
         os.lseek(descriptor, words.own().itemsize * ENDED_CODE, os.SEEK_SET)
         try:
-            library.load().viaduct_write_exit_code(descriptor)
-        except ImportError:     # so `code` stays a guess, which misses a sys.exit(1)
+            _library().viaduct_write_exit_code(descriptor)
+        except (OSError, AttributeError):   # so `code` stays a guess, which misses a sys.exit(1)
             if channel.is_stepping():
                 words.note_exit(words.UNKNOWN)
 
