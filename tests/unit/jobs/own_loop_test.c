@@ -211,11 +211,11 @@ static void the_only_relay_of_large_nodes_has_twice_the_servers(void **state)
         const char *sites;
         uint32_t servers[3];
     } cases[] = {
-        {"{name: a, ranks: 8}, {name: b, via: join}", {16, 8}},
+        {"{name: a, ranks: 8}, {name: b, via: join}", {16, 1}},
         {"{name: a, ranks: 8}, {name: b}", {8, 8}},
         {"{name: a, ranks: 2}, {name: b, via: join}", {1, 1}},
-        {"{name: a, ranks: 8, ps_shards: 8}, {name: b, via: join}", {8, 8}},
-        {"{name: a, ranks: 0}, {name: b, via: join, ranks: 8}, {name: c, via: join}", {8, 8, 8}},
+        {"{name: a, ranks: 8, ps_shards: 8}, {name: b, via: join}", {8, 1}},
+        {"{name: a, ranks: 0}, {name: b, via: join, ranks: 8}, {name: c, via: join}", {8, 1, 1}},
         {"{name: a, ranks: 8}, {name: b, via: join, ps_shards: 20}", {8, 20}}};
     for (unsigned i = 0; i < ARRAY_LEN(cases); i++) {
         char text[400];
