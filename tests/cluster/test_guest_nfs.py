@@ -9,7 +9,7 @@ import pytest
 from cluster import guest, nfs
 
 HERE = Path(__file__).resolve().parent
-PATIENCE_S = 900        # the guest has one CPU, and each of its system calls is slow
+PATIENCE_S = 1800       # the guest has one CPU, and each of its system calls is slow
 
 
 def passes_in_guest(version, *chosen):
