@@ -65,15 +65,14 @@ def _may_be_training(ended_pid: int) -> bool:
 
 
 def _library() -> Any:
-    """An image that is too old for libviaduct can still load the preloaded library."""
+    """An image that is too old for libviaduct still has the preloaded library."""
     import ctypes
 
     from ... import library
-    from ..entry import preload
     try:
         return library.load()
     except ImportError:
-        return ctypes.CDLL(str(preload.library()))
+        return ctypes.CDLL(None)
 
 
 def _at_exit(folder: str, ended_pid: int) -> None:
