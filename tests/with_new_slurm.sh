@@ -12,11 +12,13 @@ fetch() {
     local archive apt deb
     # shellcheck disable=SC2016 # apt-get expands the field
     archive=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | head -n 1)
-    [ -n "$archive" ] || { echo "with_new_slurm.sh: apt has no lists of Debian; run apt-get update" >&2; exit 1; }
+    [ -n "$archive" ] ||
+        { echo "with_new_slurm.sh: apt has no lists of Debian; run apt-get update" >&2; exit 1; }
     rm -rf "$folder"
     mkdir -p "$folder"/apt/{lists/partial,cache}
     cd "$folder/apt"
-    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $archive $suite main" >sources.list
+    keyring=/usr/share/keyrings/debian-archive-keyring.gpg
+    echo "deb [signed-by=$keyring] $archive $suite main" >sources.list
     apt=(apt-get -qq -o "Dir::Etc::sourcelist=$PWD/sources.list" -o Dir::Etc::sourceparts=-
         -o "Dir::State::lists=$PWD/lists" -o "Dir::Cache=$PWD/cache" -o Dir::State::status=/dev/null
         -o APT::Sandbox::User=root)

@@ -4,7 +4,8 @@
 set -u
 cd "$(dirname "$0")/../.." || exit 1
 programs=(tests/e2e/{slurm,nodes,cluster_and_cloud}.sh tests/e2e/test_slurm_answers.py
-    tests/long/test_slurm_mishaps.py tests/long/test_cloud_sites.py tests/cluster/test_run_directory.py)
+    tests/long/test_slurm_mishaps.py tests/long/test_cloud_sites.py
+    tests/cluster/test_run_directory.py)
 [ $# -eq 0 ] || programs=("$@")
 if [ "$(id -u)" -ne 0 ]; then
     printf '%s\n' "ok 1 - Slurm 24.11 # SKIP Slurm's daemons need root" 1..1
