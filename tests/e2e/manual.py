@@ -190,13 +190,15 @@ def specs_are_valid(work):
     """Each spec of README and manual, whole or merged into what `viaduct init` writes."""
     base, wrong, seen = viaduct("init").stdout, [], 0
     (work / "train.py").touch()
+    (work / "train.sh").write_text("#!/bin/sh\n")
+    (work / "train.sh").chmod(0o755)
     of_script = f"viaduct: v1\nname: chat\nparallel: script\nworker: {{program: {json.dumps(str(work / 'train.py'))}}}\n"
     for page in [ROOT / "README.md", *(p for p in PAGES if p.name != "spec.md")]:
         for fragment in fragments(page):
             text, own = as_spec(fragment, base)
             if page.name in ("language-models.md", "shrink.md", "residency.md", "late-sites.md", "faults.md"):       # no built-in model has these keys
                 text = of_script + "".join(own.values())
-            if page.name == "torchrun.md":
+            if page.name == "torchrun.md" or "connections: " in fragment:
                 text = of_script.replace("parallel: script", "parallel: torchrun") + "checkpoint: {folder: out}\n" + "".join(own.values())
             if fragment.startswith("checkpoint: {folder:"):
                 text = of_script.replace("parallel: script", "parallel: torchrun") + fragment
