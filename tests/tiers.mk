@@ -14,10 +14,9 @@ LATER := build/tsan/% build/asan/tests/fake/% build/asan/tests/gpu/% \
     export/quantize jobs/keys model/qdq plan/plan ps/limits)
 # Runs with lanes and the earlier Python interface get no new features, so they seldom change.
 LATER += $(patsubst %,tests/oracle/%.sh,examples gpu_% init_torch int8 manual_pytorch parallel \
-    pytorch pytorch_binding pytorch_gpu pytorch_local pytorch_staging pytorch_trainer scripts \
-    tensorboard) tests/earlier/test_earlier_checks.py
-LATER += $(patsubst %,tests/e2e/%.sh,bits codec elsewhere errors faults filesystems gpu_% hosts \
-    large library local memory mpi_coll nccl odd_host pruning rdma registry resume scripts \
+    pytorch pytorch_gpu pytorch_local pytorch_staging pytorch_trainer scripts tensorboard)
+LATER += $(patsubst %,tests/e2e/%.sh,bits codec elsewhere errors export faults filesystems gpu_% \
+    hosts large library local memory mpi_coll nccl odd_host pruning rdma registry resume scripts \
     snapshots split steps traffic tuned unequal void wan)
 LATER += $(patsubst %,tests/e2e/test_%.py,copies from gpu_safety long_history losses merge pulse \
     trainer_ends) tests/fake/mutants.py
@@ -33,14 +32,15 @@ LATER += $(patsubst %,tests/loop/test_%.py,adopted_end balance between_seals cha
     overlap rehearse replacements unchanged \
     replay_donors residency residency_hf same schedules schedules_frameworks scratch seal_pace \
     second_run shrink_% site site_only state_meshes streams streams_in_runs sums thawing times)
+LATER += tests/loop/test_lightning.py tests/loop/test_takeover.py tests/loop/test_hub.py
 LATER += $(patsubst %,tests/simgpu/test_%.py,adapter_% exchanges merge_runs own_runs \
     rehearse_gpu site_sums step_counts titan_runs world_%) tests/spare/test_spare_pytorch.py
 # The test cluster's own tests. `make check-release` runs them too.
 LATER += tests/cluster/test_rig.py
 # These start or install large programs: servers, compilers, linters and a browser.
 LATER += $(patsubst %,tests/compress/test_compress_%.py,gate language onnx) \
-    $(patsubst %,tests/serve/test_%.py,losses registry_copies serve_deploy serve_llama \
-    serve_triton serve_walks) tests/oracle/triton.sh tests/audit/test_masking.py \
+    $(patsubst %,tests/serve/test_%.py,losses registry_copies registry_gate serve_deploy \
+    serve_llama serve_triton serve_walks) tests/oracle/triton.sh tests/audit/test_masking.py \
     tests/e2e/page.sh \
     tests/e2e/packaging.sh tests/packaging/test_install.py tests/packaging/test_build_needs.py \
     tests/store/test_checkpoint_stores.py tests/store/test_disaster_recovery.py \
