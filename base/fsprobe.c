@@ -63,7 +63,7 @@ static const struct file_system *find_type(const char *path, uint32_t *magic)
 bool fs_type_caches_names(uint32_t magic)
 {
     const struct file_system *f = type_of(magic);
-    return f && f->sharing == CACHED;
+    return !f || f->sharing == CACHED; /* a wrong yes costs only a look at the folder */
 }
 
 bool fs_is_networked(const char *path)
