@@ -18,6 +18,9 @@ uint64_t patience_at_least_ms(uint64_t usual_ms);
  * coordinator and their agent end them (coordinator/core_torchrun_pauses.c). Like patience_set. */
 void patience_set_unchanged_program(bool is_unchanged);
 bool patience_outlasts_pauses(void);
+/* After a pause or a restart, their connections may take so long to open: a NAT keeps the port of
+ * a closed connection for two minutes, and may have no other. */
+#define PATIENCE_RETURN_MS 180000
 
 /* How long a site waits for a coordinator that is away. Like patience_set; 0: the default. */
 void patience_set_alone(uint64_t ms);

@@ -250,6 +250,11 @@ static void tell_pause(struct post_line *line, const char *cause)
             p->rank, line->server.index, line->address, cause);
 }
 
+static bool outlasts_pauses(const struct post_line *line)
+{
+    return line->server.site != line->post->hello.who.site && patience_outlasts_pauses();
+}
+
 static void dial(void *arg);
 
 static void on_closed(void *arg, struct link *link, const struct err *why)
@@ -259,15 +264,14 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
     struct err err = ERR_INIT;
     bool flowed = line->flows;
     /* Only the server can tell a pause from a rank that is late, and says so when it is reached. */
-    if (flowed && line->server.site != line->post->hello.who.site && link_is_tls(link) &&
-        patience_outlasts_pauses())
+    if (flowed && link_is_tls(link) && outlasts_pauses(line))
         line->until_ms = UINT64_MAX;
     else if (flowed)
         line->until_ms = loop_now_ms(loop) + spool_grace_ms(link_is_tls(link), link_silence(link),
                                                             why->code, patience_at_least_ms(0));
     if (flowed)
         line->broke_ms = loop_now_ms(loop);
-    else if (line->until_ms == UINT64_MAX)
+    else if (outlasts_pauses(line))
         tell_pause(line, link_cause(link));
     line->link = NULL;
     line->fd = -1;
@@ -303,8 +307,12 @@ static void *serve(void *arg)
 {
     struct viaduct_post *p = arg;
     for (unsigned i = 0; i < p->line_count; i++) {
-        p->line[i].until_ms = loop_now_ms(p->loop) + patience_to_open_ms(FIRST_DIAL_MS);
-        dial(&p->line[i]);
+        struct post_line *line = &p->line[i];
+        line->broke_ms = loop_now_ms(p->loop);
+        line->until_ms = line->broke_ms + (outlasts_pauses(line)
+                                               ? PATIENCE_RETURN_MS
+                                               : patience_to_open_ms(FIRST_DIAL_MS));
+        dial(line);
     }
     timer_start(p->loop, BUFFER_TRIM_MS, BUFFER_TRIM_MS, trim, NULL);
     loop_run(p->loop);

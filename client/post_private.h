@@ -22,7 +22,7 @@ struct post_line {
     int fd;            /* of an open link, or -1 */
     bool flows, known; /* the server has welcomed this link; any link */
     uint64_t until_ms; /* while it does not flow: when to give up */
-    uint64_t broke_ms; /* when it last ceased to flow */
+    uint64_t broke_ms; /* when it last ceased to flow, or began to dial */
     /* locked */
     struct spool spool;
     uint64_t spent_bytes, credit_bytes;

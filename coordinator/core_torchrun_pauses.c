@@ -4,10 +4,11 @@
  * agent reports a death, another machine takes the site, or the others stop waiting (own_wait).
  * None of this is logged: a new coordinator has heard nobody yet. */
 #include "base/base.h"
+#include "base/patience.h"
 #include "coordinator/core_private.h"
 
-/* The connections of a site return one by one: some are found dead and dialled again first. */
-enum { RETURN_LEASES = 3 };
+/* After a silence that was too short to end a connection, TCP still has to repeat its packets. */
+enum { REPEAT_LEASES = 3 };
 
 static uint64_t heard_ms(const struct core *c, unsigned site)
 {
@@ -36,9 +37,12 @@ void pauses_tick(struct core *c)
     p->silent = 0;
     for (unsigned i = 0; i < c->next.site_count; i++) {
         const uint64_t quiet_ms = may_pause(c, i) ? c->now_ms - heard_ms(c, i) : 0;
+        const bool is_silent = quiet_ms > silence_ms(c);
+        const uint64_t excuse_ms =
+            is_silent ? PATIENCE_RETURN_MS : REPEAT_LEASES * c->config.lease_ms;
         if (quiet_ms > c->config.lease_ms / 3)
-            p->until_ms[i] = c->now_ms + RETURN_LEASES * c->config.lease_ms;
-        p->silent |= (uint8_t)((quiet_ms > silence_ms(c)) << i);
+            p->until_ms[i] = MAX(p->until_ms[i], c->now_ms + excuse_ms);
+        p->silent |= (uint8_t)(is_silent << i);
     }
 }
 

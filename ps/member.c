@@ -180,10 +180,13 @@ static void knock(struct ps_member *m)
     m->agent_there = loop_read_lines(m->config.loop, fd, on_door, m, &err) == 0;
 }
 
-/* Once it has joined, its agent decides for how long. */
-static bool outlasts_pauses(const struct ps_member *m)
+/* How long it waits for the coordinator. */
+static uint64_t limit_ms(const struct ps_member *m)
 {
-    return m->features && m->agent_socket && patience_outlasts_pauses();
+    if (!m->agent_socket || !patience_outlasts_pauses())
+        return patience_at_least_ms(COORDINATOR_LOST_MS);
+    /* Once it has joined, its agent decides. */
+    return m->features ? UINT64_MAX : PATIENCE_RETURN_MS;
 }
 
 static void on_retry(void *arg)
@@ -200,12 +203,11 @@ static void on_retry(void *arg)
     }
     if (!m->link)
         dial(m);
-    if (m->link_lost_ms && !outlasts_pauses(m) &&
-        now - m->link_lost_ms > patience_at_least_ms(COORDINATOR_LOST_MS)) {
+    if (m->link_lost_ms && now - m->link_lost_ms > limit_ms(m)) {
         err_set(&err, ERR_TEMPORARY,
                 "the coordinator did not answer for %d s (%s); resume the run when the coordinator "
                 "is reachable again; " PATIENCE_ADVICE,
-                (int)(patience_at_least_ms(COORDINATOR_LOST_MS) / 1000), m->lost_why);
+                (int)(limit_ms(m) / 1000), m->lost_why);
         end(m, &err);
         return;
     }

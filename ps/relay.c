@@ -3,6 +3,7 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "base/patience.h"
 #include "ps/relay.h"
 
 #define ROOM_SEATS_MIN 64u /* what a smaller room counts, which bounds the number of rooms */
@@ -359,7 +360,7 @@ void relay_tick(struct relay *r, uint64_t now_ms)
             if (seat->state != SEAT_TAKEN || seat->peer)
                 continue;
             if (has_paused(r, seat, now_ms))
-                seat->until_ms = MAX(seat->until_ms, now_ms + SPOOL_SILENCE_GRACE_MS);
+                seat->until_ms = MAX(seat->until_ms, now_ms + PATIENCE_RETURN_MS);
             if (now_ms < seat->until_ms)
                 continue;
             room->awaited--;

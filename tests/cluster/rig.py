@@ -18,7 +18,7 @@ CLOUD_USER = User("ubuntu", 4322, Path("/home/ubuntu"))
 INSIDE = "10.80.0"
 LOGIN_OUTSIDE, ROUTER_OUTSIDE = "192.0.2.1", "192.0.2.2"
 ROUTER_INSIDE, CLOUD = "192.168.7.1", "192.168.7.2"
-FIRST_NAT_PORT = 20000
+FIRST_NAT_PORT, SYN_BYTES = 20000, 60
 # The guest's kernel has no nftables for IPv4.
 IPTABLES = "iptables-legacy" if os.environ.get("CLUSTER_GUEST") else "iptables"
 
@@ -113,13 +113,23 @@ class Cluster(contextlib.ExitStack, harness.Watched):
         return Slurm(self.folder, self.login, self.nodes, self.story)
 
     @contextlib.contextmanager
-    def link_paused(self):
-        """Meanwhile, the router drops all packets between the sites, and tells neither."""
-        self.router.administer(f"{IPTABLES} -I FORWARD -j DROP")
+    def _dropping(self, packets):
+        self.router.administer(f"{IPTABLES} -I FORWARD {packets} -j DROP")
         try:
             yield
         finally:
-            self.router.administer(f"{IPTABLES} -D FORWARD -j DROP")
+            self.router.administer(f"{IPTABLES} -D FORWARD {packets} -j DROP")
+
+    def link_paused(self):
+        """Meanwhile, the router drops all packets between the sites, and tells neither."""
+        return self._dropping("")
+
+    def ports_held(self, free):
+        """Meanwhile, the cloud gets only so many new connections.
+
+        A cloud's NAT keeps the ports of closed connections. Linux's NAT may reuse them at once.
+        """
+        return self._dropping(f"-p tcp --syn -m quota ! --quota {free * SYN_BYTES}")
 
     def story(self):
         """The end of what each background command has printed."""

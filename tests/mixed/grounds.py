@@ -7,9 +7,10 @@ import harness
 from cluster.rig import Cluster
 from cluster.training import Training
 
+NAT_HOLDS_S = 120           # the port of a closed connection
 EVENT_STEPS = 5, 8, 11      # each follows another save
 KINDS = "none", "kill", "kill", "pause", "pause", "power", "requeue", "stop"
-PAUSES_S = 1, 2, 3
+PAUSES_S = 2, 17, 45        # too short to notice; some connections die; all die
 
 
 class Event(NamedTuple):
@@ -78,6 +79,7 @@ CAUSES = {"kill": _kill, "pause": _pause, "power": _power, "requeue": _requeue, 
 def play(ground):
     """The result must be that of the same program without Viaduct. A pause restarts nothing."""
     with Cluster(ground.nodes, ground.nat_ports) as cluster:
+        cluster.patience_s += NAT_HOLDS_S
         job = Training(cluster, [event.step for event in ground.events],
                        node_ranks=ground.node_ranks, cloud_ranks=ground.cloud_ranks,
                        cloud_first=ground.cloud_first).start()

@@ -1,4 +1,5 @@
 /* `parallel: torchrun`: silence alone restarts no rank. */
+#include "base/patience.h"
 #include "coordinator/core_replace.h"
 #include "tests/unit/coordinator/own_world.h"
 
@@ -83,7 +84,7 @@ static void test_connections_may_end_and_return_one_by_one(void **state)
     connections_end(1);
     pass(HOUR_MS);
     join(core, now, ROLE_AGENT, 1, 0, 0);
-    only_the_agent_of_b_beats(2 * LEASE_MS);
+    only_the_agent_of_b_beats(PATIENCE_RETURN_MS - LEASE_MS);
     site_joins(1);
     assert_continues();
 }
@@ -129,7 +130,7 @@ static void test_step_timeout_begins_again_after_a_pause(void **state)
     silent = B;
     pass(HOUR_MS);
     assert_continues();
-    pass(config.step_ms);
+    pass(PATIENCE_RETURN_MS + config.step_ms);
     assert_true(has_restarted());
 }
 
@@ -145,7 +146,17 @@ static void test_so_is_one_that_does_not_return_with_its_site(void **state)
 {
     (void)state;
     pauses(B, HOUR_MS);
-    only_the_agent_of_b_beats(4 * LEASE_MS);
+    only_the_agent_of_b_beats(PATIENCE_RETURN_MS + LEASE_MS);
+    assert_true(has_restarted());
+}
+
+static void test_a_hiccup_excuses_a_rank_only_briefly(void **state)
+{
+    (void)state;
+    pauses(B, LEASE_MS / 2);
+    only_the_agent_of_b_beats(2 * LEASE_MS);
+    assert_false(has_restarted());
+    only_the_agent_of_b_beats(2 * LEASE_MS);
     assert_true(has_restarted());
 }
 
@@ -260,6 +271,7 @@ int main(void)
         PAUSE_TEST(test_step_timeout_begins_again_after_a_pause),
         PAUSE_TEST(test_a_rank_that_is_silent_at_a_site_that_answers_is_dead),
         PAUSE_TEST(test_so_is_one_that_does_not_return_with_its_site),
+        PAUSE_TEST(test_a_hiccup_excuses_a_rank_only_briefly),
         PAUSE_TEST(test_a_reported_death_counts_at_once),
         PAUSE_TEST(test_the_key_for_silence_still_means_death),
         PAUSE_TEST(test_the_others_continue_after_a_finite_wait_and_not_before),

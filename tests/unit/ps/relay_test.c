@@ -1,4 +1,5 @@
 /* The relay's decisions. tests/world/test_post.py has it with real connections. */
+#include "base/patience.h"
 #include "ps/relay.h"
 #include "tests/unit/unit.h"
 
@@ -156,9 +157,9 @@ static void the_time_of_a_rank_begins_again_after_a_pause_of_its_site(void **sta
     b_is_cut_off();
     relay_tick(&relay, 14000);
     relay_tick(&relay, 1000000);
-    c_talks(1001000, 1000000 + SPOOL_SILENCE_GRACE_MS - 1);
+    c_talks(1001000, 1000000 + PATIENCE_RETURN_MS - 1);
     assert_int_equal(fetch(&a), 0);
-    c_talks(1000000 + SPOOL_SILENCE_GRACE_MS, 1000000 + SPOOL_SILENCE_GRACE_MS);
+    c_talks(1000000 + PATIENCE_RETURN_MS, 1000000 + PATIENCE_RETURN_MS);
     assert_int_equal(fetch(&a), 1);
 }
 
@@ -173,7 +174,7 @@ static void a_pause_spares_neither_the_own_site_nor_an_earlier_start(void **stat
     relay_detach(c.seat, 25000);
     world.start++;
     enter(&a, 0);
-    relay_tick(&relay, 20000 + SPOOL_SILENCE_GRACE_MS);
+    relay_tick(&relay, 20000 + PATIENCE_RETURN_MS);
     assert_int_equal(relay.held_bytes, 0);
 }
 
