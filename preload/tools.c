@@ -126,13 +126,14 @@ int before_program(const char *path, bool searches, char *const *arguments, char
         return -1;
     int before = errno, connection = -1;
     char answer[8];
-    if (is_bare(path, searches, variables))
-        connection = server_ask_and_hold("tool", 0, false, answer, sizeof answer);
+    const bool bare = is_bare(path, searches, variables);
+    const bool reads = bare && is_below_rank() && names_folder(arguments);
+    if (bare)
+        connection = server_ask_and_hold("tool", reads, false, answer, sizeof answer);
     /* No placeholder comes while the connection is open, so calls between sites wait for whole
      * files. That is too dear for the rank's launcher, and for a service that lives on but is not
      * told of the folder. */
-    if (connection >= 0 &&
-        !(is_below_rank() && names_folder(arguments) && fcntl(connection, F_SETFD, 0) == 0)) {
+    if (connection >= 0 && !(reads && fcntl(connection, F_SETFD, 0) == 0)) {
         close(connection);
         connection = -1;
     }

@@ -130,6 +130,32 @@ os.posix_spawn("/bin/cat", ["cat", "-", "out"], {}, file_actions=[
     harness.wait_for(lambda: not parts.bare_tools, 60, 0.01)
 
 
+def test_a_file_that_stays_open_holds_up_only_a_tool_that_is_told_of_the_folder(make):
+    run = make()
+    run.start()
+    keeper, path = run.copies[1]._keeper, run.roots[0] / "predictions.bin"
+    path.parent.mkdir(exist_ok=True)
+    with path.open("wb") as file:
+        file.truncate(200 << 20)
+    run.barrier()
+    env = {**os.environ, board.VARIABLE: run.nodes[1], board.PATHS: str(run.roots[1]),
+           board.BELOW_RANK: "1"}
+
+    def start(*words):
+        return subprocess.Popen(["env", "-i", *words], cwd="/",
+                                env={**env, **preload.variables(env)})
+
+    with path.open("r+b", 0) as file:
+        file.write(b"x")
+        harness.wait_for(lambda: any(keeper._catalog.is_lost(each.entry.key)
+                                     for each in keeper.parts.arrivals.needed()))
+        assert start("/bin/true").wait(60) == 0
+        reader = start("/usr/bin/test", "-f", run.roots[1] / path.name)
+        harness.wait_for(lambda: keeper.parts.arrivals.awaited, running=[reader])
+    run.barrier()
+    assert reader.wait(60) == 0
+
+
 def test_rclone_uploads_the_shard_of_another_site(workspace, forked, rclone):
     code = f"""
 import os, subprocess, torch.distributed as dist

@@ -138,14 +138,14 @@ class Arrivals:
                      if self._mirror.get(path).found.stamp == arrival.file.stamp),
                     str(arrival.made or ""))
 
-    def wait_for(self, arrival: Arrival) -> None:
-        """Returns when the file is whole, or when a lost content has given way to the next."""
+    def wait_for(self, arrival: Arrival, even_if_lost: bool = True) -> None:
+        """even_if_lost: if its writer has overwritten it too early, wait for the next version."""
         supply, key, since_s = self._supply, arrival.entry.key, time.monotonic()
         origin, inode = self._origin(arrival), arrival.inode
 
         def is_over() -> bool:
             return arrival.is_whole or (supply.catalog.is_lost(key)
-                                        and not self._mirror.names(inode))
+                                        and not (even_if_lost and self._mirror.names(inode)))
 
         with supply.catalog.changed:
             arrival.readers.append(since_s)

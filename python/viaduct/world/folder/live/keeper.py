@@ -99,14 +99,18 @@ class Keeper:
         with self._lock:    # by then, all nodes see the file
             return self.parts.arrivals.path_of(arrival)
 
-    def _begin_tool(self) -> None:
-        """Gives whole files to a process that the preloaded library cannot enter."""
+    def _begin_tool(self, names_folder: int) -> None:
+        """Gives whole files to a process that the preloaded library cannot enter.
+
+        The next version of a lost content may take until the training ends, as with a memmap.
+        """
         with self._lock:
             self.parts.bare_tools += 1
         arrivals = self.parts.arrivals
-        while left := arrivals.needed():
+        while left := [each for each in arrivals.needed()
+                       if names_folder or not self._catalog.is_lost(each.entry.key)]:
             for each in left:
-                arrivals.wait_for(each)
+                arrivals.wait_for(each, even_if_lost=bool(names_folder))
             self.look()     # so that other nodes forget the placeholders
 
     def _end_tool(self) -> None:

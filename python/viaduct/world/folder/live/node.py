@@ -121,19 +121,19 @@ class Node:
             if name == b"events":
                 socket.send_fds(connection, [b"\n"], [self._changes.fd] * (self._changes.fd >= 0))
             elif name == b"tool":
-                self._serve_tool(connection)
+                self._serve_tool(connection, words == [b"1"])
             elif name.isalpha() and all(map(bytes.isdigit, words)):
                 answer = self._ask(name.decode(), list(map(int, words)))
                 if answer.startswith("./"):     # sites may know one folder by different paths
                     answer = "" if "\n" in answer else str(self._root / answer)
                 connection.sendall(os.fsencode(answer) + b"\n")
 
-    def _serve_tool(self, connection: socket.socket) -> None:
+    def _serve_tool(self, connection: socket.socket, names_folder: bool) -> None:
         """Keeps placeholders out of the folder until a tool has closed this connection.
 
         posix_spawn may close it in the tool, so that call also sends the tool's pidfd.
         """
-        self._ask("begin_tool", [])
+        self._ask("begin_tool", [int(names_folder)])
         with contextlib.suppress(ConnectionError), contextlib.ExitStack() as pidfds:
             connection.sendall(b"\n")
             self._await_readable(connection.fileno())
