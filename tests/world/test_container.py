@@ -217,6 +217,13 @@ def test_a_tool_in_a_bare_container_is_no_fault(workspace):
     world.check()
 
 
+def test_a_sandbox_that_python_starts_does_not_explain_its_error(workspace):
+    early = "import subprocess; subprocess.run('unshare -rm sleep 1'.split()); exit(6)"
+    world = Living(workspace, ranks=(1,), script=(
+        f'[ $TORCHELASTIC_RESTART_COUNT = 0 ] && set -- python3 -c "{early}"; exec "$@"'))
+    assert len(world.completed()["restarts"]) == 1
+
+
 def test_helpers_in_sandboxes_use_torch_before_during_and_after_the_training(workspace):
     """They lack the run directory, or the parent's folder. None needs much of PyTorch."""
     (workspace / "helper.py").write_text("""import os, sys, types

@@ -70,6 +70,13 @@ def _unhooked(pids: Iterable[int], mark: str) -> Iterator[tuple[int, str]]:
                 yield pid, " ".join(map(os.path.basename, words[:2]))   # the others may be secrets
 
 
+def _is_helper(pid: int, mark: str) -> bool:
+    """Returns whether a Python with the hook has started that process."""
+    with contextlib.suppress(OSError):
+        return any(_holds(each, mark) for each in processes.starters_of(pid))
+    return True     # its starter has just ended
+
+
 def _has_variables(pid: int, names: Iterable[str]) -> bool:
     pairs = os.fsdecode(Path(f"/proc/{pid}/environ").read_bytes()).split("\0")
     environ = dict(pair.partition("=")[::2] for pair in pairs)
@@ -139,12 +146,13 @@ class Watch:
     def refuse_unhooked(self) -> None:
         """For a thread. Returns once the program has its process group."""
         before: set[tuple[int, str]] = set()
-        pause_s = FIRST_LOOK_S
+        pause_s, mark = FIRST_LOOK_S, os.path.join(self._folder, HOOKED)
         while not is_grouped(self._folder):
             pids = list(processes.descendants(os.getpid()))
-            if not self._has_entered and any(map(processes.is_contained, pids)):
+            if not self._has_entered and any(
+                    processes.is_contained(pid) and not _is_helper(pid, mark) for pid in pids):
                 self._is_unexplained = True
-            now = set(_unhooked(pids, os.path.join(self._folder, HOOKED)))
+            now = set(_unhooked(pids, mark))
             for pid, command in now & before:   # twice: a fork closes its files just before exec
                 raise channel.Refused(self._refusal(pid, command))
             before, pause_s = now, min(SLOWING * pause_s, LAST_LOOK_S)
