@@ -48,11 +48,16 @@ const struct job_site *job_gateway_site(const struct job_spec *spec)
     return NULL;
 }
 
+/* All sites must agree on this. One that has joined with release 0.4.0 keeps a spec in which it has
+ * as many servers as the gateway, so each site is counted with that many. */
 bool job_saves_connections(const struct job_spec *spec)
 {
-    for (uint32_t i = 0; i < spec->site_count; i++)
-        if (!fits(spec, &spec->sites[i], false, 0))
+    for (uint32_t i = 0; i < spec->site_count; i++) {
+        struct job_site site = spec->sites[i];
+        site.ps_shards = MAX(site.ps_shards, servers_at_gateway(spec));
+        if (!fits(spec, &site, false, 0))
             return true;
+    }
     return false;
 }
 

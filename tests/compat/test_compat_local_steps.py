@@ -72,3 +72,26 @@ def test_the_copy_of_an_unchanged_program_resumes_and_unpacks(old, workspace, mo
         assert (workspace / "unpacked/save.pt").read_bytes() == saved
         found = complete(world, TODAY, monkeypatch, "--resume")
     assert found == [line.replace("from step 0", "from step 4") for line in wanted]
+
+
+@pytest.mark.full
+def test_a_joined_site_resumes_with_the_spec_that_it_has_kept(workspace, monkeypatch):
+    """With 0.4.0's four servers it needs 61 connections, and with today's one server only 55."""
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+    sites = [{"name": "a", "ranks": 1, "threads": 32,
+              "door": f"127.0.0.1:{harness.free_ports(1)[0]}"},
+             {"name": "b", "ranks": 3, "threads": 1, "via": "join"}]
+    world = World(workspace, Path(__file__).with_name("torchrun_job.py"), saves="out", sites=sites,
+                  resume_args=["--resume"], checkpoint={"keep": 10}, coordinator={"door": "a"})
+
+    def last_line(build, *words):
+        monkeypatch.setattr(harness, "PROGRAM", str(build.program))
+        run = world.start(*words, LD_LIBRARY_PATH=str(build.tree))
+        join = world.join("b", LD_LIBRARY_PATH=str(build.tree))
+        assert not world.ends(run)["restarts"] and join.wait() == 0, world.story()
+        return world.output("b").splitlines()[-1]
+
+    wanted = last_line(release("38840142"))
+    lose_checkpoints_after(world.dir, 4)
+    shutil.rmtree(workspace / "join-b/ckpt")
+    assert last_line(TODAY, "--resume") == wanted.replace("from step 0", "from step 4")
