@@ -133,15 +133,26 @@ static int lock_to_read(struct registry_lock *l, sqlite3_file *file)
     return rc;
 }
 
+static bool holds(struct registry_lock *l)
+{
+    pthread_mutex_lock(&l->mutex);
+    const bool is_held = still_holds(l);
+    pthread_mutex_unlock(&l->mutex);
+    return is_held;
+}
+
 static int lock(sqlite3_file *file, int level)
 {
     struct registry_lock *l = lock_of(file);
     if (level == SQLITE_LOCK_SHARED)
         return lock_to_read(l, file);
-    pthread_mutex_lock(&l->mutex);
-    const bool holds = still_holds(l);
-    pthread_mutex_unlock(&l->mutex);
-    return holds ? l->real->xLock(file, level) : l->refusal;
+    return holds(l) ? l->real->xLock(file, level) : l->refusal;
+}
+
+static int write_while_held(sqlite3_file *file, const void *data, int bytes, sqlite3_int64 at)
+{
+    struct registry_lock *l = lock_of(file);
+    return holds(l) ? l->real->xWrite(file, data, bytes, at) : SQLITE_IOERR_WRITE;
 }
 
 static int unlock(sqlite3_file *file, int level)
@@ -184,6 +195,7 @@ struct registry_lock *registry_lock_add(sqlite3 *db, const char *path, uint64_t 
     l->own = *l->real;
     l->own.xLock = lock;
     l->own.xUnlock = unlock;
+    l->own.xWrite = write_while_held;
     file->pMethods = &l->own;
     start_toucher(l);
     return l;

@@ -73,13 +73,13 @@ static void a_slow_holder_keeps_the_lock(void **state)
 }
 
 /* It gets the signal in the middle of a change. Its exit code is the result of the commit. */
-static pid_t start_holder(int signo)
+static pid_t start_holder(int signo, const char *change)
 {
     int status;
     const pid_t pid = fork();
     if (pid == 0) {
         const struct user u = connect_for(0);
-        if (run(u, "BEGIN IMMEDIATE; INSERT INTO t VALUES (1)") == SQLITE_OK)
+        if (run(u, change) == SQLITE_OK)
             (void)raise(signo);
         const int rc = run(u, "COMMIT");
         leave(u);
@@ -93,17 +93,16 @@ static pid_t start_holder(int signo)
 static void a_killed_holder_loses_the_lock(void **state)
 {
     (void)state;
-    start_holder(SIGKILL);
+    start_holder(SIGKILL, "BEGIN IMMEDIATE; INSERT INTO t VALUES (1)");
     const struct user next = connect_for(LONG_MS);
     assert_int_equal(run(next, "INSERT INTO t VALUES (1)"), SQLITE_OK);
     leave(next);
 }
 
-static void a_holder_that_wakes_up_too_late_does_not_commit(void **state)
+static void wake_up_too_late(const char *change)
 {
-    (void)state;
     int status;
-    const pid_t pid = start_holder(SIGSTOP);
+    const pid_t pid = start_holder(SIGSTOP, change);
     const struct user next = connect_for(LONG_MS);
     const int rc = run(next, "INSERT INTO t VALUES (2); BEGIN IMMEDIATE");
     kill(pid, SIGCONT);
@@ -115,11 +114,24 @@ static void a_holder_that_wakes_up_too_late_does_not_commit(void **state)
     leave(next);
 }
 
+static void a_holder_that_wakes_up_too_late_does_not_commit(void **state)
+{
+    (void)state;
+    wake_up_too_late("BEGIN IMMEDIATE; INSERT INTO t VALUES (1)");
+}
+
+static void nor_does_one_that_had_its_last_lock(void **state)
+{
+    (void)state;
+    wake_up_too_late("BEGIN EXCLUSIVE; INSERT INTO t VALUES (1)");
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test_setup_teardown(a_slow_holder_keeps_the_lock, set_up, tear_down),
         cmocka_unit_test_setup_teardown(a_killed_holder_loses_the_lock, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(nor_does_one_that_had_its_last_lock, set_up, tear_down),
         cmocka_unit_test_setup_teardown(a_holder_that_wakes_up_too_late_does_not_commit, set_up,
                                         tear_down)};
     return cmocka_run_group_tests_name("registry_lock", tests, NULL, NULL);
