@@ -12,6 +12,7 @@
 #include "run/run.h"
 
 #define REQUEUED "state/slurm-requeued"
+#define SUBMITTED "slurm/id"
 
 static const char *path_of(const char *run_dir, const char *name, char out[PATH_MAX])
 {
@@ -44,6 +45,13 @@ void slurm_notes_set_queued(const char *run_dir, bool queued)
         unlink(path_of(run_dir, REQUEUED, path));
 }
 
+void slurm_notes_forget_job(const char *run_dir)
+{
+    char path[PATH_MAX];
+    unlink(path_of(run_dir, SUBMITTED, path));
+    slurm_notes_set_queued(run_dir, false);
+}
+
 /* NULL: there is none. */
 static char *text_of(const char *run_dir, const char *name)
 {
@@ -57,7 +65,7 @@ static char *text_of(const char *run_dir, const char *name)
 
 uint64_t slurm_notes_queued_job(const char *run_dir)
 {
-    char path[PATH_MAX], *id = text_of(run_dir, "slurm/id"),
+    char path[PATH_MAX], *id = text_of(run_dir, SUBMITTED),
                          *starts = text_of(run_dir, "state/slurm");
     struct slurm_book book = {0};
     const uint64_t submitted = id ? strtoull(id, NULL, 10) : 0;

@@ -14,5 +14,7 @@
 void slurm_notes_name_stop(const char *run_dir, enum slurm_cause cause, bool terminated);
 /* RUN/state/slurm-requeued is there from a requeue to the next start. */
 void slurm_notes_set_queued(const char *run_dir, bool queued);
+/* For a start without Slurm, after which no job that was once submitted counts as queued. */
+void slurm_notes_forget_job(const char *run_dir);
 
 #endif

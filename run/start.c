@@ -20,6 +20,7 @@
 #include "run/mpi_world.h"
 #include "run/origin.h"
 #include "run/orphans.h"
+#include "run/slurm_notes.h"
 #include "run/supervisor.h"
 #include "run/takeover.h"
 
@@ -311,6 +312,8 @@ static int supervise(struct supervisor *s, const struct run_request *q, int *cod
     recovery_link(s->dir.run.path);
     const bool was_held = service_is_held(s->dir.run.path);
     TRY(managed_begin(s->dir.run.path, q, err));
+    if (!s->slurm)
+        slurm_notes_forget_job(s->dir.run.path);
     TRY(supervisor_start(s, q->external_gang, err));
     loop_run(s->loop);
     live_close(s->live);

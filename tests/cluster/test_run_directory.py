@@ -20,8 +20,7 @@ from viaduct.common import fresh
 READERS = ("table", "stream", "json")
 TRAINS = """
 import time, ranks
-while not (ranks.notes / "end").exists():
-    ranks.step()
+while not any(ranks.step((ranks.notes / "end").exists())):     # all end in the same step
     time.sleep(0.2)
 """
 SAVES_SLOWLY = "import signal\nsignal.signal(signal.SIGTERM, lambda *_: None)" + TRAINS
@@ -276,6 +275,14 @@ def test_a_stop_names_a_job_that_is_still_queued(cluster):
     cluster.login.run("sh", "-c", "mkdir -p run/slurm && echo 99 >run/slurm/id")
     stop = cluster.login.run("viaduct", "stop", "run", check=False)
     assert stop.returncode == 6 and "scancel 99" in stop.stderr, stop.stderr
+
+
+def test_a_start_without_slurm_forgets_a_job_that_never_began(cluster):
+    cluster.nodes[0].run("sh", "-c", "mkdir -p run/slurm && echo 99 >run/slurm/id")
+    start_waiting_program(cluster.nodes[0])
+    cluster.wait_for(lambda: harness.report(cluster.export / "run").get("status") == "running")
+    cluster.login.run("viaduct", "stop", "run")
+    assert ": stopped\n" in cluster.login.run("viaduct", "status", "run").stdout
 
 
 def test_the_login_node_follows_the_logs_to_their_end(cluster):
