@@ -1,5 +1,6 @@
 /* DIR/state/run-status: the status of the run as a joined site last heard it. The agent of the
- * first node writes it; `viaduct join`, `status` and `top` show it. No decision depends on it. */
+ * first node writes it; `viaduct join`, `status` and `top` show it. No decision depends on it.
+ * On a network file system, the coordinator leaves one in the run directory for other hosts. */
 #ifndef VIADUCT_BASE_HEARD_H
 #define VIADUCT_BASE_HEARD_H
 

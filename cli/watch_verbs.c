@@ -80,20 +80,34 @@ static void print_queued(const char *dir, unsigned long long job, const char *re
     printf("if that job is gone, see %s/slurm/%llu.out, and resume with: %s\n", dir, job, resume);
 }
 
-int cli_status_of_ended(const char *dir, bool json, struct err *err)
+/* The coordinator leaves its status in a file, once it has started. */
+static int status_elsewhere(const char *dir, const struct holder *owner, bool json, struct err *err)
 {
-    char status[32], who[200], resume[RESUME_COMMAND_BYTES];
-    struct holder owner;
-    bool elsewhere = runs_elsewhere(dir, &owner);
-    if (elsewhere && json)
-        return live_summary_json(dir, "running", NULL, stdout, err);
-    if (elsewhere) {
-        holder_text(&owner, who, sizeof who);
+    char who[200], *left = NULL;
+    int rc = 0;
+    holder_text(owner, who, sizeof who);
+    const bool is_left = joined_status(dir, &left);
+    if (json) {
+        rc = is_left ? live_heard_json(dir, left, stdout, err)
+                     : live_summary_json(dir, "running", NULL, stdout, err);
+    } else if (is_left) {
+        printf("running: %s\n", who);
+        cli_print_status(left, false);
+    } else {
         printf("running: %s", who);
         live_from_files(dir, stdout);
         printf("\n");
-        return 0;
     }
+    free(left);
+    return rc;
+}
+
+int cli_status_of_ended(const char *dir, bool json, struct err *err)
+{
+    char status[32], resume[RESUME_COMMAND_BYTES];
+    struct holder owner;
+    if (runs_elsewhere(dir, &owner))
+        return status_elsewhere(dir, &owner, json, err);
     rundirs_end_status(dir, status, sizeof status);
     bool completed = strcmp(status, "completed") == 0;
     rundirs_resume_command(dir, resume, sizeof resume);

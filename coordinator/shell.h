@@ -444,6 +444,8 @@ bool shell_renew(struct shell *s, struct link *link, const struct msg_renew *m,
 int shell_sign_for_token(struct shell *s, const struct msg_enrol *m, struct bytes request,
                          struct pem *out, struct key_facts *key, struct err *err);
 /* shell_people.c */
+/* For `viaduct status` on a host that shares the run directory, and cannot ask. */
+void shell_people_leave_status(const struct shell *s, bool running);
 void shell_people_take(struct shell *s, struct link *link);
 void shell_people_end(struct shell *s, const char *status); /* after the loop has stopped */
 /* shell_join.c */

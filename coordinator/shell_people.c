@@ -5,15 +5,19 @@
 #include <signal.h>
 #include <stdlib.h>
 #include <string.h>
+#include <time.h>
 #include <unistd.h>
 
 #include "base/security/audit.h"
+#include "base/fsprobe.h"
+#include "base/heard.h"
 #include "base/service.h"
 #include "coordinator/shell.h"
 #include "launch/launch.h"
 
 #define LINKS_PER_PERSON 8 /* so that a viewer cannot take the place of an owner */
 #define PUMP_MS 50
+#define STATUS_BYTES (8192 + STORES_JSON_BYTES + TIME_SPLIT_BYTES)
 #define PIECE_BYTES 65536
 #define PIPE_BYTES (1 << 20)
 
@@ -142,11 +146,25 @@ static int drain(struct shell *s, const struct msg_command *m, const char *who, 
     return 0;
 }
 
+void shell_people_leave_status(const struct shell *s, bool running)
+{
+    char status[STATUS_BYTES];
+    if (!fs_is_networked(s->run.path))
+        return;
+    if (!running) {
+        heard_remove(s->run.path);
+        return;
+    }
+    status[MIN(shell_status(s, false, status, sizeof status), sizeof status - 1)] = '\0';
+    heard_write(s->run.path,
+                &(struct heard){.at_s = time(NULL), .connected = true, .json = status});
+}
+
 static int execute(struct caller *c, const struct msg_command *m, const char *who, FILE *out,
                    struct err *err)
 {
     struct shell *s = c->s;
-    char status[8192 + STORES_JSON_BYTES + TIME_SPLIT_BYTES];
+    char status[STATUS_BYTES];
     switch (m->action) {
     case ACTION_STATUS:
         (void)fwrite(status, 1, shell_status(s, false, status, sizeof status), out);

@@ -572,6 +572,7 @@ void shell_report(struct shell *s, const char *status)
         return;
     if (topology_is_due(s, running))
         write_topology(s);
+    shell_people_leave_status(s, running);
     fill(s, status);
     if (s->core && isfinite(s->report->values.train_loss))
         shell_tell_partial_loss(s, !running);
