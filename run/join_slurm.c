@@ -23,6 +23,10 @@ int joining_open_slurm(struct joining *j, struct err *err)
     snprintf(path, sizeof path, START_FILE, j->dir);
     snprintf(start, sizeof start, "%llu.%u\n", (unsigned long long)env.job, env.restart);
     TRY(fs_publish_file(&fs_real, path, start, strlen(start), err));
+    /* That file settles which start has the folder. A record without an id claims nothing, but
+     * shows other commands that the site lives. */
+    j->run.me = holder_self();
+    j->run.me.id[0] = '\0';
     return slurm_run_open(&j->job->spec, (int)site, &j->run.run, &j->slurm, err);
 }
 

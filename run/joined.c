@@ -83,7 +83,7 @@ const char *joined_follow(const char *dir, char out[PATH_MAX])
 bool joined_lives(const char *dir)
 {
     struct holder owner, me = holder_self();
-    return rundirs_lives(dir) ||
+    return rundirs_lives(dir) || lease_owner_lives_here(dir, &me) ||
            (unanswered_elsewhere(dir, &owner) && lease_owner_lives(dir, &me, BEAT_MS));
 }
 

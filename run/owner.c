@@ -214,7 +214,7 @@ int rundirs_beat(struct opened_run *o, const char *dir, struct err *err)
 {
     char text[200];
     struct holder owner;
-    if (!*o->me.id || clock_now_ms() < o->beaten_ms + BEAT_MS)
+    if (!o->me.pid || clock_now_ms() < o->beaten_ms + BEAT_MS)
         return 0;
     o->beaten_ms = clock_now_ms();
     struct err gone = ERR_INIT;
@@ -225,7 +225,7 @@ int rundirs_beat(struct opened_run *o, const char *dir, struct err *err)
     }
     if (o->missed)
         return 0;
-    if (!lease_is_lost(dir, &o->me) || !lease_owner(dir, &owner))
+    if (!*o->me.id || !lease_is_lost(dir, &o->me) || !lease_owner(dir, &owner))
         return lease_beat(dir, &o->me, err) < 0 ? ERR_IO : 0;
     holder_text(&owner, text, sizeof text);
     return err_set(err, ERR_CONFLICT, "%s has taken over %s, so this start ends", text, dir);

@@ -47,7 +47,7 @@ class Job(harness.Watched):
             is_added = isinstance(value, dict)
             self.spec[key] = {**self.spec.get(key, {}), **value} if is_added else value
 
-    def _install(self, host, name):
+    def install(self, host, name):
         """Writes the job's files through that host's mounts. Returns their folder there."""
         files = {"train.py": self._source, "ranks.py": (PROGRAMS / "ranks.py").read_text(),
                  "job.yaml": json.dumps(self.spec, indent=1)}
@@ -64,7 +64,7 @@ class Job(harness.Watched):
         login = self.cluster.login
         self.cluster.slurm.ask("scontrol", "ping")
         if not self.relay:
-            self._install(login, self.name)
+            self.install(login, self.name)
         login.run("viaduct", "submit", "job.yaml", "--dir", "run", cwd=self.name,
                   env=self.variables)
         self.number = (self.run_dir / "slurm/id").read_text().strip()
@@ -75,7 +75,7 @@ class Job(harness.Watched):
         """Copies the token to the cloud, and joins from there."""
         cloud, token = self.cluster.cloud, self.run_dir / "state/tokens/cloud.token"
         self.wait_for(lambda: token.exists() and "forwards to" in self.relay.log.read_text())
-        self._install(cloud, self.name)
+        self.install(cloud, self.name)
         os.chown(shutil.copy(token, self.cloud_folder), cloud.user.uid, cloud.user.uid)
         self.joined = cloud.start("viaduct", "join", "--token", token.name, "--dir", "run",
                                   "--patience", "1", cwd=self.name, env=self.variables)
@@ -106,7 +106,7 @@ class Job(harness.Watched):
         torch: overrides the job's choice.
         """
         torch = self._torch if torch is None else torch
-        folder = self._install(self.cluster.login, f"{self.name}-reference")
+        folder = self.install(self.cluster.login, f"{self.name}-reference")
         variables = {**self.variables, "CLUSTER_JOB": folder, "CLUSTER_TORCH": "1" * torch}
         size, started = sum(ranks for _, ranks in self._places), []
         for index, (host, ranks) in enumerate(self._places):

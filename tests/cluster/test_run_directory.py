@@ -5,6 +5,7 @@ Each lookup is made once and must be right at once, so no test passes because a 
 import contextlib
 import json
 import os
+import re
 import signal
 import sqlite3
 import subprocess
@@ -239,6 +240,48 @@ def test_the_login_node_shows_and_stops_a_job(cluster):
     cluster.slurm.start_again(job.number)
     job.wait_for(lambda: cluster.slurm.job(job.number)["JobState"] == "COMPLETED")
     assert ": completed\n" in viaduct("status", "run").stdout
+
+
+def test_the_login_node_names_the_site_that_a_job_waits_for(cluster):
+    job = Job(cluster, TRAINS, node_ranks=1)
+
+    def status(*more):
+        return cluster.login.run("viaduct", "status", f"{job.name}/run", *more, check=False).stdout
+
+    job.submit()
+    job.wait_for(lambda: re.search(r"waiting for .*cloud", status()))
+    job.join()
+    job.wait_for(lambda: harness.report(job.run_dir).get("steps", 0) > 0)
+    with cluster.link_paused():
+        job.wait_for(lambda: "waiting for cloud (" in status())
+        assert [each["name"] for each in json.loads(status("--json"))["sites"]
+                if each["awaited"]] == ["cloud"]
+
+
+def test_all_hosts_see_that_a_joined_slurm_job_lives(cluster):
+    login, job = cluster.login, Job(cluster, TRAINS, node_ranks=1)
+    job.spec.update(coordinator={"door": "hub"}, sites=[
+        {"name": "hub", "ranks": 0, "door": "login:7443"},
+        {"name": "onprem", "via": "join", "ranks": 1, "token": "reusable"}])
+    job.install(login, job.name)
+
+    def viaduct(host, *words):
+        return host.run("viaduct", *words, cwd=job.name, check=False)
+
+    login.start("viaduct", "run", "job.yaml", "--dir", "run", cwd=job.name)
+    job.wait_for((job.run_dir / "state/tokens/onprem.token").exists)
+    joins = "--token", "run/state/tokens/onprem.token", "--dir", f"{login.home}/job/site"
+    script = viaduct(login, "slurm", "render", "job.yaml", "--site", "onprem", *joins).stdout
+    login.path("job/site.sh").write_text(script)
+    cluster.slurm.ask("scontrol", "ping")
+    number = login.run("sbatch", "--parsable", "site.sh", cwd=job.name, env=job.variables).stdout
+    job.wait_for(lambda: harness.report(job.run_dir).get("steps", 0) > 0)
+    for host in login, *cluster.nodes:
+        job.wait_for(lambda at=host: "\nrunning  step" in viaduct(at, "status", "site").stdout)
+    second = viaduct(login, "join", *joins)
+    assert second.returncode == 6 and "already running" in second.stderr, second.stderr
+    cluster.slurm.ask("scancel", number.strip())
+    job.wait_for(lambda: "rejoin with" in viaduct(login, "status", "site").stdout)
 
 
 def test_a_stop_holds_while_the_job_saves_for_its_time_limit(cluster):
