@@ -8,7 +8,7 @@ import pytest
 from world.trees import write
 
 from viaduct.world.equal import differences, inputs, mentions, probes
-from viaduct.world.equal.survey import Began, Surveyor
+from viaduct.world.equal.survey import Began, Surveyor, of_arguments
 from viaduct.world.folder import missing
 
 PROJECT = {
@@ -85,6 +85,17 @@ def test_only_what_the_program_may_have_written_is_excused(tmp_path, monkeypatch
 def test_an_argument_may_have_another_path(compare, text):
     found = compare({"init.pt": None, "mnt/x.pt": text}, ["--init", "mnt/x.pt", *ARGS[:2]])
     assert [each.path for each in found] == ["init.pt"] * (text == "2")
+
+
+@pytest.mark.parametrize(("words", "differs"), [
+    ("train.py --data corpus --scale 1", False), ("train.py --data /mnt/c --scale 1", False),
+    ("apptainer exec image python3 /run/train.py --data corpus --scale 1", False),
+    ("train.py --data corpus --scale 4", True), ("train.py --data corpus --scale 1 --amp", True)])
+def test_arguments_may_differ_only_in_paths(words, differs):
+    a, b = (differences.decode(differences.encode({differences.ARGUMENTS: of_arguments(each)}))
+            for each in (["train.py", "--data", "corpus", "--scale", "1"], words.split()))
+    assert bool(differences.arguments_notice("ab", a, b)) == differs
+    assert not differences.arguments_notice("ab", a, {})    # as from release 0.4.0
 
 
 @pytest.mark.parametrize("name", ["stop-3.flag", "cache/done.txt"])

@@ -96,6 +96,18 @@ open(here / "words.txt")
     assert "that path was not sent" in str(harness.report(world.dir))
 
 
+def test_a_joined_site_with_other_arguments_gets_a_notice(workspace):
+    world = world_of(workspace, f"""import pathlib, time
+while not pathlib.Path("{workspace}/go").exists():
+    time.sleep(0.05)""", "--scale", "4", hub=True)
+    run, sites = world.start(), [world.join("a"), world.join("b", "worker.args=[--scale, '1']")]
+    world.wait_for(lambda: world.notices("files_differ"))
+    (workspace / "go").touch()
+    world.ends(run)
+    assert not any(each.wait(world.patience_s) for each in sites)
+    assert "other arguments at site b than at site a" in world.notices("files_differ")[0]
+
+
 def test_shards_tensor_parallelism_and_uneven_inputs_get_no_notice(workspace, forked):
     world = world_of(workspace, GROUP + """
 from torch.distributed.fsdp import fully_shard

@@ -105,6 +105,17 @@ def test_a_finished_save_that_had_no_copy_yet_is_not_lost(make):
     assert run.start() is None and "step_*" in run.link.notices["folder_no_match"]
 
 
+@pytest.mark.parametrize("sites", [(0,), (1,), (0, 1)])
+def test_a_new_run_tells_of_a_save_that_only_another_site_has(make, sites):
+    run = make()
+    for site in sites:
+        run.roots[site].mkdir()
+        (run.roots[site] / "old.pt").write_bytes(b"saved")
+    run.start()
+    assert ("old.pt" in run.link.notices.get("folder_differs", "")) == (sites == (1,))
+    assert run.files() == {"old.pt": b"saved"}
+
+
 @pytest.mark.parametrize("last", [(), (0,), (1,), (0, 1)])
 @pytest.mark.parametrize("ahead", [0, 1])
 def test_ranks_that_count_different_steps(make, ahead, last):

@@ -12,6 +12,7 @@ from ...common.messages.mail import BODY_BYTES_MAX
 # How surely the program reads a path. Only the lack of a NEEDED one gets a notice.
 MENTIONED, READ, NEEDED = range(3)
 BESIDE = "beside "      # begins the key of a second file that a word may mean
+ARGUMENTS = "the arguments"     # the key of an entry whose members stand for the words
 SHOWN_MAX = 3
 # The ranks have taken different ways, have built different models, or have found no samples.
 _PARTED = re.compile(r"calls do not match|WorldLost.* has ended|viaduct: .*Timed out after"
@@ -99,6 +100,18 @@ def notice(differences: Sequence[Difference]) -> str:
     return text and (f"the sites have different files: {text}. The program or its arguments name "
                      "them, so the sites may train differently. Unless that is intended, stop the "
                      "run and give all sites the same files")
+
+
+def arguments_notice(sites: Sequence[str], a: Survey, b: Survey) -> str:
+    """Empty if the program's arguments are equal, apart from paths."""
+    own, other = (each[ARGUMENTS].members if ARGUMENTS in each else None for each in (a, b))
+    if own is None or other is None or (len(own) == len(other) and all(
+            first == second or not (first and second) for first, second in zip(own, other))):
+        return ""
+    return (f"the program has other arguments at site {sites[1]} than at site {sites[0]}, so the "
+            "sites may train differently. A joined site keeps the worker.args that it got at its "
+            "first join. Unless the difference is intended, stop the run, and join with a new "
+            "token and a new --dir")
 
 
 def likely_cause(differences: Sequence[Difference], error: str, trace: str) -> str:

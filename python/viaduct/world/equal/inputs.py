@@ -18,7 +18,7 @@ from ...consistency import facts
 from ..folder import missing
 from . import differences
 from .differences import MENTIONED, NEEDED, READ, Difference, Survey
-from .survey import Began, Surveyor
+from .survey import Began, Surveyor, of_arguments
 
 NOTICE = "files_differ"
 FIRST, QUESTION, ANSWER = b"equal/first", b"equal/question", b"equal/answer"
@@ -69,10 +69,11 @@ class Inputs:
         if not mail or len(self._firsts) == 1:
             return
         with contextlib.suppress(WorldLost):
+            first = {**survey.found, differences.ARGUMENTS: of_arguments(self._argv)}
             if self._place.rank:
-                _send(mail, 0, FIRST, survey.found)
+                _send(mail, 0, FIRST, first)
             else:
-                self._compare_first(mail, survey.found)
+                self._compare_first(mail, first)
             fresh_until_s = 0.0
             while True:
                 if question := mail.take(ANYONE, QUESTION, 3600):
@@ -89,8 +90,11 @@ class Inputs:
 
     def _compare_first(self, mail: Mail, own: Survey) -> None:
         for site, survey in self._collect(mail, FIRST, len(self._firsts) - 1, 3600):
-            if text := differences.notice(self._between({0: own, site: survey})):
-                self._notice(NOTICE, text)
+            names = self._place.sites[0].name, self._place.sites[site].name
+            for text in (differences.arguments_notice(names, own, survey),
+                         differences.notice(self._between({0: own, site: survey}))):
+                if text:
+                    self._notice(NOTICE, text)
 
     def _collect(self, mail: Mail, key: bytes, count: int,
                  limit_s: float) -> Iterator[tuple[int, Survey]]:

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from . import mentions
-from .differences import BESIDE, MENTIONED, NEEDED, READ, Found
+from .differences import ARGUMENTS, BESIDE, MENTIONED, NEEDED, READ, Found
 from .mentions import ARGUMENT, CODE, CONFIGURATION, IMPORT, LITERAL, SETTING, Mention
 
 FOUND_MAX, MENTIONS_MAX, ENTRIES_MAX, MEMBERS_MAX = 500, 20_000, 5000, 32
@@ -58,6 +58,14 @@ def _weight(mention: Mention, is_file: bool) -> int:
     if path.endswith(CONFIGURATION) and is_file:    # programs also write their results as JSON
         return READ if path.endswith(".json") and "conf" not in path else NEEDED
     return MENTIONED if origin == LITERAL and not is_file else READ
+
+
+def of_arguments(argv: Sequence[str]) -> Found:
+    """Has a digest of each word after the script, which may be a secret. A path gets none."""
+    script = next((index for index, word in enumerate(argv) if word.endswith(".py")), 0)
+    return Found(ARGUMENTS, "", MENTIONED, False, "", [
+        "" if "/" in word or os.path.exists(word.rpartition("=")[2])
+        else hashlib.sha256(os.fsencode(word)).hexdigest()[:8] for word in argv[script + 1:]])
 
 
 class Surveyor:

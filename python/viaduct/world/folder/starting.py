@@ -114,10 +114,22 @@ class Starter:
                    "another site has other files of these names" if is_first else
                    f"the run goes on from the files of step {shelf.step}" if shelf.step else
                    "no save was followed by a step of all ranks, and copied")
+        if is_first and found is not None and self._sites.own == 0:
+            self._tell_received(sorted(path for path, entry in base.items() if entry.has_bytes
+                                       and entry.kind != entries.LOG and path not in found))
         if is_first and base.keys() - {entries.ROOT}:   # the program may overwrite these
             shelf.copy(journal, {path: {0: entry} for path, entry in base.items()}, shelf.label(0),
                        Hooks())
         return base
+
+    def _tell_received(self, paths: list[str]) -> None:
+        """A user who empties the folder to start anew may forget the other machines."""
+        if paths:
+            self._link.notice("folder_differs", 0, (
+                f"this new run begins with {len(paths)} file(s) in checkpoint.folder that only "
+                f"other sites than {self._sites.names[0]} had, such as {paths[-1]}. The program "
+                "may resume from them. If they are left over from an earlier run, stop this run, "
+                "empty the folder at all sites, and start a new run"))
 
     def _resumes(self, resume_args: Sequence[str]) -> Restored | None:
         copy = self._shelf.newest
