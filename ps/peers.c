@@ -166,8 +166,12 @@ static const struct link_ops peer_ops = {on_opened, on_message, on_closed};
 void ps_peers_adopt(struct ps_peers *p, uint8_t slot, uint32_t instance, struct link *link)
 {
     struct peer *q = &p->peer[slot];
-    if (slot >= SLOTS_LIMIT || !q->known || q->instance != instance || q->address[0] || q->link)
+    if (slot >= SLOTS_LIMIT || !q->known || q->instance != instance || q->address[0] ||
+        q->link == link)
         return;
+    /* They dial again only after their end has died, which this end may learn late, or never. */
+    if (q->link)
+        link_close(q->link);
     q->link = link;
     q->open = q->theirs = true;
     p->config.opened(p->config.arg, slot);

@@ -34,6 +34,10 @@ class Tunnel:
         self._process.kill()
         self._process.wait()
 
+    def cut_near_legs(self):
+        """The dialling ends lose their connections, and the accepting ends never learn of it."""
+        self._process.send_signal(signal.SIGUSR1)
+
     def mend(self):
         if self._process and self._process.poll() is None:
             self._process.send_signal(signal.SIGCONT)
@@ -43,19 +47,31 @@ class Tunnel:
             assert listens.readline()
 
 
-async def _carry(reader, writer):
-    with contextlib.closing(writer), contextlib.suppress(OSError):
+async def _carry(reader, writer, kept_open):
+    with contextlib.suppress(OSError):
         while data := await reader.read(1 << 16):
             writer.write(data)
             await writer.drain()
+    if writer not in kept_open:
+        writer.close()
 
 
 async def _serve(port, target_port):
+    legs, kept_open = {}, set()
+
+    def cut_near_legs():
+        kept_open.update(legs.values())
+        for near in legs:
+            near.transport.abort()
+
     async def pass_on(reader, writer):
         with contextlib.closing(writer), contextlib.suppress(OSError):
             far_reader, far_writer = await asyncio.open_connection("127.0.0.1", target_port)
-            await asyncio.gather(_carry(reader, far_writer), _carry(far_reader, writer))
+            legs[writer] = far_writer
+            await asyncio.gather(_carry(reader, far_writer, kept_open),
+                                 _carry(far_reader, writer, kept_open))
 
+    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, cut_near_legs)
     server = await asyncio.start_server(pass_on, "127.0.0.1", port)
     print("listens", flush=True)
     await server.serve_forever()

@@ -44,6 +44,14 @@ def test_a_link_that_holds_bytes_and_then_loses_all_connections(workspace, tunne
     assert "has not reached" not in world.terminal()
 
 
+def test_a_site_dials_again_before_its_old_connections_have_ended(workspace, tunnel):
+    world, run, join = at_step_8(workspace, tunnel)
+    tunnel.cut_near_legs()
+    world.release(8)
+    assert not world.ends(run)["restarts"] and join.wait() == 0, world.story()
+    world.check()
+
+
 @pytest.mark.full
 def test_a_stop_ends_the_run_during_a_pause_and_the_site_follows_the_resume(workspace, tunnel):
     world, run, join = at_step_8(workspace, tunnel)
