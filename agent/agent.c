@@ -359,7 +359,7 @@ static void keep_notice(const struct agent *a, const struct msg_notice *m)
 {
     char path[700];
     snprintf(path, sizeof path, "%s/events.jsonl", a->run.path);
-    FILE *f = fopen(path, "ae");
+    FILE *f = lines_append(path);
     report_notice(f, "coordinator", &(struct notice){m->kind, NULL, m->text, m->step});
     if (f)
         fclose(f);

@@ -139,7 +139,7 @@ static void tell_refusal(struct agent *a, const struct link *link)
     const struct notice refused = {"proxy_refused", NULL, link_cause(link), 0};
     log_warn(&a->log, "%s", link_cause(link));
     snprintf(path, sizeof path, "%s/events.jsonl", a->run.path);
-    FILE *f = fopen(path, "ae");
+    FILE *f = lines_append(path);
     report_notice(f, "agent", &refused);
     if (f)
         (void)fclose(f);

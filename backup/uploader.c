@@ -40,7 +40,7 @@ static void tell(struct sync *s, const char *kind, uint64_t steps, const char *t
     if (u->prints && strcmp(kind, "store failed") != 0)
         (void)fprintf(stderr, "viaduct ckpt: step %" PRIu64 ": %s: %s\n", steps, kind, text);
     (void)snprintf(path, sizeof path, "%s/events.jsonl", s->run_dir);
-    FILE *events = fopen(path, "ae");
+    FILE *events = lines_append(path);
     report_event(events, kind, s->root, steps, text);
     if (events)
         (void)fclose(events);

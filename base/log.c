@@ -5,7 +5,9 @@
 #include <stdarg.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
 #include <time.h>
+#include <unistd.h>
 
 #include "base/base.h"
 #include "base/security/patterns.h"
@@ -159,6 +161,19 @@ void json_print_short(FILE *out, const char *text)
     }
 }
 
+FILE *lines_append(const char *path)
+{
+    FILE *f = fopen(path, "a+e");
+    struct stat st;
+    char last;
+    if (f && fstat(fileno(f), &st) == 0 && st.st_size > 0 &&
+        pread(fileno(f), &last, 1, st.st_size - 1) == 1 && last != '\n') {
+        fputc('\n', f);
+        fflush(f);
+    }
+    return f;
+}
+
 int log_open(struct log *l, const char *path, const char *who, const char *job)
 {
     const char *wanted = getenv("VIADUCT_LOG");
@@ -167,7 +182,7 @@ int log_open(struct log *l, const char *path, const char *who, const char *job)
     pthread_mutex_init(&l->lock, NULL);
     snprintf(l->who, sizeof l->who, "%s", who);
     snprintf(l->job, sizeof l->job, "%s", job ? job : "");
-    if (path && !(l->file = fopen(path, "ae")))
+    if (path && !(l->file = lines_append(path)))
         return -errno;
     return 0;
 }

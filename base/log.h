@@ -18,6 +18,10 @@ struct log {
     struct patterns *mask; /* for each message, or NULL; log_close frees it */
 };
 
+/* As fopen for appending. A power cut can leave half a line or zeros at the end of the file. This
+ * ends that line, because readers would skip the next line together with it. */
+FILE *lines_append(const char *path);
+
 /* path NULL: stderr only. Appends; lines are written whole. Environment VIADUCT_LOG=debug: every
  * message of the protocol too. */
 int log_open(struct log *l, const char *path, const char *who, const char *job);

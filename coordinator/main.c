@@ -352,7 +352,7 @@ static int open_files(struct shell *s, struct err *err)
 {
     char path[700];
     snprintf(path, sizeof path, "%s/events.jsonl", s->run.path);
-    s->events = fopen(path, "ae");
+    s->events = lines_append(path);
     if (!s->events)
         return err_errno(err, errno, "cannot write %s", path);
     s->restarts = restarts_open(s->run.path, true);

@@ -63,7 +63,7 @@ int report_exported(const char *run_dir, struct err *err)
     json_object_del(all, "error_code");
     json_object_set_new(all, "status", json_string("completed"));
     snprintf(path, sizeof path, "%s/events.jsonl", run_dir);
-    FILE *events = fopen(path, "ae");
+    FILE *events = lines_append(path);
     report_event(events, "completed", "export",
                  (uint64_t)json_integer_value(json_object_get(all, "steps")),
                  "`viaduct export` has made the export that had failed");

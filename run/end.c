@@ -62,7 +62,7 @@ static void tell_end(struct supervisor *s, const char *reason)
     if (report_close(s->dir.run.path, s->job.spec.name, end, error, &err) < 0)
         log_error(&s->log, "%s", err.text);
     snprintf(path, sizeof path, "%s/events.jsonl", s->dir.run.path);
-    FILE *events = fopen(path, "ae");
+    FILE *events = lines_append(path);
     report_event(events, end, "run", 0, error ? error : "ended immediately on request");
     if (events)
         fclose(events);

@@ -294,7 +294,7 @@ static void tell(const struct ckpt_meta *m, const char *run_dir, const char *asi
                  aside);
     fprintf(stderr, "viaduct run: %s\n", text);
     snprintf(path, sizeof path, "%s/events.jsonl", run_dir);
-    FILE *events = fopen(path, "ae");
+    FILE *events = lines_append(path);
     report_event(events, "rewound", "run", m->trained_steps, text);
     if (events)
         fclose(events);

@@ -149,7 +149,7 @@ static void add_event(const char *run_dir, const struct script_end *e, bool firs
     else
         snprintf(text, sizeof text, "ended with %s %d after its training loop",
                  e->signo ? "signal" : "code", e->signo ? e->signo : e->code);
-    FILE *f = fopen(path, "ae");
+    FILE *f = lines_append(path);
     report_event(f, "script failed", who, 0, text);
     if (f)
         fclose(f);
