@@ -29,8 +29,8 @@ class Program:
         """scratch: is removed when the parent ends. rank_name: of the process that trains, or 0."""
         self._rank_name = rank_name
         watched, self._lifeline = os.pipe()
-        self._group = os.posix_spawn(
-            "/bin/sh", ["viaduct-keeper", "-c", KEEPER, "viaduct-keeper", scratch],
+        self._group = os.posix_spawn(       # busybox is a shell only under the name sh
+            "/bin/sh", ["sh", "-c", KEEPER, "viaduct-keeper", scratch],
             {"PATH": os.defpath}, file_actions=[(os.POSIX_SPAWN_DUP2, watched, 0)], setpgroup=0)
         os.close(watched)
         self._starting = threading.Lock()
