@@ -19,13 +19,14 @@ wanted="$build"
 [ "${1:-build}" = walk ] && wanted="$build curl"
 [ "${1:-build}" = bench ] && wanted="$build age cmake python3-doc"
 [ "${1:-build}" = long ] && wanted="$build debootstrap lintian debhelper systemd-container
- qemu-system-x86 busybox-static cpio kmod nftables user-mode-linux e2fsprogs"
+ qemu-system-x86 busybox-static cpio kmod nftables user-mode-linux e2fsprogs
+ runc containernetworking-plugins"
 # What tests skip without, each line by itself; none of it is run as a service: shells and readers of man pages (tests/e2e/manual.py), a Slurm (slurm.py), a
 # Prometheus (metrics.py), systemd-analyze (packaging.py), exFAT (filesystems.py). Only a user who is not root may lack them.
 optional=()
 [ "${1:-build}" = test ] && optional+=("zsh fish" "mandoc groff-base")
 [ "${1:-build}" = test ] && [ "$(id -u)" -eq 0 ] && optional+=("slurmctld slurmd slurm-client slurm-wlm-basic-plugins munge" "prometheus python3-yaml" "systemd" "exfatprogs exfat-fuse")
-[ "${1:-build}" = long ] && optional+=("nfs-kernel-server")
+[ "${1:-build}" = long ] && optional+=("nfs-kernel-server" "containerd")
 not_there() {
     for p in "$@"; do
         dpkg-query -W -f='${Status}\n' "$p" 2>/dev/null | grep -q 'install ok installed' || printf ' %s' "$p"
@@ -65,4 +66,7 @@ done
 # Nor at the next boot.
 case "$extra" in *" prometheus"*) command -v systemctl >/dev/null && $as_root systemctl disable -q prometheus.service ;; esac
 case "$extra" in *" nfs-kernel-server"*) command -v systemctl >/dev/null && $as_root systemctl disable -q nfs-server.service rpcbind.service rpcbind.socket ;; esac
+case "$extra" in
+    *" containerd"*) command -v systemctl >/dev/null && $as_root systemctl disable -q containerd ;;
+esac
 exit 0

@@ -19,7 +19,7 @@ CHECKS := $(sort $(PIECES) $(filter-out $(subst ::, ,$(PIECES)),$(FOUND_TESTS) \
 
 # ---- `make check-platforms`: other systems, and the packages for them ----
 PLATFORMS := tests/packaging/% tests/e2e/packaging.sh \
-    $(patsubst %,tests/cluster/test_guest_%.py,reboot saves) \
+    $(patsubst %,tests/cluster/test_guest_%.py,kubelet reboot saves) \
     $(patsubst %,tests/long/%.sh,apptainer apptainer_cuda chroot debian new_slurm soft_roce) \
     $(patsubst %,tests/long/test_%.py,aarch64 glibc_2_28 oldest_packages)
 
