@@ -309,9 +309,9 @@ static void *serve(void *arg)
     for (unsigned i = 0; i < p->line_count; i++) {
         struct post_line *line = &p->line[i];
         line->broke_ms = loop_now_ms(p->loop);
-        line->until_ms = line->broke_ms + (outlasts_pauses(line)
-                                               ? PATIENCE_RETURN_MS
-                                               : patience_to_open_ms(FIRST_DIAL_MS));
+        line->until_ms =
+            line->broke_ms +
+            (outlasts_pauses(line) ? PATIENCE_RETURN_MS : patience_to_open_ms(FIRST_DIAL_MS));
         dial(line);
     }
     timer_start(p->loop, BUFFER_TRIM_MS, BUFFER_TRIM_MS, trim, NULL);
