@@ -125,6 +125,16 @@ def test_a_hard_link_that_gets_its_name_late_stays_a_link(make, size_bytes, name
     assert run.files() == {"2.pt": b"new", name: b"new"}
 
 
+def test_a_folder_may_become_a_link_that_leads_in_a_circle(make):
+    run = started(make)
+    run.write(0, "last/train.log", b"line\n")
+    run.barrier()
+    shutil.rmtree(run.roots[0] / "last")
+    (run.roots[0] / "last").symlink_to("last")
+    run.barrier()
+    assert not run.link.failures and os.readlink(run.roots[1] / "last") == "last"
+
+
 def test_a_late_name_gets_no_copy_of_a_file_in_mid_write(make, monkeypatch):
     def refuse(*_, **__):
         raise OSError(errno.EPERM, "as on a mounted bucket")

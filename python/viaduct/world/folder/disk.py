@@ -35,6 +35,11 @@ class Moved(Changed):
     """A file has lost its name. It may have another one."""
 
 
+def has_vanished(error: OSError) -> bool:
+    """A folder on the way may also have become a link that leads in a circle."""
+    return isinstance(error, VANISHED) or error.errno == errno.ELOOP
+
+
 @contextlib.contextmanager
 def naming(path: Path) -> Iterator[None]:
     """Gives an error this path if it has none. A write to a full disk names no file."""
@@ -99,8 +104,10 @@ def look(root: Path, path: str, revalidate: bool = False) -> Entry:
             with open(full, "rb", buffering=0) as file:
                 status = os.fstat(file.fileno())
         return entry_of(FILE, status)
-    except VANISHED:
-        return ABSENT
+    except OSError as error:
+        if has_vanished(error):
+            return ABSENT
+        raise
 
 
 @again_if_stale
@@ -111,8 +118,10 @@ def children(root: Path, folder: str) -> list[tuple[str, bool]]:
             return [(entries.below(folder, each.name), each.is_dir(follow_symlinks=False))
                     for each in itertools.islice(found, entries.ENTRIES_MAX + 1)
                     if not names.is_ignored(each.name)]
-    except VANISHED:
-        return []
+    except OSError as error:
+        if has_vanished(error):
+            return []
+        raise
 
 
 def walk(root: Path) -> list[str]:

@@ -65,7 +65,7 @@ def set_attributes(path: Path, entry: Entry, more_mode: int = 0o400) -> None:
 
 
 def set_time(path: Path, mtime_ns: int) -> None:
-    with contextlib.suppress(PermissionError, *disk.VANISHED):
+    with contextlib.suppress(PermissionError, *disk.VANISHED), disk.stale_as_gone():
         os.utime(path, ns=(mtime_ns, mtime_ns), follow_symlinks=False)
 
 

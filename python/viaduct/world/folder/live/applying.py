@@ -221,7 +221,8 @@ class Applier:
     def _link(self, source: Path, shown: Shown, wanted: Shown, at: Path) -> Shown | None:
         entry, found = wanted.entry, shown.found
         try:
-            placing.link_or_copy(source, at)
+            with disk.stale_as_gone():
+                placing.link_or_copy(source, at)
             now = disk.look(source.parent, source.name)
             # The next look sees a write into a linked file, but none that a copy has caught.
             if now.inode != found.inode or (entry.kind == FILE and now.stamp != found.stamp

@@ -55,7 +55,7 @@ def _may_be_open(file_path: str) -> bool:
             fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_UNLCK)
         return False
     except OSError as error:
-        return not isinstance(error, disk.VANISHED)
+        return not disk.has_vanished(error)
 
 
 def _may_have_writer(prefix: str, paths: Collection[str]) -> bool:
