@@ -387,8 +387,9 @@ int verb_stop(int argc, char **argv)
     wake(a.positional[0]);
     if (rundirs_has_joined(a.positional[0]))
         return leave(a.positional[0], &err) < 0 ? err_print("stop", &err) : 0;
-    const bool is_held = hold_service(a.positional[0]);
     struct holder owner;
+    const bool had_owner = lease_owner(a.positional[0], &owner);
+    const bool is_held = hold_service(a.positional[0]);
     const bool is_asked = cli_reach(&run, ANSWER_MS, NULL, &err) == 0;
     if (!is_asked && runs_elsewhere(a.positional[0], &owner))
         return stop_elsewhere(a.positional[0], &owner, &err) < 0 ? err_print("stop", &err) : 0;
@@ -398,8 +399,10 @@ int verb_stop(int argc, char **argv)
                     a.positional[0]);
             return 0;
         }
-        not_running(a.positional[0], &err);
-        return err_print("stop", &err);
+        /* It has ended while this command looked for it. */
+        const bool has_ended = had_owner && !lease_owner(a.positional[0], &owner);
+        rc = (has_ended ? tell_stopped : not_running)(a.positional[0], &err);
+        return rc < 0 ? err_print("stop", &err) : 0;
     }
     char status[32] = "running";
     for (uint64_t until = clock_now_ms() + STOP_WAIT_MS;
