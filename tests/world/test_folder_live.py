@@ -474,7 +474,7 @@ def test_fuzzed_batches_are_refused_or_stay_inside():
     assert ledger.decode(json.loads(json.dumps(value)), data, 2) == batch
     odd = ["../f", "/f", "d/../../f", "", "\0", "socket", "h", 3, -1, 1 << 70, 1.5, None, [], {},
            {"..": 1}, {"d": "x"}]
-    for _ in range(3000):
+    for _ in range(6000):       # about one in 25 is accepted
         changed = row = json.loads(json.dumps([value, [["a" * 64, 5]]]))
         while isinstance(row[at := rng.randrange(len(row))], list) and rng.random() < 0.9:
             row = row[at]
@@ -489,4 +489,4 @@ def test_fuzzed_batches_are_refused_or_stay_inside():
         for path in [*found.times, *(each.path for each in [*found.puts, *found.growths]),
                      *(each.source for each in found.puts)]:
             assert ".." not in path and not path.startswith("/")
-    assert 100 < accepted < 1500
+    assert 100 < accepted < 3000
