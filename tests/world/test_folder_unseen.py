@@ -139,7 +139,7 @@ def test_a_tool_waits_for_the_version_that_follows_a_lost_one(make, monkeypatch,
     run.write(0, "last.pt", content(1, MIB))
     run.barrier()
     with ThreadPoolExecutor() as pool:
-        begun = pool.submit(run.copies[1]._keeper._begin_tool)
+        begun = pool.submit(run.copies[1]._keeper._begin_tool, names_folder=True)
         wait_for(lambda: run.link.waits)
         with run.open(0, "last.pt", "wb") as file:
             may_stage.set()
