@@ -112,7 +112,7 @@ int cli_status_of_ended(const char *dir, bool json, struct err *err)
     bool completed = strcmp(status, "completed") == 0;
     rundirs_resume_command(dir, resume, sizeof resume);
     bool waits = completed && lacks_recovery(dir);
-    const uint64_t queued = completed && !waits ? 0 : slurm_notes_queued_job(dir);
+    const uint64_t queued = slurm_notes_queued_job(dir);
     if (queued && json)
         return live_queued_json(dir, status, resume, queued, stdout, err);
     if (queued) {
