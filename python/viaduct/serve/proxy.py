@@ -29,15 +29,23 @@ def _find_traefik() -> str:
     return path
 
 
-def _claim(listen: str) -> tuple[str, int]:
-    """Finds a taken port before a model is loaded. Port 0 becomes a free one."""
+def _claim(listen: str) -> tuple[str, socket.socket]:
+    """Finds a taken port before a model is loaded. Port 0 becomes a free one.
+
+    While the returned socket is open, no outgoing connection gets that port. Traefik can still
+    listen on it.
+    """
     host, colon, port = listen.rpartition(":")
     if not colon or not re.fullmatch(r"[0-9]{1,5}", port) or int(port) > 65535:
         raise ServeError(f"--listen takes HOST:PORT, not '{listen}'", USAGE)
     family = socket.AF_INET6 if host.startswith("[") else socket.AF_INET
     try:
         with socket.create_server((host.strip("[]"), int(port)), family=family) as probe:
-            return host, probe.getsockname()[1]
+            address = probe.getsockname()
+        holder = socket.socket(family)
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.bind(address)
+        return host, holder
     except OSError as why:
         raise ServeError(f"cannot listen on {listen}: {why.strerror}; choose another address with "
                          "--listen", CONFLICT) from None
@@ -48,7 +56,8 @@ class Proxy:
 
     def __init__(self, model: str, listen: str, work: Path) -> None:
         self._program, self._model, self._work = _find_traefik(), model, work
-        host, port = _claim(listen)
+        host, self._holder = _claim(listen)
+        port = self._holder.getsockname()[1]
         self._listen = f"{host}:{port}"
         self.url = f"http://{socket.gethostname() if host in EVERYWHERE else host}:{port}"
         self._client = Client(f"http://{LOOPBACK if host in EVERYWHERE else host}:{port}", 10)
