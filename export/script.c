@@ -421,7 +421,7 @@ static int without_model(struct stage *s, struct err *err)
 static int refuse_spoiled(struct stage *s, struct err *err)
 {
     err_set(err, ERR_JOB,
-            "'%s' is NaN or infinite, so that layer is broken outside the training. Train again "
+            "'%s' is NaN or infinite, so the model is broken. Train again "
             "from an earlier checkpoint. `viaduct ckpt convert` writes the tensors as they are",
             s->script.last.spoiled);
     return job_starts_recovery(&s->job.spec) ? err->code : without_model(s, err);

@@ -140,7 +140,12 @@ int script_keep_trained(struct stage *s, struct err *err);
 int script_sync(const struct stage *s, const char *name, struct err *err);
 /* The ONNX file of a folder under another name. */
 int script_copy_onnx(const struct stage *s, const char *name, const char *dir, struct err *err);
-/* finite.c. Fills `spoiled` and `doubtful`. */
+/* finite.c. has_counter: the tensor's layer has num_batches_tracked. */
+struct finite_counts {
+    uint64_t finite, nan, total, per_row;
+};
+bool finite_is_broken(const char *name, bool has_counter, struct finite_counts counts);
+/* Fills `spoiled` and `doubtful`. */
 int finite_scan(struct ckpt_reader *r, const struct ckpt_manifest *m, struct script_tensors *out,
                 struct err *err);
 /* Adds the doubtful tensor to the warning of the script's answer. */

@@ -2,6 +2,7 @@
 
 A file does not say which tensors were trained, and masks and placeholders hold such values on
 purpose. So only the clear signs of a divergence stop the export, and the others get a warning.
+export/finite.c applies the same rule to the checkpoints of other modes.
 """
 from __future__ import annotations
 
@@ -136,15 +137,19 @@ def warning_for(files: Iterable[Path]) -> str | None:
     return _warning(found)
 
 
-def check(weights: Path, is_adapter: bool = False) -> str | None:
-    """Raises ExportError for a model that has diverged, and returns a warning if it may have."""
+def check(weights: Path, is_adapter: bool = False, has_diverged: bool = False) -> str | None:
+    """Raises ExportError for a model that has diverged, and returns a warning if it may have.
+
+    has_diverged: the training has seen its weights become NaN before this save.
+    """
     found: dict[str, Counts] = {}
     with weights.open("rb") as file:
         header = safetensors_header.decode(file.read)
         for name, tensor in _floats(header).items():
             found[name] = _count(file, tensor)
             is_trained = is_adapter or bool(PARAMETER.search(name))
-            if _is_broken(name, found[name], header.tensors, is_trained):
+            if (has_diverged and found[name].nan) or _is_broken(name, found[name], header.tensors,
+                                                                is_trained):
                 raise _broken(name)
     # One placeholder may be larger than the model, and small ones may outnumber its tensors.
     nans = [each.nan for each in found.values() if each.nan]
