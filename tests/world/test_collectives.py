@@ -4,6 +4,7 @@ import gc
 import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from datetime import timedelta
 
 import pytest
@@ -204,6 +205,26 @@ def test_calls_in_callbacks_match_in_any_order(as_on_gpu, monkeypatch):
                   for first in firsts[::-1 if group.rank() % 2 else 1]]
         return sorted(chain.wait().wait()[0].item() for chain in chains)
     assert in_group(World(2, 1), rank) == [[9, 90]] * 3
+
+
+@pytest.mark.parametrize("is_overtaken", [False, True])
+def test_calls_of_another_group_keep_the_order_of_their_callbacks(monkeypatch, is_overtaken):
+    def later(name):
+        callbacks.ORIGINS[future := torch.futures.Future()] = callbacks.Origin("first", 0)
+        return future, future.then(lambda _: callbacks.in_turn(made, lambda: made.append(name)))
+
+    for name in ("then", "add_done_callback"):
+        monkeypatch.setattr(torch.Future, name, vars(torch.Future)[name])
+    callbacks.install()
+    made = []
+    (first, _), (second, last) = later("a"), later("b")
+    if is_overtaken:
+        callbacks.in_turn(made, lambda: made.append("main"))
+    threading.Thread(target=second.set_result, args=[0]).start()
+    first.set_result(0)
+    with pytest.raises(RuntimeError, match="not certain") if is_overtaken else nullcontext():
+        last.wait()
+    assert made == (["main"] if is_overtaken else ["a", "b"])
 
 
 def test_callbacks_that_wait_for_a_sum_leave_it_a_thread(monkeypatch):

@@ -147,12 +147,16 @@ def check_coalesced_and_futures():
 def check_other_groups_in_a_callback():
     for group in dist.new_subgroups(2)[0], dist.new_group():
         future = dist.all_reduce(own(), async_op=True).get_future()
-        try:
-            said = future.then(lambda _, group=group: summed(group)).wait()
-        except RuntimeError as error:
-            said = error
-        assert "a call of another group in the callback" in str(said)
-        assert summed(group) == sum(dist.get_process_group_ranks(group))
+        total = sum(dist.get_process_group_ranks(group))
+        assert future.then(lambda _, group=group: summed(group)).wait() == total
+        assert summed(group) == total
+
+
+def check_destroyed_groups_are_freed():
+    tables = getattr(dist.distributed_c10d._world, "pg_flight_recorder_hooks", {})
+    count, group = len(tables), dist.new_group()
+    dist.destroy_process_group(group)
+    assert len(tables) == count
 
 
 def check_what_frameworks_ask_of_a_backend():

@@ -2,7 +2,8 @@
 
 Callbacks run when the link has answered, in an order that differs between ranks. Counted in that
 order, two such calls of one size would be swapped unnoticed. So each takes its number from the call
-whose future it follows. Another group cannot count in that way, so its calls are refused there.
+whose future it follows. Another group cannot count in that way. Its call takes the place at which
+the program has added the callback: it waits for earlier callbacks, or is refused as too late.
 """
 from __future__ import annotations
 
@@ -12,15 +13,29 @@ import itertools
 import threading
 import weakref
 from types import ModuleType
-from typing import Any, Callable
+from typing import Any, Callable, TypeVar
 
 import torch
 
 from ... import patches
 from ...imports import after_import
 
+EARLIER_S = 10.0    # for earlier callbacks, which may need this thread
+
+Place = tuple[int, ...]     # in the program's order; those inside a callback begin with its own
+_T = TypeVar("_T")
 _thread = threading.local()
+_places = itertools.count()
+_changed = threading.Condition()
+_waiting: set[Place] = set()    # callbacks that have not returned
+_turns: dict[int, _Turns] = {}      # by the id of a group, while any callback waits
 _unmarked_then = torch.Future.then
+
+
+class _Turns:
+    def __init__(self) -> None:
+        self.lock = threading.RLock()
+        self.last: Place = ()   # of the group's calls
 
 
 class Origin:
@@ -43,18 +58,49 @@ def running() -> Origin | None:
     return getattr(_thread, "origin", None)
 
 
-def check(group: object, what: str = "a call of another group") -> None:
-    """Raises in a callback, unless that follows a call of this group."""
-    if (origin := running()) and origin.group is not group:
+def _next_place() -> Place:
+    return (*getattr(_thread, "place", ()), next(_places))
+
+
+def refuse_inside(what: str) -> None:
+    if running():
         raise RuntimeError(
-            f"viaduct: the program makes {what} in the callback of a call over several sites. Such "
-            "callbacks run in another order on each rank, so tensors could be swapped. Call wait() "
-            "on the first call, and make the second one after it")
+            f"viaduct: the program makes {what} in the callback of a call over several sites, and "
+            "its order is not certain, so tensors could be swapped. Call wait() on the first call, "
+            "and make the second one after it")
 
 
-def _native_call(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
-    check(None)
-    return original(*arguments, **keywords)
+def _is_on_gpu(value: object) -> bool:
+    if isinstance(value, (list, tuple)):
+        return any(map(_is_on_gpu, value))
+    return isinstance(value, torch.Tensor) and not value.is_cpu
+
+
+def in_turn(group: object, start: Callable[[], _T], arguments: object = ()) -> _T:
+    """Starts a call of a group. It raises unless all ranks make their calls in one order."""
+    if not _waiting or ((origin := running()) and origin.group is group):
+        return start()
+    if origin and _is_on_gpu(arguments):    # NCCL needs one order over all groups, also Viaduct's
+        refuse_inside("a call of another group on a GPU")
+    place, own = _next_place(), getattr(_thread, "place", ())
+
+    def is_next() -> bool:
+        return not any(each < own and each != own[:len(each)] for each in _waiting)
+
+    with _changed:
+        if origin and not _changed.wait_for(is_next, EARLIER_S):
+            refuse_inside("a call of another group")
+        turns = _turns.setdefault(id(group), _Turns())
+    with turns.lock:
+        if place < turns.last:
+            refuse_inside("a call of another group")
+        turns.last = max(place, turns.last)
+        return start()
+
+
+def _native_call(original: Callable[..., Any], group: object, *arguments: Any,
+                 **keywords: Any) -> Any:
+    return in_turn(group, lambda: original(group, *arguments, **keywords), arguments)
 
 
 @functools.cache
@@ -75,13 +121,21 @@ def _chain(original: Callable[..., Any], future: Any, callback: Callable[[Any], 
     if origin is None:
         return original(future, callback)
     _watch_native_groups()
+    with _changed:
+        _waiting.add(place := _next_place())
 
     def marked(done: Any) -> Any:
-        before, _thread.origin = running(), origin
+        before = running(), getattr(_thread, "place", ())
+        _thread.origin, _thread.place = origin, place
         try:
             return callback(done)
         finally:
-            _thread.origin = before
+            _thread.origin, _thread.place = before
+            with _changed:
+                _waiting.discard(place)
+                if not _waiting:
+                    _turns.clear()
+                _changed.notify_all()
     following = original(future, marked)
     if following is not None:
         ORIGINS[following] = origin

@@ -74,7 +74,8 @@ class Neighbours:
         if len(members.here) == 1 or not self._nccl.serves(tensor):
             return False
         if peer == ANYONE:
-            raise RuntimeError("viaduct: NCCL has no recv from any source. Name the sender")
+            raise RuntimeError("viaduct: NCCL has no recv from any source. Name the sender, or "
+                               "set VIADUCT_NCCL to off in worker.env")
         if self._depth and self._can_batch is None:
             self._can_batch = self._connect(tensor, is_fresh)
         return peer != members.own and peer in members.here and (

@@ -66,7 +66,10 @@ def _call(title: str, inputs: int = 0) -> Callable[[Method], Method]:
         def call(self: SitesGroup, *arguments: Any, **keywords: Any) -> Work:
             if any(map(_is_meta, arguments)):       # it has no values
                 return together([])
-            callbacks.check(self._calls)
+            return callbacks.in_turn(self._calls, lambda: begin(self, arguments, keywords),
+                                     arguments)
+
+        def begin(self: SitesGroup, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Work:
             if title != "all_reduce":       # which does so unless it is local too
                 self._sums.follow_local()
             self._is_fresh &= title in ("send", "recv")
@@ -124,7 +127,7 @@ class SitesGroup(dist.ProcessGroup):
         """Returns the tag that counts. NCCL matches a send and a recv only by their order."""
         if not (self.ignores_tags and is_on_device(_one(tensors))):
             return int(tag)
-        callbacks.check(None, "a send or a recv")
+        callbacks.refuse_inside("a send or a recv")
         return 0
 
     def _is_neighbour(self, tensor: Tensor, peer: int) -> bool:

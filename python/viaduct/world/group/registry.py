@@ -44,6 +44,9 @@ def replace(old: Any, new: Any, store: dist.Store) -> None:
         entry = table.pop(old)
         if new is not None:
             table[new] = entry
+    hooks = getattr(world, "pg_flight_recorder_hooks", {})
+    if old in hooks and new is not None:    # destroy_process_group() looks for it under `new`
+        hooks[new] = hooks.pop(old)
     for groups in world.tags_to_pg.values():
         groups[:] = [new if each is old else each for each in groups
                      if new is not None or each is not old]
