@@ -259,11 +259,11 @@ def other_weights_are_saved_as_they_are():
             assert not model.module.state_dict()["0.weight"].any()
 
 
-def diverged_weights_are_saved_without_a_notice():
+def diverged_weights_do_not_count_as_altered():
     model = trained(3)
     loss(model, 3).mul(torch.nan).backward()
     sgd(model).step()
-    assert model.module.state_dict()["0.weight"].isnan().any()      # the test allows no notice
+    assert model.module.state_dict()["0.weight"].isnan().any()
 
 
 def loaded_weights_give_no_momentum():
@@ -292,13 +292,13 @@ def costly_habits_are_named():
 
 
 def saves_of_single_parameters():
-    def save_weights():
+    def any_name():
         return [each.detach().clone() for each in model.parameters()]
 
     model = trained(3)
     for step in (3, 5):
         train(model, [sgd(model)], [step, step + 1])
-        same(save_weights(), diloco(*rounds(step + 2)))
+        same(any_name(), diloco(*rounds(step + 2)))
         meet()
     train(model, [sgd(model)], [7])
     with noticed("local-steps/thread"), ThreadPoolExecutor() as pool:
@@ -424,7 +424,7 @@ for case in (only_merges_cross, a_saved_average_of_plain_tensors_is_named,
              a_step_tries_other_weights, evaluations_at_odd_moments_see_merged_weights,
              a_merge_that_eval_mode_hides_is_named, a_saved_teacher_trains_on_as_it_was,
              two_models_and_a_closure, other_weights_are_saved_as_they_are,
-             diverged_weights_are_saved_without_a_notice,
+             diverged_weights_do_not_count_as_altered,
              loaded_weights_give_no_momentum, wrapped_again, master_weights_are_refused,
              what_spoils_a_merge_is_named, timeouts_allow_for_the_steps_since_the_sites_have_met,
              *[compiled] * ("compile" in sys.argv), rank_0_saves_after_the_end_of_the_others):

@@ -61,6 +61,7 @@ class Model:
         self.before_merge: tuple[str, torch.Tensor] | None = None   # a sample, until the next step
         # By the way of a call: after how many steps, and whether it had left out the step before.
         self.evaluated: dict[int, tuple[int, bool]] = {}
+        self.reads: dict[int, tuple[int, bool]] = {}    # likewise, of its parameters
         self.optimized: set[str] = set()
         self.steps = 0              # in this start; several optimizers make one together
 

@@ -34,7 +34,6 @@ class Saves(Observer):
         self._models, self._pid = models, os.getpid()
         self._thread = threading.local()
         self._averages: set[str] = set()        # lines that have got that notice
-        self._stacks: set[int] = set()
         self._streaks: dict[str, tuple[float, int]] = {}    # by line: newest sum, and in a row
         self._copies: weakref.WeakValueDictionary[int, torch.Tensor] = weakref.WeakValueDictionary()
         self._storages: dict[Model, storages.Storages] = {}
@@ -176,23 +175,25 @@ class Saves(Observer):
             self._guess(None)
 
     def _guess(self, module: torch.nn.Module | None) -> None:
-        """A line that runs for the first time may lie behind the training loop, and a function
-        `save...` may copy the parameters one by one."""
+        """Shows the merged weights to a read that does not come in each step.
+
+        It may be a save that copies the parameters one by one, or lie behind the training loop.
+        A barrier counts only the first time, because it reads nothing itself.
+        """
         if self._is_idle():
             return
         models = [model for model in (self._models.open if module is None
                                       else self._models.holding(module))
-                  if model.is_at_rest]
-        if not models:
-            return
-        stack, functions = callers.stack(), {frame.f_code.co_name for frame in callers.frames()}
-        saves = module is not None and any(f.lstrip("_").startswith("save") for f in functions)
+                  if model.is_at_rest and not model.is_in_step]
         # In a forward pass, FSDP2 must keep what it has gathered.
-        if (stack in self._stacks and not saves) or "_call_impl" in functions:
+        if not models or any(frame.f_code.co_name == "_call_impl" for frame in callers.frames()):
             return
-        self._stacks.add(stack)
+        way = callers.stack()
         for model in models:
-            if saves:
-                self._save(model)
-            elif model.steps > LOOP_STEPS and not model.is_in_step:
-                self._models.open[model].show(saves=False)
+            before, was_rare = model.reads.get(way, (None, False))
+            if before == model.steps or (module is None and before is not None):
+                continue
+            is_rare = model.steps > (LOOP_STEPS if before is None else before + 1)
+            model.reads[way] = model.steps, is_rare
+            if is_rare or was_rare:     # a last save may follow a regular one
+                self._models.open[model].show(saves=module is not None)
