@@ -13,6 +13,7 @@
 #include "cli/cli.h"
 #include "cli/rehearsal/drill.h"
 #include "export/export.h"
+#include "report/report.h"
 
 #define LIST_MAX 4096
 
@@ -47,6 +48,17 @@ static uint64_t steps_of(const struct ckpt_found *f)
     uint64_t steps = m.meta.trained_steps;
     ckpt_manifest_fini(&m);
     return steps;
+}
+
+static bool has_nan(const struct ckpt_found *f)
+{
+    struct ckpt_manifest m;
+    struct summary summary;
+    if (!f->published || ckpt_open(&fs_real, f->dir, &m, &(struct err)ERR_INIT) < 0)
+        return false;
+    summary_read(m.meta.script_json, &summary);
+    ckpt_manifest_fini(&m);
+    return summary.has_nan;
 }
 
 static bool is_hub(const char *run)
@@ -87,14 +99,15 @@ static int ls(const char *run, bool json, struct err *err)
         char quoted[2200];
         json_quote(quoted, sizeof quoted, f->dir);
         if (json)
-            printf("%s{\"site\":\"%s\",\"step\":%llu,\"generation\":%u,\"published\":%s%s,\"path\":"
-                   "%s}",
+            printf("%s{\"site\":\"%s\",\"step\":%llu,\"generation\":%u,\"published\":%s%s%s,"
+                   "\"path\":%s}",
                    i ? "," : "", f->site, (unsigned long long)steps_of(f), f->generation,
                    f->published ? "true" : "false", ckpt_is_kept(f->dir) ? ",\"kept\":true" : "",
-                   quoted);
+                   has_nan(f) ? ",\"nan\":true" : "", quoted);
         else
             printf("%-16s %10llu  %-10s %s\n", f->site, (unsigned long long)steps_of(f),
                    !f->published          ? "unfinished"
+                   : has_nan(f)           ? "NaN"
                    : ckpt_is_kept(f->dir) ? "kept"
                                           : "published",
                    f->dir);

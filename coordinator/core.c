@@ -26,7 +26,7 @@ struct core_action *core_event(struct core *c, struct core_out *out, const char 
     snprintf(a->u.event.kind, sizeof a->u.event.kind, "%s", kind);
     a->u.event.who = who;
     a->u.event.step = core_round(c);
-    a->u.event.died = false;
+    a->u.event.died = a->u.event.is_of_all = false;
     va_start(args, fmt);
     vsnprintf(a->u.event.text, sizeof a->u.event.text, fmt, args);
     va_end(args);

@@ -127,7 +127,8 @@ struct core_action {
         struct record record;
         struct {
             char kind[32];
-            bool died; /* `who`: its next start is a restart */
+            bool died;      /* `who`: its next start is a restart */
+            bool is_of_all; /* `who` only stands for all ranks of an unchanged program */
             struct process_id who;
             uint64_t step;
             char text[TEXT_LIMIT];

@@ -171,7 +171,10 @@ static void time_steps(struct core *c, struct core_out *out)
              "the program made no step at any site for %llu s; if a step or an evaluation needs "
              "that time, raise coordinator.step_timeout",
              (unsigned long long)(c->now_ms - own->stepped_ms) / 1000);
+    const unsigned first = out->count;
     gang_died(c, out, (unsigned)__builtin_ctz(living), true, why);
+    if (first < out->count && out->action[first].kind == CORE_EVENT)
+        out->action[first].u.event.is_of_all = true; /* the site that hangs is not known */
 }
 
 void torchrun_tick(struct core *c, struct core_out *out)

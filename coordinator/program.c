@@ -2,6 +2,8 @@
 
 #include <string.h>
 
+#include "base/base.h"
+
 /* python/viaduct/world/sight/names.py */
 #define LOSS "viaduct.loss"
 #define LEARNING_RATE "viaduct.lr"
@@ -21,6 +23,20 @@ bool program_take(struct program *p, unsigned site, const struct given_value *v,
     if (site < SITES_LIMIT && v->value >= 0 && v->value <= UINT32_MAX &&
         (now_ms >= p->awaited[site].until_ms || v->value <= p->awaited[site].rank))
         p->awaited[site] = (struct awaited_rank){(uint32_t)v->value, now_ms + AWAITED_MS};
+    return true;
+}
+
+bool alarms_take(struct alarms *a, const struct msg_notice *m)
+{
+    const char *text = strcmp(m->text, "-") == 0 ? "" : m->text;
+    if (strcmp(m->kind, "program/nan") == 0) {
+        text_shorten(a->nan, sizeof a->nan, text);
+        a->nan_step = m->step;
+    } else if (strcmp(m->kind, "program/uncopied") == 0) {
+        text_shorten(a->uncopied, sizeof a->uncopied, text);
+    } else {
+        return false;
+    }
     return true;
 }
 

@@ -15,6 +15,15 @@ struct program {
     } awaited[SITES_LIMIT];
 };
 
+/* What endangers the result, from python/viaduct/world/parent/alarms.py. An empty text: nothing. */
+struct alarms {
+    char nan[64], uncopied[200];
+    uint64_t nan_step;
+};
+
+/* False: the notice is no alarm. */
+bool alarms_take(struct alarms *a, const struct msg_notice *m);
+
 /* False: the value is no state of the program. */
 bool program_take(struct program *p, unsigned site, const struct given_value *v, uint64_t now_ms);
 /* Moves the loss and the learning rate from the values into their line. */

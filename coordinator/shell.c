@@ -369,6 +369,8 @@ static void on_core_event(struct shell *s, const struct core_action *a)
         /* the core counts by gang; this rank is the one that ended */
         id.index = s->exited.index;
     shell_who(s, id, who);
+    if (a->u.event.is_of_all)
+        snprintf(who, sizeof who, "the program");
     shell_event(s, a->u.event.kind, who, a->u.event.step, "%s", a->u.event.text);
     shell_own_event(s, a);
     shell_tell_cause(s, a, who);

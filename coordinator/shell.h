@@ -331,7 +331,8 @@ struct shell {
     struct {
         struct process_id who;
         char text[WAITS_FOR_BYTES];
-    } waits_for[SITES_LIMIT];                           /* see NOTICE_WAITS_FOR */
+    } waits_for[SITES_LIMIT]; /* see NOTICE_WAITS_FOR */
+    struct alarms alarms;
     char last_wait[TEXT_LIMIT], last_death[TEXT_LIMIT]; /* the newest events, for `status` */
     char error[TEXT_LIMIT];
     int error_code; /* enum err_code of it */

@@ -92,7 +92,7 @@ void shell_notice(struct shell *s, struct process_id from, const struct msg_noti
         note_wait(s, from, masked.text);
         return;
     }
-    if (is_source_read(s, notice.site, m) ||
+    if (alarms_take(&s->alarms, &masked) || is_source_read(s, notice.site, m) ||
         (strcmp(m->kind, "partial_line") == 0 && !shell_metrics_lacked(s, m->step)))
         return;
     if ((at_site && shell_facts(s, from, m)) || !notices_add(s->restarts, &notice))
@@ -236,6 +236,8 @@ const char *shell_checkpoint_doubt(const struct shell *s)
         return NULL;
     if (!s->job.spec.checkpoint_folder)
         return "it holds no save, because the spec has no checkpoint.folder";
+    if (*s->alarms.nan && s->saved.step >= s->alarms.nan_step)
+        return "its weights have NaN (notice weights_not_finite)";
     if (notices_have(s->restarts, "folder_incomplete"))
         return "it lacks what a rank has saved outside checkpoint.folder (notice "
                "folder_incomplete)";

@@ -365,6 +365,7 @@ static void add_own_progress(const struct shell *s, struct text *t, double rate)
     const double newest_lr = p ? p->lr : known ? m->lr : NAN;
     if (p && (p->is_starting || !step))
         add(t, "\"before_first_step\":true,");
+    add_cause(t, "alarm", *s->alarms.nan ? s->alarms.nan : s->alarms.uncopied);
     if (p && s->saved.have && !shell_checkpoint_doubt(s))
         add_number(t, "copy_age_seconds", fdim((double)time(NULL), floor(shell_saved_time_s(s))));
     add_number(t, "loss", p ? p->loss : m->step ? m->loss : NAN);

@@ -96,6 +96,7 @@ struct job_worker {
     const char *const *args, *const *env; /* env: "NAME=value" */
     const char *const *resume_args;       /* NULL: not given, which differs from an empty list */
     uint32_t resume_arg_count;
+    bool restarts_always, trusts_command; /* worker.restart, worker.exit_code */
     const char *lost; /* "env.NAME" or "args.N": a private value that is not at hand; or NULL */
     uint32_t grace_s; /* for the code behind the training loop */
     /* OMP_NUM_THREADS, where the environment does not say it; 0: not set. Who starts the script
@@ -160,6 +161,7 @@ struct job_kubernetes {
 };
 
 #define CHECKPOINT_STORES_MAX 4
+#define PATTERNS_OF_KEY_MAX 16
 #define OTHER_ADDRESSES_MAX 3
 
 enum job_token { TOKEN_SINGLE_USE, TOKEN_REUSABLE };
@@ -285,6 +287,11 @@ struct job_spec {
     const char *checkpoint_to[CHECKPOINT_STORES_MAX];
     uint32_t checkpoint_to_count;
     const char *checkpoint_folder; /* of torchrun, as written: from worker.folder; or NULL */
+    struct job_patterns {
+        const char *pattern[PATTERNS_OF_KEY_MAX];
+        uint32_t count;
+    } checkpoint_logs, checkpoint_state, checkpoint_local; /* of paths in that folder */
+    const char *checkpoint_marker;                         /* one such pattern, or NULL */
     struct {
         double sparsity, epochs;
     } prune; /* export.prune; sparsity 0: none */

@@ -1,6 +1,7 @@
 #include "jobs/keys.h"
 
 #include "jobs/keys_rows.h"
+#include "jobs/keys_torchrun.h"
 
 #define BIG 1e15
 _Static_assert(GPUS_AUTO == KEY_UNSET, "the loader stores `auto` as KEY_UNSET");
@@ -75,6 +76,7 @@ const struct key keys[] = {
      .doc = "with `parallel: torchrun`: arguments that are added after `args` when the program "
             "restarts from a save; use `[]` if it finds its save by itself"},
     {"worker.resume_args[]", KEY_TEXT, .doc = "one argument"},
+    ENDING_KEYS,
     {"worker.env", KEY_VARIABLES, 0, 200, .doc = "environment variables for the script"},
     {"worker.folder", KEY_PATH,
      .doc = "working directory of the script, default: the folder in which you start the run"},
@@ -413,9 +415,7 @@ const struct key keys[] = {
      .doc = "steps or time between checkpoints; the last step always gets one. With `parallel: "
             "torchrun`: the time between the saves that Viaduct requests from a Trainer or "
             "Lightning; in that mode, the key has no default"},
-    {"checkpoint.folder", KEY_TEXT, SPEC(checkpoint_folder),
-     .doc = "with `parallel: torchrun`: the folder in which the program saves, relative to "
-            "`worker.folder`; Viaduct copies it to all sites"},
+    FOLDER_KEYS,
     {"checkpoint.keep", KEY_INT, 1, 1000, .fallback = "3", SPEC(checkpoint_keep),
      .doc = "number of checkpoints that each site and each store keeps"},
     {"checkpoint.replicas", KEY_INT, 1, SITES_MAX, SPEC(checkpoint_replicas),

@@ -305,7 +305,8 @@ static void add_worker(struct text *t, const struct job *job)
     }
     add(t, "}\n");
     add_text(t, "  folder", w->folder);
-    add(t, "\n  grace: %us\n", w->grace_s);
+    add(t, "\n  grace: %us\n%s%s", w->grace_s, w->restarts_always ? "  restart: always\n" : "",
+        w->trusts_command ? "  exit_code: command\n" : "");
 }
 
 static void add_sources(struct text *t, const struct job_spec *s)

@@ -10,6 +10,10 @@
 #define RESUME_ARGS "worker.resume_args"
 #define EVERY "checkpoint.every"
 #define CODEC "sync.between.codec"
+#define PATTERN_BYTES_MAX 100 /* all of them must fit into one variable too */
+
+static const char *const pattern_keys[] = {"checkpoint.logs", "checkpoint.state",
+                                           "checkpoint.local", "checkpoint.marker"};
 
 static const struct {
     const char *path, *why, *way_out;
@@ -49,6 +53,57 @@ static void check_folder(struct job *job, const struct tree *root)
                    PATH_MAX - 1);
 }
 
+static bool has_part(const char *path, const char *part)
+{
+    for (size_t n; *path; path += n + (path[n] == '/'))
+        if ((n = strcspn(path, "/")) == strlen(part) && strncmp(path, part, n) == 0)
+            return true;
+    return false;
+}
+
+/* A pattern that matches nothing would change nothing, and without a word. */
+static void check_pattern(struct job *job, const struct tree *root, const char *key,
+                          const char *pattern)
+{
+    const char *folder = job->spec.checkpoint_folder;
+    if (strncmp(folder, "./", 2) == 0)
+        folder += 2;
+    size_t n = strlen(folder);
+    while (n && folder[n - 1] == '/')
+        n--;
+    if (!pattern[strspn(pattern, "/")] || strlen(pattern) > PATTERN_BYTES_MAX)
+        problem_at(job, tree_at(root, key), key, NULL, "a pattern has 1 to %d bytes",
+                   PATTERN_BYTES_MAX);
+    else if (has_part(pattern, ".") || has_part(pattern, "..") || strstr(pattern, "**") ||
+             strstr(pattern, "//"))
+        problem_at(job, tree_at(root, key), key,
+                   "write a name such as *.txt, which matches in each subfolder, or a path such as "
+                   "eval/*.txt",
+                   "the pattern '%s' cannot have `.`, `..`, `//` or `**`", pattern);
+    else if (strncmp(pattern, folder, n) == 0 && pattern[n] == '/' && n)
+        problem_at(job, tree_at(root, key), key,
+                   "leave the folder out; if a subfolder has the same name, begin with /",
+                   "the pattern '%s' begins with " FOLDER ", but is relative to it", pattern);
+}
+
+static void check_patterns(struct job *job, const struct tree *root)
+{
+    const struct job_spec *s = &job->spec;
+    const struct job_patterns marker = {{s->checkpoint_marker}, s->checkpoint_marker != NULL};
+    const struct job_patterns *const lists[] = {&s->checkpoint_logs, &s->checkpoint_state,
+                                                &s->checkpoint_local, &marker};
+    for (unsigned i = 0; i < ARRAY_LEN(lists); i++) {
+        const char *key = pattern_keys[i];
+        if (tree_at(root, key) && !tree_at(root, FOLDER))
+            problem_at(job, tree_at(root, key), key,
+                       "set " FOLDER " to the folder in which the program saves",
+                       "this key names files of a folder, and the spec names no folder");
+        for (uint32_t k = 0; s->checkpoint_folder && k < lists[i]->count; k++)
+            if (lists[i]->pattern[k])
+                check_pattern(job, root, key, lists[i]->pattern[k]);
+    }
+}
+
 /* The ranks get them in one variable, where a byte may take six. */
 static void check_resume_args(struct job *job, const struct tree *root)
 {
@@ -67,6 +122,10 @@ void read_torchrun(struct job *job, const struct tree *root)
     if (!job->spec.torchrun) {
         refuse_elsewhere(job, root, FOLDER);
         refuse_elsewhere(job, root, RESUME_ARGS);
+        refuse_elsewhere(job, root, "worker.restart");
+        refuse_elsewhere(job, root, "worker.exit_code");
+        for (unsigned i = 0; i < ARRAY_LEN(pattern_keys); i++)
+            refuse_elsewhere(job, root, pattern_keys[i]);
         return;
     }
     const char *where = line_of(job, tree_at(root, "parallel"));
@@ -91,5 +150,6 @@ void read_torchrun(struct job *job, const struct tree *root)
                    "set " FOLDER " to the folder in which the program saves",
                    "these saves would have no copy, because the spec names no folder");
     check_folder(job, root);
+    check_patterns(job, root);
     check_resume_args(job, root);
 }

@@ -52,6 +52,11 @@ static void check_lengths(struct job *job, const struct tree *t, const char *pat
     }
 }
 
+static bool is_word(const struct tree *value, const char *word)
+{
+    return value && value->kind == TREE_SCALAR && strcmp(value->text, word) == 0;
+}
+
 void read_worker(struct job *job, const struct tree *worker)
 {
     struct job_worker *w = &job->spec.worker;
@@ -67,6 +72,8 @@ void read_worker(struct job *job, const struct tree *worker)
     if (tree_at(worker, "resume_args"))
         w->resume_args = read_list(job, tree_get(worker, "resume_args"), &w->resume_arg_count);
     w->lost = private_lost(&job->secrets);
+    w->restarts_always = is_word(tree_get(worker, "restart"), "always");
+    w->trusts_command = is_word(tree_get(worker, "exit_code"), "command");
     check_lengths(job, tree_get(worker, "args"), "worker.args");
     check_lengths(job, tree_get(worker, "env"), "worker.env");
     w->grace_s = grace && scalar_duration(grace, &seconds) ? (uint32_t)seconds : GRACE_S;

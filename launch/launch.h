@@ -113,6 +113,10 @@ struct worker_command {
     const char **torchrun;
     char *torchrun_text;
 };
+struct job_spec;
+/* Returns the settings of the spec as Python gets them, in JSON; malloc. */
+char *launch_settings(const struct job_spec *spec);
+
 /* ERR_NOT_FOUND: there is no python3. The command points into `w`. A script with its own loop is
  * the only rank of its site, until worker_command_place. */
 int worker_command(const struct job_worker *w, struct worker_command *out, struct err *err);

@@ -107,7 +107,7 @@ static void add_variables(const struct job_worker *w, struct worker_command *c)
     add_variable(c, &n, "PYTHONUNBUFFERED=1");
     if (!w->own_loop)
         return;
-    c->tell.loop = c->text[LOOP] = loop_settings(w->own_loop);
+    c->tell.loop = c->text[LOOP] = launch_settings(w->own_loop);
     if (job_recovers(w->own_loop))
         c->tell.shrink = c->text[SHRINK] = job_recovery_json(w->own_loop, false);
     c->torchrun = c->env + n;

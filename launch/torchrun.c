@@ -70,12 +70,29 @@ static void print_connections(FILE *f, const struct job_spec *s)
     fprintf(f, "], \"public_sites\": %u}", public_sites);
 }
 
+/* For python/viaduct/world/folder/rules.py. */
+static void print_patterns(FILE *f, const char *name, const struct job_patterns *p)
+{
+    if (p->count)
+        fprintf(f, ", \"%s\": [", name);
+    for (uint32_t i = 0; i < p->count; i++)
+        print_text(f, i ? ", " : "", p->pattern[i]);
+    fputs(p->count ? "]" : "", f);
+}
+
 static void print_torchrun(FILE *f, const struct job_spec *s)
 {
     const struct job_worker *w = &s->worker;
     print_text(f, ", \"torchrun\": {\"folder\": ", s->checkpoint_folder);
+    print_patterns(f, "logs", &s->checkpoint_logs);
+    print_patterns(f, "state", &s->checkpoint_state);
+    print_patterns(f, "local", &s->checkpoint_local);
+    if (s->checkpoint_marker)
+        print_text(f, ", \"marker\": ", s->checkpoint_marker);
     print_export(f, s);
     print_connections(f, s);
+    fputs(w->restarts_always ? ", \"restart\": \"always\"" : "", f);
+    fputs(w->trusts_command ? ", \"exit_code\": \"command\"" : "", f);
     fprintf(f, ", \"grace_s\": %u", w->grace_s);
     fprintf(f, ", \"resume_args\": %s", w->resume_args ? "[" : "null");
     for (uint32_t i = 0; w->resume_args && i < w->resume_arg_count; i++)
@@ -86,7 +103,7 @@ static void print_torchrun(FILE *f, const struct job_spec *s)
     fputs("]}", f);
 }
 
-char *loop_settings(const struct job_spec *s)
+char *launch_settings(const struct job_spec *s)
 {
     char *text = NULL, lr[NUMBER_TEXT_BYTES], momentum[NUMBER_TEXT_BYTES];
     size_t size = 0;

@@ -15,6 +15,5 @@ extern const unsigned launch_variable_count;
 
 /* torchrun.c */
 #define TORCHRUN_VARIABLES_MAX 24
-char *loop_settings(const struct job_spec *spec); /* VIADUCT_LOOP; malloc */
 
 #endif

@@ -58,17 +58,23 @@ void make_ancestors(const char *of)
     }
 }
 
-char *resolved(struct name name)
+char *path_of_descriptor(int fd)
 {
-    int fd = raw_open(name.at, name.path, O_PATH | (name.flags ? O_NOFOLLOW : 0));
-    if (fd < 0)
-        return NULL;
     char link[48], *path = scratch_new();
     put_number(stpcpy(link, "/proc/self/fd/"), (uint64_t)fd);
     if (path && syscall(SYS_readlinkat, AT_FDCWD, link, path, PATH_MAX) <= 0) {
         scratch_free(&path);
         path = NULL;
     }
+    return path;
+}
+
+char *resolved(struct name name)
+{
+    int fd = raw_open(name.at, name.path, O_PATH | (name.flags ? O_NOFOLLOW : 0));
+    if (fd < 0)
+        return NULL;
+    char *path = path_of_descriptor(fd);
     close(fd);
     return path;
 }

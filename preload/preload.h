@@ -41,6 +41,7 @@ bool is_started(void);
 /* Each returns NULL without its variable. */
 const char *server_folder(void);
 const char *appends_path(void);
+const char *writes_path(void);
 const char *folder_paths(void);
 
 /* Tells whether this process is a rank or was started by one. */
@@ -97,8 +98,9 @@ struct name {
     int flags;
 };
 
-/* Returns a scratch with the absolute path without links, or NULL. */
+/* Each returns a scratch with the absolute path without links, or NULL. */
 char *resolved(struct name name);
+char *path_of_descriptor(int fd);
 
 /* ---- inside.c ---- */
 
@@ -119,6 +121,14 @@ void server_send_process(int connection, pid_t pid);
 
 /* Records in `appends` how a file was opened. It ignores a negative `fd`, and keeps errno. */
 void note_open(int fd, int flags);
+
+/* ---- writes.c: these ignore files outside the folder ---- */
+
+/* Records that this thread has opened a file for writing. */
+void note_write(int fd);
+
+/* Records a rename or a link with that result, which it returns. It keeps errno. */
+int note_new_name(int result, struct name name);
 
 /* ---- cached.c: these do nothing on other file systems, and keep errno ---- */
 

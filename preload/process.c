@@ -88,9 +88,16 @@ const char *folder_paths(void)
     static char *_Atomic kept;
     if (!kept && variable(&kept, "VIADUCT_FOLDER_PATHS", "")) {
         appends_path(); /* The environment may be gone when the other variable is needed. */
+        writes_path();
         is_cached();
     }
     return kept;
+}
+
+const char *writes_path(void)
+{
+    static char *_Atomic kept;
+    return folder_paths() ? variable(&kept, "VIADUCT_PARENT", "/writes") : NULL;
 }
 
 const char *appends_path(void)

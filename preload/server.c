@@ -105,7 +105,9 @@ void note_open(int fd, int flags)
         return;
     int before = errno;
     struct stat file;
-    if (syscall(SYS_fstat, fd, &file) == 0 && S_ISREG(file.st_mode))
+    if (syscall(SYS_fstat, fd, &file) == 0 && S_ISREG(file.st_mode)) {
         update_slot(file.st_ino, flags & O_APPEND);
+        note_write(fd);
+    }
     errno = before;
 }

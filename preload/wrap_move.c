@@ -45,7 +45,7 @@ static bool may_move(struct name from, struct name to)
     MOVE_HEAD(from_at, to_at, false, exchanges);     \
     TAKES_NAME(moved, source, true);                 \
     TAKES_NAME(replaced, target, false);             \
-    return call
+    return note_new_name(call, target)
 
 WRAPPER(int, rename, const char *from, const char *to)
 {
@@ -66,13 +66,13 @@ WRAPPER(int, renameat2, int from_at, const char *from, int to_at, const char *to
 WRAPPER(int, link, const char *from, const char *to)
 {
     MOVE_HEAD(AT_FDCWD, AT_FDCWD, false, false);
-    return NEXT(link)(from, to);
+    return note_new_name(NEXT(link)(from, to), target);
 }
 
 WRAPPER(int, linkat, int from_at, const char *from, int to_at, const char *to, int flags)
 {
     MOVE_HEAD(from_at, to_at, flags & AT_SYMLINK_FOLLOW, false);
-    return NEXT(linkat)(from_at, from, to_at, to, flags);
+    return note_new_name(NEXT(linkat)(from_at, from, to_at, to, flags), target);
 }
 
 #define DELETE(function, at, parameters, ...)                                       \

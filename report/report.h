@@ -75,6 +75,7 @@ struct summary {
     double epochs;                  /* NAN: not known */
     bool have_loss;                 /* at the end of a run whose lines do not give it */
     double train_loss;
+    bool has_nan;                                  /* in the weights of an unchanged program */
     uint64_t passes, missing, duplicated, skipped; /* skipped: read, but not in the weights */
     char sources_json[8192]; /* an array with the counts of data.sources, or empty */
 };

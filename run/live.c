@@ -209,6 +209,9 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
     eta_text(age_s, age, sizeof age);
     round_text(s, local, sizeof local);
     awaited_text(s, awaited, sizeof awaited);
+    char alarm[200];
+    snprintf(alarm, sizeof alarm, "%s", string(s, "alarm"));
+    text_plain(alarm);
     bool empty, waits = wait_text(s, local, sizeof local, &empty);
     bool own = json_is_true(json_object_get(s, "own_loop"));
     for (unsigned i = 0; i < ARRAY_LEN(rows); i++) {
@@ -220,6 +223,7 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
     } while (0)
         ADD(rows[i].loss && running && age_s >= OLD_STEP_S, " (%s ago)", age);
         ADD(rows[i].eta && rounds > 0, "  round %.0f/%.0f", round, rounds);
+        ADD(*alarm, "  %s", alarm);
         ADD(*awaited, "%s", awaited);
         ADD(own || waits || (rows[i].loss && running), "%s", local);
         ADD(rows[i].loss && !isnan(loss), "  loss %.4f", loss);
@@ -428,6 +432,18 @@ static bool data_differ(const json_t *r)
     return false;
 }
 
+/* The coordinator cannot tell an agent that has died from one that has only lost its link. */
+static void print_restarts(FILE *out, const json_t *report)
+{
+    const json_t *list = json_object_get(report, "restarts");
+    size_t lost = 0;
+    for (size_t i = 0; i < json_array_size(list); i++)
+        lost += strncmp(string(json_array_get(list, i), "who"), "agent", strlen("agent")) == 0;
+    print_number(out, "restarts", (double)report_restart_count(report), "%.0f");
+    if (lost)
+        fprintf(out, "  %-18s %zu of them only concern an agent or its connection\n", "", lost);
+}
+
 /* Whole epochs, or how many samples a run trained that ended within one. */
 static void print_ledger(FILE *out, const json_t *r, const json_t *ledger)
 {
@@ -553,7 +569,7 @@ void live_summary(const char *run_dir, FILE *out)
     print_evaluation(out, "eval accuracy", run_dir, final, "eval_accuracy");
     print_ledger(out, r, ledger);
     print_number(out, "MB between sites", number(wan, "bytes_sent") / 1e6, "%.1f");
-    print_number(out, "restarts", (double)report_restart_count(r), "%.0f");
+    print_restarts(out, r);
     print_number(out, "measured", number(r, "measured_from_step"),
                  "duration, MB and restarts since step %.0f");
     if (json_array_size(json_object_get(r, "notices")))

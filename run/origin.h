@@ -12,6 +12,7 @@ struct origin {
     const char *given; /* a folder, a run directory, or a number of steps */
     char dir[PATH_MAX];
     struct ckpt_manifest manifest; /* once dir is set */
+    bool is_draft;                 /* see origin_save.c */
     /* if `given` is in a store */
     char address[PATH_MAX]; /* of the copy */
     struct backup_temporary downloads;
@@ -51,8 +52,9 @@ int origin_give_others(const struct origin *o, const struct job_spec *spec, cons
                        struct err *err);
 
 /* ---- origin_back.c: a run goes back to one of its checkpoints ---- */
-/* A copy in the run that verifies. */
-int origin_find_in_run(struct origin *o, const char *run_dir, struct err *err);
+/* A copy in the run that verifies. only_looks: it makes no copy, so `dir` may stay empty. */
+int origin_find_in_run(struct origin *o, const char *run_dir, const struct job_spec *spec,
+                       bool only_looks, struct err *err);
 /* Sets all later checkpoints aside, so that it is the newest. */
 int origin_go_back(const struct origin *o, const char *run_dir, struct err *err);
 /* The name of the folders that the next going back makes. */
@@ -65,5 +67,11 @@ void origin_drop_aside(const char *run_dir, const char *aside);
 int origin_keep_export(const char *run_dir, bool exports, struct err *err);
 /* The run went back, and its report is still that of the time before. */
 bool origin_outdates_report(const char *run_dir);
+
+/* ---- origin_save.c: a save in checkpoint.folder, or inside a later copy ---- */
+int origin_make_of_save(struct origin *o, const char *run_dir, const struct job_spec *spec,
+                        bool only_looks, struct err *err);
+/* Gives such a copy its name, once the later checkpoints are set aside. */
+int origin_publish_draft(const struct origin *o, struct err *err);
 
 #endif

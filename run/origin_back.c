@@ -97,19 +97,23 @@ static int choose(struct origin *o, const char *run_dir, const struct listing *l
                    o->given);
 }
 
-int origin_find_in_run(struct origin *o, const char *run_dir, struct err *err)
+int origin_find_in_run(struct origin *o, const char *run_dir, const struct job_spec *spec,
+                       bool only_looks, struct err *err)
 {
     struct listing l;
+    struct err first = ERR_INIT;
     if (store_is_address(o->given))
         return err_set(err, ERR_USAGE,
                        "--from a store needs an empty --dir, but %s has a run; to resume that run, "
                        "leave --from out",
                        run_dir);
-    int rc = list(run_dir, &l, err);
+    int rc = list(run_dir, &l, &first);
     if (rc == 0)
-        rc = choose(o, run_dir, &l, err);
+        rc = choose(o, run_dir, &l, &first);
     free(l.found);
-    return rc;
+    if (rc == ERR_NOT_FOUND && spec->checkpoint_folder)
+        return origin_make_of_save(o, run_dir, spec, only_looks, err);
+    return rc < 0 ? err_set(err, rc, "%s", first.text) : 0;
 }
 
 /* ---- setting aside ---- */
@@ -300,9 +304,10 @@ static void tell(const struct ckpt_meta *m, const char *run_dir, const char *asi
         fclose(events);
 }
 
-static int set_aside(const struct ckpt_meta *m, const char *run_dir, const struct listing *l,
+static int set_aside(const struct origin *o, const char *run_dir, const struct listing *l,
                      struct err *err)
 {
+    const struct ckpt_meta *m = &o->manifest.meta;
     char aside[32];
     unsigned moved = 0;
     TRY(make_folder(run_dir, aside, err));
@@ -313,10 +318,11 @@ static int set_aside(const struct ckpt_meta *m, const char *run_dir, const struc
     TRY(write_record(m, run_dir, err));
     TRY(backup_begin_branch(run_dir, err));
     for (uint32_t i = 0; i < l->count; i++)
-        if (is_later(&l->found[i], m)) {
+        if (is_later(&l->found[i], m) || (o->is_draft && l->found[i].step == m->step)) {
             TRY(move_aside(run_dir, aside, &l->found[i], err));
             moved++;
         }
+    TRY(origin_publish_draft(o, err));
     tell(m, run_dir, aside, moved);
     return 0;
 }
@@ -326,7 +332,7 @@ int origin_go_back(const struct origin *o, const char *run_dir, struct err *err)
     struct listing l;
     int rc = list(run_dir, &l, err);
     if (rc == 0)
-        rc = set_aside(&o->manifest.meta, run_dir, &l, err);
+        rc = set_aside(o, run_dir, &l, err);
     free(l.found);
     return rc;
 }

@@ -186,7 +186,7 @@ static int check_resume(const char *dir, const struct job *job, struct origin *f
             TRY(backup_begin_branch(dir, err));
         return origin_keep_export(dir, job->spec.has_export, err);
     }
-    TRY(origin_find_in_run(from, dir, err));
+    TRY(origin_find_in_run(from, dir, &job->spec, false, err));
     TRY(rundirs_check_resume(dir, job, &from->manifest.meta, undo, err));
     return origin_go_back(from, dir, err);
 }
@@ -386,8 +386,8 @@ int rundirs_check_from(const char *dir, const struct job *job, bool resume, cons
         TRY(check_changes(dir, job, err));
     else if (store_is_address(from))
         return origin_download(&origin, NULL, resume, err);
-    int rc =
-        resumed ? origin_find_in_run(&origin, dir, err) : origin_open(&origin, &job->spec, err);
+    int rc = resumed ? origin_find_in_run(&origin, dir, &job->spec, true, err)
+                     : origin_open(&origin, &job->spec, err);
     origin_close(&origin);
     return rc;
 }

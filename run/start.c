@@ -220,7 +220,8 @@ static int tell_completed(struct supervisor *s, int *code)
         return 0;
     if (s->job.spec.torchrun)
         fprintf(stderr, "viaduct run: this run is complete. To train longer, start a new run with "
-                        "other worker.args, and with --from and the last checkpoint\n");
+                        "other worker.args, and with --from and the last checkpoint. To go back to "
+                        "an earlier save, add --from and its step\n");
     else if (s->job.spec.own_loop && !s->job.spec.recovery.teacher)
         fprintf(stderr, "viaduct run: this run is complete. If the script's loop is longer now, "
                         "resume with its new length: train.steps=N or train.epochs=N\n");

@@ -6,6 +6,8 @@ tests/world/test_patches.py checks that each row names a test, and that no other
 from __future__ import annotations
 
 import functools
+import importlib
+from collections.abc import Mapping
 from types import ModuleType
 from typing import Any, Callable, NamedTuple
 
@@ -87,11 +89,13 @@ PATCHES: dict[str, Patch] = {
     "os:_exit": Patch(
         "delivers the rank's last messages first, and sees its code",
         "world/test_groups.py::test_sudden_exit"),
+    "sys:exit": Patch("tells a caught error from the answer of a shell's condition",
+                      "world/test_stops.py::test_a_condition_of_the_first_start_may_use_pytorch"),
     **dict.fromkeys(("torch:Future.then", "torch:Future.add_done_callback"), Patch(
         "a collective in a callback is matched by the call that it follows",
         "world/test_collectives.py::test_calls_in_callbacks_match_in_any_order")),
     "torch.distributed:ProcessGroup.recv": Patch(
-        "refuses a call of another group in such a callback, as all GROUP_METHODS do; like "
+        "orders a call of another group in such a callback, as all GROUP_METHODS do; like "
         "send, counts a step's bytes inside the site",
         "world/test_groups.py::test_calls"),
     "torch.distributed.distributed_c10d:_set_pg_timeout": Patch(
@@ -286,6 +290,25 @@ def wrap(name: str, wrapper: Callable[..., Any], optional: bool = False) -> None
             return wrapper(original, *arguments, **keywords)
         return call
     replace(name, wrapped, optional)
+
+
+def wrap_all(trigger: str, wrappers: Mapping[str, Callable[..., Any]],
+             instead: Callable[[str], None]) -> None:
+    """Wraps all of these functions or none, once the module `trigger` is imported.
+
+    instead: gets the name of a function that this version lacks.
+    """
+    def apply(_trigger: ModuleType) -> None:
+        for name in wrappers:
+            module_name, path = name.split(":")
+            try:
+                functools.reduce(getattr, path.split("."), importlib.import_module(module_name))
+            except (ImportError, AttributeError):
+                instead(f"{module_name}.{path}")
+                return
+        for name, wrapper in wrappers.items():
+            wrap(name, wrapper)
+    after_import(trigger, apply)
 
 
 def replace(name: str, make: Callable[[Any], Any], optional: bool = False) -> None:

@@ -5,7 +5,7 @@ import re
 import pytest
 
 KIND = r"[a-z][a-z0-9_/-]*"
-SENDERS = {"notice", "_notice", "tell", "_tell", "_tell_once"}
+SENDERS = {"notice", "_notice", "tell", "_tell", "_tell_once", "Notice"}
 # These travel like notices, but no report lists them.
 INTERNAL = {"dead", "program/ended", "same/read"}
 # This module puts a prefix before each kind.

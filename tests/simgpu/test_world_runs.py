@@ -10,6 +10,7 @@ from world import runs as world_runs
 
 import simgpu
 from simgpu import runs
+from viaduct.world import divergence
 from viaduct.world.equal.training import Training
 from viaduct.world.gradients import changes
 from viaduct.world.gradients.codec import Rounding, rounding
@@ -167,6 +168,20 @@ def test_a_gpu_merges_for_a_save_with_the_bits_of_a_cpu(name, monkeypatch):
         total, _ = merged(there)
     assert torch.equal(total.cpu(), right)
     assert sum(size for key, size in counts.items() if key.startswith("to_")) < 2.1 * code_bytes
+
+
+def test_the_check_for_nan_never_waits_for_the_gpu():
+    weight, told = torch.ones(64).to(simgpu.DEVICE).requires_grad_(), []
+    optimizer = torch.optim.SGD([weight], 0.1)
+    weights = divergence.Weights(False, lambda turns, _: told.extend(turns[len(told):]), int)
+    weights.add_optimizer(optimizer)
+    weight.data[3] = float("nan")
+    with simgpu.counted() as counts:
+        for step in range(4):
+            weights.look(step)
+    torch.sim.synchronize()
+    weights.look(4)
+    assert (counts["waits"], counts["copies"]) == (0, 1) and told == [(0, True)]
 
 
 def test_the_comparison_of_weights_never_waits_for_the_gpu():

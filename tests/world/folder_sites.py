@@ -15,7 +15,7 @@ import pytest
 from world import fake
 
 from viaduct.common.messages.mail import WorldLost
-from viaduct.world.folder import stored
+from viaduct.world.folder import names, rules, stored, writes
 from viaduct.world.folder.copies import Copies
 from viaduct.world.folder.journal import Journal, home_of
 from viaduct.world.folder.live import board
@@ -50,6 +50,7 @@ def make(tmp_path, monkeypatch):
         "sites": [{"name": "a"}]}))
     (tmp_path / "run/state/job").write_text("0123456789abcdef\n")
     monkeypatch.setenv("VIADUCT_RUN", str(tmp_path / "run"))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
     for name, value in {"copier.POLL_S": 0.01, "live.keeper.DELAY_S": 3600, "wires.WAIT_S": 0.05,
                         "live.node.WAIT_S": 0.05, "contents.transfer.WAIT_S": 0.05}.items():
         monkeypatch.setattr(f"viaduct.world.folder.{name}", value)
@@ -61,6 +62,7 @@ def make(tmp_path, monkeypatch):
     yield made
     for run in runs:
         run.kill()
+    names.use(rules.Rules())
 
 
 def files_in(folder):
@@ -69,9 +71,10 @@ def files_in(folder):
 
 
 class Run:
-    def __init__(self, folder, ranks=(1, 1), disks="abc", resume_args=(), has_nodes=False):
-        """has_nodes: each rank has a node of its own."""
-        self.has_nodes = has_nodes
+    def __init__(self, folder, ranks=(1, 1), disks="abc", resume_args=(), has_nodes=False, **keys):
+        """has_nodes: each rank has a node of its own. keys: further ones of `checkpoint`."""
+        self.has_nodes, self.keys, self.generation = has_nodes, keys, 1
+        self.parents = []
         self.folder, self.ranks, self.starts = folder, ranks, 0
         self.roots = [folder / name / "out" for name in disks[:len(ranks)]]
         self.resume_args, self.extras, self.copies, self.mails = resume_args, {}, [], []
@@ -95,11 +98,12 @@ class Run:
         self.kill()
         self.starts += 1
         self.world, self.link = fake.World(*self.ranks), Link()
+        self.link.generation = self.generation
         self.places = [place._replace(start=self.starts) for place in self.world.places]
         self.mails = [fake.FakeMail(self.world, place) for place in self.places]
         self.steps = [0] * len(self.places)
         self.copies = [Copies(place, self.link, mail, {"checkpoint": {"keep": 2}, "torchrun": {
-            "folder": self.roots[place.site],
+            "folder": self.roots[place.site], **self.keys,
             "resume_args": [each.replace("OUT", str(self.roots[place.site]))
                             for each in self.resume_args]}},
             lambda rank=place.rank: self.steps[rank])
@@ -110,9 +114,17 @@ class Run:
         assert len({each and each.step for each in restored}) == 1
         self.steps = [restored[0].step if restored[0] else 0] * len(self.places)
         self.journals = [Journal.latest(home_of(site.name)) for site in self.places[0].sites]
-        self.watchers = [Watcher(self.journals[place.site], place.rank, self.extras, node)
-                         for place, node in zip(self.places, self.nodes)]
+        self.parents = [tempfile.mkdtemp(dir=self.folder / "run") for _ in self.places]
+        self.watchers = [Watcher(self.journals[place.site], place.rank, self.extras, node, parent)
+                         for place, node, parent in zip(self.places, self.nodes, self.parents)]
         return restored[0]
+
+    def stop(self):
+        """Ends the start in good order, so that the next one is a resume."""
+        self.stop_copying()
+        for copies in self.copies:
+            copies.close()
+        self.generation += 1
 
     def stop_copying(self):
         running = [copies._running for copies in self.copies if copies._running]
@@ -125,6 +137,8 @@ class Run:
         """Leaves all files as they are, placeholders too."""
         for copies in self.copies:
             copies._wires.ended.set()
+            if copies._neighbours:
+                copies._neighbours.close()
         for mail in self.mails:
             mail.close()
             mail.world.bulk_flows.set()
@@ -135,6 +149,7 @@ class Run:
         for watcher in self.__dict__.pop("watchers", []):
             os.close(watcher._counter)
             watcher.board.close()
+            watcher.background.close()
 
     def step(self, *ranks, times=1, calls=0):
         for rank in [*(ranks or range(len(self.places)))] * times:
@@ -189,6 +204,8 @@ class Run:
 
     def write(self, site, path, data, mode="wb"):
         (self.roots[site] / path).parent.mkdir(parents=True, exist_ok=True)
+        if self.parents:
+            writes.note(self.parents[self.places[0].ranks_of(site)[0]], str(path))
         with self.open(site, path, mode) as file:
             file.write(data)
 

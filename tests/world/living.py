@@ -1,4 +1,4 @@
-"""A program for test_life.py, without torch: living.py GATES [--resume].
+"""A program for test_life.py, without torch: living.py GATES [--resume [FOLDER]].
 
 Each step adds up a number of every rank, and rank 0 saves every fifth. Files in GATES steer it:
 hold-STEP stops all ranks after that step, and do-STEP-RANK has code that this rank runs there.
@@ -43,7 +43,8 @@ Path(os.environ[channel.VARIABLE], GROUPED).touch()
 here = place.from_environment()
 post, journal = Post(here, 0), Journal.latest(home_of(here.sites[here.site].name))
 watcher = journal and Watcher(journal, RANK, {})
-first, total = json.loads(SAVE.read_text()) if "--resume" in sys.argv else (0, 0)
+source = Path(sys.argv[3], "state.json") if sys.argv[3:] else SAVE
+first, total = json.loads(source.read_text()) if "--resume" in sys.argv else (0, 0)
 print(f"start {START}: rank {RANK} of {SIZE} after step {first}")
 for step in range(first + 1, STEPS + 1):
     post.send(range(SIZE), b"sum", (b"%d" % (step * (RANK + 1))).ljust(100_000))

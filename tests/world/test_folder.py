@@ -96,7 +96,7 @@ def test_a_finished_save_that_had_no_copy_yet_is_not_lost(make):
         run.write(0, f"checkpoint-{step}/model.bin", b"%d" % step)
         run.write(1, f"checkpoint-{step}/rng.pth", b"r%d" % step)
         run.write(0, "train.log", b"line\n", "ab")
-    assert run.start() == (10, [f"--from={run.roots[0]}/checkpoint-10", "10"])
+    assert run.start()[:2] == (10, [f"--from={run.roots[0]}/checkpoint-10", "10"])
     assert sorted(os.listdir(run.roots[1])) == ["checkpoint-10", "checkpoint-5", "train.log"]
     assert run.files()["train.log"] == b"line\n" * 3
     assert run.aside(1) == {"checkpoint-15/rng.pth": b"r15"}
@@ -334,7 +334,7 @@ def test_an_open_file_holds_up_the_copy_with_a_notice(make, monkeypatch):
         run.step(times=4)
         monkeypatch.setattr(copier, "STARVED_S", 0)
         harness.wait_for(lambda: run.link.notices, 60, 0.01)
-        assert "rank0.pt is open for writing" in run.link.notices["folder_not_copied"]
+        assert "rank0.pt is open" in run.link.notices["folder_not_copied"]
     run.start()
     assert run.files() == old
 

@@ -65,7 +65,8 @@ def test_codec(workspace, args=(), ranks=(1, 1)):
 def test_local_steps(workspace, args=()):
     world = world_of(workspace, "local_steps.py", *args, between=LOCAL, ranks=(2, 1), fresh="a0")
     world.completed()
-    assert not world.notices(), "\n".join(world.notices())
+    # One case of the script diverges on purpose.
+    assert world.notices() == world.notices("weights_not_finite"), "\n".join(world.notices())
 
 
 def test_fsdp(workspace, ranks=(1, 1)):

@@ -176,6 +176,15 @@ def test_a_program_that_cannot_resume_is_not_started_again(workspace, lacks, key
         world.check(1, "a")
 
 
+@pytest.mark.full
+def test_a_step_timeout_blames_no_site(workspace):
+    world = Living(workspace, coordinator={"step_timeout": "15s"})
+    world.order(3, 0, "time.sleep(1.5)")    # so that the run sees more than one step
+    world.order(8, 1, "START == '0' and time.sleep(600)")
+    restart = world.completed()["restarts"][0]
+    assert restart["who"] == "the program" and "step_timeout" in restart["cause"]
+
+
 def test_a_refusal_ends_the_run_without_a_restart(workspace):
     world = Living(workspace)
     for rank in 0, 1:

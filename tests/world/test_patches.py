@@ -1,6 +1,8 @@
 """viaduct.patches is the only module that changes other libraries, and each change has a test."""
 import ast
+import importlib
 import re
+import sys
 
 import pytest
 
@@ -51,6 +53,22 @@ def test_each_patch_names_a_test(root):
         if not (path.exists() and re.search(rf"^def {function}\(", path.read_text(), re.M)):
             missing.add(patch.test)
     assert not missing
+
+
+@pytest.mark.parametrize("lacking", ["", "old_framework.loop.step", "old_framework.moved.step"])
+def test_a_framework_gets_all_its_patches_or_none(tmp_path, monkeypatch, lacking):
+    (package := tmp_path / "old_framework").mkdir()
+    (package / "__init__.py").write_text("def fit(): return 'fit'")
+    (package / "loop.py").write_text("" if "loop" in lacking else "def step(): return 'step'")
+    names = ["old_framework:fit", f"old_framework.{'moved' if 'moved' in lacking else 'loop'}:step"]
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(patches, "PATCHES", dict.fromkeys(names))
+    told = []
+    patches.wrap_all("old_framework", dict.fromkeys(names, lambda _: "patched"), told.append)
+    assert importlib.import_module("old_framework").fit() == ("fit" if lacking else "patched")
+    assert told == [lacking] * bool(lacking)
+    for name in "old_framework", "old_framework.loop":
+        sys.modules.pop(name, None)
 
 
 def test_a_patch_without_a_row_is_refused():

@@ -10,7 +10,7 @@ from world.test_life import STEPS, Living
 
 from viaduct.world import channel
 from viaduct.world.folder import cuts, entries, resume
-from viaduct.world.parent import agreement, leader, proofs
+from viaduct.world.parent import agreement, leader, proofs, shell
 from viaduct.world.saving import batches
 from viaduct.world.saving.batches import Batch
 from viaduct.world.saving.words import ENTERED, ORDERLY, RETURNED, TORN
@@ -184,6 +184,31 @@ def test_a_condition_may_skip_the_training(workspace, lines, is_condition, after
     assert ["code 1" in each for each in world.notices("no_process_group")] == [True] * is_condition
 
 
+@pytest.mark.parametrize(("lines", "keys", "is_condition"), [
+    ("sys.exit(1)", {}, True), ("try: 1 / 0\nexcept Exception: sys.exit(1)", {}, False),
+    ("1 / 0", {"exit_code": "command"}, True)], ids=["condition", "caught error", "key"])
+def test_a_condition_of_the_first_start_may_use_pytorch(workspace, lines, keys, is_condition):
+    (workspace / "asks.py").write_text(f"import sys\nsys.modules['torch'] = sys\n{lines}\n")
+    world = Living(workspace, script=f'if python3 "{workspace}/asks.py"; then "$@"; fi',
+                   worker=keys, sites=[{"name": "a", "ranks": 1}])
+    if is_condition:
+        assert not world.completed()["restarts"] and world.notices("no_process_group")
+    else:
+        assert "exit_code: command" in world.failed()
+
+
+@pytest.mark.parametrize("restart", ["auto", "always"])
+def test_an_error_that_repeats_at_another_site(workspace, restart):
+    world = Living(workspace, worker={"restart": restart})
+    for rank in 0, 1:
+        world.order(7, rank, "if START == str(RANK): raise KeyError('the cause')")
+    if restart == "auto":
+        assert "restart: always" in world.failed() and "start 2" not in world.output("a")
+    else:
+        assert len(world.completed()["restarts"]) == 2
+        world.check()
+
+
 @pytest.mark.full
 def test_a_script_hides_no_kill_of_a_rank_without_a_group(workspace):
     lone = ("import os, torch; torch.optim.SGD([torch.ones(1)], 0.1).step(); "
@@ -318,5 +343,5 @@ def test_the_leader_hears_of_an_end_just_after_its_wait():
             return False
 
     calls = Mock(woken=Late(), return_value=[proofs.State(10, code=0, is_finished=True)])
-    leader.Leader(calls, Mock(step=5), lambda: leader.END_NEVER, 0, Mock(), Mock()).run()
+    shell.Shell(calls, Mock(), Mock(), Mock()).run(leader.Leader(leader.Facts(0.0), 0, 60).run())
     calls.assert_called_with("finish", 10)

@@ -23,6 +23,7 @@ from ..common.messages.mail import WorldLost
 from . import processes, step_times
 
 VARIABLE = "VIADUCT_PARENT"     # a folder with SOCKET and COUNTS that only this user can enter
+HAD_NAN = "VIADUCT_HAD_NAN"     # is set if the weights in the save of this start have NaN
 SOCKET, COUNTS = "socket", "counts"
 STEPS, STEPPING_PID, SENT_BYTES, TIMES = range(4)   # the words of COUNTS; a ring begins at the last
 COUNTS_BYTES = 8 * TIMES + step_times.RING_BYTES

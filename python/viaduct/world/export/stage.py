@@ -53,7 +53,8 @@ def _export(request: dict[str, Any], options: dict[str, Any]) -> dict[str, Any]:
     (top / "saved").mkdir()
     copy.unpack(top / "saved", lambda path: path in found and saved.needs(path))
     weights = files.as_one_file(saved, top / "saved")
-    warning = finite.check(weights, is_adapter=saved.kind == "adapter")
+    has_diverged = saved.written.step >= copy.label.get("nan_step", saved.written.step + 1)
+    warning = finite.check(weights, saved.kind == "adapter", has_diverged)
     answer: dict[str, Any] = {"models": [{"folder": "float", "format": "safetensors",
                                           "method": "float", "passed": True, "published": True}]}
     if request["formats"] or options.keys() & {"model", "eval"}:

@@ -2,24 +2,28 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
 import functools
 import gc
 import os
 import weakref
 from collections.abc import MutableMapping
 from pathlib import Path
-from typing import Any, Callable
+from typing import TYPE_CHECKING, Any, Callable
 
 from ... import patches
 from ...common.messages.place import Place, from_environment
 from .. import channel
 from ..export import outlook
 from ..group.observers import OBSERVERS
-from . import direct_calls, elsewhere, missing, names, stored
+from . import direct_calls, elsewhere, missing, names, stored, writes
 from .journal import Journal, home_of
 from .live import board
 from .ordering import Ordering
 from .watcher import Chunks, Watcher
+
+if TYPE_CHECKING:
+    from ..divergence import Weights
 
 PARTS_MAX = 1024     # of one step
 
@@ -48,10 +52,14 @@ def is_log(path: str) -> bool:
     return names.is_log(path) or bool((journal := _journal()) and path in journal.logs())
 
 
-def write_extras() -> None:
-    """Writes the state that keep() has named, for a rank that ends just after a save."""
+def after_last_step() -> None:
+    """Does what the next step would do, for a rank that ends just after a save."""
     for steps in _steps:
         steps.at_exit()
+
+
+def saves_in_background() -> bool:
+    return any(steps.watcher and steps.watcher.background.is_saving() for steps in _steps)
 
 
 def keep(name: str, chunks: Chunks) -> None:
@@ -99,7 +107,8 @@ class Steps:
         `watch` makes it at the first step, so a process that only launches has none.
         """
         self._watch, self._calls, self._pid = watch, calls, 0
-        self._watcher: Watcher | None = None
+        self.watcher: Watcher | None = None
+        self.weights: Weights | None = None
         self.has_optimizer: bool | None = None
         self.must_tell = self.has_gradients = self.checks_export = False
         self._done: MutableMapping[tuple[int, int], object] = weakref.WeakValueDictionary()
@@ -109,6 +118,8 @@ class Steps:
         self.has_optimizer = True
         if self._only_prepares(optimizer):
             return
+        if self.weights:
+            self.weights.add_optimizer(optimizer)
         is_further = 0 < len(self._done) < PARTS_MAX and _part(optimizer) not in self._done
         if self._is_open or is_further:
             return
@@ -129,17 +140,25 @@ class Steps:
         Returns False in a fork of the process that trains.
         """
         if not self._pid:
-            self._pid, self._watcher = os.getpid(), self._watch()
+            self._pid, self.watcher = os.getpid(), self._watch()
             if self.checks_export:
                 outlook.tell()
         if self.must_tell and self.has_gradients:   # a loader may step first, to make the state
             self.must_tell = False
             channel.ask("first_step")
-        if os.getpid() == self._pid and self._watcher:
-            self._watcher.before_step(channel.steps(), self._calls())
-        return os.getpid() == self._pid
+        if os.getpid() != self._pid:
+            return False
+        if self.watcher:
+            self.watcher.before_step(channel.steps(), self._calls(), self._check_save)
+        if self.weights:
+            self.weights.look(channel.steps())
+        return True
 
-    def before_backward(self, optimizer_class: type) -> None:
+    def _check_save(self) -> None:
+        if self.weights:
+            self.weights.look(channel.steps(), has_saved=True)
+
+    def before_backward(self, optimizer_class: type, outputs: object = None) -> None:
         """Counts a backward pass as a step if the program has no optimizer.
 
         Such a program updates its weights by hand.
@@ -147,6 +166,8 @@ class Steps:
         if self.has_optimizer is None:
             self.has_optimizer = any(issubclass(type(each), optimizer_class)
                                      for each in gc.get_objects())
+        if not self.has_optimizer and self.weights:
+            self.weights.add_leaves(outputs)
         if not self.has_optimizer and self._look():
             channel.stepped()
 
@@ -158,8 +179,28 @@ class Steps:
             channel.stepped()
 
     def at_exit(self) -> None:
-        if self._watcher and os.getpid() == self._pid:
-            self._watcher.write_extras(channel.steps())
+        if os.getpid() != self._pid:
+            return
+        if self.watcher:
+            self.watcher.write_extras(channel.steps())
+            self.watcher.background.is_saving()     # notes the last writes as this run's
+        if self.weights:
+            with contextlib.suppress(RuntimeError):     # a GPU's error may be the cause of the exit
+                self.weights.finish(channel.steps())
+
+
+def _weights(rank: int, journal: Journal | None) -> Weights:
+    from ..divergence import Turns, Weights
+    told = Turns()
+
+    def tell(turns: Turns, awaited: int) -> None:
+        if journal:
+            journal.set_checks(rank, turns, awaited)
+        for step, has_nan in turns[len(told):]:
+            told.append((step, has_nan))
+            channel.ask("weights", step=step, has_nan=has_nan)
+
+    return Weights(channel.HAD_NAN in os.environ, tell, channel.steps)
 
 
 def order_calls(place: Place) -> None:
@@ -192,19 +233,23 @@ def attach(place: Place) -> None:
         steps.must_tell = place.rank == 0 and bool(journal.start.resumed)
         if place.rank == 0:
             steps.checks_export = True
+        if not writes.is_preloaded():
+            writes.listen(journal.root,
+                          functools.partial(writes.note, os.environ[channel.VARIABLE]))
         elsewhere.install(journal.root)
         direct_calls.install(journal.root)
         os.environ[board.BELOW_RANK] = "1"
+    steps.weights = _weights(place.rank, journal)
     # torch.compiler.disable would import the compiler, which takes seconds.
     # It sets an attribute, which a method cannot have.
     register_optimizer_step_pre_hook(torch._disable_dynamo(lambda *given: steps.before(*given)))
     register_optimizer_step_post_hook(torch._disable_dynamo(lambda *given: steps.after(*given)))
-    count_pass = torch._disable_dynamo(lambda: steps.before_backward(Optimizer))
+    count_pass = torch._disable_dynamo(lambda outputs: steps.before_backward(Optimizer, outputs))
 
     def backward(original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
         steps.has_gradients = True
         if not steps.has_optimizer:
-            count_pass()
+            count_pass(arguments[0] if arguments else keywords.get("tensors"))
         original(*arguments, **keywords)
 
     patches.wrap("torch.autograd:backward", backward)

@@ -4,15 +4,16 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
+from typing import Callable
 
 from ...common.native.link import Link
-from . import cuts, disk, entries, links, names, union
+from . import cuts, disk, entries, links, markers, names, rules, union
 from .entries import Listing
 from .gathering import Ending, Overwritten
-from .journal import Journal
+from .journal import OPEN, Journal
 from .live.keeper import Keeper
 from .live.replica import Replica
-from .shelf import Hooks, Shelf, without_logs
+from .shelf import Hooks, Shelf, Unfinished, without_logs
 
 POLL_S = 0.2
 HOLD_POLLS = 5          # then ranks that wait at different steps try again
@@ -31,7 +32,11 @@ class Copier:
         self._has_all_cuts = False
         self.logs = journal.logs()      # the same at all sites
         self._tried = -1    # a cut
-        self._overwritten = ""
+        self._overwritten = self._refusal = ""      # why the last cuts have got no copy
+        self._saves: list[int] = []     # by site: how many it had finished at the last poll
+        self._saves_before = [0] * len(self._sites.names)   # when nothing stood in a copy's way
+        self._doubt = self._cause = ""
+        self.on_uncopied: Callable[[str], None] = lambda cause: None
         self._polls = 0
         self._spans: list[list[cuts.Span]] = []     # by site, of the last poll
         self._checked_s = time.monotonic()
@@ -50,8 +55,11 @@ class Copier:
                 self._journal.end_hold()
                 return
             if found and found[0] > self._tried:
+                clocks = self._clocks(found)
+                self._shelf.save_steps |= markers.save_steps(self._replica.history, clocks)
                 with contextlib.suppress(Ending):
                     self._copy(found[0])
+            self._count_uncopied()
             if has_all_cuts:
                 return
             self._polls += 1
@@ -66,7 +74,9 @@ class Copier:
         journal, is_last = self._journal, self.last_cut.is_set()
         spans = [span for span in journal.spans() if span.last >= self._tried]
         learnt = self._keeper.parts.roles.logs - self.logs if self._keeper else ()
-        told = self._sites.share([spans, sorted(learnt), self.ending.is_set(), is_last])
+        told = self._sites.share([spans, sorted(learnt), self.ending.is_set(), is_last,
+                                  *self._own_doubt()])
+        self._doubt, self._saves = max(each[4] for each in told), [each[5] for each in told]
         self._has_all_cuts = all(each[3] for each in told)
         new = {path for each in told for path in each[1]}
         self.logs |= new
@@ -74,6 +84,40 @@ class Copier:
             self._keeper.parts.roles.add(new)
         self._spans = [[cuts.Span(*span) for span in each[0]] for each in told]
         return cuts.cuts(self._spans, journal.start.disks), any(each[2] for each in told)
+
+    def _clocks(self, found: list[int]) -> list[list[int]]:
+        """Returns the batches at each new cut, the oldest first, once they have all arrived."""
+        clocks = [cuts.batches_at(self._spans, self._journal.start.disks, cut)
+                  for cut in reversed(found) if cut > self._tried]
+        self._replica.await_batches(clocks[-1])
+        return clocks
+
+    def _own_doubt(self) -> tuple[str, int]:
+        doubt, saves = self._journal.doubt()
+        if doubt != OPEN:
+            return doubt, saves
+        if not (opened := self._keeper.open_state() if self._keeper else ()):
+            return "", saves    # the site with the keeper names it
+        return (f"{min(opened)} is open or mapped for writing. If no resume needs that file, add "
+                f"{rules.line_for('local', min(opened))} to the spec"), saves
+
+    def _count_uncopied(self) -> None:
+        """Names the cause if the program has saved twice since it appeared."""
+        # While a rank is ahead of the others, its save has had no chance of a cut yet.
+        ends = {(each[-1].last, each[-1].is_over) if each else (0, True) for each in self._spans}
+        if not (cause := self._doubt or self._refusal) and len(ends) == 1 and not min(ends)[1]:
+            self._saves_before = self._saves
+        if all(now - then < 2 for now, then in zip(self._saves, self._saves_before)):
+            cause = ""
+        if cause and not self._cause and self._sites.own == 0 and not self._has_told:
+            self._link.notice("folder_not_copied", self._shelf.step, (
+                f"the program has saved twice without a copy, so a restart would go back to step "
+                f"{self._shelf.step}. The cause: {cause}. To keep such a save through a stop, "
+                "resume with `--from` and its path"))
+        self._has_told |= bool(cause)
+        if bool(cause) != bool(self._cause):
+            self._cause = cause
+            self.on_uncopied(cause)
 
     def own_logs(self) -> Listing:
         """Returns the logs of this site's disk, as they are now."""
@@ -87,7 +131,7 @@ class Copier:
         return False
 
     def _copy(self, cut: int) -> None:
-        self._tried, self._overwritten = cut, ""
+        was_overwritten, self._tried, self._overwritten = bool(self._overwritten), cut, ""
         clock = cuts.batches_at(self._spans, self._journal.start.disks, cut)
         self._replica.await_batches(clock)
         claims = self._replica.history.advance(clock)
@@ -109,12 +153,17 @@ class Copier:
             self._was_behind = False
 
         try:
-            self._shelf.copy_cut(self._journal, cut, without_logs(claims, self.logs),
-                                 Hooks(self.own_logs, staged, published))
+            if self._shelf.copy_cut(self._journal, cut, without_logs(claims, self.logs),
+                                    Hooks(self.own_logs, staged, published)):
+                self._refusal, self._saves_before = "", self._saves
             self._replica.shorten_journal()
             self._journal.end_hold()
         except Overwritten as what:
             self._overwritten = f"the program overwrites {what} before it is copied"
+            self._refusal = self._overwritten * was_overwritten     # the hold has not helped
+        except Unfinished as why:
+            self._refusal = str(why)
+            self._journal.end_hold()
 
     def _check_links(self) -> None:
         journal = self._journal
@@ -128,17 +177,19 @@ class Copier:
 
     def _check_starved(self) -> None:
         """Tells of a file that two checks in a row have found without a copy."""
-        journal, copied = self._journal, self._shelf.step
+        copied = self._shelf.step
         claims = without_logs(dict(self._replica.ledger.claims), self.logs)
         saves = entries.saves({path: entry for path, versions in claims.items()
                                for tag, entry in versions.items()
                                if union.site_of(tag) == self._sites.own})
+        stored = self._shelf.newest.entries if self._shelf.newest else {}
         opened = sorted(self._keeper.open_state()) if self._keeper else []
         waiting = [path for path, entry in saves.items()
-                   if entry.step > copied and not (copied and names.is_pulse(path))] or opened
+                   if entry.step > copied and not (copied and names.is_pulse(path))
+                   and entry.mtime_ns != stored.get(path, entries.ABSENT).mtime_ns] or opened
         if waiting and self._was_behind:
-            reason = self._overwritten or "".join(
-                f"{path} is open for writing" for path in opened[:1]) or journal.doubt() or (
+            reason = self._overwritten or self._doubt or self._refusal or "".join(
+                f"{path} is open for writing" for path in opened[:1]) or (
                 "the ranks of all sites have not begun a step after a finished save")
             self._link.notice("folder_not_copied", self._shelf.step, (
                 f"{min(waiting)} at site {self._sites.names[self._sites.own]} has no copy after "

@@ -20,7 +20,20 @@ from ...common.messages.mail import Mail, WorldLost
 from ...common.messages.place import Place
 from ...common.native.link import Link, Stopped
 from ...errors import ViaductError
-from . import cuts, disk, elsewhere, entries, levelling, missing, restoring, sites, union
+from . import (
+    cuts,
+    disk,
+    elsewhere,
+    entries,
+    levelling,
+    markers,
+    missing,
+    names,
+    restoring,
+    rules,
+    sites,
+    union,
+)
 from .contents.supply import Supply
 from .copier import Copier
 from .gathering import Gatherer, Overwritten
@@ -30,6 +43,7 @@ from .live.keeper import Keeper
 from .live.node import Node
 from .live.nodes import Nodes
 from .live.replica import Replica
+from .neighbours import Neighbours
 from .opens import Opens
 from .placing import Aside
 from .shelf import Hooks, Shelf, folder_of, without_logs
@@ -39,6 +53,7 @@ from .wires import Wires
 PROGRESS_S = 1.0
 SIGNAL_S = 120.0
 LAST_ROUNDS = 3
+FULL_BYTES = 1 << 16
 
 
 def newest_key(site: str) -> tuple[int, int, int]:
@@ -67,6 +82,8 @@ class Copies:
             self._shelf = Shelf(place, Gatherer(self._root or home, self._supply), link.generation,
                                 settings["checkpoint"]["keep"] or 0)
             self._shelf.facts = lambda: {"batch": list(batch()), "by_handler": self.was_by_handler}
+        self.on_uncopied: Callable[[str], None] = lambda cause: None    # "": copies work again
+        self._neighbours: Neighbours | None = None
         self.label: dict[str, Any] = {}     # of the copy from which this start resumes
         self.was_by_handler = False         # the program has once saved because of a signal
         self.command = 0        # for the last copy: names the program that has run to its end
@@ -82,6 +99,13 @@ class Copies:
     def cause_of_missing(self, paths: list[str]) -> str:
         return missing.cause(self._place, self._post, str(self._root or ""), paths)
 
+    def is_full(self) -> bool:
+        """PyTorch's error for a full disk does not say so."""
+        with contextlib.suppress(OSError):
+            if self._root and (usage := shutil.disk_usage(self._root)).total:
+                return usage.free < FULL_BYTES
+        return False
+
     @property
     def step(self) -> int:
         """Returns the step of the newest copy, in a site's first parent."""
@@ -96,18 +120,23 @@ class Copies:
             restoring.check_nodes(self._root, self._place, self._post))
         homes = dict(reversed(self._collect(self._place.ranks_of(self._place.site),
                                             [node, scratch])))
-        found, disks, paths, homes, self.label = self._by_first_parent(lambda: [
-            *self._restore(), homes, self._shelf.newest.label if self._shelf.newest else {}])
+        found, disks, paths, homes, self.label, agreed = self._by_first_parent(lambda: [
+            *self._restore(), homes, self._shelf.newest.label if self._shelf.newest else {},
+            [names.given(), names.foreign()]])
+        names.use(rules.Rules(*agreed[0]), agreed[1])
         self.was_by_handler = bool(self.label.get("by_handler"))
         if self._root:
             home = homes[node] if os.path.isdir(homes[node]) else scratch
             self.environment[board.VARIABLE] = os.path.join(home, "folder")
+            self.environment[rules.VARIABLE] = json.dumps(agreed[0])
             self.environment[board.PATHS] = (
                 "\n".join(paths) if len(set(disks)) > 1 else str(self._root))
             with self._naming_site():
                 self._keep(self._root, disks, home == scratch, has_inodes)
         if found and self._root and self._place.rank == 0 and self._shelf.newest:
-            self._opens = Opens(self._root, entries.saves(self._shelf.newest.entries)), self.step
+            saves = [path for path in entries.saves(self._shelf.newest.entries)
+                     if os.path.lexists(self._root / path)]
+            self._opens = Opens(self._root, saves), self.step
         return Restored(*found) if found else None
 
     def _restore(self) -> tuple[Restored | None, list[int], list[str]]:
@@ -117,7 +146,8 @@ class Copies:
         if not self._root:
             return None, [], []
         starter = Starter(self._spec["folder"], self._place, self._shelf, self._link)
-        journal, base, restored = starter.run(self._spec["resume_args"] or [])
+        self._neighbours = Neighbours(self._root, self._name)
+        journal, base, restored = starter.run(self._spec, self._neighbours)
         self._live = journal, Replica(self._supply, journal, base)
         self._supply.keep_tidy()
         return restored, journal.start.disks, starter.paths()
@@ -142,6 +172,7 @@ class Copies:
         if node and self._live:
             self._supply.transfer.is_link_busy = lambda: bool(node.words[board.RECEIVES])
             copier = Copier(self._live[0], self._shelf, self._live[1], self._keeper, self._link)
+            copier.on_uncopied = lambda cause: self.on_uncopied(cause)
             self._running = copier, self._wires.spawn(copier.run)
 
     def _failed(self, error: Exception) -> None:
@@ -204,6 +235,8 @@ class Copies:
     def close(self) -> None:
         if self._opens:
             self._opens[0].close()
+        if self._neighbours:
+            self._neighbours.close()
         self._closed.set()
         self._wires.ended.set()
         with contextlib.suppress(OSError):      # the next start removes what is left
@@ -212,6 +245,10 @@ class Copies:
         if self._is_first:
             self._supply.catalog.end_loans()
             self._supply.scratch.close()
+            if newest := self._shelf.newest:
+                self._shelf.left.close(newest.label["id"], newest.entries)
+            if self._live:
+                self._shelf.left.note_unarrived(self._live[1].uncopied_of_others())
 
     def _collect(self, ranks: Sequence[int], value: object) -> list[Any]:
         """Gives the first of these ranks the values of all."""
@@ -280,7 +317,7 @@ class Copies:
         step = max(self._sites.share(max(step, self.step)))
         claims = self._converge(replica)
         copier.poll()
-        claims = without_logs(claims, copier.logs)
+        claims = markers.by_save(without_logs(claims, copier.logs), sorted(shelf.save_steps))
         shelf.gatherer.resolve(claims)      # raises if a file can never arrive
         if self._keeper:
             self._keeper.complete()

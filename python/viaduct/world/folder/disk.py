@@ -115,9 +115,9 @@ def children(root: Path, folder: str) -> list[tuple[str, bool]]:
     """Returns the paths in a folder, and whether each is a folder itself."""
     try:
         with os.scandir(f"{root}/{folder}") as found:
-            return [(entries.below(folder, each.name), each.is_dir(follow_symlinks=False))
+            return [(path, each.is_dir(follow_symlinks=False))
                     for each in itertools.islice(found, entries.ENTRIES_MAX + 1)
-                    if not names.is_ignored(each.name)]
+                    if not names.is_local(path := entries.below(folder, each.name))]
     except OSError as error:
         if has_vanished(error):
             return []

@@ -1,8 +1,17 @@
-"""What the name of a file says about its role. Paths are relative to the folder."""
+"""What the name of a file says about its role. Paths are relative to the folder.
+
+The spec's rules come first. The expressions here are only the defaults.
+"""
 from __future__ import annotations
 
 import functools
+import json
+import os
 import re
+from collections.abc import Iterable
+
+from . import rules
+from .rules import Rules
 
 OURS = ".viaduct-"
 _IGNORED = re.compile(r"\.viaduct-|\.nfs[0-9a-f]{8}|(lost\+found|__pycache__|\.git)$")
@@ -18,24 +27,71 @@ _DESCRIPTION = re.compile(r"\.(ya?ml|toml|ini|cfg|md|html|py|sh|png|jpe?g|gif|sv
 _REPORT = re.compile(r"(config|args|hparams|metric|result|loss|eval|samples|history|trace|stats"
                      r"|status|heartbeat|(^|[/_.-])log)[^/]*\.(json|txt)$|(^|/)training_args\.bin$")
 
+_given = [Rules(*json.loads(os.environ.get(rules.VARIABLE, "[]")))]
+_foreign: set[str] = set()      # paths that only other runs have written
+
+
+def given() -> Rules:
+    return _given[0]
+
+
+def foreign() -> list[str]:
+    return sorted(_foreign)
+
+
+def use(agreed: Rules, of_other_runs: Iterable[str] = ()) -> None:
+    """Sets the rules in a parent. A program gets them from its environment."""
+    _given[0] = agreed
+    _foreign.clear()
+    _foreign.update(of_other_runs)
+    for cached in is_log, is_given_state:
+        cached.cache_clear()
+
 
 def is_ignored(name: str) -> bool:
     return bool(_IGNORED.match(name))
 
 
+def is_local(path: str) -> bool:
+    """Such a file stays at its site, and Viaduct does not look at it."""
+    return (is_ignored(path.rpartition("/")[2]) or path in _foreign
+            or rules.any_matches(path, given().local))
+
+
+def holds_local(folder: str) -> bool:
+    """Returns whether a path below that folder is named as local, so that the folder must stay."""
+    return any(path.lstrip("/").startswith(f"{folder}/") for path in (*_foreign, *given().local))
+
+
+def is_marker(path: str) -> bool:
+    return rules.any_matches(path, [given().marker])
+
+
+def has_own_marker(path: str) -> bool:
+    """torch.distributed.checkpoint ends each of its saves with the file .metadata."""
+    return path.endswith((".distcp", ".metadata", ".metadata.tmp"))
+
+
+@functools.lru_cache(maxsize=1 << 14)
+def is_given_state(path: str) -> bool:
+    return is_marker(path) or rules.any_matches(path, given().state)
+
+
 def holds_state(path: str) -> bool:
     """Such a file is no log, however it is written."""
-    return bool(_TENSORS.search(path) or _STATE.search(path))
+    return is_given_state(path) or (bool(_TENSORS.search(path) or _STATE.search(path))
+                                    and not rules.any_matches(path, given().logs))
 
 
 def is_diagnostic(path: str) -> bool:
     """A log that is only for people and their tools."""
-    return bool(_DIAGNOSTIC.search(path))
+    return bool(_DIAGNOSTIC.search(path)) and not is_given_state(path)
 
 
 @functools.lru_cache(maxsize=1 << 14)
 def is_log(path: str) -> bool:
-    return is_diagnostic(path) or bool(_LOG.search(path) and not holds_state(path))
+    return is_diagnostic(path) or (not holds_state(path) and (
+        bool(_LOG.search(path)) or rules.any_matches(path, given().logs)))
 
 
 def is_rewritten(path: str) -> bool:
@@ -45,7 +101,8 @@ def is_rewritten(path: str) -> bool:
 
 def is_description(path: str) -> bool:
     """Settings, results and pictures: no program resumes from these alone."""
-    return bool(_DESCRIPTION.search(path) or _REPORT.search(path)) and not _STATE.search(path)
+    return bool(_DESCRIPTION.search(path) or _REPORT.search(path)) and not (
+        _STATE.search(path) or is_given_state(path))
 
 
 def is_pulse(path: str) -> bool:
@@ -59,4 +116,10 @@ def is_source(path: str) -> bool:
 
 def may_differ(path: str) -> bool:
     """Each node's first rank may write it, with its own host name or times."""
-    return is_description(path) or is_pulse(path) or path.endswith("trainer_state.json")
+    return is_description(path) or is_pulse(path) or (
+        path.endswith("trainer_state.json") and not rules.any_matches(path, given().state))
+
+
+def is_save(path: str) -> bool:
+    """Returns whether a program may resume from such a file, unless it behaves like a log."""
+    return not (is_log(path) or is_description(path) or is_pulse(path))

@@ -1,13 +1,13 @@
 """Lets a program's calls between sites order the files. Their token is the site's clock."""
 from __future__ import annotations
 
-import ctypes
 import os
 import threading
 from collections.abc import Sequence
 
 from ...common.messages.place import Place
 from ..group.observers import Observer, Treatment
+from . import writes
 from .journal import Journal
 from .live import board
 
@@ -20,7 +20,7 @@ class Ordering(Observer):
         self._has_other_disks = len(set(journal.start.disks)) > 1
         self._tells_traffic = is_rank and place.rank == journal.start.ranks[0]
         self.calls = 0      # of the whole world
-        if self._has_other_disks and not hasattr(ctypes.CDLL(None), "viaduct_folder_preloaded"):
+        if self._has_other_disks and not writes.is_preloaded():
             self._board.ask("bare", os.environ.get(board.PATHS, "").count("\n"))
 
     def crosses(self, ranks: Sequence[int], call: str, size_bytes: int,

@@ -192,11 +192,14 @@ def drop_outdated(root: Path, outdated: Listing, wanted: Listing) -> None:
                 (root / path).unlink()
 
 
-def reset(root: Path, copy: Copy | None, logs: set[str], aside: Aside) -> Listing:
-    """Makes the folder equal to the copy, but logs keep their later lines. Returns its listing."""
+def reset(root: Path, copy: Copy | None, wanted: Listing, logs: set[str], aside: Aside) -> Listing:
+    """Gives the folder the wanted files of the copy, and no others. Returns its listing.
+
+    Logs keep their later lines.
+    """
     for left in root.glob(INCOMING + "*"):
         shutil.rmtree(left, ignore_errors=True)
-    wanted, found = copy.entries if copy else {}, disk.scan(root, logs, True)
+    found = disk.scan(root, logs, True)
     # A program that starts from the beginning may refuse to run beside its earlier log.
     stale = set() if entries.saves(wanted) else {
         path for path, entry in found.items() if entry.kind == LOG and path not in wanted}
@@ -218,7 +221,8 @@ def reset(root: Path, copy: Copy | None, logs: set[str], aside: Aside) -> Listin
         if entry.kind == LOG:
             stays = path not in stale and _log_stays(root, path, entry, copy)
         elif entry.kind == DIR and other is ABSENT:
-            stays = path in with_logs and path not in with_state and not names.holds_state(path)
+            stays = (path in with_logs and path not in with_state and not names.holds_state(path)
+                     ) or names.holds_local(path)
         elif entry.has_bytes and copy:
             stays = (other.has_bytes and other.size_bytes == entry.size_bytes
                      and disk.begins_with(root / path, copy.pieces(other.content)))
@@ -231,7 +235,9 @@ def reset(root: Path, copy: Copy | None, logs: set[str], aside: Aside) -> Listin
         elif entry.kind != LOG or not _is_behind(root, path, entry, copy):
             aside.take(path)
     if copy:
-        copy.unpack(root, lambda path: path not in kept or wanted[path].kind == DIR)
+        copy.unpack(root, lambda path: path in wanted and (
+            path not in kept or wanted[path].kind == DIR))
     return {path: entry if entry.kind == LOG else
-            entry._replace(version=1) if path in sources else wanted.get(path, entry)
+            entry._replace(version=1) if path in sources else
+            wanted.get(path, entry)._replace(kind=entry.kind)
             for path, entry in disk.scan(root, logs).items()}

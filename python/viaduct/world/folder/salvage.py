@@ -4,7 +4,7 @@ from __future__ import annotations
 import contextlib
 from typing import Any
 
-from . import cuts, disk, ledger
+from . import cuts, disk, ledger, markers
 from .contents.catalog import decode_pieces
 from .contents.supply import Supply
 from .entries import LOG, Listing
@@ -12,7 +12,7 @@ from .gathering import Overwritten
 from .journal import BATCHES, CONTENTS, Journal
 from .ledger import History, Ledger
 from .restoring import boot
-from .shelf import Hooks, Shelf, without_logs
+from .shelf import Hooks, Shelf, Unfinished, without_logs
 from .union import Claims, Conflict
 
 
@@ -59,11 +59,16 @@ def salvage(shelf: Shelf, earlier: Journal | None, logs: set[str]) -> None:
     found = disk.scan(earlier.root, logs, earlier.is_shared)
     hooks = Hooks(lambda: shelf.gatherer.offer(
         {path: entry for path, entry in found.items() if entry.kind == LOG}))
+    clocks = [cuts.batches_at(spans, disks, cut) for cut in cuts.cuts(spans, disks)]
+    shelf.save_steps = markers.save_steps(_history(journals), clocks[::-1])
+    # The marks of old cuts may be gone.
+    copy = shelf.newest.entries if shelf.newest else {}
+    shelf.save_steps |= {each.step for each in copy.values()}
     for cut in newer:
         claims = _history(journals).advance(cuts.batches_at(spans, disks, cut))
         if claims is None:
             return
         _find_contents(supply, earlier, claims := without_logs(claims, logs), found)
-        with contextlib.suppress(Overwritten, Conflict):
+        with contextlib.suppress(Overwritten, Conflict, Unfinished):
             if shelf.copy_cut(earlier, cut, claims, hooks):
                 return

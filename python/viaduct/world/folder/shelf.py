@@ -4,22 +4,30 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import time
 from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import Any, Callable, NamedTuple, cast
 
-from ...common.checkpoint.directory import NEW, Directory, folder_name
+from ...common.checkpoint.directory import KEPT, NEW, Directory, folder_name, label_of
 from ...common.checkpoint.labels import Label
 from ...common.messages.place import Place
 from ...common.native import hdf5
 from ...errors import ViaductError
-from . import disk, entries, names, stored, union
+from . import disk, entries, markers, names, resume, stored, union
 from .contents.catalog import COPY, keys_of
 from .entries import ABSENT, DIR, Entry, Key, Listing
 from .gathering import Gatherer, Overwritten, keys_in
 from .journal import Journal
+from .left import Left
 from .stored import Copy
 from .union import Claims
+
+CHECK_WAIT_S = 10.0     # for a GPU's check of the saved weights, which the next step reads
+
+
+class Unfinished(Exception):
+    """Reports why the files of a cut are no whole save. All sites raise it."""
 
 
 class Hooks(NamedTuple):
@@ -42,18 +50,6 @@ def without_logs(claims: Claims, logs: Collection[str]) -> Claims:
     return {path: versions for path, versions in kept.items() if versions}
 
 
-def _is_whole(listing: Listing) -> bool:
-    """Returns whether each folder with .distcp files of the newest save has its .metadata.
-
-    torch.distributed.checkpoint, which may save in other processes, writes .metadata last.
-    """
-    saves = entries.saves(listing)
-    step = max((entry.step for entry in saves.values()), default=0)
-    finished = {entries.parent_of(path) for path in listing if path.endswith(".metadata")}
-    return all(entries.parent_of(path) in finished
-               for path, entry in saves.items() if path.endswith(".distcp") and entry.step == step)
-
-
 def _state(listing: Listing) -> dict[str, object]:
     """Returns what identifies the saves and links of a listing.
 
@@ -71,7 +67,9 @@ class Shelf:
         self._sites, self._catalog = gatherer.supply.sites, gatherer.supply.catalog
         self.directory = Directory(folder_of(self._sites.names[self._sites.own]), keep)
         self.newest: Copy | None = None
+        self.left = Left(self._sites.names[self._sites.own])
         self.outdated: Listing = {}     # of the copy that this site had before a newer one came
+        self.save_steps: set[int] = set()   # of this start; see markers.by_save()
         self.round = 0      # the highest of any site's copy
         self.facts: Callable[[], dict[str, Any]] = dict     # further entries of a label
 
@@ -117,10 +115,54 @@ class Shelf:
                      for path, entry in listing.items()}, extras, locations,
                     {stored.digest_of(each): each for each in contents if len(each) > 1})
                 stored.seal(draft, index, blobs, label)
+                if "nan_step" in label:
+                    self._keep_finite()
                 self.directory.publish(draft, cast(Label, label))
         finally:
             shutil.rmtree(draft, ignore_errors=True)
         self._set_newest(Copy(self.directory.folder / folder_name(cast(Label, label))))
+        self.left.note_copy(label)
+
+    def _keep_finite(self) -> None:
+        """Protects the last copy without NaN from the pruning, as `viaduct ckpt keep` would."""
+        finite = {(label["generation"], label["round"]): path
+                  for path in self.directory.folder.glob("step-*")
+                  if (label := label_of(path)) and "nan_step" not in label and label["step"]}
+        if finite:
+            (finite[max(finite)] / KEPT).touch()
+
+    def _nan_facts(self, journal: Journal, step: int, listing: Listing) -> dict[str, int]:
+        """Returns what a label says of NaN in the weights of that step."""
+        until_s = time.monotonic() + CHECK_WAIT_S * (journal.start.number == self._place.start)
+        while (found := journal.checks(step))[1] and time.monotonic() < until_s:
+            time.sleep(0.05)
+        before = self.newest.label if self.newest else {}
+        steps = [each for each in self._sites.share(found[0]) if each is not None]
+        if "nan_step" in before and (step <= journal.start.step or (
+                steps and min(steps) <= journal.start.step)):       # as the start has found them
+            steps.append(before["nan_step"])
+        if not steps:
+            return {}
+        finite = [each.step for each in entries.saves(listing).values() if each.step < min(steps)]
+        return {"nan_step": min(steps),
+                "finite_step": max([before.get("finite_step", before.get("step", 0)), *finite])}
+
+    def cut_back(self, listing: Listing, older: Copy | None) -> None:
+        """Publishes the newest copy without its later saves. older: the copy of the save left."""
+        assert self.newest
+        before, step = self.newest.label, resume.newest(listing).step
+        label = self.label(step)
+        label.update({key: before[key] for key in ("batch", "members") if key in before})
+        if before.get("nan_step", step + 1) <= step:
+            label.update(nan_step=before["nan_step"], finite_step=before["finite_step"])
+        held = {name: self._catalog.add(older.read(digest), 0).sha256
+                for name, digest in older.extras.items()} if older else {}
+        with self.gatherer.holding(held.values()):
+            extras: dict[str, str] = next(filter(None, self._sites.share(held)), {})
+            with self.gatherer.holding(extras.values()):
+                self.gatherer.resolve({}, extras.values())
+                self.gatherer.fetch(extras.values())
+                self._publish(listing, extras, label)
 
     def spread(self, label: dict[str, Any], held: Copy | None, older: Path | None) -> None:
         """Gives all sites a copy that some hold. older: another copy of this site."""
@@ -148,13 +190,21 @@ class Shelf:
                 self._publish(listing, extras, label)
 
     def copy_cut(self, journal: Journal, cut: int, claims: Claims, hooks: Hooks) -> bool:
-        """Copies the state at a cut. False: there is nothing new to resume from."""
+        """Copies the state at a cut, if it has anything new to resume from. Raises Unfinished.
+
+        False: the cut has turned out not to count.
+        """
+        as_written, claims = claims, markers.by_save(claims, sorted(self.save_steps))
         whole = {path: versions[union.winner(versions)] for path, versions in claims.items()}
-        saves, before = entries.saves(whole), self.newest.entries if self.newest else {}
-        if _state(whole) == _state(before) or not (saves or entries.saves(before)) or (
-                not _is_whole(whole)):
-            return False
-        step = max([self.step, *(entry.step for entry in saves.values())])
+        before = self.newest.entries if self.newest else {}
+        if _state(whole).items() <= _state(before).items() or not entries.saves(whole):
+            # A deletion must not replace the copy, which may be the only one of those files.
+            self.left.note_deleted(path for path, entry in before.items()
+                                   if path not in whole and entry.kind != entries.LOG)
+            return True
+        if reason := markers.doubt(as_written):
+            raise Unfinished(reason)
+        step = max(self.step, resume.newest(whole).step)
         return self.copy(journal, claims, self.label(step, cut=(journal.start.number, cut)), hooks)
 
     def copy(self, journal: Journal, claims: Claims, label: dict[str, Any], hooks: Hooks) -> bool:
@@ -180,6 +230,7 @@ class Shelf:
             gatherer.await_staged(keys_of(own[1].values()))
             if not hooks.staged():
                 return False
+            label.update(self._nan_facts(journal, label["step"], whole))
             # The small files must outlast a kill while the large ones travel.
             pool.pack({key for key in keys_in(claims) if isinstance(key, str)}, is_all=False)
 

@@ -1,25 +1,30 @@
 """Prepares the folder of each site for a start. Each site's first parent runs it, in lockstep."""
 from __future__ import annotations
 
+import contextlib
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ...common.messages.place import Place
+from ...common.native import hdf5
 from ...common.native.link import Link
 from ...errors import ViaductError
-from . import disk, entries, levelling, restoring, resume, salvage
+from . import deletions, disk, entries, levelling, names, restoring, resume, rules, salvage
 from .entries import Listing
 from .journal import Journal, Start, home_of
 from .live.arrivals import remove_placeholders
+from .neighbours import Neighbours
 from .placing import Aside, obstacle
 from .shelf import Hooks, Shelf
+from .stored import Copy
 
 
 class Restored(NamedTuple):
     step: int
     args: list[str]     # worker.resume_args for this copy
+    path: str           # of the save, as the user knows it
 
 
 def check(root: Path) -> None:
@@ -46,8 +51,10 @@ class Starter:
         self._folder, self._root = folder, Path(folder).resolve()
         self._place, self._shelf, self._link = place, shelf, link
         self._sites = shelf.gatherer.supply.sites
+        self._deleted: set[str] = set()     # paths of the copy that the folder does not get
 
-    def run(self, resume_args: Sequence[str]) -> tuple[Journal, Listing, Restored | None]:
+    def run(self, spec: Mapping[str, Any],
+            neighbours: Neighbours) -> tuple[Journal, Listing, Restored | None]:
         """Chooses a copy, and makes the site's folder equal to it.
 
         Returns the new journal, the files that all sites now have, and the save among them.
@@ -58,13 +65,23 @@ class Starter:
         remove_placeholders(root)
         supply.scratch.clear()
         earlier = Journal.latest(home)
-        told = sites.share([Journal.has_begun(home), sorted(earlier.logs() if earlier else [])])
+        resume_args = spec["resume_args"] or []
+        told = sites.share([
+            Journal.has_begun(home), sorted(earlier.logs() if earlier else []),
+            "VIADUCT_VISITING" in os.environ,
+            rules.of_spec(spec, resume.pattern_in(resume_args, root))])
         has_begun, logs = any(each[0] for each in told), {path for each in told for path in each[1]}
+        self._agree_on_rules(told)
         back = restoring.went_back(sites, self._link.generation)
+        had, deleted, doubtful = self._missing(back[0])
         restoring.choose(shelf, sites, self._link, back)
         supply.pool.recover()
+        logs -= set(filter(names.is_given_state, logs))
         salvage.salvage(shelf, earlier if earlier and earlier.start.generation > back[0] else None,
                         logs)
+        shelf.save_steps = set()
+        self._spare_neighbours(neighbours, has_begun)
+        self._follow_deletions(had, deleted, doubtful)
         restored = self._resumes(resume_args)
         start = Start(place.start, self._link.generation, str(root), sites.names,
                       restoring.find_disks(root, sites, place.start),
@@ -73,7 +90,7 @@ class Starter:
         self._check_receiving(start)
         if shelf.newest:
             logs |= {path for path, each in shelf.newest.entries.items()
-                     if each.kind == entries.LOG}
+                     if each.kind == entries.LOG and not names.is_given_state(path)}
         base = self._level(Journal(home, start), logs, is_first=not (has_begun or shelf.newest))
         if shelf.newest:
             start = start._replace(origin=shelf.newest.label["id"],
@@ -83,7 +100,97 @@ class Starter:
         sites.share()       # all have the first copy before any site counts as begun
         journal = Journal(home, start)
         journal.begin(logs)
+        shelf.left.begin(root, start.generation, start.origin, self._deleted)
         return journal, base, restored
+
+    def _agree_on_rules(self, told: list[Any]) -> None:
+        """Takes the rules of a permanent site, because a joined site keeps its first spec."""
+        sites = self._sites
+        if old := [name for name, each in zip(sites.names, told) if len(each) < 4]:
+            raise ViaductError(f"site {old[0]} has an earlier release of Viaduct. Install the same "
+                               "release at all sites, and resume")
+        names.use(agreed := rules.decode(min(told, key=lambda each: bool(each[2]))[3]))
+        for key, patterns in ("local", agreed.local), ("logs", agreed.logs):
+            if agreed.resumed and rules.any_matches(agreed.resumed, patterns):
+                raise ViaductError(f"checkpoint.{key} names {agreed.resumed}, from which the "
+                                   "program resumes. No restart would then find a save")
+
+    def _spare_neighbours(self, neighbours: Neighbours, has_begun: bool) -> None:
+        """Makes local what only other runs have written into the folder."""
+        sites, foreign = self._sites, set[str]()
+        # A first start moves nothing, and the program may read the other run's files.
+        if any(told := sites.share(sorted(neighbours.theirs()) if has_begun else [])):
+            own = {path for each in sites.share(sorted(neighbours.own())) for path in each}
+            foreign = {path for each in told for path in each} - own
+            foreign = {path for path in foreign if entries.parent_of(path) not in foreign}
+            names.use(names.given(), foreign)
+        if foreign and sites.own == 0:
+            self._link.notice("folder_shared", self._shelf.step, (
+                f"another run has written {deletions.describe(foreign)} into checkpoint.folder. "
+                "These files stay as they are, and a program that looks for its save by itself "
+                "may take them for its own. Give each run a folder of its own"))
+        elif not foreign and (other := neighbours.running()):
+            self._link.notice("folder_shared", 0, (
+                f"another run, {other}, also uses checkpoint.folder at site "
+                f"{sites.names[sites.own]}. That run's files delay and enlarge this run's copies. "
+                "Give each run a folder of its own"))
+
+    def _missing(self, went_back: int) -> tuple[Listing, set[str], set[str]]:
+        """Returns the files that this site has had, and which of them are deleted or in doubt.
+
+        went_back: the last generation before `--from`, which restores its copy whole.
+        """
+        left, folder = self._shelf.left, self._shelf.directory.folder
+        record, is_same = left.recall(self._root)
+        for path, label in restoring.labels_in(folder).items() if record else ():
+            with contextlib.suppress(OSError, ViaductError):    # choose() finds the damage
+                if record and label["id"] == record.copy and record.generation > went_back:
+                    had, found = Copy(path).entries, disk.scan(self._root, revalidate=True)
+                    deleted, doubtful = left.missing(record, had, found)
+                    if is_same and deletions.has_a_save(had, found.keys()):
+                        return had, deleted, doubtful
+                    return had, set(), deleted | doubtful
+        return {}, set(), set()
+
+    def _wanted(self) -> Listing:
+        """Returns the files of the newest copy that the folder is to have."""
+        listing = self._shelf.newest.entries if self._shelf.newest else {}
+        local = set(filter(names.is_local, listing)) - {entries.ROOT}
+        return {path: entry for path, entry in listing.items() if path not in self._deleted
+                and not (local and local.intersection([path, *entries.ancestors(path)]))}
+
+    def _follow_deletions(self, had: Listing, deleted: set[str], doubtful: set[str]) -> None:
+        """Leaves out the saves that were deleted at any site, and names what comes back."""
+        shelf, sites, wanted = self._shelf, self._sites, self._wanted()
+        same = {path for path, entry in wanted.items()
+                if path in had and entry.equals(had[path]) and entry.kind != entries.LOG}
+        logs = {path for path, entry in wanted.items() if entry.kind == entries.LOG}
+        told = sites.share([sorted(deleted & (same | logs)), sorted(doubtful & same)])
+        deleted, doubtful = ({path for each in told for path in each[i]} for i in (0, 1))
+        if not shelf.newest or not (deleted or doubtful):
+            return
+        # Only a new generation makes the later copies void.
+        self._deleted = deletions.staying(wanted, deleted,
+                                          shelf.newest.label["generation"] < self._link.generation)
+        step, before = resume.newest(self._wanted()).step, resume.newest(wanted).step
+        if back := (deleted | doubtful) - self._deleted - logs:
+            self._link.notice("folder_restored", shelf.step, (
+                f"checkpoint.folder has lost {deletions.describe(back)}, and gets that back from "
+                f"the copy of step {shelf.step}, because it may be damage and not a deleted save. "
+                "To continue from an earlier save, resume with `--from` and that save's path"))
+        if step < before:
+            self._link.notice("folder_deleted", step, (
+                f"checkpoint.folder no longer has {deletions.describe(self._deleted)}, so the run "
+                f"goes back to step {step}. If that is a mistake, stop the run now, and resume "
+                f"with `--from {before}`"))
+            shelf.cut_back(self._wanted(), self._own_copy(step))
+            self._deleted = set()
+
+    def _own_copy(self, step: int) -> Copy | None:
+        with contextlib.suppress(OSError, ViaductError):
+            hdf5.verify(path := self._shelf.directory.folder / f"step-{step:08}")
+            return Copy(path)
+        return None
 
     def _check_receiving(self, start: Start) -> None:
         """Refuses a folder that cannot take the files of other sites."""
@@ -105,8 +212,8 @@ class Starter:
         if journal.start.disks[self._sites.own] == self._sites.own:
             if shelf.newest:
                 restoring.drop_outdated(root, shelf.outdated, shelf.newest.entries)
-            found = disk.scan(root) if is_first else restoring.reset(root, shelf.newest, logs,
-                                                                     aside)
+            found = disk.scan(root) if is_first else restoring.reset(
+                root, shelf.newest, self._wanted(), logs, aside)
         base = levelling.level(root, shelf.gatherer, found, aside)
         if found is not None and not is_first:
             levelling.level_modes(root, base)
@@ -132,15 +239,16 @@ class Starter:
                 "empty the folder at all sites, and start a new run"))
 
     def _resumes(self, resume_args: Sequence[str]) -> Restored | None:
-        copy = self._shelf.newest
-        if not copy or not entries.saves(copy.entries):
+        if not entries.saves(wanted := self._wanted()):
             return None
         try:
-            return Restored(self._shelf.step, resume.expand(resume_args, self._root, copy.entries))
+            return Restored(self._shelf.step, resume.expand(resume_args, self._root, wanted),
+                            os.path.join(self._folder, resume.newest(wanted).path))
         except resume.NoMatch as argument:
             self._link.notice("folder_no_match", self._shelf.step, (
                 f"nothing that the program has saved matches {argument} of worker.resume_args, so "
-                f"it cannot resume. It has saved {max(entries.saves(copy.entries))}."))
+                f"it cannot resume. It has saved {resume.newest(wanted).path}. Write that path "
+                "with `*` for its number, and with `.*` if it is hidden"))
             return None
 
     def paths(self) -> list[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ...errors import ViaductError
-from . import names
+from . import names, rules
 from .entries import DIR, FILE, LOG, ROOT, Entry, Listing, ancestors, parent_of
 
 _SITE_BITS = 4
@@ -69,7 +69,8 @@ def check(path: str, versions: Versions, sites: Sequence[str]) -> None:
             raise Conflict(
                 f"sites {sites[site_of(first)]} and {sites[site_of(other)]} have different files "
                 f"{path} in checkpoint.folder, and a copy can hold only one. Let one rank write "
-                "it, or put the rank into its name. If it is older than the run, remove one.")
+                "it, or put the rank into its name. If it is older than the run, remove one. If "
+                f"no resume needs it, add {rules.line_for('local', path)} to the spec.")
 
 
 def folder_conflict(path: str) -> Conflict:

@@ -28,10 +28,15 @@ class Calls:
         """Each call gets a thread, so a function may wait for the other parents."""
         self._functions = {**functions, "echo": lambda: None}
         self._wires.listen(KEY, {"call": self._begin, "answer": self._take,
-                                 "wake": lambda _sender: self.woken.set()})
+                                 "wake": lambda _sender: self.woken.set(),
+                                 "tell": lambda rank, name, *more: functions[name](rank, *more)})
 
     def wake_leader(self) -> None:
         self._wires.send([0], KEY, "wake")
+
+    def tell_leader(self, name: str, *arguments: Any) -> None:
+        """Calls a quick function at rank 0, with this rank first, and does not wait for it."""
+        self._wires.send([0], KEY, "tell", name, *arguments)
 
     def _begin(self, sender: int, ticket: int, name: str, *arguments: Any) -> None:
         self._wires.spawn(lambda: self._wires.send([sender], KEY, "answer", ticket,

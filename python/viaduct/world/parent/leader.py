@@ -1,15 +1,16 @@
-"""The parent of rank 0 decides when the program saves and ends, and which save then counts."""
+"""Decides when the program saves and ends, and which save then counts. Pure.
+
+The parent of rank 0 runs this core. actions.py has its interface.
+"""
 from __future__ import annotations
 
 import math
-import time
-from typing import Callable
+from typing import Callable, NamedTuple
 
 from ..folder import cuts
-from ..folder.copies import Copies
 from ..saving.words import LEAVE
-from . import proofs
-from .calls import Calls
+from . import actions, proofs
+from .actions import Call, Deadline, Notice, Steps, Wait, positions
 from .proofs import State
 
 END_NEVER, END_AT_SAVE, END_NOW = range(3)      # coordinator/core_own.h
@@ -18,49 +19,58 @@ SAVE_WAIT_S = 5.0       # for a periodic save that is under way, before the sign
 WAIT_STEPS = 3          # in which a program answers a signal, or proves a save
 WARNING_S = 15.0        # for a program that looks at its flag only now and then
 EXIT_S, STOP_EXIT_S = 8.0, 30.0     # from SIGTERM to SIGKILL, at a restart and at a stop
+SAVE_SHARE = 0.75       # of the time until Slurm's kill; the job must be requeued in the rest
 
 
-def positions(calls: Calls) -> list[cuts.Position]:
-    """Returns how far the folder of each site is."""
-    return [cuts.position_of(each) for each in calls("position") if each]
+class Facts(NamedTuple):
+    """What the shell knows when it gives the core the result of an action."""
+
+    now_s: float
+    wish: int = END_NEVER   # of the coordinator
+    copy_step: int = 0      # of the newest copy
+    was_by_handler: bool = False    # the program has once saved because of a signal
+    obstacle: str = ""      # why a framework cannot save on request
 
 
 class Leader:
-    def __init__(self, calls: Calls, copies: Copies, wish: Callable[[], int], every_s: float,
-                 notice: Callable[[str, str], None], hurry: Callable[[float], float]) -> None:
-        """wish returns the END_ value that the coordinator asks for.
-
-        hurry is called when the end begins, with the seconds until a scheduler kills the job.
-        It returns the seconds that the program gets.
-        """
-        self._calls, self._copies, self._wish, self._every_s = calls, copies, wish, every_s
-        self._notice, self._hurry = notice, hurry
+    def __init__(self, facts: Facts, every_s: float, grace_s: float) -> None:
+        self.facts = facts      # the shell renews them before each step of run()
+        self._every_s, self._grace_s = every_s, grace_s
         self._states: list[State] = []
         self._is_ending = self._has_told = False
-        self._half_time_s = math.inf     # when half of those seconds are over
-        self._obstacle = ""      # why a framework cannot save on request
+        self._has_news = False      # that a wait inside a decision has taken
+        self._half_time_s = math.inf     # when half of the time for the end is over
 
-    def note_obstacle(self, text: str) -> None:
-        self._obstacle = text
+    def _look(self) -> Steps[None]:
+        self._states = yield from actions.states()
+        if self.facts.wish == END_NOW or any(each.wants_end for each in self._states):
+            yield from self._begin_end()
 
-    def _look(self) -> None:
-        self._states = [State(*each) for each in self._calls("state")]
-        if self._wish() == END_NOW or any(each.wants_end for each in self._states):
-            self._begin_end()
+    def _begin_end(self) -> Steps[None]:
+        if self._is_ending:
+            return
+        self._is_ending = True
+        self._states = yield from actions.states("begin_end")
+        left_s = min((each.left_s for each in self._states if each.left_s), default=math.inf)
+        limit_s, key = min((SAVE_SHARE * left_s, "slurm.drain"), (self._grace_s, "worker.grace"))
+        self._half_time_s = self.facts.now_s + limit_s / 2
+        yield Deadline(limit_s, f"the program has not saved and ended within {key}")
 
-    def _begin_end(self) -> None:
-        if not self._is_ending:
-            self._is_ending = True
-            self._states = [State(*each) for each in self._calls("begin_end")]
-            left_s = min((each.left_s for each in self._states if each.left_s), default=math.inf)
-            self._half_time_s = time.monotonic() + self._hurry(left_s) / 2
+    def _pause(self, began_s: float) -> Steps[None]:
+        yield Wait(min(LOOK_S + LOOK_SHARE * (self.facts.now_s - began_s), IDLE_S))
+        yield from self._look()
 
-    def _until(self, is_done: Callable[[], object]) -> None:
-        began_s = time.monotonic()
+    def _until(self, is_done: Callable[[], object]) -> Steps[None]:
+        began_s = self.facts.now_s
         while not is_done():
-            self._calls.woken.wait(min(LOOK_S + LOOK_SHARE * (time.monotonic() - began_s), IDLE_S))
-            self._calls.woken.clear()
-            self._look()
+            yield from self._pause(began_s)
+
+    def _until_proven(self, may_end: Callable[[], bool],
+                      must_end: Callable[[], bool]) -> Steps[None]:
+        """Waits until it must end, or until it may end and no save is under way."""
+        began_s = self.facts.now_s
+        while not must_end() and (not may_end() or cuts.unproven((yield from positions()))):
+            yield from self._pause(began_s)
 
     def _can_save(self) -> bool:
         return all(each.can_save for each in self._states)
@@ -87,114 +97,117 @@ class Leader:
     def _steps(self) -> int:
         return min(each.steps for each in self._states)
 
-    def _explain(self, what: str) -> None:
+    def _explain(self, what: str) -> Steps[None]:
         if not self._has_told:
             self._has_told = True
-            reason = self._obstacle or "the program uses neither a Trainer nor Lightning"
-            self._notice("no_save_on_request", f"{what}, because {reason}")
+            reason = self.facts.obstacle or "the program uses neither a Trainer nor Lightning"
+            yield Notice("no_save_on_request", f"{what}, because {reason}")
 
-    def run(self) -> None:
+    def run(self) -> Steps[None]:
         """Returns when the program has finished or was ended, and all sites have its copy."""
-        saved_s, copied, steps = time.monotonic(), self._copies.step, None
+        saved_s, copied, steps = self.facts.now_s, self.facts.copy_step, None
         has_offered = False
         while True:
-            if is_woken := self._calls.woken.wait(0 if self._is_ending else IDLE_S):
-                self._calls.woken.clear()   # only before a look: a program's end is told once
-            has_copied, copied = copied != self._copies.step, self._copies.step
-            is_time = 0 < self._every_s <= time.monotonic() - saved_s
-            if not (is_woken or is_time or self._is_ending or self._wish()):
+            has_news, self._has_news = self._has_news, False
+            has_news |= yield Wait(0 if self._is_ending or has_news else IDLE_S)
+            has_copied, copied = copied != self.facts.copy_step, self.facts.copy_step
+            is_time = 0 < self._every_s <= self.facts.now_s - saved_s
+            if not (has_news or is_time or self._is_ending or self.facts.wish):
                 continue
-            self._look()
+            yield from self._look()
             if all(each.is_finished for each in self._states):
-                self._calls("finish", max(each.steps for each in self._states))
+                yield Call("finish", (max(each.steps for each in self._states),))
                 return
-            is_asked = self._is_ending or self._wish() == END_AT_SAVE
+            is_asked = self._is_ending or self.facts.wish == END_AT_SAVE
             if is_asked and self._loses_nothing():
-                return self._end(None)
+                return (yield from self._end(None))
             if (is_asked or is_time) and self._can_save():
-                if self._save():
+                if (yield from self._save()):
                     return
-                saved_s, has_offered = time.monotonic(), True
+                saved_s, has_offered, self._has_news = self.facts.now_s, True, True
             elif is_asked and self._is_finishing():
-                self._until(lambda: not self._is_finishing())
-                self._calls.woken.set()
+                yield from self._until(lambda: not self._is_finishing())
+                self._has_news = True
             elif self._is_ending or (is_asked and not has_offered and (
-                    has_copied or self._copies.was_by_handler)):
-                return self._signal()
+                    has_copied or self.facts.was_by_handler)):
+                return (yield from self._signal())
             elif is_time and not has_offered:
                 steps = self._steps() if steps is None else steps
                 if self._steps() > steps + WAIT_STEPS:
-                    self._explain("checkpoint.every has no effect")
-                    saved_s = time.monotonic()
+                    yield from self._explain("checkpoint.every has no effect")
+                    saved_s = self.facts.now_s
 
-    def _end(self, clock: list[int] | None, by_handler: bool = False) -> None:
+    def _end(self, clock: list[int] | None, by_handler: bool = False) -> Steps[None]:
         """Ends all programs, and makes the last copy.
 
         clock names the changes of each site that make a whole save, although no step follows.
         """
-        self._begin_end()
-        self._calls("end", STOP_EXIT_S if self._wish() == END_NOW else EXIT_S)
-        self._calls("copy_last", clock, by_handler)
+        yield from self._begin_end()
+        yield Call("end", (STOP_EXIT_S if self.facts.wish == END_NOW else EXIT_S,))
+        yield Call("copy_last", (clock, by_handler))
 
     # ---- a Trainer or Lightning ----
-    def _save(self) -> bool:
+    def _save(self) -> Steps[bool]:
         """Lets all ranks save at one step. Returns whether the program has then ended."""
-        target = max(self._calls("propose"))
-        self._calls("aim", target)
-        self._until(lambda: not self._can_save()
-                    or all(each.saved == target for each in self._states))
-        if not self._can_save() or not (self._is_ending or self._wish()):
-            self._calls("aim", 0)
-            self._calls.woken.set()     # a rank may have ended meanwhile
+        target = max((yield Call("propose")))
+        yield Call("aim", (target,))
+        yield from self._until(lambda: not self._can_save()
+                               or all(each.saved == target for each in self._states))
+        if not self._can_save() or not (self._is_ending or self.facts.wish):
+            yield Call("aim", (0,))
             return False
-        self._begin_end()
-        until_s = time.monotonic() + SAVE_WAIT_S
-        while (opened := cuts.opened(found := positions(self._calls))) and (
-                time.monotonic() < until_s):
-            time.sleep(LOOK_S)
+        yield from self._begin_end()
+        until_s = self.facts.now_s + SAVE_WAIT_S
+        while (opened := cuts.opened(found := (yield from positions()))) and (
+                self.facts.now_s < until_s):
+            yield Wait(LOOK_S)
         if opened:
-            self._discard(f"{opened[0]} is still open for writing")
-        self._calls("aim", LEAVE)
-        self._end(None if opened else [each.batch for each in found])
+            yield _discarded(proofs.still_open(opened))
+        yield Call("aim", (LEAVE,))
+        yield from self._end(None if opened else [each.batch for each in found])
         return True
 
-    def _discard(self, reason: str) -> None:
-        self._notice("save_not_counted", (
-            f"the program's last save does not count, because {reason}. The next start continues "
-            "from the save before it, and sets the newer files aside"))
-
     # ---- any other program ----
-    def _warn(self) -> bool:
+    def _warn(self) -> Steps[bool]:
         """Passes a scheduler's SIGUSR1 or SIGUSR2 on, and lets the ranks that handle it answer."""
         warning, steps = max(each.warning for each in self._states), self._steps()
-        handles, until_s = self._calls("warn", warning), time.monotonic() + WARNING_S
-
-        def has_had_time() -> bool:
-            return time.monotonic() > self._half_time_s or (
-                self._steps() >= steps + WAIT_STEPS and time.monotonic() > until_s)
-
-        self._until(lambda: all(each.code is not None or not is_warned
-                                for each, is_warned in zip(self._states, handles))
-                    or (has_had_time() and not cuts.unproven(positions(self._calls))))
+        handles = yield Call("warn", (warning,))
+        until_s = self.facts.now_s + WARNING_S
+        yield from self._until_proven(
+            lambda: self.facts.now_s > self._half_time_s or (
+                self._steps() >= steps + WAIT_STEPS and self.facts.now_s > until_s),
+            lambda: all(each.code is not None or not is_warned
+                        for each, is_warned in zip(self._states, handles)))
         return any(handles)
 
-    def _signal(self) -> None:
-        self._begin_end()
-        if self._obstacle:
-            self._explain("the program gets SIGTERM instead of a request for a save")
-        calls, steps, until_s = self._calls, self._steps(), time.monotonic() + SAVE_WAIT_S
-        self._until(lambda: any(each.code is not None or each.handler for each in self._states)
-                    or self._steps() >= steps + WAIT_STEPS or time.monotonic() > until_s
-                    or not cuts.unproven(positions(calls)))
-        is_warned = self._warn()
-        torn = calls("terminate", is_warned, cuts.opened(positions(calls)))
-        self._until(self._have_ended)
-        found = positions(calls)
+    def _signal(self) -> Steps[None]:
+        yield from self._begin_end()
+        if self.facts.obstacle:
+            yield from self._explain("the program gets SIGTERM instead of a request for a save")
+        steps, until_s = self._steps(), self.facts.now_s + SAVE_WAIT_S
+        yield from self._until_proven(lambda: True, lambda: (
+            any(each.code is not None or bool(each.handler) for each in self._states)
+            or self._steps() >= steps + WAIT_STEPS or self.facts.now_s > until_s))
+        is_warned = yield from self._warn()
+        opened = cuts.opened((yield from positions()))
+        torn = yield Call("terminate", (is_warned, opened))
+        yield from self._until(self._have_ended)
+        found = yield from positions()
         files = cuts.unproven(found)
-        doubt = proofs.doubt(self._states, calls("written"), files)
+        doubt = proofs.doubt(self._states, (yield Call("written")), files)
         if cut_off := set(cuts.opened(found)).union(*torn).intersection(files):
             doubt = f"another process was writing {min(cut_off)}"
+        elif doubt and opened:
+            doubt = proofs.still_open(opened)
         if files and doubt:
-            self._discard(doubt)
+            yield _discarded(doubt)
         counts = bool(files) and not doubt
-        self._end([each.batch for each in found] if counts else None, counts)
+        yield from self._end([each.batch for each in found] if counts else None, counts)
+
+
+def _discarded(reason: str) -> Notice:
+    """Returns the notice for a save that does not count."""
+    return Notice("save_not_counted", (
+        f"the program's last save does not count, because {reason}. The next start continues from "
+        "the save before it, and sets the newer files aside. If you know that a newer save is "
+        "whole, resume with `--from` and its path"))

@@ -5,6 +5,7 @@ Its threads only wait; the first that has an outcome ends the process.
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 import queue
@@ -17,7 +18,7 @@ from collections.abc import Sequence
 from typing import Any, Callable, NoReturn
 
 from ... import ending
-from ...common.messages.mail import ANYONE, Mail, WorldLost
+from ...common.messages.mail import ANYONE, WorldLost
 from ...common.messages.place import Place
 from ...common.messages.post import Post
 from ...common.native.link import Stopped
@@ -27,28 +28,29 @@ from .. import channel
 from ..entry import watch
 from ..entry.command import program_command
 from ..equal.inputs import Inputs
-from ..folder import cuts, missing
+from ..folder import missing
 from ..folder.copies import Copies, newest_key
+from ..folder.starting import Restored
 from ..saving import time_limit, words
 from ..sight import hangs
 from ..sight.values import Values
-from . import agreement, finished, verdicts
+from . import agreement, deaths, finished, gather, verdicts
 from .agreement import DONE, ENDED, RESTORES, RUNS, Past, Start
+from .alarms import Alarms
 from .calls import Calls
-from .leader import END_NEVER, END_NOW, Leader, positions
+from .leader import END_NEVER, END_NOW, Facts, Leader
 from .member import Member
 from .program import Program
 from .progress import LOOK_S, Progress
-from .proofs import State
 from .requests import Requests
-from .rounds import LastError, Rounds
+from .rounds import Rounds, errors_of, remember_error
+from .shell import Shell
 
 ROUND_S = 1.0
 LINK_WAIT_S = 0.2       # an error of one thread may only mean that the link has ended
 REMEMBER_S = 30.0
 RESTART_GRACE_S = 8.0   # an agent waits at least 10 s for a rank that cleans up
 ANSWER_S = 8.0          # for the leader to say that the program was meant to end
-SAVE_SHARE = 0.75       # of the time until Slurm's kill; the job must be requeued in the rest
 SWITCH_S = 0.0005       # a call of the program may wait for a thread, while another makes a copy
 PARENTS = 1             # the channel of the post
 HAS_ENDED = "program/ended"             # coordinator/shell_links.c
@@ -68,25 +70,6 @@ class Died(Exception):
 
 class Late(Exception):
     """Reports that a save on request takes too long."""
-
-
-def _take(post: Mail, sender: int, key: bytes) -> int:
-    while not (message := post.take(sender, key, 3600)):
-        pass
-    return int(message[1])
-
-
-def _highest(post: Mail | None, place: Place, key: bytes, value: int) -> int:
-    """Returns the highest value of all ranks, when all have called this."""
-    if not post:
-        return value
-    if place.rank:
-        post.send([0], key, b"%d" % value, urgent=True)
-        return _take(post, 0, key)
-    others = range(1, place.size)
-    value = max(value, *(_take(post, rank, key) for rank in others))
-    post.send(others, key, b"%d" % value, urgent=True)
-    return value
 
 
 def _is_for_the_agent(code: int) -> bool:
@@ -117,9 +100,12 @@ class Parent:
         self._program = Program(self._requests.folder,
                                 lambda: self._requests.counts[channel.STEPPING_PID])
         self._member = Member(self._program, self._requests.counts, self._requests.folder,
-                              settings["torchrun"]["folder"])
+                              settings["torchrun"]["folder"],
+                              settings["torchrun"].get("exit_code") == "command")
         self._calls: Calls | None = None
-        self._wish, self._last_error = END_NEVER, LastError()
+        self._wish, self._alarms = END_NEVER, Alarms(self._link)
+        self._obstacle = ""     # why a framework cannot save on request
+        self._has_rank_0 = False
         self._progress = Progress(rounds, self._member, self._requests.counts)
         self._fingerprint = finished.fingerprint(argv)
         self._had_finished = False      # in an earlier start
@@ -201,23 +187,27 @@ class Parent:
     def _smaller_world(self, start: Start) -> str:
         return verdicts.smaller_world(start, self._settings["sites"], self._settings["ranks"])
 
-    def _announce(self, start: Start, copy_step: int | None, label: dict[str, Any]) -> None:
+    def _announce(self, start: Start, restored: Restored | None, label: dict[str, Any]) -> None:
+        copy_step, path = (restored.step, restored.path) if restored else (None, "")
+        self._alarms.begin(label, path)
+        self._has_rank_0 = True
         if self._had_finished:
             self._notice("restarted", finished.TEXT)
             return
         if text := self._smaller_world(start):
             self._notice("smaller_world", text)
-        elif copy_step and (text := verdicts.other_world(
+        elif copy_step and label["members"] and (text := verdicts.other_world(
                 sum(ranks for _, ranks in label["members"]),
                 sum(site.ranks for site in start.sites))):
             self._notice("other_world", text)
-        if repeated := verdicts.repeated(start.before, copy_step, self._link.generation > 1):
+        if repeated := verdicts.repeated(start.before, copy_step, self._link.generation > 1, path):
             self._notice("restarted", repeated.text)
             self._progress.tell_restart(repeated)
 
     def _shared_fingerprint(self, place: Place) -> int:
         """Returns the fingerprint of rank 0's command, when all ranks have called this."""
-        return _highest(self._post, place, b"life/command", self._fingerprint * (place.rank == 0))
+        return max(gather.union(self._post, place, b"life/command",
+                                [self._fingerprint] * (place.rank == 0)))
 
     def _restore(self, copies: Copies, start: Start, place: Place) -> Sequence[str]:
         """Restores the folder and the step count, and returns the arguments for a resume."""
@@ -245,7 +235,7 @@ class Parent:
         if self._rounds.leads:  # the coordinator goes back before it hears of new copies
             self._all_restored.wait()
         if place.rank == 0:
-            self._announce(start, copy_step, copies.label)
+            self._announce(start, restored, copies.label)
         return restored.args if restored else []
 
     def _note_obstacle(self, text: str) -> None:
@@ -298,18 +288,24 @@ class Parent:
                       self._link.servers())
         post = self._post = Post(place, PARENTS) if place.size > 1 else None
         if post:    # nobody sends this, so only a death ends the wait
-            self._spawn(_take, post, ANYONE, b"life/lost")
+            self._spawn(gather.take, post, ANYONE, b"life/lost")
         inputs = Inputs(place, post, self._argv, self._settings["torchrun"]["folder"], self._notice,
                         is_restart=start.before.starts > 0)
         copies = self._copies = Copies(place, self._link, post, self._settings,
                                        self._progress.steps, self._progress.batch)
+        if place.rank == 0:
+            copies.on_uncopied = self._alarms.note_uncopied
         more = self._restore(copies, start, place)
-        calls = self._follow_leader(place, copies)
+        calls, shell = self._follow_leader(place, copies)
+        errors = gather.union(post, place, b"life/errors",
+                              errors_of(start.before.starts) if self._rounds.leads else ())
         self._requests.handlers.update(copies.handlers, notice=self._notice, fail=self._link.fail,
                                        recurs=self._note_obstacle)
         folder = self._requests.folder
-        argv, env = program_command(place, [*self._argv, *more],
-                                    {**os.environ, **copies.environment, channel.VARIABLE: folder},
+        own = {channel.VARIABLE: folder, **copies.environment}
+        if "nan_step" in copies.label:
+            own[channel.HAD_NAN] = "1"
+        argv, env = program_command(place, [*self._argv, *more], {**os.environ, **own},
                                     start.before.starts)
         values = self._show_program(place)
         watcher = self._watch_program(env)
@@ -331,31 +327,21 @@ class Parent:
             if len(place.sites) > 1:
                 self._refuse_missing(copies, code)
             text = verdicts.with_hint(cause, inputs.hint(cause, output) if code > 0 else "")
-            final = "" if verdicts.was_killed(code, output) else self._why_no_restart(calls, text)
+            if code > 0 and copies.is_full():
+                text = f"{verdicts.FULL}: {text}"
+            if self._member.is_guessed:
+                text = verdicts.hidden_by_script(text)
+            if verdicts.was_killed(code, output) or (
+                    self._settings["torchrun"].get("restart") == "always"):
+                raise Died(code, text)
+            step = self._progress.steps()
+            death = deaths.Death(os.environ["VIADUCT_SITE"], step, cause, text,
+                                 self._member.state().is_culprit,
+                                 0 < step == self._member.first_step)
+            final = shell.run(deaths.verdict(death, errors))
             raise Died(code, final, JOB_FAILED) if final else Died(code, text)
 
-    def _why_no_restart(self, calls: Calls, text: str) -> str:
-        """Returns the message with which the program's own error ends the run; or nothing."""
-        if calls.is_one_silent(ANSWER_S):   # a pause of the link may have outlasted its timeout
-            return ""
-        text = f"site {os.environ['VIADUCT_SITE']}: {text}"
-        now = self._progress.now()
-        if repeats := self._member.state().is_culprit:
-            repeats = self._last_error.repeats(now.starts, now.step, text)
-        with contextlib.suppress(WorldLost):
-            files = cuts.unproven(positions(calls))
-            states = [State(*each) for each in calls("state")]
-            if any(verdicts.was_killed(each.code or 0) for each in states):
-                return ""
-            if files and any(each.is_culprit for each in states):
-                return verdicts.unproven_save(text, max(files))
-            if not self._member.state().is_culprit and any(each.is_finished for each in states):
-                text += ". Another rank's program has exited too early, with code 0"
-                repeats = self._last_error.repeats(now.starts, now.step, "")
-        # run/resume_undo.c knows these first words.
-        return f"the program died twice in the same step, at {text}" if repeats else ""
-
-    def _follow_leader(self, place: Place, copies: Copies) -> Calls:
+    def _follow_leader(self, place: Place, copies: Copies) -> tuple[Calls, Shell]:
         def finish(step: int) -> None:
             copies.command = self._shared_fingerprint(place)
             if code := self._member.early_failure():
@@ -369,7 +355,8 @@ class Parent:
             if number := self._member.words[words.STRAY_SIGNAL]:
                 self._notice("ended_after_signal", verdicts.ended_after_signal(number, step))
             self._requests.counts[channel.STEPS] = step
-            self._last_copy = _highest(self._post, place, b"life/copied", copies.finish(step))
+            self._last_copy = max(gather.union(self._post, place, b"life/copied",
+                                               [copies.finish(step)]))
             self._count_bytes()
             self._enter(DONE)
 
@@ -380,26 +367,31 @@ class Parent:
             self._count_bytes()
             self._enter(ENDED)
 
-        def give_up(limit_s: float, key: str) -> NoReturn:
+        def give_up(limit_s: float, text: str) -> NoReturn:
             time.sleep(limit_s)
-            raise Late(f"the program has not saved and ended within {key}")
+            raise Late(text)
 
-        def hurry(left_s: float) -> float:
-            limit_s, key = min((SAVE_SHARE * left_s, "slurm.drain"),
-                               (float(self._settings["torchrun"]["grace_s"]), "worker.grace"))
-            self._spawn(give_up, limit_s, key)
-            return limit_s
+        def lead() -> None:
+            def facts() -> Facts:
+                return Facts(time.monotonic(), self._wish, copies.step, copies.was_by_handler,
+                             self._obstacle)
+
+            leader = Leader(facts(), self._settings["checkpoint"].get("every_s", 0),
+                            self._settings["torchrun"]["grace_s"])
+            shell.run(leader.run(), lambda: setattr(leader, "facts", facts()))
 
         calls = Calls(place, self._post, self._outcomes.put)
         calls.serve({**self._member.functions, "position": copies.position, "finish": finish,
-                     "copy_last": copy_last})
-        leader = Leader(calls, copies, lambda: self._wish,
-                        self._settings["checkpoint"].get("every_s", 0), self._notice, hurry)
-        self._requests.handlers.update(obstacle=leader.note_obstacle, idle=self._member.note_idle)
+                     "copy_last": copy_last, "weights": self._alarms.note_weights})
+        shell = Shell(calls, self._notice, functools.partial(self._spawn, give_up),
+                      lambda digest: remember_error(self._progress.first.starts, digest))
+        self._requests.handlers.update(
+            obstacle=lambda text: setattr(self, "_obstacle", text), idle=self._member.note_idle,
+            weights=lambda step, has_nan: calls.tell_leader("weights", step, has_nan))
         self._calls = calls
         if place.rank == 0:
-            self._spawn(leader.run)
-        return calls
+            self._spawn(lead)
+        return calls, shell
 
     # ---- the end ----
     def _outcome(self) -> Exception:
@@ -414,6 +406,8 @@ class Parent:
             if time.monotonic() - remembered > REMEMBER_S:
                 remembered = time.monotonic()
                 self._progress.remember()
+                if self._has_rank_0:
+                    self._alarms.repeat()
 
     def _report(self, outcome: Exception) -> int | None:
         """Tells the run of this rank's fault, and returns the exit code. None: it has none."""

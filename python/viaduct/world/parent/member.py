@@ -32,8 +32,13 @@ def _signal_note() -> tuple[int, ...]:
 
 class Member:
     def __init__(self, program: Program, counts: memoryview, folder: str,
-                 saves: str | None) -> None:
-        """folder: the parent's private one. saves: checkpoint.folder."""
+                 saves: str | None, trusts_command: bool = False) -> None:
+        """folder: the parent's private one. saves: checkpoint.folder.
+
+        trusts_command: only the exit code of the program's command counts.
+        """
+        self._trusts_command = trusts_command
+        self.is_guessed = False     # the code is that of a process which has not trained
         self._root = Path(saves or ".").resolve()
         self._program, self._counts, self._folder = program, counts, folder
         self.words, self._old_note = words.create(folder), _signal_note()
@@ -78,16 +83,20 @@ class Member:
     def early_failure(self) -> int:
         """Returns the error code of any Python process, if no process has become the rank."""
         own = self.words
-        return self._without_rank(
-            own[words.EARLIER_CODE] or own[words.SAID_NO] or int(words.says_no(own)))
+        return self._without_rank(own[words.EARLIER_CODE] or own[words.SAID_NO]
+                                  or own[words.ENDED_CODE])
 
     def note_end(self, code: int) -> int:
         """Takes the program's exit code. Returns the rank's own, if a script has hidden that."""
+        if self._trusts_command:
+            self.code = code
+            return code
         hidden = 0 if code else self._hidden_code()
         if hidden and time_limit.is_over(self.words, self._rank_pid()):
             self.was_cut_short = not verdicts.is_own_end(hidden, self._program.last_output())
         if self.first_step:     # the program is known to train, and this start has not got there
             hidden = hidden or self._without_rank(self.words[words.EARLIER_CODE])
+        self.is_guessed = not code and bool(self._without_rank(hidden))
         self.code = 0 if self.was_cut_short else code or hidden
         return self.code
 

@@ -31,6 +31,10 @@ class State(NamedTuple):
     left_s: int = 0             # until it kills the job; 0: that is not known
 
 
+def still_open(paths: Sequence[str]) -> str:
+    return f"{min(paths)} was still open for writing"
+
+
 def doubt(states: Sequence[State], written: Sequence[Sequence[str]], files: Sequence[str]) -> str:
     """Returns why these new files may be half a save, after all ranks have ended; or nothing.
 

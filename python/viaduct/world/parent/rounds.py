@@ -3,7 +3,6 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import hashlib
 import json
 import os
 import secrets
@@ -18,6 +17,7 @@ from .agreement import DONE, MEETS, NOTE_BYTES, Note, Notes, Past, Start
 
 NOTE_ELEMENTS = NOTE_BYTES // 4
 TENSORS = 32    # one for each site, and enough that each server has a block
+ERRORS_MAX = 16     # different ones, of a site in one start
 LEADER_SPAN, LEADER_OFFERS_OWN = 1 << 20, 1 << 62    # base/leader.h
 
 
@@ -40,20 +40,28 @@ def remember(past: Past) -> None:
         draft.replace(_past_path())
 
 
-class LastError:
-    """Remembers the error of a site's program for the next start."""
+def _errors_folder() -> Path:
+    return _past_path().with_suffix(".errors")
 
-    def __init__(self) -> None:
-        self._path, self._before = _past_path().with_suffix(".error"), ""
-        with contextlib.suppress(OSError):
-            self._before = fresh.read_text(self._path)
 
-    def repeats(self, start: int, step: int, text: str) -> bool:
-        """Notes an error, and returns whether the start before had the same one in that step."""
-        digest = hashlib.sha256(f"{step} {text}".encode(errors="replace")).hexdigest()
-        with contextlib.suppress(OSError):
-            self._path.write_text(f"{start} {digest}")
-        return self._before == f"{start - 1} {digest}"
+def remember_error(start: int, digest: int) -> None:
+    """Notes an error of this site's program for the next start."""
+    with contextlib.suppress(OSError):
+        _errors_folder().mkdir(exist_ok=True)
+        (_errors_folder() / f"{start}-{digest}").touch()
+
+
+def errors_of(start: int) -> list[int]:
+    """Returns the errors that this site has noted in that start, and forgets earlier ones."""
+    found = []
+    with contextlib.suppress(OSError, ValueError):
+        for path in fresh.renewed(_errors_folder() / "any").parent.iterdir():
+            number, digest = map(int, path.name.split("-"))
+            if number == start:
+                found.append(digest)
+            elif number < start:
+                path.unlink(missing_ok=True)
+    return sorted(found)[:ERRORS_MAX]
 
 
 class Rounds:

@@ -15,6 +15,8 @@ VICTIM_WAIT_S = 12.0
 SIGNAL_WAIT_S = 2.0
 CUT_SHORT = ("the command `timeout` has ended the training, and its script has "
              "ended with code 0. The run counts as completed, even if the training is unfinished")
+FULL = ("the disk of checkpoint.folder is full (delete old saves, or the folder beside it whose "
+        "name ends in .set-aside)")
 _ASKING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _TRACEBACK = "Traceback (most recent call last)"
 _RANK = re.compile(r"^\[rank\d+\]: ?", re.MULTILINE)
@@ -77,13 +79,6 @@ def is_own_end(code: int, output: str) -> bool:
     return not (was_killed(code, output) or wait_before_blame_s(code, output))
 
 
-def unproven_save(text: str, path: str) -> str:
-    return with_hint(text, (
-        f"No step followed its save of {path[-60:]}, so that may be incomplete, and the folder "
-        "stays as it is. To continue from it, start a new run with the program's resume arguments "
-        "in worker.args. --resume sets it aside, and continues from the save before, if any"))
-
-
 def refusal(before: Past, copy_step: int | None, has_folder: bool, has_args: bool) -> str:
     """Why a resumed run must not start its program; or nothing."""
     if copy_step is not None and not has_args:
@@ -102,14 +97,15 @@ class Repeated(NamedTuple):
     text: str
 
 
-def repeated(before: Past, copy_step: int | None, is_resumed: bool = False) -> Repeated | None:
+def repeated(before: Past, copy_step: int | None, is_resumed: bool = False,
+             path: str = "") -> Repeated | None:
     """None: the program has never run. The seconds go by the mean step of its last start."""
-    if not before.starts and not is_resumed:
+    if not before.starts and not is_resumed and copy_step is None:
         return None
     steps, made = max(before.step - (copy_step or 0), 0), before.step - before.first_step
     duration_s = before.duration_ms / 1000
     origin = ("from the beginning, because it has no save to resume from" if copy_step is None
-              else f"from its save of step {copy_step}")
+              else f"from {path}{', ' * bool(path)}its save of step {copy_step}")
     if not before.starts:   # as on new machines
         return Repeated(0, None, f"the run is resumed, and the program starts {origin}; no site "
                                  "knows of an earlier start. Viaduct did not count the samples")
@@ -145,6 +141,12 @@ def ended_after_signal(number: int, step: int) -> str:
     return (f"the program has handled a {signal.Signals(number).name} that Viaduct did not send, "
             f"and has ended with code 0 after step {step}. The run counts as completed, even if "
             "that signal has cut the training short. To pause a run, use `viaduct stop`")
+
+
+def hidden_by_script(text: str) -> str:
+    """Adds the override to the cause of a start in which no process has trained."""
+    return with_hint(text, "A Python command of the script has failed, and no training has "
+                           "followed. If that is intended, set `worker: {exit_code: command}`")
 
 
 def failed_early(code: int) -> str:

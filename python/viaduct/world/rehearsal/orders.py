@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 from typing import Any
 
+from ..folder import names, rules
 from . import files
 from .compare import Trace
 from .verdict import Leg
@@ -22,6 +23,7 @@ class Orders:
         self.command: list[str] = [given["program"], *given["args"]]
         self.env: list[str] = given["env"]
         self.settings = json.loads(given["settings"])       # VIADUCT_LOOP
+        names.use(rules.of_spec(self.settings["torchrun"]))
         self.sites: list[dict[str, Any]] = given["sites"]
         self.ranks = [f"{site['name']}/{rank}" for site in self.sites
                       for rank in range(site["ranks"])]

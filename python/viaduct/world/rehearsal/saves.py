@@ -11,8 +11,8 @@ from ..folder import entries, names, stored
 
 def _is_state(path: str) -> bool:
     """Tells a save from a report, after which a kill would test nothing."""
-    return not (names.is_log(path) or names.is_description(path) or names.is_pulse(path)
-                or (path.endswith((".txt", ".json")) and not names.holds_state(path)))
+    return names.is_save(path) and not names.is_local(path) and (
+        names.holds_state(path) or not path.endswith((".txt", ".json")))
 
 
 def in_folder(root: str) -> entries.Listing:

@@ -9,6 +9,7 @@ import contextlib
 import json
 import os
 import signal
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -16,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from ... import ending
+from ...common.messages.mail import WorldLost
 from .. import channel
 from . import handlers, words
 from .words import CAN_SAVE, CHANCES, DECIDING, LEAVE, SAVED, TARGET
@@ -51,6 +53,18 @@ def offered(obstacle: str) -> Iterator[None]:
             withdraw()
 
 
+def tell_unknown_version(package: str, lacking: str) -> None:
+    """Says that Viaduct leaves a framework alone, because it lacks a function."""
+    version = getattr(sys.modules.get(package), "__version__", "")
+    reason = f"Viaduct does not know this version of {package}, {version}, which has no {lacking}"
+    with contextlib.suppress(channel.Refused, WorldLost):
+        channel.ask("obstacle", text=reason)
+        channel.notice("no_save_on_request", (
+            f"the program cannot save on request, and keeps its global batch only with the same "
+            f"ranks. {reason}. Let the program save regularly, or install a version that the "
+            "manual's page on installing names"))
+
+
 def withdraw() -> None:
     words.own()[CAN_SAVE] = 0
 
@@ -74,6 +88,6 @@ def saved() -> None:
         time.sleep(LOOK_S)
     if own[TARGET] == LEAVE:
         from ..folder import attach as folder
-        folder.write_extras()
+        folder.after_last_step()
         # The code behind the loop, also in a `finally`, would take the model for a finished one.
         ending.exit_soon(128 + signal.SIGTERM)

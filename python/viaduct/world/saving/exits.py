@@ -19,6 +19,7 @@ from . import time_limit, words
 from .words import EARLIER_CODE, ENDED_CODE, ENDED_PID, PLAIN_PID, RANK_PID, SAID_NO
 
 before_exit: list[Callable[[], None]] = []      # judge the files that this process leaves
+_after_error: list[bool] = []       # not empty if sys.exit() was called while an error was handled
 
 
 def begin() -> None:
@@ -60,8 +61,16 @@ def _exit_at_once(original: Callable[[int], None], status: int) -> None:
 def _may_be_training(ended_pid: int) -> bool:
     """Returns whether this process could have trained, or passes on the failure of a child."""
     own = words.own()
-    return bool("torch" in sys.modules or own[RANK_PID] or channel.stepping_pid()
+    # A run that has trained must not complete by mistake, so there any use of PyTorch counts.
+    return bool(("torch" in sys.modules and (channel.steps() or _after_error))
+                or own[RANK_PID] or channel.stepping_pid()
                 or (own[ENDED_PID] != ended_pid and own[ENDED_CODE]))
+
+
+def _exit(original: Callable[..., None], *arguments: object) -> None:
+    """Hydra, for one, catches each exception, and then exits with code 1."""
+    _after_error[:] = [True] * (sys.exc_info()[0] is not None)
+    original(*arguments)
 
 
 def _library() -> Any:
@@ -102,3 +111,4 @@ def install(folder: str) -> None:
         # Early, so that it follows the program's own.
         atexit.register(_at_exit, folder, words.own()[ENDED_PID])
     patches.wrap("os:_exit", _exit_at_once)
+    patches.wrap("sys:exit", _exit)

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import math
 import traceback
 import weakref
@@ -165,5 +166,7 @@ def install() -> None:
     wrappers: dict[str, Original] = {
         "setup_data": _setup_data, "run": _run, "_get_loops_state_dict": _state_of_loops,
         "on_load_checkpoint": _load, "on_run_start": _begin_epoch, "on_advance_end": _after_batch}
-    for name in patches.LIGHTNING_LOOPS:
-        patches.wrap(name, wrappers[name.rpartition(".")[2]], optional=True)
+    for package in "lightning.pytorch", "pytorch_lightning":
+        patches.wrap_all(package, {name: wrappers[name.rpartition(".")[2]]
+                                   for name in patches.LIGHTNING_LOOPS if name.startswith(package)},
+                         functools.partial(chances.tell_unknown_version, package))

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 from typing import Any, Callable
 
 from ... import patches
@@ -35,12 +36,6 @@ def _fit(args: Any) -> None:
         if count != given:
             args.gradient_accumulation_steps = count
             _fitted.append((args, count))
-
-
-def _made_arguments(original: Original, args: Any) -> None:
-    """Subclasses, such as TRL's, derive further settings from the accumulation."""
-    original(args)
-    _fit(args)
 
 
 def _make_accelerator(original: Original, trainer: Any) -> Any:
@@ -106,11 +101,26 @@ class _Loop:
 
 
 def install() -> None:
-    loop = _Loop()
+    loop, lacking = _Loop(), list[str]()
     wrappers: dict[str, Original] = {
-        "transformers.training_args:TrainingArguments.__post_init__": _made_arguments,
         "transformers.trainer:Trainer.create_accelerator_and_postprocess": _make_accelerator,
         "transformers.trainer:Trainer.train": loop.train,
         "transformers.trainer_callback:CallbackHandler.call_event": loop.event}
-    for name, wrapper in wrappers.items():
-        patches.wrap(name, wrapper, optional=True)
+
+    def made_arguments(original: Original, args: Any) -> None:
+        """Subclasses, such as TRL's, derive further settings from the accumulation."""
+        original(args)
+        # A program may import the Trainer only now. That shows whether Viaduct knows it.
+        if batches.known().ranks not in (0, batches.world_size()):
+            with contextlib.suppress(ImportError):
+                importlib.import_module("transformers.trainer")
+        if not lacking:
+            _fit(args)
+
+    def leave_alone(name: str) -> None:
+        lacking.append(name)
+        chances.tell_unknown_version("transformers", name)
+
+    patches.wrap("transformers.training_args:TrainingArguments.__post_init__", made_arguments,
+                 optional=True)
+    patches.wrap_all("transformers.trainer", wrappers, leave_alone)

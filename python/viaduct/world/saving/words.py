@@ -12,6 +12,7 @@ from pathlib import Path
 from .. import channel
 
 FILE = "saving"
+WRITES = "writes"       # ../folder/writes.py
 WRITTEN = "written"     # a file with the paths that the rank has written since its signal
 (CAN_SAVE,          # a framework trains, which Viaduct can ask for a save
  CHANCES,           # for such a save, so far; all ranks count alike
@@ -52,6 +53,7 @@ def create(folder: str) -> memoryview:
     with channel.naming_tmpdir():
         Path(folder, FILE).write_bytes(bytes(SIZE_BYTES))
         Path(folder, WRITTEN).touch()
+        Path(folder, WRITES).touch()
     return _map(Path(folder, FILE))
 
 

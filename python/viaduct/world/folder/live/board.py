@@ -20,7 +20,6 @@ SOCKET, WORDS, APPENDS = "socket", "words", "appends"
 CACHED = "cached"       # exists only if the program's folder lies on a file system like NFS
 APPEND_SLOTS, SITES_MAX = 1 << 16, 16
 (IS_DIRTY,          # the node has seen a change that the other words do not include
- EVENTS,            # grows while the node writes anything but logs
  HAS_OTHER_NODES,   # they write to the same disk
  KEEPER,            # the rank whose parent keeps that disk
  STATE,             # twice the number of the last batch with state, plus 1 while a file is open
@@ -30,7 +29,7 @@ APPEND_SLOTS, SITES_MAX = 1 << 16, 16
  EXCUSED_NS,        # when that last held
  EXPECTS_FILES,
  RECEIVES,          # how many large calls the site's first rank is receiving
- CLOCK) = range(12)     # the batches of each site that the folder shows
+ CLOCK) = range(11)     # the batches of each site that the folder shows
 ORDERED = CLOCK + SITES_MAX     # those that a call has asked for
 WORDS_BYTES = 8 * (ORDERED + SITES_MAX)
 

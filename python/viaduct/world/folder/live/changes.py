@@ -35,7 +35,6 @@ class Changes:
         self.fd: int = self._libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
         self.is_blind = self.fd < 0
         self.is_urgent = False      # a call must carry one of the hints
-        self.count = 0              # of the events for other files than logs
         self.hints: Hints = {}
         self._folders: dict[int, str] = {}      # by watch
         self._above: set[int] = set()           # the watches of folders that hold the root
@@ -118,9 +117,7 @@ class Changes:
                 self._unwatch(ROOT)
                 self._hint(ROOT, RELISTED)
                 self._watch_root()
-        elif name and not names.is_ignored(name):
-            path = entries.below(self._folders[watch], name)
-            self.count += not names.is_log(path)
+        elif name and not names.is_local(path := entries.below(self._folders[watch], name)):
             self._follow_writers(path, mask, cookie)
             if mask & _NAMES:
                 self._hint(self._folders[watch], RELISTED)

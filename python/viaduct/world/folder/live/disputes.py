@@ -58,6 +58,8 @@ class Disputes:
             # With local steps, one site may be a save ahead.
             if len({each.step for each in found}) == 1 or DIR in {each.kind for each in found}:
                 union.check(path, hashed, self._parts.supply.sites.names)
-            self._parts.differing.add(path)
+            # With Hydra, each rank writes its settings at the start. Any disk keeps one version.
+            if not names.is_description(path) or any(each.step for each in found):
+                self._parts.differing.add(path)
         self._catalog.need(keys_of(versions.values()), COPY, -1)
         return True

@@ -226,6 +226,7 @@ class Keeper:
                           for path in (put.path, put.source)
                           if put.entry.has_bytes and self._mirror.get(path).found.has_bytes})
         for batch in self._replica.due(lambda _, batch: id(batch) in due):
+            self._journal.claim(None, (put.path for put in batch.puts if put.entry.has_bytes))
             self._applier.apply(batch)
             self._note(batch)
         if not due and not self._applier.deferred:

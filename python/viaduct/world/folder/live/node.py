@@ -57,7 +57,6 @@ class Node:
         with self._lock:
             self.words[board.IS_DIRTY] = 1
             self._changes.read()
-            self.words[board.EVENTS] = self._changes.count
             is_dirty = self._changes.is_urgent or self._changes.is_blind or self._is_unanswered
             self.words[board.IS_DIRTY] = is_dirty
             return is_dirty

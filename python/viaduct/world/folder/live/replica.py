@@ -107,6 +107,12 @@ class Replica:
     def apply(self, batch: Batch) -> None:
         self._supply.catalog.need(keys_of(self.ledger.apply(batch)), FOLDER, -1)
 
+    def uncopied_of_others(self) -> set[str]:
+        """Returns the files that other sites have written since the last cut."""
+        last = {put.path: put.entry for site, batches in enumerate(self.history.later)
+                if site != self.site for batch in list(batches) for put in batch.puts}
+        return {path for path, entry in last.items() if entry.has_bytes}
+
     def shorten_journal(self) -> None:
         """Replaces the old batches of a long journal with the ledger to which they lead.
 

@@ -26,7 +26,7 @@ class Roles:
         return path in self.logs or names.is_log(path)
 
     def add(self, paths: Iterable[str]) -> None:
-        if new := [path for path in paths if not self.is_log(path)]:
+        if new := [path for path in paths if not (self.is_log(path) or names.is_given_state(path))]:
             self.logs.update(new)
             self._journal.add_logs(new)
 

@@ -1,27 +1,20 @@
-"""Signs of a save that goes on beside the steps: open files, and threads."""
+"""Finds the files of the folder that a process of this node has open for writing."""
 from __future__ import annotations
 
 import contextlib
 import fcntl
-import functools
 import os
-import queue
 import re
 import signal
 import stat
-import threading
 from collections.abc import Collection, Iterator
 from pathlib import Path
-from types import CodeType, FrameType
 from typing import Callable
 
-from ...frames import of_threads
 from .. import cached, disk, names
 
 LEASES_MAX = 1000       # more of them take longer than a search of all processes
 _SHARED = re.compile(rb"^0*(\w+)-0*(\w+) .w.s ", re.MULTILINE)      # a line of /proc/PID/maps
-_SAVES = re.compile(r"(^|_)(save|savez|checkpoint|ckpt)($|_)")
-_SAVERS = frozenset(("save", "save_file", "save_model", "save_pretrained", "save_checkpoint"))
 
 
 def _names_in(folder: str) -> list[str]:
@@ -101,23 +94,3 @@ def open_files(root: Path, paths: Collection[str]) -> dict[str, str]:
     if _may_have_writer(prefix, rest):
         found.update(_search(prefix, rest, lambda pid: _mappings(pid, prefix)))
     return found
-
-
-@functools.lru_cache(maxsize=4096)
-def _saves(name: str, called: tuple[str, ...]) -> bool:
-    return bool(_SAVES.search(name)) or not _SAVERS.isdisjoint(called)
-
-
-def saving_thread() -> CodeType | None:
-    """A function of another thread that saves, unless that thread waits for its next job."""
-    frames = of_threads()
-    # The own frame would form a cycle that keeps the program's tensors alive.
-    del frames[threading.get_ident()]
-    frames.pop(threading.main_thread().ident or 0, None)
-    frame: FrameType | None
-    for frame in frames.values():
-        while frame and (code := frame.f_code) is not queue.Queue.get.__code__:
-            if _saves(code.co_name, code.co_names):
-                return code
-            frame = frame.f_back
-    return None

@@ -1,0 +1,35 @@
+/* The rows of keys.c that only an unchanged program has. */
+#ifndef VIADUCT_JOBS_KEYS_TORCHRUN_H
+#define VIADUCT_JOBS_KEYS_TORCHRUN_H
+
+/* clang-format off */
+#define ENDING_KEYS                                                                             \
+    {"worker.restart", KEY_ENUM, CHOICES("auto", "always"),                                     \
+     .doc = "with `parallel: torchrun`: `auto`, the default, ends the run at an error that "    \
+            "repeats or directly follows a save; `always` restarts the program then too"},      \
+    {"worker.exit_code", KEY_ENUM, CHOICES("rank", "command"),                                  \
+     .doc = "with `parallel: torchrun`: whose exit code counts if a shell script starts the "   \
+            "training; default `rank`, which also sees a crash that the script hides"}
+
+#define PATTERN_KEYS(name, text)                                                                \
+    {"checkpoint." #name, KEY_LIST, 1, PATTERNS_OF_KEY_MAX, .doc = (text),                      \
+     SPEC_TEXTS(checkpoint_##name.pattern, checkpoint_##name.count)},                           \
+    {"checkpoint." #name "[]", KEY_TEXT,                                                        \
+     .doc = "a name such as `*.txt`, or a path in `checkpoint.folder` such as `eval/*.txt`"}
+
+#define FOLDER_KEYS                                                                             \
+    {"checkpoint.folder", KEY_TEXT, SPEC(checkpoint_folder),                                    \
+     .doc = "with `parallel: torchrun`: the folder in which the program saves, relative to "    \
+            "`worker.folder`; Viaduct copies it to all sites"},                                 \
+    PATTERN_KEYS(logs, "further files of `checkpoint.folder` that are logs, which belong to "   \
+                       "no save and keep their lines at a restart"),                            \
+    PATTERN_KEYS(state, "files of `checkpoint.folder` that belong to a save, although they "    \
+                        "look like logs or settings"),                                          \
+    PATTERN_KEYS(local, "files of `checkpoint.folder` that stay at their site; Viaduct "        \
+                        "neither copies nor restores them"),                                    \
+    {"checkpoint.marker", KEY_TEXT, SPEC(checkpoint_marker),                                    \
+     .doc = "the file that each save in `checkpoint.folder` writes last, such as `done`; "      \
+            "default: Viaduct watches the program's threads and processes"}
+/* clang-format on */
+
+#endif

@@ -1,0 +1,51 @@
+"""Decides which of the files that a user has deleted stay deleted. No I/O.
+
+A whole save stays deleted. A part of a save is damage, and an empty folder is a lost disk.
+"""
+from __future__ import annotations
+
+import collections
+from collections.abc import Set
+
+from . import entries, resume
+from .entries import DIR, Listing
+
+NAMED_MAX = 3
+
+
+def has_a_save(copy: Listing, found: Set[str]) -> bool:
+    return not entries.saves(copy).keys().isdisjoint(found)
+
+
+def staying(copy: Listing, deleted: Set[str], may_go_back: bool) -> set[str]:
+    """Returns the deleted paths that a start leaves out.
+
+    may_go_back: the start may resume from an earlier save than the copy's newest.
+    """
+    saves = entries.saves(copy)
+    present = {entry.step for path, entry in saves.items() if path not in deleted}
+    if not present:
+        return set()
+    top = resume.newest({path: entry for path, entry in copy.items()
+                         if not (may_go_back and path in deleted)}).step
+    gone_steps = {entry.step for entry in saves.values()} - present - {top}
+    inside = collections.defaultdict(list)
+    for path in copy:
+        for folder in entries.ancestors(path):
+            inside[folder].append(path)
+    found = {path for path in deleted & copy.keys()
+             if copy[path].kind in (entries.FILE, entries.LINK) and copy[path].step in gone_steps}
+    for folder in deleted & copy.keys():
+        if copy[folder].kind == DIR and all(
+                path in deleted and (path not in saves or saves[path].step != top)
+                for path in inside[folder]):
+            found.update([folder, *inside[folder]])
+    return found
+
+
+def describe(paths: Set[str]) -> str:
+    """Names a folder instead of its contents, and the highest numbers first."""
+    tops = sorted((path for path in paths if paths.isdisjoint(entries.ancestors(path))),
+                  key=lambda path: (len(path), path), reverse=True)
+    more = f" and {len(tops) - NAMED_MAX} more" if len(tops) > NAMED_MAX else ""
+    return ", ".join(tops[:NAMED_MAX]) + more

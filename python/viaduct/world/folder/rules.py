@@ -1,0 +1,57 @@
+"""What the spec says about the files of the folder. These rules override the defaults. No I/O."""
+from __future__ import annotations
+
+import fnmatch
+import glob
+import json
+import re
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+VARIABLE = "VIADUCT_FOLDER_RULES"   # gives the program the rules on which the sites have agreed
+
+
+class Rules(NamedTuple):
+    """Holds patterns for matches(), as in the keys of `checkpoint`."""
+
+    logs: Sequence[str] = ()
+    state: Sequence[str] = ()
+    local: Sequence[str] = ()
+    marker: str = ""
+    resumed: str = ""       # the path in worker.resume_args, relative to the folder
+
+
+def of_spec(spec: Any, resumed: str = "") -> Rules:
+    """spec: what launch/torchrun.c has put under "torchrun"."""
+    return Rules(spec.get("logs", ()), spec.get("state", ()), spec.get("local", ()),
+                 spec.get("marker", ""), resumed)
+
+
+def decode(row: object) -> Rules:
+    """Takes another site's rules. Raises ValueError."""
+    if not (isinstance(row, list) and list(map(type, row)) == [list, list, list, str, str]
+            and all(isinstance(each, str) for patterns in row[:3] for each in patterns)):
+        raise ValueError("a site's rules for checkpoint.folder are damaged")
+    return Rules(*row)
+
+
+def matches(path: str, pattern: str) -> bool:
+    """Returns whether a pattern names that path, or a folder above it.
+
+    As in .gitignore, a pattern with a slash before its end begins at the top of the folder.
+    """
+    parts, wanted = path.split("/"), pattern.strip("/").split("/")
+    if "/" not in pattern.rstrip("/"):
+        return any(fnmatch.fnmatchcase(part, wanted[0]) for part in parts)
+    return len(parts) >= len(wanted) and all(map(fnmatch.fnmatchcase, parts, wanted))
+
+
+def any_matches(path: str, patterns: Iterable[str]) -> bool:
+    return any(matches(path, pattern) for pattern in patterns if pattern)
+
+
+def line_for(key: str, path: str) -> str:
+    """Returns a line of the spec for that file, and for those that differ only in their numbers."""
+    pattern = json.dumps(re.sub(r"\d+", "*", glob.escape(path.rpartition("/")[2])),
+                         ensure_ascii=False)
+    return f"`checkpoint: {{{key}: [{pattern}]}}`"

@@ -1,0 +1,238 @@
+"""The folder belongs to the user: deletions, additions, other runs, and `--from`."""
+import json
+import os
+import shutil
+import threading
+
+import harness
+import pytest
+from world.folder_sites import files_in
+from world.test_folder_rules import saved
+from world.test_life import STEPS, Living
+
+from viaduct.errors import ViaductError
+from viaduct.world.folder import entries, going_back, resume, stored
+
+ARGS = ["OUT/save-*"]
+
+
+def three_saves(make, **more):
+    run = make(resume_args=ARGS, **more)
+    run.extras["momentum"] = lambda: [b"%d" % run.steps[0]]
+    run.start()
+    for step in 2, 4, 6:
+        saved(run, step, {f"save-{step}/{name}": b"%d" % step for name in ("a.pt", "b.pt")})
+        run.await_copy(step)
+    run.barrier()
+    return run
+
+
+def saves_in(run):
+    return sorted({int(data) for data in run.files().values()})
+
+
+@pytest.mark.parametrize("sites", [[0, 1], [1]])
+def test_deleted_saves_stay_deleted_and_keep_their_copies(make, sites):
+    run = three_saves(make)
+    run.stop()
+    for site in sites:
+        shutil.rmtree(run.roots[site] / "save-6")
+    for _ in range(2):
+        restored = run.start()
+        assert restored.step == 4 and restored.args == [restored.path] and saves_in(run) == [2, 4]
+        assert ("save-6" in run.link.notices.get("folder_deleted", "")) == (run.starts == 2)
+    assert "save-6/a.pt" in run.copy(6).entries and bool(run.aside(0)) == (sites == [1])
+    assert b"".join((copy := run.copy(4)).read(copy.extras["momentum"])) == b"4"
+    saved(run, 5, {"save-5/a.pt": b"5"})
+    run.await_copy(5)
+    assert run.start().step == 5
+
+
+@pytest.mark.parametrize("while_running", [False, True])
+def test_an_old_save_that_made_room_stays_deleted(make, while_running):
+    run = three_saves(make)
+    if not while_running:
+        run.stop()
+    shutil.rmtree(run.roots[1] / "save-2")
+    if while_running:
+        run.barrier()
+        run.step()
+        run.await_polls()
+    for _ in range(2):
+        assert run.start().step == 6 and saves_in(run) == [4, 6]
+        assert set(run.link.notices) <= {"folder_set_aside"}
+    assert "save-2/a.pt" in run.copy(6).entries
+
+
+@pytest.mark.parametrize("lost", ["save-6/a.pt", "save-4/b.pt", "."])
+def test_damage_and_an_empty_folder_are_restored_and_named(make, lost):
+    run = three_saves(make)
+    run.stop()
+    (shutil.rmtree if lost == "." else os.unlink)(run.roots[0] / lost)
+    assert run.start().step == 6 and len(run.files()) == 6
+    assert lost == "." or lost in run.link.notices["folder_restored"]
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_what_the_program_deletes_in_an_unfinished_save_comes_back(make, is_killed):
+    run = three_saves(make)
+    shutil.rmtree(run.roots[0] / "save-6")
+    run.barrier()
+    if not is_killed:
+        run.stop()
+    run.generation = 2
+    assert run.start().step == 6 and saves_in(run) == [2, 4, 6]
+    assert ("save-6" in run.link.notices.get("folder_restored", "")) == is_killed
+
+
+def test_another_disk_with_older_saves_is_no_deletion(make):
+    run = three_saves(make)
+    run.stop()
+    other = run.roots[0].rename(run.folder / "before")
+    shutil.copytree(other / "save-2", run.roots[0] / "save-2")
+    assert run.start().step == 6 and "save-6, save-4" in run.link.notices["folder_restored"]
+
+
+def test_a_final_model_does_not_bring_a_deleted_save_back(make):
+    run = three_saves(make)
+    saved(run, 8, {"save-8/a.pt": b"8", "final.pt": b"8"})
+    run.await_copy(8)
+    run.barrier()
+    run.stop()
+    shutil.rmtree(run.roots[0] / "save-8")
+    assert run.start().step == 6 and "final.pt" in run.files() and "save-8/a.pt" not in run.files()
+
+
+def test_an_untouched_folder_gets_no_notice(make):
+    run = three_saves(make)
+    run.stop()
+    assert run.start().step == 6 and not run.link.notices
+
+
+def test_a_new_file_in_an_old_save(make):
+    run = three_saves(make)
+    saved(run, 9, {"save-2/converted.bin": b"large" * 9})
+    harness.wait_for(lambda: run.link.steps.count(6) == 4, 60, 0.01)
+    assert run.start()[:2] == (6, [f"{run.roots[0]}/save-6"])
+
+
+@pytest.mark.parametrize(("files", "newest"), [
+    ({"a/w.pt": (9, 50), "a/words.model": (1, 5), "b/w.pt": (8, 50), "b/words.model": (2, 5)}, "a"),
+    ({"a/w.pt": (1, 50), "a/w.onnx": (9, 50), "b/w.pt": (2, 50), "b/w.onnx": (8, 50)}, "b"),
+    ({"a/1.pt": (1, 50), "b/2.pt": (2, 50)}, "b")], ids=["in turn", "converted", "other names"])
+def test_the_newest_save(tmp_path, files, newest):
+    listing = {path: entries.Entry(entries.FILE, size_bytes, step=step)
+               for path, (step, size_bytes) in files.items()}
+    assert resume.expand([f"{tmp_path}/*"], tmp_path, listing) == [f"{tmp_path}/{newest}"]
+
+
+@pytest.mark.parametrize(("given", "step"), [("2", 2), ("OUT/save-2", 2), ("OUT/save-8", 8),
+                                             ("OUT/save-6", 6), ("OUT/save-4", 4)])
+def test_from_reaches_a_save_without_a_copy_of_its_own(make, given, step):
+    run = three_saves(make)
+    run.step()
+    run.write(0, "save-8/a.pt", b"8")
+    run.barrier()
+    run.stop()
+    shutil.rmtree(run.roots[0] / "save-4")
+    (run.roots[0] / "save-6/b.pt").unlink()
+    run.write(0, "save-9/a.pt", b"9")       # no start has seen this one
+    os.utime(run.roots[0] / "save-9/a.pt", (2e9, 2e9))
+    found = going_back.find(run.folder / "run", run.roots[0],
+                            given.replace("OUT", str(run.roots[0])))
+    going_back.write(found, run.roots[0], 1, draft := run.folder / "run/ckpt/a/.new-from")
+    stored.Copy(draft).unpack(unpacked := run.folder / "unpacked")
+    assert max(map(int, files_in(unpacked).values())) == stored.Copy(draft).label["step"] == step
+    assert max(os.listdir(unpacked)) == f"save-{step}"
+    assert len(os.listdir(unpacked / f"save-{step}")) == 1 + (step < 8)
+
+
+def test_from_refuses_a_save_whose_part_has_not_arrived(make):
+    run = three_saves(make)
+    for site in 0, 1:
+        run.write(site, f"save-8/{site}.pt", b"8")
+    run.call([1], [])
+    harness.wait_for(lambda: run.copies[0]._live[1].waiting(), 60, 0.01)
+    run.stop()
+    with pytest.raises(ViaductError, match="save-8/1.pt has not arrived"):
+        going_back.find(run.folder / "run", run.roots[0], f"{run.roots[0]}/save-8")
+
+
+@pytest.mark.parametrize("marker", ["", "b-*.pt"])
+def test_a_save_in_the_background_stays_whole(make, marker):
+    def job():
+        run.write(0, "a-8.pt", b"8")
+        between.wait(), between.wait()
+        run.write(0, "b-8.pt", b"8")
+
+    run, between = make(marker=marker), threading.Barrier(2)
+    run.start()
+    saved(run, 2, {"a-2.pt": b"2", "b-2.pt": b"2"})
+    run.step(times=5)
+    (thread := threading.Thread(target=job)).start()
+    between.wait()
+    run.step(times=2)
+    run.await_polls()
+    between.wait()
+    thread.join()
+    run.step()
+    run.await_copy(10)
+    run.barrier()
+    run.stop()
+    with pytest.raises(ViaductError, match="they hold: 10, 2"):
+        going_back.find(run.folder / "run", run.roots[0], "8")
+    (run.roots[0] / "b-8.pt").unlink()
+    assert run.start().step == 10 and "b-8.pt" in run.link.notices["folder_restored"]
+
+
+# ---- whole runs ----
+NUMBERED = ("RANK or (Path(f'out/save-{step}').mkdir(exist_ok=True), "
+            "Path(f'out/save-{step}/state.json').write_text(json.dumps([step, total])))")
+
+
+def test_a_run_goes_back_to_any_save_and_names_it(workspace):
+    world = Living(workspace, [18], ranks=[2], resume_args=["--resume", "out/save-*"],
+                   checkpoint={"keep": 1})
+    spec = json.loads(world.spec.read_text())
+    spec["worker"]["folder"] = str(world.site("a"))
+    world.spec.write_text(json.dumps(spec))
+    for step in 5, 10, 15:
+        world.order(step, 0, NUMBERED)
+    run = world.start()
+    world.at(18, 0)
+    world.copied(15, sites=1)
+    run.terminate()
+    world.ends(run, 143, "stopped")
+    assert world.start("--resume", "--from", "7").wait() and "15, 10, 5" in world.terminal()
+    world.release(18)
+    assert world.completed("--resume", "--from", "5")["steps"] == STEPS
+    assert "rank 1 of 2 after step 5" in world.output("a", 1)
+    assert "from out/save-5, its save of step 5" in world.notices("restarted")[-1]
+    world.check(2, "a")
+
+
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_a_restart_leaves_the_files_of_another_run(workspace, is_shared):
+    worlds = []
+    for name in "ab":
+        (workspace / name).mkdir()
+        folder = workspace / ("out" if is_shared else f"out-{name}")
+        worlds.append(Living(workspace / name, [8] * (name == "a"), saves=folder))
+        for step in 5, 8:
+            worlds[-1].order(step, 0, (
+                f"(own := Path('{folder}/all/{name}')).mkdir(0o700, True, True); "
+                "(own / f'{step}.pt').write_text(START)"))
+    first, second = worlds
+    run = first.start("worker.resume_args=[]")
+    pid = first.at(8, 0)[0][0]
+    second.completed()
+    os.kill(pid, 9)
+    first.at(8, 1)
+    first.release(8)
+    first.ends(run)
+    assert sorted(os.listdir(folder / "all/b")) == ["5.pt", "8.pt"]
+    assert "a/8.pt" in first.notices("folder_set_aside")[0]
+    assert bool(second.notices("folder_shared")) == is_shared
+    assert ["written all/b into" in each for each in first.notices("folder_shared")] == [
+        True] * is_shared
+    assert "its save of step 5" in first.notices("restarted")[0]
