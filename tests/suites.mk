@@ -25,6 +25,7 @@ PLATFORMS := tests/packaging/% tests/e2e/packaging.sh \
 
 # ---- `make check-soak`: what searches with seeds ----
 SOAK := $(SIM_CAMPAIGN) $B/% tests/unit/% tests/fuzz/% tests/mixed/% tests/oracle/optimizers.sh \
+    tests/sim/test_unchanged.py \
     tests/e2e/kills.sh tests/e2e/schema.sh tests/long/kills.sh tests/long/model.sh \
     tests/long/test_store_faults.py
 

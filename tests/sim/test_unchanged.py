@@ -1,0 +1,86 @@
+"""The stops and restarts of an unchanged program, under simulated faults."""
+import contextlib
+import inspect
+
+import harness
+import pytest
+from sim.unchanged import world
+
+from viaduct.world.folder import cuts, savers
+from viaduct.world.parent import deaths, leader, member, proofs
+
+SEEDS = 100_000 if harness.FULL else 1000
+SEARCHED = 20_000       # for a seed that needs a rule
+# A rule: its module, its code, the code without it, and a seed that then fails.
+RULES = {
+    "a save on request counts": (
+        leader, "None if opened else [each.batch for each in found]", "None", 33),
+    "all ranks save before they leave": (
+        leader, "or all(each.saved == target for each in self._states)",
+        "or any(each.saved == target for each in self._states)", 24),
+    "the slowest rank's chance is too early": (
+        leader, 'max((yield Call("propose")))', 'min((yield Call("propose")))', 42),
+    "a handler's save needs a proof": (
+        leader, "counts = bool(files) and not doubt", "counts = bool(files)", 7),
+    "a proven save counts": (leader, "counts = bool(files) and not doubt", "counts = False", 63),
+    "the proof waits for all ranks": (
+        leader, "yield from self._until(self._have_ended)", "pass", 74),
+    "a stop asks a framework": (
+        leader, "if (is_asked or is_time) and self._can_save():", "if False:", 15),
+    "a finishing framework gets no signal": (
+        leader, "elif is_asked and self._is_finishing():", "elif False:", 110),
+    "news inside a decision are kept": (
+        leader, "self.facts.now_s, True, True", "self.facts.now_s, True, False", 866),
+    "a signal from outside ends the program": (
+        leader, " or any(each.wants_end for each in self._states)", "", 48),
+    "only a start without steps loses nothing": (
+        leader, "if is_asked and self._loses_nothing():", "if is_asked:", 15),
+    "all ranks must finish": (
+        leader, "if all(each.is_finished", "if any(each.is_finished", 4),
+    "an exit after a signal is no end": (
+        member, "code == 0 and not was_handled and", "code == 0 and", 48),
+    "a rank's failure spoils the save": (
+        proofs, "if state.code not in GOOD_CODES or (", "if False and (", 64),
+    "the ranks save after one step": (proofs, "if len(steps) > 1:", "if False:", 1741),
+    "an interrupted save does not count": (
+        proofs, "if others := [", "if others := False and [", 7),
+    "all ranks of a disk see the same": (cuts, "if a.state == b.state and ", "if ", 41),
+    "a thread that has written is saving": (
+        savers, "if not has_job or (writer.path and", "if not has_job or writer.path or (False and",
+        0),
+    "a thread may be about to save": (
+        savers, "return self._kinds.get(writer.kind, True) and", "return writer.path and", 82),
+    "the same error ends the run": (deaths, "if digest not in earlier:", "if True:", 11),
+    "another error does not": (deaths, "if digest not in earlier:", "if not earlier:", 377),
+    "an error after a save ends the run": (deaths, "if files and any(", "if False and any(", 446),
+}
+
+
+@contextlib.contextmanager
+def without(module, code, instead):
+    source, before = inspect.getsource(module), dict(vars(module))
+    assert source.count(code) == 1, "the rule has moved"
+    exec(compile(source.replace(code, instead), module.__file__, "exec"), vars(module))
+    try:
+        yield
+    finally:
+        vars(module).update(before)
+
+
+def test_no_torn_save_is_chosen_no_finished_save_is_lost_and_each_run_ends(seed):
+    counts = world.campaign(range(seed * SEEDS, (seed + 1) * SEEDS))
+    print(dict(counts))
+    for situation in (*world.FAULTS, "completed", "failed twice", "failed after a save",
+                      "ended at a save", "save_not_counted"):
+        assert counts[situation] > SEEDS / 50, (situation, counts)
+    assert counts["gave up"] < SEEDS / 25
+
+
+@pytest.mark.parametrize("rule", RULES)
+def test_each_rule_is_needed(rule):
+    *change, known = RULES[rule]
+    with without(*change), pytest.raises(world.Violation) as caught:
+        world.campaign([known, *range(SEARCHED)])
+    found = int(caught.value.args[0].split()[1])
+    print(rule, found, caught.value.args[1])
+    world.campaign([found])     # that seed passes with the rule
