@@ -11,6 +11,7 @@ import tempfile
 from pathlib import Path
 
 import harness
+import renaming
 from loop import forks
 from situations import CHECKPOINT_STEPS, EPOCH_STEPS, ROUND_STEPS
 
@@ -98,6 +99,8 @@ class Stage:
             worker = {"program": words[0], "args": words[1:]}
             checkpoint = {"every": CHECKPOINT_STEPS, "ram_every": it.seal_every}
         else:
+            renamed = renaming.write(SCRIPTS, self.folder / "scripts", self.folder.name)
+            words[0] = str(renamed / script_of(it).name)
             worker = {"program": "python3", "args": words,
                       "resume_args": [RESUME_ARGS.get(it.framework, "resume")]}
             checkpoint = {"folder": "out"}
