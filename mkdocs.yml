@@ -61,6 +61,7 @@ nav:
       - Concepts and glossary: concepts.md
   - Run your program:
       - An unchanged program: manual/torchrun.md
+      - What Viaduct expects of a program: manual/contract.md
       - A program in a container: manual/containers.md
       - Write a spec with init: manual/init.md
       - Rehearse a restart: manual/rehearse.md
