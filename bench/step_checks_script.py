@@ -12,7 +12,7 @@ torch.manual_seed(0)
 model = torch.nn.Sequential(*(torch.nn.Linear(width, width) for _ in range(8)))
 optimizer, rows = torch.optim.AdamW(model.parameters()), torch.rand(batch, width)
 with open(folder / "turns") as turns, open(folder / "times", "w", buffering=1) as times:
-    for _ in turns:
+    while turns.readline():
         began_s = time.perf_counter()
         for _ in range(steps):
             (model(rows) - rows).square().mean().backward()
