@@ -46,7 +46,7 @@ class Preempted(Training):
         assert [each["cause"].split(" (")[0] for each in report["restarts"]] == list(causes)
         assert len(self.notices("restarted")) == len(self.holds)
         for step, text in zip(self.holds, self.notices("restarted")):
-            assert f"from its save of step {step + 1}; it repeats no step" in text
+            assert f", its save of step {step + 1}; it repeats no step" in text
         assert not self.kinds() & {"save_not_counted", "no_save_on_request", "epoch_begins_again"}
 
 
