@@ -150,12 +150,12 @@ class Copier:
 
         def published() -> None:
             self._link.saved(self._shelf.step, False)
-            self._was_behind = False
+            self._was_behind, self._saves_before = False, self._saves
 
         try:
             if self._shelf.copy_cut(self._journal, cut, without_logs(claims, self.logs),
                                     Hooks(self.own_logs, staged, published)):
-                self._refusal, self._saves_before = "", self._saves
+                self._refusal = ""
             self._replica.shorten_journal()
             self._journal.end_hold()
         except Overwritten as what:
