@@ -208,8 +208,9 @@ def test_a_thread_of_one_save_may_wait_for_its_data(make):
     run.start()
     run.step()
     (thread := threading.Thread(target=job)).start()
-    run.step()
-    write(b"1", b"1")
+    write(b"1")
+    run.step()      # it sees the thread
+    write(b"1")
     thread.join()
     run.step()
     in_thread(job)
