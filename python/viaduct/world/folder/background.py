@@ -63,6 +63,7 @@ class Background:
         self._is_saving = False
         self._own_saves = 0     # steps after which the training thread has written state
         self._children: dict[int, str] = {}     # that have written since the last step
+        self._threads: set[int] = set()         # those of Python at the last look
         self._claim(self._reader.take())
 
     @property
@@ -120,9 +121,10 @@ class Background:
         for thread in others:
             if thread.native_id and (frame := stacks.get(thread.ident or 0)):
                 found[thread.native_id] = self._job(thread.native_id, frame)
-        for number in self._savers.numbers():
-            if number not in found and (status := processes.status_of(number)) and (
-                    not status.has_ended):
+        # The kernel still lists a thread for a moment after join() has returned.
+        ended, self._threads = self._threads - found.keys(), set(found)
+        for number in set(self._savers.numbers()) - found.keys() - ended:
+            if (status := processes.status_of(number)) and not status.has_ended:
                 with contextlib.suppress(OSError):
                     waits = _AWAITS_INPUT.search(Path(f"/proc/{number}/wchan").read_text())
                     found[number] = None if waits else _FOREIGN
