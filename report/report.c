@@ -22,7 +22,7 @@ static json_t *number_or_null(double v)
 }
 
 /* Last words of other programs need not be UTF-8. */
-static json_t *text_of(const char *s)
+json_t *text_value(const char *s)
 {
     json_t *v = json_string(s);
     char *plain = v ? NULL : strdup(s);
@@ -37,7 +37,7 @@ static json_t *text_of(const char *s)
 
 static json_t *text_or_null(const char *s)
 {
-    return s && *s ? text_of(s) : json_null();
+    return s && *s ? text_value(s) : json_null();
 }
 
 /* ---- restarts ---- */
@@ -177,8 +177,9 @@ bool restart_is_open(const struct restarts *b, const json_t *entry)
 void restarts_died(struct restarts *b, const char *who, uint64_t at_step, const char *cause,
                    uint64_t now_ms)
 {
-    json_t *e = json_pack("{s:o, s:I, s:o, s:i, s:n}", "who", text_of(who), "at_step",
-                          (json_int_t)at_step, "cause", text_of(cause), "lost_steps", 0, "seconds");
+    json_t *e =
+        json_pack("{s:o, s:I, s:o, s:i, s:n}", "who", text_value(who), "at_step",
+                  (json_int_t)at_step, "cause", text_value(cause), "lost_steps", 0, "seconds");
     restart_mark(b, b->list, e);
     b->added = true;
     b->died_ms = now_ms;
@@ -248,87 +249,9 @@ void restarts_unmended(struct restarts *b, uint64_t steps)
             json_object_set_new(b->open[i].entry, "lost_steps", json_integer((json_int_t)steps));
 }
 
-/* ---- notices ---- */
-static bool same_at(const json_t *a, const json_t *b, const char *key)
+json_t *notices_list(const struct restarts *b)
 {
-    return json_equal(json_object_get(a, key), json_object_get(b, key));
-}
-
-static json_t *notice_of(const struct notice *n)
-{
-    return json_pack("{s:o, s:I, s:o, s:o}", "kind", text_of(n->kind), "step", (json_int_t)n->step,
-                     "site", text_or_null(n->site), "text", text_of(n->text));
-}
-
-static const char *kind_at(const struct restarts *b, size_t i)
-{
-    const char *kind = json_string_value(json_object_get(json_array_get(b->notices, i), "kind"));
-    return kind ? kind : "";
-}
-
-static size_t count_from(const struct restarts *b, size_t first, const char *kind)
-{
-    size_t count = 0;
-    for (size_t i = first; i < json_array_size(b->notices); i++)
-        count += strcmp(kind_at(b, i), kind) == 0;
-    return count;
-}
-
-bool notices_have(const struct restarts *b, const char *kind)
-{
-    return count_from(b, 0, kind) > 0;
-}
-
-bool notices_add(struct restarts *b, const struct notice *n)
-{
-    json_t *entry = notice_of(n), *old;
-    size_t i;
-    json_array_foreach(b->notices, i, old)
-    {
-        if (same_at(old, entry, "kind") && same_at(old, entry, "step") &&
-            same_at(old, entry, "text")) {
-            json_decref(entry);
-            return false;
-        }
-    }
-    if (json_array_size(b->notices) >= NOTICES_MAX) {
-        size_t most = 0, oldest = 0; /* many preemptions must not push out one rollback */
-        for (i = NOTICES_MAX / 2; i + most < NOTICES_MAX; i++) {
-            size_t count = count_from(b, i, kind_at(b, i));
-            oldest = count > most ? i : oldest;
-            most = MAX(most, count);
-        }
-        json_array_remove(b->notices, oldest);
-    }
-    json_array_append_new(b->notices, entry);
-    return true;
-}
-
-bool notices_drop(struct restarts *b, const char *kind, uint64_t from_step)
-{
-    const size_t count = json_array_size(b->notices);
-    for (size_t i = count; i-- > 0;) {
-        const json_t *step = json_object_get(json_array_get(b->notices, i), "step");
-        if (strcmp(kind_at(b, i), kind) == 0 && (uint64_t)json_integer_value(step) >= from_step)
-            json_array_remove(b->notices, i);
-    }
-    return json_array_size(b->notices) < count;
-}
-
-void report_notice(FILE *f, const char *who, const struct notice *n)
-{
-    char stamp[32];
-    time_text(stamp);
-    json_t *event = json_pack("{s:s, s:s, s:o, s:I, s:o, s:o}", "time", stamp, "event", "notice",
-                              "who", text_of(who), "step", (json_int_t)n->step, "text",
-                              text_of(n->text), "kind", text_of(n->kind));
-    char *line = json_dumps(event, JSON_COMPACT);
-    if (f && line) {
-        fprintf(f, "%s\n", line);
-        fflush(f);
-    }
-    free(line);
-    json_decref(event);
+    return b->notices;
 }
 
 /* ---- report.json ---- */
@@ -345,7 +268,7 @@ static json_t *world_of(const struct report *r)
     json_t *kernels = *r->kernels ? json_array() : json_null();
     memcpy(words, r->kernels, sizeof words);
     for (char *word; *r->kernels && (word = strsep(&rest, " "));)
-        json_array_append_new(kernels, text_of(word));
+        json_array_append_new(kernels, text_value(word));
     return json_pack("{s:o, s:i, s:o, s:o}", "sites", sites, "ranks", (int)ranks, "lanes",
                      r->own ? json_null() : json_integer(r->lanes), "kernels", kernels);
 }
@@ -406,7 +329,7 @@ static json_t *split_of(const struct report *r, const struct restarts *b)
 /* code: NULL when it is not known, as of a coordinator that was killed. */
 static void set_error(json_t *all, const char *error, const char *code)
 {
-    json_object_set_new(all, "error", text_of(error));
+    json_object_set_new(all, "error", text_value(error));
     json_object_set_new(all, "error_code", text_or_null(code));
 }
 
@@ -462,7 +385,7 @@ static void add_stopped_by(const char *run_dir, json_t *all)
     bool stopped =
         status && strcmp(status, "stopped") == 0 && rundir_stop_asked(run_dir, who) && *who;
     if (all)
-        json_object_set_new(all, "stopped_by", stopped ? text_of(who) : json_null());
+        json_object_set_new(all, "stopped_by", stopped ? text_value(who) : json_null());
 }
 
 /* Of a run that began with the weights of others. */
@@ -554,7 +477,7 @@ int report_close(const char *run_dir, const char *name, const char *status, cons
         all = whole(&none, b, NULL);
         restarts_close(b);
     }
-    json_object_set_new(all, "status", text_of(status));
+    json_object_set_new(all, "status", text_value(status));
     if (error)
         set_error(all, error, NULL);
     return report_amend(run_dir, all, err);

@@ -13,6 +13,9 @@ void report_add_stores(const char *run_dir, json_t *all);
 /* amend.c: the same for a run that is over. Its HTML report, if it has one, follows. */
 int report_amend(const char *run_dir, json_t *all, struct err *err);
 
+json_t *text_value(const char *s); /* bytes that are not UTF-8 become `?` */
+json_t *notices_list(const struct restarts *b);
+
 /* split.c: r->split together with step_seconds of earlier starts, which may be NULL. */
 struct time_split time_split_with(const struct report *r, const json_t *before);
 

@@ -10,8 +10,8 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/rows.h"
 #include "base/security/mask.h"
-#include "run/rows.h"
 
 #define STACK_PREFIX "viaduct: stack: " /* python/viaduct/world/sight/stacks.py */
 

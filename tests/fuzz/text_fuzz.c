@@ -6,7 +6,7 @@
 #include "base/heard.h"
 #include "base/security/token_text.h"
 #include "base/text_file.h"
-#include "run/rows.h"
+#include "base/rows.h"
 
 static void check_row(void *arg, const char *text)
 {

@@ -4,7 +4,7 @@
 #include <unistd.h>
 
 #include "run/echo.h"
-#include "run/rows.h"
+#include "base/rows.h"
 #include "tests/unit/unit.h"
 
 static char dir[] = "/tmp/viaduct-test-XXXXXX", folder[64], log_path[96], shown[1 << 17];

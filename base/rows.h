@@ -1,7 +1,7 @@
 /* Turns a program's output into rows of plain text. It follows the moves with which progress bars
  * redraw themselves, and drops all other commands for a terminal. Pure. */
-#ifndef VIADUCT_RUN_ROWS_H
-#define VIADUCT_RUN_ROWS_H
+#ifndef VIADUCT_BASE_ROWS_H
+#define VIADUCT_BASE_ROWS_H
 
 #include <stdbool.h>
 #include <stddef.h>

@@ -1,4 +1,4 @@
-#include "run/rows.h"
+#include "base/rows.h"
 
 #include <string.h>
 
