@@ -90,7 +90,9 @@ class _Rank:
         if rank not in (-1, place.rank) or size not in (-1, place.size):
             if self._is_child():
                 self._refuse(f"asks for rank {rank} of {size} in a child of rank {place.rank} of "
-                             f"{place.size}", "Give it a group of all ranks, or use a thread.")
+                             f"{place.size}", "Give it a group of all ranks, or use a thread. If "
+                             "the program spawns its ranks, let it take RANK and WORLD_SIZE from "
+                             "its environment instead.")
             if not self._pid:
                 one_node.begin_again_if_local(rank, size, torch.cuda.device_count())
             self._refuse(f"asks for rank {rank} of {size} in the process that is rank {place.rank} "

@@ -75,7 +75,7 @@ class Neighbours:
             return False
         if peer == ANYONE:
             raise RuntimeError("viaduct: NCCL has no recv from any source. Name the sender, or "
-                               "set VIADUCT_NCCL to off in worker.env")
+                               "export VIADUCT_NCCL=off at each site before you start Viaduct")
         if self._depth and self._can_batch is None:
             self._can_batch = self._connect(tensor, is_fresh)
         return peer != members.own and peer in members.here and (
