@@ -292,6 +292,7 @@ struct job_spec {
         uint32_t count;
     } checkpoint_logs, checkpoint_state, checkpoint_local; /* of paths in that folder */
     const char *checkpoint_marker;                         /* one such pattern, or NULL */
+    bool checkpoint_missing_ok;
     struct {
         double sparsity, epochs;
     } prune; /* export.prune; sparsity 0: none */

@@ -29,7 +29,10 @@
                         "neither copies nor restores them"),                                    \
     {"checkpoint.marker", KEY_TEXT, SPEC(checkpoint_marker),                                    \
      .doc = "the file that each save in `checkpoint.folder` writes last, such as `done`; "      \
-            "default: Viaduct watches the program's threads and processes"}
+            "default: Viaduct watches the program's threads and processes"},                    \
+    {"checkpoint.missing_ok", KEY_BOOL, SPEC(checkpoint_missing_ok),                            \
+     .doc = "a removal or rename in `checkpoint.folder` succeeds if another site has already "  \
+            "made it; default: it fails, as on a shared disk"}
 /* clang-format on */
 
 #endif

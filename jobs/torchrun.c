@@ -1,5 +1,6 @@
 /* `parallel: torchrun`: an unchanged program. The rules of own_loop.c hold too. */
 #include <limits.h>
+#include <stdio.h>
 #include <string.h>
 
 #include "base/base.h"
@@ -8,6 +9,7 @@
 #define RESUME_BYTES_MAX 16000
 #define FOLDER "checkpoint.folder"
 #define RESUME_ARGS "worker.resume_args"
+#define MISSING_OK "checkpoint.missing_ok"
 #define EVERY "checkpoint.every"
 #define CODEC "sync.between.codec"
 #define PATTERN_BYTES_MAX 100 /* all of them must fit into one variable too */
@@ -37,7 +39,7 @@ static void refuse_elsewhere(struct job *job, const struct tree *root, const cha
 
 static void check_folder(struct job *job, const struct tree *root)
 {
-    static const char *const needing[] = {RESUME_ARGS, "checkpoint.to"};
+    static const char *const needing[] = {RESUME_ARGS, "checkpoint.to", MISSING_OK};
     const char *folder = job->spec.checkpoint_folder;
     for (unsigned i = 0; !tree_at(root, FOLDER) && i < ARRAY_LEN(needing); i++)
         if (tree_at(root, needing[i]))
@@ -61,6 +63,18 @@ static bool has_part(const char *path, const char *part)
     return false;
 }
 
+/* Whether the folder's name, which ends at byte n, follows other parts of a pattern with a root. */
+static bool is_absolute(const char *pattern, const char *folder, size_t n)
+{
+    char name[NAME_MAX + 1];
+    size_t begin = n;
+    while (begin && folder[begin - 1] != '/')
+        begin--;
+    (void)snprintf(name, sizeof name, "%.*s", (int)(n - begin), folder + begin);
+    const char *rest = *pattern == '/' ? strchr(pattern + 1, '/') : NULL;
+    return rest && has_part(rest + 1, name);
+}
+
 /* A pattern that matches nothing would change nothing, and without a word. */
 static void check_pattern(struct job *job, const struct tree *root, const char *key,
                           const char *pattern)
@@ -80,6 +94,10 @@ static void check_pattern(struct job *job, const struct tree *root, const char *
                    "write a name such as *.txt, which matches in each subfolder, or a path such as "
                    "eval/*.txt",
                    "the pattern '%s' cannot have `.`, `..`, `//` or `**`", pattern);
+    else if (is_absolute(pattern, folder, n))
+        problem_at(job, tree_at(root, key), key,
+                   "write the path inside the folder, without a / in front",
+                   "the pattern '%s' looks absolute, but is relative to " FOLDER, pattern);
     else if (strncmp(pattern, folder, n) == 0 && pattern[n] == '/' && n)
         problem_at(job, tree_at(root, key), key,
                    "leave the folder out; if a subfolder has the same name, begin with /",
@@ -122,6 +140,7 @@ void read_torchrun(struct job *job, const struct tree *root)
     if (!job->spec.torchrun) {
         refuse_elsewhere(job, root, FOLDER);
         refuse_elsewhere(job, root, RESUME_ARGS);
+        refuse_elsewhere(job, root, MISSING_OK);
         refuse_elsewhere(job, root, "worker.restart");
         refuse_elsewhere(job, root, "worker.exit_code");
         for (unsigned i = 0; i < ARRAY_LEN(pattern_keys); i++)

@@ -89,6 +89,7 @@ static void print_torchrun(FILE *f, const struct job_spec *s)
     print_patterns(f, "local", &s->checkpoint_local);
     if (s->checkpoint_marker)
         print_text(f, ", \"marker\": ", s->checkpoint_marker);
+    fputs(s->checkpoint_missing_ok ? ", \"missing_ok\": true" : "", f);
     print_export(f, s);
     print_connections(f, s);
     fputs(w->restarts_always ? ", \"restart\": \"always\"" : "", f);

@@ -40,6 +40,8 @@ TENSORBOARD_WRITERS = tuple(f"{package}.writer:FileWriter.add_summary"
                             for package in ("torch.utils.tensorboard", "tensorboardX"))
 WANDB_HISTORY = "wandb.sdk.interface.interface_shared:InterfaceShared._publish_partial_history"
 
+REMOVALS = "os:remove", "os:unlink", "os:rmdir", "shutil:rmtree"
+RENAMES = "os:rename", "os:replace"
 BACKENDS = tuple(f"ProcessGroup{name}"
                  for name in ("Gloo", "NCCL", "NCCL2", "NCCLLazy", "UCC", "XCCL"))
 FILE_STORE_READS = tuple(f"torch.distributed:FileStore.{name}" for name in (
@@ -89,6 +91,9 @@ PATCHES: dict[str, Patch] = {
     "os:_exit": Patch(
         "delivers the rank's last messages first, and sees its code",
         "world/test_groups.py::test_sudden_exit"),
+    **dict.fromkeys((*REMOVALS, *RENAMES), Patch(
+        "only on request: succeeds if another site has done the same already",
+        "world/test_folder_owner.py::test_each_node_removes_the_same_save")),
     "sys:exit": Patch("tells a caught error from the answer of a shell's condition",
                       "world/test_stops.py::test_a_condition_of_the_first_start_may_use_pytorch"),
     **dict.fromkeys(("torch:Future.then", "torch:Future.add_done_callback"), Patch(

@@ -185,6 +185,30 @@ def test_a_save_in_the_background_stays_whole(make, marker):
     assert run.start().step == 10 and "b-8.pt" in run.link.notices["folder_restored"]
 
 
+@pytest.mark.parametrize(("path", "reads", "keys", "is_told"), [
+    ("used.jsonl", True, {}, True), ("used.jsonl", False, {}, False),
+    ("used.jsonl", True, {"logs": ["used.jsonl"]}, False),
+    ("used.jsonl", True, {"state": ["used.jsonl"]}, False), ("train.log", True, {}, False)])
+@pytest.mark.parametrize("disks", ["ab", "aa"])
+def test_a_log_that_a_restart_reads_is_named(make, disks, path, reads, keys, is_told):
+    run = make(disks=disks, **keys)
+    run.start()
+    saved(run, 2, {"a.pt": b"2", path: b"2\n"})
+    run.await_copy(2)
+    run.write(0, path, b"3\n", "ab")
+    run.start()
+    run.await_polls()
+    run.barrier()
+    if reads:
+        run.read(0, path)
+    run.write(0, path, b"again\n", "ab")
+    run.barrier()
+    run.step()
+    run.await_polls()
+    run.copies[0].handlers["first_step"]()
+    assert ('{state: ["used.jsonl"]}' in run.link.notices.get("log_at_resume", "")) == is_told
+
+
 # ---- whole runs ----
 NUMBERED = ("RANK or (Path(f'out/save-{step}').mkdir(exist_ok=True), "
             "Path(f'out/save-{step}/state.json').write_text(json.dumps([step, total])))")
@@ -209,6 +233,47 @@ def test_a_run_goes_back_to_any_save_and_names_it(workspace):
     assert "rank 1 of 2 after step 5" in world.output("a", 1)
     assert "from out/save-5, its save of step 5" in world.notices("restarted")[-1]
     world.check(2, "a")
+
+
+def test_a_restart_leaves_a_save_that_another_run_is_writing(workspace):
+    worlds = []
+    for name in "ab":
+        (workspace / name).mkdir()
+        worlds.append(Living(workspace / name, [8], ranks=[1], saves=workspace / "out"))
+    for world, name in zip(worlds, "ab"):
+        for step in 5, 8:
+            world.order(step, 0, f"Path('{workspace}/out').mkdir(exist_ok=True); "
+                                 f"Path('{workspace}/out/{name}{step}.pt').write_text(START)")
+    runs = [world.start("worker.resume_args=[]") for world in worlds]
+    pids = [world.at(8, 0, 1)[0][0] for world in worlds]
+    os.kill(pids[0], 9)
+    worlds[0].at(8, 1, 1)
+    assert (workspace / "out/b8.pt").exists()
+    assert "a8.pt" in worlds[0].notices("folder_set_aside")[0]
+    for world, run in zip(worlds, runs):
+        world.release(8)
+        world.ends(run)
+
+
+@pytest.mark.parametrize("is_allowed", [False, True])
+def test_each_node_removes_the_same_save(workspace, is_allowed):
+    """Release 0.3.0 gave each site a folder of its own, as torchrun does without a shared disk."""
+    world = Living(workspace, checkpoint={"missing_ok": is_allowed})
+    removes = ("import shutil; shutil.rmtree('out/old'); os.remove('out/a.pt'); "
+               "os.replace('out/b.pt', 'out/c.pt')")
+    waits = "while os.path.lexists('out/old') or not os.path.isfile('out/c.pt'): time.sleep(0.02)\n"
+    world.order(1, 0, "Path('out/old').mkdir(parents=True)\n"
+                      "for name in 'a', 'b', 'old/a': Path(f'out/{name}.pt').write_text('1')")
+    world.order(2, 1, "while not all(os.path.isfile(f'out/{name}.pt') for name in "
+                      "('a', 'b', 'old/a')): time.sleep(0.02)")
+    world.order(3, 0, removes)
+    world.order(4, 1, waits + removes + (
+        "\ntry: os.remove('outside'); sys.exit(1)\nexcept FileNotFoundError: pass"))
+    if is_allowed:
+        world.completed()
+        assert not world.notices("restarted")
+    else:
+        assert "set `checkpoint: {missing_ok: true}`" in world.failed()
 
 
 @pytest.mark.parametrize("is_shared", [True, False])

@@ -28,6 +28,9 @@ def test_a_pattern_reads_as_in_gitignore(pattern, named, others):
 @pytest.mark.parametrize(("keys", "words"), [
     ("folder: out, logs: [out/a.txt]", "begins with checkpoint.folder"),
     ("folder: ./out/, marker: out/done", "begins with checkpoint.folder"),
+    ("folder: out, local: [/home/me/out/a]", "looks absolute"),
+    ("folder: /scratch/out/, marker: /scratch/out/done", "looks absolute"),
+    ("folder: out, local: [./a]", "cannot have"),
     ("folder: out, local: ['../a']", "cannot have"), ("folder: out, state: ['**/a']", "cannot"),
     ("folder: out, state: ['']", "1 to 100 bytes"), ("marker: done", "names no folder"),
     ("folder: out, logs: [outs/a, /out/a], state: [a], local: [b/], marker: '*.done'", "")])
@@ -311,7 +314,21 @@ def test_fuzzed_records_and_rules_are_refused_or_sound(seed):
             record[dice.randrange(len(record))] = dice.choice(b" ./-09\xff\n")
         write = writes.decode(bytes(record))
         assert not write or (entries.is_path(write.path) and min(write[:3]) >= 0)
-        row = [dice.choice([[], ["a"], [1], "b", None]) for _ in range(3)] + ["", ""]
+        row = [dice.choice([[], ["a"], [1], "b", None]) for _ in range(3)] + ["", "", False]
         with contextlib.suppress(ValueError):
             assert all(rules.any_matches("b", each) is False for each in rules.decode(row)[:3])
     assert names.given() == rules.Rules()
+
+
+@pytest.mark.parametrize(("jobs", "parted"), [
+    (["1/model.pt", "1/optimizer.pt"], ("1/model.pt", "1/optimizer.pt")),
+    (["1/model.pt 1/optimizer.pt", "2/model.pt 2/optimizer.pt"], None),
+    (["tmpab last.pt", "tmpcd last.pt best.pt", "tmpef last.pt"], None)])
+@pytest.mark.parametrize("waits_in_queue", [True, False])
+def test_a_save_that_a_pause_parts_is_named(jobs, parted, waits_in_queue):
+    found = savers.Savers()
+    for number, job in enumerate(jobs):
+        for path in job.split():
+            found.wrote(7, path, 1000 * number)
+        assert not found.look({7: None if waits_in_queue else "sleeps"}, 1000 * number + 99, False)
+    assert found.parted == parted

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from ...common.messages import place
 from ...imports import after_import, hasten_import
 from .. import channel
+from ..folder import removals
 from ..saving import exits, handlers, lightning, trainer
 from ..sight import loggers, stacks
 from . import container, frameworks, launchers, one_node, watch
@@ -118,6 +119,7 @@ def hook() -> None:
     after_import("torch", _install)
     if folder:
         exits.install(folder)
+        removals.install()
         handlers.install()
         trainer.install()
         lightning.install()

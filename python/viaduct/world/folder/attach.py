@@ -183,7 +183,6 @@ class Steps:
             return
         if self.watcher:
             self.watcher.write_extras(channel.steps())
-            self.watcher.background.is_saving()     # notes the last writes as this run's
         if self.weights:
             with contextlib.suppress(RuntimeError):     # a GPU's error may be the cause of the exit
                 self.weights.finish(channel.steps())

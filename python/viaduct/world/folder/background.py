@@ -64,17 +64,12 @@ class Background:
         self._own_saves = 0     # steps after which the training thread has written state
         self._children: dict[int, str] = {}     # that have written since the last step
         self._threads: set[int] = set()         # those of Python at the last look
-        self._claim(self._reader.take())
+        self._reader.take()
 
     @property
     def saves(self) -> int:
         """Returns how many saves this rank has finished. Both counts may be of the same saves."""
         return max(self._own_saves, self._savers.finished)
-
-    def _claim(self, records: list[writes.Write]) -> None:
-        """Notes these paths as this run's, for another run that shares the folder."""
-        if records:
-            self._journal.claim(self._rank, (each.path for each in records))
 
     def _is_state(self, path: str) -> bool:
         if not names.is_save(path) or path in self._logs or names.is_local(path):
@@ -86,7 +81,6 @@ class Background:
     def _take_writes(self, now_s: float) -> None:
         if not (records := self._reader.take()):
             return
-        self._claim(records)
         pid, has_saved = os.getpid(), False
         for write in (each for each in records if self._is_state(each.path)):
             # An optimizer may step in a thread of the backward pass, while the main thread saves.
@@ -135,9 +129,15 @@ class Background:
         self._take_writes(now_s)
         jobs = self._jobs()
         for number in jobs.keys() & self._children.keys():
-            self._tell_of_process(self._children[number])
+            self._tell(path := self._children[number], (
+                f"a process beside rank {self._rank} writes {path} while the training continues. "
+                "Viaduct cannot be sure when such a save is finished"))
         self._children.clear()
         busy = self._savers.look(jobs, now_s, is_open)
+        if parted := self._savers.parted:
+            self._savers.parted = None
+            self._tell(parted[1], f"a thread of rank {self._rank} has written {parted[0]}, and "
+                                  f"after a pause {parted[1]}. Viaduct takes these for two saves")
         self._is_saving = any(self._savers.may_save(number, jobs.get(number)) for number in busy)
         return {} if names.given().marker else busy
 
@@ -154,13 +154,11 @@ class Background:
         return (f"rank {self._rank} has written {path} beside the training, and may write more. If "
                 "each save ends with a certain file, name that file in checkpoint.marker")
 
-    def _tell_of_process(self, path: str) -> None:
+    def _tell(self, path: str, doubt: str) -> None:
         if not (names.given().marker or names.has_own_marker(path)):
-            channel.notice("save_in_process", (
-                f"a process beside rank {self._rank} writes {path} while the training continues. "
-                "Viaduct cannot be sure when such a save is finished, so a restart may get a part "
-                "of it. Name the file that each save writes last in the spec, as in "
-                "`checkpoint: {marker: LAST_FILE}`"))
+            channel.notice("save_in_background", (
+                f"{doubt}, so a restart may get a part of a save. Name the file that each save "
+                "writes last in the spec, as in `checkpoint: {marker: LAST_FILE}`"))
 
     def close(self) -> None:
         self._reader.close()

@@ -33,18 +33,19 @@ from . import (
     rules,
     sites,
     union,
+    writes,
 )
 from .contents.supply import Supply
 from .copier import Copier
 from .gathering import Gatherer, Overwritten
-from .journal import Journal
+from .journal import Journal, home_of
 from .live import board
 from .live.keeper import Keeper
 from .live.node import Node
 from .live.nodes import Nodes
 from .live.replica import Replica
-from .neighbours import Neighbours
-from .opens import Opens
+from .neighbours import CLAIM_S, Neighbours
+from .opens import LogReads, Opens
 from .placing import Aside
 from .shelf import Hooks, Shelf, folder_of, without_logs
 from .starting import Restored, Starter, tell_aside
@@ -91,6 +92,8 @@ class Copies:
         self._keeper: Keeper | None = None
         self._running: tuple[Copier, threading.Thread] | None = None
         self._closed = threading.Event()
+        self._claiming: threading.Thread | None = None
+        self._log_reads: LogReads | None = None
         self._opens: tuple[Opens, int] | None = None      # with the step of the save
         self.environment: dict[str, str] = {}       # for the program, after restore()
         self.handlers: dict[str, Callable[..., Any]] = {"missing": self.cause_of_missing,
@@ -133,11 +136,21 @@ class Copies:
                 "\n".join(paths) if len(set(disks)) > 1 else str(self._root))
             with self._naming_site():
                 self._keep(self._root, disks, home == scratch, has_inodes)
+            self._claiming = self._wires.spawn(lambda: self._claim(writes.Reader(scratch, False)))
         if found and self._root and self._place.rank == 0 and self._shelf.newest:
             saves = [path for path in entries.saves(self._shelf.newest.entries)
                      if os.path.lexists(self._root / path)]
             self._opens = Opens(self._root, saves), self.step
+            self._log_reads = LogReads(self._root, self._live[0].logs() if self._live else set())
         return Restored(*found) if found else None
+
+    def _claim(self, reader: writes.Reader) -> None:
+        """Notes the program's paths as this run's, for another run that shares the folder."""
+        with contextlib.closing(reader):
+            journal, is_last = Journal.latest(home_of(self._name)), False
+            while journal and not is_last:
+                is_last = self._wires.ended.wait(CLAIM_S)
+                journal.claim(self._place.rank, (each.path for each in reader.take()))
 
     def _restore(self) -> tuple[Restored | None, list[int], list[str]]:
         if len(self._place.sites) > 1:
@@ -199,6 +212,12 @@ class Copies:
                 "the program trains without having opened its save, so it seems to start from the "
                 "beginning, and may overwrite that save. Check worker.resume_args; a shell script "
                 'must pass them on with "$@"'))
+        if self._log_reads and (path := self._log_reads.close()):
+            self._link.notice("log_at_resume", self.step, (
+                f"the restarted program has read {path}. Viaduct takes that file for a log, so it "
+                "keeps the lines that are newer than the save. If the training depends on it, add "
+                f"{rules.line_for('state', path)} to the spec, and else "
+                f"{rules.line_for('logs', path)}"))
 
     def position(self) -> cuts.Position | None:
         """Returns how far the folder has come, in a site's first parent."""
@@ -235,10 +254,14 @@ class Copies:
     def close(self) -> None:
         if self._opens:
             self._opens[0].close()
-        if self._neighbours:
-            self._neighbours.close()
+        if self._log_reads:
+            self._log_reads.close()
         self._closed.set()
         self._wires.ended.set()
+        if self._claiming:
+            self._claiming.join()
+        if self._neighbours:
+            self._neighbours.close()
         with contextlib.suppress(OSError):      # the next start removes what is left
             if self._keeper:
                 self._keeper.close()

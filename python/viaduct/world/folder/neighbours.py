@@ -18,6 +18,7 @@ from . import entries, journal
 
 FORGOTTEN_S = 86400     # a sign whose run is gone is deleted after so long
 CLAIMS_BYTES_MAX = 1 << 27
+CLAIM_S = 0.2           # a parent notes its program's writes so often
 
 
 class Neighbour(NamedTuple):
@@ -41,6 +42,12 @@ def _claimed(root: Path, files: Iterable[Path]) -> set[Path]:
             found |= {each for path in filter(entries.is_path, paths)
                       for each in (path, *entries.ancestors(path))}
     return {root / path for path in found}
+
+
+def has_had(root: Path, site: str, paths: Iterable[str]) -> bool:
+    """Returns whether that site of this run has written or received one of these paths."""
+    files = (journal.home_of(site) / journal.CLAIMS).glob("*")
+    return not _claimed(root, files).isdisjoint(Path(path).resolve() for path in paths)
 
 
 def _changed_s(claims: Path) -> float:
@@ -95,6 +102,13 @@ class Neighbours:
                                if each.is_running or _changed_s(each.claims) >= self._began_s
                                for path in _claimed(each.root, each.claims.glob("*"))
                                if os.path.lexists(path)})
+
+    def latest(self) -> set[str]:
+        """Returns what only other runs have written until now. It waits for their last claims."""
+        if not self.running():
+            return set()
+        time.sleep(5 * CLAIM_S)
+        return self.theirs() - self.own()
 
     def own(self) -> set[str]:
         """Returns what this site's ranks have written. What it has received may be another's."""

@@ -7,7 +7,7 @@ import secrets
 import shutil
 import socket
 from pathlib import Path
-from typing import Any
+from typing import Any, Callable
 
 from ...common.checkpoint.directory import label_of
 from ...common.checkpoint.restore import START, Restorer
@@ -192,14 +192,16 @@ def drop_outdated(root: Path, outdated: Listing, wanted: Listing) -> None:
                 (root / path).unlink()
 
 
-def reset(root: Path, copy: Copy | None, wanted: Listing, logs: set[str], aside: Aside) -> Listing:
+def reset(root: Path, copy: Copy | None, wanted: Listing, logs: set[str], aside: Aside,
+          of_others: Callable[[], set[str]]) -> Listing:
     """Gives the folder the wanted files of the copy, and no others. Returns its listing.
 
-    Logs keep their later lines.
+    Logs keep their later lines. of_others: gives the paths of other runs, which stay.
     """
     for left in root.glob(INCOMING + "*"):
         shutil.rmtree(left, ignore_errors=True)
     found = disk.scan(root, logs, True)
+    spared = {each for path in of_others() for each in (path, *entries.ancestors(path))}
     # A program that starts from the beginning may refuse to run beside its earlier log.
     stale = set() if entries.saves(wanted) else {
         path for path, entry in found.items() if entry.kind == LOG and path not in wanted}
@@ -218,7 +220,9 @@ def reset(root: Path, copy: Copy | None, wanted: Listing, logs: set[str], aside:
         other = wanted.get(path, ABSENT)
         if path == ROOT or entries.parent_of(path) not in kept:
             continue
-        if entry.kind == LOG:
+        if path in spared:
+            stays = True
+        elif entry.kind == LOG:
             stays = path not in stale and _log_stays(root, path, entry, copy)
         elif entry.kind == DIR and other is ABSENT:
             stays = (path in with_logs and path not in with_state and not names.holds_state(path)

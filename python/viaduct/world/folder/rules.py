@@ -19,17 +19,18 @@ class Rules(NamedTuple):
     local: Sequence[str] = ()
     marker: str = ""
     resumed: str = ""       # the path in worker.resume_args, relative to the folder
+    missing_ok: bool = False
 
 
 def of_spec(spec: Any, resumed: str = "") -> Rules:
     """spec: what launch/torchrun.c has put under "torchrun"."""
     return Rules(spec.get("logs", ()), spec.get("state", ()), spec.get("local", ()),
-                 spec.get("marker", ""), resumed)
+                 spec.get("marker", ""), resumed, spec.get("missing_ok", False))
 
 
 def decode(row: object) -> Rules:
     """Takes another site's rules. Raises ValueError."""
-    if not (isinstance(row, list) and list(map(type, row)) == [list, list, list, str, str]
+    if not (isinstance(row, list) and list(map(type, row)) == [list, list, list, str, str, bool]
             and all(isinstance(each, str) for patterns in row[:3] for each in patterns)):
         raise ValueError("a site's rules for checkpoint.folder are damaged")
     return Rules(*row)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import re
 from collections.abc import Hashable, Mapping
 
 PATIENCE_S = 60.0   # a save that writes nothing for so long is over
@@ -24,6 +25,9 @@ class _Writer:
     first: str = ""             # that any of its jobs has written
     first_s: float = 0.0
     closing: str = ""           # that it had written last when it came back to the first
+    # The paths of this job and of the one before, without their numbers.
+    shapes: dict[str, str] = dataclasses.field(default_factory=dict)
+    earlier: dict[str, str] = dataclasses.field(default_factory=dict)
 
 
 class Savers:
@@ -35,6 +39,7 @@ class Savers:
         self._of_one_save: set[Hashable] = set()    # kinds whose thread has ended after a save
         self._is_first_look = True
         self.finished = 0       # how many saves have ended
+        self.parted: tuple[str, str] | None = None      # files of two jobs that may be one save
 
     def wrote(self, number: int, path: str, now_s: float) -> None:
         writer = self._writers[number]
@@ -44,6 +49,8 @@ class Savers:
         elif path == writer.first and now_s - writer.first_s > PATIENCE_S:
             writer.closing = writer.path
         writer.first, writer.path, writer.since_s = writer.first or path, path, now_s
+        if len(writer.shapes) < KINDS_MAX:
+            writer.shapes[re.sub(r"\d+", "*", path)] = path
 
     def numbers(self) -> list[int]:
         return list(self._writers)
@@ -82,7 +89,7 @@ class Savers:
                 if self._saves(writer, kind is not None, now_s - writer.since_s):
                     busy[number] = writer.path
                 else:
-                    writer.since_s = None
+                    self._end(writer)
             if number not in jobs:
                 if writer.last_kind is not None and writer.path:
                     self._of_one_save.add(writer.last_kind)
@@ -99,6 +106,14 @@ class Savers:
         writer.kind = writer.last_kind = kind
         if self._is_first_look:     # it was there before the training
             self._kinds.setdefault(kind, False)
+
+    def _end(self, writer: _Writer) -> None:
+        """Two saves have files of the same names. Two parts of one save have none."""
+        writer.since_s = None
+        if writer.shapes:
+            if writer.earlier and writer.earlier.keys().isdisjoint(writer.shapes):
+                self.parted = self.parted or (max(writer.earlier.values()), writer.path)
+            writer.earlier, writer.shapes = writer.shapes, {}
 
     def _saves(self, writer: _Writer, has_job: bool, quiet_s: float) -> bool:
         if len(self._kinds) > KINDS_MAX:

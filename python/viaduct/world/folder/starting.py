@@ -91,7 +91,8 @@ class Starter:
         if shelf.newest:
             logs |= {path for path, each in shelf.newest.entries.items()
                      if each.kind == entries.LOG and not names.is_given_state(path)}
-        base = self._level(Journal(home, start), logs, is_first=not (has_begun or shelf.newest))
+        base = self._level(Journal(home, start), logs, neighbours,
+                           is_first=not (has_begun or shelf.newest))
         if shelf.newest:
             start = start._replace(origin=shelf.newest.label["id"],
                                    resumed=str(shelf.newest.folder) if restored else "")
@@ -207,13 +208,14 @@ class Starter:
         self._link.notice("folder_waits", start.step, (
             f"{text}. Otherwise the run fails as soon as a rank of another site writes a file"))
 
-    def _level(self, journal: Journal, logs: set[str], is_first: bool) -> Listing:
+    def _level(self, journal: Journal, logs: set[str], neighbours: Neighbours,
+               is_first: bool) -> Listing:
         root, shelf, aside, found = self._root, self._shelf, Aside(self._root), None
         if journal.start.disks[self._sites.own] == self._sites.own:
             if shelf.newest:
                 restoring.drop_outdated(root, shelf.outdated, shelf.newest.entries)
             found = disk.scan(root) if is_first else restoring.reset(
-                root, shelf.newest, self._wanted(), logs, aside)
+                root, shelf.newest, self._wanted(), logs, aside, neighbours.latest)
         base = levelling.level(root, shelf.gatherer, found, aside)
         if found is not None and not is_first:
             levelling.level_modes(root, base)

@@ -50,13 +50,16 @@ def note(folder: str, path: str) -> None:
 class Reader:
     """Reads the records since its last call. While there are none, that costs one system call."""
 
-    def __init__(self, folder: str) -> None:
-        self._path = Path(folder, FILE)
+    def __init__(self, folder: str, is_owner: bool = True) -> None:
+        """is_owner: it replaces a long file. Any other reader follows that."""
+        self._path, self._is_owner = Path(folder, FILE), is_owner
         self._files = [os.open(self._path, os.O_RDONLY | os.O_CREAT, 0o600)]
         self._rest, self._read_bytes = b"", 0
 
     def take(self) -> list[Write]:
         data = self._rest
+        if not self._is_owner:
+            self._follow()
         for descriptor in self._files:
             while chunk := os.read(descriptor, 1 << 16):
                 data += chunk
@@ -65,8 +68,10 @@ class Reader:
         self._read_bytes += len(data) - len(self._rest)
         *records, rest = data.split(b"\0")
         self._rest = rest[:RECORD_BYTES_MAX]
-        if self._read_bytes > RENEWED_BYTES:
+        if self._is_owner and self._read_bytes > RENEWED_BYTES:
             self._renew()
+        while len(self._files) > 2:
+            os.close(self._files.pop(0))
         return list(filter(None, map(decode, records)))
 
     def _renew(self) -> None:
@@ -76,8 +81,11 @@ class Reader:
             self._files.append(os.open(made, os.O_RDONLY))
             made.replace(self._path)
         self._read_bytes = 0
-        while len(self._files) > 2:
-            os.close(self._files.pop(0))
+
+    def _follow(self) -> None:
+        with contextlib.suppress(OSError):
+            if not os.path.samestat(self._path.stat(), os.fstat(self._files[-1])):
+                self._files.append(os.open(self._path, os.O_RDONLY))
 
     def close(self) -> None:
         while self._files:
