@@ -142,7 +142,7 @@ $B/audit/page.o: $B/audit/page.css.inc
 $B/%.inc: %
 	@mkdir -p $(@D)
 	@sed -e 's/\\/\\\\/g' -e 's/"/\\"/g' -e 's/^/"/' -e 's/$$/\\n"/' $< >$@
-$B/report/page.o: $B/report/page.html.inc $B/report/page.css.inc $B/report/page_charts.js.inc $B/report/page.js.inc
+$B/report/page.o: $B/report/page.html.inc $B/report/page.css.inc $B/report/page_charts.js.inc $B/report/page_live.js.inc $B/report/page.js.inc
 
 # Without this, make searches its built-in rules for each of these files, which takes a second.
 %.d: ;

@@ -16,6 +16,7 @@ bool program_take(struct program *p, unsigned site, const struct given_value *v,
 {
     if (strcmp(v->name, STARTING) == 0) {
         p->is_starting = v->value > 0;
+        p->starting_ms = p->is_starting ? now_ms : p->starting_ms;
         return true;
     }
     if (strcmp(v->name, AWAITED) != 0)

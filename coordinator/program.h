@@ -7,8 +7,9 @@
 #include "report/report.h"
 
 struct program {
-    double loss, lr;  /* the newest that it has logged; NAN: none */
-    bool is_starting; /* this start has made no step yet */
+    double loss, lr;      /* the newest that it has logged; NAN: none */
+    bool is_starting;     /* this start has made no step yet */
+    uint64_t starting_ms; /* when that was last heard */
     struct awaited_rank {
         uint32_t rank;
         uint64_t until_ms;

@@ -34,6 +34,7 @@ void shell_free(struct shell *s)
     shell_metrics_free(s->metrics);
     shell_scrape_free(s->scrape);
     shell_report_free(s->report);
+    free(s->page);
     restarts_close(s->restarts);
     identity_free(s->identity);
     free(s->access.shared);

@@ -305,6 +305,7 @@ struct shell {
     struct shell_metrics *metrics;
     struct shell_scrape *scrape;
     struct shell_report *report;
+    struct shell_page *page;
     struct shell_fetch *fetch; /* NULL until a hub fetches */
     /* What the checkpoint of this start was trained on, for ranks that find no declaration in the
      * log. samples 0: there is none. */
@@ -544,6 +545,11 @@ const char *shell_outcome(const struct shell *s); /* running, completed, stopped
 size_t shell_status(const struct shell *s, bool for_agent, char *out, size_t size);
 void shell_report_soon(struct shell *s); /* with the next tick */
 void shell_report_due(struct shell *s);  /* on every tick */
+
+/* ---- shell_page.c: of an unchanged program ---- */
+void shell_page_renew(struct shell *s); /* every few seconds, and it does not wait */
+void shell_page_close(struct shell *s); /* waits for the page that is being written */
+void shell_resolve_notices(struct shell *s, bool has_stepped);
 /* report.json and topology.json; the run page too unless it is running */
 void shell_report(struct shell *s, const char *status);
 

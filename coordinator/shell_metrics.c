@@ -328,6 +328,7 @@ int64_t shell_metrics_step(struct shell *s, const struct record *r)
         go_back_with(s, r, seconds, now);
     note_restored_step(s->metrics, r, seconds);
     write_own(s, false);
+    shell_resolve_notices(s, moved > 0);
     return moved;
 }
 

@@ -227,6 +227,7 @@ void shell_own_checkpoint(struct shell *s)
         read_summary(s);
     else if (s->saved.have && elsewhere)
         shell_recall_summary(s);
+    shell_resolve_notices(s, false);
     shell_report_soon(s);
 }
 

@@ -117,8 +117,8 @@ void shell_report_committed(struct shell *s, const struct record *r)
     s->report->round.ms =
         is_long && (s->history.own || pace_is_local(s->history.pace)) ? took_ms : 0;
     s->report->round.samples = r->totals.samples;
-    if (shell_program(s)->is_starting) /* the pause of a restart is no part of a step */
-        s->report->first_commit_ms = 0;
+    if (shell_program(s)->is_starting || shell_program(s)->starting_ms > s->report->last_commit_ms)
+        s->report->first_commit_ms = 0; /* the pause of a restart is no part of a step */
     if (!s->report->first_commit_ms || r->totals.own.step < s->report->first_step)
         s->report->first_step = r->totals.own.step;
     if (!s->report->first_commit_ms)
@@ -569,6 +569,8 @@ void shell_report(struct shell *s, const char *status)
     struct err err = ERR_INIT;
     bool running = strcmp(status, "running") == 0;
     s->report->due = false;
+    if (!running)
+        shell_page_close(s);
     if (s->superseded)
         return;
     if (topology_is_due(s, running))
@@ -583,6 +585,8 @@ void shell_report(struct shell *s, const char *status)
         log_error(&s->log, "%s", err.text);
     else if (!running && page_write(s->run.path, &err) < 0)
         log_error(&s->log, "cannot write the HTML report: %s", err.text);
+    else if (running && s->job.spec.torchrun)
+        shell_page_renew(s);
     else if (running && shell_has_committed(s) && !s->report->page_is_ours)
         page_renew(s->run.path);
     s->report->page_is_ours = shell_has_committed(s);

@@ -23,8 +23,11 @@ static void add(struct time_sums *to, const struct time_sums *more)
         to->most[k] += more->most[k];
         to->busiest[k] += more->busiest[k];
     }
-    for (unsigned i = 0; i < SITES_LIMIT; i++)
+    for (unsigned i = 0; i < SITES_LIMIT; i++) {
         to->waited_for[i] += more->waited_for[i];
+        to->site_all[i] += more->site_all[i];
+        to->site_between[i] += more->site_between[i];
+    }
 }
 
 /* The site that comes last to an exchange spends the least time in it, and that is the link's time.
@@ -44,6 +47,10 @@ static struct time_sums sums_of(const struct open_step *o)
             link_s = (double)o->between[i] / o->told_at[i];
             last = i;
         }
+    for (unsigned i = 0; i < SITES_LIMIT; i++) {
+        one.site_all[i] = (double)o->all[i];
+        one.site_between[i] = (double)o->between[i];
+    }
     one.waited_for[last] = fmax(one.mean[TIME_BETWEEN] - link_s, 0);
     return one;
 }
@@ -102,6 +109,7 @@ void times_take(struct time_book *b, const struct job_spec *spec, unsigned site,
         memcpy(o->busiest, seconds, sizeof seconds);
     for (unsigned k = 0; k < TIME_PARTS; k++) {
         o->sum[k] += seconds[k];
+        o->all[site] += seconds[k];
         o->most[k] = fmaxf(o->most[k], seconds[k]);
     }
     o->between[site] += seconds[TIME_BETWEEN];
@@ -150,6 +158,8 @@ struct time_split times_split(const struct time_book *b, const struct job_spec *
     for (unsigned i = 0; i < SITES_LIMIT && of.steps; i++) {
         split.waiting_for_s[i] = of.waited_for[i] / (double)of.steps;
         split.link_s = fmax(split.link_s - split.waiting_for_s[i], 0);
+        if (of.site_all[i] > 0)
+            split.idle[i] = (struct idle){true, of.site_between[i] / of.site_all[i]};
     }
     return split;
 }

@@ -16,7 +16,8 @@ struct time_sums {
     double mean[TIME_PARTS], most[TIME_PARTS]; /* over the ranks */
     /* Of the rank that spent the least in Viaduct. The others have waited for that rank. */
     double busiest[TIME_PARTS];
-    double waited_for[SITES_LIMIT]; /* a part of mean[TIME_BETWEEN] */
+    double waited_for[SITES_LIMIT];                          /* a part of mean[TIME_BETWEEN] */
+    double site_all[SITES_LIMIT], site_between[SITES_LIMIT]; /* of each site's ranks together */
 };
 
 struct overhead { /* the newest windows in a row in which Viaduct took too long */
@@ -28,6 +29,7 @@ struct overhead { /* the newest windows in a row in which Viaduct took too long 
 struct time_book { /* zeroed: empty */
     struct open_step {
         float sum[TIME_PARTS], most[TIME_PARTS], busiest[TIME_PARTS], between[SITES_LIMIT];
+        float all[SITES_LIMIT];
         uint32_t told, told_at[SITES_LIMIT]; /* ranks */
     } open[TIMES_OPEN];
     uint64_t closed_step, whole_step; /* the newest in the sums; that all ranks have told */

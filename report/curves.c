@@ -112,6 +112,10 @@ static void take_line(struct curves *c, const char *line, long end)
     if (m.epoch != p.so_far.sums.epoch && p.so_far.epochs++ < EPOCHS_SHOWN)
         c->epoch_step[p.so_far.epochs - 1] = m.step;
     metric_sums_add(&p.so_far.sums, &m);
+    if (isfinite(m.loss)) {
+        p.so_far.loss_step = m.step;
+        p.so_far.loss = m.loss;
+    }
     p.so_far.end = end;
     p.so_far.end_sum = 0;
     if (p.so_far.lines++ % c->width && c->count) {

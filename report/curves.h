@@ -17,6 +17,8 @@ struct so_far {
     uint64_t end_sum; /* cache_sum there */
     uint64_t lines, epochs, names;
     struct metric_sums sums;
+    uint64_t loss_step; /* of the newest line with a loss; 0: none */
+    double loss;
 };
 /* It stands for some lines, with the range of what it hides. */
 struct point {

@@ -37,6 +37,78 @@ bool notices_have(const struct restarts *b, const char *kind)
     return count_from(b, 0, kind) > 0;
 }
 
+/* ---- notices that no longer hold ---- */
+#define RESOLVED "resolved"
+
+/* A kind that is not listed holds to the end, as all do that concern steps which were trained. */
+enum end { NEVER, NEXT_STEP, NEXT_COPY, ALL_SITES, FINITE_WEIGHTS, EARLIER_START };
+
+static enum end end_of(const char *kind)
+{
+    static const struct {
+        const char *kind;
+        enum end end;
+    } ends[] = {{"restarted", NEXT_STEP},
+                {"steps_lost", NEXT_STEP},
+                {"given_up", NEXT_STEP},
+                {"site_needed", NEXT_STEP},
+                {"store_needed", NEXT_STEP},
+                {"world_too_small", NEXT_STEP},
+                {"checkpoint_restored", NEXT_STEP},
+                {"few_copies", NEXT_COPY},
+                {"checkpoint_failed", NEXT_COPY},
+                {"folder_not_copied", NEXT_COPY},
+                {"not_saved", NEXT_COPY},
+                {"save_not_counted", NEXT_COPY},
+                {"smaller_world", ALL_SITES},
+                {"site_waits", ALL_SITES},
+                {"site_failed", ALL_SITES},
+                {"lane_lost", ALL_SITES},
+                {"weights_not_finite", FINITE_WEIGHTS},
+                {"loss_not_finite", EARLIER_START}};
+    for (size_t i = 0; i < ARRAY_LEN(ends); i++)
+        if (strcmp(ends[i].kind, kind) == 0)
+            return ends[i].end;
+    return NEVER;
+}
+
+static bool has_ended(enum end end, uint64_t step, const struct run_state *now)
+{
+    switch (end) {
+    case NEXT_STEP: return now->trained_step > step;
+    case NEXT_COPY: return now->copied_step > step;
+    case ALL_SITES: return now->trained_step > step && now->has_all_sites;
+    case FINITE_WEIGHTS: return now->trained_step && !now->has_nan;
+    case NEVER:
+    case EARLIER_START: break;
+    }
+    return false;
+}
+
+void notices_resolve(struct restarts *b, const struct run_state *now)
+{
+    for (size_t i = 0; i < json_array_size(notices_list(b)); i++) {
+        json_t *entry = json_array_get(notices_list(b), i);
+        const enum end end = end_of(kind_at(b, i));
+        const uint64_t step = count_at(entry, "step");
+        if (has_ended(end, step, now))
+            json_object_set_new(entry, RESOLVED, json_true());
+        /* A new coordinator may hear of a step before it hears of the alarm. */
+        if (end == FINITE_WEIGHTS && now->has_nan && step >= now->nan_step)
+            json_object_del(entry, RESOLVED);
+    }
+}
+
+static void resolve_undone(struct restarts *b, uint64_t start_step)
+{
+    for (size_t i = 0; i < json_array_size(notices_list(b)); i++) {
+        json_t *entry = json_array_get(notices_list(b), i);
+        if (end_of(kind_at(b, i)) == EARLIER_START && count_at(entry, "step") > start_step)
+            json_object_set_new(entry, RESOLVED, json_true());
+    }
+}
+
+/* ---- the list ---- */
 bool notices_add(struct restarts *b, const struct notice *n)
 {
     json_t *entry = notice_of(n), *old;
@@ -45,6 +117,7 @@ bool notices_add(struct restarts *b, const struct notice *n)
     {
         if (same_at(old, entry, "kind") && same_at(old, entry, "step") &&
             same_at(old, entry, "text")) {
+            json_object_del(old, RESOLVED);
             json_decref(entry);
             return false;
         }
@@ -58,6 +131,8 @@ bool notices_add(struct restarts *b, const struct notice *n)
         }
         json_array_remove(notices_list(b), oldest);
     }
+    if (strcmp(n->kind, "restarted") == 0)
+        resolve_undone(b, n->step);
     json_array_append_new(notices_list(b), entry);
     return true;
 }

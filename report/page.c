@@ -4,13 +4,15 @@
  * markup. */
 #include "report/report.h"
 
-#include <jansson.h>
 #include <math.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
+#include <time.h>
 
 #include "base/base.h"
 #include "report/curves.h"
+#include "report/whole.h"
 
 #define EVENTS_SHOWN 300
 #define EVENTS_CACHE "page-events"
@@ -26,6 +28,7 @@ static const char style_text[] =
     ;
 static const char script_text[] =
 #include "report/page_charts.js.inc"
+#include "report/page_live.js.inc"
 #include "report/page.js.inc"
     ;
 
@@ -101,6 +104,8 @@ static void put_series(FILE *out, const struct curves *c)
         }
         fputs(any ? "]" : "", out);
     }
+    fprintf(out, ",\"newest_loss_step\":%llu,\"newest_loss\":", (unsigned long long)all.loss_step);
+    put_number(out, all.loss_step ? all.loss : NAN, 9);
     put_own(out, c);
     fputc('}', out);
 }
@@ -138,7 +143,7 @@ static void make_room(json_t *kept)
 }
 
 /* As put_script_safe writes it. */
-static size_t bytes_in_page(const json_t *value)
+size_t bytes_in_page(const json_t *value)
 {
     char *text = json_dumps(value, JSON_COMPACT | JSON_ENCODE_ANY);
     size_t n = 0;
@@ -244,7 +249,18 @@ static void cut_restarts(json_t *report)
         json_array_remove(list, 0);
 }
 
-static void put_data(FILE *out, const char *run_dir, json_t *report)
+/* A run that was killed still says "running", and its page may be made much later. */
+static void report_time_text(const char *run_dir, char out[32])
+{
+    char path[700];
+    struct stat st;
+    struct tm utc;
+    snprintf(path, sizeof path, "%s/report.json", run_dir);
+    if (stat(path, &st) == 0 && gmtime_r(&st.st_mtime, &utc))
+        strftime(out, 32, "%Y-%m-%dT%H:%M:%SZ", &utc);
+}
+
+static void put_data(FILE *out, const char *run_dir, json_t *report, const char *status_json)
 {
     char stamp[32];
     uint64_t events = 0;
@@ -252,6 +268,13 @@ static void put_data(FILE *out, const char *run_dir, json_t *report)
     json_t *plan = load(run_dir, "plan.json"), *kept = read_events(run_dir, false, &events);
     time_text(stamp);
     fprintf(out, "{\"made\":\"%s\",\"event_count\":%llu,", stamp, (unsigned long long)events);
+    if (!status_json)
+        report_time_text(run_dir, stamp);
+    fprintf(out, "\"as_of\":\"%s\",", stamp);
+    if (status_json)
+        put_json(out, "status", json_loads(status_json, 0, NULL));
+    if (json_is_false(json_object_get(report, "samples_counted")))
+        put_json(out, "output", page_output(run_dir, report));
     cut_restarts(report);
     put_json(out, "report", json_incref(report));
     put_json(out, "events", kept);
@@ -315,6 +338,11 @@ static void put_page(FILE *out, const char *title, const char *data)
 
 int page_write(const char *run_dir, struct err *err)
 {
+    return page_write_live(run_dir, NULL, err);
+}
+
+int page_write_live(const char *run_dir, const char *status_json, struct err *err)
+{
     char path[700], title[300], *data = NULL, *page = NULL;
     size_t data_size, page_size;
     snprintf(path, sizeof path, "%s/report.json", run_dir);
@@ -329,7 +357,7 @@ int page_write(const char *run_dir, struct err *err)
     snprintf(title, sizeof title, "%s: %s", name ? name : "run", status ? status : "unknown");
     FILE *out = open_memstream(&data, &data_size);
     CHECK(out != NULL);
-    put_data(out, run_dir, report);
+    put_data(out, run_dir, report, status_json);
     CHECK(fclose(out) == 0);
     json_decref(report);
     out = open_memstream(&page, &page_size);

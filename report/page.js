@@ -11,7 +11,8 @@ function head() {
   const facts = [`${plural(R.steps, 'step')}${is(R.epochs) ? ` (${R.epochs < 1000 ? Number(R.epochs.toPrecision(3)) : grouped(R.epochs)} epoch${R.epochs.toPrecision(3) === '1.00' ? '' : 's'})` : ''}${since ? ',' : ' in'} ${span(R.wall_seconds)}${since}`,
     `${plural(world.sites.length, 'site')}, ${plural(world.ranks, 'rank')}${is(world.lanes) ? `, ${plural(world.lanes, 'lane')}` : ''}`,
     ...(is(R.batch) ? [`global batch ${grouped(R.batch)}`] : []),
-    `${R.status === 'running' ? 'as of' : 'ended'} ${when(D.events.length && R.status !== 'running' ? D.events[D.events.length - 1].time : D.made)}`];
+    ...(TORCHRUN ? [plural(anyRestart, 'restart')] : []),
+    `${R.status === 'running' ? 'as of' : 'ended'} ${when(D.events.length && R.status !== 'running' ? D.events[D.events.length - 1].time : D.as_of)}`];
   return [h('div', { class: 'brand' }, s('svg', { width: 26, height: 16, viewBox: '0 0 26 16', 'aria-hidden': 'true', fill: 'none', stroke: 'currentColor',
     'stroke-width': 2 },
     s('path', { d: 'M1 4h24M1 15v-3a4 4 0 0 1 8 0v3M9 15v-3a4 4 0 0 1 8 0v3M17 15v-3a4 4 0 0 1 8 0v3' })), 'Viaduct run report'),
@@ -27,7 +28,7 @@ function tiles() {
   else if (is(f.train_loss)) tile('Training loss', number(f.train_loss), null,
     `mean of the last pass${R.ledger && R.ledger.skipped ? ', without skipped steps' : ''}`);
   if (is(R.samples_per_second)) tile('Throughput', grouped(R.samples_per_second), 'samples/s', is(R.samples) ? `${grouped(R.samples)} samples` : null);
-  if (R.samples_counted === false) tile('Sample ledger', 'none', null, 'Viaduct did not count the samples');
+  if (TORCHRUN) return out.length ? h('dl', { class: 'card tiles' }, out) : null;      // the rest is in its lead
   if (R.ledger) {
     const wrong = R.ledger.missing + R.ledger.duplicated;
     // The ledger counts indices, not what they stand for.
@@ -51,8 +52,14 @@ function tiles() {
   return h('dl', { class: 'card tiles' }, out);
 }
 const failure = () => R.error ? h('div', { class: 'card failure', role: 'alert' }, h('h3', {}, 'Why it ended'), h('p', {}, R.error)) : null;
-const notices = () => (R.notices || []).length ? section('Notices', h('div', { class: 'card' }, table([right('Step'), keep('Site'), wide('What')],
-  R.notices.map((n) => [grouped(n.step), n.site || '–', n.text]), 'Notices', 'scroll rows tall'))) : null;
+function notices() {
+  const all = R.notices || [], open = all.filter((n) => !n.resolved), resolved = all.filter((n) => n.resolved);
+  const list = (of, label) => h('div', { class: 'card' }, table([right('Step'), keep('Site'), wide('What')],
+    of.map((n) => [grouped(n.step), n.site || '–', n.text]), label, 'scroll rows tall'));
+  const folded = resolved.length ? h('details', { class: 'resolved' },
+    h('summary', {}, `${plural(resolved.length, 'notice')} that no longer hold${resolved.length === 1 ? 's' : ''}`), list(resolved, 'Resolved notices')) : null;
+  return open.length ? section('Notices', list(open, 'Notices'), folded) : folded && h('section', { 'aria-label': 'Notices' }, folded);
+}
 
 /* ---- learning ---- */
 const INCIDENTS = new Map([
@@ -92,15 +99,25 @@ function learning() {
   const accuracy = S.accuracy && curve({ key: 'accuracy', title: 'Accuracy', name: 'on each step\u2019s samples', colour: 'inside', show: (v) => percent(v),
     text: (v) => `${Math.round(v * 100)} %`,
     level: f.eval_accuracy, levelName: 'evaluation', room: 0.5, range: (e) => [Math.max(0, Math.floor(e[0] * 10) / 10), 1] });
-  const own = Object.entries(S.values || {}).map(([name, v], i) => {
-    const key = `value${i}`;                // what the program measured itself
+  const rate = TORCHRUN && S.lr && curve({ key: 'lr', title: 'Learning rate', name: 'learning rate', colour: 'inside', exact: true,
+    show: (v) => number(v, 3), text: tick, range: (e) => [0, e[1] || 1] });
+  const own = TORCHRUN ? [] : ownCurves();
+  if (!loss && !accuracy && !rate && !own.length)
+    return section('Learning', h('div', { class: 'card soft' }, 'The program has reported no loss to Viaduct, so there is nothing to draw.'));
+  return section('Learning', h('div', { class: accuracy || rate || own.length ? 'grid' : '' }, loss, accuracy, rate, own));
+}
+/* What the program measured itself. */
+function ownCurves() {
+  return Object.entries(S.values || {}).map(([name, v], i) => {
+    const key = `value${i}`;
     S[key] = v;
     return v.some(is) ? curve({ key, title: name, name, colour: 'between', show: (x) => number(x), text: tick,
       height: 200, range: (e) => e }) : null;
-  });
-  if (!loss && !accuracy && !own.some(Boolean))
-    return section('Learning', h('div', { class: 'card soft' }, 'The program has reported no loss to Viaduct, so there is nothing to draw.'));
-  return section('Learning', h('div', { class: accuracy || own.length ? 'grid' : '' }, loss, accuracy, own));
+  }).filter(Boolean);
+}
+function loggedValues() {
+  const own = ownCurves();
+  return own.length ? section('Logged values', h('div', { class: 'grid small' }, own)) : null;
 }
 
 /* ---- where the time goes ---- */
@@ -238,18 +255,18 @@ function layout(sites, width) {
   return [g, below];
 }
 function topology() {
-  const t = D.topology, plan = D.plan_shards || [];
+  const t = D.topology, plan = !TORCHRUN && D.plan_shards || [];       // its servers only relay
   const sites = (t ? t.sites : world.sites).map((site) => ({ name: String(site.name), ranks: site.ranks || 0, sent: site.wan_sent_bytes, shards: [] }));
   if (!sites.length) return null;
   const of = (name) => sites.find((x) => x.name === name);
-  for (const shard of t ? t.shards : []) for (const c of shard.copies) if (of(c.site)) of(c.site).shards.push({ shard: shard.shard, primary: c.primary });
+  for (const shard of t && !TORCHRUN ? t.shards : []) for (const c of shard.copies) if (of(c.site)) of(c.site).shards.push({ shard: shard.shard, primary: c.primary });
   if (!t) for (const shard of plan) {
     for (const [c, primary] of [[shard.primary, true], ...(shard.replicas || []).map((r) => [r, false])])
       if (c && of(c.site)) of(c.site).shards.push({ shard: shard.shard, primary });
   }
   const known = sites.some((x) => is(x.sent)) && sites.length > 1;
   const held = (x) => x.shards.map((c) => `${c.shard}${c.primary ? ' (primary)' : ''}`).join(', ');
-  const words = sites.map((x) => [`${x.name}: ${plural(x.ranks, 'rank')}`, x.shards.length ? `shards ${held(x)}` : 'no shards',
+  const words = sites.map((x) => [`${x.name}: ${plural(x.ranks, 'rank')}`, ...(TORCHRUN ? [] : [x.shards.length ? `shards ${held(x)}` : 'no shards']),
     ...(known ? [`${bytes(x.sent)} sent to other sites`] : [])].join(', '));
   const svg = s('svg', { class: 'map', role: 'img', 'aria-label': words.join('; ') });
   const card = h('div', { class: 'card' }, svg);
@@ -263,7 +280,7 @@ function topology() {
     svg.style.display = 'block';
     svg.replaceChildren(g);
   } });
-  const copies = sites.some((x) => x.shards.length), embedded = t && t.embedded;
+  const copies = sites.some((x) => x.shards.length), embedded = t && t.embedded && !TORCHRUN;
   card.append(h('ul', { class: 'legend', style: 'margin-top:14px' }, item('compute', 'rank'), copies ? item('between', 'shard, primary') : null,
     copies && sites.some((x) => x.shards.some((c) => !c.primary)) ? h('li', {}, h('span', { class: 'swatch', style: 'border:1.5px solid var(--between)',
       'aria-hidden': 'true' }), 'shard, replica') : null,
@@ -314,7 +331,7 @@ function events() {
       is(r.seconds) ? span(r.seconds) : 'not yet']);
     out.push(h('div', { class: 'card' }, h('div', { class: 'chart-head' }, h('h3', {}, plural(anyRestart, 'restart'))), table([keep('Who'), right('At step'),
       wide('Cause'), right('Steps lost'), right('Back after')], rows, 'Restarts', 'scroll rows tall'),
-      R.samples_counted === false ? null : small('\u201cBack after\u201d is the time until the process was connected again, not a pause of the run.'),
+      TORCHRUN ? null : small('\u201cBack after\u201d is the time until the process was connected again, not a pause of the run.'),
       anyRestart > restarts.length ? h('p', { class: 'soft' }, `The newest ${restarts.length}; all stand in report.json.`) : null));
   }
   if (list.length) {
@@ -433,7 +450,7 @@ function results() {
     fact(R.checkpoint.doubt ? 'Copied to' : 'Verified at', sites.join(', ') || 'no site yet',
       sites.length < R.checkpoint.replicas ? ` (${sites.length} of ${R.checkpoint.replicas} copies)` : '');
   }
-  if (facts.length) out.push(h('div', { class: 'card' }, h('div', { class: 'chart-head' }, h('h3', {}, 'Ledger and checkpoint')), h('dl', { class: 'facts' },
+  if (facts.length) out.push(h('div', { class: 'card' }, h('div', { class: 'chart-head' }, h('h3', {}, TORCHRUN ? 'Checkpoint' : 'Ledger and checkpoint')), h('dl', { class: 'facts' },
     facts)));
   return out.length ? section('Results', h('div', { class: 'stack' }, out)) : null;
 }
@@ -453,9 +470,10 @@ function lineage() {
 
 /* ---- together ---- */
 const page = document.getElementById('page');
-page.append(...[...head(), failure(), tiles(), notices(), learning(), time(), topology(), events(), results(), lineage(),
+page.append(...[...head(), failure(), TORCHRUN && lead(), tiles(), notices(), learning(), TORCHRUN && output(), TORCHRUN && loggedValues(), time(),
+  topology(), events(), results(), lineage(),
   h('p', { class: 'foot' }, [`Written ${when(D.made)} from report.json, metrics.jsonl and events.jsonl.`,
-    S.lines > X.length ? `Each point of a curve stands for ${number(S.lines / X.length, 2)} steps on average.` : '', 'This file is whole: it loads nothing.'].join(' '))].filter(Boolean));
+    S.lines > X.length ? `Each point of a curve stands for ${number(S.lines / X.length, 2)} steps on average.` : '', `This file is whole: it loads nothing${TORCHRUN ? ' but its own updates' : ''}.`].join(' '))].filter(Boolean));
 /* All widths are read before anything is drawn: else each drawing would have the browser lay out the whole page again. */
 const drawAll = () => {
   charts.forEach((c) => c.measure());
@@ -468,4 +486,5 @@ new ResizeObserver(() => {
   drawn = page.clientWidth;
   drawAll();
 }).observe(page);
+if (TORCHRUN) stayCurrent();
 document.documentElement.dataset.readyMs = Math.round(performance.now());

@@ -1,7 +1,10 @@
 'use strict';
 /* The run page, first half: tools and charts. It is drawn from the JSON in #data. Text of the run reaches the document through text nodes and setAttribute only. */
 const D = JSON.parse(document.getElementById('data').textContent);
+const LOOK_FRAME = 'viaduct-look';     // see look() in page_live.js
+if (window.name === LOOK_FRAME) return parent.postMessage(D.made, '*');
 const R = D.report, S = D.series;
+const TORCHRUN = R.samples_counted === false;
 const LATER = (Array.isArray(D.phases) ? D.phases : []).slice(1).filter((p) => p && typeof p.first_step === 'number');   // after the first phase
 const SPLIT = R.step_seconds, ALONE = R.world && R.world.sites.length === 1;       // only a script has a SPLIT
 const PARTS = [
@@ -138,7 +141,7 @@ function chart(c) {
     const range = c.range();
     const [low, high] = range[0] === range[1] ? [range[0] - 0.5, range[1] + 0.5] : range;
     const yTicks = ticks(low, high, c.height / 46);
-    left = Math.max(...yTicks.map((v) => c.text(v).length)) * 6.6 + 12;
+    left = Math.max(3, ...yTicks.map((v) => c.text(v).length)) * 6.6 + 12;
     const inner = Math.max(width - left - 8, 40);
     x = (i) => left + (X.length > 1 ? (X[i] - X[0]) / (lastStep - X[0]) : 0.5) * inner;
     const xs = (step) => left + (X.length > 1 ? (step - X[0]) / (lastStep - X[0]) : 0.5) * inner;
@@ -181,7 +184,7 @@ function chart(c) {
     for (const [name, value] of c.dots ? c.dots(i) : [])
       if (is(value)) marks.append(s('circle', { cx: x(i), cy: c.y(value), r: 4, fill: colour(name), stroke: 'var(--card)', 'stroke-width': 1.5 }));
     const rows = c.rows(i).filter((r) => r[2] !== '–');
-    const title = `step ${grouped(X[i])}${S.epoch ? `, epoch ${S.epoch[i]}` : ''}`;
+    const title = `step ${grouped(X[i])}${S.epoch && S.epoch[i] ? `, epoch ${S.epoch[i]}` : ''}`;
     plot.setAttribute('aria-valuenow', X[i]);
     plot.setAttribute('aria-valuetext', `${title}: ${rows.map((r) => `${r[1]} ${r[2]}`).join(', ')}`);
     if (!mine) return;
@@ -214,13 +217,14 @@ function chart(c) {
     moveTo(Math.max(0, Math.min(X.length - 1, from + jump)));
   });
   charts.push(self);
-  const every = Math.max(1, Math.floor(X.length / 12)), sample = [];
-  for (let i = X.length - 1; i >= 0; i -= every) sample.unshift(i);
-  const names = c.rows(X.length - 1).map((r) => r[1]);
+  const known = X.map((_, i) => i).filter((i) => !c.key || is(S[c.key][i]));
+  const every = Math.max(1, Math.floor(known.length / 12)), sample = known.filter((_, k) => (known.length - 1 - k) % every === 0);
+  const names = [...new Set(sample.flatMap((i) => c.rows(i).map((r) => r[1])))];
+  const cells = (rows) => names.map((name) => (rows.find((r) => r[1] === name) || [])[2] || '–');
   return h('div', { class: 'card' }, h('div', { class: 'chart-head' }, h('h3', {}, c.title), c.side || (c.legend ? h('ul', { class: 'legend' },
     c.legend) : null)), plot, c.below,
     h('details', {}, h('summary', {}, 'As numbers'),
-      table([right('step'), ...names.map((n) => right(n))], sample.map((i) => [grouped(X[i]), ...c.rows(i).map((r) => r[2])]), c.title)));
+      table([right('step'), ...names.map((n) => right(n))], sample.map((i) => [grouped(X[i]), ...cells(c.rows(i))]), c.title)));
 }
 const item = (name, text) => h('li', {}, swatch(name), text);
 const ruled = (text) => h('li', {}, h('span', { class: 'swatch rule', 'aria-hidden': 'true' }), text);
@@ -233,12 +237,12 @@ function incidentMark(one, box) {
     s('path', { d: `M${at - 5} ${box.top - 6}h10l-4.5 8V${box.bottom}h-1V${box.top + 2}Z` }));
 }
 function curve(o) {
-  const values = S[o.key], low = S[`${o.key}_min`], high = S[`${o.key}_max`], noisy = X.length > 60;
+  const values = S[o.key], low = S[`${o.key}_min`], high = S[`${o.key}_max`], noisy = !o.exact && (TORCHRUN ? values.filter(is) : X).length > 60;
   // A spike that was rolled back would flatten the rest of the curve.
   const undone = X.map((at, i) => (o.incidents || []).some((one) => one.from < one.step && one.from < at && (X[i - 1] || 0) <= one.step));
   // The bold line has a gap there, because a mean would spread the spike over sound steps.
   const kept = values.filter((_, i) => !undone[i]), soft = smooth(values, undone).map((v, i) => undone[i] ? null : v);
-  const joined = R.samples_counted === false;   // an unchanged program logs only now and then
+  const joined = TORCHRUN;   // an unchanged program logs only now and then
   return chart({
     ...o, height: o.height || 230, describe: `from ${o.show(values.find(is))} to ${o.show([...values].reverse().find(is))} over ${plural(lastStep, 'step')}`,
     range: () => o.range ? o.range(extent([kept.some(is) ? kept : values])) : extent([values]),
@@ -252,8 +256,9 @@ function curve(o) {
       if (noisy) inside.append(s('path', { d: line(values, x, y, joined), fill: 'none', stroke: colour(o.colour), 'stroke-opacity': 0.32, 'stroke-width': 1 }));
       inside.append(s('path', { d: line(noisy ? soft : values, x, y, joined), fill: 'none', stroke: colour(o.colour), 'stroke-width': 2, 'stroke-linejoin': 'round' }));
       const main = noisy ? soft : values;
+      const hasDots = !joined || main.filter(is).length <= 25;
       main.forEach((v, i) => {         // a value without neighbours has no line
-        if (is(v) && !is(main[i - 1]) && !is(main[i + 1])) inside.append(s('circle', { class: 'alone', cx: x(i), cy: y(v), r: 3, fill: colour(o.colour) }));
+        if (hasDots && is(v) && !is(main[i - 1]) && !is(main[i + 1])) inside.append(s('circle', { class: 'alone', cx: x(i), cy: y(v), r: 3, fill: colour(o.colour) }));
       });
       g.append(...(o.incidents || []).map((one) => incidentMark(one, box)), inside);
       if (is(o.level) && y(o.level) >= box.top - 1 && y(o.level) <= box.bottom)

@@ -15,6 +15,11 @@
 struct time_split {
     uint64_t steps; /* 0: none was measured */
     double compute_s, sums_s, seals_s, link_s, waiting_for_s[REPORT_SITES_MAX];
+    /* Of a site's own time, the share in which it waits for the link or for another site. */
+    struct idle {
+        bool is_known;
+        double share;
+    } idle[REPORT_SITES_MAX];
 };
 
 struct report { /* plain values; whoever fills them owns what they point to */
@@ -57,7 +62,7 @@ struct report { /* plain values; whoever fills them owns what they point to */
     struct time_split split;      /* own: of this coordinator's time */
 };
 #define WAITS_FOR_BYTES 128 /* of `waits_for` of a site in the status */
-#define TIME_SPLIT_BYTES 1600
+#define TIME_SPLIT_BYTES 2400
 /* r: for the names of the sites */
 const char *time_split_json(const struct time_split *t, const struct report *r,
                             char out[TIME_SPLIT_BYTES]);
@@ -128,6 +133,15 @@ bool notices_add(struct restarts *b, const struct notice *n);
 bool notices_have(const struct restarts *b, const char *kind);
 /* They no longer hold. True: there were some. */
 bool notices_drop(struct restarts *b, const char *kind, uint64_t from_step);
+/* What ends the notices of an unchanged program. */
+struct run_state {
+    uint64_t trained_step; /* which the program has made just now; else 0 */
+    uint64_t copied_step;  /* of the newest checkpoint, if it has all its copies; else 0 */
+    bool has_all_sites, has_nan;
+    uint64_t nan_step;
+};
+/* Marks the notices that no longer hold as `resolved`. */
+void notices_resolve(struct restarts *b, const struct run_state *now);
 void report_notice(FILE *f, const char *who, const struct notice *n); /* a line of events.jsonl */
 /* Where the events of that directory end now. */
 long notices_end(const char *run_dir);
@@ -206,6 +220,8 @@ uint64_t topology_sent_before(const char *run_dir, const char *site);
 /* RUN/report.html from the files of the run: one file that needs nothing else. Works on a run that
  * still goes or died. ERR_NOT_FOUND: no report.json. */
 int page_write(const char *run_dir, struct err *err);
+/* The same while the run goes, with the answer to `status`. From any thread. */
+int page_write_live(const char *run_dir, const char *status_json, struct err *err);
 /* Only if the run has that file, which would else describe an earlier end. */
 void page_renew(const char *run_dir);
 /* Keeps in RUN/state what page_write and metrics_sums need of the lines so far. They read only the

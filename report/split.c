@@ -22,9 +22,15 @@ struct time_split time_split_with(const struct report *r, const json_t *before)
     t.sums_s = mix(t.sums_s, before, "sums", share);
     t.seals_s = mix(t.seals_s, before, "seals", share);
     t.link_s = mix(t.link_s, before, "link", share);
-    for (unsigned i = 0; i < r->site_count; i++)
+    const json_t *idle = json_object_get(before, "idle_share");
+    for (unsigned i = 0; i < r->site_count; i++) {
+        const char *name = r->site[i].name;
         t.waiting_for_s[i] =
-            mix(t.waiting_for_s[i], json_object_get(before, "waiting_for"), r->site[i].name, share);
+            mix(t.waiting_for_s[i], json_object_get(before, "waiting_for"), name, share);
+        if (json_is_number(json_object_get(idle, name)))
+            t.idle[i] = (struct idle){
+                true, mix(t.idle[i].share, idle, name, t.idle[i].is_known ? share : 1)};
+    }
     return t;
 }
 
@@ -53,6 +59,12 @@ const char *time_split_json(const struct time_split *t, const struct report *r,
         json_quote(name, sizeof name, r->site[i].name);
         if (t->waiting_for_s[i] > 0)
             fprintf(f, "%s%s:%.5g", listed++ ? "," : "", name, t->waiting_for_s[i]);
+    }
+    fputs(r->torchrun ? "},\"idle_share\":{" : "", f);
+    for (unsigned i = 0, listed = 0; r->torchrun && i < r->site_count; i++) {
+        json_quote(name, sizeof name, r->site[i].name);
+        if (t->idle[i].is_known)
+            fprintf(f, "%s%s:%.3g", listed++ ? "," : "", name, t->idle[i].share);
     }
     fputs("}}", f);
     return fclose(f) == 0 ? out : "null";

@@ -16,6 +16,11 @@ int report_amend(const char *run_dir, json_t *all, struct err *err);
 json_t *text_value(const char *s); /* bytes that are not UTF-8 become `?` */
 json_t *notices_list(const struct restarts *b);
 
+size_t bytes_in_page(const json_t *value);
+/* [{site, index, lines}] of each site's first rank and of the rank that has died last, with secrets
+ * masked. It is empty if the secrets cannot be read. */
+json_t *page_output(const char *run_dir, const json_t *report);
+
 /* split.c: r->split together with step_seconds of earlier starts, which may be NULL. */
 struct time_split time_split_with(const struct report *r, const json_t *before);
 

@@ -444,12 +444,21 @@ static void print_restarts(FILE *out, const json_t *report)
         fprintf(out, "  %-18s %zu of them only concern an agent or its connection\n", "", lost);
 }
 
+static void print_notices(FILE *out, const json_t *list)
+{
+    size_t all = json_array_size(list), resolved = 0;
+    for (size_t i = 0; i < all; i++)
+        resolved += json_is_true(json_object_get(json_array_get(list, i), "resolved"));
+    if (resolved)
+        fprintf(out, "  %-18s %zu (%zu resolved), see report.json\n", "notices", all, resolved);
+    else if (all)
+        fprintf(out, "  %-18s %zu, see report.json\n", "notices", all);
+}
+
 /* Whole epochs, or how many samples a run trained that ended within one. */
 static void print_ledger(FILE *out, const json_t *r, const json_t *ledger)
 {
     double passes = number(ledger, "passes"), epochs = number(r, "epochs");
-    if (json_is_false(json_object_get(r, "samples_counted")))
-        fprintf(out, "  %-18s none: Viaduct did not count the samples\n", "ledger");
     if (!json_is_object(ledger))
         return;
     if (epochs < passes)
@@ -572,9 +581,7 @@ void live_summary(const char *run_dir, FILE *out)
     print_restarts(out, r);
     print_number(out, "measured", number(r, "measured_from_step"),
                  "duration, MB and restarts since step %.0f");
-    if (json_array_size(json_object_get(r, "notices")))
-        fprintf(out, "  %-18s %zu, see report.json\n", "notices",
-                json_array_size(json_object_get(r, "notices")));
+    print_notices(out, json_object_get(r, "notices"));
     print_checkpoint(out, run_dir, ckpt);
     live_print_saved(out, export);
     print_file(out, "exported", run_dir, string(floats, "path"));

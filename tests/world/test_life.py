@@ -104,7 +104,7 @@ def test_unequal_sites_outlive_the_coordinator_and_show_no_false_figure(workspac
     assert 3 <= report["wan"]["bytes_sent"] / (STEPS * 100_000) < 3.3
     line = harness.json_lines(world.dir / "metrics.jsonl")[-1]
     assert [line[key] for key in ("step", "epoch", "loss", "lr", "samples")] == [STEPS, *[None] * 4]
-    assert "did not count the samples" in world.terminal()
+    assert "\n  ledger" not in world.terminal()
 
 
 def test_each_kind_of_death_restarts_all_ranks_and_leaves_no_orphan(workspace):

@@ -94,6 +94,18 @@ static void test_the_wait_for_a_site_is_not_the_link(void **state)
     assert_true(times_split(&book, &spec, false).link_s > 0);
 }
 
+static void test_each_site_has_its_idle_share(void **state)
+{
+    (void)state;
+    char json[TIME_SPLIT_BYTES];
+    const struct report names = {
+        .torchrun = true, .site_count = 3, .site = {{"a", 1}, {"b", 1}, {"away", 1}}};
+    train_unequal(4, (struct given){.compute = 1, .link = 3}, (struct given){3.5F, 0, 0, 0.5F});
+    const struct time_split t = times_split(&book, &spec, false);
+    assert_non_null(
+        strstr(time_split_json(&t, &names, json), "},\"idle_share\":{\"a\":0.75,\"b\":0.125}}"));
+}
+
 static void test_late_repeated_and_absurd_times(void **state)
 {
     (void)state;
@@ -174,6 +186,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test_setup(test_the_wait_for_a_site_is_not_the_link, begin),
+        cmocka_unit_test_setup(test_each_site_has_its_idle_share, begin),
         cmocka_unit_test_setup(test_late_repeated_and_absurd_times, begin),
         cmocka_unit_test_setup(test_good_runs_get_no_notice, begin),
         cmocka_unit_test_setup(test_the_notice_comes_once_after_15_minutes, begin),

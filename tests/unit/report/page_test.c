@@ -3,8 +3,10 @@
 #include "tests/unit/unit.h"
 
 #include <math.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
+#include "base/security/secrets.h"
 #include "report/report.h"
 
 #define HOSTILE "</script><script>x&y<!--"
@@ -20,8 +22,17 @@ static int set_up(void **state)
 
 static int tear_down(void **state)
 {
-    static const char *const files[] = {"report.json",  "report.html",   "metrics.jsonl",
-                                        "events.jsonl", "topology.json", ""};
+    static const char *const files[] = {"report.json",
+                                        "report.html",
+                                        "metrics.jsonl",
+                                        "events.jsonl",
+                                        "topology.json",
+                                        "log/worker-a-0.out",
+                                        "log/worker-a-3.out",
+                                        "log",
+                                        SECRETS_FILE,
+                                        "state",
+                                        ""};
     char path[128];
     (void)state;
     for (unsigned i = 0; i < ARRAY_LEN(files); i++) {
@@ -142,6 +153,53 @@ static void nothing_but_a_report(void **state)
     free(text);
 }
 
+static void put_run_with_secret(const char *secret)
+{
+    char path[128];
+    struct err e = ERR_INIT;
+    struct secrets masks = {0};
+    struct restarts *b = restarts_open(dir, false);
+    restarts_died(b, "worker a/3", 1, "exit code 1", 1);
+    restarts_died(b, "ps a/1", 1, "killed", 1);
+    assert_ok(report_write(
+        dir, &(struct report){.torchrun = true, .site_count = 2, .site = {{"a", 4}, {"b", 1}}}, b,
+        &e));
+    restarts_close(b);
+    for (unsigned i = 0; i < 2; i++) {
+        snprintf(path, sizeof path, "%s/%s", dir, i ? "log" : "state");
+        assert_ok(mkdir(path, 0700));
+    }
+    assert_true(secrets_note(&masks, "MY_TOKEN", secret));
+    assert_ok(secrets_write(&masks, dir, &e));
+    secrets_free(&masks);
+}
+
+static void the_last_lines_are_plain_masked_and_few(void **state)
+{
+    size_t size;
+    (void)state;
+    put_run_with_secret("zq81zq82zq83zq84");
+    FILE *f = create("log/worker-a-0.out");
+    for (unsigned i = 0; i < 20000; i++)
+        fprintf(f, "line %u;\n", i);
+    fputs(HOSTILE "\n1/2\r2/2\nzq81zq82zq83zq84 zq81zq82\033[1mzq83zq84\ncaf\xe9 zq81z", f);
+    fclose(f);
+    f = create("log/worker-a-3.out");
+    for (unsigned i = 0; i < 100000; i++)
+        fputs("<<<<", f);
+    fprintf(f, "\n%01000d", 0);
+    fputs("\nValueError\nviaduct: stack: train.py\n", f);
+    fclose(f);
+    char *text = page(&size);
+    assert_non_null(strstr(text, "\"2/2\",\"[MY_TOKEN]****** [MY_TOKEN]******\",\"caf?\"]"));
+    assert_non_null(strstr(text, "\"lines\":[\"line 19974;"));
+    assert_non_null(strstr(text, "...\",\"ValueError\"]"));
+    assert_null(strstr(text, "zq8"));
+    assert_int_equal(times_in(text, "</script"), 2);
+    assert_true(size < 100000);
+    free(text);
+}
+
 static void no_run(void **state)
 {
     struct err e = ERR_INIT;
@@ -158,6 +216,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test_setup_teardown(a_long_run_of_hostile_words, set_up, tear_down),
         cmocka_unit_test_setup_teardown(nothing_but_a_report, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(the_last_lines_are_plain_masked_and_few, set_up, tear_down),
         cmocka_unit_test_setup_teardown(no_run, set_up, tear_down)};
     return cmocka_run_group_tests_name("run page", tests, NULL, NULL);
 }

@@ -318,6 +318,45 @@ static void lines_are_json(void **state)
     fclose(f);
 }
 
+/* One letter per notice: r for a resolved one. */
+static void expect_resolved(struct restarts *b, struct run_state now, const char *expected)
+{
+    char marks[16] = "";
+    struct err e = ERR_INIT;
+    notices_resolve(b, &now);
+    assert_ok(report_write(dir, &(struct report){.status = "running"}, b, &e));
+    json_t *all = read_file("report.json"), *list = json_object_get(all, "notices");
+    for (size_t i = 0; i < json_array_size(list); i++)
+        marks[i] = json_is_true(json_object_get(json_array_get(list, i), "resolved")) ? 'r' : '-';
+    json_decref(all);
+    assert_string_equal(marks, expected);
+}
+
+static void a_notice_is_resolved_only_when_its_cause_has_ended(void **state)
+{
+    static const char *const kinds[] = {"site_needed",        "few_copies",      "smaller_world",
+                                        "weights_not_finite", "loss_not_finite", "weights_differ"};
+    (void)state;
+    struct restarts *b = restarts_open(dir, false);
+    for (unsigned i = 0; i < ARRAY_LEN(kinds); i++)
+        notices_add(b, &(struct notice){kinds[i], NULL, "a text", 10});
+    expect_resolved(b, (struct run_state){.copied_step = 10, .has_all_sites = true}, "------");
+    expect_resolved(b, (struct run_state){.trained_step = 11, .has_nan = true}, "r-----");
+    expect_resolved(b, (struct run_state){.copied_step = 11}, "rr----");
+    expect_resolved(b, (struct run_state){.trained_step = 12, .has_all_sites = true}, "rrrr--");
+    expect_resolved(b, (struct run_state){.has_nan = true, .nan_step = 11}, "rrrr--");
+    expect_resolved(b, (struct run_state){.has_nan = true, .nan_step = 10}, "rrr---");
+    notices_add(b, &(struct notice){"restarted", NULL, "with that step", 10});
+    expect_resolved(b, (struct run_state){0}, "rrr----");
+    notices_add(b, &(struct notice){"restarted", NULL, "before that step", 5});
+    expect_resolved(b, (struct run_state){.trained_step = 6}, "rrrrr--r");
+    restarts_close(b);
+    b = restarts_open(dir, true);
+    assert_false(notices_add(b, &(struct notice){"loss_not_finite", NULL, "a text", 10}));
+    expect_resolved(b, (struct run_state){0}, "rrrr---r");
+    restarts_close(b);
+}
+
 static void notices_count_once_and_are_bounded(void **state)
 {
     struct restarts *b = restarts_open(dir, false);
@@ -431,6 +470,8 @@ int main(void)
                                         tear_down),
         cmocka_unit_test_setup_teardown(a_report_that_nobody_ended_is_closed, set_up, tear_down),
         cmocka_unit_test_setup_teardown(a_renewed_result_is_merged_and_numbers_are_short, set_up,
+                                        tear_down),
+        cmocka_unit_test_setup_teardown(a_notice_is_resolved_only_when_its_cause_has_ended, set_up,
                                         tear_down),
         cmocka_unit_test_setup_teardown(notices_count_once_and_are_bounded, set_up, tear_down),
         cmocka_unit_test_setup_teardown(restarts_beyond_the_list_are_counted, set_up, tear_down),
