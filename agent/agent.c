@@ -314,6 +314,7 @@ static void on_view(struct agent *a, const struct msg_view *m)
     forward_servers(a, m);
     tell_deaths(a);
     keep_seals(a); /* a rank may seal before the first heartbeat */
+    sender_accepted(a);
     agent_follow_view(a);
     status_ask(a);
 }
@@ -433,6 +434,8 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
         leader_heard(a, msg);
     } else if (type == MSG_STATUSREPLY) {
         status_heard(a, (struct bytes){payload, payload_size});
+    } else if (type == MSG_PRINTED) {
+        sender_heard(a, msg);
     } else if (type == MSG_SAVED) {
         keep_saved_step(a, msg);
     } else if (type == MSG_RENEWED) {
@@ -466,6 +469,7 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
     a->link = NULL;
     a->joined = false;
     status_lost(a);
+    sender_lost(a);
     leader_store(a);
     if (a->leaving)
         loop_stop(a->loop);

@@ -8,6 +8,7 @@
 #include "agent/publish.h"
 #include "agent/rendezvous.h"
 #include "agent/segments.h"
+#include "agent/sender.h"
 #include "agent/world.h"
 #include "base/base.h"
 #include "base/cadence.h"
@@ -78,6 +79,7 @@ struct agent {
     struct routes routes;
     struct leader leader;
     struct run_status status;
+    struct sender *sender; /* NULL: the coordinator gets no output from here */
     bool joined, stopping, leaving, orphan, sent_away, goes_without_world;
     /* the run stops, and its MPI world is gone: this agent launches the ranks that save */
     bool saves_without_world;

@@ -47,6 +47,8 @@ void agent_child_ended(void *arg, const struct msg_exited *m, bool killed)
      * when the coordinator names another launch. */
     if (rank && ((fell && !killed && !a->stopping) || !agent_gang_lives(a, m->who.instance)))
         kill_gang(a, m->who.instance);
+    if (rank)
+        sender_rank_ended(a, m->who.index);
     if (!killed)
         agent_tell(a, MSG_EXITED, m);
     if (rank)

@@ -264,6 +264,7 @@ static int set_up(struct agent *a, struct err *err)
         TRY(publisher_open(a->loop, &a->log, a->run.path, a->site, a->site_index, &a->job.spec,
                            agent_published, a, &a->publisher, err));
     TRY(take_over(a, err));
+    sender_open(a);
     TRY(renewal_open_node(a, err));
     TRY(watch_signals(a, err));
     TRY(watch_parent(a, err));
@@ -349,6 +350,7 @@ int agent_main(int argc, char **argv)
         a->exit_code = err_exit_code(ERR_CONFLICT);
     leader_end(a);
     status_end(a);
+    sender_close(a);
     publisher_close(a->publisher);
     door_close(a->door);
     front_close(a->front);

@@ -20,7 +20,9 @@ static void warn_of_pairs(const struct args *a)
     } pairs[] = {
         {"bench", "--steps", "--full", "with --full, which trains as long as the spec says", true},
         {"help", "--markdown", "--man", "with --man", true},
+        {"run", "--logs", "--coordinator", "without --coordinator", false},
         {"schema", "--markdown", "--man", "with --man", true},
+        {"slurm", "--logs", "--site", "without --site", false},
         {"slurm", "--patience", "--site", "without --site", false},
         {"slurm", "--token", "--site", "without --site", false},
     };

@@ -5,16 +5,20 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <poll.h>
+#include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 #include "base/base.h"
 #include "base/fsprobe.h"
+#include "base/output.h"
 #include "base/security/secrets.h"
 #include "cli/cli.h"
 #include "cli/json_fields.h"
+#include "cli/logs_who.h"
 #include "net/net.h"
 #include "run/run.h"
 
@@ -26,8 +30,9 @@
 /* What a script prints is plain text. Its agent notes how long the file was at which time. */
 struct printed {
     char who[100]; /* "worker a/0" */
-    FILE *times;
-    uint64_t known; /* bytes whose time is known; it is `time` or earlier */
+    FILE *times;   /* NULL: a joined site has sent the lines, and each has its time */
+    struct output_segment segment; /* of such lines */
+    uint64_t known;                /* bytes whose time is known; it is `time` or earlier */
     char time[32];
     bool traceback;
 };
@@ -50,6 +55,7 @@ struct reading {
     bool json, follow, colour;
     struct secrets masks; /* the agent may not have masked the newest lines yet */
     bool over;            /* nobody writes any more */
+    struct logs_found found;
     unsigned long long unreadable;
     const char *login; /* its folder, if the run is on another machine */
     char *received;    /* from there: the beginning of a line */
@@ -59,23 +65,20 @@ struct reading {
 
 static const char *const level_names[LEVELS] = {"error", "warn", "info", "debug", "trace"};
 
+/* The coordinator ends, and waits for the last lines for a person on another machine. */
+static volatile sig_atomic_t is_finishing;
+static void on_finish(int signo)
+{
+    (void)signo;
+    is_finishing = 1;
+}
+
 static int level_index(const char *name)
 {
     for (int i = 0; name && i < LEVELS; i++)
         if (strcmp(level_names[i], name) == 0)
             return i;
     return -1;
-}
-
-/* "worker onprem/0" is itself, one of "worker", of "onprem" and of "onprem/0". */
-static bool is_of(const char *service, const char *who)
-{
-    size_t n = strlen(who);
-    const char *place = strchr(service, ' ');
-    bool role = strncmp(service, who, n) == 0 && (service[n] == ' ' || service[n] == '\0');
-    bool site =
-        place && strncmp(place + 1, who, n) == 0 && (place[1 + n] == '/' || place[1 + n] == '\0');
-    return role || site;
 }
 
 /* ---- reading ---- */
@@ -91,18 +94,20 @@ static bool was_restricted(const struct reading *r, const char *service)
     return access(path, F_OK) == 0;
 }
 
-static bool is_shown(const struct reading *r, const json_t *e)
+static bool is_shown(struct reading *r, const json_t *e)
 {
+    if (r->who && !logs_is_of(text_at(e, "service.name"), r->who))
+        return false;
+    r->found.has_lines = true;
     int level = level_index(text_at(e, "log.level"));
     const struct job_spec *spec = &r->job.spec;
     for (unsigned i = 0; i < spec->site_count; i++)
-        if (is_of(text_at(e, "service.name"), spec->sites[i].name) &&
+        if (logs_is_of(text_at(e, "service.name"), spec->sites[i].name) &&
             job_site_has_restricted(spec, spec->sites[i].name))
             return false;
     if (spec->site_count && was_restricted(r, text_at(e, "service.name")))
         return false;
-    return (level < 0 || level <= (int)r->level) &&
-           (!r->who || is_of(text_at(e, "service.name"), r->who));
+    return level < 0 || level <= (int)r->level;
 }
 
 /* ---- what scripts print ---- */
@@ -118,6 +123,9 @@ static const char *last_state(char *line)
 /* From "Traceback (most recent call last):" to the line that names the error. */
 static bool is_error(struct printed *p, const char *line)
 {
+    int prefix = 0; /* PyTorch puts "[rank3]: " before each of these lines */
+    sscanf(line, "[rank%*[0-9]]:%n", &prefix);
+    line += prefix + (prefix && line[prefix] == ' ');
     bool frame = *line == ' ' || !*line;
     if (strncmp(line, "Traceback (most recent", 22) == 0)
         return p->traceback = true;
@@ -145,16 +153,23 @@ static bool find_time(struct printed *p, uint64_t end)
 }
 
 /* NULL: a line of our library, which stands in the log of that rank, too. */
-static json_t *printed_entry(struct source *s)
+static json_t *printed_entry(struct source *s, char *line)
 {
     char ours[140];
-    const char *text = last_state(s->line);
+    const char *text = last_state(line);
     snprintf(ours, sizeof ours, "viaduct: %s: ", s->printed->who);
-    if (strncmp(text, ours, strlen(ours)) == 0)
+    const bool is_ours = strncmp(text, ours, strlen(ours)) == 0;
+    if (is_ours && s->printed->times)
         return NULL;
-    bool error = is_error(s->printed, text);
-    return json_pack("{s:s, s:s, s:s, s:s}", "@timestamp", s->printed->time, "log.level",
-                     error ? "error" : "info", "service.name", s->printed->who, "message",
+    text += is_ours ? strlen(ours) : 0;
+    const char *level = !is_ours ? (is_error(s->printed, text) ? "error" : "info")
+                        : strncmp(text, "error: ", 7) == 0 ? "error"
+                                                           : "warn";
+    if (is_ours && strncmp(text, level, strlen(level)) == 0 &&
+        strncmp(text + strlen(level), ": ", 2) == 0)
+        text += strlen(level) + 2;
+    return json_pack("{s:s, s:s, s:s, s:s}", "@timestamp", s->printed->time, "log.level", level,
+                     "service.name", s->printed->who, "message",
                      text_plain((char *)(uintptr_t)text));
 }
 
@@ -165,16 +180,25 @@ static void next_line(struct reading *r, struct source *s)
         long at = ftell(s->file);
         ssize_t n = getline(&s->line, &s->room, s->file);
         bool whole = n > 0 && (s->line[n - 1] == '\n' || !r->follow || r->over);
-        if (!whole || (s->printed && !find_time(s->printed, (uint64_t)ftell(s->file)) &&
-                       r->follow && !r->over)) {
+        if (!whole || (s->printed && s->printed->times &&
+                       !find_time(s->printed, (uint64_t)ftell(s->file)) && r->follow && !r->over)) {
             clearerr(s->file);
             fseek(s->file, at, SEEK_SET);
             return;
         }
         s->line[n - (s->line[n - 1] == '\n')] = '\0';
+        const bool is_sent = s->printed && !s->printed->times;
+        char *text = is_sent ? output_stored_text(s->line) : s->line;
+        if (!text) {
+            r->unreadable++;
+            continue;
+        }
+        if (is_sent)
+            snprintf(s->printed->time, sizeof s->printed->time, "%.*s", (int)(text - s->line - 1),
+                     s->line);
         if (s->printed)
-            secrets_mask_text(&r->masks, s->line);
-        json_t *e = s->printed ? printed_entry(s) : json_loads(s->line, 0, NULL);
+            secrets_mask_text(&r->masks, text);
+        json_t *e = s->printed ? printed_entry(s, text) : json_loads(s->line, 0, NULL);
         if (!e && s->printed)
             continue;
         if (!json_is_object(e))
@@ -198,18 +222,75 @@ static bool is_open(const struct reading *r, const char *name)
 
 static void close_printed(struct printed *p)
 {
-    if (p)
+    if (p && p->times)
         fclose(p->times);
     free(p);
 }
 
-/* worker-SITE-RANK.out, when its agent notes the times beside it. NULL: not such a file. */
+static void close_source(struct source *s)
+{
+    fclose(s->file);
+    close_printed(s->printed);
+    free(s->line);
+    json_decref(s->entry);
+}
+
+/* The coordinator removes old segments, whose room on the disk an open file would keep. */
+static void close_removed(struct reading *r)
+{
+    struct stat st;
+    unsigned kept = 0;
+    for (struct source *s = r->source; s < r->source + r->count; s++)
+        if (s->printed && !s->printed->times && !s->entry &&
+            (fstat(fileno(s->file), &st) < 0 ||
+             (st.st_nlink == 0 && ftello(s->file) >= st.st_size)))
+            close_source(s);
+        else
+            r->source[kept++] = *s;
+    r->count = kept;
+}
+
+/* The segment before this one of the same rank; NULL: it is not open. */
+static const struct source *segment_before(const struct reading *r, const struct source *of)
+{
+    for (const struct source *s = r->source; s < r->source + r->count; s++)
+        if (s->printed && !s->printed->times &&
+            s->printed->segment.number + 1 == of->printed->segment.number &&
+            strcmp(s->printed->who, of->printed->who) == 0)
+            return s;
+    return NULL;
+}
+
+/* For the sources from `first` on, which are new. */
+static void tell_removed(const struct reading *r, unsigned first)
+{
+    for (const struct source *s = r->source + first; s < r->source + r->count; s++)
+        if (s->printed && s->printed->segment.number && !segment_before(r, s) &&
+            (!r->who || logs_is_of(s->printed->who, r->who)))
+            fprintf(stderr, "viaduct logs: older output of %s is only at its site\n",
+                    s->printed->who);
+}
+
+static struct printed *open_segment(const char *name)
+{
+    struct output_segment segment;
+    if (!output_segment_parse(name, &segment))
+        return NULL;
+    struct printed *p = calloc(1, sizeof *p);
+    CHECK(p != NULL);
+    p->segment = segment;
+    snprintf(p->who, sizeof p->who, "worker %s/%u", segment.site, segment.rank);
+    return p;
+}
+
+/* worker-SITE-RANK.out, when its agent notes the times beside it, or a segment of a joined site's
+ * output. NULL: not such a file. */
 static struct printed *open_printed(const struct reading *r, const char *name)
 {
     char path[900];
     size_t n = strlen(name);
     if (n < 12 || strncmp(name, "worker-", 7) != 0 || strcmp(name + n - 4, ".out") != 0)
-        return NULL;
+        return open_segment(name);
     snprintf(path, sizeof path, "%s/%.*s.times", r->dir, (int)(n - 4), name);
     FILE *times = fopen(path, "re");
     if (!times)
@@ -299,11 +380,18 @@ static void show(const struct reading *r, struct source *s)
     s->entry = NULL;
 }
 
+/* The names of a rank's segments are in their order. */
+static bool is_before(const struct source *a, const struct source *b)
+{
+    const int order = strcmp(a->time, b->time);
+    return order < 0 || (order == 0 && strcmp(a->name, b->name) < 0);
+}
+
 static struct source *oldest(struct reading *r)
 {
     struct source *first = NULL;
     for (unsigned i = 0; i < r->count; i++)
-        if (r->source[i].entry && (!first || strcmp(r->source[i].time, first->time) < 0))
+        if (r->source[i].entry && (!first || is_before(&r->source[i], first)))
             first = &r->source[i];
     return first;
 }
@@ -322,14 +410,22 @@ static int read_all(struct reading *r, const char *run_dir, struct err *err)
     for (unsigned look = 0;; look++) {
         if (r->follow && look % LOOKS_PER_QUESTION == 0)
             r->over = !unanswered_lives(run_dir, &quiet);
+        r->over = r->over || is_finishing;
+        const unsigned known = r->count;
         TRY(open_new(r, err));
+        tell_removed(r, known);
         for (unsigned i = 0; i < r->count; i++)
             next_line(r, &r->source[i]);
-        for (struct source *s; (s = oldest(r)) && !ferror(stdout); next_line(r, s))
+        for (struct source *s; (s = oldest(r)) && !ferror(stdout); next_line(r, s)) {
+            r->found.has_shown = true;
             show(r, s);
+        }
+        close_removed(r);
+        if (look == 0 && fflush(stdout) == 0)
+            TRY(logs_explain(run_dir, &r->found, err));
         struct pollfd reader = {.fd = STDOUT_FILENO};
         if (fflush(stdout) != 0 || !r->follow || r->over || poll(&reader, 1, LOOK_AGAIN_MS) == 1) {
-            if (r->over)
+            if (r->over && !is_finishing)
                 tell_end(run_dir);
             return 0; /* or the reader of a pipe has gone */
         }
@@ -394,12 +490,8 @@ static int look(struct reading *r, struct rundir *run, const char *dir, struct e
 
 static void close_all(struct reading *r)
 {
-    for (unsigned i = 0; i < r->count; i++) {
-        fclose(r->source[i].file);
-        close_printed(r->source[i].printed);
-        free(r->source[i].line);
-        json_decref(r->source[i].entry);
-    }
+    for (unsigned i = 0; i < r->count; i++)
+        close_source(&r->source[i]);
     free(r->source);
     free(r->received);
     job_fini(&r->job);
@@ -432,8 +524,12 @@ static int parse(struct reading *r, const struct args *a, struct rundir *run, ch
     r->colour = process_has_colours(STDOUT_FILENO);
     if (r->login)
         return 0;
-    if (args_value(a, "--remote"))
+    r->found = (struct logs_found){.who = r->who, .follows = r->follow};
+    if (args_value(a, "--remote")) {
+        sigaction(SIGUSR1, &(struct sigaction){.sa_handler = on_finish, .sa_flags = SA_RESTART},
+                  NULL);
         TRY(withhold_restricted(r, run, err));
+    }
     (void)secrets_read(&r->masks, run->path, NULL);
     snprintf(r->dir, sizeof r->dir, "%s/log", run->path);
     return 0;

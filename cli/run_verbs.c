@@ -3,10 +3,17 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "base/output.h"
 #include "cli/cli.h"
 #include "run/run.h"
 
 #define ATTEMPT_MAX 1000000
+
+/* Before a token is used up. */
+static int check_output(const struct args *a, struct err *err)
+{
+    return output_choice_parse(args_value(a, "--logs"), &(enum output_choice){0}, err);
+}
 
 int verb_run(int argc, char **argv)
 {
@@ -15,6 +22,7 @@ int verb_run(int argc, char **argv)
     uint64_t attempt = 0;
     if (args_parse(&a, argc, argv, &err) < 0 ||
         args_number(&a, "--attempt", ATTEMPT_MAX, &attempt, &err) < 0 ||
+        check_output(&a, &err) < 0 ||
         args_one_spec(&a, "run SPEC [--dir RUN] [--resume] [key.path=value ...]", &err) < 0)
         return err_print("run", &err);
     const struct run_request q = {.spec = a.positional[0],
@@ -30,6 +38,7 @@ int verb_run(int argc, char **argv)
                                   .once = args_value(&a, "--once"),
                                   .coordinator = args_value(&a, "--coordinator"),
                                   .token = args_value(&a, "--token"),
+                                  .logs = args_value(&a, "--logs"),
                                   .external_gang = args_value(&a, "--external-gang"),
                                   .ranks = args_value(&a, "--ranks"),
                                   .argc = argc,
@@ -64,12 +73,13 @@ int verb_join(int argc, char **argv)
     uint64_t hours = 0;
     unsigned node = 0;
     if (args_number(&a, "--patience", PATIENCE_HOURS_MAX, &hours, &err) < 0 ||
-        read_node(&a, &node, &err) < 0)
+        read_node(&a, &node, &err) < 0 || check_output(&a, &err) < 0)
         return err_print("join", &err);
     struct join_request q = {.verb = "join",
                              .address = a.positional_count ? a.positional[0] : NULL,
                              .site = args_value(&a, "--site"),
                              .token = args_value(&a, "--token"),
+                             .logs = args_value(&a, "--logs"),
                              .patience_ms = hours * 3600000,
                              .node = node,
                              .has_node = args_value(&a, "--node") != NULL,

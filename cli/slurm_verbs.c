@@ -9,6 +9,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/output.h"
 #include "cli/cli.h"
 #include "run/run.h"
 #include "slurm/slurm.h"
@@ -178,6 +179,7 @@ static int render_join(const struct job *job, const struct job_site *site, const
                        site->name);
     uint64_t patience_hours = 0;
     TRY(args_number(a, "--patience", PATIENCE_HOURS_MAX, &patience_hours, err));
+    TRY(output_choice_parse(args_value(a, "--logs"), &(enum output_choice){0}, err));
     TRY(overrides_of_visitor(a, overrides, &count, err));
     snprintf(fallback, sizeof fallback, "runs/join-%.100s", site->name);
     TRY(whole_path(in ? in : fallback, dir, sizeof dir, err));
@@ -189,6 +191,7 @@ static int render_join(const struct job *job, const struct job_site *site, const
                                 .spec = "",
                                 .run_dir = dir,
                                 .token = token,
+                                .logs = args_value(a, "--logs"),
                                 .patience_hours = patience_hours,
                                 .overrides = overrides,
                                 .override_count = count};

@@ -166,6 +166,7 @@ static const struct verb verbs_of_runs[] = {
            "token of the site, from that run or `viaduct token`; not needed again with "
            "the same --dir",
            TAKES_FILE},
+          {"--logs", "CHOICE", "with --coordinator: as for `viaduct join`", .choices = "send|keep"},
           {"--managed", NULL,
            "for systemd or Kubernetes: starts the run, or continues it after a signal or a crash. "
            "A run that has completed, has failed or got `viaduct stop` is not started again"},
@@ -220,6 +221,7 @@ static const struct verb verbs_of_runs[] = {
                   "with --site: how long the job waits while the run is unreachable, as for "
                   "`viaduct join`",
                   TAKES_NUMBER},
+                 {"--logs", "CHOICE", "with --site: as for `viaduct join`", .choices = "send|keep"},
                  {"--program", "PATH",
                   "path of `viaduct` on the nodes, if it differs from this one: inside a "
                   "container, or a script that starts one",
@@ -247,6 +249,8 @@ static const struct verb verbs_of_runs[] = {
      .main = verb_top},
 
     {"logs", "RUN", "prints the logs of all processes in order of time", .takes = TAKES_RUN,
+     .more = "With `parallel: torchrun`, that includes the output that joined sites send. The "
+             "command names each site whose output is elsewhere.",
      .options = {{"--follow", .letter = 'f', .help = "keeps printing new lines"},
                  {"--who", "ROLE SITE/I",
                   "only one process, role or site: worker onprem/0, ps, onprem", TAKES_TEXT},
@@ -293,6 +297,11 @@ static const struct verb verbs_of_runs[] = {
                   "same --dir, on a shared file system. Without it, a Slurm job starts its other "
                   "nodes itself",
                   TAKES_NUMBER},
+                 {"--logs", "CHOICE",
+                  "whether the ranks' output goes to the coordinator, with `parallel: torchrun`; "
+                  "the folder remembers it. Default at a first join: send, but keep in an "
+                  "encrypted run",
+                  .choices = "send|keep"},
                  {"--managed", NULL,
                   "for a scheduler that restarts failed commands: exits with 143 after SIGTERM, "
                   "and waits for the return of another node that has left. It uses a new token "

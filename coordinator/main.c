@@ -12,7 +12,9 @@
 
 #include "base/security/crypt.h"
 #include "base/patience.h"
+#include "coordinator/room.h"
 #include "coordinator/shell.h"
+#include "coordinator/shell_output.h"
 #include "coordinator/shell_enrol.h"
 #include "launch/launch.h"
 
@@ -22,7 +24,6 @@
 #define DOOR_MS 50 /* between looks whether the front door is there */
 #define SYNC_MS 100
 #define REPORT_MS 2000
-#define ROOM_BYTES 65536
 /* to save, when `viaduct run` is gone and nobody is left who could end us */
 #define ORPHAN_MS 300000
 #define LEASE_MS 10000
@@ -209,7 +210,8 @@ static int listen_all(struct shell *s, struct err *err)
     s->hello = hello_from((struct process_id){.role = ROLE_COORDINATOR}, s->run.job);
     s->hello.features = FEATURE_TIMES | FEATURE_BRINGS | FEATURE_READY | FEATURE_SILENCE |
                         FEATURE_VALUES | FEATURE_PROGRESS | FEATURE_SEALS | FEATURE_NOTICES |
-                        FEATURE_PULSE | FEATURE_MIRROR | FEATURE_ACCESS | FEATURE_NODE_KEY;
+                        FEATURE_PULSE | FEATURE_MIRROR | FEATURE_ACCESS | FEATURE_NODE_KEY |
+                        FEATURE_PRINTED;
     if (job_saves_connections(&s->job.spec)) /* its parents and servers do no long work */
         s->hello.features &= ~(uint64_t)FEATURE_PULSE;
     struct crypt_keys keys = {0};
@@ -436,38 +438,6 @@ static int begin(struct shell *s, struct err *err)
     return 0;
 }
 
-/* On a full disk the last report and the last words still find room: a file held for them, given up
- * at the end. */
-static void room_path(const struct shell *s, char out[700])
-{
-    snprintf(out, 700, "%s/state/room", s->run.path);
-}
-
-static void give_room_up(const struct shell *s)
-{
-    char path[700];
-    room_path(s, path);
-    if (s->run.path[0] && !s->superseded)
-        unlink(path);
-}
-
-/* For reading, too: where there is no fallocate, glibc reads what is there. Without that room only
- * the last words on a full disk are lost. */
-static void keep_room(struct shell *s)
-{
-    char path[700];
-    room_path(s, path);
-    int fd = open(path, O_RDWR | O_CREAT | O_CLOEXEC, 0600),
-        why = fd < 0 ? errno : fs_reserve(fd, ROOM_BYTES);
-    if (fd >= 0)
-        close(fd);
-    if (why)
-        log_warn(&s->log,
-                 "cannot reserve space for %s (%s); if the disk becomes full, the final report may "
-                 "be lost",
-                 path, strerror(why));
-}
-
 static int set_up(struct shell *s, struct err *err)
 {
     char path[700];
@@ -479,7 +449,7 @@ static int set_up(struct shell *s, struct err *err)
     uint64_t died_ms = last_written_ms(s);
     TRY(open_files(s, err));
     TRY(listen_all(s, err));
-    keep_room(s);
+    room_keep(s);
     TRY(rundir_set_failing(s->run.path, false, err)); /* only the one before us knew why */
     TRY(begin_fresh(s, err));
     TRY(open_log(s, err));
@@ -555,6 +525,7 @@ static void close_earlier_report(struct shell *s)
 static void tear_down(struct shell *s)
 {
     shell_hub_close(s);
+    shell_output_close(s);
     work_thread_close(s->syncer); /* before the loop and the log that it uses */
     if (s->loop)
         loop_free(s->loop);
@@ -580,11 +551,12 @@ int coordinator_main(int argc, char **argv)
     int rc = start(s, argc, argv, &err);
     if (rc == 0) {
         loop_run(s->loop);
+        shell_output_linger(s);
     } else {
         s->exit_code = err_exit_code(rc);
         shell_error(s, rc, err.text);
     }
-    give_room_up(s);
+    room_give_up(s);
     shell_metrics_write(s, true);
     if (s->restarts && s->restarted && !s->core && !s->superseded)
         close_earlier_report(s);

@@ -11,6 +11,7 @@
 #include "base/security/audit.h"
 #include "base/magnitude.h"
 #include "coordinator/shell_enrol.h"
+#include "coordinator/shell_output.h"
 #include "device/device.h"
 
 #define ASKERS_MAX 8 /* tokens that ask at once */
@@ -486,6 +487,7 @@ static void on_work(struct shell *s, struct member *me, enum msg_type type, void
     const struct process_id who = me->who;
     if (type == MSG_JOIN) {
         if (shell_join(s, me, m, payload, size)) {
+            shell_output_joined(s, me);
             shell_run(s);
             shell_tell_gang(s, who);
             shell_follow_drains(s, who);
@@ -532,6 +534,8 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
         shell_enrol(s, link, m, (struct bytes){payload, size});
     else if (type == MSG_FETCH && me->who.role == ROLE_AGENT && link_queued(link) < ANSWERS_MAX)
         shell_send_teacher(s, me, m);
+    else if (type == MSG_PRINTED)
+        shell_output_take(s, me, m, (struct bytes){payload, size});
     else if (type == MSG_BRINGS && me->who.role == ROLE_AGENT)
         me->brings = ((const struct msg_brings *)m)->ranks;
     else if (type == MSG_DRAIN && !s->ending)

@@ -13,6 +13,7 @@
 #include "base/heard.h"
 #include "base/service.h"
 #include "coordinator/shell.h"
+#include "coordinator/shell_output.h"
 #include "launch/launch.h"
 
 #define LINKS_PER_PERSON 8 /* so that a viewer cannot take the place of an owner */
@@ -31,6 +32,7 @@ struct caller {
     struct process_watch *reader;
     int reader_code, output_fd;
     struct timer *pump;
+    bool is_finishing, has_all; /* the reader was told of the run's end; its lines are sent */
 };
 
 static void send_output(struct caller *c, const void *text, size_t size, bool last)
@@ -76,8 +78,12 @@ static void on_pump(void *arg)
     /* A link that closes has only seconds for its queue. */
     if (n != 0 || c->reader || link_under_way(c->link))
         return;
-    if (c->reader_code == 0)
+    if (c->is_finishing)
+        c->has_all = true;
+    else if (c->reader_code == 0)
         send_output(c, "", 0, true);
+    else if (c->reader_code == err_exit_code(ERR_NOT_FOUND))
+        deny(c, &(struct err){ERR_NOT_FOUND, "choose another name for --who"});
     else
         deny(c, &(struct err){c->reader_code == err_exit_code(ERR_USAGE) ? ERR_USAGE : ERR_FAILED,
                               "the run's host could not read the logs"});
@@ -285,6 +291,20 @@ void shell_people_take(struct shell *s, struct link *link)
     link_set_arg(link, &ops, c);
     if (links >= LINKS_PER_PERSON)
         deny(c, &(struct err){ERR_TEMPORARY, "this user has too many commands open; end one"});
+}
+
+bool shell_people_finish_logs(struct shell *s)
+{
+    bool lacks_lines = false;
+    for (struct caller *c = s->access.callers; c; c = c->next) {
+        if (!c->link || !c->pump || !c->awaits_end)
+            continue;
+        if (c->reader && !c->is_finishing)
+            process_signal(c->reader, SIGUSR1);
+        c->is_finishing = true;
+        lacks_lines |= !c->has_all;
+    }
+    return lacks_lines;
 }
 
 void shell_people_end(struct shell *s, const char *status)

@@ -516,7 +516,7 @@ typedef void (*code_fn)(struct codec *c, void *m);
     X(MSG_SILENT, silent) X(MSG_STUCK, stuck) X(MSG_SAVE, save) X(MSG_OFFER, offer) \
     X(MSG_WANTED, wanted) X(MSG_VALUES, values) X(MSG_PROGRESS, progress) X(MSG_RDMA, rdma) \
     X(MSG_RENEW, renew) X(MSG_RENEWED, renewed) X(MSG_ACCESS, access) X(MSG_COMMAND, command) \
-    X(MSG_OUTPUT, output) X(MSG_MAIL, mail) \
+    X(MSG_OUTPUT, output) X(MSG_MAIL, mail) X(MSG_PRINTED, printed) \
     X(MSG_SAVED, saved) X(MSG_KEEP, keep) X(MSG_NOTICE, notice) \
     X(MSG_FETCH, fetch) X(MSG_PIECE, piece) X(MSG_MIRROR, mirror) X(MSG_CADENCE, cadence)
 /* clang-format on */

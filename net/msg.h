@@ -12,6 +12,7 @@
 #include "base/lanes.h"
 #include "net/decision.h"
 #include "net/mail.h"
+#include "net/printed.h"
 
 enum {
     NAMES_LIMIT = 2 * LANES_MAX, /* names held side by side by one shard in one round */
@@ -104,6 +105,7 @@ enum msg_type {
     MSG_COMMAND,
     MSG_OUTPUT,
     MSG_MAIL,
+    MSG_PRINTED,
     MSG_TYPES
 };
 const char *msg_type_name(enum msg_type type);
@@ -564,9 +566,10 @@ enum feature {
     FEATURE_ACCESS = 65536,
     /* Of a coordinator: it signs keys of nodes. Of others: this link only asks for that. */
     FEATURE_NODE_KEY = 1048576,
-    FEATURE_RELAY = 2097152,  /* of a server: it takes links with FEATURE_MAIL */
-    FEATURE_MAIL = 4194304,   /* this link carries only MSG_MAIL */
-    FEATURE_BULK = 536870912, /* each link sets it by itself (net/frame.h) */
+    FEATURE_RELAY = 2097152,   /* of a server: it takes links with FEATURE_MAIL */
+    FEATURE_MAIL = 4194304,    /* this link carries only MSG_MAIL */
+    FEATURE_BULK = 536870912,  /* each link sets it by itself (net/frame.h) */
+    FEATURE_PRINTED = 8388608, /* of a coordinator and an agent: MSG_PRINTED */
     FEATURE_EARLY_SUMS = 268435456,
     FEATURE_SEALS = 2048, /* of a coordinator: it takes a MSG_PROGRESS that names only a seal */
     FEATURE_MIRROR = 1024

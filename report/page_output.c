@@ -7,6 +7,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/output.h"
 #include "base/rows.h"
 #include "base/security/mask.h"
 #include "report/whole.h"
@@ -72,6 +73,46 @@ static json_t *lines_of(struct tail *t, const struct secrets *masks)
     return lines;
 }
 
+static void read_segment(const char *path, struct tail *t)
+{
+    char *line = NULL;
+    size_t room = 0;
+    FILE *f = fopen(path, "re");
+    if (f && fseek(f, -(long)TAIL_BYTES, SEEK_END) < 0)
+        rewind(f);
+    for (ssize_t n; f && (n = getline(&line, &room, f)) > 0 && line[n - 1] == '\n';) {
+        line[n - 1] = '\0';
+        const char *text = output_stored_text(line);
+        if (text)
+            keep_row(t, text);
+    }
+    free(line);
+    if (f)
+        (void)fclose(f);
+}
+
+/* What a joined site has sent. False: nothing since own_s, when the site last ran here. */
+static bool read_sent(const char *run_dir, const char *site, unsigned index, time_t own_s,
+                      struct tail *t)
+{
+    char log_dir[PATH_MAX], path[2][PATH_MAX + 128];
+    struct stat st;
+    unsigned newest = 0;
+    (void)snprintf(log_dir, sizeof log_dir, "%s/log", run_dir);
+    if (output_policy_read(log_dir, site) == OUTPUT_POLICIES ||
+        !output_segment_newest(log_dir, site, index, &newest))
+        return false;
+    for (unsigned i = 0; i < 2; i++)
+        (void)snprintf(path[i], sizeof path[i], OUTPUT_SEGMENT_FILE, log_dir, site, index,
+                       newest - i);
+    if (stat(path[0], &st) < 0 || st.st_mtime < own_s)
+        return false;
+    if (newest && st.st_size < TAIL_BYTES)
+        read_segment(path[1], t);
+    read_segment(path[0], t);
+    return true;
+}
+
 static void add_rank(json_t *all, const char *run_dir, const struct secrets *masks,
                      const char *site, unsigned long index)
 {
@@ -81,13 +122,13 @@ static void add_rank(json_t *all, const char *run_dir, const struct secrets *mas
         return;
     (void)snprintf(path, sizeof path, "%s/log/worker-%.64s-%lu.out", run_dir, site, index);
     const int fd = open(path, O_RDONLY | O_CLOEXEC | O_NOFOLLOW | O_NONBLOCK);
-    if (fd < 0)
-        return;
     struct tail *t = calloc(1, sizeof *t);
     CHECK(t != NULL);
-    if (fstat(fd, &st) == 0 && S_ISREG(st.st_mode))
+    const bool is_here = fd >= 0 && fstat(fd, &st) == 0 && S_ISREG(st.st_mode);
+    if (!read_sent(run_dir, site, (unsigned)index, is_here ? st.st_mtime : 0, t) && is_here)
         read_tail(fd, (size_t)st.st_size, masks, t);
-    close(fd);
+    if (fd >= 0)
+        close(fd);
     if (t->count)
         json_array_append_new(all, json_pack("{s:s, s:I, s:o}", "site", site, "index",
                                              (json_int_t)index, "lines", lines_of(t, masks)));

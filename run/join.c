@@ -375,24 +375,6 @@ static int fail_with_words(const struct joining *j)
     return j->code;
 }
 
-void join_default_dir(const char *site, const char *dir, char *out, size_t size)
-{
-    snprintf(out, size, "%s%s", dir ? "" : "runs/join-", dir ? dir : site);
-}
-
-int join_find_site(const struct job_spec *spec, const char *site, unsigned *index, struct err *err)
-{
-    const char *names[SITES_MAX];
-    for (*index = 0; *index < spec->site_count; (*index)++) {
-        names[*index] = spec->sites[*index].name;
-        if (strcmp(names[*index], site) == 0)
-            return 0;
-    }
-    const char *near = nearest_name(site, names, spec->site_count);
-    return err_set(err, ERR_NOT_FOUND, "the run has no site named '%s'%s%s%s", site,
-                   near ? "; did you mean '" : "", near ? near : "", near ? "'?" : "");
-}
-
 static int check_site(const struct join_request *q, struct err *err)
 {
     unsigned index;
@@ -442,6 +424,8 @@ static int follow_spec(struct joining *j, struct err *err)
         rc = joining_fetch_teacher(j, &job.spec, err);
     if (rc == 0)
         rc = open_nodes(j, &job.spec, err);
+    if (rc == 0)
+        joining_tell_output(j, &job.spec);
     job_fini(&job);
     return rc;
 }
@@ -471,6 +455,7 @@ static int settle_beside(struct joining *j, struct err *err)
     snprintf(path, sizeof path, "%s/state/job", j->node_dir);
     TRY(fs_publish_file(&fs_real, path, site.job, strlen(site.job), err));
     TRY(rundir_look(&j->run.run, j->node_dir, err));
+    TRY(joining_choose_output(j, false, err));
     TRY(rundirs_keep_command(j->node_dir, "", j->q->argc, j->q->argv, err));
     return follow_spec(j, err);
 }
@@ -488,7 +473,9 @@ static int settle_in(struct joining *j, struct err *err)
     /* there a start that Slurm has lost may live on: RUN/state/start ends it */
     if (!slurm_environment_read().inside)
         TRY(rundirs_lock_visit(&j->run, j->dir, err));
+    const bool is_first = joining_is_first(j);
     TRY(joining_enrol(j, err));
+    TRY(joining_choose_output(j, is_first, err));
     TRY(visit_begin(j->dir, slurm_environment_read().inside, err));
     script_ends_forget(j->dir);
     TRY(joining_take_spec(j, err));

@@ -8,6 +8,24 @@
 #include "base/routes.h"
 #include "run/joining.h"
 
+void join_default_dir(const char *site, const char *dir, char *out, size_t size)
+{
+    snprintf(out, size, "%s%s", dir ? "" : "runs/join-", dir ? dir : site);
+}
+
+int join_find_site(const struct job_spec *spec, const char *site, unsigned *index, struct err *err)
+{
+    const char *names[SITES_MAX];
+    for (*index = 0; *index < spec->site_count; (*index)++) {
+        names[*index] = spec->sites[*index].name;
+        if (strcmp(names[*index], site) == 0)
+            return 0;
+    }
+    const char *near = nearest_name(site, names, spec->site_count);
+    return err_set(err, ERR_NOT_FOUND, "the run has no site named '%s'%s%s%s", site,
+                   near ? "; did you mean '" : "", near ? near : "", near ? "'?" : "");
+}
+
 static bool find_folder(const struct join_request *q, struct join_known *known)
 {
     glob_t found = {0};
@@ -100,6 +118,7 @@ int join_run(const struct run_request *run)
                              .site = run->site,
                              .token = run->token ? run->token : "",
                              .dir = run->dir,
+                             .logs = run->logs,
                              .overrides = run->overrides,
                              .override_count = run->override_count,
                              .job = &job,

@@ -77,6 +77,12 @@ int joining_check_folder(const struct joining *j, struct err *err);
 /* Writes what differs on this machine into the run's spec; refuses a spec that is not the run's. */
 int joining_take_spec(struct joining *j, struct err *err);
 
+/* ---- join_output.c ---- */
+bool joining_is_first(const struct joining *j); /* the folder has never joined */
+/* A folder that has joined before keeps its choice, or its lack of one, unless --logs is given. */
+int joining_choose_output(const struct joining *j, bool is_first_join, struct err *err);
+void joining_tell_output(const struct joining *j, const struct job_spec *spec);
+
 /* ---- enrol_ask.c ---- */
 /* Runs j->loop until the folder has the coordinator's answer to j->token. */
 int joining_ask(struct joining *j, const struct identity *identity, struct err *err);

@@ -42,7 +42,7 @@ struct run_request {
     const char *from; /* a checkpoint */
     const char *once; /* of a batch script, which uses `from` at its first start only */
     /* the run has another supervisor, and this machine joins it as `site` */
-    const char *coordinator, *token;
+    const char *coordinator, *token, *logs;
     /* between our own processes: the site whose workers mpirun started, and how many these are */
     const char *external_gang, *ranks;
     int argc; /* of the verb */
@@ -77,6 +77,7 @@ int merged_run_make(const char *dir, const struct ckpt_source *source, unsigned 
 struct join_request {
     const char *verb;
     const char *address, *site, *token, *dir; /* dir NULL: runs/join-SITE */
+    const char *logs;                         /* the value of --logs, or NULL */
     /* without a spec: where this machine has the data */
     const char *const *overrides;
     unsigned override_count;

@@ -290,6 +290,8 @@ int slurm_render_join(const struct job_spec *spec, unsigned site, const struct s
     fprintf(out, " --site %s --token \"$token\" --dir \"$run\"", s->name);
     if (what->patience_hours)
         fprintf(out, " --patience %llu", (unsigned long long)what->patience_hours);
+    if (what->logs)
+        fprintf(out, " --logs %s", what->logs);
     print_overrides(out, what);
     return 0;
 }

@@ -22,6 +22,7 @@ struct slurm_script {
     const char *const *overrides;
     unsigned override_count;
     const char *token;       /* of a site that joins */
+    const char *logs;        /* likewise: send or keep; NULL: the default */
     uint64_t patience_hours; /* likewise; 0: the default of `viaduct join` */
     /* a person named the program: steps start it under that name too */
     bool wrapped;

@@ -20,7 +20,7 @@ run 2 "commands:" ./viaduct
 run 2 "did you mean 'validate'?" ./viaduct valdate
 run 0 "examples:" ./viaduct bench --help
 run 2 "unknown option '--jsno'; did you mean '--json'?" ./viaduct validate $demo --jsno
-run 2 "the options of this command: --dir, --resume, --from, --site, --coordinator, --token, --managed, --attempt, --worker" ./viaduct run $demo --foreign-gang
+run 2 "the options of this command: --dir, --resume, --from, --site, --coordinator, --token, --logs, --managed, --attempt, --worker" ./viaduct run $demo --foreign-gang
 ! grep -q external "$work/out"; ok $? "an option between its own processes is not offered"
 run 0 "RUN/ckpt/SITE/step-" ./viaduct ckpt --help
 for word in "ls RUN" "show CKPT" "verify CKPT|RUN"; do run 0 "$word|ADDRESS [--json]" ./viaduct ckpt "${word% *}" --help; done

@@ -324,6 +324,8 @@ static void test_golden_access(void **state)
     assert_golden(MSG_RENEWED, &(struct msg_renewed){0x010203}, "03020100");
     assert_golden(MSG_ACCESS, &(struct msg_access){0}, "00");
     assert_golden(MSG_OUTPUT, &(struct msg_output){true}, "01");
+    assert_golden(MSG_PRINTED, &(struct msg_printed){PRINTED_LINES, 1, 2, 3, 4, {5, 6}},
+                  "030102000300000000000000040000000000000005000000000000000600000000000000");
     assert_golden(MSG_COMMAND, &command, "07010004007761726e04006564676502003166");
 }
 
