@@ -276,10 +276,14 @@ void init_print_mode(const struct init_mode *mode, const struct recipe *recipe)
                 recipe->folder);
         return;
     }
+    if (recipe->folder_source)
+        fprintf(stderr, "\nTook checkpoint.folder from %s: %s\n", recipe->folder_source,
+                recipe->folder);
     fprintf(stderr,
             "\nThe first failure ends the run, until you complete the spec:\n"
             "  worker.args         the program's arguments, as under torchrun\n%s"
-            "  worker.resume_args  the arguments that make it resume%s%s\n",
+            "  worker.resume_args  the arguments that make it resume%s%s\n"
+            "`viaduct rehearse` sees where the program saves, and prints the lines to add.\n",
             recipe->folder ? "" : "  checkpoint.folder   the folder in which it saves\n",
             *mode->resume_option ? "; it has the option " : "", mode->resume_option);
 }

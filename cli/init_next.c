@@ -59,7 +59,7 @@ void init_print_next(const struct job_spec *spec, const char *file)
     fprintf(stderr, "\nNext%s:\n  viaduct doctor %s\n", hub ? ", on the hub" : "", word);
     if (spec->torchrun)
         fprintf(stderr, "  viaduct validate %s\n", word);
-    if (spec->own_loop && (!spec->torchrun || spec->worker.resume_args) && !hub && !slurm)
+    if (spec->own_loop && !hub && !slurm)
         fprintf(stderr, "  viaduct rehearse %s\n", word);
     fprintf(stderr, "  viaduct %s %s\n", slurm ? "submit" : "run", word);
     if (slurm && spec->coordinator_door)

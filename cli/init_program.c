@@ -47,8 +47,8 @@ static void print_args(FILE *out, const struct job_init *w, char *const *args,
     fputs("]", out);
 }
 
-/* A guessed folder or option would fail only at the first restart, so a guess is a comment. Only a
- * store needs the folder at once. */
+/* A guessed option would fail only at the first restart, so it is a comment. So is a folder that
+ * no argument names, unless a store needs it at once. */
 static void print_saves(FILE *out, const struct job_init *w, const struct recipe *r)
 {
     if (r->resumes) {

@@ -84,6 +84,7 @@ static int ask_about(const struct job_spec *spec, const char *verb, struct recip
     TRY(ask(*w, words, ARRAY_LEN(words), r->text, sizeof r->text, err));
     for (char *line = strtok_r(r->text, "\n", &rest); line; line = strtok_r(NULL, "\n", &rest)) {
         r->folder = r->folder ? r->folder : value_of(line, "folder");
+        r->folder_source = r->folder_source ? r->folder_source : value_of(line, "folder_source");
         r->resumes |= value_of(line, "resumes") != NULL;
         add(&r->more_args, value_of(line, "arg"));
         add(&r->resume_args, value_of(line, "resume_arg"));

@@ -12,9 +12,10 @@ struct recipe_words {
 };
 
 struct recipe {
-    char text[16384];   /* all pointers lead into it */
-    const char *folder; /* NULL: not known */
-    bool resumes;       /* with resume_args, which may be none */
+    char text[16384];          /* all pointers lead into it */
+    const char *folder;        /* NULL: not known */
+    const char *folder_source; /* the option whose name suggests `folder`; NULL: it is certain */
+    bool resumes;              /* with resume_args, which may be none */
     struct recipe_words more_args, resume_args;
     struct recipe_words lacks; /* sentences: what the user must still do */
 };

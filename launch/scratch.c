@@ -206,9 +206,11 @@ int scratch_open_with_saves(struct scratch *s, const struct job *job, const char
     const struct job_worker *w = &job->spec.worker;
     char above[PATH_MAX]; /* with an overlay there, the program can make and remove its folder */
     snprintf(above, sizeof above, "%s", saves);
-    do
-        *strrchr(above, '/') = '\0';
-    while (*above && access(above, F_OK) < 0);
+    for (char *slash; (slash = strrchr(above, '/'));) {
+        *slash = '\0';
+        if (access(above, F_OK) == 0)
+            break;
+    }
     TRY(make_place(s, err));
     TRY(keep_needed(s, w, scratch_suits_overlay(s->place, above) ? above : saves, err));
     if (try_overlay(s, w))

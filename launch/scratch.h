@@ -29,8 +29,8 @@ struct scratch {
  * changes the paths in the job to those of a copy. ERR_USAGE: neither is possible. Call
  * scratch_close in every case. */
 int scratch_open(struct scratch *s, struct job *job, struct err *err);
-/* For one site of an unchanged program. It also protects `saves`, a real path that need not exist.
- * It says nothing, and leaves the paths of a copy to the caller. */
+/* For one site of an unchanged program. It also protects `saves`, a real path that need not exist,
+ * or "". It says nothing, and leaves the paths of a copy to the caller. */
 int scratch_open_with_saves(struct scratch *s, const struct job *job, const char *saves,
                             struct err *err);
 void scratch_close(struct scratch *s);

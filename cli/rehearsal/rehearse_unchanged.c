@@ -13,20 +13,12 @@
 
 #define PATH_BYTES (PATH_MAX + 100)
 
-static int check_spec(const struct unchanged_trial *t, struct err *err)
+static int check_options(const struct unchanged_trial *t, struct err *err)
 {
-    const struct job_spec *spec = &t->job->spec;
     if (t->in_place)
         return err_set(err, ERR_USAGE,
                        "--in-place is not possible with `parallel: torchrun`, because each site "
                        "needs folders of its own. Remove it");
-    if (!spec->checkpoint_folder || !spec->worker.resume_args)
-        return err_set(
-            err, ERR_USAGE,
-            "a kill would end the run, because the spec has no %sworker.resume_args. "
-            "Name %sthe arguments with which the program resumes, or [] if it needs none",
-            spec->checkpoint_folder ? "" : "checkpoint.folder and no ",
-            spec->checkpoint_folder ? "" : "the folder of the saves, and ");
     return 0;
 }
 
@@ -122,7 +114,11 @@ static int run_leg(const struct unchanged_trial *t, const struct rehearsal_sites
 static int run_legs(const struct unchanged_trial *t, const struct rehearsal_sites *sites,
                     json_t *result, struct err *err)
 {
-    json_t *answer = json_pack("{sssi}", "leg", "sites", "views", sites->count);
+    /* Without both keys a kill would end the run, so one leg only looks for the program's save. */
+    const struct job_spec *spec = &t->job->spec;
+    json_t *answer = spec->checkpoint_folder && spec->worker.resume_args
+                         ? json_pack("{sssi}", "leg", "sites", "views", sites->count)
+                         : json_pack("{sssi}", "leg", "first-save", "views", 1);
     int rc = 0;
     while (json_object_get(answer, "leg")) {
         json_t *leg = answer;
@@ -144,7 +140,7 @@ int unchanged_rehearse(const struct unchanged_trial *t, json_t *result, struct e
 {
     const struct job_spec *spec = &t->job->spec;
     struct rehearsal_sites sites;
-    TRY(check_spec(t, err));
+    TRY(check_options(t, err));
     bool whole = sites_choose(spec, t->sites_given ? RANKS_MAX : 0, &sites);
     int rc = run_legs(t, &sites, result, err);
     if (rc == ERR_JOB && !whole && sites_choose(spec, MESH_RANKS_MAX, &sites)) {

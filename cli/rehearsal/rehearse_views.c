@@ -67,10 +67,11 @@ static void hold(const struct job *job, const char *saves, int link)
 int folder_view_open(struct folder_view *v, const struct job *job, json_t *described,
                      struct err *err)
 {
-    char saves[PATH_MAX];
+    char saves[PATH_MAX] = "";
     int ends[2];
     *v = (struct folder_view){.link = -1};
-    TRY(find_saves(&job->spec, saves, err));
+    if (job->spec.checkpoint_folder)
+        TRY(find_saves(&job->spec, saves, err));
     if (socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0, ends) < 0)
         return err_errno(err, errno, "cannot create a socket");
     *v = (struct folder_view){process_fork(), ends[0]};

@@ -190,6 +190,12 @@ PATCHES: dict[str, Patch] = {
                      "transformers.trainer_callback:CallbackHandler.call_event", *LIGHTNING_LOOPS),
                     Patch("saves on request, and keeps the global batch", _OF_FRAMEWORKS)),
 
+    # ---- parallel: torchrun, a changed learning rate ----
+    **{f"torch.optim.optimizer:Optimizer.{name}": Patch(
+        "sees the rate before and after a load",
+        "world/test_rates.py::test_a_loop_that_keeps_the_old_rate")
+       for name in ("add_param_group", "load_state_dict")},
+
     # ---- parallel: torchrun, codecs and local steps ----
     "torch.nn.parallel.distributed:DistributedDataParallel._ddp_init_helper": Patch(
         "gives DDP a hook that announces its buckets", "world/test_gradients.py::test_codec"),

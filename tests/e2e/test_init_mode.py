@@ -32,7 +32,7 @@ def test_scripts(tmp_path: Path, source: str, mode: str, why: str) -> None:
     (tmp_path / "own.py").write_text("import train, viaduct\n")
     said = call(tmp_path, "init --torch train.py --sites 2").stderr
     assert why in said and f"\nparallel: {mode} " in (tmp_path / "train.yaml").read_text(), said
-    assert ("viaduct rehearse" in said) == (mode == "script") != ("checkpoint.folder" in said)
+    assert "viaduct rehearse" in said and (mode == "script") != ("checkpoint.folder" in said)
     assert call(tmp_path, "validate train.yaml").returncode == 0
 
 

@@ -159,6 +159,36 @@ def test_drawn_scripts_raise_no_other_error():
             assert all(answers.check(start, "o", []))
 
 
+@pytest.mark.parametrize(("args", "folder"), [
+    ("--output_dir=out --data_dir data", "out"), ("--out-dir ./a/b/", "a/b"), ("--output o", "o"),
+    ("--work-dir w --log-dir logs", "w"), ("--save_dir a --save_dir b", "b"),
+    ("hydra.run.dir=h", "h"), ("+trainer.default_root_dir=r", "r"), ("--job.dump_folder d", "d"),
+    ("--output_dir o --checkpoint_dir c", "c"), ("--output_dir o --ckpt_dir o/c", "o"),
+    ("--checkpoint_dir pretrained --out_dir o", "o"), ("--logs l", "l"),
+    ("--config c.yaml", "o"), ("c.yaml --output_dir p", "p"), ("nested.yaml", "n"),
+    # Inputs, files, places of other things, and names that the program completes
+    ("--checkpoint_dir pretrained --model_dir pretrained", ""), ("--model_path org/model", ""),
+    ("--output model.pt", ""), ("--output_dir .", ""), ("--output_dir s3://bucket/o", ""),
+    ("--logger.save_dir w --eval.output_dir e", ""), ("--output_dir o/{time}", ""),
+    ("--out_dir a --save_dir b", ""), ("--output --lr 1", ""), ("cycle.yaml t.yaml", "")])
+def test_the_folder_of_any_other_program(args, folder):
+    Path("pretrained").mkdir()
+    Path("pretrained/model.pt").touch()
+    Path("nested.yaml").write_text("{data: {out: d}, checkpoint: {folder: n}, output: 5}")
+    Path("cycle.yaml").write_text("&top {a: *top, b: *top}")
+    start = start_of("import toolkit\ntoolkit.fit()", f"t.py {args}")
+    answer = dict(answers.propose(start))
+    assert answer.get("folder", "") == folder and "resumes" not in answer
+
+
+def test_init_says_that_the_folder_is_a_guess(tmp_path):
+    start_of("import toolkit\ntoolkit.fit()", "t.py")
+    said = call(tmp_path, "init --torch t.py --sites 2 -- --output_dir=out").stderr
+    assert "Took checkpoint.folder from --output_dir: out" in said and "rehearse t.yaml" in said
+    assert "\ncheckpoint:\n  folder: out " in Path("t.yaml").read_text()
+    assert call(tmp_path, "validate t.yaml").returncode == 0
+
+
 def test_the_commands(tmp_path):
     start_of(PASSES, "t.py")
     words = shlex.join(["--output_dir", "my out", "a,b", "${x}", "", "null", "-h"])

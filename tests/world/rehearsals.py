@@ -35,7 +35,7 @@ def rehearse(folder, args="", *words, script="rehearsed.py", resume="--resume=ou
         worker["resume_args"] = resume.split()
     (user / "spec.yaml").write_text(json.dumps({
         "viaduct": "v1", "name": "trial", "parallel": "torchrun", "worker": worker,
-        "checkpoint": {"folder": str(saves)}, "export": None,
+        "checkpoint": saves and {"folder": str(saves)}, "export": None,
         "sites": [{"name": name, "ranks": count} for name, count in zip("ab", ranks)]}))
     before = snapshot(user)
     environment.setdefault("PATH", f"{Path(sys.executable).parent}:{os.environ['PATH']}")

@@ -107,7 +107,6 @@ def test_local_steps_must_resume_too(slow, wanted):
 
 @pytest.mark.parametrize(("words", "options", "wanted"), [
     (["--in-place"], {}, "--in-place is not possible"),
-    ([], {"resume": None}, "no worker.resume_args"),
     ([], {"saves": "../earlier"}, "holds files"),
     ([], {"saves": "link/new"}, "would save into"),
     ([], {"saves": "{}/user/new"}, "would save into"),

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Callable
 
-from . import commands
+from . import commands, folders
 from .values import Setting, Training, Unreadable, path_of, truth
 
 Answer = Iterator[tuple[str, str]]
@@ -74,6 +74,12 @@ def _complete(start: Start) -> Training:
     return start.training()
 
 
+def _guess(start: Start) -> Answer:
+    if found := folders.of_command(start.args):
+        yield "folder", found.folder
+        yield "folder_source", found.source
+
+
 def propose(start: Start) -> Answer:
     given = len(start.args)
     if commands.uses_torchtitan(start.program, start.args):
@@ -82,21 +88,23 @@ def propose(start: Start) -> Answer:
         found = _complete(start)
         resume_args = start.resume_args()
     except Unreadable as why:
-        yield "lack", f"init cannot tell how the program saves and resumes: {why}"
+        guess = list(_guess(start))
+        yield from guess
+        yield "lack", f"init cannot tell how the program {'saves and ' * (not guess)}resumes: {why}"
         return
     yield from (("arg", word) for word in start.args[given:])
     if not given and os.path.basename(start.program) in commands.SUBCOMMANDS:
         yield "lack", "add the model and the data to worker.args, or give them to init after --"
     if found.misfit:
         yield "lack", found.misfit
-    if found.folder:
-        yield "folder", found.folder
+    guess = [] if found.folder else list(_guess(start))
+    yield from [("folder", found.folder)] if found.folder else guess
     if resume_args is not None:
         yield "resumes", ""
         yield from (("resume_arg", word) for word in resume_args)
     elif found.obstacle or found.drops_args:
         yield "lack", found.obstacle or _DROPS_ARGS
-    elif found.folder:
+    elif found.folder or guess:
         yield "lack", f"init found no argument that makes the program resume: {found.remedy}"
     else:
         yield "lack", ("init cannot tell where the program saves. The folder must be the same at "

@@ -45,6 +45,11 @@ def _install(torch: ModuleType) -> None:
         from ...hosts import choose_interface
         choose_interface()
     rank.install()
+    if place.from_environment().rank == 0 and channel.VARIABLE in os.environ:
+        from ..folder import sighting
+        from ..saving import rate_hooks
+        sighting.install()
+        rate_hooks.install(torch)
     size = place.from_environment().size
     if size == 1:
         from ..folder.attach import attach as attach_folder

@@ -97,10 +97,17 @@ class Copies:
         self._opens: tuple[Opens, int] | None = None      # with the step of the save
         self.environment: dict[str, str] = {}       # for the program, after restore()
         self.handlers: dict[str, Callable[..., Any]] = {"missing": self.cause_of_missing,
+                                                        "working_folder": os.getcwd,
+                                                        "rates": self._exchange_rates,
                                                         "first_step": self._check_resume}
 
     def cause_of_missing(self, paths: list[str]) -> str:
         return missing.cause(self._place, self._post, str(self._root or ""), paths)
+
+    def _exchange_rates(self, now: dict[str, Any] | None = None) -> dict[str, Any]:
+        """Serves saving/rate_hooks.py at rank 0."""
+        self._shelf.rates = now or self._shelf.rates
+        return self.label.get("rates") or {}
 
     def is_full(self) -> bool:
         """PyTorch's error for a full disk does not say so."""

@@ -11,13 +11,17 @@ import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Callable
+from typing import TYPE_CHECKING, Any, Callable
 
 from ... import patches
 from ...common.messages import place
 from ...common.messages.mail import WorldLost
 from .. import channel
+from . import proposals
 from .strays import OPTIMIZER, WEIGHTS, Judge, Saved
+
+if TYPE_CHECKING:
+    from .sighting import Sighting
 
 NOTICE, INCOMPLETE = "folder_unused", "folder_incomplete"
 SETTLE_S = 5.0      # for a thread that moves a file in, and for the names from other sites
@@ -42,7 +46,7 @@ def kinds_in(value: object, depth: int = 0) -> Iterator[str]:
             yield from kinds_in(item, depth + 1)
 
 
-def _locate(target: Any) -> tuple[Path, os.stat_result] | None:
+def locate(target: Any) -> tuple[Path, os.stat_result] | None:
     """Asks the kernel where a file is, because the preloaded library rewrites paths."""
     try:
         is_path = isinstance(target, (str, os.PathLike))
@@ -54,6 +58,16 @@ def _locate(target: Any) -> tuple[Path, os.stat_result] | None:
     except (OSError, ValueError, AttributeError, NotImplementedError):
         return None
     return (path, status) if stat.S_ISREG(status.st_mode) else None
+
+
+def own_start() -> proposals.Start:
+    """The program may have changed its folder, but its parent has not."""
+    return proposals.own_start(channel.ask("working_folder") if channel.VARIABLE in os.environ
+                               else os.getcwd())
+
+
+def _folder_line(file: Saved) -> str:
+    return proposals.propose([file], own_start()).folder_line()
 
 
 class Saves:
@@ -77,7 +91,7 @@ class Saves:
         yield
         if not is_rank or step == self._first_step:
             return
-        found = _locate(target)
+        found = locate(target)
         with self._lock:
             if not found:       # a buffer, which may go anywhere
                 self._judge.kinds_inside |= kinds
@@ -94,7 +108,7 @@ class Saves:
                 channel.notice(NOTICE, (
                     f"the program saves {file.path}, but checkpoint.folder is {self._root}, "
                     "which does not exist. Only that folder is copied, so a restart would start "
-                    "from the beginning"))
+                    f"from the beginning. Write `{_folder_line(file)}` below `checkpoint`"))
         if self._has_told or not self._judge.is_suspect(file):
             return
         others = [each for each in self._suspects if each.path != file.path]
@@ -125,7 +139,7 @@ class Saves:
                         f"holds that file. Save it in {self._root}"))
 
 
-def watch_writers(saves: Saves) -> None:
+def watch_writers(saves: Saves | Sighting) -> None:
     """Patches inner functions, because programs import and pickle the public ones."""
     current = threading.local()
 

@@ -148,7 +148,7 @@ def find(run: Path, root: Path, given: str) -> Found:
 
 def _label(found: Found, generation: int) -> dict[str, Any]:
     before = found.source.label if found.source else {}
-    kept = ["batch", "by_handler", "members"]
+    kept = ["batch", "by_handler", "members", "rates"]
     if before.get("nan_step", found.step + 1) <= found.step:
         kept += ["nan_step", "finite_step"]
     # Above the round of any copy that a joined site may still have of an earlier step.

@@ -156,7 +156,7 @@ def _take_origin(shelf: Shelf, sites: Sites) -> None:
     path = Path(os.environ["VIADUCT_RUN"], "from")
     held = Copy(path) if (path / hdf5.MANIFEST).exists() else None
     if label := next(filter(None, sites.share(held and held.label)), None):
-        shelf.spread(shelf.label(label["step"]), held, None)
+        shelf.spread({**shelf.label(label["step"]), "rates": label.get("rates", {})}, held, None)
 
 
 def _log_stays(root: Path, path: str, entry: entries.Entry, copy: Copy | None) -> bool:

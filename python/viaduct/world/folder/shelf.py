@@ -72,6 +72,7 @@ class Shelf:
         self.save_steps: set[int] = set()   # of this start; see markers.by_save()
         self.round = 0      # the highest of any site's copy
         self.facts: Callable[[], dict[str, Any]] = dict     # further entries of a label
+        self.rates: dict[str, Any] = {}     # the learning rates in effect, at the site of rank 0
 
     @property
     def step(self) -> int:
@@ -84,6 +85,7 @@ class Shelf:
         return {"generation": self._generation, "round": self.round, "step": step, "final": final,
                 "id": f"{self._place.start}-{self.round}", "cut": list(cut),
                 "members": [[site.name, site.ranks] for site in self._place.sites],
+                "rates": self.rates or (self.newest.label.get("rates", {}) if self.newest else {}),
                 **self.facts()}
 
     def _set_newest(self, copy: Copy) -> None:
@@ -153,6 +155,7 @@ class Shelf:
         before, step = self.newest.label, resume.newest(listing).step
         label = self.label(step)
         label.update({key: before[key] for key in ("batch", "members") if key in before})
+        label["rates"] = (older.label if older else before).get("rates", {})
         if before.get("nan_step", step + 1) <= step:
             label.update(nan_step=before["nan_step"], finite_step=before["finite_step"])
         held = {name: self._catalog.add(older.read(digest), 0).sha256
@@ -215,7 +218,8 @@ class Shelf:
             holds.enter_context(gatherer.holding([*(own[0] or {}).values(),
                                                   *keys_of(own[1].values())]))
             carried = self.newest.extras if self.newest and label["step"] == self.step else {}
-            told = self._sites.share([carried, *own])
+            told = self._sites.share([carried, *own, label.get("rates", {})])
+            label["rates"] = next(iter(told[0][3:]), {})    # an earlier release sends none
             if any(each[1] is None for each in told):
                 raise Overwritten("the state of the local steps")
             extras = {name: digest for column in (0, 1) for each in reversed(told)

@@ -32,7 +32,7 @@ def _neighbours(path: Path) -> Iterator[Path]:
         yield from map(Path, itertools.islice(found, NEIGHBOURS_MAX))
 
 
-def _present_path(file: Saved) -> Path | None:
+def present_path(file: Saved) -> Path | None:
     """Follows the rename with which a program finishes a file or its directory."""
     if os.path.exists(file.path):
         return file.path
@@ -60,7 +60,7 @@ class Judge:
 
     def complaint(self, file: Saved, training_continued: bool) -> str:
         """Returns the path and why a copy needs the file, or nothing."""
-        path = _present_path(file)
+        path = present_path(file)
         if path and path.is_relative_to(self._root):
             path = None
         if path and (sibling := self._sibling(path)):

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from typing import NoReturn
 
-from . import files, over_sites, under_torchrun, verdict, views
+from . import files, over_sites, place_of_saves, under_torchrun, verdict, views
 from .orders import Orders
 from .watching import say
 
@@ -34,18 +34,28 @@ def _run_leg(orders: Orders) -> verdict.Result:
     leg = orders.folder
     hidden = [views.prepare(view, orders.settings["torchrun"]["folder"],
                             [*orders.command, *orders.env]) for view in orders.views]
-    if leg.name == verdict.SITES:
+    if leg.name in (verdict.SITES, place_of_saves.LEG):
         _begin(orders, any(hidden))
     leg.mkdir()
     files.write(leg / files.VIEWS,
                 {site["name"]: view for site, view in zip(orders.sites, orders.views)})
-    outcome = over_sites.run(orders) if leg.name in OVER_SITES else under_torchrun.run(orders)
+    is_search = leg.name == place_of_saves.LEG
+    outcome = (under_torchrun.until_save if is_search else
+               over_sites.run if leg.name in OVER_SITES else under_torchrun.run)(orders)
     if outcome.get("error") and (path := files.read(leg / files.REFUSED)):
         raise views.Unprotected(
+            place_of_saves.refusal(path) if is_search and not orders.views[0].protects(path) else
             f"the program was stopped before it changed {path}. No overlay is possible there, so "
             "let it write below the working folder, by a relative path or one from worker.args")
     files.write(leg / files.OUTCOME, outcome)
-    answer = verdict.judge(orders.legs(), orders.ranks, orders.has_slow_link)
+    legs, spec, view = orders.legs(), orders.settings["torchrun"], orders.views[0]
+    seen = place_of_saves.sighted(leg if is_search else leg.with_name(verdict.TORCHRUN))
+    if is_search:
+        answer = place_of_saves.judge(legs[leg.name], seen, spec, view, len(orders.ranks))
+    else:
+        answer = verdict.judge(legs, orders.ranks, orders.has_slow_link)
+        if answer.get("verdict") == "unknown" and not legs[verdict.SITES].copied:
+            answer.update(place_of_saves.correction(seen, spec, view))
     if "leg" in answer:
         answer["views"] = len(orders.sites) if answer["leg"] in OVER_SITES else 1
     else:

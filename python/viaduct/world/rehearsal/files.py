@@ -11,6 +11,7 @@ VARIABLE = "VIADUCT_REHEARSAL_LEG"      # the leg's folder
 # each rank its updates, the updates of the sites that it follows, and how far it is.
 HALT, UPDATES, GUIDE, PROGRESS = "halt", "{}.updates", "{}.guide", "{}.progress"
 VIEWS, OUTCOME, REFUSED = "views.json", "outcome.json", "refused.json"      # of a leg
+SIGHTED = "sighted.json"    # of a leg under plain torchrun: the fields of a proposals.Proposal
 GRADIENTS = "gradients"     # beside the legs
 
 

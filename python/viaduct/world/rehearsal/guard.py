@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Callable
 
 from ... import patches
+from ..folder import names
 from . import files
 from .views import View
 
@@ -34,13 +35,21 @@ def _rules(view: View, leg: Path) -> dict[Path, bool]:
     return {**dict.fromkeys(outlying, True), **rules}
 
 
-def install(view: View, leg: Path) -> None:
+def install(view: View, leg: Path, saves_anywhere: bool = False) -> None:
+    """saves_anywhere: the program's folder is not known, so each earlier save is guarded too."""
     rules = _rules(view, leg)
-    if not any(rules.values()):
+    began_ns = (leg / files.VIEWS).stat().st_ctime_ns if saves_anywhere else 0
+    if not any(rules.values()) and not saves_anywhere:
         return
 
+    def is_earlier_save(real: Path) -> bool:
+        return (names.holds_state(real.name) and real.is_file() and not names.is_log(real.name)
+                and real.stat().st_ctime_ns < began_ns and not view.protects(str(real))
+                and not (view.copy and real.is_relative_to(view.copy)))
+
     def is_guarded(real: Path) -> bool:
-        return next((rules[each] for each in (real, *real.parents) if each in rules), False)
+        return next((rules[each] for each in (real, *real.parents) if each in rules), False) or (
+            saves_anywhere and is_earlier_save(real))
 
     def refuse(path: str) -> None:
         if "__pycache__" not in path:       # Python does without

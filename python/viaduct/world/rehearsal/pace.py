@@ -6,6 +6,7 @@ import os
 import signal
 import time
 from pathlib import Path
+from typing import Callable
 
 from .. import channel
 from ..folder.entries import Listing
@@ -16,6 +17,7 @@ LOOK_S = 0.02
 # A save in the background may need further steps, so a rank only slows down for its copy.
 PAUSE_S, PAUSES = 3.0, 12
 QUICK_LISTING_S, LISTING_SHARE = 0.02, 0.1
+AFTER_UPDATE: list[Callable[[], None]] = []
 
 
 class Pace:
@@ -37,6 +39,8 @@ class Pace:
             self._next_listing_s = time.monotonic() + cost_s / LISTING_SHARE
 
     def after_update(self, step: int) -> None:
+        for listener in AFTER_UPDATE:
+            listener()
         progress = {"step": step, "name": channel.own_name(), "has_saved": self._pauses > 0}
         files.write(self._progress, progress)
         until_s = time.monotonic() + PAUSE_S * (self._pauses > 0)

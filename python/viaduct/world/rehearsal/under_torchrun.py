@@ -9,14 +9,15 @@ import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Callable
 
 from ..entry.command import HOOK
 from ..folder import resume
 from ..parent import verdicts
-from . import files, saves
+from . import files, place_of_saves, saves
 from .compare import Trace, steps_of
 from .orders import Orders
+from .over_sites import SAVE_S, SAVE_STEPS
 from .verdict import SITES, TORCHRUN
 from .watching import Over, Start, running, say
 
@@ -47,7 +48,7 @@ def _cause(start: Start, code: int) -> str:
 
 
 def _train(orders: Orders, start: Start, guide: Trace, more: Sequence[str] = (),
-           awaited: str = "") -> None:
+           awaited: str = "", watch: Callable[[], None] = lambda: None) -> None:
     """Trains until the halt. awaited: a folder in which a save may still be under way."""
     for rank, own in enumerate(guide):
         files.write(start.folder / files.GUIDE.format(rank), own)
@@ -56,6 +57,7 @@ def _train(orders: Orders, start: Start, guide: Trace, more: Sequence[str] = (),
            "VIADUCT_LOOP": json.dumps(settings)}
     with running(_command(orders, start, more), env, start.folder / "terminal.txt") as process:
         def check() -> None:
+            watch()
             if (code := process.poll()) is not None:
                 raise Over(_cause(start, code) if code else "")
 
@@ -71,6 +73,27 @@ def _resume_args(orders: Orders, root: str) -> list[str]:
     with contextlib.suppress(resume.NoMatch):
         return resume.expand(words, Path(root), saves.in_folder(root))
     return []       # as in a run
+
+
+def until_save(orders: Orders) -> dict[str, Any]:
+    """Runs the leg that looks for the first save, and returns the fields of its verdict.Leg."""
+    orders.views[0].enter()
+    say("training under plain torchrun until the program saves")
+    start, began_s = orders.start(0), time.monotonic()
+
+    def halt_if_done() -> None:
+        nonlocal began_s
+        began_s = began_s if start.step else time.monotonic()
+        waited = max(start.step / SAVE_STEPS, (time.monotonic() - began_s) / SAVE_S)
+        seen = place_of_saves.sighted(orders.folder)
+        if waited > orders.steps or (seen and seen.has_optimizer):
+            start.halt_after(1)
+
+    try:
+        _train(orders, start, [], watch=halt_if_done)
+    except Over as why:
+        return {"error": str(why), "has_ended": not str(why)}
+    return {}
 
 
 def run(orders: Orders) -> dict[str, Any]:

@@ -26,7 +26,7 @@ class View(NamedTuple):
     pid: int                # has the overlays in its namespace
     copy: str               # without overlays: COPY/PATH stands for PATH
     folders: list[str]      # real paths
-    saves: str              # the real path of checkpoint.folder
+    saves: str              # the real path of checkpoint.folder; "": the spec has none
     working: str
     variables: list[str]    # the names in worker.env
     named: Sequence[str] = ()       # real paths from the spec, and of links in the working folder
@@ -79,6 +79,8 @@ def prepare(view: View, folder: str, words: Sequence[str]) -> bool:
 
     folder: checkpoint.folder as the spec has it. words: the command, and worker.env.
     """
+    if not view.saves:
+        return False
     if not view.copy:
         return _hide_earlier_saves(view, words)
     saves = view.from_outside(view.saves)
