@@ -345,7 +345,8 @@ int viaduct_link_value(struct viaduct_link *l, const char *name, double value, u
 {
     struct err err = ERR_INIT;
     membership_lock(l->member);
-    int rc = membership_value(l->member, name, step, value, true, &err);
+    int rc = membership_value(l->member, name, step, value, !name || !value_name_is_reserved(name),
+                              &err);
     membership_unlock(l->member);
     return result(rc, &err, error);
 }

@@ -329,8 +329,8 @@ VIADUCT_API int viaduct_set_optimizer(struct viaduct *v, const struct viaduct_se
 
 /* A value of one's own for metrics.jsonl, TensorBoard and the run page. Any thread; it belongs to
  * the step under way. Of several with one name the last counts; of several ranks, the mean. The
- * name: 1 to 63 letters, digits and "_./-"; 64 names a run. A value that is not finite is left
- * out. */
+ * name: 1 to 63 bytes of letters in UTF-8, digits and "_./-"; 64 names a run. A value that is not
+ * finite is left out. */
 VIADUCT_API int viaduct_value(struct viaduct *v, const char *name, double value,
                               struct viaduct_error *error);
 

@@ -211,7 +211,7 @@ static int listen_all(struct shell *s, struct err *err)
     s->hello.features = FEATURE_TIMES | FEATURE_BRINGS | FEATURE_READY | FEATURE_SILENCE |
                         FEATURE_VALUES | FEATURE_PROGRESS | FEATURE_SEALS | FEATURE_NOTICES |
                         FEATURE_PULSE | FEATURE_MIRROR | FEATURE_ACCESS | FEATURE_NODE_KEY |
-                        FEATURE_PRINTED;
+                        FEATURE_PRINTED | FEATURE_UTF8_NAMES;
     if (job_saves_connections(&s->job.spec)) /* its parents and servers do no long work */
         s->hello.features &= ~(uint64_t)FEATURE_PULSE;
     struct crypt_keys keys = {0};

@@ -93,7 +93,14 @@ void shell_scrape_metric(struct shell *s, const struct metric *m,
                          const struct metric_values *values)
 {
     struct scrape *to = &s->scrape->values;
+    static const struct msg_notice dropped = {
+        .kind = "metric_dropped",
+        .text = "the ranks and starts together have logged more than 64 names, so the curves and "
+                "metrics lack some values. Log the same names on all ranks"};
+    const bool had_dropped = to->own.has_dropped;
     metric_values_renew(&to->own, values);
+    if (to->own.has_dropped && !had_dropped)
+        shell_notice(s, (struct process_id){.role = ROLE_COORDINATOR}, &dropped);
     for (unsigned k = 0; k < METRIC_PARTS; k++) {
         to->part[k] += isnan(m->part[k]) ? 0 : m->part[k];
         to->part_max[k] += isnan(m->part_max[k]) ? 0 : m->part_max[k];

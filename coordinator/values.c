@@ -76,6 +76,7 @@ void values_close(struct value_book *b, uint64_t round, struct metric_values *ou
 {
     unsigned i = 0;
     out->count = 0;
+    out->has_dropped = false;
     sort(b);
     while (i < b->count && b->value[i].given.round <= round) {
         const struct value_kept *first = &b->value[i];
@@ -85,10 +86,8 @@ void values_close(struct value_book *b, uint64_t round, struct metric_values *ou
                strcmp(b->value[i].given.name, first->given.name) == 0;
              i++, ranks++)
             sum += b->value[i].given.value;
-        if (first->given.round != round || out->count == METRIC_VALUES_MAX)
-            continue; /* came after its line was written */
-        memcpy(out->at[out->count].name, first->given.name, METRIC_NAME_BYTES);
-        out->at[out->count++].value = sum / ranks;
+        if (first->given.round == round) /* else it came after its line was written */
+            metric_values_put(out, first->given.name, sum / ranks);
     }
     if (i > 0) /* an empty book has no memory */
         memmove(b->value, b->value + i, (b->count - i) * sizeof *b->value);
@@ -99,6 +98,7 @@ void values_close_all(struct value_book *b, uint64_t round, struct metric_values
 {
     struct metric_values one;
     out->count = 0;
+    out->has_dropped = false;
     sort(b);
     while (b->count > 0 && b->value[0].given.round <= round) {
         values_close(b, b->value[0].given.round, &one);

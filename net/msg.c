@@ -350,14 +350,6 @@ static void code_times(struct codec *c, struct msg_times *m)
     }
 }
 
-bool value_name_is_sound(const char *name)
-{
-    static const char allowed[] = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
-                                  "0123456789_./-";
-    size_t length = strspn(name, allowed);
-    return length > 0 && length < VALUE_NAME_BYTES && name[length] == '\0';
-}
-
 static void code_values(struct codec *c, struct msg_values *m)
 {
     u32(c, &m->generation);

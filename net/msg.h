@@ -10,6 +10,7 @@
 #include "base/cursor.h"
 #include "base/host.h"
 #include "base/lanes.h"
+#include "base/value_name.h"
 #include "net/decision.h"
 #include "net/mail.h"
 #include "net/printed.h"
@@ -409,7 +410,6 @@ struct msg_progress {
 
 /* Values that a trainer gives itself (viaduct_value), beside the protocol like the times. Only to a
  * coordinator that has FEATURE_VALUES. */
-#define VALUE_NAME_BYTES 64
 struct given_value {
     uint64_t round; /* under way when it was given */
     char name[VALUE_NAME_BYTES];
@@ -420,8 +420,6 @@ struct msg_values {
     uint8_t count;
     struct given_value value[VALUES_LIMIT];
 };
-/* letters, digits and "_./-", so that it stands in JSON, file names and web pages as it is */
-bool value_name_is_sound(const char *name);
 
 /* A rank without lanes says that its links to all primaries are open, and warm (MSG_WARM). Likewise
  * only to a coordinator that has FEATURE_READY. */
@@ -566,10 +564,11 @@ enum feature {
     FEATURE_ACCESS = 65536,
     /* Of a coordinator: it signs keys of nodes. Of others: this link only asks for that. */
     FEATURE_NODE_KEY = 1048576,
-    FEATURE_RELAY = 2097152,   /* of a server: it takes links with FEATURE_MAIL */
-    FEATURE_MAIL = 4194304,    /* this link carries only MSG_MAIL */
-    FEATURE_BULK = 536870912,  /* each link sets it by itself (net/frame.h) */
-    FEATURE_PRINTED = 8388608, /* of a coordinator and an agent: MSG_PRINTED */
+    FEATURE_RELAY = 2097152,    /* of a server: it takes links with FEATURE_MAIL */
+    FEATURE_MAIL = 4194304,     /* this link carries only MSG_MAIL */
+    FEATURE_BULK = 536870912,   /* each link sets it by itself (net/frame.h) */
+    FEATURE_PRINTED = 8388608,  /* of a coordinator and an agent: MSG_PRINTED */
+    FEATURE_UTF8_NAMES = 16384, /* of a coordinator: values need no ASCII names */
     FEATURE_EARLY_SUMS = 268435456,
     FEATURE_SEALS = 2048, /* of a coordinator: it takes a MSG_PROGRESS that names only a seal */
     FEATURE_MIRROR = 1024

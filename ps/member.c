@@ -288,6 +288,11 @@ void ps_member_silence(struct ps_member *m, struct process_id to, const struct l
     free(tell);
 }
 
+uint64_t ps_member_features(const struct ps_member *m)
+{
+    return m->features;
+}
+
 void ps_member_send(struct ps_member *m, enum msg_type type, uint32_t view, const void *msg,
                     const struct bytes *payload, unsigned pieces)
 {

@@ -140,6 +140,7 @@ void ps_member_close(struct ps_member *m);
 /* Dropped while there is no link: the protocol sends everything again. */
 void ps_member_send(struct ps_member *m, enum msg_type type, uint32_t view, const void *msg,
                     const struct bytes *payload, unsigned pieces);
+uint64_t ps_member_features(const struct ps_member *m); /* of the coordinator; 0: none yet */
 /* While the loop is busy, a thread of its own sends the heartbeats (pulse.h). This tells it that a
  * piece of work is done, which may then go on for any time. Cheap: for every block. */
 void ps_member_works(struct ps_member *m);

@@ -7,6 +7,7 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "base/value_name.h"
 
 #define VALUES_KEY ",\"values\":{"
 
@@ -129,6 +130,7 @@ void metric_read_values(const char *line, struct metric_values *out)
 {
     const char *at = strstr(line, VALUES_KEY);
     out->count = 0;
+    out->has_dropped = false;
     if (!at)
         return;
     at += sizeof VALUES_KEY - 1;
@@ -159,17 +161,28 @@ void metric_sums_add(struct metric_sums *sums, const struct metric *m)
     sums->samples += m->samples;
 }
 
+void metric_values_put(struct metric_values *of, const char *name, double value)
+{
+    unsigned k = 0;
+    while (k < of->count && strcmp(of->at[k].name, name) != 0)
+        k++;
+    if (k == METRIC_VALUES_MAX) {
+        of->has_dropped = true;
+        if (!value_name_is_reserved(name))
+            return;
+        while (--k && value_name_is_reserved(of->at[k].name))
+            continue;
+    }
+    snprintf(of->at[k].name, METRIC_NAME_BYTES, "%s", name);
+    of->at[k].value = value;
+    of->count = MAX(of->count, k + 1);
+}
+
 void metric_values_renew(struct metric_values *of, const struct metric_values *newer)
 {
-    for (unsigned i = 0; i < newer->count; i++) {
-        unsigned k = 0;
-        while (k < of->count && strcmp(of->at[k].name, newer->at[i].name) != 0)
-            k++;
-        if (k == METRIC_VALUES_MAX)
-            continue;
-        of->at[k] = newer->at[i];
-        of->count = MAX(of->count, k + 1);
-    }
+    of->has_dropped = of->has_dropped || newer->has_dropped;
+    for (unsigned i = 0; i < newer->count; i++)
+        metric_values_put(of, newer->at[i].name, newer->at[i].value);
 }
 
 void report_event(FILE *f, const char *kind, const char *who, uint64_t step, const char *text)

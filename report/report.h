@@ -264,7 +264,7 @@ struct metric {                    /* NAN: not measured, null in the file */
     double part[METRIC_PARTS], part_max[METRIC_PARTS];
 };
 /* What the trainer measured itself, by name. It stands in an object of its own, "values", so a name
- * may be that of a key of ours. Names have letters, digits and "_./-" only. */
+ * may be that of a key of ours. Names have letters in UTF-8, digits and "_./-" only. */
 #define METRIC_VALUES_MAX 72
 #define METRIC_NAME_BYTES 64
 struct metric_values {
@@ -273,6 +273,7 @@ struct metric_values {
         char name[METRIC_NAME_BYTES];
         double value;
     } at[METRIC_VALUES_MAX];
+    bool has_dropped; /* a name found no room */
 };
 #define METRIC_LINE_BYTES 8192 /* the longest line, with its end */
 /* values: NULL or none: the line has none */
@@ -282,6 +283,8 @@ void report_anomaly(FILE *f, uint64_t step, enum anomaly_kind kind, const struct
                     char text[200]);
 bool metric_read(const char *line, struct metric *m); /* false: no whole line of metrics.jsonl */
 void metric_read_values(const char *line, struct metric_values *out);
+/* If all places are taken, only a name of Viaduct's gets one: it may be the loss. */
+void metric_values_put(struct metric_values *of, const char *name, double value);
 /* each name's newer value, in the place that it has */
 void metric_values_renew(struct metric_values *of, const struct metric_values *newer);
 

@@ -9,7 +9,7 @@ from typing import Any, Callable, List, NamedTuple, Optional, Sequence, Tuple
 from .errors import GANG_OVER, ViaductError
 
 API_VERSION = 1
-VALUE_NAME = "1 to 63 letters, digits and _./-"
+VALUE_NAME = "1 to 63 bytes of letters in any script, digits and _./-"
 
 
 class Error(c.Structure):

@@ -209,8 +209,8 @@ def test_metric_names_stay_apart_and_a_lost_one_is_told():
     for name in ("val/acc", "mAP50(B)", "acc@1", "acc 1", "точность", "x" * 80, "late", "later"):
         names.record(name, put)
     assert recorded[:3] == ["val/acc", "mAP50_B", "acc_1"]
-    assert len(set(recorded)) == 6 and max(map(len, recorded)) == 63
-    assert told == ["metric_renamed"] * 3 + ["metric_dropped"]
+    assert len(set(recorded)) == 6 and max(map(len, recorded)) == 63 and "точность" in recorded
+    assert told == ["metric_renamed"] * 2 + ["metric_dropped"]
 
 
 def test_a_valid_metric_name_is_never_changed():

@@ -27,7 +27,8 @@ print(f"rank {os.environ['RANK']} has {os.environ['MY_TOKEN']} of P-123456\\033[
 until("begin")
 channel.stepped()
 pipe.write({"train/loss": 2.5, "lr": 0.5, "</script><b>": 1, os.environ["MY_TOKEN"]: 1,
-            "dice/P-123456": 1, "viaduct.steps": 1000})
+            "dice/P-123456": 1, "viaduct.steps": 1000, "损失": 4,
+            **{f"n{i}": i for i in range(61)}})
 while not os.path.exists(f"{sys.argv[1]}/end"):
     channel.stepped()
     time.sleep(0.3)
@@ -61,17 +62,29 @@ def test_output_and_values_reach_the_screens(workspace, hub):
     for name in "report.html", "metrics.prom", "metrics.jsonl":
         text = (world.dir / name).read_text()
         assert "script__b_" in text and SECRET not in text and "dice/P-123456" not in text
-    assert not world.notices("loss_not_finite")
+        assert "损失" in text
+    assert len({name for line in lines for name in line.get("values", {})}) == 64
+    assert ["contains a secret" in text for text in world.notices("metric_dropped")] == [True]
+    assert not world.notices("loss_not_finite") + world.notices("metric_renamed")
 
 
-@pytest.mark.parametrize(("logged", "shown"), [
+@pytest.mark.parametrize(("logged", "shown", "notices"), [
     (["val/loss", "Loss/train", "loss", "Loss/train"],
-     ["val/loss", names.LOSS, "loss", names.LOSS]),
-    (["train_loss_epoch", "train_loss_step"], ["train_loss_epoch", names.LOSS]),
-    (["a b", "a@b", "", "viaduct.awaited", "x" * 99], ["a_b", "a_b.1", None, None, "x" * 63]),
-    ([*map(str, range(51)), "learning_rate"], [*map(str, range(50)), None, names.LEARNING_RATE])])
-def test_names(logged, shown):
-    assert list(map(names.Names().of, logged)) == shown
+     ["val/loss", names.LOSS, "loss", names.LOSS], []),
+    (["train_loss_epoch", "train_loss_step"], ["train_loss_epoch", names.LOSS], []),
+    (["损失", "准确率", "Größe (m)", "a\u202e\x9b"], ["损失", "准确率", "Größe__m_", "a__"], []),
+    (["a_b.2", "a b", "a@b", "", "viaduct.awaited"], ["a_b.2", "a_b", "a_b.3", None, None],
+     ["metric_renamed", "metric_dropped"]),
+    (["x" * 99, "a" + "损" * 30, "a" + "损" * 31], ["x" * 63, "a" + "损" * 20, f"a{'损' * 19}.2"],
+     ["metric_renamed"]),
+    (["loss", *map(str, range(64)), "lr"], [names.LOSS, *map(str, range(64)), names.LEARNING_RATE],
+     []),
+    ([*map(str, range(66)), "learning_rate"],
+     [*map(str, range(64)), None, None, names.LEARNING_RATE], ["metric_dropped"])])
+def test_names(logged, shown, notices):
+    told = []
+    assert list(map(names.Names(lambda kind, _: told.append(kind)).of, logged)) == shown
+    assert told == notices
 
 
 @pytest.fixture
@@ -97,6 +110,12 @@ def test_wandb(folder, monkeypatch):
     for given in "another form", *[history] * 1000:     # more than the pipe holds
         assert Interface()._publish_partial_history(given) is given
     assert set(reader.read()) == {(7, "loss", 2), (7, "val.top1", 0.5)}
+
+
+def test_long_names_that_differ_at_their_ends_stay_apart(folder):
+    reader = pipe.Reader(folder)
+    pipe.write({f"{'layer.' * 30}{end}": 1 for end in ("weight", "bias")})
+    assert len({name for _, name, _ in reader.read()}) == 2
 
 
 def test_only_a_loss_that_is_not_finite_gets_a_notice(folder):
@@ -141,5 +160,6 @@ def test_damaged_counts_and_values_raise_nothing(folder):
             assert waits.causes(waits.awaited_by({0: counts}), 3) <= {0, 1, 2}
             file.write(dice.randbytes(dice.randrange(300)))
             for _, logged, _ in reader.read():
-                name = names.Names().of(logged)
-                assert name.isascii() and len(name) <= names.NAME_CHARS
+                name = names.Names(lambda *_: None).of(logged)
+                assert name.isprintable() and len(name.encode()) <= names.NAME_BYTES
+                assert not set(name) & set('"\\<& ')

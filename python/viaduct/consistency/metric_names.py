@@ -10,6 +10,15 @@ from .facts import Notice
 
 NAME_BYTES = 63
 NAMES_MAX = 1000    # that are remembered; the run records 64
+REFUSED = r"[^A-Za-z0-9_./\x80-\U0010ffff-]"     # value_name_is_sound in net/msg.c
+
+
+def printable(text: str) -> str:
+    return "".join(each if each.isprintable() else " " for each in text)
+
+
+def cut(name: str, size_bytes: int) -> str:
+    return name.encode()[:size_bytes].decode(errors="ignore")
 
 
 class MetricNames:
@@ -20,19 +29,19 @@ class MetricNames:
         self._recorded: dict[str, str] = {}
 
     def _marked(self, given: str, name: str) -> str:
-        name = f"{name[:NAME_BYTES - 9]}_{zlib.crc32(ascii(given).encode()):08x}"
+        name = f"{cut(name, NAME_BYTES - 9)}_{zlib.crc32(ascii(given).encode()):08x}"
         self._notice("metric_renamed", f"run.log records {given[:200]!r} as '{name}'")
         return name
 
     def _name(self, given: str) -> str:
         if given in self._recorded:
             return self._recorded[given]
-        name = re.sub(r"[^A-Za-z0-9_./-]+", "_", given)
+        name = re.sub(f"{REFUSED}+", "_", printable(given))
         name = name if name == given else name.strip("_")
         other = next((key for key, taken in self._recorded.items() if taken == name), None)
         if name == given and other is not None:     # a valid name stays as it is
             self._recorded[other] = self._marked(other, name)
-        elif not (name and given.isascii()) or len(name) > NAME_BYTES or other is not None:
+        elif not name or len(name.encode()) > NAME_BYTES or other is not None:
             name = self._marked(given, name)
         if len(self._recorded) < NAMES_MAX:
             self._recorded[given] = name

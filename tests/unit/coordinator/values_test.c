@@ -92,6 +92,36 @@ static void a_flood_keeps_the_newest(void **state)
     values_free(&b);
 }
 
+static void too_many_names_are_noted_and_leave_the_loss_its_place(void **state)
+{
+    struct value_book b = {0};
+    struct metric_values v;
+    (void)state;
+    for (unsigned round = 0; round < 2; round++) {
+        for (unsigned i = 0; i < METRIC_VALUES_MAX - 1 + 9 * round; i++) {
+            struct given_value given = {.round = round};
+            snprintf(given.name, sizeof given.name, "rank%u/norm", i);
+            values_take(&b, (struct process_id){0}, &given);
+        }
+        values_take(&b, (struct process_id){0}, &(struct given_value){round, "viaduct.loss", 2.5});
+        values_close_all(&b, round, &v);
+        assert_int_equal(v.has_dropped, round);
+        assert_true(v.count == METRIC_VALUES_MAX && v.at[v.count - 1].value == 2.5);
+    }
+    values_free(&b);
+}
+
+static void names_are_text_that_needs_no_escape(void **state)
+{
+    static const char *const refused[] = {
+        "", "a b", "a\"", "a\\", "a<", "a\n", "\xe6\x8d", "caf\xe9", "a\xc2\x9b", "a\xe2\x80\xa8"};
+    (void)state;
+    assert_true(value_name_is_sound("val/\u635f\u5931") && value_name_is_ascii("val/loss"));
+    assert_false(value_name_is_ascii("val/\u635f\u5931"));
+    for (unsigned i = 0; i < ARRAY_LEN(refused); i++)
+        assert_false(value_name_is_sound(refused[i]));
+}
+
 static void the_longest_line_is_read_whole(void **state)
 {
     struct metric m = {.step = UINT32_MAX, .epoch = 1, .samples = 1}, back;
@@ -122,6 +152,8 @@ static void the_longest_line_is_read_whole(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        cmocka_unit_test(too_many_names_are_noted_and_leave_the_loss_its_place),
+        cmocka_unit_test(names_are_text_that_needs_no_escape),
         cmocka_unit_test(the_mean_does_not_depend_on_the_order),
         cmocka_unit_test(the_last_value_of_a_rank_counts_and_only_of_its_round),
         cmocka_unit_test(all_values_of_a_large_site_count),

@@ -42,7 +42,7 @@ static void go_on(uint64_t step, uint64_t last, double loss)
     FILE *f = fopen(path, "a");
     while (++step <= last) {
         m = (struct metric){.step = step, .epoch = 1 + step / 1000, .samples = 2, .loss = loss};
-        values = (struct metric_values){1, {{"own", (double)step}}};
+        values = (struct metric_values){.count = 1, .at = {{"own", (double)step}}};
         report_metric(f, &m, &values);
     }
     fputs("no line of ours\n{\"step\":1,\"epoch\":1,\"samples\":2}", f); /* and a torn one */

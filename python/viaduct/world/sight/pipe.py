@@ -8,19 +8,29 @@ import contextlib
 import os
 import select
 import struct
+import zlib
 from collections.abc import Iterator, Mapping
 
 from .. import channel
 
 FILE = "values"     # in the folder of channel.VARIABLE
-RECORD = struct.Struct("Qd112s")    # step, value, name; its size divides that of an atomic write
+NAME_BYTES = 112    # so that the size of a record divides that of an atomic write
+RECORD = struct.Struct(f"Qd{NAME_BYTES}s")      # step, value, name
 READ_BYTES = 1 << 16
+
+
+def _fitted(name: str) -> bytes:
+    """Long names that differ only at their ends stay different."""
+    data = name.encode(errors="replace")
+    if len(data) <= NAME_BYTES:
+        return data
+    mark = b"...%08x" % zlib.crc32(data)
+    return data[:NAME_BYTES - len(mark)] + mark
 
 
 def write(values: Mapping[str, float]) -> None:
     step = channel.steps()
-    data = b"".join(RECORD.pack(step, value, name.encode(errors="replace"))
-                    for name, value in values.items())
+    data = b"".join(RECORD.pack(step, value, _fitted(name)) for name, value in values.items())
     # Opened each time, because a program may close descriptors. O_RDWR rules out SIGPIPE.
     pipe = os.open(f"{os.environ[channel.VARIABLE]}/{FILE}", os.O_RDWR | os.O_NONBLOCK)
     try:

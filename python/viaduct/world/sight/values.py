@@ -20,7 +20,9 @@ class Values:
     def __init__(self, link: Link, folder: str, rank: int, steps: Callable[[], int]) -> None:
         """Make it before the program starts."""
         self._link, self._rank, self._steps, self._first_step = link, rank, steps, steps()
-        self._reader, self._names, self._lock = pipe.Reader(folder), names.Names(), threading.Lock()
+        self._reader, self._lock = pipe.Reader(folder), threading.Lock()
+        # Of no step, so that the run shows it once for all ranks and starts.
+        self._names = names.Names(lambda kind, text: link.notice(kind, 0, text))
         self._planned_steps = 0.0
         self._has_warned = False
         # The program has chosen its names for another audience than that of the report.
@@ -46,7 +48,9 @@ class Values:
     def _take(self, step: int, logged: str, value: float) -> None:
         if logged == names.PLANNED_STEPS:
             self._planned_steps = value
-        elif not self._has_secret(logged) and (name := self._names.of(logged)):
+        elif self._has_secret(logged):
+            self._names.drop("a logged value", "its name contains a secret or matches log.mask")
+        elif name := self._names.of(logged):
             self._link.value(name, value, max(step - 1, 0))
             if name == names.LOSS and not math.isfinite(value) and not self._has_warned:
                 self._has_warned = True
