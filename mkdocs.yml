@@ -86,6 +86,7 @@ nav:
   - Watch:
       - Monitor: manual/monitoring.md
       - Notices: manual/notices.md
+      - Disk space and cleaning up: manual/housekeeping.md
       - Troubleshooting: manual/troubleshooting.md
   - Serve:
       - Export and quantize: manual/prune-and-quantize.md

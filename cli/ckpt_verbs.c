@@ -10,6 +10,7 @@
 #include "ckpt/ckpt.h"
 #include "cli/ckpt_merge.h"
 #include "cli/ckpt_store.h"
+#include "cli/ckpt_unpack.h"
 #include "cli/cli.h"
 #include "cli/rehearsal/drill.h"
 #include "export/export.h"
@@ -178,8 +179,7 @@ static void show_text(const char *dir, const struct ckpt_manifest *m)
     if (crypt_folder_is_encrypted(dir))
         printf("  It is encrypted with age. Sizes and hashes are those of the plain files.\n");
     if (ckpt_is_folder(m)) {
-        printf("  To get the program's files: python3 -m viaduct.world.folder %s FOLDER\n",
-               SHELL_WORD(dir));
+        printf("  To get the program's files: viaduct ckpt unpack %s FOLDER\n", SHELL_WORD(dir));
         return;
     }
     printf("  model.h5 contains no weights: it reads them from the part files. Always copy the "
@@ -367,6 +367,8 @@ int verb_ckpt(int argc, char **argv)
         return cli_ckpt_store(&a, &err) < 0 ? err_print("ckpt", &err) : 0;
     if (rc == 0 && strcmp(noun, "merge") == 0)
         rc = cli_ckpt_merge(&a, &err);
+    else if (rc == 0 && strcmp(noun, "unpack") == 0)
+        rc = cli_ckpt_unpack(&a, &err);
     else if (rc == 0 && a.positional_count != (strcmp(noun, "convert") == 0 ? 3 : 2))
         rc = args_usage(&a, &err);
     else if (rc == 0 && strcmp(noun, "ls") == 0)

@@ -12,7 +12,7 @@ const struct help_entry help_groups[] = {
     {"A first run", "init|doctor|rehearse|run|status|stop"},
     {"Check and watch", "validate|plan|top|logs|report"},
     {"Other machines", "join|token|drain|takeover|submit|slurm|relay"},
-    {"Checkpoints and models", "ckpt|export|eval|models"},
+    {"Checkpoints and models", "ckpt|clean|export|eval|models"},
     {"Access and encryption", "grant|login|access|revoke|audit|decrypt|rekey"},
     {"Tools", "bench|schema|completion|help|version"},
     {NULL, NULL},

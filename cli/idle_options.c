@@ -19,6 +19,7 @@ static void warn_of_pairs(const struct args *a)
         bool with; /* the option is idle with the other one; else without it */
     } pairs[] = {
         {"bench", "--steps", "--full", "with --full, which trains as long as the spec says", true},
+        {"clean", "--force", "--remove", "without --remove", false},
         {"help", "--markdown", "--man", "with --man", true},
         {"run", "--logs", "--coordinator", "without --coordinator", false},
         {"schema", "--markdown", "--man", "with --man", true},

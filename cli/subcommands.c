@@ -42,6 +42,13 @@ const struct subcommand ckpt_subcommands[] = {
      .exits = CKPT_EXITS,
      .examples = {"viaduct ckpt convert runs/train model.safetensors",
                   "viaduct ckpt convert runs/train model.safetensors --dtype bf16 --split 5GB"}},
+    {"unpack", "CKPT|RUN|ADDRESS DIR", "writes an unchanged program's files into a new folder",
+     .more = "With RUN, the command takes the newest copy that has the save. The files keep their "
+             "paths below DIR, and are plain even if the copy is encrypted.",
+     .options = "--save|--json", .json = "{bytes, checkpoint, dir, files, step}",
+     .exits = "3 a file is damaged|4 no such checkpoint or save|6 DIR exists|" STORE_EXITS,
+     .examples = {"viaduct ckpt unpack runs/train best --save 500",
+                  "viaduct ckpt unpack runs/train best --save checkpoint-500"}},
     {"keep", "CKPT|RUN|ADDRESS", "protects a checkpoint from deletion by checkpoint.keep",
      .options = "--undo", .exits = "4 no such checkpoint|" STORE_EXITS,
      .examples = {"viaduct ckpt keep runs/train/ckpt/onprem/step-00000200"}},

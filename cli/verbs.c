@@ -5,6 +5,7 @@
 #include "agent/agent.h"
 #include "backup/backup.h"
 #include "base/base.h"
+#include "cli/clean.h"
 #include "cli/verbs.h"
 #include "coordinator/coordinator.h"
 #include "ps/ps.h"
@@ -233,10 +234,14 @@ static const struct verb verbs_of_runs[] = {
      .main = verb_slurm},
 
     {"status", "RUN", "shows phase, step, loss and sites of a run", .takes = TAKES_RUN,
+     .more =
+         "If RUN is a folder with runs, such as `runs`, the command lists them. DISK is the size "
+         "of a run directory, and SAVES that of its checkpoint.folder on this machine.",
      .options = {JSON_OPTION("active run: phase, step, loss, rates, sites; ended run: status, "
                              "step, error, checkpoint, final, and the resume command")},
      .exits = "4 no such run",
-     .examples = {"viaduct status runs/fashion-mnist", "viaduct status runs/fashion-mnist --json"},
+     .examples = {"viaduct status runs/fashion-mnist", "viaduct status runs/fashion-mnist --json",
+                  "viaduct status runs"},
      .main = verb_status},
 
     {"top", "RUN", "shows steps, loss, times, sites and events live, on a full screen",
@@ -272,6 +277,24 @@ static const struct verb verbs_of_runs[] = {
      .examples = {"viaduct stop runs/fashion-mnist",
                   "viaduct stop runs/fashion-mnist && viaduct status runs/fashion-mnist"},
      .main = verb_stop},
+
+    {"clean", "RUN", "shows which files of a run can go, and removes them on request",
+     .takes = TAKES_RUN,
+     .more = "RUN is a run with `parallel: torchrun`, or the --dir of a site that has joined one. "
+             "The command never touches checkpoint.folder, the stores, or an active run's newest "
+             "copy.",
+     .options =
+         {{"--remove", "KIND",
+           "removes the old copies, the set-aside files, or the whole of a run that has ended",
+           .choices = "copies|set-aside|run"},
+          {"--force",
+           .help = "removes a run despite a warning, such as that of a model's only copy"},
+          JSON_OPTION("one line per kind: {kind, removed, bytes, paths, notes, warnings}"),
+          {"--by", "NAME", "the person on another machine", .hidden = true}},
+     .exits = "3 the newest copy is damaged|4 no such run|6 the run is active, or a warning needs "
+              "--force",
+     .examples = {"viaduct clean runs/train", "viaduct clean runs/train --remove copies"},
+     .main = verb_clean},
 
     {"join", "[HOST:PORT]", "adds this machine to an active run as a site", .takes = TAKES_TEXT,
      .overrides = true,

@@ -9,6 +9,7 @@
 #include "base/base.h"
 #include "base/security/audit.h"
 #include "base/service.h"
+#include "cli/clean.h"
 #include "cli/cli.h"
 #include "net/net.h"
 #include "report/report.h"
@@ -203,6 +204,8 @@ int verb_status(int argc, char **argv)
     if (cli_is_remote(&a))
         return cli_remote(&a, &(struct msg_command){.action = ACTION_STATUS,
                                                     .json = args_value(&a, "--json") != NULL});
+    if (a.positional_count == 1 && cli_list_runs(a.positional[0], args_value(&a, "--json") != NULL))
+        return 0;
     char second[PATH_MAX];
     int rc = open_run("status", &a, &run, second);
     if (rc < 0)

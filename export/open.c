@@ -80,7 +80,7 @@ int checkpoint_has_model(const struct ckpt_manifest *m, struct err *err)
     return err_set(err, ERR_USAGE,
                    "with `parallel: torchrun`, a checkpoint holds the program's own files; "
                    "`viaduct export RUN`, without --out, takes the model from them, and "
-                   "`python3 -m viaduct.world.folder CKPT FOLDER` unpacks them");
+                   "`viaduct ckpt unpack CKPT FOLDER` unpacks them");
 }
 
 int checkpoint_load(const char *dir, const struct ckpt_manifest *manifest,

@@ -490,6 +490,7 @@ int run_plan_make_script(const struct job_spec *spec, const struct plan_script *
     int rc = make(spec, &s, out, err);
     if (rc == 0) {
         plan_connections(*out, spec);
+        plan_disk(*out, spec);
         plan_sent_files(*out, spec);
     }
     layout_fini(&s.layout);

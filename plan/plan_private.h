@@ -200,6 +200,7 @@ struct run_plan {
         uint32_t count; /* 0: nothing to tell */
         char site[64], text[CONNECTIONS_TEXT_BYTES];
     } connections[SITES_MAX];
+    unsigned disk_saves; /* that a site holds beside its folder and one copy; 0: nothing to tell */
     unsigned reason_count, first_gpu_reason;
     char reason[PLAN_REASONS_MAX][PLAN_REASON_TEXT];
 };
@@ -256,6 +257,11 @@ void plan_parts_json(const struct run_plan *p, FILE *out); /* a member, after a 
 void plan_connections(struct run_plan *p, const struct job_spec *spec);
 void plan_connections_print(const struct run_plan *p, FILE *out);
 void plan_connections_json(const struct run_plan *p, FILE *out); /* a member, after a comma */
+
+/* disk.c */
+void plan_disk(struct run_plan *p, const struct job_spec *spec);
+void plan_disk_print(const struct run_plan *p, FILE *out);
+void plan_disk_json(const struct run_plan *p, FILE *out); /* members, each after a comma */
 
 /* sent_files.c */
 void plan_sent_files(struct run_plan *p, const struct job_spec *spec);

@@ -315,6 +315,7 @@ void run_plan_print(const struct run_plan *p, FILE *out)
     (p->world.sites ? plan_world_print : plan_parts_print)(p, out);
     if (*p->link.text)
         print_link(p, out);
+    plan_disk_print(p, out);
     plan_connections_print(p, out);
     plan_sent_files_print(p, out);
     fprintf(out, "why:\n");
@@ -553,6 +554,7 @@ int run_plan_print_json(const struct run_plan *p, FILE *out)
         json_sites(p, out);
     }
     plan_parts_json(p, out);
+    plan_disk_json(p, out);
     plan_connections_json(p, out);
     plan_sent_files_json(p, out);
     if (p->own.on)

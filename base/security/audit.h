@@ -43,6 +43,7 @@ enum audit_action {
     AUDIT_EXPORTED,
     AUDIT_REGISTERED,
     AUDIT_PROMOTED,
+    AUDIT_CLEANED,
     AUDIT_GAP, /* the log's own: an entry may be missing before this one */
     AUDIT_ACTIONS
 };

@@ -17,7 +17,7 @@ const char *audit_action_name(enum audit_action action)
     static const char *const names[AUDIT_ACTIONS] = {
         "started",  "changed",    "joined",   "read",    "drained", "stopped",
         "ended",    "taken-over", "granted",  "renewed", "revoked", "refused",
-        "exported", "registered", "promoted", "gap"};
+        "exported", "registered", "promoted", "cleaned", "gap"};
     return names[action];
 }
 

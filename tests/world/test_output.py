@@ -4,6 +4,7 @@ import os
 import re
 import signal
 import subprocess
+import time
 
 import harness
 import pytest
@@ -119,8 +120,33 @@ def test_an_encrypted_run_gets_output_only_from_sites_that_agree(workspace):
     assert "Viaduct's own processes" in logs(world.dir, "--who", "agent b").stderr
     assert "at this --level" in logs(world.dir, "--who", "b", "--level", "error").stderr
     assert "has no lines so far" in logs(world.dir, "--who", "uploader").stderr
+    for number, text in (4, "[rank1]: Traceback (most recent call last):"), (3, "third"):
+        (world.dir / f"log/joined-b-0.{number:08}.txt").write_text(
+            f"2099-01-01T00:00:00.000Z {text}\n")
+    assert "older output of worker b/0 is only at its site" in logs(world.dir).stderr
+    assert lines(world.dir, "b")[1:] == ["third", *lines(world.dir, "b", "--level", "error")]
     refused = harness.viaduct("join", "--dir", workspace / "join-a", "--logs", "no")
     assert refused.returncode == 2 and "send or keep" in refused.stderr
+
+
+@pytest.mark.full
+def test_a_flood_at_one_node_stays_below_the_rate_and_hides_no_other_rank(workspace):
+    door = f"127.0.0.1:{harness.free_ports(1)[0]}"
+    world = Living(workspace, [3], hub=True, saves=None, resume_args=None, sites=[
+        {"name": "hub", "ranks": 0, "door": door},
+        {"name": "a", "via": "join", "nodes": 2, "ranks": 4, "threads": 1}])
+    world.order(3, 0, "while (GATES / 'hold-3').exists(): print('x' * 999); time.sleep(0.001)")
+    for rank in 1, 3:
+        world.order(3, rank, "time.sleep(10); print('a quiet rank')")
+    began_s = time.monotonic()
+    run, joins = world.start(), [world.join("a", "--node", node) for node in (0, 1)]
+    world.wait_for(lambda: lines(world.dir, "a").count("a quiet rank") == 2)
+    sent_bytes = sum(path.stat().st_size for path in world.dir.glob("log/joined-*.txt"))
+    assert 0 < sent_bytes < 32768 * (time.monotonic() - began_s + 4) < len(world.output("a"))
+    world.release(3)
+    world.ends(run)
+    assert [each.wait() for each in joins] == [0, 0], world.story()
+    assert lines(world.dir, "a").count("total 2100") == 4
 
 
 @pytest.mark.full

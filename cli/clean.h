@@ -1,0 +1,53 @@
+/* `viaduct clean`: what may be removed from a run directory, or from a joined site's folder. */
+#ifndef VIADUCT_CLI_CLEAN_H
+#define VIADUCT_CLI_CLEAN_H
+
+#include <limits.h>
+#include <stdbool.h>
+#include <stdint.h>
+#include "jobs/jobs.h"
+
+enum clean_kind { CLEAN_COPIES, CLEAN_SET_ASIDE, CLEAN_RUN, CLEAN_KINDS };
+
+struct clean_texts { /* malloc; zero is the empty list */
+    char **text;
+    unsigned count;
+};
+void clean_texts_add(struct clean_texts *t, const char *format, ...)
+    __attribute__((format(printf, 2, 3)));
+void clean_texts_free(struct clean_texts *t);
+
+struct clean_subject {
+    const char *dir;
+    const struct job_spec *spec;
+    char state[32];        /* as `viaduct status` names it */
+    char site[80];         /* "": it is no joined site */
+    char folder[PATH_MAX]; /* checkpoint.folder on this machine; "": none */
+    bool lives;            /* or will start again without a person */
+};
+/* Fills in the rest from dir and spec, which may be NULL. */
+void clean_look(struct clean_subject *s);
+
+struct clean_plan {
+    struct clean_texts paths;     /* in the order of their removal */
+    struct clean_texts relied_on; /* copies that must be valid before that */
+    struct clean_texts notes;     /* what stays, and why */
+    struct clean_texts warnings;  /* what would be lost */
+};
+int clean_find(const struct clean_subject *s, enum clean_kind kind, struct clean_plan *out,
+               struct err *err);
+void clean_plan_free(struct clean_plan *p);
+
+/* The beginning of a copy's name while it is being removed. A start also removes such a folder. */
+#define CLEAN_DOOMED ".new-clean-"
+
+int verb_clean(int argc, char **argv);
+
+/* ---- clean_losses.c ---- */
+void clean_warn_of_losses(const struct clean_subject *s, struct clean_texts *warnings);
+
+/* ---- status_list.c ---- */
+/* Prints the runs in a folder. False: it has none, and nothing was printed. */
+bool cli_list_runs(const char *folder, bool json);
+
+#endif

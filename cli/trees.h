@@ -1,0 +1,22 @@
+/* Measures and removes trees of files. Symbolic links are never followed. */
+#ifndef VIADUCT_CLI_TREES_H
+#define VIADUCT_CLI_TREES_H
+
+#include <stdint.h>
+#include "base/err.h"
+
+/* Counts a file with several names once. Zero is an empty count. */
+struct tree_count {
+    uint64_t used_bytes;
+    uint64_t own_bytes; /* of files that have no name elsewhere, so a removal frees them */
+    void *linked;
+};
+/* spared: a folder that is left out wherever it lies in the tree, or NULL. */
+void tree_count_add(struct tree_count *c, const char *path, const char *spared);
+void tree_count_free(struct tree_count *c);
+/* The folders above `spared` stay too. A missing tree is no error. */
+int tree_remove(const char *path, const char *spared, struct err *err);
+
+const char *tree_size_text(uint64_t bytes, char out[32]); /* "1.2 GB" */
+
+#endif

@@ -1,0 +1,42 @@
+/* The disk that a site of an unchanged program needs for its saves.
+ *
+ * A copy holds the whole folder, but the copies share equal files. So the kept copies hold the
+ * folder and keep - 1 older saves. The next save is in the pool before the oldest copy goes, and
+ * may lie in the folder beside the one that it replaces. */
+#include "base/base.h"
+#include "plan/plan_private.h"
+
+enum { SAVE_BYTES_PER_PARAMETER = 12, FOLDER_TIMES = 2 };
+
+void plan_disk(struct run_plan *p, const struct job_spec *spec)
+{
+    p->disk_saves = spec->torchrun && spec->checkpoint_folder ? spec->checkpoint_keep + 1 : 0;
+}
+
+static uint64_t save_bytes(const struct run_plan *p)
+{
+    return p->world.sites ? p->parameters * SAVE_BYTES_PER_PARAMETER : 0;
+}
+
+void plan_disk_print(const struct run_plan *p, FILE *out)
+{
+    const unsigned times = p->disk_saves + FOLDER_TIMES;
+    if (!p->disk_saves)
+        return;
+    (void)fprintf(out,
+                  "disk: each site needs %u times the size of a save, and %u more for each further "
+                  "save that the program keeps\n",
+                  times, (unsigned)FOLDER_TIMES);
+    if (save_bytes(p))
+        (void)fprintf(out, "  that is %s, if a save has %s of fp32 weights and Adam's state\n",
+                      BYTES_TEXT(times * save_bytes(p)), BYTES_TEXT(save_bytes(p)));
+}
+
+void plan_disk_json(const struct run_plan *p, FILE *out)
+{
+    const unsigned times = p->disk_saves + FOLDER_TIMES;
+    if (p->disk_saves)
+        (void)fprintf(out, ",\"site_disk_saves\":%u", times);
+    if (p->disk_saves && save_bytes(p))
+        (void)fprintf(out, ",\"site_disk_bytes\":%.0f", (double)(times * save_bytes(p)));
+}

@@ -1,0 +1,165 @@
+"""`viaduct status FOLDER`, `clean` and `ckpt unpack`, and the disk in `plan`."""
+import json
+import os
+import shutil
+import subprocess
+
+import harness
+import pytest
+from world.test_life import Living
+
+from viaduct.world.folder import unpacking
+from viaduct.world.folder.entries import DIR, FILE, LINK, Entry
+
+SAVE_BYTES = 2_000_000
+WEIGHTS = f"Path('out/weights.bin').write_bytes(os.urandom({SAVE_BYTES}))"
+
+
+def call(*words, code=0):
+    result = harness.viaduct(*words)
+    assert result.returncode == code, result.stdout + result.stderr
+    return result.stdout + result.stderr
+
+
+def plans(folder):
+    return {each["kind"]: each for each in map(json.loads, call("clean", folder, "--json")
+                                               .splitlines())}
+
+
+def files(folder):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def steps(folder, site):
+    return sorted(int(path.name[5:]) for path in (folder / "ckpt" / site).glob("step-*"))
+
+
+def train_to_18(workspace, saves, **more):
+    """Returns the world and its processes, with three copies and one more save to come."""
+    world = Living(workspace, [8, 13, 18], saves=saves, **more)
+    for step in 5, 10, 15, 20:
+        world.order(step, 0, WEIGHTS)
+    sites = len(more.get("ranks", (1, 1)))
+    processes = [world.start(), *(world.join(site) for site in "ab" if more.get("hub"))]
+    for step in 8, 13, 18:
+        world.at(step, 0, size=sites)
+        world.copied(step - 3, sites)
+        if step < 18:
+            world.release(step)
+    return world, processes
+
+
+def test_a_run_is_listed_unpacked_and_cleaned(workspace):
+    out = workspace / "sites/a/out"
+    world, (run,) = train_to_18(workspace, out, ranks=(1,))
+    (row,) = json.loads(call("status", workspace, "--json"))
+    assert (row["dir"], row["status"]) == (str(world.dir), "running")
+    assert 3 * SAVE_BYTES < row["bytes"] and SAVE_BYTES < row["folder_bytes"] < 1.1 * SAVE_BYTES
+
+    call("ckpt", "unpack", world.dir, workspace / "ten", "--save", 10)
+    assert json.loads((workspace / "ten/save.json").read_text())[0] == 10
+    call("ckpt", "unpack", world.dir, workspace / "one", "--save", out / "weights.bin")
+    assert list(files(workspace / "one").values()) == [(out / "weights.bin").read_bytes()]
+    assert "saves: 15 (save.json), 10 " in call("ckpt", "unpack", world.dir, workspace / "no",
+                                                "--save", 11, code=4)
+    call("ckpt", "unpack", world.dir, workspace / "ten", code=6)
+
+    call("ckpt", "keep", world.dir / "ckpt/a/step-00000005")
+    # The pool shares the files of a replaced save for some seconds.
+    harness.wait_for(lambda: SAVE_BYTES < plans(world.dir)["copies"]["bytes"] < 1.1 * SAVE_BYTES,
+                     every=0.5)
+    assert "Nothing was removed" in call("clean", world.dir) and len(steps(world.dir, "a")) == 3
+    assert "it is active" in call("clean", world.dir, "--remove", "run", "--force", code=6)
+    assert "is kept" in call("clean", world.dir, "--remove", "copies")
+    assert steps(world.dir, "a") == [5, 15]
+    assert [each["text"] for each in harness.json_lines(world.dir / "audit.jsonl", b'"cleaned"')
+            ] == ["copies: ckpt/a/step-00000010"]
+
+    (out / "half.pt").write_text("unfinished")
+    os.kill(world.at(18, 0, size=1)[0][0], 9)
+    world.at(18, 1, size=1)
+    world.release(18)
+    world.ends(run)
+    world.check(1, "a")
+    saved = files(out)
+    assert files(out.with_suffix(".set-aside"))
+    call("clean", world.dir, "--remove", "set-aside")
+    assert not out.with_suffix(".set-aside").exists()
+
+    # An older copy stays while the newest one is damaged.
+    (piece,) = (world.dir / "ckpt/a/step-00000020").glob("state-file-*")
+    whole = piece.read_bytes()
+    piece.write_bytes(whole[::-1])
+    assert "is not valid" in call("clean", world.dir, "--remove", "copies", code=3)
+    call("ckpt", "unpack", world.dir, workspace / "no", code=3)
+    assert steps(world.dir, "a") == [5, 15, 20] and not list(workspace.glob("*no*"))
+    piece.write_bytes(whole)
+
+    assert "is a kept copy" in call("clean", world.dir, "--remove", "run", code=6)
+    call("ckpt", "keep", world.dir / "ckpt/a/step-00000005", "--undo")
+    (out / "weights.bin").rename(workspace / "away")
+    assert "the model's only copy" in call("clean", world.dir, "--remove", "run", code=6)
+    (workspace / "away").rename(out / "weights.bin")
+    (world.dir / "export/float").mkdir()
+    assert "of the exported model" in call("clean", world.dir, "--remove", "run", code=6)
+    (world.dir / "export/float").rmdir()
+    (world.dir / "notes.txt").write_text("mine")
+    assert "warning" not in call("clean", world.dir, "--remove", "run")
+    assert os.listdir(world.dir) == ["notes.txt"] and files(out) == saved
+    assert "is not a run directory" in call("status", workspace, code=4)
+
+
+def test_an_encrypted_site_is_cleaned_around_its_folder(workspace):
+    subprocess.run(["age-keygen", "-o", workspace / "key"], check=True, capture_output=True)
+    world, (run, *joins) = train_to_18(workspace, "out", hub=True,
+                                       encryption={"key": str(workspace / "key")})
+    site = workspace / "join-b"
+    assert "joined as site b" in call("status", workspace)
+    call("clean", site, "--remove", "copies")
+    assert steps(site, "b") == [15] and steps(workspace / "join-a", "a") == [5, 10, 15]
+    world.release(18)
+    world.ends(run)
+    assert [each.wait() for each in joins] == [0, 0], world.story()
+    call("ckpt", "unpack", site, workspace / "plain", "--save", "out/weights.bin")
+    assert (workspace / "plain").stat().st_mode & 0o077 == 0
+    assert files(workspace / "plain") == {
+        workspace / "plain/weights.bin": (world.site("b") / "out/weights.bin").read_bytes()}
+    assert "only copy" in plans(world.dir)["run"]["warnings"][0]
+    call("clean", world.dir, "--remove", "run", "--force")
+    assert not world.dir.exists()
+
+    # The folder lies inside a tree that would go.
+    shutil.copytree(world.site("b") / "out", site / "script/out")
+    (workspace / "work/out").symlink_to(site / "script/out")
+    saved = files(site / "script/out")
+    (workspace / "key").rename(workspace / "lost")
+    assert "cannot be opened" in call("clean", site, "--remove", "run", code=6)
+    call("ckpt", "unpack", site, workspace / "no", code=5)
+    (workspace / "lost").rename(workspace / "key")
+    call("clean", site, "--remove", "run")
+    assert files(site) == saved
+
+
+LISTING = {".": Entry(DIR), "config.json": Entry(FILE), "old": Entry(DIR), "old/a.pt": Entry(FILE),
+           "last": Entry(LINK, content="step-9"), "gone": Entry(LINK, content="gone"),
+           **{f"step-{step}": Entry(DIR) for step in (4, 9)},
+           **{f"step-{step}/{name}": Entry(FILE, step=step) for step in (4, 9)
+              for name in ("model.pt", "config.json")}}
+
+
+@pytest.mark.parametrize("save, wanted", [
+    ("4", "config.json step-4/config.json step-4/model.pt"),
+    ("./out/step-9/", "step-9/config.json step-9/model.pt"), ("step-4/model.pt", "step-4/model.pt"),
+    ("last", "last step-9/config.json step-9/model.pt"),
+    ("5", ""), ("0", ""), ("step", ""), ("gone", ""), ("other/step-4", "")])
+def test_a_save_is_chosen_by_its_step_or_path(save, wanted):
+    chosen = unpacking.choose(LISTING, save, "out")
+    assert sorted(path for path, entry in chosen.items() if entry.kind != DIR) == wanted.split()
+
+
+def test_the_plan_states_the_disk(workspace):
+    spec = Living(workspace).spec
+    assert "each site needs 6 times the size of a save" in call("plan", spec)
+    plan = json.loads(harness.viaduct("plan", spec, "--json", "--model", "1B", "--step-time", 1,
+                                      "--link", "1Gbit/s,5ms", "checkpoint.keep=1").stdout)
+    assert (plan["site_disk_saves"], plan["site_disk_bytes"]) == (4, 48e9)
