@@ -380,11 +380,11 @@ static void show(const struct reading *r, struct source *s)
     s->entry = NULL;
 }
 
-/* The names of a rank's segments are in their order. */
 static bool is_before(const struct source *a, const struct source *b)
 {
     const int order = strcmp(a->time, b->time);
-    return order < 0 || (order == 0 && strcmp(a->name, b->name) < 0);
+    return order < 0 || (order == 0 && a->printed && b->printed &&
+                         a->printed->segment.number < b->printed->segment.number);
 }
 
 static struct source *oldest(struct reading *r)
