@@ -209,6 +209,19 @@ def test_a_log_that_a_restart_reads_is_named(make, disks, path, reads, keys, is_
     assert ('{state: ["used.jsonl"]}' in run.link.notices.get("log_at_resume", "")) == is_told
 
 
+@pytest.mark.parametrize("disks", ["ab", "aa"])
+def test_a_log_that_each_start_begins_anew_stays(make, disks):
+    run = make(disks=disks)
+    run.start()
+    saved(run, 2, {"a.pt": b"2", "debug.log": b"the long first start\n"})
+    run.await_copy(2)
+    run.start()
+    run.write(0, "debug.log", b"second\n")
+    run.barrier()
+    run.start()
+    assert run.files()["debug.log"] == b"second\n" and not run.link.notices
+
+
 # ---- whole runs ----
 NUMBERED = ("RANK or (Path(f'out/save-{step}').mkdir(exist_ok=True), "
             "Path(f'out/save-{step}/state.json').write_text(json.dumps([step, total])))")

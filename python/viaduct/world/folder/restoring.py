@@ -163,8 +163,10 @@ def _log_stays(root: Path, path: str, entry: entries.Entry, copy: Copy | None) -
     """A log that the program rewrites, and reads at a resume, may be half written."""
     if not copy or not (copied := copy.entries.get(path)):
         return not path.endswith(".json") or disk.whole_json(root, path) is not None
-    if not copied.has_bytes or entry.size_bytes < copied.size_bytes:
+    if not copied.has_bytes:
         return False
+    if entry.size_bytes < copied.size_bytes:    # each start of the program may begin it anew
+        return names.is_diagnostic(path) and not _is_behind(root, path, entry, copy)
     return (names.is_diagnostic(path) or disk.begins_with(root / path, copy.pieces(copied.content))
             or levelling.has_all_lines(disk.read(root / path, entry), copy.read(copied.content),
                                        entry.size_bytes))
