@@ -222,6 +222,51 @@ def test_a_log_that_each_start_begins_anew_stays(make, disks):
     assert run.files()["debug.log"] == b"second\n" and not run.link.notices
 
 
+def saves_with_a_sampler(make, has_own_copy):
+    run = make(resume_args=ARGS)
+    run.start()
+    for step in 2, 4, 6:
+        saved(run, step, {f"save-{step}/a.pt": b"%d" % step, "sampler.pt": b"%d" % step * 999})
+        run.await_copy(step)
+    run.barrier()
+    run.stop()
+    for site in "ab"[has_own_copy:]:    # one site's copy is enough
+        shutil.rmtree(run.copy(4, site).folder)
+    return run
+
+
+@pytest.mark.parametrize("has_own_copy", [True, False])
+def test_a_deletion_takes_back_the_files_that_each_save_replaces(make, has_own_copy):
+    run = saves_with_a_sampler(make, has_own_copy)
+    shutil.rmtree(run.roots[0] / "save-6")
+    assert run.start().step == 4
+    assert run.files()["sampler.pt"] == (b"4" if has_own_copy else b"6") * 999
+    assert ("sampler.pt" in run.link.notices.get("state_of_other_step", "")) != has_own_copy
+
+
+@pytest.mark.parametrize("has_own_copy", [True, False])
+def test_from_takes_back_the_files_that_each_save_replaces(make, has_own_copy):
+    run = saves_with_a_sampler(make, has_own_copy)
+    found = going_back.find(run.folder / "run", run.roots[0], f"{run.roots[0]}/save-4")
+    going_back.write(found, run.roots[0], 1, draft := run.folder / "run/ckpt/a/.new-from")
+    (copy := stored.Copy(draft)).unpack(unpacked := run.folder / "unpacked")
+    assert files_in(unpacked).get("sampler.pt") == (b"4" * 999 if has_own_copy else None)
+    assert copy.label.get("unsure") == (None if has_own_copy else "sampler.pt")
+
+
+@pytest.mark.parametrize("step", [2, 5])
+def test_state_that_is_written_between_saves_is_named(make, step):
+    run = make(resume_args=ARGS, state=["used.jsonl"])
+    run.start()
+    saved(run, 2, {"save-2/a.pt": b"2", "used.jsonl": b"2\n"})
+    run.await_copy(2)
+    if step > 2:
+        saved(run, step, {"used.jsonl": b"2\n5\n"})
+        harness.wait_for(lambda: run.link.steps.count(2) == 4, 60, 0.01)
+    run.start()
+    assert ("used.jsonl" in run.link.notices.get("state_of_other_step", "")) == (step > 2)
+
+
 # ---- whole runs ----
 NUMBERED = ("RANK or (Path(f'out/save-{step}').mkdir(exist_ok=True), "
             "Path(f'out/save-{step}/state.json').write_text(json.dumps([step, total])))")
@@ -273,15 +318,19 @@ def test_each_node_removes_the_same_save(workspace, is_allowed):
     """Release 0.3.0 gave each site a folder of its own, as torchrun does without a shared disk."""
     world = Living(workspace, checkpoint={"missing_ok": is_allowed})
     removes = ("import shutil; shutil.rmtree('out/old'); os.remove('out/a.pt'); "
-               "os.replace('out/b.pt', 'out/c.pt')")
+               "assert Path('out/b.pt').replace('out/c.pt').name == 'c.pt'")
     waits = "while os.path.lexists('out/old') or not os.path.isfile('out/c.pt'): time.sleep(0.02)\n"
     world.order(1, 0, "Path('out/old').mkdir(parents=True)\n"
                       "for name in 'a', 'b', 'old/a': Path(f'out/{name}.pt').write_text('1')")
     world.order(2, 1, "while not all(os.path.isfile(f'out/{name}.pt') for name in "
                       "('a', 'b', 'old/a')): time.sleep(0.02)")
     world.order(3, 0, removes)
-    world.order(4, 1, waits + removes + (
-        "\ntry: os.remove('outside'); sys.exit(1)\nexcept FileNotFoundError: pass"))
+    world.order(4, 1, waits + removes + """
+import pickle
+assert pickle.loads(pickle.dumps(os.remove)) is type("A", (), {"rm": os.remove})().rm
+for wrong in lambda: os.remove("outside"), lambda: os.replace("out/never.pt", "out/c.pt"):
+    try: wrong(); sys.exit(1)
+    except FileNotFoundError: pass""")
     if is_allowed:
         world.completed()
         assert not world.notices("restarted")

@@ -131,13 +131,13 @@ class Background:
         for number in jobs.keys() & self._children.keys():
             self._tell(path := self._children[number], (
                 f"a process beside rank {self._rank} writes {path} while the training continues. "
-                "Viaduct cannot be sure when such a save is finished"))
+                "Since Viaduct cannot be sure when such a save is finished"))
         self._children.clear()
         busy = self._savers.look(jobs, now_s, is_open)
         if parted := self._savers.parted:
             self._savers.parted = None
             self._tell(parted[1], f"a thread of rank {self._rank} has written {parted[0]}, and "
-                                  f"after a pause {parted[1]}. Viaduct takes these for two saves")
+                                  f"after a pause {parted[1]}. If these belong to one save")
         self._is_saving = any(self._savers.may_save(number, jobs.get(number)) for number in busy)
         return {} if names.given().marker else busy
 
@@ -157,8 +157,8 @@ class Background:
     def _tell(self, path: str, doubt: str) -> None:
         if not (names.given().marker or names.has_own_marker(path)):
             channel.notice("save_in_background", (
-                f"{doubt}, so a restart may get a part of a save. Name the file that each save "
-                "writes last in the spec, as in `checkpoint: {marker: LAST_FILE}`"))
+                f"{doubt}, a restart may get a part of it. To prevent that, name the file that "
+                "each save writes last, as in `checkpoint: {marker: LAST_FILE}`"))
 
     def close(self) -> None:
         self._reader.close()

@@ -22,6 +22,7 @@ from ...common.native.link import Link, Stopped
 from ...errors import ViaductError
 from . import (
     cuts,
+    deletions,
     disk,
     elsewhere,
     entries,
@@ -168,6 +169,9 @@ class Copies:
         starter = Starter(self._spec["folder"], self._place, self._shelf, self._link)
         self._neighbours = Neighbours(self._root, self._name)
         journal, base, restored = starter.run(self._spec, self._neighbours)
+        if restored and self._place.rank == 0 and (copy := self._shelf.newest) and (
+                doubt := deletions.doubt(copy.entries, self.step, copy.label.get("unsure", ""))):
+            self._link.notice("state_of_other_step", self.step, doubt)
         self._live = journal, Replica(self._supply, journal, base)
         self._supply.keep_tidy()
         return restored, journal.start.disks, starter.paths()
@@ -222,8 +226,9 @@ class Copies:
         if self._log_reads and (path := self._log_reads.close()):
             self._link.notice("log_at_resume", self.step, (
                 f"the restarted program has read {path}. Viaduct takes that file for a log, so it "
-                "keeps the lines that are newer than the save. If the training depends on it, add "
-                f"{rules.line_for('state', path)} to the spec, and else "
+                "keeps the lines that are newer than the save. If the training depends on it, "
+                "write it only together with a save, and add "
+                f"{rules.line_for('state', path)} to the spec. Otherwise add "
                 f"{rules.line_for('logs', path)}"))
 
     def position(self) -> cuts.Position | None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 import collections
 from collections.abc import Set
 
-from . import entries, resume
+from . import entries, names, resume, rules
 from .entries import DIR, Listing
 
 NAMED_MAX = 3
@@ -41,6 +41,31 @@ def staying(copy: Listing, deleted: Set[str], may_go_back: bool) -> set[str]:
                 for path in inside[folder]):
             found.update([folder, *inside[folder]])
     return found
+
+
+def rewritten(listing: Listing, step: int) -> set[str]:
+    """Returns the state from after that step which may have replaced a part of that save.
+
+    A file with a number in its path belongs to the save of that number.
+    """
+    return {path for path, entry in entries.saves(listing).items()
+            if entry.step > step and not any(map(str.isdigit, path))}
+
+
+def doubt(copy: Listing, step: int, unsure: str) -> str:
+    """Returns a notice if files may be of another step than the save. unsure: from its label."""
+    if unsure:
+        return (f"the program wrote {unsure} after the save of step {step}, and no copy has an "
+                "earlier version. If a resume reads such a file, stop the run, and choose a step "
+                "that `viaduct ckpt ls` lists")
+    saves = entries.saves(copy)
+    given = {path for path in saves if rules.any_matches(path, names.given().state)
+             and not names.is_marker(path)}
+    last = max((saves[path].step for path in saves.keys() - given), default=0)
+    if last and (later := {path for path in given if saves[path].step > last}):
+        return (f"the copy has {describe(later)} from a later step than the save of step {last}. "
+                "Let the program write the files of checkpoint.state only together with a save")
+    return ""
 
 
 def describe(paths: Set[str]) -> str:

@@ -20,11 +20,11 @@ from typing import Any, NamedTuple
 
 from ...common.checkpoint.directory import label_of
 from ...errors import ViaductError
-from . import disk, entries, journal, ledger, left, names, restoring, rules, stored
+from . import deletions, disk, entries, journal, ledger, left, names, restoring, rules, stored
 from .contents.pool import Pool
 from .entries import DIR, FILE, Entry, Listing
 from .journal import BATCHES, Journal
-from .stored import Copy
+from .stored import UNSURE_CHARS_MAX, Copy
 
 STEPS_NAMED = 12
 
@@ -33,6 +33,7 @@ class Found(NamedTuple):
     step: int
     listing: Listing        # a file without a content lies only in the folder
     source: Copy | None     # has the other contents
+    unsure: str = ""        # names files whose version of that step is lost
 
 
 def _copies(run: Path) -> list[Copy]:
@@ -80,6 +81,10 @@ def _within(listing: Listing, path: str) -> Listing:
             if entry.kind == FILE and path in (each, *entries.ancestors(each))}
 
 
+def _stamps(listing: Listing, path: str) -> set[tuple[object, ...]]:
+    return {_stamp(*each) for each in _within(listing, path).items()}
+
+
 def _up_to(listing: Listing, step: int) -> Listing:
     """Leaves out what was written after that step, and the logs in folders of later saves."""
     def folders(paths: list[str]) -> set[str]:
@@ -109,13 +114,18 @@ def _by_path(listing: Listing, path: str) -> tuple[int, Listing]:
                   for each, entry in listing.items()}
 
 
+def _found(step: int, listing: Listing, source: Copy | None) -> Found:
+    later = deletions.rewritten(listing, step)
+    return Found(step, _up_to(listing, step), source, deletions.describe(later))
+
+
 def _by_step(copies: list[Copy], step: int) -> Found:
     """Only a copy knows which files make the save of a step."""
     steps = set()
     for copy in copies:
         steps |= {entry.step for entry in entries.saves(copy.entries).values()}
         if step in steps:
-            return Found(step, _up_to(copy.entries, step), copy)
+            return _found(step, copy.entries, copy)
     named = ", ".join(map(str, sorted(steps, reverse=True)[:STEPS_NAMED])) or "none"
     raise ViaductError(f"no checkpoint holds a save of that step (they hold: {named}). For a save "
                        "that is only in checkpoint.folder, give its path")
@@ -129,11 +139,14 @@ def find(run: Path, root: Path, given: str) -> Found:
     if root not in full.parents:
         raise ViaductError(f"that is neither a checkpoint of this run nor a path in {root}")
     path, listing = str(full.relative_to(root)), _in_folder(run, root, copies)
-    stamps = {_stamp(*each) for each in _within(listing, path).items()}
+    stamps = _stamps(listing, path)
     # The folder may have lost a part of that save. If the user has changed it, the folder counts.
-    source = next((copy for copy in copies if (held := _within(copy.entries, path))
-                   and stamps <= {_stamp(*each) for each in held.items()}), None)
-    if source:
+    source = next((copy for copy in copies if (held := _stamps(copy.entries, path))
+                   and stamps <= held), None)
+    if source:      # the oldest copy of that save has the files that later saves have replaced
+        save = _stamps(source.entries, path)
+        same = [copy for copy in copies if _stamps(copy.entries, path) == save]
+        source = min(same, key=lambda copy: copy.label["step"])
         listing = source.entries
     elif not stamps:
         raise ViaductError("neither checkpoint.folder nor a checkpoint holds a save of that name")
@@ -143,7 +156,7 @@ def find(run: Path, root: Path, given: str) -> Found:
                 raise ViaductError(f"{each} has not arrived from another site. Copy that file "
                                    f"into {root}, or choose an earlier save")
     step, listing = _by_path(listing, path)
-    return Found(step, _up_to(listing, step), source or next(iter(copies), None))
+    return _found(step, listing, source or next(iter(copies), None))
 
 
 def _label(found: Found, generation: int) -> dict[str, Any]:
@@ -154,6 +167,7 @@ def _label(found: Found, generation: int) -> dict[str, Any]:
     # Above the round of any copy that a joined site may still have of an earlier step.
     return {"generation": generation, "round": before.get("round", 0) + 1, "step": found.step,
             "final": False, "id": f"from-{secrets.token_hex(6)}", "cut": [0, 0], "members": [],
+            **({"unsure": found.unsure[:UNSURE_CHARS_MAX]} if found.unsure else {}),
             **{key: before[key] for key in kept if key in before}}
 
 

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from . import entries, journal
+from . import cached, entries, journal
 
 FORGOTTEN_S = 86400     # a sign whose run is gone is deleted after so long
 CLAIMS_BYTES_MAX = 1 << 27
@@ -46,8 +46,8 @@ def _claimed(root: Path, files: Iterable[Path]) -> set[Path]:
 
 def has_had(root: Path, site: str, paths: Iterable[str]) -> bool:
     """Returns whether that site of this run has written or received one of these paths."""
-    files = (journal.home_of(site) / journal.CLAIMS).glob("*")
-    return not _claimed(root, files).isdisjoint(Path(path).resolve() for path in paths)
+    cached.refresh(claims := journal.home_of(site) / journal.CLAIMS)
+    return not _claimed(root, claims.glob("*")).isdisjoint(Path(path).resolve() for path in paths)
 
 
 def _changed_s(claims: Path) -> float:

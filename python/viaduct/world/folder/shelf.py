@@ -14,7 +14,7 @@ from ...common.checkpoint.labels import Label
 from ...common.messages.place import Place
 from ...common.native import hdf5
 from ...errors import ViaductError
-from . import disk, entries, markers, names, resume, stored, union
+from . import deletions, disk, entries, markers, names, resume, stored, union
 from .contents.catalog import COPY, keys_of
 from .entries import ABSENT, DIR, Entry, Key, Listing
 from .gathering import Gatherer, Overwritten, keys_in
@@ -150,7 +150,10 @@ class Shelf:
                 "finite_step": max([before.get("finite_step", before.get("step", 0)), *finite])}
 
     def cut_back(self, listing: Listing, older: Copy | None) -> None:
-        """Publishes the newest copy without its later saves. older: the copy of the save left."""
+        """Publishes the newest copy without its later saves. older: the copy of the save left.
+
+        That copy gives the files that later saves have replaced.
+        """
         assert self.newest
         before, step = self.newest.label, resume.newest(listing).step
         label = self.label(step)
@@ -158,14 +161,28 @@ class Shelf:
         label["rates"] = (older.label if older else before).get("rates", {})
         if before.get("nan_step", step + 1) <= step:
             label.update(nan_step=before["nan_step"], finite_step=before["finite_step"])
-        held = {name: self._catalog.add(older.read(digest), 0).sha256
-                for name, digest in older.extras.items()} if older else {}
-        with self.gatherer.holding(held.values()):
-            extras: dict[str, str] = next(filter(None, self._sites.share(held)), {})
-            with self.gatherer.holding(extras.values()):
-                self.gatherer.resolve({}, extras.values())
-                self.gatherer.fetch(extras.values())
-                self._publish(listing, extras, label)
+        held, files = self._take(older, listing, step) if older else ({}, {})
+        with self.gatherer.holding(stored.needed(files, held)):
+            told = next(filter(None, self._sites.share(older and [held, files])), None)
+            extras, rows = told or ({}, {})
+            files = {path: entries.decode_entry(path, row) for path, row in rows.items()}
+            if not told and (later := deletions.rewritten(listing, step)):
+                label["unsure"] = deletions.describe(later)[:stored.UNSURE_CHARS_MAX]
+            with self.gatherer.holding(digests := stored.needed(files, extras)):
+                self.gatherer.resolve({}, digests)
+                self.gatherer.fetch(digests)
+                self._publish({**listing, **files}, extras, label)
+
+    def _take(self, older: Copy, listing: Listing, step: int) -> tuple[dict[str, str], Listing]:
+        """Takes into the pool its extra state, and its versions of files that changed later."""
+        def add(digest: str, size_bytes: int = 0) -> str:
+            return self._catalog.add(older.read(digest), size_bytes).sha256
+
+        return {name: add(digest) for name, digest in older.extras.items()}, {
+            path: entry._replace(content=add(entry.content, entry.size_bytes))
+            if entry.has_bytes else entry for path, entry in older.entries.items()
+            if {entry.kind, listing.get(path, ABSENT).kind} <= {entries.FILE, entries.LINK}
+            and listing[path].step > step}
 
     def spread(self, label: dict[str, Any], held: Copy | None, older: Path | None) -> None:
         """Gives all sites a copy that some hold. older: another copy of this site."""

@@ -19,6 +19,7 @@ from . import disk, entries, placing
 from .entries import Listing, Malformed
 
 VERSION = 2
+UNSURE_CHARS_MAX = 100      # of the names in a label whose files may not fit its save
 # `viaduct rekey` knows the secret files of a checkpoint by "state-".
 INDEX, PACK, LARGE = "state-index.json", "state-pack-", "state-file-"
 SMALL_BYTES, PACK_BYTES = 1 << 20, 32 << 20
