@@ -268,7 +268,7 @@ def test_the_registry_repeats_the_warning_of_an_export(workspace, forked, words)
 def test_a_spoiled_running_average_is_not_registered(workspace, forked):
     text = train(workspace, "running_var:a:14", "fp64", ranks=(1,), epochs=1, how=own_runs.failed,
                  export={"to": ["onnx"], "registry": str(workspace / "models")})
-    assert "so that layer is broken" in text
+    assert "running_var' is NaN or infinite, so the model is broken" in text
     assert not list(workspace.rglob("model.onnx"))
 
 
