@@ -114,6 +114,12 @@ def test_a_rehearsal_gives_only_what_is_missing_or_wrong(python, tmp_path, args,
     assert list(said.get("spec", ())) == keys and text in json.dumps(said)
 
 
+@pytest.mark.full
+def test_the_next_rehearsal_waits_for_the_save_behind_an_export(python, tmp_path):
+    assert "save of step 8" in verdict(tmp_path, "same", "exports --every=8",
+                                       forking=python)["summary"]
+
+
 def test_a_rehearsal_keeps_an_earlier_save_in_an_unknown_folder(tmp_path):
     save, script = tmp_path / "user/results/last.pt", tmp_path / "writes.py"
     save.parent.mkdir(parents=True)

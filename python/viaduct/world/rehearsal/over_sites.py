@@ -7,9 +7,11 @@ import shutil
 import signal
 import subprocess
 import time
+from pathlib import Path
 from typing import Any
 
 from .. import processes
+from ..folder import resume
 from . import files, pinned, saves
 from .orders import Orders
 from .verdict import SITES
@@ -25,6 +27,7 @@ class _Run:
     def __init__(self, orders: Orders, process: subprocess.Popen[bytes]) -> None:
         self._orders, self._process, self.folder = orders, process, orders.folder / "run"
         self.copied = self._tried = self._kills = 0
+        self._has_export = False    # one is passed over; a second suggests a wrong pattern
         self._saved_ns = 0      # the time of the last file before the kill
 
     def events(self, kind: str) -> list[dict[str, Any]]:
@@ -50,7 +53,18 @@ class _Run:
         if step == self._tried or not all(each.exists() for each in copies):
             return False
         self._tried = step
-        return saves.is_in_copy(copies[0])
+        if not saves.is_in_copy(copies[0]):
+            return False
+        if not self._has_export and saves.is_export(copies[0], self._pattern()):
+            self._has_export = True
+            return False
+        return True
+
+    def _pattern(self) -> str:
+        view = self._orders.views[0]
+        words = [os.path.join(view.working, word.rpartition("=")[2])
+                 for word in self._orders.settings["torchrun"]["resume_args"] if "{" not in word]
+        return resume.pattern_in(words, Path(view.saves))
 
     def _await_copy(self, start: Start) -> bool:
         began_s, patience = time.monotonic(), self._orders.steps
@@ -62,7 +76,7 @@ class _Run:
             if any(each.get("has_saved") for each in start.progress):
                 patience = COPY_FACTOR * self._orders.steps
             if max(start.step / SAVE_STEPS, (time.monotonic() - began_s) / SAVE_S) > patience:
-                return False
+                return self._has_export
         return True
 
     def rehearse(self, first: Start) -> None:

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from ...errors import ViaductError
-from ..folder import entries, names, stored
+from ..folder import entries, names, resume, stored
 
 
 def _is_state(path: str) -> bool:
@@ -34,3 +34,18 @@ def is_in_copy(folder: Path) -> bool:
         return any(map(_is_state, entries.saves(stored.Copy(folder).entries)))
     except (OSError, ViaductError):     # a newer copy has replaced it
         return False
+
+
+def is_export(folder: Path, pattern: str) -> bool:
+    """Returns whether a copy holds only safetensors, none of which the pattern of a resume matches.
+
+    diffusers exports its model after the first epoch, which may be long before its first save.
+    """
+    try:
+        state = list(filter(_is_state, entries.saves(stored.Copy(folder).entries)))
+    except (OSError, ViaductError):
+        return False
+    parts = pattern.split("/")
+    return "*" in pattern and all(
+        path.endswith(".safetensors") and not all(map(resume.matches, path.split("/"), parts))
+        for path in state)
