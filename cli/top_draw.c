@@ -279,12 +279,16 @@ static void draw_own(struct canvas *c, const struct top_state *s)
     if (s->own.count == 0)
         return;
     heading(c, "measured");
-    for (unsigned i = 0, used = strlen("measured"); i < s->own.count; i++) {
+    for (unsigned i = 0, used = c->column; i < s->own.count; i++) {
         char text[128];
+        const unsigned left = s->own.count - i, kept_free = left > 1 ? strlen("  +99 more") : 0;
         used += (unsigned)snprintf(text, sizeof text, "  %s %.4g", s->own.at[i].name,
                                    s->own.at[i].value);
-        if (i == 0 || used <= c->look->width)
-            put(c, text);
+        if (i > 0 && used + kept_free > c->look->width) {
+            print(c, "  +%u more", left);
+            break;
+        }
+        put(c, text);
     }
     end_line(c);
 }

@@ -61,6 +61,7 @@ static enum end end_of(const char *kind)
                 {"not_saved", NEXT_COPY},
                 {"save_not_counted", NEXT_COPY},
                 {"smaller_world", ALL_SITES},
+                {"batch_kept", ALL_SITES},
                 {"site_waits", ALL_SITES},
                 {"site_failed", ALL_SITES},
                 {"lane_lost", ALL_SITES},

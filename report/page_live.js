@@ -78,7 +78,7 @@ function output() {
   const choice = h('div', { class: 'choice', role: 'group', 'aria-label': 'Which rank' });
   const show = (button, rank) => {
     for (const b of choice.children) b.setAttribute('aria-pressed', b === button);
-    body.textContent = rank.lines.join('\n');
+    body.textContent = rank.withheld ? `Site ${rank.site} does not send its output, because ${rank.withheld}.` : rank.lines.join('\n');
     body.scrollTop = body.scrollHeight;
   };
   for (const rank of ranks) {
@@ -147,7 +147,7 @@ function stayCurrent() {
     const seenAtOnce = Date.now() - sameAt < 5 * LOOK_MS;
     if (made === D.made) sameAt = Date.now();
     if (made === D.made || isPaused || isSelecting() || Date.now() - busyAt < QUIET_MS) return;
-    history.replaceState({ view: viewNow(), clockAheadMs: seenAtOnce ? Date.now() - Date.parse(made) : KEPT.clockAheadMs }, '');
+    history.replaceState({ view: { ...KEPT.view, ...viewNow() }, clockAheadMs: seenAtOnce ? Date.now() - Date.parse(made) : KEPT.clockAheadMs }, '');
     location.reload();
   }
   function everySecond() {

@@ -135,6 +135,32 @@ static void add_rank(json_t *all, const char *run_dir, const struct secrets *mas
     free(t);
 }
 
+/* A resume can move a joined site to this machine. */
+static bool ran_here_last(const char *log_dir, const char *site)
+{
+    char path[PATH_MAX + 128];
+    struct stat here, joined;
+    (void)snprintf(path, sizeof path, "%s/worker-%.64s-0.out", log_dir, site);
+    if (stat(path, &here) < 0)
+        return false;
+    (void)snprintf(path, sizeof path, OUTPUT_POLICY_FILE, log_dir, site);
+    return stat(path, &joined) == 0 && here.st_mtime > joined.st_mtime;
+}
+
+/* A joined site may keep its output. Its earlier lines would then look like its last ones. */
+static void add_site(json_t *all, const char *run_dir, const struct secrets *masks,
+                     const char *site)
+{
+    char log_dir[PATH_MAX];
+    (void)snprintf(log_dir, sizeof log_dir, "%s/log", run_dir);
+    const enum output_policy policy = site ? output_policy_read(log_dir, site) : OUTPUT_POLICIES;
+    if (policy == OUTPUT_SENT || policy == OUTPUT_POLICIES || ran_here_last(log_dir, site))
+        add_rank(all, run_dir, masks, site, 0);
+    else
+        json_array_append_new(all, json_pack("{s:s, s:i, s:s}", "site", site, "index", 0,
+                                             "withheld", output_policy_cause(policy)));
+}
+
 /* The rank that has died last, unless it is the first of its site. */
 static void add_dead_rank(json_t *all, const char *run_dir, const struct secrets *masks,
                           const json_t *restarts)
@@ -162,8 +188,8 @@ json_t *page_output(const char *run_dir, const json_t *report)
     if (secrets_read(&masks, run_dir, &(struct err)ERR_INIT) == 0) {
         secrets_note_environment(&masks);
         for (size_t i = 0; i < MIN(json_array_size(sites), (size_t)REPORT_SITES_MAX); i++)
-            add_rank(all, run_dir, &masks,
-                     json_string_value(json_object_get(json_array_get(sites, i), "name")), 0);
+            add_site(all, run_dir, &masks,
+                     json_string_value(json_object_get(json_array_get(sites, i), "name")));
         add_dead_rank(all, run_dir, &masks, json_object_get(report, "restarts"));
     }
     secrets_free(&masks);

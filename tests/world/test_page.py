@@ -30,8 +30,8 @@ def chromium():
         yield opened
 
 
-def shows(chromium, part, words):
-    """Waits until the open page has these words, and returns its parts."""
+def shows(chromium, part, pattern):
+    """Waits until that part of the open page matches, and returns all parts."""
     seen = {}
 
     def has_words():
@@ -39,7 +39,7 @@ def shows(chromium, part, words):
             seen.update(chromium.value(STATE) or {})
         except RuntimeError:        # it is between two versions
             return False
-        return words in seen.get(part, "")
+        return re.search(pattern, seen.get(part, ""))
     harness.wait_for(has_words, every=0.2, story=lambda: str(seen))
     return seen
 
@@ -53,9 +53,9 @@ def test_an_open_page_follows_the_run(workspace, chromium):
     ranks = world.at(7, 0)
     world.wait_for(path.exists)
     chromium.open(path, height=500)
-    seen = shows(chromium, "lead", "old step 5, at a, b")
-    assert re.fullmatch(r"Loss 2.500 as of step [67] Progress 35 % step 7 of 20 Time left .* "
-                        r"Newest copy \d+ s old .* Idle a [1-9]\d* % b 0 % .*", seen["lead"])
+    seen = shows(chromium, "lead", (
+        r"Loss 2.500 as of step [67] Progress 35 % step 7 of 20 Time left .* "
+        r"Newest copy .* old step 5, at a, b Idle a [1-9]\d* % b 0 %"))
     assert "key [MY_TOKEN]****** </script><b> loss 2.5" in seen["output"]
     assert "Learning rate" in seen["titles"] and not seen["notices"]
     assert SECRET not in path.read_text()
@@ -66,8 +66,9 @@ def test_an_open_page_follows_the_run(workspace, chromium):
     opened = chromium.value(STATE)["open"]
     os.kill(ranks[1][0], signal.SIGKILL)
     world.at(7, 1)
+    world.wait_for(lambda: "running  step 7/" in harness.viaduct("status", world.dir).stdout)
     world.release(7)
-    seen = shows(chromium, "lead", "Loss 1.500")
+    seen = shows(chromium, "lead", "Loss 1.500 .* step 13 of 20")
     assert seen["notices"] == "1 notice that no longer holds" and "1 restart" in seen["all"]
     assert (seen["open"], seen["y"]) == (opened, 40) and "start 1: rank 1" in seen["output"]
 

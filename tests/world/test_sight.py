@@ -52,6 +52,7 @@ def test_output_and_values_reach_the_screens(workspace, hub):
     assert [status().get(key) for key in ("loss", "lr", "steps", "before_first_step")] == [
         2.5, 0.5, 1000, None]
     assert "loss  2.5" in harness.viaduct("top", world.dir, "--once").stdout
+    world.wait_for(lambda: " more\n" in harness.viaduct("top", world.dir, "--once").stdout)
     (workspace / "end").touch()
     assert world.ends(run)["final"]["train_loss"] is None
     assert all(each.wait(world.patience_s) == 0 for each in joined)

@@ -6,6 +6,7 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
+#include "base/output.h"
 #include "base/security/secrets.h"
 #include "report/report.h"
 
@@ -29,6 +30,7 @@ static int tear_down(void **state)
                                         "topology.json",
                                         "log/worker-a-0.out",
                                         "log/worker-a-3.out",
+                                        "log/joined-b.policy",
                                         "log",
                                         SECRETS_FILE,
                                         "state",
@@ -190,10 +192,14 @@ static void the_last_lines_are_plain_masked_and_few(void **state)
     fprintf(f, "\n%01000d", 0);
     fputs("\nValueError\nviaduct: stack: train.py\n", f);
     fclose(f);
+    f = create("log/joined-b.policy");
+    fprintf(f, "%d\n", OUTPUT_DECLINED);
+    fclose(f);
     char *text = page(&size);
     assert_non_null(strstr(text, "\"2/2\",\"[MY_TOKEN]****** [MY_TOKEN]******\",\"caf?\"]"));
     assert_non_null(strstr(text, "\"lines\":[\"line 19974;"));
     assert_non_null(strstr(text, "...\",\"ValueError\"]"));
+    assert_non_null(strstr(text, "{\"site\":\"b\",\"index\":0,\"withheld\":\"it has joined"));
     assert_null(strstr(text, "zq8"));
     assert_int_equal(times_in(text, "</script"), 2);
     assert_true(size < 100000);
