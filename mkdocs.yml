@@ -72,6 +72,7 @@ nav:
       - Slurm: manual/slurm.md
       - Slurm and a cloud machine: manual/cluster-and-cloud.md
       - A hub: manual/hub.md
+      - Change a live run: manual/apply.md
       - Kubernetes and SkyPilot: manual/kubernetes.md
       - mpirun: manual/mpirun.md
       - File systems: manual/file-systems.md

@@ -240,7 +240,8 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
             m->alive[m->alive_count++] = k->who;
     }
     struct err err = ERR_INIT;
-    if (say_ranks(a, link, peer, &err) < 0 || link_send(link, MSG_JOIN, 0, m, NULL, 0, &err) < 0)
+    if (version_tell(a, link, peer, &err) < 0 || say_ranks(a, link, peer, &err) < 0 ||
+        link_send(link, MSG_JOIN, 0, m, NULL, 0, &err) < 0)
         log_warn(&a->log, "%s", err.text);
     free(m);
     a->joined = a->accepted = true;
@@ -444,7 +445,7 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
         renewal_keep_list(a, (struct bytes){payload, payload_size});
     } else if (type == MSG_FAILED) {
         on_failed(a, msg);
-    } else if (type == MSG_NOTICE) {
+    } else if (type == MSG_NOTICE && !version_heard(a, msg)) {
         keep_notice(a, msg);
     } else if (type == MSG_STOP) {
         kill_export(a);

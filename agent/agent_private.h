@@ -61,6 +61,7 @@ struct agent {
     struct rundir run;
     struct shm_hold shm;
     struct job job;
+    uint64_t version_id; /* of a joined site, as it was before `job` was read; or 0 */
     const char *site;
     /* in file names: the site's, ".NODE" behind it when this is not its first host */
     char name[80];
@@ -195,5 +196,9 @@ void agent_begin_stop(struct agent *a, int code);
 /* Whether this node can encrypt. Puts the key's ID into a->hello. */
 int keys_check_node(struct agent *a, struct err *err);
 bool keys_differ(struct agent *a, const struct msg_hello *coordinator); /* then the agent ends */
+
+/* ---- version.c ---- */
+int version_tell(struct agent *a, struct link *link, const struct msg_hello *peer, struct err *err);
+bool version_heard(struct agent *a, const struct msg_notice *m); /* false: it is for people */
 
 #endif

@@ -12,6 +12,7 @@
 #include <unistd.h>
 
 #include "agent/agent_private.h"
+#include "base/versions.h"
 #include "agent/scripts.h"
 #include "base/fsprobe.h"
 #include "plan/plan.h"
@@ -52,6 +53,7 @@ static int read_spec(struct agent *a, struct err *err)
     struct placement *placed = calloc(1, sizeof *placed);
     CHECK(placed != NULL);
     snprintf(path, sizeof path, "%s/spec.yaml", a->run.path);
+    a->version_id = version_id_read(a->run.path);
     int rc = job_load(&a->job, path, NULL, 0, false, err);
     patience_set(rc == 0 ? a->job.spec.silence_s : 0);
     patience_set_unchanged_program(rc == 0 && a->job.spec.torchrun);

@@ -144,7 +144,8 @@ static int read_grant(struct order *o, struct err *err)
     if (!user || !role)
         return args_usage(&o->args, err);
     if (access_role_named(role) < ACCESS_VIEWER)
-        return err_set(err, ERR_USAGE, "--role %s: one of viewer, operator, owner", role);
+        return err_set(err, ERR_USAGE, "--role %s: one of viewer, operator, owner, maintainer",
+                       role);
     TRY(cli_check_authority(o->args.positional[0], err));
     return read_name(o, ACCESS_USER, user, err);
 }

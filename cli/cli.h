@@ -86,6 +86,7 @@ int verb_join(int argc, char **argv);
 int verb_takeover(int argc, char **argv);
 int verb_relay(int argc, char **argv);
 int verb_token(int argc, char **argv);
+int verb_apply(int argc, char **argv);
 int verb_drain(int argc, char **argv);
 int verb_grant(int argc, char **argv);
 int verb_login(int argc, char **argv);

@@ -9,7 +9,7 @@
 #define COLUMNS 79
 
 const struct help_entry help_groups[] = {
-    {"A first run", "init|doctor|rehearse|run|status|stop"},
+    {"A first run", "init|doctor|rehearse|run|status|apply|stop"},
     {"Check and watch", "validate|plan|top|logs|report"},
     {"Other machines", "join|token|drain|takeover|submit|slurm|relay"},
     {"Checkpoints and models", "ckpt|clean|export|eval|models"},

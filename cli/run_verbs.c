@@ -46,6 +46,22 @@ int verb_run(int argc, char **argv)
     return run_start(&q);
 }
 
+int verb_apply(int argc, char **argv)
+{
+    struct args a;
+    struct err err = ERR_INIT;
+    if (args_parse(&a, argc, argv, &err) < 0 ||
+        ((a.positional_count < 1 || a.positional_count > 2) && args_usage(&a, &err) < 0))
+        return err_print("apply", &err);
+    return run_apply(
+        &(struct apply_request){.dir = a.positional[0],
+                                .spec = a.positional_count > 1 ? a.positional[1] : NULL,
+                                .overrides = a.override,
+                                .override_count = a.override_count,
+                                .by = args_value(&a, "--by"),
+                                .is_forced = args_value(&a, "--force") != NULL});
+}
+
 static int read_node(const struct args *a, unsigned *node, struct err *err)
 {
     const char *text = args_value(a, "--node");

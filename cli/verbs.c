@@ -381,6 +381,22 @@ static const struct verb verbs_of_runs[] = {
                   "viaduct token runs/fashion-mnist --site edge | xargs -I FILE scp FILE edge:"},
      .main = verb_token},
 
+    {"apply", "RUN [SPEC]", "brings a changed program, spec or list of sites into a live run",
+     .takes = TAKES_RUN, .overrides = true,
+     .more = "For `parallel: torchrun`. The command shows what differs, and checks it. After the "
+             "program's next save, all ranks start again with the new version. If that version "
+             "fails before its first step, the run returns to the version before. Without SPEC, "
+             "the command takes the run's own spec, and the program's files as they are now.",
+     .options = {{"--force", .help = "accepts a site's own override or edited file, and skips the "
+                                     "checks of the syntax and of the global batch"},
+                 {"--by", "NAME", "the person on another machine", .hidden = true}},
+     .exits = "2 the change is refused|3 the new version has failed|4 no such run|5 the role does "
+              "not allow it|6 the run is "
+              "not active, or has ended meanwhile|75 interrupted",
+     .examples = {"viaduct apply runs/gpt", "viaduct apply runs/gpt train.yaml",
+                  "viaduct apply runs/gpt 'worker.args=[--eval_every, 500]'"},
+     .main = verb_apply},
+
     {"drain", "RUN", "removes a joined site gracefully", .takes = TAKES_RUN,
      .options = {{"--site", "NAME", "the site to remove", TAKES_SITE, .required = true},
                  {"--give-up", .help = "with a hub: ends the wait for a lost site; the run repeats "
@@ -394,16 +410,18 @@ static const struct verb verbs_of_runs[] = {
     {"grant", "RUN", "gives a person a role, and creates a token for `viaduct login`",
      .takes = TAKES_RUN,
      .more = "A viewer may use status and logs. An operator may also use stop and drain. An owner "
-             "may also use `drain --give-up`, access and revoke.",
+             "may also use `drain --give-up`, access and revoke. A maintainer may also use apply, "
+             "and so run any code on all machines of the run.",
      .options = {{"--user", "NAME", "the person", TAKES_TEXT, .required = true},
-                 {"--role", "ROLE", "the person's role", .choices = "viewer|operator|owner",
-                  .required = true}},
+                 {"--role", "ROLE", "the person's role",
+                  .choices = "viewer|operator|owner|maintainer", .required = true}},
      .examples = {"viaduct grant runs/fashion-mnist --user oncall --role operator",
                   "viaduct grant runs/fashion-mnist --user guest --role viewer"},
      .main = verb_grant},
 
     {"login", "[HOST:PORT]", "gets access to a run on another machine", .takes = TAKES_TEXT,
-     .more = "Then give DIR in place of RUN to status, logs, stop, drain, access and revoke.",
+     .more =
+         "Then give DIR in place of RUN to status, logs, stop, drain, apply, access and revoke.",
      .options = {{"--token", "FILE", "from `viaduct grant`", TAKES_FILE, .required = true},
                  {"--dir", "DIR", "new folder for your access key", TAKES_DIR, .required = true}},
      .exits = "5 the token was refused|75 the coordinator does not answer",

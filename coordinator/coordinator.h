@@ -94,14 +94,13 @@ int enrol_look_at_token(const char *path, struct enrol_token *out, struct err *e
  * it. */
 int enrol_read_token(const char *path, const char *dir, struct enrol_token *out, struct err *err);
 /* What a site's processes need of a run directory, as the payload of MSG_ENROLLED; *out: malloc.
- * script: that the ranks run, or NULL. */
-int enrol_pack(const char *run_dir, const char *site, const char *script,
+ * script: the image of the code that the ranks run; it may be empty. */
+int enrol_pack(const char *run_dir, const char *site, struct bytes script,
                const struct pem *certificates, void **out, size_t *size, struct err *err);
 /* Configuration files follow that payload. The site moves them into a file before it unpacks the
  * rest, so a change in them never counts as another spec or script. */
 #define ENROL_CONFIGURATION_FILE "state/configuration"
-struct job_spec;
-void enrol_add_configuration(const struct job_spec *spec, void **image, size_t *size);
+void enrol_add_configuration(struct bytes part, void **image, size_t *size);
 int enrol_take_configuration(const char *dir, struct bytes *image, struct err *err);
 /* A folder in which state/job stands has them all; state/script is the image of a script, if there
  * is one. */

@@ -99,6 +99,7 @@ void core_replay(struct core *c, const struct log_entry *entry)
     c->ended = false;
     switch (entry->kind) {
     case LOG_JOB:
+        hub_follow_sites(c, &entry->u.job);
         if (!c->config.fresh)
             c->plan = entry->u.job;
         c->unstarted = entry->u.job.layout_hash == 0;

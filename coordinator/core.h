@@ -174,6 +174,7 @@ struct core_config {
     struct takeover takeover; /* of a hub; leader 0: it has begun the run itself */
     bool torchrun;            /* own loop: see core_torchrun.c */
     uint64_t grace_ms;        /* torchrun: for a save on request */
+    uint8_t added_sites;      /* torchrun: a start does not wait for these */
     const char *resume_lacks; /* torchrun: the keys without which no restart is made; or NULL */
     /* nothing of an earlier start lives (run, resume): all processes are launched anew */
     bool fresh;
@@ -267,6 +268,8 @@ void core_on_synced(struct core *c, uint64_t now_ms, uint64_t position, struct c
 void core_on_failed(struct core *c, uint64_t now_ms, const struct msg_failed *m,
                     struct core_out *out);
 /* a person asked: checkpoint, then stop */
+/* torchrun: whether the run is to stop after the program's next save, for another version. */
+void core_on_change(struct core *c, uint64_t now_ms, bool is_wanted, struct core_out *out);
 void core_on_stop(struct core *c, uint64_t now_ms, struct core_out *out);
 /* another machine is that site from now on */
 void core_on_enrolled(struct core *c, uint64_t now_ms, uint8_t site, struct core_out *out);

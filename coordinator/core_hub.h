@@ -16,6 +16,7 @@ struct hub {
     uint8_t bad_copies;  /* of the last checkpoint, that could not be fetched */
     bool has_begun;      /* after a takeover, the step was compared with the mirror */
     bool saw_step;       /* own.step is of a commit that this coordinator has made */
+    char site_name[SITES_LIMIT][64];           /* of the newest plan in the log */
     struct succession succession[SITES_LIMIT]; /* also without a hub */
 };
 
@@ -24,6 +25,9 @@ uint64_t hub_newest_at(const struct core *c, unsigned site);
 bool hub_remembers(const struct core *c, const struct own_copies *k); /* it is some site's newest */
 struct own_entry hub_beginning(const struct core *c);                 /* of a fresh start */
 void hub_forget(struct core *c, const struct own_entry *e);           /* OWN_GONE */
+
+/* core_sites.c: a start with this plan begins, or is replayed. */
+void hub_follow_sites(struct core *c, const struct msg_plan *plan);
 
 /* The committed step. Until a resume has made one, that of the start before it. */
 uint64_t hub_sealed_step(const struct core *c);

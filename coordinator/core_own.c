@@ -67,6 +67,7 @@ void own_first(struct core *c, struct core_out *out)
 {
     struct own_entry began = {.what = OWN_BEGAN, .ok = c->config.checkpoint.have};
     if (has_hub(c)) {
+        hub_follow_sites(c, &c->plan);
         began = hub_beginning(c);
     } else if (began.ok) {
         began.step = c->config.checkpoint.step;

@@ -66,6 +66,7 @@ struct own {
     bool timed;
     uint8_t returned; /* an event has said that they wait for a restart */
     struct program_end ending;
+    bool wants_change; /* see core_on_change */
     struct pauses pauses;
 
     struct own_copies copies[OWN_CHECKPOINTS]; /* by rising step */

@@ -86,10 +86,13 @@ static bool brings_source(const struct core *c, unsigned site)
 
 void own_first_view(struct core *c)
 {
-    for (unsigned i = 0; i < c->next.site_count; i++)
+    for (unsigned i = 0; i < c->next.site_count; i++) {
+        if (c->config.added_sites >> i & 1)
+            continue;
         if ((c->config.wait_ms == WAIT_FOREVER_MS && takeover_expects(c, i)) ||
             (has_hub(c) && c->own.with_state >> i & 1) || brings_source(c, i) || c->config.torchrun)
             c->next.gang[i].wanted = c->next.gang[i].ranks > 0;
+    }
 }
 
 bool own_site_gone(struct core *c, struct core_out *out, unsigned site)

@@ -27,6 +27,8 @@ static enum end_wish wish_of(const struct core *c)
 {
     if (c->stopping || c->own.ending.leaving)
         return END_NOW;
+    if (c->own.wants_change)
+        return END_AT_SAVE;
     for (unsigned i = 0; i < c->next.site_count && !c->config.resume_lacks; i++)
         if (torchrun_can_enter(c, i))
             return END_AT_SAVE;
@@ -77,9 +79,18 @@ bool torchrun_saves(struct core *c, struct core_out *out)
         torchrun_abandon_save(c, out, "the program has not saved and ended within worker.grace");
     if (world & ~e->ended && !e->is_abandoned)
         return true;
+    c->stopping |= c->own.wants_change && !own_closed(c);
     if (!c->stopping && (e->was_asked || e->ended || e->leaving))
         start_next(c, out, world);
     return false;
+}
+
+void core_on_change(struct core *c, uint64_t now_ms, bool is_wanted, struct core_out *out)
+{
+    out->count = 0;
+    c->now_ms = now_ms;
+    c->own.wants_change = is_wanted;
+    end_progress(c, out);
 }
 
 void core_on_ended(struct core *c, uint64_t now_ms, struct process_id from, struct core_out *out)

@@ -1,5 +1,7 @@
 /* The core's part of a digest: every field that core_replay sets. The simulator compares runs with
  * and without digests, and so notices one that is missing. */
+#include <string.h>
+
 #include "coordinator/core_private.h"
 #include "coordinator/digest.h"
 
@@ -77,6 +79,8 @@ void digest_core(struct codec *c, struct core *core)
     code_plan(c, &plan);
     if (!core->config.fresh)
         core->plan = plan;
+    if (!c->w)
+        memcpy(core->hub.site_name, plan.site_name, sizeof core->hub.site_name);
     code_view(c, &core->view);
     core->next = core->view;
     digest_bool(c, &core->unstarted);

@@ -386,17 +386,16 @@ static int read_if_there(const char *dir, const char *name, const char *site, si
     return access(path, F_OK) == 0 ? fs_read_file(&fs_real, path, most, bytes, size, err) : 0;
 }
 
-int enrol_pack(const char *run_dir, const char *site, const char *program,
+int enrol_pack(const char *run_dir, const char *site, struct bytes script,
                const struct pem *certificates, void **out, size_t *size, struct err *err)
 {
-    size_t most = ARRAY_LEN(files) * 64 + FILE_MAX, script_size = 0, secrets_size = 0;
+    size_t most = ARRAY_LEN(files) * 64 + FILE_MAX, script_size = script.size, secrets_size = 0;
     size_t token_size = 0;
-    void *script = NULL, *secrets = NULL, *token = NULL;
+    void *secrets = NULL, *token = NULL;
     TRY(read_if_there(run_dir, SECRETS_FILE, site, SECRETS_BYTES_MAX, &secrets, &secrets_size,
                       err));
     if (read_if_there(run_dir, ENROL_NEXT_DIR "/state/tokens/%s.token", site, FILE_MAX, &token,
-                      &token_size, err) < 0 ||
-        (program && worker_pack(program, &script, &script_size, err) < 0)) {
+                      &token_size, err) < 0) {
         free(secrets);
         free(token);
         return err->code;
@@ -411,7 +410,7 @@ int enrol_pack(const char *run_dir, const char *site, const char *program,
     w.size += more;
     put_u32(&w, (uint32_t)script_size);
     if (script_size)
-        put_bytes(&w, script, script_size);
+        put_bytes(&w, script.data, script_size);
     /* Only a spec with private values, or with a recovery run, has these parts. */
     if (secrets_size || token_size)
         put_u32(&w, (uint32_t)secrets_size);
@@ -422,7 +421,6 @@ int enrol_pack(const char *run_dir, const char *site, const char *program,
         put_bytes(&w, token, token_size);
     }
     free(token);
-    free(script);
     free(secrets);
     if (rc < 0) {
         free(image);
@@ -433,21 +431,17 @@ int enrol_pack(const char *run_dir, const char *site, const char *program,
     return 0;
 }
 
-void enrol_add_configuration(const struct job_spec *spec, void **image, size_t *size)
+void enrol_add_configuration(struct bytes part, void **image, size_t *size)
 {
-    void *part = NULL;
-    size_t part_size = 0;
-    configuration_pack(spec, &part, &part_size);
-    if (part_size) {
-        const size_t more = sizeof(uint32_t) + part_size;
+    if (part.size) {
+        const size_t more = sizeof(uint32_t) + part.size;
         *image = realloc(*image, *size + more);
         CHECK(*image != NULL);
         struct writer w = writer_over((uint8_t *)*image + *size, more);
         put_u32(&w, CONFIGURATION_FOLLOWS);
-        put_bytes(&w, part, part_size);
+        put_bytes(&w, part.data, part.size);
         *size += more;
     }
-    free(part);
 }
 
 int enrol_take_configuration(const char *dir, struct bytes *image, struct err *err)

@@ -16,6 +16,7 @@
 #include "coordinator/shell.h"
 #include "coordinator/shell_output.h"
 #include "coordinator/shell_enrol.h"
+#include "coordinator/shell_versions.h"
 #include "launch/launch.h"
 
 #define TICK_MS 100
@@ -212,6 +213,7 @@ static int listen_all(struct shell *s, struct err *err)
                         FEATURE_VALUES | FEATURE_PROGRESS | FEATURE_SEALS | FEATURE_NOTICES |
                         FEATURE_PULSE | FEATURE_MIRROR | FEATURE_ACCESS | FEATURE_NODE_KEY |
                         FEATURE_PRINTED | FEATURE_UTF8_NAMES;
+    s->hello.features |= s->versions ? FEATURE_VERSIONS : 0;
     if (job_saves_connections(&s->job.spec)) /* its parents and servers do no long work */
         s->hello.features &= ~(uint64_t)FEATURE_PULSE;
     struct crypt_keys keys = {0};
@@ -448,6 +450,7 @@ static int set_up(struct shell *s, struct err *err)
     s->started_ms = loop_now_ms(s->loop);
     uint64_t died_ms = last_written_ms(s);
     TRY(open_files(s, err));
+    TRY(shell_versions_open(s, err));
     TRY(listen_all(s, err));
     room_keep(s);
     TRY(rundir_set_failing(s->run.path, false, err)); /* only the one before us knew why */
@@ -532,6 +535,7 @@ static void tear_down(struct shell *s)
     if (s->db)
         decision_log_sqlite.close(s->db);
     shell_kept_tokens_free(s);
+    shell_versions_free(s);
     shell_free(s);
 }
 

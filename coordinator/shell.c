@@ -1,5 +1,6 @@
 /* The core's actions, done in their order: what is logged before it is shown stands in the list. */
 #include "coordinator/shell.h"
+#include "coordinator/shell_versions.h"
 #include "base/service.h"
 #include "base/visit.h"
 #include "coordinator/shell_enrol.h"
@@ -376,6 +377,7 @@ static void on_core_event(struct shell *s, const struct core_action *a)
     shell_own_event(s, a);
     shell_tell_cause(s, a, who);
     if (a->u.event.died) {
+        (void)shell_change_fails(s, id, a->u.event.text);
         char cause[TEXT_LIMIT];
         snprintf(cause, sizeof cause, "%s", a->u.event.text);
         restarts_died(s->restarts, who, history_steps(&s->history, a->u.event.step),
@@ -394,7 +396,8 @@ static void on_fail(struct shell *s, const char *text)
 static void send_stop(struct shell *s, const struct core_action *a)
 {
     const struct msg_failed paused = {.who = {.role = ROLE_COORDINATOR}, .code = VISIT_PAUSED};
-    const bool returns = a->u.stop.why == STOP_REQUESTED && service_returns(s->run.path);
+    const bool returns = a->u.stop.why == STOP_REQUESTED &&
+                         (service_returns(s->run.path) || versions_pause(s->run.path));
     for (unsigned i = 0; i < s->member_end; i++) {
         struct member *m = &s->member[i];
         if (m->link && m->joined && (a->to.role == ROLE_NONE || m->who.site == a->to.site)) {
@@ -510,6 +513,7 @@ void shell_tick(void *arg)
     shell_metrics_write(s, false);
     shell_fold(s);
     shell_hub_tick(s);
+    shell_change_tick(s);
     shell_mirror(s);
     shell_tell_saved(s, false);
     shell_sample(s);

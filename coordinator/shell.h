@@ -202,7 +202,8 @@ enum {
 struct member {
     struct link *link;
     bool joined, left;
-    bool must_renew; /* its certificate has expired */
+    bool has_version; /* an agent that has named the run's version */
+    bool must_renew;  /* its certificate has expired */
     struct process_id who;
     uint16_t brings;
     struct msg_mirror mirror; /* the newest that it was sent */
@@ -306,7 +307,8 @@ struct shell {
     struct shell_scrape *scrape;
     struct shell_report *report;
     struct shell_page *page;
-    struct shell_fetch *fetch; /* NULL until a hub fetches */
+    struct shell_versions *versions; /* NULL: the run has none */
+    struct shell_fetch *fetch;       /* NULL until a hub fetches */
     /* What the checkpoint of this start was trained on, for ranks that find no declaration in the
      * log. samples 0: there is none. */
     struct {

@@ -6,6 +6,7 @@
 
 #include "base/service.h"
 #include "coordinator/core_replace.h"
+#include "coordinator/shell_versions.h"
 #include "slurm/slurm.h"
 
 struct question {
@@ -21,10 +22,24 @@ struct question {
 
 static int pack(const struct shell *s, struct question *q, const struct pem *pems, struct err *err)
 {
-    TRY(enrol_pack(s->run.path, q->m->site, s->job.spec.worker.program, pems, &q->image, &q->size,
-                   err));
-    enrol_add_configuration(&s->job.spec, &q->image, &q->size);
-    return 0;
+    const struct version *v = s->versions ? &s->versions->current : NULL;
+    struct bytes code = {0}, files = {0};
+    void *packed[2] = {NULL, NULL};
+    if (v) {
+        code = (struct bytes){v->part[PART_CODE].data, v->part[PART_CODE].size};
+        files = (struct bytes){v->part[PART_CONFIGURATION].data, v->part[PART_CONFIGURATION].size};
+    } else {
+        if (s->job.spec.worker.program)
+            TRY(worker_pack(s->job.spec.worker.program, &packed[0], &code.size, err));
+        configuration_pack(&s->job.spec, &packed[1], &files.size);
+        code.data = packed[0], files.data = packed[1];
+    }
+    const int rc = enrol_pack(s->run.path, q->m->site, code, pems, &q->image, &q->size, err);
+    if (rc == 0)
+        enrol_add_configuration(files, &q->image, &q->size);
+    free(packed[0]);
+    free(packed[1]);
+    return rc;
 }
 
 static int answer(struct shell *s, const struct question *q, struct err *err)
@@ -78,7 +93,8 @@ static void dismiss(const struct shell *s, struct link *link)
 {
     struct err lost = ERR_INIT; /* the peer has a deadline */
     if (s->end_why == STOP_REQUESTED &&
-        (slurm_first_site(&s->job.spec) >= 0 || service_returns(s->run.path)))
+        (slurm_first_site(&s->job.spec) >= 0 || service_returns(s->run.path) ||
+         versions_pause(s->run.path)))
         return;
     (void)link_send(link, MSG_STOP, 0, &(struct msg_stop){.why = STOP_REQUESTED}, NULL, 0, &lost);
 }
@@ -185,11 +201,19 @@ void shell_send_teacher(struct shell *s, const struct member *to, const struct m
     free(data);
 }
 
+bool shell_names_site(const struct shell *s, const struct link *link, struct process_id who)
+{
+    const unsigned site = shell_site(s, link_peer_site(link));
+    return site < s->job.spec.site_count && (site == who.site || who.role == ROLE_JOIN);
+}
+
 void shell_enrol(struct shell *s, struct link *link, const struct msg_enrol *m,
                  struct bytes request)
 {
     struct err err = ERR_INIT;
-    const struct process_id who = link_peer(link)->who;
+    struct process_id who = link_peer(link)->who;
+    if (link_is_tls(link)) /* see shell_names_site */
+        who.site = (uint8_t)shell_site(s, link_peer_site(link));
     const struct job_site *site = &s->job.spec.sites[who.site];
     struct question q = {
         .link = link, .m = m, .request = request, .site = who.site, .says = who.instance};

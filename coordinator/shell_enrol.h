@@ -6,6 +6,8 @@
 
 void shell_enrol(struct shell *s, struct link *link, const struct msg_enrol *m,
                  struct bytes request);
+/* Whether the certificate is of that site. A token stays valid if its site moves. */
+bool shell_names_site(const struct shell *s, const struct link *link, struct process_id who);
 /* Tells those that wait for their turn that the run has ended. */
 void shell_dismiss_applicants(struct shell *s);
 /* One piece of it, to a new machine in a recovery run. */

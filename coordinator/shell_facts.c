@@ -4,6 +4,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "base/versions.h"
 #include "coordinator/facts.h"
 #include "coordinator/shell.h"
 
@@ -193,13 +194,21 @@ static void check_copy(struct shell *s, unsigned site, const char *told)
     snprintf(k.warned, sizeof k.warned, "%c", (char)('0' + site));
     write_known(s, path, &k);
     struct msg_notice n = {.kind = "script_outdated", .step = core_step(s->core)};
+    char advice[300];
+    if (versions_has_mark(s->run.path, MARK_FOLLOWS, at->name))
+        snprintf(advice, sizeof advice,
+                 "Bring the edit into the run with `viaduct apply`, or undo it");
+    else
+        snprintf(
+            advice, sizeof advice,
+            "A site keeps the copy that came with its token. Undo the edit, or stop and resume "
+            "the run, copy the new state/tokens/%.63s.token to the site, and run there: "
+            "viaduct join --token NEW_TOKEN --dir %s",
+            at->name, s->config.placement.hub ? "OLD_DIR" : "NEW_DIR");
     snprintf(n.text, sizeof n.text,
              "%ssite %.63s trains another version of %.90s than the coordinator's machine has, and "
-             "the export will use that machine's. A site keeps the copy that came with its token. "
-             "Undo the edit, or stop and resume the run, copy the new state/tokens/%.63s.token to "
-             "the site, and run there: viaduct join --token NEW_TOKEN --dir %s",
-             *told ? "" : "since an edit, ", at->name, file, at->name,
-             s->config.placement.hub ? "OLD_DIR" : "NEW_DIR");
+             "the export will use that machine's. %s",
+             *told ? "" : "since an edit, ", at->name, file, advice);
     shell_notice(s, (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)site}, &n);
 }
 

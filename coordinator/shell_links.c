@@ -11,6 +11,7 @@
 #include "base/security/audit.h"
 #include "base/magnitude.h"
 #include "coordinator/shell_enrol.h"
+#include "coordinator/shell_versions.h"
 #include "coordinator/shell_output.h"
 #include "device/device.h"
 
@@ -35,7 +36,8 @@ bool shell_visits(const struct shell *s, unsigned site)
 void shell_fail_job(struct shell *s, struct process_id who, int code, int exit_code,
                     const char *text)
 {
-    struct msg_failed m = {.who = who, .code = code};
+    const bool is_on_trial = shell_change_fails(s, who, text);
+    struct msg_failed m = {.who = who, .code = is_on_trial ? ERR_TEMPORARY : code};
     snprintf(m.text, sizeof m.text, "%.*s", (int)sizeof m.text - 1, text);
     int before = core_failure(s->core); /* a run may save before it fails */
     core_on_failed(s->core, loop_now_ms(s->loop), &m, s->out);
@@ -448,9 +450,9 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
     }
     if (peer->who.role == ROLE_CLI) /* the command may have changed the list */
         shell_access_look(s);
-    if (link_is_tls(link) &&
-        (peer->who.site >= s->job.spec.site_count ||
-         strcmp(link_peer_site(link), s->job.spec.sites[peer->who.site].name) != 0)) {
+    if (shell_versions_take(s, link, peer))
+        return;
+    if (link_is_tls(link) && !shell_names_site(s, link, peer->who)) {
         log_warn_few(&s->log, &s->refused,
                      "a process with a certificate of site '%s' claims to belong to another site; "
                      "connection closed",
@@ -526,6 +528,8 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
         me->must_renew &= !shell_renew(s, link, m, (struct bytes){payload, size});
     else if (me->must_renew)
         shell_refuse(s, link, "has an expired certificate");
+    else if (shell_versions_hear(s, me, type, m))
+        return;
     else if (type == MSG_STATUS && may(s, me, ACTION_STATUS))
         answer_status(s, link);
     else if (type == MSG_STOP)

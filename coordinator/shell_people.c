@@ -12,6 +12,7 @@
 #include "base/fsprobe.h"
 #include "base/heard.h"
 #include "base/service.h"
+#include "base/versions.h"
 #include "coordinator/shell.h"
 #include "coordinator/shell_output.h"
 #include "launch/launch.h"
@@ -32,6 +33,8 @@ struct caller {
     struct process_watch *reader;
     int reader_code, output_fd;
     struct timer *pump;
+    bool applies;               /* the process is `viaduct apply` instead */
+    struct bytes words;         /* the payload of its command, while that is handled */
     bool is_finishing, has_all; /* the reader was told of the run's end; its lines are sent */
 };
 
@@ -82,6 +85,8 @@ static void on_pump(void *arg)
         c->has_all = true;
     else if (c->reader_code == 0)
         send_output(c, "", 0, true);
+    else if (c->applies)
+        deny(c, &(struct err){ERR_USAGE, "the run's host has refused the change"});
     else if (c->reader_code == err_exit_code(ERR_NOT_FOUND))
         deny(c, &(struct err){ERR_NOT_FOUND, "choose another name for --who"});
     else
@@ -99,22 +104,11 @@ static void on_reader_ended(void *arg, pid_t pid, int code, int signo)
         forget(c);
 }
 
-static int start_logs(struct caller *c, const struct msg_command *m, struct err *err)
+static int start_reader(struct caller *c, const char *const *argv, struct err *err)
 {
     char output[40];
-    const char *argv[10] = {"logs",     c->s->run.path, "--json",
-                            "--remote", "--level",      m->level[0] ? m->level : "debug"};
-    unsigned n = 6;
     int fds[2];
     pid_t pid = 0;
-    if (m->name[0] == '-' || m->level[0] == '-')
-        return err_set(err, ERR_USAGE, "--who and --level need a value");
-    if (m->follow)
-        argv[n++] = "--follow";
-    if (m->name[0]) {
-        argv[n++] = "--who";
-        argv[n] = m->name;
-    }
     if (pipe2(fds, O_CLOEXEC | O_NONBLOCK) < 0)
         return err_errno(err, errno, "cannot create a pipe");
     (void)fcntl(fds[0], F_SETPIPE_SZ, PIPE_BYTES);               /* or it is slower */
@@ -125,8 +119,50 @@ static int start_logs(struct caller *c, const struct msg_command *m, struct err 
     close(fds[1]);
     c->output_fd = fds[0];
     c->pump = timer_start(c->s->loop, PUMP_MS, PUMP_MS, on_pump, c);
-    c->awaits_end = m->follow;
     return rc < 0 ? rc : process_watch(c->s->loop, pid, on_reader_ended, c, &c->reader, err);
+}
+
+static int start_logs(struct caller *c, const struct msg_command *m, struct err *err)
+{
+    const char *argv[10] = {"logs",     c->s->run.path, "--json",
+                            "--remote", "--level",      m->level[0] ? m->level : "debug"};
+    unsigned n = 6;
+    if (m->name[0] == '-' || m->level[0] == '-')
+        return err_set(err, ERR_USAGE, "--who and --level need a value");
+    if (m->follow)
+        argv[n++] = "--follow";
+    if (m->name[0]) {
+        argv[n++] = "--who";
+        argv[n] = m->name;
+    }
+    c->awaits_end = m->follow;
+    return start_reader(c, argv, err);
+}
+
+/* ---- apply: that command checks and proposes the change, and the person asks how it goes ---- */
+static int apply(struct caller *c, const struct msg_command *m, const char *who, FILE *out,
+                 struct err *err)
+{
+    const char *argv[APPLY_WORDS_MAX + 8] = {"apply", c->s->run.path, "--by", who};
+    const char *at = c->words.data, *end = at ? at + c->words.size : NULL;
+    const uint32_t number = (uint32_t)strtoul(m->name, NULL, 10);
+    unsigned n = 4;
+    if (strcmp(m->level, APPLY_WITHDRAW) == 0)
+        versions_withdraw(c->s->run.path, number);
+    if (m->level[0]) {
+        versions_describe(c->s->run.path, number, out);
+        return 0;
+    }
+    if (m->follow)
+        argv[n++] = "--force";
+    for (; at != end; at += strlen(at) + 1) {
+        if (end[-1] || *at == '-' || n + 1 == ARRAY_LEN(argv))
+            return err_set(err, ERR_USAGE, "apply takes a spec and up to %d overrides",
+                           APPLY_WORDS_MAX);
+        argv[n++] = at;
+    }
+    c->applies = true;
+    return start_reader(c, argv, err);
 }
 
 /* ---- commands ---- */
@@ -176,6 +212,7 @@ static int execute(struct caller *c, const struct msg_command *m, const char *wh
         (void)fwrite(status, 1, shell_status(s, false, status, sizeof status), out);
         return 0;
     case ACTION_LOGS: return start_logs(c, m, err);
+    case ACTION_APPLY: return apply(c, m, who, out, err);
     case ACTION_STOP:
         if (s->stop_asked) /* by a signal, perhaps */
             TRY(service_set_held(s->run.path, true, err));
@@ -252,6 +289,7 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
          is_renewed = c->state == CALLER_RENEWED;
     int rc = 0;
     c->state = CALLER_SERVED;
+    c->words = (struct bytes){payload, size};
     if (type == MSG_ENROL && !has_key && is_new)
         rc = log_in(c, m, (struct bytes){payload, size}, &err);
     else if (type == MSG_COMMAND && is_renewed)
@@ -261,6 +299,7 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
                      msg_type_name(type));
     else if (shell_renew(c->s, link, m, (struct bytes){payload, size}))
         c->state = CALLER_RENEWED;
+    c->words = (struct bytes){0};
     if (rc < 0)
         deny(c, &err);
 }
@@ -287,7 +326,9 @@ void shell_people_take(struct shell *s, struct link *link)
     CHECK(c != NULL);
     *c = (struct caller){.next = s->access.callers, .s = s, .link = link};
     s->access.callers = c;
-    link_limit_payload(link, IDENTITY_REQUEST_MAX);
+    const enum access_role role = access_role_of(loop_access(s->loop), link_peer_site(link));
+    link_limit_payload(
+        link, access_allows(role, ACTION_APPLY) ? APPLY_WORDS_BYTES : IDENTITY_REQUEST_MAX);
     link_set_arg(link, &ops, c);
     if (links >= LINKS_PER_PERSON)
         deny(c, &(struct err){ERR_TEMPORARY, "this user has too many commands open; end one"});

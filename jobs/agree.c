@@ -249,7 +249,7 @@ int job_resume_check(const struct job *was, const struct job *now, char **change
                        was->spec.own_loop ? "with" : "without");
     TRY(check_same_recovery(&was->spec, &now->spec, err));
     if (!was->is_of_checkpoint || job_has_hub(&now->spec))
-        TRY(hub_check_resume(&was->spec, &now->spec, err));
+        TRY(hub_check_resume(&was->spec, &now->spec, !was->is_of_checkpoint, err));
     struct resume r = {
         .spec = &now->spec,
         .kept = open_memstream(&kept, &size),

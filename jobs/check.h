@@ -32,7 +32,8 @@ void read_torchrun(struct job *job, const struct tree *root); /* torchrun.c; aft
 
 /* hub.c: a site without ranks, after read_own_loop; what a resume must keep of such a run. */
 void read_hub(struct job *job, const struct tree *root);
-int hub_check_resume(const struct job_spec *was, const struct job_spec *now, struct err *err);
+int hub_check_resume(const struct job_spec *was, const struct job_spec *now, bool has_log,
+                     struct err *err);
 void read_sizes(struct job *job, const struct tree *root); /* sizes.c; after read_own_loop */
 /* servers.c. open_sites: a bit for each that has neither ps_shards nor ps_nodes. */
 void choose_servers(struct job_spec *s, uint32_t open_sites);

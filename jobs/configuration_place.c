@@ -152,6 +152,17 @@ static void open_target(struct target *t, const char *folder, const char *list)
     t->received = text;
 }
 
+bool pack_is_received(const char *folder, const char *name, bool is_code)
+{
+    char path[PATH_BYTES];
+    struct target t;
+    open_target(&t, folder, is_code ? CODE_FILE : RECEIVED_FILE);
+    snprintf(path, sizeof path, "%s/%s", folder, name);
+    const bool is_received = holds(path, find_received(&t, name));
+    free(t.received);
+    return is_received;
+}
+
 static void close_target(struct target *t, struct reader image, FILE *tell, struct err *err)
 {
     char *lines = strdup(t->received), *rest = lines;

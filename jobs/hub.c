@@ -65,14 +65,20 @@ void read_hub(struct job *job, const struct tree *root)
     }
 }
 
-/* The hub's log knows the sites by their numbers, and only they have the checkpoints. */
-int hub_check_resume(const struct job_spec *was, const struct job_spec *now, struct err *err)
+/* Only the sites have the checkpoints, and those of an own loop know each other by number. */
+int hub_check_resume(const struct job_spec *was, const struct job_spec *now, bool has_log,
+                     struct err *err)
 {
     if (job_has_hub(was) != job_has_hub(now))
         return err_set(err, ERR_USAGE,
                        "the run began %s a hub, and a resume cannot change that, because the "
                        "checkpoints would be on the wrong machines; resume it as it was",
                        job_has_hub(was) ? "with" : "without");
+    if (job_has_hub(was) && was->torchrun && has_log)
+        return strcmp(was->sites[0].name, now->sites[0].name) == 0
+                   ? 0
+                   : err_set(err, ERR_USAGE, "the hub must keep its name, '%s'",
+                             was->sites[0].name);
     bool same = was->site_count == now->site_count;
     for (uint32_t i = 0; same && i < was->site_count; i++)
         same = strcmp(was->sites[i].name, now->sites[i].name) == 0;

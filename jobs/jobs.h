@@ -16,6 +16,7 @@
 #include "base/phases.h"
 #include "base/security/secrets.h"
 #include "jobs/connections.h"
+#include "jobs/version.h"
 
 #define SITES_MAX 8
 #define MODEL_INPUT_DIMS_MAX 4

@@ -168,6 +168,24 @@ static void end_uploads(struct supervisor *s)
     report_refresh(s->dir.run.path);
 }
 
+bool supervisor_pauses(struct supervisor *s)
+{
+    char status[32], error[2 * TEXT_LIMIT] = "";
+    rundirs_status(s->dir.run.path, status, sizeof status);
+    if (!s->job.spec.torchrun || s->signo || strcmp(status, "completed") == 0)
+        return false;
+    if (s->cause)
+        reason_of(s, s->cause, error, sizeof error);
+    else if (strcmp(status, "stopped") != 0)
+        snprintf(error, sizeof error, "the run has ended with the status '%s'", status);
+    if (!version_pauses(s->dir.run.path, error))
+        return false;
+    tell_end(s, error);
+    for (unsigned i = 0; i < s->uploads.count; i++) /* the next start's uploaders catch up */
+        s->uploads.to[i].done = true;
+    return true;
+}
+
 int supervisor_end(struct supervisor *s)
 {
     char status[32], reason[800] = "";

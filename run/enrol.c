@@ -11,7 +11,7 @@
 #include "base/fsprobe.h"
 #include "base/leader.h"
 #include "base/routes.h"
-#include "run/joining.h"
+#include "run/join_version.h"
 
 #define OVERRIDES_MAX 80 /* more than a command line has */
 #define USED_TOKEN_FILE "state/used-token"
@@ -441,5 +441,7 @@ int joining_take_spec(struct joining *j, struct err *err)
     TRY(routes_begin(j->dir, j->address, j->route, err));
     if (j->q->job)
         TRY(check_spec(j, j->q->job, err));
-    return own_data(j, j->q->job, err); /* again: it may have been wrong when the token was used */
+    TRY(joining_note_version(j, err));
+    TRY(own_data(j, j->q->job, err)); /* again: it may have been wrong when the token was used */
+    return joining_note_overrides(j, err);
 }

@@ -20,6 +20,7 @@
 #include "run/encryption.h"
 #include "run/join_leader.h"
 #include "run/echo.h"
+#include "run/join_version.h"
 #include "run/joined.h"
 #include "run/joining.h"
 #include "run/managed.h"
@@ -220,7 +221,8 @@ static bool agent_ended(struct joining *j, int code)
     j->code = code;
     if (code == 75 || j->quits)
         nodes_forget_store(j->nodes);
-    if (!is_leaving(j) && ((j->quits && code == 128 + SIGQUIT) || waits_for_node(j))) {
+    if (!is_leaving(j) &&
+        ((j->quits && code == 128 + SIGQUIT) || waits_for_node(j) || agent_is(j, "needed"))) {
         j->told = UNTOLD;
         return true;
     }
@@ -321,8 +323,13 @@ static int supervise(struct joining *j, struct echo *echo, struct err *err)
             forget_contact(j);
             if (!agent_ended(j, process_exit_code(end)))
                 return 0;
-            nanosleep(&(struct timespec){AGAIN_MS / 1000, 0}, NULL);
+            /* A run that has said so is back in a moment. */
+            const bool hurries =
+                j->torchrun && (agent_is(j, "stopped") || (agent_is(j, "needed") && !j->q->node));
+            nanosleep(&(struct timespec){hurries ? 0 : AGAIN_MS / 1000, 0}, NULL);
+            TRY(joining_take_version(j, err));
         }
+        joining_check_version(j);
         TRY(follow_nodes(j, err));
         tell_progress(j);
         uploads_tend(&j->uploads);
@@ -494,6 +501,8 @@ static const char *cause_of_end(const struct joining *j)
 {
     if (agent_is(j, "finished"))
         return "has finished: the training is complete";
+    if (agent_is(j, "removed"))
+        return "has ended, because the run no longer has it";
     if (agent_is(j, "stopped"))
         return "has ended, because the run was stopped";
     if (agent_is(j, "failed"))
@@ -518,7 +527,8 @@ static int tell_end(const struct joining *j)
     bool script_failed = script_ends_tell(j->dir, true, stderr);
     rundirs_resume_command(j->node_dir, command, sizeof command);
     bool again = j->wishes.first_ms && !j->slurm;
-    bool may_rejoin = !j->slurm && !agent_is(j, "finished") && (again || !j->q->managed);
+    bool may_rejoin = !j->slurm && !agent_is(j, "finished") && !agent_is(j, "removed") &&
+                      (again || !j->q->managed);
     const char *how =
         agent_is(j, "stopped") ? "; after a resume, rejoin with: " : "; rejoin with: ";
     fprintf(stderr, "site %s %s%s%s\n", j->site, cause_of_end(j), may_rejoin ? how : "",

@@ -30,6 +30,7 @@ static const struct end {
     {"failed", "failed", "the run or this site has failed; `viaduct logs` shows why",
      "after you fix this, rejoin with"},
     {"refused", "failed", "the coordinator refused this site; `viaduct logs` shows why", NULL},
+    {"removed", "stopped", "the run no longer has this site", NULL},
     {"drained", "stopped", "this site has left the run", "rejoin with"},
     {NULL, "interrupted", "its `viaduct join` is not running", "rejoin with"},
 };
@@ -52,6 +53,7 @@ void joined_forget_notes(const char *dir, const char *agent)
 {
     forget_note(dir, agent, "accepted");
     forget_note(dir, agent, "ending");
+    forget_note(dir, agent, "needed");
     for (const struct end *e = ends; e->note; e++)
         forget_note(dir, agent, e->note);
 }

@@ -19,6 +19,7 @@ struct call {
     struct enrol_token login; /* the secret only while it logs in */
     char tls[PATH_MAX + 16];
     const struct msg_command *command; /* NULL: it logs in */
+    struct bytes payload;
     remote_output output;
     void *arg;
     struct pem request;
@@ -61,7 +62,7 @@ static int send_requests(struct call *c, struct link *link, struct err *err)
     }
     const struct msg_renew m = {(uint64_t)identity_facts(c->tls, c->login.site, ROLE_CLI).until_s};
     TRY(link_send(link, MSG_RENEW, 0, &m, &request, 1, err));
-    return link_send(link, MSG_COMMAND, 0, c->command, NULL, 0, err);
+    return link_send(link, MSG_COMMAND, 0, c->command, &c->payload, c->payload.size > 0, err);
 }
 
 static void on_opened(void *arg, struct link *link, const struct msg_hello *peer)
@@ -178,8 +179,15 @@ bool remote_is_login(const char *dir)
 int remote_command(const char *dir, const struct msg_command *m, remote_output output, void *arg,
                    struct err *err)
 {
+    return remote_command_with(dir, m, NULL, 0, output, arg, err);
+}
+
+int remote_command_with(const char *dir, const struct msg_command *m, const void *payload,
+                        size_t payload_bytes, remote_output output, void *arg, struct err *err)
+{
     char path[PATH_MAX + 16];
-    struct call c = {.command = m, .output = output, .arg = arg};
+    struct call c = {
+        .command = m, .payload = {payload, payload_bytes}, .output = output, .arg = arg};
     void *bytes = NULL;
     size_t size = 0;
     int used = 0;

@@ -12,6 +12,7 @@
 #include "run/kubernetes.h"
 #include "run/origin.h"
 #include "run/rundirs.h"
+#include "run/version_start.h"
 
 #define CHECKPOINTS_LOOKED_AT 4096
 
@@ -212,8 +213,8 @@ static void tell_changes(const char *changes)
                 changes);
 }
 
-/* A machine that has joined has its own copy of the spec. */
-static void tell_of_joined(const struct job_spec *spec, const char *changes)
+/* A machine that no version reaches has its own copy of the spec. */
+static void tell_of_joined(const char *dir, const struct job_spec *spec, const char *changes)
 {
     bool matters =
         changes &&
@@ -222,7 +223,8 @@ static void tell_of_joined(const struct job_spec *spec, const char *changes)
          strstr(changes, "  sync.between.mode") || strstr(changes, "  sync.between.every") ||
          strstr(changes, "  sync was") || strstr(changes, "  log"));
     for (uint32_t i = 0; matters && i < spec->site_count; i++)
-        if (job_written_via(&spec->sites[i]) == VIA_JOIN)
+        if (job_written_via(&spec->sites[i]) == VIA_JOIN &&
+            !version_reaches(dir, spec->sites[i].name))
             fprintf(
                 stderr,
                 "viaduct run: warning: a machine that has joined as site %s keeps the `worker`, "
@@ -256,17 +258,30 @@ static int outdate_sites(const char *dir, const struct job_spec *spec, const cha
                                                 "  sync.between.replay",
                                                 "  log",
                                                 "  data"};
-    bool matters = false;
+    bool matters = spec->torchrun && changes && strstr(changes, "  sites["), all_follow = true;
     for (unsigned i = 0; changes && i < ARRAY_LEN(read_by_sites); i++)
         matters = matters || strstr(changes, read_by_sites[i]);
     undo->outdates_sites = matters;
-    for (uint32_t i = 1; matters && i < spec->site_count; i++)
-        TRY(enrol_outdate(dir, spec->sites[i].name, err));
-    if (!matters && rundirs_lost_records(dir)) /* the first start of a takeover */
+    for (uint32_t i = 1; i < spec->site_count; i++) {
+        const bool follows = version_reaches(dir, spec->sites[i].name);
+        all_follow &= follows;
+        if (matters && !follows)
+            TRY(enrol_outdate(dir, spec->sites[i].name, err));
+    }
+    if (all_follow || (!matters && rundirs_lost_records(dir))) /* the first start of a takeover */
         return 0;
     fprintf(stderr, "viaduct run: %s, join each site with its new token and the same --dir\n",
             matters ? "for the changed spec" : "if you have edited the script");
     return 0;
+}
+
+/* No refusal, because the program may adapt its batch by itself. */
+static void warn_of_batch(const char *dir, const struct job_spec *old, const struct job_spec *now)
+{
+    struct err why = ERR_INIT;
+    if (now->torchrun && version_check_batch(dir, old, now, &why) < 0)
+        fprintf(stderr, "viaduct run: warning: unless the program adapts its batch, %s\n",
+                why.text);
 }
 
 /* Whoever names other test files means them. Files that change under their names stay refused. */
@@ -299,15 +314,18 @@ int rundirs_check_resume(const char *dir, const struct job *job, const struct ck
         rc = resume_check_data(dir, &old->spec, &job->spec, err);
     if (rc == 0)
         rc = kubernetes_check_change(dir, &job->spec, changes, err);
+    if (rc == 0 && !lost)
+        rc = version_check_sites(dir, &old->spec, &job->spec, err);
     if (rc == 0)
         rc = record_changes(dir, old, job, err);
     if (rc == 0) {
         resume_keep(undo, dir, from);
         tell_changes(changes);
+        warn_of_batch(dir, &old->spec, &job->spec);
         if (job_has_hub(&job->spec))
             rc = outdate_sites(dir, &job->spec, changes, undo, err);
         else
-            tell_of_joined(&job->spec, changes);
+            tell_of_joined(dir, &job->spec, changes);
     }
     if (rc == 0) {
         follow_eval_data(dir, &old->spec, &job->spec);

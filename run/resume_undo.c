@@ -14,6 +14,7 @@
 #include "base/security/audit.h"
 #include "base/security/secrets.h"
 #include "base/shell.h"
+#include "base/versions.h"
 #include "coordinator/coordinator.h"
 #include "report/report.h"
 #include "run/origin.h"
@@ -23,17 +24,13 @@
 #define BOARD "tb"
 
 /* What says how the run ended, with which spec, and with which data. */
-static const char *const end_files[] = {"spec.yaml",           "report.json",
-                                        "report.html",         "plan.json",
-                                        "export/result.json",  SECRETS_FILE,
-                                        "state/same-data0",    "state/same-data1",
-                                        "state/same-data2",    "state/same-data3",
-                                        "state/same-data4",    "state/same-data5",
-                                        "state/same-data6",    "state/same-data7",
-                                        "state/same-data8",    "state/same-data9",
-                                        "state/same-versions", AUDIT_SPEC_FILE,
-                                        "state/resume",        "state/same-script",
-                                        "state/attempt",       NULL};
+static const char *const end_files[] = {
+    "spec.yaml",           "report.json",      "report.html",      "plan.json",
+    "export/result.json",  SECRETS_FILE,       "state/same-data0", "state/same-data1",
+    "state/same-data2",    "state/same-data3", "state/same-data4", "state/same-data5",
+    "state/same-data6",    "state/same-data7", "state/same-data8", "state/same-data9",
+    "state/same-versions", AUDIT_SPEC_FILE,    "state/resume",     "state/same-script",
+    "state/attempt",       VERSIONS_FILE,      VERSION_BACK_FILE,  NULL};
 /* What going back cuts, or makes void. */
 static const char *const history_files[] = {"log/decisions.db-shm", "log/decisions.db-wal",
                                             "log/decisions.db",     "metrics.jsonl",
@@ -160,17 +157,16 @@ static bool some_site_failed(const struct resume_undo *u, const char *dir)
 }
 
 /* A hub only sends such a site away, and waits for it until the user stops the run. */
-static bool script_failed(const struct resume_undo *u, const char *dir, bool has_hub, int code)
+static bool script_failed(const struct resume_undo *u, const char *dir, const struct job_spec *spec,
+                          int code)
 {
     char error[TEXT_LIMIT], status[32];
     report_text(dir, "error", error, sizeof error);
     rundirs_status(dir, status, sizeof status);
     if (strcmp(status, "stopped") == 0)
-        return has_hub && some_site_failed(u, dir);
+        return job_has_hub(spec) && some_site_failed(u, dir);
     return code == err_exit_code(ERR_JOB) &&
-           (strncmp(error, "worker ", strlen("worker ")) == 0 ||
-            strncmp(error, "the program died", strlen("the program died")) == 0 ||
-            strstr(error, "The program is not started again"));
+           (spec->torchrun || strncmp(error, "worker ", strlen("worker ")) == 0);
 }
 
 bool resume_was_refused(const struct resume_undo *u, const char *dir, const struct job_spec *spec,
@@ -182,8 +178,7 @@ bool resume_was_refused(const struct resume_undo *u, const char *dir, const stru
     if (code == err_exit_code(ERR_USAGE))
         return true;
     /* A wrong argument, say. */
-    return spec->own_loop && (u->ended_well || u->goes_back) &&
-           script_failed(u, dir, job_has_hub(spec), code) &&
+    return spec->own_loop && (u->ended_well || u->goes_back) && script_failed(u, dir, spec, code) &&
            !(metrics_newest(dir, &newest) && newest.step > u->step);
 }
 
@@ -223,7 +218,8 @@ static int undo(const struct resume_undo *u, const char *dir, const struct job_s
                 spec->checkpoint_folder, u->goes_back ? ", with the earlier step" : "");
     /* They may have taken the spec that was refused. */
     for (uint32_t i = 1; u->outdates_sites && i < spec->site_count; i++)
-        TRY(enrol_outdate(dir, spec->sites[i].name, err));
+        if (!versions_has_mark(dir, MARK_FOLLOWS, spec->sites[i].name))
+            TRY(enrol_outdate(dir, spec->sites[i].name, err));
     return 0;
 }
 

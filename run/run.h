@@ -51,6 +51,16 @@ struct run_request {
 /* Returns the exit code. */
 int run_start(const struct run_request *q);
 
+/* ---- `viaduct apply` ---- */
+struct apply_request {
+    const char *dir, *spec; /* spec NULL: that of the run's version */
+    const char *const *overrides;
+    unsigned override_count;
+    bool is_forced;
+    const char *by; /* a person on another machine, who waits for the outcome there; or NULL */
+};
+int run_apply(const struct apply_request *q); /* returns the exit code */
+
 /* ---- the recovery run: a second run in RUN/recovery, which learns from the first ---- */
 /* Whether DIR has one, begun or over, of the weights that DIR has now; *out: its folder. */
 bool recovery_find(const char *dir, char out[PATH_MAX]);
@@ -264,6 +274,8 @@ typedef bool (*remote_output)(void *arg, const char *text, size_t size, bool las
 int remote_login(const char *token, const char *dir, const char *address, remote_output output,
                  void *arg, struct err *err);
 bool remote_is_login(const char *dir);
+int remote_command_with(const char *dir, const struct msg_command *m, const void *payload,
+                        size_t payload_bytes, remote_output output, void *arg, struct err *err);
 int remote_command(const char *dir, const struct msg_command *m, remote_output output, void *arg,
                    struct err *err);
 

@@ -110,7 +110,7 @@ int run_print_plan_json(const struct run_plan *p, const char *worker, FILE *out)
 }
 
 /* A plan that cannot be made stops nobody: it predicts, the coordinator places. */
-static void show_plan(const struct supervisor *s)
+static void show_plan(const struct supervisor *s, bool prints)
 {
     struct err err = ERR_INIT;
     struct run_plan *plan;
@@ -124,7 +124,8 @@ static void show_plan(const struct supervisor *s)
         fprintf(stderr, "viaduct run: cannot predict the step time: %s\n", err.text);
         return;
     }
-    run_print_plan(plan, worker, stderr);
+    if (prints)
+        run_print_plan(plan, worker, stderr);
     snprintf(path, sizeof path, "%s/plan.json", s->dir.run.path);
     FILE *f = open_memstream(&text, &size);
     CHECK(f != NULL);
@@ -232,16 +233,20 @@ static int tell_completed(struct supervisor *s, int *code)
     return 0;
 }
 
+static int stays_ended(const struct supervisor *s, const struct run_request *q)
+{
+    return s->version.follows_pause ? -1 : managed_stays_ended(s->dir_name, q);
+}
+
 /* *code: of a run that needs no supervision, or -1. */
 static int prepare(struct supervisor *s, const struct run_request *q, int *code, struct err *err)
 {
-    snprintf(s->fallback_dir, sizeof s->fallback_dir, "runs/%s", s->job.spec.name);
-    const char *dir = s->dir_name = q->dir ? q->dir : s->fallback_dir;
+    const char *dir = s->dir_name;
     const bool again =
         q->managed ? !s->recovery && managed_has_run(dir) : q->once && origin_is_used(dir, q->once);
     bool completed = false, resume = q->resume || again;
     const char *from = again ? NULL : q->from;
-    *code = managed_stays_ended(dir, q);
+    *code = stays_ended(s, q);
     if (*code >= 0)
         return 0;
     if (q->managed && slurm_first_site(&s->job.spec) >= 0)
@@ -254,6 +259,8 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
     TRY(check_sites(&s->job.spec, q, err));
     TRY(slurm_run_check(&s->job.spec, err));
     TRY(run_use_worker(&s->job.spec, q->worker, err));
+    if (resume)
+        TRY(version_ask_back(&s->version, dir, &s->job.spec, from, err));
     if (resume && !from)
         TRY(rundirs_completed(dir, &s->job, &completed, err));
     if (completed)
@@ -272,7 +279,7 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
         TRY(takeover_fence_successor(dir, &s->job.spec, q->managed, err));
     s->job.goes_back = resume && from;
     TRY(run_check_file_limits("run", &s->job.spec, NULL, err));
-    TRY(rundirs_open_from(&s->dir, dir, &s->job, resume, from, err));
+    TRY(rundirs_open_from(&s->dir, dir, &s->job, resume, s->version.back_to ? NULL : from, err));
     s->opened = true;
     TRY(takeover_fence_host(s->dir.run.job, &s->job.spec, err));
     if (from && q->once)
@@ -280,13 +287,14 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
     if (s->recovery)
         TRY(recovery_record(s->recovery, err));
     /* the lock may have been waited for while another `run` ended it */
-    *code = managed_stays_ended(dir, q);
+    *code = stays_ended(s, q);
     if (*code >= 0)
         return 0;
     if (resume && !from)
         TRY(rundirs_completed(dir, &s->job, &completed, err));
     if (completed)
         return tell_completed(s, code);
+    TRY(version_begin(&s->version, s->dir.run.path, &s->job, err));
     TRY(record_start(s, from, err));
     job_worker_of(&s->job.spec, &s->script);
     check_registry(&s->job.spec);
@@ -300,6 +308,11 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
 static int supervise(struct supervisor *s, const struct run_request *q, int *code, struct err *err)
 {
     char path[700];
+    if (!q->dir)
+        snprintf(s->fallback_dir, sizeof s->fallback_dir, "runs/%s", s->job.spec.name);
+    s->dir_name = q->dir ? q->dir : s->fallback_dir;
+    TRY(s->version.follows_pause ? version_follow(&s->version, s->dir_name, &s->job, err)
+                                 : version_choose(&s->version, q, s->dir_name, &s->job, err));
     TRY(prepare(s, q, code, err));
     if (*code >= 0)
         return 0;
@@ -309,7 +322,7 @@ static int supervise(struct supervisor *s, const struct run_request *q, int *cod
     TRY(find_shared_memory(s, err));
     if (s->job.spec.encryption.key)
         TRY(crypt_check_memory(err));
-    show_plan(s);
+    show_plan(s, !s->version.follows_pause);
     recovery_link(s->dir.run.path);
     const bool was_held = service_is_held(s->dir.run.path);
     TRY(managed_begin(s->dir.run.path, q, err));
@@ -328,6 +341,14 @@ static int supervise(struct supervisor *s, const struct run_request *q, int *cod
         return err->code;
     }
     mpi_world_take_terminal();
+    s->version.pauses = supervisor_pauses(s);
+    if (s->version.pauses) {
+        (void)resume_settle(&s->dir.undo, s->dir.run.path, &s->job.spec, false);
+        record_end(s, *code = 0, false);
+        return 0;
+    }
+    if (s->version.follows_pause) /* the version has its own way back */
+        (void)resume_settle(&s->dir.undo, s->dir.run.path, &s->job.spec, false);
     *code = supervisor_end(s);
     bool refused = resume_was_refused(&s->dir.undo, s->dir.run.path, &s->job.spec, *code);
     refused = resume_settle(&s->dir.undo, s->dir.run.path, &s->job.spec, refused);
@@ -363,6 +384,10 @@ static int run_one(struct supervisor *s, const struct run_request *q)
     uploads_close(&s->uploads);
     if (s->dir.undo.is_kept && !s->loop) /* no process has started */
         (void)resume_settle(&s->dir.undo, s->dir.run.path, &s->job.spec, code != 0);
+    if (err.code && s->version.follows_pause && !s->lost.code) {
+        (void)versions_write(s->dir_name, s->version.chosen, &(struct err)ERR_INIT);
+        s->version.pauses = version_pauses(s->dir_name, err.text);
+    }
     const bool pods_wait = q->managed && s->loop && managed_is_paused(s->dir.run.path);
     for (unsigned i = 0; i < SITES_MAX; i++) /* a start that took over has a Job of that name */
         kubernetes_close(s->pods[i], s->lost.code != ERR_CONFLICT && !pods_wait);
@@ -376,7 +401,9 @@ static int run_one(struct supervisor *s, const struct run_request *q)
     if (s->loop)
         loop_free(s->loop);
     log_close(&s->log);
-    if (s->slurm)
+    if (s->version.pauses)
+        slurm_run_free(s->slurm);
+    else if (s->slurm)
         code = supervisor_end_slurm_job(s, s->dir.run.path, code);
     for (unsigned i = 0; i < s->minder_count; i++)
         free(s->minder[i].step);
@@ -417,6 +444,25 @@ int run_recovery(const char *dir, struct job *job)
     return run_second(dir, job, NULL);
 }
 
+/* The start that follows a pause keeps this process, and so its terminal and its Slurm job. */
+static int run_versions(struct supervisor *s, const struct run_request *first)
+{
+    char dir[PATH_MAX];
+    struct run_request q = *first;
+    int code = run_one(s, &q);
+    snprintf(dir, sizeof dir, "%s", s->dir_name);
+    q.dir = dir, q.resume = true, q.from = q.once = NULL;
+    while (s->version.pauses) {
+        job_fini(&s->job);
+        memset(s, 0, sizeof *s);
+        s->parent_pipe[0] = s->parent_pipe[1] = -1;
+        s->version.follows_pause = true;
+        code = run_one(s, &q);
+    }
+    s->dir_name = first->dir ? first->dir : s->fallback_dir;
+    return code;
+}
+
 int run_start(const struct run_request *q)
 {
     struct err err = ERR_INIT;
@@ -432,7 +478,7 @@ int run_start(const struct run_request *q)
         return join_run(q);
     struct supervisor *s = supervisor_new();
     int rc = job_load_or_print(&s->job, "run", q->spec, q->overrides, q->override_count, true);
-    int code = rc < 0 ? err_exit_code(rc) : run_one(s, q);
+    int code = rc < 0 ? err_exit_code(rc) : run_versions(s, q);
     /* The ranks of an MPI world start a supervisor for each run. */
     if (code == 0 && s->goes_on && !(q->external_gang && s->opened))
         code = run_second(s->dir_name, &s->job, q);

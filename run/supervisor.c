@@ -429,6 +429,12 @@ static bool takes_over(const struct supervisor *s, unsigned site)
            took.leader && took.leader % LEADER_SITES == site;
 }
 
+/* After a pause, its `viaduct join` still runs. */
+static bool has_joined(const struct supervisor *s, const char *site)
+{
+    return s->version.follows_pause && versions_has_mark(s->dir.run.path, MARK_FOLLOWS, site);
+}
+
 /* Sites that join find the coordinator at its address, and parameter servers at the same host. */
 static int expect_visitors(struct supervisor *s, struct err *err)
 {
@@ -456,7 +462,7 @@ static int expect_visitors(struct supervisor *s, struct err *err)
             TRY(kubernetes_submit(&s->pods[i], spec, i, &s->dir.run, path, err));
             continue;
         }
-        if (!takes_over(s, i))
+        if (!takes_over(s, i) && !has_joined(s, spec->sites[i].name))
             invitation_print(&s->dir.run, spec, i, path);
     }
     return 0;

@@ -10,6 +10,7 @@
 #include "run/rundirs.h"
 #include "run/slurm_run.h"
 #include "run/uploads.h"
+#include "run/version_start.h"
 
 struct supervisor;
 struct minder { /* one process that we keep alive */
@@ -63,7 +64,8 @@ struct supervisor {
     struct minder *cause;
     const struct recovery *recovery; /* if this run is the second one of the command; else NULL */
     bool follows_run;                /* that command is `viaduct run`, so it resumes both */
-    bool goes_on;                    /* at the end: the recovery run comes next */
+    struct version_start version;
+    bool goes_on; /* at the end: the recovery run comes next */
 };
 
 /* Starts coordinator and agents, which the loop then watches. external_site: its agent launches no
@@ -71,6 +73,8 @@ struct supervisor {
 int supervisor_start(struct supervisor *s, const char *external_site, struct err *err);
 /* After the loop: prints how the run ended, and how it is resumed. Returns the exit code. */
 int supervisor_end(struct supervisor *s);
+/* After the loop: true if another start follows at once, with another version. */
+bool supervisor_pauses(struct supervisor *s);
 /* After everything is written and closed: Slurm may end this process from here on. */
 int supervisor_end_slurm_job(struct supervisor *s, const char *run_dir, int code);
 /* The summary of a run that is over already. */

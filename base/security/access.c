@@ -12,7 +12,8 @@
 
 /* ---- roles ---- */
 #define ROLE(name) (1U << ACCESS_##name)
-#define OPERATORS (ROLE(OPERATOR) | ROLE(OWNER))
+#define OWNERS (ROLE(OWNER) | ROLE(MAINTAINER))
+#define OPERATORS (ROLE(OPERATOR) | OWNERS)
 #define VIEWERS (ROLE(VIEWER) | OPERATORS)
 static const struct {
     const char *text;
@@ -23,12 +24,13 @@ static const struct {
     [ACTION_LOGS] = {"read the logs", VIEWERS},
     [ACTION_STOP] = {"stop the run", OPERATORS | ROLE(AGENT)},
     [ACTION_DRAIN] = {"drain a site", OPERATORS},
-    [ACTION_GIVE_UP] = {"give up a site's checkpoints", ROLE(OWNER)},
-    [ACTION_LIST] = {"list who has access", ROLE(OWNER)},
-    [ACTION_REVOKE] = {"revoke access", ROLE(OWNER)},
+    [ACTION_GIVE_UP] = {"give up a site's checkpoints", OWNERS},
+    [ACTION_LIST] = {"list who has access", OWNERS},
+    [ACTION_REVOKE] = {"revoke access", OWNERS},
+    [ACTION_APPLY] = {"apply a change, which needs the role maintainer", ROLE(MAINTAINER)},
 };
 static const char *const role_words[ACCESS_ROLES] = {"nobody", "site",     "agent", "scraper",
-                                                     "viewer", "operator", "owner"};
+                                                     "viewer", "operator", "owner", "maintainer"};
 
 bool access_allows(enum access_role role, enum access_action action)
 {

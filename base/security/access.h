@@ -18,6 +18,7 @@ enum access_role {
     ACCESS_VIEWER,
     ACCESS_OPERATOR,
     ACCESS_OWNER,
+    ACCESS_MAINTAINER, /* may run code on all machines of the run */
     ACCESS_ROLES
 };
 enum access_action {
@@ -29,6 +30,7 @@ enum access_action {
     ACTION_GIVE_UP,
     ACTION_LIST,
     ACTION_REVOKE,
+    ACTION_APPLY,
     ACCESS_ACTIONS
 };
 bool access_allows(enum access_role role, enum access_action action);

@@ -68,6 +68,12 @@ _OF_TRAINER = "long/test_rehearse_torchrun_runs.py::test_a_trainer"
 
 # The key is MODULE:ATTRIBUTE.
 PATCHES: dict[str, Patch] = {
+    # ---- parallel: torchrun, only after an edit of the program's files ----
+    **dict.fromkeys(
+        ("builtins:open", "io:open", "io:open_code",
+         "importlib.machinery:SourceFileLoader.get_code"),
+        Patch("a restart reads the files of the run's version",
+              "world/test_versions.py::test_a_program_reads_its_version")),
     # ---- parallel: torchrun, groups ----
     "torch.distributed.distributed_c10d:_new_process_group_helper": Patch(
         "a group over several sites is Viaduct's, whatever the backend's name",

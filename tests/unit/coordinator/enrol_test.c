@@ -138,7 +138,7 @@ static void what_is_cut_off_leaves_nothing(void **state)
     struct err e = ERR_INIT;
     void *image;
     size_t size;
-    assert_ok(enrol_pack(r->run, SITE, NULL, &r->certificates, &image, &size, &e));
+    assert_ok(enrol_pack(r->run, SITE, (struct bytes){0}, &r->certificates, &image, &size, &e));
     assert_null(memmem(image, size, "PRIVATE KEY", 11));
     for (size_t n = 0; n < size; n += 7)
         assert_int_equal(enrol_unpack(r->visitor, SITE, image, n, &e), ERR_CORRUPT);
@@ -158,7 +158,7 @@ static void what_cannot_be_written_is_no_enrolment(void **state)
     char in_the_way[200];
     snprintf(in_the_way, sizeof in_the_way, "%s/state/tls/export-edge.pem", r->visitor);
     assert_int_equal(mkdir(in_the_way, 0700), 0);
-    assert_ok(enrol_pack(r->run, SITE, NULL, &r->certificates, &image, &size, &e));
+    assert_ok(enrol_pack(r->run, SITE, (struct bytes){0}, &r->certificates, &image, &size, &e));
     assert_true(enrol_unpack(r->visitor, SITE, image, size, &e) < 0);
     assert_false(visitor_has(r, "state/job"));
     assert_int_equal(rmdir(in_the_way), 0);
@@ -180,7 +180,12 @@ static void configuration_files_leave_the_rest_as_it_was(void **state)
     assert_ok(fs_write_file(&fs_real, path, "{}", 2, &e));
     spec.worker = (struct job_worker){
         .program = "sh", .folder = r->run, .arg_count = 1, .args = (const char *[]){"a.json"}};
-    assert_ok(enrol_pack(r->run, SITE, "sh", &r->certificates, &image, &size, &e));
+    void *code = NULL, *files = NULL;
+    size_t code_bytes = 0, files_bytes = 0;
+    assert_ok(worker_pack("sh", &code, &code_bytes, &e));
+    configuration_pack(&spec, &files, &files_bytes);
+    assert_ok(enrol_pack(r->run, SITE, (struct bytes){code, code_bytes}, &r->certificates, &image,
+                         &size, &e));
     const size_t before = size;
     assert_ok(enrol_take_configuration(r->visitor, &(struct bytes){image, size - 1}, &e));
     assert_false(visitor_has(r, ENROL_CONFIGURATION_FILE));
@@ -188,7 +193,9 @@ static void configuration_files_leave_the_rest_as_it_was(void **state)
     assert_true(visitor_has(r, ENROL_CONFIGURATION_FILE)); /* so the last file can be named too */
     snprintf(path, sizeof path, "%s/" ENROL_CONFIGURATION_FILE, r->visitor);
     assert_ok(unlink(path));
-    enrol_add_configuration(&spec, &image, &size);
+    enrol_add_configuration((struct bytes){files, files_bytes}, &image, &size);
+    free(code);
+    free(files);
     for (size_t n = 0; n <= size; n++) {
         struct bytes rest = {image, n};
         assert_ok(enrol_take_configuration(r->visitor, &rest, &e));

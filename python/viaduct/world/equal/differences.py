@@ -109,9 +109,8 @@ def arguments_notice(sites: Sequence[str], a: Survey, b: Survey) -> str:
             first == second or not (first and second) for first, second in zip(own, other))):
         return ""
     return (f"the program has other arguments at site {sites[1]} than at site {sites[0]}, so the "
-            "sites may train differently. A joined site keeps the worker.args that it got at its "
-            "first join. Unless the difference is intended, stop the run, and join with a new "
-            "token and a new --dir")
+            "sites may train differently. A joined site keeps the overrides of its `viaduct join`. "
+            "Unless the difference is intended, join that site again with the run's worker.args")
 
 
 def likely_cause(differences: Sequence[Difference], error: str, trace: str) -> str:

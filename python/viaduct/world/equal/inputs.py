@@ -51,8 +51,10 @@ def began(run: Path, is_restart: bool) -> Began:
 
 class Inputs:
     def __init__(self, place: Place, mail: Mail | None, argv: Sequence[str], folder: str | None,
-                 notice: facts.Notice, is_restart: bool) -> None:
+                 notice: facts.Notice, is_restart: bool,
+                 pinned: Mapping[str, str] | None = None) -> None:
         """Make it before any program of this start runs. folder: checkpoint.folder."""
+        self._pinned = pinned
         self._place, self._mail, self._argv, self._notice = place, mail, argv, notice
         self._root = os.path.realpath(folder) if folder else ""
         self._began = began(Path(os.environ["VIADUCT_RUN"]), is_restart)
@@ -61,7 +63,7 @@ class Inputs:
             threading.Thread(target=self._serve, name="viaduct-inputs", daemon=True).start()
 
     def _survey(self, least_weight: int) -> Surveyor:
-        return Surveyor(self._argv, self._root, self._began, least_weight)
+        return Surveyor(self._argv, self._root, self._began, least_weight, self._pinned)
 
     def _serve(self) -> None:
         survey, mail = self._survey(READ), self._mail

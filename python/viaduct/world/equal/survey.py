@@ -11,7 +11,7 @@ import itertools
 import os
 import re
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from . import mentions
@@ -71,8 +71,10 @@ def of_arguments(argv: Sequence[str]) -> Found:
 class Surveyor:
     """Makes one survey. Equal files give an equal survey, also where a limit ends it."""
 
-    def __init__(self, argv: Sequence[str], root: str, began: Began, least_weight: int) -> None:
-        """root: the real path of checkpoint.folder, or empty."""
+    def __init__(self, argv: Sequence[str], root: str, began: Began, least_weight: int,
+                 pinned: Mapping[str, str] | None = None) -> None:
+        """root: the real path of checkpoint.folder, or empty. pinned: see entry/pinned.py."""
+        self._pinned = pinned or {}
         if os.path.basename(argv[0]).startswith("python") and "".join(argv[1:2]).endswith(".py"):
             argv = argv[1:]     # one site may name its own interpreter
         self._root, self._began, self._least_weight = root, began, least_weight
@@ -134,14 +136,15 @@ class Surveyor:
             self._take_folder(key, mention, folder, pattern)
 
     def _take_file(self, key: str, mention: Mention, path: str) -> None:
-        weight, size = _weight(mention, True), os.path.getsize(path)
+        read = self._pinned.get(os.path.realpath(path), path)
+        weight, size = _weight(mention, True), os.path.getsize(read)
         if weight < self._least_weight or (path.endswith(CONFIGURATION) and _is_spec(path)):
             return
         self.real_paths[key] = os.path.realpath(path)
-        self.found[key] = Found(mention.path, _digest(path, FILE_BLOCKS), weight,
+        self.found[key] = Found(mention.path, _digest(read, FILE_BLOCKS), weight,
                                 self._is_new(path), f"{size} bytes")
         if weight and size <= FOLLOWED_BYTES and path.endswith(CODE + CONFIGURATION):
-            with open(path, encoding="utf-8", errors="replace") as file:
+            with open(read, encoding="utf-8", errors="replace") as file:
                 name = "" if os.path.isabs(mention.path) else os.path.dirname(mention.path)
                 self._follow(mentions.in_file(path, file.read()), os.path.dirname(path), name)
 

@@ -87,6 +87,7 @@ class Copies:
         self.on_uncopied: Callable[[str], None] = lambda cause: None    # "": copies work again
         self._neighbours: Neighbours | None = None
         self.label: dict[str, Any] = {}     # of the copy from which this start resumes
+        self.unresumed_wait_s = 0.0
         self.was_by_handler = False         # the program has once saved because of a signal
         self.command = 0        # for the last copy: names the program that has run to its end
         self._live: tuple[Journal, Replica] | None = None
@@ -223,6 +224,8 @@ class Copies:
                 "the program trains without having opened its save, so it seems to start from the "
                 "beginning, and may overwrite that save. Check worker.resume_args; a shell script "
                 'must pass them on with "$@"'))
+            # Until this step begins, no copy can take what the program has overwritten.
+            self._closed.wait(self.unresumed_wait_s)
         if self._log_reads and (path := self._log_reads.close()):
             self._link.notice("log_at_resume", self.step, (
                 f"the restarted program has read {path}. Viaduct takes that file for a log, so it "

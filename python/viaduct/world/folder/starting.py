@@ -11,7 +11,18 @@ from ...common.messages.place import Place
 from ...common.native import hdf5
 from ...common.native.link import Link
 from ...errors import ViaductError
-from . import deletions, disk, entries, levelling, names, restoring, resume, rules, salvage
+from . import (
+    asked_back,
+    deletions,
+    disk,
+    entries,
+    levelling,
+    names,
+    restoring,
+    resume,
+    rules,
+    salvage,
+)
 from .entries import Listing
 from .journal import Journal, Start, home_of
 from .live.arrivals import remove_placeholders
@@ -73,11 +84,15 @@ class Starter:
         has_begun, logs = any(each[0] for each in told), {path for each in told for path in each[1]}
         self._agree_on_rules(told)
         back = restoring.went_back(sites, self._link.generation)
-        had, deleted, doubtful = self._missing(back[0])
+        asked_after, save = asked_back.request(sites, self._link.generation)
+        void = max(back[0], asked_after)    # what starts up to this generation have left open
+        had, deleted, doubtful = self._missing(void)
         restoring.choose(shelf, sites, self._link, back)
+        if save and not (shelf.newest and shelf.newest.label["generation"] > asked_after):
+            asked_back.go_back(shelf, sites, root, save)
         supply.pool.recover()
         logs -= set(filter(names.is_given_state, logs))
-        salvage.salvage(shelf, earlier if earlier and earlier.start.generation > back[0] else None,
+        salvage.salvage(shelf, earlier if earlier and earlier.start.generation > void else None,
                         logs)
         shelf.save_steps = set()
         self._spare_neighbours(neighbours, has_begun)

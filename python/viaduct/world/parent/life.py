@@ -25,7 +25,7 @@ from ...common.native.link import Stopped
 from ...compress.needs import ExportError, check_packages
 from ...errors import EXIT_AGAIN, GANG_OVER, JOB_FAILED, MAY_PASS, ViaductError
 from .. import channel
-from ..entry import watch
+from ..entry import pinned, watch
 from ..entry.command import program_command
 from ..equal.inputs import Inputs
 from ..folder import missing
@@ -51,6 +51,7 @@ LINK_WAIT_S = 0.2       # an error of one thread may only mean that the link has
 REMEMBER_S = 30.0
 RESTART_GRACE_S = 8.0   # an agent waits at least 10 s for a rank that cleans up
 ANSWER_S = 8.0          # for the leader to say that the program was meant to end
+UNRESUMED_S = 10.0      # for the run to end a version on trial that starts from the beginning
 SWITCH_S = 0.0005       # a call of the program may wait for a thread, while another makes a copy
 PARENTS = 1             # the channel of the post
 HAS_ENDED = "program/ended"             # coordinator/shell_links.c
@@ -289,12 +290,15 @@ class Parent:
         post = self._post = Post(place, PARENTS) if place.size > 1 else None
         if post:    # nobody sends this, so only a death ends the wait
             self._spawn(gather.take, post, ANYONE, b"life/lost")
-        inputs = Inputs(place, post, self._argv, self._settings["torchrun"]["folder"], self._notice,
-                        is_restart=start.before.starts > 0)
+        saves = self._settings["torchrun"]["folder"]
+        edited = pinned.pin(os.environ["VIADUCT_RUN"], self._argv, saves, self._requests.folder)
+        inputs = Inputs(place, post, self._argv, saves, self._notice,
+                        is_restart=start.before.starts > 0, pinned=edited)
         copies = self._copies = Copies(place, self._link, post, self._settings,
                                        self._progress.steps, self._progress.batch)
         if place.rank == 0:
             copies.on_uncopied = self._alarms.note_uncopied
+            copies.unresumed_wait_s = UNRESUMED_S
         more = self._restore(copies, start, place)
         calls, shell = self._follow_leader(place, copies)
         errors = gather.union(post, place, b"life/errors",
@@ -302,11 +306,13 @@ class Parent:
         self._requests.handlers.update(copies.handlers, notice=self._notice, fail=self._link.fail,
                                        recurs=self._note_obstacle)
         folder = self._requests.folder
-        own = {channel.VARIABLE: folder, **copies.environment}
+        argv, own = pinned.command([*self._argv, *more], edited, folder)
+        own.update({channel.VARIABLE: folder, **copies.environment})
+        if edited and self._rounds.leads:
+            self._notice(pinned.NOTICE, pinned.notice(edited))
         if "nan_step" in copies.label:
             own[channel.HAD_NAN] = "1"
-        argv, env = program_command(place, [*self._argv, *more], {**os.environ, **own},
-                                    start.before.starts)
+        argv, env = program_command(place, argv, {**os.environ, **own}, start.before.starts)
         values = self._show_program(place)
         watcher = self._watch_program(env)
         self._progress.begin()

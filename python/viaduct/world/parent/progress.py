@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from .. import channel, step_times
 from ..saving import words
+from ..saving.batches import Batch
 from .agreement import Past
 from .member import Member
 from .rounds import Rounds, remember
@@ -15,6 +16,8 @@ from .verdicts import Repeated
 LOOK_S = 1.0    # between two calls of look()
 LOST_SECONDS = "viaduct.lost_seconds"   # coordinator/shell_metrics.c
 TRAINS_AGAIN = "viaduct.trains_again"   # likewise
+
+BATCH = "version/batch"     # base/versions.h
 
 
 class Progress:
@@ -25,6 +28,7 @@ class Progress:
         self._began_s = self._first_step_s = 0.0
         self._last_step = 0, 0.0        # and when it was seen; the wait for a dead rank is no work
         self._is_restarting = False     # rank 0 has not yet reported the first step of a restart
+        self._told_batch = "0 0"
         self._remembering = threading.Lock()
         self._timing, self._timed_step = threading.Lock(), 0
 
@@ -77,6 +81,10 @@ class Progress:
                 state.steps > self._last_step[0]):
             self._last_step = state.steps, time.monotonic()
             self._first_step_s = self._first_step_s or self._last_step[1] - LOOK_S / 2
+        batch = Batch(*self.batch())
+        if self._leads and (told := f"{batch.ranks} {batch.rank_batches}") != self._told_batch:
+            self._told_batch = told
+            self._link.notice(BATCH, 0, told)   # for `viaduct apply`
         if self._is_restarting and self.steps() > self.first.step:
             self._is_restarting = False
             self._link.value(TRAINS_AGAIN, 1, 0)

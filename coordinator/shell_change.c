@@ -1,0 +1,186 @@
+/* Carries out `viaduct apply`: asks the joined sites, ends the program after a save, and judges the
+ * new version's start. The files have all that a new coordinator needs (base/versions.h). */
+#include <string.h>
+
+#include "base/security/audit.h"
+#include "base/security/patterns.h"
+#include "coordinator/shell_versions.h"
+
+enum { LOOK_MS = 300, ASK_AGAIN_MS = 10000 };
+
+static void settle(struct shell *s, uint32_t number, enum version_outcome outcome, const char *text)
+{
+    struct err err = ERR_INIT;
+    if (version_settle(s->run.path, number, outcome, text, &err) < 0)
+        log_warn(&s->log, "%s", err.text);
+    s->versions->facts = versions_read(s->run.path);
+    s->versions->looked_ms = 0;
+}
+
+static unsigned long long base_step(const struct shell *s)
+{
+    return s->config.checkpoint.have ? s->config.checkpoint.step
+                                     : core_own_checkpoint(s->core).step;
+}
+
+/* ---- the sites' consent ---- */
+static void refuse(struct shell *s, unsigned site, const char *why)
+{
+    char text[VERSION_TEXT_BYTES];
+    (void)snprintf(text, sizeof text, "site %s %s", s->job.spec.sites[site].name, why);
+    settle(s, s->versions->proposed, VERSION_REFUSED, text_plain(text));
+    (void)snprintf(text, sizeof text, "the site has refused version %u", s->versions->proposed);
+    audit_note(s->run.path, &s->log,
+               &(struct audit_entry){
+                   .action = AUDIT_CHANGED, .site = s->job.spec.sites[site].name, .text = text});
+}
+
+static bool is_open(const struct shell_versions *v)
+{
+    return versions_is_pending(&v->facts) && v->facts.of_proposal == VERSION_OPEN &&
+           v->facts.proposal.number == v->proposed;
+}
+
+void shell_change_checked(struct shell *s, unsigned site, const struct msg_notice *m)
+{
+    struct shell_versions *v = s->versions;
+    if (!is_open(v) || m->step != v->proposed)
+        return;
+    if (m->text[0])
+        refuse(s, site, m->text);
+    else
+        v->agreed |= (uint8_t)(1U << site);
+    v->looked_ms = 0;
+}
+
+/* A site that is away gets the version when it returns. Returns whether it may object yet. */
+static bool ask(struct shell *s, unsigned site)
+{
+    struct shell_versions *v = s->versions;
+    const uint64_t now_ms = loop_now_ms(s->loop);
+    const struct member *agent =
+        shell_member(s, (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)site});
+    if (!shell_visits(s, site) || v->agreed >> site & 1)
+        return false;
+    if (!agent) /* after a restart of the coordinator, it is about to dial */
+        return s->restarted && now_ms - s->started_ms < s->config.lease_ms;
+    if (!agent->has_version) {
+        refuse(s, site,
+               "has joined with an earlier release, and cannot receive a version. Install this "
+               "release there, and join with a new token");
+    } else if (!v->asked_ms[site] || now_ms - v->asked_ms[site] > ASK_AGAIN_MS) {
+        const struct msg_notice m = {.kind = VERSION_PROPOSED, .step = v->proposed};
+        (void)link_send(agent->link, MSG_NOTICE, 0, &m, NULL, 0, &(struct err)ERR_INIT);
+        v->asked_ms[site] = now_ms;
+    }
+    return true;
+}
+
+static void follow_proposal(struct shell *s)
+{
+    struct shell_versions *v = s->versions;
+    bool waits = false;
+    if (v->proposed != v->facts.proposal.number) {
+        v->proposed = v->facts.proposal.number;
+        v->agreed = 0;
+        memset(v->asked_ms, 0, sizeof v->asked_ms);
+    }
+    for (unsigned i = 0; i < s->job.spec.site_count && is_open(v); i++)
+        waits |= ask(s, i);
+    if (waits || !is_open(v))
+        return;
+    settle(s, v->proposed, VERSION_AGREED, "");
+    shell_event(s, "change asked", "coordinator", core_round(s->core),
+                "all ranks start again with version %u after the program's next save", v->proposed);
+}
+
+/* The mark stays when a proposal is withdrawn, because the program may be ending already. */
+static void follow_wish(struct shell *s)
+{
+    struct shell_versions *v = s->versions;
+    struct err err = ERR_INIT;
+    const bool wanted = versions_want_pause(&v->facts);
+    if (wanted == v->wants_pause)
+        return;
+    if (wanted && versions_set_mark(s->run.path, MARK_PAUSE, "", true, &err) < 0) {
+        log_warn_few(&s->log, &s->refused, "%s", err.text);
+        return;
+    }
+    v->wants_pause = wanted;
+    core_on_change(s->core, loop_now_ms(s->loop), wanted, s->out);
+    shell_run(s);
+}
+
+void shell_change_tick(struct shell *s)
+{
+    struct shell_versions *v = s->versions;
+    if (!v || s->ending || (v->looked_ms && loop_now_ms(s->loop) - v->looked_ms < LOOK_MS))
+        return;
+    v->facts = versions_read(s->run.path);
+    if (core_phase(s->core) == CORE_FINISHING)
+        shell_change_stepped(s);
+    if (core_phase(s->core) <= CORE_RUNNING && !s->stop_asked)
+        follow_proposal(s);
+    v->looked_ms = loop_now_ms(s->loop);
+    follow_wish(s);
+}
+
+/* ---- the trial ---- */
+static void tell(struct shell *s, const struct msg_notice *m)
+{
+    shell_notice(s, (struct process_id){.role = ROLE_COORDINATOR}, m);
+}
+
+void shell_change_stepped(struct shell *s)
+{
+    struct shell_versions *v = s->versions;
+    struct err err = ERR_INIT;
+    if (!v || v->has_stepped || versions_must_return(&v->facts))
+        return;
+    v->has_stepped = true;
+    const struct versions now = v->facts.now;
+    struct msg_notice m = {.kind = "version_applied", .step = base_step(s)};
+    (void)snprintf(m.text, sizeof m.text, "version %u trains from step %llu", now.current,
+                   base_step(s));
+    if (now.fallback)
+        tell(s, &m);
+    else if (now.current > 1 && v->facts.of_current != VERSION_TRAINS)
+        shell_event_at(s, "version", "coordinator", m.step, m.text);
+    if (v->facts.of_current != VERSION_TRAINS)
+        settle(s, now.current, VERSION_TRAINS, m.text);
+    if (now.fallback && versions_write(s->run.path, (struct versions){now.current, 0}, &err) < 0)
+        log_warn(&s->log, "%s", err.text);
+    v->facts = versions_read(s->run.path);
+}
+
+bool shell_change_fails(struct shell *s, struct process_id who, const char *text)
+{
+    struct shell_versions *v = s->versions;
+    char reason[VERSION_TEXT_BYTES];
+    if (!v || !v->facts.now.fallback || v->facts.of_current == VERSION_TRAINS || s->stop_asked ||
+        who.role != ROLE_WORKER || who.site >= s->job.spec.site_count)
+        return false;
+    if (v->facts.of_current == VERSION_FAILED)
+        return true;
+    const struct versions now = v->facts.now;
+    struct msg_notice m = {.kind = "version_failed", .step = base_step(s)};
+    (void)snprintf(reason, sizeof reason, "at site %s: %s", s->job.spec.sites[who.site].name, text);
+    settle(s, now.current, VERSION_FAILED, text_plain(patterns_mask_text(s->log.mask, reason)));
+    (void)snprintf(m.text, sizeof m.text,
+                   "version %u has failed before its first step, so version %u trains on from step "
+                   "%llu; %.450s",
+                   now.current, now.fallback, base_step(s), reason);
+    tell(s, &m);
+    return true;
+}
+
+/* A request for a save would store the untrained model, so the ranks end as after an error. */
+bool shell_change_hears(struct shell *s, struct process_id who, const struct msg_notice *m)
+{
+    if ((strcmp(m->kind, "not_resumed") != 0 && strcmp(m->kind, "folder_no_match") != 0) ||
+        s->ending || !shell_change_fails(s, who, m->text))
+        return false;
+    shell_fail_job(s, who, ERR_TEMPORARY, 0, m->text);
+    shell_run(s);
+    return true;
+}

@@ -1,0 +1,70 @@
+/* A version of an unchanged program as one image: its spec, its private values, and the images of
+ * its code and its configuration files. A folder holds it under the names of a run directory. */
+#ifndef VIADUCT_JOBS_VERSION_H
+#define VIADUCT_JOBS_VERSION_H
+
+#include <stdbool.h>
+#include <stddef.h>
+#include <stdint.h>
+#include <stdio.h>
+
+#include "base/err.h"
+
+enum version_part {
+    PART_SPEC,
+    PART_SECRETS,
+    PART_BACK, /* a request of `--resume --from` to the sites of a hub */
+    PART_CODE,
+    PART_CONFIGURATION,
+    VERSION_PARTS
+};
+#define VERSION_BACK_FILE "state/asked-back"
+#define VERSION_IMAGE_BYTES (21U << 20)
+
+struct version { /* zeroed: none */
+    uint8_t *image;
+    size_t size;
+    struct version_bytes {
+        const uint8_t *data; /* inside the image */
+        uint32_t size;
+    } part[VERSION_PARTS];
+};
+void version_free(struct version *v);
+/* Copies the image. ERR_CORRUPT: it is damaged, or a name in it leads out of its folder. */
+int version_decode(const void *image, size_t size, struct version *out, struct err *err);
+uint64_t version_id(const struct version *v); /* at least 2 */
+
+struct job;
+struct job_worker;
+/* Takes the snapshot: stores `job` and its files, as they are now, in that folder. */
+int version_store(const struct job *job, const char *dir, struct err *err);
+/* An empty part removes its file. */
+int version_write_part(const char *dir, enum version_part part, const void *data, size_t size,
+                       struct err *err);
+/* The program's files come from files_dir, and the other parts from spec_dir. */
+int version_read(const char *spec_dir, const char *files_dir, struct version *out, struct err *err);
+/* Loads its spec through the folder `scratch`. The caller calls job_fini in every case. */
+int version_load(const struct version *v, const char *scratch, const char *const *overrides,
+                 unsigned override_count, struct job *job, struct err *err);
+
+struct version_change {
+    const char *name;
+    bool is_code;
+    unsigned places;                    /* of a configuration file */
+    struct version_bytes before, after; /* data NULL: that version lacks the file */
+};
+typedef void version_visitor(void *arg, const struct version_change *c);
+/* Visits each file that differs, and returns their number. visit may be NULL. */
+unsigned version_compare(const struct version *before, const struct version *after,
+                         version_visitor *visit, void *arg);
+
+/* ---- at a joined site with the folder `dir` (version_place.c) ---- */
+/* Writes the code of `after` into DIR/script, except over files that were edited there.
+ * program (PATH_MAX): the script's path, or "" for an installed command. */
+int version_place_code(const struct version *before, const struct version *after, const char *dir,
+                       char *program, struct err *err);
+/* Prints ", PATH" for each file of the site that would stay in place of a changed file. */
+void version_print_hidden(const struct version *before, const struct version *after,
+                          const char *dir, const struct job_worker *own, FILE *out);
+
+#endif

@@ -1,0 +1,116 @@
+/* A joined site changes over to another version. What a person has edited there stays. */
+#include <errno.h>
+#include <limits.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+#include "jobs/pack.h"
+
+enum { PATH_BYTES = PATH_MAX + PACK_NAME_BYTES + 16 };
+
+static bool holds(const char *path, struct version_bytes wanted)
+{
+    void *data = NULL;
+    size_t size = 0;
+    if (fs_read_file(&fs_real, path, WORKER_PACK_BYTES, &data, &size, &(struct err)ERR_INIT) < 0)
+        return false;
+    const bool is_same = version_bytes_equal((struct version_bytes){data, (uint32_t)size}, wanted);
+    free(data);
+    return is_same;
+}
+
+/* The list also knows a file that an earlier version has brought, and a later one has left out. */
+static bool is_edited(const char *folder, const char *name, struct version_bytes before)
+{
+    char path[PATH_BYTES];
+    (void)snprintf(path, sizeof path, "%s/%s", folder, name);
+    return access(path, F_OK) == 0 && !holds(path, before) && !pack_is_received(folder, name, true);
+}
+
+static int place(const char *folder, const struct packed_file *f, struct version_bytes before,
+                 struct err *err)
+{
+    char path[PATH_BYTES];
+    (void)snprintf(path, sizeof path, "%s/%s", folder, f->name);
+    if (holds(path, (struct version_bytes){f->bytes, f->size}))
+        return 0;
+    if (is_edited(folder, f->name, before)) {
+        (void)fprintf(stderr, "this machine keeps its own %s, which is not the run's version\n",
+                      path);
+        return 0;
+    }
+    char *slash = strrchr(path, '/');
+    *slash = '\0';
+    TRY(fs_mkdirs(&fs_real, path, err));
+    *slash = '/';
+    TRY(fs_publish_secret(&fs_real, path, f->bytes, f->size, err));
+    return !f->flags || chmod(path, S_IRWXU) == 0 ? 0 : err_errno(err, errno, "%s", path);
+}
+
+int version_place_code(const struct version *before, const struct version *after, const char *dir,
+                       char *program, struct err *err)
+{
+    char folder[PATH_MAX + 8];
+    struct packed_file f;
+    (void)snprintf(folder, sizeof folder, "%s/script", dir);
+    *program = '\0';
+    for (struct reader r = version_files(after, PART_CODE); pack_get(&r, &f);) {
+        if (!*program && snprintf(program, PATH_MAX, "%s/%s", folder, f.name) >= PATH_MAX)
+            return err_set(err, ERR_USAGE, "the path %s/%s is too long", folder, f.name);
+        TRY(place(folder, &f, version_find(before, PART_CODE, &f), err));
+    }
+    if (*program)
+        pack_list_code(reader_over(after->part[PART_CODE].data, after->part[PART_CODE].size),
+                       folder, stderr);
+    return 0;
+}
+
+struct site {
+    const char *dir, *working_folder;
+    char script[PATH_MAX + 8]; /* the folder of its program */
+    bool has_checkout;         /* then no file arrives there */
+    FILE *out;
+};
+
+static void print_if_kept(const struct site *s, const char *folder, bool arrives,
+                          const struct version_change *c)
+{
+    char path[PATH_BYTES];
+    (void)snprintf(path, sizeof path, "%s/%s", folder, c->name);
+    const bool exists = access(path, F_OK) == 0;
+    const bool stays = !arrives     ? exists || c->is_code
+                       : c->is_code ? is_edited(folder, c->name, c->before)
+                                    : exists && !pack_is_received(folder, c->name, false);
+    if (stays && !holds(path, c->after))
+        (void)fprintf(s->out, ", %s", path);
+}
+
+static void on_change(void *arg, const struct version_change *c)
+{
+    const struct site *s = arg;
+    char above[PATH_MAX + 16];
+    (void)snprintf(above, sizeof above, "%s/..", s->script);
+    if (!c->after.data)
+        return;
+    if (c->is_code || c->places & BESIDE_SCRIPT)
+        print_if_kept(s, s->script, !s->has_checkout, c);
+    if (!c->is_code && c->places & ABOVE_SCRIPT)
+        print_if_kept(s, s->has_checkout ? above : s->dir, !s->has_checkout, c);
+    if (!c->is_code && c->places & (IN_WORKING_FOLDER | IN_NEW_SUBFOLDER))
+        print_if_kept(s, s->working_folder, true, c);
+}
+
+void version_print_hidden(const struct version *before, const struct version *after,
+                          const char *dir, const struct job_worker *own, FILE *out)
+{
+    struct site s = {.dir = dir, .working_folder = own->folder, .out = out};
+    const char *slash = strrchr(own->program, '/');
+    const int length = snprintf(s.script, sizeof s.script, "%s/script", dir);
+    s.has_checkout = slash && strncmp(own->program, s.script, (size_t)length) != 0;
+    if (s.has_checkout)
+        (void)snprintf(s.script, sizeof s.script, "%.*s", (int)(slash - own->program),
+                       own->program);
+    version_compare(before, after, on_change, &s);
+}

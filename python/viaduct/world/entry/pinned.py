@@ -1,0 +1,148 @@
+"""Lets a program read its version's files where the user has edited or deleted them since.
+
+The program keeps its paths, so it finds its data beside its script. Nothing is patched while all
+files are as the version has them. No torch.
+"""
+from __future__ import annotations
+
+import contextlib
+import functools
+import importlib.util
+import json
+import os
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Callable
+
+from ... import patches
+
+VARIABLE = "VIADUCT_PINNED"     # a JSON file: the real path of each such file, and that of its copy
+NOTICE = "files_edited"
+_BESIDE_SCRIPT, _ABOVE_SCRIPT, _IN_WORKING_FOLDER = 1, 2, 4     # jobs/pack.h
+_SHELLS = ("sh", "bash", "dash", "zsh")
+_NAMED = 3
+
+
+# ---- in the parent ----
+def unpack(image: bytes) -> Iterator[tuple[str, int, bytes]]:
+    """Yields the name, the flags and the content of each file (jobs/pack.c)."""
+    def number(at: int, size: int) -> int:
+        return int.from_bytes(image[at:at + size], "little")
+
+    at = 2 + number(0, 2)
+    while at < len(image):
+        flags = at + 2 + number(at, 2)
+        end = flags + 5 + number(flags + 1, 4)
+        yield os.fsdecode(image[at + 2:flags]), number(flags, 1), image[flags + 5:end]
+        at = end
+
+
+def _read(path: str) -> bytes | None:
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        return file.read()
+    return None
+
+
+def _is_setting(name: str, argv: Sequence[str]) -> bool:
+    """Programs write their results and their progress as JSON, and must find those again."""
+    return not name.endswith(".json") or "conf" in name or any(name in word for word in argv)
+
+
+def _files(version: str, argv: Sequence[str]) -> Iterator[tuple[str, bytes]]:
+    script = os.path.dirname(argv[0])
+    for name, _, content in unpack(_read(f"{version}/state/script") or b""):
+        yield os.path.join(script, name), content
+    for name, places, content in unpack(_read(f"{version}/state/configuration") or b""):
+        if _is_setting(name, argv):
+            yield os.path.join(script if places & _BESIDE_SCRIPT else f"{script}/.."
+                               if places & _ABOVE_SCRIPT else "", name), content
+
+
+def pin(run: str, argv: Sequence[str], saves: str | None, folder: str) -> dict[str, str]:
+    """Copies the version's files that differ from the user's into `folder`.
+
+    Returns the copies by the real paths. saves: checkpoint.folder, whose files are the program's.
+    """
+    words = (_read(f"{run}/state/version") or b"").split()      # base/versions.c
+    own = os.path.join(os.path.realpath(saves), "") if saves else None
+    if own and f"{os.getcwd()}/".startswith(own):
+        own = None
+    copies: dict[str, str] = {}
+    for path, content in _files(f"{run}/state/versions/{int(words[0])}", argv) if words else ():
+        real = os.path.realpath(path)
+        if _read(real) != content and not (own and real.startswith(own)):
+            copies[real] = os.path.join(folder, f"pinned-{len(copies)}-{os.path.basename(real)}")
+            with open(os.open(copies[real], os.O_WRONLY | os.O_CREAT, 0o700), "wb") as file:
+                file.write(content)
+    return copies
+
+
+def command(argv: Sequence[str], copies: Mapping[str, str],
+            folder: str) -> tuple[list[str], dict[str, str]]:
+    """Returns the program's command, and the variables for install()."""
+    if not copies:
+        return list(argv), {}
+    with open(path := os.path.join(folder, "pinned.json"), "w", encoding="ascii") as file:
+        json.dump(copies, file)
+    copy = None if argv[0].endswith(".py") else copies.get(os.path.realpath(argv[0]))
+    first = os.fsdecode((_read(copy) or b"").partition(b"\n")[0]) if copy else ""
+    shell = first[2:].split() if first.startswith("#!") else []
+    if copy and any(os.path.basename(word) in _SHELLS for word in shell):
+        argv = [*shell, "-c", '. "$VIADUCT_PINNED_SCRIPT"', *argv]      # $0 stays
+        return argv, {VARIABLE: path, "VIADUCT_PINNED_SCRIPT": copy}
+    return [copy or argv[0], *argv[1:]], {VARIABLE: path}
+
+
+def notice(copies: Mapping[str, str]) -> str:
+    names = sorted(map(os.path.relpath, copies))
+    more = f" and {len(names) - _NAMED} more files" * (len(names) > _NAMED)
+    return (f"the program reads {', '.join(names[:_NAMED])}{more} as the run's version has it, and "
+            "not as it is on the disk now. `viaduct apply` or a resume brings your edits into the "
+            "run. If the program writes such a file itself, name the file in .gitignore")
+
+
+# ---- in each Python process of the program ----
+class _Pins:
+    def __init__(self, copies: dict[str, str]) -> None:
+        self.copies = copies
+        self._names = set(map(os.path.basename, copies))
+
+    def copy_of(self, path: object) -> str | None:
+        if not isinstance(path, (str, os.PathLike)) or os.path.basename(path) not in self._names:
+            return None
+        return self.copies.get(os.path.realpath(path))
+
+    def open(self, plain: Callable[..., Any], file: Any, mode: str = "r", *more: Any,
+             **named: Any) -> Any:
+        if (copy := self.copy_of(file)) and set(mode) & set("wax+"):
+            del self.copies[os.path.realpath(file)]     # the program's own from now on
+            copy = None
+        return plain(copy or file, mode, *more, **named)
+
+    def get_code(self, plain: Callable[..., Any], loader: Any, name: str) -> Any:
+        """Neither reads nor writes __pycache__, which belongs to the user's file."""
+        copy = self.copy_of(loader.path)
+        return loader.source_to_code(_read(copy), loader.path) if copy else plain(loader, name)
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: object = None) -> Any:
+        """Finds a module whose file is gone."""
+        tail = name.rpartition(".")[2]
+        for folder in sys.path if path is None else path:
+            for file in f"{tail}/__init__.py", f"{tail}.py":
+                file = os.path.join(folder, file)
+                if self.copy_of(file) and not os.path.exists(file):
+                    return importlib.util.spec_from_file_location(name, file)
+        return None
+
+
+def install() -> None:
+    pins = _Pins(json.loads(_read(os.environ[VARIABLE]) or "{}"))
+    if sys.argv and pins.copy_of(sys.argv[0]):      # Python reads its script in C
+        options = getattr(sys, "orig_argv", [])[1:-len(sys.argv)]
+        runner = os.path.join(os.path.dirname(__file__), "pinned_script.py")
+        os.execv(sys.executable, [sys.executable, *options, runner, *sys.argv])
+    for name in "builtins:open", "io:open":     # a partial stays unbound in a class, as they do
+        patches.replace(name, lambda plain: functools.partial(pins.open, plain))
+    patches.wrap("io:open_code", lambda plain, path: plain(pins.copy_of(path) or path))
+    patches.wrap("importlib.machinery:SourceFileLoader.get_code", pins.get_code)
+    sys.meta_path.insert(0, pins)

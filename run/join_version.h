@@ -1,0 +1,28 @@
+/* How a joined site of an unchanged program follows the run's versions. */
+#ifndef VIADUCT_RUN_JOIN_VERSION_H
+#define VIADUCT_RUN_JOIN_VERSION_H
+
+#include "run/joining.h"
+
+/* ---- join_version.c ---- */
+/* Before the spec gets this machine's paths: records the version that a token has just brought. */
+int joining_note_version(const struct joining *j, struct err *err);
+/* After that: records the overrides of this command, for later versions. */
+int joining_note_overrides(const struct joining *j, struct err *err);
+/* While no agent runs: fetches the run's version if the last one was sent away for lack of it. */
+int joining_take_version(struct joining *j, struct err *err);
+/* While the agent runs: checks a proposed version, if the coordinator has asked for that. */
+void joining_check_version(const struct joining *j);
+
+/* ---- join_version_link.c ---- */
+struct version_question {
+    uint32_t proposed; /* 0: it fetches the current version */
+    /* For a proposed version: writes the site's objection, or "". */
+    void (*check)(const struct joining *j, const struct version *v, bool is_forced,
+                  char out[TEXT_LIMIT]);
+    struct version answer;
+    uint32_t number; /* of the current version */
+};
+int version_ask(const struct joining *j, struct version_question *q, struct err *err);
+
+#endif
