@@ -119,7 +119,9 @@ static const struct verb verbs_of_runs[] = {
          "With `parallel: torchrun`, the command gives each site its own folder, as on separate "
          "machines. It trains until Viaduct has copied the first save, kills a rank, lets the "
          "program resume for a few steps, and compares with plain torchrun. Your checkpoint.folder "
-         "stays as it is. With `parallel: script`, it trains a few steps twice: undisturbed, and "
+         "stays as it is. If the spec lacks that folder or worker.resume_args, the command sees "
+         "where the program saves, and prints the keys to add. With `parallel: script`, it trains "
+         "a few steps twice: undisturbed, and "
          "with a kill, a stop and a resume. It prints `same`, or the first step and value that "
          "differ. With several sites, it also compares the script with plain torchrun, up to "
          "rounding. It runs the first two sites on this machine, where they have two ranks each or "
@@ -153,7 +155,8 @@ static const struct verb verbs_of_runs[] = {
           {"--from", "CHECKPOINT",
            "starts a new run from the weights of this checkpoint. With --resume, goes back to this "
            "checkpoint or step, moves later checkpoints to a set-aside folder, and lets you change "
-           "the learning rate. An unchanged program gets its whole save, not only the weights",
+           "the learning rate. An unchanged program gets its whole save, which usually holds its "
+           "old learning rate",
            TAKES_CKPT},
           {"--site", "NAME",
            "with mpirun: the site that the MPI ranks work for, default the first; with "
