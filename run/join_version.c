@@ -315,7 +315,7 @@ static unsigned nodes_of(const struct job_spec *spec, const char *site)
 static int install(const struct joining *j, struct site *s, const struct version *v,
                    struct err *err)
 {
-    char program[PATH_MAX], *hidden = NULL;
+    char program[PATH_MAX] = "", *hidden = NULL;
     const struct version_bytes *files = &v->part[PART_CONFIGURATION];
     TRY(site_read(j, s, err));
     TRY(version_id_write(j->dir, VERSION_ID_TORN, err));

@@ -95,14 +95,14 @@ int version_check_batch(const char *dir, const struct job_spec *was, const struc
     const struct version_batch b = versions_batch(dir);
     const uint64_t batches = (uint64_t)b.ranks * b.rank_batches, ranks = job_ranks(now);
     char sizes[SIZES_NAMED * 24] = "";
-    if (ranks == job_ranks(was) || batches % ranks == 0)
+    if (!ranks || ranks == job_ranks(was) || batches % ranks == 0)
         return 0;
     /* The divisors next to the wanted size. */
     uint64_t first = ranks;
     for (unsigned below = 0; first > 1 && below < SIZES_NAMED / 2;)
         below += batches % --first == 0;
     const uint64_t last = MIN(batches, (uint64_t)SITES_MAX * SITE_RANKS_MAX);
-    for (uint64_t n = first, named = 0; n <= last && named < SIZES_NAMED; n++)
+    for (uint64_t n = MAX(first, (uint64_t)1), named = 0; n <= last && named < SIZES_NAMED; n++)
         if (batches % n == 0)
             (void)snprintf(sizes + strlen(sizes), sizeof sizes - strlen(sizes), "%s%llu",
                            named++ ? ", " : "", (unsigned long long)n);

@@ -49,8 +49,11 @@ def _is_setting(name: str, argv: Sequence[str]) -> bool:
 
 
 def _files(version: str, argv: Sequence[str]) -> Iterator[tuple[str, bytes]]:
-    script = os.path.dirname(argv[0])
-    for name, _, content in unpack(_read(f"{version}/state/script") or b""):
+    code = list(unpack(_read(f"{version}/state/script") or b""))
+    # The first file is the program. A wrapper of python3 may have put words before it.
+    script = os.path.dirname(next(
+        (word for word in argv if code and os.path.basename(word) == code[0][0]), argv[0]))
+    for name, _, content in code:
         yield os.path.join(script, name), content
     for name, places, content in unpack(_read(f"{version}/state/configuration") or b""):
         if _is_setting(name, argv):
