@@ -40,8 +40,10 @@ TENSORBOARD_WRITERS = tuple(f"{package}.writer:FileWriter.add_summary"
                             for package in ("torch.utils.tensorboard", "tensorboardX"))
 WANDB_HISTORY = "wandb.sdk.interface.interface_shared:InterfaceShared._publish_partial_history"
 
-REMOVALS = "os:remove", "os:unlink", "os:rmdir", "shutil:rmtree"
-RENAMES = "os:rename", "os:replace"
+# Before Python 3.11, pathlib keeps the functions of `os` that it has found at its import.
+REMOVALS = ("os:remove", "os:unlink", "os:rmdir", "shutil:rmtree", "pathlib:Path.unlink",
+            "pathlib:Path.rmdir")
+RENAMES = "os:rename", "os:replace", "pathlib:Path.rename", "pathlib:Path.replace"
 BACKENDS = tuple(f"ProcessGroup{name}"
                  for name in ("Gloo", "NCCL", "NCCL2", "NCCLLazy", "UCC", "XCCL"))
 FILE_STORE_READS = tuple(f"torch.distributed:FileStore.{name}" for name in (
