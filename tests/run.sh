@@ -4,5 +4,5 @@
 # reach a real cluster. A test that starts Slurm names its own.
 export SLURM_CONF=/dev/null
 # Runs leave a sign there for each other.
-export XDG_STATE_HOME="${TMPDIR:-/tmp}/viaduct-tests-state-$(id -u)"
+export XDG_STATE_HOME="${TMPDIR:-/tmp}/viaduct-tests-state-$UID"
 exec python3 "$(dirname "$0")/runner/main.py" "$@"
