@@ -6,11 +6,13 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/security/access.h"
 #include "base/security/audit.h"
 #include "ckpt/ckpt.h"
 #include "cli/clean.h"
 #include "cli/cli.h"
 #include "cli/trees.h"
+#include "net/msg.h"
 #include "run/run.h"
 
 static const char *const kind_words[CLEAN_KINDS] = {"copies", "set-aside", "run"};
@@ -203,6 +205,24 @@ static int clean(const struct args *a, enum clean_kind kind, struct job *job, st
                                : remove_kind(&s, kind, a, err);
 }
 
+static bool print_received(void *arg, const char *text, size_t size, bool last)
+{
+    (void)arg, (void)last;
+    char *plain = strndup(size ? text : "", size);
+    CHECK(plain != NULL);
+    (void)fputs(text_plain(plain), stdout);
+    free(plain);
+    return fflush(stdout) == 0;
+}
+
+/* A run that answers is active, so --force has nothing to permit. */
+static int clean_remote(const struct args *a, const char *word, struct err *err)
+{
+    struct msg_command m = {.action = ACTION_CLEAN, .json = args_value(a, "--json") != NULL};
+    (void)snprintf(m.name, sizeof m.name, "%s", word ? word : "");
+    return remote_command(a->positional[0], &m, print_received, NULL, err);
+}
+
 int verb_clean(int argc, char **argv)
 {
     struct args a;
@@ -217,10 +237,8 @@ int verb_clean(int argc, char **argv)
         err_set(&err, ERR_USAGE, "--remove takes copies, set-aside or run, not '%s'", word);
         return err_print("clean", &err);
     }
-    if (cli_is_remote(&a)) {
-        err_set(&err, ERR_DENIED, "run this command on the machine that has the run directory");
-        return err_print("clean", &err);
-    }
+    if (cli_is_remote(&a))
+        return clean_remote(&a, word, &err) < 0 ? err_print("clean", &err) : 0;
     struct job *job = calloc(1, sizeof *job);
     CHECK(job != NULL);
     const int rc = clean(&a, kind, job, &err);

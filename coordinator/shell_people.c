@@ -34,6 +34,7 @@ struct caller {
     int reader_code, output_fd;
     struct timer *pump;
     bool applies;               /* the process is `viaduct apply` instead */
+    bool cleans;                /* or `viaduct clean` */
     struct bytes words;         /* the payload of its command, while that is handled */
     bool is_finishing, has_all; /* the reader was told of the run's end; its lines are sent */
 };
@@ -85,6 +86,11 @@ static void on_pump(void *arg)
         c->has_all = true;
     else if (c->reader_code == 0)
         send_output(c, "", 0, true);
+    else if (c->cleans)
+        deny(c, &(struct err){c->reader_code == err_exit_code(ERR_CONFLICT)  ? ERR_CONFLICT
+                              : c->reader_code == err_exit_code(ERR_CORRUPT) ? ERR_CORRUPT
+                                                                             : ERR_FAILED,
+                              "the command has failed on the run's host"});
     else if (c->applies)
         deny(c, &(struct err){ERR_USAGE, "the run's host has refused the change"});
     else if (c->reader_code == err_exit_code(ERR_NOT_FOUND))
@@ -165,6 +171,24 @@ static int apply(struct caller *c, const struct msg_command *m, const char *who,
     return start_reader(c, argv, err);
 }
 
+/* The name is the value of --remove, or empty. */
+static int start_clean(struct caller *c, const struct msg_command *m, const char *who,
+                       struct err *err)
+{
+    const char *argv[8] = {"clean", c->s->run.path, "--by", who};
+    unsigned n = 4;
+    if (m->name[0] == '-')
+        return err_set(err, ERR_USAGE, "--remove needs a value");
+    if (m->json)
+        argv[n++] = "--json";
+    if (m->name[0]) {
+        argv[n++] = "--remove";
+        argv[n] = m->name;
+    }
+    c->cleans = true;
+    return start_reader(c, argv, err);
+}
+
 /* ---- commands ---- */
 static int drain(struct shell *s, const struct msg_command *m, const char *who, FILE *out,
                  struct err *err)
@@ -212,6 +236,7 @@ static int execute(struct caller *c, const struct msg_command *m, const char *wh
         (void)fwrite(status, 1, shell_status(s, false, status, sizeof status), out);
         return 0;
     case ACTION_LOGS: return start_logs(c, m, err);
+    case ACTION_CLEAN: return start_clean(c, m, who, err);
     case ACTION_APPLY: return apply(c, m, who, out, err);
     case ACTION_STOP:
         if (s->stop_asked) /* by a signal, perhaps */

@@ -28,6 +28,7 @@ static const struct {
     [ACTION_LIST] = {"list who has access", OWNERS},
     [ACTION_REVOKE] = {"revoke access", OWNERS},
     [ACTION_APPLY] = {"apply a change, which needs the role maintainer", ROLE(MAINTAINER)},
+    [ACTION_CLEAN] = {"clean the run, which needs the role maintainer", ROLE(MAINTAINER)},
 };
 static const char *const role_words[ACCESS_ROLES] = {"nobody", "site",     "agent", "scraper",
                                                      "viewer", "operator", "owner", "maintainer"};

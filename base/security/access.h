@@ -31,6 +31,7 @@ enum access_action {
     ACTION_LIST,
     ACTION_REVOKE,
     ACTION_APPLY,
+    ACTION_CLEAN,
     ACCESS_ACTIONS
 };
 bool access_allows(enum access_role role, enum access_action action);

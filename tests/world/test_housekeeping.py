@@ -51,7 +51,9 @@ def train_to_18(workspace, saves, **more):
 
 def test_a_run_is_listed_unpacked_and_cleaned(workspace):
     out = workspace / "sites/a/out"
-    world, (run,) = train_to_18(workspace, out, ranks=(1,))
+    address = f"127.0.0.1:{harness.free_ports(1)[0]}"
+    world, (run,) = train_to_18(workspace, out, ranks=(1,),
+                                coordinator={"listen": address, "address": address})
     (row,) = json.loads(call("status", workspace, "--json"))
     assert (row["dir"], row["status"]) == (str(world.dir), "running")
     assert 3 * SAVE_BYTES < row["bytes"] and SAVE_BYTES < row["folder_bytes"] < 1.1 * SAVE_BYTES
@@ -70,10 +72,16 @@ def test_a_run_is_listed_unpacked_and_cleaned(workspace):
                      every=0.5)
     assert "Nothing was removed" in call("clean", world.dir) and len(steps(world.dir, "a")) == 3
     assert "it is active" in call("clean", world.dir, "--remove", "run", "--force", code=6)
-    assert "is kept" in call("clean", world.dir, "--remove", "copies")
+    for role in "owner", "maintainer":
+        token = call("grant", world.dir, "--user", f"my{role}", "--role", role).splitlines()[0]
+        call("login", "--token", token, "--dir", workspace / role)
+    call("clean", workspace / "owner", "--remove", "copies", code=5)
+    assert "it is active" in call("clean", workspace / "maintainer", "--remove", "run", code=6)
+    assert len(plans(workspace / "maintainer")["copies"]["paths"]) == 1
+    assert "is kept" in call("clean", workspace / "maintainer", "--remove", "copies")
     assert steps(world.dir, "a") == [5, 15]
-    assert [each["text"] for each in harness.json_lines(world.dir / "audit.jsonl", b'"cleaned"')
-            ] == ["copies: ckpt/a/step-00000010"]
+    (entry,) = harness.json_lines(world.dir / "audit.jsonl", b'"cleaned"')
+    assert entry["text"] == "copies: ckpt/a/step-00000010" and "mymaintainer" in entry["who"]
 
     (out / "half.pt").write_text("unfinished")
     os.kill(world.at(18, 0, size=1)[0][0], 9)
