@@ -308,6 +308,7 @@ struct shell {
     struct shell_report *report;
     struct shell_page *page;
     struct shell_versions *versions; /* NULL: the run has none */
+    struct shell_output *output;     /* NULL until a joined site's agent has come */
     struct shell_fetch *fetch;       /* NULL until a hub fetches */
     /* What the checkpoint of this start was trained on, for ranks that find no declaration in the
      * log. samples 0: there is none. */

@@ -31,12 +31,10 @@ struct shell_output {
     char log_dir[PATH_MAX];
 };
 
-static struct shell_output *output; /* NULL until a joined site's agent has come */
-
 static void store(void *arg)
 {
     struct chore *c = arg;
-    const struct output_rank r = {output->log_dir, c->site, c->m.rank,
+    const struct output_rank r = {c->shell->output->log_dir, c->site, c->m.rank,
                                   output_segment_bytes(c->site_ranks)};
     if (c->m.kind == PRINTED_POLICY)
         output_store_policy(r.log_dir, r.site, c->m.policy, &c->err);
@@ -60,7 +58,7 @@ static void on_stored(void *arg)
 {
     struct chore *c = arg;
     struct shell *s = c->shell;
-    struct shell_output *o = output;
+    struct shell_output *o = s->output;
     const struct member *me = shell_member(s, c->who);
     if (c->err.code)
         log_warn_few(&s->log, &o->failures, "output of site %s is lost: %s", c->site, c->err.text);
@@ -76,7 +74,7 @@ static void on_stored(void *arg)
 static int enqueue(struct shell *s, const struct member *me, const struct msg_printed *m,
                    struct bytes lines, struct err *err)
 {
-    struct shell_output *o = output;
+    struct shell_output *o = s->output;
     const struct job_site *site = &s->job.spec.sites[me->who.site];
     if (m->rank >= site->ranks)
         return err_set(err, ERR_USAGE, "the spec has no rank %u there", m->rank);
@@ -110,15 +108,15 @@ static void take(struct shell *s, const struct member *me, const struct msg_prin
                  struct bytes lines)
 {
     struct err err = ERR_INIT;
-    if (!output) {
-        output = calloc(1, sizeof *output);
-        CHECK(output != NULL);
-        output->end = &output->first;
-        (void)snprintf(output->log_dir, sizeof output->log_dir, "%s/log", s->run.path);
+    if (!s->output) {
+        s->output = calloc(1, sizeof *s->output);
+        CHECK(s->output != NULL);
+        s->output->end = &s->output->first;
+        (void)snprintf(s->output->log_dir, sizeof s->output->log_dir, "%s/log", s->run.path);
     }
     if (enqueue(s, me, m, lines, &err) == 0)
         return;
-    log_warn_few(&s->log, &output->failures, "output of site %s is lost: %s",
+    log_warn_few(&s->log, &s->output->failures, "output of site %s is lost: %s",
                  s->job.spec.sites[me->who.site].name, err.text);
     if (m->kind == PRINTED_LINES)
         answer(me->link, *m);
@@ -156,7 +154,7 @@ static bool is_awaited(const struct shell *s)
         if (m->link && m->joined && may_send(s, m) &&
             link_peer(m->link)->features & FEATURE_PRINTED)
             return true;
-    return output && output->first;
+    return s->output && s->output->first;
 }
 
 struct linger {
@@ -190,14 +188,13 @@ void shell_output_linger(struct shell *s)
 
 void shell_output_close(struct shell *s)
 {
-    (void)s;
-    if (!output)
+    if (!s->output)
         return;
-    work_thread_close(output->thread);
-    for (struct chore *c = output->first, *next = NULL; c; c = next) {
+    work_thread_close(s->output->thread);
+    for (struct chore *c = s->output->first, *next = NULL; c; c = next) {
         next = c->next;
         free(c);
     }
-    free(output);
-    output = NULL;
+    free(s->output);
+    s->output = NULL;
 }
