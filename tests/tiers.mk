@@ -20,7 +20,6 @@ LATER += $(patsubst %,tests/e2e/%.sh,bits codec elsewhere errors export faults f
     snapshots split steps traffic tuned unequal void wan)
 LATER += $(patsubst %,tests/e2e/test_%.py,copies from gpu_safety long_history losses merge pulse \
     trainer_ends) tests/fake/mutants.py tests/e2e/mpi_world.sh
-LATER += build/release/tests/gpu/nccl_test.fake build/release/tests/unit/collectives/tcp_test
 # CI has Slurm, mpirun, `viaduct join` and the commands in their usual forms. These are rarer forms.
 LATER += $(patsubst %,tests/e2e/%.sh,cluster_and_cloud nodes schema signals silence) \
     $(patsubst %,tests/e2e/test_%.py,doctor early_join init_hub mpi_hosts operator ordinary_hosts \
@@ -33,9 +32,10 @@ LATER += $(patsubst %,tests/loop/test_%.py,adopted_end balance between_seals cha
     overlap rehearse replacements unchanged \
     replay_donors residency residency_hf same schedules schedules_frameworks scratch seal_pace \
     second_run shrink_% site site_only state_meshes streams streams_in_runs sums thawing times)
-LATER += $(patsubst %,tests/loop/test_%.py,lightning takeover hub own_coordinator)
+LATER += $(patsubst %,tests/loop/test_%.py,lightning takeover hub own_coordinator own_mistakes \
+    portions hf_order)
 LATER += $(patsubst %,tests/simgpu/test_%.py,adapter_% exchanges merge_runs own_runs \
-    rehearse_gpu site_sums step_counts titan_runs world_%) tests/spare/test_spare_pytorch.py
+    rehearse_gpu site_sums state_on_gpu step_counts titan_runs world_%) tests/spare/test_spare_pytorch.py
 # The test cluster's own tests. `make check-release` runs them too.
 LATER += tests/cluster/test_rig.py
 # These start or install large programs: servers, compilers, linters and a browser.
