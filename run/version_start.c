@@ -218,6 +218,11 @@ int version_begin(const struct version_start *v, const char *dir, const struct j
         TRY(version_settle(dir, now.current, VERSION_OPEN, "", err));
     }
     TRY(write_back(v, dir, err));
+    /* A coordinator that is killed before it writes this would leave its successor the pause's stop
+     * as the end of the run (coordinator/main.c). */
+    (void)snprintf(path, sizeof path, "%s/state/fresh", dir);
+    if (v->follows_pause)
+        TRY(fs_publish_file(&fs_real, path, "", 0, err));
     TRY(versions_write(dir, now, err));
     versions_withdraw(dir, before.proposal.number);
     TRY(versions_set_mark(dir, MARK_PAUSE, "", false, err));
