@@ -72,7 +72,7 @@ _OF_TRAINER = "long/test_rehearse_torchrun_runs.py::test_a_trainer"
 PATCHES: dict[str, Patch] = {
     # ---- parallel: torchrun, only after an edit of the program's files ----
     **dict.fromkeys(
-        ("builtins:open", "io:open", "io:open_code",
+        ("builtins:open", "io:open", "io:open_code", "tokenize:_builtin_open",
          "importlib.machinery:SourceFileLoader.get_code"),
         Patch("a restart reads the files of the run's version",
               "world/test_versions.py::test_a_program_reads_its_version")),

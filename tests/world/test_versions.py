@@ -244,7 +244,7 @@ def _image(mark, flags, files):
         for name, content in files.items())
 
 
-SCRIPT = """import multiprocessing, os, pathlib, sys
+SCRIPT = """import inspect, multiprocessing, os, pathlib, sys
 import edited, gone
 def child(): print("child", edited.NAME, flush=True)
 if __name__ == "__main__":
@@ -253,6 +253,9 @@ if __name__ == "__main__":
           (here / "data.txt").read_text(), os.path.basename(sys.argv[0]), *sys.argv[1:], flush=True)
     (process := multiprocessing.get_context("spawn").Process(target=child)).start()
     process.join()
+    assert "old" in inspect.getsource(edited) and open("tried.json").read() == "1"
+    os.system("echo own >a.new; mv a.new a.yaml")
+    assert open("a.yaml").read() == "own\\n"
 """
 
 
@@ -260,7 +263,7 @@ if __name__ == "__main__":
 def test_a_program_reads_its_version(tmp_path, monkeypatch, program):
     code = {"train.py": SCRIPT, "edited.py": "NAME = 'old'", "gone.py": "NAME = 'kept'",
             "run.sh": f'#!/bin/sh\nexec {sys.executable} "$(dirname "$0")/train.py" "$@"\n'}
-    settings = {"a.yaml": "then", "progress.json": "0"}
+    settings = {"a.yaml": "then", "progress.json": "0", "tried.json": "1"}
     (state := tmp_path / "run/state/versions/4/state").mkdir(parents=True)
     (tmp_path / "run/state/version").write_text("4 0\n")
     (state / "script").write_bytes(_image("viaduct-script-1", 0, code))
@@ -270,11 +273,16 @@ def test_a_program_reads_its_version(tmp_path, monkeypatch, program):
     monkeypatch.chdir(tmp_path)
     argv = [str(tmp_path / program), "word"]
     assert not pinned.pin("run", argv, None, str(state))
+    assert not pinned.doubt("run", argv, None)
+    (failed := tmp_path / "run/state/versions/5/state").mkdir(parents=True)
+    (failed / "configuration").write_bytes(
+        _image("viaduct-configuration-1", 1, {**settings, "tried.json": "50"}))
     edits = {"train.py": "half of (", "run.sh": "exit 1", "edited.py": "NAME = 'new'",
-             "a.yaml": "now", "progress.json": "7"}
+             "a.yaml": "now", "progress.json": "7", "tried.json": "50"}
     for name, text in edits.items():
         (tmp_path / name).write_text(text)
     (tmp_path / "gone.py").unlink()
+    assert pinned.doubt("run", argv, None).startswith("progress.json has changed")
     argv, variables = pinned.command(argv, pinned.pin("run", argv, None, str(state)), str(state))
     (tmp_path / "sitecustomize.py").write_text(
         "from viaduct.world.entry import pinned\npinned.install()\n")
@@ -282,7 +290,8 @@ def test_a_program_reads_its_version(tmp_path, monkeypatch, program):
     done = subprocess.run([sys.executable] * program.endswith(".py") + argv, text=True, check=False,
                           env={**os.environ, **variables, "PYTHONPATH": path}, capture_output=True)
     assert done.stdout == "old kept then 7 data train.py word\nchild old\n", done.stderr
-    assert all((tmp_path / name).read_text() == text for name, text in edits.items())
+    assert all((tmp_path / name).read_text() == text
+               for name, text in {**edits, "a.yaml": "own\n"}.items())
     assert not list(tmp_path.glob("__pycache__/edited*"))
 
 

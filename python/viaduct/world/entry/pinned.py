@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import glob
 import importlib.util
 import json
 import os
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Callable
 
 from ... import patches
@@ -21,6 +22,7 @@ NOTICE = "files_edited"
 _BESIDE_SCRIPT, _ABOVE_SCRIPT, _IN_WORKING_FOLDER = 1, 2, 4     # jobs/pack.h
 _SHELLS = ("sh", "bash", "dash", "zsh")
 _NAMED = 3
+_STAMP = ".stamp"       # beside a copy: how the user's file was when the copy was made
 
 
 # ---- in the parent ----
@@ -43,22 +45,51 @@ def _read(path: str) -> bytes | None:
     return None
 
 
+def _write(path: str, data: bytes) -> None:
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o700), "wb") as file:
+        file.write(data)
+
+
 def _is_setting(name: str, argv: Sequence[str]) -> bool:
     """Programs write their results and their progress as JSON, and must find those again."""
     return not name.endswith(".json") or "conf" in name or any(name in word for word in argv)
 
 
-def _files(version: str, argv: Sequence[str]) -> Iterator[tuple[str, bytes]]:
+def _files(version: str, argv: Sequence[str]) -> Iterator[tuple[str, bytes, bool]]:
     code = list(unpack(_read(f"{version}/state/script") or b""))
     # The first file is the program. A wrapper of python3 may have put words before it.
     script = os.path.dirname(next(
         (word for word in argv if code and os.path.basename(word) == code[0][0]), argv[0]))
     for name, _, content in code:
-        yield os.path.join(script, name), content
+        yield os.path.join(script, name), content, True
     for name, places, content in unpack(_read(f"{version}/state/configuration") or b""):
-        if _is_setting(name, argv):
-            yield os.path.join(script if places & _BESIDE_SCRIPT else f"{script}/.."
-                               if places & _ABOVE_SCRIPT else "", name), content
+        folder = (script if places & _BESIDE_SCRIPT else f"{script}/.."
+                  if places & _ABOVE_SCRIPT else "")
+        yield os.path.join(folder, name), content, _is_setting(name, argv)
+
+
+def _stamp(path: str) -> str:
+    with contextlib.suppress(OSError):
+        return f"{(status := os.stat(path)).st_mtime_ns} {status.st_size}"
+    return "gone"
+
+
+def _edits(run: str, argv: Sequence[str], saves: str | None) -> Iterator[tuple[str, bytes, bool]]:
+    """Yields each file that differs from the version's: its real path, the version's content, and
+    whether a person has probably changed it."""
+    words = (_read(f"{run}/state/version") or b"").split()      # base/versions.c
+    own = os.path.join(os.path.realpath(saves), "") if saves else None
+    if own and f"{os.getcwd()}/".startswith(own):
+        own = None
+    number = int(words[0]) if words else 0
+    # What a failed `apply` has brought is an edit, whatever its name.
+    tried = {each[:2] for folder in glob.glob(f"{glob.escape(run)}/state/versions/[0-9]*")
+             if (name := os.path.basename(folder)).isdecimal() and int(name) > number
+             for each in _files(folder, argv)}
+    for path, content, is_setting in _files(f"{run}/state/versions/{number}", argv):
+        real = os.path.realpath(path)
+        if (now := _read(real)) != content and not (own and real.startswith(own)):
+            yield real, content, is_setting or (path, now) in tried
 
 
 def pin(run: str, argv: Sequence[str], saves: str | None, folder: str) -> dict[str, str]:
@@ -66,17 +97,12 @@ def pin(run: str, argv: Sequence[str], saves: str | None, folder: str) -> dict[s
 
     Returns the copies by the real paths. saves: checkpoint.folder, whose files are the program's.
     """
-    words = (_read(f"{run}/state/version") or b"").split()      # base/versions.c
-    own = os.path.join(os.path.realpath(saves), "") if saves else None
-    if own and f"{os.getcwd()}/".startswith(own):
-        own = None
     copies: dict[str, str] = {}
-    for path, content in _files(f"{run}/state/versions/{int(words[0])}", argv) if words else ():
-        real = os.path.realpath(path)
-        if _read(real) != content and not (own and real.startswith(own)):
+    for real, content, is_edit in _edits(run, argv, saves):
+        if is_edit:
             copies[real] = os.path.join(folder, f"pinned-{len(copies)}-{os.path.basename(real)}")
-            with open(os.open(copies[real], os.O_WRONLY | os.O_CREAT, 0o700), "wb") as file:
-                file.write(content)
+            _write(copies[real], content)
+            _write(copies[real] + _STAMP, _stamp(real).encode())
     return copies
 
 
@@ -96,12 +122,25 @@ def command(argv: Sequence[str], copies: Mapping[str, str],
     return [copy or argv[0], *argv[1:]], {VARIABLE: path}
 
 
-def notice(copies: Mapping[str, str]) -> str:
-    names = sorted(map(os.path.relpath, copies))
+def _named(paths: Iterable[str]) -> str:
+    names = sorted(map(os.path.relpath, paths))
     more = f" and {len(names) - _NAMED} more files" * (len(names) > _NAMED)
-    return (f"the program reads {', '.join(names[:_NAMED])}{more} as the run's version has it, and "
+    return ", ".join(names[:_NAMED]) + more
+
+
+def notice(copies: Mapping[str, str]) -> str:
+    return (f"the program reads {_named(copies)} as the run's version has it, and "
             "not as it is on the disk now. `viaduct apply` or a resume brings your edits into the "
-            "run. If the program writes such a file itself, name the file in .gitignore")
+            "run. If the program writes such a configuration file itself, name it in .gitignore")
+
+
+def doubt(run: str, argv: Sequence[str], saves: str | None) -> str:
+    """Returns a notice of changed files that this site reads from its disk, or nothing."""
+    paths = [real for real, _, is_edit in _edits(run, argv, saves) if not is_edit]
+    return (f"{_named(paths)} has changed since the run's version, and the program reads it from "
+            "the disk. A joined site has its own copy. If the file holds settings, give it to all "
+            "sites with `viaduct apply`. If the program writes it, name it in .gitignore"
+            ) * bool(paths)
 
 
 # ---- in each Python process of the program ----
@@ -109,17 +148,19 @@ class _Pins:
     def __init__(self, copies: dict[str, str]) -> None:
         self.copies = copies
         self._names = set(map(os.path.basename, copies))
+        self._stamps = {real: os.fsdecode(_read(copy + _STAMP) or b"")
+                        for real, copy in copies.items()}
 
     def copy_of(self, path: object) -> str | None:
         if not isinstance(path, (str, os.PathLike)) or os.path.basename(path) not in self._names:
             return None
-        return self.copies.get(os.path.realpath(path))
+        # Once any rank has written the file, it is the program's own.
+        real = os.path.realpath(path)
+        return self.copies[real] if self._stamps.get(real) == _stamp(real) else None
 
     def open(self, plain: Callable[..., Any], file: Any, mode: str = "r", *more: Any,
              **named: Any) -> Any:
-        if (copy := self.copy_of(file)) and set(mode) & set("wax+"):
-            del self.copies[os.path.realpath(file)]     # the program's own from now on
-            copy = None
+        copy = None if set(mode) & set("wax+") else self.copy_of(file)
         return plain(copy or file, mode, *more, **named)
 
     def get_code(self, plain: Callable[..., Any], loader: Any, name: str) -> Any:
@@ -144,7 +185,8 @@ def install() -> None:
         options = getattr(sys, "orig_argv", [])[1:-len(sys.argv)]
         runner = os.path.join(os.path.dirname(__file__), "pinned_script.py")
         os.execv(sys.executable, [sys.executable, *options, runner, *sys.argv])
-    for name in "builtins:open", "io:open":     # a partial stays unbound in a class, as they do
+    # A partial stays unbound in a class, as they do. inspect.getsource reads through tokenize.
+    for name in "tokenize:_builtin_open", "builtins:open", "io:open":
         patches.replace(name, lambda plain: functools.partial(pins.open, plain))
     patches.wrap("io:open_code", lambda plain, path: plain(pins.copy_of(path) or path))
     patches.wrap("importlib.machinery:SourceFileLoader.get_code", pins.get_code)

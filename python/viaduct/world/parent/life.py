@@ -310,6 +310,9 @@ class Parent:
         own.update({channel.VARIABLE: folder, **copies.environment})
         if edited and self._rounds.leads:
             self._notice(pinned.NOTICE, pinned.notice(edited))
+        if self._rounds.leads and len(place.sites) > 1 and start.before.starts and (
+                doubt := pinned.doubt(os.environ["VIADUCT_RUN"], self._argv, saves)):
+            self._notice("files_differ", doubt)
         if "nan_step" in copies.label:
             own[channel.HAD_NAN] = "1"
         argv, env = program_command(place, argv, {**os.environ, **own}, start.before.starts)
