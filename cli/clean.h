@@ -37,14 +37,25 @@ struct clean_plan {
 int clean_find(const struct clean_subject *s, enum clean_kind kind, struct clean_plan *out,
                struct err *err);
 void clean_plan_free(struct clean_plan *p);
+/* Whether `path` is `folder`, or lies in it. */
+bool clean_lies_in(const char *path, const char *folder);
 
 /* The beginning of a copy's name while it is being removed. A start also removes such a folder. */
 #define CLEAN_DOOMED ".new-clean-"
 
 int verb_clean(int argc, char **argv);
 
+/* ---- clean_own.c ---- */
+/* Whether ckpt/SITE belongs to this directory's run or joined site. */
+bool clean_has_site(const struct clean_subject *s, const char *site);
+/* Adds the files and whole folders at `path` to `own` if Viaduct has written them, and else to
+ * `others`. path: s->dir, or it begins with that and a slash. */
+void clean_divide(const struct clean_subject *s, const char *path, struct clean_texts *own,
+                  struct clean_texts *others);
+
 /* ---- clean_losses.c ---- */
-void clean_warn_of_losses(const struct clean_subject *s, struct clean_texts *warnings);
+/* Of the paths of that plan. */
+void clean_warn_of_losses(const struct clean_subject *s, struct clean_plan *p);
 
 /* ---- status_list.c ---- */
 /* Prints the runs in a folder. False: it has none, and nothing was printed. */

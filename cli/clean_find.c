@@ -1,5 +1,7 @@
 /* Finds what `viaduct clean` may remove. It changes nothing. */
+#include <fnmatch.h>
 #include <glob.h>
+#include <libgen.h>
 #include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -14,6 +16,9 @@
 #include "run/run.h"
 
 enum { COPIES_MAX = 4096 };
+
+#define SIX(x) x x x x x x
+#define MOVED_NAME "[0-9][0-9]" SIX("[0-9]") "-" SIX("[0-9]") "-" SIX("[0-9a-f]")
 
 void clean_texts_add(struct clean_texts *t, const char *format, ...)
 {
@@ -78,8 +83,7 @@ void clean_look(struct clean_subject *s)
         find_folder(s);
 }
 
-/* Whether `path` is `folder`, or lies in it. */
-static bool lies_in(const char *path, const char *folder)
+bool clean_lies_in(const char *path, const char *folder)
 {
     char real[PATH_MAX], top[PATH_MAX];
     if (!folder || !realpath(path, real) || !realpath(folder, top))
@@ -88,16 +92,32 @@ static bool lies_in(const char *path, const char *folder)
     return strncmp(real, top, n) == 0 && (!real[n] || real[n] == '/');
 }
 
-static void offer(const struct clean_subject *s, struct clean_plan *p, const char *path)
+static void note_other(const struct clean_subject *s, struct clean_plan *p, const char *path)
 {
     struct stat st;
-    if (lies_in(path, s->folder)) {
-        clean_texts_add(&p->notes, "%s stays, because it lies in checkpoint.folder", path);
-        return;
-    }
-    if (lstat(path, &st) == 0 && S_ISLNK(st.st_mode))
-        clean_texts_add(&p->notes, "%s is a link, whose target stays", path);
-    clean_texts_add(&p->paths, "%s", path);
+    const char *why = "Viaduct has not written it, or it has changed since";
+    if (clean_lies_in(path, s->folder))
+        why = "it lies in checkpoint.folder";
+    else if (lstat(path, &st) == 0 && S_ISLNK(st.st_mode))
+        why = "it is a link";
+    clean_texts_add(&p->notes, "%s stays, because %s", path, why);
+}
+
+/* Offers what Viaduct has written at `path`, and names the rest. is_whole: all or nothing. */
+static void offer(const struct clean_subject *s, struct clean_plan *p, const char *path,
+                  bool is_whole)
+{
+    struct clean_texts own = {0}, others = {0};
+    clean_divide(s, path, &own, &others);
+    for (unsigned i = 0; i < others.count; i++)
+        note_other(s, p, others.text[i]);
+    if (is_whole && own.count && others.count)
+        clean_texts_add(&p->notes, "%s stays whole, because it has such a file", path);
+    else
+        for (unsigned i = 0; i < own.count; i++)
+            clean_texts_add(&p->paths, "%s", own.text[i]);
+    clean_texts_free(&own);
+    clean_texts_free(&others);
 }
 
 /* The characters of `top` itself are no pattern. */
@@ -118,7 +138,7 @@ static void offer_all(const struct clean_subject *s, struct clean_plan *p, const
 {
     glob_t found = matches(s->dir, pattern);
     for (size_t i = 0; i < found.gl_pathc; i++)
-        offer(s, p, found.gl_pathv[i]);
+        offer(s, p, found.gl_pathv[i], true);
     globfree(&found);
 }
 
@@ -154,7 +174,7 @@ static void find_copies_of_site(const struct clean_subject *s, const struct ckpt
             clean_texts_add(&p->notes, "%s stays, because it is kept (viaduct ckpt keep --undo)",
                             f->dir);
         } else if (has_newest) {
-            offer(s, p, f->dir);
+            offer(s, p, f->dir, true);
         }
     }
     for (unsigned i = 0; i < ARRAY_LEN(stays) && stays[i] && p->paths.count > before; i++)
@@ -179,7 +199,7 @@ static int find_copies(const struct clean_subject *s, struct clean_plan *p, stru
         while (end < count && by_site(&all[first], &all[end]) == 0)
             end++;
         ckpt_sort(all + first, end - first);
-        if (!s->site[0] || strcmp(s->site, all[first].site) == 0)
+        if (clean_has_site(s, all[first].site))
             find_copies_of_site(s, all + first, end - first, p);
     }
     free(all);
@@ -196,6 +216,17 @@ static bool has_kept_copy(const char *folder)
     return has;
 }
 
+/* python/viaduct/world/folder/placing.py makes these folders, and moves the program's files in. */
+static void offer_moved(const struct clean_subject *s, struct clean_plan *p, const char *path)
+{
+    struct stat st;
+    if (lstat(path, &st) == 0 && S_ISDIR(st.st_mode) && !clean_lies_in(path, s->folder) &&
+        fnmatch("*/" MOVED_NAME, path, 0) == 0)
+        clean_texts_add(&p->paths, "%s", path);
+    else
+        note_other(s, p, path);
+}
+
 /* A start that is under way may still fill its folder, or take it back. */
 static void offer_set_aside(const struct clean_subject *s, struct clean_plan *p, const char *top,
                             const char *pattern)
@@ -203,7 +234,9 @@ static void offer_set_aside(const struct clean_subject *s, struct clean_plan *p,
     glob_t found = matches(top, pattern);
     const char *newest = "";
     for (size_t i = 0; i < found.gl_pathc; i++)
-        if (strverscmp(strrchr(found.gl_pathv[i], '/'), newest) > 0)
+        if (fnmatch("*/@(set-aside-+([0-9])|" MOVED_NAME ")", found.gl_pathv[i], FNM_EXTMATCH) ==
+                0 &&
+            strverscmp(strrchr(found.gl_pathv[i], '/'), newest) > 0)
             newest = strrchr(found.gl_pathv[i], '/');
     for (size_t i = 0; i < found.gl_pathc; i++) {
         const char *path = found.gl_pathv[i];
@@ -211,52 +244,50 @@ static void offer_set_aside(const struct clean_subject *s, struct clean_plan *p,
             clean_texts_add(&p->notes, "%s is the newest, and stays while the run is active", path);
         else if (has_kept_copy(path))
             clean_texts_add(&p->notes, "%s stays, because it has a kept copy", path);
+        else if (top == s->folder)
+            offer_moved(s, p, path);
         else
-            offer(s, p, path);
+            offer(s, p, path, false);
     }
     globfree(&found);
 }
 
-/* python/viaduct/world/folder/placing.py makes these. */
 static void find_unfinished_saves(const struct clean_subject *s, struct clean_plan *p)
 {
     if (!s->folder[0] || (!s->site[0] && job_has_hub(s->spec)))
         return;
-    offer_set_aside(s, p, s->folder, ".set-aside/[0-9]*-[0-9]*-*");
+    offer_set_aside(s, p, s->folder, ".set-aside/*");
     offer_set_aside(s, p, s->folder, "/.viaduct-set-aside");
 }
 
 /* ---- the run ---- */
-/* Only names that Viaduct has made, because people put their own files there. The state goes
- * last, so that an interrupted command can be repeated. */
 static void find_run(const struct clean_subject *s, struct clean_plan *p)
 {
-    static const char *const of_run[] = {
-        "/ckpt/*",        "/set-aside-[0-9]*", "/export",        "/tb",
-        "/slurm",         "/plan.json",        "/topology.json", "/report.html",
-        "/metrics.jsonl", "/metrics.prom",     "/audit.html",    "/report.json"};
-    static const char *const of_both[] = {"/script", "/audit.jsonl", "/events.jsonl",
-                                          "/log",    "/spec.yaml",   "/state"};
-    char own[100];
+    struct clean_plan moved = {0};
     if (s->lives) {
         clean_texts_add(&p->notes, "it stays, because it is %s; first end it with `viaduct stop`",
                         strcmp(s->state, "queued") == 0 ? "queued in Slurm" : "active");
         return;
     }
-    if (lies_in(s->spec->worker.folder, s->dir)) {
+    if (clean_lies_in(s->spec->worker.folder, s->dir)) {
         clean_texts_add(&p->notes, "it stays, because the program works in %s", s->dir);
         return;
     }
-    find_unfinished_saves(s, p);
-    (void)snprintf(own, sizeof own, "/ckpt/%s", s->site);
-    if (s->site[0])
-        offer_all(s, p, own);
-    for (unsigned i = 0; !s->site[0] && i < ARRAY_LEN(of_run); i++)
-        offer_all(s, p, of_run[i]);
-    for (unsigned i = 0; i < ARRAY_LEN(of_both); i++)
-        offer_all(s, p, of_both[i]);
-    if (p->paths.count)
-        clean_warn_of_losses(s, &p->warnings);
+    find_unfinished_saves(s, &moved);
+    if (moved.paths.count)
+        clean_texts_add(&p->notes,
+                        "%s.set-aside stays, because it has the program's files; to remove "
+                        "them, use --remove set-aside before --remove run",
+                        s->folder);
+    clean_plan_free(&moved);
+    offer(s, p, s->dir, false);
+    if (!p->paths.count)
+        return;
+    clean_warn_of_losses(s, p);
+    glob_t kept = matches(s->dir, "/ckpt/*/set-aside-*/step-*/" CKPT_KEPT_NAME);
+    for (size_t i = 0; i < kept.gl_pathc; i++)
+        clean_texts_add(&p->warnings, "%s is a kept copy", dirname(kept.gl_pathv[i]));
+    globfree(&kept);
 }
 
 int clean_find(const struct clean_subject *s, enum clean_kind kind, struct clean_plan *out,

@@ -99,6 +99,8 @@ static void warn_of_copies(const struct clean_subject *s, struct clean_texts *wa
     if (ckpt_list(root, all, COPIES_MAX, &count, &err) < 0 && err.code != ERR_NOT_FOUND)
         clean_texts_add(warnings, "%s", err.text);
     for (const struct ckpt_found *f = all; f < all + count; f++) {
+        if (!clean_has_site(s, f->site))
+            continue;
         if (f->published && !has_newest && !ckpt_superseded(f, all, count)) {
             has_newest = true;
             warn_of_copy(s, f->dir, warnings);
@@ -109,19 +111,27 @@ static void warn_of_copies(const struct clean_subject *s, struct clean_texts *wa
     free(all);
 }
 
-static bool has_model(const char *export_dir)
+/* Whether the plan removes a model from that folder. */
+static bool takes_model(const struct clean_plan *p, const char *export_dir)
 {
-    bool has = false;
+    bool has = false, takes = false;
+    const size_t n = strlen(export_dir);
+    for (unsigned i = 0; i < p->paths.count; i++) {
+        const char *path = p->paths.text[i];
+        takes =
+            takes || (strncmp(path, export_dir, n) == 0 && strcmp(path + n, "/result.json") != 0);
+    }
     DIR *d = opendir(export_dir);
     for (const struct dirent *e; d && (e = readdir(d));)
         has = has || (e->d_name[0] != '.' && strcmp(e->d_name, "result.json") != 0);
     if (d)
         closedir(d);
-    return has;
+    return has && takes;
 }
 
-void clean_warn_of_losses(const struct clean_subject *s, struct clean_texts *warnings)
+void clean_warn_of_losses(const struct clean_subject *s, struct clean_plan *p)
 {
+    struct clean_texts *warnings = &p->warnings;
     char path[PATH_MAX];
     const bool is_completed = strcmp(s->state, "completed") == 0;
     if (!is_completed && s->site[0])
@@ -133,6 +143,6 @@ void clean_warn_of_losses(const struct clean_subject *s, struct clean_texts *war
         clean_texts_add(warnings, "the run has not completed, and cannot be resumed afterwards");
     warn_of_copies(s, warnings);
     (void)snprintf(path, sizeof path, "%s/export", s->dir);
-    if (!s->site[0] && has_model(path))
+    if (!s->site[0] && takes_model(p, path))
         clean_texts_add(warnings, "%s may be the only copy of the exported model", path);
 }

@@ -117,12 +117,10 @@ static void remove_empty_folders(const struct clean_subject *s, enum clean_kind 
 {
     char path[PATH_MAX + 16];
     (void)snprintf(path, sizeof path, "%s.set-aside", s->folder);
-    if (kind != CLEAN_COPIES && s->folder[0] && !s->lives)
+    if (kind == CLEAN_SET_ASIDE && s->folder[0] && !s->lives)
         rmdir(path);
     if (kind != CLEAN_RUN)
         return;
-    (void)snprintf(path, sizeof path, "%s/ckpt", s->dir);
-    rmdir(path);
     if (rmdir(s->dir) < 0)
         clean_texts_add(&p->notes, "the folder %s stays%s", s->dir,
                         errno == ENOTEMPTY ? ", with the files that are not this run's own" : "");
@@ -157,6 +155,10 @@ static int carry_out(const struct clean_subject *s, enum clean_kind kind, struct
     const uint64_t bytes = freed_bytes(s, p);
     if (p->paths.count)
         note_in_audit_log(s, kind, p, args_value(a, "--by"));
+    if (kind == CLEAN_RUN) { /* that entry may have begun a log */
+        clean_plan_free(p);
+        TRY(clean_find(s, kind, p, err));
+    }
     for (unsigned i = 0; i < p->paths.count; i++)
         TRY(kind == CLEAN_COPIES ? remove_copy(s, p->paths.text[i], err)
                                  : tree_remove(p->paths.text[i], s->folder, err));

@@ -1,4 +1,5 @@
 """`viaduct status FOLDER`, `clean` and `ckpt unpack`, and the disk in `plan`."""
+import hashlib
 import json
 import os
 import shutil
@@ -32,6 +33,58 @@ def files(folder):
 
 def steps(folder, site):
     return sorted(int(path.name[5:]) for path in (folder / "ckpt" / site).glob("step-*"))
+
+
+def plant(folder, *names):
+    """Writes a person's files, and returns them as `files` does."""
+    paths = [(folder / name).resolve() for name in names]
+    for path in paths:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(b"mine")
+    return dict.fromkeys(paths, b"mine")
+
+
+def check_that_other_files_stay(run, scratch):
+    """run: has ended, and has the copies 5, 15 and 20 of site a."""
+    (run / "ckpt").rename(scratch)
+    (run / "ckpt").symlink_to(scratch)
+    for name in "backup/step-00000005", "backup/step-00000020", "a/set-aside-1/step-00000005":
+        shutil.copytree(scratch / "a/step-00000005", scratch / name)
+    shelf = scratch.with_name("shelf")
+    linked = plant(shelf, "manifest.json", "events.out.tfevents.1.2.viaduct")
+    shutil.rmtree(run / "tb")
+    for link in run / "tb", scratch / "a/step-00000001":
+        link.symlink_to(shelf)
+    plant(run, "set-aside-1/metrics.jsonl", "export/float/model.onnx", "export/gguf/model.gguf",
+          "slurm/job.sh", "slurm/77.out")
+    (run / "export/result.json").touch()
+    mine = files(scratch / "backup") | {run / "export/gguf/model.gguf": b"mine"} | plant(
+        run, "ckpt/my_best_model/model.pt", "ckpt/notes.txt", "ckpt/a/best.pt",
+        "ckpt/a/step-00000005/eval.json", "ckpt/a/set-aside-1/why.txt", "set-aside-1/why.txt",
+        "set-aside-1-mine/report.json", "export/mine/model.onnx", "export/gguf/my.gguf",
+        "log/worker-notes.txt", "slurm/my.sh", "state/my.key", "script/train.py",
+        "plan.json.d/plan.json")
+    later_s = (run / "export/result.json").stat().st_mtime + 1
+    os.utime(run / "export/gguf", (later_s, later_s))
+    os.utime(run / "export/gguf/my.gguf", (1, 1))   # as after `mv`
+
+    old = files(scratch / "a/step-00000005")
+    said = call("clean", run, "--remove", "copies")
+    assert steps(run, "a") == [1, 5, 20] and files(scratch / "a/step-00000005") == old
+    said += call("clean", run, "--remove", "set-aside")
+    assert os.listdir(run / "set-aside-1") == os.listdir(scratch / "a/set-aside-1") == ["why.txt"]
+    assert "eval.json stays" in said and "set-aside-1-mine stays" in said
+    kept = shutil.copytree(scratch / "a/step-00000020", scratch / "a/set-aside-2/step-00000020")
+    call("ckpt", "keep", kept)
+    assert "step-00000020 is a kept copy" in call("clean", run, "--remove", "run", code=6)
+    said = call("clean", run, "--remove", "run", "--force")
+    left = files(run) | files(scratch)
+    assert {path: data for path, data in left.items()
+            if path.resolve() == path} == mine and files(shelf) == linked
+    named = [os.path.realpath(line.split()[1]) for line in said.splitlines()
+             if " stays, because" in line and "is a link" not in line]
+    assert all(any(path.is_relative_to(each) for each in named) for path in mine)
+    assert (run / "ckpt").is_symlink() and (run / "tb").is_symlink()
 
 
 def train_to_18(workspace, saves, **more):
@@ -91,6 +144,11 @@ def test_a_run_is_listed_unpacked_and_cleaned(workspace):
     world.check(1, "a")
     saved = files(out)
     assert files(out.with_suffix(".set-aside"))
+    assert not [path for path in plans(world.dir)["run"]["paths"] if "out.set-aside" in path]
+    mine = plant(out.with_suffix(".set-aside"), "2026-01-best/model.pt")
+    assert "2026-01-best stays" in call("clean", world.dir, "--remove", "set-aside")
+    assert files(out.with_suffix(".set-aside")) == mine
+    shutil.rmtree(out.with_suffix(".set-aside") / "2026-01-best")
     call("clean", world.dir, "--remove", "set-aside")
     assert not out.with_suffix(".set-aside").exists()
 
@@ -109,8 +167,11 @@ def test_a_run_is_listed_unpacked_and_cleaned(workspace):
     assert "the model's only copy" in call("clean", world.dir, "--remove", "run", code=6)
     (workspace / "away").rename(out / "weights.bin")
     (world.dir / "export/float").mkdir()
+    (world.dir / "export/result.json").touch()
     assert "of the exported model" in call("clean", world.dir, "--remove", "run", code=6)
     (world.dir / "export/float").rmdir()
+    shutil.copytree(world.dir, workspace / "twin")
+    check_that_other_files_stay(workspace / "twin", workspace / "scratch")
     (world.dir / "notes.txt").write_text("mine")
     assert "warning" not in call("clean", world.dir, "--remove", "run")
     assert os.listdir(world.dir) == ["notes.txt"] and files(out) == saved
@@ -133,8 +194,25 @@ def test_an_encrypted_site_is_cleaned_around_its_folder(workspace):
     assert files(workspace / "plain") == {
         workspace / "plain/weights.bin": (world.site("b") / "out/weights.bin").read_bytes()}
     assert "only copy" in plans(world.dir)["run"]["warnings"][0]
-    call("clean", world.dir, "--remove", "run", "--force")
-    assert not world.dir.exists()
+    said = call("clean", world.dir, "--remove", "run", "--force")
+    assert not world.dir.exists(), said
+
+    # A joined site keeps what the program or a person has put beside the received code.
+    script = workspace / "join-a/script"
+    program = script / "living.py"
+    plant(script, f"__pycache__/{program.stem}.cpython-312.pyc")
+    plant(script.parent, "conf/sent.yaml")
+    (script.parent / ".viaduct-received").write_text(
+        f"{hashlib.sha256(b'mine').hexdigest()}  conf/sent.yaml\n")
+    shutil.copytree(script.parent, workspace / "edited")
+    mine = plant(script, "final_model.bin", "added.py", "results/1/loss.csv", "../conf/my.yaml")
+    said = call("clean", script.parent, "--remove", "run", "--force")
+    assert files(script.parent) == mine
+    assert all(f"{script / name} stays" in said
+               for name in ("final_model.bin", "added.py", "results"))
+    mine = plant(workspace / "edited/script", program.name)
+    call("clean", workspace / "edited", "--remove", "run", "--force")
+    assert mine.items() <= files(workspace / "edited").items()
 
     # The folder lies inside a tree that would go.
     shutil.copytree(world.site("b") / "out", site / "script/out")
