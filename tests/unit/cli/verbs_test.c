@@ -75,6 +75,9 @@ static void check_overrides(const char *spec, const struct args *a)
 {
     struct job *job = calloc(1, sizeof *job);
     struct err err = ERR_INIT;
+    if (strcmp(a->verb->name, "apply") == 0) /* it serves only this mode */
+        spec = "{viaduct: v1, name: gpt, parallel: torchrun, worker: {program: train.py}, "
+               "sites: [{name: a, ranks: 1}]}";
     int rc = job_load_text(job, "example", spec, strlen(spec), a->override, a->override_count,
                            false, &err);
     problems_print(&job->problems, stderr);
