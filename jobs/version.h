@@ -63,7 +63,10 @@ unsigned version_compare(const struct version *before, const struct version *aft
  * program (PATH_MAX): the script's path, or "" for an installed command. */
 int version_place_code(const struct version *before, const struct version *after, const char *dir,
                        char *program, struct err *err);
-/* Prints ", PATH" for each file of the site that would stay in place of a changed file. */
+/* Moves the received files that `after` lacks into DIR/state/set-aside, except edited ones. */
+int version_set_aside(const struct version *before, const struct version *after, const char *dir,
+                      const char *working_folder, struct err *err);
+/* Prints ", PATH" for each file of the site that would stay, although it has changed or is gone. */
 void version_print_hidden(const struct version *before, const struct version *after,
                           const char *dir, const struct job_worker *own, FILE *out);
 

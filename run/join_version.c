@@ -121,6 +121,18 @@ static bool is_torchrun(const struct joining *j)
     return is;
 }
 
+/* A new token has replaced the folder's spec, and the program will run where this command does. */
+static int set_aside_held(const struct joining *j, const struct version *v, struct err *err)
+{
+    char here[PATH_MAX];
+    struct version held = {0};
+    if (read_image(j, HELD_FILE, &held, &(struct err)ERR_INIT) < 0)
+        return 0;
+    const int rc = version_set_aside(&held, v, j->dir, getcwd(here, sizeof here) ? here : "/", err);
+    version_free(&held);
+    return rc;
+}
+
 int joining_note_version(const struct joining *j, struct err *err)
 {
     char path[PATH_BYTES];
@@ -129,7 +141,9 @@ int joining_note_version(const struct joining *j, struct err *err)
         return 0;
     unlink(path_of(j, TAKING_FILE, path));
     TRY(version_read(j->dir, j->dir, &v, err));
-    int rc = keep_overrides(j, true, err);
+    int rc = set_aside_held(j, &v, err);
+    if (rc == 0)
+        rc = keep_overrides(j, true, err);
     if (rc == 0)
         rc = write_image(j, HELD_FILE, &v, err);
     if (rc == 0)
@@ -288,7 +302,9 @@ static int place_taken(const struct joining *j, struct site *s, char program[PAT
     if (access(path_of(j, TAKING_FILE, taking), F_OK) < 0)
         return 0;
     TRY(read_image(j, TAKING_FILE, &v, err));
-    int rc = version_place_code(&s->held, &v, j->dir, program, err);
+    int rc = version_set_aside(&s->held, &v, j->dir, s->own.spec.worker.folder, err);
+    if (rc == 0)
+        rc = version_place_code(&s->held, &v, j->dir, program, err);
     if (rc == 0 && rename(taking, path_of(j, HELD_FILE, held)) < 0)
         rc = err_errno(err, errno, "cannot replace %s", held);
     version_free(&s->held);

@@ -173,6 +173,33 @@ def test_an_edit_at_a_site_stays_and_is_named(workspace):
 
 
 @pytest.mark.full
+def test_a_deleted_file_leaves_the_joined_sites(workspace):
+    looks = ("import glob, importlib.util as util\n"
+             "words.NAME += str([name for name in ('tweak', 'extra') if util.find_spec(name)]"
+             " + glob.glob('*.yaml', root_dir=sys.path[0]))\ndist.init")
+    world = Steered(workspace, ranks=(1,), program=PROGRAM.replace("dist.init", looks))
+    (world.code / "extra").mkdir()
+    names = "tweak.py", "extra/__init__.py", "rate.yaml"
+    for name in names:
+        (world.code / name).write_text("# first\n")
+    run, a = world.start(), world.join("a")
+    world.trains("first['tweak', 'extra', 'rate.yaml']", "a")
+    world.saved()
+    for name in names:
+        (world.code / name).unlink()
+    script = workspace / "join-a/script"
+    subprocess.run([sys.executable, "-m", "compileall", "-q", script], check=True)
+    (script / "tweak.py").write_text("# own\n")
+    said = world.apply(code=2)
+    assert f"keeps its own: {script}/tweak.py. " in said
+    (script / "tweak.py").write_text("# first\n")
+    world.apply()
+    world.trains("first[]", "a")
+    world.finish(run, a)
+    assert all((workspace / "join-a/state/set-aside" / name).exists() for name in names)
+
+
+@pytest.mark.full
 def test_a_local_site_keeps_its_version_after_an_edit(workspace):
     world = Steered(workspace, hub=False)
     run = world.start()
