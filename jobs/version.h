@@ -59,15 +59,19 @@ unsigned version_compare(const struct version *before, const struct version *aft
                          version_visitor *visit, void *arg);
 
 /* ---- at a joined site with the folder `dir` (version_place.c) ---- */
-/* Writes the code of `after` into DIR/script, except over files that were edited there.
- * program (PATH_MAX): the script's path, or "" for an installed command. */
+/* Writes the code of `after` into DIR/script, except over files that were edited there. */
 int version_place_code(const struct version *before, const struct version *after, const char *dir,
-                       char *program, struct err *err);
+                       struct err *err);
 /* Moves the received files that `after` lacks into DIR/state/set-aside, except edited ones. */
 int version_set_aside(const struct version *before, const struct version *after, const char *dir,
                       const char *working_folder, struct err *err);
 /* Prints ", PATH" for each file of the site that would stay, although it has changed or is gone. */
 void version_print_hidden(const struct version *before, const struct version *after,
                           const char *dir, const struct job_worker *own, FILE *out);
+
+/* version_edits.c: prints "key=value" and a NUL for each key of `own` that is neither as in `given`
+ * nor as in `next`. They are overrides of `next`, and may hold secrets. */
+int version_print_edits(const struct job *given, const struct job *own, const struct job *next,
+                        FILE *out, struct err *err);
 
 #endif

@@ -51,18 +51,15 @@ static int place(const char *folder, const struct packed_file *f, struct version
 }
 
 int version_place_code(const struct version *before, const struct version *after, const char *dir,
-                       char *program, struct err *err)
+                       struct err *err)
 {
     char folder[PATH_MAX + 8];
     struct packed_file f;
     (void)snprintf(folder, sizeof folder, "%s/script", dir);
-    *program = '\0';
-    for (struct reader r = version_files(after, PART_CODE); pack_get(&r, &f);) {
-        if (!*program && snprintf(program, PATH_MAX, "%s/%s", folder, f.name) >= PATH_MAX)
-            return err_set(err, ERR_USAGE, "the path %s/%s is too long", folder, f.name);
+    bool has_files = false;
+    for (struct reader r = version_files(after, PART_CODE); pack_get(&r, &f); has_files = true)
         TRY(place(folder, &f, version_find(before, PART_CODE, &f), err));
-    }
-    if (*program)
+    if (has_files)
         pack_list_code(reader_over(after->part[PART_CODE].data, after->part[PART_CODE].size),
                        folder, stderr);
     return 0;

@@ -15,6 +15,7 @@
 #define HELD_FILE "state/version-held"     /* the image of the version that the site has */
 #define TAKING_FILE "state/version-taking" /* the next one, until its code is in place */
 #define OVERRIDES_FILE "state/overrides"   /* each with its NUL */
+#define EDITS_FILE "state/edits"           /* the same of spec.yaml, at the last change-over */
 #define SCRATCH_DIR "state/version-scratch"
 enum { PATH_BYTES = PATH_MAX + 160, OVERRIDES_MAX = 256, OVERRIDES_BYTES = 1 << 22 };
 
@@ -160,8 +161,11 @@ int joining_note_overrides(const struct joining *j, struct err *err)
 /* ---- what the site has ---- */
 struct site {
     struct version held;
-    struct job own, run_before, run_after, next; /* own and next have this machine's paths */
+    struct job run_before, run_after;
+    struct job own, given, next; /* with this machine's paths; given: own before any edit */
     struct overrides overrides;
+    char *edits; /* of spec.yaml, as overrides with their NULs; malloc */
+    size_t edits_bytes;
     char paths[2][PATH_MAX + 40];
 };
 
@@ -179,18 +183,24 @@ static void site_free(struct site *s)
     job_fini(&s->own);
     job_fini(&s->run_before);
     job_fini(&s->run_after);
+    job_fini(&s->given);
     job_fini(&s->next);
+    free(s->edits);
     free(s->overrides.stored);
     free(s);
 }
 
-/* The paths come from the folder's spec, because a relative path counted from another folder.
- * program: the received one, or "". */
+/* The paths come from the folder's spec, because a relative path counted from another folder. */
 static int load_own(const struct joining *j, struct site *s, const struct version *v,
-                    const char *program, struct err *err)
+                    struct job *out, struct err *err)
 {
-    char scratch[PATH_BYTES];
+    char scratch[PATH_BYTES], received[PATH_BYTES + NAME_MAX] = "";
+    const char *program = received;
     struct overrides o = s->overrides;
+    char *names = worker_pack_names(v->part[PART_CODE].data, v->part[PART_CODE].size);
+    if (*names) /* else it is an installed command */
+        (void)snprintf(received, sizeof received, "%s/script/%s", j->dir, names);
+    free(names);
     if (has_key(&o, "worker.program"))
         program = s->own.spec.worker.program;
     joining_path_override(s->paths[0], "worker.folder", s->own.spec.worker.folder);
@@ -198,12 +208,35 @@ static int load_own(const struct joining *j, struct site *s, const struct versio
     add_override(&o, s->paths[0]);
     if (*program)
         add_override(&o, s->paths[1]);
-    TRY(version_load(v, path_of(j, SCRATCH_DIR, scratch), o.item, o.count, &s->next, err));
+    for (size_t at = 0; at < s->edits_bytes; at += strlen(s->edits + at) + 1)
+        add_override(&o, s->edits + at);
+    job_fini(out);
+    memset(out, 0, sizeof *out);
+    TRY(version_load(v, path_of(j, SCRATCH_DIR, scratch), o.item, o.count, out, err));
     if (s->own.spec.encryption.key) {
-        s->next.spec.encryption = s->own.spec.encryption;
-        job_resolve_again(&s->next);
+        out->spec.encryption = s->own.spec.encryption;
+        job_resolve_again(out);
     }
     return 0;
+}
+
+/* After a kill in a change-over, the spec may be older than the held version. */
+static int find_edits(const struct joining *j, struct site *s, const struct version *v,
+                      struct err *err)
+{
+    char path[PATH_BYTES];
+    if (version_id_read(j->dir) == VERSION_ID_TORN)
+        return access(path_of(j, EDITS_FILE, path), F_OK) < 0
+                   ? 0
+                   : fs_read_file(&fs_real, path, OVERRIDES_BYTES, (void **)&s->edits,
+                                  &s->edits_bytes, err);
+    TRY(load_own(j, s, &s->held, &s->given, err));
+    TRY(load_own(j, s, v, &s->next, err));
+    FILE *f = open_memstream(&s->edits, &s->edits_bytes);
+    CHECK(f != NULL);
+    const int rc = version_print_edits(&s->given, &s->own, &s->next, f, err);
+    CHECK(fclose(f) == 0);
+    return rc;
 }
 
 static bool is_below(const char *key, size_t key_size, const char *override)
@@ -226,6 +259,16 @@ static bool hides(const char *override, const char *changed_keys)
     return false;
 }
 
+/* An override names the first site `sites.0`, and a changed key `sites[0]`. */
+static void use_dots(char *keys)
+{
+    char *to = keys;
+    for (const char *at = keys; *at; at++)
+        if (*at != ']')
+            *to++ = (char)(*at == '[' ? '.' : *at);
+    *to = '\0';
+}
+
 /* *out: ", A, B" or ""; malloc. It has no value of an override, which may be a secret. */
 static int find_hidden(const struct joining *j, struct site *s, const struct version *v, char **out,
                        struct err *err)
@@ -235,11 +278,16 @@ static int find_hidden(const struct joining *j, struct site *s, const struct ver
     TRY(version_load(&s->held, path_of(j, SCRATCH_DIR, scratch), NULL, 0, &s->run_before, err));
     TRY(version_load(v, scratch, NULL, 0, &s->run_after, err));
     TRY(version_changed_keys(&s->run_before, &s->run_after, &keys, err));
+    use_dots(keys);
     FILE *f = open_memstream(out, &size);
     CHECK(f != NULL);
     for (const char *const *o = s->overrides.item; o < s->overrides.item + s->overrides.count; o++)
         if (hides(*o, keys))
             (void)fprintf(f, ", the override %.*s", (int)key_bytes(*o), *o);
+    for (size_t at = 0; at < s->edits_bytes; at += strlen(s->edits + at) + 1)
+        if (hides(s->edits + at, keys))
+            (void)fprintf(f, ", %.*s in %s/spec.yaml", (int)key_bytes(s->edits + at), s->edits + at,
+                          j->dir);
     version_print_hidden(&s->held, v, j->dir, &s->own.spec.worker, f);
     CHECK(fclose(f) == 0);
     free(keys);
@@ -267,8 +315,8 @@ static void check(const struct joining *j, const struct version *v, bool is_forc
     char *hidden = NULL;
     struct site *s = calloc(1, sizeof *s);
     CHECK(s != NULL);
-    if (site_read(j, s, &err) < 0 || find_hidden(j, s, v, &hidden, &err) < 0 ||
-        load_own(j, s, v, "", &err) < 0)
+    if (site_read(j, s, &err) < 0 || find_edits(j, s, v, &err) < 0 ||
+        find_hidden(j, s, v, &hidden, &err) < 0 || load_own(j, s, v, &s->next, &err) < 0)
         (void)snprintf(out, TEXT_LIMIT, "cannot use it: %.500s", err.text);
     else if (j->q->ranks)
         (void)snprintf(out, TEXT_LIMIT, "runs under mpirun, which cannot start its ranks again");
@@ -294,8 +342,7 @@ void joining_check_version(const struct joining *j)
 /* ---- the change ---- */
 /* Whatever a kill leaves in DIR/script is of the held version or of the one in TAKING_FILE, so
  * none of it counts as edited. */
-static int place_taken(const struct joining *j, struct site *s, char program[PATH_MAX],
-                       struct err *err)
+static int place_taken(const struct joining *j, struct site *s, struct err *err)
 {
     char taking[PATH_BYTES], held[PATH_BYTES];
     struct version v = {0};
@@ -304,7 +351,7 @@ static int place_taken(const struct joining *j, struct site *s, char program[PAT
     TRY(read_image(j, TAKING_FILE, &v, err));
     int rc = version_set_aside(&s->held, &v, j->dir, s->own.spec.worker.folder, err);
     if (rc == 0)
-        rc = version_place_code(&s->held, &v, j->dir, program, err);
+        rc = version_place_code(&s->held, &v, j->dir, err);
     if (rc == 0 && rename(taking, path_of(j, HELD_FILE, held)) < 0)
         rc = err_errno(err, errno, "cannot replace %s", held);
     version_free(&s->held);
@@ -331,19 +378,22 @@ static unsigned nodes_of(const struct job_spec *spec, const char *site)
 static int install(const struct joining *j, struct site *s, const struct version *v,
                    struct err *err)
 {
-    char program[PATH_MAX] = "", *hidden = NULL;
+    char path[PATH_BYTES], *hidden = NULL;
     const struct version_bytes *files = &v->part[PART_CONFIGURATION];
     TRY(site_read(j, s, err));
+    TRY(find_edits(j, s, v, err));
+    TRY(fs_publish_secret(&fs_real, path_of(j, EDITS_FILE, path), s->edits ? s->edits : "",
+                          s->edits_bytes, err));
     TRY(version_id_write(j->dir, VERSION_ID_TORN, err));
-    TRY(place_taken(j, s, program, err));
+    TRY(place_taken(j, s, err));
     TRY(find_hidden(j, s, v, &hidden, err));
     if (*hidden)
         (void)fprintf(stderr, "warning: this machine keeps its own, in place of the change: %s\n",
                       hidden + 2);
     free(hidden);
     TRY(write_image(j, TAKING_FILE, v, err));
-    TRY(place_taken(j, s, program, err));
-    TRY(load_own(j, s, v, program, err));
+    TRY(place_taken(j, s, err));
+    TRY(load_own(j, s, v, &s->next, err));
     TRY(configuration_place(files->data, files->size, j->dir, &s->next.spec.worker, stderr, err));
     TRY(job_store(&s->next, j->dir, "spec.yaml", err));
     TRY(version_write_part(j->dir, PART_BACK, v->part[PART_BACK].data, v->part[PART_BACK].size,

@@ -155,6 +155,7 @@ def test_a_resume_gives_its_version_to_a_site_without_a_new_token(workspace):
     world.trains("second ['own'] of 1", "b")
     world.finish(run, b)
     assert "new token" not in world.terminal() and world.output("b").count("step 1:") == 1
+    assert not (workspace / "join-b/state/edits").read_bytes()
     assert b"hf_second_secret" in (workspace / "join-b/state/private").read_bytes()
 
 
@@ -197,6 +198,27 @@ def test_a_deleted_file_leaves_the_joined_sites(workspace):
     world.trains("first[]", "a")
     world.finish(run, a)
     assert all((workspace / "join-a/state/set-aside" / name).exists() for name in names)
+
+
+@pytest.mark.full
+def test_an_edit_of_a_sites_spec_stays(workspace):
+    world = Steered(workspace, ranks=(1,), worker={"env": {"HF_TOKEN": "hf_first_secret"}})
+    run, a = world.start(), world.join("a")
+    world.saved()
+    world.viaduct("stop", world.dir)
+    for process in run, a:
+        world.ends(process, status="stopped")
+    own = workspace / "join-a/spec.yaml"
+    text = own.read_text().replace(f'{world.gate}"', f'{world.gate}", \'a "$$b\'')
+    own.write_text(re.sub(r"env: .*", "env: {HF_TOKEN: hf_own_secret}", text))
+    world.name("second")
+    run = world.start("--resume", "worker.env.ADDED=yes")
+    a = world.viaduct("join", "--dir", workspace / "join-a")
+    world.trains("""second ['a "$b']""", "a")
+    assert "ADDED" in own.read_text() and "keeps its own" not in world.terminal()
+    assert b"hf_own_secret" in (workspace / "join-a/state/private").read_bytes()
+    assert f"worker.args in {own}" in world.apply(f"worker.args=[{world.gate}, new]", code=2)
+    world.finish(run, a)
 
 
 @pytest.mark.full
