@@ -44,8 +44,10 @@ static int pack_file(struct packing *p, const char *path, struct err *err)
     const char *name = path + p->folder;
     if (stat(path, &st) < 0)
         return err_errno(err, errno, "%s", path);
-    if (p->files++ == PACK_FILES_MAX || st.st_size > (off_t)WORKER_PACK_BYTES ||
-        strlen(name) >= PACK_NAME_BYTES)
+    if (strlen(name) >= PACK_NAME_BYTES)
+        return err_set(err, ERR_USAGE, "a path below the script's folder has %u bytes or more: %s",
+                       PACK_NAME_BYTES, name);
+    if (p->files++ == PACK_FILES_MAX || st.st_size > (off_t)WORKER_PACK_BYTES)
         return too_large(p, err);
     TRY(fs_read_file(&fs_real, path, WORKER_PACK_BYTES, &bytes, &size, err));
     pack_put(&p->to, name, (st.st_mode & 0100) != 0, bytes, size);
@@ -79,7 +81,10 @@ static int pack_folder(struct packing *p, const char *folder, unsigned depth, st
         struct stat st;
         size_t n = strlen(e->d_name);
         if (++p->entries > PACK_ENTRIES_MAX)
-            rc = too_large(p, err);
+            rc = err_set(err, ERR_USAGE,
+                         "the folder of %s has more than %u files of all kinds, which are too many "
+                         "to search for its modules: move the data or the code to another folder",
+                         p->program, PACK_ENTRIES_MAX);
         if (rc < 0 || *e->d_name == '.' ||
             snprintf(path, sizeof path, "%s/%s", folder, e->d_name) >= (int)sizeof path ||
             lstat(path, &st) < 0)
@@ -87,7 +92,7 @@ static int pack_folder(struct packing *p, const char *folder, unsigned depth, st
         if (S_ISDIR(st.st_mode) && depth < PACK_DEPTH_MAX && !pack_is_foreign(path, e->d_name))
             rc = pack_folder(p, path, depth + 1, err);
         else if (!S_ISDIR(st.st_mode) && n > 3 && strcmp(e->d_name + n - 3, ".py") == 0 &&
-                 strcmp(path, p->program) != 0)
+                 strcmp(path, p->program) != 0 && stat(path, &st) == 0 && S_ISREG(st.st_mode))
             rc = pack_file(p, path, err);
     }
     closedir(d);

@@ -224,7 +224,7 @@ static void tell_of_joined(const char *dir, const struct job_spec *spec, const c
          strstr(changes, "  sync was") || strstr(changes, "  log"));
     for (uint32_t i = 0; matters && i < spec->site_count; i++)
         if (job_written_via(&spec->sites[i]) == VIA_JOIN &&
-            !version_reaches(dir, spec->sites[i].name))
+            !(version_continues(dir, spec) && version_reaches(dir, spec->sites[i].name)))
             fprintf(
                 stderr,
                 "viaduct run: warning: a machine that has joined as site %s keeps the `worker`, "
@@ -262,8 +262,9 @@ static int outdate_sites(const char *dir, const struct job_spec *spec, const cha
     for (unsigned i = 0; changes && i < ARRAY_LEN(read_by_sites); i++)
         matters = matters || strstr(changes, read_by_sites[i]);
     undo->outdates_sites = matters;
+    const bool has_versions = version_continues(dir, spec);
     for (uint32_t i = 1; i < spec->site_count; i++) {
-        const bool follows = version_reaches(dir, spec->sites[i].name);
+        const bool follows = has_versions && version_reaches(dir, spec->sites[i].name);
         all_follow &= follows;
         if (matters && !follows)
             TRY(enrol_outdate(dir, spec->sites[i].name, err));

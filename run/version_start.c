@@ -104,12 +104,21 @@ bool version_pauses(const char *dir, const char *error)
             version_settle(dir, f.now.current, VERSION_FAILED, error, &(struct err)ERR_INIT) == 0);
 }
 
+bool version_continues(const char *dir, const struct job_spec *spec)
+{
+    void *image = NULL;
+    size_t size = 0;
+    const bool fits = spec->torchrun && versions_read(dir).now.current &&
+                      worker_pack(spec->worker.program, &image, &size, &(struct err)ERR_INIT) == 0;
+    free(image);
+    return fits;
+}
+
 /* ---- going back through a hub ---- */
 int version_ask_back(struct version_start *v, const char *dir, const struct job_spec *spec,
                      const char *from, struct err *err)
 {
-    if (!from || !spec->torchrun || !job_has_hub(spec) || store_is_address(from) ||
-        !versions_read(dir).now.current)
+    if (!from || !job_has_hub(spec) || store_is_address(from) || !version_continues(dir, spec))
         return 0;
     for (unsigned i = 1; i < spec->site_count; i++)
         if (!version_reaches(dir, spec->sites[i].name))
@@ -176,9 +185,13 @@ static int take_snapshot(const char *dir, const struct job *job, uint32_t before
         return 0;
     version_remove(dir, *number);
     *number = rc == 0 ? before : 0;
-    return rc == 0 || !some_site_follows(dir, &job->spec)
-               ? 0
-               : err_set(err, rc, "the joined sites cannot get the program: %.500s", why.text);
+    if (rc < 0 && some_site_follows(dir, &job->spec))
+        (void)fprintf(stderr,
+                      "viaduct run: warning: the joined sites run the files and the spec that they "
+                      "last received, without your later changes, and `viaduct apply` will not "
+                      "work. This start has no version, because %s\n",
+                      why.text);
+    return 0;
 }
 
 static int mark_added(const char *dir, uint32_t before, const struct job_spec *now, struct err *err)

@@ -20,6 +20,8 @@ int version_choose(struct version_start *v, const struct run_request *q, const c
                    struct job *job, struct err *err);
 /* The same after a pause. `job` is empty. */
 int version_follow(struct version_start *v, const char *dir, struct job *job, struct err *err);
+/* Whether the run has versions, and a resume with that spec can take the next. */
+bool version_continues(const char *dir, const struct job_spec *spec);
 /* Sets v->back_to if `--resume --from` is for the sites. Refuses it if one would not hear. */
 int version_ask_back(struct version_start *v, const char *dir, const struct job_spec *spec,
                      const char *from, struct err *err);

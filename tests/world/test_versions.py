@@ -222,6 +222,28 @@ def test_an_edit_of_a_sites_spec_stays(workspace):
 
 
 @pytest.mark.full
+def test_a_resume_goes_on_without_a_snapshot(workspace):
+    world = Steered(workspace, ranks=(1,))
+    (world.code / "old.py").symlink_to("nowhere.py")
+    run, a = world.start(), world.join("a")
+    world.saved()
+    assert "nothing differs from version 1" in world.apply()
+    world.viaduct("stop", world.dir)
+    for process in run, a:
+        world.ends(process, status="stopped")
+    assert "last received" not in world.terminal()
+    for number in range(20_100):
+        (world.code / f"{number}.png").touch()
+    world.name("second")
+    run, a = world.start("--resume"), world.viaduct("join", "--dir", workspace / "join-a")
+    world.trains("first", "a")
+    world.finish(run, a)
+    said = " ".join(world.terminal().split())
+    assert "sites run the files and the spec that they last received" in said
+    assert "more than 20000 files of all kinds" in said and ".py files" not in said
+
+
+@pytest.mark.full
 def test_a_local_site_keeps_its_version_after_an_edit(workspace):
     world = Steered(workspace, hub=False)
     run = world.start()
