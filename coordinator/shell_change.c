@@ -1,5 +1,6 @@
 /* Carries out `viaduct apply`: asks the joined sites, ends the program after a save, and judges the
  * new version's start. The files have all that a new coordinator needs (base/versions.h). */
+#include <stdlib.h>
 #include <string.h>
 
 #include "base/security/audit.h"
@@ -44,7 +45,7 @@ static bool is_open(const struct shell_versions *v)
 void shell_change_checked(struct shell *s, unsigned site, const struct msg_notice *m)
 {
     struct shell_versions *v = s->versions;
-    if (!is_open(v) || m->step != v->proposed)
+    if (!is_open(v) || m->step != v->proposed || !(v->staying >> site & 1))
         return;
     if (m->text[0])
         refuse(s, site, m->text);
@@ -60,7 +61,7 @@ static bool ask(struct shell *s, unsigned site)
     const uint64_t now_ms = loop_now_ms(s->loop);
     const struct member *agent =
         shell_member(s, (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)site});
-    if (!shell_visits(s, site) || v->agreed >> site & 1)
+    if (!shell_visits(s, site) || v->agreed >> site & 1 || !(v->staying >> site & 1))
         return false;
     if (!agent) /* after a restart of the coordinator, it is about to dial */
         return s->restarted && now_ms - s->started_ms < s->config.lease_ms;
@@ -76,14 +77,36 @@ static bool ask(struct shell *s, unsigned site)
     return true;
 }
 
+static void find_staying(struct shell *s)
+{
+    char dir[PATH_MAX], path[PATH_MAX + 16];
+    struct shell_versions *v = s->versions;
+    struct err err = ERR_INIT;
+    struct job *job = calloc(1, sizeof *job);
+    CHECK(job != NULL);
+    (void)snprintf(path, sizeof path, "%s/spec.yaml",
+                   version_folder(s->run.path, v->proposed, dir));
+    if (job_load(job, path, NULL, 0, false, &err) < 0)
+        settle(s, v->proposed, VERSION_REFUSED, err.text);
+    for (unsigned i = 0; !err.code && i < job->spec.site_count; i++) {
+        const unsigned site = shell_site(s, job->spec.sites[i].name);
+        if (site < s->job.spec.site_count)
+            v->staying |= (uint8_t)(1U << site);
+    }
+    job_fini(job);
+    free(job);
+}
+
 static void follow_proposal(struct shell *s)
 {
     struct shell_versions *v = s->versions;
     bool waits = false;
     if (v->proposed != v->facts.proposal.number) {
         v->proposed = v->facts.proposal.number;
-        v->agreed = 0;
+        v->agreed = v->staying = 0;
         memset(v->asked_ms, 0, sizeof v->asked_ms);
+        if (is_open(v))
+            find_staying(s);
     }
     for (unsigned i = 0; i < s->job.spec.site_count && is_open(v); i++)
         waits |= ask(s, i);

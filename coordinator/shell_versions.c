@@ -41,15 +41,15 @@ static void turn_away(const struct shell *s, struct link *link, const char *kind
 
 /* ---- links that do not join ---- */
 /* number 0: the current version. */
-static void send_version(const struct shell *s, struct link *link, uint64_t number)
+static void send_version(const struct shell *s, struct link *link, unsigned site, uint64_t number)
 {
     char dir[PATH_MAX];
     struct err err = ERR_INIT;
     struct version proposed = {0};
     const struct shell_versions *v = s->versions;
     struct msg_piece piece = {.turn = number ? v->facts.proposal.is_forced : v->facts.now.current};
-    if (number && number != v->proposed)
-        err_set(&err, ERR_NOT_FOUND, "that version is no longer proposed");
+    if (number && (number != v->proposed || !(v->staying >> site & 1)))
+        err_set(&err, ERR_NOT_FOUND, "that version is not proposed to this site");
     else if (number)
         (void)version_read(version_folder(s->run.path, v->proposed, dir), dir, &proposed, &err);
     (void)snprintf(piece.text, sizeof piece.text, "%.*s", (int)sizeof piece.text - 1, err.text);
@@ -78,7 +78,7 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
     } else if (!shell_visits(s, site) || link_peer_has_expired(link)) {
         shell_refuse(s, link, "is no joined site of this run, or has an expired certificate");
     } else if (type == MSG_FETCH) {
-        send_version(s, link, ((const struct msg_fetch *)msg)->step);
+        send_version(s, link, site, ((const struct msg_fetch *)msg)->step);
     } else if (strcmp(kind, VERSION_CHECKED) == 0) {
         shell_change_checked(s, site, msg);
         link_close(link);

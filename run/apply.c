@@ -43,6 +43,11 @@ static int load_jobs(struct change *c, struct err *err)
         c->now.spec.worker.folder = c->was.spec.worker.folder;
         job_resolve_again(&c->now);
     }
+    /* Without a site that joins, a gateway gives no address. A removed site still dials it. */
+    if (!c->now.spec.address && c->was.spec.address && c->now.spec.coordinator_door) {
+        c->now.spec.address = c->was.spec.address;
+        job_resolve_again(&c->now);
+    }
     job_keep_servers(&c->now, c->run.path);
     job_warn_of_secrets(&c->now, "apply", q->overrides, q->override_count);
     return version_changed_keys(&c->was, &c->now, &c->keys, err);
@@ -125,6 +130,13 @@ static void invite(const void *arg)
                         : "  the run waits for it, because other sites have changed too\n",
                     stderr);
     }
+    const struct job_spec *was = &c->was.spec;
+    for (const struct job_site *s = was->sites; s < was->sites + was->site_count; s++)
+        if (s->via == VIA_JOIN && !version_has_site(now, s->name))
+            (void)fprintf(stderr,
+                          "site %s still has its key. Once the new version trains, revoke it:\n"
+                          "  viaduct revoke %s --site %s\n",
+                          s->name, SHELL_WORD(c->run.path), s->name);
 }
 
 static bool look(const struct apply_wait *w, struct apply_sight *out)

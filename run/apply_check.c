@@ -58,7 +58,8 @@ static int needs_resume(const char *what, const char *site, struct err *err)
                    what, site);
 }
 
-static int check_keys(const char *keys, struct err *err)
+/* The first site that joins gives a run with a gateway its address, which nobody has dialled. */
+static int check_keys(const char *keys, const struct job_spec *was, struct err *err)
 {
     static const char *const fixed[] = {"name",
                                         "encryption",
@@ -69,7 +70,9 @@ static int check_keys(const char *keys, struct err *err)
                                         "coordinator.other_addresses"};
     for (const char *key = keys; *key; key += strcspn(key, " "), key += *key == ' ')
         for (unsigned i = 0; i < ARRAY_LEN(fixed); i++)
-            if (strncmp(key, fixed[i], strlen(fixed[i])) == 0)
+            if (strncmp(key, fixed[i], strlen(fixed[i])) == 0 &&
+                (was->address || !was->coordinator_door ||
+                 strcmp(fixed[i], "coordinator.address") != 0))
                 return needs_resume(fixed[i], "", err);
     return 0;
 }
@@ -167,7 +170,7 @@ int change_check(struct change *c, struct err *err)
                                               : "run has no checkpoint.folder");
     if (rundirs_had_world(c->run.path))
         return needs_resume("a run under mpirun", "", err);
-    TRY(check_keys(c->keys, err));
+    TRY(check_keys(c->keys, was, err));
     TRY(check_sites(was, now, err));
     TRY(version_check_sites(c->run.path, was, now, err));
     return c->q->is_forced ? 0 : check_guesses(c, err);

@@ -244,6 +244,30 @@ def test_a_resume_goes_on_without_a_snapshot(workspace):
 
 
 @pytest.mark.full
+def test_the_only_joined_site_is_added_and_removed(workspace):
+    local = {"name": "a", "via": "local", "ranks": 1, "threads": 1,
+             "door": f"127.0.0.1:{harness.free_ports(1)[0]}"}
+    world = Steered(workspace, hub=False, sites=[local], coordinator={"door": "a"},
+                    worker={"env": {"HF_TOKEN": "hf_first_secret"}})
+    run = world.start()
+    world.saved()
+    world.sites("b")
+    assert "revoke" not in world.apply(world.spec)
+    b = world.join("b")
+    world.trains("of 2", "a", "b")
+    # A site that was asked would fetch the version, and make this folder to read it.
+    scratch = workspace / "join-b/state/version-scratch"
+    world.sites()
+    said = world.apply(world.spec, "worker.env.HF_TOKEN=hf_second_secret")
+    world.wait_for(lambda: b.poll() is not None)
+    assert b.returncode == 0 and not scratch.exists()
+    command = re.search(r"viaduct (revoke .* --site b)", said)[1]
+    assert world.viaduct(*command.split()).wait() == 0, world.terminal()
+    world.trains("of 1", "a")
+    world.finish(run)
+
+
+@pytest.mark.full
 def test_a_local_site_keeps_its_version_after_an_edit(workspace):
     world = Steered(workspace, hub=False)
     run = world.start()
