@@ -175,6 +175,9 @@ static int find_target(const struct access *list, const struct job_spec *spec, c
     }
     if (!*name || (holder && access_person(name)))
         return 0;
+    for (unsigned i = 0; i < list->count; i++) /* a site that the spec no longer has */
+        if (list->entry[i].role == ACCESS_SITE && strcmp(list->entry[i].name, name) == 0)
+            return 0;
     char what[ACCESS_WHAT_BYTES];
     return err_set(err, ERR_NOT_FOUND, "the run has no %s; see `viaduct access`",
                    access_describe(out, what));

@@ -14,7 +14,7 @@ struct shell_versions {
     /* of the open proposal, by site */
     uint32_t proposed;
     uint64_t asked_ms[SITES_LIMIT];
-    uint8_t agreed, staying; /* a site that it lacks must not get its secrets */
+    uint8_t agreed, staying;                /* a site that it lacks must not get its secrets */
     struct link *fetching[SITES_LIMIT + 1]; /* the last is for all sites that were removed */
 };
 
