@@ -9,8 +9,9 @@
 #define COLUMNS 79
 
 const struct help_entry help_groups[] = {
-    {"A first run", "init|doctor|rehearse|run|status|apply|stop"},
+    {"A first run", "init|doctor|rehearse|run|status|stop"},
     {"Check and watch", "validate|plan|top|logs|report"},
+    {"Change a live run", "apply"},
     {"Other machines", "join|token|drain|takeover|submit|slurm|relay"},
     {"Checkpoints and models", "ckpt|clean|export|eval|models"},
     {"Access and encryption", "grant|login|access|revoke|audit|decrypt|rekey"},
