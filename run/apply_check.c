@@ -99,7 +99,7 @@ static int check_site(const struct job_site *was, const struct job_site *now, st
     if (job_written_via(was) != job_written_via(now) || was->nodes != now->nodes ||
         was->token != now->token || differ(was->door, now->door) ||
         differ(was->door_address, now->door_address))
-        return needs_resume("via, nodes, token and door of site ", site->name, err);
+        return needs_resume("`via`, `nodes`, `token` and `door` of site ", site->name, err);
     return 0;
 }
 
