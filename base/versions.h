@@ -11,7 +11,7 @@
 #include "base/err.h"
 
 #define VERSIONS_DIR "state/versions"
-#define VERSIONS_FILE "state/version" /* python/viaduct/world/entry/pinned.py reads it too */
+#define VERSIONS_FILE "state/version" /* python/viaduct/world/version/pinned.py reads it */
 enum { VERSION_TEXT_BYTES = 2000 };
 
 /* Numbers count from 1. 0: none. */

@@ -390,8 +390,9 @@ static const struct verb verbs_of_runs[] = {
              "program's next save, all ranks start again with the new version. If that version "
              "fails before its first step, the run returns to the version before. Without SPEC, "
              "the command takes the run's own spec, and the program's files as they are now.",
-     .options = {{"--force", .help = "accepts a site's own override or edited file, and skips the "
-                                     "checks of the syntax and of the global batch"},
+     .options = {{"--force", .help = "accepts a site's own override or edited file, skips the "
+                                     "checks of the syntax and of the global batch, and restarts "
+                                     "the ranks even if nothing differs"},
                  {"--by", "NAME", "the person on another machine", .hidden = true}},
      .exits = "2 the change is refused|3 the new version has failed|4 no such run|5 the role does "
               "not allow it|6 the run is "

@@ -172,6 +172,8 @@ int script_ask(const struct stage *s, const char *request, const char *answer, s
         page_quote(&p, realpath(s->run, path) ? path : s->run);
         page_add(&p, ",");
     }
+    if (spec->torchrun && s->always)
+        page_add(&p, "\"is_asked\":true,");
     if (spec->export_file) {
         page_add(&p, "\"script\":");
         page_quote(&p, spec->export_file);

@@ -58,6 +58,10 @@ typedef void version_visitor(void *arg, const struct version_change *c);
 unsigned version_compare(const struct version *before, const struct version *after,
                          version_visitor *visit, void *arg);
 
+/* version_imported.c: visits each module that the ranks of the version in `dir` have imported from
+ * outside its snapshot, and that has changed since. Its name is its whole path. */
+unsigned version_compare_imported(const char *dir, version_visitor *visit, void *arg);
+
 /* ---- at a joined site with the folder `dir` (version_place.c) ---- */
 /* Writes the code of `after` into DIR/script, except over files that were edited there. */
 int version_place_code(const struct version *before, const struct version *after, const char *dir,

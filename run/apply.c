@@ -90,7 +90,7 @@ static int record(const struct change *c, struct err *err)
     CHECK(f != NULL);
     (void)fprintf(f, "apply%s proposes version %u%s%s", c->q->is_forced ? " --force" : "",
                   c->proposal.number, *c->keys ? "; " : "", c->keys);
-    version_compare(&c->before, &c->after, list_file, f);
+    change_files(c, list_file, f);
     CHECK(fclose(f) == 0);
     const int rc = audit_add(
         c->run.path, &(struct audit_entry){.action = AUDIT_CHANGED, .who = c->q->by, .text = text},
@@ -99,13 +99,13 @@ static int record(const struct change *c, struct err *err)
     return rc;
 }
 
-/* *is_new: something differs. */
+/* *is_new: something differs, or the user knows of a change that no version has. */
 static int propose(struct change *c, bool *is_new, struct err *err)
 {
     char dir[PATH_MAX];
     TRY(version_store(&c->now, version_folder(c->run.path, c->proposal.number, dir), err));
     TRY(version_read(dir, dir, &c->after, err));
-    *is_new = *c->keys || version_compare(&c->before, &c->after, NULL, NULL) > 0;
+    *is_new = c->q->is_forced || *c->keys || change_files(c, NULL, NULL) > 0;
     if (!*is_new)
         return 0;
     TRY(change_check(c, err));
@@ -166,8 +166,10 @@ static int apply(struct change *c, struct err *err)
     if (rc < 0)
         return err_wrap(err, "refused, and the run is as it was");
     if (!is_new) {
-        printf("nothing differs from version %u%s\n", c->proposal.base,
-               c->q->spec ? "" : "; if you have edited the spec, name its file");
+        printf("nothing differs from version %u%s\n"
+               "If you have changed packages, data, or files at a joined site, add --force to "
+               "restart all ranks\n",
+               c->proposal.base, c->q->spec ? "" : "; if you have edited the spec, name its file");
         return 0;
     }
     if (c->q->by) {

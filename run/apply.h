@@ -13,7 +13,9 @@ struct change {
     char *keys; /* that differ: "key, key"; malloc */
 };
 
-/* apply_check.c: prints what differs, and refuses what is known not to work. */
+/* apply_check.c: visits each file that differs, and returns their number. */
+unsigned change_files(const struct change *c, version_visitor *visit, void *arg);
+/* Prints what differs, and refuses what is known not to work. */
 int change_check(struct change *c, struct err *err);
 
 int apply_remotely(const struct apply_request *q, struct err *err); /* apply_remote.c */

@@ -8,6 +8,14 @@
 #define FORCE_HINT ". If you know better, add --force"
 enum { COMPILE_MS = 20000, FILES_SHOWN = 40 };
 
+unsigned change_files(const struct change *c, version_visitor *visit, void *arg)
+{
+    char dir[PATH_MAX];
+    const unsigned count = version_compare(&c->before, &c->after, visit, arg);
+    return count +
+           version_compare_imported(version_folder(c->run.path, c->proposal.base, dir), visit, arg);
+}
+
 static void print_file(void *arg, const struct version_change *f)
 {
     unsigned *count = arg;
@@ -33,8 +41,10 @@ static int print_differences(const struct change *c, struct err *err)
     const bool has_other_sites = c->was.spec.site_count != c->now.spec.site_count;
     if (job_resume_check(&c->was, &c->now, &lines, err) < 0)
         return err_wrap(err, "no resume could make this change either");
-    printf("this differs from version %u:\n", c->proposal.base);
-    version_compare(&c->before, &c->after, print_file, &files);
+    printf(*c->keys || change_files(c, NULL, NULL) ? "this differs from version %u:\n"
+                                                   : "no file or key differs from version %u\n",
+           c->proposal.base);
+    change_files(c, print_file, &files);
     if (files > FILES_SHOWN)
         printf("  and %u more files\n", files - FILES_SHOWN);
     print_sites(&c->now.spec, &c->was.spec, "added");
@@ -135,9 +145,10 @@ static void check_syntax(void *arg, const struct version_change *f)
     char path[PATH_MAX + NAME_MAX], said[400] = "";
     const char *program = s->worker->program, *slash = strrchr(program, '/');
     const char *suffix = strrchr(f->name, '.');
-    if (s->err->code || !f->is_code || !f->after.data || !suffix || differ(suffix, ".py") || !slash)
+    if (s->err->code || !f->is_code || !f->after.data || !suffix || differ(suffix, ".py"))
         return;
-    (void)snprintf(path, sizeof path, "%.*s/%s", (int)(slash - program), program, f->name);
+    (void)snprintf(path, sizeof path, "%.*s%s",
+                   slash && *f->name != '/' ? (int)(slash + 1 - program) : 0, program, f->name);
     const char *const argv[] = {"env", s->python, "-I", "-S", "-Wignore", "-c", code, path, NULL};
     if (command_run(argv, PROGRAM_APART, COMPILE_MS, said, sizeof said, &(struct err)ERR_INIT) < 0)
         return; /* the trial shows the rest */
@@ -146,8 +157,18 @@ static void check_syntax(void *arg, const struct version_change *f)
         err_set(s->err, ERR_USAGE, "%s has a syntax error in %s" FORCE_HINT, f->name, said);
 }
 
+static void refuse_unsent(void *err, const struct version_change *f)
+{
+    if (!((struct err *)err)->code)
+        err_set(err, ERR_USAGE,
+                "%s has changed, but the joined sites get only the files that `viaduct plan` "
+                "lists. Update that file at each joined site, and then add --force",
+                f->name);
+}
+
 static int check_guesses(const struct change *c, struct err *err)
 {
+    char dir[PATH_MAX];
     struct job_worker worker;
     struct err why = ERR_INIT;
     struct syntax s = {.worker = &worker, .err = err};
@@ -155,8 +176,12 @@ static int check_guesses(const struct change *c, struct err *err)
         return err_set(err, why.code, "%.500s, and add --force", why.text);
     job_worker_of(&c->now.spec, &worker);
     if (job_worker_python(&worker, &s.python, &why) == 0)
-        version_compare(&c->before, &c->after, check_syntax, &s);
+        change_files(c, check_syntax, &s);
     free(s.python);
+    for (unsigned i = 0; i < c->now.spec.site_count; i++)
+        if (c->now.spec.sites[i].via == VIA_JOIN)
+            version_compare_imported(version_folder(c->run.path, c->proposal.base, dir),
+                                     refuse_unsent, err);
     return err->code;
 }
 

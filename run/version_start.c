@@ -154,6 +154,7 @@ static bool is_same(const char *dir, uint32_t earlier, uint32_t later, const str
     CHECK(was != NULL);
     const bool same =
         version_read(version_folder(dir, earlier, folder), folder, &v[0], &none) == 0 &&
+        version_compare_imported(folder, NULL, NULL) == 0 &&
         version_read(version_folder(dir, later, folder), folder, &v[1], &none) == 0 &&
         version_compare(&v[0], &v[1], NULL, NULL) == 0 && load(dir, earlier, was, &none) == 0 &&
         version_changed_keys(was, job, &keys, &none) == 0 && !*keys;

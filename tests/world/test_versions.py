@@ -10,8 +10,8 @@ import harness
 import pytest
 from world.runs import World
 
-from viaduct.world.entry import pinned
 from viaduct.world.entry.command import HOOK
+from viaduct.world.version import pinned
 
 PROGRAM = """import os, sys, time
 import torch, torch.distributed as dist
@@ -380,7 +380,7 @@ def test_a_program_reads_its_version(tmp_path, monkeypatch, program):
     assert pinned.doubt("run", argv, None).startswith("progress.json has changed")
     argv, variables = pinned.command(argv, pinned.pin("run", argv, None, str(state)), str(state))
     (tmp_path / "sitecustomize.py").write_text(
-        "from viaduct.world.entry import pinned\npinned.install()\n")
+        "from viaduct.world.version import pinned\npinned.install()\n")
     path = os.pathsep.join([str(tmp_path), os.path.normpath(f"{HOOK}/../../../..")])
     done = subprocess.run([sys.executable] * program.endswith(".py") + argv, text=True, check=False,
                           env={**os.environ, **variables, "PYTHONPATH": path}, capture_output=True)

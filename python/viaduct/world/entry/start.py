@@ -1,6 +1,7 @@
 """What hook/sitecustomize.py does in each Python process of the program. No torch."""
 from __future__ import annotations
 
+import functools
 import os
 from types import ModuleType
 from typing import TYPE_CHECKING
@@ -11,6 +12,7 @@ from .. import channel
 from ..folder import removals
 from ..saving import exits, handlers, lightning, trainer
 from ..sight import loggers, stacks
+from ..version import imported
 from . import container, frameworks, launchers, one_node, watch
 
 if TYPE_CHECKING:
@@ -35,8 +37,14 @@ def _watch_lone_rank(torch: ModuleType) -> None:
     from multiprocessing import parent_process
 
     from torch.optim.optimizer import register_optimizer_step_post_hook
-    register_optimizer_step_post_hook(
-        torch._disable_dynamo(lambda *_: None if parent_process() else exits.begin()))
+    tell_imported = functools.cache(imported.tell)
+
+    def after_step(*_: object) -> None:
+        if not parent_process():
+            exits.begin()
+            tell_imported(has_stepped=True)
+
+    register_optimizer_step_post_hook(torch._disable_dynamo(after_step))
 
 
 def _install(torch: ModuleType) -> None:

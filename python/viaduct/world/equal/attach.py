@@ -17,6 +17,7 @@ from ...common.messages.place import Place
 from ...consistency import facts
 from .. import channel
 from ..group.observers import OBSERVERS
+from ..version import imported
 from .exchange import Exchange
 from .probes import Probe
 from .training import Training
@@ -70,6 +71,7 @@ def attach(place: Place, mail: Callable[[], Mail]) -> None:
     if not is_first and os.environ.get("LOCAL_RANK") != "0":
         return
     facts.tell(_tell, "versions", facts.versions())
+    imported.tell(has_stepped=False)
     if is_first and len(place.sites) > 1:
         _compare_training(place, mail())
     has_stepped = False
@@ -80,6 +82,7 @@ def attach(place: Place, mail: Callable[[], Mail]) -> None:
             has_stepped = True
             with contextlib.suppress(Exception):    # the versions at the start were compared
                 facts.tell(_tell, "versions", facts.versions())
+            imported.tell(has_stepped=True)
         for training in _trainings:
             training.after_step(optimizer)
 

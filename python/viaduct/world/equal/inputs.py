@@ -10,18 +10,21 @@ import os
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from pathlib import Path
 
 from ...common.messages.mail import ANYONE, BODY_BYTES_MAX, URGENT_BYTES_MAX, Mail, WorldLost
 from ...common.messages.place import Place
 from ...consistency import facts
 from ..folder import missing
+from ..version import imported
 from . import differences
-from .differences import MENTIONED, NEEDED, READ, Difference, Survey
+from .differences import MENTIONED, NEEDED, READ, Difference, Found, Survey
 from .survey import Began, Surveyor, of_arguments
 
 NOTICE = "files_differ"
 FIRST, QUESTION, ANSWER = b"equal/first", b"equal/question", b"equal/answer"
+MODULES = b"equal/modules"
 RECEIVED_FILE = ".viaduct-received"     # jobs/configuration_place.c
 ANSWER_S = 4.0      # less than other ranks wait before they report the loss of this one
 FRESH_S = 2.0       # many ranks fail at once, and get the same answer
@@ -59,6 +62,8 @@ class Inputs:
         self._root = os.path.realpath(folder) if folder else ""
         self._began = began(Path(os.environ["VIADUCT_RUN"]), is_restart)
         self._firsts = [place.ranks_of(site)[0] for site in range(len(place.sites))]
+        self._surveyed: Future[set[str]] = Future()     # the real paths of the first survey
+        self._only_once = threading.Lock()      # a shell script may train several times
         if place.rank in self._firsts:
             threading.Thread(target=self._serve, name="viaduct-inputs", daemon=True).start()
 
@@ -67,6 +72,7 @@ class Inputs:
 
     def _serve(self) -> None:
         survey, mail = self._survey(READ), self._mail
+        self._surveyed.set_result(set(survey.real_paths.values()))
         facts.tell(self._notice, "script", dict(list(_received(survey))[:facts.FILES_MAX]))
         if not mail or len(self._firsts) == 1:
             return
@@ -82,6 +88,26 @@ class Inputs:
                     if time.monotonic() > fresh_until_s:
                         survey, fresh_until_s = self._survey(MENTIONED), time.monotonic() + FRESH_S
                     _send(mail, question[0], ANSWER, survey.found)
+
+    def take_imported(self, modules: imported.Modules, has_stepped: bool) -> None:
+        """Only the running program shows where Python has found its modules."""
+        outside = imported.keep(os.environ["VIADUCT_RUN"], self._argv, modules)
+        if (has_stepped and self._mail and self._place.rank in self._firsts
+                and len(self._firsts) > 1 and self._only_once.acquire(blocking=False)):
+            threading.Thread(target=self._compare_modules, args=[self._mail, outside],
+                             name="viaduct-modules", daemon=True).start()
+
+    def _compare_modules(self, mail: Mail, modules: imported.Modules) -> None:
+        compared = self._surveyed.result()
+        own = {name: Found(path, digest, READ, False, "")
+               for name, (path, digest) in modules.items() if path not in compared}
+        with contextlib.suppress(WorldLost):
+            if self._place.rank:
+                _send(mail, 0, MODULES, own)
+                return
+            for site, other in self._collect(mail, MODULES, len(self._firsts) - 1, 3600):
+                if text := differences.notice(self._between({0: own, site: other})):
+                    self._notice(NOTICE, text)
 
     def _between(self, surveys: Mapping[int, Survey]) -> list[Difference]:
         """Compares the first of these sites with each other one."""

@@ -73,7 +73,7 @@ class Surveyor:
 
     def __init__(self, argv: Sequence[str], root: str, began: Began, least_weight: int,
                  pinned: Mapping[str, str] | None = None) -> None:
-        """root: the real path of checkpoint.folder, or empty. pinned: see entry/pinned.py."""
+        """root: the real path of checkpoint.folder, or empty. pinned: see version/pinned.py."""
         self._pinned = pinned or {}
         if os.path.basename(argv[0]).startswith("python") and "".join(argv[1:2]).endswith(".py"):
             argv = argv[1:]     # one site may name its own interpreter

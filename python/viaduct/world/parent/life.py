@@ -25,7 +25,7 @@ from ...common.native.link import Stopped
 from ...compress.needs import ExportError, check_packages
 from ...errors import EXIT_AGAIN, GANG_OVER, JOB_FAILED, MAY_PASS, ViaductError
 from .. import channel
-from ..entry import pinned, watch
+from ..entry import watch
 from ..entry.command import program_command
 from ..equal.inputs import Inputs
 from ..folder import missing
@@ -34,6 +34,7 @@ from ..folder.starting import Restored
 from ..saving import time_limit, words
 from ..sight import hangs
 from ..sight.values import Values
+from ..version import imported, pinned
 from . import agreement, deaths, finished, gather, verdicts
 from .agreement import DONE, ENDED, RESTORES, RUNS, Past, Start
 from .alarms import Alarms
@@ -305,6 +306,7 @@ class Parent:
                               errors_of(start.before.starts) if self._rounds.leads else ())
         self._requests.handlers.update(copies.handlers, notice=self._notice, fail=self._link.fail,
                                        recurs=self._note_obstacle)
+        self._requests.handlers[imported.REQUEST] = inputs.take_imported
         folder = self._requests.folder
         argv, own = pinned.command([*self._argv, *more], edited, folder)
         own.update({channel.VARIABLE: folder, **copies.environment})

@@ -19,6 +19,7 @@ from ... import patches
 
 VARIABLE = "VIADUCT_PINNED"     # a JSON file: the real path of each such file, and that of its copy
 NOTICE = "files_edited"
+IMPORTED = "imported"   # in a version's folder: see imported.py
 _BESIDE_SCRIPT, _ABOVE_SCRIPT, _IN_WORKING_FOLDER = 1, 2, 4     # jobs/pack.h
 _SHELLS = ("sh", "bash", "dash", "zsh")
 _NAMED = 3
@@ -55,7 +56,18 @@ def _is_setting(name: str, argv: Sequence[str]) -> bool:
     return not name.endswith(".json") or "conf" in name or any(name in word for word in argv)
 
 
-def _files(version: str, argv: Sequence[str]) -> Iterator[tuple[str, bytes, bool]]:
+def _number(run: str) -> int:
+    words = (_read(f"{run}/state/version") or b"").split()      # base/versions.c
+    return int(words[0]) if words else 0
+
+
+def folder_of(run: str) -> str:
+    """Of the current version. A joined site has no such folder."""
+    return f"{run}/state/versions/{_number(run)}"
+
+
+def snapshot(version: str, argv: Sequence[str]) -> Iterator[tuple[str, bytes, bool]]:
+    """Yields each file's path and content, and whether only people change such a file."""
     code = list(unpack(_read(f"{version}/state/script") or b""))
     # The first file is the program. A wrapper of python3 may have put words before it.
     script = os.path.dirname(next(
@@ -68,6 +80,15 @@ def _files(version: str, argv: Sequence[str]) -> Iterator[tuple[str, bytes, bool
         yield os.path.join(folder, name), content, _is_setting(name, argv)
 
 
+def _files(version: str, argv: Sequence[str]) -> Iterator[tuple[str, bytes, bool]]:
+    yield from snapshot(version, argv)
+    for folder, _, names in os.walk(top := f"{version}/{IMPORTED}"):
+        for path in (f"{folder}/{name}" for name in names if name.endswith(".py")):
+            # A module that is missing may lie on a local disk of another machine.
+            if os.path.exists(path[len(top):]) and (content := _read(path)) is not None:
+                yield path[len(top):], content, True
+
+
 def _stamp(path: str) -> str:
     with contextlib.suppress(OSError):
         return f"{(status := os.stat(path)).st_mtime_ns} {status.st_size}"
@@ -77,16 +98,15 @@ def _stamp(path: str) -> str:
 def _edits(run: str, argv: Sequence[str], saves: str | None) -> Iterator[tuple[str, bytes, bool]]:
     """Yields each file that differs from the version's: its real path, the version's content, and
     whether a person has probably changed it."""
-    words = (_read(f"{run}/state/version") or b"").split()      # base/versions.c
     own = os.path.join(os.path.realpath(saves), "") if saves else None
     if own and f"{os.getcwd()}/".startswith(own):
         own = None
-    number = int(words[0]) if words else 0
+    number = _number(run)
     # What a failed `apply` has brought is an edit, whatever its name.
     tried = {each[:2] for folder in glob.glob(f"{glob.escape(run)}/state/versions/[0-9]*")
              if (name := os.path.basename(folder)).isdecimal() and int(name) > number
-             for each in _files(folder, argv)}
-    for path, content, is_setting in _files(f"{run}/state/versions/{number}", argv):
+             for each in snapshot(folder, argv)}
+    for path, content, is_setting in _files(folder_of(run), argv):
         real = os.path.realpath(path)
         if (now := _read(real)) != content and not (own and real.startswith(own)):
             yield real, content, is_setting or (path, now) in tried
@@ -122,14 +142,14 @@ def command(argv: Sequence[str], copies: Mapping[str, str],
     return [copy or argv[0], *argv[1:]], {VARIABLE: path}
 
 
-def _named(paths: Iterable[str]) -> str:
+def named(paths: Iterable[str]) -> str:
     names = sorted(map(os.path.relpath, paths))
     more = f" and {len(names) - _NAMED} more files" * (len(names) > _NAMED)
     return ", ".join(names[:_NAMED]) + more
 
 
 def notice(copies: Mapping[str, str]) -> str:
-    return (f"the program reads {_named(copies)} as the run's version has it, and "
+    return (f"the program reads {named(copies)} as the run's version has it, and "
             "not as it is on the disk now. `viaduct apply` or a resume brings your edits into the "
             "run. If the program writes such a configuration file itself, name it in .gitignore")
 
@@ -137,7 +157,7 @@ def notice(copies: Mapping[str, str]) -> str:
 def doubt(run: str, argv: Sequence[str], saves: str | None) -> str:
     """Returns a notice of changed files that this site reads from its disk, or nothing."""
     paths = [real for real, _, is_edit in _edits(run, argv, saves) if not is_edit]
-    return (f"{_named(paths)} has changed since the run's version, and the program reads it from "
+    return (f"{named(paths)} has changed since the run's version, and the program reads it from "
             "the disk. A joined site has its own copy. If the file holds settings, give it to all "
             "sites with `viaduct apply`. If the program writes it, name it in .gitignore"
             ) * bool(paths)
@@ -159,9 +179,9 @@ class _Pins:
         return self.copies[real] if self._stamps.get(real) == _stamp(real) else None
 
     def open(self, plain: Callable[..., Any], file: Any, mode: str = "r", *more: Any,
-             **named: Any) -> Any:
+             **options: Any) -> Any:
         copy = None if set(mode) & set("wax+") else self.copy_of(file)
-        return plain(copy or file, mode, *more, **named)
+        return plain(copy or file, mode, *more, **options)
 
     def get_code(self, plain: Callable[..., Any], loader: Any, name: str) -> Any:
         """Neither reads nor writes __pycache__, which belongs to the user's file."""
@@ -179,8 +199,8 @@ class _Pins:
         return None
 
 
-def install() -> None:
-    pins = _Pins(json.loads(_read(os.environ[VARIABLE]) or "{}"))
+def install(copies: dict[str, str] | None = None) -> None:
+    pins = _Pins(copies or json.loads(_read(os.environ[VARIABLE]) or "{}"))
     if sys.argv and pins.copy_of(sys.argv[0]):      # Python reads its script in C
         options = getattr(sys, "orig_argv", [])[1:-len(sys.argv)]
         runner = os.path.join(os.path.dirname(__file__), "pinned_script.py")

@@ -1,0 +1,1 @@
+"""Keeps a program at the files of its run's version."""
