@@ -1,4 +1,4 @@
-"""Measures what preemptions and kills cost an unchanged Trainer. A JSON line per part.
+"""Measures what preemptions, kills and edits cost an unchanged Trainer. A JSON line per part.
 
 Two sites of one rank join a hub. It needs root, for two network namespaces.
 """
@@ -14,6 +14,7 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from statistics import median
 
 from one_world import FIRST_PORT, HERE, PATIENCE_S, VIADUCT, Job, Json, compare, harness
@@ -134,15 +135,49 @@ def kills(sites: compare.FarSites) -> Json:
     return {**seconds, "ratio": round(median(a / b for a, b in zip(*seconds.values())), 2)}
 
 
+def pause_s(job: Training, interrupt: Callable[[], None]) -> float:
+    """Returns the seconds between the last step of one start and the first of the next."""
+    pid = job.reach(len(job.steps()) + 6)["pid"]
+    interrupt()
+    harness.wait_for(lambda: job.steps()[-1]["pid"] != pid, PATIENCE_S, running=job.processes)
+    steps = job.steps()
+    last = max(i for i, each in enumerate(steps) if each["pid"] == pid)
+    return round(float(steps[last + 1]["at_s"] - steps[last]["at_s"]), 1)
+
+
+def applies(sites: compare.FarSites) -> Json:
+    """An edit and a drain take turns. The drained site keeps its disk, and joins again at once."""
+    def apply() -> None:
+        with (job.folder / "code" / SCRIPT.name).open("a") as script:
+            script.write("# edited\n")
+        subprocess.run([VIADUCT, "apply", job.folder / "run"], check=True, stdout=sys.stderr)
+
+    def drain() -> None:
+        site = job.processes.pop()
+        site.terminate()
+        site.wait()
+        job.join(1)
+
+    with Training(sites) as job:
+        job.hub(NEVER, BATCH_S, NEVER)
+        turns = [(pause_s(job, apply), pause_s(job, drain)) for _ in range(KILLS)]
+        subprocess.run([VIADUCT, "stop", job.folder / "run"], check=True, stdout=sys.stderr)
+        steps = [each["step"] for each in job.steps()]
+    return {"apply_s": [each[0] for each in turns], "drain_s": [each[1] for each in turns],
+            "ratio": round(median(a / b for a, b in turns), 2),
+            "repeated": len(steps) - len(set(steps))}
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("part", choices=("notice", "sudden", "kill"))
+    parser.add_argument("part", choices=("notice", "sudden", "kill", "apply"))
     parser.add_argument("--periods", type=int, default=2)
     given = parser.parse_args()
     os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_DISABLE_TELEMETRY="1")
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)     # pip leaves bytecode for all packages
     with compare.FarSites(1000, 5) as sites:
         figures = (kills(sites) if given.part == "kill" else
+                   applies(sites) if given.part == "apply" else
                    preemptions(sites, given.periods, NOTICE_S) if given.part == "notice" else
                    preemptions(sites, given.periods, 0, every="1m"))
     print(json.dumps({"part": given.part, **figures}))
