@@ -37,8 +37,8 @@ LATER += $(patsubst %,tests/loop/test_%.py,lightning takeover hub own_coordinato
 LATER += $(patsubst %,tests/simgpu/test_%.py,adapter_% exchanges merge_runs own_runs \
     rehearse_gpu site_sums state_on_gpu step_counts titan_runs world_%) \
     tests/spare/test_spare_pytorch.py
-# The test cluster's own tests. `make check-release` runs them too.
-LATER += tests/cluster/test_rig.py
+# The test cluster's own tests, and `viaduct apply` on it. `make check-release` runs them too.
+LATER += tests/cluster/test_rig.py tests/cluster/test_apply.py
 # These start or install large programs: servers, compilers, linters and a browser.
 LATER += $(patsubst %,tests/compress/test_compress_%.py,gate language onnx) \
     $(patsubst %,tests/serve/test_%.py,losses registry_copies registry_gate serve_deploy \

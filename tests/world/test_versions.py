@@ -8,6 +8,7 @@ import sys
 
 import harness
 import pytest
+from compat import releases
 from world.runs import World
 
 from viaduct.world.entry.command import HOOK
@@ -431,3 +432,18 @@ def test_only_a_maintainer_applies_from_another_machine(workspace):
     entries = map(json.loads, (world.dir / "audit.jsonl").read_text().splitlines())
     assert any("maintainer (maintainer" in each["who"] and "proposes version 2" in each["text"]
                for each in entries)
+
+
+@pytest.mark.full
+def test_a_site_of_an_earlier_release_refuses_the_change(workspace, monkeypatch):
+    world = Steered(workspace, ranks=(1,))
+    run = world.start()
+    with monkeypatch.context() as patch:
+        patch.setattr(harness, "PROGRAM", str(releases.release("38840142").program))
+        old = world.join("a")
+    world.wait_for(lambda: (workspace / "join-a/state/agent-a.accepted").exists())
+    world.name("second")
+    assert "earlier release" in world.apply(code=2)
+    assert (world.dir / "state/version").read_text() == "1 0\n"
+    world.trains("first", "a")
+    world.finish(run, old)
