@@ -104,6 +104,8 @@ void errors_reported(struct core *c, struct core_out *out, const struct msg_fail
         try_again(c, out, m);
     else if (worker && m->code == ERR_CORRUPT && goes_on_without(c, site))
         dismiss(c, out, site, m->text);
+    else if (worker && torchrun_blames_added(c, out, m->text))
+        gang_died(c, out, site, false, m->text);
     else if (worker && torchrun_is_running(c) && own_has_lane(c, site))
         core_give_up(c, out, "%s", m->text); /* a visitor too speaks for the whole world */
     else if ((worker || launcher) && m->code != ERR_DIVERGED && !visiting(c, site))

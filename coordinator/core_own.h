@@ -144,6 +144,8 @@ uint64_t own_export_step(const struct core *c);
 bool torchrun_is_running(const struct core *c);             /* no site can enter now */
 void torchrun_settle(struct core *c, struct core_out *out); /* before a new view */
 void torchrun_death(struct core *c, struct core_out *out, unsigned site, const char *why);
+/* Instead of an error that would end the run. True: it has sent such sites away. */
+bool torchrun_blames_added(struct core *c, struct core_out *out, const char *why);
 void torchrun_tick(struct core *c, struct core_out *out);
 bool torchrun_can_enter(const struct core *c, unsigned site);
 uint8_t torchrun_whole_world(const struct core *c); /* its sites; 0: none runs, or one has died */

@@ -97,7 +97,7 @@ void own_first_view(struct core *c)
 
 bool own_site_gone(struct core *c, struct core_out *out, unsigned site)
 {
-    if (!own_has_lane(c, site) || !RULE_OWNWAIT)
+    if (!own_has_lane(c, site) || c->config.added_sites >> site & 1 || !RULE_OWNWAIT)
         return false;
     for (unsigned s = 0; s < c->next.slot_count; s++)
         if (c->next.slot[s].site == site)

@@ -42,6 +42,32 @@ uint8_t torchrun_whole_world(const struct core *c)
     return m.living == m.all ? m.all : 0;
 }
 
+/* ---- added sites ---- */
+uint8_t core_note_step(struct core *c)
+{
+    const uint8_t proven = c->config.added_sites & members_in(c, &c->view).living;
+    c->config.added_sites &= (uint8_t)~proven;
+    return proven;
+}
+
+/* The program has trained without these sites, so they are the likely cause at any rank. */
+bool torchrun_blames_added(struct core *c, struct core_out *out, const char *why)
+{
+    bool blames = false;
+    for (unsigned i = 0; i < c->next.site_count; i++)
+        if (c->config.added_sites >> i & 1 && own_has_lane(c, i)) {
+            char text[TEXT_LIMIT];
+            (void)snprintf(text, sizeof text,
+                           "the run trains on without the added site %s, which can join again once "
+                           "this is mended: %.440s",
+                           c->plan.site_name[i], why);
+            send_away(c, out, i, STOP_FAILED, text);
+            c->own.deaths = 0;
+            blames = true;
+        }
+    return blames;
+}
+
 /* ---- restarts ---- */
 /* The mail of a world goes through the servers of its sites, and of a hub. */
 static bool lost_server(const struct core *c, uint8_t sites)
@@ -129,7 +155,7 @@ void torchrun_death(struct core *c, struct core_out *out, unsigned site, const c
     const uint64_t saved = core_own_checkpoint(c).step;
     c->own.deaths = saved > c->own.saved_at_death + 1 ? 1 : c->own.deaths + 1;
     c->own.saved_at_death = saved;
-    if (c->own.deaths > RELAUNCH_LIMIT)
+    if (c->own.deaths > RELAUNCH_LIMIT && !torchrun_blames_added(c, out, why))
         core_give_up(c, out,
                      "the program died %u times without a new save between them (last, at site "
                      "%s: %.440s)",

@@ -160,6 +160,63 @@ static void test_a_site_leaves_and_enters_after_a_save_without_a_death(void **st
     assert_null(strstr(events, "[dead]"));
 }
 
+static void added_b_enters(void)
+{
+    config.wait_ms = WAIT_FOREVER_MS;
+    config.added_sites = 2;
+    b_visits();
+    silent = 2;
+    core = start();
+    site_joins(0);
+    starts_again(5);
+    assert_int_equal(core_note_step(core), 0);
+    silent = 0;
+    site_joins(1);
+    assert_true(exchange(6, 0));
+    has_ended(0);
+    assert_true(has_lane(1));
+    starts_again(6);
+}
+
+static void fails_for_good(uint8_t site)
+{
+    struct msg_failed m = {.who = rank_of(site), .code = ERR_JOB, .text = "refused"};
+    core_on_failed(core, now, &m, out);
+    took();
+}
+
+static void test_an_error_at_any_rank_sends_an_added_site_away(void **state)
+{
+    (void)state;
+    added_b_enters();
+    fails_for_good(0);
+    assert_true(has_lane(0) && !has_lane(1) && core_site_has_left(core, 1));
+    starts_again(6);
+    fails_for_good(0);
+    assert_ended(STOP_FAILED, "refused");
+}
+
+static void test_so_do_its_deaths(void **state)
+{
+    (void)state;
+    added_b_enters();
+    for (unsigned i = 0; i < 4; i++) {
+        assert_true(has_lane(1));
+        rank_dies(1);
+        starts_again(6);
+    }
+    assert_true(has_lane(0) && !has_lane(1) && !core_failure(core));
+}
+
+static void test_after_a_step_it_is_a_site_like_the_others(void **state)
+{
+    (void)state;
+    added_b_enters();
+    assert_int_equal(core_note_step(core), 2);
+    fails_for_good(1);
+    assert_ended(STOP_FAILED, "refused");
+}
+
 static void test_a_drained_site_is_awaited_without_a_finite_wait(void **state)
 {
     (void)state;
@@ -251,6 +308,9 @@ int main(void)
         TORCHRUN_TEST(test_a_refusal_at_a_joined_site_ends_the_run),
         TORCHRUN_TEST(test_the_first_start_waits_for_a_joined_site),
         TORCHRUN_TEST(test_a_site_leaves_and_enters_after_a_save_without_a_death),
+        TORCHRUN_TEST(test_an_error_at_any_rank_sends_an_added_site_away),
+        TORCHRUN_TEST(test_so_do_its_deaths),
+        TORCHRUN_TEST(test_after_a_step_it_is_a_site_like_the_others),
         TORCHRUN_TEST(test_a_drained_site_is_awaited_without_a_finite_wait),
         TORCHRUN_TEST(test_a_death_lets_a_drained_site_go),
         TORCHRUN_TEST(test_a_stop_waits_for_the_save_of_all_sites),
