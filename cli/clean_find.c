@@ -249,6 +249,10 @@ static void offer_set_aside(const struct clean_subject *s, struct clean_plan *p,
         else
             offer(s, p, path, false);
     }
+    if (top == s->folder && *newest && !s->lives && strcmp(s->state, "completed") != 0)
+        clean_texts_add(&p->warnings,
+                        "the run has not completed, so %s.set-aside may have its newest save",
+                        s->folder);
     globfree(&found);
 }
 

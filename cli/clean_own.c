@@ -28,12 +28,13 @@ enum owner {
 #define SITE "ckpt/+([!/])"
 #define COPY SITE "/?(" ASIDE "/)step-" NUMBER
 #define EXPORT "?(" ASIDE "/)export"
-#define STATE_NAMES                                                                               \
-    "access|asked-back|attempt|audit|branch|claim|completed|configuration|coordinator|door|"      \
-    "drained|encryption|eval-data|failing|finished|first|fresh|from|given|gpu|held|hub|job|kept|" \
-    "key-check|last-takeover|leader|lock|managed|mesh|mirror|next|output|overrides|owner|page|"   \
-    "private|program|rdma|restore|resume|room|routes|run-status|same|saved|script|scripts|"       \
-    "signal|sites|slurm|sockets|start|stop|stopped|store|supervisor|takeover|"                    \
+#define STATE_NAMES                                                                                \
+    "access|asked-back|attempt|audit|branch|claim|completed|configuration|coordinator|door|"       \
+    "drained|edits|encryption|eval-data|failing|finished|first|fresh|from|given|gpu|held|hub|job|" \
+    "kept|"                                                                                        \
+    "key-check|last-takeover|leader|lock|managed|mesh|mirror|next|output|overrides|owner|page|"    \
+    "private|program|rdma|restore|resume|room|routes|run-status|same|saved|script|scripts|"        \
+    "signal|sites|slurm|sockets|start|stop|stopped|store|supervisor|takeover|"                     \
     "uploads-end|used-token|version|visit|went-back"
 
 /* Paths in a run directory, as extended patterns of fnmatch. The first match counts. */
@@ -67,7 +68,8 @@ static const struct {
     {"slurm/@(id|job.sh|job.yaml|" NUMBER ".out)" DRAFT, OWN_FILE},
     {"slurm/@(state|value-*)", OWN_TREE},
     {"state/@(tls|earlier-tls|tokens|kept-tokens|folder|versions|version-scratch|visits|kernels|"
-     "kubernetes|teacher|program-*.errors|before-resume|next|next-leader|node-" NUMBER ")",
+     "set-aside|kubernetes|teacher|program-*.errors|before-resume|next|next-leader|node-" NUMBER
+     ")",
      OWN_TREE},
     {"state/@(agent|gang|node)-*", OWN_FILE},
     {"state/@(" STATE_NAMES ")?(-+([!.]))?(.@(addr|age|json|lock|sha256|token))" DRAFT, OWN_FILE},

@@ -72,7 +72,10 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
     } else if (type == MSG_RENEW) {
         return; /* the agent's next message says whether it would understand an answer */
     } else if (site >= s->job.spec.site_count && strcmp(kind, VERSION_HAS) == 0) {
-        turn_away(s, link, VERSION_REMOVED);
+        if (s->versions->facts.now.fallback) /* the version before may need the site again */
+            link_close(link);
+        else
+            turn_away(s, link, VERSION_REMOVED);
     } else if (strcmp(kind, VERSION_HAS) == 0) {
         turn_away(s, link, VERSION_NEEDED);
     } else if (!shell_visits(s, site) || link_peer_has_expired(link)) {

@@ -144,6 +144,21 @@ static void add_wishes(const struct job_spec *spec, struct page *p)
              schemes[q->scheme], q->bits, job_calibration_name(q->calibration), q->images);
 }
 
+/* For python/viaduct/world/export/edits.py. The other arguments may be secrets. */
+static void add_for_edits(const struct stage *s, struct page *p)
+{
+    const struct job_worker *w = &s->job.spec.worker;
+    const char **named = calloc(w->arg_count + 1, sizeof *named);
+    CHECK(named != NULL);
+    for (uint32_t i = 0; i < w->arg_count; i++) {
+        const char *suffix = strrchr(w->args[i], '.');
+        named[i] = suffix && strcmp(suffix, ".json") == 0 ? w->args[i] : NULL;
+    }
+    add_words(p, "json_arguments", named, w->arg_count);
+    page_add(p, "\"is_asked\":%s,", s->always ? "true" : "false");
+    free(named);
+}
+
 int script_ask(const struct stage *s, const char *request, const char *answer, struct err *err)
 {
     const struct job_spec *spec = &s->job.spec;
@@ -172,8 +187,8 @@ int script_ask(const struct stage *s, const char *request, const char *answer, s
         page_quote(&p, realpath(s->run, path) ? path : s->run);
         page_add(&p, ",");
     }
-    if (spec->torchrun && s->always)
-        page_add(&p, "\"is_asked\":true,");
+    if (spec->torchrun)
+        add_for_edits(s, &p);
     if (spec->export_file) {
         page_add(&p, "\"script\":");
         page_quote(&p, spec->export_file);

@@ -411,7 +411,33 @@ static void resolve(char out[PATH_MAX], const char *folder, const char *name)
         *out = '\0';
 }
 
-static void take_all(struct choice *c, const struct job_spec *spec)
+static bool has_name(const struct choice *c, const char *name)
+{
+    struct packed_file f;
+    struct reader r = reader_over(c->to.data, c->to.pos);
+    get_str(&r, f.name, sizeof f.name);
+    while (pack_get(&r, &f))
+        if (strcmp(f.name, name) == 0)
+            return true;
+    return false;
+}
+
+/* A site sets aside what a version lacks. So a file must not drop out for its new neighbours. */
+static void take_again(struct choice *c, const char *root, const char *name, unsigned places)
+{
+    char path[PATH_MAX];
+    struct stat st;
+    if (!places || !*root || !join_path(path, root, name) || stat(path, &st) < 0)
+        return;
+    take(c, root, name, places);
+    if (!has_name(c, name))
+        fprintf(stderr,
+                "warning: joined sites no longer get %s, and set their copy aside. The file is too "
+                "large, seems to hold a secret, or git ignores it\n",
+                path);
+}
+
+static void take_all(struct choice *c, const struct job_spec *spec, struct reader earlier)
 {
     const struct job_worker *w = &spec->worker;
     const char *slash = strrchr(w->program, '/');
@@ -433,6 +459,13 @@ static void take_all(struct choice *c, const struct job_spec *spec)
             take(c, above, folders[i], ABOVE_SCRIPT);
     }
     take(c, script, NULL, BESIDE_SCRIPT | (strcmp(script, work) == 0 ? IN_NEW_SUBFOLDER : 0));
+    for (struct packed_file f; pack_get(&earlier, &f);) {
+        if (has_name(c, f.name))
+            continue;
+        take_again(c, script, f.name, f.flags & (BESIDE_SCRIPT | IN_NEW_SUBFOLDER));
+        take_again(c, above, f.name, f.flags & ABOVE_SCRIPT);
+        take_again(c, work, f.name, f.flags & IN_WORKING_FOLDER);
+    }
 }
 
 /* No suffix tells a file of samples from one of settings. */
@@ -446,11 +479,17 @@ static bool has_restricted_data(const struct job_spec *spec)
 
 void configuration_pack(const struct job_spec *spec, void **out, size_t *size)
 {
+    version_pack_configuration(spec, &(struct version){0}, out, size);
+}
+
+void version_pack_configuration(const struct job_spec *spec, const struct version *before,
+                                void **out, size_t *size)
+{
     *out = malloc(WORKER_PACK_BYTES);
     CHECK(*out != NULL);
     struct choice c = {.to = writer_over(*out, WORKER_PACK_BYTES)};
     put_str(&c.to, CONFIGURATION_MARK);
     if (spec->own_loop && spec->worker.program && !has_restricted_data(spec))
-        take_all(&c, spec);
+        take_all(&c, spec, version_files(before, PART_CONFIGURATION));
     *size = c.files ? c.to.pos : 0;
 }

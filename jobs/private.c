@@ -224,6 +224,44 @@ void private_collect(struct job *job, const struct tree *root)
     }
 }
 
+static bool is_hidden_value(const struct job *job, const char *value)
+{
+    for (unsigned i = 0; i < job->secrets.count; i++) {
+        const struct secret *pair = &job->secrets.item[i];
+        if ((behind(pair->key, "args.") || behind(pair->key, "env.")) && !strcmp(pair->value, value))
+            return true;
+    }
+    return false;
+}
+
+static void inherit(struct job *job, const struct job *earlier, const char *key, const char *value)
+{
+    if (!is_hidden_value(earlier, value))
+        return;
+    add(&job->secrets, "", key, value);
+    for (unsigned i = 0; i < earlier->secrets.count; i++) {
+        const struct secret *pair = &earlier->secrets.item[i];
+        if (behind(pair->key, SECRET_MASK) && strstr(value, pair->value))
+            add(&job->secrets, "", pair->key, pair->value);
+    }
+}
+
+void version_keep_private(struct job *job, const struct job *earlier)
+{
+    char key[PRIVATE_KEY_BYTES];
+    const struct job_worker *w = &job->spec.worker;
+    for (uint32_t i = 0; i < w->arg_count; i++) {
+        snprintf(key, sizeof key, "args.%u", i);
+        inherit(job, earlier, key, w->args[i]);
+    }
+    for (uint32_t i = 0; i < w->env_count; i++) {
+        const char *equals = strchr(w->env[i], '=');
+        snprintf(key, sizeof key, "env.%.*s", (int)(equals - w->env[i]), w->env[i]);
+        inherit(job, earlier, key, equals + 1);
+    }
+    job_resolve_again(job);
+}
+
 bool private_is_hidden(const struct job *job, const char *key)
 {
     return secrets_get(&job->secrets, key) || get(&job->secrets, LOST, key);

@@ -85,12 +85,13 @@ int version_write_part(const char *dir, enum version_part part, const void *data
     return 0;
 }
 
-int version_store(const struct job *job, const char *dir, struct err *err)
+int version_store(const struct job *job, const struct version *before, const char *dir,
+                  struct err *err)
 {
     void *code = NULL, *files = NULL;
     size_t code_bytes = 0, files_bytes = 0;
     TRY(worker_pack(job->spec.worker.program, &code, &code_bytes, err));
-    configuration_pack(&job->spec, &files, &files_bytes);
+    version_pack_configuration(&job->spec, before, &files, &files_bytes);
     int rc = version_write_part(dir, PART_CODE, code, code_bytes, err);
     if (rc == 0)
         rc = version_write_part(dir, PART_CONFIGURATION, files, files_bytes, err);

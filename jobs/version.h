@@ -36,8 +36,13 @@ uint64_t version_id(const struct version *v); /* at least 2 */
 
 struct job;
 struct job_worker;
+struct job_spec;
 /* Takes the snapshot: stores `job` and its files, as they are now, in that folder. */
-int version_store(const struct job *job, const char *dir, struct err *err);
+int version_store(const struct job *job, const struct version *before, const char *dir,
+                  struct err *err);
+/* configuration.c: as configuration_pack, and also with the files of `before` that still exist. */
+void version_pack_configuration(const struct job_spec *spec, const struct version *before,
+                                void **out, size_t *size);
 /* An empty part removes its file. */
 int version_write_part(const char *dir, enum version_part part, const void *data, size_t size,
                        struct err *err);
@@ -77,5 +82,7 @@ void version_print_hidden(const struct version *before, const struct version *af
  * nor as in `next`. They are overrides of `next`, and may hold secrets. */
 int version_print_edits(const struct job *given, const struct job *own, const struct job *next,
                         FILE *out, struct err *err);
+/* private.c: hides each value that `earlier` hides. An override has lost that mark. */
+void version_keep_private(struct job *job, const struct job *earlier);
 
 #endif

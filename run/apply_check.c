@@ -162,7 +162,8 @@ static void refuse_unsent(void *err, const struct version_change *f)
     if (!((struct err *)err)->code)
         err_set(err, ERR_USAGE,
                 "%s has changed, but the joined sites get only the files that `viaduct plan` "
-                "lists. Update that file at each joined site, and then add --force",
+                "lists. Update that file at each joined site, and then add --force. Test the "
+                "change first, because those sites cannot return to their earlier file",
                 f->name);
 }
 

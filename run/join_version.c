@@ -213,6 +213,8 @@ static int load_own(const struct joining *j, struct site *s, const struct versio
     job_fini(out);
     memset(out, 0, sizeof *out);
     TRY(version_load(v, path_of(j, SCRATCH_DIR, scratch), o.item, o.count, out, err));
+    if (s->edits_bytes)
+        version_keep_private(out, &s->own);
     if (s->own.spec.encryption.key) {
         out->spec.encryption = s->own.spec.encryption;
         job_resolve_again(out);

@@ -181,7 +181,10 @@ static int take_snapshot(const char *dir, const struct job *job, uint32_t before
     char folder[PATH_MAX];
     struct err why = ERR_INIT;
     TRY(version_create(dir, number, err));
-    const int rc = version_store(job, version_folder(dir, *number, folder), &why);
+    struct version was = {0};
+    (void)version_read(version_folder(dir, before, folder), folder, &was, &(struct err)ERR_INIT);
+    const int rc = version_store(job, &was, version_folder(dir, *number, folder), &why);
+    version_free(&was);
     if (rc == 0 && !(before && is_same(dir, before, *number, job)))
         return 0;
     version_remove(dir, *number);

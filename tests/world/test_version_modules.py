@@ -31,18 +31,23 @@ def test_only_the_users_unchanged_modules_are_kept(tmp_path, monkeypatch):
         os.utime(path, None if name == "generated.py" else (1, 1))
         monkeypatch.setitem(sys.modules, path.stem, types.SimpleNamespace(__file__=str(path)))
     found = imported.own_modules()
-    assert not found.keys() & {"generated", "installed", "os", "pytest", "viaduct"}
-    found = {name: found[name] for name in ("own", "other")}
+    assert not found.keys() & {"installed", "os", "pytest", "viaduct"}
+    found = {name: found[name] for name in ("own", "other", "generated")}
     (tmp_path / "other.py").write_text("what a container has not seen")
     run, argv = str(tmp_path / "run"), ["train.py"]
-    assert imported.keep(run, argv, found) == found and not os.path.exists(run)     # it has joined
+    assert set(imported.keep(run, argv, found, 2)) == {"own", "other"}
+    assert not os.path.exists(run)      # as at a joined site
     (tmp_path / "run/state/versions/2").mkdir(parents=True)
     (tmp_path / "run/state/version").write_text("2 0\n")
-    imported.keep(run, argv, found)
+    imported.keep(run, argv, found, 2)
     assert not pinned.pin(run, argv, None, run)
     (tmp_path / "own.py").write_text("new")
     ((path, copy),) = pinned.pin(run, argv, None, run).items()
     assert (path, (tmp_path / copy).read_text()) == (str(tmp_path / "own.py"), "old")
+    (tmp_path / "own.py").unlink()
+    assert list(pinned.pin(run, argv, None, run)) == [path]
+    monkeypatch.setenv("VIADUCT_SITE", "one-with-other-disks")
+    assert not pinned.pin(run, argv, None, run)
 
 
 @pytest.mark.full
@@ -50,7 +55,10 @@ def test_only_the_users_unchanged_modules_are_kept(tmp_path, monkeypatch):
 def test_a_package_beside_the_script_follows_the_versions(workspace, program):
     world = Steered(workspace, hub=False, program=OUTSIDE,
                     worker={"env": library(workspace, "'first'")})
-    (world.code / "run.sh").write_text(f'#!/bin/sh\nexec python3 {world.code}/train.py "$@"\n')
+    (world.code / "prepare.py").write_text("import os, sys; sys.path.append('.'); import machine")
+    (world.code / "run.sh").write_text(
+        f'#!/bin/sh\necho "# $VIADUCT_SITE $$" >machine.py\npython3 {world.code}/prepare.py\n'
+        f'exec python3 {world.code}/train.py "$@"\n')
     (world.code / "run.sh").chmod(0o755)
     named = f"worker.program={world.code / program}"
     run = world.start(named)
@@ -64,12 +72,18 @@ def test_a_package_beside_the_script_follows_the_versions(workspace, program):
                 break
     world.wait_for(lambda: world.notices(pinned.NOTICE))
     world.trains("first", "a", "b")
-    assert "library/words.py has changed" in world.apply()
+    assert "machine" not in world.notices(pinned.NOTICE)[0]
+    (world.code / "prepare.py").write_text("pass")
+    said = world.apply()
+    assert "library/words.py has changed" in said and "prepare.py has changed" in said
     world.trains("second", "a", "b")
     library(workspace, "(")
     assert "words.py has a syntax error" in world.apply(code=2)
     library(workspace, "mistyped")
     assert "NameError" in world.apply(code=3)
+    world.trains("second", "a", "b")
+    (workspace / "library/words.py").unlink()
+    assert "ImportError" in world.apply("--force", code=3)
     world.trains("second", "a", "b")
     world.viaduct("stop", world.dir)
     world.ends(run, status="stopped")
@@ -103,33 +117,113 @@ def test_a_package_that_a_joined_site_lacks_is_named(workspace):
     world.finish(run, b)
 
 
-MODEL = """import torch
+MODEL = """import json, pathlib, torch
 class Net(torch.nn.Linear):
     def forward(self, x):
         return SIGN * super().forward(x)
-SIGN = {}
+SIGN = {} * json.loads(pathlib.Path(__file__).with_name("net.json").read_text())
 """
-GIVES = """import torch, model
+GIVES = """
 def export():
+    import torch, model
     return {"model": model.Net(1, 2),
             "eval": [(torch.tensor([x]), int(x > 0)) for x in (-1.0, 1.0, 2.0, 3.0)]}
 """
 
 
-def test_the_export_has_the_code_that_has_trained(workspace):
+@pytest.mark.parametrize("edited", ["model.py", pytest.param("net.json", marks=pytest.mark.full),
+                                    pytest.param("gives.py", marks=pytest.mark.full)])
+def test_the_export_has_the_code_that_has_trained(workspace, edited):
     def accuracy():
         return harness.report(world.dir)["export"]["models"][0]["score"]
 
+    is_imported = edited == "gives.py"
     (code := workspace / "code").mkdir()
     (code / "model.py").write_text(MODEL.format(1))
-    (code / "gives.py").write_text("def export(): raise NameError")
-    edits = {str(code / "model.py"): MODEL.format(-1), str(code / "gives.py"): GIVES}
+    (code / "net.json").write_text("1")
+    (code / "gives.py").write_text(GIVES if is_imported else "def export(): raise NameError")
+    edits = {"gives.py": GIVES, edited: {"model.py": MODEL.format(-1), "net.json": "-1",
+                                         "gives.py": GIVES.replace("x > 0", "x < 0")}[edited]}
     (code / "train.py").write_text(
-        f"{SAVES}\nfor path, text in {edits!r}.items(): pathlib.Path(path).write_text(text)")
-    world = World(workspace, code / "train.py", "safetensors", ranks=(1,), saves="out",
+        f"{SAVES}\n{'import gives' * is_imported}\nfor name, text in {edits!r}.items():\n"
+        "    pathlib.Path(__file__).with_name(name).write_text(text)")
+    if is_imported:     # a training names its modules at its first step, and so before any edit
+        (code / "train.py").write_text((code / "train.py").read_text().replace(
+            "import gives", "import gives, viaduct.world.version.imported as i; i.tell(True)"))
+    world = World(workspace, code / "train.py", code / "net.json", ranks=(1,), saves="out",
                   export={"script": str(code / "gives.py")})
-    assert "warning" not in world.completed()["export"]
+    assert f"{edited} as the run's version has it" in world.completed()["export"]["warning"]
     assert accuracy() == 0.75
     assert world.viaduct("export", world.dir).wait() == 0, world.story()
-    assert "model.py has changed since the training" in world.terminal()
-    assert accuracy() == 0.25
+    assert "has changed since the training" in world.terminal() and accuracy() == 0.25
+
+
+@pytest.mark.full
+def test_a_file_that_was_sent_stays_whatever_lies_beside_it(workspace):
+    world = Steered(workspace, ranks=(1,))
+    (settings := world.code / "settings").mkdir()
+    (settings / "a.yaml").write_text("rate: 1")
+    run, a = world.start(), world.join("a")
+    world.saved()
+    (settings / "notes.txt").write_text("this makes the folder look like data")
+    assert "nothing differs" in (said := world.apply()) and "warning" not in said
+    (settings / "a.yaml").write_text("rate: 2")
+    world.apply()
+    assert (workspace / "join-a/script/settings/a.yaml").read_text() == "rate: 2"
+    (world.code / ".gitignore").write_text("a.yaml")
+    assert "joined sites no longer get" in world.apply()
+    world.finish(run, a)
+    assert world.viaduct("clean", workspace / "join-a", "--remove", "run", "--force").wait() == 0
+    assert not (workspace / "join-a/state").exists(), world.terminal()
+
+
+@pytest.mark.full
+def test_a_secret_stays_hidden_in_an_edited_spec(workspace):
+    secret = "zq81madeupvalue77x"
+    world = Steered(workspace, ranks=(1,))
+    run = world.start(f"worker.args=[{world.gate}, small, --hook, '${{MY_TOKEN}}']",
+                      MY_TOKEN=secret)
+    a = world.join("a")
+    world.saved()
+    own = workspace / "join-a/spec.yaml"
+    own.write_text(own.read_text().replace("small", "large"))
+    world.name("second")
+    world.apply()
+    world.trains("second ['large', '--hook'", "a")
+    world.finish(run, a)
+    assert not [path for path in workspace.rglob("*") if path.is_file()
+                and path.stat().st_mode & 0o044 and secret.encode() in path.read_bytes()]
+
+
+@pytest.mark.full
+def test_a_removed_site_stays_for_the_version_before(workspace, forked):
+    world = Steered(workspace)
+    run, a, b = world.start(), world.join("a"), world.join("b")
+    world.saved()
+    world.sites("a")
+    (world.code / "words.py").write_text("NAME = mistyped\n")
+    world.apply(world.spec, code=3)
+    world.trains("first [] of 2", "a", "b")
+    world.name("second")
+    world.apply(world.spec)
+    world.wait_for(lambda: b.poll() is not None)
+    assert b.returncode == 0
+    world.finish(run, a)
+
+
+@pytest.mark.full
+def test_the_others_train_on_if_an_added_site_fails(workspace, forked):
+    world = Steered(workspace, program=PROGRAM.replace(
+        "import words", "import words\nassert 'LACKS' not in os.environ, 'a package is missing'"))
+    run, a, b = world.start(), world.join("a"), world.join("b")
+    world.saved()
+    world.sites("a", "b", "c")
+    world.apply(world.spec)
+    c = world.join("c", LACKS="1")
+    world.wait_for(lambda: c.poll() is not None)
+    assert c.returncode == 3 and "trains on without the added site c" in world.terminal()
+    world.trains("of 2", "a", "b")
+    c = world.viaduct("join", "--dir", workspace / "join-c")
+    world.trains("of 3", "a", "b", "c")
+    world.wait_for(lambda: not list(world.dir.glob("state/versions/added*")))
+    world.finish(run, a, b, c)

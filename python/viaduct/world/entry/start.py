@@ -1,6 +1,7 @@
 """What hook/sitecustomize.py does in each Python process of the program. No torch."""
 from __future__ import annotations
 
+import atexit
 import functools
 import os
 from types import ModuleType
@@ -137,3 +138,5 @@ def hook() -> None:
         trainer.install()
         lightning.install()
         loggers.install()
+        if os.environ.get("LOCAL_RANK") == "0":     # a shell script may prepare its data first
+            atexit.register(imported.tell, has_stepped=False)

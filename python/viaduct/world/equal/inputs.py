@@ -91,7 +91,8 @@ class Inputs:
 
     def take_imported(self, modules: imported.Modules, has_stepped: bool) -> None:
         """Only the running program shows where Python has found its modules."""
-        outside = imported.keep(os.environ["VIADUCT_RUN"], self._argv, modules)
+        outside = imported.keep(os.environ["VIADUCT_RUN"], self._argv, modules,
+                                self._began.start_s)
         if (has_stepped and self._mail and self._place.rank in self._firsts
                 and len(self._firsts) > 1 and self._only_once.acquire(blocking=False)):
             threading.Thread(target=self._compare_modules, args=[self._mail, outside],

@@ -7,7 +7,6 @@ import os
 import runpy
 import shutil
 import sys
-import tempfile
 import traceback
 from pathlib import Path
 from typing import Any
@@ -15,8 +14,7 @@ from typing import Any
 from ...compress import finite
 from ...compress.needs import ExportError, check_packages, outlasts_training, without_nan
 from ..folder import stored
-from ..version import pinned
-from . import choice, files
+from . import choice, edits, files
 
 OPTIONS = ("weights", "model", "eval", "calibration", "metric", "inputs", "tokenizer")
 
@@ -39,27 +37,6 @@ def _options(script: str | None, program: str = "") -> dict[str, Any]:
         raise ExportError(f"export() of {script} must return a dict with some of the keys "
                           f"{', '.join(OPTIONS)}")
     return {key: value for key, value in options.items() if value is not None}
-
-
-def _edited(request: dict[str, Any], folder: str) -> dict[str, str]:
-    """Returns the version's copies of the files that differ from those that have trained.
-
-    export.script has not trained, so a person may mend it until the end.
-    """
-    if not request.get("script"):
-        return {}
-    copies = pinned.pin(request["run"], [request["program"]], None, folder)
-    copies.pop(os.path.realpath(request["script"]), None)
-    return copies
-
-
-def _warn_of_edits(answer: dict[str, Any], edited: dict[str, str]) -> None:
-    files = (getattr(each, "__dict__", {}).get("__file__") for each in list(sys.modules.values()))
-    used = edited.keys() & {os.path.realpath(file) for file in files if isinstance(file, str)}
-    if used := used | {path for path in edited if not path.endswith(".py")}:
-        text = (f"{pinned.named(used)} has changed since the training, and this export has used "
-                "the files on the disk. So its model may compute something else")
-        answer["warning"] = "; ".join(filter(None, [answer.get("warning"), text]))
 
 
 def _export(request: dict[str, Any], options: dict[str, Any]) -> dict[str, Any]:
@@ -103,14 +80,11 @@ def main() -> int:
     options = None
     try:
         check_packages(",".join(request["formats"]))
-        with tempfile.TemporaryDirectory(prefix="viaduct-export-") as folder:
-            edited = _edited(request, folder)
-            if edited and not request.get("is_asked"):      # a person asks in order to mend it
-                pinned.install(edited)
+        with edits.handled(request) as warning:
             options = _options(request.get("script"), request.get("program", ""))
             answer = _export(request, options)
-        if request.get("is_asked"):
-            _warn_of_edits(answer, edited)
+        if text := warning():
+            answer["warning"] = "; ".join(filter(None, [answer.get("warning"), text]))
     except Exception as why:        # also of a library, or of the user's functions
         text = str(why)
         if not isinstance(why, ExportError):

@@ -9,8 +9,8 @@ import hashlib
 import os
 import re
 import sys
-import time
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 from ...common.messages.mail import WorldLost
 from .. import channel
@@ -19,13 +19,12 @@ from . import pinned
 REQUEST = "imported"
 MODULES_MAX = 2000
 MODULE_BYTES = 1 << 20
-Modules = Mapping[str, Sequence[str]]   # by the module's name: its real path and its digest
+Modules = Mapping[str, Sequence[Any]]   # by name: the real path, the digest, and perhaps the mtime
 
 # Libraries generate modules into ~/.cache.
 _NOT_OWN = re.compile(r"/(site|dist)-packages/|/\.cache/")
 _LIBRARIES = tuple(os.path.dirname(os.path.realpath(file)) + os.sep
                    for file in (os.__file__, sys.modules["viaduct"].__file__ or ""))
-_BEGAN_S = time.time()
 
 
 def _text(path: str) -> bytes:
@@ -39,51 +38,68 @@ def _digest(text: bytes) -> str:
 
 
 # ---- in the program ----
+def file_of(module: object) -> str:
+    """Loads no lazy module. At its exit, Python has already removed the script's __file__."""
+    with contextlib.suppress(Exception):    # any object can be in sys.modules
+        names = object.__getattribute__(module, "__dict__")
+        return os.fsdecode(names.get("__file__") or names["__loader__"].path)
+    return ""
+
+
 def own_modules() -> Modules:
-    """Leaves out a file that has changed since this process began. Either the program has
-    generated it, or its text may no longer be the imported one."""
-    found: dict[str, Sequence[str]] = {}
-    for name, module in sorted(sys.modules.copy().items()):
-        with contextlib.suppress(Exception):    # any object can be in that table
-            path = object.__getattribute__(module, "__dict__")["__file__"]  # loads no lazy module
-            if not path.endswith(".py") or _NOT_OWN.search(path):
-                continue
+    found: dict[str, Sequence[Any]] = {}
+    for name, module in sys.modules.copy().items():
+        if not (path := file_of(module)).endswith(".py") or _NOT_OWN.search(path):
+            continue
+        with contextlib.suppress(OSError):
             real = os.path.realpath(path)
-            if (not real.startswith(_LIBRARIES) and os.stat(real).st_mtime < _BEGAN_S
-                    and len(text := _text(real)) <= MODULE_BYTES and len(found) < MODULES_MAX):
-                found[os.path.basename(real) if name == "__main__" else name] = real, _digest(text)
+            if (not real.startswith(_LIBRARIES) and len(found) < MODULES_MAX
+                    and len(text := _text(real)) <= MODULE_BYTES):
+                found[os.path.basename(real) if name == "__main__" else name] = (
+                    real, _digest(text), os.stat(real).st_mtime)
     return found
 
 
 def tell(has_stepped: bool) -> None:
-    """When the process becomes a rank, and after its first step."""
+    """When the process becomes a rank, after its first step, and at the exit of any process."""
     with contextlib.suppress(channel.Refused, WorldLost):
         channel.ask(REQUEST, modules=own_modules(), has_stepped=has_stepped)
 
 
 # ---- in the parent ----
-def keep(run: str, argv: Sequence[str], modules: Modules) -> Modules:
+def keep(run: str, argv: Sequence[str], modules: Modules, began_s: float) -> Modules:
     """Returns those that no snapshot has. A joined site keeps none, because only its owner
-    updates them."""
+    updates them.
+
+    began_s: the rank's start. The program has generated a later file, or has imported another text.
+    """
     version = pinned.folder_of(run)
     sent = {os.path.realpath(path) for path, *_ in pinned.snapshot(version, argv)}
     received = os.path.realpath(f"{run}/script") + os.sep
-    outside = {name: each for name, each in modules.items()
-               if each[0] not in sent and not each[0].startswith(received)}
-    if os.path.isdir(version):
-        for path, digest in outside.values():
-            copy = f"{version}/{pinned.IMPORTED}{path}"
-            # In a container, the path may mean another file than here.
-            with contextlib.suppress(OSError):
-                if not os.path.exists(copy) and _digest(text := _text(path)) == digest:
-                    os.makedirs(os.path.dirname(copy), exist_ok=True)
-                    _publish(copy, text)
+    outside = {}
+    for name, (path, digest, changed_s) in modules.items():
+        if changed_s >= began_s or path.startswith(received):
+            continue
+        if path not in sent:
+            outside[name] = path, digest
+        with contextlib.suppress(OSError):
+            if os.path.isdir(version) and not os.path.exists(pinned.mark_of(version, path)):
+                _keep_one(version, path, digest, needs_copy=path not in sent)
     return outside
+
+
+def _keep_one(version: str, path: str, digest: str, needs_copy: bool) -> None:
+    if _digest(text := _text(path)) != digest:      # in a container, the path means another file
+        return
+    os.makedirs(os.path.dirname(copy := f"{version}/{pinned.IMPORTED}{path}"), exist_ok=True)
+    if needs_copy and not os.path.exists(copy):
+        _publish(copy, text)
+    os.close(os.open(pinned.mark_of(version, path), os.O_WRONLY | os.O_CREAT, 0o600))
 
 
 def _publish(path: str, text: bytes) -> None:
     """Parents on several machines write the same file. Readers take only names with .py."""
-    draft = f"{path}.{os.urandom(4).hex()}"
+    draft = f"{path}-{os.urandom(4).hex()}"
     with open(os.open(draft, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
         file.write(text)
         file.flush()

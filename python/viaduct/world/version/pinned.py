@@ -66,6 +66,15 @@ def folder_of(run: str) -> str:
     return f"{run}/state/versions/{_number(run)}"
 
 
+def mark_of(version: str, path: str) -> str:
+    """An empty file beside the copy. It says that a rank of this site has imported that path."""
+    return f"{version}/{IMPORTED}{path}.at-{os.environ.get('VIADUCT_SITE', '')}"
+
+
+def has_trained(run: str, path: str) -> bool:
+    return bool(glob.glob(glob.escape(f"{folder_of(run)}/{IMPORTED}{path}") + ".at-*"))
+
+
 def snapshot(version: str, argv: Sequence[str]) -> Iterator[tuple[str, bytes, bool]]:
     """Yields each file's path and content, and whether only people change such a file."""
     code = list(unpack(_read(f"{version}/state/script") or b""))
@@ -83,10 +92,11 @@ def snapshot(version: str, argv: Sequence[str]) -> Iterator[tuple[str, bytes, bo
 def _files(version: str, argv: Sequence[str]) -> Iterator[tuple[str, bytes, bool]]:
     yield from snapshot(version, argv)
     for folder, _, names in os.walk(top := f"{version}/{IMPORTED}"):
-        for path in (f"{folder}/{name}" for name in names if name.endswith(".py")):
-            # A module that is missing may lie on a local disk of another machine.
-            if os.path.exists(path[len(top):]) and (content := _read(path)) is not None:
-                yield path[len(top):], content, True
+        for path in (f"{folder[len(top):]}/{name}" for name in names if name.endswith(".py")):
+            # A missing module may lie on a local disk of another site.
+            is_here = os.path.exists(path) or os.path.exists(mark_of(version, path))
+            if is_here and (content := _read(top + path)) is not None:
+                yield path, content, True
 
 
 def _stamp(path: str) -> str:
@@ -167,6 +177,7 @@ def doubt(run: str, argv: Sequence[str], saves: str | None) -> str:
 class _Pins:
     def __init__(self, copies: dict[str, str]) -> None:
         self.copies = copies
+        self.used: set[str] = set()
         self._names = set(map(os.path.basename, copies))
         self._stamps = {real: os.fsdecode(_read(copy + _STAMP) or b"")
                         for real, copy in copies.items()}
@@ -176,7 +187,10 @@ class _Pins:
             return None
         # Once any rank has written the file, it is the program's own.
         real = os.path.realpath(path)
-        return self.copies[real] if self._stamps.get(real) == _stamp(real) else None
+        if self._stamps.get(real) != _stamp(real):
+            return None
+        self.used.add(real)
+        return self.copies[real]
 
     def open(self, plain: Callable[..., Any], file: Any, mode: str = "r", *more: Any,
              **options: Any) -> Any:
@@ -194,12 +208,13 @@ class _Pins:
         for folder in sys.path if path is None else path:
             for file in f"{tail}/__init__.py", f"{tail}.py":
                 file = os.path.join(folder, file)
-                if self.copy_of(file) and not os.path.exists(file):
+                if not os.path.exists(file) and self.copy_of(file):
                     return importlib.util.spec_from_file_location(name, file)
         return None
 
 
-def install(copies: dict[str, str] | None = None) -> None:
+def install(copies: dict[str, str] | None = None) -> set[str]:
+    """Returns the real paths whose copies this process has used. The set grows."""
     pins = _Pins(copies or json.loads(_read(os.environ[VARIABLE]) or "{}"))
     if sys.argv and pins.copy_of(sys.argv[0]):      # Python reads its script in C
         options = getattr(sys, "orig_argv", [])[1:-len(sys.argv)]
@@ -211,3 +226,4 @@ def install(copies: dict[str, str] | None = None) -> None:
     patches.wrap("io:open_code", lambda plain, path: plain(pins.copy_of(path) or path))
     patches.wrap("importlib.machinery:SourceFileLoader.get_code", pins.get_code)
     sys.meta_path.insert(0, pins)
+    return pins.used
