@@ -228,7 +228,8 @@ static bool is_hidden_value(const struct job *job, const char *value)
 {
     for (unsigned i = 0; i < job->secrets.count; i++) {
         const struct secret *pair = &job->secrets.item[i];
-        if ((behind(pair->key, "args.") || behind(pair->key, "env.")) && !strcmp(pair->value, value))
+        if ((behind(pair->key, "args.") || behind(pair->key, "env.")) &&
+            strcmp(pair->value, value) == 0)
             return true;
     }
     return false;

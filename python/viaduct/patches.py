@@ -70,11 +70,11 @@ _OF_TRAINER = "long/test_rehearse_torchrun_runs.py::test_a_trainer"
 
 # The key is MODULE:ATTRIBUTE.
 PATCHES: dict[str, Patch] = {
-    # ---- parallel: torchrun, only after an edit of the program's files ----
+    # ---- parallel: torchrun, the program's files; open() only after an edit ----
     **dict.fromkeys(
         ("builtins:open", "io:open", "io:open_code", "tokenize:_builtin_open",
          "importlib.machinery:SourceFileLoader.get_code"),
-        Patch("a restart reads the files of the run's version",
+        Patch("the program reads the files of the run's version",
               "world/test_versions.py::test_a_program_reads_its_version")),
     # ---- parallel: torchrun, groups ----
     "torch.distributed.distributed_c10d:_new_process_group_helper": Patch(

@@ -2,6 +2,7 @@
 import contextlib
 import os
 import signal
+import subprocess
 import sys
 import types
 
@@ -9,9 +10,10 @@ import harness
 import pytest
 from world.runs import World
 from world.test_saved_model import SAVES
-from world.test_versions import PROGRAM, Steered
+from world.test_versions import PROGRAM, Steered, _image
 
-from viaduct.world.version import imported, pinned
+from viaduct.world.entry.command import HOOK
+from viaduct.world.version import imported, pinned, reading
 
 OUTSIDE = PROGRAM.replace(
     "import words", "sys.path.append(os.environ['LIBRARY']); from library import words")
@@ -40,14 +42,62 @@ def test_only_the_users_unchanged_modules_are_kept(tmp_path, monkeypatch):
     (tmp_path / "run/state/versions/2").mkdir(parents=True)
     (tmp_path / "run/state/version").write_text("2 0\n")
     imported.keep(run, argv, found, 2)
-    assert not pinned.pin(run, argv, None, run)
+    assert not pinned.pin(run, argv, None, run).edited
     (tmp_path / "own.py").write_text("new")
-    ((path, copy),) = pinned.pin(run, argv, None, run).items()
+    ((path, copy),) = pinned.pin(run, argv, None, run).edited.items()
     assert (path, (tmp_path / copy).read_text()) == (str(tmp_path / "own.py"), "old")
     (tmp_path / "own.py").unlink()
-    assert list(pinned.pin(run, argv, None, run)) == [path]
+    assert list(pinned.pin(run, argv, None, run).edited) == [path]
     monkeypatch.setenv("VIADUCT_SITE", "one-with-other-disks")
-    assert not pinned.pin(run, argv, None, run)
+    assert not pinned.pin(run, argv, None, run).edited
+
+
+LATE = """import importlib, multiprocessing, os, pathlib, steered
+def child():
+    import late
+    print("child", late.NAME, flush=True)
+if __name__ == "__main__":
+    for name in "train", "late", "steered":     # a person, while the rank starts
+        pathlib.Path(name + ".py").write_text("NAME = 'edited'")
+    os.remove("gone" + ".py")
+    pathlib.Path("generated.py").write_text("NAME = 'anew'")
+    pathlib.Path("tried.yaml").write_text("mended")
+    import generated, gone, late
+    print(late.NAME, gone.NAME, generated.NAME, importlib.reload(steered).NAME,
+          open("tried.yaml").read(), flush=True)
+    (process := multiprocessing.get_context("spawn").Process(target=child)).start()
+    process.join()
+"""
+
+
+@pytest.mark.parametrize("switch, printed", [("", "old old anew edited old\nchild old\n"),
+                                             ("off", "")])
+def test_an_edit_after_the_start_stays_out(tmp_path, monkeypatch, switch, printed):
+    code = {"train.py": LATE, **{f"{name}.py": "NAME = 'old'"
+                                 for name in ("late", "gone", "generated", "steered")}}
+    settings = {"tried.yaml": "old", "other.yaml": "old"}
+    for number, tried in (1, "old"), (2, "mistyped"):
+        (state := tmp_path / f"run/state/versions/{number}/state").mkdir(parents=True)
+        (state / "script").write_bytes(_image("viaduct-script-1", 0, code))
+        settings["tried.yaml"] = tried
+        (state / "configuration").write_bytes(_image("viaduct-configuration-1", 1, settings))
+    (tmp_path / "run/state/version").write_text("1 0\n")
+    for name, text in {**code, **settings}.items():
+        (tmp_path / name).write_text(text)
+    (tmp_path / "sitecustomize.py").write_text(
+        "import os, viaduct.world.version.reading as r\nr.VARIABLE in os.environ and r.install()")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv(reading.SWITCH, switch)
+    pins = pinned.pin("run", ["train.py"], None, str(state))
+    assert not pinned.changed_in_start(pins)
+    argv, variables = pinned.command(["train.py"], pins, str(state))
+    path = os.pathsep.join([str(tmp_path), os.path.normpath(f"{HOOK}/../../../..")])
+    done = subprocess.run([sys.executable, *argv], text=True, check=False, capture_output=True,
+                          env={**os.environ, **variables, "PYTHONPATH": path})
+    assert done.stdout == printed, done.stderr
+    assert ("No module named 'gone'" if switch else "as the run's version has it") in done.stderr
+    (tmp_path / "other.yaml").write_text("edited")
+    assert ("generated.py, other.yaml has changed" in pinned.changed_in_start(pins)) == (not switch)
 
 
 @pytest.mark.full
@@ -70,9 +120,9 @@ def test_a_package_beside_the_script_follows_the_versions(workspace, program):
             if file.read().split("\0")[1].endswith("train.py"):
                 os.kill(pid, signal.SIGKILL)
                 break
-    world.wait_for(lambda: world.notices(pinned.NOTICE))
+    world.wait_for(lambda: world.notices(reading.NOTICE))
     world.trains("first", "a", "b")
-    assert "machine" not in world.notices(pinned.NOTICE)[0]
+    assert "machine" not in world.notices(reading.NOTICE)[0]
     (world.code / "prepare.py").write_text("pass")
     said = world.apply()
     assert "library/words.py has changed" in said and "prepare.py has changed" in said
@@ -227,3 +277,25 @@ def test_the_others_train_on_if_an_added_site_fails(workspace, forked):
     world.trains("of 3", "a", "b", "c")
     world.wait_for(lambda: not list(world.dir.glob("state/versions/added*")))
     world.finish(run, a, b, c)
+
+
+@pytest.mark.full
+def test_a_mend_just_after_a_failed_apply_reaches_no_site(workspace):
+    local = {"name": "a", "via": "local", "ranks": 1, "threads": 1,
+             "door": f"127.0.0.1:{harness.free_ports(1)[0]}"}
+    waits = "print('began', flush=1)\nwhile os.path.exists(sys.argv[1] + '-held'): time.sleep(.1)"
+    world = Steered(workspace, hub=False, coordinator={"door": "a"},
+                    program=PROGRAM.replace("import words", f"{waits}\nimport words"),
+                    sites=[local, {"name": "b", "via": "join", "ranks": 1, "threads": 1}])
+    run, b = world.start(), world.join("b")
+    world.saved()
+    script = (world.code / "train.py").read_text()
+    (world.code / "train.py").write_text("mistyped\n" + script)
+    (held := workspace / "gate-held").touch()
+    world.apply(code=3)
+    world.wait_for(lambda: world.output("a").count("began") == 2)
+    world.name("second")
+    held.unlink()
+    world.trains("first", "a", "b")
+    world.finish(run, b)
+    assert "second" not in world.output("a") and not world.notices("files_differ")

@@ -12,7 +12,7 @@ from compat import releases
 from world.runs import World
 
 from viaduct.world.entry.command import HOOK
-from viaduct.world.version import pinned
+from viaduct.world.version import pinned, reading
 
 PROGRAM = """import os, sys, time
 import torch, torch.distributed as dist
@@ -116,7 +116,7 @@ def test_sites_are_added_and_removed_through_a_hub(workspace):
     world = Steered(workspace, checkpoint={"keep": 1})
     run, a, b = world.start(), world.join("a"), world.join("b")
     world.saved()
-    assert not {"version_applied", "version_failed", pinned.NOTICE} & {
+    assert not {"version_applied", "version_failed", reading.NOTICE} & {
         each["kind"] for each in harness.events(world.dir, "notice")}
     world.sites("c")
     assert "no site that stays has it" in world.apply(world.spec, code=2)
@@ -279,7 +279,7 @@ def test_a_local_site_keeps_its_version_after_an_edit(workspace):
     script.write_text(script.read_text().replace("import words", "import renamed as words"))
     assert "without having opened its save" in world.apply(code=3)
     world.trains("first", "a", "b")
-    assert "words.py as the run's version has it" in world.notices(pinned.NOTICE)[0]
+    assert "words.py as the run's version has it" in world.notices(reading.NOTICE)[0]
     assert "import renamed" in script.read_text() and not world.notices("files_differ")
     newest = max(world.names_by_step("a"))
     world.wait_for(lambda: max(world.names_by_step("a")) > newest)
@@ -368,7 +368,7 @@ def test_a_program_reads_its_version(tmp_path, monkeypatch, program):
         (tmp_path / name).write_text(text)
     monkeypatch.chdir(tmp_path)
     argv = [str(tmp_path / program), "word"]
-    assert not pinned.pin("run", argv, None, str(state))
+    assert not pinned.pin("run", argv, None, str(state)).edited
     assert not pinned.doubt("run", argv, None)
     (failed := tmp_path / "run/state/versions/5/state").mkdir(parents=True)
     (failed / "configuration").write_bytes(
@@ -381,7 +381,7 @@ def test_a_program_reads_its_version(tmp_path, monkeypatch, program):
     assert pinned.doubt("run", argv, None).startswith("progress.json has changed")
     argv, variables = pinned.command(argv, pinned.pin("run", argv, None, str(state)), str(state))
     (tmp_path / "sitecustomize.py").write_text(
-        "from viaduct.world.version import pinned\npinned.install()\n")
+        "from viaduct.world.version import reading\nreading.install()\n")
     path = os.pathsep.join([str(tmp_path), os.path.normpath(f"{HOOK}/../../../..")])
     done = subprocess.run([sys.executable] * program.endswith(".py") + argv, text=True, check=False,
                           env={**os.environ, **variables, "PYTHONPATH": path}, capture_output=True)

@@ -17,7 +17,7 @@ from ...common.messages.mail import ANYONE, BODY_BYTES_MAX, URGENT_BYTES_MAX, Ma
 from ...common.messages.place import Place
 from ...consistency import facts
 from ..folder import missing
-from ..version import imported
+from ..version import imported, pinned
 from . import differences
 from .differences import MENTIONED, NEEDED, READ, Difference, Found, Survey
 from .survey import Began, Surveyor, of_arguments
@@ -55,9 +55,9 @@ def began(run: Path, is_restart: bool) -> Began:
 class Inputs:
     def __init__(self, place: Place, mail: Mail | None, argv: Sequence[str], folder: str | None,
                  notice: facts.Notice, is_restart: bool,
-                 pinned: Mapping[str, str] | None = None) -> None:
+                 pins: pinned.Pins | None = None) -> None:
         """Make it before any program of this start runs. folder: checkpoint.folder."""
-        self._pinned = pinned
+        self._pins = pins or pinned.Pins({}, {}, {})
         self._place, self._mail, self._argv, self._notice = place, mail, argv, notice
         self._root = os.path.realpath(folder) if folder else ""
         self._began = began(Path(os.environ["VIADUCT_RUN"]), is_restart)
@@ -68,7 +68,7 @@ class Inputs:
             threading.Thread(target=self._serve, name="viaduct-inputs", daemon=True).start()
 
     def _survey(self, least_weight: int) -> Surveyor:
-        return Surveyor(self._argv, self._root, self._began, least_weight, self._pinned)
+        return Surveyor(self._argv, self._root, self._began, least_weight, self._pins.edited)
 
     def _serve(self) -> None:
         survey, mail = self._survey(READ), self._mail
@@ -99,6 +99,8 @@ class Inputs:
                              name="viaduct-modules", daemon=True).start()
 
     def _compare_modules(self, mail: Mail, modules: imported.Modules) -> None:
+        if text := pinned.changed_in_start(self._pins):
+            self._notice(NOTICE, text)
         compared = self._surveyed.result()
         own = {name: Found(path, digest, READ, False, "")
                for name, (path, digest) in modules.items() if path not in compared}

@@ -34,7 +34,7 @@ from ..folder.starting import Restored
 from ..saving import time_limit, words
 from ..sight import hangs
 from ..sight.values import Values
-from ..version import imported, pinned
+from ..version import imported, pinned, reading
 from . import agreement, deaths, finished, gather, verdicts
 from .agreement import DONE, ENDED, RESTORES, RUNS, Past, Start
 from .alarms import Alarms
@@ -292,9 +292,9 @@ class Parent:
         if post:    # nobody sends this, so only a death ends the wait
             self._spawn(gather.take, post, ANYONE, b"life/lost")
         saves = self._settings["torchrun"]["folder"]
-        edited = pinned.pin(os.environ["VIADUCT_RUN"], self._argv, saves, self._requests.folder)
+        pins = pinned.pin(os.environ["VIADUCT_RUN"], self._argv, saves, self._requests.folder)
         inputs = Inputs(place, post, self._argv, saves, self._notice,
-                        is_restart=start.before.starts > 0, pinned=edited)
+                        is_restart=start.before.starts > 0, pins=pins)
         copies = self._copies = Copies(place, self._link, post, self._settings,
                                        self._progress.steps, self._progress.batch)
         if place.rank == 0:
@@ -308,10 +308,10 @@ class Parent:
                                        recurs=self._note_obstacle)
         self._requests.handlers[imported.REQUEST] = inputs.take_imported
         folder = self._requests.folder
-        argv, own = pinned.command([*self._argv, *more], edited, folder)
+        argv, own = pinned.command([*self._argv, *more], pins, folder)
         own.update({channel.VARIABLE: folder, **copies.environment})
-        if edited and self._rounds.leads:
-            self._notice(pinned.NOTICE, pinned.notice(edited))
+        if pins.edited and self._rounds.leads:
+            self._notice(reading.NOTICE, reading.notice(pins.edited))
         if self._rounds.leads and len(place.sites) > 1 and start.before.starts and (
                 doubt := pinned.doubt(os.environ["VIADUCT_RUN"], self._argv, saves)):
             self._notice("files_differ", doubt)

@@ -1,5 +1,6 @@
 """Runs in place of an edited script, and starts the version's text under that script's name."""
 import builtins
+import io
 import os
 import sys
 import types
@@ -12,7 +13,7 @@ def _run() -> None:
         sys.path[0] = os.path.dirname(os.path.realpath(path))
     main = types.ModuleType("__main__")
     main.__dict__.update(__file__=path, __builtins__=builtins, __cached__=None)
-    with open(path, "rb") as file:      # pinned.py has patched this call
+    with io.open_code(path) as file:    # reading.py has patched this call
         code = compile(file.read(), path, "exec", dont_inherit=True)
     sys.modules["_viaduct_pinned"], sys.modules["__main__"] = sys.modules["__main__"], main
     exec(code, main.__dict__)

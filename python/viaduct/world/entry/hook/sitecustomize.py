@@ -46,7 +46,7 @@ def _hook() -> None:
     if "VIADUCT_PLACE" in os.environ:
         _import_own_package()
         if "VIADUCT_PINNED" in os.environ:      # first, because it may start Python again
-            importlib.import_module("viaduct.world.version.pinned").install()
+            importlib.import_module("viaduct.world.version.reading").install()
         from viaduct.world.entry.start import hook
         hook()
         return
