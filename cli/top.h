@@ -22,6 +22,7 @@ struct top_state {
     double round, rounds, local_steps; /* with local steps, else NAN or 0 */
     double step, steps, epoch, epochs, loss, lr, rate, eta, wan_rate; /* NAN: not known */
     bool has_copy_age;
+    bool is_own_loop; /* or an unchanged program: their servers hold no shards of a model */
     double copy_age_s;
     unsigned site_count, restarts;
     struct {

@@ -385,7 +385,7 @@ static void draw_sites(struct canvas *c, const struct top_state *s)
     pad_to(c, name + 2);
     put(c, answers ? "ranks up" : "ranks");
     pad_to(c, name + 26);
-    put(c, answers ? "shards up" : "");
+    put(c, !answers ? "" : s->is_own_loop ? "servers up" : "shards up");
     pad_to(c, name + 38);
     put(c, s->site_count > 1 ? "sent to others" : "");
     if (local) {

@@ -76,6 +76,7 @@ void top_take_status(const char *json, struct top_state *out)
     json_t *s = json_loads(json, 0, NULL), *site;
     size_t i;
     copy_text(s, "phase", out->phase, sizeof out->phase);
+    out->is_own_loop = json_is_true(json_object_get(s, "own_loop"));
     out->step = number(s, "step");
     out->steps = number(s, "steps");
     out->round = number(s, "round");

@@ -137,7 +137,8 @@ static const struct verb verbs_of_runs[] = {
                  JSON_OPTION("{verdict, steps, difference, hints, notes, way_out, torchrun, ...}")},
      .exits =
          "0 same|1 a restart or torchrun gives other values, or no restart could be tested|2 "
-         "invalid spec, or one that cannot be rehearsed here|3 the script fails even undisturbed",
+         "invalid spec, one that lacks worker.resume_args, or one that cannot be rehearsed here|3 "
+         "the script fails even undisturbed",
      .examples = {"viaduct rehearse train.yaml",
                   "viaduct rehearse train.yaml --steps 100 'sites=[{name: a, ranks: 4}]'"},
      .main = verb_rehearse},

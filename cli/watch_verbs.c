@@ -338,14 +338,20 @@ static bool hold_service(const char *dir)
     return is_managed && err.code == 0;
 }
 
-static int tell_stopped(const char *dir, struct err *err)
+static int tell_stopped(const char *dir)
 {
     char status[32];
+    const unsigned long long queued = slurm_notes_queued_job(dir);
     rundirs_end_status(dir, status, sizeof status);
     fprintf(stderr, "%s: %s\n", dir, status);
     if (strcmp(status, "stopped") == 0)
         tell_repeated(dir);
-    return slurm_notes_queued_job(dir) ? not_running(dir, err) : 0;
+    if (queued)
+        fprintf(stderr,
+                "viaduct stop: warning: Slurm job %llu is still queued for this run; to cancel "
+                "that job: scancel %llu\n",
+                queued, queued);
+    return 0;
 }
 
 /* The coordinator finds the request in the run directory. One that is just starting removes the
@@ -371,7 +377,7 @@ static int stop_elsewhere(const char *dir, const struct holder *owner, struct er
                            "viaduct status %s. If it continues to train: %s",
                            dir, owner->host, SHELL_WORD(dir), otherwise);
     }
-    return tell_stopped(dir, err);
+    return tell_stopped(dir);
 }
 
 int verb_stop(int argc, char **argv)
@@ -403,9 +409,10 @@ int verb_stop(int argc, char **argv)
             return 0;
         }
         /* It has ended while this command looked for it. */
-        const bool has_ended = had_owner && !lease_owner(a.positional[0], &owner);
-        rc = (has_ended ? tell_stopped : not_running)(a.positional[0], &err);
-        return rc < 0 ? err_print("stop", &err) : 0;
+        if (had_owner && !lease_owner(a.positional[0], &owner))
+            return tell_stopped(a.positional[0]);
+        not_running(a.positional[0], &err);
+        return err_print("stop", &err);
     }
     char status[32] = "running";
     for (uint64_t until = clock_now_ms() + STOP_WAIT_MS;
@@ -418,5 +425,5 @@ int verb_stop(int argc, char **argv)
                 a.positional[0], SHELL_WORD(a.positional[0]));
         return err_print("stop", &err);
     }
-    return tell_stopped(a.positional[0], &err) < 0 ? err_print("stop", &err) : 0;
+    return tell_stopped(a.positional[0]);
 }

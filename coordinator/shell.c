@@ -162,10 +162,11 @@ static void send_manifest(struct shell *s, struct process_id to, const struct ch
 static void tell_view(struct shell *s, const struct view *v)
 {
     char text[TEXT_LIMIT];
-    size_t n = (size_t)snprintf(
-        text, sizeof text, "view %u, generation %u, base %" PRIu64 ", in-sync replicas:", v->number,
-        v->generation, v->base);
-    for (unsigned k = 0; k < v->shard_count && n < sizeof text - 60; k++) {
+    const bool has_shards = !s->job.spec.torchrun; /* its servers only relay */
+    size_t n =
+        (size_t)snprintf(text, sizeof text, "view %u, generation %u, base %" PRIu64 "%s", v->number,
+                         v->generation, v->base, has_shards ? ", in-sync replicas:" : "");
+    for (unsigned k = 0; has_shards && k < v->shard_count && n < sizeof text - 60; k++) {
         n += (size_t)snprintf(text + n, sizeof text - n, " shard %u:", k);
         for (unsigned i = 0; i < v->shard[k].copy_count && n < sizeof text - 40; i++)
             if (v->shard[k].copy[i].role == COPY_PRIMARY || v->shard[k].copy[i].role == COPY_SYNC)

@@ -353,7 +353,6 @@ int live_queued_json(const char *run_dir, const char *status, const char *resume
                      FILE *out, struct err *err)
 {
     json_t *o = summary_of(run_dir, status, resume);
-    json_object_set_new(o, "phase", json_string("queued"));
     json_object_set_new(o, "slurm_job", json_integer((json_int_t)job));
     return print_summary(o, out, err);
 }

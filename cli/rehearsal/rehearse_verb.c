@@ -542,7 +542,9 @@ static int rehearse_job(struct job *job, const struct args *a, unsigned steps)
     json_decref(r.calm);
     json_decref(r.noise);
     json_decref(r.result);
-    return code;
+    /* Such a spec cannot be rehearsed, whatever the search for the program's save has found. */
+    const bool lacks_key = job->spec.torchrun && !job->spec.worker.resume_args;
+    return lacks_key && !interrupted ? err_exit_code(ERR_USAGE) : code;
 }
 
 int verb_rehearse(int argc, char **argv)

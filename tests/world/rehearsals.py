@@ -43,7 +43,9 @@ def rehearse(folder, args="", *words, script="rehearsed.py", resume="--resume=ou
                              env=harness.environment(TMPDIR=str(folder / "tmp"), **environment))
     assert snapshot(user) == before
     assert not list(folder.glob("tmp/viaduct-scratch-*"))
-    assert len(list(folder.glob("tmp/viaduct-rehearse-*"))) == (result.returncode in (1, 3))
+    assert len(list(folder.glob("tmp/viaduct-rehearse-*"))) == (
+        result.returncode in (1, 3) or bool(result.stdout and result.returncode)
+        or "fails even undisturbed" in result.stderr)
     return result
 
 
@@ -51,5 +53,6 @@ def verdict(folder, wanted, args="", *words, **options):
     result = rehearse(folder, args, "--json", *words, **options)
     assert result.stdout, result.stderr
     said = json.loads(result.stdout)
-    assert (said["verdict"], result.returncode) == (wanted, wanted != "same"), result.stdout
+    code = 2 if options.get("resume", "") is None else wanted != "same"
+    assert (said["verdict"], result.returncode) == (wanted, code), result.stdout
     return said

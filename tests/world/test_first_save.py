@@ -129,7 +129,15 @@ def test_a_rehearsal_keeps_an_earlier_save_in_an_unknown_folder(tmp_path):
     assert result.returncode == 2 and f"`folder: {save.parent}`" in result.stderr, result.stderr
 
 
-def test_the_first_save_of_a_run(workspace, forked):
+def test_a_spec_without_the_keys_gives_2_even_if_the_program_fails(tmp_path):
+    (script := tmp_path / "fails.py").write_text("raise KeyError('the cause')")
+    result = rehearse(tmp_path, script=script, resume=None, ranks=[1])
+    assert result.returncode == 2 and "the cause" in result.stderr, result.stderr
+
+
+@pytest.mark.parametrize("keys", [{}, {"saves": "results"}, pytest.param(
+    {"saves": "results", "resume_args": []}, marks=pytest.mark.full)], ids=len)
+def test_the_first_save_of_a_run(workspace, forked, keys):
     code = """import os, torch
 weight = torch.ones(1, requires_grad=True)
 optimizer = torch.optim.SGD([weight])
@@ -139,9 +147,11 @@ for step in range(3):
     weight.sum().backward()
     optimizer.step()
     torch.save([weight, optimizer.state_dict()], f"net/{step}.pt")"""
-    world = World(workspace, "python3", "-c", code, ranks=[1])
+    world = World(workspace, "python3", "-c", code, ranks=[1], **keys)
     world.completed()
-    notice, = world.notices()
-    assert "saves results/net/0.pt, but the spec has no" in notice
-    assert '`folder: results` below `checkpoint`, and `resume_args: [OPTION, "results/net/*.pt"]`' \
-        in notice
+    assert len(world.notices()) == ("resume_args" not in keys)
+    for notice in world.notices():
+        lacking = "worker.resume_args" if keys else "checkpoint.folder"
+        assert f"saves results/net/0.pt, but the spec has no {lacking}" in notice
+        assert ("`folder: results` below `checkpoint`" in notice) == (not keys)
+        assert '`resume_args: [OPTION, "results/net/*.pt"]` below `worker`' in notice

@@ -26,7 +26,8 @@ def test_each_ordered_read_equals_that_of_one_shared_disk(workspace, forked, num
 
 
 def test_the_run_shows_the_file_for_which_a_rank_waits_and_no_group_times_out(workspace, forked):
-    world = World(workspace, SCRIPTS / "reads_late.py", ranks=(1, 2), saves="out")
+    world = World(workspace, SCRIPTS / "reads_late.py", ranks=(1, 2), saves="out",
+                  resume_args=[])
     python, gate = workspace / "bin/python3", workspace / "gate"
     before, _, last = python.read_text().rstrip().rpartition("\n")
     held = f'{SCRIPTS / "held_parent.py"} {gate} "$@"'

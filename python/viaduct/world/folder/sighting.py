@@ -85,19 +85,32 @@ class Sighting:
         self.look()
 
 
+def _advice(found: proposals.Proposal, has_folder: bool) -> tuple[str, str]:
+    """Returns the kind and the text of the notice."""
+    saves = f"the program saves {'weights in ' * (not found.has_optimizer)}{found.save}"
+    args = (f"`{found.args_line()}` below "
+            f"`worker`{proposals.OPTION_MEANS * (not found.resume_args)}")
+    if has_folder:
+        return "no_resume_args", (
+            f"{saves}, but the spec has no worker.resume_args, so a failure ends the run. Add "
+            f"{args}, or `resume_args: []` if the program finds its save by itself. Then use "
+            "`viaduct apply` with that spec")
+    return elsewhere.NOTICE, (
+        f"{saves}, but the spec has no checkpoint.folder, so a failure ends the run. Add "
+        f"`{found.folder_line()}` below `checkpoint`, and {args}. Then start a new run")
+
+
 def install() -> None:
-    """Watches rank 0 of a run, if its spec has no checkpoint.folder."""
+    """Watches rank 0 of a run, if its spec has no checkpoint.folder or no worker.resume_args."""
+    spec = json.loads(os.environ["VIADUCT_LOOP"])["torchrun"]
+
     def tell(saved: list[Saved]) -> None:
         with contextlib.suppress(WorldLost, channel.Refused):
-            found = proposals.propose(saved, elsewhere.own_start())
-            channel.ask("notice", kind=elsewhere.NOTICE, text=(
-                f"the program saves {'weights in ' * (not found.has_optimizer)}{found.save}, but "
-                "the spec has no checkpoint.folder, so a failure ends the run. Add "
-                f"`{found.folder_line()}` below `checkpoint`, and `{found.args_line()}` below "
-                f"`worker`{proposals.OPTION_MEANS * (not found.resume_args)}. Then start a new "
-                "run"))
+            kind, text = _advice(proposals.propose(saved, elsewhere.own_start()),
+                                 bool(spec["folder"]))
+            channel.ask("notice", kind=kind, text=text)
 
-    if not json.loads(os.environ["VIADUCT_LOOP"])["torchrun"]["folder"]:
+    if spec["resume_args"] is None:     # a spec without the folder cannot have them
         sighting = Sighting(tell)
         elsewhere.watch_writers(sighting)
         channel.AFTER_STEP.append(sighting.after_step)
