@@ -63,16 +63,18 @@ static bool has_part(const char *path, const char *part)
     return false;
 }
 
-/* Whether the folder's name, which ends at byte n, follows other parts of a pattern with a root. */
+static bool begins_with_folder(const char *pattern, const char *folder, size_t n)
+{
+    return n && strncmp(pattern, folder, n) == 0 && pattern[n] == '/';
+}
+
+/* A path inside the folder needs no / in front, unless it begins with the folder's own name. Only
+ * a single name does, to match at the top alone. */
 static bool is_absolute(const char *pattern, const char *folder, size_t n)
 {
-    char name[NAME_MAX + 1];
-    size_t begin = n;
-    while (begin && folder[begin - 1] != '/')
-        begin--;
-    (void)snprintf(name, sizeof name, "%.*s", (int)(n - begin), folder + begin);
-    const char *rest = *pattern == '/' ? strchr(pattern + 1, '/') : NULL;
-    return rest && has_part(rest + 1, name);
+    const char *slash = strchr(pattern + 1, '/');
+    return strncmp(pattern, "~/", 2) == 0 ||
+           (*pattern == '/' && slash && slash[1] && !begins_with_folder(pattern + 1, folder, n));
 }
 
 /* A pattern that matches nothing would change nothing, and without a word. */
@@ -98,7 +100,7 @@ static void check_pattern(struct job *job, const struct tree *root, const char *
         problem_at(job, tree_at(root, key), key,
                    "write the path inside the folder, without a / in front",
                    "the pattern '%s' looks absolute, but is relative to " FOLDER, pattern);
-    else if (strncmp(pattern, folder, n) == 0 && pattern[n] == '/' && n)
+    else if (begins_with_folder(pattern, folder, n))
         problem_at(job, tree_at(root, key), key,
                    "leave the folder out; if a subfolder has the same name, begin with /",
                    "the pattern '%s' begins with " FOLDER ", but is relative to it", pattern);

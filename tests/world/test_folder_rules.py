@@ -30,6 +30,10 @@ def test_a_pattern_reads_as_in_gitignore(pattern, named, others):
     ("folder: ./out/, marker: out/done", "begins with checkpoint.folder"),
     ("folder: out, local: [/home/me/out/a]", "looks absolute"),
     ("folder: /scratch/out/, marker: /scratch/out/done", "looks absolute"),
+    ("folder: out, local: [/data/run/buf]", "looks absolute"),
+    ("folder: /out, logs: [/out/a]", "looks absolute"),
+    ("folder: out, state: ['~/a']", "looks absolute"),
+    ("folder: /out, local: [/buf, /cache/, out/a, data/run/buf]", ""),
     ("folder: out, local: [./a]", "cannot have"),
     ("folder: out, local: ['../a']", "cannot have"), ("folder: out, state: ['**/a']", "cannot"),
     ("folder: out, state: ['']", "1 to 100 bytes"), ("marker: done", "names no folder"),
@@ -61,6 +65,23 @@ def test_a_restart_follows_the_kinds_of_the_spec(make, key):
     run.start()
     lines = b"2\n" if key == "state" else b"2\n3\n"
     assert run.files() == {"model.pt": b"2", "used.jsonl": lines, "scores.pkl": lines}
+
+
+@pytest.mark.parametrize("wrong", [{}, {"local": ["/data"]}, {"state": ["eval/used.jsonl"]}])
+def test_a_pattern_that_has_matched_nothing_is_told_at_the_end(make, wrong):
+    keys = {"local": ["buffer", "*.scratch"], "state": ["used.jsonl"], "logs": ["eval/*.pkl"]}
+    run = make(**{key: patterns + wrong.get(key, []) for key, patterns in keys.items()})
+    run.start()
+    writes.note(run.nodes[0].rpartition("/")[0], "a.scratch")       # written, and deleted since
+    saved(run, 2, {"model.pt": b"2", "used.jsonl": b"2\n"})
+    run.await_copy(2)
+    harness.wait_for(lambda: "a.scratch" in run.copies[0]._neighbours.own(), 60)
+    (run.roots[1] / "buffer").write_bytes(b"only at this site, and by a tool that is not seen")
+    run.write(0, "eval/last.pkl", b"after the last save")
+    run.finish()
+    assert [text.partition(",")[0] for text in run.link.texts] == [
+        f"no file of checkpoint.folder has matched {patterns[0]} of checkpoint.{key}"
+        for key, patterns in wrong.items()]
 
 
 def test_a_later_rule_makes_state_of_a_file_that_was_a_log(make):

@@ -342,6 +342,23 @@ class Copies:
         replica.history.advance(clock)
         return replica.history.ledger.claims
 
+    def _tell_unmatched(self, root: Path, step: int, has_saves: bool) -> None:
+        """Only at the end is it certain that the program writes no such file. Collective."""
+        def paths() -> Iterator[str]:
+            yield from self._neighbours.own() if self._neighbours else ()   # also deleted ones
+            for folder, subfolders, files in os.walk(root):
+                yield from (os.path.relpath(os.path.join(folder, name), root)
+                            for name in (*subfolders, *files))
+
+        first, *others = self._sites.share(rules.unmatched(names.given(), paths()))
+        idle = [f"{pattern} of checkpoint.{key}" for key, pattern in first
+                if all([key, pattern] in each for each in others)]
+        if idle and has_saves and self._sites.own == 0:
+            self._link.notice("pattern_unused", step, (
+                f"no file of checkpoint.folder has matched {', or '.join(idle)}, so that has had "
+                "no effect. Write a name such as *.txt, or a path inside the folder such as "
+                "eval/*.txt"))
+
     def _finish(self, step: int) -> int:
         if not self._running or not self._live:
             self._shelf.copy_nothing(max(self._sites.share(step)))
@@ -363,7 +380,9 @@ class Copies:
             claims = {path: {tag: entry._replace(step=1) if tag else entry
                              for tag, entry in versions.items()}
                       for path, versions in claims.items()}
-        if self._place.rank == 0 and step and not entries.saves(union.resolve(claims)):
+        has_saves = bool(entries.saves(union.resolve(claims)))
+        self._tell_unmatched(journal.root, step, has_saves)
+        if self._place.rank == 0 and step and not has_saves:
             self._link.notice(elsewhere.NOTICE, step, (
                 f"the program has saved no state in checkpoint.folder, which is {journal.root}, so "
                 "the run's checkpoint has none. Name the folder in which the program saves"))

@@ -51,6 +51,17 @@ def any_matches(path: str, patterns: Iterable[str]) -> bool:
     return any(matches(path, pattern) for pattern in patterns if pattern)
 
 
+def unmatched(given: Rules, paths: Iterable[str]) -> list[list[str]]:
+    """Returns the key and the pattern of each rule that names none of these paths."""
+    left = [[key, pattern] for key, patterns in (("logs", given.logs), ("state", given.state),
+                                                 ("local", given.local), ("marker", [given.marker]))
+            for pattern in patterns if pattern]
+    remaining = iter(paths)     # it may walk through a large folder
+    while left and (path := next(remaining, None)) is not None:
+        left = [each for each in left if not matches(path, each[1])]
+    return left
+
+
 def line_for(key: str, path: str) -> str:
     """Returns a line of the spec for that file, and for those that differ only in their numbers."""
     pattern = json.dumps(re.sub(r"\d+", "*", glob.escape(path.rpartition("/")[2])),
