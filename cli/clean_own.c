@@ -28,12 +28,12 @@ enum owner {
 #define SITE "ckpt/+([!/])"
 #define COPY SITE "/?(" ASIDE "/)step-" NUMBER
 #define EXPORT "?(" ASIDE "/)export"
-#define STATE_NAMES                                                                               \
-    "access|asked-back|attempt|audit|branch|claim|completed|configuration|coordinator|door|"      \
-    "drained|encryption|eval-data|failing|finished|first|fresh|from|given|gpu|held|hub|job|kept|" \
-    "key-check|last-takeover|leader|lock|managed|mesh|mirror|next|output|overrides|owner|page|"   \
-    "private|program|rdma|restore|resume|room|routes|run-status|same|saved|script|scripts|"       \
-    "signal|sites|slurm|sockets|start|stop|stopped|store|supervisor|takeover|"                    \
+#define STATE_NAMES                                                                            \
+    "access|asked-back|attempt|audit|branch|claim|completed|configuration|coordinator|door|"   \
+    "drained|edits|encryption|eval-data|failing|finished|first|fresh|from|given|gpu|held|hub|" \
+    "job|kept|key-check|last-takeover|leader|lock|managed|mesh|mirror|next|output|overrides|"  \
+    "owner|page|private|program|rdma|restore|resume|room|routes|run-status|same|saved|script|" \
+    "scripts|signal|sites|slurm|sockets|start|stop|stopped|store|supervisor|takeover|"         \
     "uploads-end|used-token|version|visit|went-back"
 
 /* Paths in a run directory, as extended patterns of fnmatch. The first match counts. */
@@ -85,51 +85,18 @@ bool clean_has_site(const struct clean_subject *s, const char *site)
     return false;
 }
 
-/* ---- received files: jobs/configuration_place.c lists them, in the format of sha256sum ---- */
-enum { LIST_MAX_BYTES = 16 << 20 };
-
-static bool list_has(const char *folder, const char *list, const char *wanted)
-{
-    char path[PATH_MAX + 32];
-    void *text = NULL;
-    size_t size = 0;
-    (void)snprintf(path, sizeof path, "%s/%s", folder, list);
-    if (fs_read_file(&fs_real, path, LIST_MAX_BYTES, &text, &size, &(struct err)ERR_INIT) < 0)
-        return false;
-    const bool has = memmem(text, size, wanted, strlen(wanted)) != NULL;
-    free(text);
-    return has;
-}
-
-static bool lists_have(const char *folder, const char *wanted)
-{
-    return list_has(folder, ".viaduct-code", wanted) ||
-           list_has(folder, ".viaduct-received", wanted);
-}
-
+/* ---- received files ---- */
 static bool is_as_received(const char *folder, const char *name)
 {
-    char path[2 * PATH_MAX + 16], line[PATH_MAX + SHA256_HEX + 4], hash[SHA256_HEX];
-    uint8_t digest[SHA256_BYTES];
-    void *bytes = NULL;
-    size_t size = 0;
-    (void)snprintf(path, sizeof path, "%s/%s", folder, name);
-    (void)snprintf(line, sizeof line, "  %s\n", name);
-    if (!lists_have(folder, line) ||
-        fs_read_file(&fs_real, path, WORKER_PACK_BYTES, &bytes, &size, &(struct err)ERR_INIT) < 0)
-        return false;
-    sha256_of(bytes, size, digest);
-    free(bytes);
-    hex_of(digest, sizeof digest, hash);
-    (void)snprintf(line, sizeof line, "%s  %s\n", hash, name);
-    return lists_have(folder, line);
+    return pack_is_received(folder, name, true) || pack_is_received(folder, name, false);
 }
 
 static bool is_in_received_folder(const struct clean_subject *s, const char *name)
 {
-    char start[NAME_MAX + 4];
-    (void)snprintf(start, sizeof start, "  %.*s/", (int)strcspn(name, "/"), name);
-    return fnmatch("script/*", name, 0) == 0 || lists_have(s->dir, start);
+    char first[NAME_MAX + 1];
+    (void)snprintf(first, sizeof first, "%.*s", (int)strcspn(name, "/"), name);
+    return fnmatch("script/*", name, 0) == 0 || pack_has_received_in(s->dir, first, true) ||
+           pack_has_received_in(s->dir, first, false);
 }
 
 static bool is_received(const struct clean_subject *s, const char *name)

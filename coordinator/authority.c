@@ -245,14 +245,16 @@ int authority_revoke(const struct rundir *run, const struct job_spec *spec,
                                      .site = e.role == ACCESS_SITE ? e.name : NULL,
                                      .text = access_describe(&e, what)});
     fprintf(out, "revoked %s\n", what);
+    const struct job_site *site = NULL; /* stays NULL if the spec no longer has it */
     for (uint32_t i = 0; e.role == ACCESS_SITE && i < spec->site_count; i++)
-        if (strcmp(spec->sites[i].name, e.name) == 0 && spec->sites[i].nodes > 1)
-            fprintf(out, "a new token admits every node that can read the site's folder\n");
+        site = strcmp(spec->sites[i].name, e.name) == 0 ? &spec->sites[i] : site;
+    if (site && site->nodes > 1)
+        fprintf(out, "a new token admits every node that can read the site's folder\n");
     if (e.role == ACCESS_SITE)
         tell_what_it_keeps(run, spec, out);
-    if (e.role == ACCESS_SITE && e.key[0] && job_starts_recovery(spec))
+    if (site && e.key[0] && job_starts_recovery(spec))
         fprintf(out, "another machine of this site needs a new token for the recovery run\n");
-    if (e.role == ACCESS_SITE && job_has_hub(spec))
+    if (site && job_has_hub(spec))
         fprintf(out,
                 "if no other site and no store has the newest checkpoint, the run waits for it\n"
                 "  to go on without those steps: viaduct drain RUN --site %s --give-up\n"

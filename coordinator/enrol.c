@@ -492,6 +492,7 @@ int enrol_unpack(const char *dir, const char *site, const void *image, size_t si
                        "same version on all machines");
     TRY(path_in(path, dir, "state/tls", site, err));
     TRY(identity_install(path, site, certificates, err));
+    TRY(site_spec_set_aside(dir, stderr, err));
     const struct bytes *script = &file[ARRAY_LEN(files)];
     TRY(path_in(path, dir, "state/script", site, err));
     if (script->size)
@@ -505,6 +506,7 @@ int enrol_unpack(const char *dir, const char *site, const void *image, size_t si
     for (unsigned i = 0; i < ARRAY_LEN(files); i++)
         if (i != LAST)
             TRY(write_one(dir, site, i, file[i], err));
+    TRY(site_spec_note(dir, err));
     return write_one(dir, site, LAST, file[LAST], err);
 }
 

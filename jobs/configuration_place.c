@@ -46,7 +46,8 @@ static void hash_text(const void *bytes, size_t size, char out[HEX_BYTES + 1])
 static char *find_received(const struct target *t, const char *name)
 {
     char end[PACK_NAME_BYTES + 4];
-    snprintf(end, sizeof end, "  %s\n", name);
+    if (snprintf(end, sizeof end, "  %s\n", name) >= (int)sizeof end)
+        return NULL;
     char *found = strstr(t->received, end);
     return found && (size_t)(found - t->received) >= HEX_BYTES ? found - HEX_BYTES : NULL;
 }
@@ -86,7 +87,7 @@ static bool holds(const char *path, const char *hash)
     void *bytes = NULL;
     size_t size = 0;
     struct err none = ERR_INIT;
-    if (!hash || fs_read_file(&fs_real, path, CONFIGURATION_FILE_BYTES, &bytes, &size, &none) < 0)
+    if (!hash || fs_read_file(&fs_real, path, WORKER_PACK_BYTES, &bytes, &size, &none) < 0)
         return false;
     hash_text(bytes, size, found);
     free(bytes);
@@ -161,6 +162,17 @@ bool pack_is_received(const char *folder, const char *name, bool is_code)
     const bool is_received = holds(path, find_received(&t, name));
     free(t.received);
     return is_received;
+}
+
+bool pack_has_received_in(const char *folder, const char *subfolder, bool is_code)
+{
+    char start[PACK_NAME_BYTES + 4];
+    struct target t;
+    open_target(&t, folder, is_code ? CODE_FILE : RECEIVED_FILE);
+    const bool fits = snprintf(start, sizeof start, "  %s/", subfolder) < (int)sizeof start;
+    const bool has = fits && strstr(t.received, start);
+    free(t.received);
+    return has;
 }
 
 static void close_target(struct target *t, struct reader image, FILE *tell, struct err *err)

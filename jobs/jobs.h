@@ -16,6 +16,7 @@
 #include "base/phases.h"
 #include "base/security/secrets.h"
 #include "jobs/connections.h"
+#include "jobs/site_files.h"
 #include "jobs/version.h"
 
 #define SITES_MAX 8

@@ -40,8 +40,6 @@ bool pack_is_foreign(const char *folder, const char *name);
 /* Whether the first part of this relative path is a name such as `conf`. */
 bool configuration_is_folder(const char *path);
 bool configuration_is_sound(const void *image, size_t size);
-/* Whether that file of the folder is still as Viaduct has written it. */
-bool pack_is_received(const char *folder, const char *name, bool is_code);
 
 /* The files of that part, behind its mark. */
 struct reader version_files(const struct version *v, enum version_part part);

@@ -164,11 +164,12 @@ int job_store(const struct job *job, const char *dir, const char *name, struct e
         const struct secret *pair = &job->secrets.item[i];
         secrets_add(&s, pair->key, pair->value, strlen(pair->value));
     }
+    const bool was_unedited = strcmp(name, "spec.yaml") == 0 && site_spec_is_unedited(dir);
     int rc = write_salted(&s, dir, real, err);
     if (rc == 0)
         rc = write_spec(job->resolved_yaml, &s, real, name, err);
     secrets_free(&s);
-    return rc;
+    return rc == 0 && was_unedited ? site_spec_note(dir, err) : rc;
 }
 
 int job_store_override(const char *override, const char *dir, char **out, struct err *err)

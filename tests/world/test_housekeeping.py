@@ -202,8 +202,10 @@ def test_an_encrypted_site_is_cleaned_around_its_folder(workspace):
     program = script / "living.py"
     plant(script, f"__pycache__/{program.stem}.cpython-312.pyc")
     plant(script.parent, "conf/sent.yaml")
+    (script.parent / "conf/large.py").write_bytes(large := b"#" * (2 << 20))
     (script.parent / ".viaduct-received").write_text(
-        f"{hashlib.sha256(b'mine').hexdigest()}  conf/sent.yaml\n")
+        f"{hashlib.sha256(b'mine').hexdigest()}  conf/sent.yaml\n"
+        f"{hashlib.sha256(large).hexdigest()}  conf/large.py\n")
     shutil.copytree(script.parent, workspace / "edited")
     mine = plant(script, "final_model.bin", "added.py", "results/1/loss.csv", "../conf/my.yaml")
     said = call("clean", script.parent, "--remove", "run", "--force")

@@ -9,6 +9,7 @@ import sys
 import harness
 import pytest
 from world.runs import World
+from world.test_life import Living
 
 from viaduct.world.entry import pinned
 from viaduct.world.entry.command import HOOK
@@ -132,6 +133,8 @@ def test_sites_are_added_and_removed_through_a_hub(workspace):
     assert "site a is removed" in world.apply(world.spec)
     world.wait_for(lambda: a.poll() is not None)
     assert a.returncode == 0 and "the run no longer has it" in world.terminal()
+    revoked = harness.viaduct("revoke", world.dir, "--site", "a")
+    assert revoked.returncode == 0 and "--site a" not in revoked.stdout + revoked.stderr, revoked
     world.trains("of 2", "b", "c")
     assert not (workspace / f"join-b/ckpt/b/step-{kept:08}/kept").exists()
     world.finish(run, b, c)
@@ -219,6 +222,29 @@ def test_an_edit_of_a_sites_spec_stays(workspace):
     assert b"hf_own_secret" in (workspace / "join-a/state/private").read_bytes()
     assert f"worker.args in {own}" in world.apply(f"worker.args=[{world.gate}, new]", code=2)
     world.finish(run, a)
+
+
+@pytest.mark.full
+def test_a_new_token_keeps_an_edited_spec(workspace):
+    world = Living(workspace, [8], hub=True)
+    run, *joins = world.start(), world.join("a"), world.join("b", "worker.env.OWN=override")
+    world.at(8, 0)
+    world.viaduct("stop", world.dir)
+    for process in run, *joins:
+        world.ends(process, status="stopped")
+    own = workspace / "join-a/spec.yaml"
+    own.write_text(edited := own.read_text() + "# an afternoon's work\n")
+    world.release(8)
+    run = world.start("--resume", "worker.env.ADDED=yes")
+    world.wait_for((world.dir / "state/coordinator.addr").exists)
+    for site in "ab":
+        assert world.viaduct("token", world.dir, "--site", site).wait() == 0, world.story()
+    for process in run, world.join("a"), world.join("b"):
+        world.ends(process)
+    (kept,) = workspace.glob("join-*/state/set-aside/*/spec.yaml")
+    assert kept.read_text() == edited and "ADDED" in own.read_text()
+    assert world.terminal().count("may have your edits") == 1
+    assert str(kept.parent) in world.terminal()
 
 
 @pytest.mark.full

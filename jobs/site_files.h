@@ -1,0 +1,22 @@
+/* Which files of a joined site are still as Viaduct has written them. Part of jobs.h. */
+#ifndef VIADUCT_JOBS_SITE_FILES_H
+#define VIADUCT_JOBS_SITE_FILES_H
+
+#include <stdbool.h>
+#include <stdio.h>
+
+#include "base/base.h"
+
+/* ---- configuration_place.c: the program's code and configuration files ---- */
+bool pack_is_received(const char *folder, const char *name, bool is_code);
+/* Whether Viaduct has ever written into that subfolder. */
+bool pack_has_received_in(const char *folder, const char *subfolder, bool is_code);
+
+/* ---- site_spec.c: spec.yaml ---- */
+/* A text counts as edited unless it was noted, or job_store() has written it over such a text. */
+int site_spec_note(const char *dir, struct err *err);
+bool site_spec_is_unedited(const char *dir);
+/* Before a token replaces it: copies an edited one into DIR/state/set-aside, and says so. */
+int site_spec_set_aside(const char *dir, FILE *tell, struct err *err);
+
+#endif
