@@ -10,6 +10,7 @@
 
 #include "base/base.h"
 #include "base/cadence.h"
+#include "base/versions.h"
 #include "base/patience.h"
 #include "launch/launch.h"
 #include "ps/ps.h"
@@ -293,6 +294,13 @@ uint64_t ps_member_features(const struct ps_member *m)
     return m->features;
 }
 
+/* A coordinator before 0.5.0 would show these signals of an unchanged program to the user. */
+static bool is_newer_signal(const struct msg_notice *n)
+{
+    return strcmp(n->kind, "program/nan") == 0 || strcmp(n->kind, "program/uncopied") == 0 ||
+           strcmp(n->kind, VERSION_BATCH) == 0;
+}
+
 void ps_member_send(struct ps_member *m, enum msg_type type, uint32_t view, const void *msg,
                     const struct bytes *payload, unsigned pieces)
 {
@@ -305,6 +313,7 @@ void ps_member_send(struct ps_member *m, enum msg_type type, uint32_t view, cons
         (type == MSG_PROGRESS && !(m->features & FEATURE_PROGRESS)) ||
         (is_seal && !(m->features & FEATURE_SEALS)) ||
         (type == MSG_NOTICE && !(m->features & FEATURE_NOTICES)) ||
+        (type == MSG_NOTICE && !(m->features & FEATURE_PRINTED) && is_newer_signal(msg)) ||
         (type == MSG_READY && !(m->features & FEATURE_READY)) ||
         (silence && !(m->features & FEATURE_SILENCE)))
         return;
