@@ -68,7 +68,7 @@ def test_an_open_page_follows_the_run(workspace, chromium):
     world.at(7, 1)
     world.wait_for(lambda: "running  step 7/" in harness.viaduct("status", world.dir).stdout)
     world.release(7)
-    seen = shows(chromium, "lead", "Loss 1.500 .* step 13 of 20")
+    seen = shows(chromium, "lead", "Loss 1.500 .* step 13 of 20 Time left .* until about")
     assert seen["notices"] == "1 notice that no longer holds" and "1 restart" in seen["all"]
     assert (seen["open"], seen["y"]) == (opened, 40) and "start 1: rank 1" in seen["output"]
 
@@ -82,6 +82,31 @@ def test_an_open_page_follows_the_run(workspace, chromium):
     for dark, width in (False, 1200), (True, 390):
         chromium.open(path, dark=dark, width=width)
         assert not chromium.value(page.CONTRAST) and chromium.value(page.WIDER) <= 0
+
+
+@pytest.mark.full
+def test_the_time_left_goes_by_the_steps_since_the_restart(workspace):
+    pause = f'[ $TORCHELASTIC_RESTART_COUNT = 0 ] || sleep 10; touch {workspace}/began$RANK; "$@"'
+    world = Living(workspace, [7, 8, 13], script=pause)
+    world.order(2, 0, LOGS.format(loss=2.5).rpartition("\n")[0])
+    run = world.start()
+    ranks = world.at(7, 0)
+    world.copied(5)
+    os.kill(ranks[1][0], signal.SIGKILL)
+    world.at(7, 1)
+
+    def shown(step):
+        found = re.search(rf'"step":{step},"steps":20,[^<]*?"eta_seconds":([\d.e-]+)',
+                          (world.dir / "report.html").read_text())
+        return found and [float(found[1])]
+    world.release(7)
+    world.wait_for(lambda: "step 8/" in harness.viaduct("status", world.dir).stdout)
+    world.release(8)
+    (left_s,) = world.wait_for(lambda: shown(13))
+    # On any machine: at least five steps were timed, all since the program has begun again.
+    assert 0 <= left_s <= 7 / 5 * (time.time() - (workspace / "began0").stat().st_mtime)
+    world.release(13)
+    world.ends(run)
 
 
 def test_the_page_of_a_killed_run_says_so_and_outlasts_its_file(tmp_path, chromium):
