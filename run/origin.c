@@ -8,6 +8,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/shell.h"
 #include "coordinator/coordinator.h"
 #include "run/encryption.h"
 
@@ -125,16 +126,21 @@ static int check_model(const struct origin *o, const struct job_spec *spec, stru
 int origin_check_spec(const struct origin *o, const struct job_spec *spec, bool resume,
                       struct err *err)
 {
-    if (o->given && job_has_hub(spec) &&
-        !(resume && spec->checkpoint_to_count && store_is_address(o->given)))
+    if (!o->given || !job_has_hub(spec) || origin_is_at_sites(o, spec, resume) ||
+        (resume && spec->checkpoint_to_count && store_is_address(o->given)))
+        return 0;
+    if (spec->torchrun && !resume)
         return err_set(err, ERR_USAGE,
-                       "--from is not possible with a hub, which cannot give a checkpoint to the "
-                       "sites that join. %s. To continue a lost run, use `viaduct takeover`, "
-                       "or --resume with its store in checkpoint.to, or a spec without the hub",
-                       spec->torchrun ? "To go back, see \"Go back\" in docs/manual/resume.md"
-                                      : "A script can load the file that `viaduct ckpt convert` "
-                                        "makes of the checkpoint");
-    return 0;
+                       "--from: with a hub, the checkpoint must lie at a site. Run `viaduct ckpt "
+                       "download %s DIR` at one site, and give that DIR to --from",
+                       SHELL_WORD(o->given));
+    return err_set(err, ERR_USAGE,
+                   "--from is not possible with a hub, which cannot give a checkpoint to the "
+                   "sites that join. %s. To continue a lost run, use `viaduct takeover`, "
+                   "or --resume with its store in checkpoint.to, or a spec without the hub",
+                   spec->torchrun ? "To start a new run from a site's copy, leave out --resume"
+                                  : "A script can load the file that `viaduct ckpt convert` "
+                                    "makes of the checkpoint");
 }
 
 static bool is_of_torchrun(const struct origin *o)

@@ -45,6 +45,13 @@ unsigned origin_writer(const struct origin *o, const struct job_spec *spec);
 /* The site whose folder gets the checkpoint. */
 unsigned origin_site(const struct origin *o, const struct job_spec *spec);
 
+/* ---- origin_sites.c: a new run with a hub, whose sites look for the checkpoint ---- */
+bool origin_is_at_sites(const struct origin *o, const struct job_spec *spec, bool resume);
+int origin_leave_to_sites(const struct origin *o, const char *run_dir, struct err *err);
+bool origin_was_left_to_sites(const char *run_dir);
+/* At each start, once it has its version: the sites may have no copy yet. */
+int origin_ask_sites(const char *run_dir, struct err *err);
+
 /* ---- origin_store.c ---- */
 /* Before origin_open. run_dir NULL: it only looks whether the store has a copy. */
 int origin_download(struct origin *o, const char *run_dir, bool resume, struct err *err);

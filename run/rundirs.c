@@ -205,6 +205,8 @@ static int begin_anew(const char *dir, const struct origin *from, struct err *er
     }
     resume_forget_facts(dir);
     TRY(origin_drop_weights(from, dir, err));
+    if (from->given && !from->dir[0])
+        return origin_leave_to_sites(from, dir, err);
     return from->given ? origin_give_weights(from, dir, err) : 0;
 }
 
@@ -263,7 +265,8 @@ static bool never_trained(const char *dir, bool has_origin)
     if (access(path, F_OK) == 0)
         ended = (ended && has_origin) || strcmp(status, "failed") == 0;
     snprintf(path, sizeof path, "%s/metrics.jsonl", dir);
-    return ours && ended && !rundirs_has_checkpoint(dir) &&
+    /* Only the sites of a hub know whether they have taken the checkpoint. */
+    return ours && ended && !rundirs_has_checkpoint(dir) && !origin_was_left_to_sites(dir) &&
            (stat(path, &st) < 0 || st.st_size == 0);
 }
 
@@ -311,7 +314,7 @@ static int use_stores(const char *dir, const struct job *job, bool resume, struc
         return restore_checkpoint(dir, &job->spec, err);
     if (!resume && !job->spec.recovery.teacher)
         restore_warn_of_stored_run(&job->spec);
-    from->given = NULL;
+    from->given = resume ? NULL : address; /* a new run's checkpoint lies at a site */
     *resumed = resume;
     return resume ? restore_run(dir, job, address, err) : 0;
 }
@@ -328,7 +331,7 @@ static int open_run(struct opened_run *o, const char *dir, const struct job *job
     TRY(use_stores(dir, job, resume, from, &made.resumed, err));
     if (from->given && !made.resumed && store_is_address(from->given))
         TRY(origin_download(from, dir, resume, err));
-    if (from->given && !made.resumed)
+    if (from->given && !made.resumed && !origin_is_at_sites(from, &job->spec, resume))
         TRY(origin_open(from, &job->spec, err));
     TRY(probe_folder(dir, err));
     if (resume && !made.resumed)
@@ -382,6 +385,8 @@ int rundirs_check_from(const char *dir, const struct job *job, bool resume, cons
     bool resumed = false;
     TRY(origin_check_spec(&origin, &job->spec, resume, err));
     TRY(check_contents(dir, resume, true, &me, &resumed, err));
+    if (origin_is_at_sites(&origin, &job->spec, resume))
+        return 0;
     if (resumed)
         TRY(check_changes(dir, job, err));
     else if (store_is_address(from))

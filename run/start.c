@@ -295,6 +295,7 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
     if (completed)
         return tell_completed(s, code);
     TRY(version_begin(&s->version, s->dir.run.path, &s->job, err));
+    TRY(origin_ask_sites(s->dir.run.path, err));
     TRY(record_start(s, from, err));
     job_worker_of(&s->job.spec, &s->script);
     check_registry(&s->job.spec);
@@ -323,6 +324,8 @@ static int supervise(struct supervisor *s, const struct run_request *q, int *cod
     if (s->job.spec.encryption.key)
         TRY(crypt_check_memory(err));
     show_plan(s, !s->version.follows_pause);
+    if (s->job.spec.torchrun && !s->version.follows_pause)
+        fprintf(stderr, "to watch the run in a browser, open %s/report.html\n", s->dir_name);
     recovery_link(s->dir.run.path);
     const bool was_held = service_is_held(s->dir.run.path);
     TRY(managed_begin(s->dir.run.path, q, err));

@@ -90,6 +90,8 @@ class Starter:
         restoring.choose(shelf, sites, self._link, back)
         if save and not (shelf.newest and shelf.newest.label["generation"] > asked_after):
             asked_back.go_back(shelf, sites, root, save)
+        elif not shelf.step:
+            asked_back.take_origin(shelf, sites)
         supply.pool.recover()
         logs -= set(filter(names.is_given_state, logs))
         salvage.salvage(shelf, earlier if earlier and earlier.start.generation > void else None,
