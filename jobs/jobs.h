@@ -548,9 +548,6 @@ int worker_unpack(const void *image, size_t size, const char *folder, char *prog
 /* The program's configuration files, as a second image. It leaves out what does not fit.
  * *out: malloc. *size is 0 if there are none. */
 void configuration_pack(const struct job_spec *spec, void **out, size_t *size);
-/* dir: the site's folder. `tell` gets a line for each file of which the site keeps its own. */
-int configuration_place(const void *image, size_t size, const char *dir,
-                        const struct job_worker *worker, FILE *tell, struct err *err);
 bool configuration_has_suffix(const char *name);
 /* The names in either image, each with its NUL, and then an empty one; malloc. */
 char *worker_pack_names(const void *image, size_t size);

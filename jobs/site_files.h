@@ -1,13 +1,19 @@
-/* Which files of a joined site are still as Viaduct has written them. Part of jobs.h. */
+/* The files that Viaduct writes at a joined site, where a person may edit them. Part of jobs.h. */
 #ifndef VIADUCT_JOBS_SITE_FILES_H
 #define VIADUCT_JOBS_SITE_FILES_H
 
 #include <stdbool.h>
 #include <stdio.h>
 
-#include "base/base.h"
+#include "base/err.h"
+
+struct job_worker;
 
 /* ---- configuration_place.c: the program's code and configuration files ---- */
+/* dir: the site's folder. `tell` gets a line for each file of which the site keeps its own. */
+int configuration_place(const void *image, size_t size, const char *dir,
+                        const struct job_worker *worker, FILE *tell, struct err *err);
+/* Whether that file of the folder is still as Viaduct has written it. */
 bool pack_is_received(const char *folder, const char *name, bool is_code);
 /* Whether Viaduct has ever written into that subfolder. */
 bool pack_has_received_in(const char *folder, const char *subfolder, bool is_code);
