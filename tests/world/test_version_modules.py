@@ -107,7 +107,8 @@ def test_a_package_beside_the_script_follows_the_versions(workspace, program):
                     worker={"env": library(workspace, "'first'")})
     (world.code / "prepare.py").write_text("import os, sys; sys.path.append('.'); import machine")
     (world.code / "run.sh").write_text(
-        f'#!/bin/sh\necho "# $VIADUCT_SITE $$" >machine.py\npython3 {world.code}/prepare.py\n'
+        f'#!/bin/sh\necho "# $TORCHELASTIC_RESTART_COUNT" >machine.py\n'
+        f'python3 {world.code}/prepare.py\n'
         f'exec python3 {world.code}/train.py "$@"\n')
     (world.code / "run.sh").chmod(0o755)
     named = f"worker.program={world.code / program}"
