@@ -7,6 +7,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -46,11 +47,21 @@ static const char *const names[FAILPOINTS] = {
     "registry-verified",
     "registry-moved",
     "registry-render",
+    "version-propose",
+    "version-check",
+    "version-agree",
+    "version-pause",
+    "version-end",
+    "version-follow",
+    "version-begin",
+    "version-place",
+    "version-judge",
+    "version-judged",
 };
 
 /* The one process-wide state of the program: a failpoint must be reachable from any depth without a
  * parameter in every signature, and it changes nothing unless a test asks for it. */
-enum { EXIT = -1, SLOW = -2, BUSY = -3, HANG = -4 };
+enum { EXIT = -1, SLOW = -2, BUSY = -3, HANG = -4, GATE = -5 };
 enum { BUSY_MS = 6000 };
 /* signo: or one of the above */
 struct armed {
@@ -86,12 +97,14 @@ static const char *arm(const char *state_dir, char *entry)
                    : strcmp(action, "slow") == 0 ? SLOW
                    : strcmp(action, "busy") == 0 ? BUSY
                    : strcmp(action, "hang") == 0 ? HANG
+                   : strcmp(action, "gate") == 0 ? GATE
                                                  : 0;
         a->at = count ? (unsigned)strtoul(count, NULL, 10) : 1;
         snprintf(a->token, sizeof a->token, "%s/failpoint-%s-%s-%u", state_dir, entry, action,
                  a->at);
-        return a->signo ? NULL
-                        : "VIADUCT_FAILPOINT: the action is kill, stop, exit, slow, busy or hang";
+        return a->signo
+                   ? NULL
+                   : "VIADUCT_FAILPOINT: the action is kill, stop, exit, slow, busy, hang or gate";
     }
     return "VIADUCT_FAILPOINT: unknown name; `viaduct doctor --json` lists them";
 }
@@ -122,11 +135,34 @@ static void be_busy(void)
     }
 }
 
+static void wait_at_gate(const char *token)
+{
+    struct stat st;
+    int fd = open(token, O_WRONLY | O_APPEND | O_CLOEXEC);
+    if (fd < 0)
+        return;
+    dprintf(fd, "%d\n", (int)getpid());
+    close(fd);
+    while (stat(token, &st) == 0 && st.st_size > 0)
+        nanosleep(&(struct timespec){0, 10000000}, NULL);
+}
+
+void failpoint_init_below(const char *dir)
+{
+    char state_dir[400];
+    snprintf(state_dir, sizeof state_dir, "%s/state", dir);
+    (void)failpoint_init(state_dir);
+}
+
 void failpoint(enum failpoint f)
 {
     if (!atomic_load_explicit(&any_armed, memory_order_relaxed))
         return;
     struct armed *a = &armed[f];
+    if (a->signo == GATE) {
+        wait_at_gate(a->token);
+        return;
+    }
     if (a->signo == SLOW) {
         if (access(a->token, F_OK) != 0)
             nanosleep(&(struct timespec){a->at / 1000, (long)(a->at % 1000) * 1000000}, NULL);

@@ -89,7 +89,7 @@ int versions_propose(const char *run_dir, struct proposal p, struct err *err)
 void versions_withdraw(const char *run_dir, uint32_t number)
 {
     char path[PATH_MAX];
-    if (versions_read(run_dir).proposal.number == number)
+    if (number && versions_read(run_dir).proposal.number == number)
         unlink(path_in(run_dir, PROPOSAL_FILE, path));
 }
 

@@ -42,11 +42,28 @@ struct version_facts {
 };
 /* Whether the coordinator has to ask the sites, or to end the program for it. */
 bool versions_is_pending(const struct version_facts *f);
+/* Whether the sites' answers about that number still count. */
+bool versions_is_asked(const struct version_facts *f, uint32_t number);
+/* Whether an error of the program leads back to the version before. */
+bool versions_is_on_trial(const struct version_facts *f);
 bool versions_must_return(const struct version_facts *f);
 /* Whether the program is to end, so that another version can start. */
 bool versions_want_pause(const struct version_facts *f);
 /* For a start that no person has asked for. No rank of an earlier start lives. */
 struct versions versions_next(const struct version_facts *f);
+/* Whether a joined site may train. The IDs are those of the run's version, and of its folder. */
+bool versions_admit(uint64_t run_id, uint64_t site_id);
+
+enum version_verdict {
+    VERDICT_NONE, /* yet */
+    VERDICT_TRAINS,
+    VERDICT_REFUSED,
+    VERDICT_RETURNED, /* it has failed, and the run has another version again */
+    VERDICT_OVERTAKEN /* by another proposal, or by a resume */
+};
+/* What `viaduct apply` reports of its version. `outcome` was read after the facts. */
+enum version_verdict versions_verdict(const struct version_facts *f, uint32_t number,
+                                      enum version_outcome outcome);
 
 /* ---- the files ---- */
 const char *version_folder(const char *run_dir, uint32_t number, char out[PATH_MAX]);
@@ -109,5 +126,6 @@ int version_id_write(const char *site_dir, uint64_t id, struct err *err);
 #define VERSION_PROPOSED "version/proposed" /* to an agent: its site is to check that number */
 #define VERSION_CHECKED "version/checked"   /* from `viaduct join`; text: its objection, or "" */
 #define VERSION_BATCH "version/batch"       /* python/viaduct/world/parent/progress.py */
+#define VERSION_STEPPED "version/stepped"   /* likewise; `step` is where that start began */
 
 #endif

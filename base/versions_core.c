@@ -1,6 +1,13 @@
 /* Which version trains next. Only a start changes that, so a kill at any moment leaves all sites
- * with one version. tests/unit/base/versions_test.c tries all orders of events. */
+ * with one version. tests/unit/base/versions_test.c tries all orders of events, and
+ * tests/sim/unchanged/changes.py runs these functions under kills. */
 #include "base/versions.h"
+
+bool versions_is_on_trial(const struct version_facts *f)
+{
+    /* A kill may have come between the outcome and the end of the trial. */
+    return f->now.fallback && f->of_current != VERSION_TRAINS;
+}
 
 bool versions_must_return(const struct version_facts *f)
 {
@@ -11,6 +18,11 @@ bool versions_is_pending(const struct version_facts *f)
 {
     return f->proposal.number && f->proposal.base == f->now.current && !versions_must_return(f) &&
            (f->of_proposal == VERSION_OPEN || f->of_proposal == VERSION_AGREED);
+}
+
+bool versions_is_asked(const struct version_facts *f, uint32_t number)
+{
+    return versions_is_pending(f) && f->of_proposal == VERSION_OPEN && f->proposal.number == number;
 }
 
 static bool is_agreed(const struct version_facts *f)
@@ -25,11 +37,36 @@ bool versions_want_pause(const struct version_facts *f)
 
 struct versions versions_next(const struct version_facts *f)
 {
-    /* A kill may have come between the outcome and the end of the trial. */
-    const uint32_t fallback = f->of_current == VERSION_TRAINS ? 0 : f->now.fallback;
+    const uint32_t fallback = versions_is_on_trial(f) ? f->now.fallback : 0;
     if (versions_must_return(f))
         return (struct versions){.current = fallback};
     if (is_agreed(f)) /* a version that has never trained is nothing to return to */
         return (struct versions){f->proposal.number, fallback ? fallback : f->now.current};
     return (struct versions){f->now.current, fallback};
+}
+
+bool versions_admit(uint64_t run_id, uint64_t site_id)
+{
+    return site_id == run_id;
+}
+
+enum version_verdict versions_verdict(const struct version_facts *f, uint32_t number,
+                                      enum version_outcome outcome)
+{
+    if (outcome == VERSION_TRAINS)
+        return VERDICT_TRAINS;
+    if (outcome == VERSION_REFUSED)
+        return VERDICT_REFUSED;
+    if (f->now.current == number)
+        return VERDICT_NONE;
+    /* It waits for the whole return, so that the next command finds the version before. */
+    if (outcome == VERSION_FAILED)
+        return f->proposal.number == number ? VERDICT_NONE : VERDICT_RETURNED;
+    if (f->proposal.number == number && versions_is_pending(f))
+        return VERDICT_NONE;
+    /* A start may have chosen it already. That is ruled out once a coordinator has answered the
+     * later proposal. */
+    if (versions_is_asked(f, f->proposal.number))
+        return VERDICT_NONE;
+    return VERDICT_OVERTAKEN;
 }

@@ -3,6 +3,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "base/failpoint.h"
 #include "base/security/audit.h"
 #include "base/security/patterns.h"
 #include "coordinator/shell_versions.h"
@@ -16,6 +17,16 @@ static void settle(struct shell *s, uint32_t number, enum version_outcome outcom
         log_warn(&s->log, "%s", err.text);
     s->versions->facts = versions_read(s->run.path);
     s->versions->looked_ms = 0;
+}
+
+static void judge(struct shell *s, enum version_outcome outcome, const char *text)
+{
+    const struct versions now = s->versions->facts.now;
+    if (now.fallback)
+        failpoint(FAIL_VERSION_JUDGE);
+    settle(s, now.current, outcome, text);
+    if (now.fallback)
+        failpoint(FAIL_VERSION_JUDGED);
 }
 
 static unsigned long long base_step(const struct shell *s)
@@ -38,8 +49,7 @@ static void refuse(struct shell *s, unsigned site, const char *why)
 
 static bool is_open(const struct shell_versions *v)
 {
-    return versions_is_pending(&v->facts) && v->facts.of_proposal == VERSION_OPEN &&
-           v->facts.proposal.number == v->proposed;
+    return versions_is_asked(&v->facts, v->proposed);
 }
 
 void shell_change_checked(struct shell *s, unsigned site, const struct msg_notice *m)
@@ -63,8 +73,8 @@ static bool ask(struct shell *s, unsigned site)
         shell_member(s, (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)site});
     if (!shell_visits(s, site) || v->agreed >> site & 1 || !(v->staying >> site & 1))
         return false;
-    if (!agent) /* after a restart of the coordinator, it is about to dial */
-        return s->restarted && now_ms - s->started_ms < s->config.lease_ms;
+    if (!agent) /* after a restart of the coordinator or of the run, it is about to dial */
+        return now_ms - s->started_ms < s->config.lease_ms;
     if (!agent->has_version) {
         refuse(s, site,
                "has joined with an earlier release, and cannot receive a version. Install this "
@@ -112,6 +122,7 @@ static void follow_proposal(struct shell *s)
         waits |= ask(s, i);
     if (waits || !is_open(v))
         return;
+    failpoint(FAIL_VERSION_AGREE);
     settle(s, v->proposed, VERSION_AGREED, "");
     shell_event(s, "change asked", "coordinator", core_round(s->core),
                 "all ranks start again with version %u after the program's next save", v->proposed);
@@ -125,6 +136,7 @@ static void follow_wish(struct shell *s)
     const bool wanted = versions_want_pause(&v->facts);
     if (wanted == v->wants_pause)
         return;
+    failpoint(FAIL_VERSION_PAUSE);
     if (wanted && versions_set_mark(s->run.path, MARK_PAUSE, "", true, &err) < 0) {
         log_warn_few(&s->log, &s->refused, "%s", err.text);
         return;
@@ -132,20 +144,7 @@ static void follow_wish(struct shell *s)
     v->wants_pause = wanted;
     core_on_change(s->core, loop_now_ms(s->loop), wanted, s->out);
     shell_run(s);
-}
-
-void shell_change_tick(struct shell *s)
-{
-    struct shell_versions *v = s->versions;
-    if (!v || s->ending || (v->looked_ms && loop_now_ms(s->loop) - v->looked_ms < LOOK_MS))
-        return;
-    v->facts = versions_read(s->run.path);
-    if (core_phase(s->core) == CORE_FINISHING)
-        shell_change_stepped(s);
-    if (core_phase(s->core) <= CORE_RUNNING && !s->stop_asked)
-        follow_proposal(s);
-    v->looked_ms = loop_now_ms(s->loop);
-    follow_wish(s);
+    failpoint(FAIL_VERSION_END);
 }
 
 /* ---- the trial ---- */
@@ -154,23 +153,23 @@ static void tell(struct shell *s, const struct msg_notice *m)
     shell_notice(s, (struct process_id){.role = ROLE_COORDINATOR}, m);
 }
 
-void shell_change_stepped(struct shell *s)
+static void stepped(struct shell *s, unsigned long long from_step)
 {
     struct shell_versions *v = s->versions;
     struct err err = ERR_INIT;
-    if (!v || v->has_stepped || versions_must_return(&v->facts))
+    if (v->has_stepped || versions_must_return(&v->facts))
         return;
     v->has_stepped = true;
     const struct versions now = v->facts.now;
-    struct msg_notice m = {.kind = "version_applied", .step = base_step(s)};
+    struct msg_notice m = {.kind = "version_applied", .step = from_step};
     (void)snprintf(m.text, sizeof m.text, "version %u trains from step %llu", now.current,
-                   base_step(s));
-    if (now.fallback)
+                   from_step);
+    if (versions_is_on_trial(&v->facts))
         tell(s, &m);
     else if (now.current > 1 && v->facts.of_current != VERSION_TRAINS)
         shell_event_at(s, "version", "coordinator", m.step, m.text);
     if (v->facts.of_current != VERSION_TRAINS)
-        settle(s, now.current, VERSION_TRAINS, m.text);
+        judge(s, VERSION_TRAINS, m.text);
     if (now.fallback && versions_write(s->run.path, (struct versions){now.current, 0}, &err) < 0)
         log_warn(&s->log, "%s", err.text);
     v->facts = versions_read(s->run.path);
@@ -180,15 +179,15 @@ bool shell_change_fails(struct shell *s, struct process_id who, const char *text
 {
     struct shell_versions *v = s->versions;
     char reason[VERSION_TEXT_BYTES];
-    if (!v || !v->facts.now.fallback || v->facts.of_current == VERSION_TRAINS || s->stop_asked ||
-        who.role != ROLE_WORKER || who.site >= s->job.spec.site_count)
+    if (!v || !versions_is_on_trial(&v->facts) || s->stop_asked || who.role != ROLE_WORKER ||
+        who.site >= s->job.spec.site_count)
         return false;
     if (v->facts.of_current == VERSION_FAILED)
         return true;
     const struct versions now = v->facts.now;
     struct msg_notice m = {.kind = "version_failed", .step = base_step(s)};
     (void)snprintf(reason, sizeof reason, "at site %s: %s", s->job.spec.sites[who.site].name, text);
-    settle(s, now.current, VERSION_FAILED, text_plain(patterns_mask_text(s->log.mask, reason)));
+    judge(s, VERSION_FAILED, text_plain(patterns_mask_text(s->log.mask, reason)));
     (void)snprintf(m.text, sizeof m.text,
                    "version %u has failed before its first step, so version %u trains on from step "
                    "%llu; %.450s",
@@ -200,10 +199,26 @@ bool shell_change_fails(struct shell *s, struct process_id who, const char *text
 /* A request for a save would store the untrained model, so the ranks end as after an error. */
 bool shell_change_hears(struct shell *s, struct process_id who, const struct msg_notice *m)
 {
+    if (strcmp(m->kind, VERSION_STEPPED) == 0)
+        stepped(s, m->step);
     if ((strcmp(m->kind, "not_resumed") != 0 && strcmp(m->kind, "folder_no_match") != 0) ||
         s->ending || !shell_change_fails(s, who, m->text))
         return false;
     shell_fail_job(s, who, ERR_TEMPORARY, 0, m->text);
     shell_run(s);
     return true;
+}
+
+void shell_change_tick(struct shell *s)
+{
+    struct shell_versions *v = s->versions;
+    if (!v || s->ending || (v->looked_ms && loop_now_ms(s->loop) - v->looked_ms < LOOK_MS))
+        return;
+    v->facts = versions_read(s->run.path);
+    if (core_phase(s->core) == CORE_FINISHING)
+        stepped(s, base_step(s));
+    if (core_phase(s->core) <= CORE_RUNNING && !s->stop_asked)
+        follow_proposal(s);
+    v->looked_ms = loop_now_ms(s->loop);
+    follow_wish(s);
 }

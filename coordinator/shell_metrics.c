@@ -1,7 +1,6 @@
 /* metrics.jsonl, RUN/tb, anomalies. The times of a round are told after its commit, when its ranks
  * have seen it published: its line waits for them, but not long, and never holds up a commit. */
 #include "coordinator/shell.h"
-#include "coordinator/shell_versions.h"
 
 #include <errno.h>
 #include <math.h>
@@ -369,7 +368,6 @@ static void take_own_value(struct shell *s, struct process_id who, const struct 
             restarts_lost_seconds(s->restarts, v->value);
     } else if (strcmp(v->name, TRAINS_AGAIN) == 0) {
         restarts_train_again(s->restarts, loop_now_ms(s->loop));
-        shell_change_stepped(s);
     } else if (strcmp(v->name, EVALUATES) == 0) {
         core_note_evaluation(s->core, who.site);
     } else if (strcmp(v->name, PLANNED_STEPS) != 0) {

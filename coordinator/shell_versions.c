@@ -124,7 +124,7 @@ static void hear_has(struct shell *s, struct member *me, uint64_t id)
     const char *site = s->job.spec.sites[me->who.site].name;
     if (versions_set_mark(s->run.path, MARK_FOLLOWS, site, true, &err) < 0)
         log_warn(&s->log, "%s", err.text);
-    me->has_version = id == s->versions->id;
+    me->has_version = versions_admit(s->versions->id, id);
     if (!me->has_version)
         turn_away(s, me->link, VERSION_NEEDED);
     else if (enrol_mark_current(s->run.path, site, &err) < 0 ||

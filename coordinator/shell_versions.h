@@ -30,7 +30,6 @@ bool shell_versions_hear(struct shell *s, struct member *me, enum msg_type type,
 /* ---- shell_change.c: from a proposal to the first step ---- */
 void shell_change_tick(struct shell *s);
 void shell_change_checked(struct shell *s, unsigned site, const struct msg_notice *m);
-void shell_change_stepped(struct shell *s);
 /* True: the version is on trial, so this error ends neither the run nor a site. */
 bool shell_change_fails(struct shell *s, struct process_id who, const char *text);
 /* True: it has ended the ranks of a version on trial, which start from the beginning. */

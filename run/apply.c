@@ -6,6 +6,7 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "base/failpoint.h"
 #include "base/security/audit.h"
 #include "coordinator/coordinator.h"
 
@@ -110,6 +111,8 @@ static int propose(struct change *c, bool *is_new, struct err *err)
         return 0;
     TRY(change_check(c, err));
     TRY(record(c, err));
+    failpoint_init_below(c->run.path);
+    failpoint(FAIL_VERSION_PROPOSE);
     return versions_propose(c->run.path, c->proposal, err);
 }
 

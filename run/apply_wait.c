@@ -65,21 +65,21 @@ static int judge(const struct apply_wait *w, const struct apply_sight *s, bool l
                  struct err *err)
 {
     const struct version_facts *f = &s->facts;
-    if (s->outcome == VERSION_TRAINS) {
+    const enum version_verdict verdict = versions_verdict(f, w->number, s->outcome);
+    if (verdict == VERDICT_TRAINS) {
         printf("%s\n", s->text);
         return 0;
     }
-    if (s->outcome == VERSION_REFUSED)
+    if (verdict == VERDICT_REFUSED)
         return err_set(err, ERR_USAGE, "refused, and the run is as it was: %.550s", s->text);
-    /* It waits for the return, so that the next command finds the version before. */
-    if (s->outcome == VERSION_FAILED && f->now.current != w->number)
+    if (verdict == VERDICT_RETURNED)
         return err_set(err, ERR_JOB,
                        "the run has returned to version %u, because version %u has failed before "
                        "its first step, %.480s",
                        f->now.current, w->number, s->text);
-    if (!lives || f->now.current == w->number ||
-        (f->proposal.number == w->number && versions_is_pending(f)))
+    if (!lives || verdict == VERDICT_NONE)
         return 1;
+    w->withdraw(w); /* a return to its base would make it pending again */
     return err_set(err, ERR_CONFLICT,
                    "another change or a resume has come first, so version %u does not train",
                    w->number);

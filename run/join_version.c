@@ -7,6 +7,7 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "base/failpoint.h"
 #include "base/versions.h"
 #include "launch/launch.h"
 #include "run/joined.h"
@@ -315,6 +316,8 @@ static void check(const struct joining *j, const struct version *v, bool is_forc
     char *hidden = NULL;
     struct site *s = calloc(1, sizeof *s);
     CHECK(s != NULL);
+    failpoint_init_below(j->dir);
+    failpoint(FAIL_VERSION_CHECK);
     if (site_read(j, s, &err) < 0 || find_edits(j, s, v, &err) < 0 ||
         find_hidden(j, s, v, &hidden, &err) < 0 || load_own(j, s, v, &s->next, &err) < 0)
         (void)snprintf(out, TEXT_LIMIT, "cannot use it: %.500s", err.text);
@@ -393,6 +396,8 @@ static int install(const struct joining *j, struct site *s, const struct version
     free(hidden);
     TRY(write_image(j, TAKING_FILE, v, err));
     TRY(place_taken(j, s, err));
+    failpoint_init_below(j->dir);
+    failpoint(FAIL_VERSION_PLACE);
     TRY(load_own(j, s, v, &s->next, err));
     TRY(configuration_place(files->data, files->size, j->dir, &s->next.spec.worker, stderr, err));
     TRY(job_store(&s->next, j->dir, "spec.yaml", err));

@@ -4,6 +4,7 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "base/failpoint.h"
 #include "base/leader.h"
 #include "base/security/audit.h"
 #include "ckpt/ckpt.h"
@@ -78,9 +79,13 @@ int version_choose(struct version_start *v, const struct run_request *q, const c
 int version_follow(struct version_start *v, const char *dir, struct job *job, struct err *err)
 {
     const struct version_facts facts = versions_read(dir);
-    *v = (struct version_start){.chosen = versions_next(&facts), .follows_pause = true};
+    *v = (struct version_start){
+        .chosen = versions_next(&facts), .follows_pause = true, .proposed = facts.proposal.number};
+    failpoint_init_below(dir);
+    failpoint(FAIL_VERSION_FOLLOW);
     /* From here on, an error of this start leads back to the version before. */
     TRY(versions_write(dir, v->chosen, err));
+    failpoint(FAIL_VERSION_BEGIN);
     TRY(versions_set_mark(dir, MARK_PAUSE, "", false, err));
     if (versions_must_return(&facts)) {
         char text[100];
@@ -97,7 +102,7 @@ bool version_pauses(const char *dir, const char *error)
 {
     char who[200];
     const struct version_facts f = versions_read(dir);
-    if (!*error || !f.now.fallback || f.of_current == VERSION_TRAINS)
+    if (!*error || !versions_is_on_trial(&f))
         return !*error && versions_pause(dir);
     return !rundir_stop_asked(dir, who) &&
            (f.of_current == VERSION_FAILED ||
@@ -237,7 +242,7 @@ int version_begin(const struct version_start *v, const char *dir, const struct j
     if (v->follows_pause)
         TRY(fs_publish_file(&fs_real, path, "", 0, err));
     TRY(versions_write(dir, now, err));
-    versions_withdraw(dir, before.proposal.number);
+    versions_withdraw(dir, v->follows_pause ? v->proposed : before.proposal.number);
     TRY(versions_set_mark(dir, MARK_PAUSE, "", false, err));
     /* A refused resume returns to the version before it. */
     versions_prune(dir, MIN(now.current, before.now.current), now.fallback);

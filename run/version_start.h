@@ -9,6 +9,7 @@
 struct version_start {
     struct versions chosen; /* current 0: the start takes a snapshot */
     bool follows_pause;
+    uint32_t proposed;      /* when that start chose; a later proposal is for its coordinator */
     const char *back_to;    /* --from, if the sites of a hub are to find that save; else NULL */
     bool pauses;            /* at the end: another start follows in this process */
     char given[SHA256_HEX]; /* identifies the spec of the command */

@@ -7,6 +7,7 @@ import shutil
 import signal
 
 import harness
+from change import Change
 from situations import EPOCH_STEPS, ROUND_STEPS, away_after
 from stage import SCRIPTS, Broken, between, new_address, script_of
 
@@ -31,36 +32,42 @@ class Conductor:
         self.homes = {site: stage.folder / f"site-{site}" for site in situation.joining}
         self.commands = {}      # by machine: "run", and the sites that join
         self.away = set()
+        self.edition = self.edits = 1       # of the files that train; the highest so far
+        self.first_words = ()
         self.epoch_steps = EPOCH_STEPS      # what the script plans with, if its data have no length
 
     def play(self):
         it, stage = self.it, self.stage
         stage.write_settings(it, self.samples)
         for event in it.events:
-            self._gate(event).touch()
+            for step in it.gates(event):
+                self.gate(step).touch()
         late = set(it.sites) - {it.events[0].site} if it.has("late") else set()
-        self._start("run", self.spec, "--dir", self.dir,
-                    *["sync.between.wait=10m"] * bool(late and it.ported))
-        self._join(set(it.joining) - late)
+        self.first_words = ("run", self.spec, "--dir", self.dir,
+                            *["--managed"] * any(each.victim == "service" for each in it.events),
+                            *["sync.between.wait=10m"] * bool(late and it.ported))
+        self._start(*self.first_words)
+        self.join(set(it.joining) - late)
         if it.ported:
             self.away = late
         elif late:      # an unchanged program begins only with all sites
             self._wait_for_sites({it.events[0].site}, "up")
-            self._join(late)
+            self.join(late)
         for event in it.events:
-            held = self._wait(f"all ranks reach step {event.step}", lambda e=event: self._held(e))
+            held = self._wait(f"all ranks reach step {event.step}", lambda e=event: self.held(e))
             stage.note(what="event", can_save=held["can_save"], **event._asdict())
             getattr(self, f"_{event.kind}")(event, held)
-            self._gate(event).unlink()
+            for step in it.gates(event):
+                self.gate(step).unlink(missing_ok=True)
         stage.ends(*self.commands.values())
 
-    def _gate(self, event):
-        return self.stage.folder / f"hold-{event.step}"
+    def gate(self, step):
+        return self.stage.folder / f"hold-{step}"
 
     def _wait(self, what, condition, **options):
         return self.stage.expect(what, condition, self.commands.values(), **options)
 
-    def _held(self, event):
+    def held(self, event):
         """The line of the last rank of the event's site, once all ranks wait."""
         held = {line["rank"]: line for line in self.stage.log() if line["what"] == "held"
                 and line["step"] == event.step and not harness.has_exited(line["pid"])}
@@ -80,7 +87,7 @@ class Conductor:
         return self.stage.start(site, "join", "--token", self.dir / f"state/tokens/{site}.token",
                                 "--dir", self.homes[site])
 
-    def _join(self, sites):
+    def join(self, sites):
         self.commands.update({site: self._join_command(site) for site in sorted(sites)})
 
     def _status(self):
@@ -107,13 +114,15 @@ class Conductor:
     def _continue(self, *words, new_spec=False):
         it = self.it
         self.stage.write_settings(it, self.samples, epoch_steps=self.epoch_steps)
+        if it.applies:      # a resume would take the edit of an apply that has failed
+            self.stage.write_edition(self.edition)
         self._start("run", self.dir / "spec.yaml", "--dir", self.dir, "--resume",
                     f"sync.between={json.dumps(between(it))}", *words)
         if new_spec and (it.layout, it.token) == ("joined", "single-use"):      # as join.md asks
             for site in it.joining:
                 self.stage.ends(self.stage.start("user", "token", self.dir, "--site", site))
                 self.homes[site] = self.homes[site].with_name(f"{self.homes[site].name}-new")
-        self._join(it.joining)
+        self.join(it.joining)
         self._come_in(self.away)
 
     def _first_checkpoint(self):
@@ -129,7 +138,7 @@ class Conductor:
             self.stage.cut_power(machine)
             self.commands.pop(machine).wait()
             self._wait("the rank dies", lambda: harness.has_exited(held["pid"]))
-            self._join(event.site)
+            self.join(event.site)
             return
         pid = held["pid"]
         if event.detail != "rank":
@@ -146,8 +155,23 @@ class Conductor:
         if accepted:
             self._wait("a new agent is accepted", accepted.exists)
 
+    def _apply(self, event, _held):
+        self._can_ask(event.site)
+        Change(self, event).play()
+        self._wait_for_sites(set(self.it.sites) - self.away, "up")
+
+    def resume_with(self, edition):
+        """After a kill of `viaduct run`."""
+        self.edition = edition
+        self.stage.note(what="trains", edition=edition, failed=None)
+        self.stage.write_edition(edition)
+        self._start("run", self.dir / "spec.yaml", "--dir", self.dir, "--resume",
+                    f"worker.env.EDITION='{edition}'")
+        self.join(self.away)
+        self.away = set()
+
     def _late(self, _event, _held):
-        self._join(self.away)
+        self.join(self.away)
         self._come_in(self.away)
 
     def _can_ask(self, site):
@@ -165,7 +189,7 @@ class Conductor:
             self.stage.ends(self.stage.start("user", "drain", self.dir, "--site", event.site))
         self.stage.ends(command)
         self.away = away_after(self.it, event, self.away)
-        self._join({event.site} - self.away)
+        self.join({event.site} - self.away)
 
     def _lose_disk(self, site):
         shutil.rmtree(self.homes[site])
@@ -174,7 +198,7 @@ class Conductor:
     def _return(self, event, _held):
         if event.detail == "empty-disk":
             self._lose_disk(event.site)
-        self._join(event.site)
+        self.join(event.site)
         self._come_in({event.site})
 
     def _replace(self, event, _held):
@@ -186,7 +210,7 @@ class Conductor:
         self.stage.cut_power(event.site)
         command.wait()
         self._lose_disk(event.site)
-        self._join(event.site)
+        self.join(event.site)
         self._wait("the new machine is accepted",
                    (self.homes[event.site] / f"state/agent-{event.site}.accepted").exists)
         if self.it.ported:
@@ -223,7 +247,7 @@ class Conductor:
             self.stage.folder / "run.out").read_text(errors="replace").rpartition("$ takeover")[2])
         for site in sorted(set(self.it.sites) - self.away - {event.site}):
             self.stage.ends(self._join_command(site))       # it hands the token over
-        self._join(self.away)
+        self.join(self.away)
         self._come_in(self.away)
 
     def _refuse(self, event, _held):

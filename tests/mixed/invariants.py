@@ -3,7 +3,7 @@ import math
 from statistics import fmean
 
 from history import samples_of
-from situations import EPOCH_STEPS, STEPS, away_after
+from situations import EPOCH_STEPS, STEPS, Event, away_after
 from stage import LIMIT, RATE
 
 
@@ -166,21 +166,35 @@ def training_has_its_length(history):
         yield f"{missing} samples were left out without a notice"
 
 
-def _is_death(kind, detail):
-    return kind in ("crash", "kill", "takeover") or detail == "killed"
-
-
 def a_request_repeats_no_step(history):
     """An unchanged program that can save on request loses steps only to a death."""
     event, due = None, 0
     for line in history.log if history.situation.saves_on_request else ():
         if line["what"] == "event":
-            is_death = _is_death(line["kind"], line["detail"])
+            is_death = Event(*(line[name] for name in Event._fields)).is_death
             event, due = line if line["can_save"] and not is_death else None, line["step"]
         elif event and line["what"] == "step" and line["rank"] == 0:
             if line["step"] != due:
                 yield f"after the event `{event['kind']}`, step {line['step'] + 1} follows {due}"
             due = line["step"] + 1
+
+
+def one_version_trains(history):
+    """All ranks have the same files and spec in a step, and `viaduct apply` tells the truth."""
+    for lines in history.steps:
+        if len(found := {number for line in lines for number in line["edition"]}) > 1:
+            yield f"step {lines[0]['step'] + 1} has the editions {sorted(found)}"
+    counted, told = {line["edition"][0] for line in history.lines}, None
+    for line in history.log:
+        if line["what"] == "event" and line["kind"] == "apply":
+            told = None
+        elif line["what"] == "trains":
+            told = line["edition"]
+            if line["failed"] in counted:
+                yield f"edition {line['failed']} has failed before its first step, but has steps"
+        elif line["what"] == "step" and told not in (None, line["edition"][0]):
+            yield (f"edition {told} should train, but step {line['step'] + 1} of rank "
+                   f"{line['rank']} has {line['edition']}")
 
 
 def _losses(lines):
@@ -245,7 +259,7 @@ def metrics_are_true(history):
 OF_ONE_RUN = (sites_begin_equal, sites_end_equal, no_false_alarm, merges_last, constraints_hold,
               changed_script_counts, schedule_ends_with_training, samples_weigh_alike,
               training_has_its_length, a_request_repeats_no_step, ledger_is_true, report_is_true,
-              metrics_are_true)
+              metrics_are_true, one_version_trains)
 
 
 def must_equal_torchrun(it):
@@ -256,7 +270,7 @@ def must_equal_torchrun(it):
     other_batches |= it.shrinks and (it.dropout or it.buffers == "norm" or it.loader == "ragged")
     # Lightning's own resume starts its loader processes before it sets the sampler's epoch.
     other_batches |= (it.ported, it.framework, it.loader) == (False, "lightning", "workers") and (
-        any(_is_death(each.kind, each.detail) or each.step + 3 > STEPS for each in it.events))
+        any(each.is_death or each.step + 3 > STEPS for each in it.events))
     return (_is_unchanged(it) and (it.mode, it.codec) == ("sync", "none") and it.seeds != "none"
             and not other_batches)
 

@@ -44,7 +44,9 @@ PREEMPTION_CHOICES = {
     "handler": (False, True, True),     # a plain loop saves at SIGTERM
     "shrinks": (False, True),           # the other sites train on without a drained one
 }
-CHOICES |= ADDED_CHOICES | PREEMPTION_CHOICES
+# And this after them. The spec then names the script as its program, so that versions hold it.
+APPLY_CHOICES = {"applies": (False, True)}
+CHOICES |= ADDED_CHOICES | PREEMPTION_CHOICES | APPLY_CHOICES
 KEPT_SEEDS = 16
 DETAILS = {
     "crash": ("rank",),     # after its optimizer's step; all other events come before a step
@@ -57,7 +59,15 @@ DETAILS = {
     "refuse": ("live", "spec", "shape", "back"),
     "takeover": ("hub",),
     "replace": ("killed", "drained"),       # by a machine with an empty disk; also drawn last
+    "apply": ("good", "fails", "fails-here"),       # at all sites, or at the event's; drawn last
 }
+# Where an apply is held for a kill, in order. All but `trial` are failpoints (base/failpoint.h).
+PHASES = ("propose", "check", "agree", "pause", "end", "follow", "begin", "place", "trial", "judge",
+          "judged")
+# A failed version passes these again, on the way back.
+PHASES_BACK = tuple(f"{name}-back" for name in ("pause", "follow", "begin", "place"))
+# `run` is followed by a resume, and `service` by the same `viaduct run --managed`.
+VICTIMS = "apply", "coordinator", "agent", "ps", "parent", "rank", "join", "site", "run", "service"
 # Of a kind or a detail; else 1. Most of these are seldom possible.
 WEIGHTS = {"late": 14, "drain": 4, "return": 80, "takeover": 6, "crash": 2, "site": 3,
            "unfreeze": 4, "back": 6, "store": 12, "shape": 2}
@@ -68,6 +78,13 @@ class Event(NamedTuple):
     kind: str
     detail: str
     site: str = "a"
+    victim: str = ""    # of a kill in an apply
+    phase: str = ""
+
+    @property
+    def is_death(self):
+        return (self.kind in ("crash", "kill", "takeover") or self.detail == "killed"
+                or self.victim not in ("", "apply"))
 
 
 @dataclasses.dataclass(frozen=True)
@@ -123,6 +140,16 @@ class Situation(dataclasses.make_dataclass(
         return any(each.kind == kind and each.detail in (details or DETAILS[kind])
                    for each in self.events)
 
+    def gates(self, event):
+        """The steps at which the ranks wait during an event. A save on request passes one."""
+        if event.kind != "apply":
+            return [event.step]
+        first = event.step
+        if self.framework not in ("trainer", "lightning"):      # a step must follow its next save
+            first = -(-first // EPOCH_STEPS) * EPOCH_STEPS + 1
+        saves = (3 if event.is_death else 1) * self.saves_on_request
+        return sorted({event.step, *range(first, first + 2 * saves + 1, 2)})
+
     def after(self, event):
         """With the change that a resume makes."""
         return self.but(**{
@@ -168,6 +195,7 @@ def _has_no_program(it):
     return any((
         it.token == "reusable" and not it.joining,
         it.handler and (it.ported or not own),
+        it.applies and it.ported,
         it.shrinks and not (it.saves_on_request and it.joining and len(it.sites) > 1),
         it.quorum and (it.mode == "sync" or len(it.ranks) == 1),
         len(it.ranks) == 1 and (it.layout == "joined" or it.last_site != "equal"),
@@ -194,6 +222,26 @@ def _can_resume(it, event, is_last):
     }.get(event.detail, True)
 
 
+def _can_apply(it, event):
+    before = {each.kind for each in it.events if each.step < event.step}
+    phase, joins = event.phase.removesuffix("-back"), event.site in it.joining
+    no_start = phase in ("follow", "begin")
+    return it.applies and "takeover" not in before and (
+        event.phase == phase or event.detail != "good") and (
+        joins or phase not in ("check", "place")) and {
+            "coordinator": not no_start, "ps": not no_start,
+            "agent": not no_start and not (phase == "place" and joins),
+            "parent": not no_start and phase != "place" and _runs_program(event),
+            "rank": not no_start and phase != "place" and _runs_program(event),
+            "join": joins, "site": joins,
+            "service": not before & {"resume", "refuse", "apply"},
+        }.get(event.victim, True)
+
+
+def _runs_program(event):
+    return event.detail == "good" or event.phase not in ("judge", "judged", "pause-back")
+
+
 def _can_happen(it, event, away):
     here = event.site not in away
     has_rounds = it.mode != "sync" and len(it.sites) > 1
@@ -216,6 +264,7 @@ def _can_happen(it, event, away):
         "takeover": it.layout == "hub" and here,
         "replace": here and it.token == "reusable" and event.site in it.joining
         and len(away) + 1 < len(it.sites) and not (it.shrinks and event.detail == "drained"),
+        "apply": here and event.kind == "apply" and _can_apply(it, event),
     }[event.kind]
 
 
@@ -231,7 +280,7 @@ def away_after(it, event, away):
     if event.kind == "return":
         return away - {event.site}
     restarts = event.kind in ("resume", "refuse", "takeover") and event.detail != "live"
-    return set() if restarts else away
+    return set() if restarts or event.victim == "run" else away
 
 
 def is_possible(situation):
@@ -249,7 +298,9 @@ def is_possible(situation):
         dies = event.detail in ("rank", "site", "agent") and it.quorum < len(it.sites)
         if it.quorum and (enters or dies):      # nobody waits for it, so the run may end first
             return False
-        earliest = event.step + (entry_steps if enters else 2)
+        earliest = it.gates(event)[-1] + (entry_steps if enters else 2)
+        if event.kind == "apply" and event == situation.events[-1]:     # it needs no later gate
+            earliest = it.gates(event._replace(victim=""))[-1]
     return earliest < STEPS
 
 
@@ -283,12 +334,34 @@ def _preempt(it, chance):
     return chance.choice(drained or [it])
 
 
+def _apply(it, chance, kills):
+    """Adds an apply, in place of as few other events as possible."""
+    events = [Event(step, "apply", detail, site, victim, phase)
+              for step in range(2, STEPS) for site in it.sites
+              for detail in chance.choices(DETAILS["apply"], (2, 1, 1))
+              for victim, phase in zip(chance.choices(VICTIMS, k=4),
+                                       chance.choices(PHASES + PHASES_BACK, k=4))]
+    events = events if kills else [each._replace(victim="", phase="") for each in events]
+    chance.shuffle(events)
+    victims = chance.sample((*VICTIMS, ""), len(VICTIMS) + 1)
+    events.sort(key=lambda each: victims.index(each.victim))
+    others = [each for each in it.events if each.kind != "apply"]
+    for count in range(len(others) + 1):
+        kept = [each for each in it.events if each not in others[len(others) - count:]]
+        for event in events:
+            if is_possible(each := it.but(events=tuple(sorted((*kept, event))))):
+                return each
+    return it
+
+
 def draw(seed, **fixed):
     chance = random.Random(seed)
     it = _choose(Situation(**fixed), chance, [
-        name for name in CHOICES if name not in {*fixed, *ADDED_CHOICES, *PREEMPTION_CHOICES}])
+        name for name in CHOICES
+        if name not in {*fixed, *ADDED_CHOICES, *PREEMPTION_CHOICES, *APPLY_CHOICES}])
     for step in sorted(chance.sample(range(2, STEPS - 2), chance.choice((0, 1, 1, 2, 2, 3, 3)))):
-        events = [Event(step, kind, detail, site) for kind in DETAILS if kind != "replace"
+        events = [Event(step, kind, detail, site) for kind in DETAILS
+                  if kind not in ("replace", "apply")
                   for detail in DETAILS[kind] for site in it.sites]
         if events := [each for each in events if is_possible(it.but(events=(*it.events, each)))]:
             weights = [WEIGHTS.get(each.kind, WEIGHTS.get(each.detail, 1)) for each in events]
@@ -297,7 +370,11 @@ def draw(seed, **fixed):
         return it
     it = _choose(it, chance, [name for name in ADDED_CHOICES if name not in fixed])
     it = _choose(_lose_disk(it, chance), chance, {"handler"} - {*fixed})
-    return it if it.ported or "shrinks" in fixed else _preempt(it, chance)
+    it = it if it.ported or "shrinks" in fixed else _preempt(it, chance)
+    it = _choose(it, chance, {*APPLY_CHOICES} - {*fixed})
+    for index in range(chance.choice((1, 1, 2)) * it.applies):
+        it = _apply(it, chance, kills=index == 0 and chance.random() < 0.85)
+    return it
 
 
 def _simpler(it):
@@ -306,6 +383,7 @@ def _simpler(it):
     yield it.but(events=())
     for index in range(len(it.events)):
         yield it.but(events=it.events[:index] + it.events[index + 1:])
+    yield it.but(events=tuple(each._replace(victim="", phase="") for each in it.events))
     if sum(it.ranks) > 2:
         yield it.but(ranks=(1, 1))
     for size in (6, 3, 1):

@@ -13,16 +13,17 @@ from pathlib import Path
 import harness
 import renaming
 from loop import forks
-from situations import CHECKPOINT_STEPS, EPOCH_STEPS, ROUND_STEPS
+from situations import CHECKPOINT_STEPS, EPOCH_STEPS, PHASES, ROUND_STEPS
 
 SCRIPTS = Path(__file__).resolve().with_name("scripts")
 RATE, LIMIT = 0.125, 0.03125    # the peak of each schedule; of the clamped bias
 PATIENCE_S = float(os.environ.get("TEST_PATIENCE_S", harness.TIMEOUT_S))
 MACHINE = "TEST_MIXED_MACHINE"
-# Each site has a working folder of its own.
+# Each site has a working folder of its own. A parent would start a script without the fork.
 PYTHON = """#!/bin/sh
 cd {work}/"$VIADUCT_SITE" || exit
 case "$1" in *.py) exec {python} -I -S {preloaded} {socket} "$@" ;; esac
+case "$2 $3" in "viaduct.world "*.py) shift 2; exec {python} -m viaduct.world python3 "$@" ;; esac
 exec {python} "$@"
 """
 VARIABLES = {
@@ -30,6 +31,7 @@ VARIABLES = {
     "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1",
     "HF_HUB_DISABLE_TELEMETRY": "1", "AWS_EC2_METADATA_DISABLED": "true",
     "RCLONE_CONFIG": os.devnull, "RCLONE_CONFIG_DISK_TYPE": "local"}
+GATES = ",".join(f"version-{phase}:gate" for phase in PHASES if phase != "trial")
 RESUME_ARGS = {"trainer": "out/checkpoint-*", "lightning": "out/last.ckpt"}
 
 
@@ -60,7 +62,7 @@ class Stage:
         for name in "bin", "work/a", "work/b", "work/c", "work/hub":
             (folder / name).mkdir(parents=True)
         (folder / "log.jsonl").touch()
-        self._read_bytes = 0
+        self._read_bytes, self._failpoints = 0, {}
         paths = {"work": folder / "work", "python": sys.executable, "socket": socket,
                  "preloaded": forks.PRELOADED}
         self.python = folder / "bin/python3"
@@ -81,6 +83,12 @@ class Stage:
             **vars(it), "folder": str(self.folder), "samples": samples, "batches": it.batches,
             "steps": it.epochs * epoch_steps, "rate": RATE, "limit": LIMIT, "width": width}))
         return path
+
+    def write_edition(self, number, fails_at=""):
+        """The user's edit."""
+        draft = self.folder / "edition.draft"
+        draft.write_text(f"NUMBER, FAILS_AT = {number}, {fails_at!r}\n")
+        draft.replace(self.folder / "scripts/edition.py")
 
     def write_spec(self, it):
         sites = [{"name": name, "ranks": ranks, "gpus": 0,
@@ -104,6 +112,9 @@ class Stage:
             worker = {"program": "python3", "args": words,
                       "resume_args": [RESUME_ARGS.get(it.framework, "resume")]}
             checkpoint = {"folder": "out"}
+        if it.applies:
+            worker.update(program=words[0], args=words[1:])
+            self._failpoints = {"VIADUCT_FAILPOINT": GATES}
         if it.store:
             checkpoint["to"] = [f"rclone://disk/{self.folder}/store"]
         path = self.folder / "spec.yaml"
@@ -118,7 +129,7 @@ class Stage:
         path = [self.python.parent, harness.ROOT / "build/tools/bin", os.environ["PATH"]]
         found = harness.environment(
             **VARIABLES, **{MACHINE: f"{self.folder}/{machine}"}, VIADUCT_SHM_DIR=self._memory.name,
-            PATH=os.pathsep.join(map(str, path)))
+            PATH=os.pathsep.join(map(str, path))) | self._failpoints
         found.pop("PYTHONPATH", None)       # the program brings the package of its own tree
         return found
 

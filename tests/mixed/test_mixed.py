@@ -34,9 +34,13 @@ MENDED = {
         events=(Event(7, "late", "others", "a"),)) for name in ("lightning", "accelerate")},
 }
 MENDED_FULL = {
+    "the next coordinator hears of a version's first step": Situation(
+        parallel="torchrun", applies=True, ranks=(1, 1), layout="hub",
+        events=(Event(3, "apply", "good", "b", "coordinator", "judge"),)),
     **{f"unchanged program {seed} loses a site, which returns": situations.draw(
-        seed, parallel="torchrun") for seed in (1033, 1072, 1074, 1083)},
-    "Lightning with loader processes saves at two drains": situations.draw(910014, shrinks=False),
+        seed, parallel="torchrun", applies=False) for seed in (1033, 1072, 1074, 1083)},
+    "Lightning with loader processes saves at two drains": situations.draw(
+        910014, shrinks=False, applies=False),
     **{f"an unchanged {name} program saves on request inside a round": Situation(
         parallel="torchrun", framework=name, ranks=(1, 1), layout="joined", mode="local",
         events=(Event(5, "drain", "signal", "b"), Event(10, "resume", "same")))

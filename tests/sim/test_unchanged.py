@@ -1,10 +1,10 @@
-"""The stops and restarts of an unchanged program, under simulated faults."""
+"""The stops, restarts and versions of an unchanged program, under simulated faults."""
 import contextlib
 import inspect
 
 import harness
 import pytest
-from sim.unchanged import world
+from sim.unchanged import changes, version_core, world
 
 from viaduct.world.folder import cuts, savers
 from viaduct.world.parent import deaths, leader, member, proofs
@@ -54,6 +54,32 @@ RULES = {
     "another error does not": (deaths, "if digest not in earlier:", "if not earlier:", 377),
     "an error after a save ends the run": (deaths, "if files and any(", "if False and any(", 446),
 }
+# The same for versions. Without a module, the code is that of base/versions_core.c.
+VERSION_RULES = {
+    "a site needs the run's hash": (None, "return site_id == run_id;", "return true;", 0),
+    "a failed version has a way back": (
+        None, "return f->now.fallback && f->of_current == VERSION_FAILED;", "return false;", 3),
+    "a second apply inherits the fallback": (
+        None, "fallback ? fallback : f->now.current", "f->now.current", 93),
+    "a proposal needs its base": (None, "f->proposal.base == f->now.current && ", "", 22),
+    "a start takes only an agreed version": (
+        None, "versions_is_pending(f) && f->of_proposal == VERSION_AGREED",
+        "versions_is_pending(f)", 497),
+    "apply waits for a version on trial": (None, "if (f->now.current == number)", "if (false)", 0),
+    "a replaced proposal may be starting": (
+        None, "if (versions_is_asked(f, f->proposal.number))", "if (false)", 902),
+    "apply waits for the whole return": (
+        None, "f->proposal.number == number ? VERDICT_NONE : ", "", 599),
+    "a site writes its hash last": (
+        changes, '("id", TORN), ("code"', '("id", edition), ("code"', 153),
+    "a site between two versions has no hash": (changes, '("id", TORN), ', "", 778),
+    "each coordinator hears of the first step": (
+        changes, "ranks.told is not self", "not ranks.told", 521),
+    "a start spares a later proposal": (
+        changes, "before.proposed if proposed is None else proposed", "before.proposed", 1978),
+    "a new coordinator waits for the sites' answers": (changes, "(dials or ", "(", 744),
+    "the mark of the pause comes first": (changes, "write(has_pause=True)", "write()", 0),
+}
 
 
 @contextlib.contextmanager
@@ -84,3 +110,28 @@ def test_each_rule_is_needed(rule):
     found = int(caught.value.args[0].split()[1])
     print(rule, found, caught.value.args[1])
     world.campaign([found])     # that seed passes with the rule
+
+
+@pytest.fixture(scope="module")
+def core():
+    return version_core.build()
+
+
+def test_all_sites_train_one_version_whatever_dies_during_an_apply(seed, core):
+    counts = changes.campaign(range(seed * SEEDS, (seed + 1) * SEEDS), core)
+    print(dict(counts))
+    for situation in (*changes.FAULTS, *changes.KINDS, *version_core.VERDICTS[1:],
+                      "a second apply", "a service", "a resume"):
+        assert counts[situation] > SEEDS / 50, (situation, counts)
+
+
+@pytest.mark.parametrize("rule", VERSION_RULES)
+def test_each_rule_of_versions_is_needed(rule, core):
+    module, *change, known = VERSION_RULES[rule]
+    broken = core if module else version_core.build(*change)
+    with without(module, *change) if module else contextlib.nullcontext():
+        with pytest.raises(world.Violation) as caught:
+            changes.campaign([known, *range(SEARCHED)], broken)
+    found = int(caught.value.args[0].split()[1])
+    print(rule, found, caught.value.args[1])
+    changes.campaign([found], core)

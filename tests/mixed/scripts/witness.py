@@ -7,9 +7,11 @@ import time
 import zlib
 from pathlib import Path
 
+import edition
 from parts import DRAWN, RANK, SITE, SIZE
 
 FOLDER = Path(DRAWN.folder)
+EDITION = [edition.NUMBER, int(os.environ.get("EDITION", "1"))]     # of the files, and of the spec
 _step, _ends = {}, []
 signals = []    # that the script has handled
 
@@ -49,6 +51,7 @@ def hold(gate, step):
     own = words.own()
     could_save = own[words.CAN_SAVE]
     can_save = step + 3 <= DRAWN.steps and not (FOLDER / f"hold-{step + 1}").exists()
+    handler = signal.getsignal(signal.SIGTERM)
     if not can_save:
         own[words.CAN_SAVE] = 0
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -56,6 +59,8 @@ def hold(gate, step):
     while gate.exists() and not signals and own[words.TARGET] in (0, words.DECIDING):
         time.sleep(0.03)
     own[words.CAN_SAVE] = could_save
+    if not can_save and step + 3 <= DRAWN.steps:
+        signal.signal(signal.SIGTERM, handler)
 
 
 def before_batch(net, step):
@@ -83,7 +88,8 @@ def after_step(net, optimizer, epoch):
     gradient = numbers(net.head.weight.grad)
     write("step", **_step, epoch=epoch, rate=optimizer.param_groups[0]["lr"], gradient=gradient,
           after=numbers(net.head.weight), probe=net.probe.grad.item(), size=SIZE,
-          body=zlib.crc32(repr(numbers(net.body.weight)).encode()), ends=len(_ends))
+          body=zlib.crc32(repr(numbers(net.body.weight)).encode()), ends=len(_ends),
+          edition=EDITION)
     _ends.clear()
     crash = FOLDER / f"crash-{_step['step']}-{RANK}"
     _step.clear()
@@ -94,3 +100,15 @@ def after_step(net, optimizer, epoch):
 
 def end(net, average):
     write("end", weights=weights(net, average))
+
+
+def begin_edition():
+    if (gate := FOLDER / f"hold-edition-{edition.NUMBER}").exists():
+        write("held", step=gate.name)
+        while gate.exists():
+            time.sleep(0.03)
+    if SITE in edition.FAILS_AT:
+        raise RuntimeError(f"edition {edition.NUMBER} has a mistake")
+
+
+begin_edition()

@@ -17,7 +17,7 @@ LOOK_S = 1.0    # between two calls of look()
 LOST_SECONDS = "viaduct.lost_seconds"   # coordinator/shell_metrics.c
 TRAINS_AGAIN = "viaduct.trains_again"   # likewise
 
-BATCH = "version/batch"     # base/versions.h
+BATCH, STEPPED = "version/batch", "version/stepped"     # base/versions.h
 
 
 class Progress:
@@ -88,3 +88,5 @@ class Progress:
         if self._is_restarting and self.steps() > self.first.step:
             self._is_restarting = False
             self._link.value(TRAINS_AGAIN, 1, 0)
+            # It ends the trial of a version. Unlike a value, it also reaches the next coordinator.
+            self._link.notice(STEPPED, self.first.step, "the program has made a step")
