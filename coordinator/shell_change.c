@@ -128,6 +128,18 @@ static void follow_proposal(struct shell *s)
                 "all ranks start again with version %u after the program's next save", v->proposed);
 }
 
+static void mark_away(struct shell *s)
+{
+    struct err err = ERR_INIT;
+    const struct view *view = core_view(s->core);
+    for (unsigned i = 0; i < view->site_count; i++) {
+        const struct process_id agent = {.role = ROLE_AGENT, .site = (uint8_t)i};
+        const bool is_away = shell_visits(s, i) && !view->gang[i].wanted && !shell_member(s, agent);
+        if (versions_set_mark(s->run.path, MARK_AWAY, s->job.spec.sites[i].name, is_away, &err) < 0)
+            log_warn_few(&s->log, &s->refused, "%s", err.text);
+    }
+}
+
 /* The mark stays when a proposal is withdrawn, because the program may be ending already. */
 static void follow_wish(struct shell *s)
 {
@@ -136,6 +148,8 @@ static void follow_wish(struct shell *s)
     const bool wanted = versions_want_pause(&v->facts);
     if (wanted == v->wants_pause)
         return;
+    if (wanted)
+        mark_away(s);
     failpoint(FAIL_VERSION_PAUSE);
     if (wanted && versions_set_mark(s->run.path, MARK_PAUSE, "", true, &err) < 0) {
         log_warn_few(&s->log, &s->refused, "%s", err.text);

@@ -14,7 +14,8 @@ int shell_versions_open(struct shell *s, struct err *err)
     CHECK(v != NULL);
     v->facts = facts;
     for (unsigned i = 0; i < s->job.spec.site_count; i++)
-        if (versions_has_mark(s->run.path, MARK_ADDED, s->job.spec.sites[i].name))
+        if (versions_has_mark(s->run.path, MARK_ADDED, s->job.spec.sites[i].name) ||
+            versions_has_mark(s->run.path, MARK_AWAY, s->job.spec.sites[i].name))
             s->config.added_sites |= (uint8_t)(1U << i);
     TRY(version_read(s->run.path, version_folder(s->run.path, facts.now.current, dir), &v->current,
                      err));
@@ -128,7 +129,8 @@ static void hear_has(struct shell *s, struct member *me, uint64_t id)
     if (!me->has_version)
         turn_away(s, me->link, VERSION_NEEDED);
     else if (enrol_mark_current(s->run.path, site, &err) < 0 ||
-             versions_set_mark(s->run.path, MARK_ADDED, site, false, &err) < 0)
+             versions_set_mark(s->run.path, MARK_ADDED, site, false, &err) < 0 ||
+             versions_set_mark(s->run.path, MARK_AWAY, site, false, &err) < 0)
         log_warn(&s->log, "%s", err.text);
 }
 

@@ -236,6 +236,8 @@ int version_begin(const struct version_start *v, const char *dir, const struct j
         TRY(version_settle(dir, now.current, VERSION_OPEN, "", err));
     }
     TRY(write_back(v, dir, err));
+    for (unsigned i = 0; i < spec->site_count && !v->follows_pause; i++)
+        TRY(versions_set_mark(dir, MARK_AWAY, spec->sites[i].name, false, err));
     /* A coordinator that is killed before it writes this would leave its successor the pause's stop
      * as the end of the run (coordinator/main.c). */
     (void)snprintf(path, sizeof path, "%s/state/fresh", dir);

@@ -153,3 +153,6 @@ class Change:
         elif victim == "run":
             self.was_resumed = True
             conductor.resume_with(self.new if self.event.detail == "good" else self.old)
+        if victim in ("run", "service"):    # such a start waits for all sites
+            conductor.join(conductor.away)
+            conductor.away = set()

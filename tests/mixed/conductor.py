@@ -167,8 +167,6 @@ class Conductor:
         self.stage.write_edition(edition)
         self._start("run", self.dir / "spec.yaml", "--dir", self.dir, "--resume",
                     f"worker.env.EDITION='{edition}'")
-        self.join(self.away)
-        self.away = set()
 
     def _late(self, _event, _held):
         self.join(self.away)

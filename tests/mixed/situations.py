@@ -280,7 +280,7 @@ def away_after(it, event, away):
     if event.kind == "return":
         return away - {event.site}
     restarts = event.kind in ("resume", "refuse", "takeover") and event.detail != "live"
-    return set() if restarts or event.victim == "run" else away
+    return set() if restarts or event.victim in ("run", "service") else away
 
 
 def is_possible(situation):

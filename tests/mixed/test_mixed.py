@@ -34,6 +34,10 @@ MENDED = {
         events=(Event(7, "late", "others", "a"),)) for name in ("lightning", "accelerate")},
 }
 MENDED_FULL = {
+    "an apply does not wait for a site that has left": Situation(
+        parallel="torchrun", applies=True, ranks=(1, 1), layout="hub", handler=True, shrinks=True,
+        events=(Event(3, "drain", "signal", "a"), Event(6, "apply", "good", "b"),
+                Event(13, "return", "same-folder", "a"))),
     "the next coordinator hears of a version's first step": Situation(
         parallel="torchrun", applies=True, ranks=(1, 1), layout="hub",
         events=(Event(3, "apply", "good", "b", "coordinator", "judge"),)),
