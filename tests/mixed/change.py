@@ -145,14 +145,19 @@ class Change:
         if victim in ("join", "site"):
             self._bury(self.event.site)
             conductor.join(self.event.site)
-        if victim in ("run", "service"):
+        elif victim in ("run", "service"):
             self.rejoins = set(conductor.commands) - {"run"}
             self._bury("run")
-        if victim == "service":
-            conductor.commands["run"] = self.stage.start("run", *conductor.first_words)
-        elif victim == "run":
-            self.was_resumed = True
-            conductor.resume_with(self.new if self.event.detail == "good" else self.old)
-        if victim in ("run", "service"):    # such a start waits for all sites
-            conductor.join(conductor.away)
+            words = conductor.first_words if victim == "service" else self._edit_for_resume()
+            conductor.commands["run"] = self.stage.start("run", *words)
+            conductor.join(conductor.away)      # such a start waits for all sites
             conductor.away = set()
+
+    def _edit_for_resume(self):
+        """Returns the command. The user takes a mistake back, and keeps a good change."""
+        conductor, self.was_resumed = self.conductor, True
+        conductor.edition = self.new if self.event.detail == "good" else self.old
+        self.stage.write_edition(conductor.edition)
+        self.stage.note(what="trains", edition=conductor.edition, failed=None)
+        return ("run", conductor.dir / "spec.yaml", "--dir", conductor.dir, "--resume",
+                f"worker.env.EDITION='{conductor.edition}'")

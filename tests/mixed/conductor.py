@@ -160,14 +160,6 @@ class Conductor:
         Change(self, event).play()
         self._wait_for_sites(set(self.it.sites) - self.away, "up")
 
-    def resume_with(self, edition):
-        """After a kill of `viaduct run`."""
-        self.edition = edition
-        self.stage.note(what="trains", edition=edition, failed=None)
-        self.stage.write_edition(edition)
-        self._start("run", self.dir / "spec.yaml", "--dir", self.dir, "--resume",
-                    f"worker.env.EDITION='{edition}'")
-
     def _late(self, _event, _held):
         self.join(self.away)
         self._come_in(self.away)
