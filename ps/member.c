@@ -298,7 +298,7 @@ uint64_t ps_member_features(const struct ps_member *m)
 static bool is_newer_signal(const struct msg_notice *n)
 {
     return strcmp(n->kind, "program/nan") == 0 || strcmp(n->kind, "program/uncopied") == 0 ||
-           strcmp(n->kind, VERSION_BATCH) == 0;
+           strcmp(n->kind, VERSION_BATCH) == 0 || strcmp(n->kind, VERSION_STEPPED) == 0;
 }
 
 void ps_member_send(struct ps_member *m, enum msg_type type, uint32_t view, const void *msg,
