@@ -34,9 +34,17 @@ MENDED = {
         events=(Event(7, "late", "others", "a"),)) for name in ("lightning", "accelerate")},
 }
 MENDED_FULL = {
+    "an apply does not wait for a site that has left": Situation(
+        parallel="torchrun", applies=True, ranks=(1, 1), layout="hub", handler=True, shrinks=True,
+        events=(Event(3, "drain", "signal", "a"), Event(6, "apply", "good", "b"),
+                Event(13, "return", "same-folder", "a"))),
+    "the next coordinator hears of a version's first step": Situation(
+        parallel="torchrun", applies=True, ranks=(1, 1), layout="hub",
+        events=(Event(3, "apply", "good", "b", "coordinator", "judge"),)),
     **{f"unchanged program {seed} loses a site, which returns": situations.draw(
-        seed, parallel="torchrun") for seed in (1033, 1072, 1074, 1083)},
-    "Lightning with loader processes saves at two drains": situations.draw(910014, shrinks=False),
+        seed, parallel="torchrun", applies=False) for seed in (1033, 1072, 1074, 1083)},
+    "Lightning with loader processes saves at two drains": situations.draw(
+        910014, shrinks=False, applies=False),
     **{f"an unchanged {name} program saves on request inside a round": Situation(
         parallel="torchrun", framework=name, ranks=(1, 1), layout="joined", mode="local",
         events=(Event(5, "drain", "signal", "b"), Event(10, "resume", "same")))
