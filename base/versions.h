@@ -86,7 +86,7 @@ void versions_prune(const char *run_dir, uint32_t below, uint32_t spared);
 /* Empty files in VERSIONS_DIR. site: "" for a mark of the whole run. */
 #define MARK_PAUSE "pause"     /* the next stop is no end, unless a person has asked for it */
 #define MARK_FOLLOWS "follows" /* the site's machine fetches each version by itself */
-#define MARK_ADDED "added"     /* no start waits for the site until it has joined once */
+#define MARK_ADDED "added"     /* nobody waits for the site until it has made a step */
 #define MARK_AWAY "away"       /* the others train on without it, so no pause leads to a wait */
 bool versions_has_mark(const char *run_dir, const char *mark, const char *site);
 int versions_set_mark(const char *run_dir, const char *mark, const char *site, bool wanted,

@@ -210,11 +210,23 @@ bool shell_change_fails(struct shell *s, struct process_id who, const char *text
     return true;
 }
 
+static void admit_added(struct shell *s)
+{
+    struct err err = ERR_INIT;
+    const uint8_t proven = core_note_step(s->core);
+    for (unsigned i = 0; i < s->job.spec.site_count; i++)
+        if (proven >> i & 1 &&
+            versions_set_mark(s->run.path, MARK_ADDED, s->job.spec.sites[i].name, false, &err) < 0)
+            log_warn(&s->log, "%s", err.text);
+}
+
 /* A request for a save would store the untrained model, so the ranks end as after an error. */
 bool shell_change_hears(struct shell *s, struct process_id who, const struct msg_notice *m)
 {
-    if (strcmp(m->kind, VERSION_STEPPED) == 0)
+    if (strcmp(m->kind, VERSION_STEPPED) == 0) {
         stepped(s, m->step);
+        admit_added(s);
+    }
     if ((strcmp(m->kind, "not_resumed") != 0 && strcmp(m->kind, "folder_no_match") != 0) ||
         s->ending || !shell_change_fails(s, who, m->text))
         return false;

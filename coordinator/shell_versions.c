@@ -132,7 +132,6 @@ static void hear_has(struct shell *s, struct member *me, uint64_t id)
     if (!me->has_version)
         turn_away(s, me->link, VERSION_NEEDED);
     else if (enrol_mark_current(s->run.path, site, &err) < 0 ||
-             versions_set_mark(s->run.path, MARK_ADDED, site, false, &err) < 0 ||
              versions_set_mark(s->run.path, MARK_AWAY, site, false, &err) < 0)
         log_warn(&s->log, "%s", err.text);
 }
