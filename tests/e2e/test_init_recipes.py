@@ -35,6 +35,8 @@ t = Trainer(model, args=a)
 PASSES = PARSED + "t.train(resume_from_checkpoint=a.resume_from_checkpoint)"
 OWN = "a = parse()\nt = Trainer(model, TrainingArguments(f'{a.out}/x'))\n"
 FIT = "a = parse()\nL.Trainer(devices=a.gpus, %s).fit(model, ckpt_path=a.save)"
+LOADS = ("import json, yaml\na = parse()\n%s\n"
+         "Trainer(model, TrainingArguments(c['output_dir'])).train(a.save)")
 NEWEST = "--resume_from_checkpoint o/checkpoint-*"
 VERSIONS = "lightning_logs/version_*/checkpoints/*.ckpt"
 RESUMING = [
@@ -50,6 +52,9 @@ RESUMING = [
     (OWN + "t.train(a.again)", "t.py", "saves/x", "--again"),
     (OWN + "t.train('--resume' in sys.argv)", "t.py", "saves/x", "--resume"),
     (OWN + "t.train(a.save or None)", "t.py -o o", "o/x", "--from o/x/checkpoint-*"),
+    *((LOADS % load, "t.py -o c.yaml", "o", "--from o/checkpoint-*") for load in (
+        "c = yaml.safe_load(open(a.out))", "with open(a.out) as f: c = json.load(f)",
+        "c = yaml.safe_load(Path(a.out).read_text())")),
     (FIT % "", "t.py", "lightning_logs", f"--from {VERSIONS}"),
     (FIT % "callbacks=[ModelCheckpoint(Path(a.out) / 'c')]", "t.py", "saves/c",
      "--from saves/c/*.ckpt"),
@@ -95,6 +100,8 @@ def test_a_proposal_gets_no_warning(source, command, folder, resume_args):
     (PASSES.replace("t = ", "a.output_dir += time.ctime()\nt = "), "t.py", "cannot tell where"),
     (PASSES.replace("t = ", "if x(): a.output_dir = 'b'\nt = "), "t.py", "cannot tell where"),
     ("class Trainer(Trainer):\n    def train(self, **_): pass\n" + PASSES, "t.py", "cannot tell"),
+    (LOADS % "c = own(a.out)", "t.py -o c.yaml", 'write resume_args: [--from, "o/checkpoint-*"]'),
+    (LOADS % "c = json.load(open(a.out))", "t.py -o c.yaml output_dir=p", '"p/checkpoint-*"]'),
     (PASSES + "\n" + PASSES, "t.py", "several trainers"),
     (PASSES, "t.py --save_only_model", "lacks the optimizer"),
     (PASSES, "t.py --save_strategy no", "save_strategy"),

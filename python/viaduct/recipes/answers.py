@@ -80,6 +80,12 @@ def _guess(start: Start) -> Answer:
         yield "folder_source", found.source
 
 
+def _passing(start: Start, saves: str) -> list[str]:
+    """Returns an option whose value reaches the trainer as its save, with that value."""
+    words = start.search([saves], lambda tried: path_of(tried.loads) == path_of(saves))
+    return words if len(words) == 2 else []
+
+
 def propose(start: Start) -> Answer:
     given = len(start.args)
     if commands.uses_torchtitan(start.program, start.args):
@@ -104,6 +110,9 @@ def propose(start: Start) -> Answer:
         yield from (("resume_arg", word) for word in resume_args)
     elif found.obstacle or found.drops_args:
         yield "lack", found.obstacle or _DROPS_ARGS
+    elif guess and (words := _passing(start, saves := guess[0][1] + (found.saves or "/SAVE"))):
+        yield "lack", (f"init cannot tell from the script whether its saves are {saves}. If they "
+                       f"are, write resume_args: [{words[0]}, \"{saves}\"]")
     elif found.folder or guess:
         yield "lack", f"init found no argument that makes the program resume: {found.remedy}"
     else:

@@ -4,7 +4,7 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from pathlib import PurePosixPath
-from typing import Any, Callable
+from typing import Any, Callable, NamedTuple
 
 from . import huggingface, lightning, options
 from .values import UNKNOWN, Made, Name, Unreadable, is_plain, lookup, path_of
@@ -15,11 +15,18 @@ _PURE: dict[str, Callable[..., Any]] = {
 _PURE_METHODS = ("endswith", "startswith", "lower", "strip", "split")
 _PROBES = {"os.path.isdir": "exists", "os.path.exists": "exists", "glob.glob": "glob"}
 _PARSERS = ("ArgumentParser", "TrlParser")
+_LOADERS = ("yaml.safe_load", "yaml.load", "yaml.full_load", "json.load", "json.loads")
 _GROUPS = ("add_argument_group", "add_mutually_exclusive_group")
 
 
 def forget(known: dict[Any, Any]) -> None:
     known.update(dict.fromkeys([*known, UNKNOWN], UNKNOWN))
+
+
+class Opened(NamedTuple):
+    """A file, or its text."""
+
+    path: str
 
 
 class Library:
@@ -40,6 +47,10 @@ class Library:
             return _PURE[name](*call.args)
         if name in _PROBES or name.endswith(".get_last_checkpoint"):
             return self._probe(_PROBES.get(name, "last"), path_of(first))
+        if name == "open":
+            return Opened(path_of(first))
+        if name in _LOADERS and isinstance(first, Opened):
+            return options.settings(first.path, self.args)
         if name == "dict" and not call.args:
             return call.fields
         if name == "vars" and isinstance(first, Made):
@@ -66,6 +77,10 @@ class Library:
             return getattr(owner, name)(*call.args)
         elif isinstance(owner, PurePosixPath) and name in ("exists", "is_dir", "glob"):
             return self._probe("glob" if name == "glob" else "exists", path_of(owner, *call.args))
+        elif isinstance(owner, PurePosixPath) and name in ("open", "read_text"):
+            return Opened(path_of(owner))
+        elif isinstance(owner, Opened) and name == "read":
+            return owner
         elif isinstance(owner, list) and name in ("append", "extend", "insert", "pop", "remove"):
             owner.append(call.args[0] if name == "append" and self.is_sure else UNKNOWN)
         elif isinstance(owner, dict) and name == "get" and is_plain(call.args[0]):

@@ -34,6 +34,27 @@ def configuration(path: str) -> dict[Any, Any]:
     return found
 
 
+def settings(path: str, args: Sequence[str]) -> Any:
+    """Returns a file that the script loads itself, without the keys that an argument may override.
+
+    The walk cannot follow the loops with which scripts apply `--set trainer.output_dir=out`.
+    """
+    try:
+        found = configuration(path)
+    except (Unreadable, OSError, RecursionError):
+        return UNKNOWN
+    named = {part for word in args for part in word.lstrip("-+").partition("=")[0].replace(
+        "-", "_").split(".")}
+    maps, seen = [found], {id(found)}       # aliases may form a cycle
+    for each in maps:
+        each.update(dict.fromkeys(named & each.keys(), UNKNOWN))
+        for value in each.values():
+            if isinstance(value, dict) and id(value) not in seen:
+                seen.add(id(value))
+                maps.append(value)
+    return found
+
+
 def pairs(args: Sequence[str]) -> Iterator[tuple[str, str | bool]]:
     """Yields each option with its value, or with True if none follows."""
     for word, following in zip(args, [*args[1:], "--"]):

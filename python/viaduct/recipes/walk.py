@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Callable
 
 from . import options
-from .library import Library, forget
+from .library import Library, Opened, forget
 from .values import UNKNOWN, Made, Name, Unreadable, either, is_plain, lookup, truth
 
 STEPS_MAX = 100_000
@@ -105,7 +105,10 @@ class Walk:
             return self._block(node.finalbody, scope) or returns
         if isinstance(node, ast.With):
             for item in node.items:
-                self._assign(item.optional_vars, UNKNOWN, scope)
+                opens = ast.unparse(item.context_expr).partition("(")[0].endswith("open")
+                value = self._value(item.context_expr, scope) if opens else UNKNOWN
+                self._assign(item.optional_vars, value if isinstance(value, Opened) else UNKNOWN,
+                             scope)
             return self._block(node.body, scope)
         if isinstance(node, (ast.For, ast.While)):
             self._assign(getattr(node, "target", None), UNKNOWN, scope)
