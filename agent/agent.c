@@ -400,6 +400,8 @@ static void on_failed(struct agent *a, const struct msg_failed *m)
     const uint64_t now_ms = loop_now_ms(a->loop);
     if (m->code == VISIT_PAUSED && !m->text[0])
         a->run_returns = true;
+    else if (m->code == ERR_JOB && a->sent_away)
+        endings_keep_reason(a, m->text);
     else if (m->code != VISIT_TAKEN)
         log_error(&a->log, "coordinator: %s", m->text);
     else if (!a->taken_since_ms)

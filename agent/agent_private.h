@@ -148,7 +148,8 @@ void renewal_keep_list(struct agent *a, struct bytes text);
 /* ---- endings.c ---- */
 /* The run is over: ends who has not noticed it. A script behind its loop has its own work to do. */
 void endings_interrupt(void *arg);
-void endings_cut_short(void *arg, struct process_id who); /* tells the user */
+void endings_cut_short(void *arg, struct process_id who);    /* tells the user */
+void endings_keep_reason(struct agent *a, const char *text); /* for run/join_failure.c */
 void endings_rank_ended(struct agent *a, const struct msg_exited *m, bool killed);
 uint64_t endings_pause_ms(struct agent *a); /* until the next gang may be launched; 0: it is now */
 bool endings_scripts_work(struct agent *a); /* computed or printed since the last call */

@@ -1,6 +1,7 @@
 /* How scripts end: they get time to clean up, what they started ends with them, and a gang that
  * fails again and again is launched less often. */
 #include <signal.h>
+#include <string.h>
 
 #include "agent/agent.h"
 #include "agent/agent_private.h"
@@ -156,4 +157,13 @@ bool endings_scripts_work(struct agent *a)
         k->output_seen = k->output_timed;
     }
     return works && a->script.program;
+}
+
+void endings_keep_reason(struct agent *a, const char *text)
+{
+    char path[PATH_MAX];
+    struct err err = ERR_INIT;
+    snprintf(path, sizeof path, "%s/state/agent-%s.reason", a->run.path, a->name);
+    if (fs_publish_file(&fs_real, path, text, strlen(text), &err) < 0)
+        log_warn(&a->log, "%s", err.text);
 }

@@ -30,7 +30,7 @@ bool version_heard(struct agent *a, const struct msg_notice *m)
 {
     const bool is_removed = strcmp(m->kind, VERSION_REMOVED) == 0;
     const bool ends = is_removed || strcmp(m->kind, VERSION_NEEDED) == 0;
-    if (!ends && strcmp(m->kind, VERSION_PROPOSED) != 0)
+    if (!ends && strcmp(m->kind, VERSION_PROPOSED) != 0 && strcmp(m->kind, VERSION_SAME) != 0)
         return false;
     write_note(a, m);
     if (ends)

@@ -106,6 +106,7 @@ int version_id_write(const char *site_dir, uint64_t id, struct err *err);
 #define VERSION_HAS "version/has"           /* agent, before its JOIN: the ID */
 #define VERSION_NEEDED "version/needed"     /* the answer, if that is not the run's */
 #define VERSION_REMOVED "version/removed"   /* the answer, if the spec has no such site */
+#define VERSION_SAME "version/same"         /* the answer, if that is the ID on trial */
 #define VERSION_PROPOSED "version/proposed" /* to an agent: its site is to check that number */
 #define VERSION_CHECKED "version/checked"   /* from `viaduct join`; text: its objection, or "" */
 #define VERSION_BATCH "version/batch"       /* python/viaduct/world/parent/progress.py */

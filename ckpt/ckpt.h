@@ -295,6 +295,9 @@ uint64_t ckpt_written_ns(const char *dir);
 #define CKPT_KEPT_NAME "kept"
 bool ckpt_is_kept(const char *dir);
 int ckpt_set_kept(const char *dir, bool kept, struct err *err);
+/* The mark of `viaduct apply`, which Viaduct may remove. ckpt_set_kept makes it a person's. */
+int ckpt_keep_for_apply(const char *dir, struct err *err);
+bool ckpt_is_kept_for_apply(const char *dir);
 
 /* ---- a checkpoint that comes from another machine, piece by piece ---- */
 #define CKPT_MANIFEST_NAME "manifest.json"

@@ -1,5 +1,6 @@
 /* What others may know of a checkpoint's folder: its files, its age, and whether it is kept. */
 #include <errno.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
 #include <unistd.h>
@@ -33,6 +34,28 @@ bool ckpt_is_kept(const char *dir)
     char path[PATH_MAX];
     struct err none = ERR_INIT;
     return ckpt_path(dir, CKPT_KEPT_NAME, path, &none) == 0 && access(path, F_OK) == 0;
+}
+
+#define FOR_APPLY "apply"
+
+int ckpt_keep_for_apply(const char *dir, struct err *err)
+{
+    char path[PATH_MAX];
+    TRY(ckpt_path(dir, CKPT_KEPT_NAME, path, err));
+    return fs_publish_file(&fs_real, path, FOR_APPLY, strlen(FOR_APPLY), err);
+}
+
+bool ckpt_is_kept_for_apply(const char *dir)
+{
+    char path[PATH_MAX];
+    void *mark = NULL;
+    size_t size = 0;
+    struct err none = ERR_INIT;
+    const bool is = ckpt_path(dir, CKPT_KEPT_NAME, path, &none) == 0 &&
+                    fs_read_file(&fs_real, path, sizeof FOR_APPLY, &mark, &size, &none) == 0 &&
+                    strcmp(mark, FOR_APPLY) == 0;
+    free(mark);
+    return is;
 }
 
 int ckpt_set_kept(const char *dir, bool kept, struct err *err)

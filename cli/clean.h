@@ -37,6 +37,8 @@ struct clean_plan {
 int clean_find(const struct clean_subject *s, enum clean_kind kind, struct clean_plan *out,
                struct err *err);
 void clean_plan_free(struct clean_plan *p);
+/* Whether a copy is kept for another reason than the last `viaduct apply`. */
+bool clean_is_kept(const char *copy);
 /* Whether `path` is `folder`, or lies in it. */
 bool clean_lies_in(const char *path, const char *folder);
 
@@ -60,5 +62,7 @@ void clean_warn_of_losses(const struct clean_subject *s, struct clean_plan *p);
 /* ---- status_list.c ---- */
 /* Prints the runs in a folder. False: it has none, and nothing was printed. */
 bool cli_list_runs(const char *folder, bool json);
+/* For a folder in which that has found none. Does nothing if it is a run, or no folder. */
+int cli_refuse_empty(const char *folder, struct err *err);
 
 #endif

@@ -92,6 +92,11 @@ bool clean_lies_in(const char *path, const char *folder)
     return strncmp(real, top, n) == 0 && (!real[n] || real[n] == '/');
 }
 
+bool clean_is_kept(const char *copy)
+{
+    return ckpt_is_kept(copy) && !ckpt_is_kept_for_apply(copy);
+}
+
 static void note_other(const struct clean_subject *s, struct clean_plan *p, const char *path)
 {
     struct stat st;
@@ -158,11 +163,16 @@ static bool has_nan(const char *copy)
 static void find_copies_of_site(const struct clean_subject *s, const struct ckpt_found *all,
                                 uint32_t count, struct clean_plan *p)
 {
-    bool has_newest = false, has_finite = false;
+    bool has_newest = false, has_finite = false, has_any = false;
     const char *stays[2] = {NULL, NULL};
     const unsigned before = p->paths.count;
+    for (const struct ckpt_found *f = all; f < all + count; f++)
+        has_any = has_any || (f->published && !f->damaged && !ckpt_superseded(f, all, count));
     for (const struct ckpt_found *f = all; f < all + count; f++) {
-        const bool counts = f->published && !f->damaged && !ckpt_superseded(f, all, count);
+        /* A joined site sets nothing aside when the run goes back. */
+        const bool is_abandoned = f->published && ckpt_superseded(f, all, count);
+        const bool counts = f->published && !f->damaged && !is_abandoned;
+        const bool may_go = has_newest || (is_abandoned && has_any);
         if (counts && !has_newest) {
             has_newest = true;
             has_finite = !has_nan(stays[0] = f->dir);
@@ -170,10 +180,15 @@ static void find_copies_of_site(const struct clean_subject *s, const struct ckpt
             has_finite = true;
             clean_texts_add(&p->notes, "%s stays, because it is the newest copy without NaN",
                             stays[1] = f->dir);
-        } else if (has_newest && ckpt_is_kept(f->dir)) {
+        } else if (may_go && clean_is_kept(f->dir)) {
             clean_texts_add(&p->notes, "%s stays, because it is kept (viaduct ckpt keep --undo)",
                             f->dir);
-        } else if (has_newest) {
+        } else if (may_go && !is_abandoned && ckpt_is_kept(f->dir)) {
+            clean_texts_add(&p->notes,
+                            "%s stays, because it is from before the last `viaduct apply` (viaduct "
+                            "ckpt keep --undo)",
+                            f->dir);
+        } else if (may_go) {
             offer(s, p, f->dir, true);
         }
     }
@@ -211,7 +226,9 @@ static int find_copies(const struct clean_subject *s, struct clean_plan *p, stru
 static bool has_kept_copy(const char *folder)
 {
     glob_t found = matches(folder, "/step-*/" CKPT_KEPT_NAME);
-    const bool has = found.gl_pathc > 0;
+    bool has = false;
+    for (size_t i = 0; i < found.gl_pathc; i++)
+        has = has || clean_is_kept(dirname(found.gl_pathv[i]));
     globfree(&found);
     return has;
 }
@@ -289,8 +306,11 @@ static void find_run(const struct clean_subject *s, struct clean_plan *p)
         return;
     clean_warn_of_losses(s, p);
     glob_t kept = matches(s->dir, "/ckpt/*/set-aside-*/step-*/" CKPT_KEPT_NAME);
-    for (size_t i = 0; i < kept.gl_pathc; i++)
-        clean_texts_add(&p->warnings, "%s is a kept copy", dirname(kept.gl_pathv[i]));
+    for (size_t i = 0; i < kept.gl_pathc; i++) {
+        const char *copy = dirname(kept.gl_pathv[i]);
+        if (clean_is_kept(copy))
+            clean_texts_add(&p->warnings, "%s is a kept copy", copy);
+    }
     globfree(&kept);
 }
 

@@ -105,7 +105,7 @@ static void warn_of_copies(const struct clean_subject *s, struct clean_texts *wa
             has_newest = true;
             warn_of_copy(s, f->dir, warnings);
         }
-        if (ckpt_is_kept(f->dir))
+        if (clean_is_kept(f->dir))
             clean_texts_add(warnings, "%s is a kept copy", f->dir);
     }
     free(all);

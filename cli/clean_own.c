@@ -7,8 +7,10 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
+#include <unistd.h>
 
 #include "base/base.h"
+#include "base/versions.h"
 #include "cli/clean.h"
 
 enum owner {
@@ -76,6 +78,17 @@ static const struct {
     {"script", OWN_FOLDER},
 };
 
+/* A site that the spec has lost has left a token, a mark of its versions, or its agent's output. */
+static bool had_site(const struct clean_subject *s, const char *site)
+{
+    char token[2 * PATH_MAX], output[2 * PATH_MAX];
+    (void)snprintf(token, sizeof token, "%s/state/tokens/%s.token", s->dir, site);
+    (void)snprintf(output, sizeof output, "%s/log/agent-%s.out", s->dir, site);
+    return access(token, F_OK) == 0 || access(output, F_OK) == 0 ||
+           versions_has_mark(s->dir, MARK_FOLLOWS, site) ||
+           versions_has_mark(s->dir, MARK_ADDED, site);
+}
+
 bool clean_has_site(const struct clean_subject *s, const char *site)
 {
     if (s->site[0])
@@ -83,7 +96,7 @@ bool clean_has_site(const struct clean_subject *s, const char *site)
     for (unsigned i = 0; i < s->spec->site_count; i++)
         if (strcmp(s->spec->sites[i].name, site) == 0)
             return true;
-    return false;
+    return had_site(s, site);
 }
 
 /* ---- received files ---- */

@@ -116,3 +116,16 @@ bool cli_list_runs(const char *folder, bool json)
     clean_texts_free(&others);
     return has_runs;
 }
+
+int cli_refuse_empty(const char *folder, struct err *err)
+{
+    struct rundir run;
+    DIR *d = opendir(folder);
+    if (!d)
+        return 0;
+    closedir(d);
+    return rundir_look(&run, folder, &(struct err)ERR_INIT) == ERR_NOT_FOUND
+               ? err_set(err, ERR_NOT_FOUND, "%s is not a run directory, and has no runs in it",
+                         folder)
+               : 0;
+}

@@ -111,7 +111,7 @@ int cli_status_of_ended(const char *dir, bool json, struct err *err)
         return status_elsewhere(dir, &owner, json, err);
     rundirs_end_status(dir, status, sizeof status);
     bool completed = strcmp(status, "completed") == 0;
-    rundirs_resume_command(dir, resume, sizeof resume);
+    rundirs_advise_resume(dir, resume, sizeof resume);
     bool waits = completed && lacks_recovery(dir);
     const uint64_t queued = slurm_notes_queued_job(dir);
     if (queued && json)
@@ -206,6 +206,8 @@ int verb_status(int argc, char **argv)
                                                     .json = args_value(&a, "--json") != NULL});
     if (a.positional_count == 1 && cli_list_runs(a.positional[0], args_value(&a, "--json") != NULL))
         return 0;
+    if (a.positional_count == 1 && cli_refuse_empty(a.positional[0], &err) < 0)
+        return err_print("status", &err);
     char second[PATH_MAX];
     int rc = open_run("status", &a, &run, second);
     if (rc < 0)
@@ -252,7 +254,7 @@ static int not_running(const char *dir, struct err *err)
                        "job: scancel %llu",
                        dir, queued, queued);
     rundirs_end_status(dir, status, sizeof status);
-    rundirs_resume_command(dir, resume, sizeof resume);
+    rundirs_advise_resume(dir, resume, sizeof resume);
     bool over = strcmp(status, "completed") == 0 || rundirs_diverged(dir);
     return err_set(err, ERR_CONFLICT, "%s is not running (%s)%s%s", dir, status,
                    over ? "" : "; resume with: ", over ? "" : resume);

@@ -387,10 +387,22 @@ static void on_core_event(struct shell *s, const struct core_action *a)
     }
 }
 
+/* A joined site may be healthy, and has no report that would name the cause. */
+static void tell_reason(struct shell *s)
+{
+    struct msg_failed reason = {.who = {.role = ROLE_COORDINATOR}, .code = ERR_JOB};
+    text_shorten(reason.text, sizeof reason.text, s->error);
+    for (struct member *m = s->member; m < s->member + s->member_end; m++)
+        if (m->link && m->joined && m->who.role == ROLE_AGENT && shell_visits(s, m->who.site))
+            send_to(s, m, MSG_FAILED, &reason, NULL);
+}
+
 static void on_fail(struct shell *s, const char *text)
 {
     /* a failure that was logged by an earlier coordinator has the text alone */
     shell_error(s, core_failure(s->core) ? core_failure(s->core) : ERR_JOB, text);
+    if (s->job.spec.torchrun)
+        tell_reason(s);
     shell_end(s, s->failed_code ? s->failed_code : err_exit_code(ERR_JOB), FLUSH_MS);
 }
 

@@ -7,6 +7,7 @@
 #include "base/versions.h"
 #include "coordinator/facts.h"
 #include "coordinator/shell.h"
+#include "coordinator/shell_versions.h"
 
 #define PREFIX "same/"
 #define KNOWN_BYTES 4096
@@ -171,6 +172,36 @@ static bool find_edited(const struct job_worker *w, const char *facts, char name
     return false;
 }
 
+struct sought_file {
+    const char *name, *checksum;
+    bool is_known, is_same; /* several configuration files may have that name */
+};
+
+static void compare_file(void *arg, const struct version_change *c)
+{
+    struct sought_file *sought = arg;
+    char own[FACT_BYTES];
+    if (strcmp(c->name, sought->name) != 0)
+        return;
+    facts_file_checksum(c->after.data, c->after.size, own);
+    sought->is_known = true;
+    sought->is_same = sought->is_same || strcmp(own, sought->checksum) == 0;
+}
+
+/* An edit on this machine's disk is in no site's training, and in no export, until an apply. */
+static bool find_own(const struct version *v, const char *facts, char name[FACT_BYTES])
+{
+    char told[FACT_BYTES];
+    while (facts_next_file(&facts, name, told)) {
+        struct sought_file sought = {.name = name + (*name == '.' ? strlen("./") : 0),
+                                     .checksum = told};
+        version_compare(&(struct version){0}, v, compare_file, &sought);
+        if (sought.is_known && !sought.is_same)
+            return true;
+    }
+    return false;
+}
+
 /* told: new facts of the site, or "". A copy gets one notice in each start. */
 static void check_copy(struct shell *s, unsigned site, const char *told)
 {
@@ -189,26 +220,28 @@ static void check_copy(struct shell *s, unsigned site, const char *told)
         k = start;
     if (facts_add(k.facts, sizeof k.facts, told))
         write_known(s, path, &k);
-    if (*k.warned || !find_edited(&s->job.spec.worker, k.facts, file))
+    const bool follows = s->versions && versions_has_mark(s->run.path, MARK_FOLLOWS, at->name);
+    if (*k.warned || !(follows ? *told && find_own(&s->versions->current, told, file)
+                               : find_edited(&s->job.spec.worker, k.facts, file)))
         return;
     snprintf(k.warned, sizeof k.warned, "%c", (char)('0' + site));
     write_known(s, path, &k);
     struct msg_notice n = {.kind = "script_outdated", .step = core_step(s->core)};
-    char advice[300];
-    if (versions_has_mark(s->run.path, MARK_FOLLOWS, at->name))
-        snprintf(advice, sizeof advice,
-                 "Bring the edit into the run with `viaduct apply`, or undo it");
+    if (follows)
+        snprintf(n.text, sizeof n.text,
+                 "site %.63s trains with its own %.90s, which differs from that of version %u. The "
+                 "export will use the version's. If you do not want that, make the two files equal "
+                 "and use `viaduct apply --force`",
+                 at->name, file, s->versions->facts.now.current);
     else
-        snprintf(
-            advice, sizeof advice,
-            "A site keeps the copy that came with its token. Undo the edit, or stop and resume "
-            "the run, copy the new state/tokens/%.63s.token to the site, and run there: "
-            "viaduct join --token NEW_TOKEN --dir %s",
-            at->name, s->config.placement.hub ? "OLD_DIR" : "NEW_DIR");
-    snprintf(n.text, sizeof n.text,
-             "%ssite %.63s trains another version of %.90s than the coordinator's machine has, and "
-             "the export will use that machine's. %s",
-             *told ? "" : "since an edit, ", at->name, file, advice);
+        snprintf(n.text, sizeof n.text,
+                 "%ssite %.63s trains another version of %.90s than the coordinator's machine has, "
+                 "and the export will use that machine's. A site keeps the copy that came with its "
+                 "token. Undo the edit, or stop and resume the run, copy the new "
+                 "state/tokens/%.63s.token to the site, and run there: viaduct join --token "
+                 "NEW_TOKEN --dir %s",
+                 *told ? "" : "since an edit, ", at->name, file, at->name,
+                 s->config.placement.hub ? "OLD_DIR" : "NEW_DIR");
     shell_notice(s, (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)site}, &n);
 }
 

@@ -5,6 +5,7 @@
 #include "base/security/patterns.h"
 #include "base/security/audit.h"
 #include "coordinator/shell.h"
+#include "coordinator/shell_versions.h"
 #include "report/report.h"
 
 /* ---- what the run waits for ---- */
@@ -95,7 +96,9 @@ void shell_notice(struct shell *s, struct process_id from, const struct msg_noti
     if (alarms_take(&s->alarms, &masked) || is_source_read(s, notice.site, m) ||
         (strcmp(m->kind, "partial_line") == 0 && !shell_metrics_lacked(s, m->step)))
         return;
-    if ((at_site && shell_facts(s, from, m)) || !notices_add(s->restarts, &notice))
+    const uint32_t version = s->versions ? s->versions->facts.now.current : 0;
+    if ((at_site && shell_facts(s, from, m)) ||
+        !notices_add_of_version(s->restarts, &notice, version))
         return;
     shell_who(s, from, who);
     report_notice(s->events, who, &notice);

@@ -3,6 +3,7 @@
 #include <stdlib.h>
 
 #include "coordinator/shell.h"
+#include "coordinator/shell_versions.h"
 
 enum { PAGE_MS = 5000 };
 
@@ -75,6 +76,8 @@ void shell_resolve_notices(struct shell *s, bool has_stepped)
                             .has_all_sites = true,
                             .has_nan = *s->alarms.nan,
                             .nan_step = s->alarms.nan_step};
+    if (s->versions && !versions_must_return(&s->versions->facts))
+        now.version = s->versions->facts.now.current;
     for (unsigned i = 0; i < s->job.spec.site_count; i++) {
         const struct site_wait site = core_site_wait(s->core, i);
         now.has_all_sites &= !s->job.spec.sites[i].ranks || (site.has_lane && !site.away);

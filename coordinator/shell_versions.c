@@ -128,6 +128,9 @@ static void hear_has(struct shell *s, struct member *me, uint64_t id)
     if (versions_set_mark(s->run.path, MARK_FOLLOWS, site, true, &err) < 0)
         log_warn(&s->log, "%s", err.text);
     me->has_version = id == s->versions->id;
+    if (me->has_version && s->versions->facts.now.fallback)
+        (void)link_send(me->link, MSG_NOTICE, 0, &(struct msg_notice){.kind = VERSION_SAME}, NULL,
+                        0, &(struct err)ERR_INIT); /* so the site keeps its copy all the same */
     if (!me->has_version)
         turn_away(s, me->link, VERSION_NEEDED);
     else if (enrol_mark_current(s->run.path, site, &err) < 0 ||

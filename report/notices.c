@@ -41,7 +41,7 @@ bool notices_have(const struct restarts *b, const char *kind)
 #define RESOLVED "resolved"
 
 /* A kind that is not listed holds to the end, as all do that concern steps which were trained. */
-enum end { NEVER, NEXT_STEP, NEXT_COPY, ALL_SITES, FINITE_WEIGHTS, EARLIER_START };
+enum end { NEVER, NEXT_STEP, NEXT_COPY, ALL_SITES, FINITE_WEIGHTS, EARLIER_START, LATER_VERSION };
 
 static enum end end_of(const char *kind)
 {
@@ -66,20 +66,30 @@ static enum end end_of(const char *kind)
                 {"site_failed", ALL_SITES},
                 {"lane_lost", ALL_SITES},
                 {"weights_not_finite", FINITE_WEIGHTS},
-                {"loss_not_finite", EARLIER_START}};
+                {"loss_not_finite", EARLIER_START},
+                /* Each start judges its own files, arguments and rates. */
+                {"files_edited", LATER_VERSION},
+                {"files_differ", LATER_VERSION},
+                {"script_outdated", LATER_VERSION},
+                {"optimizers_differ", LATER_VERSION},
+                {"saved_value_counts", LATER_VERSION},
+                {"version_applied", LATER_VERSION},
+                {"version_failed", LATER_VERSION}};
     for (size_t i = 0; i < ARRAY_LEN(ends); i++)
         if (strcmp(ends[i].kind, kind) == 0)
             return ends[i].end;
     return NEVER;
 }
 
-static bool has_ended(enum end end, uint64_t step, const struct run_state *now)
+static bool has_ended(enum end end, const json_t *entry, const struct run_state *now)
 {
+    const uint64_t step = count_at(entry, "step");
     switch (end) {
     case NEXT_STEP: return now->trained_step > step;
     case NEXT_COPY: return now->copied_step > step;
     case ALL_SITES: return now->trained_step > step && now->has_all_sites;
     case FINITE_WEIGHTS: return now->trained_step && !now->has_nan;
+    case LATER_VERSION: return now->trained_step && now->version > count_at(entry, "version");
     case NEVER:
     case EARLIER_START: break;
     }
@@ -92,7 +102,7 @@ void notices_resolve(struct restarts *b, const struct run_state *now)
         json_t *entry = json_array_get(notices_list(b), i);
         const enum end end = end_of(kind_at(b, i));
         const uint64_t step = count_at(entry, "step");
-        if (has_ended(end, step, now))
+        if (has_ended(end, entry, now))
             json_object_set_new(entry, RESOLVED, json_true());
         /* A new coordinator may hear of a step before it hears of the alarm. */
         if (end == FINITE_WEIGHTS && now->has_nan && step >= now->nan_step)
@@ -112,12 +122,19 @@ static void resolve_undone(struct restarts *b, uint64_t start_step)
 /* ---- the list ---- */
 bool notices_add(struct restarts *b, const struct notice *n)
 {
+    return notices_add_of_version(b, n, 0);
+}
+
+bool notices_add_of_version(struct restarts *b, const struct notice *n, uint32_t version)
+{
     json_t *entry = notice_of(n), *old;
     size_t i;
+    if (version && end_of(n->kind) == LATER_VERSION)
+        json_object_set_new(entry, "version", json_integer(version));
     json_array_foreach(notices_list(b), i, old)
     {
         if (same_at(old, entry, "kind") && same_at(old, entry, "step") &&
-            same_at(old, entry, "text")) {
+            same_at(old, entry, "text") && count_at(old, "version") == count_at(entry, "version")) {
             json_object_del(old, RESOLVED);
             json_decref(entry);
             return false;

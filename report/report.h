@@ -82,6 +82,7 @@ struct summary {
     double train_loss;
     bool has_nan;                                  /* in the weights of an unchanged program */
     uint64_t passes, missing, duplicated, skipped; /* skipped: read, but not in the weights */
+    uint64_t finite_step;                          /* with has_nan: the last save without, or 0 */
     char sources_json[8192]; /* an array with the counts of data.sources, or empty */
 };
 /* script_json: of a manifest, or NULL. Returns out->have. */
@@ -130,6 +131,8 @@ struct notice {
 /* False: the book has one of that kind, step and text. A full book keeps its first half. Of the
  * others it drops the oldest of the most frequent kind. */
 bool notices_add(struct restarts *b, const struct notice *n);
+/* In a run with versions. A later version that raises it again gets an entry of its own. */
+bool notices_add_of_version(struct restarts *b, const struct notice *n, uint32_t version);
 bool notices_have(const struct restarts *b, const char *kind);
 /* They no longer hold. True: there were some. */
 bool notices_drop(struct restarts *b, const char *kind, uint64_t from_step);
@@ -139,6 +142,7 @@ struct run_state {
     uint64_t copied_step;  /* of the newest checkpoint, if it has all its copies; else 0 */
     bool has_all_sites, has_nan;
     uint64_t nan_step;
+    uint32_t version; /* that trains; 0: the run has none */
 };
 /* Marks the notices that no longer hold as `resolved`. */
 void notices_resolve(struct restarts *b, const struct run_state *now);

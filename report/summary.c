@@ -24,6 +24,7 @@ bool summary_read(const char *script_json, struct summary *out)
                             .skipped = count_at(ledger, "skipped"),
                             .duplicated = count_at(ledger, "duplicated")};
     out->has_nan = json_object_get(json_object_get(script, "label"), "nan_step") != NULL;
+    out->finite_step = count_at(json_object_get(script, "label"), "finite_step");
     out->have_loss = json_is_number(json_object_get(all, "train_loss"));
     out->train_loss = json_number_value(json_object_get(all, "train_loss"));
     const json_t *sources = json_object_get(all, "sources");

@@ -172,9 +172,8 @@ static void say_away(struct joining *j)
     char patience[40];
     patience_text(&j->patience, patience, sizeof patience);
     if (j->told != TOLD_SILENCE)
-        fprintf(stderr,
-                "the run is not reachable; this machine waits up to %s for its next start\n",
-                patience);
+        fprintf(stderr, "the run %s; this machine waits up to %s for its next start\n",
+                agent_is(j, "stopped") ? "has stopped its ranks" : "is not reachable", patience);
     j->told = TOLD_SILENCE;
 }
 
@@ -224,6 +223,8 @@ static bool agent_ended(struct joining *j, int code)
     if (!is_leaving(j) &&
         ((j->quits && code == 128 + SIGQUIT) || waits_for_node(j) || agent_is(j, "needed"))) {
         j->told = UNTOLD;
+        if (agent_is(j, "needed")) /* a coordinator has answered */
+            j->patience.alone_since_ms = 0;
         return true;
     }
     /* With a grace time, Slurm announces a preemption only to the steps. */
@@ -326,6 +327,8 @@ static int supervise(struct joining *j, struct echo *echo, struct err *err)
             /* A run that has said so is back in a moment. */
             const bool hurries =
                 j->torchrun && (agent_is(j, "stopped") || (agent_is(j, "needed") && !j->q->node));
+            if (hurries && !j->q->node) /* the next start has failures of its own */
+                script_ends_forget(j->dir);
             nanosleep(&(struct timespec){hurries ? 0 : AGAIN_MS / 1000, 0}, NULL);
             TRY(joining_take_version(j, err));
         }
@@ -342,44 +345,6 @@ static int supervise(struct joining *j, struct echo *echo, struct err *err)
             return err->code;
     }
     return 0;
-}
-
-static void print_gpu_advice(const struct joining *j)
-{
-    char path[PATH_MAX + 16];
-    struct job job = {0};
-    struct err ignored = ERR_INIT;
-    const char *advice = NULL;
-    unsigned site;
-    snprintf(path, sizeof path, "%s/spec.yaml", j->dir);
-    if (job_load(&job, path, NULL, 0, false, &ignored) == 0 &&
-        join_find_site(&job.spec, j->site, &site, &ignored) == 0)
-        advice = gpu_failure_advice(&job.spec, site, true);
-    if (advice)
-        fprintf(stderr, "%s\n", advice);
-    job_fini(&job);
-}
-
-static int fail_with_words(const struct joining *j)
-{
-    char path[PATH_MAX + 160], line[600], command[RESUME_COMMAND_BYTES];
-    bool world_ended = j->q->ranks && j->code == 75;
-    script_ends_tell(j->dir, false, stderr);
-    snprintf(path, sizeof path, "%s/state/gang-told", j->dir);
-    if (world_ended && access(path, F_OK) == 0) { /* a rank has said the rest */
-        fprintf(stderr, "viaduct %s: site %s has left the run, because its MPI job ended\n",
-                j->q->verb, j->site);
-        return j->code;
-    }
-    snprintf(path, sizeof path, "%s/log/agent-%s.out", j->dir, j->agent_name);
-    last_line_of(path, line, sizeof line);
-    fprintf(stderr, "viaduct %s: the agent ended with code %d%s%s; see %s/log\n", j->q->verb,
-            j->code, line[0] ? ": " : "", line, j->dir);
-    print_gpu_advice(j);
-    rundirs_resume_command(j->node_dir, command, sizeof command);
-    if (j->code == 75 && (world_ended || (!j->slurm && !j->q->managed)))
-        fprintf(stderr, "rejoin with: %s\n", command);
-    return j->code;
 }
 
 static int check_site(const struct join_request *q, struct err *err)
@@ -523,7 +488,7 @@ static int tell_end(const struct joining *j)
 {
     char command[RESUME_COMMAND_BYTES];
     if (j->code != 0 && !is_leaving(j))
-        return fail_with_words(j);
+        return joining_tell_failure(j);
     bool script_failed = script_ends_tell(j->dir, true, stderr);
     rundirs_resume_command(j->node_dir, command, sizeof command);
     bool again = j->wishes.first_ms && !j->slurm;

@@ -335,6 +335,8 @@ static void check(const struct joining *j, const struct version *v, bool is_forc
 void joining_check_version(const struct joining *j)
 {
     struct version_question q = {.check = check};
+    if (!j->q->node && take_note(j, "same", &(uint32_t){0})) /* as after `apply --force` */
+        version_keep_copy(j->dir, j->site);
     if (j->q->node || !take_note(j, "proposed", &q.proposed) || !q.proposed)
         return;
     (void)version_ask(j, &q, &(struct err)ERR_INIT); /* the coordinator asks again */

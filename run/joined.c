@@ -54,6 +54,8 @@ void joined_forget_notes(const char *dir, const char *agent)
     forget_note(dir, agent, "accepted");
     forget_note(dir, agent, "ending");
     forget_note(dir, agent, "needed");
+    forget_note(dir, agent, "reason");
+    forget_note(dir, agent, "same");
     for (const struct end *e = ends; e->note; e++)
         forget_note(dir, agent, e->note);
 }

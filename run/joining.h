@@ -77,6 +77,9 @@ int joining_check_folder(const struct joining *j, struct err *err);
 /* Writes what differs on this machine into the run's spec; refuses a spec that is not the run's. */
 int joining_take_spec(struct joining *j, struct err *err);
 
+/* ---- join_failure.c ---- */
+int joining_tell_failure(const struct joining *j); /* returns the exit code */
+
 /* ---- join_output.c ---- */
 bool joining_is_first(const struct joining *j); /* the folder has never joined */
 /* A folder that has joined before keeps its choice, or its lack of one, unless --logs is given. */

@@ -220,6 +220,50 @@ void rundirs_print_repeated(const char *dir, const char *site, uint64_t step, FI
                 reached - saved, reached - saved == 1 ? "" : "s", reached, saved);
 }
 
+/* *step: of the newest copy without NaN, or else of such a save. 0: this folder knows none. */
+static bool ends_with_nan(const char *dir, uint64_t *step)
+{
+    enum { COPIES_MAX = 4096 };
+    char root[PATH_MAX + 8], warning[200];
+    uint32_t count = 0;
+    struct ckpt_found *all = calloc(COPIES_MAX, sizeof *all);
+    CHECK(all != NULL);
+    snprintf(root, sizeof root, "%s/ckpt", dir);
+    (void)ckpt_list(root, all, COPIES_MAX, &count, &(struct err)ERR_INIT);
+    bool has_nan = false, has_copy = false, has_finite = false;
+    *step = 0;
+    for (const struct ckpt_found *f = all; f < all + count && !has_finite; f++) {
+        struct ckpt_manifest m;
+        struct summary summary;
+        if (!f->published || ckpt_superseded(f, all, count) ||
+            ckpt_open(&fs_real, f->dir, &m, &(struct err)ERR_INIT) < 0)
+            continue;
+        summary_read(m.meta.script_json, &summary);
+        has_copy = true;
+        has_finite = !summary.has_nan;
+        has_nan = has_nan || summary.has_nan;
+        *step = has_finite ? m.meta.trained_steps : MAX(*step, summary.finite_step);
+        ckpt_manifest_fini(&m);
+    }
+    free(all);
+    report_text(dir, "checkpoint.doubt", warning, sizeof warning); /* all that a hub knows */
+    return has_copy ? has_nan : strstr(warning, "weights_not_finite") != NULL;
+}
+
+bool rundirs_advise_resume(const char *dir, char *out, size_t size)
+{
+    char from[24] = "STEP";
+    uint64_t step;
+    rundirs_resume_command(dir, out, size);
+    if (rundirs_has_joined(dir) || !ends_with_nan(dir, &step))
+        return false;
+    if (step)
+        snprintf(from, sizeof from, "%llu", (unsigned long long)step);
+    const size_t n = strlen(out);
+    snprintf(out + n, size - n, "%s --from %s", strstr(out, " --resume") ? "" : " --resume", from);
+    return true;
+}
+
 void rundirs_print_resume(const char *dir, FILE *out)
 {
     if (rundirs_diverged(dir)) {
@@ -233,8 +277,15 @@ void rundirs_print_resume(const char *dir, FILE *out)
     char command[RESUME_COMMAND_BYTES];
     struct err err = ERR_INIT;
     struct ckpt_found found;
-    rundirs_resume_command(dir, command, sizeof command);
+    const bool goes_back = rundirs_advise_resume(dir, command, sizeof command);
     fprintf(out, "resume with: %s\n", command);
+    if (goes_back) {
+        fprintf(out,
+                "  the newest checkpoint has NaN, so remove the cause and go back to a step "
+                "without NaN; `viaduct ckpt ls` lists the steps%s\n",
+                rundirs_has_hub(dir) ? " at each site. Then repeat each `viaduct join`" : "");
+        return;
+    }
     if (rundirs_has_hub(dir)) {
         fprintf(out, "  it continues from the checkpoints of its sites; repeat each `viaduct join` "
                      "with its newest token and the same --dir\n");

@@ -176,6 +176,8 @@ void rundirs_print_repeated(const char *dir, const char *site, uint64_t step, FI
  * overrides of the first start are in it. */
 #define RESUME_COMMAND_BYTES 8192
 void rundirs_resume_command(const char *dir, char *out, size_t size);
+/* The same, but with --from if the newest weights have NaN. Returns whether they have. */
+bool rundirs_advise_resume(const char *dir, char *out, size_t size);
 
 /* The Slurm job that was submitted or requeued for DIR, and has not started since; 0: none. Slurm
  * is not asked, so the job may have been cancelled. */

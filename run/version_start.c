@@ -14,7 +14,6 @@
 #include "store/store.h"
 
 #define GIVEN_FILE "%s/" VERSIONS_DIR "/given"
-#define KEPT_FILE "%s/state/kept-for-apply-%s" /* names the folder of that copy */
 enum { PATH_BYTES = PATH_MAX + 160, COPIES_MAX = 4096 };
 
 static int load(const char *dir, uint32_t number, struct job *job, struct err *err)
@@ -251,42 +250,27 @@ int version_begin(const struct version_start *v, const char *dir, const struct j
 }
 
 /* ---- the copy from before ---- */
-static bool find_newest(const char *dir, const char *site, struct ckpt_found *out)
-{
-    char root[PATH_BYTES];
-    uint32_t count = 0, i = 0;
-    struct ckpt_found *found = calloc(COPIES_MAX, sizeof *found);
-    CHECK(found != NULL);
-    (void)snprintf(root, sizeof root, "%s/ckpt", dir);
-    (void)ckpt_list(root, found, COPIES_MAX, &count, &(struct err)ERR_INIT);
-    while (i < count && !(found[i].published && strcmp(found[i].site, site) == 0))
-        i++;
-    if (i < count)
-        *out = found[i];
-    free(found);
-    return i < count;
-}
-
-/* A copy that a person has kept is not named in the file, and so stays kept. */
+/* A joined site still has the copies that the run has gone back from, with their higher steps. */
 void version_keep_copy(const char *dir, const char *site)
 {
-    char record[PATH_BYTES], name[NAME_MAX + 1] = "", before[PATH_BYTES + NAME_MAX];
-    struct ckpt_found newest;
+    char root[PATH_BYTES];
     struct err err = ERR_INIT;
-    if (!find_newest(dir, site, &newest))
-        return;
-    const char *wanted = strrchr(newest.dir, '/') + 1;
-    (void)snprintf(record, sizeof record, KEPT_FILE, dir, site);
-    last_line_of(record, name, sizeof name);
-    (void)snprintf(before, sizeof before, "%s/ckpt/%s/%s", dir, site, name);
-    if (strcmp(name, wanted) == 0)
-        return;
-    if (*name && ckpt_is_kept(before))
-        (void)ckpt_set_kept(before, false, &err);
-    unlink(record);
-    if (!ckpt_is_kept(newest.dir) &&
-        fs_publish_file(&fs_real, record, wanted, strlen(wanted), &err) == 0)
-        (void)ckpt_set_kept(newest.dir, true, &err);
-    if (err.code)
-        (void)fprintf(stderr, "warning: pruning may remove %s: %s\n", newest.dir, err.text);
+    uint32_t listed = 0, count = 0;
+    struct ckpt_found *all = calloc(COPIES_MAX, sizeof *all);
+    CHECK(all != NULL);
+    (void)snprintf(root, sizeof root, "%s/ckpt", dir);
+    (void)ckpt_list(root, all, COPIES_MAX, &listed, &(struct err)ERR_INIT);
+    for (uint32_t i = 0; i < listed; i++)
+        if (all[i].published && strcmp(all[i].site, site) == 0)
+            all[count++] = all[i];
+    const struct ckpt_found *newest = all;
+    while (newest < all + count && ckpt_superseded(newest, all, count))
+        newest++;
+    if (newest < all + count && !ckpt_is_kept(newest->dir) &&
+        ckpt_keep_for_apply(newest->dir, &err) < 0)
+        (void)fprintf(stderr, "warning: pruning may remove %s: %s\n", newest->dir, err.text);
+    for (const struct ckpt_found *f = all; f < all + count; f++)
+        if (f != newest && ckpt_is_kept_for_apply(f->dir))
+            (void)ckpt_set_kept(f->dir, false, &err);
+    free(all);
 }

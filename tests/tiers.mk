@@ -39,6 +39,8 @@ LATER += $(patsubst %,tests/simgpu/test_%.py,adapter_% exchanges merge_runs own_
     tests/spare/test_spare_pytorch.py
 # The test cluster's own tests, and `viaduct apply` on it. `make check-release` runs them too.
 LATER += tests/cluster/test_rig.py tests/cluster/test_apply.py
+# What versions leave behind. Each test is a whole run with several starts.
+LATER += tests/world/test_version_traces.py
 # These start or install large programs: servers, compilers, linters and a browser.
 LATER += $(patsubst %,tests/compress/test_compress_%.py,gate language onnx) \
     $(patsubst %,tests/serve/test_%.py,losses registry_copies registry_gate serve_deploy \

@@ -30,7 +30,7 @@ def test_a_resume_whose_program_fails_is_undone(workspace, forked):
     assert "begins at 4" in world.output("a")
 
 
-def test_a_site_with_an_earlier_program_is_named(workspace, forked):
+def test_an_edit_that_is_not_applied_blames_no_site(workspace, forked):
     script, gate = workspace / "code/train.py", workspace / "go"
     script.parent.mkdir()
     script.write_text(f"{PROGRAM}import time\nopen('{workspace}/waits', 'w').close()\n"
@@ -38,10 +38,8 @@ def test_a_site_with_an_earlier_program_is_named(workspace, forked):
     world = World(workspace, script, 2, ranks=(1,), hub=True, saves="out", resume_args=[])
     run, site = world.start(), world.join("a")
     world.wait_for((workspace / "waits").exists)
-    assert "another version" not in world.terminal()
     script.write_text(PROGRAM)
-    world.wait_for(lambda: "site a trains another version of train.py" in world.terminal())
     gate.touch()
     world.ends(run)
     world.ends(site)
-    assert "script_outdated" in str(harness.report(world.dir)["notices"])
+    assert "script_outdated" not in str(harness.report(world.dir)["notices"])

@@ -79,12 +79,14 @@ def test_a_run_that_diverges_keeps_a_way_back(workspace, forked):
     assert not world.notices()
     (workspace / "hold-22").unlink()
     world.wait_for(lambda: (world.dir / "ckpt/b/step-00000040").exists())
-    world.wait_for(lambda: "weights NaN since step 30" in status())
+    world.wait_for(lambda: "weights NaN since step 30 or earlier" in status())
     run.terminate()
     world.ends(run, 143, "stopped")
     (notice,) = world.notices("weights_not_finite")
     assert "after step 30" in notice and states() == {20: "kept", 40: "NaN"}
     assert "NaN" in status()
+    for said in world.terminal(), status():
+        assert said.partition("resume with: ")[2].splitlines()[0].endswith(" --from 20")
 
     for name in "broken", "hold-45":
         (workspace / name).unlink()
@@ -96,3 +98,16 @@ def test_a_run_that_diverges_keeps_a_way_back(workspace, forked):
     assert states() == {20: "kept", 60: ""} and "NaN" not in status()
     assert "nan" not in world.output("a").splitlines()[-1]
     assert len(world.notices("weights_not_finite")) == 2
+
+
+@pytest.mark.full
+def test_a_hub_does_not_advise_a_resume_from_nan(workspace):
+    world = World(workspace, Path(__file__).parent / "scripts/diverges.py", workspace, saves="out",
+                  resume_args=["out/save-*.pt"], ranks=(1,), hub=True)
+    for name in "broken", "hold-45":
+        (workspace / name).touch()
+    run, _ = world.start(), world.join("a")
+    world.wait_for(lambda: (harness.report(world.dir).get("checkpoint") or {}).get("step") == 40)
+    run.terminate()
+    world.ends(run, 143, "stopped")
+    assert " --from STEP\n" in world.terminal()

@@ -75,7 +75,7 @@ if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
     assert "may have looked too early" in world.terminal()
 
 
-def test_a_joined_site_gets_the_configuration_and_hears_of_an_edit(workspace, forked):
+def test_a_joined_site_gets_the_configuration(workspace, forked):
     world = world_of(workspace, f"""import pathlib, sys, time
 here = pathlib.Path(__file__).parent
 print(*(open(each).read() for each in (here / "a.json", here / "../configs/b.yaml", sys.argv[1])),
@@ -87,13 +87,12 @@ open(here / "words.txt")
     write(workspace / "work", ["src/a.json", "configs/b.yaml", "c.toml", "src/words.txt"])
     run, site = world.start(), world.join("a", f"worker.folder={world.site('a')}")
     world.wait_for(lambda: "src/a.json configs/b.yaml c.toml" in world.output("a"))
-    assert not world.notices("script_outdated")
-    write(workspace / "work", {"c.toml": "edited"})
-    world.wait_for(lambda: "another version of ./c.toml" in world.terminal())
+    write(workspace / "work", {"c.toml": "edited"})     # it is in no version yet
     (workspace / "go").touch()
     world.ends(run, 3, "failed")
     site.wait(world.patience_s)
     assert "that path was not sent" in str(harness.report(world.dir))
+    assert not world.notices("script_outdated")
 
 
 def test_a_joined_site_with_other_arguments_gets_a_notice(workspace):

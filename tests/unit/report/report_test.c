@@ -357,6 +357,21 @@ static void a_notice_is_resolved_only_when_its_cause_has_ended(void **state)
     restarts_close(b);
 }
 
+static void a_later_version_resolves_the_notices_of_a_start(void **state)
+{
+    const struct notice rate = {"saved_value_counts", "a", "a text", 10};
+    (void)state;
+    struct restarts *b = restarts_open(dir, false);
+    assert_true(notices_add_of_version(b, &rate, 2));
+    assert_false(notices_add_of_version(b, &rate, 2));
+    notices_add_of_version(b, &(struct notice){"weights_differ", NULL, "a text", 10}, 2);
+    expect_resolved(b, (struct run_state){.trained_step = 11, .version = 2}, "--");
+    expect_resolved(b, (struct run_state){.version = 3}, "--");
+    assert_true(notices_add_of_version(b, &rate, 3));
+    expect_resolved(b, (struct run_state){.trained_step = 11, .version = 3}, "r--");
+    restarts_close(b);
+}
+
 static void notices_count_once_and_are_bounded(void **state)
 {
     struct restarts *b = restarts_open(dir, false);
@@ -472,6 +487,8 @@ int main(void)
         cmocka_unit_test_setup_teardown(a_renewed_result_is_merged_and_numbers_are_short, set_up,
                                         tear_down),
         cmocka_unit_test_setup_teardown(a_notice_is_resolved_only_when_its_cause_has_ended, set_up,
+                                        tear_down),
+        cmocka_unit_test_setup_teardown(a_later_version_resolves_the_notices_of_a_start, set_up,
                                         tear_down),
         cmocka_unit_test_setup_teardown(notices_count_once_and_are_bounded, set_up, tear_down),
         cmocka_unit_test_setup_teardown(restarts_beyond_the_list_are_counted, set_up, tear_down),

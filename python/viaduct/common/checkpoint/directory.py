@@ -92,7 +92,7 @@ class Directory:
         if old.exists():        # NFS keeps the files that this host has open; tidy() removes them
             old.rename(self.folder / (NEW + secrets.token_hex(4)))
         if fresh.renewed(final / KEPT).exists():
-            (made / KEPT).touch()
+            (made / KEPT).write_bytes((final / KEPT).read_bytes())      # it says who keeps it
         if final.exists():
             final.rename(old)
         made.rename(final)

@@ -12,6 +12,10 @@ NONE = "-"      # a notice must have a text
 NAN_NOTICE = "weights_not_finite"
 
 
+def _since(step: int) -> str:
+    return f"weights NaN since step {step} or earlier"      # not every step has a check
+
+
 def _way_back(step: int) -> str:
     return (f"The last save without NaN is that of step {step}: stop the run, and resume with "
             f"`--from {step}`" if step else "No earlier save is known to be without NaN")
@@ -36,7 +40,7 @@ class Alarms:
     def begin(self, label: Mapping[str, Any], path: str) -> None:
         """label, path: of the save from which the program starts."""
         if path and "nan_step" in label:
-            self._raised[NAN] = label["nan_step"], f"weights NaN since step {label['nan_step']}"
+            self._raised[NAN] = label["nan_step"], _since(label["nan_step"])
             self._link.notice(NAN_NOTICE, label["step"], (
                 f"the program starts from {path}, whose weights have NaN. "
                 f"{_way_back(label['finite_step'])}"))
@@ -51,11 +55,12 @@ class Alarms:
             (self._ranks.add if has_nan else self._ranks.discard)(rank)
             since, text = self._raised[NAN]
             if has_nan and (not text or step < since):
-                self._set(NAN, step, f"weights NaN since step {step}")
+                self._set(NAN, step, _since(step))
             if has_nan and not text:
                 self._link.notice(NAN_NOTICE, step, (
                     f"the weights of rank {rank} have NaN after step {step}, so the training has "
-                    "diverged. Viaduct keeps the last copy without NaN, and `viaduct ckpt ls` "
+                    "diverged. That may have begun a few steps earlier, because not every step "
+                    "has a check. Viaduct keeps the last copy without NaN, and `viaduct ckpt ls` "
                     "marks the later ones. Stop the run, and resume with `--from` and the step "
                     "of that copy"))
             if not self._ranks:
