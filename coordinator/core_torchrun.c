@@ -58,8 +58,8 @@ bool torchrun_blames_added(struct core *c, struct core_out *out, const char *why
         if (c->config.added_sites >> i & 1 && own_has_lane(c, i)) {
             char text[TEXT_LIMIT];
             (void)snprintf(text, sizeof text,
-                           "the run trains on without the added site %s, which can join again once "
-                           "this is mended: %.440s",
+                           "the run trains on without site %s, with which it has made no step. "
+                           "The site can join again once this is mended: %.400s",
                            c->plan.site_name[i], why);
             send_away(c, out, i, STOP_FAILED, text);
             c->own.deaths = 0;

@@ -272,7 +272,7 @@ def test_the_others_train_on_if_an_added_site_fails(workspace, forked):
     world.apply(world.spec)
     c = world.join("c", LACKS="1")
     world.wait_for(lambda: c.poll() is not None)
-    assert c.returncode == 3 and "trains on without the added site c" in world.terminal()
+    assert c.returncode == 3 and "trains on without site c" in world.terminal()
     world.trains("of 2", "a", "b")
     c = world.viaduct("join", "--dir", workspace / "join-c")
     world.trains("of 3", "a", "b", "c")
