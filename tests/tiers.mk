@@ -14,7 +14,8 @@ LATER := build/tsan/% build/asan/tests/fake/% build/asan/tests/gpu/% \
     export/quantize jobs/keys model/qdq plan/plan ps/limits)
 # Runs with lanes and the earlier Python interface get no new features, so they seldom change.
 LATER += $(patsubst %,tests/oracle/%.sh,examples gpu_% init_torch int8 manual_pytorch parallel \
-    pytorch pytorch_gpu pytorch_local pytorch_staging pytorch_trainer scripts tensorboard)
+    pytorch pytorch_binding pytorch_gpu pytorch_local pytorch_staging pytorch_trainer scripts \
+    tensorboard)
 LATER += $(patsubst %,tests/e2e/%.sh,bits codec elsewhere errors export faults filesystems gpu_% \
     hosts large library local memory mpi_coll nccl odd_host pruning rdma registry resume scripts \
     snapshots split steps traffic tuned unequal void wan)
