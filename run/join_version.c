@@ -11,6 +11,7 @@
 #include "base/versions.h"
 #include "launch/launch.h"
 #include "run/joined.h"
+#include "run/script_ends.h"
 #include "run/version_start.h"
 
 #define HELD_FILE "state/version-held"     /* the image of the version that the site has */
@@ -439,6 +440,7 @@ int joining_take_version(struct joining *j, struct err *err)
     version_free(&q.answer);
     if (rc < 0)
         return err_set(err, rc, "cannot change over to the run's version: %.500s", why.text);
+    script_ends_forget(j->dir); /* an error of the version before must not fail this command */
     (void)fprintf(stderr, "site %s has received version %u of the program\n", j->site, q.number);
     return 0;
 }

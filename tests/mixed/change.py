@@ -133,21 +133,21 @@ class Change:
             os.kill(pid, signal.SIGKILL)
         self.stage.expect(f"the {self.event.victim} dies", lambda: harness.has_exited(pid))
 
-    def _bury(self, machine):
-        self.conductor.commands.pop(machine).wait()
-        self._wait(f"the processes of {machine} end", lambda: not any(
+    def _bury_run(self):
+        self.conductor.commands.pop("run").wait()
+        self._wait("the run's processes end", lambda: not any(
             words[1:2] in (["agent"], ["coordinator"])
-            for _, words in self.stage.processes(machine)))
+            for _, words in self.stage.processes("run")))
 
     def _mend(self):
         """Starts again what nothing else would."""
         conductor, victim = self.conductor, self.event.victim
         if victim in ("join", "site"):
-            self._bury(self.event.site)
+            conductor.commands.pop(self.event.site).wait()      # its agent may train on
             conductor.join(self.event.site)
         elif victim in ("run", "service"):
             self.rejoins = set(conductor.commands) - {"run"}
-            self._bury("run")
+            self._bury_run()
             words = conductor.first_words if victim == "service" else self._edit_for_resume()
             conductor.commands["run"] = self.stage.start("run", *words)
             conductor.join(conductor.away)      # such a start waits for all sites

@@ -34,6 +34,9 @@ MENDED = {
         events=(Event(7, "late", "others", "a"),)) for name in ("lightning", "accelerate")},
 }
 MENDED_FULL = {
+    "a failed version does not fail `viaduct join` at the end": Situation(
+        parallel="torchrun", applies=True, ranks=(1, 1), layout="hub",
+        events=(Event(9, "apply", "fails", "a", "coordinator", "judge"),)),
     "an apply does not wait for a site that has left": Situation(
         parallel="torchrun", applies=True, ranks=(1, 1), layout="hub", handler=True, shrinks=True,
         events=(Event(3, "drain", "signal", "a"), Event(6, "apply", "good", "b"),
