@@ -358,6 +358,9 @@ class Run:
             if verdict and (self._lives() or verdict != "overtaken"):
                 if verdict == "overtaken":
                     yield from folder.withdraw(number)
+                    # Ctrl-C has withdrawn a later proposal. A start may have chosen this one.
+                    if not facts.proposed and facts.current == base and self.interrupted:
+                        return self.count("excused")
                 return self._note_verdict(number, verdict)
             if index in self.interrupted:
                 return (yield from folder.withdraw(number))
