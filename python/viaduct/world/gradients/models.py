@@ -1,6 +1,7 @@
 """Tracks the models whose gradients cross sites, and decides when their rounds begin and end."""
 from __future__ import annotations
 
+import gc
 import threading
 import weakref
 from collections import Counter
@@ -19,6 +20,7 @@ from . import callers, marks, masters
 from .codec import rounding
 from .replicas import Replicas
 from .rounds import FindBuffers, Rounds, memory
+from .site_waits import SiteWaits
 
 CHECKED_STEPS = 16      # of each optimizer; Lookahead makes its copy only after some
 SEARCHED_STEPS = (16, 128, 1024)        # for other weights of an optimizer's own
@@ -26,6 +28,10 @@ SEARCHED_STEPS = (16, 128, 1024)        # for other weights of an optimizer's ow
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def _has_optimizer() -> bool:
+    return any(issubclass(type(each), torch.optim.Optimizer) for each in gc.get_objects())
 
 
 def _is_still(optimizer: torch.optim.Optimizer) -> bool:
@@ -88,6 +94,7 @@ class Models:
         self.place, self._mail, self._settings, self._codec = place, mail, settings, codec
         self.local = settings.local
         self.has_summed = False
+        self.waits = SiteWaits(place, mail)
         self.open: dict[Model, Rounds] = {}
         self._owners: dict[int, tuple[Model, str]] = {}     # by the id of a parameter
         self._begun, self._first_step = 0, channel.steps()
@@ -179,7 +186,8 @@ class Models:
         first = min(model.replicas.ranks)
         name = f"outer-{self._begun}-{first}"
         self._begun += 1
-        rounds = Rounds(name, model.module, model.replicas, self._mail, self._settings, self._codec)
+        rounds = Rounds(name, model.module, model.replicas, self._mail, self._settings, self._codec,
+                        self.waits)
         # A model that begins much later was not training at the save, whose copy may be gone.
         if channel.steps() - self._first_step <= CHECKED_STEPS and (state := folder.kept(name)):
             rounds.resume(state)
@@ -248,10 +256,16 @@ class Models:
             model.optimized.update(self._stepped_by(self._stepping).get(model, ()))
         sums = rounds.peers.position.sums
         for name in rounds.altered(n for n in rounds.parameters if n not in model.optimized):
-            if (self._steps and sums > 1) or sums >= CHECKED_STEPS:
+            if not self._steps and (sums >= CHECKED_STEPS or not _has_optimizer()):
+                self.refuse(f"'{name}' changes, but no torch.optim.Optimizer has made a step. "
+                            "Viaduct cannot see when an optimizer of another class changes the "
+                            "weights, and needs that for merges and saves",
+                            "Use an optimizer that derives from torch.optim.Optimizer")
+            if self._steps and sums > 1:
                 self.refuse(f"'{name}' changes, but no torch.optim.Optimizer of this rank has it. "
-                            "Master weights, or ZeRO's parts at other ranks, would undo each merge",
-                            "Give the model's own parameters to the optimizer")
+                            "Master weights, or ZeRO's parts at other ranks, would undo each "
+                            "merge. Viaduct cannot see the steps of an optimizer of another class",
+                            "Give the model's own parameters to a torch.optim.Optimizer")
 
     def _check_frozen(self, model: Model, rounds: Rounds) -> None:
         now = _frozen({name: each for name, each in model.parameters().items()

@@ -26,6 +26,7 @@ from .. import channel
 from ..group import order
 from ..group.limits import Limit
 from .replicas import Replicas
+from .site_waits import SiteWaits
 
 POLL_S = 5.0
 SKIPPED_AFTER_S = 10.0      # a step that has not begun so long after its sum was skipped
@@ -140,7 +141,9 @@ class Peers:
         with self.lock:
             while self.position < wanted:
                 further_sums = self.further_sums
-                moved = (Limit(SKIPPED_AFTER_S).wait(self._wait_for_move(self.position))
+                # Each of two sites may wait for a step that the other has skipped.
+                limit = Limit(SKIPPED_AFTER_S, ignores=(SiteWaits,))
+                moved = (limit.wait(self._wait_for_move(self.position))
                          or self.further_sums != further_sums)
                 if not moved and self.position.sums == wanted.sums and not self.is_stepping:
                     return

@@ -21,6 +21,7 @@ from .buffers import Buffers
 from .ledger import Ledger, Tensors
 from .peers import Position
 from .replicas import Replicas
+from .site_waits import SiteWaits
 from .watch import Watch
 
 FindBuffers = Callable[[], Sequence[torch.Tensor]]
@@ -44,12 +45,12 @@ class Rounds:
     """Keeps the rounds of one model. Only depart() and share_buffers() are collective."""
 
     def __init__(self, name: str, module: torch.nn.Module, replicas: Replicas, mail: Mail,
-                 settings: Settings, codec: str) -> None:
+                 settings: Settings, codec: str, waits: SiteWaits) -> None:
         self.module, self.replicas, self._settings = module, replicas, settings
         self.parameters: Tensors = {}
         self._ledger = Ledger(name, replicas, mail, settings, codec)
         self.stepped, self.peers = self._ledger.stepped, self._ledger.peers
-        self._buffers = Buffers(replicas)
+        self._buffers, self._waits = Buffers(replicas), waits
         self._was_trying = False        # at the newest departure
         self._owed: Tensors = {}        # `stepped` before the merges that the model still lacks
         self._resumed: Tensors = {}     # momentum that waits for its parameter
@@ -252,7 +253,8 @@ class Rounds:
         if self._merged:
             return
         self._look_for_folded()
-        self._merged, momenta = self._ledger.preview()
+        with self._waits.waiting():
+            self._merged, momenta = self._ledger.preview()
         self._shown_state = self._ledger.sums, momenta
         self.watch.note_common(self._merged)
 

@@ -14,6 +14,7 @@ from torch.optim.optimizer import (
 from ... import patches
 from ...common.tensors.local_shards import local
 from .. import channel
+from ..group import watchdog
 from ..group.observers import OBSERVERS
 from .by_hand import ByHand
 from .ddp import DdpSums, Function
@@ -34,7 +35,8 @@ class SlowLink:
         register_optimizer_step_post_hook(torch.compiler.disable(self._check_step))
         atexit.register(self._end)
         if models.local:
-            OBSERVERS.append(Saves(models))
+            OBSERVERS.extend([Saves(models), models.waits])
+            watchdog.repeat(models.waits.look)
             register_optimizer_step_pre_hook(torch.compiler.disable(models.before_step))
             register_optimizer_step_post_hook(torch.compiler.disable(models.after_step))
             patches.wrap("torch.distributed.distributed_c10d:_update_default_pg", self._set_world)

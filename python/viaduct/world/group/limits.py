@@ -32,18 +32,19 @@ local_steps = LocalSteps()
 class Limit:
     """Expires `limit_s` after its creation, or after the last wait for a file if that is later.
 
-    None never expires, and 0 has expired.
+    None never expires, and 0 has expired. ignores: the observers whose excuses do not count.
     """
 
-    def __init__(self, limit_s: float | None) -> None:
+    def __init__(self, limit_s: float | None, ignores: tuple[type, ...] = ()) -> None:
         self.limit_s = math.inf if limit_s is None else limit_s
-        self._begin_s = time.monotonic()
+        self._begin_s, self._ignores = time.monotonic(), ignores
 
     def left_s(self) -> float:
         """Returns how long to wait before asking again, or 0 if the limit has expired."""
         now_s = time.monotonic()
         if 0 < self.limit_s <= now_s - self._begin_s:
-            self._begin_s = max([self._begin_s, *(each.excused_until_s() for each in OBSERVERS)])
+            self._begin_s = max([self._begin_s, *(each.excused_until_s() for each in OBSERVERS
+                                                  if not isinstance(each, self._ignores))])
         return max(self._begin_s + self.limit_s - now_s, 0)
 
     def wait(self, wait: Callable[[float | None], object]) -> bool:
