@@ -18,6 +18,7 @@ from ... import patches
 from ...common.tensors.local_shards import canonical_name
 from ..group.observers import Observer, Treatment
 from . import marks
+from .equal_buffers import EqualBuffers
 from .models import Model, Models
 from .replicas import Replicas
 
@@ -52,6 +53,7 @@ class _Hook:
         self._models, self.model, self._group = models, model, group
         self.of_program: tuple[Function, Any] | None = None
         self.used_map: torch.Tensor | None = None
+        self.buffers = EqualBuffers(model.replicas)
 
     def __call__(self, _: object, bucket: dist.GradBucket) -> Any:
         hook, state = self.of_program or (default_hooks.allreduce_hook, self._group)
@@ -91,9 +93,9 @@ class DdpSums(Observer):
         patches.wrap("torch.distributed:_register_comm_hook", self._register_hook)
         patches.wrap(f"{DDP}._register_builtin_comm_hook", self._register_builtin_hook)
         wrap_uncompiled(f"{DDP}._pre_forward", self._before_forward)
+        wrap_uncompiled(f"{DDP}._distributed_broadcast_coalesced", self._broadcast_buffers)
         if models.local:
             patches.wrap(f"{DDP}.__init__", self._make)
-            wrap_uncompiled(f"{DDP}._distributed_broadcast_coalesced", self._broadcast_buffers)
 
     def _make(self, original: Function, ddp: Any, module: torch.nn.Module, *arguments: Any,
               **keywords: Any) -> None:
@@ -166,11 +168,14 @@ class DdpSums(Observer):
         All ranks get here together, also if one of them evaluates alone and merges later.
         """
         hook = self._hooks.get(ddp)
-        if not hook or not hook.model.rounds:
+        if not hook:
             original(ddp, tensors, *arguments, **keywords)
-            return
-        hook.model.replicas.take_first(tensors)
-        hook.model.rounds.share_buffers(tensors)
+        elif not hook.model.rounds:
+            hook.buffers.broadcast(tensors,
+                                   lambda some: original(ddp, some, *arguments, **keywords))
+        else:
+            hook.model.replicas.take_first(tensors)
+            hook.model.rounds.share_buffers(tensors)
 
     def treat(self, ranks: Sequence[int], tensor: torch.Tensor) -> Treatment | None:
         """Keeps the sum of DDP's map of used parameters inside the site, with local steps.
