@@ -288,11 +288,11 @@ struct job_spec {
     const char *checkpoint_to[CHECKPOINT_STORES_MAX];
     uint32_t checkpoint_to_count;
     const char *checkpoint_folder; /* of torchrun, as written: from worker.folder; or NULL */
-    struct job_patterns {
+    struct job_patterns {          /* of paths in that folder, or of the calls of sync.between */
         const char *pattern[PATTERNS_OF_KEY_MAX];
         uint32_t count;
-    } checkpoint_logs, checkpoint_state, checkpoint_local; /* of paths in that folder */
-    const char *checkpoint_marker;                         /* one such pattern, or NULL */
+    } checkpoint_logs, checkpoint_state, checkpoint_local, keep_inside, keep_global;
+    const char *checkpoint_marker; /* one pattern of paths, or NULL */
     bool checkpoint_missing_ok;
     struct {
         double sparsity, epochs;

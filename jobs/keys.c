@@ -405,6 +405,7 @@ const struct key keys[] = {
     {"sync.between.replay", KEY_TEXT, SPEC(between.replay),
      .doc = "with `parallel: script`: the content of an earlier run's `rounds.txt`; sites then "
             "leave and enter at the same steps as in that run"},
+    CALL_KEYS,
     {"sync.between.wait", KEY_DURATION, .word = "forever", .fallback = "10m",
      .doc = "with `parallel: script` or `torchrun`: how long the other sites wait for a site that "
             "is away, before they continue without it. With `parallel: torchrun`, "

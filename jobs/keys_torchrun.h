@@ -11,6 +11,21 @@
      .doc = "with `parallel: torchrun`: whose exit code counts if a shell script starts the "   \
             "training; default `rank`, which also sees a crash that the script hides"}
 
+#define CALL_KEYS                                                                               \
+    {"sync.between.keep_inside", KEY_LIST, 1, PATTERNS_OF_KEY_MAX, .of = "local",               \
+     SPEC_TEXTS(keep_inside.pattern, keep_inside.count),                                        \
+     .doc = "local, with `parallel: torchrun`: callers whose sums, gathers and barriers in "    \
+            "each step stay inside the site; a notice prints the entries"},                     \
+    {"sync.between.keep_inside[]", KEY_TEXT,                                                    \
+     .doc = "FILE:FUNCTION, such as `train.py:log_loss`; with `@` and the notice's mark, it "   \
+            "fits only unchanged code"},                                                        \
+    {"sync.between.keep_global", KEY_LIST, 1, 3, .of = "local",                                 \
+     SPEC_TEXTS(keep_global.pattern, keep_global.count),                                        \
+     .doc = "local, with `parallel: torchrun`: calls of frameworks that must cross the link "   \
+            "in each step; default: they stay inside the site"},                                \
+    {"sync.between.keep_global[]", KEY_ENUM, CHOICES("tokens", "metrics", "sigterm"),           \
+     .doc = "the Trainer's count of tokens, TRL's training metrics, or Lightning's flag"}
+
 #define PATTERN_KEYS(name, text)                                                                \
     {"checkpoint." #name, KEY_LIST, 1, PATTERNS_OF_KEY_MAX, .doc = (text),                      \
      SPEC_TEXTS(checkpoint_##name.pattern, checkpoint_##name.count)},                           \

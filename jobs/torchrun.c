@@ -12,6 +12,9 @@
 #define MISSING_OK "checkpoint.missing_ok"
 #define EVERY "checkpoint.every"
 #define CODEC "sync.between.codec"
+#define KEEP_INSIDE "sync.between.keep_inside"
+#define KEEP_GLOBAL "sync.between.keep_global"
+#define CALLER_BYTES_MAX 200
 #define PATTERN_BYTES_MAX 100 /* all of them must fit into one variable too */
 
 static const char *const pattern_keys[] = {"checkpoint.logs", "checkpoint.state",
@@ -122,6 +125,27 @@ static void check_patterns(struct job *job, const struct tree *root)
     }
 }
 
+/* An entry of another form would match no caller, and without a word. */
+static void check_callers(struct job *job, const struct tree *root)
+{
+    static const char *const call_keys[] = {KEEP_INSIDE, KEEP_GLOBAL};
+    const struct job_patterns *callers = &job->spec.keep_inside;
+    for (unsigned i = 0; !job->spec.torchrun && i < ARRAY_LEN(call_keys); i++)
+        if (tree_at(root, call_keys[i]))
+            problem_at(job, tree_at(root, call_keys[i]), call_keys[i], "remove it",
+                       "this key is for `parallel: torchrun`; in other runs a program's own "
+                       "collectives do not cross the link");
+    for (uint32_t i = 0; job->spec.torchrun && i < callers->count; i++) {
+        const char *entry = callers->pattern[i], *colon = entry ? strrchr(entry, ':') : NULL;
+        if (entry && (!colon || colon == entry || !colon[1] || strchr("0123456789@", colon[1]) ||
+                      strlen(entry) > CALLER_BYTES_MAX))
+            problem_at(job, tree_at(root, KEEP_INSIDE), KEEP_INSIDE,
+                       "copy the line that the notice about the calls of each step prints",
+                       "'%.60s' is not FILE:FUNCTION with at most %d bytes", entry,
+                       CALLER_BYTES_MAX);
+    }
+}
+
 /* The ranks get them in one variable, where a byte may take six. */
 static void check_resume_args(struct job *job, const struct tree *root)
 {
@@ -137,6 +161,7 @@ static void check_resume_args(struct job *job, const struct tree *root)
 
 void read_torchrun(struct job *job, const struct tree *root)
 {
+    check_callers(job, root);
     if (!job->spec.torchrun) {
         refuse_elsewhere(job, root, FOLDER);
         refuse_elsewhere(job, root, RESUME_ARGS);

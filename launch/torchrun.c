@@ -90,6 +90,8 @@ static void print_torchrun(FILE *f, const struct job_spec *s)
     if (s->checkpoint_marker)
         print_text(f, ", \"marker\": ", s->checkpoint_marker);
     fputs(s->checkpoint_missing_ok ? ", \"missing_ok\": true" : "", f);
+    print_patterns(f, "keep_inside", &s->keep_inside);
+    print_patterns(f, "keep_global", &s->keep_global);
     print_export(f, s);
     print_connections(f, s);
     fputs(w->restarts_always ? ", \"restart\": \"always\"" : "", f);

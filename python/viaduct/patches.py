@@ -239,6 +239,10 @@ PATCHES: dict[str, Patch] = {
         "long/test_world_gradients.py::test_trainers"),
     "safetensors.torch:storage_ptr": Patch(
         "so does a save of single tensors", "world/test_gradients.py::test_local_steps"),
+    **{f"transformers.trainer:Trainer.{name}": Patch(
+        "TRL's logs get the training metrics of all sites",
+        "long/test_small_calls_runs.py::test_the_flag_and_the_metrics_change_no_bit")
+       for name in ("_maybe_log_save_evaluate", "log")},
 
     # ---- parallel: script, the script's own collectives ----
     # With several sites. They only watch.

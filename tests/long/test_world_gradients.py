@@ -27,11 +27,14 @@ def test_a_restart_has_the_outer_momentum_of_its_save(workspace):
     assert "resumed" in world.output("a") and "resumed" in world.output("b")
 
 
+def test_the_neighbour_of_a_lone_save_waits_beyond_its_timeout(workspace):
+    world_of(workspace, "lone_save.py", between={**LOCAL, "every": 20}, ranks=(2, 1)).completed()
+
+
 def test_trainers(workspace, frameworks):
     world = world_of(workspace, "trainers.py", between=LOCAL, saves="out")
     world.completed()
-    (notice,) = world.notices()
-    assert "(average_tokens_across_devices of the Trainer)" in notice
+    assert world.notices() == world.notices("local-steps/tokens") != []
 
 
 def test_the_notice_about_shards_waits_for_no_step(workspace):

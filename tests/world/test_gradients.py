@@ -69,11 +69,25 @@ def test_local_steps(workspace, args=()):
     assert world.notices() == world.notices("weights_not_finite"), "\n".join(world.notices())
 
 
+def test_only_buffers_that_differ_cross_beside_the_codec(workspace):
+    world = world_of(workspace, "buffers.py", between={"codec": "int4"})
+    world.completed()
+    (notice,) = world.notices()
+    assert "does not cover 120.0 kB of each step" in notice
+    where = line_of("buffers.py", "dist.broadcast")
+    assert f"the model's buffers (80.0 kB), broadcast at {where} (40.0 kB)." in notice
+
+
+def test_an_optimizer_of_another_class_is_refused_for_its_class(workspace):
+    said = world_of(workspace, "by_hand.py", "ddp", between=LOCAL).failed()
+    assert "derives from torch.optim.Optimizer" in said and "aster weights" not in said
+
+
 def test_fsdp(workspace, ranks=(1, 1)):
     world = world_of(workspace, "fsdp.py", between={**LOCAL, "codec": "int8"}, ranks=ranks)
     world.completed()
     (notice,) = world.notices()
-    assert f"all_reduce at {line_of('fsdp.py', '# in each step')}." in notice
+    assert f"all_reduce at {line_of('fsdp.py', '# in each step')} (" in notice
 
 
 def test_a_program_that_shards_across_sites_is_told(workspace):

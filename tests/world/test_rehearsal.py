@@ -10,7 +10,16 @@ from world.rehearsals import rehearse, snapshot, verdict
 
 from viaduct.world.rehearsal import pinned
 from viaduct.world.rehearsal.compare import GRADIENTS, SCHEDULE, WEIGHTS
-from viaduct.world.rehearsal.verdict import KILLED, SITES, SLOW_LINK, TORCHRUN, Leg, judge
+from viaduct.world.rehearsal.verdict import (
+    ACROSS,
+    INSIDE,
+    KILLED,
+    SITES,
+    SLOW_LINK,
+    TORCHRUN,
+    Leg,
+    judge,
+)
 
 
 def trace(*weights, gradient=1.0):
@@ -103,6 +112,17 @@ def test_rounding_excuses_no_lost_schedule(name, weight, last, wanted):
 def test_local_steps_must_resume_too(slow, wanted):
     legs = {SITES: RIGHT, TORCHRUN: PLAIN, SLOW_LINK: slow}
     assert judge(legs, ["a/0"], has_slow_link=True)["verdict"] == wanted
+
+
+@pytest.mark.parametrize(("inside", "wanted", "words"), [
+    (PLAIN._replace(has_kept=True), "same", "leaves the weights as they are, in 5 steps"),
+    (PLAIN, "same", "its effect is unknown"), (FAILS, "changed", "makes the program fail"),
+    (Leg(trace(10, 11, 12, 13, 14.0000001), [], has_kept=True), "changed", "in step 5"),
+    (Leg(trace(10, 11), [], has_kept=True, has_ended=True), "changed", "changes the weights")])
+def test_calls_that_stay_inside_must_change_no_bit(inside, wanted, words):
+    legs = {SITES: RIGHT, TORCHRUN: PLAIN, SLOW_LINK: RIGHT, INSIDE: inside, ACROSS: PLAIN}
+    said = judge(legs, ["a/0"], has_slow_link=True, keeps_calls=True)
+    assert said["verdict"] == wanted and words in " ".join([said["summary"], *said["notes"]])
 
 
 @pytest.mark.parametrize(("words", "options", "wanted"), [

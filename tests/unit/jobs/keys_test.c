@@ -38,6 +38,8 @@ static const char *const specs[] = {
     "data: {sources: [{name: a, share: 1}, {name: b, share: 1}]}\n",
     CNN "sites: [{name: two}]\n",
     "viaduct: v1\nname: job\nworker: {program: trl}\nparallel: torchrun\ncheckpoint: {folder: o}\n",
+    "viaduct: v1\nname: job\nworker: {program: trl}\nparallel: torchrun\n"
+    "sites: [{name: one}, {name: two}]\nsync: {between: {mode: local}}\n",
     "viaduct: v1\nname: job\nworker: {program: trl}\nparallel: torchrun\ncoordinator: {door: two}\n"
     "sites: [{name: one, via: join}, {name: two, door: 'two.example:2'}]\n",
 };
@@ -125,6 +127,8 @@ static void values_of(const struct key *k, struct values *v)
             add(v, "\"s3://a/b\""), add(v, "\"gs://c\"");
         if (strcmp(k->path, "sync.between.replay") == 0)
             add(v, "0/start/one");
+        if (strcmp(k->path, "sync.between.keep_inside[]") == 0)
+            add(v, "\"a.py:<module>@0a1b2c\"");
         if (strstr(k->path, ".kubernetes."))
             add(v, "other"), add(v, "/other"), add(v, "64Gi"), add(v, "data.train.images=/$$x");
         return;

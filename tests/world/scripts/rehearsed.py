@@ -37,6 +37,9 @@ if "reads-outside" in args.words:
 for step in range(first + 1, args.steps + 1):
     x = torch.randn(16, 8, generator=torch.Generator().manual_seed(100 * step + rank))
     net.zero_grad()
+    if "sums" in args.words:
+        dist.all_reduce(spread := x.std())
+        x = x / spread if "feeds" in args.words else x
     (model(x) - scale * x.sum(1, keepdim=True)).square().mean().backward()
     if optimizer:
         optimizer.step()

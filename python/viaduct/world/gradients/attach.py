@@ -19,11 +19,18 @@ def attach(place: Place, mail: Callable[[], Mail]) -> None:
         return
     spec = settings.from_environment()
     local = spec.local
-    codec = json.loads(os.environ["VIADUCT_LOOP"])["torchrun"]["codec"]
-    meter = Meter(place, local is not None)
+    own = json.loads(os.environ["VIADUCT_LOOP"])["torchrun"]
+    codec, meter = own["codec"], Meter(place)
     OBSERVERS.append(meter)
     atexit.register(meter.conclude)
     if local or codec != "none":
         from .models import Models
         from .slow_link import SlowLink
-        SlowLink(Models(place, mail(), spec, codec), meter)
+        from .uncovered import Uncovered
+        if codec != "none" and not place.rank:      # before the observers that treat sums
+            OBSERVERS.append(Uncovered("round" if local else "step"))
+        models = Models(place, mail(), spec, codec)
+        SlowLink(models, meter)
+        if local:
+            from .small_calls import keeper
+            keeper.attach(models, own.get("keep_inside", []), own.get("keep_global", []))

@@ -21,14 +21,29 @@ def frames() -> Iterator[FrameType]:
         frame = frame.f_back
 
 
-def line() -> str:
-    """FILE:LINE of the nearest frame outside those libraries, or else of the outermost."""
+def is_library(frame: FrameType) -> bool:
+    return any(each in frame.f_code.co_filename for each in _LIBRARIES)
+
+
+def nearest() -> FrameType:
+    """Returns the nearest frame outside those libraries, or else the outermost."""
     for frame in frames():
-        if not any(each in frame.f_code.co_filename for each in _LIBRARIES):
+        if not is_library(frame):
             break
+    return frame
+
+
+def file_of(frame: FrameType) -> str:
+    """Returns a name for its file that does not depend on the machine."""
     path = frame.f_code.co_filename
     _, installed, name = path.rpartition("-packages" + os.sep)
-    return f"{name if installed else os.path.basename(path)}:{frame.f_lineno}"
+    return name if installed else os.path.basename(path)
+
+
+def line() -> str:
+    """FILE:LINE of the nearest frame outside those libraries, or else of the outermost."""
+    frame = nearest()
+    return f"{file_of(frame)}:{frame.f_lineno}"
 
 
 def stack() -> int:

@@ -7,7 +7,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -27,7 +27,6 @@ IN_A_ROW = 3                # steps; an evaluation or a save lies in fewer
 PATIENCE_S = 30.0           # for a whole step of a program that shards
 MUCH_BYTES = 1 << 20        # gathered in each step, whatever the model
 LITTLE_BYTES = 256          # losses and counts
-LINES_MAX = 4
 GATHERS = ("gather", "scatter", "all_to_all")
 # By a part of the path of their files: the name, and the calls with which they shard.
 SHARDERS = {"/torch/distributed/fsdp/": ("FSDP", GATHERS),
@@ -43,7 +42,6 @@ SHARDERS = {"/torch/distributed/fsdp/": ("FSDP", GATHERS),
 class _Step:
     size_bytes: int = 0
     gathered_bytes: int = 0
-    calls: set[str] = field(default_factory=set)    # with their lines
 
 
 def _sharder(call: str) -> str:
@@ -58,30 +56,17 @@ def _shards_by_hand(call: str) -> bool:
         for frame in callers.frames()))
 
 
-def _switch() -> str:
-    """The option that ends this call, if a framework makes it by default."""
-    is_trainers = any(frame.f_code.co_name == "get_batch_samples" for frame in callers.frames())
-    return " (average_tokens_across_devices of the Trainer)" if is_trainers else ""
-
-
 @functools.lru_cache(1024)
-def _origin(call: str, stack: int) -> tuple[str, str, str]:
-    """Returns the line, switch and sharder of the present call. `stack` is for the cache."""
-    return f"{call} at {callers.line()}", _switch(), _sharder(call)
-
-
-def _sets_up_ddp(call: str) -> bool:
-    """It broadcasts weights, buffers and the order of its buckets in a model's first steps."""
-    return call == "broadcast" and any(
-        frame.f_code.co_filename.endswith("/nn/parallel/distributed.py")
-        and frame.f_code.co_name in ("__init__", "_pre_forward") for frame in callers.frames())
+def _origin(call: str, stack: int) -> tuple[str, str]:
+    """Returns the line and the sharder of the present call. `stack` is for the cache."""
+    return f"{call} at {callers.line()}", _sharder(call)
 
 
 class Meter(Observer):
     """Only rank 0 gives notices: the others would say the same."""
 
-    def __init__(self, place: Place, has_local_steps: bool) -> None:
-        self._place, self._has_local_steps = place, has_local_steps
+    def __init__(self, place: Place) -> None:
+        self._place = place
         self._deadline = time.monotonic() + PATIENCE_S
         self._open = _Step()
         self._recent: deque[_Step] = deque(maxlen=IN_A_ROW)
@@ -104,9 +89,7 @@ class Meter(Observer):
         self._open.size_bytes += size_bytes
         if treatment:
             return
-        where, switch, sharder = _origin(call, callers.quick_stack())
-        if not _sets_up_ddp(call):
-            self._open.calls.add(where + switch)
+        where, sharder = _origin(call, callers.quick_stack())
         if "reduce" in call or call in ("send", "recv"):
             self.summed_bytes += size_bytes
             self.largest_sum = max(self.largest_sum, (size_bytes, where))
@@ -149,12 +132,6 @@ class Meter(Observer):
                            f"({self._largest_gather[1]}): {size_text(least.size_bytes)} cross the "
                            "link in each step, each way. Gather in a group of one site's ranks. If "
                            f"these are weights: {advice(self._place)}.")
-        calls = sorted(set.intersection(*(step.calls for step in self._recent)))
-        if self._has_local_steps and calls:
-            more = f" and {len(calls) - LINES_MAX} more" if len(calls) > LINES_MAX else ""
-            channel.notice("local-steps/calls", "in spite of local steps, each step waits for the "
-                           f"link: {', '.join(calls[:LINES_MAX])}{more}. Make such calls less "
-                           "often, or in a group of one site's ranks.")
 
     def conclude(self) -> None:
         """Also if the steps are slow, or the run is short."""

@@ -14,7 +14,7 @@ import torch
 from ...common.messages.mail import ADD_FP32, COPY, URGENT_BYTES_MAX
 from ..step_times import link_clock
 from . import order
-from .inside import Combine, mismatch
+from .inside import Combine, heard, mismatch, spoken
 from .limits import Limit
 from .line import Line
 from .observers import Codec
@@ -57,6 +57,7 @@ class Between:
         self._unsaid = b""      # how this site has begun, while that waits for data to enclose
         self._enclosed: dict[tuple[int, bytes], bytes] = {}     # by site and subject
         self._failure: Exception | None = None
+        self._word = ""     # of a vote, while no site has given another
         self.intake, self._expected_bytes = order.Intake(), 0
         self._is_first = line.members.own in self._firsts
         self._agreed = not self._is_first       # the others receive only once the first has agreed
@@ -72,17 +73,19 @@ class Between:
         self.speak()
         self._subject, self._peers = f"{self._number}/{name}", peers
 
-    def begin(self, fault: str, is_small: bool = False) -> None:
+    def begin(self, fault: str, is_small: bool = False, word: str = "") -> None:
         """Tells the other sites which call this site makes.
 
         fault: why this site cannot make the call, or nothing.
         is_small: the message waits for the first data, or for speak().
+        word: of the vote that all members here have given.
         """
         try:
             stamp = order.stamp()
         except Exception as error:      # agree() raises it, where the site's other members listen
             self._failure, stamp, fault = error, order.NO_STAMP, fault or str(error) or repr(error)
-        self._unsaid = stamp + f"{self._call}\n{fault}".encode().replace(b"\0", b" ")
+        self._word = word
+        self._unsaid = stamp + spoken(self._call, word, fault).encode().replace(b"\0", b" ")
         if fault or not is_small:
             self.speak()
 
@@ -101,6 +104,11 @@ class Between:
             with link_clock.waiting():
                 self._compare()
 
+    def common_word(self) -> str:
+        """Returns the word of a vote if all sites have given it, and otherwise nothing."""
+        self.agree()
+        return self._word
+
     def _compare(self) -> None:
         describe = self._members.describe
         for site in self._others:
@@ -111,7 +119,8 @@ class Between:
             said, _, enclosure = said.partition(b"\0")
             subject, _, data = enclosure.partition(b"\0")
             self._enclosed[site, subject] = data
-            call, _, fault = said.decode(errors="replace").partition("\n")
+            call, word, fault = heard(said.decode(errors="replace"))
+            self._word = self._word if word == self._word else ""
             if fault or call != self._call:
                 raise RuntimeError(fault or mismatch(describe(self._members.own), self._call,
                                                      describe(self._firsts[site]), call))

@@ -16,6 +16,7 @@ from .between import ENCLOSED_BYTES_MAX, Between
 from .inside import Inside
 from .limits import local_steps
 from .line import Line
+from .observers import Vote
 from .tensors import Span, after_caller, is_on_device, overlap, spans
 from .work import Threads, Work
 
@@ -75,6 +76,7 @@ class Call(NamedTuple):
     writes: Sequence[torch.Tensor] = ()
     crosses: bool = True
     fence: bool = False     # it follows all earlier calls
+    vote: Vote | None = None
 
 
 class Calls:
@@ -135,6 +137,8 @@ class Calls:
         writes = reads if call.writes is call.reads else spans(call.writes)
         size_bytes = max(_covered_bytes(reads), _covered_bytes(writes))
         steps = local_steps.made
+        if call.vote:
+            call.vote.settle = work.settle
 
         def run() -> None:
             failure: BaseException | None = None
@@ -142,9 +146,12 @@ class Calls:
                 for other in earlier:
                     other.settle()
                 # First, because NCCL hangs in calls that do not match.
-                self._agree(call, turn, size_bytes)
+                is_voting = self._agree(call, turn, size_bytes)
                 with on_device, torch.set_grad_enabled(False), turn.between.intake:
                     job(turn)
+                if call.vote and is_voting:
+                    call.vote.is_unanimous = bool(
+                        turn.inside.announce(turn.at_first(turn.between.common_word, "")))
                 if call.crosses:
                     self._line.met_at = max(self._line.met_at, steps)
             except WorldLost as error:
@@ -173,12 +180,14 @@ class Calls:
         return work
 
     @staticmethod
-    def _agree(call: Call, turn: Turn, size_bytes: int) -> None:
-        fault = turn.inside.agree(call.name)
+    def _agree(call: Call, turn: Turn, size_bytes: int) -> bool:
+        """Compares the members' calls, and returns whether all here have given the same vote."""
+        fault, word = turn.inside.agree(call.name, call.vote.word if call.vote else "")
         if call.crosses and turn.inside.is_first:
-            turn.between.begin(fault, size_bytes <= ENCLOSED_BYTES_MAX)
+            turn.between.begin(fault, size_bytes <= ENCLOSED_BYTES_MAX, word)
         if fault:
             raise RuntimeError(fault)
+        return bool(word)
 
     def drain(self, limit_s: float | None) -> bool:
         return all(each.drain(limit_s)

@@ -11,11 +11,11 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from . import device_sum, sections, sliced, slices
+from . import device_sum, kept, sections, sliced, slices
 from .calls import Call, Calls, Turn
 from .inside import Inside
 from .members import Members
-from .observers import OBSERVERS, Codec, Treatment
+from .observers import OBSERVERS, Codec, Route, Treatment, Vote
 from .parcels import EVERYONE, Parcels, as_bytes, as_type, joined, pack, unpack
 from .reductions import Reduction
 from .sections import Section
@@ -55,6 +55,7 @@ class Collectives:
         """Prepares the collectives of one group. All members at this site meet in `inside`."""
         self._members, self._calls, self._sums = members, calls, sums
         self._sliced, self._carriers = sliced.Sliced(members, inside), slices.Carriers(members)
+        self._kept = kept.Kept(members, calls)
 
     def close(self) -> None:
         self._sliced.close()
@@ -69,6 +70,21 @@ class Collectives:
                 return treatment
         return None
 
+    def _route(self, call: str, tensor: torch.Tensor | None) -> Route:
+        for observer in OBSERVERS:
+            if route := observer.route(self._members.ranks, call, tensor):
+                return route
+        return Route()
+
+    def _sum_inside(self, name: str, tensors: Tensors, work: Work, op: Any, limit_s: float,
+                    scales: bool) -> Work:
+        members = self._members
+        how = Reduction(op, tensors[0], len(members.here))
+        call = Call(f"{name} with {how.name} of {sized(tensors)}{kept.INSIDE}", tensors, tensors,
+                    crosses=False)
+        factor = len(members) / len(members.here) if scales and how.adds else 1
+        return self._sums.start_local(call, work, how, 1 if how.name == "AVG" else factor, limit_s)
+
     def average_bucket(self, bucket: torch.Tensor, is_last: bool, limit_s: float) -> Any:
         mean = self._sums.average_bucket(bucket, is_last, limit_s)
         if mean is not None:
@@ -79,14 +95,13 @@ class Collectives:
         members, tensors = self._members, [plain(each) for each in given]
         treatment = self._treatment(given)
         codec, stays = treatment or Treatment()
-        how = Reduction(op, tensors[0], len(members.here if stays else members))
-        way = " inside the site" if stays else f" as {codec.name}" if codec else ""
+        route = Route(stays) if treatment else self._route("all_reduce", tensors[0])
+        if route.stays:
+            return self._sum_inside("all_reduce", tensors, Work(given), op, limit_s,
+                                    scales=not treatment or tensors[0].is_floating_point())
+        how, way = Reduction(op, tensors[0], len(members)), f" as {codec.name}" if codec else ""
         call = Call(f"all_reduce with {how.name} of {sized(tensors)}{way}", tensors, tensors,
-                    crosses=not stays)
-        if stays:
-            scales = how.adds and how.name != "AVG" and tensors[0].is_floating_point()
-            return self._sums.start_local(
-                call, Work(given), how, len(members) / len(members.here) if scales else 1, limit_s)
+                    vote=route.vote)
         elements = sum(map(torch.Tensor.numel, tensors))
         size_bytes = elements * tensors[0].element_size()
         self._report(call.name, size_bytes, treatment)
@@ -122,8 +137,16 @@ class Collectives:
                                            for owner, each in by_owner.items()})
                 for part in sections.divide(sum(each.nbytes for each in by_owner.values()))}
 
+    def reduce(self, tensor: torch.Tensor, root: int, op: Any, limit_s: float) -> Work:
+        name, own = f"reduce to {root}", plain(tensor)
+        route = self._route("reduce", own)
+        if route.stays:
+            return self._sum_inside(name, [own if root == self._members.own else own.clone()],
+                                    Work([tensor]), op, limit_s, scales=True)
+        return self.reduce_scatter(name, {root: tensor}, tensor, op, limit_s, route.vote)
+
     def reduce_scatter(self, name: str, inputs: Mapping[int, torch.Tensor], output: torch.Tensor,
-                       op: Any, limit_s: float) -> Work:
+                       op: Any, limit_s: float, vote: Vote | None = None) -> Work:
         """Starts a sum whose parts go to different members.
 
         inputs: by the member that gets their sum into `output`.
@@ -134,7 +157,7 @@ class Collectives:
             raise RuntimeError(f"viaduct: {name}: input and output differ in size or type")
         how = Reduction(op, target, len(members))
         reads = list(parts.values())
-        call = Call(f"{name} with {how.name} of {sized(reads)}", reads, [target])
+        call = Call(f"{name} with {how.name} of {sized(reads)}", reads, [target], vote=vote)
         near = [member for member in members.here if member in parts]
         near_bytes = sum(parts[member].nbytes for member in near)
         size_bytes, counts = sum(each.nbytes for each in reads), [each.numel() for each in reads]
@@ -173,18 +196,42 @@ class Collectives:
                    limit_s: float) -> Work:
         members, name = self._members, f"all_gather into {sized(list(outputs.values()))}"
         size_bytes = sum(each.nbytes for each in outputs.values())
+        route = self._route("all_gather", plain(own))
+        if route.stays:
+            return self._kept.gather(name, own, outputs, Work(result), limit_s, route)
         if not slices.is_large(size_bytes):
-            return self.move(name, {EVERYONE: own}, outputs, result, limit_s)
+            return self.move(name, {EVERYONE: own}, outputs, result, limit_s, vote=route.vote)
         if own.nbytes != outputs[members.own].nbytes:
             raise RuntimeError("viaduct: all_gather: input and output differ in size")
         plans = self._plans(outputs)
         call = Call(name, [plain(own)],
-                    [plain(outputs[owner]) for owner in self._carriers.in_row(outputs)])
+                    [plain(outputs[owner]) for owner in self._carriers.in_row(outputs)],
+                    vote=route.vote)
         self._report(name, max(own.nbytes,
                                size_bytes - sum(outputs[each].nbytes for each in members.here)))
         return self._calls.start(call, Work(result), limit_s, lambda turn: sliced.run(
             turn, list(plans), lambda part: self._sliced.all_gather(
                 turn, part, plans[part], part.of(call.reads), part.of(call.writes))))
+
+    def gather(self, outputs: Mapping[int, torch.Tensor], own: torch.Tensor, root: int,
+               limit_s: float) -> Work:
+        name, result = f"gather to {root} of {sized([own])}", list(outputs.values())
+        route = self._route("gather", plain(own))
+        if route.stays:
+            return self._kept.gather(name, own, outputs, Work(result), limit_s, route)
+        return self.move(name, {root: own}, outputs, result, limit_s,
+                         own.nbytes * len(self._members), route.vote)
+
+    def broadcast(self, tensor: torch.Tensor, root: int, limit_s: float) -> Work:
+        name = f"broadcast from {root} of {sized([tensor])}"
+        route = self._route("broadcast", plain(tensor))
+        if route.is_void:
+            (work := Work([tensor])).finish()
+            return work
+        if route.stays:
+            return self._kept.broadcast(name, tensor, root, limit_s)
+        ends = ({EVERYONE: tensor}, {}) if root == self._members.own else ({}, {root: tensor})
+        return self.move(name, *ends, [tensor], limit_s, tensor.nbytes, route.vote)
 
     def _carry(self, turn: Turn, given: Mapping[int, torch.Tensor],
                expected_bytes: int = 0) -> dict[int, torch.Tensor]:
@@ -195,7 +242,7 @@ class Collectives:
 
     def move(self, name: str, inputs: Mapping[int, torch.Tensor],
              outputs: Mapping[int, torch.Tensor], result: Tensors, limit_s: float,
-             total_bytes: int = 0) -> Work:
+             total_bytes: int = 0, vote: Vote | None = None) -> Work:
         """Starts a call that moves tensors between members.
 
         inputs: by receiver, or for EVERYONE. outputs: by sender.
@@ -218,7 +265,7 @@ class Collectives:
                 for sender in sorted(takes, key=lambda sender: sender != members.own):
                     write(part.of([takes[sender]]), arrived[sender], members.describe(sender))
                 del arrived
-        call = Call(name, list(gives.values()), list(takes.values()))
+        call = Call(name, list(gives.values()), list(takes.values()), vote=vote)
         return self._calls.start(call, Work(result), limit_s, job)
 
     def all_reduce_sparse(self, tensor: torch.Tensor, op: Any, limit_s: float) -> Work:
@@ -245,6 +292,9 @@ class Collectives:
         return self._calls.start(Call(name, [own.values()]), Work([tensor]), limit_s, job)
 
     def barrier(self, limit_s: float) -> Work:
+        route = self._route("barrier", None)
+        if route.stays:
+            return self._kept.barrier(limit_s)
         self._report("barrier", 0)
-        return self._calls.start(Call("barrier", fence=True), Work([]), limit_s,
+        return self._calls.start(Call("barrier", fence=True, vote=route.vote), Work([]), limit_s,
                                  lambda turn: turn.at_first(turn.between.agree, None))

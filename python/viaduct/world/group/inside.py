@@ -31,6 +31,18 @@ def mismatch(one: str, call: str, other: str, other_call: str) -> str:
     return f"the calls do not match: {one} calls {call}, but {other} calls {other_call}"
 
 
+def spoken(call: str, word: str, fault: str) -> str:
+    """Returns the text with which a member begins a call."""
+    return f"{call}\t{word}\n{fault}" if word else f"{call}\n{fault}"
+
+
+def heard(text: str) -> tuple[str, str, str]:
+    """Returns the arguments of spoken()."""
+    head, _, fault = text.partition("\n")
+    call, _, word = head.partition("\t")
+    return call, word, fault
+
+
 def _encode(text: str) -> torch.Tensor:
     return from_bytes(text.encode()[:TEXT_BYTES].ljust(TEXT_BYTES, b"\0"))
 
@@ -116,21 +128,25 @@ class Inside:
                 raise Late(f"Timed out after {self._limit_s:g} s, waiting for "
                            f"{self._members.describe(self._members.here[peer])}")
 
-    def agree(self, call: str) -> str:
-        """Waits for all members here. Returns how their calls differ, or nothing."""
+    def agree(self, call: str, word: str = "") -> tuple[str, str]:
+        """Waits for all members here.
+
+        Returns how their calls differ, or nothing, and the word of a vote if all have given it.
+        """
         members, fault = self._members, ""
         for child in self._children:
             with self._awaiting(child):
                 said = self.hear(child)
-            theirs, _, below = said.partition("\n")
-            fault = fault or below
+            theirs, their_word, below = heard(said)
+            fault, word = fault or below, word if their_word == word else ""
             if theirs != call:
                 fault = mismatch(members.describe(members.own), call,
                                  members.describe(members.here[child]), theirs)
         if not self.is_first:
             with self._awaiting(self._parent):
-                self.tell(self._parent, f"{call}\n{fault}")
-        return self.announce(fault)
+                self.tell(self._parent, spoken(call, word, fault))
+        _, word, fault = heard(self.announce(spoken("", word, fault)))
+        return fault, word
 
     def report(self, text: str) -> str:
         """Gives the first member the first text that is not empty, once all have reported."""

@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Callable, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     import torch
@@ -45,6 +45,29 @@ class Treatment(NamedTuple):
     inside: bool = False    # only this site's ranks count; a SUM is scaled up to the whole group
 
 
+class Vote:
+    """Travels with a call that crosses, and finds out whether all members have given that word.
+
+    A member without a vote does nothing more than usual, so no member needs to expect one.
+    """
+
+    def __init__(self, word: str) -> None:
+        self.word = word    # one line, without tabs
+        self.settle: Callable[[], None] = lambda: None      # waits for the end of the call
+        self.is_unanimous = False
+
+
+class Route(NamedTuple):
+    """Says whether a call of the program stays inside the site. All members must choose alike."""
+
+    stays: bool = False
+    # Makes so many rows for the other sites' places in a gather, from a row of each member here.
+    # Without it, they get copies of these rows.
+    fill: Callable[[torch.Tensor, int], torch.Tensor] | None = None
+    vote: Vote | None = None
+    is_void: bool = False       # of a broadcast whose result nobody reads: it does nothing
+
+
 class Observer:
     """Hears of the calls of groups that span sites, and may influence them.
 
@@ -53,6 +76,13 @@ class Observer:
 
     def treat(self, ranks: Sequence[int], tensor: torch.Tensor) -> Treatment | None:
         """Chooses a treatment before each all_reduce of a dense tensor, in the caller's thread."""
+        return None
+
+    def route(self, ranks: Sequence[int], call: str, tensor: torch.Tensor | None) -> Route | None:
+        """Chooses a route for a sum without a treatment, a gather, a broadcast or a barrier.
+
+        It runs in the caller's thread, before crosses(). tensor: this rank's input.
+        """
         return None
 
     def crosses(self, ranks: Sequence[int], call: str, size_bytes: int,

@@ -25,7 +25,6 @@ from .nccl import Nccl
 from .neighbours import Neighbours
 from .observers import OBSERVERS
 from .pairs import Pairs
-from .parcels import EVERYONE
 from .site_sums import SiteSums
 from .tensors import await_streams, is_on_device, plain
 from .work import Work, together
@@ -178,8 +177,8 @@ class SitesGroup(dist.ProcessGroup):
     @_call("reduce")
     def reduce(self, tensors: Tensors, opts: Options = None, op: Any = None, root: int = 0) -> Work:
         tensor, root = _one(tensors), self._root(opts, root)
-        return self._all.reduce_scatter(f"reduce to {root}", {root: tensor}, tensor,
-                                        _op(getattr(opts, "reduceOp", op)), self._limit_s(opts))
+        return self._all.reduce(tensor, root, _op(getattr(opts, "reduceOp", op)),
+                                self._limit_s(opts))
 
     @_call("reduce_scatter", 1)
     def reduce_scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Options = None,
@@ -201,10 +200,7 @@ class SitesGroup(dist.ProcessGroup):
     # ---- moves ----
     @_call("broadcast")
     def broadcast(self, tensors: Tensors, opts: Options = None, root: int = 0) -> Work:
-        tensor, root = _one(tensors), self._root(opts, root)
-        ends = ({EVERYONE: tensor}, {}) if root == self.rank() else ({}, {root: tensor})
-        return self._all.move(f"broadcast from {root} of {sized([tensor])}", *ends, [tensor],
-                              self._limit_s(opts), tensor.nbytes)
+        return self._all.broadcast(_one(tensors), self._root(opts, root), self._limit_s(opts))
 
     @_call("all_gather", 1)
     def allgather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Options = None) -> Work:
@@ -231,8 +227,7 @@ class SitesGroup(dist.ProcessGroup):
                root: int = 0) -> Work:
         own, root = _one(inputs), self._root(opts, root)
         each = self._each(outputs, own) if root == self.rank() else {}
-        return self._all.move(f"gather to {root} of {sized([own])}", {root: own}, each,
-                              list(each.values()), self._limit_s(opts), own.nbytes * self.size())
+        return self._all.gather(each, own, root, self._limit_s(opts))
 
     @_call("gather", 1)
     def gather_single(self, whole: Tensor, own: Tensor, opts: Options = None) -> Work:

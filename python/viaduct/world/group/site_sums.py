@@ -103,7 +103,11 @@ class SiteSums:
         """
         def deliver(row: torch.Tensor) -> None:
             how.after(row)
-            write(call.writes, as_bytes(row if factor == 1 else row.mul_(factor)), "the group")
+            if factor != 1 and (row.is_floating_point() or row.is_complex()):
+                row.mul_(factor)
+            elif factor != 1:
+                row.copy_(row.double().mul_(factor).round_())
+            write(call.writes, as_bytes(row), "the group")
 
         def job(turn: Turn) -> None:
             row = on_host(how.before(flat(call.reads)))

@@ -95,6 +95,18 @@ def compare(expected: Trace, found: Trace, is_restored: bool = False) -> Compari
     return Comparison(steps, None, has_drifted, schedule_steps)
 
 
+def first_unequal(expected: Trace, found: Trace) -> Comparison:
+    """Compares the weights and gradients of two runs that must have the same bits."""
+    steps = 0
+    for row in zip(*map(zip, expected, found)):
+        for name in WEIGHTS, GRADIENTS:
+            for rank, (one, other) in enumerate(row):
+                if error_of(one["values"][name], other["values"][name]):
+                    return Comparison(steps, _difference(rank, name, one, other))
+        steps = row[0][0]["step"]
+    return Comparison(steps)
+
+
 def after(trace: Trace, step: int) -> Trace:
     return [[each for each in own if each["step"] > step] for own in trace]
 

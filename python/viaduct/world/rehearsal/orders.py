@@ -37,6 +37,10 @@ class Orders:
                                         or self.settings["torchrun"]["codec"] != "none")
 
     @property
+    def keeps_calls(self) -> bool:
+        return self.has_slow_link and "keep_inside" in self.settings["torchrun"]
+
+    @property
     def variables(self) -> dict[str, str]:
         """Gives what the program's environment has in a rehearsal."""
         return {"VIADUCT_REHEARSAL": "{}", files.VARIABLE: str(self.folder)}

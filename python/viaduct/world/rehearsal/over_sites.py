@@ -14,13 +14,17 @@ from .. import processes
 from ..folder import resume
 from . import files, pinned, saves
 from .orders import Orders
-from .verdict import SITES
+from .verdict import ACROSS, INSIDE, SITES, SLOW_LINK
 from .watching import Over, Start, running, say
 
 # For each of --steps, the program gets so many steps and seconds to begin its first save.
 SAVE_STEPS, SAVE_S = 128, 20.0
 COPY_FACTOR = 4     # and so many times as long once it has begun
 OWN_NOTICES = ("restarted", "folder_set_aside")     # the kill causes them
+VOTING_STEPS = 5    # a call of sync.between.keep_inside still crosses in these
+TITLES = {SLOW_LINK: "training once more, with the codec and the local steps of the spec",
+          INSIDE: "training with sync.between.keep_inside",
+          ACROSS: "training without sync.between.keep_inside"}
 
 
 class _Run:
@@ -79,6 +83,9 @@ class _Run:
                 return self._has_export
         return True
 
+    def train(self, first: Start) -> None:
+        first.await_halt(self._check)
+
     def rehearse(self, first: Start) -> None:
         orders, has_copy = self._orders, self._await_copy(first)
         first.look()
@@ -114,24 +121,28 @@ class _Run:
 
 def run(orders: Orders) -> dict[str, Any]:
     """Runs the leg, and returns the fields of its verdict.Leg."""
-    is_exact, count = orders.folder.name == SITES, len(orders.ranks)
+    leg, count = orders.folder.name, len(orders.ranks)
+    is_exact = leg == SITES
     say(f"training with {count} rank{'s' * (count > 1)} until a save has its copy at each site"
-        if is_exact else "training once more, with the codec and the local steps of the spec")
+        if is_exact else TITLES[leg])
     argv = [os.readlink(f"/proc/{os.getppid()}/exe"), "run",
             str(orders.folder.with_name("spec.yaml")), "--dir", str(orders.folder / "run"),
             f"sites={json.dumps(orders.sites)}", "export=null", "coordinator=null",
             "encryption=null",
             f"checkpoint={json.dumps({'folder': orders.settings['torchrun']['folder']})}",
-            "sync.between={wait: forever}" if is_exact else "sync.between.wait=forever"]
-    first, outcome = orders.start(0), dict[str, Any]()
+            "sync.between={wait: forever}" if is_exact else "sync.between.wait=forever",
+            *["sync.between.keep_inside=null"] * (leg == ACROSS)]
+    has_kill, outcome = leg not in (INSIDE, ACROSS), dict[str, Any]()
+    first = orders.start(0, 0 if has_kill else VOTING_STEPS + orders.steps)
     with running(argv, {**os.environ, **orders.variables},
                  orders.folder / "terminal.txt") as process:
         own = _Run(orders, process)
         try:
-            own.rehearse(first)
+            (own.rehearse if has_kill else own.train)(first)
         except Over as why:
             outcome.update(error=str(why), has_ended=not str(why))
     shutil.rmtree(own.folder / "ckpt", ignore_errors=True)      # large, and not encrypted
     notes = [each["text"] for each in own.events("notice") if each["kind"] not in OWN_NOTICES]
     return {**outcome, "copied": own.copied, "notes": list(dict.fromkeys(notes)),
-            "pinned": own.pinned_save() or ()}
+            "pinned": own.pinned_save() or (),
+            "has_kept": any(each["kind"] == "local-steps/inside" for each in own.events("notice"))}

@@ -10,6 +10,8 @@ from .compare import Difference, Trace, steps_of
 
 # The legs. All but TORCHRUN have a kill, and only SLOW_LINK has the spec's codec and local steps.
 SITES, TORCHRUN, KILLED, SLOW_LINK = "sites", "torchrun", "torchrun-killed", "slow-link"
+# Two more with local steps, and without a kill: with sync.between.keep_inside, and without it.
+INSIDE, ACROSS = "calls-inside", "calls-across"
 WAYS_OUT = {
     "differs": "Look for a file outside checkpoint.folder that one site writes and another reads, "
                "and for a use of LOCAL_RANK. If there is neither, report a fault of Viaduct.",
@@ -17,6 +19,8 @@ WAYS_OUT = {
                "restore its optimizer, schedule, random generators and place in the data.",
     "not_resumed": "Set worker.resume_args to the arguments with which the program loads its save. "
                    'A shell script must pass them on with "$@".',
+    "changed": "A result of those calls feeds the training. Remove its entry from keep_inside, "
+               "unless each site may train with its own result.",
     "unrepeatable": "Give each generator a fixed seed, and let no clock decide anything.",
     "unknown": "The program must train, save into checkpoint.folder, and then make further steps. "
                "Override worker.args so that it saves early, or wait longer with more --steps.",
@@ -32,6 +36,7 @@ class Leg(NamedTuple):
     has_ended: bool = False     # the program came to its own end
     notes: Sequence[str] = ()
     pinned: Sequence[str] = ()      # the fields of a pinned.Pinned
+    has_kept: bool = False      # a call of sync.between.keep_inside has stayed inside
 
     @property
     def has_restarted(self) -> bool:
@@ -218,6 +223,29 @@ class _Judge:
         return {**self._differs(f"{what}, {leg.why_not_resumed}"),
                 "way_out": "The program resumes without these settings of sync.between."}
 
+    def kept_calls(self, is_repeatable: bool) -> Result | None:
+        key = "sync.between.keep_inside"
+        if not is_repeatable:
+            self.notes.append(f"only a deterministic program can show what {key} changes")
+            return None
+        inside = self._leg(INSIDE)
+        if not inside.has_kept and not inside.error:
+            self.notes.append(f"{key} has kept no call inside in "
+                              f"{_counted(steps_of(inside.first))}, so its effect is unknown")
+            return None
+        across = self._leg(ACROSS)
+        if across.error:
+            return {**self._says("unknown", f"without {key}, the program fails: {across.error}"),
+                    "way_out": "Read the logs."}
+        if inside.error:
+            return self._says("changed", f"{key} makes the program fail: {inside.error}")
+        found = compare.first_unequal(across.first, inside.first)
+        if found.difference or steps_of(inside.first) != steps_of(across.first):
+            return self._says("changed", f"{key} changes the weights", found.difference,
+                              ("without it", "with it"))
+        self.notes.append(f"{key} leaves the weights as they are, in {_counted(found.steps)}")
+        return None
+
 
 def _no_save(leg: Leg) -> str:
     steps = _counted(steps_of(leg.first))
@@ -226,13 +254,20 @@ def _no_save(leg: Leg) -> str:
     return f"after {steps}, no save of the program has a copy"
 
 
-def judge(legs: Mapping[str, Leg], ranks: Sequence[str], has_slow_link: bool = False) -> Result:
+def judge(legs: Mapping[str, Leg], ranks: Sequence[str], has_slow_link: bool = False,
+          keeps_calls: bool = False) -> Result:
     """Gives the result of `--json`, or {"leg": the next one}, or {"failure": the program's}."""
     own = _Judge(legs, ranks)
     try:
         result = own.run()
         if has_slow_link and result.get("verdict") in ("same", "inexact", "unrepeatable"):
             result = own.slow_link() or result
+        if keeps_calls and "verdict" in result and result["verdict"] != "differs":
+            kept = own.kept_calls(result["verdict"] != "unrepeatable")
+            if kept and result["verdict"] != "same":
+                own.notes.append(kept["summary"])
+            elif kept:
+                result = kept
     except Needs as leg:
         return {"leg": str(leg)}
     return {**result, "notes": own.notes, "torchrun": {**own.torchrun, "ranks": len(ranks)}}

@@ -1,0 +1,133 @@
+"""With local steps, the small calls of frameworks and of the spec stay inside the site."""
+import json
+import re
+
+import harness
+import pytest
+from loop import forks
+from world.rehearsals import verdict
+from world.test_gradients import LOCAL, line_of, world_of
+from world.test_small_calls import entries_of
+
+RANKS = (2, 1)
+OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "WANDB_MODE": "disabled"}
+
+
+@pytest.fixture(scope="module")
+def python(frameworks):
+    with forks.python("trl.trainer.sft_trainer", "trl.trainer.dpo_trainer", "lightning") as path:
+        yield None if forks.FULL else path
+
+
+def world_with(folder, python, *kinds, ranks=RANKS, between=(), **more):
+    return world_of(folder, "frameworks.py", *kinds, ranks=ranks, forking=python,
+                    between={**LOCAL, "every": 5, **dict(between)},
+                    worker={"env": {**OFFLINE, "TEST_GATES": str(folder)}}, **more)
+
+
+def results(world, ranks=RANKS):
+    """Runs the program, and returns what each rank has reported."""
+    world.completed()
+    return [dict(map(json.loads, re.findall(r"^RESULT (.*)", world.output(site, rank), re.M)))
+            for site, count in zip("ab", ranks) for rank in range(count)]
+
+
+def test_the_line_of_the_notice_keeps_the_calls_inside(workspace, python):
+    world = world_of(workspace / "first", "small_calls.py", between=LOCAL, ranks=RANKS,
+                     forking=python)
+    world.completed()
+    said = " ".join(world.notices())
+    assert re.search(rf"all_reduce at {line_of('small_calls.py', 'dtype=dtype')} "
+                     r"\(2 calls; \d+ ms\)", said), said
+    assert re.search(rf"{line_of('small_calls.py', '# flag')} \(\d+ ms; small_calls.py:must_stop@",
+                     said)
+    assert re.search(r"broadcast at small_calls.py:\d+ \(\d+ ms; cannot stay inside\)", said)
+    entries = entries_of(said)
+    assert [each.partition("@")[0] for each in entries] == [
+        *["small_calls.py:logged"] * 4, "small_calls.py:summed"]
+
+    changed = "small_calls.py:must_stop@0123ab"     # as after an edit of that line
+    world = world_of(workspace / "second", "small_calls.py", "kept", "split", ranks=RANKS,
+                     between={**LOCAL, "keep_inside": [*entries, changed]}, forking=python)
+    world.completed()
+    assert world.notices("local-steps/inside")
+    said = " ".join(world.notices())
+    assert "must_stop@" in said and "all_gather" not in said and "barrier" not in said
+
+
+def test_the_flag_and_the_metrics_change_no_bit(workspace, python):
+    kinds = "sft", "dpo", "lightning"
+    kept, crossing = (results(world_with(workspace / name, python, *kinds,
+                                         between={"keep_global": words}))
+                      for name, words in [("kept", ["tokens"]),
+                                          ("crossing", ["tokens", "metrics", "sigterm"])])
+    assert [kept[0][kind]["calls"] for kind in kinds] == [1, 0, 0]
+    assert [crossing[0][kind]["calls"] for kind in kinds] == [9, 30, 1]
+    for kind in kinds:
+        assert len({each[kind]["weights"] for each in kept + crossing}) == 1
+    for kind in "sft", "dpo":
+        logs, wanted = kept[0][kind]["logs"], crossing[0][kind]["logs"]
+        # A callback has stopped all ranks at a number of tokens.
+        assert all(each[kind]["logs"] == logs for each in kept) and logs[-1]["step"] < 16
+        assert [row for row in logs if "eval_loss" in row]
+        for row, right in zip(logs, wanted, strict=True):
+            assert row.pop("eval_num_tokens", 0) == pytest.approx(right.pop("eval_num_tokens", 0),
+                                                                  abs=8)
+            # A mean of ratios is not quite the ratio of sums, and unequal sites round counts.
+            assert row == (right if "eval_loss" in row else pytest.approx(right, 0.01, 0.02))
+
+
+def test_each_site_counts_its_tokens_and_another_version_crosses(workspace, python):
+    world = world_with(workspace, python, "upgraded", "trainer", "sft", "dpo")
+    found = results(world)
+    assert [found[0][kind]["calls"] for kind in ("trainer", "sft", "dpo")] == [0, 0, 30]
+    for kind in "trainer", "sft":
+        for step, ((a0, at_a0), (a1, at_a1), (b, at_b)) in enumerate(
+                zip(*(each[kind]["counts"] for each in found))):
+            assert at_a0 == at_a1
+            if step or kind == "sft":
+                assert abs(at_a0 - 1.5 * (a0 + a1)) <= 0.5 and at_b == 3 * b
+            else:
+                assert at_a0 == at_b == a0 + a1 + b
+    assert world.notices("local-steps/tokens")
+    assert re.search(r"trl/trainer/dpo_trainer.py:[\d,]+ \(30 calls",
+                     world.notices("local-steps/calls")[0])
+
+
+def test_all_ranks_of_lightning_stop_in_the_same_step(workspace, python):
+    world = world_with(workspace, python, "early", "max_time")
+    found = results(world)
+    for kind in "early", "max_time":
+        assert len({(each[kind]["steps"], each[kind]["weights"]) for each in found}) == 1
+    assert found[0]["early"]["calls"] == 0
+    (notice,) = world.notices()
+    assert "cannot stay inside" in notice and "keep_inside" not in notice
+
+
+@pytest.mark.parametrize("kind", ["endless", "last"])
+def test_lightning_stops_on_request(workspace, python, kind):
+    world = world_with(workspace, python, kind, between={"every": 40}, saves="out",
+                       resume_args=["out/last.ckpt"] if kind == "last" else None)
+    run = world.start()
+    world.wait_for(lambda: len(list(workspace.glob(f"{kind}-?"))) == sum(RANKS))
+    assert harness.viaduct("stop", world.dir).returncode == 0, world.story()
+    world.wait_for(lambda: run.poll() is not None)
+    report = harness.report(world.dir)
+    assert (report["status"], report["restarts"]) == ("stopped", []), world.story()
+    assert not world.notices("local-steps/calls")
+    assert kind != "last" or (world.site("a") / "out/last.ckpt").exists(), world.story()
+
+
+def test_a_save_at_an_exception_needs_the_flag(workspace, python):
+    (found, _) = results(world_with(workspace, python, "on_exception", ranks=(1, 1)), (1, 1))
+    assert found["on_exception"]["calls"] == 1
+
+
+@pytest.mark.parametrize(("words", "wanted"), [("sums", "same"), ("sums feeds", "changed")])
+def test_a_rehearsal_shows_whether_the_line_changes_the_weights(tmp_path, words, wanted):
+    between = json.dumps({**LOCAL, "keep_inside": ["rehearsed.py:<module>"]})
+    with forks.python() as python:
+        said = verdict(tmp_path, wanted, words, f"sync.between={between}",
+                       forking=None if forks.FULL else python)
+    assert ("keep_inside changes the weights" in said["summary"] if wanted == "changed" else
+            "sync.between.keep_inside leaves the weights as they are, in 8 steps" in said["notes"])
