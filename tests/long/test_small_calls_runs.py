@@ -118,9 +118,10 @@ def test_lightning_stops_on_request(workspace, python, kind):
     assert kind != "last" or (world.site("a") / "out/last.ckpt").exists(), world.story()
 
 
-def test_a_save_at_an_exception_needs_the_flag(workspace, python):
-    (found, _) = results(world_with(workspace, python, "on_exception", ranks=(1, 1)), (1, 1))
-    assert found["on_exception"]["calls"] == 1
+def test_a_save_at_an_exception_and_a_validation_by_time_need_the_flag(workspace, python):
+    kinds = "lightning", "on_exception", "by_time"
+    (found, _) = results(world_with(workspace, python, *kinds, ranks=(1, 1)), (1, 1))
+    assert [found[kind]["calls"] for kind in kinds] == [0, 1, 1]
 
 
 @pytest.mark.parametrize(("words", "wanted"), [("sums", "same"), ("sums feeds", "changed")])

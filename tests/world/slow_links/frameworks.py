@@ -112,6 +112,7 @@ def with_lightning(kind):
     module, rows = Line(), torch.utils.data.DataLoader(torch.randn(14 * SIZE, 8), 2)
     options = {"lightning": {"max_epochs": 2}, "max_time": {"max_time": {"seconds": 2}},
                "early": {"callbacks": [callbacks.EarlyStopping("score", patience=2)]},
+               "by_time": {"val_check_interval": {"hours": 1}, "max_epochs": 1},
                "last": {"callbacks": [callbacks.ModelCheckpoint("out", save_last=True,
                                                                 every_n_train_steps=10**6)]},
                "on_exception": {"callbacks": [callbacks.OnExceptionCheckpoint("out")],
@@ -120,7 +121,7 @@ def with_lightning(kind):
         "accelerator": "cpu", "devices": SIZE, "strategy": "ddp", "logger": False, "max_epochs": -1,
         "enable_progress_bar": False, "enable_checkpointing": kind in ("last", "on_exception"),
         **options})
-    trainer.fit(module, rows, rows if kind == "early" else None)
+    trainer.fit(module, rows, rows if kind in ("early", "by_time") else None)
     report(kind, module, calls, steps=trainer.global_step)
 
 

@@ -39,7 +39,7 @@ class Keeper(Observer):
 
     def _route_known(self, ballots: Ballots, row: known.Known, owner: Any) -> Route | None:
         if (row.kind in self._crossing or (row.kind == known.METRICS and self._logs.lacking)
-                or (row.kind == known.SIGTERM and known.may_save_at_sigterm(owner.trainer))):
+                or (row.kind == known.SIGTERM and known.needs_flag(owner.trainer))):
             return None
         if not ballots.is_agreed(row.word, local_steps.made):
             return Route(vote=ballots.vote(row.word, local_steps.made))

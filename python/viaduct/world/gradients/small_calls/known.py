@@ -84,11 +84,14 @@ def _acts_on_exception(listener: Any) -> bool:
     return owner not in ("Callback", "LightningDataModule", "RichProgressBar")
 
 
-def may_save_at_sigterm(trainer: Any) -> bool:
-    """Returns whether Lightning's flag must end all sites in the same step, for a last save.
+def needs_flag(trainer: Any) -> bool:
+    """Returns whether Lightning relies on its flag to hold all sites in the same step.
 
+    Each rank reads its own clock for a validation by time, and a save at SIGTERM needs all ranks.
     If Viaduct can ask for a save, it has replaced Lightning's handler, and chooses the step itself.
     """
+    if getattr(trainer, "_val_check_time_interval", None) is not None:
+        return True
     handlers = getattr(signal.getsignal(signal.SIGTERM), "signal_handlers", ())
     if any(getattr(each, "__self__", None) is not trainer._signal_connector for each in handlers):
         return True
