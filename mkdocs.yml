@@ -84,6 +84,7 @@ nav:
       - The loss of every disk: manual/disaster-recovery.md
       - Takeover: manual/takeover.md
   - Cross a slow link: manual/two-sites.md
+  - Share the work of unequal sites: manual/lending.md
   - Watch:
       - Monitor: manual/monitoring.md
       - Notices: manual/notices.md

@@ -517,6 +517,7 @@ void check_whole(struct job *job, const struct tree *root, bool check_files)
     read_own_loop(job, root);
     read_torchrun(job, root);
     read_overlap(job, root);
+    read_lend(job, root);
     read_hub(job, root);
     check_stores(job, root);
     read_sizes(job, root);

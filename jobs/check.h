@@ -27,6 +27,7 @@ void read_deadlines(struct job *job, const struct tree *root);
 void read_own_loop(struct job *job, const struct tree *root);
 /* The hint for a key that needs `parallel: script`; with a script, that may just be forgotten. */
 const char *own_loop_or(struct job *job, const struct tree *root, const char *other_hint);
+void read_lend(struct job *job, const struct tree *root);     /* lend.c */
 void read_overlap(struct job *job, const struct tree *root);  /* overlap.c, after that */
 void read_torchrun(struct job *job, const struct tree *root); /* torchrun.c; after read_own_loop */
 

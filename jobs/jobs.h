@@ -15,6 +15,7 @@
 #include "base/optimizer.h"
 #include "base/phases.h"
 #include "base/security/secrets.h"
+#include "jobs/between.h"
 #include "jobs/connections.h"
 #include "jobs/version.h"
 
@@ -268,20 +269,7 @@ struct job_spec {
     struct job_site sites[SITES_MAX];
     enum job_inside inside;
     enum encoding codec; /* of gradients between sites; with top-k, the script's ranks encode */
-    struct {
-        uint32_t mode;       /* enum job_between */
-        uint32_t every;      /* local: most steps of a round */
-        uint32_t growth;     /* local: of rounds, see base/pace.h */
-        bool span_epochs;    /* local */
-        bool auto_outer;     /* own loop: `outer: auto` */
-        double lr, momentum; /* local: outer optimizer */
-        uint32_t wait_s;     /* own loop: for a site that is away; or WAIT_FOREVER */
-        uint32_t codec;      /* enum encoding, or CODEC_TOP_K */
-        uint32_t overlap;    /* own loop: steps between giving a change and merging; 0: none */
-        uint32_t quorum;     /* own loop: sites that go on without a late one; 0: all wait */
-        const char *replay;  /* own loop: the text of a run's rounds.txt, or NULL */
-        double density;      /* of CODEC_TOP_K; 0: another codec */
-    } between;
+    struct job_sync between;
     uint64_t checkpoint_every;   /* steps; 0: by time */
     uint32_t checkpoint_every_s; /* 0: by steps */
     uint32_t checkpoint_keep, checkpoint_replicas, ram_every;

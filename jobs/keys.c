@@ -406,6 +406,7 @@ const struct key keys[] = {
      .doc = "with `parallel: script`: the content of an earlier run's `rounds.txt`; sites then "
             "leave and enter at the same steps as in that run"},
     CALL_KEYS,
+    LEND_KEYS,
     {"sync.between.wait", KEY_DURATION, .word = "forever", .fallback = "10m",
      .doc = "with `parallel: script` or `torchrun`: how long the other sites wait for a site that "
             "is away, before they continue without it. With `parallel: torchrun`, "

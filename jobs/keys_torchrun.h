@@ -26,6 +26,22 @@
     {"sync.between.keep_global[]", KEY_ENUM, CHOICES("tokens", "metrics", "sigterm"),           \
      .doc = "the Trainer's count of tokens, TRL's training metrics, or Lightning's flag"}
 
+#define LEND_KEYS                                                                               \
+    {"sync.between.lend", KEY_MAP, .word = "auto", SPEC(between.lend.is_on),                    \
+     .doc = "with `parallel: torchrun`: a slow site of a Trainer or of Lightning lends "        \
+            "micro-batches to a fast one, so samples cross the link; off by default. With "     \
+            "auto, Viaduct measures the shares"},                                               \
+    {"sync.between.lend.shares", KEY_INTS, 1, LEND_SHARES_MAX,                                  \
+     SPEC_INTS(between.lend.shares, between.lend.share_count),                                  \
+     .doc = "the relative speed of one rank at each site that has ranks, such as [2, 1]; "      \
+            "default: measured"},                                                               \
+    {"sync.between.lend.trust", KEY_LIST, 1, LEND_TRUST_MAX,                                    \
+     SPEC_TEXTS(between.lend.trust, between.lend.trust_count),                                  \
+     .doc = "subclasses of the Trainer that may lend, and attributes that a micro-batch may "   \
+            "change"},                                                                          \
+    {"sync.between.lend.trust[]", KEY_TEXT,                                                     \
+     .doc = "a name from the refusal, such as `MyTrainer` or `Net.losses`"}
+
 #define PATTERN_KEYS(name, text)                                                                \
     {"checkpoint." #name, KEY_LIST, 1, PATTERNS_OF_KEY_MAX, .doc = (text),                      \
      SPEC_TEXTS(checkpoint_##name.pattern, checkpoint_##name.count)},                           \

@@ -97,6 +97,9 @@ static void warn_sites(struct job *job, const struct tree *root)
     if (job_training_sites(s) == 1 && s->between.codec != ENCODING_FLOAT32)
         warn(job, tree_at(root, "sync.between.codec"), "sync.between.codec",
              "it compresses what goes between sites, and this run has one site", NULL);
+    if (job_training_sites(s) == 1 && s->torchrun && s->between.lend.is_on)
+        warn(job, tree_at(root, "sync.between.lend"), "sync.between.lend",
+             "it moves work between sites, and this run has one site", NULL);
     if (job_training_sites(s) == 1 && s->between.overlap)
         warn(job, tree_at(root, "sync.between.overlap"), "sync.between.overlap",
              "it hides the time of a link between sites, and this run has one site", NULL);

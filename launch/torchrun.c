@@ -80,6 +80,21 @@ static void print_patterns(FILE *f, const char *name, const struct job_patterns 
     fputs(p->count ? "]" : "", f);
 }
 
+/* For python/viaduct/world/shares/wishes.py. A site without ranks has the share 0. */
+static void print_lend(FILE *f, const struct job_spec *s)
+{
+    const struct job_lend *lend = &s->between.lend;
+    if (!lend->is_on)
+        return;
+    fputs(", \"lend\": {\"shares\": [", f);
+    for (uint32_t i = 0, k = 0; k < lend->share_count && i < s->site_count; i++)
+        fprintf(f, "%s%u", i ? ", " : "", s->sites[i].ranks ? lend->shares[k++] : 0);
+    fputs("], \"trust\": [", f);
+    for (uint32_t i = 0; i < lend->trust_count; i++)
+        print_text(f, i ? ", " : "", lend->trust[i]);
+    fputs("]}", f);
+}
+
 static void print_torchrun(FILE *f, const struct job_spec *s)
 {
     const struct job_worker *w = &s->worker;
@@ -94,6 +109,7 @@ static void print_torchrun(FILE *f, const struct job_spec *s)
     print_patterns(f, "keep_global", &s->keep_global);
     print_export(f, s);
     print_connections(f, s);
+    print_lend(f, s);
     fputs(w->restarts_always ? ", \"restart\": \"always\"" : "", f);
     fputs(w->trusts_command ? ", \"exit_code\": \"command\"" : "", f);
     fprintf(f, ", \"grace_s\": %u", w->grace_s);

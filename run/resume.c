@@ -253,6 +253,7 @@ static int outdate_sites(const char *dir, const struct job_spec *spec, const cha
                                                 "  sync was",
                                                 "  sync.between was",
                                                 "  sync.between.density",
+                                                "  sync.between.lend",
                                                 "  sync.between.overlap",
                                                 "  sync.between.quorum",
                                                 "  sync.between.replay",

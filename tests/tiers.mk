@@ -37,6 +37,8 @@ LATER += $(patsubst %,tests/loop/test_%.py,lightning takeover hub own_coordinato
 LATER += $(patsubst %,tests/simgpu/test_%.py,adapter_% exchanges merge_runs own_runs \
     rehearse_gpu site_sums state_on_gpu step_counts titan_runs world_%) \
     tests/spare/test_spare_pytorch.py
+# Whole runs with frameworks. CI has the decisions of lending, in test_shares.py.
+LATER += tests/world/test_lending.py
 # The test cluster's own tests. `make check-release` runs them too.
 LATER += tests/cluster/test_rig.py
 # These start or install large programs: servers, compilers, linters and a browser.

@@ -196,7 +196,8 @@ PATCHES: dict[str, Patch] = {
     **dict.fromkeys(("transformers.training_args:TrainingArguments.__post_init__",
                      "transformers.trainer:Trainer.create_accelerator_and_postprocess",
                      "transformers.trainer_callback:CallbackHandler.call_event", *LIGHTNING_LOOPS),
-                    Patch("saves on request, and keeps the global batch", _OF_FRAMEWORKS)),
+                    Patch("saves on request, keeps the global batch, and lets Lightning lend",
+                          _OF_FRAMEWORKS)),
 
     # ---- parallel: torchrun, a changed learning rate ----
     **{f"torch.optim.optimizer:Optimizer.{name}": Patch(
@@ -278,7 +279,8 @@ PATCHES: dict[str, Patch] = {
     "accelerate.accelerator:Accelerator.prepare": Patch("finds the model", _OF_TRAINER),
     "transformers.trainer:Trainer.train": Patch(
         "keeps a Trainer under torchrun from its real files and from uploads; with `parallel: "
-        "torchrun`, sees when it can no longer save on request", _OF_TRAINER),
+        "torchrun`, sees when it can no longer save on request, and lends micro-batches",
+        _OF_TRAINER),
 
     # ---- parallel: script, DDP on GPUs ----
     "torch.utils._foreach_utils:_foreach_supported_types": Patch(

@@ -39,6 +39,7 @@ def _attach(place: Place) -> None:
     from .folder import attach as folder
     from .gradients import attach as gradients
     from .layout import survey
+    from .shares import attach as shares
     from .sight import probe
     if place.size > 1:
         probe.attach(place.rank, place.size)
@@ -46,6 +47,7 @@ def _attach(place: Place) -> None:
     folder.attach(place)
     survey.attach(place, mail)
     gradients.attach(place, mail)
+    shares.attach(place, mail)
 
 
 def _is_at_rank_0(place: Place, host: str | None, port: int, size: int | None) -> bool:

@@ -24,6 +24,8 @@ static void keys_without_effect_are_refused(void **state)
          "FILE:FUNCTION"},
         {"sync.between={mode: local, keep_inside: [log]}", "sync.between.keep_inside",
          "FILE:FUNCTION"},
+        {"sync.between.lend={shares: [2, 1]}", "sync.between.lend.shares", "the length 2"},
+        {"sync.between.lend={trust: ['']}", "sync.between.lend.trust", "1 to"},
         {"worker.env.RANK=0", "worker.env.RANK", "`parallel: torchrun`"},
         {"worker.resume_args=[]", "worker.resume_args", "names no folder"},
         {"checkpoint.to=['s3://b/x']", "checkpoint.to", "names no folder"},
@@ -55,6 +57,22 @@ static void local_steps_at_one_site_get_a_warning(void **state)
     assert_int_equal(b.problems.count, 0);
     job_fini(&a);
     job_fini(&b);
+}
+
+static void the_resolved_spec_keeps_lending(void **state)
+{
+    (void)state;
+    static const char *const ways[] = {"sync.between.lend=null", "sync.between.lend=auto",
+                                       "sync.between.lend={shares: [3, 1], trust: [Net.x]}"};
+    for (unsigned i = 0; i < ARRAY_LEN(ways); i++) {
+        load(&a, bare, ways[i], "sites=[{name: a}, {name: b}]");
+        load(&b, a.resolved_yaml, NULL, NULL);
+        const struct job_lend *lend = &b.spec.between.lend;
+        assert_true(lend->is_on == (i > 0) && lend->shares[0] == (i == 2 ? 3 : 0));
+        assert_int_equal(lend->trust_count, i == 2);
+        job_fini(&a);
+        job_fini(&b);
+    }
 }
 
 static void the_resolved_spec_reads_again(void **state)
@@ -178,6 +196,7 @@ int main(void)
         cmocka_unit_test(arguments_that_cannot_work_get_a_warning),
         cmocka_unit_test(numbers_may_have_quotes),
         cmocka_unit_test(a_misspelt_mode_is_one_error),
+        cmocka_unit_test(the_resolved_spec_keeps_lending),
         cmocka_unit_test(the_resolved_spec_reads_again),
         cmocka_unit_test(a_resume_keeps_the_mode_and_a_folder),
         cmocka_unit_test(a_site_that_joins_gets_no_file_for_a_command)};

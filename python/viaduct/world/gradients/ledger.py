@@ -23,6 +23,7 @@ from .codec import rounding
 from .flight import Flight, Note
 from .peers import Codes, Peers, Position
 from .replicas import Replicas
+from .weight import Weight
 
 Tensors = dict[str, torch.Tensor]
 
@@ -42,6 +43,7 @@ class Ledger:
         self.sums = 0                   # of the run, over all its starts
         self._merge_sums = 0            # the count at which the newest change is merged
         self.is_replaced = False        # the round's change is not the work of its steps
+        self._weight, self._departed_weight = Weight(), Weight()
         self.peers = Peers(mail, name, replicas, self._encode)
 
     @property
@@ -56,6 +58,7 @@ class Ledger:
         local_steps.made += 1
         with self.peers.lock:
             self.outer.count_step()
+            self._weight.count_step()
             self.outer.plan(loggers.last_step(), is_exact=True)
             self.sums += 1
             self.peers.advance(Position(self.peers.position.sums + 1))
@@ -72,6 +75,7 @@ class Ledger:
             self.outer.end_round(trains_on=delay > 0)
             self.flight, self._merge_sums, self.is_replaced = flight, self.sums + delay, False
             self._departed_at = position
+            self._weight, self._departed_weight = Weight(), self._weight
             self.peers.round += 1
 
     def merge(self) -> None:
@@ -100,22 +104,26 @@ class Ledger:
             for momentum in outer.momentum.values():
                 momentum.zero_()
 
-    def _change(self, name: str, weights: torch.Tensor, is_replaced: bool) -> torch.Tensor:
+    def _change(self, name: str, weights: torch.Tensor, is_replaced: bool,
+                weight: Weight) -> torch.Tensor:
         common = self.outer.common[name]
-        return (common if is_replaced else as_held([common], [weights])[0]) - weights
+        if is_replaced:
+            return common - weights
+        return weight.apply(as_held([common], [weights])[0] - weights)
 
     def _open_change(self, name: str) -> torch.Tensor:
         """Returns what this site's steps since the newest departure have changed."""
         if self.flight and not self.outer.steps:
             return torch.zeros_like(self.outer.common[name])
         if name in self.outer.sent:
-            return self.outer.sent[name].to(self.outer.common[name]) - self.stepped[name]
-        return self._change(name, self.stepped[name], self.is_replaced)
+            return self._weight.apply(
+                self.outer.sent[name].to(self.outer.common[name]) - self.stepped[name])
+        return self._change(name, self.stepped[name], self.is_replaced, self._weight)
 
     def _departed_change(self, name: str) -> torch.Tensor:
         assert self.flight
         weights = (self.outer.sent or self.stepped).get(name, self.outer.common[name])
-        return self._change(name, weights, self.flight.own_note.is_replaced)
+        return self._change(name, weights, self.flight.own_note.is_replaced, self._departed_weight)
 
     @torch.no_grad()
     def _encode(self, number: int) -> Codes:

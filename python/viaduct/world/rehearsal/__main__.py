@@ -10,11 +10,11 @@ import sys
 from pathlib import Path
 from typing import NoReturn
 
-from . import files, over_sites, place_of_saves, under_torchrun, verdict, views
+from . import files, lending, over_sites, place_of_saves, under_torchrun, verdict, views
 from .orders import Orders
 from .watching import say
 
-OVER_SITES = (verdict.SITES, verdict.SLOW_LINK, verdict.INSIDE, verdict.ACROSS)
+OVER_SITES = (verdict.SITES, verdict.SLOW_LINK, verdict.INSIDE, verdict.ACROSS, *lending.LEGS)
 
 
 def _begin(orders: Orders, has_hidden: bool) -> None:
@@ -53,7 +53,8 @@ def _run_leg(orders: Orders) -> verdict.Result:
     if is_search:
         answer = place_of_saves.judge(legs[leg.name], seen, spec, view, len(orders.ranks))
     else:
-        answer = verdict.judge(legs, orders.ranks, orders.has_slow_link, orders.keeps_calls)
+        answer = verdict.judge(legs, orders.ranks, orders.has_slow_link, orders.keeps_calls,
+                               orders.lends)
         if answer.get("verdict") == "unknown" and not legs[verdict.SITES].copied:
             answer.update(place_of_saves.correction(seen, spec, view))
     if "leg" in answer:

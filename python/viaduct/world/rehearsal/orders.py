@@ -41,6 +41,10 @@ class Orders:
         return self.has_slow_link and "keep_inside" in self.settings["torchrun"]
 
     @property
+    def lends(self) -> bool:
+        return len(self.sites) > 1 and "lend" in self.settings["torchrun"]
+
+    @property
     def variables(self) -> dict[str, str]:
         """Gives what the program's environment has in a rehearsal."""
         return {"VIADUCT_REHEARSAL": "{}", files.VARIABLE: str(self.folder)}

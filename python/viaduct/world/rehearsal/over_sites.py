@@ -12,7 +12,7 @@ from typing import Any
 
 from .. import processes
 from ..folder import resume
-from . import files, pinned, saves
+from . import files, lending, pinned, saves
 from .orders import Orders
 from .verdict import ACROSS, INSIDE, SITES, SLOW_LINK
 from .watching import Over, Start, running, say
@@ -24,7 +24,7 @@ OWN_NOTICES = ("restarted", "folder_set_aside")     # the kill causes them
 VOTING_STEPS = 5    # a call of sync.between.keep_inside still crosses in these
 TITLES = {SLOW_LINK: "training once more, with the codec and the local steps of the spec",
           INSIDE: "training with sync.between.keep_inside",
-          ACROSS: "training without sync.between.keep_inside"}
+          ACROSS: "training without sync.between.keep_inside", **lending.TITLES}
 
 
 class _Run:
@@ -132,8 +132,14 @@ def run(orders: Orders) -> dict[str, Any]:
             f"checkpoint={json.dumps({'folder': orders.settings['torchrun']['folder']})}",
             "sync.between={wait: forever}" if is_exact else "sync.between.wait=forever",
             *["sync.between.keep_inside=null"] * (leg == ACROSS)]
-    has_kill, outcome = leg not in (INSIDE, ACROSS), dict[str, Any]()
-    first = orders.start(0, 0 if has_kill else VOTING_STEPS + orders.steps)
+    has_kill, outcome = leg not in (INSIDE, ACROSS, *lending.LEGS), dict[str, Any]()
+    first = orders.start(0, 0 if has_kill else
+                         orders.steps + VOTING_STEPS * (leg not in lending.LEGS))
+    if leg in lending.LEGS:
+        argv[-1] = lending.override(leg, orders.settings["torchrun"]["lend"], len(orders.sites))
+    if leg == lending.LENT:     # it takes the other leg's gradients, so rounding cannot grow
+        for rank, updates in enumerate(orders.legs()[lending.EQUAL].first):
+            files.write(first.folder / files.GUIDE.format(rank), updates)
     with running(argv, {**os.environ, **orders.variables},
                  orders.folder / "terminal.txt") as process:
         own = _Run(orders, process)
@@ -145,4 +151,5 @@ def run(orders: Orders) -> dict[str, Any]:
     notes = [each["text"] for each in own.events("notice") if each["kind"] not in OWN_NOTICES]
     return {**outcome, "copied": own.copied, "notes": list(dict.fromkeys(notes)),
             "pinned": own.pinned_save() or (),
+            "has_lent": any(each["kind"] == "lend/shares" for each in own.events("notice")),
             "has_kept": any(each["kind"] == "local-steps/inside" for each in own.events("notice"))}

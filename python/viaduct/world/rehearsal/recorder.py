@@ -27,7 +27,7 @@ from ... import patches
 from ...common.tensors.local_shards import local
 from ...common.tensors.sketches import sketch
 from .. import channel
-from . import files
+from . import files, lending
 from .compare import COARSE, FINE, GRADIENTS, LOSS, RATE, STATE, WEIGHTS, Update, error_of
 from .pace import Pace
 
@@ -75,6 +75,7 @@ class Recorder:
         self._path, self._pace = start / files.UPDATES.format(rank), Pace(start, rank, root)
         self._gradients = start.parent.with_name(files.GRADIENTS)
         self._guide_path = start / files.GUIDE.format(rank)
+        self._compares_shares = start.parent.name in lending.LEGS
         self._guide: list[Update] | None = None
         self._losses: list[float] = []
         self._parts: set[int] = set()       # the first weight of each update in this step
@@ -139,7 +140,10 @@ class Recorder:
             "values": {WEIGHTS: describe(changing),
                        **(_state_of(optimizer, trained) if optimizer else {}),
                        LOSS: [sum(self._losses)], GRADIENTS: described}}
-        if rounds:
+        if self._compares_shares:       # a rank then has other losses, and adds in another order
+            is_coarse = on_gpu or any(each.element_size() < 4 for each in gradients)
+            update["allowed"] = {GRADIENTS: COARSE if is_coarse else FINE, LOSS: math.inf}
+        if rounds or self._compares_shares:
             self._pass_gradients(update, gradients)
         with self._path.open("a") as file:
             file.write(json.dumps(update) + "\n")

@@ -5,7 +5,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from . import compare
+from . import compare, lending
 from .compare import Difference, Trace, steps_of
 
 # The legs. All but TORCHRUN have a kill, and only SLOW_LINK has the spec's codec and local steps.
@@ -37,6 +37,7 @@ class Leg(NamedTuple):
     notes: Sequence[str] = ()
     pinned: Sequence[str] = ()      # the fields of a pinned.Pinned
     has_kept: bool = False      # a call of sync.between.keep_inside has stayed inside
+    has_lent: bool = False      # the shares of micro-batches were unequal
 
     @property
     def has_restarted(self) -> bool:
@@ -246,6 +247,28 @@ class _Judge:
         self.notes.append(f"{key} leaves the weights as they are, in {_counted(found.steps)}")
         return None
 
+    def lent_batches(self, is_repeatable: bool) -> Result | None:
+        key = "sync.between.lend"
+        legs = []
+        for name in lending.LEGS:
+            legs.append(self._leg(name))
+            if legs[-1].error:
+                return {**self._says("changed", f"{key} makes the program fail: {legs[-1].error}"),
+                        "way_out": f"The program runs without {key}."}
+        found = compare.compare(legs[0].first, legs[1].first)
+        if not legs[1].has_lent or not (found.steps or found.difference):
+            self.notes.append(f"no micro-batch was lent, so the effect of {key} is unknown")
+        elif found.difference and not is_repeatable:
+            self.notes.append(f"only a deterministic program can show what {key} changes")
+        elif found.difference:
+            return {**self._says("changed", f"{key} changes the training", found.difference,
+                                 ("with equal shares", "with lending")),
+                    "way_out": "The loss depends on the rank that computes it, or on that rank's "
+                               f"earlier micro-batches. Change that, or remove {key}."}
+        else:
+            self.notes.append(f"{key} leaves the gradients as they are, in {_counted(found.steps)}")
+        return None
+
 
 def _no_save(leg: Leg) -> str:
     steps = _counted(steps_of(leg.first))
@@ -255,19 +278,22 @@ def _no_save(leg: Leg) -> str:
 
 
 def judge(legs: Mapping[str, Leg], ranks: Sequence[str], has_slow_link: bool = False,
-          keeps_calls: bool = False) -> Result:
+          keeps_calls: bool = False, lends: bool = False) -> Result:
     """Gives the result of `--json`, or {"leg": the next one}, or {"failure": the program's}."""
     own = _Judge(legs, ranks)
     try:
         result = own.run()
         if has_slow_link and result.get("verdict") in ("same", "inexact", "unrepeatable"):
             result = own.slow_link() or result
-        if keeps_calls and "verdict" in result and result["verdict"] != "differs":
-            kept = own.kept_calls(result["verdict"] != "unrepeatable")
-            if kept and result["verdict"] != "same":
-                own.notes.append(kept["summary"])
-            elif kept:
-                result = kept
+        is_repeatable = result.get("verdict") != "unrepeatable"
+        for check in [own.kept_calls] * keeps_calls + [own.lent_batches] * lends:
+            if result.get("verdict", "differs") == "differs":
+                break
+            changed = check(is_repeatable)
+            if changed and result["verdict"] != "same":
+                own.notes.append(changed["summary"])
+            elif changed:
+                result = changed
     except Needs as leg:
         return {"leg": str(leg)}
     return {**result, "notes": own.notes, "torchrun": {**own.torchrun, "ranks": len(ranks)}}

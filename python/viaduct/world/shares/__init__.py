@@ -1,0 +1,1 @@
+"""A slow site lends micro-batches to a fast one."""

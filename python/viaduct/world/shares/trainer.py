@@ -1,0 +1,130 @@
+"""Lets a Hugging Face Trainer lend micro-batches. Its loader, counters and divisors stay."""
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+
+from ... import patches
+from . import steps, trl
+from .steps import Rank, Steps, Training, standing_in
+from .wishes import Obstacle, refuse, trusting, untested_version
+
+Original = Callable[..., Any]
+VERSION = "5.27"
+# A subclass with one of these may pass data beside the batch, which no guard would see.
+METHODS = frozenset((
+    "_inner_training_loop", "_run_epoch", "get_batch_samples", "_get_num_items_in_batch",
+    "training_step", "_prepare_inputs", "_prepare_input", "compute_loss", "_compute_loss"))
+
+
+def _untested_class(trainer: Any, trust: frozenset[str]) -> Obstacle | None:
+    for kind in type(trainer).__mro__:
+        if (kind.__module__ != "transformers.trainer" and (found := METHODS & vars(kind).keys())
+                and not trl.is_tested(kind) and kind.__name__ not in trust):
+            return Obstacle(f"{kind.__name__} has its own {min(found)}, and is not a tested class",
+                            trusting(kind.__name__, "its loss depends only on the batch and the "
+                                     "weights"))
+    return None
+
+
+def obstacle(trainer: Any, trust: frozenset[str]) -> Obstacle | None:
+    args = trainer.args
+    if not all(hasattr(trainer, name) for name in ("get_batch_samples", "_get_num_items_in_batch")):
+        return Obstacle("its version of transformers is too old", "Upgrade it")
+    if trainer.is_deepspeed_enabled:
+        return Obstacle("it uses DeepSpeed")
+    if getattr(trainer, "is_distributed_loading_by_transformers", False):
+        return Obstacle("from_pretrained() has distributed its model", "Use the Trainer's `fsdp`")
+    if "lomo" in str(args.optim).lower():
+        return Obstacle("its optimizer changes the weights in each backward pass")
+    if args.include_num_input_tokens_seen not in ("no", False):
+        return Obstacle("with include_num_input_tokens_seen, all ranks meet after each micro-batch",
+                        "Leave out that option")
+    return _untested_class(trainer, trust) or untested_version("transformers", VERSION, trust)
+
+
+def training(trainer: Any) -> Training:
+    def owners() -> list[object]:
+        return [trainer]
+    return Training(trainer.model_wrapped, trainer.args.device,
+                    trainer.args.gradient_accumulation_steps, owners,
+                    own_state=trl.STATE if trl.is_used(trainer) else frozenset())
+
+
+class _Loop:
+    def __init__(self, rank: Rank, trainer: Any) -> None:
+        self._rank, self._trainer = rank, trainer
+        self._steps: Steps | None = None
+        self._position = self._size = 0
+
+    def batches(self, original: Original, *arguments: Any, **keywords: Any) -> Any:
+        batches, items = original(*arguments, **keywords)
+        if batches:
+            self._steps = self._steps or Steps(self._rank, training(self._trainer))
+            self._position, self._size = 0, len(batches)
+            self._steps.begin(is_whole=self._size == self._steps.shape.size)
+            for position, batch in enumerate(batches):
+                # Without average_tokens_across_devices, each rank has its own count of items.
+                self._steps.lend(position, (batch, items, self._size))
+        return batches, items
+
+    def _borrowed(self, step: Original, model: Any, parcel: tuple[Any, Any, int]) -> Any:
+        trainer, (batch, items, size) = self._trainer, parcel
+        gradients = trainer.accelerator.gradient_state
+        trainer.current_gradient_accumulation_steps = size
+        gradients._set_sync_gradients(False)
+        with trainer.accelerator.no_sync(model):
+            loss = step(model, batch, items)
+        gradients._set_sync_gradients(True)
+        trainer.current_gradient_accumulation_steps = self._size
+        return loss
+
+    def step(self, original: Original, model: Any, inputs: Any,
+             num_items_in_batch: Any = None) -> Any:
+        """The last call of a step also returns the losses of the lent micro-batches."""
+        if not (self._steps and self._steps.is_open):
+            refuse("it calls training_step outside the Trainer's loop")
+        position, self._position = self._position, self._position + 1
+        if self._steps.skips(position):
+            return torch.zeros((), device=self._trainer.args.device)
+        if self._position < self._size:
+            with self._steps.own(position):
+                return original(model, inputs, num_items_in_batch)
+        with self._steps.last(position, functools.partial(self._borrowed, original, model)):
+            loss = original(model, inputs, num_items_in_batch)
+        return sum(self._steps.end().values(), loss)
+
+    def backward(self, original: Original, loss: torch.Tensor, **keywords: Any) -> Any:
+        scale = self._steps.scale if self._steps and self._steps.is_open else 1.0
+        return original(loss if scale == 1 else loss * scale, **keywords)
+
+    def close(self) -> None:
+        if self._steps:
+            self._steps.close()
+
+
+@contextlib.contextmanager
+def _lending(rank: Rank, trainer: Any) -> Iterator[None]:
+    if found := obstacle(trainer, rank.wishes.trust):
+        refuse(*found)
+    loop = _Loop(rank, trainer)
+    with (contextlib.closing(loop), trl.metrics_of_rank(trainer, rank.place),
+          standing_in(trainer, "get_batch_samples", loop.batches),
+          standing_in(trainer, "training_step", loop.step),
+          standing_in(trainer.accelerator, "backward", loop.backward)):
+        yield
+
+
+def install(rank: Rank) -> None:
+    def train(original: Original, trainer: Any, *arguments: Any, **keywords: Any) -> Any:
+        if trainer.args.gradient_accumulation_steps == 1:
+            steps.tell_of_one_batch(rank)
+            return original(trainer, *arguments, **keywords)
+        with _lending(rank, trainer):
+            return original(trainer, *arguments, **keywords)
+
+    patches.wrap("transformers.trainer:Trainer.train", train, optional=True)

@@ -1,0 +1,45 @@
+"""What `sync.between.lend` says, and how a program is refused that cannot have it."""
+from __future__ import annotations
+
+import json
+import os
+import sys
+from typing import NamedTuple, NoReturn
+
+from .. import channel
+
+KEY = "sync.between.lend"
+
+
+class Wishes(NamedTuple):
+    shares: tuple[int, ...] = ()            # by the number of a site; empty: they are measured
+    trust: frozenset[str] = frozenset()     # names of classes and attributes
+
+
+def from_environment() -> Wishes | None:
+    """Returns None if lending is off."""
+    lend = json.loads(os.environ["VIADUCT_LOOP"])["torchrun"].get("lend")
+    return Wishes(tuple(lend["shares"]), frozenset(lend.get("trust", ()))) if lend else None
+
+
+class Obstacle(NamedTuple):
+    why: str
+    instead: str = ""
+
+
+def refuse(why: str, instead: str = "") -> NoReturn:
+    advice = f"{instead}, or remove" if instead else "Remove"
+    channel.fail(f"this program cannot lend micro-batches: {why}. {advice} {KEY}.")
+
+
+def trusting(name: str, condition: str) -> str:
+    return f"If {condition}, add `{name}` to {KEY}.trust and check it with `viaduct rehearse`"
+
+
+def untested_version(package: str, tested: str, trust: frozenset[str]) -> Obstacle | None:
+    """Lending relies on the order of a framework's loop, which another version may change."""
+    version = sys.modules[package].__version__
+    if version.startswith(f"{tested}.") or package in trust:
+        return None
+    return Obstacle(f"it has {package} {version}, and lending is tested only with {tested}",
+                    trusting(package, "you must keep that version"))

@@ -1,0 +1,175 @@
+"""The decisions of lending, the search for state, and the way of a batch between two ranks."""
+import collections
+import dataclasses
+import itertools
+import os
+import random
+
+import numpy
+import pytest
+import torch
+
+from viaduct.common.messages.mail import BODY_BYTES_MAX, URGENT_BYTES_MAX
+from viaduct.world.shares import courier, deal, idling, pace, state
+from viaduct.world.shares.deal import Shape
+from viaduct.world.shares.pace import Pace, Report
+
+CPU = torch.device("cpu")
+PAIR = Shape((1, 1), 8)
+
+
+@pytest.mark.parametrize("shape, batch_s, totals", [
+    (PAIR, [1, 2], (11, 5)), (PAIR, [3, 1], (4, 12)), (PAIR, [1, 1.1], (8, 8)),
+    (PAIR, [1, 1000], (15, 1)), (PAIR._replace(least=2), [1, 1000], (14, 2)),
+    (Shape((1, 1), 1), [1, 9], (1, 1)), (Shape((8, 3), 4), [1, 2], (38, 6)),
+    (Shape((8, 3), 4, is_alike=True), [1, 2], (32, 12)),
+    (Shape((4096, 4096, 2048), 64, is_alike=True), [1, 2, 4], (4096 * 99, 4096 * 49, 2048 * 24))])
+def test_examples_of_shares(shape, batch_s, totals):
+    assert deal.deal(shape, batch_s) == totals
+
+
+def test_drawn_shares_are_the_best_and_lose_no_batch():
+    drawn = random.Random(int(os.environ.get("VIADUCT_TEST_SEED", 1)))
+    for _ in range(300):
+        ranks = tuple(drawn.randint(1, 3) for _ in range(drawn.randint(2, 3)))
+        shape = Shape(ranks, drawn.randint(2, 5), drawn.random() < 0.5, drawn.randint(1, 2))
+        batch_s, total = [drawn.uniform(1, 5) for _ in ranks], sum(shape.equal)
+        totals = deal.deal(shape, batch_s)
+        firsts = itertools.product(*(range(each * shape.least, total) for each in ranks[:-1]))
+        allowed = [each for each in ((*first, total - sum(first)) for first in firsts)
+                   if each[-1] >= ranks[-1] * shape.least and not (
+                       shape.is_alike and any(map(int.__mod__, each, ranks)))]
+        assert totals in allowed
+        assert deal.longest_s(shape, totals, batch_s) == min(
+            deal.longest_s(shape, each, batch_s) for each in allowed)
+        loans, counts = deal.loans(shape, totals), deal.counts(shape, totals)
+        assert len({each[:2] for each in loans}) == len(loans)
+        for rank, count in enumerate(counts):
+            lent = [each.position for each in loans if each.lender == rank]
+            borrowed = sum(each.borrower == rank for each in loans)
+            assert shape.size - len(lent) + borrowed == count and not (lent and borrowed)
+            assert shape.size - 1 not in lent and (count == 1 or 0 not in lent)
+
+
+def test_lending_begins_only_for_a_tenth_of_the_step():
+    for step_s, totals in (16, (11, 5)), (49, (11, 5)), (51, (8, 8)):
+        own = Pace(PAIR)
+        own.hear([Report(1, step_s), Report(2, step_s)])
+        assert own.totals == totals
+
+
+def test_equal_sites_are_measured_ever_more_rarely():
+    own = Pace(PAIR)
+    for _ in range(9):
+        own.hear([Report(1, 9), Report(1.1, 9)])
+    assert (own.totals, own.window_steps) == ((8, 8), pace.WINDOW_STEPS_MAX)
+
+
+@pytest.mark.parametrize("step_s, totals", [(11.5, (11, 5)), (15, (8, 8)), (20, (8, 8))])
+def test_lending_ends_without_its_gain(step_s, totals):
+    own = Pace(PAIR)
+    own.hear([Report(1, 16), Report(2, 16)])
+    own.hear([Report(1, step_s), Report(2, step_s)])
+    assert (own.totals, own.has_given_up) == (totals, totals == (8, 8))
+    assert (own.window_steps == pace.REST_STEPS) == own.has_given_up
+
+
+def test_shares_follow_the_speeds():
+    own = Pace(PAIR, [1, 2])
+    assert own.totals == (11, 5)
+    for batch_s, totals in ((1, 3), (12, 4)), ((1, 0), (12, 4)), ((1, 1), (8, 8)):
+        step_s = deal.longest_s(PAIR, own.totals, batch_s)
+        own.hear([Report(each, step_s) for each in batch_s])
+        assert own.totals == totals
+
+
+def test_a_site_with_one_micro_batch_is_measured_again():
+    own, steps = Pace(PAIR, [1, 99]), 0
+    while own.totals == (15, 1) and steps < 1000:
+        steps += own.window_steps
+        own.hear([Report(1, 15), Report(0, 15)])
+    assert own.totals == (8, 8) and steps < pace.BLIND_STEPS + pace.WINDOW_STEPS_MAX
+
+
+@pytest.mark.parametrize("fast, slow, idles", [
+    ([1] * 8, [2] * 8, True), ([1] * 7 + [30], [2] * 8, True), ([1] * 8, [1] * 5 + [9] * 3, False),
+    ([1] * 8, [1.2] * 8, False), ([0.01] * 8, [0.1] * 8, False)])
+def test_only_a_steady_wait_counts_as_idling(fast, slow, idles):
+    found = idling.find([idling.Times(slow, slow), idling.Times(fast, slow)])
+    assert bool(found) == idles
+    if found:
+        assert (found.fast, found.slow, found.share) == (1, 0, 0.5)
+        assert idling.gain(found, PAIR) == 5 / 16 and not idling.gain(found, Shape((1, 1), 1))
+
+
+class Helper:
+    count = 0
+
+
+class Model(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.line, self.helper = torch.nn.Linear(2, 2), Helper()
+        self.teacher = torch.nn.Linear(2, 2).requires_grad_(False)
+        self.register_buffer("queue", torch.zeros(1 << 17))
+        self.recent, self.sums = collections.deque([1], maxlen=1), {"loss": [0.0]}
+        self.array, self.best = numpy.zeros(3), float("nan")
+        self.missing = torch.tensor(float("nan"))
+
+    def forward(self, x):
+        return self.line(x) + len(HISTORY)
+
+
+HISTORY = []
+
+
+@pytest.mark.parametrize("change, name", [
+    (lambda own: own.queue.data.add_(1), "Model.queue"),
+    (lambda own: own.recent.append(2), "Model.recent"),
+    (lambda own: own.sums["loss"].__setitem__(0, 1.0), "Model.sums"),
+    (lambda own: own.array.fill(1), "Model.array"),
+    (lambda own: own.teacher.bias.data.add_(1), "Linear.bias"),
+    (lambda own: own.line.weight.detach().clamp_(0, 0), "Linear.weight"),
+    (lambda own: setattr(own.helper, "calls", 1), "Helper.calls"),
+    (lambda own: setattr(Helper, "count", Helper.count + 1), "Helper.count"),
+    (lambda own: setattr(own, "other_data", iter([1])), "Model.other_data"),
+    (lambda own: HISTORY.append(1), "HISTORY"),
+    (lambda own: own.eval()(torch.ones(2)).sum().backward(), None)])
+def test_the_search_for_state(change, name):
+    for trust in [], [str(name)], [str(name).rpartition(".")[2]]:
+        model = Model()
+        before = state.marks([model], trust)
+        change(model)
+        found = state.changed(before, state.marks([model], trust))
+        assert found == ([name] if name and not trust else [])
+
+
+class Wire:
+    def __init__(self):
+        self.messages = collections.defaultdict(collections.deque)
+
+    def send(self, to, key, body, urgent=False):
+        assert len(body) <= (URGENT_BYTES_MAX if urgent else BODY_BYTES_MAX)
+        self.messages[key].append(bytearray(body))
+
+    def take(self, sender, key, timeout_s):
+        return sender, self.messages[key].popleft()
+
+
+@dataclasses.dataclass
+class Batch:
+    values: torch.Tensor
+    names: list
+
+
+@pytest.mark.parametrize("elements", [0, 5, 100_000, 600_000])
+def test_a_batch_arrives_as_it_is_and_without_its_data_set(elements):
+    wire, values = Wire(), torch.rand(2_000_000)[7:7 + elements]
+    own = courier.Courier(wire, "lend", CPU)
+    data = own.pack(Batch(values, ["a"]))
+    assert len(data) < values.nbytes + 4096
+    own.send([1], "batch", data)
+    own.send([1], "batch", own.pack(None))
+    found = own.take(0, "batch")
+    assert torch.equal(found.values, values) and found.names == ["a"]
+    assert own.take(0, "batch") is None and not any(wire.messages.values())
