@@ -114,6 +114,7 @@ def test_measured_shares_outlast_a_restart(workspace):
     ({"fault": "buffer", "kind": "lightning"}, (1, 1), "a micro-batch changes `Net.shift`"),
     ({"fault": "beside", "kind": "lightning"}, (1, 1), "micro-batches changes `Module.largest`"),
     ({"fault": "version"}, (1, 1), "it has transformers 9.0, and lending is tested only with"),
+    ({"fault": "replaced"}, (1, 1), "has replaced its Trainer's compute_loss"),
     ({"fault": "norm"}, (1, 1), "the running statistics of `module.norm`"),
     ({"kind": "own"}, (1, 1), "Own has its own compute_loss"),
     ({"fault": "call"}, (1, 1), "each micro-batch calls all_reduce with other ranks, at lending"),

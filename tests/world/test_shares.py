@@ -1,6 +1,7 @@
 """The decisions of lending, the search for state, and the way of a batch between two ranks."""
 import collections
 import dataclasses
+import functools
 import itertools
 import os
 import random
@@ -106,6 +107,11 @@ class Helper:
     count = 0
 
 
+class Hook:
+    def note(self, *_):
+        pass
+
+
 class Model(torch.nn.Module):
     def __init__(self):
         super().__init__()
@@ -114,13 +120,14 @@ class Model(torch.nn.Module):
         self.register_buffer("queue", torch.zeros(1 << 17))
         self.recent, self.sums = collections.deque([1], maxlen=1), {"loss": [0.0]}
         self.array, self.best = numpy.zeros(3), float("nan")
+        self.line.register_forward_hook(functools.partial(HOOK.note, 1))
         self.missing = torch.tensor(float("nan"))
 
     def forward(self, x):
         return self.line(x) + len(HISTORY)
 
 
-HISTORY = []
+HISTORY, HOOK = [], Hook()
 
 
 @pytest.mark.parametrize("change, name", [
@@ -133,6 +140,7 @@ HISTORY = []
     (lambda own: setattr(own.helper, "calls", 1), "Helper.calls"),
     (lambda own: setattr(Helper, "count", Helper.count + 1), "Helper.count"),
     (lambda own: setattr(own, "other_data", iter([1])), "Model.other_data"),
+    (lambda own: setattr(HOOK, "last", random.random()), "Hook.last"),
     (lambda own: HISTORY.append(1), "HISTORY"),
     (lambda own: own.eval()(torch.ones(2)).sum().backward(), None)])
 def test_the_search_for_state(change, name):

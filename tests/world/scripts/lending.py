@@ -168,6 +168,8 @@ def with_trainer():
         trainer = kind(llama() if OPTIONS.get("llama") else Net(), arguments,
                        train_dataset=Stream() if OPTIONS.get("stream") else rows(OPTIONS["rows"]),
                        eval_dataset=rows(8))
+    if FAULT == "replaced":
+        trainer.compute_loss = trainer.compute_loss
     if FAULT == "version":
         sys.modules["transformers"].__version__ = "9.0"
     trainer.add_callback(Events())

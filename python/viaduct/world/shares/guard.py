@@ -92,17 +92,21 @@ class State:
         self._shard_groups = models.shard_groups(model)
         self._before_gap: state.Marks | None = None
 
-    def _marks(self, *owners: object) -> state.Marks:
-        return state.marks([self._model, *owners], self._trust, not self._shard_groups)
+    def _marks(self) -> state.Marks:
+        return state.marks([self._model, *self._owners()], self._trust, not self._shard_groups)
+
+    def _marks_of_model(self) -> state.Marks:
+        """The model may lead to a trainer or a callback, which count between micro-batches."""
+        return state.marks([self._model], self._trust, not self._shard_groups, self._owners())
 
     def begin_gap(self) -> None:
         """A hook between two micro-batches may leave data for the next one in the model."""
-        self._before_gap = self._marks()
+        self._before_gap = self._marks_of_model()
 
     def end_gap(self) -> None:
         before, self._before_gap = self._before_gap, None
         if before is not None:
-            _compare("a hook between micro-batches", before, self._marks())
+            _compare("a hook between micro-batches", before, self._marks_of_model())
 
     def _calls_inside(self) -> int:
         """Counts the calls of PyTorch's own groups, which no observer hears."""
@@ -117,8 +121,8 @@ class State:
 
     @contextlib.contextmanager
     def unchanged(self) -> Iterator[None]:
-        before, calls = self._marks(*self._owners()), self._calls_inside()
+        before, calls = self._marks(), self._calls_inside()
         yield
         if self._calls_inside() != calls:
             refuse("each micro-batch makes a call with other ranks of its site")
-        _compare("a micro-batch", before, self._marks(*self._owners()))
+        _compare("a micro-batch", before, self._marks())

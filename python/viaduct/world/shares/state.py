@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import collections
+import functools
 import io
 import itertools
 import sys
@@ -27,6 +28,7 @@ LIBRARIES = frozenset((
 _RECORDS = types.SimpleNamespace, argparse.Namespace
 _PLAIN = bool, int, float, complex, str, bytes, type(None)
 _OF_EACH_MODULE = frozenset(vars(torch.nn.Module()))
+_HOOKS = "_forward_pre_hooks", "_forward_hooks", "_backward_hooks"
 
 Marks = dict[tuple[str, object], object]    # by a name for the user, and a place below that name
 
@@ -59,9 +61,10 @@ def _names(code: types.CodeType) -> Iterator[str]:
 
 
 class _Walk:
-    def __init__(self, trust: Collection[str], sees_weights: bool) -> None:
+    def __init__(self, trust: Collection[str], sees_weights: bool,
+                 without: Iterable[object]) -> None:
         self._trust, self._sees_weights = trust, sees_weights
-        self._seen: set[int] = set()
+        self._seen = set(map(id, without))
         self.marks: Marks = {}
 
     def _is_new(self, value: object) -> bool:
@@ -86,6 +89,7 @@ class _Walk:
             items = []      # they lead to the model's buffers under other names
         if isinstance(value, torch.nn.Module):
             items += [*value._buffers.items(), *value._modules.items()]
+            items += [(name, hooks) for name in _HOOKS if (hooks := getattr(value, name))]
             items += value._parameters.items() if self._sees_weights else ()
         self._attributes(kind.__name__, id(value), items, depth)
         self.function(kind)
@@ -120,6 +124,11 @@ class _Walk:
             self.marks[key] = _sample(value)
         elif isinstance(value, (types.FunctionType, type)):
             self.function(value)
+        elif isinstance(value, types.MethodType):
+            self._container(name, place, (value.__self__, value.__func__), depth + 1)
+        elif isinstance(value, functools.partial):
+            parts = value.func, *value.args, *value.keywords.values()
+            self._container(name, place, parts, depth + 1)
         elif isinstance(value, (dict, list, tuple, set, collections.deque)):
             self._container(name, place, value, depth)
         elif type(value).__module__ == "numpy" and hasattr(value, "flat"):
@@ -137,12 +146,13 @@ class _Walk:
                 self._value(name, (place, index), item, depth - 1)
 
 
-def marks(owners: Iterable[object], trust: Collection[str], sees_weights: bool = True) -> Marks:
-    """Describes the attributes of these objects, and all else that they lead to.
+def marks(owners: Iterable[object], trust: Collection[str], sees_weights: bool = True,
+          without: Iterable[object] = ()) -> Marks:
+    """Describes these objects, and all that their attributes lead to, except for `without`.
 
     sees_weights: False for FSDP2, which exchanges the parameters of its modules.
     """
-    walk = _Walk(trust, sees_weights)
+    walk = _Walk(trust, sees_weights, without)
     for each in owners:
         walk.owner(each)
     return walk.marks

@@ -19,15 +19,17 @@ VERSION = "5.27"
 METHODS = frozenset((
     "_inner_training_loop", "_run_epoch", "get_batch_samples", "_get_num_items_in_batch",
     "training_step", "_prepare_inputs", "_prepare_input", "compute_loss", "_compute_loss"))
+_PURE = "its loss depends only on the batch and the weights"
 
 
 def _untested_class(trainer: Any, trust: frozenset[str]) -> Obstacle | None:
+    if name := min(METHODS.intersection(vars(trainer)) - trust, default=""):
+        return Obstacle(f"the program has replaced its Trainer's {name}", trusting(name, _PURE))
     for kind in type(trainer).__mro__:
         if (kind.__module__ != "transformers.trainer" and (found := METHODS & vars(kind).keys())
                 and not trl.is_tested(kind) and kind.__name__ not in trust):
             return Obstacle(f"{kind.__name__} has its own {min(found)}, and is not a tested class",
-                            trusting(kind.__name__, "its loss depends only on the batch and the "
-                                     "weights"))
+                            trusting(kind.__name__, _PURE))
     return None
 
 
