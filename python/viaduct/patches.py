@@ -243,7 +243,7 @@ PATCHES: dict[str, Patch] = {
     **{f"transformers.trainer:Trainer.{name}": Patch(
         "TRL's logs get the training metrics of all sites",
         "long/test_small_calls_runs.py::test_the_flag_and_the_metrics_change_no_bit")
-       for name in ("_maybe_log_save_evaluate", "log")},
+       for name in ("store_flos", "log")},
 
     # ---- parallel: script, the script's own collectives ----
     # With several sites. They only watch.

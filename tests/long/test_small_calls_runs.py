@@ -85,7 +85,7 @@ def test_each_site_counts_its_tokens_and_another_version_crosses(workspace, pyth
         for step, ((a0, at_a0), (a1, at_a1), (b, at_b)) in enumerate(
                 zip(*(each[kind]["counts"] for each in found))):
             assert at_a0 == at_a1
-            if step or kind == "sft":
+            if step:    # each training votes in its first step
                 assert abs(at_a0 - 1.5 * (a0 + a1)) <= 0.5 and at_b == 3 * b
             else:
                 assert at_a0 == at_b == a0 + a1 + b
@@ -104,24 +104,56 @@ def test_all_ranks_of_lightning_stop_in_the_same_step(workspace, python):
     assert "cannot stay inside" in notice and "keep_inside" not in notice
 
 
-@pytest.mark.parametrize("kind", ["endless", "last"])
-def test_lightning_stops_on_request(workspace, python, kind):
-    world = world_with(workspace, python, kind, between={"every": 40}, saves="out",
-                       resume_args=["out/last.ckpt"] if kind == "last" else None)
+def stopped(folder, python, kind, ranks=RANKS, **more):
+    world = world_with(folder, python, kind, ranks=ranks, between={"every": 40}, **more)
     run = world.start()
-    world.wait_for(lambda: len(list(workspace.glob(f"{kind}-?"))) == sum(RANKS))
+    world.wait_for(lambda: len(list(folder.glob(f"{kind}-?"))) == sum(ranks))
     assert harness.viaduct("stop", world.dir).returncode == 0, world.story()
     world.wait_for(lambda: run.poll() is not None)
     report = harness.report(world.dir)
     assert (report["status"], report["restarts"]) == ("stopped", []), world.story()
+    return world
+
+
+@pytest.mark.parametrize(("kind", "save"), [
+    ("handler", "checkpoint-9/model.safetensors"), ("finally", "end.ckpt")], ids=["Trainer", "fit"])
+def test_a_program_that_saves_at_a_signal_keeps_its_sites_in_step(workspace, python, kind, save):
+    world = stopped(workspace, python, kind, (1, 1), saves="out")
+    steps = [re.findall(r"saves after step (\d+)", world.output(site)) for site in "ab"]
+    assert steps == [["9"], ["9"]], world.story()
+    assert all((world.site(site) / "out" / save).exists() for site in "ab"), world.story()
+    assert not world.notices("save_not_counted")
+    assert "handler of SIGTERM" in world.notices("local-steps/calls")[0]
+
+
+def test_each_training_votes_again_and_its_last_metrics_are_global(workspace, python):
+    a, b = results(world_with(workspace, python, "twice", ranks=(1, 1)), (1, 1))
+    assert a["first"]["metrics"] == b["first"]["metrics"]
+    # Only rank 0 has a handler, and only in the second training.
+    assert [a["first"]["calls"], a["twice"]["calls"], b["twice"]["calls"]] == [0, 9, 9]
+
+
+def test_the_spec_keeps_a_call_inside_in_spite_of_a_handler(workspace, python):
+    world = world_with(workspace, python, "late_handler", ranks=(1, 1), between={"keep_inside": [
+        "lightning/pytorch/loops/training_epoch_loop.py:_broadcast_sigterm_tensor"]})
+    assert [each["late_handler"]["calls"] for each in results(world, (1, 1))] == [0, 0]
+    assert not world.notices("local-steps/calls")
+
+
+@pytest.mark.parametrize("kind", ["endless", "last"])
+def test_lightning_stops_on_request(workspace, python, kind):
+    saves = {"saves": "out", "resume_args": ["out/last.ckpt"]} if kind == "last" else {}
+    world = stopped(workspace, python, kind, **saves)
     assert not world.notices("local-steps/calls")
     assert kind != "last" or (world.site("a") / "out/last.ckpt").exists(), world.story()
 
 
 def test_a_save_at_an_exception_and_a_validation_by_time_need_the_flag(workspace, python):
-    kinds = "lightning", "on_exception", "by_time"
-    (found, _) = results(world_with(workspace, python, *kinds, ranks=(1, 1)), (1, 1))
-    assert [found[kind]["calls"] for kind in kinds] == [0, 1, 1]
+    kinds = "lightning", "late_handler", "on_exception", "by_time"
+    world = world_with(workspace, python, *kinds, ranks=(1, 1))
+    for found in results(world, (1, 1)):
+        assert [found[kind]["calls"] for kind in kinds] == [0, 1, 1, 1]
+    assert "another rank has a signal handler" in world.notices("local-steps/calls")[0]
 
 
 @pytest.mark.parametrize(("words", "wanted"), [("sums", "same"), ("sums feeds", "changed")])

@@ -2,6 +2,7 @@
 import hashlib
 import json
 import os
+import signal
 import sys
 import time
 from pathlib import Path
@@ -13,7 +14,23 @@ from viaduct.common.tensors.hashes import bytes_of
 from viaduct.world.gradients.small_calls import known
 
 STEPS, TOKENS_MAX = 8, 750
+TRAINERS = "trainer", "sft", "dpo", "handler", "twice"
 WORDS = [f"w{n}" for n in range(30)]
+GATES = Path(os.environ["TEST_GATES"])
+signals = []
+
+
+def handle(number):
+    signal.signal(number, lambda *_: signals.append(number))
+
+
+def hold(kind, step):
+    """Waits for a stop inside a step. Unless a call holds them together, site b lags behind."""
+    time.sleep(0.5 * PLACE.site)
+    if step == STEPS or any(GATES.glob(f"{kind}-?")):
+        (GATES / f"{kind}-{RANK}").touch()
+        return True
+    return False
 
 
 def text(number, length):
@@ -41,6 +58,17 @@ def with_trainer(kind):
             if "loss" in logs and logs.get("num_tokens", 0) > TOKENS_MAX:
                 control.should_training_stop = True
 
+    class SavesAtSignal(transformers.TrainerCallback):
+        def on_step_begin(self, args, state, control, **_):
+            if hold(kind, state.global_step):
+                while not signals:
+                    time.sleep(0.01)
+
+        def on_step_end(self, args, state, control, **_):
+            if signals:
+                print("saves after step", state.global_step, flush=True)
+                control.should_save = control.should_training_stop = True
+
     def llama():
         torch.manual_seed(0)
         return transformers.LlamaForCausalLM(transformers.LlamaConfig(
@@ -55,12 +83,13 @@ def with_trainer(kind):
     rows = datasets.Dataset.from_list([
         {"prompt": text(n, 3), "chosen": " " + text(n + 1, 2 + n % 5),
          "rejected": " " + text(n + 2, 2 + n % 3)} if kind == "dpo" else
-        {"text": text(n, 3 + n % 11)} if kind == "sft" else
+        {"text": text(n, 3 + n % 11)} if kind in ("sft", "twice") else
         {"input_ids": [n % 30] * 8, "labels": [n % 30] * (2 + n % 7) + [-100] * (6 - n % 7)}
         for n in range(240)])
-    make, configure = {"trainer": (transformers.Trainer, transformers.TrainingArguments),
-                       "sft": (trl.SFTTrainer, trl.SFTConfig),
-                       "dpo": (trl.DPOTrainer, trl.DPOConfig)}[kind]
+    make, configure = {"sft": (trl.SFTTrainer, trl.SFTConfig),
+                       "twice": (trl.SFTTrainer, trl.SFTConfig),
+                       "dpo": (trl.DPOTrainer, trl.DPOConfig)}.get(
+        kind, (transformers.Trainer, transformers.TrainingArguments))
     trainer = make(llama(), **{"ref_model": llama()} if kind == "dpo" else {}, args=configure(
         "out", use_cpu=True, bf16=False, per_device_train_batch_size=2, max_steps=2 * STEPS,
         gradient_accumulation_steps=2, learning_rate=0.01, logging_steps=4, save_strategy="no",
@@ -77,7 +106,21 @@ def with_trainer(kind):
         return batches, count
 
     trainer.get_batch_samples = counted
+    if kind == "handler":       # with save_only_model, Viaduct leaves the handler in place
+        vars(trainer.args).update(save_only_model=True, logging_steps=100, eval_strategy="no")
+        trainer.add_callback(SavesAtSignal())
+        handle(signal.SIGTERM)
+    if kind == "twice":     # its last steps come after its last log
+        trainer.args.max_steps = 7
+        trainer.args.eval_strategy = "no"
+        metrics = trainer.train().metrics
+        report("first", trainer.model, calls,
+               metrics=[metrics[name] for name in ("num_tokens", "entropy")])
+        calls.clear()
+        if not RANK:
+            handle(signal.SIGUSR2)
     trainer.train()
+    signal.signal(signal.SIGUSR2, signal.SIG_DFL)
     logs = [{name: value for name, value in row.items()
              if not any(each in name for each in ("runtime", "second", "grad_norm"))}
             for row in trainer.state.log_history[:-1]]
@@ -94,12 +137,19 @@ def with_lightning(kind):
             super().__init__()
             self.layer = torch.nn.Linear(8, 8)
 
+        def on_train_start(self):
+            if kind == "late_handler" and RANK == SIZE - 1:
+                handle(signal.SIGTERM)
+
         def training_step(self, batch):
             calls.append(len(crossed))
+            if kind == "finally" and hold(kind, self.global_step):
+                while not self.trainer.received_sigterm:
+                    time.sleep(0.01)
             if kind in ("max_time", "endless", "last"):
                 time.sleep(0.01 + 0.03 * PLACE.site)
                 if self.global_step == STEPS:
-                    Path(os.environ["TEST_GATES"], f"{kind}-{RANK}").touch()
+                    (GATES / f"{kind}-{RANK}").touch()
             return self.layer(batch).square().mean()
 
         def validation_step(self, batch):
@@ -112,6 +162,7 @@ def with_lightning(kind):
     module, rows = Line(), torch.utils.data.DataLoader(torch.randn(14 * SIZE, 8), 2)
     options = {"lightning": {"max_epochs": 2}, "max_time": {"max_time": {"seconds": 2}},
                "early": {"callbacks": [callbacks.EarlyStopping("score", patience=2)]},
+               "late_handler": {"max_epochs": 1},
                "by_time": {"val_check_interval": {"hours": 1}, "max_epochs": 1},
                "last": {"callbacks": [callbacks.ModelCheckpoint("out", save_last=True,
                                                                 every_n_train_steps=10**6)]},
@@ -121,7 +172,12 @@ def with_lightning(kind):
         "accelerator": "cpu", "devices": SIZE, "strategy": "ddp", "logger": False, "max_epochs": -1,
         "enable_progress_bar": False, "enable_checkpointing": kind in ("last", "on_exception"),
         **options})
-    trainer.fit(module, rows, rows if kind in ("early", "by_time") else None)
+    try:
+        trainer.fit(module, rows, rows if kind in ("early", "by_time") else None)
+    finally:
+        if kind == "finally":
+            print("saves after step", trainer.global_step, flush=True)
+            trainer.save_checkpoint("out/end.ckpt")
     report(kind, module, calls, steps=trainer.global_step)
 
 
@@ -130,5 +186,5 @@ for word in sys.argv[1:]:
         KEY = "trl.trainer.dpo_trainer", "_compute_loss"
         known.CALLERS[KEY] = known.CALLERS[KEY]._replace(sources=known.CALLERS[KEY].sources[:1])
     elif word != "upgraded":
-        (with_trainer if word in ("trainer", "sft", "dpo") else with_lightning)(word)
+        (with_trainer if word in TRAINERS else with_lightning)(word)
 torch.distributed.destroy_process_group()

@@ -255,7 +255,8 @@ class Models:
         if self._stepping:      # this is its closure
             model.optimized.update(self._stepped_by(self._stepping).get(model, ()))
         sums = rounds.peers.position.sums
-        for name in rounds.altered(n for n in rounds.parameters if n not in model.optimized):
+        altered = rounds.altered(n for n in rounds.parameters if n not in model.optimized)
+        for name in altered[:1]:    # the verdict is the same for all
             if not self._steps and (sums >= CHECKED_STEPS or not _has_optimizer()):
                 self.refuse(f"'{name}' changes, but no torch.optim.Optimizer has made a step. "
                             "Viaduct cannot see when an optimizer of another class changes the "

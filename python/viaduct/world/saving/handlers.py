@@ -11,10 +11,10 @@ from typing import Any, Callable
 
 from ... import patches
 from .. import channel
+from ..signals import OWN_HANDLERS, SIGNALS
 from . import time_limit, words
 from .words import EXIT, HANDLED_S, HANDLER, IS_ENDING
 
-SIGNALS = signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2
 Original = Callable[..., Any]
 
 _set_handler = signal.signal
@@ -83,6 +83,7 @@ def deferred() -> Iterator[None]:
             _set_handler(number, before if before and os.getpid() == pid else signal.SIG_DFL)
             signal.raise_signal(number)
 
+    OWN_HANDLERS.add(on_term)
     before = _set_handler(signal.SIGTERM, on_term)
     try:
         yield

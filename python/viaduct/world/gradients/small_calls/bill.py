@@ -21,6 +21,7 @@ class Item(NamedTuple):
     times: int
     seconds: float
     obstacle: str = ""      # why Viaduct does not propose to keep it inside
+    is_known: bool = False  # a framework makes it, so the user cannot make it less often
 
 
 def _described(items: Sequence[Item]) -> str:
@@ -60,6 +61,6 @@ def texts(items: Sequence[Item], entries: Sequence[str]) -> list[str]:
         parts += ["If each site may get its own results, add this line to sync.between, and let "
                   "`viaduct rehearse` check the weights:",
                   f"keep_inside: {json.dumps([*entries, *sorted(new[:room])])}"]
-    else:
+    elif not all(each.is_known for each in items):
         parts.append("Make such calls less often.")
     return _joined(parts)

@@ -1,6 +1,7 @@
 """Chooses the route of each small call: by the known callers, and by the entries of the spec."""
 from __future__ import annotations
 
+import weakref
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any
@@ -12,11 +13,13 @@ from ...group.limits import local_steps
 from ...group.observers import OBSERVERS, Observer, Route
 from ..meter import IN_A_ROW
 from ..models import Models
-from . import known, origins
+from . import known, lockstep, origins
 from .ballots import Ballots, Streaks
 from .bill import KEPT_CALLS
 from .step_calls import StepCalls
 from .trl_logs import TrlLogs
+
+ByGroup = dict[tuple[int, ...], Ballots]
 
 
 class Keeper(Observer):
@@ -24,27 +27,42 @@ class Keeper(Observer):
 
     def __init__(self, models: Models, inside: Sequence[str], crossing: Sequence[str]) -> None:
         self._models, self._inside, self._crossing = models, inside, crossing
-        self._ballots: dict[tuple[int, ...], Ballots] = defaultdict(Ballots)
+        self._ballots: ByGroup = defaultdict(Ballots)       # for the entries of the spec
+        self._trainings: weakref.WeakKeyDictionary[Any, tuple[object, ByGroup]] = (
+            weakref.WeakKeyDictionary())        # the newest of each trainer
         self._streaks, self._logs = Streaks(), TrlLogs()
 
     def route(self, ranks: Sequence[int], call: str, tensor: torch.Tensor | None) -> Route | None:
-        ballots = self._ballots[tuple(ranks)]
         if found := known.present():
-            return self._route_known(ballots, *found)
+            return self._route_known(self._ballots_of(*found)[tuple(ranks)], *found)
         if self._inside and call in KEPT_CALLS:
             origin = origins.present()
             if origin.is_among(self._inside):
-                return self._route_listed(ballots, origin)
+                return self._route_listed(self._ballots[tuple(ranks)], origin)
         return None
 
-    def _route_known(self, ballots: Ballots, row: known.Known, owner: Any) -> Route | None:
-        if (row.kind in self._crossing or (row.kind == known.METRICS and self._logs.lacking)
-                or (row.kind == known.SIGTERM and known.needs_flag(owner.trainer))):
+    def _ballots_of(self, row: known.Known, trainer: Any) -> ByGroup:
+        """Each training votes again, because it may have other handlers and callbacks."""
+        training = known.training_of(row, trainer)
+        if trainer not in self._trainings or self._trainings[trainer][0] is not training:
+            self._trainings[trainer] = training, defaultdict(Ballots)
+        return self._trainings[trainer][1]
+
+    def _may_vote(self, row: known.Known, trainer: Any) -> bool:
+        if lockstep.validates_by_time(trainer) or (
+                row.kind == known.METRICS and self._logs.lacking):
+            return False
+        return not lockstep.handled_signal(row, trainer) or origins.present().is_among(self._inside)
+
+    def _route_known(self, ballots: Ballots, row: known.Known, trainer: Any) -> Route | None:
+        if row.kind in self._crossing:
             return None
         if not ballots.is_agreed(row.word, local_steps.made):
+            if not self._may_vote(row, trainer):
+                return None
             return Route(vote=ballots.vote(row.word, local_steps.made))
         if row.kind == known.METRICS:
-            self._logs.trainers.add(owner)
+            self._logs.trainers.add(trainer)
         if row.kind == known.TOKENS and not self._models.place.rank:
             channel.notice("local-steps/tokens", (
                 "with local steps, the Trainer counts tokens inside each site, so that no step "

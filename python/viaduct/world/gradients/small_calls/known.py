@@ -5,7 +5,6 @@ branch, and no gradient other than through the count of tokens. So GRPO's reward
 """
 from __future__ import annotations
 
-import signal
 from typing import Any, Callable, NamedTuple
 
 import torch
@@ -64,35 +63,17 @@ CALLERS = {
 
 
 def present() -> tuple[Known, Any] | None:
-    """Returns the row for the call that this thread is making, and the object that makes it."""
+    """Returns the row for the call that this thread is making, and the trainer that makes it."""
     frame = callers.nearest()
     known = CALLERS.get((frame.f_globals.get("__name__", ""), frame.f_code.co_name))
     if not known or source_digest(frame.f_code) not in known.sources:
         return None
     if known.within and all(each.f_code.co_name != known.within for each in callers.frames()):
         return None
-    return known, frame.f_locals["self"]
+    owner = frame.f_locals["self"]
+    return known, owner.trainer if known.kind == SIGTERM else owner
 
 
-def _acts_on_exception(listener: Any) -> bool:
-    method = getattr(type(listener), "on_exception", None)
-    if method is None:
-        return False
-    owner = getattr(method, "__qualname__", "").partition(".")[0]
-    if owner == "ModelCheckpoint":
-        return bool(getattr(listener, "save_on_exception", True))
-    return owner not in ("Callback", "LightningDataModule", "RichProgressBar")
-
-
-def needs_flag(trainer: Any) -> bool:
-    """Returns whether Lightning relies on its flag to hold all sites in the same step.
-
-    Each rank reads its own clock for a validation by time, and a save at SIGTERM needs all ranks.
-    If Viaduct can ask for a save, it has replaced Lightning's handler, and chooses the step itself.
-    """
-    if getattr(trainer, "_val_check_time_interval", None) is not None:
-        return True
-    handlers = getattr(signal.getsignal(signal.SIGTERM), "signal_handlers", ())
-    if any(getattr(each, "__self__", None) is not trainer._signal_connector for each in handlers):
-        return True
-    return bool(handlers) and any(map(_acts_on_exception, [*trainer.callbacks, trainer.datamodule]))
+def training_of(known: Known, trainer: Any) -> object:
+    """Returns an object that each call of train() or fit() makes anew."""
+    return trainer._signal_connector._original_handlers if known.kind == SIGTERM else trainer.state

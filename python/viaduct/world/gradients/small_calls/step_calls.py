@@ -14,7 +14,7 @@ from ... import channel
 from ...group.observers import Observer, Treatment
 from .. import callers
 from ..meter import IN_A_ROW, WATCHED_CALLS, WATCHED_STEPS
-from . import bill, known, origins
+from . import bill, known, lockstep, origins
 from .ballots import Streaks
 from .origins import Origin
 
@@ -29,6 +29,7 @@ class _Cost:
     seconds: float = 0.0
     size_bytes: int = 0
     streak: int = 0
+    obstacle: str = ""      # of a known caller
 
 
 def _sets_up_ddp(call: str) -> bool:
@@ -42,6 +43,15 @@ def _is_flag(call: str, tensor: torch.Tensor) -> bool:
     """Guesses by the value. A gathered 1 is mostly a size or a weight."""
     return tensor.dtype == torch.bool or (
         tensor.numel() == 1 and tensor.item() in ((0, 1) if call == "all_reduce" else (0,)))
+
+
+def _obstacle_of_known(row: known.Known, trainer: Any, origin: Origin) -> str:
+    if lockstep.validates_by_time(trainer):
+        return "val_check_interval is a time"
+    if name := lockstep.handled_signal(row, trainer):
+        return (f"crosses because a handler of {name} may lead to a save; if it never does, "
+                f"add {origin.name} to keep_inside")
+    return "another rank has a signal handler or a callback that may save, or the versions differ"
 
 
 class StepCalls(Observer):
@@ -74,6 +84,7 @@ class StepCalls(Observer):
             return
         key = call, origins.present()
         cost = self._costs[key]
+        cost.obstacle = _obstacle_of_known(*found, key[1]) if found else ""
         cost.count, cost.size_bytes = cost.count + 1, max(cost.size_bytes, size_bytes)
         cost.streak = self._streaks.note(key, WATCHED_STEPS - self._steps_left)
         self._thread.open = cost, time.monotonic()
@@ -88,6 +99,8 @@ class StepCalls(Observer):
 
     def _obstacle(self, key: Key, cost: _Cost) -> str:
         call, origin = key
+        if cost.obstacle:
+            return cost.obstacle
         if call not in bill.KEPT_CALLS:
             return "cannot stay inside"
         if origin.is_among(self._inside):
@@ -108,7 +121,8 @@ class StepCalls(Observer):
             return
         self._steps_left = 0
         items = [bill.Item(key[0], key[1].line, key[1].name, cost.count,
-                           min(cost.seconds, earlier[key].seconds), self._obstacle(key, cost))
+                           min(cost.seconds, earlier[key].seconds), self._obstacle(key, cost),
+                           bool(cost.obstacle))
                  for key, cost in regular.items()]
         for number, text in enumerate(bill.texts(items, self._inside)):
             channel.notice(f"local-steps/calls-{number + 1}" if number else "local-steps/calls",
