@@ -36,6 +36,15 @@ def test_lightning_with_a_kill(workspace):
                                                                        [6, 2]]
 
 
+def test_lightning_repeats_its_save_in_the_first_step_of_a_restart(workspace):
+    trainings = {"saved": {"kind": "lightning", "steps": 8, "size": 2, "saves": 5, "kill": 7,
+                           "unit": "every_n_train_steps"}}
+    with lending(workspace, trainings, THREE_TO_ONE) as world:
+        found, wanted = world.printed(), world.oracle()
+    found.check_equals(wanted, "saved")
+    assert found.counts("saved", 7) == [3, 1]
+
+
 def test_trainers_at_sites_of_two_sizes(workspace):
     """One rank lends to two, which may get unequally many."""
     trainings = {
@@ -123,6 +132,9 @@ def test_measured_shares_outlast_a_restart(workspace):
     ({"fault": "call between", "size": 2}, (1, 1), "barrier with other ranks between micro"),
     ({"fault": "leaves"}, (1, 1), "has left a step before that step's last micro-batch"),
     ({"fault": "outputs", "kind": "lightning"}, (1, 1), "on_train_batch_end reads `outputs`"),
+    ({"kind": "lightning", "settings": {"max_time": "00:01:00:00"}}, (1, 1), "by a clock"),
+    ({"settings": {"accelerator_config": {"gradient_accumulation_kwargs": {
+        "sync_each_batch": True}}}}, (1, 1), "with sync_each_batch"),
     ({"fault": "manual", "kind": "lightning", "size": 1}, (1, 1), "manual optimization"),
     ({"shards": 2, "kind": "lightning"}, (1, 1), "FSDP shards the model across sites"),
 ], ids=lambda each: "-".join(map(str, each.values())) if isinstance(each, dict) else "")

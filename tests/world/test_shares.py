@@ -155,9 +155,11 @@ def test_the_search_for_state(change, name):
 class Wire:
     def __init__(self):
         self.messages = collections.defaultdict(collections.deque)
+        self.urgencies = {}
 
     def send(self, to, key, body, urgent=False):
         assert len(body) <= (URGENT_BYTES_MAX if urgent else BODY_BYTES_MAX)
+        assert self.urgencies.setdefault(key, urgent) == urgent     # or one could overtake
         self.messages[key].append(bytearray(body))
 
     def take(self, sender, key, timeout_s):
@@ -168,6 +170,13 @@ class Wire:
 class Batch:
     values: torch.Tensor
     names: list
+
+
+def test_a_small_batch_cannot_overtake_a_large_one():
+    own, batches = courier.Courier(Wire(), "lend", CPU), [torch.rand(600_000), torch.rand(100_000)]
+    for batch in batches:
+        own.send([1], "batch", own.pack(batch))
+    assert all(torch.equal(own.take(0, "batch"), batch) for batch in batches)
 
 
 @pytest.mark.parametrize("elements", [0, 5, 100_000, 600_000])

@@ -239,7 +239,8 @@ def with_lightning():
             return itertools.islice(rows(OPTIONS["rows"]), RANK, None, SIZE)
 
     module, loader = Module(), torch.utils.data.DataLoader
-    saves = [callbacks.ModelCheckpoint("out", every_n_epochs=OPTIONS["saves"])
+    unit = OPTIONS.get("unit", "every_n_epochs")
+    saves = [callbacks.ModelCheckpoint("out", **{unit: OPTIONS["saves"]})
              ] if "saves" in OPTIONS else []
     lightning.Trainer(
         accelerator="cpu", devices=SIZE, max_steps=OPTIONS["steps"], logger=Logger(),

@@ -57,6 +57,11 @@ def unpack(data: bytes | bytearray, device: torch.device) -> Any:
     return _Unpacker(outline, tensors, device).load()
 
 
+def _tail_key(key: bytes, whole_bytes: int) -> bytes:
+    """Urgent messages overtake the others, so each kind has a key of its own."""
+    return key + (b"+" if whole_bytes <= BODY_BYTES_MAX else b"++")
+
+
 class Courier:
     """Delivers one sender's values of one topic in order. `name` keeps trainings apart."""
 
@@ -73,7 +78,8 @@ class Courier:
         is_small = len(whole) <= BODY_BYTES_MAX
         piece_bytes = URGENT_BYTES_MAX if is_small else BODY_BYTES_MAX
         for first in range(URGENT_BYTES_MAX, len(whole), piece_bytes):
-            self._mail.send(to, key + b"+", whole[first:first + piece_bytes], urgent=is_small)
+            self._mail.send(to, _tail_key(key, len(whole)), whole[first:first + piece_bytes],
+                            urgent=is_small)
 
     def _piece(self, sender: int, key: bytes) -> bytearray:
         """Has no limit, since the sender may save for long. The parents find a rank that hangs."""
@@ -87,5 +93,5 @@ class Courier:
             first = self._piece(sender, key)
             size_bytes, data = int.from_bytes(first[:SIZE_BYTES], "big"), first[SIZE_BYTES:]
             while len(data) < size_bytes:
-                data += self._piece(sender, key + b"+")
+                data += self._piece(sender, _tail_key(key, SIZE_BYTES + size_bytes))
         return unpack(data, self._device)

@@ -36,6 +36,11 @@ def obstacle(trainer: Any, trust: frozenset[str]) -> Obstacle | None:
     if found := CALLBACKS & {kind.__name__ for each in trainer.callbacks
                              for kind in type(each).__mro__}:
         return Obstacle(f"it uses {min(found)}")
+    if getattr(trainer, "_val_check_time_interval", None) is not None or any(
+            getattr(each, "_train_time_interval", None) or getattr(each, "_duration", None)
+            for each in trainer.callbacks if state.is_library(type(each))):
+        return Obstacle("it validates, saves or stops by a clock, which it reads in each "
+                        "micro-batch", "Give these intervals in steps")
     if models.sharded_parts(module) and math.isinf(trainer.num_training_batches):
         return Obstacle("with FSDP2, the length of an epoch must be known", "Give the loader one")
     if not hasattr(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor"):
@@ -81,6 +86,8 @@ class _Loop:
         self._sharded = models.sharded_parts(self._module)
         self._moments: dict[int, logs.Moment] = {}
         self._position = -1
+        # Lightning repeats its last save inside that step, and a save needs all ranks.
+        self._resumed_step = trainer.global_step or None
 
     def flag(self, original: Original) -> None:
         """Lightning's broadcast of a signal would hold all ranks at the same micro-batch."""
@@ -111,7 +118,8 @@ class _Loop:
         if self._trainer.accumulate_grad_batches != size:
             refuse("accumulate_grad_batches changes during the training")
         self._steps.begin(is_whole=not index % size and not self._loop.batch_progress.is_last_batch
-                          and index + size <= self._trainer.num_training_batches)
+                          and index + size <= self._trainer.num_training_batches
+                          and self._trainer.global_step != self._resumed_step)
         self._moments = {}
         # The step's first micro-batch would do this, but it may be lent or follow a borrowed one.
         if zero := type(loop)._make_zero_grad_fn(loop, index, optimizer):

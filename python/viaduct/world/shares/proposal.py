@@ -91,9 +91,9 @@ class Proposal:
         self._left = 0
         if found := idling.find([self._sites[site] for site in sites]):
             advice = "Equally fast GPUs at all sites would help"
-            with contextlib.suppress(AttributeError, KeyError):     # another version of a framework
+            with contextlib.suppress(Exception):    # another version of a framework
                 advice = _advice(place, found)
             channel.notice("site_idles", (
                 f"site {place.sites[found.fast].name} idles for about {found.share:.0%} of each "
-                f"step, because site {place.sites[found.slow].name} computes more slowly. "
+                f"step, because site {place.sites[found.slow].name} needs longer for its part. "
                 f"{advice}."))

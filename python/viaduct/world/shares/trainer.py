@@ -46,6 +46,9 @@ def obstacle(trainer: Any, trust: frozenset[str]) -> Obstacle | None:
     if args.include_num_input_tokens_seen not in ("no", False):
         return Obstacle("with include_num_input_tokens_seen, all ranks meet after each micro-batch",
                         "Leave out that option")
+    if trainer.accelerator.gradient_state.plugin_kwargs.get("sync_each_batch"):
+        return Obstacle("with sync_each_batch, it sums the gradients of each micro-batch",
+                        "Leave out that option")
     return _untested_class(trainer, trust) or untested_version("transformers", VERSION, trust)
 
 
