@@ -15,6 +15,7 @@
 #include "base/optimizer.h"
 #include "base/phases.h"
 #include "base/security/secrets.h"
+#include "jobs/between.h"
 #include "jobs/connections.h"
 #include "jobs/site_files.h"
 #include "jobs/version.h"
@@ -269,31 +270,18 @@ struct job_spec {
     struct job_site sites[SITES_MAX];
     enum job_inside inside;
     enum encoding codec; /* of gradients between sites; with top-k, the script's ranks encode */
-    struct {
-        uint32_t mode;       /* enum job_between */
-        uint32_t every;      /* local: most steps of a round */
-        uint32_t growth;     /* local: of rounds, see base/pace.h */
-        bool span_epochs;    /* local */
-        bool auto_outer;     /* own loop: `outer: auto` */
-        double lr, momentum; /* local: outer optimizer */
-        uint32_t wait_s;     /* own loop: for a site that is away; or WAIT_FOREVER */
-        uint32_t codec;      /* enum encoding, or CODEC_TOP_K */
-        uint32_t overlap;    /* own loop: steps between giving a change and merging; 0: none */
-        uint32_t quorum;     /* own loop: sites that go on without a late one; 0: all wait */
-        const char *replay;  /* own loop: the text of a run's rounds.txt, or NULL */
-        double density;      /* of CODEC_TOP_K; 0: another codec */
-    } between;
+    struct job_sync between;
     uint64_t checkpoint_every;   /* steps; 0: by time */
     uint32_t checkpoint_every_s; /* 0: by steps */
     uint32_t checkpoint_keep, checkpoint_replicas, ram_every;
     const char *checkpoint_to[CHECKPOINT_STORES_MAX];
     uint32_t checkpoint_to_count;
     const char *checkpoint_folder; /* of torchrun, as written: from worker.folder; or NULL */
-    struct job_patterns {
+    struct job_patterns {          /* of paths in that folder, or of the calls of sync.between */
         const char *pattern[PATTERNS_OF_KEY_MAX];
         uint32_t count;
-    } checkpoint_logs, checkpoint_state, checkpoint_local; /* of paths in that folder */
-    const char *checkpoint_marker;                         /* one such pattern, or NULL */
+    } checkpoint_logs, checkpoint_state, checkpoint_local, keep_inside, keep_global;
+    const char *checkpoint_marker; /* one pattern of paths, or NULL */
     bool checkpoint_missing_ok;
     struct {
         double sparsity, epochs;
