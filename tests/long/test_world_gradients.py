@@ -32,7 +32,7 @@ def test_the_neighbour_of_a_lone_save_waits_beyond_its_timeout(workspace):
 
 
 def test_trainers(workspace, frameworks):
-    world = world_of(workspace, "trainers.py", between=LOCAL, saves="out")
+    world = world_of(workspace, "trainers.py", between=LOCAL, saves="out", resume_args=[])
     world.completed()
     assert world.notices() == world.notices("local-steps/tokens") != []
 
