@@ -16,7 +16,21 @@ static bool waits_at_stat(mode_t mode)
     return strcmp(program, "cp") == 0 || strcmp(program, "install") == 0;
 }
 
-static int64_t size_to_show(int at, const char *path, int flags, mode_t mode, uint64_t inode)
+/* An arrival may have come just after the stat, or may not yet have set the directory's time. The
+ * answer to this request comes after that. */
+static bool settles(int at, const char *path, mode_t mode, bool *is_settled)
+{
+    char answer[8];
+    if (*is_settled || !S_ISDIR(mode) || !waits_at_stat(mode) || !is_inside(at, path))
+        return false;
+    const int before = errno;
+    (void)server_ask("spare", 0, false, answer, sizeof answer);
+    errno = before;
+    return *is_settled = true;
+}
+
+static int64_t size_to_show(int at, const char *path, int flags, mode_t mode, uint64_t inode,
+                            bool *is_settled)
 {
     if (!(S_ISSOCK(mode) || S_ISDIR(mode)) || !path || !*path || !server_folder())
         return SIZE_NONE;
@@ -24,6 +38,8 @@ static int64_t size_to_show(int at, const char *path, int flags, mode_t mode, ui
     int waits = waits_at_stat(mode) ? await_all(name, mode) : 0;
     if (waits)
         return waits < 0 ? SIZE_FAILED : SIZE_CHANGED;
+    if (settles(at, path, mode, is_settled))
+        return SIZE_CHANGED;
     return S_ISSOCK(mode) ? final_size(name, inode) : SIZE_NONE;
 }
 
@@ -39,29 +55,30 @@ static bool shows_root(const char *path, int flags)
 
 /* The body of a wrapper. `call` fills `out`, whose fields begin with `st`, and whose
  * times end with `tim`. */
-#define STAT_BODY(st, tim, at, flags, call)                                           \
-    OWN(path, -1);                                                                    \
-    for (int changes = 0, before = errno; changes < CHANGES_MAX; changes++) {         \
-        if ((call) != 0) {                                                            \
-            if (!shows_root(path, flags))                                             \
-                return -1;                                                            \
-            path = "/";                                                               \
-            errno = before;                                                           \
-            continue;                                                                 \
-        }                                                                             \
-        int64_t size = size_to_show(at, path, flags, out->st##_mode, out->st##_ino);  \
-        if (size >= 0) {                                                              \
-            out->st##_mode = S_IFREG | (out->st##_mode & ~(S_IFMT | S_ISVTX));        \
-            out->st##_size = size;                                                    \
-            out->st##_nlink -= out->st##_nlink > 1; /* one name is Viaduct's */       \
-            out->st##_blocks = size / BLOCK_BYTES + (size % BLOCK_BYTES != 0);        \
-        }                                                                             \
-        if (!IS_SAME_TIME(out->st##_c##tim, out->st##_m##tim) && is_inside(at, path)) \
-            out->st##_c##tim = out->st##_m##tim;                                      \
-        if (size != SIZE_CHANGED)                                                     \
-            return size == SIZE_FAILED ? -1 : 0;                                      \
-    }                                                                                 \
-    errno = EIO;                                                                      \
+#define STAT_BODY(st, tim, at, flags, call)                                                       \
+    OWN(path, -1);                                                                                \
+    bool is_settled = false;                                                                      \
+    for (int changes = 0, before = errno; changes < CHANGES_MAX; changes++) {                     \
+        if ((call) != 0) {                                                                        \
+            if (!shows_root(path, flags))                                                         \
+                return -1;                                                                        \
+            path = "/";                                                                           \
+            errno = before;                                                                       \
+            continue;                                                                             \
+        }                                                                                         \
+        int64_t size = size_to_show(at, path, flags, out->st##_mode, out->st##_ino, &is_settled); \
+        if (size >= 0) {                                                                          \
+            out->st##_mode = S_IFREG | (out->st##_mode & ~(S_IFMT | S_ISVTX));                    \
+            out->st##_size = size;                                                                \
+            out->st##_nlink -= out->st##_nlink > 1; /* one name is Viaduct's */                   \
+            out->st##_blocks = size / BLOCK_BYTES + (size % BLOCK_BYTES != 0);                    \
+        }                                                                                         \
+        if (!IS_SAME_TIME(out->st##_c##tim, out->st##_m##tim) && is_inside(at, path))             \
+            out->st##_c##tim = out->st##_m##tim;                                                  \
+        if (size != SIZE_CHANGED)                                                                 \
+            return size == SIZE_FAILED ? -1 : 0;                                                  \
+    }                                                                                             \
+    errno = EIO;                                                                                  \
     return -1
 
 /* glibc before 2.33 has only the __xstat forms, but dlsym shows a program the others here. */

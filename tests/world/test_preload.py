@@ -7,6 +7,7 @@ import signal
 import socket
 import struct
 import subprocess
+import tarfile
 
 import pytest
 from loop import forks
@@ -83,6 +84,18 @@ def test_tools_copy_the_content(site, command):
     site.announce("d/save")
     site.run("sh", "-c", command)
     assert (site.work / "copy/d/save").read_bytes() == CONTENT
+
+
+def test_tar_sees_a_directory_only_after_the_end_of_an_arrival(site, monkeypatch):
+    def end_arrival(verb, inode):
+        os.utime(site.folder / "d", (MTIME_S, MTIME_S))
+        return b"\n"
+
+    site.arrive(site.announce("d/save"))
+    monkeypatch.setattr(site, "answer", end_arrival)
+    site.run("tar", "-cf", "t", "out/d")
+    with tarfile.open(site.work / "t") as packed:
+        assert packed.getmember("out/d").mtime == MTIME_S
 
 
 @pytest.mark.parametrize("mode", [0o1660, 0o660])
