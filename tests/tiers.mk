@@ -14,8 +14,7 @@ LATER := build/tsan/% build/asan/tests/fake/% build/asan/tests/gpu/% \
     export/quantize jobs/keys model/qdq plan/plan ps/limits)
 # Runs with lanes and the earlier Python interface get no new features, so they seldom change.
 LATER += $(patsubst %,tests/oracle/%.sh,examples gpu_% init_torch int8 manual_pytorch parallel \
-    pytorch pytorch_binding pytorch_gpu pytorch_local pytorch_staging pytorch_trainer scripts \
-    tensorboard)
+    pytorch pytorch_gpu pytorch_local pytorch_staging pytorch_trainer scripts tensorboard)
 LATER += $(patsubst %,tests/e2e/%.sh,bits codec elsewhere errors export faults filesystems gpu_% \
     hosts large library local memory mpi_coll nccl odd_host pruning rdma registry resume scripts \
     snapshots split steps traffic tuned unequal void wan)
@@ -34,16 +33,12 @@ LATER += $(patsubst %,tests/loop/test_%.py,adopted_end balance between_seals cha
     replay_donors residency residency_hf same schedules schedules_frameworks scratch seal_pace \
     second_run shrink_% site site_only state_meshes streams streams_in_runs sums thawing times)
 LATER += $(patsubst %,tests/loop/test_%.py,lightning takeover hub own_coordinator own_mistakes \
-    portions hf_order)
+    portions hf_order changed_state state_files overlap_parts)
 LATER += $(patsubst %,tests/simgpu/test_%.py,adapter_% exchanges merge_runs own_runs \
     rehearse_gpu site_sums state_on_gpu step_counts titan_runs world_%) \
     tests/spare/test_spare_pytorch.py
-# Whole runs with frameworks. CI has the decisions of lending, in test_shares.py.
-LATER += tests/world/test_lending.py
 # The test cluster's own tests, and `viaduct apply` on it. `make check-release` runs them too.
 LATER += tests/cluster/test_rig.py tests/cluster/test_apply.py
-# What versions leave behind. Each test is a whole run with several starts.
-LATER += tests/world/test_version_traces.py
 # These start or install large programs: servers, compilers, linters and a browser.
 LATER += $(patsubst %,tests/compress/test_compress_%.py,gate language onnx) \
     $(patsubst %,tests/serve/test_%.py,losses registry_copies registry_gate serve_deploy \

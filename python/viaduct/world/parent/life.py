@@ -292,7 +292,8 @@ class Parent:
         if post:    # nobody sends this, so only a death ends the wait
             self._spawn(gather.take, post, ANYONE, b"life/lost")
         saves = self._settings["torchrun"]["folder"]
-        pins = pinned.pin(os.environ["VIADUCT_RUN"], self._argv, saves, self._requests.folder)
+        with channel.naming_tmpdir():
+            pins = pinned.pin(os.environ["VIADUCT_RUN"], self._argv, saves, self._requests.folder)
         inputs = Inputs(place, post, self._argv, saves, self._notice,
                         is_restart=start.before.starts > 0, pins=pins)
         copies = self._copies = Copies(place, self._link, post, self._settings,
@@ -308,7 +309,8 @@ class Parent:
                                        recurs=self._note_obstacle)
         self._requests.handlers[imported.REQUEST] = inputs.take_imported
         folder = self._requests.folder
-        argv, own = pinned.command([*self._argv, *more], pins, folder)
+        with channel.naming_tmpdir():
+            argv, own = pinned.command([*self._argv, *more], pins, folder)
         own.update({channel.VARIABLE: folder, **copies.environment})
         if pins.edited and self._rounds.leads:
             self._notice(reading.NOTICE, reading.notice(pins.edited))
