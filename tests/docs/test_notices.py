@@ -7,7 +7,7 @@ import pytest
 KIND = r"[a-z][a-z0-9_/-]*"
 SENDERS = {"notice", "_notice", "tell", "_tell", "_tell_once", "Notice"}
 # These travel like notices, but no report lists them.
-INTERNAL = {"dead", "program/ended", "same/read", "version/batch"}
+INTERNAL = {"dead", "program/ended", "same/read", "version/batch", "version/stepped"}
 # This module puts a prefix before each kind.
 PREFIXES = {"world/gradients/watch.py": "local-steps/"}
 IN_C = [r'msg_notice \w+ = \{\s*\.kind = "(\w+)"', r'struct notice \w+ = \{"(\w+)"',
