@@ -34,7 +34,9 @@ def test_the_neighbour_of_a_lone_save_waits_beyond_its_timeout(workspace):
 def test_trainers(workspace, frameworks):
     world = world_of(workspace, "trainers.py", between=LOCAL, saves="out", resume_args=[])
     world.completed()
-    assert world.notices() == world.notices("local-steps/tokens") != []
+    (tokens,), (calls,) = world.notices("local-steps/tokens"), world.notices("local-steps/calls")
+    # Viaduct cannot ask this Lightning for a save, so its flag for SIGTERM must cross.
+    assert world.notices() == [tokens, calls] and "training_epoch_loop.py" in calls
 
 
 def test_the_notice_about_shards_waits_for_no_step(workspace):

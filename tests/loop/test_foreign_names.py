@@ -35,7 +35,7 @@ FOREIGN = {
     "torch/nn/parallel/distributed.py": """_ddp_params_and_buffers_to_ignore _ddp_init_helper
         _pre_forward _distributed_broadcast_coalesced _register_builtin_comm_hook
         _use_python_reducer _delay_all_reduce_params _divide_by_initial_world_size
-        _assign_modules_buffers""",
+        _assign_modules_buffers _sync_module_buffers""",
     "torch/distributed/algorithms/_checkpoint/checkpoint_wrapper.py": "_checkpoint_wrapped_module",
     "torch/distributed/distributed_c10d.py": "_get_default_store",
     "torch/distributed/fsdp/_common_utils.py": "_fsdp_wrapped_module _fsdp_flattened",
@@ -56,7 +56,7 @@ FOREIGN = {
         _get_train_sampler
         _determine_best_metric _globalstep_last_logged _signature_columns _internal_call
         _save_optimizer_and_scheduler""",
-    "trl/trainer/dpo_trainer.py": "_precompute_ref_logps",
+    "trl/trainer/dpo_trainer.py": "_precompute_ref_logps _compute_loss",
     "trl/trainer/kto_trainer.py": "_precompute_ref_logps",
     "accelerate/accelerator.py": """_models _optimizers _schedulers _custom_objects
         _is_accelerate_prepared""",
@@ -72,12 +72,18 @@ FOREIGN = {
     "lightning/pytorch/core/module.py": "_trainer",
     "lightning/pytorch/loops/evaluation_loop.py": "_combined_loader _results",
     "lightning/pytorch/loops/fit_loop.py": "_data_fetcher",
-    "lightning/pytorch/loops/training_epoch_loop.py": "_batches_that_stepped _results",
-    "lightning/pytorch/trainer/trainer.py": "_checkpoint_connector _logger_connector",
+    "lightning/pytorch/loops/training_epoch_loop.py": """_batches_that_stepped _results
+        _broadcast_sigterm_tensor""",
+    "lightning/pytorch/trainer/trainer.py": """_checkpoint_connector _logger_connector
+        _signal_connector""",
     f"{CONNECTOR}/logger_connector.py": """_callback_metrics _logged_metrics _progress_bar_metrics
         _current_fx _first_loop_iter""",
     f"{CONNECTOR}/result.py": "_Metadata _Sync _ResultMetric _should",
     "torchmetrics/metric.py": "_update_count _computed",
+    # To know whether Lightning's flag for SIGTERM may stay inside the site.
+    "lightning/pytorch/trainer/connectors/signal_connector.py": """_SignalConnector
+        _original_handlers _sigterm_handler_fn _sigterm_notifier_fn""",
+    "lightning/pytorch/trainer/setup.py": "_val_check_time_interval",
     # To keep the settings of a program's own DDPStrategy.
     "lightning/pytorch/strategies/ddp.py": "_ddp_comm_hook _ddp_kwargs _timeout",
     "lightning/pytorch/strategies/strategy.py": "_checkpoint_io _precision_plugin",
