@@ -189,7 +189,7 @@ PATCHES: dict[str, Patch] = {
 
     # ---- parallel: torchrun, saves on request ----
     **dict.fromkeys(("signal:signal", "signal:getsignal"), Patch(
-        "sees whether a handler's save is whole",
+        "chooses when a handler runs, and sees whether its save is whole",
         "world/test_stops.py::test_which_save_of_a_handler_counts")),
     "torch.utils.data._utils.signal_handling:_set_worker_signal_handlers": Patch(
         "a loader process outlasts a signal to all processes", _OF_FRAMEWORKS),

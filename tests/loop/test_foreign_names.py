@@ -90,7 +90,7 @@ FOREIGN = {
 }
 LISTED = {name for names in FOREIGN.values() for name in names.split()}
 MODULES = {"_contextlib", "_functional_collectives"}        # only compared with those of callers
-OF_PYTHON = {"_replace", "_asdict", "_fields", "_getframe", "_reconstructor"}
+OF_PYTHON = {"_replace", "_asdict", "_fields", "_getframe", "_reconstructor", "_is_owned"}
 # Of longer names.
 PARTS = {"_runtime", "_per_second", "_time", "_degree", "_read_", "_hook", "_fully_shard"}
 

@@ -15,10 +15,10 @@ import os
 import socket
 import sys
 import tempfile
-import threading
 from collections.abc import Iterator
 from typing import Any, Callable, NoReturn
 
+from ..common import locks
 from ..common.messages.mail import WorldLost
 from . import processes, step_times
 
@@ -29,7 +29,7 @@ STEPS, STEPPING_PID, SENT_BYTES, TIMES = range(4)   # the words of COUNTS; a rin
 COUNTS_BYTES = 8 * TIMES + step_times.RING_BYTES
 AFTER_STEP: list[Callable[[], None]] = []       # stepped() calls these
 
-_counting = threading.Lock()
+_counting = locks.lock()
 _told: set[str] = set()
 _names: dict[int, int] = {}     # by os.getpid()
 os.register_at_fork(after_in_child=_names.clear)

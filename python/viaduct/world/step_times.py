@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator
 from typing import Callable
 
+from ..common import locks
 from ..common.timing import Times
 
 RING_STEPS, ROW_WORDS = 256, 3      # a row: the step, the time, and the link's time so far
@@ -26,7 +27,7 @@ class LinkClock:
         self.forget_threads()
 
     def forget_threads(self) -> None:
-        self._lock, self._waits = threading.Lock(), 0
+        self._lock, self._waits = locks.lock(), 0
 
     def _advance(self, more_waits: int) -> tuple[int, int]:
         with self._lock:

@@ -11,13 +11,13 @@ import json
 import math
 import os
 import struct
-import threading
 import time
 import weakref
 from collections.abc import Sequence
 from typing import Any, Callable, NamedTuple
 
 from ... import library
+from .. import locks
 from .mail import (
     ANYONE,
     BODY_BYTES_MAX,
@@ -153,7 +153,7 @@ class Post:
         self._relays = Relays(place, [Server(**server) for server in told["servers"]],
                               channel == MAIN_CHANNEL)
         self._ways = functools.lru_cache(256)(functools.partial(_ways, self._relays))
-        self._counting = threading.RLock()
+        self._counting = locks.lock()
         self._handle, error = c.c_void_p(), library.Error()
         for server, _ in self._relays.lines:
             if not server.address:

@@ -38,16 +38,17 @@ def _tell(kind: str, text: str) -> None:
 
 
 def _compare_training(place: Place, mail: Mail) -> None:
-    exchange, pid, has_news = Exchange(place, mail, channel.notice), os.getpid(), threading.Event()
+    exchange, pid = Exchange(place, mail, channel.notice), os.getpid()
+    bell = threading.Lock()     # a signal handler could interrupt an Event's set(), and call it too
 
     def give(probe: Probe) -> None:
         exchange.outbox.append(probe)
-        has_news.set()
+        with contextlib.suppress(RuntimeError):     # it has rung already
+            bell.release()
 
     def carry() -> None:
         while True:
-            has_news.wait(TURN_S)
-            has_news.clear()
+            bell.acquire(timeout=TURN_S)
             training.guard.run(exchange.turn)
 
     def finish() -> None:

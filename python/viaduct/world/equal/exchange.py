@@ -2,9 +2,9 @@
 from __future__ import annotations
 
 import contextlib
-import threading
 from collections import deque
 
+from ...common import locks
 from ...common.messages.mail import ANYONE, URGENT_BYTES_MAX, Mail, WorldLost
 from ...common.messages.place import Place
 from ...consistency.facts import Notice
@@ -24,7 +24,7 @@ class Exchange:
                         if site != place.site]
         self.outbox: deque[Probe] = deque(maxlen=KEPT_MAX)
         self._kept: dict[tuple[str, int], dict[int, Probe]] = {}
-        self._lock = threading.Lock()
+        self._lock = locks.lock()
 
     def turn(self) -> None:
         """Sends the outbox, and compares what has arrived. It waits for no other rank."""

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Callable
 
 from ... import patches
+from ...common import locks
 from ...common.messages import place
 from ...common.messages.mail import WorldLost
 from .. import channel
@@ -75,7 +76,7 @@ class Saves:
 
     def __init__(self, root: Path, rank: int, ranks: int) -> None:
         self._root, self._rank, self._judge = root, rank, Judge(root, rank, ranks)
-        self._pid, self._lock = os.getpid(), threading.RLock()      # a signal handler may save
+        self._pid, self._lock = os.getpid(), locks.lock()
         self._first_step = self._last_step = channel.steps()
         self._suspects: list[Saved] = []
         self._steps_without_folder: set[int] = set()

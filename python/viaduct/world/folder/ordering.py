@@ -2,9 +2,9 @@
 from __future__ import annotations
 
 import os
-import threading
 from collections.abc import Sequence
 
+from ...common import locks
 from ...common.messages.place import Place
 from ..group.observers import Observer, Treatment
 from . import writes
@@ -15,7 +15,7 @@ from .live import board
 class Ordering(Observer):
     def __init__(self, place: Place, journal: Journal, is_rank: bool = True) -> None:
         """Opens the node's board. is_rank: this process trains, unlike a child that only saves."""
-        self._place, self._counting = place, threading.Lock()
+        self._place, self._counting = place, locks.lock()
         self._board = board.Board(os.environ[board.VARIABLE], len(place.sites))
         self._has_other_disks = len(set(journal.start.disks)) > 1
         self._tells_traffic = is_rank and place.rank == journal.start.ranks[0]

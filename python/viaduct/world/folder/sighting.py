@@ -11,10 +11,10 @@ import contextlib
 import json
 import os
 import sys
-import threading
 from collections.abc import Iterator
 from typing import Any, Callable
 
+from ...common import locks
 from ...common.messages.mail import WorldLost
 from .. import channel
 from . import elsewhere, proposals, strays
@@ -26,7 +26,7 @@ FILES_MAX = 256
 class Sighting:
     def __init__(self, tell: Callable[[list[Saved]], None]) -> None:
         self._tell, self._pid = tell, os.getpid()
-        self._lock = threading.RLock()      # a signal handler may save
+        self._lock = locks.lock()
         self._files: collections.deque[Saved] = collections.deque(maxlen=FILES_MAX)
         self._written: collections.deque[str] = collections.deque(maxlen=FILES_MAX)
         self._buffers: dict[int, frozenset[str]] = {}   # the kinds of state, by size in bytes

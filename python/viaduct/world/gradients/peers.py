@@ -21,6 +21,7 @@ from typing import Callable, NamedTuple
 
 import torch
 
+from ...common import locks
 from ...common.messages.mail import ANYONE, BODY_BYTES_MAX, Mail, WorldLost
 from .. import channel
 from ..group import order
@@ -59,15 +60,15 @@ class Peers:
         self._mail, self._replicas, self._encode = mail, replicas, encode
         self._requests, self._answers = f"outer/{name}/?".encode(), f"outer/{name}/!".encode()
         self._others = [site for site in replicas.sites if site != replicas.place.site]
-        self.lock = threading.Condition()
+        self.lock = locks.condition()
         self.position = Position()
         self.round = 0
         self._unmerged = 0      # the oldest such round
         self.is_stepping = False
         self.further_sums = 0   # of buckets or layers, after the first of their backward pass
-        self._sending = threading.Lock()
+        self._sending = locks.lock()
         self._sent: dict[tuple[int, int], Position] = {}    # by round and site, as is _received
-        self._arrived = threading.Condition()
+        self._arrived = locks.condition()
         self._received: dict[tuple[int, int], tuple[Position, Codes]] = {}
         self._errors: dict[int, Exception] = {}
         self._is_closed = False

@@ -18,6 +18,7 @@ from typing import Any, Callable, TypeVar
 import torch
 
 from ... import patches
+from ...common import locks
 from ...imports import after_import
 
 EARLIER_S = 10.0    # for earlier callbacks, which may need this thread
@@ -26,7 +27,7 @@ Place = tuple[int, ...]     # in the program's order; those inside a callback be
 _T = TypeVar("_T")
 _thread = threading.local()
 _places = itertools.count()
-_changed = threading.Condition()
+_changed = locks.condition()
 _waiting: set[Place] = set()    # callbacks that have not returned
 _turns: dict[int, _Turns] = {}      # by the id of a group, while any callback waits
 _unmarked_then = torch.Future.then
@@ -34,7 +35,7 @@ _unmarked_then = torch.Future.then
 
 class _Turns:
     def __init__(self) -> None:
-        self.lock = threading.RLock()
+        self.lock = locks.lock()
         self.last: Place = ()   # of the group's calls
 
 

@@ -2,13 +2,13 @@
 from __future__ import annotations
 
 import sys
-import threading
 from collections.abc import Sequence
 from typing import Any, Callable, NamedTuple, TypeVar
 
 import torch
 import torch.distributed as dist
 
+from ...common import locks
 from ...common.messages.mail import URGENT_BYTES_MAX, WorldLost
 from ..step_times import link_clock
 from . import callbacks, streams
@@ -89,7 +89,7 @@ class Calls:
         self._small, self._large = Threads(SMALL_AT_ONCE), Threads(LARGE_AT_ONCE)
         self._huge = Threads(HUGE_AT_ONCE)
         self._called_back = Threads(sys.maxsize)        # ranks start these in different orders
-        self._lock = threading.RLock()
+        self._lock = locks.lock()
         self._begun = self._crossed = 0
         self._open: dict[Work, tuple[list[Span], list[Span]]] = {}
 

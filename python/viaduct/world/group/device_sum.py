@@ -4,11 +4,11 @@ Messages and bits are those of Between.all_reduce, so another site may have CPUs
 """
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterable, Sequence
 
 import torch
 
+from ...common import locks
 from .between import PIECE_ELEMS, Between, Stretch, fold
 from .calls import Turn
 from .inside import Combine
@@ -16,7 +16,7 @@ from .observers import Codec
 from .parcels import EVERYONE, Parcels
 
 STRETCH_ELEMS = 32 * PIECE_ELEMS    # bounds the memory of a call; as large as a bucket of DDP
-_coding = threading.Lock()          # so the open calls need that memory only once
+_coding = locks.lock()      # so the open calls need that memory only once
 Codes = Sequence[torch.Tensor]      # of one site, by piece
 
 

@@ -6,7 +6,6 @@ from Python, so those that begin while a file is on its way get more time.
 from __future__ import annotations
 
 import re
-import threading
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -16,6 +15,7 @@ from typing import Any, Callable
 import torch.distributed as dist
 
 from ... import patches
+from ...common import locks
 from . import registry, watchdog
 from .inside import NO_LIMIT
 from .observers import OBSERVERS
@@ -26,7 +26,7 @@ STORES: list[Any] = []      # NCCL waits there at its first call
 Setting = tuple[timedelta, Callable[[timedelta], None]]     # a timeout, and how to change it
 _TIMED_OUT = re.compile("wait timeout|socket timeout|timed out after", re.IGNORECASE)
 _extended: set[timedelta] = set()
-_lock = threading.RLock()
+_lock = locks.lock()
 
 
 def timeouts_of(group: Any) -> Iterator[Setting]:

@@ -10,7 +10,6 @@ import mmap
 import os
 import socket
 import struct
-import threading
 import weakref
 from collections.abc import Sequence
 from contextlib import suppress
@@ -18,6 +17,7 @@ from typing import BinaryIO
 
 import torch
 
+from ...common import locks
 from ...common.messages.mail import WorldLost
 from ...common.tensors import devices
 from .inside import Inside
@@ -123,7 +123,7 @@ class Node:
             _hand_out(listener, self._file)
         weakref.finalize(self, self._file.close).atexit = False
         self._near, self._far = nodes.pop(makers[inside.at]), list(nodes.values())
-        self._lock = threading.Lock()
+        self._lock = locks.lock()
         self._rooms: dict[int, Room] = {}       # by offset
         self._free: list[tuple[int, int]] = []
         self._size_bytes = 0

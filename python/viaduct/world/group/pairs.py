@@ -2,12 +2,12 @@
 from __future__ import annotations
 
 import itertools
-import threading
 from collections import Counter
 from typing import Callable
 
 import torch
 
+from ...common import locks
 from ...common.messages.mail import ANYONE
 from . import order, streams
 from .calls import Call, Calls
@@ -26,7 +26,7 @@ class Pairs:
     def __init__(self, line: Line, calls: Calls) -> None:
         self._line, self._members, self._calls = line, line.members, calls
         self._numbers, self._roll_calls = itertools.count(), itertools.count()
-        self._lock = threading.Lock()
+        self._lock = locks.lock()
         self._ahead_bytes: Counter[int] = Counter()     # by peer
         # Only calls with the same direction, peer and tag wait for each other.
         self._queues: dict[tuple[str, int, int], Threads] = {}

@@ -1,11 +1,12 @@
 """Bounds the memory of calls, which may have all gradients of a model. NCCL would copy nothing."""
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterable, Sequence
 from typing import Callable, NamedTuple
 
 import torch
+
+from ...common import locks
 
 SECTION_BYTES = 240 << 20       # below PINNED_BYTES_MAX, also with aligned edges
 COPIED_BYTES_MAX = 768 << 20    # on a GPU, by the open calls of one group
@@ -64,7 +65,7 @@ class Copies:
     """Counts the bytes that open calls have copied on a GPU. A program may outrun the link."""
 
     def __init__(self) -> None:
-        self._changed = threading.Condition()
+        self._changed = locks.condition()
         self._held: dict[object, int] = {}
 
     def await_room(self, size_bytes: int) -> None:

@@ -9,6 +9,7 @@ from typing import Any, Callable, Protocol
 import torch
 import torch.distributed as dist
 
+from ...common import locks
 from . import callbacks, sections
 from .calls import Call, Calls, Turn
 from .members import Members
@@ -174,12 +175,13 @@ class SiteSums:
             releases[part.number]()
             return own
 
-        begin(parts[0])
-        self._calls.start(call, work, limit_s, lambda turn: job(turn, summed))
-        try:
-            for part in parts[1:]:
-                begin(part)
-        finally:
-            self._is_torn = len(releases) < len(parts)
-            sums.put(None)
+        with locks.lock():      # a signal handler's call could wait for the sections below
+            begin(parts[0])
+            self._calls.start(call, work, limit_s, lambda turn: job(turn, summed))
+            try:
+                for part in parts[1:]:
+                    begin(part)
+            finally:
+                self._is_torn = len(releases) < len(parts)
+                sums.put(None)
         return work

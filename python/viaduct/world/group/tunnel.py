@@ -8,6 +8,7 @@ import struct
 import threading
 from contextlib import suppress
 
+from ...common import locks
 from ...common.messages.mail import ANYONE, URGENT_BYTES_MAX, Mail, WorldLost
 from ...common.messages.place import Place
 from . import order
@@ -41,7 +42,7 @@ class Tunnel:
         self._place, self._mail = place, mail
         self._selector, self._numbers = selectors.EpollSelector(), itertools.count()
         self._open: dict[End, socket.socket] = {}
-        self._changed = threading.Condition()
+        self._changed = locks.condition()
         for job in (self._carry_out, self._carry_in):
             threading.Thread(target=job, name="viaduct-store", daemon=True).start()
 

@@ -6,11 +6,12 @@ import time
 from contextlib import suppress
 from typing import Callable
 
+from ...common import locks
 from .limits import Limit
 
 LOOK_EVERY_S = 0.1
 _looks: set[Callable[[], None]] = set()
-_looking = threading.Lock()
+_looking = locks.lock()
 _starting = threading.Lock()        # whoever gets it starts the thread
 
 
@@ -46,7 +47,7 @@ class Alarm:
     def __init__(self, limit_s: float, interrupt: Callable[[], object],
                  is_over: Callable[[], bool] = bool) -> None:
         self._limit, self._interrupt, self._is_over = Limit(limit_s), interrupt, is_over
-        self._lock = threading.Lock()
+        self._lock = locks.lock()
         self._has_rung = False
         repeat(self._look)
 

@@ -13,6 +13,7 @@ from typing import Any, Callable, Protocol
 import torch
 import torch.distributed as dist
 
+from ...common import locks
 from ...common.tensors.devices import is_gpu
 from . import callbacks, native_limits, streams
 from .limits import Limit
@@ -62,7 +63,7 @@ class Work(dist.Work):
         super().__init__()
         self._held, self._outputs = list(outputs), [weakref.ref(each) for each in outputs]
         self._limit_s = limit_s
-        self._done, self._lock = Latch(), threading.Lock()
+        self._done, self._lock = Latch(), locks.lock()
         self._error: BaseException | None = None
         self._promises: list[tuple[Any, list[torch.Tensor]]] = []
         self._at_end: list[Callable[[], None]] = []
@@ -200,7 +201,7 @@ class Threads:
     def __init__(self, most: int, idle_s: float = IDLE_S) -> None:
         self._most, self._idle_s = most, idle_s
         self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
-        self._lock = threading.Lock()
+        self._lock = locks.lock()
         self._ended = threading.Condition(self._lock)
         self._threads = self._open = self._drains = 0
 

@@ -14,7 +14,7 @@ from typing import Any, Callable, NamedTuple
 
 import torch
 
-from ...common import settings
+from ...common import locks, settings
 from ...common.messages.mail import Mail, WorldLost
 from ...common.messages.place import Place
 from ...common.tensors import codecs
@@ -73,7 +73,7 @@ class Survey(Observer):
         self._windows = windows(channel.steps(), local)
         self._steps, self._timed_steps, self._remark = self._windows.pop(0)
         self._earlier_ns: dict[Key, int] = {}
-        self._call, self._lock = _Call(), threading.Lock()
+        self._call, self._lock = _Call(), locks.lock()
         self._amounts: dict[Key, Counter[tuple[str, int]]] = defaultdict(Counter)   # name, step
         self._clocks: dict[Key, LinkClock] = defaultdict(LinkClock)
         self._began_ns, self._has_codec = time.monotonic_ns(), False

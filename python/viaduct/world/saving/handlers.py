@@ -1,6 +1,7 @@
 """Watches a program's own signal handlers, so that the parents can judge their save. No torch."""
 from __future__ import annotations
 
+import _thread
 import contextlib
 import os
 import signal
@@ -10,15 +11,26 @@ from types import FrameType
 from typing import Any, Callable
 
 from ... import patches
+from ...common import locks
 from .. import channel
 from ..signals import OWN_HANDLERS, SIGNALS
 from . import time_limit, words
 from .words import EXIT, HANDLED_S, HANDLER, IS_ENDING
 
 Original = Callable[..., Any]
+RETRY_S = 0.001
 
 _set_handler = signal.signal
 _raised: list[BaseException] = []       # by a handler, such as SystemExit
+
+
+def _send_again(number: int) -> None:
+    """Repeats a signal in a moment. A threading.Thread would need locks of its own."""
+    def send(thread: int) -> None:
+        time.sleep(RETRY_S)
+        signal.pthread_kill(thread, number)
+    with contextlib.suppress(RuntimeError):     # the interpreter is ending
+        _thread.start_new_thread(send, (_thread.get_ident(),))
 
 
 class _Watched:
@@ -26,6 +38,14 @@ class _Watched:
         self.handler, self._is_running = handler, False
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
+        if locks.is_held():
+            _send_again(number)
+        elif number in SIGNALS:
+            self._watch(number, frame)
+        else:
+            self.handler(number, frame)
+
+    def _watch(self, number: int, frame: FrameType | None) -> None:
         own = words.own()
         is_request = number == signal.SIGTERM and not time_limit.is_over(own, channel.own_name())
         if not channel.is_stepping() or not (is_request or own[IS_ENDING]):
@@ -67,8 +87,7 @@ def _plain(handler: Any) -> Any:
 
 
 def _signal(original: Original, signalnum: int, handler: Any) -> Any:
-    is_watched = signalnum in SIGNALS and callable(handler)
-    return _plain(original(signalnum, _Watched(handler) if is_watched else handler))
+    return _plain(original(signalnum, _Watched(handler) if callable(handler) else handler))
 
 
 @contextlib.contextmanager
