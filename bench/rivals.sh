@@ -18,6 +18,7 @@ install() {   # folder, package, and what it needs besides torch
     echo "$*" >"$venv/ready"
 }
 install torchft torchft==0.2.0 opentelemetry-exporter-otlp-proto-http==1.39.0 opentelemetry-sdk==1.39.0 numpy
+[ "$*" != "--install torchft" ] || exit 0   # for bench/peers.py
 [[ $* != *torchft* || $* == *hivemind* || $* == *FLARE* ]] || exec python3 bench/rivals/compare.py "$@"
 # With NumPy 2.4, hivemind cannot read what it has compressed, and each site then trains on alone without an error.
 install hivemind hivemind==1.1.12 PyYAML 'numpy<2.4' scipy prefetch_generator msgpack sortedcontainers uvloop grpcio-tools 'protobuf>=5.29.0' configargparse \
