@@ -231,6 +231,7 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
     m.open.again = line->known;
     line->fd = link_descriptor(link);
     link_limit_payload(link, MAIL_BODY_BYTES);
+    link_use_cells(link);
     link_on_drain(link, FULL_BYTES, send_more);
     if (check_server(line, peer, &err) < 0 || link_send(link, MSG_MAIL, 0, &m, NULL, 0, &err) < 0)
         lose(line, &err);

@@ -18,7 +18,10 @@
 struct buffer {
     atomic_uint holders;
     size_t capacity;
-    alignas(LINE_BYTES) uint8_t data[];
+    uint8_t *data;
+    void (*give_back)(void *owner, const uint8_t *data); /* NULL: `data` is `own` */
+    void *owner;
+    alignas(LINE_BYTES) uint8_t own[];
 };
 
 /* Both searches begin at the front, so the buffers there are probably in the cache. */
@@ -49,6 +52,21 @@ struct buffer *buffer_new(size_t bytes)
         return NULL;
     atomic_init(&b->holders, 1);
     b->capacity = capacity;
+    b->data = b->own;
+    b->give_back = NULL;
+    return b;
+}
+
+struct buffer *buffer_borrow(uint8_t *data, size_t bytes,
+                             void (*give_back)(void *owner, const uint8_t *data), void *owner)
+{
+    struct buffer *b = buffer_new(0);
+    if (!b)
+        return NULL;
+    b->capacity = bytes;
+    b->data = data;
+    b->give_back = give_back;
+    b->owner = owner;
     return b;
 }
 
@@ -77,6 +95,11 @@ void buffer_release(struct buffer *b)
 {
     if (!b || atomic_fetch_sub(&b->holders, 1) > 1)
         return;
+    if (b->give_back) {
+        b->give_back(b->owner, b->data);
+        free(b);
+        return;
+    }
     ASAN_POISON_MEMORY_REGION(b->data, b->capacity);
     for (unsigned i = 0; i < SPARES && b->capacity == BUFFER_USUAL_BYTES; i++) {
         struct buffer *none = NULL;

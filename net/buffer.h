@@ -13,7 +13,10 @@
 
 struct buffer;
 struct buffer *buffer_new(size_t bytes); /* NULL: no memory. The caller holds it. */
-uint8_t *buffer_data(struct buffer *b);  /* at a multiple of 64 */
+/* A buffer over the memory of `owner`, who gets it back at the last release. NULL: no memory. */
+struct buffer *buffer_borrow(uint8_t *data, size_t bytes,
+                             void (*give_back)(void *owner, const uint8_t *data), void *owner);
+uint8_t *buffer_data(struct buffer *b); /* at a multiple of 64 */
 size_t buffer_capacity(const struct buffer *b);
 struct buffer *buffer_hold(struct buffer *b);
 bool buffer_is_shared(const struct buffer *b); /* then nobody may write to it */

@@ -16,7 +16,7 @@ void frame_head_encode(const struct frame_head *h, uint8_t bytes[FRAME_HEAD_BYTE
     put_u16(&w, h->type);
     put_u64(&w, h->job_hash);
     put_u32(&w, h->view);
-    put_u32(&w, 0);
+    put_u32(&w, h->cell);
     put_u64(&w, h->sequence);
     put_u32(&w, h->body_size);
     put_u32(&w, h->payload_size);
@@ -35,12 +35,12 @@ bool frame_head_decode(const uint8_t *bytes, struct frame_head *out, const char 
     h.type = get_u16(&r);
     h.job_hash = get_u64(&r);
     h.view = get_u32(&r);
-    uint64_t zero = get_u32(&r);
+    h.cell = get_u32(&r);
     h.sequence = get_u64(&r);
     h.body_size = get_u32(&r);
     h.payload_size = get_u32(&r);
     h.sum = get_u64(&r);
-    zero |= get_u64(&r);
+    uint64_t zero = get_u64(&r);
     uint64_t sum = get_u64(&r);
     *wrong = magic != FRAME_MAGIC ? "it does not speak this protocol (wrong magic number)"
              : sum != xxh64_of(bytes, SUMMED_BYTES, 0) ? "the checksum of a header does not match"
@@ -65,7 +65,8 @@ void frame_finish(struct frame_head *h, uint8_t *frame)
     size_t body_end = FRAME_HEAD_BYTES + h->body_size,
            payload_at = FRAME_HEAD_BYTES + frame_padded(h->body_size), total = frame_total(h);
     memset(frame + body_end, 0, payload_at - body_end);
-    memset(frame + payload_at + h->payload_size, 0, total - payload_at - h->payload_size);
+    size_t payload_end = payload_at + frame_payload_bytes(h);
+    memset(frame + payload_end, 0, total - payload_end);
     h->sum = frame_sum(frame, total);
     frame_head_encode(h, frame);
 }

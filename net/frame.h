@@ -1,5 +1,5 @@
 /* Frames as bytes. Header of 64 bytes, little-endian: magic u32, version u16, type u16, job hash
- * u64, view u32, zero u32, sequence u64, body length u32, payload length u32, xxh3-64 of what
+ * u64, view u32, cell u32, sequence u64, body length u32, payload length u32, xxh3-64 of what
  * follows the header u64, zero u64, xxh3-64 of the 56 bytes before u64. Body and payload are each
  * padded with zeros to a multiple of 16, so that a payload can be read where it was received. */
 #ifndef VIADUCT_NET_FRAME_H
@@ -16,6 +16,7 @@ struct frame_head {
     uint16_t version, type;
     uint64_t job_hash;
     uint32_t view;
+    uint32_t cell; /* 0, or the payload lies in this cell (net/cells.h) and not in the frame */
     uint64_t sequence;
     uint32_t body_size, payload_size;
     uint64_t sum;
@@ -25,9 +26,13 @@ static inline size_t frame_padded(size_t n)
 {
     return (n + FRAME_ALIGN - 1) & ~(size_t)(FRAME_ALIGN - 1);
 }
+static inline size_t frame_payload_bytes(const struct frame_head *h)
+{
+    return h->cell ? 0 : h->payload_size;
+}
 static inline size_t frame_total(const struct frame_head *h)
 {
-    return FRAME_HEAD_BYTES + frame_padded(h->body_size) + frame_padded(h->payload_size);
+    return FRAME_HEAD_BYTES + frame_padded(h->body_size) + frame_padded(frame_payload_bytes(h));
 }
 
 /* bytes: FRAME_HEAD_BYTES at least. Lengths are within limits and the header's checksum holds, else

@@ -88,6 +88,7 @@ void link_destroy(struct link *link)
     timer_stop(link->look);
     link_drop_socket(link);
     link_rdma_drop(link);
+    link_cells_drop(link);
     link_proxy_drop(link);
     inbox_free(&link->in);
     outbox_clear(&link->out);
@@ -203,6 +204,7 @@ void link_discard(struct link *link)
 {
     uint8_t bytes[16384];
     struct err ignored = ERR_INIT;
+    link->wire.takes_file = false;
     if (link->wire.sends_rdma)
         wire_shutdown(&link->wire);
     for (unsigned i = 0; i < READS_PER_TURN; i++) {
@@ -306,6 +308,9 @@ int link_send(struct link *link, enum msg_type type, uint32_t view, const void *
 int link_send_from(struct link *link, enum msg_type type, const void *msg, struct bytes payload,
                    struct buffer *in, struct err *err)
 {
+    unsigned cell = link_cells_find(link, payload.size);
+    if (cell)
+        return push_queued(link, link_queue_cell(link, type, msg, payload, cell, err), err);
     if (!in || !link_is_bulk(link, payload.size) || link->no_more_out)
         return link_send(link, type, 0, msg, &payload, 1, err);
     return push_queued(link, link_queue_held(link, type, msg, payload, in, err), err);
@@ -313,7 +318,7 @@ int link_send_from(struct link *link, enum msg_type type, const void *msg, struc
 
 struct buffer *link_buffer(const struct link *link)
 {
-    return link->in.buffer;
+    return link->cells.taken ? link->cells.taken : link->in.buffer;
 }
 
 size_t link_queued(const struct link *link)

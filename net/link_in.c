@@ -115,7 +115,7 @@ static int check_head(const struct link *link, struct err *err)
                        (unsigned long long)h->sequence, (unsigned long long)link->next_in);
     if (link->state == LINK_HELLO) {
         bool known = h->type == MSG_HELLO || (h->type == MSG_FAILED && !link->accepted);
-        return known && h->payload_size == 0
+        return known && h->payload_size == 0 && h->cell == 0
                    ? 0
                    : err_set(err, ERR_CORRUPT, "the first message is not HELLO");
     }
@@ -157,13 +157,26 @@ static int room_for_msg(struct link *link, size_t size, struct err *err)
     return 0;
 }
 
+static int deliver(struct link *link, const struct frame_head *h, const uint8_t *payload,
+                   struct err *err)
+{
+    if (h->cell) {
+        TRY(link_cells_take(link, h, err));
+        payload = buffer_data(link->cells.taken);
+    }
+    link->ops.message(link->arg, link, (enum msg_type)h->type, link->msg, payload, h->payload_size);
+    buffer_release(link->cells.taken);
+    link->cells.taken = NULL;
+    return 0;
+}
+
 /* The whole frame lies in the inbox. */
 static int take_frame(struct link *link, struct err *err)
 {
     const struct frame_head h = link->head;
     const uint8_t *frame = link->in.data + link->in.start, *body = frame + FRAME_HEAD_BYTES;
     enum msg_type type = (enum msg_type)h.type;
-    bool has_sum = h.sum != 0 || !link_is_bulk(link, h.payload_size);
+    bool has_sum = h.sum != 0 || !link_is_bulk(link, frame_payload_bytes(&h));
     if (has_sum && frame_sum(frame, link->need) != h.sum)
         return err_set(err, ERR_CORRUPT, "the checksum of a message (%s) does not match",
                        msg_type_name(type));
@@ -177,9 +190,8 @@ static int take_frame(struct link *link, struct err *err)
     if (type == MSG_RDMA)
         return link_rdma_message(link, link->msg, err);
     if (link->state == LINK_OPEN)
-        link->ops.message(link->arg, link, type, link->msg, body + frame_padded(h.body_size),
-                          h.payload_size);
-    else if (type == MSG_HELLO)
+        return deliver(link, &h, body + frame_padded(h.body_size), err);
+    if (type == MSG_HELLO)
         on_hello(link, link->msg);
     else
         on_refusal(link, link->msg);
@@ -212,6 +224,7 @@ static int pull(struct link *link, struct err *err)
         TRY(inbox_room(&link->in, link->need, &at, &room, err));
         ssize_t n =
             link->tls ? tls_read(link->tls, at, room, err) : wire_recv(&link->wire, at, room, err);
+        link_cells_accept(link);
         link->no_more_in = n == ERR_TEMPORARY;
         if (n <= 0)
             return (int)n;

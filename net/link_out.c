@@ -151,3 +151,19 @@ int link_queue_held(struct link *link, enum msg_type type, const void *msg, stru
     outbox_add(&link->out, f);
     return 0;
 }
+
+int link_queue_cell(struct link *link, enum msg_type type, const void *msg, struct bytes payload,
+                    unsigned cell, struct err *err)
+{
+    struct front front;
+    struct outgoing *f;
+    TRY(encode(link, type, 0, msg, payload.size, &front, err));
+    TRY(outbox_new(&link->out, front.size, &f, err));
+    cells_out_fill(link->cells.out, cell, payload.data, payload.size);
+    memcpy(f->data, front.bytes, front.size);
+    front.head.cell = cell;
+    frame_finish(&front.head, f->data);
+    link->next_out++;
+    outbox_add(&link->out, f);
+    return 0;
+}

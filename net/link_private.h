@@ -1,9 +1,11 @@
 /* The inside of a link: link.c (timers, the end), link_open.c (how it begins), link_out.c (what
- * leaves), link_in.c (what arrives) and link_rdma.c (the move from TCP to RDMA). */
+ * leaves), link_in.c (what arrives), link_rdma.c (the move from TCP to RDMA) and link_cells.c
+ * (shared memory). */
 #ifndef VIADUCT_NET_LINK_PRIVATE_H
 #define VIADUCT_NET_LINK_PRIVATE_H
 
 #include "base/base.h"
+#include "net/cells.h"
 #include "net/frame.h"
 #include "net/link.h"
 #include "net/queue.h"
@@ -43,6 +45,14 @@ struct link_rdma {
     char port[RDMA_PORT_TEXT_BYTES];
 };
 
+struct link_cells {
+    bool may_offer;
+    struct cells_out *out;
+    struct timer *trim;
+    struct cells_in *in;
+    struct buffer *taken; /* during message(), if its payload lies in a cell */
+};
+
 struct link {
     struct owned owned, waiting; /* by the loop; by its listener until it opens */
     struct loop *loop;
@@ -64,6 +74,7 @@ struct link {
     struct watch *watch;
     struct tls *tls;
     struct link_rdma rdma;
+    struct link_cells cells;
     struct timer *timer, *look;
     bool idle;             /* all that was sent is confirmed, so `look` pauses */
     char silence[280];     /* it ended because nothing passed: what was seen */
@@ -118,6 +129,8 @@ int link_queue_frame(struct link *link, enum msg_type type, uint32_t view, const
                      const struct bytes *payload, unsigned pieces, struct err *err);
 int link_queue_held(struct link *link, enum msg_type type, const void *msg, struct bytes payload,
                     struct buffer *in, struct err *err); /* only if link_is_bulk */
+int link_queue_cell(struct link *link, enum msg_type type, const void *msg, struct bytes payload,
+                    unsigned cell, struct err *err);
 
 /* link_open.c */
 void link_on_ready(void *arg, bool readable, bool writable); /* may free a link that is over */
@@ -136,6 +149,12 @@ int link_rdma_message(struct link *link, const struct msg_rdma *m, struct err *e
 void link_rdma_settle(struct link *link);
 void link_rdma_record_failure(struct link *link); /* before closed(), which may end the process */
 void link_rdma_drop(struct link *link);
+
+/* link_cells.c */
+unsigned link_cells_find(struct link *link, size_t payload_bytes); /* 0: it takes the socket */
+void link_cells_accept(struct link *link);                         /* after each wire_recv */
+int link_cells_take(struct link *link, const struct frame_head *h, struct err *err);
+void link_cells_drop(struct link *link);
 
 /* link_access.c */
 int link_check_access(const struct link *link, struct err *err);

@@ -164,6 +164,9 @@ struct buffer *link_buffer(const struct link *link);
 /* As link_send, but it holds `in` instead of copying the payload out of it. NULL: it copies. */
 int link_send_from(struct link *link, enum msg_type type, const void *msg, struct bytes payload,
                    struct buffer *in, struct err *err);
+/* For opened(). If both ends of a local link call it, link_send_from passes large payloads through
+ * shared memory. A faulty peer can then change a payload while message() reads it (net/cells.h). */
+void link_use_cells(struct link *link);
 /* bytes that the connection has not taken yet */
 size_t link_queued(const struct link *link);
 /* those, and what the other end's machine has not confirmed */

@@ -410,41 +410,53 @@ static struct msghdr packet(struct iovec *byte, union one_descriptor *control)
                            .msg_controllen = CMSG_LEN(sizeof(int))};
 }
 
-int wire_pass(int over, int fd)
+static ssize_t send_with_file(int over, struct iovec bytes, int fd)
 {
-    char mark = 'c';
     union one_descriptor control;
-    struct iovec byte = {&mark, 1};
-    struct msghdr m = packet(&byte, &control);
+    struct msghdr m = packet(&bytes, &control);
     struct cmsghdr *c = CMSG_FIRSTHDR(&m);
     c->cmsg_level = SOL_SOCKET;
     c->cmsg_type = SCM_RIGHTS;
     c->cmsg_len = CMSG_LEN(sizeof fd);
     memcpy(CMSG_DATA(c), &fd, sizeof fd);
-    return sendmsg(over, &m, MSG_NOSIGNAL | MSG_DONTWAIT) < 0 ? -errno : 0;
+    return sendmsg(over, &m, MSG_NOSIGNAL | MSG_DONTWAIT);
+}
+
+static ssize_t recv_with_file(int over, struct iovec bytes, int *fd)
+{
+    union one_descriptor control;
+    struct msghdr m = packet(&bytes, &control);
+    ssize_t n = recvmsg(over, &m, MSG_CMSG_CLOEXEC | MSG_DONTWAIT);
+    const struct cmsghdr *c = n > 0 ? CMSG_FIRSTHDR(&m) : NULL;
+    *fd = -1;
+    if (c && c->cmsg_level == SOL_SOCKET && c->cmsg_type == SCM_RIGHTS &&
+        c->cmsg_len == CMSG_LEN(sizeof *fd))
+        memcpy(fd, CMSG_DATA(c), sizeof *fd);
+    return n;
+}
+
+int wire_pass(int over, int fd)
+{
+    char mark = 'c';
+    return send_with_file(over, (struct iovec){&mark, 1}, fd) < 0 ? -errno : 0;
 }
 
 int wire_take(int over, int *fd)
 {
     char mark;
-    union one_descriptor control;
-    struct iovec byte = {&mark, 1};
-    struct msghdr m = packet(&byte, &control);
-    ssize_t n = recvmsg(over, &m, MSG_CMSG_CLOEXEC | MSG_DONTWAIT);
-    const struct cmsghdr *c = n > 0 ? CMSG_FIRSTHDR(&m) : NULL;
-    *fd = -1;
-    if (n <= 0)
-        return n < 0 ? -errno : -EPIPE;
-    if (c && c->cmsg_level == SOL_SOCKET && c->cmsg_type == SCM_RIGHTS &&
-        c->cmsg_len == CMSG_LEN(sizeof *fd))
-        memcpy(fd, CMSG_DATA(c), sizeof *fd);
-    return 0;
+    ssize_t n = recv_with_file(over, (struct iovec){&mark, 1}, fd);
+    return n > 0 ? 0 : n < 0 ? -errno : -EPIPE;
 }
 
 /* ---- bytes ---- */
 static ssize_t socket_recv(struct wire *w, void *p, size_t n, struct err *err)
 {
-    ssize_t got = recv(w->fd, p, n, 0);
+    ssize_t got = w->takes_file ? recv_with_file(w->fd, (struct iovec){p, n}, &w->file_in)
+                                : recv(w->fd, p, n, 0);
+    if (w->takes_file && w->file_in >= 0) {
+        w->takes_file = false;
+        w->has_file = true;
+    }
     if (got > 0) {
         w->received += (uint64_t)got;
         return got;
@@ -461,7 +473,11 @@ static ssize_t socket_send(struct wire *w, const struct iovec *v, unsigned count
 {
     /* the kernel only reads it */
     struct msghdr m = {.msg_iov = (struct iovec *)(uintptr_t)v, .msg_iovlen = count};
-    ssize_t put = sendmsg(w->fd, &m, MSG_NOSIGNAL);
+    ssize_t put = w->passes_file ? send_with_file(w->fd, v[0], w->file_out) : -1;
+    /* If the system refuses the descriptor, the bytes go alone. */
+    w->passes_file = w->passes_file && put < 0 && (errno == EAGAIN || errno == EINTR);
+    if (put < 0 && !w->passes_file)
+        put = sendmsg(w->fd, &m, MSG_NOSIGNAL);
     if (put >= 0) {
         w->sent += (uint64_t)put;
         return put;

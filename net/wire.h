@@ -51,6 +51,10 @@ struct wire {
     struct rdma_stream *rdma;
     bool sends_rdma; /* bytes leave over the stream, not over the socket */
     bool rdma_lost;  /* the stream failed while the socket was open */
+    /* On a local socket, one descriptor each way can travel beside the bytes, or get lost. */
+    bool passes_file, takes_file; /* file_out goes with the next bytes; one may still come */
+    bool has_file;                /* file_in has come, and the owner must close it */
+    int file_out, file_in;
 };
 /* Our end's address as a number, without the port; empty: not an internet connection. */
 void wire_own_host(const struct wire *w, char *out, size_t size);

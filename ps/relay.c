@@ -1,4 +1,5 @@
 /* Rooms, seats and credit of the relay. */
+#include <stdatomic.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -152,11 +153,15 @@ static int watch(struct relay *r, struct relay_seat *seat, unsigned rank, struct
 }
 
 /* ---- messages ---- */
+/* The payload may lie in memory that the rank can still write, so its list is read only once. */
 static int check_data(const struct relay_seat *seat, unsigned to_count, struct reader payload,
-                      struct err *err)
+                      uint16_t to[MAIL_RANKS], struct err *err)
 {
     for (unsigned i = 0; i < to_count; i++)
-        if (get_u16(&payload) >= seat->room->size)
+        to[i] = get_u16(&payload);
+    atomic_signal_fence(memory_order_seq_cst); /* or the compiler may read it again */
+    for (unsigned i = 0; i < to_count; i++)
+        if (to[i] >= seat->room->size)
             return err_set(err, ERR_CORRUPT, "a message for a rank outside the world");
     if (payload.bad || reader_left(&payload) > MAIL_BODY_BYTES)
         return err_set(err, ERR_CORRUPT, "a message of the wrong size");
@@ -169,7 +174,8 @@ static int route(struct relay *r, struct relay_seat *seat, const struct msg_mail
                  struct reader payload, struct buffer *in, struct err *err)
 {
     struct relay_room *room = seat->room;
-    TRY(check_data(seat, m->to_count, payload, err));
+    uint16_t to[MAIL_RANKS];
+    TRY(check_data(seat, m->to_count, payload, to, err));
     size_t list_bytes = 2 * (size_t)m->to_count, size = payload.size - list_bytes;
     struct msg_mail out = {.kind = MAIL_DATA, .rank = rank_of(seat), .key = m->key};
     if (r->held_bytes >= RELAY_HELD_BYTES)
@@ -183,9 +189,8 @@ static int route(struct relay *r, struct relay_seat *seat, const struct msg_mail
     r->held_bytes += item->cost_bytes;
     bool whole = true, from_afar = mail_site_of(&room->is.world, out.rank) != r->site;
     for (unsigned i = 0; i < m->to_count && whole; i++) {
-        uint16_t to = get_u16(&payload);
-        whole = deliver(r, &room->seat[to], item);
-        r->transit_bytes += from_afar && mail_site_of(&room->is.world, to) != r->site ? size : 0;
+        whole = deliver(r, &room->seat[to[i]], item);
+        r->transit_bytes += from_afar && mail_site_of(&room->is.world, to[i]) != r->site ? size : 0;
     }
     release(r, room, item);
     return whole ? 0 : no_memory(err);

@@ -132,6 +132,7 @@ void relay_links_adopt(struct relay_links *r, struct link *link)
     r->count++;
     link_set_arg(link, &ops, c);
     link_limit_payload(link, MAIL_PAYLOAD_BYTES);
+    link_use_cells(link);
     link_on_drain(link, FULL_BYTES, send_more);
 }
 

@@ -1,6 +1,7 @@
 """Post against the servers of a real run. The ranks are objects in the test's process."""
 import array
 import contextlib
+import gc
 import itertools
 import json
 import os
@@ -266,6 +267,65 @@ def test_forked_children_neither_close_a_post_nor_hide_a_death(run):
         for sender in ANYONE, 1:
             with pytest.raises(WorldLost, match=r"rank 1 \(site a\) has died"):
                 post.take(sender, b"k", WAIT_S)
+
+
+def bytes_in_cells(access):
+    """Returns how much of such mappings this process has touched: r-- receives, rw- sends."""
+    found = re.findall(rf" {access}s .*viaduct-cells.*\n(?:.*\n)*?Rss: +(\d+)",
+                       Path("/proc/self/smaps").read_text())
+    return sum(map(int, found)) << 10
+
+
+def test_large_messages_on_a_node_take_shared_memory_until_it_is_full(run):
+    gc.collect()    # earlier posts may still hold some
+    a, b = run.post(0), run.post(1)
+    before = {access: bytes_in_cells(access) for access in ("r--", "rw-")}
+    a.send([1], b"first", bytes(BODY_BYTES_MAX))
+    assert b.take(0, b"first", WAIT_S)
+    sent, into = (array.array("B", make(80 * BODY_BYTES_MAX + 5)) for make in (os.urandom, bytes))
+    send_row(a, [1], sent)
+    assert take_row(b, 0, into, MEASURE) == len(sent)
+    assert bytes_in_cells("rw-") > before["rw-"] + BODY_BYTES_MAX
+    a.close()
+    assert take_row(b, 0, into) == len(sent) and into == sent
+    assert 64 <= (bytes_in_cells("r--") - before["r--"]) // BODY_BYTES_MAX <= 68
+
+
+DIES = """
+import time
+from viaduct.common.messages import place, post
+mail = post.Post(place.from_environment(), 0)
+mail.send([0], b"k", bytes(1 << 20))
+mail.take(0, b"go", 60)
+for number in range(8):
+    mail.send([2], b"k", bytes([number]) * (1 << 20))
+mail.send([0], b"sent", b"")
+time.sleep(60)
+"""
+
+
+def test_shared_memory_outlives_a_killed_rank_and_a_killed_server(workspace):
+    with Run(workspace, hub=False) as run:
+        sites = Site("a", 0, 3), Site("b", 1, 1)
+        first, place = run.post(0, sites=sites), run.place(1)._replace(sites=sites)
+        env = {**os.environ, VARIABLE: place.encode(), "PYTHONPATH": harness.ROOT / "python"}
+        with subprocess.Popen([sys.executable, "-c", DIES], env=env) as rank:
+            assert first.take(1, b"k", WAIT_S)
+            first.send([1], b"go", b"")
+            assert first.take(1, b"sent", WAIT_S)
+            rank.kill()
+        servers = [pid for pid, _ in harness.processes(run.dir, "ps")]
+        assert any(re.search(r" r--s .*viaduct-cells", Path(f"/proc/{pid}/maps").read_text())
+                   for pid in servers)
+        late = Post(run.place(0)._replace(sites=sites, rank=2), 0)
+        run.posts.append(late)
+        with pytest.raises(WorldLost, match=r"rank 1 \(site a\) has died"):
+            late.take(1, b"none", WAIT_S)
+        harness.kill_together(servers)
+        with pytest.raises(WorldLost, match="has lost parameter server"):
+            late.take(0, b"none", WAIT_S)
+        for number in range(8):
+            assert late.take(1, b"k", 0) == (1, bytes([number]) * BODY_BYTES_MAX)
 
 
 def test_a_rank_must_be_at_the_site_of_its_certificate(run):
