@@ -43,6 +43,7 @@ const char *server_folder(void);
 const char *appends_path(void);
 const char *writes_path(void);
 const char *folder_paths(void);
+const char *marks_folder(void);
 
 /* Tells whether this process is a rank or was started by one. */
 bool is_below_rank(void);
@@ -119,16 +120,29 @@ int server_ask_and_hold(const char *verb, uint64_t inode, bool interruptible, ch
 /* Sends a pidfd of that process, if the kernel has them. It keeps errno. */
 void server_send_process(int connection, pid_t pid);
 
-/* Records in `appends` how a file was opened. It ignores a negative `fd`, and keeps errno. */
+/* Records that a file was opened for writing, and how. It ignores a negative `fd`, and keeps
+ * errno. */
 void note_open(int fd, int flags);
 
 /* ---- writes.c: these ignore files outside the folder ---- */
 
-/* Records that this thread has opened a file for writing. */
+/* Records that this thread has opened a file for writing. It also marks any file of a version. */
 void note_write(int fd);
 
 /* Records a rename or a link with that result, which it returns. It keeps errno. */
 int note_new_name(int result, struct name name);
+
+/* ---- marks.c: these ignore a NULL path, and all but the first keep errno ---- */
+
+/* Records that the program has changed the file of this absolute path without links. */
+void mark_file(const char *path);
+
+/* Returns a scratch with the path of a name that is about to go, or NULL if it needs no mark. */
+char *path_to_mark(struct name name, bool may_be_folder);
+
+/* These record a call with that result, which they return. A link has no `old_path`. */
+int mark_deletion(int result, const char *path);
+int mark_new_name(int result, const char *old_path, struct name name);
 
 /* ---- cached.c: these do nothing on other file systems, and keep errno ---- */
 

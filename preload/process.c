@@ -100,6 +100,12 @@ const char *writes_path(void)
     return folder_paths() ? variable(&kept, "VIADUCT_PARENT", "/writes") : NULL;
 }
 
+const char *marks_folder(void)
+{
+    static char *_Atomic kept;
+    return variable(&kept, "VIADUCT_WRITTEN", "");
+}
+
 const char *appends_path(void)
 {
     static char *_Atomic kept;
@@ -135,4 +141,5 @@ __attribute__((constructor)) static void start(void)
     started = true;
     is_below_rank();
     folder_paths();
+    marks_folder();
 }

@@ -101,12 +101,14 @@ static void update_slot(uint64_t inode, bool appends)
 
 void note_open(int fd, int flags)
 {
-    if (fd < 0 || (flags & O_ACCMODE) == O_RDONLY || (flags & O_PATH) || !appends_path())
+    if (fd < 0 || (flags & O_ACCMODE) == O_RDONLY || (flags & O_PATH) ||
+        !(appends_path() || marks_folder()))
         return;
     int before = errno;
     struct stat file;
     if (syscall(SYS_fstat, fd, &file) == 0 && S_ISREG(file.st_mode)) {
-        update_slot(file.st_ino, flags & O_APPEND);
+        if (appends_path())
+            update_slot(file.st_ino, flags & O_APPEND);
         note_write(fd);
     }
     errno = before;

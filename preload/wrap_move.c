@@ -45,7 +45,8 @@ static bool may_move(struct name from, struct name to)
     MOVE_HEAD(from_at, to_at, false, exchanges);     \
     TAKES_NAME(moved, source, true);                 \
     TAKES_NAME(replaced, target, false);             \
-    return note_new_name(call, target)
+    SCRATCH old_path = path_to_mark(source, true);   \
+    return note_new_name(mark_new_name(call, old_path, target), target)
 
 WRAPPER(int, rename, const char *from, const char *to)
 {
@@ -66,21 +67,24 @@ WRAPPER(int, renameat2, int from_at, const char *from, int to_at, const char *to
 WRAPPER(int, link, const char *from, const char *to)
 {
     MOVE_HEAD(AT_FDCWD, AT_FDCWD, false, false);
-    return note_new_name(NEXT(link)(from, to), target);
+    return note_new_name(mark_new_name(NEXT(link)(from, to), NULL, target), target);
 }
 
 WRAPPER(int, linkat, int from_at, const char *from, int to_at, const char *to, int flags)
 {
     MOVE_HEAD(from_at, to_at, flags & AT_SYMLINK_FOLLOW, false);
-    return note_new_name(NEXT(linkat)(from_at, from, to_at, to, flags), target);
+    const int result = NEXT(linkat)(from_at, from, to_at, to, flags);
+    return note_new_name(mark_new_name(result, NULL, target), target);
 }
 
-#define DELETE(function, at, parameters, ...)                                       \
-    WRAPPER(int, function, UNPACK parameters)                                       \
-    {                                                                               \
-        OWN(path, -1);                                                              \
-        TAKES_NAME(deleted, ((struct name){at, path, AT_SYMLINK_NOFOLLOW}), false); \
-        return NEXT(function)(__VA_ARGS__);                                         \
+#define DELETE(function, at, parameters, ...)                        \
+    WRAPPER(int, function, UNPACK parameters)                        \
+    {                                                                \
+        OWN(path, -1);                                               \
+        const struct name name = {at, path, AT_SYMLINK_NOFOLLOW};    \
+        TAKES_NAME(deleted, name, false);                            \
+        SCRATCH old_path = path_to_mark(name, false);                \
+        return mark_deletion(NEXT(function)(__VA_ARGS__), old_path); \
     }
 
 DELETE(remove, AT_FDCWD, (const char *path), path)

@@ -52,10 +52,12 @@ static void note_path(char *path)
 
 void note_write(int fd)
 {
-    if (!writes_path())
+    if (!writes_path() && !marks_folder())
         return;
     SCRATCH path = path_of_descriptor(fd);
-    note_path(path);
+    mark_file(path);
+    if (writes_path())
+        note_path(path);
 }
 
 int note_new_name(int result, struct name name)

@@ -13,6 +13,7 @@ from world.test_saved_model import SAVES
 from world.test_versions import PROGRAM, Steered, _image
 
 from viaduct.world.entry.command import HOOK
+from viaduct.world.equal.inputs import Inputs
 from viaduct.world.version import imported, pinned, reading
 
 OUTSIDE = PROGRAM.replace(
@@ -37,7 +38,7 @@ def test_only_the_users_unchanged_modules_are_kept(tmp_path, monkeypatch):
     found = {name: found[name] for name in ("own", "other", "generated")}
     (tmp_path / "other.py").write_text("what a container has not seen")
     run, argv = str(tmp_path / "run"), ["train.py"]
-    assert set(imported.keep(run, argv, found, 2)) == {"own", "other"}
+    assert set(imported.keep(run, argv, found, 2)[0]) == {"own", "other"}
     assert not os.path.exists(run)      # as at a joined site
     (tmp_path / "run/state/versions/2").mkdir(parents=True)
     (tmp_path / "run/state/version").write_text("2 0\n")
@@ -52,16 +53,45 @@ def test_only_the_users_unchanged_modules_are_kept(tmp_path, monkeypatch):
     assert not pinned.pin(run, argv, None, run).edited
 
 
+def test_modules_beyond_the_limits_are_named(tmp_path, monkeypatch):
+    def notice(**sizes):
+        for name, size in sizes.items():
+            (path := tmp_path / f"{name}.py").write_text("#" * size)
+            os.utime(path, (1, 1))
+            modules[name] = types.SimpleNamespace(__file__=str(path))
+        with monkeypatch.context() as patch:
+            patch.setattr(imported, "sys", types.SimpleNamespace(modules=modules))
+            found = imported.own_modules()
+        pinned.pin(run, argv, None, run)
+        told = []
+        inputs = Inputs(types.SimpleNamespace(sites=[], rank=0), None, argv, None,
+                        lambda *given: told.append(given), False)
+        for has_stepped in False, True:
+            inputs.take_imported(found, has_stepped)
+        return told
+
+    modules, run, argv = {}, str(tmp_path / "run"), ["train.py"]
+    (state := tmp_path / "run/state/versions/1/state").mkdir(parents=True)
+    (state / "script").write_bytes(_image("viaduct-script-1", 0, {"train.py": ""}))
+    (tmp_path / "run/state/version").write_text("1 0\n")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("VIADUCT_RUN", run)
+    monkeypatch.setattr(imported, "MODULES_MAX", 2)
+    assert not notice(train=imported.MODULE_BYTES + 1, fits=imported.MODULE_BYTES)
+    ((kind, text),) = notice(large=imported.MODULE_BYTES + 1, second=1, third=1)
+    assert kind == "files_differ" and "version lacks large.py, third.py, because" in text
+    assert sorted(os.path.basename(path) for path in pinned.pin(run, argv, None, run).code) == [
+        "fits.py", "second.py", "train.py"]
+
+
 LATE = """import importlib, multiprocessing, os, pathlib, steered
 def child():
     import late
     print("child", late.NAME, flush=True)
 if __name__ == "__main__":
-    for name in "train", "late", "steered":     # a person, while the rank starts
-        pathlib.Path(name + ".py").write_text("NAME = 'edited'")
-    os.remove("gone" + ".py")
+    # A person, while the rank starts.
+    os.system('env -i sh -c "rm gone.py; tee train.py late.py steered.py >tried.yaml" <edit')
     pathlib.Path("generated.py").write_text("NAME = 'anew'")
-    pathlib.Path("tried.yaml").write_text("mended")
     import generated, gone, late
     print(late.NAME, gone.NAME, generated.NAME, importlib.reload(steered).NAME,
           open("tried.yaml").read(), flush=True)
@@ -82,7 +112,7 @@ def test_an_edit_after_the_start_stays_out(tmp_path, monkeypatch, switch, printe
         settings["tried.yaml"] = tried
         (state / "configuration").write_bytes(_image("viaduct-configuration-1", 1, settings))
     (tmp_path / "run/state/version").write_text("1 0\n")
-    for name, text in {**code, **settings}.items():
+    for name, text in {**code, **settings, "edit": "NAME = 'edited'"}.items():
         (tmp_path / name).write_text(text)
     (tmp_path / "sitecustomize.py").write_text(
         "import os, viaduct.world.version.reading as r\nr.VARIABLE in os.environ and r.install()")
@@ -97,7 +127,7 @@ def test_an_edit_after_the_start_stays_out(tmp_path, monkeypatch, switch, printe
     assert done.stdout == printed, done.stderr
     assert ("No module named 'gone'" if switch else "as the run's version has it") in done.stderr
     (tmp_path / "other.yaml").write_text("edited")
-    assert ("generated.py, other.yaml has changed" in pinned.changed_in_start(pins)) == (not switch)
+    assert pinned.changed_in_start(pins).startswith("other.yaml has changed") == (not switch)
 
 
 @pytest.mark.full
@@ -197,7 +227,8 @@ def test_the_export_has_the_code_that_has_trained(workspace, edited):
                                          "gives.py": GIVES.replace("x > 0", "x < 0")}[edited]}
     (code / "train.py").write_text(
         f"{SAVES}\n{'import gives' * is_imported}\nfor name, text in {edits!r}.items():\n"
-        "    pathlib.Path(__file__).with_name(name).write_text(text)")
+        "    __import__('subprocess').run(['tee', pathlib.Path(__file__).with_name(name)],\n"
+        "                                 input=text.encode(), env={})  # as a person")
     if is_imported:     # a training names its modules at its first step, and so before any edit
         (code / "train.py").write_text((code / "train.py").read_text().replace(
             "import gives", "import gives, viaduct.world.version.imported as i; i.tell(True)"))

@@ -64,6 +64,7 @@ class Inputs:
         self._firsts = [place.ranks_of(site)[0] for site in range(len(place.sites))]
         self._surveyed: Future[set[str]] = Future()     # the real paths of the first survey
         self._only_once = threading.Lock()      # a shell script may train several times
+        self._only_one_notice = threading.Lock()
         if place.rank in self._firsts:
             threading.Thread(target=self._serve, name="viaduct-inputs", daemon=True).start()
 
@@ -91,8 +92,10 @@ class Inputs:
 
     def take_imported(self, modules: imported.Modules, has_stepped: bool) -> None:
         """Only the running program shows where Python has found its modules."""
-        outside = imported.keep(os.environ["VIADUCT_RUN"], self._argv, modules,
-                                self._began.start_s)
+        outside, left_out = imported.keep(os.environ["VIADUCT_RUN"], self._argv, modules,
+                                          self._began.start_s)
+        if left_out and self._only_one_notice.acquire(blocking=False):
+            self._notice(NOTICE, left_out)
         if (has_stepped and self._mail and self._place.rank in self._firsts
                 and len(self._firsts) > 1 and self._only_once.acquire(blocking=False)):
             threading.Thread(target=self._compare_modules, args=[self._mail, outside],

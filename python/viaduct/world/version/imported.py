@@ -9,17 +9,18 @@ import hashlib
 import os
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from ...common.messages.mail import WorldLost
 from .. import channel
-from . import pinned
+from . import pinned, reading, written
 
 REQUEST = "imported"
 MODULES_MAX = 2000
 MODULE_BYTES = 1 << 20
 Modules = Mapping[str, Sequence[Any]]   # by name: the real path, the digest, and perhaps the mtime
+_TOO_MUCH = ""      # the digest of a module beyond the limits
 
 # Libraries generate modules into ~/.cache.
 _NOT_OWN = re.compile(r"/(site|dist)-packages/|/\.cache/")
@@ -48,15 +49,17 @@ def file_of(module: object) -> str:
 
 def own_modules() -> Modules:
     found: dict[str, Sequence[Any]] = {}
+    room = MODULES_MAX
     for name, module in sys.modules.copy().items():
         if not (path := file_of(module)).endswith(".py") or _NOT_OWN.search(path):
             continue
         with contextlib.suppress(OSError):
             real = os.path.realpath(path)
-            if (not real.startswith(_LIBRARIES) and len(found) < MODULES_MAX
-                    and len(text := _text(real)) <= MODULE_BYTES):
+            if not real.startswith(_LIBRARIES):
+                fits = (status := os.stat(real)).st_size <= MODULE_BYTES and room > 0
                 found[os.path.basename(real) if name == "__main__" else name] = (
-                    real, _digest(text), os.stat(real).st_mtime)
+                    real, _digest(_text(real)) if fits else _TOO_MUCH, status.st_mtime)
+                room -= fits
     return found
 
 
@@ -67,25 +70,38 @@ def tell(has_stepped: bool) -> None:
 
 
 # ---- in the parent ----
-def keep(run: str, argv: Sequence[str], modules: Modules, began_s: float) -> Modules:
-    """Returns those that no snapshot has. A joined site keeps none, because only its owner
-    updates them.
+def keep(run: str, argv: Sequence[str], modules: Modules, began_s: float) -> tuple[Modules, str]:
+    """Returns those that no snapshot has, and a notice of those beyond the limits, or nothing.
+    A joined site keeps none, because only its owner updates them.
 
     began_s: the rank's start. The program has generated a later file, or has imported another text.
     """
     version = pinned.folder_of(run)
     sent = {os.path.realpath(path) for path, *_ in pinned.snapshot(version, argv)}
     received = os.path.realpath(f"{run}/script") + os.sep
-    outside = {}
+    outside, left_out = {}, set()
     for name, (path, digest, changed_s) in modules.items():
         if changed_s >= began_s or path.startswith(received):
+            continue
+        if digest == _TOO_MUCH:
+            left_out |= {path} - sent
             continue
         if path not in sent:
             outside[name] = path, digest
         with contextlib.suppress(OSError):
             if os.path.isdir(version) and not os.path.exists(pinned.mark_of(version, path)):
                 _keep_one(version, path, digest, needs_copy=path not in sent)
-    return outside
+    if not os.path.isdir(version):
+        return outside, ""
+    written.of_version(version).watch(path for path, _ in outside.values())
+    return outside, _notice(left_out) if left_out else ""
+
+
+def _notice(paths: Iterable[str]) -> str:
+    return (f"the run's version lacks {reading.named(paths)}, because it keeps at most "
+            f"{MODULES_MAX:,} imported modules of up to {MODULE_BYTES >> 20} MiB each. The program "
+            "reads such a module from the disk, and Viaduct does not compare it between the "
+            "sites. So give all sites the same, and do not edit it while the run trains")
 
 
 def _keep_one(version: str, path: str, digest: str, needs_copy: bool) -> None:

@@ -7,22 +7,21 @@ from __future__ import annotations
 import glob
 import json
 import os
-import re
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from . import written
 from .reading import ALWAYS, STAMP, SWITCH, VARIABLE, named, read, stamp
 
 IMPORTED = "imported"   # in a version's folder: see imported.py
 _BESIDE_SCRIPT, _ABOVE_SCRIPT, _IN_WORKING_FOLDER = 1, 2, 4     # jobs/pack.h
 _SHELLS = ("sh", "bash", "dash", "zsh")
-_QUOTED = re.compile(rb"""([\w.-]+\.py)["']""")
 
 
 class _File(NamedTuple):
     real: str
     content: bytes      # of the version
-    differs: bool
+    differs: bool       # and the program has not written it
     is_setting: bool    # people change it, and the program probably does not
     is_tried: bool      # a failed `apply` has brought its change
 
@@ -100,7 +99,7 @@ def _survey(run: str, argv: Sequence[str], saves: str | None) -> Iterator[_File]
     own = os.path.join(os.path.realpath(saves), "") if saves else None
     if own and f"{os.getcwd()}/".startswith(own):
         own = None
-    number = _number(run)
+    number, marks = _number(run), written.of_version(folder_of(run))
     tried = {each[:2] for folder in glob.glob(f"{glob.escape(run)}/state/versions/[0-9]*")
              if (name := os.path.basename(folder)).isdecimal() and int(name) > number
              for each in snapshot(folder, argv)}
@@ -108,8 +107,9 @@ def _survey(run: str, argv: Sequence[str], saves: str | None) -> Iterator[_File]
         real = os.path.realpath(path)
         if not (own and real.startswith(own)):
             now = read(real)
-            is_tried = now != content and (path, now) in tried
-            yield _File(real, content, now != content, is_setting or is_tried, is_tried)
+            differs = now != content and not marks.has(real)
+            is_tried = differs and (path, now) in tried
+            yield _File(real, content, differs, is_setting or is_tried, is_tried)
 
 
 class Pins(NamedTuple):
@@ -118,19 +118,19 @@ class Pins(NamedTuple):
     edited: dict[str, str]
     code: dict[str, str]        # Python imports these from the copy, also after a later edit
     stamps: dict[str, str]      # of the files for which a later edit would reach the program
+    own: written.Marks = written.Marks()    # the program reads what it has written from the disk
 
 
 def pin(run: str, argv: Sequence[str], saves: str | None, folder: str) -> Pins:
     """Copies the version's code into `folder`, and its other files where the user's differ."""
-    files = [each for each in _survey(run, argv, saves) if each.is_setting]
-    # A program that generates a module has to name its file.
-    named_in_code = {os.fsdecode(name) for each in files if each.real.endswith(".py")
-                     for name in _QUOTED.findall(each.content)}
-    pins = Pins({}, {}, {})
-    for number, each in enumerate(files):
+    if not (files := list(_survey(run, argv, saves))):
+        return Pins({}, {}, {})
+    pins = Pins({}, {}, {}, written.of_version(folder_of(run)))
+    pins.own.watch(each.real for each in files)
+    for number, each in enumerate(each for each in files if each.is_setting):
         name, now = os.path.basename(each.real), stamp(each.real)
         copy = os.path.join(folder, f"pinned-{number}-{name}")
-        if name.endswith(".py") and name not in named_in_code:
+        if name.endswith(".py"):
             pins.code[each.real] = copy
         elif not each.is_tried:
             pins.stamps[each.real] = now
@@ -144,22 +144,24 @@ def pin(run: str, argv: Sequence[str], saves: str | None, folder: str) -> Pins:
 
 def command(argv: Sequence[str], pins: Pins, folder: str) -> tuple[list[str], dict[str, str]]:
     """Returns the program's command, and the variables for reading.install()."""
-    if not pins.edited and not pins.code:
+    if not (pins.edited or pins.code or pins.own.folder):
         return list(argv), {}
     with open(path := os.path.join(folder, "pinned.json"), "w", encoding="ascii") as file:
-        json.dump([pins.edited, pins.code], file)
+        json.dump([pins.edited, pins.code, pins.own], file)
+    variables = {VARIABLE: path, written.VARIABLE: pins.own.folder}
     copy = None if argv[0].endswith(".py") else pins.edited.get(os.path.realpath(argv[0]))
     first = os.fsdecode((read(copy) or b"").partition(b"\n")[0]) if copy else ""
     shell = first[2:].split() if first.startswith("#!") else []
     if copy and any(os.path.basename(word) in _SHELLS for word in shell):
         argv = [*shell, "-c", '. "$VIADUCT_PINNED_SCRIPT"', *argv]      # $0 stays
-        return argv, {VARIABLE: path, "VIADUCT_PINNED_SCRIPT": copy}
-    return [copy or argv[0], *argv[1:]], {VARIABLE: path}
+        return argv, {**variables, "VIADUCT_PINNED_SCRIPT": copy}
+    return [copy or argv[0], *argv[1:]], variables
 
 
 def changed_in_start(pins: Pins) -> str:
     """Returns a notice of settings whose edit this site may have read, or nothing."""
-    paths = [real for real, then in pins.stamps.items() if stamp(real) != then]
+    paths = [real for real, then in pins.stamps.items()
+             if stamp(real) != then and not pins.own.has(real)]
     return (f"{named(paths)} has changed while the ranks were starting, so the sites may have read "
             "different files. `viaduct apply` gives all sites the same. If the program writes the "
             "file, name it in .gitignore") * bool(paths)

@@ -1,7 +1,8 @@
 """In each Python process of the program: reads the copies that pinned.py has made. No torch.
 
 Code comes from the version whenever it is imported, because people edit while ranks start, and
-loader processes import it again in each epoch. open() is patched only after an edit.
+loader processes import it again in each epoch. open() is patched only after an edit. What the
+program has written comes from the disk: see written.py.
 """
 from __future__ import annotations
 
@@ -17,8 +18,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Callable
 
 from ... import patches
+from . import written
 
-VARIABLE = "VIADUCT_PINNED"     # a JSON file with `edited` and `code` of pinned.Pins
+VARIABLE = "VIADUCT_PINNED"     # a JSON file with `edited`, `code` and `own` of pinned.Pins
 SWITCH = "VIADUCT_READ_VERSION"
 NOTICE = "files_edited"
 STAMP = ".stamp"        # beside the copy of an edited file: how that file was, or ALWAYS
@@ -46,13 +48,15 @@ def named(paths: Iterable[str]) -> str:
 
 def notice(paths: Iterable[str]) -> str:
     return (f"the program reads {named(paths)} as the run's version has it, and not as it is on "
-            "the disk now. `viaduct apply` or a resume brings your edits into the run. If the "
-            f"program writes such a file itself, start the run with {SWITCH}=off")
+            "the disk now. `viaduct apply` or a resume brings your edits into the run. If it is "
+            "no edit, but the work of a tool that Viaduct cannot watch, such as a statically "
+            f"linked one, start the run again with {SWITCH}=off")
 
 
 class _Reader:
-    def __init__(self, edited: Mapping[str, str], code: Mapping[str, str]) -> None:
-        self._edited, self._code = edited, dict(code)
+    def __init__(self, edited: Mapping[str, str], code: Mapping[str, str],
+                 own: written.Marks) -> None:
+        self._edited, self._code, self._own = edited, dict(code), own
         self._stamps = {real: os.fsdecode(read(copy + STAMP) or b"")
                         for real, copy in edited.items()}
         self._names = set(map(os.path.basename, [*edited, *code]))
@@ -66,9 +70,9 @@ class _Reader:
         return ""
 
     def for_open(self, path: object) -> str | None:
-        """Once any rank has written the file, it is the program's own."""
+        """A later change counts as the program's, even if no mark says so."""
         if (real := self._real(path)) not in self._edited or (
-                self._stamps[real] not in (ALWAYS, stamp(real))):
+                self._stamps[real] not in (ALWAYS, stamp(real))) or self._own.has(real):
             return None
         self.used.add(real)
         return self._edited[real]
@@ -76,7 +80,8 @@ class _Reader:
     def for_python(self, path: object) -> str | None:
         if (real := self._real(path)) not in self._code:
             return self.for_open(path)
-        if (text := read(copy := self._code[real])) is None or read(real) == text:
+        text = read(copy := self._code[real])
+        if text is None or read(real) == text or self._own.has(real):
             return None
         if real not in self._edited:    # the parent has named the others
             from .. import channel
@@ -114,12 +119,15 @@ class _Reader:
 
 def install(edited: Mapping[str, str] | None = None) -> set[str]:
     """Returns the real paths whose copies this process has used. The set grows."""
-    edited, code = (edited, {}) if edited else json.loads(read(os.environ[VARIABLE]) or "[{},{}]")
-    reader = _Reader(edited or {}, code)
+    edited, code, own = (edited, {}, ()) if edited else json.loads(
+        read(os.environ[VARIABLE]) or "[{},{},[]]")
+    reader = _Reader(edited or {}, code, marks := written.Marks(*own))
     if sys.argv and reader.for_python(sys.argv[0]):     # Python reads its script in C
         options = getattr(sys, "orig_argv", [])[1:-len(sys.argv)]
         runner = os.path.join(os.path.dirname(__file__), "pinned_script.py")
         os.execv(sys.executable, [sys.executable, *options, runner, *sys.argv])
+    if marks.folder:
+        written.listen(marks.folder)
     # A partial stays unbound in a class, as they do. inspect.getsource reads through tokenize.
     patches.replace("tokenize:_builtin_open",
                     lambda plain: functools.partial(reader.open, reader.for_python, plain))

@@ -1,0 +1,202 @@
+"""A file of the version that the program itself writes is the program's, and no edit."""
+import os
+import shutil
+import subprocess
+import sys
+
+import harness
+import pytest
+from world.runs import World
+from world.test_versions import _image
+
+from viaduct.world.entry import preload
+from viaduct.world.entry.command import HOOK
+from viaduct.world.equal.mentions import CODE, CONFIGURATION
+from viaduct.world.version import pinned, reading, written
+
+OLD, NEW = "NAME = 'old'", "NAME = 'anew'"
+NOTICE = "as the run's version has it"
+
+
+class Site:
+    """Starts ranks without PyTorch and without parents. They print their notices."""
+
+    def __init__(self, folder, *names):
+        self.folder, self.ranks = folder, 0
+        self.write({"train.py": "", "hand.py": OLD, "new.txt": NEW, **dict.fromkeys(names, OLD)})
+        self.take_version(1, *names)
+        (folder / "sitecustomize.py").write_text(
+            "import viaduct.world.version.reading as r\nr.install()")
+
+    def write(self, files):
+        for name, text in files.items():
+            (self.folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (self.folder / name).write_text(text)
+
+    def take_version(self, number, *names):
+        files = {name: (self.folder / name).read_text() for name in ("train.py", "hand.py", *names)}
+        code = {name: files.pop(name) for name in list(files) if name.endswith(".py")}
+        (state := self.folder / f"run/state/versions/{number}/state").mkdir(parents=True)
+        (state / "script").write_bytes(_image("viaduct-script-1", 0, code))
+        (state / "configuration").write_bytes(_image("viaduct-configuration-1", 1, files))
+        self.write({"run/state/version": f"{number} 0\n"})
+
+    def rank(self, is_preloaded=True):
+        """Returns the pins, and what runs code in that rank."""
+        self.ranks += 1
+        (private := self.folder / f"rank-{self.ranks}").mkdir()
+        pins = pinned.pin("run", ["train.py"], None, str(private))
+        path = os.pathsep.join([str(self.folder), os.path.normpath(f"{HOOK}/../../../..")])
+        env = {**os.environ, **pinned.command(["train.py"], pins, str(private))[1],
+               "PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": "1"}
+        env.update(preload.variables(env) if is_preloaded else {})
+
+        def run(code):
+            done = subprocess.run([sys.executable, "-c", code], env=env, text=True, check=False,
+                                  capture_output=True)
+            assert done.returncode == 0, done.stderr
+            return done.stdout.split(), done.stderr
+        return pins, run
+
+
+@pytest.fixture(autouse=True)
+def _inside(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+IN_PYTHON = {
+    "text": "pathlib.Path('text').with_suffix('.py').write_text(new)",
+    "copied": "shutil.copy2('new.txt', 'copied.py')",
+    "renamed": "os.replace(shutil.copy('new.txt', 'draft'), 'renamed.py')",
+    "linked": "os.remove('linked.py'); os.link('new.txt', 'linked.py')",
+    "pack.age": "os.mkdir('made'); shutil.copy('new.txt', 'made/age.py');"
+                "os.rename('pack', 'aside'); os.rename('made', 'pack')",
+}
+IN_TOOLS = {
+    "shell": "os.system('cat new.txt >shell.py')",
+    "moved": "os.system('cp new.txt draft && mv draft moved.py')",
+    "sed": "os.system('sed -i s/old/anew/ sed.py')",
+    "native": "c = ctypes.CDLL(None); c.write(c.creat(b'native.py', 0), new.encode(), len(new))",
+}
+
+
+@pytest.mark.parametrize("is_preloaded", [True, False])
+def test_each_rank_and_start_imports_what_the_program_has_written(tmp_path, is_preloaded):
+    ways = {**IN_PYTHON, **(IN_TOOLS if is_preloaded else {})}
+    site = Site(tmp_path, *(f"{name.replace('.', '/')}.py" for name in ways), "gone.py",
+                "a.yaml", "progress.json")
+    (pins, first), (_, second) = site.rank(is_preloaded), site.rank(is_preloaded)
+    reads = (f"import importlib.util, {', '.join(ways)}\n"
+             f"print({', '.join(f'{name}.NAME' for name in ways)}, open('a.yaml').read(),"
+             "importlib.util.find_spec('gone'))")
+    right = ["anew"] * len(ways) + ["own", "None"], ""
+    assert first("\n".join([
+        f"import ctypes, os, pathlib, shutil; new = {NEW!r}", *ways.values(),
+        "os.remove('gone.py')",
+        "for name in 'a.yaml', 'progress.json': pathlib.Path(name).write_text('own')",
+        reads])) == right
+    assert second(reads) == right
+    assert not pinned.changed_in_start(pins)
+    pins, restarted = site.rank(is_preloaded)
+    assert not pins.edited and not pinned.doubt("run", ["train.py"], None)
+    assert restarted(reads) == right
+    site.write({"hand.py": NEW})
+    printed, said = restarted("import hand; print(hand.NAME)")
+    assert printed == ["old"] and f"reads hand.py {NOTICE}" in said
+
+
+def test_reading_and_failed_calls_leave_an_edit_out(tmp_path):
+    site = Site(tmp_path, "pack/age.py")
+    _, run = site.rank()
+    site.write({"hand.py": NEW, "pack/age.py": NEW})
+    assert run("import os; os.system('cp hand.py copy.py; ln hand.py link.py; rm pack; rm -d pack;"
+               "mv pack/age.py none/age.py; echo >pack/other.py')\n"
+               "import hand, pack.age; print(hand.NAME, pack.age.NAME)")[0] == ["old", "old"]
+
+
+def test_a_writer_that_cannot_be_seen_gets_a_notice(tmp_path):
+    _, run = Site(tmp_path).rank()
+    printed, said = run("import os; os.system('env -i cp new.txt hand.py')\n"
+                        "import hand; print(hand.NAME)")
+    assert printed == ["old"] and f"reads hand.py {NOTICE}" in said and reading.SWITCH in said
+
+
+def test_a_write_counts_for_a_version_that_was_taken_before_it(tmp_path):
+    site = Site(tmp_path, "once.py")
+    _, run = site.rank()
+    run("open('once.py', 'w').write('1'); open('state.yaml', 'w').write('1')")
+    run("pass")     # the clock of files is coarse
+    site.take_version(2, "once.py", "state.yaml")
+    run("open('state.yaml', 'w').write('2')")       # the program trains on until its next save
+    site.write({"once.py": "by hand"})
+    assert list(site.rank()[0].edited) == [str(tmp_path / "once.py")]
+
+
+def test_the_programs_write_replaces_an_edit_that_an_apply_has_tried(tmp_path):
+    site = Site(tmp_path, "a.yaml")
+    site.write({"a.yaml": "mistyped"})
+    site.take_version(2, "a.yaml")
+    site.write({"run/state/version": "1 0\n"})
+    printed, _ = site.rank()[1]("print(open('a.yaml').read()); open('a.yaml', 'w').write('own');"
+                                "print(open('a.yaml').read())")
+    assert printed == [*OLD.split(), "own"]
+
+
+@pytest.mark.parametrize("is_preloaded", [True, False])
+def test_only_files_that_a_version_can_hold_leave_a_mark(tmp_path, is_preloaded):
+    names = [f"a{suffix}" for suffix in CODE + CONFIGURATION]
+    others = ["a.pt", "py", "data/a.json"]
+    (tmp_path / "data").mkdir()
+    pins, run = Site(tmp_path).rank(is_preloaded)
+    run(f"for name in {names + others}: open(name, 'w').close()")
+    assert [name for name in names + others if pins.own.has(str(tmp_path / name))] == names
+    shutil.rmtree(pins.own.folder)
+    assert run("open('a.py', 'w').close()") == ([], "")
+    assert not written.Marks().has(str(tmp_path / "a.py"))
+
+
+GENERATES = """import os, pathlib, subprocess, sys, torch, torch.distributed as dist
+dist.init_process_group("gloo")
+here, start = pathlib.Path(__file__).parent, os.environ["TORCHELASTIC_RESTART_COUNT"]
+if str(dist.get_rank()) in sys.argv[1] and start == "0":
+    (here / "gen").with_suffix(".py").write_text("NAME = 'anew'")
+    subprocess.run("sed -i s/old/anew/ tool.* a.yaml", shell=True, cwd=here, check=True)
+dist.barrier()
+import gen, tool
+print("start", start, gen.NAME, tool.NAME, (here / "a.yaml").read_text(), flush=True)
+dist.barrier()
+if dist.get_rank() == 0 and start == "0" and "dies" in sys.argv:
+    os.kill(os.getpid(), 9)
+torch.optim.SGD([torch.zeros(1, requires_grad=True)], 0.1).step()
+dist.barrier()
+"""
+
+
+def generator(folder):
+    (code := folder / "code").mkdir()
+    for name, text in {"train.py": GENERATES, "gen.py": OLD, "tool.py": OLD,
+                       "a.yaml": "old"}.items():
+        (code / name).write_text(text)
+    return code / "train.py"
+
+
+@pytest.mark.full
+def test_a_run_without_saves_generates_for_two_sites_with_one_disk(workspace):
+    world = World(workspace, generator(workspace), "0")
+    world.completed()
+    assert all("start 0 anew anew anew" in world.output(site) for site in "ab")
+    assert not world.notices(reading.NOTICE) + world.notices("files_differ")
+
+
+@pytest.mark.full
+def test_a_restart_keeps_what_each_site_has_generated(workspace):
+    local = {"name": "a", "via": "local", "ranks": 2, "threads": 1,
+             "door": f"127.0.0.1:{harness.free_ports(1)[0]}"}
+    world = World(workspace, generator(workspace), "0,2", "dies", saves="out", resume_args=(),
+                  coordinator={"door": "a"},
+                  sites=[local, {"name": "b", "via": "join", "ranks": 1, "threads": 1}])
+    for process in world.start(), world.join("b"):
+        world.ends(process)
+    for rank in ("a", 0), ("a", 1), ("b", 0):
+        assert all(f"start {start} anew anew anew" in world.output(*rank) for start in "01")
+    assert not world.notices(reading.NOTICE) + world.notices("files_differ")
