@@ -1,6 +1,6 @@
 /* The input chooses the file that a peer passes, and then what that peer does with it and which
  * cells it names. The receiver reads both ends of each payload that it accepts. */
-#include "net/cells.c" /* the one file under test */
+#include "net/cells.c" /* NOLINT(bugprone-suspicious-include): it checks the inside */
 
 #include "base/base.h"
 #include "net/msg.h"

@@ -11,8 +11,8 @@
 
 static size_t size_of(unsigned i)
 {
-    static const size_t sizes[] = {CELL_LEAST_BYTES, CELL_LEAST_BYTES - 1, CELL_BYTES, 7,
-                                   CELL_BYTES + 1,   300001};
+    static const size_t sizes[] = {
+        CELL_LEAST_BYTES, CELL_LEAST_BYTES - 1, CELL_BYTES, 7, CELL_BYTES + 1, 300001};
     return i < ARRAY_LEN(sizes) ? sizes[i] : CELL_LEAST_BYTES + i;
 }
 
