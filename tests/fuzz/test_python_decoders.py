@@ -1,4 +1,4 @@
-"""Damaged forms of what own loops read from other sites: each is refused, or keeps a rule."""
+"""Damaged forms of what programs read from other sites: each is refused, or keeps a rule."""
 import json
 import math
 import random
@@ -20,6 +20,7 @@ from viaduct.loop.sync import notes
 from viaduct.loop.sync.exchange.group import Result
 from viaduct.loop.sync.merges.health import Health, is_void
 from viaduct.loop.sync.sites import roster
+from viaduct.world.shares import courier
 
 TRIES = 20000 if harness.FULL else 1500
 ODD = (None, True, -1, 0, 1, 1 << 70, 1.5, math.nan, math.inf, "", "x", "../x", "\0", "\ud800",
@@ -167,3 +168,31 @@ def test_all_sites_draw_one_verdict_from_any_fault_notes(seed: int) -> None:
         assert verdict("a", result) == verdict("b", result) == verdict("c", result)
 
     feed((notes.encode([note() for _ in sites]) for _ in range(TRIES)), target, TrainingError)
+
+
+def test_only_a_whole_value_of_a_lender_reaches_the_unpickler(seed: int) -> None:
+    dice = random.Random(seed)
+
+    def damaged() -> list[tuple[bytes, bytes]]:
+        pieces = list(courier.split(dice.randbytes(dice.randrange(90))))
+        for _ in range(dice.randrange(3)):
+            at = dice.randrange(len(pieces))
+            kind, body = pieces[at]
+            pieces[at] = kind, spliced(body, dice) if body else dice.randbytes(9)
+        return pieces
+
+    def target(pieces: list[tuple[bytes, bytes]]) -> None:
+        taken: list[tuple[bytes, bytes]] = []
+
+        def piece(kind: bytes) -> bytearray:
+            """After the last piece, a sender goes on for ever."""
+            own = [body for its, body in pieces[len(taken):] if its == kind]
+            taken.append((kind, own[0] if own else bytes(32 if kind == courier.BULK else 16)))
+            assert sum(len(body) for _, body in taken[:-1]) < courier.SIZE_BYTES + 100
+            return bytearray(taken[-1][1])
+
+        data = courier.join(piece)
+        assert len(data) <= 100 and list(courier.split(bytes(data))) == taken
+
+    with mock.patch.multiple(courier, URGENT_BYTES_MAX=16, BODY_BYTES_MAX=32, VALUE_BYTES_MAX=100):
+        feed((damaged() for _ in range(TRIES)), target, ValueError)

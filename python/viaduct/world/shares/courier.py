@@ -1,12 +1,13 @@
 """Carries Python objects between two ranks, outside all groups.
 
 They are pickles, like the program's own object collectives: the sites trust each other.
+A value travels as its size and its bytes, in pieces. Only a whole one reaches the unpickler.
 """
 from __future__ import annotations
 
 import io
 import pickle
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -16,6 +17,9 @@ from ..step_times import link_clock
 
 LOOK_S = 0.5        # signal handlers run between two looks
 SIZE_BYTES = 8
+VALUE_BYTES_MAX = 1 << 31
+BULK = b"++"        # ends the key of a piece that is not urgent
+DAMAGED = "viaduct: a message of another rank about lent micro-batches is damaged"
 
 
 class _Packer(pickle.Pickler):
@@ -49,6 +53,9 @@ def pack(value: object, device: torch.device) -> bytes:
     packer = _Packer(outline, device)
     packer.dump(value)
     torch.save((outline.getvalue(), packer.tensors), whole)
+    if whole.tell() > VALUE_BYTES_MAX:
+        raise pickle.PicklingError(f"it has {whole.tell()} bytes, and the limit is "
+                                   f"{VALUE_BYTES_MAX}")
     return whole.getvalue()
 
 
@@ -57,9 +64,37 @@ def unpack(data: bytes | bytearray, device: torch.device) -> Any:
     return _Unpacker(outline, tensors, device).load()
 
 
-def _tail_key(key: bytes, whole_bytes: int) -> bytes:
-    """Urgent messages overtake the others, so each kind has a key of its own."""
-    return key + (b"+" if whole_bytes <= BODY_BYTES_MAX else b"++")
+def _layout(whole_bytes: int) -> Iterator[tuple[bytes, int, int]]:
+    """Yields the end of each piece's key, and the range of its bytes.
+
+    Urgent messages overtake the others, so each kind has a key of its own.
+    """
+    yield b"", 0, min(whole_bytes, URGENT_BYTES_MAX)
+    kind, piece_bytes = ((b"+", URGENT_BYTES_MAX) if whole_bytes <= BODY_BYTES_MAX
+                         else (BULK, BODY_BYTES_MAX))
+    for first in range(URGENT_BYTES_MAX, whole_bytes, piece_bytes):
+        yield kind, first, min(whole_bytes, first + piece_bytes)
+
+
+def split(data: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yields the end of each piece's key, and its body."""
+    whole = len(data).to_bytes(SIZE_BYTES, "big") + data
+    return ((kind, whole[first:end]) for kind, first, end in _layout(len(whole)))
+
+
+def join(piece: Callable[[bytes], bytearray]) -> bytearray:
+    """Reverses split(). piece: returns the next body of that kind."""
+    whole = piece(b"")
+    size_bytes = int.from_bytes(whole[:SIZE_BYTES], "big")
+    if size_bytes > VALUE_BYTES_MAX:
+        raise ValueError(DAMAGED)
+    for kind, first, end in _layout(SIZE_BYTES + size_bytes):
+        if first:
+            whole += piece(kind)
+        if len(whole) != end:
+            raise ValueError(DAMAGED)
+    del whole[:SIZE_BYTES]
+    return whole
 
 
 class Courier:
@@ -73,13 +108,8 @@ class Courier:
 
     def send(self, to: Sequence[int], topic: str, data: bytes) -> None:
         """Small values are urgent, or they would wait behind the changes of local steps."""
-        key, whole = f"{self._name}/{topic}".encode(), len(data).to_bytes(SIZE_BYTES, "big") + data
-        self._mail.send(to, key, whole[:URGENT_BYTES_MAX], urgent=True)
-        is_small = len(whole) <= BODY_BYTES_MAX
-        piece_bytes = URGENT_BYTES_MAX if is_small else BODY_BYTES_MAX
-        for first in range(URGENT_BYTES_MAX, len(whole), piece_bytes):
-            self._mail.send(to, _tail_key(key, len(whole)), whole[first:first + piece_bytes],
-                            urgent=is_small)
+        for kind, body in split(data):
+            self._mail.send(to, f"{self._name}/{topic}".encode() + kind, body, urgent=kind != BULK)
 
     def _piece(self, sender: int, key: bytes) -> bytearray:
         """Has no limit, since the sender may save for long. The parents find a rank that hangs."""
@@ -90,8 +120,5 @@ class Courier:
     def take(self, sender: int, topic: str) -> Any:
         key = f"{self._name}/{topic}".encode()
         with link_clock.waiting():
-            first = self._piece(sender, key)
-            size_bytes, data = int.from_bytes(first[:SIZE_BYTES], "big"), first[SIZE_BYTES:]
-            while len(data) < size_bytes:
-                data += self._piece(sender, _tail_key(key, SIZE_BYTES + size_bytes))
+            data = join(lambda kind: self._piece(sender, key + kind))
         return unpack(data, self._device)
