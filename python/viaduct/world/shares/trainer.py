@@ -65,12 +65,13 @@ class _Loop:
         self._rank, self._trainer = rank, trainer
         self._steps: Steps | None = None
         self._position = self._size = 0
+        self._losses: dict[int, torch.Tensor] = {}      # by the position
 
     def batches(self, original: Original, *arguments: Any, **keywords: Any) -> Any:
         batches, items = original(*arguments, **keywords)
         if batches:
             self._steps = self._steps or Steps(self._rank, training(self._trainer))
-            self._position, self._size = 0, len(batches)
+            self._position, self._size, self._losses = 0, len(batches), {}
             self._steps.begin(is_whole=self._size == self._steps.shape.size)
             for position, batch in enumerate(batches):
                 # Without average_tokens_across_devices, each rank has its own count of items.
@@ -90,18 +91,31 @@ class _Loop:
 
     def step(self, original: Original, model: Any, inputs: Any,
              num_items_in_batch: Any = None) -> Any:
-        """The last call of a step also returns the losses of the lent micro-batches."""
+        """Only the last call of a step returns a loss: that of all micro-batches of this rank."""
         if not (self._steps and self._steps.is_open):
             refuse("it calls training_step outside the Trainer's loop")
         position, self._position = self._position, self._position + 1
-        if self._steps.skips(position):
-            return torch.zeros((), device=self._trainer.args.device)
-        if self._position < self._size:
+        if self._position == self._size:
+            with self._steps.last(position, functools.partial(self._borrowed, original, model)):
+                self._losses[position] = original(model, inputs, num_items_in_batch)
+            return self._logged({**self._losses, **self._steps.end()})
+        if not self._steps.skips(position):
             with self._steps.own(position):
-                return original(model, inputs, num_items_in_batch)
-        with self._steps.last(position, functools.partial(self._borrowed, original, model)):
-            loss = original(model, inputs, num_items_in_batch)
-        return sum(self._steps.end().values(), loss)
+                self._losses[position] = original(model, inputs, num_items_in_batch)
+        return torch.zeros((), device=self._trainer.args.device)
+
+    def _logged(self, losses: dict[int, torch.Tensor]) -> torch.Tensor:
+        """Adds up as the Trainer would, whose log replaces each loss that is not finite."""
+        trainer = self._trainer
+        total = torch.zeros((), device=trainer.args.device)
+        steps_of_log = 1 + trainer.state.global_step - trainer._globalstep_last_logged
+        for _, loss in sorted(losses.items()):
+            if trainer.args.logging_nan_inf_filter:
+                stand_in = (getattr(trainer, "_tr_loss", 0) + total) / steps_of_log
+                total += torch.where(loss.isfinite(), loss, stand_in)
+            else:
+                total += loss
+        return total
 
     def backward(self, original: Original, loss: torch.Tensor, **keywords: Any) -> Any:
         scale = self._steps.scale if self._steps and self._steps.is_open else 1.0

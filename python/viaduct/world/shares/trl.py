@@ -1,6 +1,6 @@
 """Lets TRL's SFT and DPO lend. They gather their training metrics in each micro-batch.
 
-Ranks that compute unequally many cannot do that, so each rank logs those of its own micro-batches.
+Ranks that compute unequally many cannot do that, so they add up their own ones before a log.
 """
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ import torch
 
 from ...common.messages.place import Place
 from .. import channel
+from ..gradients.small_calls.trl_logs import NAMES, TOKENS
 from .steps import standing_in
 
 Original = Callable[..., Any]
@@ -51,16 +52,25 @@ class _Metrics:
         return original(tensor, *arguments, **keywords)
 
     def log(self, original: Original, *arguments: Any, **keywords: Any) -> Any:
-        """Adds up the ranks' tokens where all ranks meet anyway, so that count stays exact."""
-        trainer, control = self._trainer, self._trainer.control
+        """Adds up where all ranks meet anyway. A callback may stop the training at some metric."""
+        control = self._trainer.control
         if control.should_log or control.should_evaluate or control.should_training_stop:
-            own = torch.tensor(trainer._total_train_tokens - self._summed_tokens,
-                               device=trainer.args.device)
-            self._summed_tokens += int(trainer.accelerator.gather(own).sum())
-            trainer._total_train_tokens = self._summed_tokens
-            if "num_tokens" in trainer._metrics["train"]:
-                trainer._metrics["train"]["num_tokens"] = [self._summed_tokens]
+            self._add_up()
         return original(*arguments, **keywords)
+
+    def _add_up(self) -> None:
+        trainer, metrics = self._trainer, self._trainer._metrics["train"]
+        own = {name: [sum(metrics.get(name, ())), len(metrics.get(name, ()))] for name in NAMES}
+        own[TOKENS][0] = trainer._total_train_tokens - self._summed_tokens
+        ranks = trainer.accelerator.gather(torch.tensor(
+            [list(own.values())], dtype=torch.float64, device=trainer.args.device))
+        sums = dict(zip(own, ranks.sum(0).tolist()))
+        self._summed_tokens += round(sums[TOKENS][0])
+        trainer._total_train_tokens = self._summed_tokens
+        for name, (total, count) in sums.items():
+            if count:       # they keep their weight in a later mean, if no log follows now
+                metrics[name] = ([self._summed_tokens] if name == TOKENS
+                                 else [total / count] * max(1, round(count / len(ranks))))
 
 
 @contextlib.contextmanager
@@ -69,9 +79,9 @@ def metrics_of_rank(trainer: Any, place: Place) -> Iterator[None]:
         yield
         return
     if not place.rank:
-        channel.notice("lend/metrics", "with lending, TRL's training metrics describe only the "
-                       "micro-batches that rank 0 computes. The loss, num_tokens and evaluations "
-                       "cover all ranks.")
+        channel.notice("lend/metrics", "with lending, TRL's training metrics are means over all "
+                       "micro-batches. Those that TRL takes over the tokens of all ranks, such as "
+                       "mean_token_accuracy, then differ a little. The loss does not.")
     metrics = _Metrics(trainer)
     with (standing_in(trainer, "training_step", metrics.step),
           standing_in(trainer, "_maybe_log_save_evaluate", metrics.log),
