@@ -4,11 +4,14 @@ import dataclasses
 import functools
 import itertools
 import os
+import pickle
 import random
+import types
 
 import numpy
 import pytest
 import torch
+from torch.distributed.fsdp import CPUOffloadPolicy
 
 from viaduct.common.messages.mail import BODY_BYTES_MAX, URGENT_BYTES_MAX
 from viaduct.world.shares import courier, deal, idling, pace, state
@@ -106,6 +109,22 @@ def test_only_a_steady_wait_counts_as_idling(fast, slow, idles):
 class Helper:
     count = 0
 
+    def __call__(self, memory=[], *, named={}):     # noqa: B006
+        return OF_CALL, memory, named
+
+    @staticmethod
+    def static():
+        return OF_STATIC, settings.calls
+
+    @property
+    def read(self):
+        return OF_PROPERTY
+
+
+@dataclasses.dataclass(slots=True)
+class Slots:
+    count: int = 0
+
 
 class Hook:
     def note(self, *_):
@@ -122,12 +141,18 @@ class Model(torch.nn.Module):
         self.array, self.best = numpy.zeros(3), float("nan")
         self.line.register_forward_hook(functools.partial(HOOK.note, 1))
         self.missing = torch.tensor(float("nan"))
+        self.slots, self.counts, self.bank = Slots(), [0] * 999, torch.zeros(1 << 17)
+        self.table = collections.UserDict()
+        self.options = CPUOffloadPolicy()     # a library's dataclass
+        self.optimizer = torch.optim.SGD(self.line.parameters(), 1)
+        self.line.weight.register_hook(OF_WEIGHT.note)
 
     def forward(self, x):
         return self.line(x) + len(HISTORY)
 
 
-HISTORY, HOOK = [], Hook()
+HISTORY, HOOK, OF_WEIGHT, OF_CALL, OF_STATIC, OF_PROPERTY = [], Hook(), Hook(), [], [], []
+settings = types.ModuleType("settings")
 
 
 @pytest.mark.parametrize("change, name", [
@@ -142,6 +167,22 @@ HISTORY, HOOK = [], Hook()
     (lambda own: setattr(own, "other_data", iter([1])), "Model.other_data"),
     (lambda own: setattr(HOOK, "last", random.random()), "Hook.last"),
     (lambda own: HISTORY.append(1), "HISTORY"),
+    (lambda own: own.queue.data[5:6].add_(1), "Model.queue"),
+    (lambda own: own.bank[5:6].add_(1), "Model.bank"),
+    (lambda own: own.line.weight.data.mul_(0.9), "Linear.weight"),
+    (lambda own: own.counts.__setitem__(3, 1), "Model.counts"),
+    (lambda own: own.table.update(a=1), "Model.table"),
+    (lambda own: setattr(own.slots, "count", 1), "Slots.count"),
+    (lambda own: setattr(own.options, "step", 1), "CPUOffloadPolicy.step"),
+    (lambda own: own.optimizer.param_groups[0].update(lr=2), "SGD.lr"),
+    (lambda own: setattr(OF_WEIGHT, "norm", random.random()), "Hook.norm"),
+    (lambda own: setattr(settings, "calls", random.random()), "calls"),
+    (lambda own: setattr(Helper.static, "calls", random.random()), "static.calls"),
+    (lambda own: own.helper()[1].append(1), "__call__.__defaults__"),
+    (lambda own: own.helper()[2].update({random.random(): 1}), "__call__.__kwdefaults__"),
+    (lambda own: OF_CALL.append(1), "OF_CALL"),
+    (lambda own: OF_STATIC.append(1), "OF_STATIC"),
+    (lambda own: OF_PROPERTY.append(1), "OF_PROPERTY"),
     (lambda own: own.eval()(torch.ones(2)).sum().backward(), None)])
 def test_the_search_for_state(change, name):
     for trust in [], [str(name)], [str(name).rpartition(".")[2]]:
@@ -150,6 +191,13 @@ def test_the_search_for_state(change, name):
         change(model)
         found = state.changed(before, state.marks([model], trust))
         assert found == ([name] if name and not trust else [])
+
+
+def test_local_steps_may_write_other_values_into_the_weights():
+    model = Model()
+    before = state.marks([model], [], state.Weights.VERSIONS)
+    model.line.weight.data.add_(1)
+    assert not state.changed(before, state.marks([model], [], state.Weights.VERSIONS))
 
 
 class Wire:
@@ -177,6 +225,13 @@ def test_a_small_batch_cannot_overtake_a_large_one():
     for batch in batches:
         own.send([1], "batch", own.pack(batch))
     assert all(torch.equal(own.take(0, "batch"), batch) for batch in batches)
+
+
+def test_a_batch_above_the_limit_does_not_leave(monkeypatch):
+    monkeypatch.setattr(courier, "VALUE_BYTES_MAX", 8192)
+    assert courier.pack(torch.rand(1024), CPU)
+    with pytest.raises(pickle.PicklingError, match="the limit is 8192"):
+        courier.pack(torch.rand(2048), CPU)
 
 
 @pytest.mark.parametrize("elements", [0, 5, 100_000, 600_000])

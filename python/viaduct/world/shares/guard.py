@@ -87,17 +87,19 @@ class State:
     """owners: return the objects that a micro-batch may use, besides the model."""
 
     def __init__(self, model: torch.nn.Module, owners: Callable[[], Iterable[object]],
-                 trust: frozenset[str]) -> None:
+                 trust: frozenset[str], has_local_steps: bool) -> None:
         self._model, self._owners, self._trust = model, owners, trust
         self._shard_groups = models.shard_groups(model)
+        self._weights = (state.Weights.UNSEEN if self._shard_groups else
+                         state.Weights.VERSIONS if has_local_steps else state.Weights.VALUES)
         self._before_gap: state.Marks | None = None
 
     def _marks(self) -> state.Marks:
-        return state.marks([self._model, *self._owners()], self._trust, not self._shard_groups)
+        return state.marks([self._model, *self._owners()], self._trust, self._weights)
 
     def _marks_of_model(self) -> state.Marks:
         """The model may lead to a trainer or a callback, which count between micro-batches."""
-        return state.marks([self._model], self._trust, not self._shard_groups, self._owners())
+        return state.marks([self._model], self._trust, self._weights, self._owners())
 
     def begin_gap(self) -> None:
         """A hook between two micro-batches may leave data for the next one in the model."""

@@ -59,7 +59,7 @@ def _validates_inside_steps(trainer: Any) -> bool:
 
 def training(trainer: Any) -> Training:
     def owners() -> list[object]:
-        return [trainer.datamodule,
+        return [trainer.datamodule, *trainer.optimizers,
                 *(each for each in trainer.callbacks if not state.is_library(type(each)))]
     return Training(trainer.strategy.model, trainer.strategy.root_device,
                     trainer.accumulate_grad_batches, owners,

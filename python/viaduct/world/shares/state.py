@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import argparse
 import collections
+import dataclasses
+import enum
 import functools
 import io
 import itertools
@@ -17,24 +19,43 @@ from typing import Any
 
 import torch
 
+from ...common.tensors import hashes
+
 DEPTH = 3           # of containers and plain objects below an attribute
-ITEMS = 64          # of a container, from its end
-WHOLE_ELEMENTS, SAMPLED_ELEMENTS = 1 << 16, 1 << 10
+ITEMS, PLAIN_ITEMS = 64, 1 << 14    # of a container, from its end: any, and numbers or texts
+WHOLE_ELEMENTS = 1 << 16
 # Their objects keep books of the loop, and their functions use no state of the program.
 LIBRARIES = frozenset((
     *getattr(sys, "stdlib_module_names", ("builtins", "logging", "threading", "abc", "typing")),
     "numpy", "torch", "torchmetrics", "transformers", "accelerate", "peft", "trl", "datasets",
-    "lightning", "lightning_fabric", "pytorch_lightning", "tqdm", "rich", "wandb", "viaduct"))
+    "lightning", "lightning_fabric", "pytorch_lightning", "tqdm", "rich", "wandb", "viaduct",
+    # They fill caches of kernels whenever a batch has a new shape.
+    "triton", "liger_kernel", "flash_attn", "xformers", "bitsandbytes", "einops", "kernels"))
 _RECORDS = types.SimpleNamespace, argparse.Namespace
 _PLAIN = bool, int, float, complex, str, bytes, type(None)
 _OF_EACH_MODULE = frozenset(vars(torch.nn.Module()))
-_HOOKS = "_forward_pre_hooks", "_forward_hooks", "_backward_hooks"
+_HOOKS = "_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks"
+_HOOKS_OF_WEIGHT = "_backward_hooks", "_post_accumulate_grad_hooks"
 
 Marks = dict[tuple[str, object], object]    # by a name for the user, and a place below that name
 
 
+class Weights(enum.Enum):
+    """Says what shows that the program has changed a weight."""
+
+    UNSEEN = enum.auto()        # FSDP2 exchanges the parameters of its modules
+    VERSIONS = enum.auto()      # local steps write other values, also around an evaluation
+    VALUES = enum.auto()
+
+
 def is_library(owner: object) -> bool:
     return str(getattr(owner, "__module__", "")).partition(".")[0] in LIBRARIES
+
+
+def _is_own(module: types.ModuleType) -> bool:
+    """Returns whether that module belongs to the program, and not to an installed package."""
+    return (module.__name__.partition(".")[0] not in LIBRARIES
+            and "-packages/" not in str(vars(module).get("__file__")))
 
 
 def is_metric(kind: type) -> bool:
@@ -42,15 +63,32 @@ def is_metric(kind: type) -> bool:
     return any(each.__module__ == "torchmetrics.metric" for each in kind.__mro__)
 
 
-def _sample(tensor: torch.Tensor) -> object:
-    """Takes values, because kernels and writes through `.data` do not count as versions."""
-    if (type(tensor) not in (torch.Tensor, torch.nn.Parameter) or tensor.layout != torch.strided
-            or tensor.is_meta or tensor.is_quantized or tensor.is_nested):
-        return id(tensor)
-    row = tensor.detach().reshape(-1)
-    if len(row) > WHOLE_ELEMENTS:
-        row = row[::len(row) // SAMPLED_ELEMENTS]
-    return row.clone(memory_format=torch.contiguous_format).view(torch.uint8) if len(row) else 0
+def _is_readable(tensor: torch.Tensor) -> bool:
+    return (type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
+            and not (tensor.is_meta or tensor.is_quantized or tensor.is_nested))
+
+
+def _buffer(buffer: torch.Tensor | None) -> object:
+    """Reads all of a large one, because a micro-batch may write a few rows of a memory bank."""
+    if buffer is None or not _is_readable(buffer) or buffer.numel() <= WHOLE_ELEMENTS:
+        return buffer
+    return hashes.quick_hash(buffer.detach())
+
+
+def _own_attributes(value: object) -> list[tuple[str, object]]:
+    items = [each for each in getattr(value, "__dict__", {}).items()
+             if each[0] not in _OF_EACH_MODULE]
+    if hasattr(type(value), "__slots__"):
+        items += [(name, getattr(value, name, None)) for kind in type(value).__mro__
+                  for name, slot in vars(kind).items()
+                  if isinstance(slot, types.MemberDescriptorType)]
+    return items
+
+
+def _is_followed(value: object) -> bool:
+    """A library's dataclasses, such as a model's config, take any attribute of the program."""
+    return (isinstance(value, (*_RECORDS, torch.optim.Optimizer))
+            or dataclasses.is_dataclass(value) or not is_library(type(value)))
 
 
 def _names(code: types.CodeType) -> Iterator[str]:
@@ -61,9 +99,8 @@ def _names(code: types.CodeType) -> Iterator[str]:
 
 
 class _Walk:
-    def __init__(self, trust: Collection[str], sees_weights: bool,
-                 without: Iterable[object]) -> None:
-        self._trust, self._sees_weights = trust, sees_weights
+    def __init__(self, trust: Collection[str], weights: Weights, without: Iterable[object]) -> None:
+        self._trust, self._weights = trust, weights
         self._seen = set(map(id, without))
         self.marks: Marks = {}
 
@@ -83,14 +120,16 @@ class _Walk:
         kind = type(value)
         if not self._is_new(value) or is_metric(kind):
             return
-        items = [each for each in getattr(value, "__dict__", {}).items()
-                 if each[0] not in _OF_EACH_MODULE]
+        items = _own_attributes(value)
         if isinstance(value, torch.nn.parallel.DistributedDataParallel):
             items = []      # they lead to the model's buffers under other names
+        if isinstance(value, torch.optim.Optimizer):    # a micro-batch may step its schedule
+            items = [("lr", [group.get("lr") for group in value.param_groups])]
         if isinstance(value, torch.nn.Module):
-            items += [*value._buffers.items(), *value._modules.items()]
+            items += [(name, _buffer(each)) for name, each in value._buffers.items()]
+            items += value._modules.items()
             items += [(name, hooks) for name in _HOOKS if (hooks := getattr(value, name))]
-            items += value._parameters.items() if self._sees_weights else ()
+            items += value._parameters.items() if self._weights != Weights.UNSEEN else ()
         self._attributes(kind.__name__, id(value), items, depth)
         self.function(kind)
 
@@ -101,15 +140,45 @@ class _Walk:
         if isinstance(value, type):
             for kind in itertools.filterfalse(is_library, value.__mro__):
                 self._attributes(kind.__name__, id(kind), (
-                    each for each in vars(kind).items() if not each[0].startswith("__")), DEPTH)
+                    each for each in vars(kind).items()
+                    if not each[0].startswith("__") or each[0] == "__call__"), DEPTH)
         elif not is_library(value):
-            self._value("", None, getattr(value, "__wrapped__", None), DEPTH)
-            scope, code = value.__globals__, value.__code__
-            self._attributes("", id(scope), ((name, scope[name]) for name in _names(code)
-                                             if name in scope), DEPTH)
+            code = value.__code__
+            self._attributes(value.__name__, id(value), [
+                *vars(value).items(), ("__defaults__", value.__defaults__),
+                ("__kwdefaults__", value.__kwdefaults__)], DEPTH)
+            self._variables(value.__globals__, dict.fromkeys(_names(code)), DEPTH)
             for name, cell in zip(code.co_freevars, value.__closure__ or ()):
                 if cell != types.CellType():
                     self._attributes("", id(cell), [(name, cell.cell_contents)], DEPTH)
+
+    def _variables(self, scope: Mapping[str, object], names: Collection[str], depth: int) -> None:
+        """Also looks for these names in the program's modules among them."""
+        items = [(name, scope[name]) for name in names if name in scope]
+        self._attributes("", id(scope), items, DEPTH)
+        for name, value in items if depth else ():
+            if isinstance(value, types.ModuleType) and name not in self._trust and _is_own(value):
+                self._variables(vars(value), names, depth - 1)
+
+    def _tensor(self, name: str, place: object, value: torch.Tensor) -> None:
+        """Takes values, because kernels and writes through `.data` do not count as versions."""
+        is_weight = isinstance(value, torch.nn.Parameter) and value.requires_grad
+        if is_weight and self._weights == Weights.UNSEEN:
+            return
+        is_whole = not is_weight and _is_readable(value) and value.numel() <= WHOLE_ELEMENTS
+        if not (is_whole or value.is_inference()):
+            self.marks[name, (place, "version")] = value._version
+        for hooks in _HOOKS_OF_WEIGHT if is_weight else ():
+            if found := getattr(value, hooks, None):
+                self._container(name, (place, hooks), found, DEPTH)
+        if is_weight and self._weights == Weights.VERSIONS:
+            return
+        if not _is_readable(value):
+            self.marks[name, place] = id(value)
+        elif value.numel():
+            row = value.detach() if is_whole else hashes.sample(value.detach())
+            self.marks[name, place] = row.clone(
+                memory_format=torch.contiguous_format).view(-1).view(torch.uint8)
 
     def _value(self, name: str, place: object, value: Any, depth: int) -> None:
         key = name, place
@@ -117,13 +186,14 @@ class _Walk:
             self.marks[key] = value if value == value else "nan"    # noqa: PLR0124
         elif isinstance(value, torch.nn.Module):
             self.owner(value)
-        elif isinstance(value, torch.nn.Parameter) and value.requires_grad:
-            if self._sees_weights:      # a merge of local steps changes their values
-                self.marks[key] = value._version
         elif isinstance(value, torch.Tensor):
-            self.marks[key] = _sample(value)
+            self._tensor(name, place, value)
         elif isinstance(value, (types.FunctionType, type)):
             self.function(value)
+        elif isinstance(value, (staticmethod, classmethod)):
+            self._value(name, place, value.__func__, depth)
+        elif isinstance(value, property):
+            self._value(name, place, value.fget, depth)
         elif isinstance(value, types.MethodType):
             self._container(name, place, (value.__self__, value.__func__), depth + 1)
         elif isinstance(value, functools.partial):
@@ -131,11 +201,13 @@ class _Walk:
             self._container(name, place, parts, depth + 1)
         elif isinstance(value, (dict, list, tuple, set, collections.deque)):
             self._container(name, place, value, depth)
+        elif isinstance(value, (collections.UserDict, collections.UserList)):
+            self._container(name, place, value.data, depth)
         elif type(value).__module__ == "numpy" and hasattr(value, "flat"):
             self.marks[key] = value.flat[::max(1, value.size // WHOLE_ELEMENTS)].tobytes()
         elif isinstance(value, Iterator) and not isinstance(value, io.IOBase):
             self.marks[key] = object()      # its place is hidden, and it may hold data of this rank
-        elif depth and (isinstance(value, _RECORDS) or not is_library(type(value))):
+        elif depth and _is_followed(value):
             self.owner(value, depth - 1)
 
     def _container(self, name: str, place: object, value: Any, depth: int) -> None:
@@ -144,15 +216,15 @@ class _Walk:
             items = reversed(value.values() if isinstance(value, dict) else value)
             for index, item in enumerate(itertools.islice(items, ITEMS)):
                 self._value(name, (place, index), item, depth - 1)
+            if len(value) > ITEMS:
+                self.marks[name, (place, "plain")] = [
+                    each for each in itertools.islice(items, PLAIN_ITEMS) if type(each) in _PLAIN]
 
 
-def marks(owners: Iterable[object], trust: Collection[str], sees_weights: bool = True,
+def marks(owners: Iterable[object], trust: Collection[str], weights: Weights = Weights.VALUES,
           without: Iterable[object] = ()) -> Marks:
-    """Describes these objects, and all that their attributes lead to, except for `without`.
-
-    sees_weights: False for FSDP2, which exchanges the parameters of its modules.
-    """
-    walk = _Walk(trust, sees_weights, without)
+    """Describes these objects, and all that their attributes lead to, except for `without`."""
+    walk = _Walk(trust, weights, without)
     for each in owners:
         walk.owner(each)
     return walk.marks

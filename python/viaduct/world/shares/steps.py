@@ -69,7 +69,8 @@ class Steps:
         self._rank, self._calls, self._device = rank, rank.calls, training.device
         self.shape = training.shape(place)
         self._courier = Courier(rank.mail(), f"lend{rank.trainings}", training.device)
-        self._state = guard.State(training.model, training.owners, trust | training.own_state)
+        self._state = guard.State(training.model, training.owners, trust | training.own_state,
+                                  rank.has_local_steps)
         self._agreement = Agreement(place, self._courier, rank.wishes, self.shape, training.device)
         self._totals = self.shape.equal
         self._lends: list[deal.Loan] = []
@@ -112,7 +113,7 @@ class Steps:
         try:
             return self._courier.pack(value)
         except (pickle.PicklingError, TypeError, AttributeError) as error:
-            refuse(f"a batch or a logged value cannot be pickled ({error})")
+            refuse(f"a batch or a logged value cannot travel as a pickle ({error})")
 
     def skips(self, position: int) -> bool:
         """Returns whether that micro-batch was lent. The framework then passes over it."""
