@@ -3,6 +3,7 @@
 An epoch has ten micro-batches at each rank, so its third step is short.
 """
 import json
+import sys
 
 import harness
 import pytest
@@ -97,6 +98,38 @@ def test_mixed_precision_and_a_codec(workspace, options):
     assert found.distance(wanted, "coarse") < 2e-3 and found.counts("coarse", 0) == [6, 2]
 
 
+@pytest.mark.parametrize("kind", ["trainer", "lightning"])
+def test_a_scaler_and_early_stops(workspace, kind):
+    """`stop` has the steps and the further micro-batches after which the program ends."""
+    trainings = {"fp16": {"kind": kind, "scaler": True, "steps": 12},
+                 "after a step": {"kind": kind, "stop": [4, 0]},
+                 "inside a step": {"kind": kind, "stop": [4, 2], "logs": ["loss"]},
+                 "afterwards": {"kind": kind}}
+    with lending(workspace, trainings, THREE_TO_ONE) as world:
+        found, wanted = world.printed(), world.oracle()
+    for name in "fp16", "after a step", "afterwards":
+        found.check_equals(wanted, name)
+        assert found.counts(name, 3) == [6, 2]
+    assert found.logs["fp16"][0][-1] < 2 ** 21      # the scale, so a step has overflowed
+    assert found.counts("after a step", 4) == [0, 0]
+    assert found.distance(wanted, "inside a step") < 1e-6
+    assert found.counts("inside a step", 4) == [2, 1]
+
+
+def test_the_log_replaces_a_loss_that_is_not_finite(workspace):
+    """A micro-batch without labels has the loss NaN, and no gradient."""
+    with lending(workspace, {"blanks": {"blanks": True}}, THREE_TO_ONE) as world:
+        world.printed().check_equals(world.oracle(), "blanks")
+
+
+def test_a_trusted_version(workspace):
+    lend = {**THREE_TO_ONE, "trust": ["transformers"]}
+    with lending(workspace, {"newer": {"fault": "version"}}, lend) as world:
+        found, wanted = world.printed(), world.oracle()
+    found.check_equals(wanted, "newer")
+    assert found.counts("newer", 0) == [6, 2]
+
+
 def test_sft_and_dpo(workspace):
     trainings = {"sft": {"kind": "sft"}, "dpo": {"kind": "dpo"}}
     with lending(workspace, trainings, THREE_TO_ONE) as world:
@@ -122,6 +155,9 @@ def test_measured_shares_outlast_a_restart(workspace):
     ({"fault": "global", "kind": "lightning", "size": 2}, (1, 1), "a micro-batch changes `seen`"),
     ({"fault": "buffer", "kind": "lightning"}, (1, 1), "a micro-batch changes `Net.shift`"),
     ({"fault": "beside", "kind": "lightning"}, (1, 1), "micro-batches changes `Module.largest`"),
+    ({"fault": "weight"}, (1, 1), "a micro-batch changes `Embedding.weight`"),
+    ({"fault": "schedule", "kind": "lightning"}, (1, 1), "a micro-batch changes `SGD.lr`"),
+    ({"kind": "grpo"}, (1, 1), "GRPOTrainer has its own"),
     ({"fault": "version"}, (1, 1), "it has transformers 9.0, and lending is tested only with"),
     ({"fault": "replaced"}, (1, 1), "has replaced its Trainer's compute_loss"),
     ({"fault": "norm"}, (1, 1), "the running statistics of `module.norm`"),
@@ -143,6 +179,23 @@ def test_refusals(workspace, options, ranks, text):
         said = world.failed()
     assert "this program cannot lend micro-batches" in said and text in said
     assert harness.report(world.dir)["steps"] <= 1
+
+
+def test_deepspeed_is_refused(workspace):
+    with lending(workspace, {"zero": {"fault": "deepspeed"}}, "auto", is_forked=False) as world:
+        said = world.failed(DS_ACCELERATOR="cpu", PYTHONPATH=f"{sys.prefix}/deepspeed")
+    assert "cannot lend micro-batches: it uses DeepSpeed" in said
+
+
+def test_lending_without_a_gain_is_taken_back(workspace):
+    trainings = {"heavy": {"steps": 11, "rows": 200, "size": 2, "sleeps_s": [0, 0.5],
+                           "travel_s": 1.5}}
+    with lending(workspace, trainings, "auto") as world:
+        found, wanted = world.printed(), world.oracle()
+    found.check_equals(wanted, "heavy")
+    assert [found.counts("heavy", step) for step in (4, 5, 10)] == [[2, 2], [3, 1], [2, 2]]
+    assert world.kinds_of_lending() == {"lend/shares", "lend/no-gain"}
+    assert "again 2 at a, 2 at b" in world.notices("lend/no-gain")[0]
 
 
 def test_programs_with_nothing_to_lend_get_a_notice(workspace):
@@ -213,10 +266,46 @@ def test_local_steps_of_sft_with_a_kill(workspace):
     assert "local-steps/calls" not in world.kinds()
 
 
+def test_rounds_of_sft_and_dpo(workspace):
+    """With so small a rate the gradient hardly changes, so a weighted merge hardly differs."""
+    settings = {"max_grad_norm": 0, "learning_rate": 0.002, "lr_scheduler_type": "constant"}
+    each = {"steps": 10, "rows": 240, "settings": settings, "logs": ["loss", "logps/chosen"]}
+    trainings = {"sft": {"kind": "sft", **each}, "dpo": {"kind": "dpo", **each},
+                 "control": {"kind": "dpo", "fault": "unweighted", **each}}
+    between = {"mode": "local", "every": 4, "growth": 0, "outer": {"lr": 1, "momentum": 0}}
+    with lending(workspace / "equal", trainings, None, (2, 1), **between) as world:
+        wanted = world.printed()
+    with lending(workspace / "lent", trainings, {"shares": [4, 1]}, (2, 1), **between) as world:
+        found = world.printed()
+    assert found.distance(wanted, "control") > 1e-4
+    for name in "sft", "dpo":
+        assert found.distance(wanted, name) < 1e-5 and found.counts(name, 9) == [5, 6, 1]
+        assert all(found.logs[name][rank] == pytest.approx(logs, rel=1e-4)
+                   for rank, logs in wanted.logs[name].items())
+    assert "local-steps/tokens" in world.kinds() and "local-steps/calls" not in world.kinds()
+
+
+@pytest.mark.parametrize("kind", ["trainer", "lightning"])
+def test_a_restart_with_fewer_sites(workspace, kind):
+    """The others keep their shares, and accumulate six micro-batches instead of four."""
+    trainings = {"held": {"kind": kind, "saves": 99, "hold": 3, "elastic": True, "steps": 8}}
+    with lending(workspace, trainings, {"shares": [4, 1, 2]}, (1, 1, 1), hub=True,
+                 wait="1h") as world:
+        run, joins = world.start(), [world.join(site) for site in "abc"]
+        world.wait_for(lambda: len(list(workspace.glob("held-*"))) == 3)
+        joins[0].terminate()
+        world.ends(run)
+        for each in joins:
+            each.wait()
+        found, wanted = world.read(), world.oracle()
+    assert found.distance(wanted, "held") < 1e-6 and "batch_kept" in world.kinds()
+    assert found.counts("held", 6) == [4, 8]
+
+
 @pytest.mark.parametrize("kind", ["trainer", "lightning"])
 def test_three_sites_at_a_hub_stop_and_resume(workspace, kind):
-    """The hub has no share. Viaduct asks for the save."""
-    trainings = {"held": {"kind": kind, "saves": 99, "hold": 3}}
+    """The hub has no share. Viaduct asks for the save. Lightning's first step then lends none."""
+    trainings = {"held": {"kind": kind, "saves": 99, "hold": 3, "steps": 8}}
     with lending(workspace, trainings, {"shares": [4, 1, 2]}, (1, 1, 1), hub=True) as world:
         run, joins = world.start(), [world.join(site) for site in "abc"]
         world.wait_for(lambda: len(list(workspace.glob("held-*"))) == 3)
@@ -229,4 +318,4 @@ def test_three_sites_at_a_hub_stop_and_resume(workspace, kind):
         assert [each.wait() for each in joins] == [0, 0, 0]
         found, wanted = world.read(), world.oracle()
     assert found.distance(wanted, "held") < 1e-6
-    assert found.counts("held", 3) == found.counts("held", 4) == [6, 2, 4]
+    assert found.counts("held", 3) == found.counts("held", 6) == [6, 2, 4]

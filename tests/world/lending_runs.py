@@ -15,7 +15,7 @@ from world.runs import World, torchrun
 SCRIPT = Path(__file__).with_name("scripts") / "lending.py"
 OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
 MODULES = {"lightning": "lightning", "sft": "trl.trainer.sft_trainer",
-           "dpo": "trl.trainer.sft_trainer"}
+           "dpo": "trl.trainer.sft_trainer", "grpo": "trl.trainer.sft_trainer"}
 
 
 class Printed:
@@ -83,10 +83,10 @@ class Lending(World):
 
 
 @contextlib.contextmanager
-def lending(folder, trainings, lend, ranks=(1, 1), hub=False, **between):
+def lending(folder, trainings, lend, ranks=(1, 1), hub=False, is_forked=True, **between):
     """lend: the value of the key. `between` has further keys beside it."""
     kind = next(iter(trainings.values())).get("kind")
     with (mock.patch.dict(os.environ, OFFLINE),     # imports read them
           forks.python(MODULES.get(kind, "transformers.trainer")) as python):
-        yield Lending(folder, trainings, lend, ranks, None if forks.FULL else python, hub,
-                      between)
+        yield Lending(folder, trainings, lend, ranks,
+                      python if is_forked and not forks.FULL else None, hub, between)

@@ -2,7 +2,6 @@
 
 It prints the weights and the logs of each training, and a line for each computed micro-batch.
 """
-import itertools
 import json
 import os
 import signal
@@ -28,13 +27,19 @@ def rows(count):
     """They differ in their numbers of labels, so a wrong divisor shows."""
     drawn = torch.Generator().manual_seed(1)
     ids = torch.randint(1, WORDS, (count, 8), generator=drawn)
-    return [{"input_ids": each, "labels": each.masked_fill(torch.arange(8) >= 3 + i % 6, -100)}
-            for i, each in enumerate(ids)]
+    lengths = [0 if OPTIONS.get("blanks") and i % 2 else 3 + i % 6 for i in range(count)]
+    return [{"input_ids": each, "labels": each.masked_fill(torch.arange(8) >= length, -100)}
+            for length, each in zip(lengths, ids)]
 
 
 def computes(step):
     say("COMPUTED", step)
     time.sleep(OPTIONS.get("sleeps_s", [0, 0])[IS_SLOW])
+
+
+def scaler():
+    """Its first steps overflow in fp16, and so do some later ones."""
+    return torch.amp.GradScaler("cpu", init_scale=2.0 ** 21, growth_interval=2)
 
 
 def before_step(step):
@@ -51,6 +56,14 @@ def before_step(step):
                 time.sleep(0.05)
             mark.touch()
             os.kill(os.getpid(), signal.SIGKILL)
+
+
+class Heavy(dict):
+    """Stands for a batch that is too large for the link."""
+
+    def __reduce__(self):
+        time.sleep(OPTIONS["travel_s"])
+        return dict, (dict(self),)
 
 
 class Net(torch.nn.Module):
@@ -75,6 +88,8 @@ class Net(torch.nn.Module):
             dist.all_reduce(torch.ones(1))
         elif FAULT == "call inside":
             dist.all_reduce(torch.ones(1), group=SITE)
+        elif FAULT == "weight":
+            self.words.weight.data.mul_(0.99)
         elif FAULT == "hidden":     # no guard sees this state
             os.environ["CALLS"] = str(int(os.environ.get("CALLS", 0)) + 1)
             hidden = hidden * (1 + (int(os.environ["CALLS"]) % 4 == 3))
@@ -115,6 +130,11 @@ def with_trl(settings):
     if KIND == "sft":
         return trl.SFTTrainer(llama(), trl.SFTConfig(**settings), processing_class=tokenizer(),
                               train_dataset=datasets.Dataset.from_dict({"text": texts}))
+    if KIND == "grpo":
+        return trl.GRPOTrainer(
+            llama(), lambda completions, **_: list(map(len, completions)),
+            trl.GRPOConfig(num_generations=2, max_completion_length=2, **settings),
+            datasets.Dataset.from_dict({"prompt": texts}), processing_class=tokenizer())
     pairs = {"prompt": ["w2 w3 "] * len(texts), "chosen": texts, "rejected": texts[::-1]}
     return trl.DPOTrainer(llama(), llama(), args=trl.DPOConfig(**settings),
                           processing_class=tokenizer(),
@@ -132,14 +152,33 @@ def fsdp_settings():
             "fsdp_config": {"version": 2, "state_dict_type": "SHARDED_STATE_DICT"}}
 
 
+def deepspeed_settings():
+    """As framework.py prepares it for CPUs."""
+    import deepspeed
+    from accelerate import PartialState
+    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
+    os.environ["ACCELERATE_USE_DEEPSPEED"] = "true"
+    PartialState(backend="gloo")
+    return {"use_cpu": False, "accelerator_config": {"use_configured_state": True}, "deepspeed": {
+        "zero_optimization": {"stage": 2}, "train_micro_batch_size_per_gpu": "auto",
+        "gradient_accumulation_steps": "auto"}}
+
+
 def with_trainer():
     import transformers
+    substeps = []
 
     class Events(transformers.TrainerCallback):
         def on_step_begin(self, args, state, control, **_):
             before_step(state.global_step)
 
+        def on_step_end(self, args, state, control, **_):
+            control.should_training_stop |= [state.global_step, 0] == OPTIONS.get("stop")
+
         def on_substep_end(self, args, state, control, **_):
+            substeps.append(state.global_step)
+            control.should_training_stop = (
+                [state.global_step, substeps.count(state.global_step)] == OPTIONS.get("stop"))
             control.should_epoch_stop = FAULT == "leaves"
             if FAULT == "call between":
                 dist.barrier()
@@ -158,8 +197,8 @@ def with_trainer():
         "learning_rate": 0.1, "optim": "sgd", "logging_steps": 4, "disable_tqdm": True,
         "save_strategy": "steps" if "saves" in OPTIONS else "no",
         "save_steps": OPTIONS.get("saves", 1), **(fsdp_settings() if "shards" in OPTIONS else {}),
-        **OPTIONS.get("settings", {})}
-    if KIND in ("sft", "dpo"):
+        **(deepspeed_settings() if FAULT == "deepspeed" else {}), **OPTIONS.get("settings", {})}
+    if KIND in ("sft", "dpo", "grpo"):
         trainer = with_trl(settings)
     else:
         kind = {"own": Own, "seq2seq": transformers.Seq2SeqTrainer}.get(KIND, transformers.Trainer)
@@ -172,19 +211,28 @@ def with_trainer():
         trainer.compute_loss = trainer.compute_loss
     if FAULT == "version":
         sys.modules["transformers"].__version__ = "9.0"
+    if "travel_s" in OPTIONS:
+        trainer.data_collator = lambda some: Heavy(torch.utils.data.default_collate(some))
+    if OPTIONS.get("scaler"):       # Accelerate has no fp16 on a CPU
+        trainer.accelerator.scaler = scaler()
+        trainer.accelerator.state._mixed_precision, trainer.accelerator.native_amp = "fp16", True
+        trainer.accelerator.autocast_handler = None
+        trainer.compute_loss_context_manager = lambda: torch.autocast("cpu", torch.float16)
     trainer.add_callback(Events())
     trainer.model.register_forward_pre_hook(
         lambda model, _: computes(trainer.state.global_step) if model.training else None)
     trainer.train(RESUME if "saves" in OPTIONS else None)
-    return trainer.model, [each[name] for each in trainer.state.log_history
-                           for name in ("loss", "eval_loss", "train_loss", "num_tokens")
-                           if name in each and not (name == "train_loss" and "kill" in OPTIONS)]
+    names = OPTIONS.get("logs") or ["loss", "eval_loss", "num_tokens", "rewards/margins",
+                                    "logps/chosen", *(() if "kill" in OPTIONS else ["train_loss"])]
+    logs = [each[name] for each in trainer.state.log_history for name in names if name in each]
+    return trainer.model, logs + ([trainer.accelerator.scaler.get_scale()]
+                                  if OPTIONS.get("scaler") else [])
 
 
 def with_lightning():
     import lightning
     import torchmetrics
-    from lightning.pytorch import callbacks, loggers, strategies
+    from lightning.pytorch import callbacks, loggers, plugins, strategies
     logged = []
 
     class Logger(loggers.Logger):
@@ -217,9 +265,11 @@ def with_lightning():
 
         def training_step(self, batch, index):
             computes(self.global_step)
-            loss = self.net(**batch)["loss"] * (1 + index % 3)
+            loss = self.net(**batch)["loss"] * (1 if IS_ELASTIC else 1 + index % 3)
             self.log("loss", loss, on_step=True, on_epoch=True)
             self.log_dict({"of_all": loss}, on_step=True, on_epoch=True, sync_dist=True)
+            if FAULT == "schedule":
+                self.trainer.optimizers[0].param_groups[0]["lr"] *= 0.99
             self.mean(loss.detach())
             self.log("mean", self.mean, on_step=True, on_epoch=True)
             return loss
@@ -227,6 +277,8 @@ def with_lightning():
         def on_train_batch_end(self, outputs, batch, index):
             if FAULT == "outputs":
                 print(outputs["loss"])
+            if [self.global_step, (index + 1) % OPTIONS["size"]] == OPTIONS.get("stop"):
+                self.trainer.should_stop = True
 
         def validation_step(self, batch, index):
             self.log("validation", self.net(**batch)["loss"], sync_dist=True)
@@ -236,21 +288,23 @@ def with_lightning():
 
     class Stream(torch.utils.data.IterableDataset):
         def __iter__(self):
-            return itertools.islice(rows(OPTIONS["rows"]), RANK, None, SIZE)
+            run = 2 if IS_ELASTIC else 1
+            return (row for i, row in enumerate(rows(OPTIONS["rows"])) if i // run % SIZE == RANK)
 
     module, loader = Module(), torch.utils.data.DataLoader
     unit = OPTIONS.get("unit", "every_n_epochs")
     saves = [callbacks.ModelCheckpoint("out", **{unit: OPTIONS["saves"]})
              ] if "saves" in OPTIONS else []
+    halves = [plugins.MixedPrecision("16-mixed", "cpu", scaler())] if OPTIONS.get("scaler") else []
     lightning.Trainer(
         accelerator="cpu", devices=SIZE, max_steps=OPTIONS["steps"], logger=Logger(),
         strategy=strategies.ModelParallelStrategy(SIZE, 1) if "shards" in OPTIONS else "ddp",
         accumulate_grad_batches=OPTIONS["size"], log_every_n_steps=1, callbacks=saves,
-        enable_checkpointing=bool(saves), enable_model_summary=False,
+        enable_checkpointing=bool(saves), enable_model_summary=False, plugins=halves,
         use_distributed_sampler=False, **OPTIONS.get("settings", {})
     ).fit(module, loader(Stream() if OPTIONS.get("stream") else list(Stream()), 2),
           loader(rows(SIZE * 2)[RANK::SIZE], 2), ckpt_path=RESUME if saves else None)
-    return module, logged
+    return module, logged + [each.scaler.get_scale() for each in halves]
 
 
 def with_plain_loop():
@@ -273,8 +327,11 @@ def drop_borrowed_batches():
 for NAME in TRAININGS:
     OPTIONS = TRAININGS[NAME]
     KIND, FAULT = OPTIONS.get("kind"), OPTIONS.get("fault")
+    IS_ELASTIC = OPTIONS.get("elastic")     # any number of ranks has the same micro-batches
     if FAULT == "drops" and "VIADUCT_PARENT" in os.environ:
         drop_borrowed_batches()
+    if FAULT == "unweighted":       # the control of a merge
+        sys.modules["viaduct.world.gradients.weight"].Weight.apply = lambda _, change: change
     if FAULT == "call inside":
         dist.init_process_group("gloo")
         SITE, _ = dist.new_subgroups(2)
