@@ -2,13 +2,13 @@
 #include <fcntl.h>
 #include <linux/magic.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/mman.h>
 #include <sys/resource.h>
 #include <sys/stat.h>
 #include <sys/vfs.h>
 #include <unistd.h>
 
-#include "base/cold.h"
 #include "base/err.h"
 #include "net/cells.h"
 
@@ -135,7 +135,7 @@ unsigned cells_out_find(struct cells_out *c)
 void cells_out_fill(struct cells_out *c, unsigned cell, const void *payload, size_t size)
 {
     CHECK(cells_hold(cell, size) && c->is_backed[cell - 1]);
-    cold_copy(c->memory + offset_of(cell - 1), payload, size);
+    memcpy(c->memory + offset_of(cell - 1), payload, size);
     c->was_needed[cell - 1] = true;
     atomic_store(&flags_of(c->memory)->busy[cell - 1], 1);
 }

@@ -11,6 +11,7 @@ import json
 import math
 import os
 import struct
+import threading
 import time
 import weakref
 from collections.abc import Sequence
@@ -33,6 +34,7 @@ from .relays import Relays, Server
 MAIN_CHANNEL = 0        # it gets most connections of a site that has few
 _DONE, _AGAIN, _LOST, _CLOSED, _DIED = range(5)     # enum viaduct_post_result
 _SLICE_MS = 100         # Python runs signal handlers only between two calls
+_THREAD_SLICE_MS = 2000     # in the other threads, of which a parent has a dozen that only wait
 _HEADER_BYTES = 120     # of a message's frame and its first TLS record, without the key
 
 
@@ -247,8 +249,9 @@ class Post:
         if sender != ANYONE:
             self._relays.check(sender)
         taken, deadline = _Taken(), time.monotonic() + timeout_s
+        slice_ms = _SLICE_MS
         while True:
-            wait_ms = math.ceil(max(0, min((deadline - time.monotonic()) * 1000, _SLICE_MS)))
+            wait_ms = math.ceil(max(0, min((deadline - time.monotonic()) * 1000, slice_ms)))
             result = self._call("take", sender, key, len(key), taken, wait_ms)
             if result == _DONE:
                 body = bytearray(memoryview(_Body.from_address(taken.body))[:taken.size])
@@ -258,6 +261,8 @@ class Post:
                 raise self._gone(taken.sender, result)
             if not wait_ms:
                 return None
+            if threading.get_ident() != threading.main_thread().ident:
+                slice_ms = _THREAD_SLICE_MS
 
     def close(self) -> None:
         """Closes the connections, and returns when the servers hold all that was sent.
