@@ -1,7 +1,7 @@
 """Measures what a byte and a small call cost between two sites on loopback, against gloo.
 
 Each site has one rank and one server. The hop between the sites has TLS, and the hop from a server
-to the rank beside it is a Unix socket. Both jobs and `openssl speed` take turns. CPU seconds are
+to the rank beside it is shared memory. Both jobs and `openssl speed` take turns. CPU seconds are
 those of all processes of a job. It prints a JSON line for each kind of call.
 """
 from __future__ import annotations

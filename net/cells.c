@@ -140,11 +140,15 @@ void cells_out_fill(struct cells_out *c, unsigned cell, const void *payload, siz
     atomic_store(&flags_of(c->memory)->busy[cell - 1], 1);
 }
 
+/* False: the cell keeps its memory. */
+static bool empty(struct cells_out *c, unsigned index)
+{
+    return !is_busy(c, index) &&
+           madvise(c->memory + offset_of(index), CELL_BYTES, MADV_REMOVE) == 0;
+}
+
 static void forget(struct cells_out *c, unsigned index)
 {
-    if (!is_busy(c, index))
-        fallocate(c->fd, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, (off_t)offset_of(index),
-                  (off_t)CELL_BYTES);
     c->is_backed[index] = false;
     atomic_fetch_sub(&cells_backed, 1);
 }
@@ -152,7 +156,7 @@ static void forget(struct cells_out *c, unsigned index)
 void cells_out_trim(struct cells_out *c)
 {
     for (unsigned i = 0; i < CELLS; i++) {
-        if (c->is_backed[i] && !c->was_needed[i] && !is_busy(c, i))
+        if (c->is_backed[i] && !c->was_needed[i] && empty(c, i))
             forget(c, i);
         c->was_needed[i] = false;
     }
@@ -162,9 +166,12 @@ void cells_out_free(struct cells_out *c)
 {
     if (!c)
         return;
-    for (unsigned i = 0; i < CELLS; i++)
-        if (c->is_backed[i])
-            forget(c, i);
+    for (unsigned i = 0; i < CELLS; i++) {
+        if (!c->is_backed[i])
+            continue;
+        empty(c, i); /* the receiver may keep the file for long */
+        forget(c, i);
+    }
     munmap(c->memory, CELLS_FILE_BYTES);
     close(c->fd);
     free(c);
