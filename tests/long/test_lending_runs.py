@@ -80,7 +80,7 @@ def test_lightning_at_sites_of_two_sizes(workspace):
     assert found.counts("validates in steps", 0) == [2, 2, 5]
 
 
-@pytest.mark.parametrize("kind", ["trainer", "lightning"])
+@pytest.mark.parametrize("kind", ["trainer", "lightning", "sft", "dpo"])
 def test_fsdp_inside_each_site(workspace, kind):
     with lending(workspace, {"fsdp": {"kind": kind, "shards": 2}}, THREE_TO_ONE, (2, 2)) as world:
         found, wanted = world.printed(), world.oracle()
