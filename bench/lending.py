@@ -6,7 +6,9 @@ the samples per second with those of the best whole shares, if a step cost nothi
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
+import math
 import os
 from statistics import mean
 
@@ -21,19 +23,27 @@ class Job(one_world.Job):
     script, site_ranks = HERE / "lending_script.py", 1
 
 
-def step_s(given: argparse.Namespace, ratio: float, lends: bool) -> float:
-    steps = SETTLING_STEPS + given.steps
-    words = [given.size, steps, given.batch_s, given.batch_s * ratio]
-    with compare.FarSites(MBITS, given.rtt_ms / 2) as sites, Job(sites) as job:
-        job.viaduct(one_world.FIRST_PORT, None, sync={"between": {"lend": "auto"} if lends else {}},
-                    worker={"program": str(job.script), "args": list(map(str, words))})
-        return mean(job.seconds("steps")[-given.steps:])
+def steps_s(given: argparse.Namespace, ratio: float) -> list[float]:
+    """Returns the step without lending and with it.
+
+    Both jobs mostly sleep, so they run side by side. The slower one makes fewer steps.
+    """
+    with compare.FarSites(MBITS, given.rtt_ms / 2) as sites, contextlib.ExitStack() as stack:
+        jobs = []
+        for port, (lend, part) in enumerate([(None, 1 / ratio), ("auto", 1)], one_world.FIRST_PORT):
+            settling, steps = (math.ceil(part * each) for each in (SETTLING_STEPS, given.steps))
+            words = [given.size, settling + steps, given.batch_s, given.batch_s * ratio]
+            job = stack.enter_context(Job(sites))
+            job.viaduct(port, None, sync={"between": {"lend": lend}},
+                        worker={"program": str(job.script), "args": list(map(str, words))})
+            jobs.append((job, steps))
+        return [mean(job.seconds("steps")[-steps:]) for job, steps in jobs]
 
 
 def measure(given: argparse.Namespace, ratio: float) -> Json:
     total = 2 * given.size
     best_s = given.batch_s * min(max(fast, (total - fast) * ratio) for fast in range(1, total))
-    without_s, with_s = (step_s(given, ratio, lends) for lends in (False, True))
+    without_s, with_s = steps_s(given, ratio)
     return {"bench": "lending", "speeds": f"{ratio:g} : 1", "micro_batches": given.size,
             "rtt_ms": given.rtt_ms, "step_s_without": round(without_s, 3),
             "step_s": round(with_s, 3), "best_step_s": best_s,

@@ -42,6 +42,7 @@ def main() -> None:
         bench.connect(os.environ["BENCH_SOCKET"])
         bench.recv(1 << 10)
         bench.send(json.dumps([end - begin for begin, end in zip(ends, ends[1:])]).encode())
+        bench.recv(1)       # an exit would take the CPU from the other job
 
 
 main()
