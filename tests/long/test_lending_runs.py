@@ -116,6 +116,15 @@ def test_a_scaler_and_early_stops(workspace, kind):
     assert found.counts("inside a step", 4) == [2, 1]
 
 
+def test_a_trainer_stops_before_its_lender_has_computed(workspace):
+    """The borrower waits in DDP's first forward pass."""
+    trainings = {"stopped": {"stop": [4, 2], "logs": ["loss"]}, "afterwards": {}}
+    with lending(workspace, trainings, {"shares": [7, 1]}) as world:
+        found, wanted = world.printed(), world.oracle()
+    assert found.distance(wanted, "stopped") < 1e-6 and found.counts("stopped", 3) == [7, 1]
+    found.check_equals(wanted, "afterwards")
+
+
 def test_the_log_replaces_a_loss_that_is_not_finite(workspace):
     """A micro-batch without labels has the loss NaN, and no gradient."""
     with lending(workspace, {"blanks": {"blanks": True}}, THREE_TO_ONE) as world:

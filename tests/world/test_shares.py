@@ -6,6 +6,7 @@ import itertools
 import os
 import pickle
 import random
+import sys
 import types
 
 import numpy
@@ -131,6 +132,10 @@ class Hook:
         pass
 
 
+class Sharp(torch.optim.SGD):
+    pass
+
+
 class Model(torch.nn.Module):
     def __init__(self):
         super().__init__()
@@ -145,6 +150,10 @@ class Model(torch.nn.Module):
         self.table = collections.UserDict()
         self.options = CPUOffloadPolicy()     # a library's dataclass
         self.optimizer = torch.optim.SGD(self.line.parameters(), 1)
+        self.sharp = Sharp(self.line.parameters(), 1)
+        self.register_buffer("ring", torch.arange(float(1 << 17)))
+        self.control = dataclasses.make_dataclass("TrainerControl", ["should_save"])(False)
+        type(self.control).__module__ = "transformers.trainer_callback"
         self.line.weight.register_hook(OF_WEIGHT.note)
 
     def forward(self, x):
@@ -175,6 +184,12 @@ settings = types.ModuleType("settings")
     (lambda own: setattr(own.slots, "count", 1), "Slots.count"),
     (lambda own: setattr(own.options, "step", 1), "CPUOffloadPolicy.step"),
     (lambda own: own.optimizer.param_groups[0].update(lr=2), "SGD.lr"),
+    (lambda own: own.optimizer.param_groups[0].update(lr=1), None),
+    (lambda own: own.optimizer.param_groups[0].update(momentum=2), "SGD.momentum"),
+    (lambda own: own.sharp.param_groups[0].update(lr=2), "Sharp.lr"),
+    (lambda own: setattr(own.sharp, "losses", 1), "Sharp.losses"),
+    (lambda own: own.ring.copy_(own.ring.roll(64)), "Model.ring"),
+    (lambda own: setattr(own.control, "should_save", True), None),
     (lambda own: setattr(OF_WEIGHT, "norm", random.random()), "Hook.norm"),
     (lambda own: setattr(settings, "calls", random.random()), "calls"),
     (lambda own: setattr(Helper.static, "calls", random.random()), "static.calls"),
@@ -191,6 +206,18 @@ def test_the_search_for_state(change, name):
         change(model)
         found = state.changed(before, state.marks([model], trust))
         assert found == ([name] if name and not trust else [])
+
+
+@pytest.mark.parametrize("folder, found", [("code", ["CALLS"]), ("site-packages", [])])
+def test_only_an_installed_module_is_a_library(monkeypatch, folder, found):
+    monkeypatch.setitem(sys.modules, "kernels", kernels := types.ModuleType("kernels"))
+    kernels.__file__ = f"/{folder}/kernels.py"
+    exec("CALLS = []\ndef fused(): CALLS.append(1)", vars(kernels))     # noqa: S102
+    model = torch.nn.Module()
+    model.fused = kernels.fused
+    before = state.marks([model], [])
+    model.fused()
+    assert state.changed(before, state.marks([model], [])) == found
 
 
 def test_local_steps_may_write_other_values_into_the_weights():

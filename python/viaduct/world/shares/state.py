@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import argparse
 import collections
+import contextlib
 import dataclasses
 import enum
 import functools
+import importlib.metadata
 import io
 import itertools
+import os
 import sys
 import types
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -48,13 +51,31 @@ class Weights(enum.Enum):
     VALUES = enum.auto()
 
 
+@functools.cache
+def _is_installed(name: str, path: str) -> bool:
+    if "-packages/" in path or path.startswith(os.path.dirname(os.__file__) + os.sep):
+        return True
+    with contextlib.suppress(importlib.metadata.PackageNotFoundError):      # as by pip install -e
+        return bool(importlib.metadata.distribution(name).read_text("direct_url.json"))
+    return False
+
+
+def _is_of_library(module_name: str) -> bool:
+    """The program may have its own kernels.py or datasets.py."""
+    if (name := module_name.partition(".")[0]) not in LIBRARIES:
+        return False
+    names = getattr(sys.modules.get(name), "__dict__", {})
+    path = names.get("__file__") or next(iter(names.get("__path__") or ()), "")
+    return not path or name == "viaduct" or _is_installed(name, path)
+
+
 def is_library(owner: object) -> bool:
-    return str(getattr(owner, "__module__", "")).partition(".")[0] in LIBRARIES
+    return _is_of_library(str(getattr(owner, "__module__", "")))
 
 
 def _is_own(module: types.ModuleType) -> bool:
     """Returns whether that module belongs to the program, and not to an installed package."""
-    return (module.__name__.partition(".")[0] not in LIBRARIES
+    return (not _is_of_library(module.__name__)
             and "-packages/" not in str(vars(module).get("__file__")))
 
 
@@ -72,7 +93,7 @@ def _buffer(buffer: torch.Tensor | None) -> object:
     """Reads all of a large one, because a micro-batch may write a few rows of a memory bank."""
     if buffer is None or not _is_readable(buffer) or buffer.numel() <= WHOLE_ELEMENTS:
         return buffer
-    return hashes.quick_hash(buffer.detach())
+    return hashes.box_hash(buffer.detach(), (0,) * buffer.dim())
 
 
 def _own_attributes(value: object) -> list[tuple[str, object]]:
@@ -87,6 +108,8 @@ def _own_attributes(value: object) -> list[tuple[str, object]]:
 
 def _is_followed(value: object) -> bool:
     """A library's dataclasses, such as a model's config, take any attribute of the program."""
+    if type(value).__name__ == "TrainerControl":    # a signal's handler sets its flags at any time
+        return False
     return (isinstance(value, (*_RECORDS, torch.optim.Optimizer))
             or dataclasses.is_dataclass(value) or not is_library(type(value)))
 
@@ -124,7 +147,10 @@ class _Walk:
         if isinstance(value, torch.nn.parallel.DistributedDataParallel):
             items = []      # they lead to the model's buffers under other names
         if isinstance(value, torch.optim.Optimizer):    # a micro-batch may step its schedule
-            items = [("lr", [group.get("lr") for group in value.param_groups])]
+            groups = value.param_groups
+            items = [] if is_library(kind) else [each for each in items if each[1] is not groups]
+            items += [(str(key), [group.get(key) for group in groups])
+                      for key in dict.fromkeys(itertools.chain(*groups)) if key != "params"]
         if isinstance(value, torch.nn.Module):
             items += [(name, _buffer(each)) for name, each in value._buffers.items()]
             items += value._modules.items()

@@ -66,12 +66,14 @@ class _Loop:
         self._steps: Steps | None = None
         self._position = self._size = 0
         self._losses: dict[int, torch.Tensor] = {}      # by the position
+        self._skipped: Callable[[], object] | None = None   # while this rank has computed none
 
     def batches(self, original: Original, *arguments: Any, **keywords: Any) -> Any:
         batches, items = original(*arguments, **keywords)
         if batches:
             self._steps = self._steps or Steps(self._rank, training(self._trainer))
             self._position, self._size, self._losses = 0, len(batches), {}
+            self._skipped = None
             self._steps.begin(is_whole=self._size == self._steps.shape.size)
             for position, batch in enumerate(batches):
                 # Without average_tokens_across_devices, each rank has its own count of items.
@@ -99,10 +101,26 @@ class _Loop:
             with self._steps.last(position, functools.partial(self._borrowed, original, model)):
                 self._losses[position] = original(model, inputs, num_items_in_batch)
             return self._logged({**self._losses, **self._steps.end()})
-        if not self._steps.skips(position):
-            with self._steps.own(position):
-                self._losses[position] = original(model, inputs, num_items_in_batch)
+        compute = functools.partial(self._own, self._steps, position, original, model, inputs,
+                                    num_items_in_batch)
+        if self._steps.skips(position):
+            self._skipped = compute
+        else:
+            compute()
         return torch.zeros((), device=self._trainer.args.device)
+
+    def _own(self, of_step: Steps, position: int, step: Original, model: Any, *more: Any) -> None:
+        with of_step.own(position):
+            self._losses[position] = step(model, *more)
+
+    def substep(self, original: Original, *arguments: Any, **keywords: Any) -> Any:
+        """Before a stop, a rank that has only lent makes the calls of a first forward pass."""
+        control = original(*arguments, **keywords)
+        stops = control.should_training_stop or control.should_epoch_stop
+        if stops and self._skipped and not self._losses:
+            with self._trainer.accelerator.no_sync(self._trainer.model_wrapped):
+                self._skipped()
+        return control
 
     def _logged(self, losses: dict[int, torch.Tensor]) -> torch.Tensor:
         """Adds up as the Trainer would, whose log replaces each loss that is not finite."""
@@ -134,6 +152,7 @@ def _lending(rank: Rank, trainer: Any) -> Iterator[None]:
     with (contextlib.closing(loop), trl.metrics_of_rank(trainer, rank.place),
           standing_in(trainer, "get_batch_samples", loop.batches),
           standing_in(trainer, "training_step", loop.step),
+          standing_in(trainer.callback_handler, "on_substep_end", loop.substep),
           standing_in(trainer.accelerator, "backward", loop.backward)):
         yield
 
