@@ -76,6 +76,11 @@ PATCHES: dict[str, Patch] = {
          "importlib.machinery:SourceFileLoader.get_code"),
         Patch("the program reads the files of the run's version",
               "world/test_versions.py::test_a_program_reads_its_version")),
+    **dict.fromkeys(
+        ("os:system", "subprocess:Popen.__init__", "subprocess:Popen.wait",
+         "subprocess:Popen.poll"),
+        Patch("what a tool of the program writes is no edit",
+              "world/test_version_writes.py::test_any_tool_writes_for_the_program")),
     # ---- parallel: torchrun, groups ----
     "torch.distributed.distributed_c10d:_new_process_group_helper": Patch(
         "a group over several sites is Viaduct's, whatever the backend's name",

@@ -84,13 +84,13 @@ def test_modules_beyond_the_limits_are_named(tmp_path, monkeypatch):
         "fits.py", "second.py", "train.py"]
 
 
-LATE = """import importlib, multiprocessing, os, pathlib, steered
+LATE = """import ctypes, importlib, multiprocessing, os, pathlib, steered
 def child():
     import late
     print("child", late.NAME, flush=True)
 if __name__ == "__main__":
     # A person, while the rank starts.
-    os.system('env -i sh -c "rm gone.py; tee train.py late.py steered.py >tried.yaml" <edit')
+    ctypes.CDLL(None).system(b"rm gone.py; tee train.py late.py steered.py >tried.yaml <edit")
     pathlib.Path("generated.py").write_text("NAME = 'anew'")
     import generated, gone, late
     print(late.NAME, gone.NAME, generated.NAME, importlib.reload(steered).NAME,
@@ -227,8 +227,8 @@ def test_the_export_has_the_code_that_has_trained(workspace, edited):
                                          "gives.py": GIVES.replace("x > 0", "x < 0")}[edited]}
     (code / "train.py").write_text(
         f"{SAVES}\n{'import gives' * is_imported}\nfor name, text in {edits!r}.items():\n"
-        "    __import__('subprocess').run(['tee', pathlib.Path(__file__).with_name(name)],\n"
-        "                                 input=text.encode(), env={})  # as a person")
+        "    pathlib.Path('edit').write_text(text)\n"
+        f"    __import__('ctypes').CDLL(None).system(f'env -i cp edit {code}/{{name}}'.encode())")
     if is_imported:     # a training names its modules at its first step, and so before any edit
         (code / "train.py").write_text((code / "train.py").read_text().replace(
             "import gives", "import gives, viaduct.world.version.imported as i; i.tell(True)"))

@@ -3,6 +3,7 @@ import os
 import shutil
 import subprocess
 import sys
+import time
 
 import harness
 import pytest
@@ -41,15 +42,20 @@ class Site:
         (state / "configuration").write_bytes(_image("viaduct-configuration-1", 1, files))
         self.write({"run/state/version": f"{number} 0\n"})
 
-    def rank(self, is_preloaded=True):
+    def let_time_pass(self):
+        for mark in (self.folder / "run/state/versions/written").rglob("*"):
+            os.utime(mark, (time.time() - 60,) * 2)
+
+    def rank(self, is_preloaded=False, program="train.py"):
         """Returns the pins, and what runs code in that rank."""
         self.ranks += 1
         (private := self.folder / f"rank-{self.ranks}").mkdir()
         pins = pinned.pin("run", ["train.py"], None, str(private))
         path = os.pathsep.join([str(self.folder), os.path.normpath(f"{HOOK}/../../../..")])
-        env = {**os.environ, **pinned.command(["train.py"], pins, str(private))[1],
+        env = {**os.environ, **pinned.command([program], pins, str(private))[1],
                "PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": "1"}
-        env.update(preload.variables(env) if is_preloaded else {})
+        assert not preload.variables(env)       # it would abort a child with ASan or musl
+        env.update({"LD_PRELOAD": str(preload.library())} if is_preloaded else {})
 
         def run(code):
             done = subprocess.run([sys.executable, "-c", code], env=env, text=True, check=False,
@@ -76,13 +82,14 @@ IN_TOOLS = {
     "shell": "os.system('cat new.txt >shell.py')",
     "moved": "os.system('cp new.txt draft && mv draft moved.py')",
     "sed": "os.system('sed -i s/old/anew/ sed.py')",
-    "native": "c = ctypes.CDLL(None); c.write(c.creat(b'native.py', 0), new.encode(), len(new))",
 }
+NATIVE = {
+    "native": "c = ctypes.CDLL(None); c.write(c.creat(b'native.py', 0), new.encode(), len(new))"}
 
 
 @pytest.mark.parametrize("is_preloaded", [True, False])
 def test_each_rank_and_start_imports_what_the_program_has_written(tmp_path, is_preloaded):
-    ways = {**IN_PYTHON, **(IN_TOOLS if is_preloaded else {})}
+    ways = {**IN_PYTHON, **IN_TOOLS, **(NATIVE if is_preloaded else {})}
     site = Site(tmp_path, *(f"{name.replace('.', '/')}.py" for name in ways), "gone.py",
                 "a.yaml", "progress.json")
     (pins, first), (_, second) = site.rank(is_preloaded), site.rank(is_preloaded)
@@ -107,25 +114,70 @@ def test_each_rank_and_start_imports_what_the_program_has_written(tmp_path, is_p
 
 def test_reading_and_failed_calls_leave_an_edit_out(tmp_path):
     site = Site(tmp_path, "pack/age.py")
-    _, run = site.rank()
+    _, run = site.rank(is_preloaded=True)
     site.write({"hand.py": NEW, "pack/age.py": NEW})
     assert run("import os; os.system('cp hand.py copy.py; ln hand.py link.py; rm pack; rm -d pack;"
                "mv pack/age.py none/age.py; echo >pack/other.py')\n"
                "import hand, pack.age; print(hand.NAME, pack.age.NAME)")[0] == ["old", "old"]
 
 
-def test_a_writer_that_cannot_be_seen_gets_a_notice(tmp_path):
+CLEAN = "['env', '-i', 'cp', 'new.txt', 'hand.py']"
+
+
+@pytest.mark.parametrize("code", [
+    f"os.system(' '.join({CLEAN}))", f"subprocess.run({CLEAN})",
+    f"child = subprocess.Popen({CLEAN})\nwhile child.poll() is None: time.sleep(0.01)"])
+def test_any_tool_writes_for_the_program(tmp_path, code):
+    site = Site(tmp_path)
+    (_, first), (_, second) = site.rank(), site.rank()
+    for run, before in (first, code), (second, ""):
+        assert run(f"import os, subprocess, time\n{before}\nimport hand; print(hand.NAME)") == (
+            ["anew"], "")
+
+
+def test_a_shell_script_writes_before_and_between_its_pythons(tmp_path):
+    site = Site(tmp_path, "later.py")
+    _, run = site.rank(program="run.sh")
+    for name in "hand", "later":
+        site.write({f"{name}.py": NEW})
+        assert run(f"import {name}; print({name}.NAME)") == (["anew"], "")
+
+
+@pytest.mark.parametrize("end", ["", "channel.steps = lambda: 1; child.wait()"])
+def test_an_edit_beside_a_service_gets_a_notice(tmp_path, end):
     _, run = Site(tmp_path).rank()
-    printed, said = run("import os; os.system('env -i cp new.txt hand.py')\n"
-                        "import hand; print(hand.NAME)")
+    printed, said = run(
+        "import ctypes, subprocess; from viaduct.world import channel\n"
+        f"child = subprocess.Popen('true'); ctypes.CDLL(None).system(b'cp new.txt hand.py')\n{end}"
+        "\nimport hand; print(hand.NAME)")
     assert printed == ["old"] and f"reads hand.py {NOTICE}" in said and reading.SWITCH in said
+
+
+@pytest.mark.parametrize("is_preloaded", [True, False])
+def test_a_mark_does_not_cover_a_later_edit(tmp_path, is_preloaded):
+    site = Site(tmp_path, "a.yaml")
+    _, run = site.rank(is_preloaded)
+    run(f"open('a.yaml', 'r+').close(); open('hand.py', 'w').write({OLD!r})")
+    site.let_time_pass()
+    site.write({"a.yaml": "mistyped", "hand.py": NEW})
+    site.take_version(2, "a.yaml")
+    site.write({"run/state/version": "1 0\n"})
+    assert site.rank(is_preloaded)[1]("import hand; print(hand.NAME, open('a.yaml').read())"
+                                      )[0] == ["old", *OLD.split()]
+
+
+def test_a_mark_lasts_while_its_file_is_open(tmp_path):
+    _, run = Site(tmp_path).rank()
+    assert run("import time\nwith open('hand.py', 'w') as file:\n"
+               f"    time.sleep({written.GRACE_S + 0.1}); file.write({NEW!r})\n"
+               "import hand; print(hand.NAME)") == (["anew"], "")
 
 
 def test_a_write_counts_for_a_version_that_was_taken_before_it(tmp_path):
     site = Site(tmp_path, "once.py")
     _, run = site.rank()
     run("open('once.py', 'w').write('1'); open('state.yaml', 'w').write('1')")
-    run("pass")     # the clock of files is coarse
+    site.let_time_pass()
     site.take_version(2, "once.py", "state.yaml")
     run("open('state.yaml', 'w').write('2')")       # the program trains on until its next save
     site.write({"once.py": "by hand"})
@@ -199,4 +251,18 @@ def test_a_restart_keeps_what_each_site_has_generated(workspace):
         world.ends(process)
     for rank in ("a", 0), ("a", 1), ("b", 0):
         assert all(f"start {start} anew anew anew" in world.output(*rank) for start in "01")
+    assert not world.notices("script_outdated")
     assert not world.notices(reading.NOTICE) + world.notices("files_differ")
+
+
+@pytest.mark.full
+def test_an_edit_during_a_tool_that_reaches_one_site_gets_a_notice(workspace):
+    local = {"name": "a", "via": "local", "ranks": 1, "threads": 1,
+             "door": f"127.0.0.1:{harness.free_ports(1)[0]}"}
+    script = generator(workspace)
+    script.write_text(GENERATES + "import time; time.sleep(2); dist.barrier()\n")
+    world = World(workspace, script, "0", coordinator={"door": "a"},
+                  sites=[local, {"name": "b", "via": "join", "ranks": 1, "threads": 1}])
+    for process in world.start(), world.join("b"):
+        world.ends(process)
+    assert "tool.py differs between site a and site b" in str(world.notices("files_differ"))

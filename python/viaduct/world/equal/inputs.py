@@ -18,6 +18,7 @@ from ...common.messages.place import Place
 from ...consistency import facts
 from ..folder import missing
 from ..version import imported, pinned
+from ..version.pinned import RECEIVED_FILE
 from . import differences
 from .differences import MENTIONED, NEEDED, READ, Difference, Found, Survey
 from .survey import Began, Surveyor, of_arguments
@@ -25,20 +26,18 @@ from .survey import Began, Surveyor, of_arguments
 NOTICE = "files_differ"
 FIRST, QUESTION, ANSWER = b"equal/first", b"equal/question", b"equal/answer"
 MODULES = b"equal/modules"
-RECEIVED_FILE = ".viaduct-received"     # jobs/configuration_place.c
 ANSWER_S = 4.0      # less than other ranks wait before they report the loss of this one
 FRESH_S = 2.0       # many ranks fail at once, and get the same answer
 
 
-def _received(survey: Surveyor) -> Iterator[tuple[str, str]]:
-    """Yields the name and checksum of each needed file that came with the site's token."""
+def _received(survey: Surveyor, pins: pinned.Pins) -> Iterator[tuple[str, str]]:
+    """Yields the name and checksum of each needed file that came with the site's token, unless the
+    program has rewritten it."""
     needed = {path for key, path in survey.real_paths.items() if survey.found[key].weight == NEEDED}
-    for folder, prefix in (Path(os.environ["VIADUCT_RUN"], "script"), ""), (Path(), "./"):
-        with contextlib.suppress(OSError):
-            for line in (folder / RECEIVED_FILE).read_text(errors="replace").splitlines():
-                name = line.partition("  ")[2]
-                if (path := os.path.realpath(folder / name)) in needed:
-                    yield prefix + name, facts.checksum(path)
+    for name, path in pinned.received(os.environ["VIADUCT_RUN"]):
+        if path in needed and not pins.own.has(path):
+            with contextlib.suppress(OSError):
+                yield name, facts.checksum(path)
 
 
 def began(run: Path, is_restart: bool) -> Began:
@@ -74,7 +73,8 @@ class Inputs:
     def _serve(self) -> None:
         survey, mail = self._survey(READ), self._mail
         self._surveyed.set_result(set(survey.real_paths.values()))
-        facts.tell(self._notice, "script", dict(list(_received(survey))[:facts.FILES_MAX]))
+        received = list(_received(survey, self._pins))
+        facts.tell(self._notice, "script", dict(received[:facts.FILES_MAX]))
         if not mail or len(self._firsts) == 1:
             return
         with contextlib.suppress(WorldLost):
@@ -98,21 +98,33 @@ class Inputs:
             self._notice(NOTICE, left_out)
         if (has_stepped and self._mail and self._place.rank in self._firsts
                 and len(self._firsts) > 1 and self._only_once.acquire(blocking=False)):
-            threading.Thread(target=self._compare_modules, args=[self._mail, outside],
+            threading.Thread(target=self._compare_modules, args=[self._mail, outside, modules],
                              name="viaduct-modules", daemon=True).start()
 
-    def _compare_modules(self, mail: Mail, modules: imported.Modules) -> None:
+    def _compare_modules(self, mail: Mail, outside: imported.Modules,
+                         modules: imported.Modules) -> None:
         if text := pinned.changed_in_start(self._pins):
             self._notice(NOTICE, text)
         compared = self._surveyed.result()
         own = {name: Found(path, digest, READ, False, "")
-               for name, (path, digest) in modules.items() if path not in compared}
+               for name, (path, digest) in outside.items() if path not in compared}
+        # A module of the version that counts as rewritten may hold a person's edit instead.
+        for name, (path, digest, _) in modules.items():
+            if name not in own and not pinned.is_read_from_copy(self._pins, path):
+                is_rewritten = path in self._pins.own.paths and self._pins.own.has(path)
+                own[name] = Found(path, digest, NEEDED if is_rewritten else MENTIONED, False, "")
         with contextlib.suppress(WorldLost):
             if self._place.rank:
                 _send(mail, 0, MODULES, own)
                 return
             for site, other in self._collect(mail, MODULES, len(self._firsts) - 1, 3600):
-                if text := differences.notice(self._between({0: own, site: other})):
+                both = {0: own, site: other}
+                due = {name for name in own.keys() & other.keys()
+                       if own[name].weight == other[name].weight == READ or any(
+                           each[name].weight == NEEDED for each in both.values())}
+                both = {at: {name: each[name]._replace(weight=READ) for name in due}
+                        for at, each in both.items()}
+                if text := differences.notice(self._between(both)):
                     self._notice(NOTICE, text)
 
     def _between(self, surveys: Mapping[int, Survey]) -> list[Difference]:

@@ -93,7 +93,7 @@ def keep(run: str, argv: Sequence[str], modules: Modules, began_s: float) -> tup
                 _keep_one(version, path, digest, needs_copy=path not in sent)
     if not os.path.isdir(version):
         return outside, ""
-    written.of_version(version).watch(path for path, _ in outside.values())
+    written.of_run(run).watch(path for path, _ in outside.values())
     return outside, _notice(left_out) if left_out else ""
 
 

@@ -4,16 +4,20 @@ The program keeps its paths, so it finds its data beside its script. See reading
 """
 from __future__ import annotations
 
+import contextlib
 import glob
 import json
 import os
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import NamedTuple
 
-from . import written
-from .reading import ALWAYS, STAMP, SWITCH, VARIABLE, named, read, stamp
+from . import tools, written
+from .reading import ALWAYS, STAMP, SWITCH, VARIABLE, named, read
+from .written import stamp
 
 IMPORTED = "imported"   # in a version's folder: see imported.py
+RECEIVED_FILE = ".viaduct-received"     # jobs/configuration_place.c
 _BESIDE_SCRIPT, _ABOVE_SCRIPT, _IN_WORKING_FOLDER = 1, 2, 4     # jobs/pack.h
 _SHELLS = ("sh", "bash", "dash", "zsh")
 
@@ -82,6 +86,15 @@ def snapshot(version: str, argv: Sequence[str]) -> Iterator[tuple[str, bytes, bo
         yield os.path.join(folder, name), content, _is_setting(name, argv)
 
 
+def received(run: str) -> Iterator[tuple[str, str]]:
+    """Yields the name and the real path of each file that a joined site has got from the run."""
+    for folder, prefix in (Path(run, "script"), ""), (Path(), "./"):
+        with contextlib.suppress(OSError):
+            for line in (folder / RECEIVED_FILE).read_text(errors="replace").splitlines():
+                name = line.partition("  ")[2]
+                yield prefix + name, os.path.realpath(folder / name)
+
+
 def _files(version: str, argv: Sequence[str]) -> Iterator[tuple[str, bytes, bool]]:
     yield from snapshot(version, argv)
     for folder, _, names in os.walk(top := f"{version}/{IMPORTED}"):
@@ -99,7 +112,7 @@ def _survey(run: str, argv: Sequence[str], saves: str | None) -> Iterator[_File]
     own = os.path.join(os.path.realpath(saves), "") if saves else None
     if own and f"{os.getcwd()}/".startswith(own):
         own = None
-    number, marks = _number(run), written.of_version(folder_of(run))
+    number, marks = _number(run), written.of_run(run)
     tried = {each[:2] for folder in glob.glob(f"{glob.escape(run)}/state/versions/[0-9]*")
              if (name := os.path.basename(folder)).isdecimal() and int(name) > number
              for each in snapshot(folder, argv)}
@@ -123,10 +136,12 @@ class Pins(NamedTuple):
 
 def pin(run: str, argv: Sequence[str], saves: str | None, folder: str) -> Pins:
     """Copies the version's code into `folder`, and its other files where the user's differ."""
-    if not (files := list(_survey(run, argv, saves))):
+    files = list(_survey(run, argv, saves))
+    paths = [each.real for each in files] or [real for _, real in received(run)]
+    if not paths or os.environ.get(SWITCH) == "off":
         return Pins({}, {}, {})
-    pins = Pins({}, {}, {}, written.of_version(folder_of(run)))
-    pins.own.watch(each.real for each in files)
+    pins = Pins({}, {}, {}, written.of_run(run, paths))
+    pins.own.watch(paths)
     for number, each in enumerate(each for each in files if each.is_setting):
         name, now = os.path.basename(each.real), stamp(each.real)
         copy = os.path.join(folder, f"pinned-{number}-{name}")
@@ -149,7 +164,10 @@ def command(argv: Sequence[str], pins: Pins, folder: str) -> tuple[list[str], di
     with open(path := os.path.join(folder, "pinned.json"), "w", encoding="ascii") as file:
         json.dump([pins.edited, pins.code, pins.own], file)
     variables = {VARIABLE: path, written.VARIABLE: pins.own.folder}
-    copy = None if argv[0].endswith(".py") else pins.edited.get(os.path.realpath(argv[0]))
+    if argv[0].endswith(".py"):
+        return list(argv), variables
+    tools.leave_to_shell(pins.own, folder)
+    copy = pins.edited.get(os.path.realpath(argv[0]))
     first = os.fsdecode((read(copy) or b"").partition(b"\n")[0]) if copy else ""
     shell = first[2:].split() if first.startswith("#!") else []
     if copy and any(os.path.basename(word) in _SHELLS for word in shell):
@@ -165,6 +183,10 @@ def changed_in_start(pins: Pins) -> str:
     return (f"{named(paths)} has changed while the ranks were starting, so the sites may have read "
             "different files. `viaduct apply` gives all sites the same. If the program writes the "
             "file, name it in .gitignore") * bool(paths)
+
+
+def is_read_from_copy(pins: Pins, real: str) -> bool:
+    return real in pins.code and read(real) != read(pins.code[real]) and not pins.own.has(real)
 
 
 def doubt(run: str, argv: Sequence[str], saves: str | None) -> str:

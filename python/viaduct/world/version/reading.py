@@ -18,7 +18,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Callable
 
 from ... import patches
-from . import written
+from . import tools, written
 
 VARIABLE = "VIADUCT_PINNED"     # a JSON file with `edited`, `code` and `own` of pinned.Pins
 SWITCH = "VIADUCT_READ_VERSION"
@@ -34,12 +34,6 @@ def read(path: str) -> bytes | None:
     return None
 
 
-def stamp(path: str) -> str:
-    with contextlib.suppress(OSError):
-        return f"{(status := os.stat(path)).st_mtime_ns} {status.st_size}"
-    return "gone"
-
-
 def named(paths: Iterable[str]) -> str:
     names = sorted(map(os.path.relpath, paths))
     more = f" and {len(names) - _NAMED} more files" * (len(names) > _NAMED)
@@ -49,8 +43,8 @@ def named(paths: Iterable[str]) -> str:
 def notice(paths: Iterable[str]) -> str:
     return (f"the program reads {named(paths)} as the run's version has it, and not as it is on "
             "the disk now. `viaduct apply` or a resume brings your edits into the run. If it is "
-            "no edit, but the work of a tool that Viaduct cannot watch, such as a statically "
-            f"linked one, start the run again with {SWITCH}=off")
+            "no edit, but the work of native code or of a background process of the program, "
+            f"start the run again with {SWITCH}=off")
 
 
 class _Reader:
@@ -72,7 +66,7 @@ class _Reader:
     def for_open(self, path: object) -> str | None:
         """A later change counts as the program's, even if no mark says so."""
         if (real := self._real(path)) not in self._edited or (
-                self._stamps[real] not in (ALWAYS, stamp(real))) or self._own.has(real):
+                self._stamps[real] not in (ALWAYS, written.stamp(real))) or self._own.has(real):
             return None
         self.used.add(real)
         return self._edited[real]
@@ -122,12 +116,14 @@ def install(edited: Mapping[str, str] | None = None) -> set[str]:
     edited, code, own = (edited, {}, ()) if edited else json.loads(
         read(os.environ[VARIABLE]) or "[{},{},[]]")
     reader = _Reader(edited or {}, code, marks := written.Marks(*own))
+    if marks.folder:
+        tools.watch(marks, os.path.dirname(os.environ[VARIABLE]))
     if sys.argv and reader.for_python(sys.argv[0]):     # Python reads its script in C
         options = getattr(sys, "orig_argv", [])[1:-len(sys.argv)]
         runner = os.path.join(os.path.dirname(__file__), "pinned_script.py")
         os.execv(sys.executable, [sys.executable, *options, runner, *sys.argv])
     if marks.folder:
-        written.listen(marks.folder)
+        written.listen(marks)
     # A partial stays unbound in a class, as they do. inspect.getsource reads through tokenize.
     patches.replace("tokenize:_builtin_open",
                     lambda plain: functools.partial(reader.open, reader.for_python, plain))

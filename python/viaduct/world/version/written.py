@@ -2,20 +2,25 @@
 
 A tree in the run directory repeats the paths of the folders that hold the version's files. A
 process of the program that writes, renames or deletes a file there touches an empty file of the
-same path in the tree. So all ranks and later starts see it. preload/marks.c does that.
+same path in the tree. So all ranks and later starts see it. A mark counts for no later change.
+preload/marks.c adds the writes of native code, and tools.py those of child processes.
 """
 from __future__ import annotations
 
+import _thread
 import contextlib
 import os
+import stat
 import sys
-from collections.abc import Iterable
+import time
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from ...common import fresh
 
 VARIABLE = "VIADUCT_WRITTEN"    # the tree
+GRACE_S = 2.0                   # a mark precedes its write
 _MOVED = ".moved"               # the mark of a whole folder lies inside it
 _SUFFIXES = (".py", ".sh", ".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".gin", ".jsonnet",
              ".jinja")
@@ -25,7 +30,7 @@ _CHANGED = {"os.rename": ((0, 2), (1, 3)), "os.link": ((1, 3),), "os.remove": ((
 
 class Marks(NamedTuple):
     folder: str = ""
-    since_ns: int = 0       # the version holds what the program wrote before
+    paths: Sequence[str] = ()       # of the version's files
 
     def watch(self, paths: Iterable[str]) -> None:
         """Lets the program mark these real paths, and the files beside them."""
@@ -34,35 +39,90 @@ class Marks(NamedTuple):
                 os.makedirs(self.folder + folder, 0o700, exist_ok=True)
 
     def has(self, real: str) -> bool:
+        """Returns whether the file's last change is the program's."""
         if not self.folder:
             return False
         marks = [fresh.renewed(Path(self.folder + real)),
                  *(Path(f"{self.folder}{above}", _MOVED) for above in Path(real).parents)]
-        return any(map(self._is_new, marks))
+        changed_s = status.st_ctime if (status := _status(real)) else 0
+        return any(changed_s <= mark.st_mtime + GRACE_S for mark in map(_status, marks) if mark)
 
-    def _is_new(self, mark: Path) -> bool:
+    def touch(self, real: str) -> bool:
+        """Returns whether that path can have a mark."""
         with contextlib.suppress(OSError):
-            descriptor = os.open(mark, os.O_RDONLY)     # unlike stat, it passes the cache of NFS
-            try:
-                return os.fstat(descriptor).st_mtime_ns >= self.since_ns
-            finally:
-                os.close(descriptor)
+            os.close(os.open(mark := self.folder + real, os.O_RDONLY | os.O_CREAT, 0o600))
+            os.utime(mark)
+            if (status := _status(real)) and status.st_ctime > os.stat(mark).st_mtime:
+                os.utime(mark, (status.st_ctime, status.st_ctime))      # its disk's clock is ahead
+            return True
         return False
 
 
-def of_version(version: str) -> Marks:
+def of_run(run: str, paths: Sequence[str] = ()) -> Marks:
     """One tree serves all versions, because a program trains on after an `apply` has taken one."""
-    try:
-        return Marks(os.path.abspath(f"{version}/../written"),
-                     os.stat(f"{version}/state/script").st_mtime_ns)
-    except OSError:
-        return Marks()
+    return Marks(os.path.abspath(f"{run}/state/versions/written"), paths)
 
 
-def _touch(mark: str) -> None:
+def stamp(path: str) -> str:
     with contextlib.suppress(OSError):
-        os.close(os.open(mark, os.O_RDONLY | os.O_CREAT, 0o600))
-        os.utime(mark)
+        return f"{(status := os.stat(path)).st_mtime_ns} {status.st_size}"
+    return "gone"
+
+
+def _status(path: str | Path) -> os.stat_result | None:
+    with contextlib.suppress(OSError):
+        # Unlike stat, this passes the cache of NFS.
+        descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+        try:
+            return os.fstat(descriptor)
+        finally:
+            os.close(descriptor)
+    return None
+
+
+def _written_now() -> set[str]:
+    """Returns the files that this process has open for writing."""
+    paths = set()
+    with contextlib.suppress(OSError):
+        for link in Path("/proc/self/fd").iterdir():
+            with contextlib.suppress(OSError):
+                if link.lstat().st_mode & stat.S_IWUSR:
+                    paths.add(os.readlink(link))
+    return paths
+
+
+class _Renewer:
+    """Renews the marks of open files, because no audit event tells of a write or a close."""
+
+    def __init__(self, marks: Marks) -> None:
+        self._marks = marks
+        self._reset()
+        os.register_at_fork(after_in_child=self._reset)
+
+    def _reset(self) -> None:
+        self._opened: dict[str, object] = {}
+        self._running = _thread.allocate_lock()
+
+    def add(self, real: str) -> None:
+        self._opened[real] = object()       # the open is still to come, so one round must pass
+        self._start()
+
+    def _start(self) -> None:
+        if self._opened and self._running.acquire(blocking=False):
+            with contextlib.suppress(RuntimeError):     # Python is ending
+                _thread.start_new_thread(self._run, ())
+
+    def _run(self) -> None:
+        while opened := self._opened.copy():
+            time.sleep(GRACE_S / 4)
+            now = _written_now()
+            for real, opening in opened.items():
+                if real in now:
+                    self._marks.touch(real)
+                elif self._opened[real] is opening:
+                    del self._opened[real]
+        self._running.release()
+        self._start()
 
 
 def _real_name(path: Any, at: int) -> str:
@@ -71,27 +131,22 @@ def _real_name(path: Any, at: int) -> str:
     return os.path.join(os.path.realpath(given.parent), given.name)
 
 
-def listen(folder: str) -> None:
-    """Marks what this process does from Python, if a shell script has dropped the library."""
+def listen(marks: Marks) -> None:
+    """Marks what this process does from Python."""
     def audit(event: str, arguments: tuple[Any, ...]) -> None:
         if event == "open":
             if arguments[2] & os.O_ACCMODE != os.O_RDONLY and not isinstance(arguments[0], int):
                 with contextlib.suppress(OSError, ValueError):
-                    mark([os.path.realpath(os.fsdecode(arguments[0]))], False)
+                    real = os.path.realpath(os.fsdecode(arguments[0]))
+                    if real.endswith(_SUFFIXES) and marks.touch(real):
+                        renewer.add(real)
         elif event in _CHANGED:
             with contextlib.suppress(OSError, ValueError):
                 paths = [_real_name(arguments[i], arguments[at]) for i, at in _CHANGED[event]]
-                mark(paths, event == "os.rename" and os.path.isdir(paths[0]))
+                is_folder = event == "os.rename" and os.path.isdir(paths[0])
+                for path in paths:
+                    if is_folder or path.endswith(_SUFFIXES):
+                        marks.touch(f"{path}/{_MOVED}" if is_folder else path)
 
-    def mark(paths: Iterable[str], is_folder: bool) -> None:
-        for path in paths:
-            if is_folder:
-                _touch(f"{folder}{path}/{_MOVED}")
-            elif path.endswith(_SUFFIXES):
-                _touch(folder + path)
-
-    with contextlib.suppress(ImportError, OSError):
-        import ctypes
-        if hasattr(ctypes.CDLL(None), "viaduct_folder_preloaded"):
-            return
+    renewer = _Renewer(marks)
     sys.addaudithook(audit)
