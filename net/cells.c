@@ -15,7 +15,8 @@
 struct cells_out {
     int fd;
     uint8_t *memory;
-    bool is_backed[CELLS], was_needed[CELLS];
+    size_t backed_bytes[CELLS]; /* of the largest payload since the cell was emptied */
+    bool was_needed[CELLS];
 };
 
 struct cells_in {
@@ -43,14 +44,16 @@ static size_t offset_of(unsigned index)
     return CELLS_FLAG_BYTES + index * CELL_BYTES;
 }
 
-/* A forked child, such as a worker of a data loader, gets no mapping. */
+/* A forked child, such as a worker of a data loader, gets no mapping. A core dump would allocate
+ * all unused cells. */
 static uint8_t *map(int fd, int access)
 {
     void *memory = mmap(NULL, CELLS_FILE_BYTES, access, MAP_SHARED, fd, 0);
     if (memory == MAP_FAILED)
         return NULL;
     if (mprotect(memory, CELLS_FLAG_BYTES, PROT_READ | PROT_WRITE) == 0 &&
-        madvise(memory, CELLS_FILE_BYTES, MADV_DONTFORK) == 0)
+        madvise(memory, CELLS_FILE_BYTES, MADV_DONTFORK) == 0 &&
+        madvise(memory, CELLS_FILE_BYTES, MADV_DONTDUMP) == 0)
         return memory;
     munmap(memory, CELLS_FILE_BYTES);
     return NULL;
@@ -71,7 +74,9 @@ static int new_file(void)
     int fd = memfd_create("viaduct-cells", MFD_CLOEXEC | MFD_ALLOW_SEALING);
     if (fd < 0)
         return -1;
-    if (ftruncate(fd, (off_t)CELLS_FILE_BYTES) == 0 &&
+    /* A link can do without cells, so the upper half of the descriptors is left to sockets. */
+    if (getrlimit(RLIMIT_NOFILE, &limit) == 0 && (rlim_t)fd < limit.rlim_cur / 2 &&
+        ftruncate(fd, (off_t)CELLS_FILE_BYTES) == 0 &&
         fallocate(fd, 0, 0, sizeof(struct cells_flags)) == 0 &&
         fcntl(fd, F_ADD_SEALS, F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL) == 0)
         return fd;
@@ -108,33 +113,44 @@ static bool is_busy(const struct cells_out *c, unsigned index)
     return atomic_load(&flags_of(c->memory)->busy[index]) != 0;
 }
 
-static bool back(struct cells_out *c, unsigned index)
+static void forget(struct cells_out *c, unsigned index)
 {
-    if (!count_one(&cells_backed, CELLS_BACKED_MAX))
+    c->backed_bytes[index] = 0;
+    atomic_fetch_sub(&cells_backed, 1);
+}
+
+static bool back(struct cells_out *c, unsigned index, size_t size)
+{
+    bool is_new = !c->backed_bytes[index];
+    if (size <= c->backed_bytes[index])
+        return true;
+    if (is_new && !count_one(&cells_backed, CELLS_BACKED_MAX))
         return false;
-    c->is_backed[index] = fallocate(c->fd, 0, (off_t)offset_of(index), (off_t)CELL_BYTES) == 0;
-    if (!c->is_backed[index])
-        atomic_fetch_sub(&cells_backed, 1);
-    return c->is_backed[index];
+    if (fallocate(c->fd, 0, (off_t)offset_of(index), (off_t)size) == 0)
+        c->backed_bytes[index] = size;
+    else if (is_new)
+        forget(c, index);
+    return size <= c->backed_bytes[index];
 }
 
 /* The first cells are probably in the cache, and the last ones can then be trimmed. */
-unsigned cells_out_find(struct cells_out *c)
+unsigned cells_out_find(struct cells_out *c, size_t size)
 {
+    CHECK(size > 0 && size <= CELL_BYTES);
     if (!atomic_load(&flags_of(c->memory)->mapped))
         return 0;
     for (unsigned i = 0; i < CELLS; i++)
-        if (c->is_backed[i] && !is_busy(c, i))
-            return i + 1;
+        if (c->backed_bytes[i] && !is_busy(c, i))
+            return back(c, i, size) ? i + 1 : 0;
     for (unsigned i = 0; i < CELLS; i++)
-        if (!c->is_backed[i])
-            return back(c, i) ? i + 1 : 0;
+        if (!c->backed_bytes[i])
+            return back(c, i, size) ? i + 1 : 0;
     return 0;
 }
 
 void cells_out_fill(struct cells_out *c, unsigned cell, const void *payload, size_t size)
 {
-    CHECK(cells_hold(cell, size) && c->is_backed[cell - 1]);
+    CHECK(cells_hold(cell, size) && size <= c->backed_bytes[cell - 1]);
     memcpy(c->memory + offset_of(cell - 1), payload, size);
     c->was_needed[cell - 1] = true;
     atomic_store(&flags_of(c->memory)->busy[cell - 1], 1);
@@ -147,16 +163,10 @@ static bool empty(struct cells_out *c, unsigned index)
            madvise(c->memory + offset_of(index), CELL_BYTES, MADV_REMOVE) == 0;
 }
 
-static void forget(struct cells_out *c, unsigned index)
-{
-    c->is_backed[index] = false;
-    atomic_fetch_sub(&cells_backed, 1);
-}
-
 void cells_out_trim(struct cells_out *c)
 {
     for (unsigned i = 0; i < CELLS; i++) {
-        if (c->is_backed[i] && !c->was_needed[i] && empty(c, i))
+        if (c->backed_bytes[i] && !c->was_needed[i] && empty(c, i))
             forget(c, i);
         c->was_needed[i] = false;
     }
@@ -167,7 +177,7 @@ void cells_out_free(struct cells_out *c)
     if (!c)
         return;
     for (unsigned i = 0; i < CELLS; i++) {
-        if (!c->is_backed[i])
+        if (!c->backed_bytes[i])
             continue;
         empty(c, i); /* the receiver may keep the file for long */
         forget(c, i);

@@ -29,7 +29,7 @@ struct cells_flags {
 struct cells_out;
 struct cells_out *cells_out_new(void); /* NULL: the system or a limit refuses it */
 int cells_out_descriptor(const struct cells_out *c);
-unsigned cells_out_find(struct cells_out *c); /* a free cell, or 0 */
+unsigned cells_out_find(struct cells_out *c, size_t size); /* a free cell for it, or 0 */
 void cells_out_fill(struct cells_out *c, unsigned cell, const void *payload, size_t size);
 void cells_out_trim(struct cells_out *c); /* as buffer_trim */
 /* NULL is none. Busy cells stay as they are, for as long as the receiver uses them. */

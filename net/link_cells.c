@@ -36,7 +36,7 @@ unsigned link_cells_find(struct link *link, size_t payload_bytes)
         return 0;
     if (link->cells.may_offer)
         offer(link);
-    return link->cells.out ? cells_out_find(link->cells.out) : 0;
+    return link->cells.out ? cells_out_find(link->cells.out, payload_bytes) : 0;
 }
 
 void link_cells_accept(struct link *link)

@@ -8,6 +8,8 @@
 #include "ps/relay_links.h"
 
 #define FULL_BYTES ((size_t)64 << 10)
+/* A payload in shared memory does not fill the link's queue, and urgent messages must not wait. */
+#define TURN_BYTES ((size_t)4 << 20)
 #define CALLERS_MAX (8u * MAIL_RANKS)
 
 struct caller {
@@ -17,6 +19,7 @@ struct caller {
     LIST_ENTRY(caller) all;
     struct caller *next_ready;
     bool is_ready;
+    struct timer *next_turn; /* NULL: none is due */
 };
 
 struct relay_links {
@@ -64,17 +67,31 @@ static void refuse(struct caller *c, const struct err *why)
     c->seat = NULL;
 }
 
+static void send_more(void *arg, struct link *link);
+
+static void on_next_turn(void *arg)
+{
+    struct caller *c = arg;
+    c->next_turn = NULL;
+    send_more(c, c->link);
+}
+
 static void send_more(void *arg, struct link *link)
 {
     struct caller *c = arg;
     struct err err = ERR_INIT;
     struct msg_mail m;
     const struct mail_item *item;
-    while (c->seat && link_queued(link) < FULL_BYTES && relay_next(c->seat, &m, &item)) {
+    size_t sent_bytes = 0;
+    while (c->seat && link_queued(link) < FULL_BYTES && sent_bytes < TURN_BYTES &&
+           relay_next(c->seat, &m, &item)) {
         struct bytes payload = {item ? item->payload : NULL, item ? item->size : 0};
         if (link_send_from(link, MSG_MAIL, &m, payload, item ? item->buffer : NULL, &err) < 0)
             refuse(c, &err);
+        sent_bytes += payload.size;
     }
+    if (sent_bytes >= TURN_BYTES && !c->next_turn) /* at 0 ms, libuv may not poll in between */
+        c->next_turn = timer_start(c->owner->loop, 1, 0, on_next_turn, c);
 }
 
 static void serve_ready(struct relay_links *r)
@@ -114,6 +131,7 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
         relay_detach(c->seat, grace_ms ? loop_now_ms(c->owner->loop) + grace_ms : 0);
     c->owner->count--;
     LIST_REMOVE(c, all);
+    timer_stop(c->next_turn);
     free(c);
 }
 

@@ -224,11 +224,11 @@ static void idle_cells_lose_their_memory_and_busy_ones_keep_it(void **state)
 {
     struct cells_out *out = cells_out_new();
     (void)state;
-    assert_int_equal(cells_out_find(out), 0);
+    assert_int_equal(cells_out_find(out, CELL_BYTES), 0);
     struct cells_in *in = cells_in_map(dup(cells_out_descriptor(out)));
     struct buffer *taken[8];
     for (unsigned i = 0; i < ARRAY_LEN(taken); i++) {
-        assert_int_equal(cells_out_find(out), i + 1);
+        assert_int_equal(cells_out_find(out, CELL_BYTES), i + 1);
         cells_out_fill(out, i + 1, "kept", 5);
         taken[i] = cells_in_take(in, i + 1, 5);
     }
@@ -238,11 +238,23 @@ static void idle_cells_lose_their_memory_and_busy_ones_keep_it(void **state)
     assert_true(cells_with_memory(out) >= ARRAY_LEN(taken));
     cells_out_trim(out);
     assert_in_range(cells_with_memory(out), 1, 2); /* a system may give huge pages */
-    assert_int_equal(cells_out_find(out), 2);
+    assert_int_equal(cells_out_find(out, CELL_BYTES), 2);
     cells_out_free(out);
     cells_in_release(in);
     assert_string_equal((const char *)buffer_data(taken[0]), "kept");
     buffer_release(taken[0]);
+}
+
+static void a_cell_grows_with_its_payloads(void **state)
+{
+    struct cells_out *out = cells_out_new();
+    struct cells_in *in = cells_in_map(dup(cells_out_descriptor(out)));
+    (void)state;
+    assert_int_equal(cells_out_find(out, CELL_LEAST_BYTES), 1);
+    assert_int_equal(cells_out_find(out, CELL_BYTES), 1);
+    assert_true(cells_with_memory(out) >= 1);
+    cells_out_free(out);
+    cells_in_release(in);
 }
 
 static void a_process_has_only_so_many_files_and_cells(void **state)
@@ -255,7 +267,7 @@ static void a_process_has_only_so_many_files_and_cells(void **state)
         for (unsigned i = 0; i < CELLS_FILES_MAX; i++) {
             assert_non_null(out[i] = cells_out_new());
             assert_non_null(in[i] = cells_in_map(dup(cells_out_descriptor(out[i]))));
-            for (unsigned cell; (cell = cells_out_find(out[i])); filled++)
+            for (unsigned cell; (cell = cells_out_find(out[i], CELL_BYTES)); filled++)
                 cells_out_fill(out[i], cell, "", 1);
         }
         assert_int_equal(filled, CELLS_BACKED_MAX);
@@ -280,6 +292,7 @@ int main(void)
         T(a_payload_outside_the_cells_ends_the_link),
         cmocka_unit_test(only_a_sealed_file_of_the_right_size_is_mapped),
         cmocka_unit_test(idle_cells_lose_their_memory_and_busy_ones_keep_it),
+        cmocka_unit_test(a_cell_grows_with_its_payloads),
         cmocka_unit_test(a_process_has_only_so_many_files_and_cells),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
