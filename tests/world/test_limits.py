@@ -12,7 +12,7 @@ from fake_folder import Folder
 from test_collectives import in_group, loopback  # noqa: F401
 from world import runs
 
-from viaduct.world.group import limits, nccl
+from viaduct.world.group import limits, native_limits, nccl
 
 LIMIT_S = 0.1
 
@@ -103,6 +103,25 @@ def test_each_local_step_adds_a_timeout_for_a_slower_site(call, monkeypatch):
         finally:
             done.wait(60)
     in_group(World(1, 1), rank, limit_s=LIMIT_S)
+
+
+def test_a_group_inside_the_site_gets_the_time_that_a_lone_save_could_wait(monkeypatch):
+    own, clock = timedelta(seconds=600), SimpleNamespace(now_s=0.0)
+    steps, timeouts = limits.LocalSteps(), [own]
+    monkeypatch.setattr(limits, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
+    for name, value in (("local_steps", steps), ("_extended", {}), ("OBSERVERS", []),
+                        ("_timeouts", lambda: [(timeouts[-1], timeouts.append)])):
+        monkeypatch.setattr(native_limits, name, value)
+
+    def more_s_after(count):
+        for _ in range(count):
+            steps.count()
+        native_limits.adjust()
+        return int((timeouts[-1] - own).total_seconds())
+    assert [more_s_after(count) for count in (0, 3, 97)] == [0, 2048, 6 * 3600]
+    clock.now_s = 30.0
+    steps.note_merge(steps.made)
+    assert [more_s_after(count) for count in (1, 99, 100)] == [64, 64, 128]
 
 
 def test_a_sum_of_nccl_is_aborted_only_if_it_hangs(folder):

@@ -15,7 +15,7 @@ from ...common.messages.mail import Mail, WorldLost
 from ...common.settings import Settings
 from ...common.tensors.devices import is_gpu
 from ..equal import attach as equal
-from ..group import streams
+from ..group import native_limits, streams
 from ..group.limits import local_steps
 from ..sight import loggers
 from . import changes
@@ -55,7 +55,8 @@ class Ledger:
         return self.sums < self._merge_sums
 
     def count_sum(self) -> None:
-        local_steps.made += 1
+        local_steps.count()
+        native_limits.adjust()
         with self.peers.lock:
             self.outer.count_step()
             self._weight.count_step()

@@ -7,6 +7,8 @@ from typing import Callable
 
 from .observers import OBSERVERS
 
+TIMED_ROUNDS = 8    # the merges of several models cut a round into short and long parts
+
 
 class LocalSteps:
     """Counts the steps in which this rank has not waited for other sites.
@@ -16,10 +18,31 @@ class LocalSteps:
 
     def __init__(self) -> None:
         self.made = self._merged = 0
+        self._began_s = 0.0     # of this round
+        self._rounds: list[tuple[float, int]] = []      # the seconds and steps of the newest
+
+    def count(self) -> None:
+        if not self.made:
+            self._began_s = time.monotonic()
+        self.made += 1
 
     def note_merge(self, made: int) -> None:
         """Notes that all sites have got as far as this rank was when `made` had that value."""
-        self._merged = max(self._merged, made)
+        if made > self._merged:
+            now_s = time.monotonic()
+            self._rounds = [(now_s - self._began_s, made - self._merged),
+                            *self._rounds][:TIMED_ROUNDS]
+            self._merged, self._began_s = made, now_s
+
+    def lag_s(self, limit_s: float) -> float:
+        """Returns how long a rank that saves now may have to wait for the slowest site.
+
+        A round has lasted for that site's steps and for the transfer of its change. This allows
+        for half that speed. Before the first merge, a step may take the program's timeout.
+        """
+        steps = self.made - self._merged
+        return max((2 * seconds * max(steps / count, 1) for seconds, count in self._rounds),
+                   default=limit_s * steps)
 
     def since(self, made: int) -> int:
         """Returns the steps since `made` had that value, or since a later merge."""

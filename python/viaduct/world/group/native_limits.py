@@ -1,10 +1,12 @@
-"""Keeps PyTorch's own timeouts from firing while a rank waits for a file. Not run on a GPU.
+"""Keeps PyTorch's own timeouts from firing while a rank waits for another site. Not run on a GPU.
 
 A wait for a store is repeated. A call of a group inside one site can be neither repeated nor seen
-from Python, so those that begin while a file is on its way get more time.
+from Python, so those that begin while a file is on its way get more time. A lone save in local
+steps comes without warning, so there each call gets the time that such a save could wait.
 """
 from __future__ import annotations
 
+import math
 import re
 import time
 from collections.abc import Iterator
@@ -18,6 +20,7 @@ from ... import patches
 from ...common import locks
 from . import registry, watchdog
 from .inside import NO_LIMIT
+from .limits import local_steps
 from .observers import OBSERVERS
 
 # Finite, so that a hang still ends. The odd part tells an extended timeout from a program's own.
@@ -25,7 +28,8 @@ EXTENSION = timedelta(hours=6, milliseconds=7)
 STORES: list[Any] = []      # NCCL waits there at its first call
 Setting = tuple[timedelta, Callable[[timedelta], None]]     # a timeout, and how to change it
 _TIMED_OUT = re.compile("wait timeout|socket timeout|timed out after", re.IGNORECASE)
-_extended: set[timedelta] = set()
+_extended: dict[timedelta, timedelta] = {}      # gives the program's own timeout
+_is_for_files: list[bool] = []      # not empty while they have the whole EXTENSION
 _lock = locks.lock()
 
 
@@ -50,7 +54,9 @@ def yield_to_alarms(native: Any, timeout: timedelta, has_nccl: bool) -> None:
 def _set_timeout(original: Callable[..., None], timeout: timedelta, group: Any = None) -> None:
     """Passes a timeout to a group over several sites, which PyTorch before 2.14 would skip."""
     chosen = dist.group.WORLD if group is None else group
-    getattr(chosen, "_set_default_timeout", lambda _: original(timeout, group))(timeout)
+    with _lock:
+        getattr(chosen, "_set_default_timeout", lambda _: original(timeout, group))(timeout)
+        adjust()
 
 
 def _timeouts() -> Iterator[Setting]:
@@ -61,25 +67,38 @@ def _timeouts() -> Iterator[Setting]:
         yield store.timeout, store.set_timeout
 
 
+def _expects_files() -> bool:
+    return any(observer.expects_files() for observer in OBSERVERS)
+
+
+def _lag(timeout: timedelta) -> timedelta:
+    """Rounds up to a power of two, so that timeouts seldom change. Each has its own odd part."""
+    if not (lag_s := local_steps.lag_s(timeout.total_seconds())):
+        return timedelta()
+    power = math.ceil(math.log2(max(lag_s, 1)))
+    return min(timedelta(seconds=2 ** min(power, 20), milliseconds=8 + power), EXTENSION)
+
+
 def adjust() -> None:
-    """Extends the timeouts if a file is on its way, and else restores the program's values."""
+    """Extends the program's timeouts for a file that is on its way, or for a slower site."""
     with _lock:
-        if any(observer.expects_files() for observer in OBSERVERS):
-            for timeout, change in _timeouts():
-                if timeout not in _extended:
-                    _extended.add(timeout + EXTENSION)
-                    change(timeout + EXTENSION)
-        elif _extended:
-            for timeout, change in _timeouts():
-                if timeout in _extended:
-                    change(timeout - EXTENSION)
+        _is_for_files[:] = [True] * _expects_files()
+        if not (_is_for_files or local_steps.made or _extended):
+            return
+        for timeout, change in _timeouts():
+            own = _extended.get(timeout, timeout)
+            if more := EXTENSION if _is_for_files else _lag(own):
+                _extended[own + more] = own
+            if own + more != timeout:
+                change(own + more)
+        if not (_is_for_files or local_steps.made):
             _extended.clear()
 
 
 def follow_call() -> None:
     """Extends them before the program learns of a file from a call that ends."""
     with _lock:
-        if not _extended:
+        if not _is_for_files and _expects_files():
             adjust()
 
 
