@@ -1,6 +1,8 @@
 """With local steps, the small calls of frameworks and of the spec stay inside the site."""
 import json
+import os
 import re
+import signal
 
 import harness
 import pytest
@@ -104,56 +106,75 @@ def test_all_ranks_of_lightning_stop_in_the_same_step(workspace, python):
     assert "cannot stay inside" in notice and "keep_inside" not in notice
 
 
-def stopped(folder, python, kind, ranks=RANKS, **more):
+def gated(folder, python, kind, ranks=RANKS, **more):
     world = world_with(folder, python, kind, ranks=ranks, between={"every": 40}, **more)
     run = world.start()
     world.wait_for(lambda: len(list(folder.glob(f"{kind}-?"))) == sum(ranks))
+    return world, run
+
+
+def stop(world, run):
     assert harness.viaduct("stop", world.dir).returncode == 0, world.story()
     world.wait_for(lambda: run.poll() is not None)
     report = harness.report(world.dir)
     assert (report["status"], report["restarts"]) == ("stopped", []), world.story()
-    return world
 
 
-@pytest.mark.parametrize(("kind", "save"), [
-    ("handler", "checkpoint-9/model.safetensors"), ("finally", "end.ckpt")], ids=["Trainer", "fit"])
-def test_a_program_that_saves_at_a_signal_keeps_its_sites_in_step(workspace, python, kind, save):
-    world = stopped(workspace, python, kind, (1, 1), saves="out")
-    steps = [re.findall(r"saves after step (\d+)", world.output(site)) for site in "ab"]
-    assert steps == [["9"], ["9"]], world.story()
-    assert all((world.site(site) / "out" / save).exists() for site in "ab"), world.story()
-    assert not world.notices("save_not_counted")
-    assert "handler of SIGTERM" in world.notices("local-steps/calls")[0]
+def steps_of_saves(world, ranks):
+    return [re.findall(r"saves after step (\d+)", world.output(site, rank))
+            for site, count in zip("ab", ranks) for rank in range(count)]
+
+
+@pytest.mark.parametrize(("kind", "ranks", "folder", "step", "save"), [
+    ("handler", (1, 1), "out", 10, "checkpoint-10/model.safetensors"),
+    ("thread", (1, 1), "out", 10, "checkpoint-10/model.safetensors"),
+    ("finally", RANKS, None, 9, "end.ckpt"), ("finally", (1, 1), "out", 9, "end.ckpt"),
+    ("in_handler", (1, 1), "out", 9, "end.ckpt")],
+    ids=["late handler", "thread", "finally", "finally with a folder", "in the handler"])
+def test_a_stop_reaches_all_handlers_at_one_step(workspace, python, kind, ranks, folder, step,
+                                                 save):
+    """Site a is in step 9, and site b in step 4. So no call has crossed in each step."""
+    world, run = gated(workspace, python, kind, ranks, **{"saves": folder} if folder else {})
+    stop(world, run)
+    assert steps_of_saves(world, ranks) == [[str(step)]] * sum(ranks), world.story()
+    for site in "ab" if folder else "a":
+        assert (world.site(site) / "out" / save).exists(), world.story()
+    assert not [each for kind in ("save_not_counted", "not_saved", "local-steps/calls")
+                for each in world.notices(kind)]
+
+
+@pytest.mark.parametrize(("number", "ranks"), [(signal.SIGUSR1, (0, 1)), (signal.SIGTERM, (1,))],
+                         ids=["SIGUSR1 to all", "SIGTERM to one"])
+def test_so_does_a_signal_from_outside(workspace, python, number, ranks):
+    world, run = gated(workspace, python, "handler", (1, 1), saves="out")
+    for rank in ranks:
+        os.kill(int((workspace / f"pid-{rank}").read_text()), number)
+    world.wait_for(lambda: run.poll() is not None)
+    assert steps_of_saves(world, (1, 1)) == [["10"], ["10"]], world.story()
+    assert (world.site("b") / "out/checkpoint-10/model.safetensors").exists(), world.story()
 
 
 def test_each_training_votes_again_and_its_last_metrics_are_global(workspace, python):
     a, b = results(world_with(workspace, python, "twice", ranks=(1, 1)), (1, 1))
     assert a["first"]["metrics"] == b["first"]["metrics"]
-    # Only rank 0 has a handler, and only in the second training.
-    assert [a["first"]["calls"], a["twice"]["calls"], b["twice"]["calls"]] == [0, 9, 9]
-
-
-def test_the_spec_keeps_a_call_inside_in_spite_of_a_handler(workspace, python):
-    world = world_with(workspace, python, "late_handler", ranks=(1, 1), between={"keep_inside": [
-        "lightning/pytorch/loops/training_epoch_loop.py:_broadcast_sigterm_tensor"]})
-    assert [each["late_handler"]["calls"] for each in results(world, (1, 1))] == [0, 0]
-    assert not world.notices("local-steps/calls")
+    assert [a["first"]["calls"], a["twice"]["calls"]] == [0, 0]
 
 
 @pytest.mark.parametrize("kind", ["endless", "last"])
 def test_lightning_stops_on_request(workspace, python, kind):
     saves = {"saves": "out", "resume_args": ["out/last.ckpt"]} if kind == "last" else {}
-    world = stopped(workspace, python, kind, **saves)
+    world, run = gated(workspace, python, kind, **saves)
+    stop(world, run)
     assert not world.notices("local-steps/calls")
     assert kind != "last" or (world.site("a") / "out/last.ckpt").exists(), world.story()
 
 
-def test_a_save_at_an_exception_and_a_validation_by_time_need_the_flag(workspace, python):
-    kinds = "lightning", "late_handler", "on_exception", "by_time"
+def test_only_a_validation_by_time_needs_the_flag(workspace, python):
+    kinds = "lightning", "on_exception", "by_time"
     world = world_with(workspace, python, *kinds, ranks=(1, 1))
     for found in results(world, (1, 1)):
-        assert [found[kind]["calls"] for kind in kinds] == [0, 1, 1, 1]
-    assert "another rank has a signal handler" in world.notices("local-steps/calls")[0]
+        assert [found[kind]["calls"] for kind in kinds] == [0, 0, 1]
+    assert "val_check_interval is a time" in world.notices("local-steps/calls")[0]
 
 
 @pytest.mark.parametrize(("words", "wanted"), [("sums", "same"), ("sums feeds", "changed")])

@@ -31,12 +31,16 @@ def test_the_neighbour_of_a_lone_save_waits_beyond_its_timeout(workspace):
     world_of(workspace, "lone_save.py", between={**LOCAL, "every": 20}, ranks=(2, 1)).completed()
 
 
+def test_so_does_a_neighbour_in_a_group_inside_the_site(workspace):
+    world = world_of(workspace, "lone_save_inside.py", between={**LOCAL, "every": 6}, ranks=(2, 1))
+    assert not world.completed()["restarts"]
+
+
 def test_trainers(workspace, frameworks):
     world = world_of(workspace, "trainers.py", between=LOCAL, saves="out", resume_args=[])
     world.completed()
-    (tokens,), (calls,) = world.notices("local-steps/tokens"), world.notices("local-steps/calls")
-    # Viaduct cannot ask this Lightning for a save, so its flag for SIGTERM must cross.
-    assert world.notices() == [tokens, calls] and "training_epoch_loop.py" in calls
+    (tokens,) = world.notices("local-steps/tokens")
+    assert world.notices() == [tokens]
 
 
 def test_the_notice_about_shards_waits_for_no_step(workspace):

@@ -81,8 +81,8 @@ FOREIGN = {
     f"{CONNECTOR}/result.py": "_Metadata _Sync _ResultMetric _should",
     "torchmetrics/metric.py": "_update_count _computed",
     # To know whether Lightning's flag for SIGTERM may stay inside the site.
-    "lightning/pytorch/trainer/connectors/signal_connector.py": """_SignalConnector
-        _original_handlers _sigterm_handler_fn _sigterm_notifier_fn""",
+    "lightning/pytorch/trainer/connectors/signal_connector.py": """_original_handlers
+        _sigterm_notifier_fn""",
     "lightning/pytorch/trainer/setup.py": "_val_check_time_interval",
     # To keep the settings of a program's own DDPStrategy.
     "lightning/pytorch/strategies/ddp.py": "_ddp_comm_hook _ddp_kwargs _timeout",

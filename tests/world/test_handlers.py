@@ -1,4 +1,5 @@
 """When a program's signal handler runs. tests/long/test_small_calls_runs.py has whole runs."""
+import contextlib
 import itertools
 import queue
 import re
@@ -13,8 +14,12 @@ import pytest
 import torch
 from fake import World
 from world.test_collectives import in_group
+from world.test_stops import SAVE, handler, holding
 
 from viaduct.world import channel
+from viaduct.world.parent import leader
+from viaduct.world.parent.actions import Call, Wait
+from viaduct.world.parent.proofs import State
 from viaduct.world.saving import handlers
 
 PACKAGE = harness.ROOT / "python/viaduct"
@@ -30,10 +35,10 @@ def handle():
     signal.signal(signal.SIGVTALRM, give_up)
     timer = threading.Timer(60, signal.pthread_kill, [threading.get_ident(), signal.SIGVTALRM])
     timer.start()
-    yield lambda number, handler: handlers._signal(signal.signal, number, handler)
+    yield lambda number, function: handlers._signal(signal.signal, number, function)
     timer.cancel()
-    for number, handler in before.items():
-        signal.signal(number, handler)
+    for number, function in before.items():
+        signal.signal(number, function)
 
 
 def interrupted(function, number, line):
@@ -57,7 +62,7 @@ def interrupted(function, number, line):
 def test_a_handler_can_make_a_collective_at_any_line_of_another(handle, number):
     groups, turns, is_over = queue.Queue(), queue.Queue(), threading.Event()
 
-    def rank(group):
+    def member(group):
         if not group.rank():    # only the main thread runs handlers
             groups.put(group)
             is_over.wait()
@@ -75,7 +80,7 @@ def test_a_handler_can_make_a_collective_at_any_line_of_another(handle, number):
     with ThreadPoolExecutor() as pool, pytest.MonkeyPatch.context() as patch:
         patch.setattr(channel, "_counts", lambda: counts)
         patch.setattr(channel, "AFTER_STEP", [])
-        ranks = pool.submit(in_group, World(1, 1), rank, limit_s=60)
+        ranks = pool.submit(in_group, World(1, 1), member, limit_s=60)
         group = groups.get()
         try:
             for line in itertools.count():
@@ -100,3 +105,51 @@ def test_the_calls_of_a_program_take_only_locks_that_keep_handlers_out():
             for line in path.read_text().splitlines()
             if re.search(r"threading\.(R?Lock|Condition|Event|Semaphore)\((?!self)", line)
             and line.split()[0] not in ("bell", "_starting")] == []
+
+
+def delivery(at, is_own=True, grace_s=600):
+    """Returns when the leader lets the handlers run, if it does. at: the states by the time."""
+    core = leader.Leader(leader.Facts(0.0), 0, grace_s)
+    core._states, released_s, result = at(0), None, None
+    steps = core._deliver(signal.SIGUSR1, is_own)
+    with contextlib.suppress(StopIteration):
+        while True:
+            action, now_s = steps.send(result), core.facts.now_s
+            if isinstance(action, Wait):
+                core.facts = core.facts._replace(now_s=now_s + action.seconds)
+            elif isinstance(action, Call):
+                released_s = now_s if action.name == "release" else released_s
+                result = [4, 9] if action.name == "propose" else at(now_s)
+                last = action
+    assert last == Call("aim", (0,))
+    return released_s
+
+
+def rank(chances, held=(signal.SIGUSR1,), **more):
+    return State(**{"holds": True, "chances": chances, "saved": 9 * (chances == 9), "held": held,
+                    **more})
+
+
+@pytest.mark.parametrize(("at", "is_own", "wanted_s"), [
+    (lambda now_s: [rank(min(3 + int(now_s / 20), 9)), rank(9)], True, 120),
+    (lambda _: [rank(3), rank(9)], True, 300),
+    (lambda _: [rank(8), rank(8)], True, leader.SAME_STEP_S),
+    (lambda _: [rank(3), rank(8, holds=False, code=-15)], True, 0),
+    (lambda now_s: [rank(3, holds=now_s < 40), rank(8, holds=False)], True, 40),
+    (lambda _: [rank(9), rank(9, ())], True, 0),
+    (lambda now_s: [rank(9), rank(9, [signal.SIGUSR1] * (now_s > 5))], False, 5),
+    (lambda _: [rank(9), rank(9, ())], False, leader.SAME_STEP_S),
+    (lambda _: [rank(9), rank(9, (), wants_end=True)], False, None)],
+    ids=["slow site", "hang", "evaluation", "death", "end of the loop", "no handler",
+         "late signal", "lone signal", "stop"])
+def test_a_signal_waits_for_a_common_step_but_not_for_ever(at, is_own, wanted_s):
+    assert delivery(at, is_own) == pytest.approx(wanted_s, abs=1)
+
+
+@pytest.mark.full
+def test_a_held_handler_saves_although_no_step_comes(workspace):
+    code = ("from viaduct.world.saving import holds; globals()['it'] = holds.holding(); "
+            "it.__enter__(); " + handler(SAVE, "sys.exit(0)"))
+    world, run, _ = holding(workspace, code, sync={"between": {"mode": "local"}})
+    run.terminate()
+    assert world.ends(run, 143, "stopped")["checkpoint"]["step"] == 8

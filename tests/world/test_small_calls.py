@@ -1,15 +1,12 @@
 """The pure parts of small calls. tests/long/test_small_calls_runs.py has whole runs."""
 import json
 import re
-import signal
-from types import SimpleNamespace
 
 import pytest
 import torch
 
-from viaduct.world.gradients.small_calls import bill, known, lockstep, origins
+from viaduct.world.gradients.small_calls import bill, known, origins
 from viaduct.world.gradients.small_calls.ballots import Ballots
-from viaduct.world.saving import handlers
 
 
 def entries_of(text):
@@ -30,54 +27,6 @@ def test_a_vote_counts_from_the_next_sum_on():
 def test_a_count_is_scaled_to_all_ranks(here, places, total):
     filled = known.counts(torch.tensor(here)[:, None], places)
     assert filled.shape == (places, 1) and sum(here) + filled.sum() == total
-
-
-@pytest.fixture
-def no_handlers():
-    before = {number: signal.signal(number, signal.SIG_DFL) for number in handlers.SIGNALS}
-    yield
-    for number, handler in before.items():
-        signal.signal(number, handler)
-
-
-@pytest.mark.usefixtures("no_handlers")
-@pytest.mark.parametrize("kind", [known.SIGTERM, known.TOKENS, known.METRICS])
-@pytest.mark.parametrize("number", handlers.SIGNALS, ids=lambda number: number.name)
-def test_any_handler_that_viaduct_has_not_replaced_counts(monkeypatch, kind, number):
-    monkeypatch.setattr(handlers.channel, "own_name", lambda: "rank")
-    row = known.Known(kind, ())
-    signal.signal(number, signal.SIG_IGN)
-    assert not lockstep.handled_signal(row, None)
-    signal.signal(number, lambda *_: None)
-    assert lockstep.handled_signal(row, None) == number.name
-    with handlers.deferred():
-        assert bool(lockstep.handled_signal(row, None)) == (number != signal.SIGTERM)
-        signal.signal(number, lambda *_: None)
-        assert lockstep.handled_signal(row, None) == number.name
-
-
-class _SignalConnector:
-    """Has the names of Lightning's class."""
-
-    def _sigterm_notifier_fn(self, *_):
-        pass
-
-    def _slurm_sigusr_handler_fn(self, *_):
-        pass
-
-
-@pytest.mark.usefixtures("no_handlers")
-@pytest.mark.parametrize(("more", "spec", "wanted"), [
-    ([], {}, ""), ([], {"folder": "out"}, "SIGTERM"), ([print], {}, "SIGTERM"),
-    ([_SignalConnector()._slurm_sigusr_handler_fn], {}, "SIGTERM")])
-def test_the_handler_of_lightning_counts_if_a_save_may_follow(monkeypatch, more, spec, wanted):
-    def composed(*_):
-        pass
-    composed.signal_handlers = [_SignalConnector()._sigterm_notifier_fn, *more]
-    signal.signal(signal.SIGTERM, composed)
-    monkeypatch.setenv("VIADUCT_LOOP", json.dumps({"torchrun": spec}))
-    trainer = SimpleNamespace(callbacks=[], datamodule=None)
-    assert lockstep.handled_signal(known.Known(known.SIGTERM, ()), trainer) == wanted
 
 
 def test_only_a_change_of_the_code_makes_another_caller():

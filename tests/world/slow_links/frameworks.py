@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -12,9 +13,10 @@ from common import PLACE, RANK, SIZE, crossed, flat
 
 from viaduct.common.tensors.hashes import bytes_of
 from viaduct.world.gradients.small_calls import known
+from viaduct.world.saving import words
 
 STEPS, TOKENS_MAX = 8, 750
-TRAINERS = "trainer", "sft", "dpo", "handler", "twice"
+TRAINERS = "trainer", "sft", "dpo", "handler", "thread", "twice"
 WORDS = [f"w{n}" for n in range(30)]
 GATES = Path(os.environ["TEST_GATES"])
 signals = []
@@ -24,13 +26,13 @@ def handle(number):
     signal.signal(number, lambda *_: signals.append(number))
 
 
-def hold(kind, step):
-    """Waits for a stop inside a step. Unless a call holds them together, site b lags behind."""
-    time.sleep(0.5 * PLACE.site)
-    if step == STEPS or any(GATES.glob(f"{kind}-?")):
+def drift(kind, step, has_signal=lambda: signals):
+    """Waits for a signal inside a step, in which site b is some steps behind site a."""
+    if step == STEPS - 5 * PLACE.site:
+        (GATES / f"pid-{RANK}").write_text(str(os.getpid()))
         (GATES / f"{kind}-{RANK}").touch()
-        return True
-    return False
+        while not has_signal() and words.own()[words.TARGET] in (0, words.DECIDING):
+            time.sleep(0.01)
 
 
 def text(number, length):
@@ -60,9 +62,10 @@ def with_trainer(kind):
 
     class SavesAtSignal(transformers.TrainerCallback):
         def on_step_begin(self, args, state, control, **_):
-            if hold(kind, state.global_step):
-                while not signals:
-                    time.sleep(0.01)
+            if state.global_step == 2 and kind == "handler":
+                for number in signal.SIGTERM, signal.SIGUSR1:
+                    handle(number)
+            drift(kind, state.global_step)
 
         def on_step_end(self, args, state, control, **_):
             if signals:
@@ -106,10 +109,14 @@ def with_trainer(kind):
         return batches, count
 
     trainer.get_batch_samples = counted
-    if kind == "handler":       # with save_only_model, Viaduct leaves the handler in place
+    if kind in ("handler", "thread"):       # with save_only_model, Viaduct asks for no save
         vars(trainer.args).update(save_only_model=True, logging_steps=100, eval_strategy="no")
         trainer.add_callback(SavesAtSignal())
+    if kind == "thread":
         handle(signal.SIGTERM)
+        (thread := threading.Thread(target=trainer.train)).start()
+        thread.join()
+        return
     if kind == "twice":     # its last steps come after its last log
         trainer.args.max_steps = 7
         trainer.args.eval_strategy = "no"
@@ -117,10 +124,7 @@ def with_trainer(kind):
         report("first", trainer.model, calls,
                metrics=[metrics[name] for name in ("num_tokens", "entropy")])
         calls.clear()
-        if not RANK:
-            handle(signal.SIGUSR2)
     trainer.train()
-    signal.signal(signal.SIGUSR2, signal.SIG_DFL)
     logs = [{name: value for name, value in row.items()
              if not any(each in name for each in ("runtime", "second", "grad_norm"))}
             for row in trainer.state.log_history[:-1]]
@@ -137,15 +141,12 @@ def with_lightning(kind):
             super().__init__()
             self.layer = torch.nn.Linear(8, 8)
 
-        def on_train_start(self):
-            if kind == "late_handler" and RANK == SIZE - 1:
-                handle(signal.SIGTERM)
-
         def training_step(self, batch):
             calls.append(len(crossed))
-            if kind == "finally" and hold(kind, self.global_step):
-                while not self.trainer.received_sigterm:
-                    time.sleep(0.01)
+            if kind == "in_handler" and self.global_step == 2:
+                signal.signal(signal.SIGTERM, lambda *_: (save(), sys.exit(0)))
+            if kind in ("finally", "in_handler"):
+                drift(kind, self.global_step, lambda: self.trainer.received_sigterm)
             if kind in ("max_time", "endless", "last"):
                 time.sleep(0.01 + 0.03 * PLACE.site)
                 if self.global_step == STEPS:
@@ -158,11 +159,14 @@ def with_lightning(kind):
         def configure_optimizers(self):
             return torch.optim.Adam(self.parameters(), 0.01)
 
+    def save():
+        print("saves after step", trainer.global_step, flush=True)
+        trainer.save_checkpoint("out/end.ckpt")
+
     torch.manual_seed(0)
     module, rows = Line(), torch.utils.data.DataLoader(torch.randn(14 * SIZE, 8), 2)
     options = {"lightning": {"max_epochs": 2}, "max_time": {"max_time": {"seconds": 2}},
                "early": {"callbacks": [callbacks.EarlyStopping("score", patience=2)]},
-               "late_handler": {"max_epochs": 1},
                "by_time": {"val_check_interval": {"hours": 1}, "max_epochs": 1},
                "last": {"callbacks": [callbacks.ModelCheckpoint("out", save_last=True,
                                                                 every_n_train_steps=10**6)]},
@@ -176,8 +180,7 @@ def with_lightning(kind):
         trainer.fit(module, rows, rows if kind in ("early", "by_time") else None)
     finally:
         if kind == "finally":
-            print("saves after step", trainer.global_step, flush=True)
-            trainer.save_checkpoint("out/end.ckpt")
+            save()
     report(kind, module, calls, steps=trainer.global_step)
 
 

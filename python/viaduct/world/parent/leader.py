@@ -5,6 +5,7 @@ The parent of rank 0 runs this core. actions.py has its interface.
 from __future__ import annotations
 
 import math
+import signal
 from typing import Callable, NamedTuple
 
 from ..folder import cuts
@@ -18,6 +19,7 @@ IDLE_S, LOOK_S, LOOK_SHARE = 0.5, 0.02, 0.05
 SAVE_WAIT_S = 5.0       # for a periodic save that is under way, before the signal
 WAIT_STEPS = 3          # in which a program answers a signal, or proves a save
 WARNING_S = 15.0        # for a program that looks at its flag only now and then
+SAME_STEP_S = 15.0      # for which a signal is held while all ranks stay in one step
 EXIT_S, STOP_EXIT_S = 8.0, 30.0     # from SIGTERM to SIGKILL, at a restart and at a stop
 SAVE_SHARE = 0.75       # of the time until Slurm's kill; the job must be requeued in the rest
 
@@ -40,6 +42,7 @@ class Leader:
         self._is_ending = self._has_told = False
         self._has_news = False      # that a wait inside a decision has taken
         self._half_time_s = math.inf     # when half of the time for the end is over
+        self._end_s = math.inf      # when all of it is
 
     def _look(self) -> Steps[None]:
         self._states = yield from actions.states()
@@ -53,7 +56,7 @@ class Leader:
         self._states = yield from actions.states("begin_end")
         left_s = min((each.left_s for each in self._states if each.left_s), default=math.inf)
         limit_s, key = min((SAVE_SHARE * left_s, "slurm.drain"), (self._grace_s, "worker.grace"))
-        self._half_time_s = self.facts.now_s + limit_s / 2
+        self._half_time_s, self._end_s = self.facts.now_s + limit_s / 2, self.facts.now_s + limit_s
         yield Deadline(limit_s, f"the program has not saved and ended within {key}")
 
     def _pause(self, began_s: float) -> Steps[None]:
@@ -118,6 +121,10 @@ class Leader:
             if all(each.is_finished for each in self._states):
                 yield Call("finish", (max(each.steps for each in self._states),))
                 return
+            if not self._is_ending and (held := [n for each in self._states for n in each.held]):
+                yield from self._deliver(held[0], is_own=False)
+                self._has_news = True
+                continue
             is_asked = self._is_ending or self.facts.wish == END_AT_SAVE
             if is_asked and self._loses_nothing():
                 return (yield from self._end(None))
@@ -147,10 +154,15 @@ class Leader:
         yield Call("copy_last", (clock, by_handler))
 
     # ---- a Trainer or Lightning ----
+    def _aim(self, only_halts: bool) -> Steps[int]:
+        """Chooses the first chance that no rank has passed."""
+        target: int = max((yield Call("propose")))
+        yield Call("aim", (target, only_halts))
+        return target
+
     def _save(self) -> Steps[bool]:
         """Lets all ranks save at one step. Returns whether the program has then ended."""
-        target = max((yield Call("propose")))
-        yield Call("aim", (target,))
+        target = yield from self._aim(only_halts=False)
         yield from self._until(lambda: not self._can_save()
                                or all(each.saved == target for each in self._states))
         if not self._can_save() or not (self._is_ending or self.facts.wish):
@@ -167,12 +179,39 @@ class Leader:
         yield from self._end(None if opened else [each.batch for each in found])
         return True
 
+    def _deliver(self, number: int, is_own: bool = True) -> Steps[None]:
+        """Lets the ranks that hold signals handle this one after the same step, if that comes.
+
+        is_own: the parents have sent it. One from outside may still be on its way to some ranks,
+        and waits for the parents' own if the program is to end.
+        """
+        if not any(each.holds for each in self._states):
+            return
+        target = yield from self._aim(only_halts=True)
+        began_s = moved_s = self.facts.now_s
+        until_s, before = began_s + min(self._grace_s, self._end_s - began_s) / 2, set[int]()
+        while self.facts.now_s < until_s:
+            yield from self._pause(began_s)
+            if (chances := {each.chances for each in self._states}) != before or len(chances) > 1:
+                moved_s, before = self.facts.now_s, chances
+            have_halted = all(each.saved == target and (is_own or number in each.held)
+                              for each in self._states if each.holds)
+            if (have_halted or self.facts.now_s > moved_s + SAME_STEP_S
+                    or (self._is_ending and not is_own)
+                    or any(each.code is not None for each in self._states)):
+                break
+        if is_own or not self._is_ending:
+            yield Call("release", (int(number),))
+        yield Call("aim", (0,))
+
     # ---- any other program ----
     def _warn(self) -> Steps[bool]:
         """Passes a scheduler's SIGUSR1 or SIGUSR2 on, and lets the ranks that handle it answer."""
-        warning, steps = max(each.warning for each in self._states), self._steps()
+        warning = max(each.warning for each in self._states)
         handles = yield Call("warn", (warning,))
-        until_s = self.facts.now_s + WARNING_S
+        if any(handles):
+            yield from self._deliver(warning)
+        steps, until_s = self._steps(), self.facts.now_s + WARNING_S
         yield from self._until_proven(
             lambda: self.facts.now_s > self._half_time_s or (
                 self._steps() >= steps + WAIT_STEPS and self.facts.now_s > until_s),
@@ -191,6 +230,7 @@ class Leader:
         is_warned = yield from self._warn()
         opened = cuts.opened((yield from positions()))
         torn = yield Call("terminate", (is_warned, opened))
+        yield from self._deliver(signal.SIGTERM)
         yield from self._until(self._have_ended)
         found = yield from positions()
         files = cuts.unproven(found)

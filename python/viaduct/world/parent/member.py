@@ -50,8 +50,9 @@ class Member:
         self.is_ending = threading.Event()      # so the program's end is no death
         self.functions: dict[str, Callable[..., Any]] = {
             "state": self.state, "begin_end": self._begin_end, "propose": self._propose,
-            "aim": self._aim, "warn": self._warn, "terminate": self._terminate,
-            "end": self.end, "written": self._written}
+            "aim": self._aim, "release": self._release, "warn": self._warn,
+            "terminate": self._terminate, "end": self.end, "written": self._written,
+            "has_news": self._held}
 
     def note_signal(self, *_: object) -> None:
         """Handles this process's SIGTERM, which a scheduler has then sent to the program too."""
@@ -119,7 +120,11 @@ class Member:
             is_idle=self._is_idle, can_save=code is None and bool(own[words.CAN_SAVE]),
             has_trained=own[words.TRAINED_STEP] == steps > 0, saved=own[words.SAVED],
             wants_end=wants_end, handler=own[words.HANDLER], exit=self._exit(),
-            warning=warning, left_s=left_s)
+            warning=warning, left_s=left_s, holds=code is None and bool(own[words.HOLDS]),
+            held=self._held() if code is None else [], chances=own[words.CHANCES])
+
+    def _held(self) -> list[int]:
+        return [number for number, word in words.HELD.items() if self.words[word] == words.WAITING]
 
     def _begin_end(self) -> State:
         self.words[words.IS_ENDING] = 1
@@ -132,10 +137,27 @@ class Member:
         time.sleep(SETTLE_S)
         return self.words[words.CHANCES] + 1
 
-    def _aim(self, target: int) -> None:
+    def _aim(self, target: int, only_halts: bool = False) -> None:
         if target == words.LEAVE:   # first, or a shell script would run its next command
+            self._release(signal.SIGTERM)
             self._program.terminate()
+        if target:      # a rank may just have read the old one
+            self.words[words.ONLY_HALTS] = only_halts
         self.words[words.TARGET] = target
+
+    def _release(self, number: int) -> None:
+        """Lets the handler of a held signal run: after the rank's halt, or else at once.
+
+        SIGTERM ends the training, so no signal is held any longer.
+        """
+        own = self.words
+        if is_last := number == signal.SIGTERM:
+            own[words.HOLDS] = 0
+        for each in self._held():
+            if is_last or each == number:
+                own[words.HELD[each]] = words.DUE
+                if own[words.SAVED] != own[words.TARGET]:
+                    self._program.warn(each)
 
     def _warn(self, number: int) -> bool:
         return number in (signal.SIGUSR1, signal.SIGUSR2) and self._program.warn(number)
@@ -155,6 +177,7 @@ class Member:
     def end(self, grace_s: float) -> None:
         """Ends the program without a save. A framework would take SIGTERM for a request."""
         defers = self.words[words.CAN_SAVE] and self.words[words.TARGET] != words.LEAVE
+        self.words[words.HOLDS] = 0     # no further step may come
         self._program.end(0 if defers else grace_s)
 
     def _written(self) -> list[str]:

@@ -29,6 +29,9 @@ class State(NamedTuple):
     exit: int = 0
     warning: int = 0            # the signal by which a scheduler has announced the end
     left_s: int = 0             # until it kills the job; 0: that is not known
+    holds: bool = False         # its handlers wait until all ranks have halted; saving/holds.py
+    held: Sequence[int] = ()    # the signals that wait
+    chances: int = 0            # for a save or a halt, so far
 
 
 def still_open(paths: Sequence[str]) -> str:

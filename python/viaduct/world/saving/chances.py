@@ -19,8 +19,8 @@ from typing import Any
 from ... import ending
 from ...common.messages.mail import WorldLost
 from .. import channel
-from . import handlers, words
-from .words import CAN_SAVE, CHANCES, DECIDING, LEAVE, SAVED, TARGET
+from . import handlers, holds, words
+from .words import CAN_SAVE, CHANCES, DECIDING, HOLDS, LEAVE, ONLY_HALTS, SAVED, TARGET
 
 LOOK_S = 0.005
 
@@ -42,9 +42,10 @@ def offered(obstacle: str) -> Iterator[None]:
     if obstacle or threading.current_thread() is not threading.main_thread():
         if spec().get("folder"):
             channel.ask("obstacle", text=obstacle or "it trains outside the main thread")
-        yield
+        with holds.holding():
+            yield
         return
-    with handlers.deferred():
+    with handlers.deferred(), holds.holding():
         words.own()[CAN_SAVE] = 1
         try:
             yield
@@ -70,22 +71,32 @@ def withdraw() -> None:
 
 
 def is_due() -> bool:
-    """Counts a chance to save, and returns whether all ranks take this one."""
+    """Counts a chance to save, and returns whether all ranks take this one. It may run handlers."""
     own = words.own()
-    if not own[CAN_SAVE]:
+    if not (own[CAN_SAVE] or own[HOLDS]):
         return False
     own[CHANCES] += 1
     while (target := own[TARGET]) == DECIDING:
         time.sleep(LOOK_S)
-    return 0 < target <= own[CHANCES]
+    is_target = 0 < target <= own[CHANCES]
+    if is_target and own[ONLY_HALTS]:
+        _await_others(target)
+        return False
+    return is_target and bool(own[CAN_SAVE])
+
+
+def _await_others(target: int) -> None:
+    own = words.own()
+    own[SAVED] = target
+    while target and own[TARGET] == target:
+        time.sleep(LOOK_S)
+    holds.deliver(words.DUE)
 
 
 def saved() -> None:
     """Waits until all ranks have saved. Then the rank trains on, or its process ends."""
     own = words.own()
-    target = own[SAVED] = own[TARGET]
-    while target and own[TARGET] == target:
-        time.sleep(LOOK_S)
+    _await_others(own[TARGET])
     if own[TARGET] == LEAVE:
         from ..folder import attach as folder
         folder.after_last_step()

@@ -13,9 +13,8 @@ from typing import Any, Callable
 from ... import patches
 from ...common import locks
 from .. import channel
-from ..signals import OWN_HANDLERS, SIGNALS
-from . import time_limit, words
-from .words import EXIT, HANDLED_S, HANDLER, IS_ENDING
+from . import holds, time_limit, words
+from .words import EXIT, HANDLED_S, HANDLER, IS_ENDING, SIGNALS
 
 Original = Callable[..., Any]
 RETRY_S = 0.001
@@ -40,10 +39,10 @@ class _Watched:
     def __call__(self, number: int, frame: FrameType | None) -> None:
         if locks.is_held():
             _send_again(number)
-        elif number in SIGNALS:
-            self._watch(number, frame)
-        else:
+        elif number not in SIGNALS:
             self.handler(number, frame)
+        elif holds.admits(number):
+            self._watch(number, frame)
 
     def _watch(self, number: int, frame: FrameType | None) -> None:
         own = words.own()
@@ -102,7 +101,6 @@ def deferred() -> Iterator[None]:
             _set_handler(number, before if before and os.getpid() == pid else signal.SIG_DFL)
             signal.raise_signal(number)
 
-    OWN_HANDLERS.add(on_term)
     before = _set_handler(signal.SIGTERM, on_term)
     try:
         yield

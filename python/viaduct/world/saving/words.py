@@ -7,6 +7,7 @@ from __future__ import annotations
 import functools
 import mmap
 import os
+import signal
 from pathlib import Path
 
 from .. import channel
@@ -35,11 +36,17 @@ WRITTEN = "written"     # a file with the paths that the rank has written since 
  EARLIER_CODE,      # of the last such process that had failed before that one began
  PLAIN_PID,         # the last such process that shows no sign of being the training
  SAID_NO,           # says_no() was true of an earlier process
- BATCH) = range(22)     # the first of the numbers of a batches.Batch
+ HOLDS,             # a framework trains with local steps, so the program's handlers must wait
+ ONLY_HALTS,        # TARGET is for those handlers, and not for a save
+ *_HELD,            # what has become of each of SIGNALS
+ BATCH) = range(27)     # the first of the numbers of a batches.Batch
+SIGNALS = signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2
+HELD = dict(zip(map(int, SIGNALS), _HELD))
 SIZE_BYTES = 8 * (BATCH + 4)
 
 DECIDING, LEAVE = (1 << 64) - 1, (1 << 64) - 2      # of TARGET
 UNCALLED, ENTERED, RETURNED = range(3)      # of HANDLER
+NO_SIGNAL, WAITING, DUE = range(3)          # of the words in HELD
 UNKNOWN, ORDERLY, TORN = range(3)           # of EXIT
 
 

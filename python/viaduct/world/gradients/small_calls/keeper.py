@@ -13,7 +13,7 @@ from ...group.limits import local_steps
 from ...group.observers import OBSERVERS, Observer, Route
 from ..meter import IN_A_ROW
 from ..models import Models
-from . import known, lockstep, origins
+from . import known, origins
 from .ballots import Ballots, Streaks
 from .bill import KEPT_CALLS
 from .step_calls import StepCalls
@@ -42,17 +42,15 @@ class Keeper(Observer):
         return None
 
     def _ballots_of(self, row: known.Known, trainer: Any) -> ByGroup:
-        """Each training votes again, because it may have other handlers and callbacks."""
+        """Each training votes again, which also lets all sites begin it together."""
         training = known.training_of(row, trainer)
         if trainer not in self._trainings or self._trainings[trainer][0] is not training:
             self._trainings[trainer] = training, defaultdict(Ballots)
         return self._trainings[trainer][1]
 
     def _may_vote(self, row: known.Known, trainer: Any) -> bool:
-        if lockstep.validates_by_time(trainer) or (
-                row.kind == known.METRICS and self._logs.lacking):
-            return False
-        return not lockstep.handled_signal(row, trainer) or origins.present().is_among(self._inside)
+        return not (known.validates_by_time(trainer)
+                    or (row.kind == known.METRICS and self._logs.lacking))
 
     def _route_known(self, ballots: Ballots, row: known.Known, trainer: Any) -> Route | None:
         if row.kind in self._crossing:

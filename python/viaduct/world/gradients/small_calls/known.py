@@ -41,8 +41,8 @@ class Known(NamedTuple):
         return self.sources[0]
 
 
-# Lightning 2.5.2 to 2.6.6. Its handler of SIGTERM makes a broadcast too, at any point of a step.
-# That would meet another call, and is needless, because each rank gets the signal.
+# Lightning 2.5.2 to 2.6.6. Its handler of SIGTERM makes a broadcast too, which can meet another
+# call if the ranks have not halted for it. It is needless, because each rank gets the signal.
 _FLAG = Known(SIGTERM, ("d878e16f3fac48b4", "19b875e7a1e4ae51"))
 CALLERS = {
     **{(f"{package}.{module}", function): _FLAG._replace(is_void=is_void)
@@ -72,6 +72,11 @@ def present() -> tuple[Known, Any] | None:
         return None
     owner = frame.f_locals["self"]
     return known, owner.trainer if known.kind == SIGTERM else owner
+
+
+def validates_by_time(trainer: Any) -> bool:
+    """Each rank of Lightning then reads its own clock, so only the flag keeps them in step."""
+    return getattr(trainer, "_val_check_time_interval", None) is not None
 
 
 def training_of(known: Known, trainer: Any) -> object:

@@ -14,7 +14,7 @@ from ... import channel
 from ...group.observers import Observer, Treatment
 from .. import callers
 from ..meter import IN_A_ROW, WATCHED_CALLS, WATCHED_STEPS
-from . import bill, known, lockstep, origins
+from . import bill, known, origins
 from .ballots import Streaks
 from .origins import Origin
 
@@ -45,13 +45,9 @@ def _is_flag(call: str, tensor: torch.Tensor) -> bool:
         tensor.numel() == 1 and tensor.item() in ((0, 1) if call == "all_reduce" else (0,)))
 
 
-def _obstacle_of_known(row: known.Known, trainer: Any, origin: Origin) -> str:
-    if lockstep.validates_by_time(trainer):
-        return "val_check_interval is a time"
-    if name := lockstep.handled_signal(row, trainer):
-        return (f"crosses because a handler of {name} may lead to a save; if it never does, "
-                f"add {origin.name} to keep_inside")
-    return "another rank has a signal handler or a callback that may save, or the versions differ"
+def _obstacle_of_known(trainer: Any) -> str:
+    return "val_check_interval is a time" if known.validates_by_time(trainer) else (
+        "the ranks' versions differ")
 
 
 class StepCalls(Observer):
@@ -84,7 +80,7 @@ class StepCalls(Observer):
             return
         key = call, origins.present()
         cost = self._costs[key]
-        cost.obstacle = _obstacle_of_known(*found, key[1]) if found else ""
+        cost.obstacle = _obstacle_of_known(found[1]) if found else ""
         cost.count, cost.size_bytes = cost.count + 1, max(cost.size_bytes, size_bytes)
         cost.streak = self._streaks.note(key, WATCHED_STEPS - self._steps_left)
         self._thread.open = cost, time.monotonic()
