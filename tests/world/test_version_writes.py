@@ -3,7 +3,6 @@ import os
 import shutil
 import subprocess
 import sys
-import time
 
 import harness
 import pytest
@@ -43,8 +42,8 @@ class Site:
         self.write({"run/state/version": f"{number} 0\n"})
 
     def let_time_pass(self):
-        for mark in (self.folder / "run/state/versions/written").rglob("*"):
-            os.utime(mark, (time.time() - 60,) * 2)
+        for path in (self.folder / "run/state/versions").rglob("*"):
+            os.utime(path, (path.stat().st_mtime - 60,) * 2)
 
     def rank(self, is_preloaded=False, program="train.py"):
         """Returns the pins, and what runs code in that rank."""
