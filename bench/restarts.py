@@ -1,4 +1,4 @@
-"""Measures what preemptions, kills and edits cost an unchanged Trainer. A JSON line per part.
+"""Measures what preemptions, kills, edits and returns cost a Trainer. A JSON line per part.
 
 Two sites of one rank join a hub. It needs root, for two network namespaces.
 """
@@ -16,12 +16,14 @@ import sys
 import time
 from collections.abc import Callable
 from statistics import median
+from typing import Any
 
 from one_world import FIRST_PORT, HERE, PATIENCE_S, VIADUCT, Job, Json, compare, harness
 
 SCRIPT = HERE / "restarts_script.py"
 BATCH_S, PERIOD_S, NOTICE_S, AWAY_S = 0.5, 300, 30, 60
 NEVER, KILL_SAVE_STEPS, KILLS = 10 ** 9, 20, 3
+RETURN_MBITS, MANY_SAVES, REPLACED_S = 40, 10, 12
 
 
 class Training(Job):
@@ -43,16 +45,17 @@ class Training(Job):
                     "--local-addr=127.0.0.1", f"--max-restarts={KILLS}", SCRIPT,
                     *self._arguments(*values))
 
-    def hub(self, *values: float, **checkpoint: str) -> None:
+    def hub(self, *values: float, port: int = FIRST_PORT, wait: str = "10s",
+            **checkpoint: str) -> None:
         assert self.sites
         (self.folder / "code").mkdir()
         (self.folder / "job.yaml").write_text(json.dumps({
             "viaduct": "v1", "name": "restarts", "parallel": "torchrun", "export": None,
             "worker": {"program": shutil.copy(SCRIPT, self.folder / "code"), "resume_args": [],
                        "args": self._arguments(*values)},
-            "checkpoint": {"folder": "out", **checkpoint}, "sync": {"between": {"wait": "10s"}},
+            "checkpoint": {"folder": "out", **checkpoint}, "sync": {"between": {"wait": wait}},
             "coordinator": {"door": "hub"},
-            "sites": [{"name": "hub", "ranks": 0, "door": f"{self.sites.address[0]}:{FIRST_PORT}"},
+            "sites": [{"name": "hub", "ranks": 0, "door": f"{self.sites.address[0]}:{port}"},
                       *({"name": name, "via": "join", "ranks": 1, "threads": 1, "token": "reusable"}
                         for name in "ab")]}))
         self._spawn(0, VIADUCT, "run", "job.yaml", "--dir", self.folder / "run")
@@ -67,8 +70,8 @@ class Training(Job):
         harness.wait_for((home / f"state/agent-{name}.accepted").exists, PATIENCE_S,
                          running=self.processes)
 
-    def preempt(self, notice_s: float) -> None:
-        """Takes the far site away with its disk, and returns when another machine has joined."""
+    def take_away(self, notice_s: float = 0) -> None:
+        """Kills the far site."""
         site = self.processes.pop()
         if notice_s:
             site.terminate()
@@ -78,12 +81,14 @@ class Training(Job):
         for pid in harness.below(self.folder / "far"):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        time.sleep(AWAY_S)
+
+    def replace(self) -> None:
+        """Returns when another machine has joined as the far site, with an empty disk."""
         shutil.rmtree(self.folder / "far")
         self.join(1)
 
 
-def preemptions(sites: compare.FarSites, periods: int, notice_s: float, **checkpoint: str) -> Json:
+def preemptions(sites: compare.FarSites, periods: int, notice_s: float, **checkpoint: Any) -> Json:
     """The share counts whole periods, against the speed of the run's first steps."""
     length, dice, absent_s = int(periods * PERIOD_S / BATCH_S * 0.9), random.Random(notice_s), 0.0
     with Training(sites) as job:
@@ -93,7 +98,9 @@ def preemptions(sites: compare.FarSites, periods: int, notice_s: float, **checkp
         for period in range(periods):
             at_s = first["at_s"] + (period + dice.uniform(0.1, 0.5)) * PERIOD_S
             time.sleep(max(at_s - time.monotonic(), 0))
-            job.preempt(notice_s)
+            job.take_away(notice_s)
+            time.sleep(AWAY_S)
+            job.replace()
             absent_s += time.monotonic() - at_s
         job.processes[0].wait()
         steps = job.steps()
@@ -168,15 +175,42 @@ def applies(sites: compare.FarSites) -> Json:
             "repeated": len(steps) - len(set(steps))}
 
 
+def returns(sites: compare.FarSites) -> Json:
+    """Two jobs take turns. Each stands still without its far site while the other one returns."""
+    def come_back(job: Training) -> tuple[float, float]:
+        count, began_s, sent_bytes = len(job.steps()), time.monotonic(), sites.wan.crossed()[0]
+        job.replace()
+        seconds = float(job.reach(count + 1)["at_s"]) - began_s
+        sent_bytes = sites.wan.crossed()[0] - sent_bytes
+        job.take_away()
+        return round(seconds, 1), round(sent_bytes / 1e6)
+
+    with Training(sites) as one, Training(sites) as many:
+        for port, (job, kept) in enumerate([(one, 1), (many, MANY_SAVES)], FIRST_PORT):
+            job.hub(NEVER, BATCH_S, NEVER, kept, port=port, wait="forever")
+            harness.wait_for((job.folder / f"join/ckpt/a/step-{MANY_SAVES:08}").exists, PATIENCE_S,
+                             running=job.processes)
+            job.take_away()
+        time.sleep(REPLACED_S)      # until then, a new machine would wait for the old one
+        turns = [(come_back(one), come_back(many)) for _ in range(KILLS)]
+        saves = [len(list(job.folder.glob("out/checkpoint-*"))) for job in (one, many)]
+        for job in one, many:
+            subprocess.run([VIADUCT, "stop", job.folder / "run"], check=True, stdout=sys.stderr)
+    return {"saves": saves, "pause_s": [[turn[i][0] for turn in turns] for i in (0, 1)],
+            "mb_until_first_step": [[turn[i][1] for turn in turns] for i in (0, 1)],
+            "ratio": round(median(b[0] / a[0] for a, b in turns), 2)}
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("part", choices=("notice", "sudden", "kill", "apply"))
+    parser.add_argument("part", choices=("notice", "sudden", "kill", "apply", "return"))
     parser.add_argument("--periods", type=int, default=2)
     given = parser.parse_args()
     os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_DISABLE_TELEMETRY="1")
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)     # pip leaves bytecode for all packages
-    with compare.FarSites(1000, 5) as sites:
+    with compare.FarSites(RETURN_MBITS if given.part == "return" else 1000, 5) as sites:
         figures = (kills(sites) if given.part == "kill" else
+                   returns(sites) if given.part == "return" else
                    applies(sites) if given.part == "apply" else
                    preemptions(sites, given.periods, NOTICE_S) if given.part == "notice" else
                    preemptions(sites, given.periods, 0, every="1m"))

@@ -1,4 +1,7 @@
-"""The Trainer of bench/restarts.py: LOG STEPS SLEEP_S SAVE_STEPS. It resumes by itself."""
+"""The Trainer of bench/restarts.py: LOG STEPS SLEEP_S SAVE_STEPS [KEPT]. It resumes by itself.
+
+With KEPT, it saves only after its first ten steps, and keeps so many saves.
+"""
 from __future__ import annotations
 
 import glob
@@ -13,7 +16,8 @@ import torch
 import transformers
 
 LOG, STEPS, SLEEP_S, SAVE_STEPS = sys.argv[1], int(sys.argv[2]), float(sys.argv[3]), sys.argv[4]
-SAVE_BYTES = 100_000_000
+KEPT, EARLY_SAVES = (int(sys.argv[5]), 10) if sys.argv[5:] else (1, 0)
+SAVE_BYTES = 50_000_000 if EARLY_SAVES else 100_000_000
 
 
 class Net(torch.nn.ModuleList):
@@ -27,6 +31,7 @@ class Net(torch.nn.ModuleList):
 
 class Witness(transformers.TrainerCallback):
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        control.should_save |= state.global_step <= EARLY_SAVES
         if state.is_world_process_zero:
             with open(LOG, "a") as log, torch.no_grad():
                 print(json.dumps({"step": state.global_step, "at_s": time.monotonic(),
@@ -42,5 +47,5 @@ net, rows = Net([torch.nn.Linear(8, 1)]), torch.randn(1024, 8)
 samples: Any = [{"x": x} for x in rows]
 transformers.Trainer(net, transformers.TrainingArguments(
     "out", use_cpu=True, max_steps=STEPS, learning_rate=1e-3, save_steps=int(SAVE_STEPS),
-    save_total_limit=1, report_to=[], disable_tqdm=True, ddp_find_unused_parameters=False),
+    save_total_limit=KEPT, report_to=[], disable_tqdm=True, ddp_find_unused_parameters=False),
     train_dataset=samples, callbacks=[Witness()]).train(bool(glob.glob("out/checkpoint-*")))

@@ -7,7 +7,10 @@ static void send_wish(struct core *c, struct core_out *out, struct process_id to
 {
     struct core_action *a = core_act(out, CORE_SEND_KEEP);
     a->to = to;
-    a->u.keep = (struct msg_keep){.generation = c->view.generation, .step = c->own.ending.wish};
+    /* A site that leaves with the only whole copy must first give it to the others. */
+    a->u.keep = (struct msg_keep){.generation = c->view.generation,
+                                  .version = c->stopping ? 0 : c->own.ending.leaving,
+                                  .step = c->own.ending.wish};
 }
 
 void torchrun_rank_joined(struct core *c, struct core_out *out, struct process_id who)

@@ -6,7 +6,7 @@
 #include "base/base.h"
 #include "plan/plan_private.h"
 
-enum { SAVE_BYTES_PER_PARAMETER = 12, FOLDER_TIMES = 2 };
+enum { SAVE_BYTES_PER_PARAMETER = 12, MOMENTUM_BYTES_PER_PARAMETER = 4, FOLDER_TIMES = 2 };
 
 void plan_disk(struct run_plan *p, const struct job_spec *spec)
 {
@@ -16,6 +16,20 @@ void plan_disk(struct run_plan *p, const struct job_spec *spec)
 static uint64_t save_bytes(const struct run_plan *p)
 {
     return p->world.sites ? p->parameters * SAVE_BYTES_PER_PARAMETER : 0;
+}
+
+/* A site that returns with an empty disk starts with the newest save and the outer momentum. */
+static uint64_t return_bytes(const struct run_plan *p)
+{
+    if (!p->disk_saves || p->world.sites < 2)
+        return 0;
+    return save_bytes(p) +
+           (pace_is_local(p->pace) ? p->parameters * MOMENTUM_BYTES_PER_PARAMETER : 0);
+}
+
+static double return_seconds(const struct run_plan *p)
+{
+    return (double)return_bytes(p) / p->link.bytes_per_second;
 }
 
 void plan_disk_print(const struct run_plan *p, FILE *out)
@@ -30,6 +44,11 @@ void plan_disk_print(const struct run_plan *p, FILE *out)
     if (save_bytes(p))
         (void)fprintf(out, "  that is %s, if a save has %s of fp32 weights and Adam's state\n",
                       BYTES_TEXT(times * save_bytes(p)), BYTES_TEXT(save_bytes(p)));
+    if (return_bytes(p))
+        (void)fprintf(out,
+                      "return: a site with an empty disk pauses all sites for %.0f s more than a "
+                      "restart\n  it fetches %s first, and older saves during the training\n",
+                      return_seconds(p), BYTES_TEXT(return_bytes(p)));
 }
 
 void plan_disk_json(const struct run_plan *p, FILE *out)
@@ -39,4 +58,6 @@ void plan_disk_json(const struct run_plan *p, FILE *out)
         (void)fprintf(out, ",\"site_disk_saves\":%u", times);
     if (p->disk_saves && save_bytes(p))
         (void)fprintf(out, ",\"site_disk_bytes\":%.0f", (double)(times * save_bytes(p)));
+    if (return_bytes(p))
+        (void)fprintf(out, ",\"return_pause_seconds\":%.6g", return_seconds(p));
 }

@@ -251,3 +251,7 @@ def test_the_plan_states_the_disk(workspace):
     plan = json.loads(harness.viaduct("plan", spec, "--json", "--model", "1B", "--step-time", 1,
                                       "--link", "1Gbit/s,5ms", "checkpoint.keep=1").stdout)
     assert (plan["site_disk_saves"], plan["site_disk_bytes"]) == (4, 48e9)
+    assert plan["return_pause_seconds"] == 96
+    assert "pauses all sites for 128 s" in call(
+        "plan", spec, "--model", "1B", "--step-time", 1, "--link", "1Gbit/s,5ms",
+        "sync.between.mode=local", "sync.between.every=30")

@@ -64,7 +64,7 @@ def take_origin(shelf: Shelf, sites: Sites) -> None:
         raise ViaductError(f"--from {given}: with a hub, the checkpoint must lie at a site. Copy "
                            f"it to that path there and resume, or choose another --dir: {causes}")
     shelf.spread({**shelf.label(label["step"]), "rates": label.get("rates", {})},
-                 held if labels.index(label) == sites.own else None, None)
+                 held if labels.index(label) == sites.own else None)
 
 
 def _own_copy(shelf: Shelf, root: Path, save: str, draft: Path) -> Copy:
@@ -98,7 +98,7 @@ def go_back(shelf: Shelf, sites: Sites, root: Path, save: str) -> None:
                 fresh = shelf.label(label["step"])
                 shelf.spread({**label, **{key: fresh[key] for key in
                                           ("generation", "round", "id", "cut", "final")}},
-                             held, None)
+                             held)
                 return
             errors.append(f"at site {name}, {error}")
         raise ViaductError(f"--from {save}: {'; '.join(errors)}")

@@ -233,6 +233,8 @@ def attach(place: Place) -> None:
         if place.rank == 0:
             steps.checks_export = True
         if not writes.is_preloaded():
+            with contextlib.closing(board.Board(os.environ[board.VARIABLE], 0)) as node:
+                node.ask("unloaded")
             writes.listen(journal.root,
                           functools.partial(writes.note, os.environ[channel.VARIABLE]))
         elsewhere.install(journal.root)

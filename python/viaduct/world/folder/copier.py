@@ -7,10 +7,11 @@ import time
 from typing import Callable
 
 from ...common.native.link import Link
-from . import cuts, disk, entries, links, markers, names, rules, union
+from . import cuts, disk, entries, links, markers, names, returning, rules, union
 from .entries import Listing
 from .gathering import Ending, Overwritten
 from .journal import OPEN, Journal
+from .live import waits
 from .live.keeper import Keeper
 from .live.replica import Replica
 from .shelf import Hooks, Shelf, Unfinished, without_logs
@@ -19,6 +20,7 @@ POLL_S = 0.2
 HOLD_POLLS = 5          # then ranks that wait at different steps try again
 STARVED_S = 300.0
 LINK_POLLS = 300
+SHOW_S = 1.0
 
 
 class Copier:
@@ -37,6 +39,10 @@ class Copier:
         self._saves_before = [0] * len(self._sites.names)   # when nothing stood in a copy's way
         self._doubt = self._cause = ""
         self.on_uncopied: Callable[[str], None] = lambda cause: None
+        self.on_backlog: Callable[[str], None] = lambda text: None
+        self.is_leaving = False     # the other sites are to train on without this one
+        self._backlog, self._backlog_s = "", 0.0
+        self._must_hand_over = False
         self._polls = 0
         self._spans: list[list[cuts.Span]] = []     # by site, of the last poll
         self._checked_s = time.monotonic()
@@ -60,7 +66,9 @@ class Copier:
                 with contextlib.suppress(Ending):
                     self._copy(found[0])
             self._count_uncopied()
+            self._catch_up(has_all_cuts and self._must_hand_over)
             if has_all_cuts:
+                returning.tell_end(self._shelf, self._link)
                 return
             self._polls += 1
             if self._overwritten and (self._polls % HOLD_POLLS == 0 or not self._journal.hold()):
@@ -75,7 +83,10 @@ class Copier:
         spans = [span for span in journal.spans() if span.last >= self._tried]
         learnt = self._keeper.parts.roles.logs - self.logs if self._keeper else ()
         told = self._sites.share([spans, sorted(learnt), self.ending.is_set(), is_last,
-                                  *self._own_doubt()])
+                                  *self._own_doubt(), self._shelf.backlog(), self.is_leaving,
+                                  bool(self._keeper and self._keeper.has_met_bare)])
+        self._note_backlogs([each[6] for each in told], [each[7] for each in told])
+        self._shelf.can_wait = not any(each[8] for each in told)
         self._doubt, self._saves = max(each[4] for each in told), [each[5] for each in told]
         self._has_all_cuts = all(each[3] for each in told)
         new = {path for each in told for path in each[1]}
@@ -84,6 +95,24 @@ class Copier:
             self._keeper.parts.roles.add(new)
         self._spans = [[cuts.Span(*span) for span in each[0]] for each in told]
         return cuts.cuts(self._spans, journal.start.disks), any(each[2] for each in told)
+
+    def _note_backlogs(self, backlogs: list[list[int] | None], leaving: list[bool]) -> None:
+        staying = [backlog for backlog, leaves in zip(backlogs, leaving) if not leaves]
+        self._must_hand_over = bool(staying) and all(staying)
+        text = next((waits.describe(f"site {name} has no copy until older saves arrive", *backlog)
+                     for name, backlog in zip(self._sites.names, backlogs) if backlog), "")
+        if text != self._backlog and (not text or time.monotonic() - self._backlog_s >= SHOW_S):
+            self._backlog, self._backlog_s = text, time.monotonic()
+            self.on_backlog(text)
+
+    def _catch_up(self, must_wait: bool) -> None:
+        """Publishes the copy that this site owes. must_wait: all sites that have it are leaving."""
+        was_owed = bool(self._shelf.owed)
+        if must_wait:
+            self._shelf.complete()
+        self._shelf.catch_up()
+        if was_owed and not self._shelf.owed:
+            self._link.saved(self._shelf.step, False)
 
     def _clocks(self, found: list[int]) -> list[list[int]]:
         """Returns the batches at each new cut, the oldest first, once they have all arrived."""
@@ -149,7 +178,8 @@ class Copier:
             return cut in found or is_forgotten
 
         def published() -> None:
-            self._link.saved(self._shelf.step, False)
+            if not self._shelf.owed:
+                self._link.saved(self._shelf.step, False)
             self._was_behind, self._saves_before = False, self._saves
 
         try:

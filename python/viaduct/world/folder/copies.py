@@ -31,6 +31,7 @@ from . import (
     missing,
     names,
     restoring,
+    returning,
     rules,
     sites,
     union,
@@ -56,6 +57,7 @@ PROGRESS_S = 1.0
 SIGNAL_S = 120.0
 LAST_ROUNDS = 3
 FULL_BYTES = 1 << 16
+OTHER_INODES = "its nodes number the folder's files differently"
 
 
 def newest_key(site: str) -> tuple[int, int, int]:
@@ -85,6 +87,7 @@ class Copies:
                                 settings["checkpoint"]["keep"] or 0)
             self._shelf.facts = lambda: {"batch": list(batch()), "by_handler": self.was_by_handler}
         self.on_uncopied: Callable[[str], None] = lambda cause: None    # "": copies work again
+        self.on_backlog: Callable[[str], None] = lambda text: None      # "": all sites have a copy
         self._neighbours: Neighbours | None = None
         self.label: dict[str, Any] = {}     # of the copy from which this start resumes
         self.unresumed_wait_s = 0.0
@@ -123,17 +126,21 @@ class Copies:
         """Returns the step of the newest copy, in a site's first parent."""
         return self._shelf.step
 
-    def restore(self, node: str, scratch: str) -> Restored | None:
+    def restore(self, node: str, scratch: str, is_preloaded: bool = True) -> Restored | None:
         """Prepares the folder, and begins to keep it. Collective. None: there is no save.
 
         node: names this parent's node inside its site. scratch: a private folder on that node.
+        is_preloaded: the first process of this parent's program will load the preloaded library.
         """
         has_inodes = not self._root or self._place.sites[self._place.site].nodes == 1 or (
             restoring.check_nodes(self._root, self._place, self._post))
-        homes = dict(reversed(self._collect(self._place.ranks_of(self._place.site),
-                                            [node, scratch])))
+        told = self._collect(self._place.ranks_of(self._place.site), [node, scratch, is_preloaded])
+        homes = {each[0]: each[1] for each in reversed(told)}
+        hindrance = (returning.UNLOADED if not all(each[2] for each in told) else
+                     "" if has_inodes else f"at site {self._name}, {OTHER_INODES}")
         found, disks, paths, homes, self.label, agreed = self._by_first_parent(lambda: [
-            *self._restore(), homes, self._shelf.newest.label if self._shelf.newest else {},
+            *self._restore(hindrance), homes,
+            self._shelf.newest.label if self._shelf.newest else {},
             [names.given(), names.foreign()]])
         names.use(rules.Rules(*agreed[0]), agreed[1])
         self.was_by_handler = bool(self.label.get("by_handler"))
@@ -146,10 +153,11 @@ class Copies:
             with self._naming_site():
                 self._keep(self._root, disks, home == scratch, has_inodes)
             self._claiming = self._wires.spawn(lambda: self._claim(writes.Reader(scratch, False)))
-        if found and self._root and self._place.rank == 0 and self._shelf.newest:
+        if found and self._root and self._place.rank == 0 and self._shelf.newest and self._keeper:
             saves = [path for path in entries.saves(self._shelf.newest.entries)
                      if os.path.lexists(self._root / path)]
-            self._opens = Opens(self._root, saves), self.step
+            self._opens = Opens(len(saves)), self.step
+            self._keeper.watch(saves, self._opens[0].add)
             self._log_reads = LogReads(self._root, self._live[0].logs() if self._live else set())
         return Restored(*found) if found else None
 
@@ -161,7 +169,7 @@ class Copies:
                 is_last = self._wires.ended.wait(CLAIM_S)
                 journal.claim(self._place.rank, (each.path for each in reader.take()))
 
-    def _restore(self) -> tuple[Restored | None, list[int], list[str]]:
+    def _restore(self, hindrance: str) -> tuple[Restored | None, list[int], list[str]]:
         if len(self._place.sites) > 1:
             threading.Thread(target=missing.serve, args=(self._post,), daemon=True).start()
         self._shelf.directory.tidy(str(self._place.start))
@@ -169,7 +177,7 @@ class Copies:
             return None, [], []
         starter = Starter(self._spec["folder"], self._place, self._shelf, self._link)
         self._neighbours = Neighbours(self._root, self._name)
-        journal, base, restored = starter.run(self._spec, self._neighbours)
+        journal, base, restored = starter.run(self._spec, self._neighbours, hindrance)
         if restored and self._place.rank == 0 and (copy := self._shelf.newest) and (
                 doubt := deletions.doubt(copy.entries, self.step, copy.label.get("unsure", ""))):
             self._link.notice("state_of_other_step", self.step, doubt)
@@ -190,7 +198,7 @@ class Copies:
             self._keeper = Keeper(self._live[0], self._supply, self._live[1], nodes, self._link,
                                   self._steps)
             if len(set(disks)) > 1 and not all(each[1] for each in told):
-                self._keeper.hold_calls("its nodes number the folder's files differently")
+                self._keeper.hold_calls(OTHER_INODES)
             sites.send(self._post, ranks[1:], b"folder-kept", b"")
         else:
             sites.take(self._post, ranks[0], b"folder-kept")
@@ -198,6 +206,7 @@ class Copies:
             self._supply.transfer.is_link_busy = lambda: bool(node.words[board.RECEIVES])
             copier = Copier(self._live[0], self._shelf, self._live[1], self._keeper, self._link)
             copier.on_uncopied = lambda cause: self.on_uncopied(cause)
+            copier.on_backlog = lambda text: self.on_backlog(text)
             self._running = copier, self._wires.spawn(copier.run)
 
     def _failed(self, error: Exception) -> None:
@@ -243,10 +252,12 @@ class Copies:
         return cuts.Position(journal.start.disks[self._place.site], journal.spans(), batch, saves,
                              opened)
 
-    def copy_last(self, clock: Sequence[int] | None, by_handler: bool) -> None:
+    def copy_last(self, clock: Sequence[int] | None, by_handler: bool,
+                  is_leaving: bool = False) -> None:
         """Copies the last finished save, after the programs were ended.
 
         It is collective. clock: by site, the batch of a whole save.
+        is_leaving: the other sites are to train on without this one.
         """
         if not self._running or not self._live:
             return
@@ -255,6 +266,7 @@ class Copies:
         with self._naming_site(), self._showing_progress():
             if clock:
                 journal.mark_end(clock[journal.start.disks[self._place.site]])
+            copier.is_leaving = is_leaving
             copier.last_cut.set()
             thread.join()
             self._wires.check()
@@ -286,7 +298,9 @@ class Copies:
             if newest := self._shelf.newest:
                 self._shelf.left.close(newest.label["id"], newest.entries)
             if self._live:
-                self._shelf.left.note_unarrived(self._live[1].uncopied_of_others())
+                self._shelf.left.note_unarrived({*self._live[1].uncopied_of_others(),
+                                                 *self._shelf.lacking_paths()})
+            self._shelf.close()
 
     def _collect(self, ranks: Sequence[int], value: object) -> list[Any]:
         """Gives the first of these ranks the values of all."""

@@ -15,6 +15,7 @@ from .entries import FILE, LOG, Entry, Key, Listing
 from .union import Claims
 
 POLL_S = 0.2
+DAMAGED = "a file of checkpoint.folder was damaged on its way here"
 
 
 class Overwritten(Exception):
@@ -113,11 +114,12 @@ class Gatherer:
         if not lacking:
             return lacking
         offers = self._sites.share([(key, catalog.pieces(key)) for key in lacking - own])
-        for rank, offer in zip(self._sites.ranks, offers):
-            for key, rows in offer:
-                if key in own and key in lacking:
-                    catalog.learn(key, decode_pieces(rows), rank)
-                lacking.discard(key)
+        with catalog.changed:   # the transfer is to begin with the most urgent of them all
+            for rank, offer in zip(self._sites.ranks, offers):
+                for key, rows in offer:
+                    if key in own and key in lacking:
+                        catalog.learn(key, decode_pieces(rows), rank)
+                    lacking.discard(key)
         return lacking
 
     def _read_again(self, files: list[Entry]) -> None:
@@ -157,11 +159,12 @@ class Gatherer:
                                    for tag, entry in versions.items()}, self._sites.names)
         return union.resolve(whole)
 
-    def fetch(self, keys: Iterable[Key], then: Callable[[], None] = lambda: None) -> None:
+    def fetch(self, keys: Iterable[Key], then: Callable[[], None] = lambda: None,
+              meanwhile: Callable[[], None] = lambda: None) -> None:
         """Waits until all sites have these contents. Calls `then` as soon as this site has them."""
         def is_here(key: Key) -> bool:
             if self._catalog.is_lost(key):
-                raise ViaductError("a file of checkpoint.folder was damaged on its way here")
+                raise ViaductError(DAMAGED)
             return self._catalog.has(key)
 
         have_arrived, due = self._all_of(keys, is_here), [then]
@@ -169,6 +172,7 @@ class Gatherer:
         def is_done() -> bool:
             if due and have_arrived():
                 due.pop()()
+            meanwhile()
             return not due
         self.until(is_done)
 

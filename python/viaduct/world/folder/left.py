@@ -12,8 +12,10 @@ from typing import Any, NamedTuple
 
 from . import cached, disk, entries, journal
 from .entries import Listing
+from .resume import Save
 
 RECORD, LACKS, RUNNING, UNARRIVED = "left", "left-without", "left-running", "left-unarrived"
+OWED = "left-owed"      # the newest save, while the site holds no copy of it
 
 
 class Record(NamedTuple):
@@ -68,6 +70,17 @@ class Left:
     def note_copy(self, label: Mapping[str, Any]) -> None:
         if self._record:
             self._store(self._record._replace(copy=label["id"], deleted=[]))
+
+    def note_owed(self, save: Save | None) -> None:
+        if save:
+            journal.store(self._home / OWED, save)
+        else:
+            (self._home / OWED).unlink(missing_ok=True)
+
+    def owed(self) -> Save | None:
+        """Returns the save of which this site had no whole copy, when its last start ended."""
+        row = journal.load(self._home / OWED)
+        return Save(*row) if row else None
 
     def note_deleted(self, paths: Iterable[str]) -> None:
         if self._record and (deleted := sorted(paths)) != self._record.deleted:

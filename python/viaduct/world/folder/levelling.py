@@ -60,14 +60,14 @@ def level(root: Path, gatherer: Gatherer, found: Listing | None, aside: Aside) -
     claims = union.claims(list(map(entries.decode, gatherer.supply.sites.share(own))))
     with gatherer.holding([*keys_in(claims), *keys_of(own.values())]):
         listing = gatherer.resolve(claims)
-        gatherer.fetch(keys_of(listing.values()))
+        gatherer.fetch(catalog.undeferred(keys_of(listing.values())))
         gatherer.await_staged(keys_of(own.values()))
     whole = {}
     for number, (path, entry) in enumerate(sorted(listing.items()), 1):
         whole[path] = catalog.hashed(entry)._replace(
             version=0, inode=union.tag(_NO_SITE, number) * entry.has_bytes)
         if entry.has_bytes:
-            catalog.learn(whole[path].key, catalog.pieces(entry.key))
+            catalog.name(whole[path].content, catalog.pieces(entry.key))
     if found is not None:
         place(root, catalog, own, whole, aside)
     return whole

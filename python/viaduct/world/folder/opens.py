@@ -10,7 +10,6 @@ import ctypes
 import os
 import select
 import struct
-from collections.abc import Collection
 from pathlib import Path
 
 from . import disk, names, rules
@@ -29,12 +28,17 @@ def _sign_of_use(path: str) -> int:
 class Opens:
     """Sees all processes of this node. If it cannot watch each file, it reports them as opened."""
 
-    def __init__(self, root: Path, paths: Collection[str]) -> None:
-        libc = ctypes.CDLL(None)
-        self._fd = libc.inotify_init1(os.O_CLOEXEC)
-        self._sees = self._fd >= 0 and len(paths) <= WATCHES_MAX and all(
-            libc.inotify_add_watch(self._fd, os.fsencode(root / path), _sign_of_use(path)) >= 0
-            for path in paths)
+    def __init__(self, count: int) -> None:
+        """count: of the files that add() will get."""
+        self._libc = ctypes.CDLL(None)
+        self._fd = self._libc.inotify_init1(os.O_CLOEXEC)
+        self._sees = self._fd >= 0 and count <= WATCHES_MAX
+
+    def add(self, file: Path, path: str) -> None:
+        """path: the name that the file has in the folder, or will get."""
+        if self._sees and self._libc.inotify_add_watch(self._fd, os.fsencode(file),
+                                                       _sign_of_use(path)) < 0:
+            self._sees = False
 
     def close(self) -> bool:
         """Returns whether one of the files was opened."""

@@ -6,6 +6,7 @@ import os
 import secrets
 import shutil
 import socket
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any, Callable
 
@@ -17,7 +18,7 @@ from ...common.native import hdf5
 from ...common.native.link import Link
 from ...errors import ViaductError
 from . import cached, disk, entries, levelling, names
-from .entries import ABSENT, DIR, LOG, ROOT, Listing
+from .entries import ABSENT, DIR, LOG, ROOT, Key, Listing
 from .journal import Journal, home_of
 from .live import writers
 from .placing import INCOMING, Aside
@@ -102,7 +103,7 @@ def went_back(sites: Sites, generation: int) -> list[int]:
 
 
 def choose(shelf: Shelf, sites: Sites, link: Link, back: list[int]) -> None:
-    """Gives every site the newest undamaged copy of any site or store."""
+    """Makes the newest undamaged copy of any site or store that of all sites. Some may owe it."""
     restorer, damage = Restorer(link, sites.names[sites.own], False), ""
     if any(sites.share(link.generation > 1 or _has_saved(sites.names[sites.own]))):
         restorer.begin()
@@ -125,7 +126,7 @@ def choose(shelf: Shelf, sites: Sites, link: Link, back: list[int]) -> None:
         if not any(sites.share(found)):
             break
     if chosen:
-        shelf.spread(chosen, Copy(path) if path else None, max(own, default=None))
+        shelf.share(chosen, Copy(path) if path else None, max(own, default=None))
         return
     for manifest in shelf.directory.folder.glob(f"*step-*/{hdf5.MANIFEST}"):
         damage = damage or f"{manifest.parent} is damaged"
@@ -156,7 +157,7 @@ def _take_origin(shelf: Shelf, sites: Sites) -> None:
     path = Path(os.environ["VIADUCT_RUN"], "from")
     held = Copy(path) if (path / hdf5.MANIFEST).exists() else None
     if label := next(filter(None, sites.share(held and held.label)), None):
-        shelf.spread({**shelf.label(label["step"]), "rates": label.get("rates", {})}, held, None)
+        shelf.spread({**shelf.label(label["step"]), "rates": label.get("rates", {})}, held)
 
 
 def _log_stays(root: Path, path: str, entry: entries.Entry, copy: Copy | None) -> bool:
@@ -195,10 +196,11 @@ def drop_outdated(root: Path, outdated: Listing, wanted: Listing) -> None:
 
 
 def reset(root: Path, copy: Copy | None, wanted: Listing, logs: set[str], aside: Aside,
-          of_others: Callable[[], set[str]]) -> Listing:
+          of_others: Callable[[], set[str]], deferred: Collection[Key] = ()) -> Listing:
     """Gives the folder the wanted files of the copy, and no others. Returns its listing.
 
     Logs keep their later lines. of_others: gives the paths of other runs, which stay.
+    deferred: contents whose files are only listed, because the keeper gives them placeholders.
     """
     for left in root.glob(INCOMING + "*"):
         shutil.rmtree(left, ignore_errors=True)
@@ -240,10 +242,12 @@ def reset(root: Path, copy: Copy | None, wanted: Listing, logs: set[str], aside:
             kept.add(path)
         elif entry.kind != LOG or not _is_behind(root, path, entry, copy):
             aside.take(path)
+    coming = {path: entry for path, entry in wanted.items()
+              if entry.has_bytes and entry.content in deferred and path not in kept}
     if copy:
-        copy.unpack(root, lambda path: path in wanted and (
+        copy.unpack(root, lambda path: path in wanted and path not in coming and (
             path not in kept or wanted[path].kind == DIR))
-    return {path: entry if entry.kind == LOG else
-            entry._replace(version=1) if path in sources else
-            wanted.get(path, entry)._replace(kind=entry.kind)
-            for path, entry in disk.scan(root, logs).items()}
+    return coming | {path: entry if entry.kind == LOG else
+                     entry._replace(version=1) if path in sources else
+                     wanted.get(path, entry)._replace(kind=entry.kind)
+                     for path, entry in disk.scan(root, logs).items()}

@@ -14,12 +14,13 @@ from ...common.checkpoint.labels import Label
 from ...common.messages.place import Place
 from ...common.native import hdf5
 from ...errors import ViaductError
-from . import deletions, disk, entries, markers, names, resume, stored, union
+from . import deletions, disk, entries, later, markers, names, resume, stored, union
 from .contents.catalog import COPY, keys_of
 from .entries import ABSENT, DIR, Entry, Key, Listing
-from .gathering import Gatherer, Overwritten, keys_in
+from .gathering import DAMAGED, Gatherer, Overwritten, keys_in
 from .journal import Journal
 from .left import Left
+from .owed import Owed
 from .stored import Copy
 from .union import Claims
 
@@ -35,7 +36,7 @@ class Hooks(NamedTuple):
 
     logs: Callable[[], Listing] = dict      # gives this disk's logs, as they are now
     staged: Callable[[], bool] = lambda: True   # the program may write again; whether to go on
-    published: Callable[[], None] = lambda: None    # this site has its copy
+    published: Callable[[], None] = lambda: None    # this site has its copy, or owes it
 
 
 def folder_of(site: str) -> Path:
@@ -65,9 +66,12 @@ class Shelf:
     def __init__(self, place: Place, gatherer: Gatherer, generation: int, keep: int) -> None:
         self._place, self.gatherer, self._generation = place, gatherer, generation
         self._sites, self._catalog = gatherer.supply.sites, gatherer.supply.catalog
-        self.directory = Directory(folder_of(self._sites.names[self._sites.own]), keep)
-        self.newest: Copy | None = None
-        self.left = Left(self._sites.names[self._sites.own])
+        self.site = self._sites.names[self._sites.own]
+        self.directory = Directory(folder_of(self.site), keep)
+        self.newest: Copy | None = None     # the same at all sites, and published at one at least
+        self.left = Left(self.site)
+        self._own_state = self.directory.folder / f"{NEW}{place.start}-state"
+        self.can_wait = False   # all processes of the program were seen to wait at placeholders
         self.outdated: Listing = {}     # of the copy that this site had before a newer one came
         self.save_steps: set[int] = set()   # of this start; see markers.by_save()
         self.round = 0      # the highest of any site's copy
@@ -78,6 +82,27 @@ class Shelf:
     def step(self) -> int:
         return self.newest.label["step"] if self.newest else 0
 
+    @property
+    def owed(self) -> Owed | None:
+        """Returns the newest copy, if this site has not published it yet."""
+        return self.newest if isinstance(self.newest, Owed) else None
+
+    def progress(self, digests: Collection[Key]) -> tuple[int, int]:
+        """Returns how many bytes of these contents have arrived, and how many they have."""
+        return (sum(map(self.gatherer.supply.transfer.arrived_bytes, digests)),
+                sum(piece.size_bytes for each in digests for piece in self._catalog.pieces(each)))
+
+    def backlog(self) -> tuple[int, int] | None:
+        """Returns the progress of the older files for which this site owes the newest copy."""
+        if not (copy := self.owed):
+            return None
+        return self.progress(stored.needed(copy.entries, {}).intersection(self._catalog.deferred))
+
+    def lacking_paths(self) -> list[str]:
+        lacking = set(self.owed.lacking() if self.owed else ())
+        return [path for path, entry in (self.owed.entries if self.owed else {}).items()
+                if entry.has_bytes and entry.content in lacking]
+
     def label(self, step: int, final: bool = False,
               cut: tuple[int, int] = (0, 0)) -> dict[str, Any]:
         """Returns the next copy's label. cut: the start and the moment at which ranks saw it."""
@@ -86,7 +111,7 @@ class Shelf:
                 "id": f"{self._place.start}-{self.round}", "cut": list(cut),
                 "members": [[site.name, site.ranks] for site in self._place.sites],
                 "rates": self.rates or (self.newest.label.get("rates", {}) if self.newest else {}),
-                **self.facts()}
+                "can_wait": self.can_wait, **self.facts()}
 
     def _set_newest(self, copy: Copy) -> None:
         """Makes this copy the newest one.
@@ -97,33 +122,71 @@ class Shelf:
         old = stored.needed(self.newest.entries, self.newest.extras) if self.newest else set()
         self._catalog.need(new - old, COPY, 1)
         for digest in new - old:
-            self._catalog.learn(digest, copy.pieces(digest))
+            self._catalog.name(digest, copy.pieces(digest))
         self._catalog.need(old - new, COPY, -1)
+        is_other = not self.newest or self.newest.label["id"] != copy.label["id"]
         self.newest = copy
+        if is_other:
+            self.left.note_copy(copy.label)
 
     def _hashes(self, keys: Iterable[Key]) -> list[list[str]]:
         return [[piece.sha256 for piece in self._catalog.pieces(key)] for key in keys]
 
+    def _seal(self, draft: Path, listing: Listing, extras: dict[str, str],
+              label: dict[str, Any]) -> None:
+        contents = self._hashes([*keys_of(listing.values()), *extras.values()])
+        draft.mkdir(parents=True)
+        locations, blobs = self._catalog.pool.link_into(
+            draft, {each for hashes in contents for each in hashes})
+        index = stored.Index(
+            {path: self._catalog.hashed(entry)._replace(inode=0, version=0)
+             for path, entry in listing.items()}, extras, locations,
+            {stored.digest_of(each): each for each in contents if len(each) > 1})
+        stored.seal(draft, index, blobs, label)
+
     def _publish(self, listing: Listing, extras: dict[str, str], label: dict[str, Any]) -> None:
         draft = self.directory.folder / f"{NEW}{self._place.start}"
-        contents = self._hashes([*keys_of(listing.values()), *extras.values()])
         try:
             with disk.naming(draft):
-                draft.mkdir(parents=True)
-                locations, blobs = self._catalog.pool.link_into(
-                    draft, {each for hashes in contents for each in hashes})
-                index = stored.Index(
-                    {path: self._catalog.hashed(entry)._replace(inode=0, version=0)
-                     for path, entry in listing.items()}, extras, locations,
-                    {stored.digest_of(each): each for each in contents if len(each) > 1})
-                stored.seal(draft, index, blobs, label)
+                self._seal(draft, listing, extras, label)
                 if "nan_step" in label:
                     self._keep_finite()
                 self.directory.publish(draft, cast(Label, label))
         finally:
             shutil.rmtree(draft, ignore_errors=True)
         self._set_newest(Copy(self.directory.folder / folder_name(cast(Label, label))))
-        self.left.note_copy(label)
+        self._catalog.defer(())
+        self.left.note_owed(None)
+
+    def _owe(self, listing: Listing, extras: dict[str, str], label: dict[str, Any]) -> None:
+        self._set_newest(copy := Owed(self._catalog, listing, extras, label))
+        self.left.note_owed(resume.newest(copy.entries))
+
+    def catch_up(self) -> None:
+        """Publishes the copy that this site owes, if its files have arrived. Not collective."""
+        if not (copy := self.owed):
+            return
+        if any(map(self._catalog.is_lost, lacking := copy.lacking())):
+            raise ViaductError(DAMAGED)
+        if not lacking:
+            self._publish(copy.entries, copy.extras, copy.label)
+
+    def complete(self) -> None:
+        """Waits until all sites have published the newest copy."""
+        self.gatherer.fetch(self.owed.lacking() if self.owed else ())
+        self.catch_up()
+
+    def with_own_state(self) -> Path:
+        """Returns a copy from which the ranks can read the extra state of the newest one."""
+        assert self.newest
+        if not self.owed:
+            return self.newest.folder
+        with disk.naming(self._own_state):
+            self._seal(self._own_state, {}, self.newest.extras, self.newest.label)
+        return self._own_state
+
+    def close(self) -> None:
+        shutil.rmtree(self._own_state, ignore_errors=True)
 
     def _keep_finite(self) -> None:
         """Protects the last copy without NaN from the pruning, as `viaduct ckpt keep` would."""
@@ -155,6 +218,7 @@ class Shelf:
         That copy gives the files that later saves have replaced.
         """
         assert self.newest
+        self.locate()
         before, step = self.newest.label, resume.newest(listing).step
         label = self.label(step)
         label.update({key: before[key] for key in ("batch", "members") if key in before})
@@ -166,11 +230,12 @@ class Shelf:
             told = next(filter(None, self._sites.share(older and [held, files])), None)
             extras, rows = told or ({}, {})
             files = {path: entries.decode_entry(path, row) for path, row in rows.items()}
-            if not told and (later := deletions.rewritten(listing, step)):
-                label["unsure"] = deletions.describe(later)[:stored.UNSURE_CHARS_MAX]
+            if not told and (newer := deletions.rewritten(listing, step)):
+                label["unsure"] = deletions.describe(newer)[:stored.UNSURE_CHARS_MAX]
             with self.gatherer.holding(digests := stored.needed(files, extras)):
                 self.gatherer.resolve({}, digests)
-                self.gatherer.fetch(digests)
+                self._catalog.defer(())
+                self.gatherer.fetch(digests | stored.needed(listing, {}))
                 self._publish({**listing, **files}, extras, label)
 
     def _take(self, older: Copy, listing: Listing, step: int) -> tuple[dict[str, str], Listing]:
@@ -184,9 +249,19 @@ class Shelf:
             if {entry.kind, listing.get(path, ABSENT).kind} <= {entries.FILE, entries.LINK}
             and listing[path].step > step}
 
-    def spread(self, label: dict[str, Any], held: Copy | None, older: Path | None) -> None:
-        """Gives all sites a copy that some hold. older: another copy of this site."""
+    def spread(self, label: dict[str, Any], held: Copy | None) -> None:
+        """Lets all sites publish the files of a copy that some hold, under this label."""
+        self.share(label, held, None)
+        self._catalog.defer(())
+        self.complete()
+
+    def share(self, label: dict[str, Any], held: Copy | None, older: Path | None) -> None:
+        """Makes a copy that some sites hold the newest. The others owe it, and begin to fetch it.
+
+        older: another copy of this site.
+        """
         pool, is_published = self._catalog.pool, bool(held and held.label == label)
+        self.can_wait = label.get("can_wait") is True
         if held:
             pool.adopt(held)
             self._set_newest(held)
@@ -197,17 +272,26 @@ class Shelf:
                 if copy.label["step"] < label["step"]:      # a later save is only set aside
                     self.outdated = copy.entries
         pool.recover()
+        if is_published:
+            self.left.note_owed(None)
         if all(self._sites.share(is_published)):
             return
         rows, extras = next(filter(None, self._sites.share(held and [held.entries, held.extras])))
         listing = entries.decode(rows)
-        digests = stored.needed(listing, extras)
-        with self.gatherer.holding(digests):
-            if self.gatherer.locate(dict.fromkeys(digests, Entry(entries.FILE))):
-                raise ViaductError(f"the copy of step {label['step']} is damaged")
-            self.gatherer.fetch(digests)
+        self._catalog.defer(() if held else later.contents(listing, extras))
+        with self.gatherer.holding(digests := stored.needed(listing, extras)):
+            self._locate(digests, label["step"])
             if not is_published:
-                self._publish(listing, extras, label)
+                self._owe(listing, extras, label)
+
+    def _locate(self, digests: Iterable[str], step: int) -> None:
+        if self.gatherer.locate(dict.fromkeys(digests, Entry(entries.FILE))):
+            raise ViaductError(f"the copy of step {step} is damaged")
+
+    def locate(self) -> None:
+        """Finds a site for each content of the newest copy."""
+        assert self.newest
+        self._locate(stored.needed(self.newest.entries, self.newest.extras), self.step)
 
     def copy_cut(self, journal: Journal, cut: int, claims: Claims, hooks: Hooks) -> bool:
         """Copies the state at a cut, if it has anything new to resume from. Raises Unfinished.
@@ -255,10 +339,14 @@ class Shelf:
             # The small files must outlast a kill while the large ones travel.
             pool.pack({key for key in keys_in(claims) if isinstance(key, str)}, is_all=False)
 
+            keys = [*keys_of(whole.values()), *extras.values()]
+
             def publish() -> None:
-                self._publish(whole, extras, label)
+                is_whole = all(map(self._catalog.has, keys))
+                (self._publish if is_whole else self._owe)(whole, extras, label)
                 hooks.published()
-            gatherer.fetch([*keys_of(whole.values()), *extras.values()], publish)
+            # The sites that have the older saves go on making copies while another fetches those.
+            gatherer.fetch(keys if label["final"] else self._catalog.undeferred(keys), publish)
         return True
 
     def copy_nothing(self, step: int) -> None:

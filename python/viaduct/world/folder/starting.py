@@ -20,6 +20,7 @@ from . import (
     names,
     restoring,
     resume,
+    returning,
     rules,
     salvage,
 )
@@ -64,10 +65,11 @@ class Starter:
         self._sites = shelf.gatherer.supply.sites
         self._deleted: set[str] = set()     # paths of the copy that the folder does not get
 
-    def run(self, spec: Mapping[str, Any],
-            neighbours: Neighbours) -> tuple[Journal, Listing, Restored | None]:
-        """Chooses a copy, and makes the site's folder equal to it.
+    def run(self, spec: Mapping[str, Any], neighbours: Neighbours,
+            hindrance: str) -> tuple[Journal, Listing, Restored | None]:
+        """Chooses a copy, and makes the site's folder equal to it, except for deferred files.
 
+        hindrance: why this site's program might not wait at a placeholder.
         Returns the new journal, the files that all sites now have, and the save among them.
         """
         place, root, shelf, sites = self._place, self._root, self._shelf, self._sites
@@ -92,6 +94,7 @@ class Starter:
             asked_back.go_back(shelf, sites, root, save)
         elif not shelf.step:
             asked_back.take_origin(shelf, sites)
+        self._refuse_beginning()
         supply.pool.recover()
         logs -= set(filter(names.is_given_state, logs))
         salvage.salvage(shelf, earlier if earlier and earlier.start.generation > void else None,
@@ -108,18 +111,36 @@ class Starter:
         if shelf.newest:
             logs |= {path for path, each in shelf.newest.entries.items()
                      if each.kind == entries.LOG and not names.is_given_state(path)}
+        returning.fetch(shelf, self._link, logs, hindrance or (
+            "all sites have one folder" if len(set(start.disks)) == 1 else
+            "" if shelf.can_wait else returning.UNPROVEN))
         base = self._level(Journal(home, start), logs, neighbours,
                            is_first=not (has_begun or shelf.newest))
         if shelf.newest:
             start = start._replace(origin=shelf.newest.label["id"],
-                                   resumed=str(shelf.newest.folder) if restored else "")
-        if shelf.step:
+                                   resumed=str(shelf.with_own_state()) if restored else "")
+        if shelf.step and not shelf.owed:
             self._link.saved(shelf.step, False)
         sites.share()       # all have the first copy before any site counts as begun
         journal = Journal(home, start)
         journal.begin(logs)
         shelf.left.begin(root, start.generation, start.origin, self._deleted)
+        shelf.left.note_unarrived(shelf.lacking_paths())
         return journal, base, restored
+
+    def _refuse_beginning(self) -> None:
+        """Fails if the only whole copy has vanished while a site was fetching it."""
+        shelf, sites = self._shelf, self._sites
+        if shelf.step:
+            return
+        for name, save in zip(sites.names, sites.share(shelf.left.owed())):
+            if save and save[1]:
+                raise ViaductError(
+                    f"no site holds a copy, because site {name} was still fetching the copy of "
+                    f"step {save[1]} from a site that has lost it. Bring that site back with its "
+                    f"disk, and resume. Or resume with `--from "
+                    f"{os.path.join(self._folder, save[0])}` if site {name} has that save; its "
+                    "older saves then lack files, perhaps also the best model")
 
     def _agree_on_rules(self, told: list[Any]) -> None:
         """Takes the rules of a permanent site, because a joined site keeps its first spec."""
@@ -232,7 +253,8 @@ class Starter:
             if shelf.newest:
                 restoring.drop_outdated(root, shelf.outdated, shelf.newest.entries)
             found = disk.scan(root) if is_first else restoring.reset(
-                root, shelf.newest, self._wanted(), logs, aside, neighbours.latest)
+                root, shelf.newest, self._wanted(), logs, aside, neighbours.latest,
+                shelf.gatherer.supply.catalog.deferred)
         base = levelling.level(root, shelf.gatherer, found, aside)
         if found is not None and not is_first:
             levelling.level_modes(root, base)

@@ -26,6 +26,7 @@ class Alarms:
         self._link, self._lock = link, threading.Lock()
         self._raised = {NAN: (0, ""), UNCOPIED: (0, "")}
         self._ranks: set[int] = set()   # whose weights have NaN
+        self._uncopied = self._backlog = ""
 
     def _set(self, kind: str, step: int, text: str) -> None:
         self._raised[kind] = step, text
@@ -48,7 +49,13 @@ class Alarms:
 
     def note_uncopied(self, cause: str) -> None:
         with self._lock:
-            self._set(UNCOPIED, 0, cause and f"saves get no copy: {cause.partition('. If')[0]}")
+            self._uncopied = cause and f"saves get no copy: {cause.partition('. If')[0]}"
+            self._set(UNCOPIED, 0, self._uncopied or self._backlog)
+
+    def note_backlog(self, text: str) -> None:
+        with self._lock:
+            self._backlog = text
+            self._set(UNCOPIED, 0, self._uncopied or self._backlog)
 
     def note_weights(self, rank: int, step: int, has_nan: bool) -> None:
         with self._lock:

@@ -25,7 +25,7 @@ from ...common.native.link import Stopped
 from ...compress.needs import ExportError, check_packages
 from ...errors import EXIT_AGAIN, GANG_OVER, JOB_FAILED, MAY_PASS, ViaductError
 from .. import channel
-from ..entry import watch
+from ..entry import loading, watch
 from ..entry.command import program_command
 from ..equal.inputs import Inputs
 from ..folder import missing
@@ -106,6 +106,7 @@ class Parent:
                               settings["torchrun"].get("exit_code") == "command")
         self._calls: Calls | None = None
         self._wish, self._alarms = END_NEVER, Alarms(self._link)
+        self._leaving = 0       # a bit for each site that is being drained
         self._obstacle = ""     # why a framework cannot save on request
         self._has_rank_0 = False
         self._progress = Progress(rounds, self._member, self._requests.counts)
@@ -141,7 +142,7 @@ class Parent:
 
     def _watch(self) -> None:
         while order := self._link.order():
-            self._wish = order[1]
+            self._leaving, self._wish = order
             if self._calls:
                 self._calls.woken.set()
             elif self._wish == END_NOW and self._rounds.leads and self._copies:
@@ -218,8 +219,10 @@ class Parent:
         except ExportError as why:
             raise channel.Refused(str(why)) from None
         self._progress.set_batch(start.before[4:])
-        spec, restored = self._settings["torchrun"], copies.restore(os.environ["GROUP_RANK"],
-                                                                    self._requests.folder)
+        spec, folder = self._settings["torchrun"], self._requests.folder
+        is_preloaded = bool(spec["folder"]) and len(place.sites) > 1 and loading.loads_library(
+            self._argv[0], {**os.environ, channel.VARIABLE: folder})
+        restored = copies.restore(os.environ["GROUP_RANK"], folder, is_preloaded)
         copy_step = restored.step if restored else None
         if copies.label.get("command") and (
                 self._shared_fingerprint(place) == copies.label["command"]):
@@ -300,6 +303,7 @@ class Parent:
                                        self._progress.steps, self._progress.batch)
         if place.rank == 0:
             copies.on_uncopied = self._alarms.note_uncopied
+            copies.on_backlog = self._alarms.note_backlog
             copies.unresumed_wait_s = UNRESUMED_S
         more = self._restore(copies, start, place)
         calls, shell = self._follow_leader(place, copies)
@@ -374,7 +378,7 @@ class Parent:
             self._enter(DONE)
 
         def copy_last(clock: list[int] | None, by_handler: bool) -> None:
-            copies.copy_last(clock, by_handler)
+            copies.copy_last(clock, by_handler, bool(self._leaving >> self._link.site & 1))
             # A scheduler signals the ranks and the run at once, and the run may hear of it later.
             time.sleep(verdicts.SIGNAL_WAIT_S * (self._wish == END_NEVER))
             self._count_bytes()

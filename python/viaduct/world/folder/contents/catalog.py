@@ -66,6 +66,7 @@ class Catalog:
         # By source and need: the items for which there may be work.
         self._queues: dict[tuple[int, int], collections.OrderedDict[Key, Item]] = (
             collections.defaultdict(collections.OrderedDict))
+        self.deferred: dict[Key, None] = {}     # only a reader waits for these; see defer()
 
     def item(self, key: Key) -> Item:
         with self.changed:
@@ -92,16 +93,30 @@ class Catalog:
                     self._queues[item.source, who][item.key] = item
             self.changed.notify_all()
 
+    def defer(self, keys: Iterable[Key]) -> None:
+        """Lets these contents travel after all others, in this order, unless one has a reader."""
+        with self.changed:
+            before, self.deferred = self.deferred, dict.fromkeys(keys)
+            for item in filter(None, map(self._items.get, before)):
+                self.enqueue(item)
+
+    def undeferred(self, keys: Iterable[Key]) -> list[Key]:
+        return [key for key in keys if key not in self.deferred]
+
     def wanted(self, source: int, least: int = FOLDER) -> Iterator[Item]:
         """Gives what is to be read from there, the most urgent first. Hold `changed` meanwhile."""
         def is_due(item: Item) -> bool:
-            return bool(item.needs[who]) and item.source == source and not self.has(item.key)
+            return (bool(item.needs[who]) and item.source == source and not self.has(item.key)
+                    and (who == READER or item.key not in self.deferred))
 
         for who in reversed(NEEDS[least:]):
             queue = self._queues[source, who]
             while queue and not is_due(next(iter(queue.values()))):
                 queue.popitem(last=False)
             yield from filter(is_due, queue.values())
+        for item in filter(None, map(self._items.get, self.deferred if least == FOLDER else ())):
+            if any(item.needs) and item.source == source and not self.has(item.key):
+                yield item
 
     def learn(self, key: Key, pieces: list[Piece], source: int | None = None) -> None:
         """Notes the pieces of a content. Without any, the content is lost."""
@@ -113,6 +128,11 @@ class Catalog:
                 item.pieces = pieces
             self.enqueue(item)
             self.changed.notify_all()
+
+    def name(self, digest: str, pieces: list[Piece]) -> None:
+        """Notes the pieces of a content under its digest, and keeps what is known of its source."""
+        with self.changed:
+            self.learn(digest, pieces, self.item(digest).source)
 
     def learn_early(self, key: Key, pieces: list[Piece], source: int) -> None:
         with self.changed:

@@ -12,6 +12,7 @@ import stat
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Callable
 
 from .. import cached, disk, placing, union
 from ..contents.catalog import FOLDER
@@ -22,6 +23,7 @@ from .mirror import Mirror
 
 KEPT_S = 60.0       # another node's cache may show a placeholder for so long after it has gone
 OPEN_S = 5.0        # a process that has got its answer makes its call within this time
+IMPOSSIBLE = "the folder's file system has no sockets or no hard links"
 
 
 @dataclass(eq=False)
@@ -53,6 +55,19 @@ def remove_placeholders(root: Path) -> None:
                 os.unlink(root / path)
 
 
+def are_possible(scratch: placing.Scratch) -> bool:
+    """Tries to make a placeholder, and empties the scratch folder."""
+    node, link = scratch.new_path(), scratch.new_path()
+    try:
+        os.mknod(node, stat.S_IFSOCK | 0o600)
+        os.link(node, link)
+        return disk.look(link.parent, link.name).stamp == (SOCKET, node.lstat().st_ino)
+    except OSError:
+        return False
+    finally:
+        scratch.clear()
+
+
 class Arrivals:
     """Makes placeholders, and replaces each with its file when the content has arrived.
 
@@ -63,17 +78,7 @@ class Arrivals:
         self._root, self._supply, self._mirror = root, supply, mirror
         self.by_inode: dict[int, Arrival] = {}
         self.awaited: list[Arrival] = []    # once for each reader
-
-    def are_possible(self) -> bool:
-        node, link = self._supply.scratch.new_path(), self._supply.scratch.new_path()
-        try:
-            os.mknod(node, stat.S_IFSOCK | 0o600)
-            os.link(node, link)
-            return disk.look(link.parent, link.name).stamp == (SOCKET, node.lstat().st_ino)
-        except OSError:
-            return False
-        finally:
-            self._supply.scratch.clear()
+        self.before_naming: Callable[[Path, Arrival], None] = lambda file, arrival: None
 
     def make(self, path: str, entry: Entry, at: Path) -> None:
         node = self._supply.scratch.new_path()
@@ -83,6 +88,17 @@ class Arrivals:
         self.by_inode[inode] = Arrival(path, entry, node, inode, entry.size_bytes)
         os.link(node, at)
 
+    def make_old(self, path: str, entry: Entry) -> Entry:
+        """Makes a placeholder for a file of the copy from which the program starts."""
+        target, at = self._root / path, self._supply.scratch.new_path()
+        folder = disk.look(target.parent, ".")
+        self.make(path, entry, at)
+        found = disk.look(at.parent, at.name)
+        if not placing.put(at, target, ABSENT):
+            raise disk.Changed(path)
+        placing.set_time(target.parent, folder.mtime_ns)    # programs sort saves by it
+        return found
+
     def needed(self) -> list[Arrival]:
         return [each for each in list(self.by_inode.values())
                 if self._mirror.names(each.inode) or (each.readers and not each.is_whole)]
@@ -91,7 +107,10 @@ class Arrivals:
         return (*self._mirror.names(arrival.inode), arrival.path)[0]
 
     def _origin(self, arrival: Arrival) -> int:
-        return dict(enumerate(self._supply.sites.ranks)).get(union.site_of(arrival.entry.inode), -1)
+        """Returns the rank that has written the file, or else the one from which it comes."""
+        source = self._supply.catalog.item(arrival.entry.key).source
+        return dict(enumerate(self._supply.sites.ranks)).get(
+            union.site_of(arrival.entry.inode), -1 if source is None else source)
 
     def with_lines(self, inode: int) -> Entry | None:
         """Waits for a log's content, and makes a new one with its later lines. None: it is lost."""
@@ -187,6 +206,7 @@ class Arrivals:
         found = disk.look(made.parent, made.name)
         fingerprint = tails.fingerprint_of(made, arrival.path, found._replace(
             kind=LOG if arrival.lines else arrival.entry.kind))
+        self.before_naming(made, arrival)
         paths, placed = self._mirror.names(arrival.inode), made
         for path in paths:
             shown, target, source = self._mirror.get(path), self._root / path, made

@@ -12,12 +12,12 @@ from ....common.native.link import Link
 from .. import cached, disk, entries, names, union
 from ..contents.catalog import keys_of
 from ..contents.supply import Supply
-from ..entries import ABSENT, DIR, FILE, LINK, LOG, SOCKET, Entry, Listing
+from ..entries import ABSENT, DIR, FILE, GONE, LINK, LOG, SOCKET, Entry, Listing
 from ..journal import Journal
 from ..ledger import Batch
 from . import board, tails
 from .applying import Applier
-from .arrivals import Arrival, Arrivals
+from .arrivals import IMPOSSIBLE, Arrival, Arrivals, are_possible
 from .changes import OPEN
 from .disputes import Disputes
 from .mirror import Mirror, Shown
@@ -50,8 +50,12 @@ class Keeper:
         arrivals = Arrivals(journal.root, supply, mirror)
         parts = self.parts = Parts(journal, supply, replica, mirror, roles, arrivals, ordered,
                                    cached.is_cached(journal.root))
+        lacks_sockets = len(set(journal.start.disks)) > 1 and not are_possible(supply.scratch)
         for path, entry in base.items():
             found = disk.look(journal.root, path)._replace(size_bytes=entry.size_bytes)
+            if found.kind == GONE and entry.has_bytes and entry.key in supply.catalog.deferred:
+                mirror.set(path, Shown(entry, arrivals.make_old(path, entry), known=(0,)))
+                continue
             fingerprint = tails.fingerprint_of(journal.root / path, path, entry)
             mirror.set(path, Shown(entry, found, known=(0,), fingerprint=fingerprint))
         self._applier, self._disputes = Applier(parts), Disputes(parts)
@@ -61,24 +65,44 @@ class Keeper:
         self._is_last = False   # the programs have ended, so open files count as they are
         self._is_frozen = False     # the last copy has all that counts
         self._told: set[str] = set()
+        self.has_met_bare = False   # a process of the program has run without the library
         nodes.show({board.HAS_OTHER_NODES: len(nodes.ranks) > 1, board.KEEPER: self._wires.rank})
         nodes.serve({"look": self.look, "step": self.look, "learn": self._learn,
                      "reach": self.reach, "size": parts.arrivals.size_of,
                      "await": self._await_file, "bare": self._without_library,
                      "spare": self._spare, "release": parts.arrivals.release,
-                     "begin_tool": self._begin_tool, "end_tool": self._end_tool})
+                     "begin_tool": self._begin_tool, "end_tool": self._end_tool,
+                     "unloaded": self._note_bare})
         supply.stager.is_followed = True
-        if len(set(journal.start.disks)) > 1 and not parts.arrivals.are_possible():
-            self.hold_calls("the folder's file system has no sockets or no hard links")
         for work in self._tick, self._scan, self._fill:
             self._wires.spawn(work)
+        if lacks_sockets:
+            self.hold_calls(IMPOSSIBLE)
 
     def _notice(self, kind: str, text: str) -> None:
         if kind not in self._told:
             self._told.add(kind)
             self._link.notice(kind, self._journal.start.step, text)
 
+    def _note_bare(self) -> None:
+        self.has_met_bare = True
+
+    def watch(self, paths: Collection[str], add: Callable[[Path, str], None]) -> None:
+        """Calls add() with each of these files, before a process of the program can open it."""
+        def before_naming(file: Path, arrival: Arrival) -> None:
+            if arrival.inode in coming:
+                add(file, arrival.path)
+
+        with self._lock:
+            found = {path: self._mirror.get(path).found for path in paths}
+            coming = {each.inode for each in found.values() if each.kind == SOCKET}
+            self.parts.arrivals.before_naming = before_naming
+            for path in paths:
+                if found[path].kind != SOCKET:
+                    add(self._journal.root / path, path)
+
     def _without_library(self, other_paths: int) -> None:
+        self._note_bare()
         self.hold_calls("its program runs without Viaduct's entry in LD_PRELOAD" + (
             ". The folder has another path at another site, and that path does not lead to it here"
             if other_paths else ""))
@@ -104,6 +128,7 @@ class Keeper:
 
         The next version of a lost content may take until the training ends, as with a memmap.
         """
+        self._note_bare()
         with self._lock:
             self.parts.bare_tools += 1
         arrivals = self.parts.arrivals

@@ -17,9 +17,12 @@ TICK_S, SHOW_S = 0.1, 1.0
 ANSWER_S = 10.0     # the other sites have said by then whether they expect a file of this one
 
 
+def size_text(size_bytes: int) -> str:
+    return f"{size_bytes / 1e9:.1f} GB" if size_bytes >= 1e9 else f"{size_bytes / 1e6:.1f} MB"
+
+
 def describe(path: str, arrived_bytes: int, size_bytes: int) -> str:
-    size = f"{size_bytes / 1e9:.1f} GB" if size_bytes >= 1e9 else f"{size_bytes / 1e6:.1f} MB"
-    return f"{path} ({100 * arrived_bytes // max(size_bytes, 1)} % of {size})"
+    return f"{path} ({100 * arrived_bytes // max(size_bytes, 1)} % of {size_text(size_bytes)})"
 
 
 class Waits:

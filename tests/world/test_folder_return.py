@@ -1,0 +1,343 @@
+"""A site that returns with an empty disk starts with the newest save, and gets the others later."""
+import json
+import os
+import random
+import shutil
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import harness
+import pytest
+from world import held_saves
+from world.folder_sites import files_in
+
+from viaduct.errors import ViaductError
+from viaduct.world.entry import loading, preload
+from viaduct.world.folder import going_back, later, returning, stored
+from viaduct.world.folder.contents.catalog import Catalog
+from viaduct.world.folder.copies import Copies
+from viaduct.world.folder.entries import DIR, FILE, LOG, Entry
+from viaduct.world.folder.live import arrivals
+
+SIZE = 1_100_000
+OLD = ["save-1/model.pt", "save-2/model.pt"]
+
+
+def weights(step):
+    return random.Random(step).randbytes(SIZE)
+
+
+def save(run, site=0, **state):
+    """Saves after the present step, and lets the next step make the copy."""
+    step = run.steps[0]
+    run.write(site, f"save-{step}/model.pt", weights(step))
+    run.write(site, f"save-{step}/trainer_state.json", json.dumps({"step": step, **state}).encode())
+    run.barrier()
+    run.step()
+    harness.wait_for(lambda: run.copies[0].step == step or run.link.failures, 60, 0.01)
+    run.await_polls()
+
+
+def lose_disk(run, site):
+    name = "abc"[site]
+    for path in run.roots[site], run.folder / "run/ckpt" / name, run.folder / (
+            f"run/state/folder/{name}"):
+        shutil.rmtree(path)
+
+
+def sockets(run, site):
+    return sorted(str(path.relative_to(run.roots[site])) for path in run.roots[site].rglob("*")
+                  if path.is_socket())
+
+
+def copies_of(run, name):
+    return sorted(int(path.name[5:]) for path in run.folder.glob(f"run/ckpt/{name}/step-*"))
+
+
+def whole(run, name, step):
+    into = run.folder / f"unpacked-{name}-{step}"
+    run.copy(step, name).unpack(into)
+    return files_in(into)
+
+
+@pytest.fixture
+def flows(monkeypatch):
+    event = threading.Event()
+    monkeypatch.setattr(Catalog, "wanted", held_saves.holding(lambda: not event.is_set()))
+    return event
+
+
+@pytest.fixture
+def saved(make, flows):
+    """Makes a stopped run with the saves 1, 2 and 3."""
+    def made(before=lambda run: None, **options):
+        run = make(resume_args=["OUT/save-*"], **options)
+        run.extras["momentum"] = lambda: [weights(-7)]
+        run.start()
+        before(run)
+        run.step()
+        for _ in range(3):
+            save(run, best_model_checkpoint="out/save-1")
+        run.stop()
+        return run
+    return made
+
+
+@pytest.fixture
+def run(saved):
+    """Site b has returned with an empty disk."""
+    run = saved()
+    lose_disk(run, 1)
+    assert run.start().step == 3
+    return run
+
+
+def test_the_start_fetches_only_the_newest_save(run, flows):
+    backlogs = []
+    run.copies[0].on_backlog = backlogs.append
+    assert sockets(run, 1) == OLD and not sockets(run, 0)
+    assert files_in(run.roots[1]) == {path: data for path, data in files_in(run.roots[0]).items()
+                                      if path not in OLD}
+    assert run.world.sent_bytes[0] < 2.1 * SIZE
+    state = stored.Copy(run.journals[1].start.resumed)
+    assert b"".join(state.read(state.extras["momentum"])) == weights(-7)
+    assert run.size(1, OLD[0]) == SIZE
+    for path in "save-1", "save-2", *OLD:
+        assert len({(root / path).stat().st_mtime_ns for root in run.roots}) == 1
+    assert not copies_of(run, "b") and run.link.steps == [3]
+    assert "fetches 2.2 MB. Another 2.2 MB of older files" in run.link.notices[returning.NOTICE]
+    assert [run.copy(3).entries[path].content for path in OLD] == list(
+        run.copies[1]._supply.catalog.deferred), "the best save is not the first"
+
+    assert run.read(1, OLD[1]) == weights(2) and sockets(run, 1) == OLD[:1]
+    harness.wait_for(lambda: backlogs[-1:] == [
+        "site b has no copy until older saves arrive (50 % of 2.2 MB)"], 60, 0.01)
+    flows.set()
+    harness.wait_for(lambda: run.link.steps == [3, 3] and not sockets(run, 1) and not backlogs[-1],
+                     60, 0.01)
+    assert whole(run, "b", 3) == files_in(run.roots[0]) == files_in(run.roots[1])
+    assert run.copy(3, "b").label == run.copy(3).label
+
+
+def test_a_site_that_keeps_its_disk_gets_no_notice(saved):
+    run = saved()
+    run.start()
+    assert not run.link.notices and not sockets(run, 1) and run.link.steps == [3, 3]
+
+
+@pytest.mark.parametrize("writer", [0, 1])
+def test_the_other_site_goes_on_making_copies(run, flows, writer):
+    run.step()
+    for _ in range(3):
+        save(run, writer)
+    assert (copies_of(run, "a"), copies_of(run, "b")) == ([5, 6], [])
+    assert run.link.steps == [3, 4, 5, 6] and sockets(run, 1) == OLD
+    flows.set()
+    run.await_copy(6)
+    assert whole(run, "b", 6) == whole(run, "a", 6) == run.files()
+
+
+@pytest.mark.parametrize("site", [0, 1])
+def test_the_program_changes_saves_that_have_not_arrived(run, site):
+    run.step()
+    (run.roots[site] / "save-1").rename(run.roots[site] / "best")
+    run.write(site, OLD[1], b"smaller")
+    save(run)
+    assert sockets(run, 1) == ["best/model.pt"] and not copies_of(run, "b")
+    assert whole(run, "a", 4)["best/model.pt"] == weights(1)
+    shutil.rmtree(run.roots[site] / "best")
+    save(run)
+    assert copies_of(run, "b") == [5], "nothing is left to wait for"
+    assert whole(run, "b", 5) == run.files() and run.files()[OLD[1]] == b"smaller"
+
+
+@pytest.mark.parametrize("end", ["kill", "stop"])
+def test_no_start_takes_a_missing_file_for_a_deleted_one(run, flows, end):
+    run.step()
+    save(run)
+    assert run.read(1, OLD[1]) == weights(2)
+    getattr(run, end)()
+    assert run.start().step == 4
+    assert sockets(run, 1) == OLD[:1] and run.link.notices.keys() == {returning.NOTICE}
+    flows.set()
+    run.await_copy(4)
+    assert {path: data for path, data in run.files().items() if path.endswith(".pt")} == {
+        f"save-{step}/model.pt": weights(step) for step in (1, 2, 3, 4)}
+
+
+def test_a_save_that_a_kill_has_left_without_a_copy_counts(run, flows):
+    run.stop_copying()
+    run.step()
+    run.write(0, "save-4/model.pt", weights(4))
+    run.barrier()
+    run.step()
+    assert run.start().step == 4
+    assert sockets(run, 1) == OLD and run.read(1, "save-4/model.pt") == weights(4)
+    flows.set()
+    assert run.await_copy(4) and whole(run, "b", 4) == run.files()
+
+
+def test_the_end_of_the_run_waits_for_all_files(run, flows):
+    run.step()
+    with ThreadPoolExecutor(1) as pool:
+        end = pool.submit(run.finish)
+        harness.wait_for(lambda: run.copies[1]._keeper._is_last, 60, 0.01)
+        assert not end.done() and not copies_of(run, "b")
+        flows.set()
+    assert whole(run, "b", end.result()) == files_in(run.roots[1]) == files_in(run.roots[0])
+    assert not list(run.folder.glob("run/ckpt/b/.new-*"))
+
+
+@pytest.mark.parametrize("leaving", [None, 0, 1])
+def test_only_the_last_holder_that_leaves_waits_for_the_others(run, flows, leaving):
+    with ThreadPoolExecutor(1) as pool:
+        end = pool.submit(run._all, lambda rank: run.copies[rank].copy_last(None, False,
+                                                                            rank == leaving))
+        if leaving == 0:
+            harness.wait_for(lambda: run.copies[0]._running[0]._must_hand_over, 60, 0.01)
+            assert not end.done()
+            flows.set()
+        end.result()
+    assert copies_of(run, "b") == [3] * (leaving == 0)
+    assert run.link.steps.count(3) == 1 + (leaving == 0)
+    assert ("lacks save-2/model.pt, save-1/model.pt" in run.link.texts[-1]) == (leaving != 0)
+
+
+def test_the_loss_of_the_only_holder_fails_the_run(run):
+    before = files_in(run.roots[1])
+    run.kill()
+    lose_disk(run, 0)
+    with pytest.raises(ViaductError, match=r"no site holds a copy.*--from \S*/out/save-3`"):
+        run.start()
+    assert files_in(run.roots[1]) == before and not sockets(run, 1)
+    with pytest.raises(ViaductError, match=r"save-1/model\.pt has not arrived"):
+        going_back.find(run.folder / "run", run.roots[1], str(run.roots[1] / "save-1"))
+    assert "save-3/model.pt" in going_back.find(run.folder / "run", run.roots[1],
+                                                str(run.roots[1] / "save-3")).listing
+
+
+def test_the_loss_of_the_only_holder_leads_to_an_older_whole_copy(saved):
+    run = saved()
+    for path in "ckpt/b/step-00000003", "ckpt/b/.new-pool":
+        shutil.rmtree(run.folder / "run" / path)
+    run.start()     # with the copy of step 2, site b lacks only the newest save
+    assert not sockets(run, 1) and copies_of(run, "b") == [2, 3]
+    run.step()
+    save(run)
+    save(run)
+    run.stop()
+    shutil.copytree(run.folder / "run/ckpt/b/step-00000004", kept := run.folder / "kept")
+    run.start()
+    run.step()
+    save(run)
+    run.stop()
+    lose_disk(run, 1)
+    shutil.copytree(kept, run.folder / "run/ckpt/b/step-00000004")
+    assert run.start().step == 6 and sockets(run, 1) == ["save-5/model.pt"]
+    run.kill()
+    lose_disk(run, 0)
+    assert run.start().step == 4 and sockets(run, 0) == [*OLD, "save-3/model.pt"]
+    assert run.files() == whole(run, "b", 4)
+
+
+def test_a_file_that_nobody_can_fill_fails_the_run(run, flows):
+    copy = run.copy(3)
+    with open(copy.files[copy.locations[copy.entries[OLD[0]].content].blob], "r+b") as blob:
+        blob.write(b"damage")
+    flows.set()
+    harness.wait_for(lambda: run.link.failures, 60, 0.01)
+    assert "damaged on its way" in run.link.failures[0] and not copies_of(run, "b")
+    assert not (run.roots[1] / OLD[0]).is_file()
+
+
+def test_a_deleted_newest_save_leads_back_to_a_whole_one(saved):
+    run = saved()
+    lose_disk(run, 1)
+    shutil.rmtree(run.roots[0] / "save-3")
+    assert run.start().step == 2 and not sockets(run, 1)
+    assert whole(run, "b", 2) == files_in(run.roots[0]) == files_in(run.roots[1])
+
+
+@pytest.mark.parametrize("cause, words", [
+    ("tool", "may start a process without"), ("rank", "may start a process without"),
+    ("command", "cannot preload"), ("sockets", "no sockets")])
+def test_a_program_that_might_not_wait_gets_all_files_first(saved, monkeypatch, cause, words):
+    request = {"tool": ["begin_tool", 0], "rank": ["unloaded"]}.get(cause)
+
+    def meet(run):
+        if request:
+            run.copies[0]._keeper._nodes.own._ask(request[0], request[1:])
+            run.copies[0]._keeper._nodes.own._ask("end_tool" if request[1:] else "look", [])
+
+    run, restore = saved(meet), Copies.restore
+    if cause == "command":
+        monkeypatch.setattr(Copies, "restore", lambda copies, *given: restore(
+            copies, *given, copies._place.rank == 0))
+    if cause == "sockets":
+        monkeypatch.setattr(arrivals, "are_possible", lambda scratch: False)
+    end = returning.Pause.end
+    monkeypatch.setattr(returning.Pause, "end", lambda pause, _: end(pause, bool(pause._digests)))
+    lose_disk(run, 1)
+    run.start()
+    assert files_in(run.roots[1]) == files_in(run.roots[0]) == whole(run, "b", 3)
+    assert words in run.link.notices[returning.NOTICE]
+
+
+def test_a_tool_that_comes_as_a_surprise_waits_for_all_files(run):
+    run.copies[1]._keeper._nodes.own._ask("begin_tool", [0])
+    assert files_in(run.roots[1]) == files_in(run.roots[0])
+
+
+def test_several_nodes_and_sites_get_the_older_saves(saved, flows):
+    run = saved(ranks=(2, 1, 1), has_nodes=True)
+    lose_disk(run, 0)
+    lose_disk(run, 2)
+    run.start()
+    assert sockets(run, 0) == sockets(run, 2) == OLD and run.read(0, OLD[0]) == weights(1)
+    flows.set()
+    run.await_copy(3)
+    assert whole(run, "a", 3) == whole(run, "c", 3) == run.files()
+
+
+@pytest.mark.parametrize("reads", [None, OLD[0], "save-3/model.pt"])
+def test_an_arrival_is_no_sign_of_a_resume_but_its_reader_is(saved, flows, reads):
+    run = saved()
+    lose_disk(run, 0)
+    run.start()
+    flows.set()
+    harness.wait_for(lambda: not sockets(run, 0), 60, 0.01)
+    if reads:
+        run.read(0, reads)
+    run.copies[0].handlers["first_step"]()
+    assert ("not_resumed" in run.link.notices) == (not reads)
+
+
+def test_which_contents_come_later():
+    def file(step, content, size_bytes=SIZE, kind=FILE):
+        return Entry(kind, size_bytes, content=content, step=step)
+
+    listing = {".": Entry(DIR), "a.pt": file(1, "a"), "b.pt": file(2, "b"), "base.pt": file(0, "0"),
+               "best.pt": file(1, "best"), "small.pt": file(1, "small", 1000),
+               "same.pt": file(1, "new"), "new.pt": file(3, "new"), "outer.pt": file(1, "outer"),
+               "x.log": file(1, "log", kind=LOG), "grows": file(1, "grows")}
+    assert later.contents(listing, {"m": "outer"}, {"grows"}) == ["best", "b", "a", "0"]
+    assert later.contents(listing, {"m": "outer"}, {"grows"}, "a.pt")[:2] == ["a", "best"]
+    assert not later.contents({"base.pt": file(0, "0")}, {})
+    assert later.best_of(b'{"best_model_checkpoint": "/x/out/checkpoint-5",') == "checkpoint-5"
+    assert later.best_of(b'{"best_model_checkpoint": null, "a": "b"}') == ""
+
+
+def test_only_known_commands_count_as_preloaded(tmp_path, monkeypatch):
+    def script(first_line):
+        (path := tmp_path / "script").write_text(f"{first_line}\ntouch {tmp_path}/ran\n")
+        path.chmod(0o755)
+        return loading.loads_library(str(path), os.environ)
+
+    assert loading.loads_library("train.py", os.environ)
+    assert script("#!/bin/sh") and script("#!/usr/bin/env bash") and script(f"#!{sys.executable}")
+    assert not script("#!/bin/true") and not script("#!") and not (tmp_path / "ran").exists()
+    assert not loading.loads_library("no-such-command", os.environ)
+    (broken := tmp_path / preload.NAME).write_text("no library")
+    monkeypatch.setattr(preload, "library", lambda: broken)
+    assert not loading.loads_library("train.py", os.environ)
