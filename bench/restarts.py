@@ -177,13 +177,15 @@ def applies(sites: compare.FarSites) -> Json:
 
 def returns(sites: compare.FarSites) -> Json:
     """Two jobs take turns. Each stands still without its far site while the other one returns."""
-    def come_back(job: Training) -> tuple[float, float]:
-        count, began_s, sent_bytes = len(job.steps()), time.monotonic(), sites.wan.crossed()[0]
+    def come_back(job: Training) -> Json:
+        count, began_s = len(job.steps()), time.monotonic()
         job.replace()
-        seconds = float(job.reach(count + 1)["at_s"]) - began_s
-        sent_bytes = sites.wan.crossed()[0] - sent_bytes
+        harness.wait_for((job.folder / "far/join/state/folder/b/latest").exists, PATIENCE_S,
+                         running=job.processes)
+        figures = {"until_start_s": time.monotonic() - began_s,
+                   "pause_s": job.reach(count + 1)["at_s"] - began_s}
         job.take_away()
-        return round(seconds, 1), round(sent_bytes / 1e6)
+        return figures
 
     with Training(sites) as one, Training(sites) as many:
         for port, (job, kept) in enumerate([(one, 1), (many, MANY_SAVES)], FIRST_PORT):
@@ -196,9 +198,10 @@ def returns(sites: compare.FarSites) -> Json:
         saves = [len(list(job.folder.glob("out/checkpoint-*"))) for job in (one, many)]
         for job in one, many:
             subprocess.run([VIADUCT, "stop", job.folder / "run"], check=True, stdout=sys.stderr)
-    return {"saves": saves, "pause_s": [[turn[i][0] for turn in turns] for i in (0, 1)],
-            "mb_until_first_step": [[turn[i][1] for turn in turns] for i in (0, 1)],
-            "ratio": round(median(b[0] / a[0] for a, b in turns), 2)}
+    return {"saves": saves,
+            **{key: [[round(turn[i][key], 1) for turn in turns] for i in (0, 1)]
+               for key in turns[0][0]},
+            "ratio": round(median(b["pause_s"] / a["pause_s"] for a, b in turns), 2)}
 
 
 def main() -> None:

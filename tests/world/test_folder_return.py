@@ -126,7 +126,7 @@ def test_a_site_that_keeps_its_disk_gets_no_notice(saved):
     assert not run.link.notices and not sockets(run, 1) and run.link.steps == [3, 3]
 
 
-@pytest.mark.parametrize("writer", [0, 1])
+@pytest.mark.parametrize("writer", [0, pytest.param(1, marks=pytest.mark.full)])
 def test_the_other_site_goes_on_making_copies(run, flows, writer):
     run.step()
     for _ in range(3):
@@ -139,6 +139,7 @@ def test_the_other_site_goes_on_making_copies(run, flows, writer):
 
 
 @pytest.mark.parametrize("site", [0, 1])
+@pytest.mark.full
 def test_the_program_changes_saves_that_have_not_arrived(run, site):
     run.step()
     (run.roots[site] / "save-1").rename(run.roots[site] / "best")
@@ -153,6 +154,7 @@ def test_the_program_changes_saves_that_have_not_arrived(run, site):
 
 
 @pytest.mark.parametrize("end", ["kill", "stop"])
+@pytest.mark.full
 def test_no_start_takes_a_missing_file_for_a_deleted_one(run, flows, end):
     run.step()
     save(run)
@@ -166,6 +168,7 @@ def test_no_start_takes_a_missing_file_for_a_deleted_one(run, flows, end):
         f"save-{step}/model.pt": weights(step) for step in (1, 2, 3, 4)}
 
 
+@pytest.mark.full
 def test_a_save_that_a_kill_has_left_without_a_copy_counts(run, flows):
     run.stop_copying()
     run.step()
@@ -190,6 +193,7 @@ def test_the_end_of_the_run_waits_for_all_files(run, flows):
 
 
 @pytest.mark.parametrize("leaving", [None, 0, 1])
+@pytest.mark.full
 def test_only_the_last_holder_that_leaves_waits_for_the_others(run, flows, leaving):
     with ThreadPoolExecutor(1) as pool:
         end = pool.submit(run._all, lambda rank: run.copies[rank].copy_last(None, False,
@@ -217,6 +221,7 @@ def test_the_loss_of_the_only_holder_fails_the_run(run):
                                                 str(run.roots[1] / "save-3")).listing
 
 
+@pytest.mark.full
 def test_the_loss_of_the_only_holder_leads_to_an_older_whole_copy(saved):
     run = saved()
     for path in "ckpt/b/step-00000003", "ckpt/b/.new-pool":
@@ -241,6 +246,7 @@ def test_the_loss_of_the_only_holder_leads_to_an_older_whole_copy(saved):
     assert run.files() == whole(run, "b", 4)
 
 
+@pytest.mark.full
 def test_a_file_that_nobody_can_fill_fails_the_run(run, flows):
     copy = run.copy(3)
     with open(copy.files[copy.locations[copy.entries[OLD[0]].content].blob], "r+b") as blob:
@@ -251,6 +257,7 @@ def test_a_file_that_nobody_can_fill_fails_the_run(run, flows):
     assert not (run.roots[1] / OLD[0]).is_file()
 
 
+@pytest.mark.full
 def test_a_deleted_newest_save_leads_back_to_a_whole_one(saved):
     run = saved()
     lose_disk(run, 1)
@@ -262,6 +269,7 @@ def test_a_deleted_newest_save_leads_back_to_a_whole_one(saved):
 @pytest.mark.parametrize("cause, words", [
     ("tool", "may start a process without"), ("rank", "may start a process without"),
     ("command", "cannot preload"), ("sockets", "no sockets")])
+@pytest.mark.full
 def test_a_program_that_might_not_wait_gets_all_files_first(saved, monkeypatch, cause, words):
     request = {"tool": ["begin_tool", 0], "rank": ["unloaded"]}.get(cause)
 
@@ -284,11 +292,13 @@ def test_a_program_that_might_not_wait_gets_all_files_first(saved, monkeypatch, 
     assert words in run.link.notices[returning.NOTICE]
 
 
+@pytest.mark.full
 def test_a_tool_that_comes_as_a_surprise_waits_for_all_files(run):
     run.copies[1]._keeper._nodes.own._ask("begin_tool", [0])
     assert files_in(run.roots[1]) == files_in(run.roots[0])
 
 
+@pytest.mark.full
 def test_several_nodes_and_sites_get_the_older_saves(saved, flows):
     run = saved(ranks=(2, 1, 1), has_nodes=True)
     lose_disk(run, 0)
@@ -301,6 +311,7 @@ def test_several_nodes_and_sites_get_the_older_saves(saved, flows):
 
 
 @pytest.mark.parametrize("reads", [None, OLD[0], "save-3/model.pt"])
+@pytest.mark.full
 def test_an_arrival_is_no_sign_of_a_resume_but_its_reader_is(saved, flows, reads):
     run = saved()
     lose_disk(run, 0)
