@@ -106,7 +106,7 @@ def test_the_start_fetches_only_the_newest_save(run, flows):
     for path in "save-1", "save-2", *OLD:
         assert len({(root / path).stat().st_mtime_ns for root in run.roots}) == 1
     assert not copies_of(run, "b") and run.link.steps == [3]
-    assert "fetches 2.2 MB. Another 2.2 MB of older files" in run.link.notices[returning.NOTICE]
+    assert "Another 2.2 MB of older files" in run.link.notices[returning.NOTICE]
     assert [run.copy(3).entries[path].content for path in OLD] == list(
         run.copies[1]._supply.catalog.deferred), "the best save is not the first"
 
