@@ -1,4 +1,5 @@
 """When a program's signal handler runs. tests/long/test_small_calls_runs.py has whole runs."""
+import asyncio
 import contextlib
 import itertools
 import queue
@@ -8,6 +9,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import harness
 import pytest
@@ -16,11 +18,12 @@ from fake import World
 from world.test_collectives import in_group
 from world.test_stops import SAVE, handler, holding
 
+from viaduct.common import locks
 from viaduct.world import channel
-from viaduct.world.parent import leader
+from viaduct.world.parent import leader, member
 from viaduct.world.parent.actions import Call, Wait
 from viaduct.world.parent.proofs import State
-from viaduct.world.saving import handlers
+from viaduct.world.saving import chances, handlers, holds, words
 
 PACKAGE = harness.ROOT / "python/viaduct"
 
@@ -62,7 +65,7 @@ def interrupted(function, number, line):
 def test_a_handler_can_make_a_collective_at_any_line_of_another(handle, number):
     groups, turns, is_over = queue.Queue(), queue.Queue(), threading.Event()
 
-    def member(group):
+    def take_part(group):
         if not group.rank():    # only the main thread runs handlers
             groups.put(group)
             is_over.wait()
@@ -80,7 +83,7 @@ def test_a_handler_can_make_a_collective_at_any_line_of_another(handle, number):
     with ThreadPoolExecutor() as pool, pytest.MonkeyPatch.context() as patch:
         patch.setattr(channel, "_counts", lambda: counts)
         patch.setattr(channel, "AFTER_STEP", [])
-        ranks = pool.submit(in_group, World(1, 1), member, limit_s=60)
+        ranks = pool.submit(in_group, World(1, 1), take_part, limit_s=60)
         group = groups.get()
         try:
             for line in itertools.count():
@@ -144,6 +147,98 @@ def rank(chances, held=(signal.SIGUSR1,), **more):
          "late signal", "lone signal", "stop"])
 def test_a_signal_waits_for_a_common_step_but_not_for_ever(at, is_own, wanted_s):
     assert delivery(at, is_own) == pytest.approx(wanted_s, abs=1)
+
+
+def test_a_stop_passes_a_held_warning_on_and_leaves_its_handler_time():
+    core = leader.Leader(leader.Facts(0.0), 0, 600)
+    core._is_ending, core._half_time_s, core._end_s = True, 300, 600
+    core._states = states = [rank(3, warning=signal.SIGTERM), rank(9, ())]
+    steps, result, calls = core._warn(), None, []
+    with contextlib.suppress(StopIteration):
+        while True:
+            if isinstance(action := steps.send(result), Wait):
+                core.facts = core.facts._replace(now_s=core.facts.now_s + action.seconds)
+            else:
+                calls.append(action)
+                result = {"state": states, "warn": [True, True], "propose": [4, 9]}.get(
+                    action.name, [])
+    assert calls[0] == Call("warn", (signal.SIGUSR1,))
+    assert Call("release", (signal.SIGUSR1,)) in calls
+    assert core.facts.now_s == pytest.approx(450, abs=1)
+
+
+@pytest.fixture
+def parent(tmp_path, monkeypatch):
+    """The parent of this process, as if that were a rank with local steps."""
+    monkeypatch.setenv("VIADUCT_RUN", str(tmp_path))
+    made = member.Member(Mock(), Mock(), str(tmp_path), None)
+    monkeypatch.setattr(words, "own", lambda: made.words)
+    monkeypatch.setattr(holds, "_sites_drift", lambda: True)
+    monkeypatch.setattr(holds, "_holders", set())
+    return made
+
+
+def test_the_ranks_count_alike_after_a_probe_and_after_a_loop_that_was_cut_short(parent):
+    def train(steps, is_shared):
+        with chances.offered("an obstacle", is_shared):
+            for _ in range(steps):
+                chances.is_due()
+            return parent.words[words.HOLDS]
+
+    def count(probed, trained):
+        parent.words[words.CHANCES] = 0
+        assert not train(probed, False) and train(trained, True)
+        earlier = parent.words[words.CHANCES]
+        with chances.offered("", True):
+            train(probed, False)
+            chances.is_due()
+        assert parent.words[words.CHANCES] > earlier
+        return parent.words[words.CHANCES]
+    assert count(5, 9) == count(0, 4)
+
+
+def test_no_held_warning_is_handled_after_the_last_save(handle, parent):
+    handle(signal.SIGUSR1, called := Mock())
+    with holds.holding():
+        signal.raise_signal(signal.SIGUSR1)
+        assert parent._held() == [signal.SIGUSR1]
+        parent.functions["aim"](words.LEAVE)
+        holds.deliver(words.DUE)
+        signal.raise_signal(signal.SIGUSR1)
+    assert not called.called and not parent._program.warn.called
+
+
+def test_a_held_signal_reaches_its_handler_although_that_is_removed(handle, parent):
+    handle(signal.SIGUSR1, called := Mock())
+    with holds.holding():
+        signal.raise_signal(signal.SIGUSR1)
+        handle(signal.SIGUSR1, signal.SIG_DFL)
+        assert not called.called
+    assert called.call_count == 1
+
+
+def test_asyncio_sees_each_signal_once(handle, parent):
+    with contextlib.closing(asyncio.new_event_loop()) as loop:
+        loop.add_signal_handler(signal.SIGUSR1, called := Mock())
+        handle(signal.SIGUSR1, signal.getsignal(signal.SIGUSR1))
+        with holds.holding(), locks.lock():
+            signal.raise_signal(signal.SIGUSR1)
+            time.sleep(0.02)
+        loop.run_until_complete(asyncio.sleep(0.02))
+    assert called.call_count == 1
+
+
+def test_a_signal_is_repeated_less_and_less_often_under_one_lock(handle, monkeypatch):
+    monkeypatch.setattr(handlers, "_send_again", sent := Mock())
+    handle(signal.SIGHUP, called := Mock())
+    for _ in range(2):
+        with locks.lock():
+            for _ in range(8):
+                signal.raise_signal(signal.SIGHUP)
+        signal.raise_signal(signal.SIGHUP)
+    assert [round(1000 * each.args[1]) for each in sent.call_args_list] == [
+        1, 2, 4, 8, 16, 32, 50, 50] * 2
+    assert called.call_count == 2
 
 
 @pytest.mark.full

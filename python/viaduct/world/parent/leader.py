@@ -9,7 +9,7 @@ import signal
 from typing import Callable, NamedTuple
 
 from ..folder import cuts
-from ..saving.words import LEAVE
+from ..saving.words import LEAVE, WARNINGS
 from . import actions, proofs
 from .actions import Call, Deadline, Notice, Steps, Wait, positions
 from .proofs import State
@@ -203,11 +203,18 @@ class Leader:
         if is_own or not self._is_ending:
             yield Call("release", (int(number),))
         yield Call("aim", (0,))
+        if is_own:      # the handlers' time begins only now
+            self._half_time_s = (self.facts.now_s + self._end_s) / 2
 
     # ---- any other program ----
     def _warn(self) -> Steps[bool]:
-        """Passes a scheduler's SIGUSR1 or SIGUSR2 on, and lets the ranks that handle it answer."""
-        warning = max(each.warning for each in self._states)
+        """Passes a scheduler's SIGUSR1 or SIGUSR2 on, and lets the ranks that handle it answer.
+
+        One that has reached only the ranks, and that they still hold, counts too.
+        """
+        numbers = [max(each.warning for each in self._states),
+                   *(number for each in self._states for number in each.held)]
+        warning = next((number for number in numbers if number in WARNINGS), 0)
         handles = yield Call("warn", (warning,))
         if any(handles):
             yield from self._deliver(warning)

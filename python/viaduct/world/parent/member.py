@@ -139,6 +139,8 @@ class Member:
 
     def _aim(self, target: int, only_halts: bool = False) -> None:
         if target == words.LEAVE:   # first, or a shell script would run its next command
+            for number in words.WARNINGS:   # a handler could overwrite the save that counts
+                self.words[words.HELD[number]] = words.NO_SIGNAL
             self._release(signal.SIGTERM)
             self._program.terminate()
         if target:      # a rank may just have read the old one
@@ -160,7 +162,7 @@ class Member:
                     self._program.warn(each)
 
     def _warn(self, number: int) -> bool:
-        return number in (signal.SIGUSR1, signal.SIGUSR2) and self._program.warn(number)
+        return number in words.WARNINGS and self._program.warn(number)
 
     def _terminate(self, was_warned: bool, opened: list[str]) -> list[str]:
         """Returns those of these open files whose writer is a child, which the signal may kill."""

@@ -6,6 +6,7 @@ one. A rank that has not seen DECIDING cannot have passed that chance, even with
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import json
 import os
 import signal
@@ -23,6 +24,9 @@ from . import handlers, holds, words
 from .words import CAN_SAVE, CHANCES, DECIDING, HOLDS, LEAVE, ONLY_HALTS, SAVED, TARGET
 
 LOOK_S = 0.005
+LOOP_CHANCES = 1 << 36      # more than any loop has
+
+_is_shared = contextvars.ContextVar("is_shared", default=True)      # of the innermost loop
 
 
 def spec() -> dict[str, Any]:
@@ -37,15 +41,36 @@ def is_in_folder(path: str) -> bool:
 
 
 @contextlib.contextmanager
-def offered(obstacle: str) -> Iterator[None]:
-    """Surrounds a framework's training loop. obstacle: why it cannot save on request, if so."""
+def _counted(is_shared: bool) -> Iterator[None]:
+    """Lets all ranks count from the same number, although a signal has cut an earlier loop short.
+
+    The count never goes back, or an old SAVED could pass for the answer to a new TARGET.
+    """
+    before = _is_shared.get()
+    _is_shared.set(is_shared)
+    if is_shared:
+        own = words.own()
+        own[CHANCES] = (own[CHANCES] // LOOP_CHANCES + 1) * LOOP_CHANCES
+    try:
+        with holds.holding() if is_shared else contextlib.nullcontext():
+            yield
+    finally:
+        _is_shared.set(before)
+
+
+@contextlib.contextmanager
+def offered(obstacle: str, is_shared: bool) -> Iterator[None]:
+    """Surrounds a framework's training loop. obstacle: why it cannot save on request, if so.
+
+    is_shared: all ranks make its steps together. Any other loop has an obstacle, and no chances.
+    """
     if obstacle or threading.current_thread() is not threading.main_thread():
         if spec().get("folder"):
             channel.ask("obstacle", text=obstacle or "it trains outside the main thread")
-        with holds.holding():
+        with _counted(is_shared):
             yield
         return
-    with handlers.deferred(), holds.holding():
+    with handlers.deferred(), _counted(is_shared):
         words.own()[CAN_SAVE] = 1
         try:
             yield
@@ -73,7 +98,7 @@ def withdraw() -> None:
 def is_due() -> bool:
     """Counts a chance to save, and returns whether all ranks take this one. It may run handlers."""
     own = words.own()
-    if not (own[CAN_SAVE] or own[HOLDS]):
+    if not (own[CAN_SAVE] or own[HOLDS]) or not _is_shared.get():
         return False
     own[CHANCES] += 1
     while (target := own[TARGET]) == DECIDING:

@@ -17,17 +17,18 @@ from . import holds, time_limit, words
 from .words import EXIT, HANDLED_S, HANDLER, IS_ENDING, SIGNALS
 
 Original = Callable[..., Any]
-RETRY_S = 0.001
+RETRY_S, RETRY_MAX_S = 0.001, 0.05      # a lock can span a wait for the link
 
 _set_handler = signal.signal
 _raised: list[BaseException] = []       # by a handler, such as SystemExit
 
 
-def _send_again(number: int) -> None:
+def _send_again(number: int, delay_s: float) -> None:
     """Repeats a signal in a moment. A threading.Thread would need locks of its own."""
     def send(thread: int) -> None:
-        time.sleep(RETRY_S)
-        signal.pthread_kill(thread, number)
+        time.sleep(delay_s)
+        if callable(signal.getsignal(number)):      # the default would kill
+            signal.pthread_kill(thread, number)
     with contextlib.suppress(RuntimeError):     # the interpreter is ending
         _thread.start_new_thread(send, (_thread.get_ident(),))
 
@@ -35,13 +36,19 @@ def _send_again(number: int) -> None:
 class _Watched:
     def __init__(self, handler: Original) -> None:
         self.handler, self._is_running = handler, False
+        self._retry_s = RETRY_S
+        # asyncio's handler does nothing. Its loop reads each signal, and each repeat, from a pipe.
+        self._may_wait = getattr(handler, "__module__", None) != "asyncio.unix_events"
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        if locks.is_held():
-            _send_again(number)
-        elif number not in SIGNALS:
+        if self._may_wait and locks.is_held():
+            _send_again(number, self._retry_s)
+            self._retry_s = min(2 * self._retry_s, RETRY_MAX_S)
+            return
+        self._retry_s = RETRY_S
+        if number not in SIGNALS:
             self.handler(number, frame)
-        elif holds.admits(number):
+        elif not self._may_wait or holds.admits(number, lambda: self._watch(number, None)):
             self._watch(number, frame)
 
     def _watch(self, number: int, frame: FrameType | None) -> None:

@@ -11,6 +11,7 @@ import signal
 import threading
 import time
 from collections.abc import Iterator
+from typing import Callable
 
 from ...common import settings
 from ...common.messages import place
@@ -21,6 +22,7 @@ from .words import DUE, HELD, HOLDS, NO_SIGNAL, WAITING
 LOOK_S, ENTRY_S = 0.005, 1.0
 
 _holders: set[int] = set()      # this process, once it has trained; a fork shares its words
+_handlers: dict[int, Callable[[], None]] = {}       # that the held signals have found
 
 
 def _sites_drift() -> bool:
@@ -44,15 +46,17 @@ def holding() -> Iterator[None]:
         deliver(WAITING, DUE)
 
 
-def admits(number: int) -> bool:
+def admits(number: int, handler: Callable[[], None]) -> bool:
     """Returns whether the handler of that signal may run now, and else holds the signal."""
     if os.getpid() not in _holders:
         return True
     own = words.own()
+    if own[words.TARGET] == words.LEAVE and number in words.WARNINGS:
+        return False
     if not own[HOLDS] or own[HELD[number]] == DUE:
         own[HELD[number]] = NO_SIGNAL
         return True
-    own[HELD[number]] = WAITING
+    _handlers[number], own[HELD[number]] = handler, WAITING
     if number == signal.SIGTERM and not time_limit.is_over(own, channel.own_name()):
         own[words.WANTS_END] = 1
     return False
@@ -62,10 +66,16 @@ def deliver(*states: int) -> None:
     """Sends the held signals in these states again. Only the main thread runs their handlers."""
     own, main = words.own(), threading.main_thread()
     for number, word in HELD.items():
-        if own[word] in states:
+        if own[word] not in states:
+            continue
+        if not callable(signal.getsignal(number)):      # removed since; the default would kill
+            own[word] = NO_SIGNAL
+            if threading.current_thread() is main and number in _handlers:
+                _handlers.pop(number)()
+        else:
             own[word], until_s = DUE, time.monotonic() + ENTRY_S
             signal.pthread_kill(main.ident or 0, number)
             while own[word] == DUE and time.monotonic() < until_s:
                 time.sleep(LOOK_S)
-            if own[word] == DUE:    # the program has removed its handler
+            if own[word] == DUE:    # the main thread is in a native call
                 own[word] = NO_SIGNAL

@@ -89,14 +89,15 @@ def _run(original: Original, loop: Any) -> None:
         progress.load_state_dict(lightning_data.scaled(progress.state_dict(), fit.factor))
     fit.has_loaded, obstacle = False, ""
     fit.is_searching = _is_called_by_tuner()
+    spans_world = trainer.world_size == batches.world_size()
     if fit.is_searching:
         obstacle = "Lightning's Tuner is still searching"
-    elif trainer.world_size != batches.world_size():
+    elif not spans_world:
         obstacle = "Lightning does not train one model on all ranks"
     elif not lightning_files.saver(trainer):
         obstacle = "Lightning has no ModelCheckpoint with save_last=True in checkpoint.folder"
     try:
-        with chances.offered(obstacle):
+        with chances.offered(obstacle, spans_world and not fit.is_searching):
             original(loop)
     finally:
         fit.is_searching = False

@@ -78,7 +78,8 @@ class _Loop:
             channel.notice("epoch_begins_again", (
                 f"the Trainer resumes after step {state.global_step} with ignore_data_skip. Unless "
                 "the program restores its place in the data, it repeats the first batches"))
-        self._offer.enter_context(chances.offered(_obstacle_to_saves(args, state)))
+        self._offer.enter_context(chances.offered(_obstacle_to_saves(args, state),
+                                                  _spans_world(args)))
 
     def event(self, original: Original, handler: Any, event: str, args: Any, state: Any,
               *arguments: Any, **keywords: Any) -> Any:

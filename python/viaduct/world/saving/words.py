@@ -16,7 +16,7 @@ FILE = "saving"
 WRITES = "writes"       # ../folder/writes.py
 WRITTEN = "written"     # a file with the paths that the rank has written since its signal
 (CAN_SAVE,          # a framework trains, which Viaduct can ask for a save
- CHANCES,           # for such a save, so far; all ranks count alike
+ CHANCES,           # for such a save, so far; all ranks count alike, and each loop skips some
  TARGET,            # the chance at which the rank is to save; 0: none; or one of the values below
  SAVED,             # the last target for which the rank has saved
  WANTS_END,         # SIGTERM has reached that framework
@@ -41,6 +41,7 @@ WRITTEN = "written"     # a file with the paths that the rank has written since 
  *_HELD,            # what has become of each of SIGNALS
  BATCH) = range(27)     # the first of the numbers of a batches.Batch
 SIGNALS = signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2
+WARNINGS = SIGNALS[1:]
 HELD = dict(zip(map(int, SIGNALS), _HELD))
 SIZE_BYTES = 8 * (BATCH + 4)
 
