@@ -20,7 +20,7 @@ from world.test_stops import SAVE, handler, holding
 
 from viaduct.common import locks
 from viaduct.world import channel
-from viaduct.world.parent import leader, member
+from viaduct.world.parent import leader, life, member
 from viaduct.world.parent.actions import Call, Wait
 from viaduct.world.parent.proofs import State
 from viaduct.world.saving import chances, handlers, holds, words
@@ -165,6 +165,15 @@ def test_a_stop_passes_a_held_warning_on_and_leaves_its_handler_time():
     assert calls[0] == Call("warn", (signal.SIGUSR1,))
     assert Call("release", (signal.SIGUSR1,)) in calls
     assert core.facts.now_s == pytest.approx(450, abs=1)
+
+
+@pytest.mark.parametrize("held", [(), (signal.SIGUSR1,)], ids=["none", "held"])
+def test_a_parent_wakes_the_leader_for_a_held_signal(held):
+    own = Mock()
+    own._outcomes.get.side_effect = [queue.Empty, outcome := object()]
+    own._member.state.return_value = rank(3, held)
+    assert life.Parent._outcome(own) is outcome
+    assert own._spawn.call_args_list == [((own._calls.wake_leader,),)] * len(held)
 
 
 @pytest.fixture

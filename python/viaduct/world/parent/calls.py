@@ -13,7 +13,6 @@ from ...common.messages.place import Place
 from ..folder.wires import Wires
 
 KEY = b"life/calls"
-LOOK_S = 0.2
 
 
 class Calls:
@@ -26,21 +25,11 @@ class Calls:
         self.woken = threading.Event()      # at rank 0
 
     def serve(self, functions: Mapping[str, Callable[..., Any]]) -> None:
-        """Each call gets a thread, so a function may wait for the other parents.
-
-        The function `has_news` is called all the time, and wakes the leader.
-        """
+        """Each call gets a thread, so a function may wait for the other parents."""
         self._functions = {**functions, "echo": lambda: None}
         self._wires.listen(KEY, {"call": self._begin, "answer": self._take,
                                  "wake": lambda _sender: self.woken.set(),
                                  "tell": lambda rank, name, *more: functions[name](rank, *more)})
-        if "has_news" in functions:
-            self._wires.spawn(self._watch, functions["has_news"])
-
-    def _watch(self, has_news: Callable[[], object]) -> None:
-        while not self._wires.ended.wait(LOOK_S):
-            if has_news():
-                self.wake_leader()
 
     def wake_leader(self) -> None:
         self._wires.send([0], KEY, "wake")

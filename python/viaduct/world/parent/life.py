@@ -418,7 +418,7 @@ class Parent:
                 return self._outcomes.get(timeout=LOOK_S)
             self._count_bytes()
             self._progress.look()
-            if self._calls and self._member.state().wants_end:
+            if self._calls and ((state := self._member.state()).wants_end or state.held):
                 self._spawn(self._calls.wake_leader)
             if time.monotonic() - remembered > REMEMBER_S:
                 remembered = time.monotonic()

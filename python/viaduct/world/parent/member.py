@@ -51,8 +51,7 @@ class Member:
         self.functions: dict[str, Callable[..., Any]] = {
             "state": self.state, "begin_end": self._begin_end, "propose": self._propose,
             "aim": self._aim, "release": self._release, "warn": self._warn,
-            "terminate": self._terminate, "end": self.end, "written": self._written,
-            "has_news": self._held}
+            "terminate": self._terminate, "end": self.end, "written": self._written}
 
     def note_signal(self, *_: object) -> None:
         """Handles this process's SIGTERM, which a scheduler has then sent to the program too."""
