@@ -35,6 +35,7 @@ struct program_end {
     enum end_wish wish;
     uint64_t asked_ms;
     uint8_t leaving, ended; /* sites */
+    uint8_t told_leaving;   /* `leaving`, as all ranks have last heard it */
     bool was_asked, is_abandoned;
     bool is_planned; /* the restart that is just being decided has no death */
 };

@@ -72,10 +72,14 @@ bool torchrun_saves(struct core *c, struct core_out *out)
 {
     struct program_end *e = &c->own.ending;
     const uint8_t world = torchrun_whole_world(c);
-    if (world && wish_of(c) != e->wish) {
+    const bool has_new_wish = world && wish_of(c) != e->wish;
+    if (has_new_wish) {
         e->wish = wish_of(c);
         e->asked_ms = c->now_ms;
         e->was_asked = true;
+    }
+    if (has_new_wish || (world && e->leaving != e->told_leaving)) {
+        e->told_leaving = e->leaving;
         send_wish(c, out, (struct process_id){0});
     }
     if (world & ~e->ended && c->now_ms - e->asked_ms > c->config.grace_ms)

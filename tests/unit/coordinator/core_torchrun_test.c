@@ -226,6 +226,27 @@ static void test_a_drained_site_is_awaited_without_a_finite_wait(void **state)
     assert_true(has_lane(1));
 }
 
+static void test_the_ranks_hear_of_a_second_drain(void **state)
+{
+    unsigned told = 0;
+    (void)state;
+    b_visits();
+    struct msg_plan *plan = &config.placement.plan;
+    config.placement.visiting = 6;
+    plan->lanes = plan->site_count = 3;
+    plan->site_name[2][0] = 'c';
+    config.placement.gang[2] = (struct view_gang){.lanes = {2, 3}, .ranks = 1};
+    trains(5);
+    core_on_drain(core, now, 1, out);
+    core_on_drain(core, now, 2, out);
+    for (unsigned i = 0; i < out->count; i++)
+        if (out->action[i].kind == CORE_SEND_KEEP)
+            told = (unsigned)out->action[i].u.keep.version;
+    assert_int_equal(told, 6);
+    has_ended(1);
+    assert_false(asks_ranks());
+}
+
 static void test_a_death_lets_a_drained_site_go(void **state)
 {
     (void)state;
@@ -312,6 +333,7 @@ int main(void)
         TORCHRUN_TEST(test_so_do_its_deaths),
         TORCHRUN_TEST(test_after_a_step_it_is_a_site_like_the_others),
         TORCHRUN_TEST(test_a_drained_site_is_awaited_without_a_finite_wait),
+        TORCHRUN_TEST(test_the_ranks_hear_of_a_second_drain),
         TORCHRUN_TEST(test_a_death_lets_a_drained_site_go),
         TORCHRUN_TEST(test_a_stop_waits_for_the_save_of_all_sites),
         TORCHRUN_TEST(test_the_grace_ends_a_stop),
