@@ -74,7 +74,7 @@ class Run:
     def __init__(self, folder, ranks=(1, 1), disks="abc", resume_args=(), has_nodes=False, **keys):
         """has_nodes: each rank has a node of its own. keys: further ones of `checkpoint`."""
         self.has_nodes, self.keys, self.generation = has_nodes, keys, 1
-        self.parents = []
+        self.parents, self.has_hub = [], True
         self.folder, self.ranks, self.starts = folder, ranks, 0
         self.roots = [folder / name / "out" for name in disks[:len(ranks)]]
         self.resume_args, self.extras, self.copies, self.mails = resume_args, {}, [], []
@@ -105,7 +105,8 @@ class Run:
         self.copies = [Copies(place, self.link, mail, {"checkpoint": {"keep": 2}, "torchrun": {
             "folder": self.roots[place.site], **self.keys,
             "resume_args": [each.replace("OUT", str(self.roots[place.site]))
-                            for each in self.resume_args]}},
+                            for each in self.resume_args]},
+            "ranks": [0] * self.has_hub + list(self.ranks)},
             lambda rank=place.rank: self.steps[rank])
             for place, mail in zip(self.places, self.mails)]
         restored = self._all(lambda rank: self.copies[rank].restore(

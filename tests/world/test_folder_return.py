@@ -2,6 +2,7 @@
 import json
 import os
 import random
+import re
 import shutil
 import sys
 import threading
@@ -14,7 +15,7 @@ from world.folder_sites import files_in
 
 from viaduct.errors import ViaductError
 from viaduct.world.entry import loading, preload
-from viaduct.world.folder import going_back, later, returning, stored
+from viaduct.world.folder import going_back, later, returning, shelf, stored
 from viaduct.world.folder.contents.catalog import Catalog
 from viaduct.world.folder.copies import Copies
 from viaduct.world.folder.entries import DIR, FILE, LOG, Entry
@@ -195,11 +196,13 @@ def test_the_end_of_the_run_waits_for_all_files(run, flows):
 @pytest.mark.parametrize("leaving", [None, 0, 1])
 @pytest.mark.full
 def test_only_the_last_holder_that_leaves_waits_for_the_others(run, flows, leaving):
+    run._all(lambda rank: run.copies[rank].copy_last(None, False))   # the drain may come after it
+    waits, complete = threading.Event(), run.copies[1]._shelf.complete
+    run.copies[1]._shelf.complete = lambda: (waits.set(), complete())
     with ThreadPoolExecutor(1) as pool:
-        end = pool.submit(run._all, lambda rank: run.copies[rank].copy_last(None, False,
-                                                                            rank == leaving))
+        end = pool.submit(run._all, lambda rank: run.copies[rank].hand_over(rank == leaving))
         if leaving == 0:
-            harness.wait_for(lambda: run.copies[0]._running[0]._must_hand_over, 60, 0.01)
+            assert waits.wait(60)
             assert not end.done()
             flows.set()
         end.result()
@@ -222,7 +225,7 @@ def test_the_loss_of_the_only_holder_fails_the_run(run):
 
 
 @pytest.mark.full
-def test_the_loss_of_the_only_holder_leads_to_an_older_whole_copy(saved):
+def test_the_loss_of_the_only_holder_leads_to_an_older_whole_copy(saved, monkeypatch):
     run = saved()
     for path in "ckpt/b/step-00000003", "ckpt/b/.new-pool":
         shutil.rmtree(run.folder / "run" / path)
@@ -244,6 +247,82 @@ def test_the_loss_of_the_only_holder_leads_to_an_older_whole_copy(saved):
     lose_disk(run, 0)
     assert run.start().step == 4 and sockets(run, 0) == [*OLD, "save-3/model.pt"]
     assert run.files() == whole(run, "b", 4)
+    assert re.search(r"site b has the save of step 6.*--from \S*/out/save-6`", run.link.texts[0])
+
+    run.stop()
+    aside, = (path for path in run.folder.glob("b/**/save-6") if path.is_dir())
+    aside.rename(run.roots[1] / "save-6")
+    ask_back(run, monkeypatch, "save-6")
+    assert run.start().path.endswith("save-6") and run.read(0, "save-6/model.pt") == weights(6)
+    assert not any("goes back" in text for text in run.link.texts)
+
+
+def ask_back(run, monkeypatch, name):
+    """As `--resume --from` with a hub. Each site looks into its own folder."""
+    (run.folder / "run/state/asked-back").write_text(f"{run.generation} {name}")
+    run.generation += 1
+    find = going_back.find
+    monkeypatch.setattr(going_back, "find",
+                        lambda folder, root, given: find(folder, root, str(root / given)))
+
+
+@pytest.mark.parametrize("is_whole", [True, False])
+@pytest.mark.full
+def test_from_takes_an_incomplete_folder_last(saved, flows, monkeypatch, is_whole):
+    run = saved()
+    lose_disk(run, 0)
+    run.start()
+    run.kill()
+    # Here all sites have one run directory, so site a would find the copies of site b.
+    shutil.rmtree(run.folder / "run/ckpt/b") if is_whole else lose_disk(run, 1)
+    ask_back(run, monkeypatch, "save-3")
+    run.start()
+    assert [path in run.files() for path in (*OLD, "save-3/model.pt")] == [is_whole, is_whole, True]
+    told = run.link.notices.get(returning.NOTICE, "")
+    assert [path in told for path in OLD] == [not is_whole] * 2
+
+
+@pytest.mark.parametrize("is_copied", [True, False])
+@pytest.mark.full
+def test_from_refuses_a_renamed_save_that_has_not_arrived(run, is_copied):
+    run.step()
+    (run.roots[1] / "save-1").rename(run.roots[1] / "best")
+    if is_copied:
+        save(run)
+    run.kill()
+    lose_disk(run, 0)
+    if is_copied:
+        arrivals.remove_placeholders(run.roots[1])
+    else:
+        with pytest.raises(ViaductError, match="no site holds a copy"):
+            run.start()
+    with pytest.raises(ViaductError, match=r"best/model\.pt has not arrived"):
+        going_back.find(run.folder / "run", run.roots[1], str(run.roots[1] / "best"))
+
+
+@pytest.mark.full
+def test_older_saves_arrive_although_the_link_is_never_idle(run, monkeypatch):
+    monkeypatch.setattr(shelf, "OWED_COPIES", 1)
+    run.step()
+    save(run)
+    assert sockets(run, 1) == OLD
+    save(run)
+    assert not copies_of(run, "b"), "one copy has waited for all older saves"
+    save(run)
+    run.await_copy(6)
+    assert whole(run, "b", 6) == whole(run, "a", 6)
+
+
+@pytest.mark.parametrize("visits", [False, True])
+@pytest.mark.full
+def test_without_a_hub_a_permanent_site_gets_all_files_first(saved, monkeypatch, visits):
+    run = saved()
+    lose_disk(run, 1)
+    run.has_hub = False
+    if visits:
+        monkeypatch.setenv("VIADUCT_VISITING", "1")
+    run.start()
+    assert (sockets(run, 1), copies_of(run, "b")) == ((OLD, []) if visits else ([], [3]))
 
 
 @pytest.mark.full

@@ -7,14 +7,16 @@ A new run's request names another run's copy, and holds as long as no site has a
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import shutil
 from pathlib import Path
 
 from ...common.checkpoint.directory import NEW, label_of
 from ...common.native import hdf5
+from ...common.native.link import Link
 from ...errors import ViaductError
-from . import cached, disk, going_back, restoring
+from . import cached, deletions, disk, going_back, restoring, returning
 from .shelf import Shelf
 from .sites import Sites
 from .stored import Copy
@@ -67,40 +69,51 @@ def take_origin(shelf: Shelf, sites: Sites) -> None:
                  held if labels.index(label) == sites.own else None)
 
 
-def _own_copy(shelf: Shelf, root: Path, save: str, draft: Path) -> Copy:
-    """Raises ViaductError if this site lacks that save."""
+def _own_copy(shelf: Shelf, root: Path, save: str, draft: Path,
+              must_be_whole: bool) -> tuple[Copy, str]:
+    """Also names the files that its other saves lack. Raises ViaductError without that save."""
     labels = restoring.labels_in(shelf.directory.folder)
     for path in (each for each, label in labels.items() if str(label["step"]) == save):
         with contextlib.suppress(ViaductError):     # only this copy has the state of local steps
             hdf5.verify(path)
-            return Copy(path)
+            return Copy(path), ""
     try:
-        going_back.write(going_back.find(Path(os.environ["VIADUCT_RUN"]), root, save), root, 0,
-                         draft)
+        found = going_back.find(Path(os.environ["VIADUCT_RUN"]), root, save)
+        if found.lacking and must_be_whole:
+            raise ViaductError("its other saves lack files")
+        going_back.write(found, root, 0, draft)
         hdf5.verify(draft)
     except (OSError, disk.Changed) as why:
         raise ViaductError(f"cannot read it: {why}") from None
-    return Copy(draft)
+    return Copy(draft), deletions.describe(set(found.lacking)) if found.lacking else ""
 
 
-def go_back(shelf: Shelf, sites: Sites, root: Path, save: str) -> None:
-    """All sites call it. The first one that has the save gives it to the others."""
-    draft, held, errors = shelf.directory.folder / f"{NEW}from", None, []
+def go_back(shelf: Shelf, sites: Sites, link: Link, root: Path, save: str) -> None:
+    """All sites call it. The first one that has the save gives it to the others.
+
+    A site whose other saves lack files comes last, because all folders become like its own.
+    """
+    draft, held, errors = shelf.directory.folder / f"{NEW}from", None, {}
     try:
-        for site, name in enumerate(sites.names):
-            error = ""
+        for must_be_whole, (site, name) in itertools.product((True, False), enumerate(sites.names)):
+            error = lacking = ""
             try:
-                held = _own_copy(shelf, root, save, draft) if site == sites.own else None
+                if site == sites.own:
+                    held, lacking = _own_copy(shelf, root, save, draft, must_be_whole)
             except ViaductError as why:
                 error = str(why)
             label, error = sites.share([held and held.label, error])[site]
             if label:
+                if lacking:
+                    link.notice(returning.NOTICE, label["step"], (
+                        f"only site {name} has {save}, and it had not received all other saves. "
+                        f"The run continues without {lacking}"))
                 fresh = shelf.label(label["step"])
                 shelf.spread({**label, **{key: fresh[key] for key in
                                           ("generation", "round", "id", "cut", "final")}},
                              held)
                 return
-            errors.append(f"at site {name}, {error}")
-        raise ViaductError(f"--from {save}: {'; '.join(errors)}")
+            errors[site] = f"at site {name}, {error}"
+        raise ViaductError(f"--from {save}: {'; '.join(errors.values())}")
     finally:
         shutil.rmtree(draft, ignore_errors=True)

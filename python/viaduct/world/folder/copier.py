@@ -7,7 +7,7 @@ import time
 from typing import Callable
 
 from ...common.native.link import Link
-from . import cuts, disk, entries, links, markers, names, returning, rules, union
+from . import cuts, disk, entries, links, markers, names, rules, union
 from .entries import Listing
 from .gathering import Ending, Overwritten
 from .journal import OPEN, Journal
@@ -40,9 +40,8 @@ class Copier:
         self._doubt = self._cause = ""
         self.on_uncopied: Callable[[str], None] = lambda cause: None
         self.on_backlog: Callable[[str], None] = lambda text: None
-        self.is_leaving = False     # the other sites are to train on without this one
         self._backlog, self._backlog_s = "", 0.0
-        self._must_hand_over = False
+        self.may_be_owed = False    # the same at all sites: one of them may owe the newest copy
         self._polls = 0
         self._spans: list[list[cuts.Span]] = []     # by site, of the last poll
         self._checked_s = time.monotonic()
@@ -66,9 +65,8 @@ class Copier:
                 with contextlib.suppress(Ending):
                     self._copy(found[0])
             self._count_uncopied()
-            self._catch_up(has_all_cuts and self._must_hand_over)
+            self._catch_up()
             if has_all_cuts:
-                returning.tell_end(self._shelf, self._link)
                 return
             self._polls += 1
             if self._overwritten and (self._polls % HOLD_POLLS == 0 or not self._journal.hold()):
@@ -83,10 +81,10 @@ class Copier:
         spans = [span for span in journal.spans() if span.last >= self._tried]
         learnt = self._keeper.parts.roles.logs - self.logs if self._keeper else ()
         told = self._sites.share([spans, sorted(learnt), self.ending.is_set(), is_last,
-                                  *self._own_doubt(), self._shelf.backlog(), self.is_leaving,
+                                  *self._own_doubt(), self._shelf.backlog(),
                                   bool(self._keeper and self._keeper.has_met_bare)])
-        self._note_backlogs([each[6] for each in told], [each[7] for each in told])
-        self._shelf.can_wait = not any(each[8] for each in told)
+        self._note_backlogs([each[6] for each in told])
+        self._shelf.can_wait = not any(each[7] for each in told)
         self._doubt, self._saves = max(each[4] for each in told), [each[5] for each in told]
         self._has_all_cuts = all(each[3] for each in told)
         new = {path for each in told for path in each[1]}
@@ -96,20 +94,17 @@ class Copier:
         self._spans = [[cuts.Span(*span) for span in each[0]] for each in told]
         return cuts.cuts(self._spans, journal.start.disks), any(each[2] for each in told)
 
-    def _note_backlogs(self, backlogs: list[list[int] | None], leaving: list[bool]) -> None:
-        staying = [backlog for backlog, leaves in zip(backlogs, leaving) if not leaves]
-        self._must_hand_over = bool(staying) and all(staying)
+    def _note_backlogs(self, backlogs: list[list[int] | None]) -> None:
+        self.may_be_owed = any(backlogs)
         text = next((waits.describe(f"site {name} has no copy until older saves arrive", *backlog)
                      for name, backlog in zip(self._sites.names, backlogs) if backlog), "")
         if text != self._backlog and (not text or time.monotonic() - self._backlog_s >= SHOW_S):
             self._backlog, self._backlog_s = text, time.monotonic()
             self.on_backlog(text)
 
-    def _catch_up(self, must_wait: bool) -> None:
-        """Publishes the copy that this site owes. must_wait: all sites that have it are leaving."""
+    def _catch_up(self) -> None:
+        """Publishes the copy that this site owes, if its files have arrived."""
         was_owed = bool(self._shelf.owed)
-        if must_wait:
-            self._shelf.complete()
         self._shelf.catch_up()
         if was_owed and not self._shelf.owed:
             self._link.saved(self._shelf.step, False)

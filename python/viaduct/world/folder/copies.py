@@ -79,6 +79,9 @@ class Copies:
         self._name = place.sites[place.site].name
         self._sites = sites.Sites([site.name for site in place.sites], place.site, self._post,
                                   [place.ranks_of(site)[0] for site in range(len(place.sites))])
+        # As relied_on() in coordinator/core_private.h. A hub is a first site without ranks.
+        self._is_relied_on = settings.get("ranks", [1])[0] > 0 and (
+            "VIADUCT_VISITING" not in os.environ)
         self._is_first = place.rank in self._sites.ranks
         if self._is_first:
             home = folder_of(self._name)
@@ -177,7 +180,8 @@ class Copies:
             return None, [], []
         starter = Starter(self._spec["folder"], self._place, self._shelf, self._link)
         self._neighbours = Neighbours(self._root, self._name)
-        journal, base, restored = starter.run(self._spec, self._neighbours, hindrance)
+        journal, base, restored = starter.run(self._spec, self._neighbours, hindrance,
+                                              self._is_relied_on)
         if restored and self._place.rank == 0 and (copy := self._shelf.newest) and (
                 doubt := deletions.doubt(copy.entries, self.step, copy.label.get("unsure", ""))):
             self._link.notice("state_of_other_step", self.step, doubt)
@@ -252,12 +256,10 @@ class Copies:
         return cuts.Position(journal.start.disks[self._place.site], journal.spans(), batch, saves,
                              opened)
 
-    def copy_last(self, clock: Sequence[int] | None, by_handler: bool,
-                  is_leaving: bool = False) -> None:
+    def copy_last(self, clock: Sequence[int] | None, by_handler: bool) -> None:
         """Copies the last finished save, after the programs were ended.
 
         It is collective. clock: by site, the batch of a whole save.
-        is_leaving: the other sites are to train on without this one.
         """
         if not self._running or not self._live:
             return
@@ -266,10 +268,15 @@ class Copies:
         with self._naming_site(), self._showing_progress():
             if clock:
                 journal.mark_end(clock[journal.start.disks[self._place.site]])
-            copier.is_leaving = is_leaving
             copier.last_cut.set()
             thread.join()
             self._wires.check()
+
+    def hand_over(self, is_leaving: bool) -> None:
+        """Follows copy_last(), and is collective. is_leaving: the others train on without it."""
+        if self._running and self._running[0].may_be_owed:
+            with self._naming_site(), self._showing_progress():
+                returning.hand_over(self._shelf, self._link, is_leaving)
 
     def finish(self, step: int) -> int:
         """Makes the last copy when all programs have ended, and returns its step.

@@ -34,6 +34,7 @@ class Found(NamedTuple):
     listing: Listing        # a file without a content lies only in the folder
     source: Copy | None     # has the other contents
     unsure: str = ""        # names files whose version of that step is lost
+    lacking: tuple[str, ...] = ()   # files of other saves that have not arrived in the folder
 
 
 def _copies(run: Path) -> list[Copy]:
@@ -150,13 +151,15 @@ def find(run: Path, root: Path, given: str) -> Found:
         listing = source.entries
     elif not stamps:
         raise ViaductError("neither checkpoint.folder nor a checkpoint holds a save of that name")
-    for note in () if source else (run / "state" / "folder").glob(f"*/{left.UNARRIVED}"):
-        for each in journal.load(note, []):
-            if each not in listing and path in entries.ancestors(each):
-                raise ViaductError(f"{each} has not arrived from another site. Copy that file "
-                                   f"into {root}, or choose an earlier save")
-    step, listing = _by_path(listing, path)
-    return _found(step, listing, source or next(iter(copies), None))
+    notes = () if source else (run / "state" / "folder").glob(f"*/{left.UNARRIVED}")
+    absent = sorted({each for note in notes for each in journal.load(note, [])} - listing.keys())
+    for each in absent:
+        if path in entries.ancestors(each):
+            raise ViaductError(f"{each} has not arrived from another site. Copy that file "
+                               f"into {root}, or choose an earlier save")
+    found = _found(*_by_path(listing, path), source or next(iter(copies), None))
+    return found._replace(lacking=tuple(each for each in absent
+                                        if entries.parent_of(each) in found.listing))
 
 
 def _label(found: Found, generation: int) -> dict[str, Any]:

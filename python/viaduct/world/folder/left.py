@@ -89,9 +89,19 @@ class Left:
     def note_unarrived(self, paths: Iterable[str]) -> None:
         """Notes which of these files of other sites the folder lacks, for `--from`."""
         with contextlib.suppress(OSError):
-            if (root := self._root) and (lacks := sorted(
-                    path for path in paths if not disk.look(root, path).has_bytes)):
+            if not (root := self._root):    # `--from` still needs the list of the start before
+                return
+            if lacks := sorted(path for path in paths if not disk.look(root, path).has_bytes):
                 journal.store(self._home / UNARRIVED, lacks)
+            else:
+                (self._home / UNARRIVED).unlink(missing_ok=True)
+
+    def add_unarrived(self, paths: list[str]) -> None:
+        """paths: of placeholders that a kill has left. The program may have renamed them."""
+        with contextlib.suppress(OSError):
+            if paths:
+                known = journal.load(self._home / UNARRIVED, [])
+                journal.store(self._home / UNARRIVED, sorted({*known, *paths}))
 
     def close(self, copy: str, listing: Listing) -> None:
         """Notes an orderly end, after the placeholders are gone. listing: of the newest copy."""

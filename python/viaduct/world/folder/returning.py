@@ -15,6 +15,7 @@ RAMP_S, MEASURE_S = 1.0, 3.0    # the rate of the link counts between these time
 SHOW_S = 1.0
 UNLOADED = "Viaduct cannot preload its library into the program's command"
 UNPROVEN = "the program may start a process without Viaduct's preloaded library"
+RELIED_ON = "a run without a hub relies on the copies of its permanent sites"
 
 
 def _duration(seconds: float) -> str:
@@ -97,7 +98,20 @@ def fetch(shelf: Shelf, link: Link, logs: Collection[str], obstacle: str) -> Non
     shelf.catch_up()
 
 
-def tell_end(shelf: Shelf, link: Link) -> None:
+def hand_over(shelf: Shelf, link: Link, is_leaving: bool) -> None:
+    """Waits for the older saves if all sites that have them are leaving. Collective."""
+    was_owed = bool(shelf.owed)
+    staying = [owes for owes, leaves in shelf.gatherer.supply.sites.share([was_owed, is_leaving])
+               if not leaves]
+    if staying and all(staying):
+        shelf.complete()
+    shelf.catch_up()
+    if was_owed and not shelf.owed:
+        link.saved(shelf.step, False)
+    _tell_end(shelf, link)
+
+
+def _tell_end(shelf: Shelf, link: Link) -> None:
     """Warns of a folder whose older saves are not whole, when its program has ended."""
     if paths := set(shelf.lacking_paths()):
         link.notice(NOTICE, shelf.step, (

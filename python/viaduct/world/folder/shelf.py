@@ -25,6 +25,7 @@ from .stored import Copy
 from .union import Claims
 
 CHECK_WAIT_S = 10.0     # for a GPU's check of the saved weights, which the next step reads
+OWED_COPIES = 4         # after so many in a row, each further copy also waits for older files
 
 
 class Unfinished(Exception):
@@ -72,6 +73,7 @@ class Shelf:
         self.left = Left(self.site)
         self._own_state = self.directory.folder / f"{NEW}{place.start}-state"
         self.can_wait = False   # all processes of the program were seen to wait at placeholders
+        self._owed_copies = 0   # of this start, since the site has last published one
         self.outdated: Listing = {}     # of the copy that this site had before a newer one came
         self.save_steps: set[int] = set()   # of this start; see markers.by_save()
         self.round = 0      # the highest of any site's copy
@@ -156,11 +158,33 @@ class Shelf:
             shutil.rmtree(draft, ignore_errors=True)
         self._set_newest(Copy(self.directory.folder / folder_name(cast(Label, label))))
         self._catalog.defer(())
+        self._owed_copies = 0
         self.left.note_owed(None)
+        self.left.note_unarrived(())
 
     def _owe(self, listing: Listing, extras: dict[str, str], label: dict[str, Any]) -> None:
         self._set_newest(copy := Owed(self._catalog, listing, extras, label))
         self.left.note_owed(resume.newest(copy.entries))
+        self.left.note_unarrived(self.lacking_paths())
+
+    def _hasten(self, listing: Listing, step: int) -> None:
+        """Stops deferring as many bytes as that step has saved, if the site has owed for long.
+
+        Frequent saves leave the link no time for them. All at once would outlast a stop's grace.
+        """
+        self._owed_copies += 1
+        if self._owed_copies <= OWED_COPIES or not self._catalog.deferred:
+            return
+        sizes = {entry.key: entry.size_bytes for entry in listing.values() if entry.has_bytes}
+        due_bytes = sum(entry.size_bytes for entry in listing.values()
+                        if entry.has_bytes and entry.step == step)
+        due: set[Key] = set()
+        for key in self._catalog.deferred:
+            if key in sizes and not self._catalog.has(key):
+                if (due_bytes := due_bytes - sizes[key]) < 0 and due:
+                    break
+                due.add(key)
+        self._catalog.defer([key for key in self._catalog.deferred if key not in due])
 
     def catch_up(self) -> None:
         """Publishes the copy that this site owes, if its files have arrived. Not collective."""
@@ -345,6 +369,7 @@ class Shelf:
                 is_whole = all(map(self._catalog.has, keys))
                 (self._publish if is_whole else self._owe)(whole, extras, label)
                 hooks.published()
+            self._hasten(whole, label["step"])
             # The sites that have the older saves go on making copies while another fetches those.
             gatherer.fetch(keys if label["final"] else self._catalog.undeferred(keys), publish)
         return True

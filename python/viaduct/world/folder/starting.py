@@ -66,16 +66,17 @@ class Starter:
         self._deleted: set[str] = set()     # paths of the copy that the folder does not get
 
     def run(self, spec: Mapping[str, Any], neighbours: Neighbours,
-            hindrance: str) -> tuple[Journal, Listing, Restored | None]:
+            hindrance: str, is_relied_on: bool) -> tuple[Journal, Listing, Restored | None]:
         """Chooses a copy, and makes the site's folder equal to it, except for deferred files.
 
         hindrance: why this site's program might not wait at a placeholder.
+        is_relied_on: no copy counts as durable until this site has it.
         Returns the new journal, the files that all sites now have, and the save among them.
         """
         place, root, shelf, sites = self._place, self._root, self._shelf, self._sites
         home, supply = home_of(sites.names[sites.own]), shelf.gatherer.supply
         check(root)
-        remove_placeholders(root)
+        shelf.left.add_unarrived(remove_placeholders(root))
         supply.scratch.clear()
         earlier = Journal.latest(home)
         resume_args = spec["resume_args"] or []
@@ -89,9 +90,10 @@ class Starter:
         asked_after, save = asked_back.request(sites, self._link.generation)
         void = max(back[0], asked_after)    # what starts up to this generation have left open
         had, deleted, doubtful = self._missing(void)
+        owed = shelf.left.owed() if earlier and earlier.start.generation > void else None
         restoring.choose(shelf, sites, self._link, back)
         if save and not (shelf.newest and shelf.newest.label["generation"] > asked_after):
-            asked_back.go_back(shelf, sites, root, save)
+            asked_back.go_back(shelf, sites, self._link, root, save)
         elif not shelf.step:
             asked_back.take_origin(shelf, sites)
         self._refuse_beginning()
@@ -100,6 +102,7 @@ class Starter:
         salvage.salvage(shelf, earlier if earlier and earlier.start.generation > void else None,
                         logs)
         shelf.save_steps = set()
+        self._tell_newer(owed)
         self._spare_neighbours(neighbours, has_begun)
         self._follow_deletions(had, deleted, doubtful)
         restored = self._resumes(resume_args)
@@ -113,6 +116,7 @@ class Starter:
                      if each.kind == entries.LOG and not names.is_given_state(path)}
         returning.fetch(shelf, self._link, logs, hindrance or (
             "all sites have one folder" if len(set(start.disks)) == 1 else
+            returning.RELIED_ON if is_relied_on and shelf.owed else
             "" if shelf.can_wait else returning.UNPROVEN))
         base = self._level(Journal(home, start), logs, neighbours,
                            is_first=not (has_begun or shelf.newest))
@@ -141,6 +145,17 @@ class Starter:
                     f"disk, and resume. Or resume with `--from "
                     f"{os.path.join(self._folder, save[0])}` if site {name} has that save; its "
                     "older saves then lack files, perhaps also the best model")
+
+    def _tell_newer(self, owed: resume.Save | None) -> None:
+        """owed: the save of which this site had no whole copy, when its last start ended."""
+        shelf = self._shelf
+        if owed and owed.step > shelf.step and os.path.lexists(self._root / owed.path):
+            path = os.path.join(self._folder, owed.path)
+            self._link.notice(returning.NOTICE, shelf.step, (
+                f"the run goes back to step {shelf.step}, because no site holds a later copy. But "
+                f"site {shelf.site} has the save of step {owed.step}, {path}, and sets it aside. "
+                "To keep those steps, stop the run, move that save back, and resume with "
+                f"`--from {path}`. Older saves may then lack files"))
 
     def _agree_on_rules(self, told: list[Any]) -> None:
         """Takes the rules of a permanent site, because a joined site keeps its first spec."""

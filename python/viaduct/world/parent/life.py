@@ -378,9 +378,10 @@ class Parent:
             self._enter(DONE)
 
         def copy_last(clock: list[int] | None, by_handler: bool) -> None:
-            copies.copy_last(clock, by_handler, bool(self._leaving >> self._link.site & 1))
+            copies.copy_last(clock, by_handler)
             # A scheduler signals the ranks and the run at once, and the run may hear of it later.
             time.sleep(verdicts.SIGNAL_WAIT_S * (self._wish == END_NEVER))
+            copies.hand_over(bool(self._leaving >> self._link.site & 1))
             self._count_bytes()
             self._enter(ENDED)
 

@@ -43,16 +43,19 @@ class Arrival:
     used_s: float = field(default_factory=time.monotonic)
 
 
-def remove_placeholders(root: Path) -> None:
-    """Deletes the placeholders that a start has left.
+def remove_placeholders(root: Path) -> list[str]:
+    """Deletes the placeholders that a start has left, and returns their paths.
 
     The sticky bit tells them from a user's sockets.
     """
+    removed = []
     for path in disk.walk(root):
         with contextlib.suppress(*disk.VANISHED):
             mode = os.lstat(f"{root}/{path}").st_mode
             if stat.S_ISSOCK(mode) and mode & stat.S_ISVTX:
                 os.unlink(root / path)
+                removed.append(path)
+    return removed
 
 
 def are_possible(scratch: placing.Scratch) -> bool:
