@@ -125,6 +125,13 @@ def test_calls_that_stay_inside_must_change_no_bit(inside, wanted, words):
     assert said["verdict"] == wanted and words in " ".join([said["summary"], *said["notes"]])
 
 
+def test_a_changed_training_is_not_hidden_by_a_lesser_verdict():
+    inside = Leg(trace(10, 11, 12, 13, 14.0000001), [], has_kept=True)
+    legs = {SITES: PLAIN, TORCHRUN: PLAIN, INSIDE: inside, ACROSS: PLAIN}
+    said = judge(legs, ["a/0"], keeps_calls=True)
+    assert said["verdict"] == "changed" and "no restart was tested" in said["notes"][-1]
+
+
 @pytest.mark.parametrize(("words", "options", "wanted"), [
     (["--in-place"], {}, "--in-place is not possible"),
     ([], {"saves": "../earlier"}, "holds files"),

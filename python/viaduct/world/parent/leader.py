@@ -256,5 +256,5 @@ def _discarded(reason: str) -> Notice:
     """Returns the notice for a save that does not count."""
     return Notice("save_not_counted", (
         f"the program's last save does not count, because {reason}. The next start continues from "
-        "the save before it, and sets the newer files aside. If you know that a newer save is "
-        "whole, resume with `--from` and its path"))
+        "the save before it, if there is one, and sets the newer files aside. If you know that a "
+        "newer save is whole, resume with `--from` and its path"))

@@ -290,10 +290,13 @@ def judge(legs: Mapping[str, Leg], ranks: Sequence[str], has_slow_link: bool = F
             if result.get("verdict", "differs") == "differs":
                 break
             changed = check(is_repeatable)
-            if changed and result["verdict"] != "same":
-                own.notes.append(changed["summary"])
-            elif changed:
+            if changed and result["verdict"] == "same":
                 result = changed
+            elif changed:
+                # A person may accept an inexact resume, and must not miss a wrong training then.
+                if changed["verdict"] == "changed" and result["verdict"] in ("inexact", "unknown"):
+                    result, changed = changed, result
+                own.notes.append(changed["summary"])
     except Needs as leg:
         return {"leg": str(leg)}
     return {**result, "notes": own.notes, "torchrun": {**own.torchrun, "ranks": len(ranks)}}

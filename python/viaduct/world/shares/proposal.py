@@ -45,7 +45,7 @@ def _advice(place: Place, found: idling.Idling) -> str:
                 f"micro-batches with {KEY}")
     if obstacle := obstacle or models.obstacle(training.model, place, frozenset()):
         return (f"The program cannot lend micro-batches: {obstacle.why}. " + (
-            f"{obstacle.instead}, and set `{KEY}: auto`" if obstacle.instead else other_way))
+            f"{obstacle.instead}. Then set `{KEY}: auto`" if obstacle.instead else other_way))
     if share := idling.gain(found, training.shape(place)):
         return (f"With `{KEY}: auto`, the slower site would lend micro-batches, and a step would "
                 f"take about {share:.0%} less time. Samples then cross the link")

@@ -58,7 +58,9 @@ def texts(items: Sequence[Item], entries: Sequence[str]) -> list[str]:
     while new[:room] and len(json.dumps([*entries, *new[:room]])) > NOTICE_BYTES - 20:
         room -= 1
     if new[:room]:
-        parts += ["If each site may get its own results, add this line to sync.between, and let "
+        parts += ["Without these waits the sites drift apart, so ranks that save at a signal must "
+                  "agree on the step.",
+                  "If each site may get its own results, add this line to sync.between, and let "
                   "`viaduct rehearse` check the weights:",
                   f"keep_inside: {json.dumps([*entries, *sorted(new[:room])])}"]
     elif not all(each.is_known for each in items):
