@@ -169,6 +169,7 @@ static int read_saved(const json_t *o, struct stage *s, struct err *err)
     hex_of(digest, sizeof digest, s->weights_sha256);
     memcpy(s->exported_sha256, s->weights_sha256, SHA256_HEX);
     text_shorten(out->path, sizeof out->path, string(saved, "path"));
+    text_shorten(out->left_out, sizeof out->left_out, string(saved, "left_out"));
     s->trained_steps = out->step = (uint64_t)count(saved, "step");
     out->on_generated_text = truth(o, "on_generated_text");
     return 0;

@@ -215,9 +215,15 @@ void card_markdown(const struct stage *s, struct page *p)
         markdown_row("float", &s->floats, s->evaluated, s->eval.accuracy, p);
     if (s->integers.done)
         markdown_row("quantized", &s->integers, true, stage_rung(s)->eval.accuracy, p);
-    if (s->evaluated || s->floats.latency.p50 > 0)
+    if (s->evaluated && s->floats.latency.p50 > 0)
         page_add(p, "\nAccuracy over %llu samples; latency of one sample on one thread, in %s.\n",
                  (unsigned long long)s->eval.samples, engine_of(s));
+    else if (s->evaluated)
+        page_add(p, "\nAccuracy over %llu samples. Latency was not measured.\n",
+                 (unsigned long long)s->eval.samples);
+    else if (s->floats.latency.p50 > 0)
+        page_add(p, "\nLatency of one sample on one thread, in %s. Accuracy was not measured.\n",
+                 engine_of(s));
     else
         page_add(p, "\nAccuracy and latency were not measured.\n");
     if (s->job.spec.prune.sparsity > 0 && stage_pruned(s))

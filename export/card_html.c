@@ -107,7 +107,7 @@ static void latency_svg(const struct stage *s, struct page *p)
              engine_of(s));
     bar("float p50", s->floats.latency.p50, most, 0, "ms", p);
     bar("float p99", s->floats.latency.p99, most, 20, "ms", p);
-    if (s->integers.done) {
+    if (s->integers.done && s->integers.latency.p50 > 0) {
         bar("quantized p50", s->integers.latency.p50, most, 44, "ms", p);
         bar("quantized p99", s->integers.latency.p99, most, 64, "ms", p);
     }
@@ -121,8 +121,11 @@ static void row(const char *name, const struct published *f, bool evaluated, dou
     page_add(p, "<tr><td>%s</td><td>", name);
     if (evaluated)
         page_add(p, "%.4f", accuracy);
-    page_add(p, "</td><td>%lld</td><td>%.3f</td><td>%.3f</td></tr>", (long long)f->bytes,
-             f->latency.p50, f->latency.p99);
+    page_add(p, "</td><td>%lld</td>", (long long)f->bytes);
+    if (f->latency.p50 > 0)
+        page_add(p, "<td>%.3f</td><td>%.3f</td></tr>", f->latency.p50, f->latency.p99);
+    else
+        page_add(p, "<td></td><td></td></tr>");
 }
 
 static void ladder(const struct stage *s, struct page *p)
@@ -167,6 +170,8 @@ static void lineage(const struct stage *s, struct page *p)
         page_escape(p, sources);
         page_add(p, "</p>");
     }
+    if (s->script.on && !s->script.signature[0])
+        return;
     if (s->script.on) {
         page_add(p, "<h2>Use</h2><p>Inputs and outputs, in the format of Triton:</p><pre>");
         page_escape(p, s->script.signature);
@@ -198,7 +203,8 @@ void card_html(const struct stage *s, const struct confusion *floats,
     if (s->quantized)
         ladder(s, p);
     page_add(p, "<h2>Plots</h2><div class=\"plots\">");
-    latency_svg(s, p);
+    if (s->floats.latency.p50 > 0)
+        latency_svg(s, p);
     if (!s->script.on)
         weights_svg(&s->model, p);
     if (s->evaluated && !s->script.on && floats->classes <= CLASSES_DRAWN)

@@ -320,6 +320,7 @@ static int read_answer(struct stage *s, const char *path, const struct process_e
     secrets_mask_of_run(s->run, s->verdicts.warning);
     if (s->verdicts.warning[0])
         log_warn(&s->log, "%s", s->verdicts.warning);
+    secrets_mask_of_run(s->run, s->verdicts.saved.left_out);
     for (unsigned i = 0; i < s->verdicts.count; i++)
         secrets_mask_of_run(s->run, s->verdicts.at[i].server.text);
     if (rc < 0)

@@ -175,6 +175,8 @@ static const char *speed_text(const struct speed *s, char out[VERDICT_TEXT_BYTES
     return s->ms > 0 ? out : "";
 }
 
+#define LEFT_OUT "The program saved more beside the weights, which the export leaves out: "
+
 static const char *remark(const struct verdicts *all)
 {
     if (verdicts_unjudged(all))
@@ -199,6 +201,8 @@ void verdicts_markdown(const struct verdicts *all, struct page *p)
     }
     if (*remark(all))
         page_add(p, "\n%s%s\n", remark(all), all->unjudged);
+    if (all->saved.left_out[0])
+        page_add(p, "\n" LEFT_OUT "`%s`.\n", all->saved.left_out);
     if (all->base_model[0])
         page_add(p, "\nBase model: `%s`.\n", all->base_model);
     if (asked_server(all))
@@ -206,6 +210,15 @@ void verdicts_markdown(const struct verdicts *all, struct page *p)
     for (const struct verdict *v = all->at; v < all->at + all->count; v++)
         if (v->server.text[0])
             page_add(p, "\n%s (%s), %s.\n", v->format, v->method, v->server.text);
+}
+
+static void paragraph(const char *words, const char *code, struct page *p)
+{
+    if (!*code)
+        return;
+    page_add(p, "<p>%s<code>", words);
+    page_escape(p, code);
+    page_add(p, "</code>.</p>");
 }
 
 void verdicts_html(const struct verdicts *all, struct page *p)
@@ -234,6 +247,8 @@ void verdicts_html(const struct verdicts *all, struct page *p)
         page_escape(p, all->unjudged);
         page_add(p, "</p>");
     }
+    paragraph(LEFT_OUT, all->saved.left_out, p);
+    paragraph("Base model: ", all->base_model, p);
     if (asked_server(all))
         page_add(p, "<h2>In the server</h2>");
     for (const struct verdict *v = all->at; v < all->at + all->count; v++)
@@ -360,6 +375,8 @@ void verdicts_json(const struct verdicts *all, struct page *p)
                  all->saved.on_generated_text ? "true" : "false",
                  (unsigned long long)all->saved.step);
         add_text(p, "path", all->saved.path);
+        if (all->saved.left_out[0])
+            add_text(p, "left_out", all->saved.left_out);
         page_add(p, "}");
     }
     add_number(p, "trained_bytes", all->trained_bytes > 0, (double)all->trained_bytes);

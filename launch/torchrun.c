@@ -43,7 +43,7 @@ static void print_text(FILE *f, const char *before, const char *text)
     fputs(text ? "\"" : "", f);
 }
 
-/* For python/viaduct/world/export/outlook.py. */
+/* For python/viaduct/world/export/outlook.py and first_save.py. */
 static void print_export(FILE *f, const struct job_spec *s)
 {
     const char *formats[SCRIPT_FORMATS];
@@ -53,7 +53,10 @@ static void print_export(FILE *f, const struct job_spec *s)
     fputs(", \"export\": {\"formats\": \"", f);
     for (unsigned i = 0; i < SCRIPT_FORMATS; i++)
         fprintf(f, " %s", formats[i] ? formats[i] : "");
-    fprintf(f, "\", \"script\": %s}", s->export_file ? "true" : "false");
+    fprintf(f, "\", \"script\": %s", s->export_file ? "true" : "false");
+    print_text(f, ", \"file\": ", s->export_file);
+    print_text(f, ", \"program\": ", s->worker.program);
+    fputc('}', f);
 }
 
 /* For python/viaduct/world/parent/rounds.py. */

@@ -13,6 +13,9 @@ void live_print_saved(FILE *out, const json_t *export)
     if (path)
         fprintf(out, "  %-18s %s, of step %.0f\n", "saved model", path,
                 json_number_value(json_object_get(saved, "step")));
+    const char *left_out = json_string_value(json_object_get(saved, "left_out"));
+    if (left_out)
+        fprintf(out, "  %-18s %s\n", "left out", left_out);
     if (json_is_true(json_object_get(export, "on_generated_text")))
         fprintf(out, "  %-18s text that this model wrote; export.script can give your samples\n",
                 "judged on");

@@ -79,13 +79,13 @@ def test_bare_weights_are_published_and_later_judged(workspace: Path) -> None:
     assert [path.read_text() for path in workspace.rglob("starts")] == ["x"]
 
 
-def test_pickles_fail_only_an_export_that_was_asked_for(workspace: Path) -> None:
+def test_a_save_without_a_model_fails_only_an_export_that_was_asked_for(workspace: Path) -> None:
     world = world_of(workspace)
     report = world.completed()
     assert report["weights_sha256"] is None and "it has state.pt" in report["export"]["missing"]
     assert "not exported" in world.terminal() and not (world.dir / "export/float").exists()
     done = harness.viaduct("export", world.dir)
-    assert done.returncode == 3 and "opens no pickles" in done.stderr
+    assert done.returncode == 3 and "has no model" in done.stderr
 
 
 def layer_with(key: str, dtype: str, data: bytes, sibling: str = "num_batches_tracked") -> bytes:
@@ -252,14 +252,13 @@ def test_the_script_of_the_export_is_tried_before_the_training(workspace: Path) 
 
 
 @pytest.mark.parametrize(("to", "has_script", "held", "words"), [
-    ("gguf", False, (["LlamaForCausalLM"], True, True), ""),
-    ("huggingface", False, (["BertModel"], False, True), ""),
-    ("onnx", True, ([], False, True), ""),
-    ("onnx", True, ([], False, False), "no pickles"),
-    ("onnx", False, ([], False, True), "MODULE"),
-    ("onnx", False, (["BertModel"], True, True), "own samples"),
-    ("gguf", False, (["LlamaForCausalLM"], False, True), "tokenizer")])
-def test_what_the_export_will_lack(to: str, has_script: bool, held: tuple[list[str], bool, bool],
+    ("gguf", False, (["LlamaForCausalLM"], True), ""),
+    ("huggingface", False, (["BertModel"], False), ""),
+    ("onnx", True, ([], False), ""),
+    ("onnx", False, ([], False), "MODULE"),
+    ("onnx", False, (["BertModel"], True), "own samples"),
+    ("gguf", False, (["LlamaForCausalLM"], False), "tokenizer")])
+def test_what_the_export_will_lack(to: str, has_script: bool, held: tuple[list[str], bool],
                                    words: str) -> None:
     text = outlook.lack([to], has_script, outlook.Held(*held))
     assert words in text and bool(text) == bool(words)

@@ -70,6 +70,9 @@ def starters_of(pid: int) -> list[int]:
     return []
 
 
+BESIDE_PROGRAM: set[int] = set()    # the pids of a parent's children that do Viaduct's own work
+
+
 def descendants(pid: int) -> Iterator[int]:
     children = []
     with contextlib.suppress(OSError):
@@ -77,8 +80,9 @@ def descendants(pid: int) -> Iterator[int]:
             with contextlib.suppress(OSError):
                 children += Path(f"/proc/{pid}/task/{thread}/children").read_text().split()
     for child in map(int, children):
-        yield child
-        yield from descendants(child)
+        if child not in BESIDE_PROGRAM:
+            yield child
+            yield from descendants(child)
 
 
 def differs_in(pid: int, *links: str) -> bool:

@@ -1,38 +1,58 @@
 """Which files of a program's folder are its trained model."""
 from __future__ import annotations
 
+import itertools
 import posixpath
 import re
-from collections.abc import Mapping
-from typing import NamedTuple
+from collections.abc import Collection, Iterable, Mapping
+from typing import Callable, NamedTuple
 
 from ...compress.needs import ExportError
+from .saves import groups
+from .saves.distributed import METADATA, SHARDS
+from .saves.groups import TRAINING_STATE
+from .saves.tensors import Tensor
 
 SUFFIX, INDEX = ".safetensors", ".safetensors.index.json"
 ADAPTER = "adapter_model.safetensors"
 SHARD = re.compile(r"-\d+-of-\d+\.safetensors$")
-NO_MODEL = re.compile(r"(^|[^a-z])(opt|optim|optimizers?|scheduler|scaler|rng)([^a-z]|$)")
 BESIDE = re.compile(r"(.*config|tokenizer|vocab|special_tokens_map|added_tokens|chat_template"
                     r"|modules|merges|spiece|spm|sentencepiece.*)\.(json|txt|model|jinja)")
+
+
+class NoModel(ExportError):
+    """A later save may still have one."""
 
 
 class Written(NamedTuple):
     step: int       # 0: the file was there before the training
     mtime_ns: int
+    content: str = ""
+
+
+def is_shard(path: str, folder: str) -> bool:
+    """Of the distributed checkpoint in that folder."""
+    return path.endswith(SHARDS) and posixpath.dirname(path) == folder
 
 
 class Saved(NamedTuple):
-    path: str       # of the safetensors file, or of the index of its shards
+    path: str       # of the file with the weights, or of the index of its shards
     kind: str       # "adapter", "pretrained" or "bare"
     written: Written
+    is_pickled: bool = False
+    entry: str | None = None    # the part of the file that the user has named
 
     @property
     def folder(self) -> str:
         return posixpath.dirname(self.path)
 
+    def holds_weights(self, path: str) -> bool:
+        return self.path in (path, SHARD.sub(INDEX, path)) or (
+            posixpath.basename(self.path) == METADATA and is_shard(path, self.folder))
+
     def needs(self, path: str) -> bool:
         folder, name = posixpath.split(path)
-        if self.path in (path, SHARD.sub(INDEX, path)):
+        if self.holds_weights(path):
             return True
         return self.kind != "bare" and folder == self.folder and bool(BESIDE.fullmatch(name)) and (
             name != "adapter_config.json" or self.kind == "adapter")
@@ -51,18 +71,26 @@ def _saved(path: str, files: Mapping[str, Written]) -> Saved:
     return Saved(path, kind, max([files[path], *shards]))
 
 
-def _listed(paths: list[str]) -> str:
-    return ", ".join(sorted(paths)[:4]) + (", ..." if len(paths) > 4 else "") or "no file"
+def _listed(paths: list[str], most: int = 4) -> str:
+    return ", ".join(sorted(paths)[:most]) + (", ..." if len(paths) > most else "") or "no file"
+
+
+def counted(names: list[str], letters: int = 300) -> str:
+    """As many of the names as fit, and the number of the others."""
+    sizes = itertools.accumulate(len(name) + 2 for name in names)
+    shown = [name for name, size in zip(names, sizes) if size <= letters]
+    return ", ".join(shown + [f"and {len(names) - len(shown)} more"] * (shown != names))
+
+
+def _rank(each: Saved) -> tuple[int, bool, int]:
+    """A final save lies above the numbered ones, or beside them under a name without a number."""
+    numbered = bool(re.search(r"(checkpoint|ckpt|step|epoch|iter)\D?\d", each.path))
+    return each.written.step, not numbered, -each.path.count("/")
 
 
 def _newest(found: list[Saved]) -> list[Saved]:
-    """A final save lies above the numbered ones, or beside them under a name without a number."""
-    def rank(each: Saved) -> tuple[object, ...]:
-        numbered = bool(re.search(r"(checkpoint|ckpt|step|epoch|iter)\D?\d", each.path))
-        return each.written.step, not numbered, -each.path.count("/")
-
-    best = max(map(rank, found))
-    found = [each for each in found if rank(each) == best]
+    best = max(map(_rank, found))
+    found = [each for each in found if _rank(each) == best]
     # Only in one folder: the text encoder of a diffusion pipeline is not the trained model.
     whole = {each.folder for each in found if each.kind != "bare"}
     found = [each for each in found if each.kind != "bare" or each.folder not in whole]
@@ -80,33 +108,94 @@ def _further_modules(saved: Saved, files: Mapping[str, Written]) -> list[str]:
     return [path for path in files if re.fullmatch(module, path)]
 
 
-def choose(files: Mapping[str, Written], named: str | None, has_steps: bool) -> Saved:
-    """named: the user's choice of a file or a folder. has_steps: the run has counted some."""
-    found = [_saved(path, files) for path in files
-             if path.endswith((SUFFIX, INDEX)) and not SHARD.search(path)]
-    if not found:
-        raise ExportError(
-            f"checkpoint.folder has no model as safetensors; it has {_listed(list(files))}. The "
-            "export opens no pickles. Let the program call save_pretrained or "
-            "safetensors.torch.save_model there, or set `export: null`")
-    all_paths = _listed([each.path for each in found])
-    if named is not None:
-        found = [each for each in found
-                 if posixpath.normpath(named) in (each.path, each.folder or ".")]
-    else:
-        found = [each for each in found if (each.written.step or not has_steps)
-                 and not NO_MODEL.search(posixpath.basename(each.path))]
+def _split(named: str | None, files: Mapping[str, Written]) -> tuple[str | None, str | None]:
+    """Of PATH, PATH:ENTRY or :ENTRY. A file's own name may have a colon."""
+    if named is None:
+        return None, None
+    whole = posixpath.normpath(named)
+    if ":" not in named or any(f"{path}/".startswith(f"{whole}/") for path in files):
+        return whole, None
+    path, _, entry = named.rpartition(":")
+    return posixpath.normpath(path) if path else None, entry
+
+
+def _pickled(path: str, files: Mapping[str, Written]) -> Saved:
+    folder, name = posixpath.split(path)
+    kind, config = {"pytorch_model.bin": ("pretrained", "config.json"),
+                    "adapter_model.bin": ("adapter", "adapter_config.json")}.get(name, ("bare", ""))
+    shards = [files[each] for each in files if is_shard(each, folder)] if name == METADATA else []
+    return Saved(path, kind if posixpath.join(folder, config) in files else "bare",
+                 max([files[path], *shards]), is_pickled=True)
+
+
+def _newest_with_weights(found: list[Saved], has_weights: Callable[[str], bool]) -> list[Saved]:
+    """Opens no older file than it must. Files with equal bytes, such as last and best, are one."""
+    for _, equals in itertools.groupby(sorted(found, key=_rank, reverse=True), _rank):
+        if models := [each for each in equals if has_weights(each.path)]:
+            return list({each.written.content or each.path: each
+                         for each in sorted(models, reverse=True)}.values())
+    return []
+
+
+def choose(files: Mapping[str, Written], named: str | None, has_steps: bool,
+           has_weights: Callable[[str], bool] = lambda path: False) -> Saved:
+    """Safetensors come first, and only without them does has_weights look into other files.
+
+    named: the user's choice of a file or a folder. has_steps: the run has counted some.
+    """
+    path, entry = _split(named, files)
+
+    def wanted(each: Saved) -> bool:
+        if path is not None:
+            return path in (each.path, each.folder or ".")
+        return bool(each.written.step or not has_steps) and not TRAINING_STATE.search(
+            posixpath.basename(each.path))
+
+    plain = [_saved(each, files) for each in files
+             if each.endswith((SUFFIX, INDEX)) and not SHARD.search(each)]
+    others = (_pickled(each, files) for each in files if not each.endswith((SUFFIX, INDEX)))
+    found = [*filter(wanted, plain)] or _newest_with_weights([*filter(wanted, others)], has_weights)
     how = 'Let export.script return {"weights": PATH}'
     if not found:
-        what = "that this training has saved" if named is None else f"at '{named}'"
-        raise ExportError(f"checkpoint.folder has no model {what}; it has {all_paths}. {how}")
+        what = "that this training has saved" if path is None else f"at '{named}'"
+        raise NoModel(
+            f"checkpoint.folder has no model {what}; it has "
+            f"{_listed([each.path for each in plain] or list(files))}. The export reads "
+            f"safetensors, torch.save and torch.distributed.checkpoint. {how}, or set "
+            "`export: null`")
     found = _newest(found)
     if len(found) > 1:
         raise ExportError("the program's last save has several models: "
                           f"{_listed([each.path for each in found])}. {how}")
-    if named is None and (parts := _further_modules(found[0], files)):
+    if path is None and (parts := _further_modules(found[0], files)):
         weights = [path for path in parts if not path.endswith(".json")]
         what = f"weights in {min(weights)}" if weights else f"the module {min(parts)}"
         raise ExportError(f"the model of sentence-transformers also has {what}, "
                           f"which the export would lose. To export one part: {how}")
-    return found[0]
+    if entry is not None and found[0].path.endswith(INDEX):
+        raise ExportError(f"'{named}' names an entry, but sharded safetensors are exported whole")
+    return found[0] if entry is None else found[0]._replace(entry=entry, kind="bare")
+
+
+def choose_entry(saved: Saved, found: Collection[groups.Group]) -> dict[str, Tensor]:
+    """The weights inside a save."""
+    models = groups.candidates(found) if saved.is_pickled else list(found)
+    if saved.entry is None and len(models) == 1:
+        return models[0].tensors
+    if saved.entry is not None and (taken := groups.below(found, saved.entry)):
+        return taken
+    entries = [f"':{each.entry}'" for each in models]
+    what = "several models" if saved.entry is None else f"no entry '{saved.entry}', but"
+    raise ExportError(f"{saved.path} has {what}: {_listed(entries, 8)}. Let export.script return "
+                      f'one of them, as in {{"weights": ":{min(each.entry for each in models)}"}}')
+
+
+def left_out(saved: Saved, files: Iterable[str]) -> list[str]:
+    """The files beside the weights, except for the optimizer's and for earlier saves."""
+    def series(path: str) -> str:
+        return re.sub(r"\d+", "0", path)
+
+    return sorted(path for path in files
+                  if posixpath.dirname(path) == saved.folder and not saved.needs(path)
+                  and series(path) != series(saved.path)
+                  and not TRAINING_STATE.search(posixpath.basename(path)))

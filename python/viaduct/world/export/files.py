@@ -4,11 +4,14 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+from collections.abc import Collection
 from pathlib import Path
 
 from ... import safetensors_header
 from ...compress.needs import ExportError
 from .choice import ADAPTER, INDEX, Saved
+from .saves import tensors
+from .source import Source, naming
 
 BLOCK_BYTES = 8 << 20
 
@@ -42,10 +45,13 @@ def _join_shards(index: Path, into: Path) -> None:
         path.unlink()
 
 
+def _published(saved: Saved, top: Path) -> Path:
+    return (top / saved.path).with_name(ADAPTER if saved.kind == "adapter" else "model.safetensors")
+
+
 def as_one_file(saved: Saved, top: Path) -> Path:
     """In place. Returns the file, which has the name that a published folder gives it."""
-    path = top / saved.path
-    weights = path.with_name(ADAPTER if saved.kind == "adapter" else "model.safetensors")
+    path, weights = top / saved.path, _published(saved, top)
     try:
         if saved.path.endswith(INDEX):
             _join_shards(path, weights)
@@ -57,6 +63,23 @@ def as_one_file(saved: Saved, top: Path) -> Path:
                           f"({type(why).__name__}: {why}). For another save, let export.script "
                           'return {"weights": PATH}') from None
     return weights
+
+
+def unpack(source: Source, saved: Saved, top: Path, own: Collection[str]) -> tuple[Path, list[str]]:
+    """Returns the file of the weights, and the entries of the save that are not in that file.
+
+    own: the names of the model, if it is known.
+    """
+    is_plain = not saved.is_pickled and saved.entry is None
+    source.copy.unpack(top, lambda path: path in source.files and saved.needs(path)
+                       and (is_plain or not saved.holds_weights(path)))
+    if is_plain:
+        return as_one_file(saved, top), []
+    weights, path = source.weights(saved, own), _published(saved, top)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with naming(saved.path), path.open("wb") as out:
+        tensors.write(weights.tensors, out)
+    return path, weights.left_out
 
 
 def sha256_of(path: Path) -> str:

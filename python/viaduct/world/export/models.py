@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ import torch
 from ...compress import pretrained
 from ...compress.needs import ExportError
 from ...compress.tensor_file import load_file
+from .saves.tensors import Tensor
 
 GIVE_MODEL = ('Write a file whose function export() returns {"model": MODULE, "eval": DATA}, and '
               "run `viaduct export RUN export.script=FILE.py`")
@@ -20,17 +22,34 @@ TASKS = {"CAUSAL_LM": "AutoModelForCausalLM", "SEQ_2_SEQ_LM": "AutoModelForSeq2S
          "QUESTION_ANS": "AutoModelForQuestionAnswering"}
 
 
-def _fill(model: torch.nn.Module, weights: Path) -> None:
+def _fill(model: torch.nn.Module, tensors: Mapping[str, torch.Tensor]) -> None:
     """The program may have saved the model in DDP or compiled, and tied weights only once."""
     own = model.state_dict(keep_vars=True)
     saved = {name if name in own else name.replace("_orig_mod.", "").removeprefix("module."): tensor
-             for name, tensor in load_file(str(weights)).items()}
+             for name, tensor in tensors.items()}
     tied = {id(own[name]): tensor for name, tensor in saved.items() if name in own}
     try:
         model.load_state_dict({**{name: tied[id(each)] for name, each in own.items()
                                   if id(each) in tied}, **saved})
     except RuntimeError as why:
-        raise ExportError(f"the model of export.script is not the saved one: {why}") from None
+        raise ExportError(f"the model of export.script is not the saved one: {_hint(saved, own)}"
+                          f"{why}") from None
+
+
+def _hint(saved: Mapping[str, object], own: Mapping[str, object]) -> str:
+    """As for the network inside a LightningModule."""
+    first = next(iter(own), "")
+    for prefix in (name.removesuffix(first) for name in saved if name.endswith(f".{first}")):
+        if all(prefix + name in saved for name in own):
+            return (f"the save has it under '{prefix[:-1]}'. Return the module around it, or "
+                    'name that entry, as in {"weights": ":state_dict.model"}. ')
+    return ""
+
+
+def try_shapes(model: torch.nn.Module, saved: Mapping[str, Tensor]) -> None:
+    """Raises what the loading would raise, without reading the values."""
+    _fill(model, {name: torch.zeros((), dtype=getattr(torch, each.dtype)).expand(each.shape)
+                  for name, each in saved.items()})
 
 
 def base_name(folder: Path) -> str | None:
@@ -80,7 +99,7 @@ def load(kind: str, weights: Path, given: torch.nn.Module | None) -> torch.nn.Mo
     if kind == "adapter":
         return _with_adapter(given, weights)
     if given is not None:
-        _fill(given, weights)
+        _fill(given, load_file(str(weights)))
         return given
     if kind == "bare":
         raise ExportError(f"the program has saved weights without a config.json. {GIVE_MODEL}")

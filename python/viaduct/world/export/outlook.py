@@ -16,15 +16,11 @@ class Held(NamedTuple):
 
     models: Collection[str]
     tokenizer: bool
-    safetensors: bool
 
 
 def lack(formats: Collection[str], has_script: bool, held: Held) -> str:
     """Completes "the export will fail unless". Empty if nothing is missing. No I/O."""
     writes_text = any(name.endswith(("LMHeadModel", "ForCausalLM")) for name in held.models)
-    if not held.safetensors:
-        return ("the program saves safetensors in checkpoint.folder, and it has not imported that "
-                "package. The export opens no pickles")
     if has_script:      # the trial before the training has called it
         return ""
     if not held.models:
@@ -44,8 +40,7 @@ def _held() -> Held:
              } if "transformers" in sys.modules else set()
     return Held([kind.__name__ for kind in kinds if ".models." in kind.__module__
                  and any(base.__name__ == "PreTrainedModel" for base in kind.__mro__)],
-                any(kind.__name__ == "PreTrainedTokenizerBase" for kind in kinds),
-                "safetensors" in sys.modules)
+                any(kind.__name__ == "PreTrainedTokenizerBase" for kind in kinds))
 
 
 def tell() -> None:

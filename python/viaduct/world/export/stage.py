@@ -13,13 +13,14 @@ from typing import Any
 
 from ...compress import finite
 from ...compress.needs import ExportError, check_packages, outlasts_training, without_nan
-from ..folder import stored
-from . import choice, edits, files
+from ...compress.progress import say
+from . import choice, edits, files, own_loading
+from .source import Source
 
 OPTIONS = ("weights", "model", "eval", "calibration", "metric", "inputs", "tokenizer")
 
 
-def _options(script: str | None, program: str = "") -> dict[str, Any]:
+def options_of(script: str | None, program: str = "") -> dict[str, Any]:
     """The file is read before it runs, because it could be the training program."""
     if script is None:
         return {}
@@ -36,24 +37,60 @@ def _options(script: str | None, program: str = "") -> dict[str, Any]:
     if not isinstance(options, dict) or not options.keys() <= set(OPTIONS):
         raise ExportError(f"export() of {script} must return a dict with some of the keys "
                           f"{', '.join(OPTIONS)}")
+    if isinstance(options.get("weights"), os.PathLike):
+        options["weights"] = os.fspath(options["weights"])
+    named = options.get("weights")
+    if not (named is None or isinstance(named, str) or (named is False and "model" in options)):
+        raise ExportError(f"export() of {script} must return a path for `weights`, or False "
+                          "beside a `model` that it has loaded")
     return {key: value for key, value in options.items() if value is not None}
 
 
-def _export(request: dict[str, Any], options: dict[str, Any]) -> dict[str, Any]:
+def _loaded(request: dict[str, Any], options: dict[str, Any], source: Source,
+            opened: set[str]) -> choice.Saved | None:
+    """The origin of the model's weights, if export() has loaded them."""
+    if options.get("weights") is False:
+        return choice.Saved("export.script", "bare", choice.Written(request["step"], 0))
+    if "weights" in options or "model" not in options:
+        return None
+    paths = own_loading.saves_among(opened, source)
+    if path := own_loading.origin(options["model"], paths, source) if paths else None:
+        return choice.Saved(path, "bare", source.files[path])
+    # With safetensors, export() may read a pickle only for the model's settings.
+    if paths and source.choose(None, request["step"] > 0).is_pickled:
+        raise ExportError(own_loading.NO_MATCH.format(path=paths[0]))
+    return None
+
+
+def _weights(request: dict[str, Any], options: dict[str, Any], source: Source,
+             opened: set[str]) -> tuple[choice.Saved, Path, list[str]]:
+    """Returns the save, the file of its weights, and what is left out."""
+    top = Path(request["dir"], "saved")
+    top.mkdir()
+    own = options["model"].state_dict() if "model" in options else {}
+    if saved := _loaded(request, options, source, opened):
+        from ...compress.tensor_file import save_file
+        save_file({name: each.cpu() for name, each in own.items() if hasattr(each, "cpu")},
+                  top / "model.safetensors")
+        return saved, top / "model.safetensors", []
+    saved = source.choose(options.get("weights"), request["step"] > 0)
+    weights, entries = files.unpack(source, saved, top, own)
+    beside = (path for path, entry in source.copy.entries.items() if entry.kind == "file")
+    return saved, weights, entries + choice.left_out(saved, beside)
+
+
+def _export(request: dict[str, Any], options: dict[str, Any], opened: set[str]) -> dict[str, Any]:
     top = Path(request["dir"])
     if request.get("trial"):
         if "model" not in options:      # only the program has it: see outlook.py
             return {}
         from .work import trial
         return trial(request, options)
-    copy = stored.Copy(Path(request["folder"]))
-    found = {path: choice.Written(entry.step, entry.mtime_ns)
-             for path, entry in copy.entries.items() if entry.kind in ("file", "log")}
-    saved = choice.choose(found, options.get("weights"), request["step"] > 0)
-    (top / "saved").mkdir()
-    copy.unpack(top / "saved", lambda path: path in found and saved.needs(path))
-    weights = files.as_one_file(saved, top / "saved")
-    has_diverged = saved.written.step >= copy.label.get("nan_step", saved.written.step + 1)
+    source = Source(request["folder"])
+    saved, weights, left_out = _weights(request, options, source, opened)
+    if left_out:
+        say(f"leaves out what the program has saved beside the weights: {choice.counted(left_out)}")
+    has_diverged = saved.written.step >= source.copy.label.get("nan_step", saved.written.step + 1)
     warning = finite.check(weights, saved.kind == "adapter", has_diverged)
     answer: dict[str, Any] = {"models": [{"folder": "float", "format": "safetensors",
                                           "method": "float", "passed": True, "published": True}]}
@@ -62,8 +99,10 @@ def _export(request: dict[str, Any], options: dict[str, Any]) -> dict[str, Any]:
         answer = export(request, options, saved.kind, weights, answer)
     if warning:
         answer["warning"] = warning
-    answer.update(pretrained=True, saved={"path": saved.path, "step": saved.written.step,
-                                          "sha256": files.sha256_of(weights)})
+    answer.update(pretrained=True, saved={
+        "path": saved.path if saved.entry is None else f"{saved.path}:{saved.entry}",
+        "step": saved.written.step, "sha256": files.sha256_of(weights),
+        "left_out": choice.counted(left_out)})
     if answer["models"][0]["format"] == "safetensors":
         answer["models"][0].update(file=weights.name, bytes=weights.stat().st_size)
     if request["safetensors"]:
@@ -81,8 +120,9 @@ def main() -> int:
     try:
         check_packages(",".join(request["formats"]))
         with edits.handled(request) as warning:
-            options = _options(request.get("script"), request.get("program", ""))
-            answer = _export(request, options)
+            with own_loading.opened_files() as opened:
+                options = options_of(request.get("script"), request.get("program", ""))
+            answer = _export(request, options, opened)
         if text := warning():
             answer["warning"] = "; ".join(filter(None, [answer.get("warning"), text]))
     except Exception as why:        # also of a library, or of the user's functions

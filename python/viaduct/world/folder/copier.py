@@ -7,6 +7,7 @@ import time
 from typing import Callable
 
 from ...common.native.link import Link
+from ..export import first_save
 from . import cuts, disk, entries, links, markers, names, rules, union
 from .entries import Listing
 from .gathering import Ending, Overwritten
@@ -41,6 +42,8 @@ class Copier:
         self._spans: list[list[cuts.Span]] = []     # by site, of the last poll
         self._checked_s = time.monotonic()
         self._was_behind = self._has_told = self._has_told_link = False
+        self._export = first_save.Look(
+            lambda text: link.notice("export_will_fail", shelf.step, text))
         self._began_ns = time.clock_gettime_ns(disk.CLOCK_OF_FILES)
 
     def run(self) -> None:
@@ -151,6 +154,8 @@ class Copier:
         def published() -> None:
             self._link.saved(self._shelf.step, False)
             self._was_behind, self._saves_before = False, self._saves
+            if self._sites.own == 0 and self._shelf.newest:
+                self._export.at(self._shelf.newest.folder)
 
         try:
             if self._shelf.copy_cut(self._journal, cut, without_logs(claims, self.logs),

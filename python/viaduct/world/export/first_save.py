@@ -1,0 +1,111 @@
+"""Tries the export's choice of weights on the first save, in a process beside the training.
+
+That process must not harm the training. So it has little memory, no GPU and the lowest priority,
+and its model has no storage. Whatever fails for these reasons gives no notice.
+"""
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import resource
+import signal
+import subprocess
+import sys
+import threading
+from typing import Any, Callable
+
+from .. import processes
+
+MEMORY_BYTES, PATIENCE_S = 3 << 30, 600
+SAVE_BYTES = 1 << 20    # smaller files without a model may be the program's notes, and not its save
+AGAIN = 75              # the exit code for a copy without a save
+# With these, export() could join the group that trains.
+OF_A_RANK = {"RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT",
+             "VIADUCT_LOOP", "VIADUCT_PLACE"}
+
+
+class Look:
+    """In the parent. tell(text) sends the notice."""
+
+    def __init__(self, tell: Callable[[str], None]) -> None:
+        torchrun = json.loads(os.environ.get("VIADUCT_LOOP", "{}")).get("torchrun", {})
+        is_off = os.environ.get("VIADUCT_EXPORT_TRIAL") == "off"
+        self._wishes, self._tell = torchrun.get("export"), tell
+        self._is_due = bool(self._wishes) and not is_off
+
+    def at(self, folder: os.PathLike[str]) -> None:
+        if self._is_due:
+            self._is_due = False
+            threading.Thread(target=self._run, args=[os.fspath(folder)], daemon=True).start()
+
+    def _run(self, folder: str) -> None:
+        env = {**os.environ, "CUDA_VISIBLE_DEVICES": "", "WANDB_MODE": "disabled",
+               "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+        with contextlib.suppress(OSError), subprocess.Popen(
+                [sys.executable, "-m", __name__, folder, json.dumps(self._wishes)],
+                env={name: value for name, value in env.items() if name not in OF_A_RANK},
+                stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
+                stderr=subprocess.DEVNULL) as child:
+            processes.BESIDE_PROGRAM.add(child.pid)
+            text = child.communicate()[0].decode(errors="replace")
+            processes.BESIDE_PROGRAM.remove(child.pid)
+            self._is_due = child.returncode == AGAIN
+            if child.returncode == 0 and text:
+                self._tell(f"the export would fail with this save: {text}")
+
+
+def _options(wishes: dict[str, Any]) -> dict[str, Any]:
+    from . import stage
+    if not wishes.get("file"):
+        return {}
+    import torch
+    with torch.device("meta"):
+        return stage.options_of(wishes["file"], wishes["program"])
+
+
+def problem(folder: str, wishes: dict[str, Any]) -> str | None:
+    """Empty if none is known. None if the copy has no save yet."""
+    from ...compress.needs import ExportError
+    from . import choice, own_loading
+    from .source import Source
+
+    source = Source(folder)
+    with own_loading.opened_files() as opened:
+        options = _options(wishes)
+    named, model = options.get("weights"), options.get("model")
+    try:
+        if named is False or (named is None and own_loading.saves_among(opened, source)):
+            return ""
+        saved = source.choose(named, True)
+        if saved.kind == "bare" and not saved.path.endswith(choice.INDEX):
+            weights = source.weights(saved, () if model is None else model.state_dict())
+            if model is not None:
+                from .models import try_shapes
+                try_shapes(model, weights.tensors)
+    except choice.NoModel as why:
+        written_bytes = sum(entry.size_bytes for entry in source.copy.entries.values()
+                            if entry.step and entry.kind == "file")
+        # A named file may be one that the program writes at its end.
+        return "" if named else str(why) if written_bytes >= SAVE_BYTES else None
+    except ExportError as why:
+        return str(why)
+    return ""
+
+
+def main() -> int:
+    answer = os.fdopen(os.dup(1), "w")
+    os.dup2(2, 1)       # for what export() prints
+    os.nice(19)
+    signal.alarm(PATIENCE_S)
+    with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
+        file.write("1000")
+    resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES, MEMORY_BYTES))
+    text = problem(sys.argv[1], json.loads(sys.argv[2]))
+    with answer:
+        answer.write(" ".join((text or "").split())[:900])
+    return AGAIN if text is None else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

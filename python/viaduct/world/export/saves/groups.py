@@ -1,0 +1,123 @@
+"""Finds the weights among the entries of a save. A group is a mapping or a list with tensors."""
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any, Callable, NamedTuple
+
+from .pickles import StandIn
+from .tensors import Tensor
+
+TRAINING_STATE = re.compile(r"(^|[^a-z])(opt|optim|optimizers?|scheduler|scaler|rng)([^a-z]|$)")
+# What torch.compile, activation checkpointing and FSDP put into a name, at any depth.
+_WRAPPERS = re.compile(r"(?<![^.])(_orig_mod|_checkpoint_wrapped_module|_fsdp_wrapped_module)\.")
+TENSORS_MAX, NAME_LETTERS_MAX = 1_000_000, 1000
+TensorOf = Callable[[object], "Tensor | None"]
+
+
+class Group(NamedTuple):
+    entry: str      # the keys that lead to it, joined by dots; empty for the saved object itself
+    tensors: dict[str, Tensor]
+    is_training_state: bool
+
+
+def _joined(entry: str, key: object) -> str:
+    name = f"{entry}.{key}" if entry else str(key)
+    return name[:NAME_LETTERS_MAX]
+
+
+def _children(node: Any) -> list[tuple[object, Any]]:
+    if isinstance(node, StandIn):
+        states = node.state if isinstance(node.state, tuple) else (node.state,)    # or with slots
+        return [pair for each in (node.items, node.elements, *states[:2])
+                if isinstance(each, (dict, list)) for pair in _children(each)]
+    if isinstance(node, dict):
+        return [(key if isinstance(key, (str, int)) else f"#{at}", value)
+                for at, (key, value) in enumerate(node.items())]
+    return list(enumerate(node)) if type(node) in (list, tuple) else []
+
+
+def _is_module(node: object) -> bool:
+    return isinstance(node, StandIn) and isinstance(node.state, dict) and (
+        {"_parameters", "_buffers", "_modules"} <= node.state.keys())
+
+
+def _state_dict(module: StandIn) -> Iterator[tuple[str, Any]]:
+    """Of a module that was saved whole. A shared layer appears under each of its names."""
+    todo, count = [("", module)], 0
+    while todo:
+        entry, node = todo.pop()
+        passing = node.state.get("_non_persistent_buffers_set")
+        if isinstance(passing, StandIn) and isinstance(passing.args, tuple) and passing.args:
+            passing = passing.args[0]       # before protocol 4, a set is made from a list
+        names = {value for _, value in _children(passing) if isinstance(value, str)}
+        own = _children(node.state["_parameters"]) + _children(node.state["_buffers"])
+        inner = _children(node.state["_modules"])
+        count += 1 + len(own) + len(inner) + len(names)
+        if count > TENSORS_MAX:
+            raise ValueError("its modules are too many, or contain themselves")
+        yield from ((_joined(entry, key), value) for key, value in own if key not in names)
+        todo += [(_joined(entry, key), each) for key, each in inner if _is_module(each)]
+
+
+def find(root: object, tensor_of: TensorOf) -> list[Group]:
+    groups, todo, seen, count = [], [("", root, False)], {id(root)}, 0
+    for entry, node, is_state in todo:      # it grows, so the shortest name of an object counts
+        children = [*_state_dict(node)] if isinstance(node, StandIn) and _is_module(node) else (
+            _children(node))
+        is_state = is_state or any(key == "param_groups" for key, _ in children)
+        tensors = {}
+        for key, child in children:
+            if (tensor := tensor_of(child)) is not None:
+                tensors[_joined("", key)] = tensor
+            elif isinstance(child, (StandIn, dict, list, tuple)) and id(child) not in seen:
+                seen.add(id(child))
+                todo.append((_joined(entry, key), child,
+                             is_state or bool(TRAINING_STATE.search(_joined("", key)))))
+        if (count := count + len(tensors)) > TENSORS_MAX:
+            raise ValueError(f"it has more than {TENSORS_MAX} tensors")
+        if tensors:
+            groups.append(Group(entry, tensors, is_state))
+    return groups
+
+
+def _floats(group: Group, dimensions: int) -> list[str]:
+    return [name for name, each in group.tensors.items()
+            if not group.is_training_state and len(each.shape) >= dimensions
+            and ("float" in each.dtype or "complex" in each.dtype)]
+
+
+def candidates(groups: Collection[Group]) -> list[Group]:
+    """The groups that may be a model. Beside a matrix, vectors are statistics or logs."""
+    return ([each for each in groups if _floats(each, 2)]
+            or [each for each in groups if _floats(each, 1)])
+
+
+def below(groups: Collection[Group], entry: str) -> dict[str, Tensor]:
+    """The tensors whose whole names begin with the entry, which may end inside a group's keys."""
+    prefix = f"{entry}." if entry else ""
+    named = ((_joined(group.entry, key), tensor)
+             for group in groups for key, tensor in group.tensors.items())
+    return {name.removeprefix(prefix): tensor for name, tensor in named if name.startswith(prefix)}
+
+
+def left_out(groups: Collection[Group], taken: Mapping[str, Tensor]) -> list[str]:
+    """The entries with numbers that a model could need, such as those of a normalizer."""
+    ids, names = set(map(id, taken.values())), []
+    for group in groups:
+        others = [key for key in _floats(group, 1) if id(group.tensors[key]) not in ids]
+        is_whole = group.entry and others and ids.isdisjoint(map(id, group.tensors.values()))
+        names += [group.entry] if is_whole else [
+            _joined(group.entry, key.partition(".")[0]) for key in others]
+    return list(dict.fromkeys(names))
+
+
+def plain_names(saved: Collection[str], own: Collection[str]) -> dict[str, str]:
+    """The saved names without the prefixes of wrappers. own: the model's names, if it is known."""
+    names = {name: name if name in own else _WRAPPERS.sub("", name) for name in saved}
+    if own:
+        names = {name: plain if plain in own else plain.removeprefix("module.")
+                 for name, plain in names.items()}
+    elif all(plain.startswith("module.") for plain in names.values()):
+        names = {name: plain.removeprefix("module.") for name, plain in names.items()}
+    return names if len(set(names.values())) == len(names) else {name: name for name in saved}

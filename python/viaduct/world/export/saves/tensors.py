@@ -1,0 +1,100 @@
+"""A tensor that is still in its file, and its way into a safetensors file."""
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, BinaryIO, Callable
+
+from .... import safetensors_header
+from .pickles import Name, Window
+
+BLOCK_BYTES = 8 << 20
+# By PyTorch's names.
+WIDTHS = {"float64": 8, "float32": 4, "float16": 2, "bfloat16": 2, "int64": 8, "int32": 4,
+          "int16": 2, "int8": 1, "uint8": 1, "bool": 1, "complex64": 8, "float8_e4m3fn": 1,
+          "float8_e5m2": 1}
+
+
+@dataclasses.dataclass(frozen=True)
+class Tensor:
+    dtype: str
+    shape: tuple[int, ...]
+    read: Callable[[], Iterable[bytes]]     # row by row, in blocks
+    problem: str = ""                       # why it cannot be read; completes "the tensor"
+
+    @property
+    def size_bytes(self) -> int:
+        return math.prod(self.shape) * WIDTHS[self.dtype]
+
+
+def unreadable(problem: str) -> Tensor:
+    """It counts as a matrix, so that a model with such tensors is found, and then refused."""
+    return Tensor("float32", (0, 0), tuple, problem)
+
+
+def numbers(value: object) -> tuple[int, ...]:
+    if (not isinstance(value, (tuple, list)) or len(value) > safetensors_header.MAX_DIMS
+            or any(type(each) is not int or not 0 <= each < 1 << 62 for each in value)):
+        raise ValueError("a tensor's shape is out of range")
+    return tuple(value)
+
+
+def dtype_of(name: object) -> str:
+    return name.dotted.removeprefix("torch.") if isinstance(name, Name) else "unknown"
+
+
+def as_array(data: bytes, dtype: str) -> Any:
+    import numpy
+    return numpy.frombuffer(data, f"u{WIDTHS[dtype]}")
+
+
+def blocks(data: Window) -> Iterator[bytes]:
+    for at in range(0, data.size_bytes, BLOCK_BYTES):
+        yield data.part(at, min(BLOCK_BYTES, data.size_bytes - at)).read()
+
+
+def view(storage: Window, dtype: str, offset: int, shape: tuple[int, ...],
+         strides: tuple[int, ...]) -> Tensor:
+    """The offset and the strides count elements, as in PyTorch."""
+    if dtype not in WIDTHS:
+        return unreadable(f"has the type {dtype}")
+    if len(shape) != len(strides):
+        raise ValueError("a tensor's strides do not fit its shape")
+    if not math.prod(shape):
+        return Tensor(dtype, shape, tuple)
+    width = WIDTHS[dtype]
+    moves = [(size, stride) for size, stride in zip(shape, strides) if size > 1]
+    span = 1 + sum((size - 1) * stride for size, stride in moves)
+    data = storage.part(offset * width, span * width)
+
+    def read() -> Iterator[bytes]:
+        if all(stride == math.prod(size for size, _ in moves[at + 1:])
+               for at, (_, stride) in enumerate(moves)):
+            yield from blocks(data)
+            return
+        from numpy.lib.stride_tricks import as_strided
+        yield as_strided(as_array(b"".join(blocks(data)), dtype), [size for size, _ in moves],
+                         [stride * width for _, stride in moves]).tobytes()
+
+    return Tensor(dtype, shape, read)
+
+
+def check(tensors: Mapping[str, Tensor], saved_bytes: int) -> None:
+    for name, tensor in tensors.items():
+        if tensor.problem:
+            raise ValueError(f"the tensor '{name}' {tensor.problem}")
+    # Tied and expanded tensors are stored once, so a small file could fill the disk.
+    if sum(each.size_bytes for each in tensors.values()) > 64 * saved_bytes + BLOCK_BYTES:
+        raise ValueError("its tensors would be more than 64 times as large as the save")
+
+
+def write(tensors: Mapping[str, Tensor], out: BinaryIO) -> None:
+    """As safetensors. The tensors must have passed `check`."""
+    rows = sorted(tensors.items(), key=lambda row: -WIDTHS[row[1].dtype])       # aligns them
+    out.write(safetensors_header.encode(
+        ((name, safetensors_header.TYPES[each.dtype], each.shape, each.size_bytes)
+         for name, each in rows), {"format": "pt"}))
+    for name, each in rows:
+        if sum(map(out.write, each.read())) != each.size_bytes:
+            raise ValueError(f"the tensor '{name}' is incomplete")

@@ -1,0 +1,303 @@
+"""The reader of `torch.save` and of distributed checkpoints, compared with PyTorch, and fuzzed."""
+import argparse
+import collections
+import io
+import os
+import pickle
+import random
+import subprocess
+import sys
+import zipfile
+
+import harness
+import pytest
+import safetensors.torch
+import torch
+import torch.distributed.checkpoint as dcp
+from torch import nn
+
+from viaduct.compress.needs import ExportError
+from viaduct.world.export import choice
+from viaduct.world.export.saves import distributed, groups, pickles, tensors, torch_save
+
+TRIES = 30000 if harness.FULL else 1000
+FORMS = [{}, {"_use_new_zipfile_serialization": False}, {"pickle_protocol": 5}]
+
+
+def dumped(value, **form):
+    file = io.BytesIO()
+    torch.save(value, file, **form)
+    return file.getvalue()
+
+
+def window(data):
+    return pickles.Window(io.BytesIO(data), 0, len(data))
+
+
+def groups_in(saved):
+    """Of the bytes of a file, or of a folder's files by their names."""
+    def open_file(name):
+        if name not in saved:
+            raise ValueError(f"{name} is missing")
+        return window(saved[name])
+
+    save = distributed.Save(open_file) if isinstance(saved, dict) else torch_save.Save(
+        window(saved))
+    return groups.find(save.root, save.tensor)
+
+
+def converted(taken, saved_bytes=0):
+    tensors.check(taken, saved_bytes)
+    file = io.BytesIO()
+    tensors.write(taken, file)
+    return file.getvalue()
+
+
+def weights_in(saved, entry=None):
+    chosen = choice.Saved("last.pt", "bare", choice.Written(1, 1), True, entry)
+    return safetensors.torch.load(converted(choice.choose_entry(chosen, groups_in(saved))))
+
+
+def assert_same(found, expected):
+    def bits(tensor):
+        return tensor.dtype, tensor.shape, tensor.detach().reshape(-1).contiguous().view(
+            torch.uint8).tolist()
+
+    assert {name: bits(each) for name, each in found.items()} == {
+        name: bits(each) for name, each in expected.items()}
+
+
+def trained():
+    model = nn.Sequential(nn.Conv2d(2, 3, 2), nn.BatchNorm2d(3), nn.Flatten(), nn.Linear(3, 2))
+    optimizer = torch.optim.AdamW(model.parameters())
+    model(torch.randn(4, 2, 2, 2)).sum().backward()
+    optimizer.step()
+    return model, optimizer
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_each_type_and_view_has_its_bits(form):
+    flat = torch.randn(60) * 9
+    types = [name for name in tensors.WIDTHS if "float8" not in name or form != FORMS[1]]
+    marked = torch.randn(2, 2)
+    marked.note = "an attribute"
+    state = {**{name: flat.to(getattr(torch, name)) for name in types},
+             "transposed": flat.view(6, 10).t(), "slice": flat[7:19].view(3, 4),
+             "column": flat.view(6, 10)[:, 3:4], "expanded": flat[:3].expand(4, 3),
+             "scalar": flat[5], "empty": flat[:0].view(0, 3), "tied": flat, "marked": marked,
+             "parameter": nn.Parameter(flat.clone()),
+             "last": flat.view(1, 3, 4, 5).contiguous(memory_format=torch.channels_last)}
+    data = dumped(state, **form)
+    assert torch_save.is_save("any", data[:torch_save.HEAD_BYTES])
+    assert_same(weights_in(data), state)
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_the_weights_are_found_among_other_entries(form):
+    model, optimizer = trained()
+    cycle = []
+    cycle.append(cycle)
+    data = dumped({"args": argparse.Namespace(rate=1, names={"a"}), "cycle": cycle, (1, 2): 3,
+                   "state": {"net": model.state_dict(), "adam": optimizer.state_dict()},
+                   "whole": optimizer, "random": torch.get_rng_state(), "loss": torch.tensor(1.0),
+                   "norm": {"mean": torch.ones(3)}, "std": torch.ones(3)}, **form)
+    assert_same(weights_in(data), model.state_dict())
+    found = groups_in(data)
+    assert groups.left_out(found, groups.below(found, "state.net")) == ["std", "norm"]
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_a_module_that_was_saved_whole_gives_its_state(form):
+    model, _ = trained()
+    model.append(model[0])
+    model.register_buffer("passing", torch.ones(2), persistent=False)
+    assert_same(weights_in(dumped({"model": model}, **form)), model.state_dict())
+
+
+@pytest.mark.parametrize("average", [dict, lambda state: {"shadow": list(state.values())}])
+def test_a_second_model_needs_a_choice(average):
+    state, other = (trained()[0].state_dict(prefix="model.") for _ in range(2))
+    data = dumped({"state_dict": state, "ema": average(other)})
+    with pytest.raises(ExportError, match=r"several models: ':ema(.shadow)?', ':state_dict'"):
+        weights_in(data)
+    with pytest.raises(ExportError, match="no entry 'state'"):
+        weights_in(data, "state")
+    assert_same(weights_in(data, "state_dict"), state)
+    assert_same(weights_in(data, "state_dict.model"),
+                {name.removeprefix("model."): each for name, each in state.items()})
+
+
+@pytest.mark.parametrize(("saved", "own", "plain"), [
+    ("module._orig_mod.a _orig_mod.module.b", "", "a b"), ("module.a b", "", "module.a b"),
+    ("net._orig_mod.a my_orig_mod.b", "", "net.a my_orig_mod.b"),
+    ("module.a", "module.a", "module.a"), ("module.module.a", "module.a", "module.a"),
+    ("_orig_mod.a a", "", "_orig_mod.a a")])
+def test_the_prefixes_of_wrappers_are_removed(saved, own, plain):
+    assert list(groups.plain_names(saved.split(), own.split()).values()) == plain.split()
+
+
+@pytest.mark.parametrize("odd", [
+    lambda: torch.eye(3).to_sparse(), lambda: torch.ones(2, 2, dtype=torch.complex64).conj(),
+    lambda: torch.ones(2, 2, device="meta"), lambda: torch.ones(2, 2, dtype=torch.complex128)])
+def test_a_tensor_that_cannot_be_read_is_not_dropped(odd):
+    with pytest.raises(ValueError, match="the tensor 'odd'"):
+        weights_in(dumped({"weight": torch.ones(2, 2), "odd": odd()}))
+
+
+def test_a_small_save_cannot_fill_the_disk():
+    with pytest.raises(ValueError, match="64 times"):
+        weights_in(dumped({"weight": torch.ones(1).expand(1 << 20, 1 << 20)}))
+
+
+SHARDS = """
+import os, sys, torch, torch.distributed as dist, torch.distributed.checkpoint as dcp
+from torch.distributed.tensor import Replicate, Shard, distribute_tensor, init_device_mesh
+child = os.fork()
+dist.init_process_group("gloo", f"file://{sys.argv[1]}/store", world_size=2, rank=int(not child))
+mesh, whole = init_device_mesh("cpu", (2,)), torch.load(f"{sys.argv[1]}/whole.pt")
+ways = {"rows": Shard(0), "columns": Shard(1), "one_row": Shard(0), "count": Replicate()}
+model = {name: distribute_tensor(whole[name], mesh, [way]) for name, way in ways.items()}
+dcp.save({"app": {"model": model, "optim": {"state": model}, "step": 3}},
+         checkpoint_id=f"{sys.argv[1]}/save")
+torch.save(model, f"{sys.argv[1]}/rank{dist.get_rank()}.pt")
+dist.barrier()
+os._exit(os.wait()[1] != 0 if child else 0)
+"""
+
+
+def files_in(folder):
+    return {path.name: path.read_bytes() for path in folder.iterdir()}
+
+
+def test_the_shards_of_two_ranks_are_joined(tmp_path):
+    whole = {"rows": torch.randn(5, 3), "columns": torch.randn(3, 5).bfloat16(),
+             "one_row": torch.randn(1, 4), "count": torch.tensor(7)}
+    torch.save(whole, tmp_path / "whole.pt")
+    subprocess.run([sys.executable, "-c", SHARDS, tmp_path], check=True,
+                   env={**os.environ, "GLOO_SOCKET_IFNAME": "lo"})
+    saved = files_in(tmp_path / "save")
+    assert_same(weights_in(saved), whole)
+    del saved["__1_0.distcp"]
+    with pytest.raises(ValueError, match="is missing"):
+        weights_in(saved)
+    with pytest.raises(ValueError, match="is sharded"):     # one rank's part is not the model
+        weights_in((tmp_path / "rank0.pt").read_bytes())
+
+
+class Runs:
+    def __init__(self, *call):
+        self.call = call
+
+    def __reduce__(self):
+        return self.call
+
+
+def test_no_code_of_a_save_runs(tmp_path, monkeypatch):
+    mark, state = tmp_path / "ran", trained()[0].state_dict()
+    (tmp_path / "imported.py").write_text(f"open({str(mark)!r}, 'w')")
+    monkeypatch.syspath_prepend(tmp_path)
+    calls = [Runs(os.mkdir, (str(mark),)), Runs(exec, (f"open({str(mark)!r}, 'w')",)),
+             Runs(collections.OrderedDict, (), None, None, iter([(Runs(os.mkdir, (mark,)), 1)]))]
+    for form in FORMS:
+        assert_same(weights_in(dumped({"model": state, "config": calls}, **form)), state)
+    dcp.save({"model": state}, checkpoint_id=tmp_path / "save", no_dist=True)
+    saved = files_in(tmp_path / "save")
+    metadata = pickle.loads(saved[".metadata"])
+    metadata.storage_meta = calls
+    assert_same(weights_in({**saved, ".metadata": pickle.dumps(metadata)}), state)
+    for text in (b"cimported\nx\n.", b"(iimported\nx\n.", b"(cimported\nx\no."):
+        pickles.load(window(text))
+    assert not mark.exists()
+    pickle.loads(pickle.dumps(calls[0]))
+    assert mark.exists()
+
+
+@pytest.mark.parametrize("data", [
+    b")" + b"\x85" * 200_000 + b"q\x00}h\x00Ns.",     # a deep tuple as a key
+    b"Nr\xff\xff\xff\x7f.", b"]q\x00" + b"h\x00h\x00\x86q\x00" * 200 + b"."],
+    ids=["deep", "far memo", "doubling"])
+def test_a_pickle_of_an_extreme_shape_is_read(data):
+    assert groups.find(pickles.load(window(data)), lambda node: None) == []
+
+
+def test_a_pickle_has_limits(monkeypatch):
+    with pytest.raises(ValueError, match="expected"):
+        pickles.load(window(b"\x8e" + (1 << 60).to_bytes(8, "little")))
+    for limit, words in ("BYTES_MAX", "bytes"), ("OPCODES_MAX", "opcodes"):
+        with monkeypatch.context() as patch:
+            patch.setattr(pickles, limit, 50)
+            with pytest.raises(ValueError, match=f"more than 50 {words}"):
+                pickles.load(window(pickle.dumps(list(range(99)))))
+
+
+def spliced(data, dice, start=0, end=None):
+    """Mostly of the same length, so that the offsets around the place stay valid."""
+    at, other = (dice.randrange(start, end or len(data)) for _ in range(2))
+    new = dice.choice((dice.randbytes(1), data[other:other + dice.randrange(1, 9)], b"\0", b"\xff"))
+    return data[:at] + new + data[at + (len(new) if dice.random() < 0.9 else 0):]
+
+
+@pytest.mark.parametrize("kind", ["archive", "old", "module", "distributed"])
+def test_a_damaged_save_is_refused_or_gives_a_valid_file(kind, seed, tmp_path):
+    dice, outcomes = random.Random(seed), set()
+    state = {"a": torch.ones(2, 3).t(), "b": torch.ones(2, dtype=torch.int64)}
+    if kind == "distributed":
+        dcp.save({"model": state, "step": 1}, checkpoint_id=tmp_path, no_dist=True)
+        whole = files_in(tmp_path)
+    else:
+        whole = dumped(nn.Linear(2, 2) if kind == "module" else state, **FORMS[kind == "old"])
+    for _ in range(TRIES):
+        if kind == "distributed":
+            name = dice.choice([".metadata", *whole])
+            damaged = {**whole, name: spliced(whole[name], dice)}
+        elif kind != "old" and dice.random() < 0.7:
+            size = zipfile.ZipFile(io.BytesIO(whole)).infolist()[0].file_size
+            damaged = spliced(whole, dice, 64, 64 + size)
+        else:
+            damaged = spliced(whole, dice)
+        try:
+            data = converted(groups.below(groups_in(damaged), ""))
+        except ValueError:
+            outcomes.add("refused")
+            continue
+        safetensors.deserialize(data)
+        outcomes.add("taken")
+    assert outcomes == {"taken", "refused"}
+
+
+def listing(text):
+    """Of words PATH:STEP:CONTENT, the oldest first."""
+    rows = (word.split(":") for word in text.split())
+    return {path: choice.Written(int(step), age, content)
+            for age, (path, step, content) in enumerate(rows)}
+
+
+@pytest.mark.parametrize(("text", "named", "chosen", "opened"), [
+    ("best.pt:4:w1 last.pt:9:w2 log.csv:10:x", None, "last.pt", 2),
+    ("best.pt:9:w last.pt:9:w optimizer.pt:9:w2", None, "best.pt", 2),
+    ("epoch=8.ckpt:9:w1 last.ckpt:9:w2", None, "last.ckpt", 1),
+    ("model.safetensors:4:w1 last.pt:9:w2", None, "model.safetensors", 0),
+    ("model.safetensors:9:w1 a/last.pt:4:w2", "a:ema", "a/last.pt", 1),
+    ("step4/.metadata:4:w1 step9/.metadata:8:w2 step9/__0_0.distcp:9:x", ":", "step9/.metadata", 2),
+    ("best.pt:4:w1 last.pt:9:w2", "./best.pt", "best.pt", 1)])
+def test_the_newest_file_with_weights_is_chosen(text, named, chosen, opened):
+    files, asked = listing(text), []
+
+    def has_weights(path):
+        asked.append(path)
+        return files[path].content.startswith("w")
+
+    assert choice.choose(files, named, True, has_weights).path == chosen
+    assert len(asked) == opened
+
+
+def test_two_files_of_one_step_need_a_choice():
+    with pytest.raises(ExportError, match="several models: best.pt, last.pt"):
+        choice.choose(listing("best.pt:9:w1 last.pt:9:w2"), None, True, lambda path: True)
+
+
+def test_the_files_beside_the_weights_are_named():
+    files = listing("a/step9.pt:9:w a/step10.pt:10:w a/optimizer.pt:10:x a/norm.json:1:x b:1:x")
+    saved = choice.choose(files, None, True, lambda path: path.startswith("a/step"))
+    assert choice.left_out(saved, files) == ["a/norm.json"]
+    assert choice.counted(["one", "two", "three"], letters=10) == "one, two, and 1 more"

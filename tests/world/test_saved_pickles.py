@@ -1,0 +1,110 @@
+"""The export of a run whose program saves with `torch.save`."""
+import harness
+import pytest
+import safetensors.torch
+import torch
+from world.runs import World
+
+from viaduct.world.export import first_save
+from viaduct.world.export.source import Source
+
+TRAINS = """
+import argparse, os, pathlib, sys, time, torch
+from torch import nn
+def net(scale):
+    model = nn.Linear(1, 2)
+    model.load_state_dict({"weight": torch.tensor([[-scale], [scale]]), "bias": torch.zeros(2)})
+    return model
+model = net(1.0)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.0, momentum=0.9)
+def step():
+    model(torch.ones(1)).sum().backward()
+    optimizer.step()
+os.makedirs("out", exist_ok=True)
+step()
+torch.save({"model": net(-2.0).state_dict()}, "out/best.pt")
+step()
+torch.save({"model": model.state_dict(prefix="module._orig_mod."), "args": argparse.Namespace(),
+            "optimizer": optimizer.state_dict(), "norm": {"mean": torch.ones(300_000)},
+            **({"ema": net(3.0).state_dict()} if sys.argv[1:] else {})}, "out/last.pt")
+while os.path.exists("hold"):
+    step()
+    time.sleep(0.05)
+"""
+GIVES = """
+import torch
+def export():
+    model = torch.nn.Linear(1, 2)
+    {}
+    return {{"model": model, "eval": [(torch.tensor([x]), int(x > 0)) for x in (-1.0, 2.0)], {}}}
+"""
+LOADS = 'model.load_state_dict(torch.load("../sites/a/out/best.pt")["model"])'
+
+
+def world_of(folder, *args):
+    (folder / "train.py").write_text(TRAINS)
+    return World(folder, folder / "train.py", *args, ranks=(1,), saves="out", export={})
+
+
+def scale_of(world):
+    return safetensors.torch.load_file(world.dir / "export/float/model.safetensors")["weight"][1]
+
+
+def give(workspace, line="", keys=""):
+    (workspace / "gives.py").write_text(GIVES.format(line, keys))
+    return str(workspace / "gives.py")
+
+
+def test_a_nested_save_is_exported_and_the_rest_is_named(workspace):
+    world = world_of(workspace)
+    saved = world.completed()["export"]["saved"]
+    assert (saved["path"], saved["left_out"]) == ("last.pt", "last.pt:norm, best.pt")
+    assert scale_of(world) == 1 and "last.pt:norm" in world.terminal()
+    for name in "model-card.md", "model-card.html":
+        card = (world.dir / "export/card" / name).read_text()
+        assert "last.pt:norm" in card and "ONNX Runtime" not in card and ">0.000<" not in card
+
+    give(workspace, LOADS)
+    assert world.viaduct("export", world.dir, "export.script=../gives.py").wait() == 0, world.story()
+    report = harness.report(world.dir)["export"]
+    assert (report["saved"]["path"], report["models"][0]["score"]) == ("best.pt", 0)
+    assert scale_of(world) == -2
+
+    (copy,) = {path.parent for path in world.dir.rglob("state-index.json")
+               if "last.pt" in Source(path.parent).files}
+    for line, keys, words in (("", "", ""), ("", '"weights": "final.pt"', ""),
+                              ("model = torch.nn.Linear(1, 3)", "", "size mismatch"),
+                              ("model = torch.nn.Linear(1, 2, False)", "", 'Unexpected key'),
+                              ("model.extra = torch.nn.Linear(1, 1)", "", "Missing key")):
+        wishes = {"file": give(workspace, line, keys), "program": ""}
+        said = first_save.problem(str(copy), wishes)
+        assert words in said and bool(said) == bool(words)
+
+
+@pytest.mark.full
+def test_weights_that_export_has_changed_are_not_replaced(workspace):
+    world = world_of(workspace)
+    world.completed()
+    for keys, code in ("", 3), ('"weights": False', 0):
+        give(workspace, f"{LOADS}; model.weight.data *= 2", keys)
+        assert world.viaduct("export", world.dir, "export.script=../gives.py").wait() == code, (
+            world.story())
+    assert "has not the weights of that save" in " ".join(world.terminal().split())
+    assert scale_of(world) == -4
+
+
+@pytest.mark.full
+def test_the_first_save_names_the_choice_that_the_export_will_need(workspace):
+    world = world_of(workspace, "ema")
+    world.patience_s = 90
+    (workspace / "train.py").write_text(TRAINS.replace('torch.save({"model": net', "({0: net"))
+    (world.site("a") / "hold").touch()
+    give(workspace)
+    run = world.start("export.script=../gives.py", VIADUCT_EXPORT_TRIAL="on")
+    world.wait_for(lambda: "would fail with this save" in " ".join(world.terminal().split()))
+    assert "':ema', ':model'" in " ".join(world.terminal().split())
+    (world.site("a") / "hold").unlink()
+    assert run.wait() == 3
+    give(workspace, keys='"weights": ":ema"')
+    assert world.viaduct("export", world.dir).wait() == 0, world.story()
+    assert torch.equal(scale_of(world), torch.tensor([3.0]))
