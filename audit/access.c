@@ -125,7 +125,7 @@ void audit_check_access(struct audit *a)
         finding_add(
             a, job_training_sites(a->spec) > 1 ? FINDING_ATTENTION : FINDING_NOTE,
             "Each site that trains can run code at the others (parallel: torchrun), because the "
-            "program's objects and checkpoints are Python pickles. A hub never unpickles them.");
+            "program's objects and checkpoints are Python pickles. A hub never runs their code.");
     if (access_read(a->run.path, &list, &why) < 0)
         finding_add(a, FINDING_ATTENTION, "The list of access cannot be read: %s.", why.text);
     if (a->is_joined)

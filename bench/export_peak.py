@@ -39,9 +39,10 @@ def _resident_bytes(pid: int) -> int:
     return own + sum(_resident_bytes(int(child)) for child in children)
 
 
-def export(run: Path, section: str, fp32_bytes: int) -> None:
+def export(run: Path, section: str, fp32_bytes: int, bound: float = 0) -> None:
     """Prints the largest sum of the resident memory of all its processes, sampled at 20 Hz."""
-    bound, peak, log, step = 3 * fp32_bytes + 1.5e9, 0, run.with_name("export.log"), ""
+    bound = bound or 3 * fp32_bytes + 1.5e9
+    peak, log, step = 0, run.with_name("export.log"), ""
     with log.open("w") as out:
         process = subprocess.Popen([str(VIADUCT), "export", str(run), f"export={section}"],
                                    stdout=out, stderr=out)

@@ -33,11 +33,18 @@ static void number(double v, char out[32])
     snprintf(out, 32, isnan(v) ? "-" : "%.4f", v);
 }
 
+/* llama.cpp scores a text without the samples' special tokens and masks. For a chat model, that
+ * perplexity can be a hundred times the one of its other formats. */
+static bool is_on_plain_text(const struct registry_version *v)
+{
+    return strcmp(v->format, "gguf") == 0 && strcmp(v->metric, "perplexity") == 0;
+}
+
 static void quality_text(const struct registry_version *v, char out[48])
 {
     if (*v->metric && !isnan(v->score))
-        snprintf(out, 48, "%s %.4f", strcmp(v->metric, "custom") == 0 ? "score" : v->metric,
-                 v->score);
+        snprintf(out, 48, "%s %.4f%s", strcmp(v->metric, "custom") == 0 ? "score" : v->metric,
+                 v->score, is_on_plain_text(v) ? " on plain text" : "");
     else
         snprintf(out, 48, isnan(v->accuracy) ? "-" : "accuracy %.4f", v->accuracy);
 }
@@ -68,10 +75,10 @@ static int list_one(void *arg, const struct registry_version *v, const char *ali
         printf("}");
     } else {
         if (!to->count)
-            printf("%-24s %7s  %-18s %-9s %-19s %10s  %-20s %-11s %s\n", "MODEL", "VERSION",
+            printf("%-24s %7s  %-18s %-9s %-34s %10s  %-20s %-11s %s\n", "MODEL", "VERSION",
                    "ALIASES", "KIND", "QUALITY", "BYTES", "CREATED", "FORMAT", "RUN");
         quality_text(v, quality);
-        printf("%-24s %7lld  %-18s %-9s %-19s %10lld  %.19sZ %-11s %s\n", v->model,
+        printf("%-24s %7lld  %-18s %-9s %-34s %10lld  %.19sZ %-11s %s\n", v->model,
                (long long)v->version, *aliases ? aliases : "-", v->kind, quality,
                (long long)v->bytes, v->created, v->format, v->run);
     }
@@ -209,7 +216,8 @@ static int show_version(void *arg, const struct registry_version *v, const char 
            *v->method ? ", " : "", v->method, *v->base_model ? v->base_model : "-",
            *v->evaluation_sha256 ? v->evaluation_sha256 : "not stored");
     if (!isnan(v->score))
-        printf("  score       %s %.4f\n", v->metric, v->score);
+        printf("  score       %s %.4f%s\n", v->metric, v->score,
+               is_on_plain_text(v) ? " on plain text, as llama.cpp measures it" : "");
     if (*v->signature)
         printf("  tensors     in triton/%s/config.pbtxt once it is promoted\n", v->model);
     else if (v->classes)

@@ -48,7 +48,8 @@ static void tell_of_torchrun(const struct job_spec *spec)
     if (job_training_sites(spec) > 1)
         fprintf(stderr,
                 "viaduct validate: note: with `parallel: torchrun` each site can run code at the "
-                "others, because objects and checkpoints are pickles. A hub never unpickles\n");
+                "others, because objects and checkpoints are pickles. A hub never runs their "
+                "code\n");
     fprintf(stderr, "viaduct validate: note: the program's own folder is not encrypted%s\n",
             spec->encryption.key ? "; encryption.key protects only Viaduct's copies of it" : "");
     if (!spec->worker.resume_args)

@@ -423,7 +423,7 @@ int script_copy_onnx(const struct stage *s, const char *name, const char *dir, s
     return 0;
 }
 
-/* Most programs save only pickles. That fails no run whose spec has just the default export. */
+/* A program may save no model, or several. That fails no run with just the default export. */
 static int without_model(struct stage *s, struct err *err)
 {
     if (s->always || job_export_needs_script(&s->job.spec))

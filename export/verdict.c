@@ -177,6 +177,18 @@ static const char *speed_text(const struct speed *s, char out[VERDICT_TEXT_BYTES
 
 #define LEFT_OUT "The program saved more beside the weights, which the export leaves out: "
 
+#define TWO_TEXTS                                                                           \
+    "llama.cpp scores the samples as one plain text, without special tokens and masks. So " \
+    "compare the perplexity of gguf only with the one as trained in the same row."
+
+static bool has_two_texts(const struct verdicts *all)
+{
+    for (const struct verdict *v = all->at; v < all->at + all->count; v++)
+        if (strcmp(v->format, "gguf") == 0 && v->metric[0])
+            return true;
+    return false;
+}
+
 static const char *remark(const struct verdicts *all)
 {
     if (verdicts_unjudged(all))
@@ -201,6 +213,8 @@ void verdicts_markdown(const struct verdicts *all, struct page *p)
     }
     if (*remark(all))
         page_add(p, "\n%s%s\n", remark(all), all->unjudged);
+    if (has_two_texts(all))
+        page_add(p, "\n" TWO_TEXTS "\n");
     if (all->saved.left_out[0])
         page_add(p, "\n" LEFT_OUT "`%s`.\n", all->saved.left_out);
     if (all->base_model[0])
@@ -247,6 +261,8 @@ void verdicts_html(const struct verdicts *all, struct page *p)
         page_escape(p, all->unjudged);
         page_add(p, "</p>");
     }
+    if (has_two_texts(all))
+        page_add(p, "<p>" TWO_TEXTS "</p>");
     paragraph(LEFT_OUT, all->saved.left_out, p);
     paragraph("Base model: ", all->base_model, p);
     if (asked_server(all))

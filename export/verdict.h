@@ -41,7 +41,7 @@ struct verdict {
 
 /* With `parallel: torchrun`: what was exported of the program's folder. */
 struct saved_file {
-    char path[512]; /* "": another kind of run */
+    char path[512];     /* "": another kind of run */
     char left_out[400]; /* files and entries beside the weights; may be "" */
     uint64_t step;
     bool on_generated_text; /* the gate had only what the model wrote */

@@ -15,7 +15,8 @@ import torch
 from torch.distributed.device_mesh import init_device_mesh
 
 import viaduct
-from viaduct.loop.checkpoint import entry, fetcher, room
+from viaduct.common import room
+from viaduct.loop.checkpoint import entry, fetcher
 from viaduct.loop.stepping import rollback
 
 GATES, RANK = Path(sys.argv[1]), int(os.environ["RANK"])

@@ -13,8 +13,9 @@ from test_state_meshes import ranks  # noqa: F401
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
+from viaduct.common import room
 from viaduct.common.tensors.local_shards import local
-from viaduct.loop.checkpoint import frozen_copies, room, storage
+from viaduct.loop.checkpoint import frozen_copies, storage
 from viaduct.loop.state import frozen
 
 ROOM_BYTES = {"memory": 1 << 30, "disk": 0}

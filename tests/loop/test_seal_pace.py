@@ -9,8 +9,9 @@ import pytest
 import torch
 from state_rig import WAIT_S, Rig, label, net
 
+from viaduct.common import room
 from viaduct.common.settings import LocalSteps, Settings
-from viaduct.loop.checkpoint import pace_policy, room
+from viaduct.loop.checkpoint import pace_policy
 from viaduct.loop.stepping import pace
 
 GB, STEPS = 10**9, 24

@@ -54,7 +54,7 @@ def test_a_killed_server_does_not_count(models):
 def test_a_pair_of_language_models_is_scored_once(models, workspace):
     for name in "abc":
         models.register(run_of(models, name, metric="perplexity", score=20.0))
-    assert "perplexity 20.0000" in models("ls").stdout
+    assert "perplexity 20.0000 on plain text" in models("ls").stdout
     answer = json.dumps({"metric": "perplexity", "candidate": 27, "champion": 20, "samples": 9,
                          "drop": 0.1, "low95": -0.15, "max_drop": 0.02, "passed": False})
     python, calls, env = workspace / "python3", workspace / "calls", {"PATH": str(workspace)}

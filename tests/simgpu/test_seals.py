@@ -6,8 +6,9 @@ import pytest
 import torch
 
 import simgpu
+from viaduct.common import room
 from viaduct.common.tensors import devices
-from viaduct.loop.checkpoint import gpu_copies, room
+from viaduct.loop.checkpoint import gpu_copies
 from viaduct.loop.checkpoint.seals import Seals
 from viaduct.loop.state.tensor_file import Item, Snapshot
 from viaduct.loop.sync.counts import metrics

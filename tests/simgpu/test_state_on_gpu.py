@@ -7,8 +7,9 @@ from loop.state_rig import WAIT_S, Rig, bits, label, net, weights
 from torch import nn
 
 import simgpu
+from viaduct.common import room
 from viaduct.common.tensors import generators, hashes
-from viaduct.loop.checkpoint import room, storage
+from viaduct.loop.checkpoint import storage
 from viaduct.loop.state import frozen
 
 CPU, OTHER = torch.device("cpu"), torch.device("sim", 3)    # no script makes it the current one

@@ -51,7 +51,7 @@ def test_a_command_of_another_environment_gets_the_variables_of_the_world(worksp
     assert "each of its 3 ranks works alone" in notice
 
     said = " ".join(harness.viaduct("audit", world.dir).stdout.split())
-    for words in "can run code at the others", "hub never unpickles", "is not encrypted":
+    for words in "can run code at the others", "hub never runs", "is not encrypted":
         assert words in said
 
 
@@ -108,7 +108,7 @@ open("out/model", "w").write("1")""", saves="out", resume_args=[])
         return " ".join(world.terminal().split())
 
     notes = said(0, "validate", world.spec)
-    assert all(words in notes for words in ("run code", "not encrypted", "never unpickles"))
+    assert all(words in notes for words in ("run code", "not encrypted", "never runs"))
     assert "cannot resume" not in notes
     assert "cannot resume" in said(0, "validate", world.spec, "checkpoint=null",
                                    "worker.resume_args=null")

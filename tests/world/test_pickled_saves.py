@@ -144,6 +144,18 @@ def test_a_tensor_that_cannot_be_read_is_not_dropped(odd):
         weights_in(dumped({"weight": torch.ones(2, 2), "odd": odd()}))
 
 
+def test_the_placeholders_of_a_sharded_model_are_refused():
+    with pytest.raises(ValueError, match="one rank's part"):
+        weights_in(dumped({"module": {"a.weight": torch.ones(0), "a.bias": torch.ones(3)}}))
+
+
+def test_predictions_are_no_model():
+    found = groups_in(dumped({"logits": torch.ones(2, 2)}))
+    assert not groups.has_model(found, ()) and not groups.has_model(found, ["weight"])
+    assert groups.has_model(found, ["logits"])
+    assert groups.has_model(groups_in(dumped(trained()[0].state_dict())), ())
+
+
 def test_a_small_save_cannot_fill_the_disk():
     with pytest.raises(ValueError, match="64 times"):
         weights_in(dumped({"weight": torch.ones(1).expand(1 << 20, 1 << 20)}))
@@ -300,4 +312,6 @@ def test_the_files_beside_the_weights_are_named():
     files = listing("a/step9.pt:9:w a/step10.pt:10:w a/optimizer.pt:10:x a/norm.json:1:x b:1:x")
     saved = choice.choose(files, None, True, lambda path: path.startswith("a/step"))
     assert choice.left_out(saved, files) == ["a/norm.json"]
+    files = listing("rank0.pt:9:w rank1.pt:9:w2 trainer_state.json:9:x")
+    assert choice.left_out(choice.choose(files, "rank0.pt", True, bool), files) == ["rank1.pt"]
     assert choice.counted(["one", "two", "three"], letters=10) == "one, two, and 1 more"

@@ -64,6 +64,22 @@ class FirstBatches:
                 return
 
 
+def count_of(data: Iterable[Batch]) -> int | None:
+    """The number of batches, if it is known before a pass."""
+    if isinstance(data, Data):
+        return count_of(data.batches)
+    if isinstance(data, FirstBatches):
+        whole = count_of(data.data)
+        first = None if whole is None else next(iter(data.data), None)
+        if whole is None or first is None:
+            return None
+        return min(whole, -(-data.count // max(len(first_field(first)), 1)))
+    try:
+        return len(cast(Any, data))
+    except (TypeError, NotImplementedError):        # a stream
+        return None
+
+
 def to_cpu(value: Any) -> Any:
     """The same batch with its tensors on the CPU."""
     if isinstance(value, torch.Tensor):

@@ -6,7 +6,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 
 import torch
 
-from .batches import Batch, Inputs, Model, Tensors, target_of, to_cpu, values_of
+from .batches import Batch, Inputs, Model, Tensors, count_of, target_of, to_cpu, values_of
 from .needs import ExportError
 from .scores import IGNORED, Metric, Question
 
@@ -63,9 +63,8 @@ class Questions:
                  function: Callable | None, named_causal: bool, seed: int) -> None:
         self._data, self._inputs, self._seed = data, inputs, seed
         self._own_targets = False
-        self.total: int | None = None
-        with contextlib.suppress(TypeError, AttributeError):        # a stream
-            self.total = len(getattr(data, "batches"))      # noqa: B009
+        with torch.random.fork_rng(devices=[]):
+            self.total = count_of(data)
         with contextlib.closing(self._ask()) as questions:
             first = next(questions, None)
         if first is None:

@@ -15,6 +15,7 @@ from concurrent.futures import Future
 
 import torch
 
+from ...common import room
 from ...common.checkpoint.labels import Key, Label
 from ...common.checkpoint.restore import Restorer
 from ...common.local_steps.late_outer import LateOuter
@@ -27,7 +28,7 @@ from ..sync.exchange.group import Group
 from ..sync.notes import FOLLOW, LEAVE, MEET, MERGES, Note
 from ..sync.overlap import is_long, is_plain
 from ..sync.sites import roster
-from . import entry, room
+from . import entry
 from .fetcher import POLL_S, Fetch
 from .kept_rounds import KeptRounds
 from .manager import CheckpointManager

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 import torch
 
+from ...common import room
 from ...common.native import encrypted
 from ...common.tensors import hashes
 from ...common.tensors.inventory import gpus_of
@@ -32,7 +33,6 @@ from ..state.tensor_file import (
     row_major,
     write_safetensors,
 )
-from . import room
 
 Rows = Callable[[], Iterator[torch.Tensor]]     # as row_major() yields them
 PREFIX = "parameters/"

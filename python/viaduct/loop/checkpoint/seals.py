@@ -27,6 +27,7 @@ from typing import Any, BinaryIO, NamedTuple
 
 import torch
 
+from ...common import room
 from ...common.native.link import copy_uncached
 from ...common.tensors import devices
 from ...errors import ViaductError
@@ -35,7 +36,7 @@ from ..mesh.site import Site
 from ..state.frozen import Frozen
 from ..state.reader import Source
 from ..state.tensor_file import FORMAT, Snapshot, TensorFile, too_long
-from . import gpu_copies, room
+from . import gpu_copies
 
 MAGIC = b"VDSEAL01"
 MARK = struct.Struct("<8sQQI")      # magic, bytes of tensors, bytes of the header, its CRC-32

@@ -4,7 +4,7 @@ from __future__ import annotations
 import itertools
 import posixpath
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from typing import Callable, NamedTuple
 
 from ...compress.needs import ExportError
@@ -18,6 +18,7 @@ ADAPTER = "adapter_model.safetensors"
 SHARD = re.compile(r"-\d+-of-\d+\.safetensors$")
 BESIDE = re.compile(r"(.*config|tokenizer|vocab|special_tokens_map|added_tokens|chat_template"
                     r"|modules|merges|spiece|spm|sentencepiece.*)\.(json|txt|model|jinja)")
+OF_TRAINER = ("README.md", "trainer_state.json", "training_args.bin")
 
 
 class NoModel(ExportError):
@@ -137,22 +138,36 @@ def _newest_with_weights(found: list[Saved], has_weights: Callable[[str], bool])
     return []
 
 
+def _is_trained(each: Saved, has_steps: bool) -> bool:
+    return bool(each.written.step or not has_steps) and not TRAINING_STATE.search(
+        posixpath.basename(each.path))
+
+
+def _safetensors(files: Mapping[str, Written]) -> list[Saved]:
+    return [_saved(each, files) for each in files
+            if each.endswith((SUFFIX, INDEX)) and not SHARD.search(each)]
+
+
+def has_safetensors(files: Mapping[str, Written], has_steps: bool) -> bool:
+    return any(_is_trained(each, has_steps) for each in _safetensors(files))
+
+
 def choose(files: Mapping[str, Written], named: str | None, has_steps: bool,
-           has_weights: Callable[[str], bool] = lambda path: False) -> Saved:
+           has_weights: Callable[[str], bool] = lambda path: False,
+           are_equal: Callable[[str, str], bool] = lambda one, other: False) -> Saved:
     """Safetensors come first, and only without them does has_weights look into other files.
 
     named: the user's choice of a file or a folder. has_steps: the run has counted some.
+    are_equal: whether two files have the same weights, as the last and the best save often do.
     """
     path, entry = _split(named, files)
 
     def wanted(each: Saved) -> bool:
         if path is not None:
             return path in (each.path, each.folder or ".")
-        return bool(each.written.step or not has_steps) and not TRAINING_STATE.search(
-            posixpath.basename(each.path))
+        return _is_trained(each, has_steps)
 
-    plain = [_saved(each, files) for each in files
-             if each.endswith((SUFFIX, INDEX)) and not SHARD.search(each)]
+    plain = _safetensors(files)
     others = (_pickled(each, files) for each in files if not each.endswith((SUFFIX, INDEX)))
     found = [*filter(wanted, plain)] or _newest_with_weights([*filter(wanted, others)], has_weights)
     how = 'Let export.script return {"weights": PATH}'
@@ -164,7 +179,7 @@ def choose(files: Mapping[str, Written], named: str | None, has_steps: bool,
             f"safetensors, torch.save and torch.distributed.checkpoint. {how}, or set "
             "`export: null`")
     found = _newest(found)
-    if len(found) > 1:
+    if not all(each.is_pickled and are_equal(found[0].path, each.path) for each in found[1:]):
         raise ExportError("the program's last save has several models: "
                           f"{_listed([each.path for each in found])}. {how}")
     if path is None and (parts := _further_modules(found[0], files)):
@@ -190,12 +205,13 @@ def choose_entry(saved: Saved, found: Collection[groups.Group]) -> dict[str, Ten
                       f'one of them, as in {{"weights": ":{min(each.entry for each in models)}"}}')
 
 
-def left_out(saved: Saved, files: Iterable[str]) -> list[str]:
-    """The files beside the weights, except for the optimizer's and for earlier saves."""
-    def series(path: str) -> str:
-        return re.sub(r"\d+", "0", path)
+def left_out(saved: Saved, files: Mapping[str, Written]) -> list[str]:
+    """The files beside the weights, except for the trainer's own and for earlier saves."""
+    def is_earlier(path: str) -> bool:      # at the same step, the number may be a rank
+        return files[path].step < saved.written.step and (
+            re.sub(r"\d+", "0", path) == re.sub(r"\d+", "0", saved.path))
 
     return sorted(path for path in files
                   if posixpath.dirname(path) == saved.folder and not saved.needs(path)
-                  and series(path) != series(saved.path)
+                  and not is_earlier(path) and posixpath.basename(path) not in OF_TRAINER
                   and not TRAINING_STATE.search(posixpath.basename(path)))

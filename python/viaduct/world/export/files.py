@@ -4,6 +4,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+import shutil
 from collections.abc import Collection
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from .saves import tensors
 from .source import Source, naming
 
 BLOCK_BYTES = 8 << 20
+FREE_SHARE = 0.5
 
 
 def _header(path: Path) -> safetensors_header.Header:
@@ -77,6 +79,13 @@ def unpack(source: Source, saved: Saved, top: Path, own: Collection[str]) -> tup
         return as_one_file(saved, top), []
     weights, path = source.weights(saved, own), _published(saved, top)
     path.parent.mkdir(parents=True, exist_ok=True)
+    # The export is on by default, and the run's last files need room too.
+    size_bytes = sum(each.size_bytes for each in weights.tensors.values())
+    free_bytes = shutil.disk_usage(top).free
+    if size_bytes > FREE_SHARE * free_bytes:
+        raise ExportError(f"the weights of {saved.path} have {size_bytes / 1e9:.1f} GB, and {top} "
+                          f"has only {free_bytes / 1e9:.1f} GB free. Make room for twice the "
+                          "weights, and run `viaduct export RUN`")
     with naming(saved.path), path.open("wb") as out:
         tensors.write(weights.tensors, out)
     return path, weights.left_out

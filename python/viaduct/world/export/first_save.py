@@ -1,28 +1,36 @@
 """Tries the export's choice of weights on the first save, in a process beside the training.
 
 That process must not harm the training. So it has little memory, no GPU and the lowest priority,
-and its model has no storage. Whatever fails for these reasons gives no notice.
+it can change no file, and its model has no storage. Whatever fails for these reasons gives no
+notice.
 """
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import json
 import os
+import re
 import resource
 import signal
 import subprocess
 import sys
+import tempfile
 import threading
 from typing import Any, Callable
 
+from ...common import room
 from .. import processes
+from . import sandbox
 
 MEMORY_BYTES, PATIENCE_S = 3 << 30, 600
-SAVE_BYTES = 1 << 20    # smaller files without a model may be the program's notes, and not its save
+# A save in a format that the export does not read. Other files may be data, or the program's notes.
+OTHER_SAVE, SAVE_BYTES = re.compile(r"(model|weights|ckpt|checkpoint|snapshot)[^/]*$"), 1 << 20
 AGAIN = 75              # the exit code for a copy without a save
 # With these, export() could join the group that trains.
 OF_A_RANK = {"RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT",
-             "VIADUCT_LOOP", "VIADUCT_PLACE"}
+             "VIADUCT_LOOP", "VIADUCT_PLACE", "VIADUCT_RUN"}
+PR_SET_PDEATHSIG = 1
 
 
 class Look:
@@ -52,7 +60,8 @@ class Look:
             processes.BESIDE_PROGRAM.remove(child.pid)
             self._is_due = child.returncode == AGAIN
             if child.returncode == 0 and text:
-                self._tell(f"the export would fail with this save: {text}")
+                self._tell("unless the program saves another model at its end, the export will "
+                           f"fail: {text}")
 
 
 def _options(wishes: dict[str, Any]) -> dict[str, Any]:
@@ -71,23 +80,28 @@ def problem(folder: str, wishes: dict[str, Any]) -> str | None:
     from .source import Source
 
     source = Source(folder)
+    written = {path: entry for path, entry in source.copy.entries.items()
+               if entry.step and entry.kind == "file"}
+    has_tensors = any(path.endswith(choice.SUFFIX) or source.has_tensors(path) for path in written)
+    if not has_tensors and not any(entry.size_bytes >= SAVE_BYTES and OTHER_SAVE.search(path)
+                                   for path, entry in written.items()):
+        return None
     with own_loading.opened_files() as opened:
         options = _options(wishes)
     named, model = options.get("weights"), options.get("model")
     try:
         if named is False or (named is None and own_loading.saves_among(opened, source)):
             return ""
-        saved = source.choose(named, True)
+        own = () if model is None else model.state_dict()
+        saved = source.choose(named, True, own)
         if saved.kind == "bare" and not saved.path.endswith(choice.INDEX):
-            weights = source.weights(saved, () if model is None else model.state_dict())
+            weights = source.weights(saved, own)
             if model is not None:
                 from .models import try_shapes
                 try_shapes(model, weights.tensors)
     except choice.NoModel as why:
-        written_bytes = sum(entry.size_bytes for entry in source.copy.entries.values()
-                            if entry.step and entry.kind == "file")
         # A named file may be one that the program writes at its end.
-        return "" if named else str(why) if written_bytes >= SAVE_BYTES else None
+        return "" if named or has_tensors else str(why)
     except ExportError as why:
         return str(why)
     return ""
@@ -97,11 +111,19 @@ def main() -> int:
     answer = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)       # for what export() prints
     os.nice(19)
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     signal.alarm(PATIENCE_S)
     with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
         file.write("1000")
-    resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES, MEMORY_BYTES))
-    text = problem(sys.argv[1], json.loads(sys.argv[2]))
+    # At the limit of a container, the kernel may kill all its processes.
+    most_bytes = min(MEMORY_BYTES, room.spare_bytes(None, 1))
+    resource.setrlimit(resource.RLIMIT_DATA, (most_bytes, most_bytes))
+    os.environ["TORCHINDUCTOR_CACHE_DIR"] = tempfile.gettempdir()    # both would write at imports
+    wishes = json.loads(sys.argv[2])
+    # export() may fill a cache, or import a program that begins to train and to save.
+    if not sandbox.forbid_writes() and wishes.get("file"):
+        return 0
+    text = problem(sys.argv[1], wishes)
     with answer:
         answer.write(" ".join((text or "").split())[:900])
     return AGAIN if text is None else 0

@@ -48,8 +48,12 @@ def _hint(saved: Mapping[str, object], own: Mapping[str, object]) -> str:
 
 def try_shapes(model: torch.nn.Module, saved: Mapping[str, Tensor]) -> None:
     """Raises what the loading would raise, without reading the values."""
-    _fill(model, {name: torch.zeros((), dtype=getattr(torch, each.dtype)).expand(each.shape)
-                  for name, each in saved.items()})
+    try:
+        _fill(model, {name: torch.zeros((), dtype=getattr(torch, each.dtype)).expand(each.shape)
+                      for name, each in saved.items()})
+    except ExportError as why:      # a hook of the model may need the values
+        if any(words in str(why) for words in ("Missing key", "Unexpected key", "size mismatch")):
+            raise
 
 
 def base_name(folder: Path) -> str | None:

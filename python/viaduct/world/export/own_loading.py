@@ -42,8 +42,11 @@ def saves_among(opened: Collection[str], source: Source) -> list[str]:
     for path in {*opened, *map(os.path.realpath, opened)}:
         parts = path.split("/")
         ends.update("/".join(parts[at:]) for at in range(len(parts)))
+    # A file from before the training has the first weights, which a constructor may load.
+    has_steps = any(each.step for each in source.files.values())
     return [path for path in sorted(ends & source.files.keys())
-            if not path.endswith((choice.SUFFIX, distributed.SHARDS)) and source.has_weights(path)]
+            if (source.files[path].step or not has_steps)
+            and not path.endswith((choice.SUFFIX, distributed.SHARDS)) and source.has_tensors(path)]
 
 
 def origin(model: Any, paths: Collection[str], source: Source) -> str | None:

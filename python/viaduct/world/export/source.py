@@ -2,7 +2,9 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import io
+import itertools
 import posixpath
 from collections.abc import Collection, Iterator
 from pathlib import Path
@@ -74,7 +76,7 @@ class Source:
                 name, self._open(path).read(torch_save.HEAD_BYTES)):
             save = torch_save.Save(self._open(path))
         else:
-            del self._windows[path]     # a folder may have a million other files
+            self._windows.pop(path, None)       # a folder may have a million other files
             return []
         return groups.find(save.root, save.tensor)
 
@@ -85,19 +87,51 @@ class Source:
                 self._groups[path] = self._read(path)
         return self._groups[path]
 
-    def has_weights(self, path: str) -> bool:
+    def has_tensors(self, path: str) -> bool:
         return bool(groups.candidates(self.groups_of(path)))
 
-    def choose(self, named: str | None, has_steps: bool) -> choice.Saved:
-        return choice.choose(self.files, named, has_steps, self.has_weights)
+    def _are_equal(self, *paths: str) -> bool:
+        return all(one == other for one, other in itertools.zip_longest(*map(self._digests, paths)))
+
+    def _digests(self, path: str) -> Iterator[tuple[object, ...]]:
+        for group in groups.candidates(self.groups_of(path)):
+            with naming(path):
+                tensors.check(group.tensors, self._saved_bytes(path))
+                for name, tensor in group.tensors.items():
+                    digest = hashlib.sha256()
+                    for block in tensor.read():
+                        digest.update(block)
+                    yield group.entry, name, tensor.dtype, tensor.shape, digest.digest()
+
+    def _saved_bytes(self, path: str) -> int:
+        saved = choice.Saved(path, "bare", self.files[path])
+        return sum(self.copy.entries[each].size_bytes
+                   for each in self.files if saved.holds_weights(each))
+
+    def choose(self, named: str | None, has_steps: bool, own: Collection[str] = ()) -> choice.Saved:
+        """own: the names of the model, if it is known."""
+        def has_weights(path: str) -> bool:
+            return groups.has_model(self.groups_of(path), own) if named is None else (
+                self.has_tensors(path))
+
+        return choice.choose(self.files, named, has_steps, has_weights, self._are_equal)
+
+    def later_model(self, saved: choice.Saved) -> str | None:
+        """A model of a later step, which safetensors have taken precedence over."""
+        later = {path: each for path, each in self.files.items()
+                 if each.step > saved.written.step and not path.endswith(choice.SUFFIX)}
+        with contextlib.suppress(ExportError):
+            return choice.choose(later, None, True,
+                                 lambda path: groups.has_model(self.groups_of(path), ()),
+                                 lambda *_: True).path
+        return None
 
     def weights(self, saved: choice.Saved, own: Collection[str] = ()) -> Weights:
         """Not for the index of safetensors' shards. own: the names of the model, if it is known."""
         found = self.groups_of(saved.path)
         taken = choice.choose_entry(saved, found)
         with naming(saved.path):
-            tensors.check(taken, sum(self.copy.entries[path].size_bytes
-                                     for path in self.files if saved.holds_weights(path)))
+            tensors.check(taken, self._saved_bytes(saved.path))
         names = groups.plain_names(taken, own)
         return Weights({names[name]: tensor for name, tensor in taken.items()},
                        [f"{saved.path}:{entry}" for entry in groups.left_out(found, taken)])

@@ -9,7 +9,7 @@ import shutil
 import sys
 import traceback
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from ...compress import finite
 from ...compress.needs import ExportError, check_packages, outlasts_training, without_nan
@@ -18,6 +18,13 @@ from . import choice, edits, files, own_loading
 from .source import Source
 
 OPTIONS = ("weights", "model", "eval", "calibration", "metric", "inputs", "tokenizer")
+
+
+class Taken(NamedTuple):
+    saved: choice.Saved
+    weights: Path
+    left_out: list[str]
+    doubt: str      # a warning, if the user may have meant another save
 
 
 def options_of(script: str | None, program: str = "") -> dict[str, Any]:
@@ -46,37 +53,37 @@ def options_of(script: str | None, program: str = "") -> dict[str, Any]:
     return {key: value for key, value in options.items() if value is not None}
 
 
-def _loaded(request: dict[str, Any], options: dict[str, Any], source: Source,
-            opened: set[str]) -> choice.Saved | None:
-    """The origin of the model's weights, if export() has loaded them."""
-    if options.get("weights") is False:
-        return choice.Saved("export.script", "bare", choice.Written(request["step"], 0))
-    if "weights" in options or "model" not in options:
-        return None
-    paths = own_loading.saves_among(opened, source)
-    if path := own_loading.origin(options["model"], paths, source) if paths else None:
+def _loaded(options: dict[str, Any], source: Source, paths: list[str]) -> choice.Saved:
+    """The origin of the weights that export() has loaded."""
+    if path := own_loading.origin(options["model"], paths, source):
         return choice.Saved(path, "bare", source.files[path])
-    # With safetensors, export() may read a pickle only for the model's settings.
-    if paths and source.choose(None, request["step"] > 0).is_pickled:
-        raise ExportError(own_loading.NO_MATCH.format(path=paths[0]))
-    return None
+    raise ExportError(own_loading.NO_MATCH.format(path=paths[0]))
 
 
 def _weights(request: dict[str, Any], options: dict[str, Any], source: Source,
-             opened: set[str]) -> tuple[choice.Saved, Path, list[str]]:
-    """Returns the save, the file of its weights, and what is left out."""
-    top = Path(request["dir"], "saved")
+             opened: set[str]) -> Taken:
+    top, named = Path(request["dir"], "saved"), options.get("weights")
     top.mkdir()
     own = options["model"].state_dict() if "model" in options else {}
-    if saved := _loaded(request, options, source, opened):
+    has_steps = request["step"] > 0
+    read = own_loading.saves_among(opened, source) if own and named is None else []
+    # Safetensors are loaded into the model whatever export() has read, such as its settings.
+    if named is False or (read and not choice.has_safetensors(source.files, has_steps)):
+        saved = _loaded(options, source, read) if read else choice.Saved(
+            "export.script", "bare", choice.Written(request["step"], 0))
         from ...compress.tensor_file import save_file
         save_file({name: each.cpu() for name, each in own.items() if hasattr(each, "cpu")},
                   top / "model.safetensors")
-        return saved, top / "model.safetensors", []
-    saved = source.choose(options.get("weights"), request["step"] > 0)
+        return Taken(saved, top / "model.safetensors", [], "")
+    saved, doubt = source.choose(named, has_steps, own), ""
+    if named is None and not saved.is_pickled and (other := source.later_model(saved) or (
+            read and own_loading.origin(options["model"], read, source))):
+        doubt = (f"The export has taken {saved.path} and not {other}. To choose, let export.script "
+                 'return {"weights": PATH}.')
     weights, entries = files.unpack(source, saved, top, own)
-    beside = (path for path, entry in source.copy.entries.items() if entry.kind == "file")
-    return saved, weights, entries + choice.left_out(saved, beside)
+    beside = {path: each for path, each in source.files.items()
+              if source.copy.entries[path].kind == "file"}
+    return Taken(saved, weights, entries + choice.left_out(saved, beside), doubt)
 
 
 def _export(request: dict[str, Any], options: dict[str, Any], opened: set[str]) -> dict[str, Any]:
@@ -87,7 +94,7 @@ def _export(request: dict[str, Any], options: dict[str, Any], opened: set[str]) 
         from .work import trial
         return trial(request, options)
     source = Source(request["folder"])
-    saved, weights, left_out = _weights(request, options, source, opened)
+    saved, weights, left_out, doubt = _weights(request, options, source, opened)
     if left_out:
         say(f"leaves out what the program has saved beside the weights: {choice.counted(left_out)}")
     has_diverged = saved.written.step >= source.copy.label.get("nan_step", saved.written.step + 1)
@@ -97,7 +104,7 @@ def _export(request: dict[str, Any], options: dict[str, Any], opened: set[str]) 
     if request["formats"] or options.keys() & {"model", "eval"}:
         from .work import export
         answer = export(request, options, saved.kind, weights, answer)
-    if warning:
+    if warning := " ".join(filter(None, [warning, doubt])):
         answer["warning"] = warning
     answer.update(pretrained=True, saved={
         "path": saved.path if saved.entry is None else f"{saved.path}:{saved.entry}",
@@ -109,8 +116,7 @@ def _export(request: dict[str, Any], options: dict[str, Any], opened: set[str]) 
         (top / "float").mkdir(exist_ok=True)
         for path in weights.parent.iterdir():
             if path.is_file() and path.name != "modules.json":      # it names other folders
-                shutil.copyfile(path, top / "float" / path.name)
-    shutil.rmtree(top / "saved")
+                path.rename(top / "float" / path.name)
     return answer
 
 
@@ -132,6 +138,8 @@ def main() -> int:
             text = f"{type(why).__name__}: {why}"
         may_pass = request.get("trial") and not outlasts_training(why, in_script=options is None)
         answer = {"untried" if may_pass else "error": text}
+    # Also after an error, so that a full disk has room for the answer.
+    shutil.rmtree(Path(request["dir"], "saved"), ignore_errors=True)
     for key in answer.keys() & {"error", "failure"}:
         answer[key] = " ".join(answer[key].split()).replace("run.leave(",
                                                             "let export.script return dict(")

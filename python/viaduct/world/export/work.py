@@ -31,6 +31,9 @@ class OwnText:
         self._model, self._seed = model, seed
         self._drawn: list[torch.Tensor] = []
 
+    def __len__(self) -> int:
+        return BATCHES
+
     def __iter__(self) -> Iterator[dict[str, torch.Tensor]]:
         for index in range(BATCHES):
             if index == len(self._drawn):

@@ -5,6 +5,7 @@ import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Callable, NamedTuple
 
+from ....compress.finite import PARAMETER
 from .pickles import StandIn
 from .tensors import Tensor
 
@@ -91,6 +92,13 @@ def candidates(groups: Collection[Group]) -> list[Group]:
     """The groups that may be a model. Beside a matrix, vectors are statistics or logs."""
     return ([each for each in groups if _floats(each, 2)]
             or [each for each in groups if _floats(each, 1)])
+
+
+def has_model(groups: Collection[Group], own: Collection[str]) -> bool:
+    """Predictions and caches have no name of a layer's tensor. own: the model's, if it is known."""
+    ends = {name.rpartition(".")[2] for name in own}
+    return any(PARAMETER.search(name) or name.rpartition(".")[2] in ends
+               for group in candidates(groups) for name in group.tensors)
 
 
 def below(groups: Collection[Group], entry: str) -> dict[str, Tensor]:

@@ -84,6 +84,8 @@ def check(tensors: Mapping[str, Tensor], saved_bytes: int) -> None:
     for name, tensor in tensors.items():
         if tensor.problem:
             raise ValueError(f"the tensor '{name}' {tensor.problem}")
+        if tensor.shape == (0,) and name.rpartition(".")[2] == "weight":    # as with ZeRO 3
+            raise ValueError(f"the tensor '{name}' is empty, as in one rank's part of a model")
     # Tied and expanded tensors are stored once, so a small file could fill the disk.
     if sum(each.size_bytes for each in tensors.values()) > 64 * saved_bytes + BLOCK_BYTES:
         raise ValueError("its tensors would be more than 64 times as large as the save")

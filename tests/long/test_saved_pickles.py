@@ -1,6 +1,9 @@
 """The export of a run whose program saves with `torch.save`."""
+import json
+import subprocess
+import sys
+
 import harness
-import pytest
 import safetensors.torch
 import torch
 from world.runs import World
@@ -65,7 +68,8 @@ def test_a_nested_save_is_exported_and_the_rest_is_named(workspace):
         assert "last.pt:norm" in card and "ONNX Runtime" not in card and ">0.000<" not in card
 
     give(workspace, LOADS)
-    assert world.viaduct("export", world.dir, "export.script=../gives.py").wait() == 0, world.story()
+    code = world.viaduct("export", world.dir, "export.script=../gives.py").wait()
+    assert code == 0, world.story()
     report = harness.report(world.dir)["export"]
     assert (report["saved"]["path"], report["models"][0]["score"]) == ("best.pt", 0)
     assert scale_of(world) == -2
@@ -80,8 +84,21 @@ def test_a_nested_save_is_exported_and_the_rest_is_named(workspace):
         said = first_save.problem(str(copy), wishes)
         assert words in said and bool(said) == bool(words)
 
+    # The process beside the training still gives its answer, but cannot change the last save.
+    last = world.site("a") / "out/last.pt"
+    before = last.read_bytes()
+    give(workspace, f"""model = torch.nn.Linear(1, 3)
+    import contextlib, os
+    for change in (lambda path: torch.save(1, path), os.remove, lambda path: open(path + "x", "w")):
+        with contextlib.suppress(OSError, RuntimeError):
+            change({str(last)!r})""")
+    said = subprocess.run([sys.executable, "-m", first_save.__name__, copy, json.dumps(wishes)],
+                          cwd=harness.ROOT / "python", stdout=subprocess.PIPE, text=True,
+                          check=True).stdout
+    assert "size mismatch" in said and last.read_bytes() == before
+    assert sorted(path.name for path in last.parent.iterdir()) == ["best.pt", "last.pt"]
 
-@pytest.mark.full
+
 def test_weights_that_export_has_changed_are_not_replaced(workspace):
     world = world_of(workspace)
     world.completed()
@@ -93,7 +110,6 @@ def test_weights_that_export_has_changed_are_not_replaced(workspace):
     assert scale_of(world) == -4
 
 
-@pytest.mark.full
 def test_the_first_save_names_the_choice_that_the_export_will_need(workspace):
     world = world_of(workspace, "ema")
     world.patience_s = 90
@@ -101,7 +117,7 @@ def test_the_first_save_names_the_choice_that_the_export_will_need(workspace):
     (world.site("a") / "hold").touch()
     give(workspace)
     run = world.start("export.script=../gives.py", VIADUCT_EXPORT_TRIAL="on")
-    world.wait_for(lambda: "would fail with this save" in " ".join(world.terminal().split()))
+    world.wait_for(lambda: "the export will fail: " in " ".join(world.terminal().split()))
     assert "':ema', ':model'" in " ".join(world.terminal().split())
     (world.site("a") / "hold").unlink()
     assert run.wait() == 3
