@@ -181,6 +181,7 @@ def files_in(folder):
     return {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
+@pytest.mark.full
 def test_the_shards_of_two_ranks_are_joined(tmp_path):
     whole = {"rows": torch.randn(5, 3), "columns": torch.randn(3, 5).bfloat16(),
              "one_row": torch.randn(1, 4), "count": torch.tensor(7)}
@@ -275,6 +276,11 @@ def test_a_damaged_save_is_refused_or_gives_a_valid_file(kind, seed, tmp_path):
         safetensors.deserialize(data)
         outcomes.add("taken")
     assert outcomes == {"taken", "refused"}
+
+
+def test_a_hub_needs_no_pytorch_for_the_default_export():
+    check = "import sys, viaduct.world.export.stage; sys.exit('torch' in sys.modules)"
+    subprocess.run([sys.executable, "-c", check], cwd=harness.ROOT / "python", check=True)
 
 
 def listing(text):

@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, TypeVar
 
-from .memory import release_memory
 from .needs import ExportError
 
 EVERY_S = 10
@@ -60,6 +59,7 @@ def run_tool(what: str, command: Sequence[str], answers_errors: bool = False,
 
     read_log: gets the beginning of its standard error. folder: its working directory.
     """
+    from .memory import release_memory  # it imports PyTorch, which a hub may lack
     release_memory()
     environment = {name: value for name, value in {**os.environ, **OFFLINE}.items()
                    if name not in ("RANK", "LOCAL_RANK", "WORLD_SIZE")}

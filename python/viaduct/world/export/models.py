@@ -2,8 +2,11 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
+import functools
 import json
-from collections.abc import Mapping
+import mmap
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +23,8 @@ TASKS = {"CAUSAL_LM": "AutoModelForCausalLM", "SEQ_2_SEQ_LM": "AutoModelForSeq2S
          "SEQ_CLS": "AutoModelForSequenceClassification", "FEATURE_EXTRACTION": "AutoModel",
          "TOKEN_CLS": "AutoModelForTokenClassification",
          "QUESTION_ANS": "AutoModelForQuestionAnswering"}
+MADV_PAGEOUT = 21       # unlike MADV_DONTNEED, it loses no change that a hook has made
+PAGED_BYTES = 1 << 20
 
 
 def _fill(model: torch.nn.Module, tensors: Mapping[str, torch.Tensor]) -> None:
@@ -34,6 +39,26 @@ def _fill(model: torch.nn.Module, tensors: Mapping[str, torch.Tensor]) -> None:
     except RuntimeError as why:
         raise ExportError(f"the model of export.script is not the saved one: {_hint(saved, own)}"
                           f"{why}") from None
+
+
+@contextlib.contextmanager
+def _paging_out(model: torch.nn.Module, mapped: Mapping[str, torch.Tensor]) -> Iterator[None]:
+    """Frees the file's pages behind each module, so that memory holds the weights only once."""
+    madvise = ctypes.CDLL(None).madvise
+
+    def page_out(names: list[str], *_: object) -> None:
+        for each in (mapped[name] for name in names if name in mapped):
+            if each.nbytes >= PAGED_BYTES:
+                madvise(ctypes.c_void_p(each.data_ptr() & -mmap.PAGESIZE),
+                        ctypes.c_size_t(each.nbytes), MADV_PAGEOUT)
+
+    with contextlib.ExitStack() as hooks:
+        for prefix, module in model.named_modules():
+            if not isinstance(module, torch.jit.ScriptModule):      # it takes no hooks
+                names = [name for name, _ in module.named_parameters(prefix, recurse=False)]
+                hooks.enter_context(module.register_load_state_dict_post_hook(
+                    functools.partial(page_out, names)))
+        yield
 
 
 def _hint(saved: Mapping[str, object], own: Mapping[str, object]) -> str:
@@ -103,7 +128,9 @@ def load(kind: str, weights: Path, given: torch.nn.Module | None) -> torch.nn.Mo
     if kind == "adapter":
         return _with_adapter(given, weights)
     if given is not None:
-        _fill(given, load_file(str(weights)))
+        tensors = load_file(str(weights))
+        with _paging_out(given, tensors):
+            _fill(given, tensors)
         return given
     if kind == "bare":
         raise ExportError(f"the program has saved weights without a config.json. {GIVE_MODEL}")
