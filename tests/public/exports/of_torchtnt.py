@@ -10,7 +10,7 @@ def export():
 
 def own(saves):
     model = export()["model"]
-    dcp.load({"app_state": {"module": model.state_dict()}}, no_dist=True,
+    dcp.load({"app_state": {"module": model.state_dict(prefix="module.")}}, no_dist=True,
              checkpoint_id=get_latest_checkpoint_path(saves))
     return model
 

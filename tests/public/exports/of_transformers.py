@@ -1,4 +1,4 @@
-"""A folder of transformers or PEFT needs no model from export()."""
+"""A folder of transformers needs no model from export()."""
 import torch
 from transformers import AutoModelForCausalLM
 
