@@ -7,9 +7,11 @@ import pickle
 import random
 import subprocess
 import sys
+import types
 import zipfile
 
 import harness
+import numpy
 import pytest
 import safetensors.torch
 import torch
@@ -17,7 +19,8 @@ import torch.distributed.checkpoint as dcp
 from torch import nn
 
 from viaduct.compress.needs import ExportError
-from viaduct.world.export import choice
+from viaduct.world.export import choice, first_save, own_loading, source, stage
+from viaduct.world.export.files import publish
 from viaduct.world.export.saves import distributed, groups, pickles, tensors, torch_save
 
 TRIES = 30000 if harness.FULL else 1000
@@ -292,8 +295,9 @@ def listing(text):
 
 @pytest.mark.parametrize(("text", "named", "chosen", "opened"), [
     ("best.pt:4:w1 last.pt:9:w2 log.csv:10:x", None, "last.pt", 2),
-    ("best.pt:9:w last.pt:9:w optimizer.pt:9:w2", None, "best.pt", 2),
-    ("epoch=8.ckpt:9:w1 last.ckpt:9:w2", None, "last.ckpt", 1),
+    ("best.pt:9:w last.pt:9:w optimizer.pt:9:x", None, "best.pt", 3),
+    ("best.pt:1:w1 model_and_optimizer.pt:9:w2", None, "model_and_optimizer.pt", 1),
+    ("epoch=7.ckpt:9:w1 epoch=8.ckpt:9:w2 last.ckpt:9:w2", None, "last.ckpt", 2),
     ("model.safetensors:4:w1 last.pt:9:w2", None, "model.safetensors", 0),
     ("model.safetensors:9:w1 a/last.pt:4:w2", "a:ema", "a/last.pt", 1),
     ("step4/.metadata:4:w1 step9/.metadata:8:w2 step9/__0_0.distcp:9:x", ":", "step9/.metadata", 2),
@@ -309,9 +313,11 @@ def test_the_newest_file_with_weights_is_chosen(text, named, chosen, opened):
     assert len(asked) == opened
 
 
-def test_two_files_of_one_step_need_a_choice():
-    with pytest.raises(ExportError, match="several models: best.pt, last.pt"):
-        choice.choose(listing("best.pt:9:w1 last.pt:9:w2"), None, True, lambda path: True)
+@pytest.mark.parametrize("names", [
+    "best.pt last.pt", "ckpt/last.pt ema.pt", "checkpoint_900.pt model_ema.pt"])
+def test_two_files_of_one_step_need_a_choice(names):
+    with pytest.raises(ExportError, match=f"several models: {', '.join(names.split())}"):
+        choice.choose(listing("{}:9:w1 {}:9:w2".format(*names.split())), None, True, bool)
 
 
 def test_the_files_beside_the_weights_are_named():
@@ -321,3 +327,90 @@ def test_the_files_beside_the_weights_are_named():
     files = listing("rank0.pt:9:w rank1.pt:9:w2 trainer_state.json:9:x")
     assert choice.left_out(choice.choose(files, "rank0.pt", True, bool), files) == ["rank1.pt"]
     assert choice.counted(["one", "two", "three"], letters=10) == "one, two, and 1 more"
+
+
+@pytest.mark.parametrize(("text", "named"), [
+    ("last.pt:9:w scaler.pkl:1:x feature_scaler.joblib:1:x", "feature_scaler.joblib scaler.pkl"),
+    ("a/.metadata:9:w a/__0_0.distcp:9:x b/.metadata:4:w norm.json:1:x", "norm.json")])
+def test_a_normalizer_beside_the_save_is_named(text, named):
+    files = listing(text)
+    saved = choice.choose(files, None, True, lambda path: files[path].content == "w")
+    assert choice.left_out(saved, files) == named.split()
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_a_normalizer_inside_the_save_is_named(form):
+    state = trained()[0].state_dict()
+    data = dumped({"model": state, "mean": numpy.ones(3), "scaler": {"std": torch.ones(1, 3)},
+                   "fitted": argparse.Namespace(scale=numpy.ones(3, "f4")),
+                   "random": numpy.random.get_state(), "loss": numpy.float64(1),
+                   "grad_scaler": {"scale": 2.0}, "optimizer": [numpy.ones(3)]}, **form)
+    assert_same(weights_in(data), state)
+    found = groups_in(data)
+    assert groups.left_out(found, groups.below(found, "model")) == ["mean", "scaler", "fitted"]
+
+
+class InMemory(source.Source):
+    """Of PATH: (STEP, BYTES)."""
+
+    def __init__(self, saves):
+        self.saves, self._groups, self._windows = saves, {}, {}
+        self.files = {path: choice.Written(step, 0) for path, (step, _) in saves.items()}
+        self.copy = types.SimpleNamespace(entries={
+            path: window(data) for path, (_, data) in saves.items()})
+
+    def _open(self, path):
+        return window(self.saves[path][1])
+
+
+def test_a_final_save_equals_the_checkpoint_with_its_weights():
+    model, optimizer = trained()
+    saves = {"step9.pt": (9, dumped({"model": model.state_dict(prefix="module.")})),
+             "optimizer.pt": (9, dumped(optimizer.state_dict())),
+             "model.pt": (9, dumped(model.state_dict()))}
+    assert InMemory(saves).choose(None, True).path == "model.pt"
+    with pytest.raises(ExportError, match="several models"):
+        InMemory({**saves, "model.pt": (9, dumped(trained()[0]))}).choose(None, True)
+
+
+@pytest.mark.parametrize(("path", "step", "warns"), [
+    ("final/model.pkl", 9, True), ("final.onnx", 9, True), ("final.onnx", 4, False),
+    ("final/predictions.pkl", 9, False), ("model_config.yaml", 9, False)])
+def test_a_later_model_in_an_unread_format_gives_a_warning(path, step, warns):
+    saves = InMemory({"step4.pt": (4, dumped(trained()[0])), path: (step, b"other")})
+    said = stage._doubt(saves.choose(None, True), {}, saves, [])
+    assert f"and not {path}. It cannot read" in said if warns else not said
+
+
+def test_an_unreadable_pickle_does_not_fail_the_export_of_safetensors():
+    saves = {"stats.pt": (9, dumped(torch.ones(2))[:200])}
+    with pytest.raises(ExportError, match="cannot read stats.pt"):
+        own_loading.saves_among(["/out/stats.pt"], InMemory(saves))
+    assert own_loading.saves_among(
+        ["/out/stats.pt"], InMemory({**saves, "model.safetensors": (9, b"")})) == []
+
+
+def test_published_files_have_the_mode_of_new_files(tmp_path):
+    (tmp_path / "model.safetensors").touch(0o400)
+    publish(tmp_path, tmp_path / "float")
+    (tmp_path / "new").touch()
+    assert (tmp_path / "float/model.safetensors").stat().st_mode == (
+        tmp_path / "new").stat().st_mode
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_pruned_copy_is_no_problem_of_the_save(tmp_path, monkeypatch, fails):
+    def problem(folder, wishes):
+        (tmp_path / wishes["pruned"]).unlink(missing_ok=True)
+        return (tmp_path / "blob").read_text() if fails else "damaged"
+
+    monkeypatch.setattr(first_save, "problem", problem)
+    (tmp_path / "blob").write_text("damaged")
+    assert first_save.problem_unless_pruned(tmp_path, {"pruned": "none"}) == "damaged"
+    for _ in range(2):      # while it is read, and before
+        assert first_save.problem_unless_pruned(tmp_path, {"pruned": "blob"}) is None
+
+
+def test_the_earlier_name_of_a_moved_module_works():
+    from viaduct.loop.checkpoint import room
+    assert room.spare_bytes(None, 1) >= 0

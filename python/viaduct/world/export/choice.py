@@ -10,7 +10,7 @@ from typing import Callable, NamedTuple
 from ...compress.needs import ExportError
 from .saves import groups
 from .saves.distributed import METADATA, SHARDS
-from .saves.groups import TRAINING_STATE
+from .saves.groups import NO_MODEL, TRAINING_STATE
 from .saves.tensors import Tensor
 
 SUFFIX, INDEX = ".safetensors", ".safetensors.index.json"
@@ -19,6 +19,10 @@ SHARD = re.compile(r"-\d+-of-\d+\.safetensors$")
 BESIDE = re.compile(r"(.*config|tokenizer|vocab|special_tokens_map|added_tokens|chat_template"
                     r"|modules|merges|spiece|spm|sentencepiece.*)\.(json|txt|model|jinja)")
 OF_TRAINER = ("README.md", "trainer_state.json", "training_args.bin")
+# A format that is made for models, or a format for any data under the name of a model.
+UNREAD_MODEL = re.compile(r".*\.(onnx|keras|gguf|tflite|torchscript|pt2|pte)|"
+                          r"(.*(model|weights|ckpt|checkpoint|snapshot).*|final|last|best)"
+                          r"\.(pkl|pickle|joblib|npz|h5|hdf5|msgpack|pb|bin|pt|pth|ckpt)")
 
 
 class NoModel(ExportError):
@@ -89,15 +93,18 @@ def _rank(each: Saved) -> tuple[int, bool, int]:
     return each.written.step, not numbered, -each.path.count("/")
 
 
+def _series(each: Saved) -> str:
+    """Saves of one series can share a copy. Other numbers may be those of ranks or of models."""
+    return re.sub(r"((?:checkpoint|ckpt|step|epoch|iter)\D?)\d+", r"\1#", each.path)
+
+
 def _newest(found: list[Saved]) -> list[Saved]:
     best = max(map(_rank, found))
     found = [each for each in found if _rank(each) == best]
     # Only in one folder: the text encoder of a diffusion pipeline is not the trained model.
     whole = {each.folder for each in found if each.kind != "bare"}
     found = [each for each in found if each.kind != "bare" or each.folder not in whole]
-    # Saves of one series can share a copy. Other numbers may be those of ranks or of models.
-    if not best[1] and len({re.sub(r"((?:checkpoint|ckpt|step|epoch|iter)\D?)\d+", r"\1", each.path)
-                            for each in found}) == 1:
+    if len(set(map(_series, found))) == 1:
         return [max(found, key=lambda each: each.written)]
     return found
 
@@ -130,17 +137,23 @@ def _pickled(path: str, files: Mapping[str, Written]) -> Saved:
 
 
 def _newest_with_weights(found: list[Saved], has_weights: Callable[[str], bool]) -> list[Saved]:
-    """Opens no older file than it must. Files with equal bytes, such as last and best, are one."""
-    for _, equals in itertools.groupby(sorted(found, key=_rank, reverse=True), _rank):
-        if models := [each for each in equals if has_weights(each.path)]:
-            return list({each.written.content or each.path: each
-                         for each in sorted(models, reverse=True)}.values())
+    """All models of the newest step, with the preferred path first. Opens no older file."""
+    found = sorted(found, key=lambda each: each.written, reverse=True)
+    for _, of_step in itertools.groupby(found, lambda each: each.written.step):
+        models: dict[str, Saved] = {}
+        for each in of_step:
+            if _series(each) not in models and has_weights(each.path):
+                models[_series(each)] = each
+        if models:
+            return sorted(sorted(models.values()), reverse=True,
+                          key=lambda each: (each.kind != "bare", _rank(each)))
     return []
 
 
 def _is_trained(each: Saved, has_steps: bool) -> bool:
-    return bool(each.written.step or not has_steps) and not TRAINING_STATE.search(
-        posixpath.basename(each.path))
+    """The content of a pickle tells a model from an optimizer. That of safetensors does not."""
+    return bool(each.written.step or not has_steps) and (
+        each.is_pickled or not NO_MODEL.search(posixpath.basename(each.path)))
 
 
 def _safetensors(files: Mapping[str, Written]) -> list[Saved]:
@@ -178,8 +191,14 @@ def choose(files: Mapping[str, Written], named: str | None, has_steps: bool,
             f"{_listed([each.path for each in plain] or list(files))}. The export reads "
             f"safetensors, torch.save and torch.distributed.checkpoint. {how}, or set "
             "`export: null`")
-    found = _newest(found)
-    if not all(each.is_pickled and are_equal(found[0].path, each.path) for each in found[1:]):
+    first = found[0]
+    if first.is_pickled:
+        is_clear = all(each.written.content == first.written.content != ""
+                       or are_equal(first.path, each.path) for each in found[1:])
+    else:
+        found = _newest(found)
+        is_clear = len(found) == 1
+    if not is_clear:
         raise ExportError("the program's last save has several models: "
                           f"{_listed([each.path for each in found])}. {how}")
     if path is None and (parts := _further_modules(found[0], files)):
@@ -211,7 +230,10 @@ def left_out(saved: Saved, files: Mapping[str, Written]) -> list[str]:
         return files[path].step < saved.written.step and (
             re.sub(r"\d+", "0", path) == re.sub(r"\d+", "0", saved.path))
 
+    # A distributed checkpoint is a folder, so the program's other files lie beside that.
+    is_folder = posixpath.basename(saved.path) == METADATA
+    folders = {saved.folder, posixpath.dirname(saved.folder) if is_folder else saved.folder}
     return sorted(path for path in files
-                  if posixpath.dirname(path) == saved.folder and not saved.needs(path)
+                  if posixpath.dirname(path) in folders and not saved.needs(path)
                   and not is_earlier(path) and posixpath.basename(path) not in OF_TRAINER
                   and not TRAINING_STATE.search(posixpath.basename(path)))

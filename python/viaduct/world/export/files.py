@@ -1,9 +1,11 @@
 """Turns the unpacked files of a model into a folder with one safetensors file. No torch."""
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 import math
+import os
 import shutil
 from collections.abc import Collection
 from pathlib import Path
@@ -89,6 +91,18 @@ def unpack(source: Source, saved: Saved, top: Path, own: Collection[str]) -> tup
     with naming(saved.path), path.open("wb") as out:
         tensors.write(weights.tensors, out)
     return path, weights.left_out
+
+
+def publish(folder: Path, into: Path) -> None:
+    """Moves the files. They get the mode of new files, since a server may run as another user."""
+    umask = os.umask(0o077)
+    os.umask(umask)
+    into.mkdir(exist_ok=True)
+    for path in folder.iterdir():
+        if path.is_file() and path.name != "modules.json":      # it names other folders
+            with contextlib.suppress(OSError):      # some file systems have no modes
+                path.chmod(0o666 & ~umask)
+            path.rename(into / path.name)
 
 
 def sha256_of(path: Path) -> str:

@@ -17,6 +17,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+from pathlib import Path
 from typing import Any, Callable
 
 from ...common import room
@@ -26,7 +27,7 @@ from . import sandbox
 MEMORY_BYTES, PATIENCE_S = 3 << 30, 600
 # A save in a format that the export does not read. Other files may be data, or the program's notes.
 OTHER_SAVE, SAVE_BYTES = re.compile(r"(model|weights|ckpt|checkpoint|snapshot)[^/]*$"), 1 << 20
-AGAIN = 75              # the exit code for a copy without a save
+AGAIN = 75              # the exit code for a copy without a save, or one that was pruned
 # With these, export() could join the group that trains.
 OF_A_RANK = {"RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT",
              "VIADUCT_LOOP", "VIADUCT_PLACE", "VIADUCT_RUN"}
@@ -107,6 +108,23 @@ def problem(folder: str, wishes: dict[str, Any]) -> str | None:
     return ""
 
 
+def problem_unless_pruned(folder: str, wishes: dict[str, Any]) -> str | None:
+    """None also if the copy has lost files meanwhile, since any failure may come from that."""
+    paths: list[Path] = []
+
+    def is_whole() -> bool:
+        return bool(paths) and all(map(os.path.lexists, paths))
+
+    try:
+        paths += Path(folder).rglob("*")
+        text = problem(folder, wishes)
+    except Exception:
+        if is_whole():
+            raise
+        return None
+    return text if is_whole() or not text else None
+
+
 def main() -> int:
     answer = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)       # for what export() prints
@@ -123,7 +141,7 @@ def main() -> int:
     # export() may fill a cache, or import a program that begins to train and to save.
     if not sandbox.forbid_writes() and wishes.get("file"):
         return 0
-    text = problem(sys.argv[1], wishes)
+    text = problem_unless_pruned(sys.argv[1], wishes)
     with answer:
         answer.write(" ".join((text or "").split())[:900])
     return AGAIN if text is None else 0

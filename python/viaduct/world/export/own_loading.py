@@ -44,9 +44,12 @@ def saves_among(opened: Collection[str], source: Source) -> list[str]:
         ends.update("/".join(parts[at:]) for at in range(len(parts)))
     # A file from before the training has the first weights, which a constructor may load.
     has_steps = any(each.step for each in source.files.values())
+    # Safetensors are exported whatever export() has read, so a pickle must not fail that export.
+    is_optional = choice.has_safetensors(source.files, has_steps)
     return [path for path in sorted(ends & source.files.keys())
             if (source.files[path].step or not has_steps)
-            and not path.endswith((choice.SUFFIX, distributed.SHARDS)) and source.has_tensors(path)]
+            and not path.endswith((choice.SUFFIX, distributed.SHARDS))
+            and (not is_optional or source.is_readable(path)) and source.has_tensors(path)]
 
 
 def origin(model: Any, paths: Collection[str], source: Source) -> str | None:

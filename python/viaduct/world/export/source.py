@@ -90,18 +90,27 @@ class Source:
     def has_tensors(self, path: str) -> bool:
         return bool(groups.candidates(self.groups_of(path)))
 
+    def is_readable(self, path: str) -> bool:
+        with contextlib.suppress(ExportError):
+            return bool(self.groups_of(path))
+        return False
+
     def _are_equal(self, *paths: str) -> bool:
         return all(one == other for one, other in itertools.zip_longest(*map(self._digests, paths)))
 
     def _digests(self, path: str) -> Iterator[tuple[object, ...]]:
-        for group in groups.candidates(self.groups_of(path)):
+        """A final save often has only the weights of a checkpoint, and without its wrappers."""
+        models = groups.candidates(self.groups_of(path))
+        for group in models:
+            entry = group.entry if models[1:] else ""
+            names = groups.plain_names(group.tensors, ())
             with naming(path):
                 tensors.check(group.tensors, self._saved_bytes(path))
-                for name, tensor in group.tensors.items():
-                    digest = hashlib.sha256()
+                for name in sorted(names, key=names.__getitem__):
+                    tensor, digest = group.tensors[name], hashlib.sha256()
                     for block in tensor.read():
                         digest.update(block)
-                    yield group.entry, name, tensor.dtype, tensor.shape, digest.digest()
+                    yield entry, names[name], tensor.dtype, tensor.shape, digest.digest()
 
     def _saved_bytes(self, path: str) -> int:
         saved = choice.Saved(path, "bare", self.files[path])
@@ -117,14 +126,16 @@ class Source:
         return choice.choose(self.files, named, has_steps, has_weights, self._are_equal)
 
     def later_model(self, saved: choice.Saved) -> str | None:
-        """A model of a later step, which safetensors have taken precedence over."""
+        """A model of a later step: a pickle after safetensors, or one in an unread format."""
         later = {path: each for path, each in self.files.items()
                  if each.step > saved.written.step and not path.endswith(choice.SUFFIX)}
         with contextlib.suppress(ExportError):
             return choice.choose(later, None, True,
                                  lambda path: groups.has_model(self.groups_of(path), ()),
                                  lambda *_: True).path
-        return None
+        return next((path for path in sorted(later, key=later.__getitem__, reverse=True)
+                     if choice.UNREAD_MODEL.fullmatch(posixpath.basename(path))
+                     and not self.is_readable(path)), None)
 
     def weights(self, saved: choice.Saved, own: Collection[str] = ()) -> Weights:
         """Not for the index of safetensors' shards. own: the names of the model, if it is known."""

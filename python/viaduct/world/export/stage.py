@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import ast
+import contextlib
 import json
 import os
 import runpy
@@ -60,6 +61,19 @@ def _loaded(options: dict[str, Any], source: Source, paths: list[str]) -> choice
     raise ExportError(own_loading.NO_MATCH.format(path=paths[0]))
 
 
+def _doubt(saved: choice.Saved, options: dict[str, Any], source: Source, read: list[str]) -> str:
+    other = source.later_model(saved)
+    if read and not other:
+        with contextlib.suppress(ExportError):      # the export itself needs none of these files
+            other = own_loading.origin(options["model"], read, source)
+    if not other:
+        return ""
+    how = ('To choose, let export.script return {"weights": PATH}.' if source.is_readable(other)
+           else 'It cannot read that file. To export it, let export.script load the model and '
+           'return {"weights": False}.')
+    return f"The export has taken {saved.path} and not {other}. {how}"
+
+
 def _weights(request: dict[str, Any], options: dict[str, Any], source: Source,
              opened: set[str]) -> Taken:
     top, named = Path(request["dir"], "saved"), options.get("weights")
@@ -75,11 +89,8 @@ def _weights(request: dict[str, Any], options: dict[str, Any], source: Source,
         save_file({name: each.cpu() for name, each in own.items() if hasattr(each, "cpu")},
                   top / "model.safetensors")
         return Taken(saved, top / "model.safetensors", [], "")
-    saved, doubt = source.choose(named, has_steps, own), ""
-    if named is None and not saved.is_pickled and (other := source.later_model(saved) or (
-            read and own_loading.origin(options["model"], read, source))):
-        doubt = (f"The export has taken {saved.path} and not {other}. To choose, let export.script "
-                 'return {"weights": PATH}.')
+    saved = source.choose(named, has_steps, own)
+    doubt = _doubt(saved, options, source, read) if named is None else ""
     weights, entries = files.unpack(source, saved, top, own)
     beside = {path: each for path, each in source.files.items()
               if source.copy.entries[path].kind == "file"}
@@ -113,10 +124,7 @@ def _export(request: dict[str, Any], options: dict[str, Any], opened: set[str]) 
     if answer["models"][0]["format"] == "safetensors":
         answer["models"][0].update(file=weights.name, bytes=weights.stat().st_size)
     if request["safetensors"]:
-        (top / "float").mkdir(exist_ok=True)
-        for path in weights.parent.iterdir():
-            if path.is_file() and path.name != "modules.json":      # it names other folders
-                path.rename(top / "float" / path.name)
+        files.publish(weights.parent, top / "float")
     return answer
 
 

@@ -9,7 +9,9 @@ from ....compress.finite import PARAMETER
 from .pickles import StandIn
 from .tensors import Tensor
 
-TRAINING_STATE = re.compile(r"(^|[^a-z])(opt|optim|optimizers?|scheduler|scaler|rng)([^a-z]|$)")
+TRAINING_STATE = re.compile(r"(^|[^a-z])(opt|optim|optimizers?|scheduler|rng)([^a-z]|$)")
+# A scaler is no model, but it may be that of the inputs, which the model needs.
+NO_MODEL = re.compile(rf"{TRAINING_STATE.pattern}|(^|[^a-z])scaler([^a-z]|$)")
 # What torch.compile, activation checkpointing and FSDP put into a name, at any depth.
 _WRAPPERS = re.compile(r"(?<![^.])(_orig_mod|_checkpoint_wrapped_module|_fsdp_wrapped_module)\.")
 TENSORS_MAX, NAME_LETTERS_MAX = 1_000_000, 1000
@@ -20,6 +22,7 @@ class Group(NamedTuple):
     entry: str      # the keys that lead to it, joined by dots; empty for the saved object itself
     tensors: dict[str, Tensor]
     is_training_state: bool
+    arrays: tuple[str, ...] = ()    # the keys of NumPy's arrays of floats, which are never read
 
 
 def _joined(entry: str, key: object) -> str:
@@ -41,6 +44,16 @@ def _children(node: Any) -> list[tuple[object, Any]]:
 def _is_module(node: object) -> bool:
     return isinstance(node, StandIn) and isinstance(node.state, dict) and (
         {"_parameters", "_buffers", "_modules"} <= node.state.keys())
+
+
+def _is_float_array(node: object) -> bool:
+    if not (isinstance(node, StandIn) and node.maker.startswith("numpy.")
+            and node.maker.endswith(("._reconstruct", "._frombuffer"))):
+        return False
+    parts = node.state or node.args
+    return isinstance(parts, tuple) and any(
+        isinstance(each, StandIn) and each.maker == "numpy.dtype" and isinstance(each.args, tuple)
+        and each.args[:1] in (("f2",), ("f4",), ("f8",)) for each in parts[:3])
 
 
 def _state_dict(module: StandIn) -> Iterator[tuple[str, Any]]:
@@ -75,10 +88,11 @@ def find(root: object, tensor_of: TensorOf) -> list[Group]:
                 seen.add(id(child))
                 todo.append((_joined(entry, key), child,
                              is_state or bool(TRAINING_STATE.search(_joined("", key)))))
-        if (count := count + len(tensors)) > TENSORS_MAX:
+        arrays = tuple(_joined("", key) for key, child in children if _is_float_array(child))
+        if (count := count + len(tensors) + len(arrays)) > TENSORS_MAX:
             raise ValueError(f"it has more than {TENSORS_MAX} tensors")
-        if tensors:
-            groups.append(Group(entry, tensors, is_state))
+        if tensors or arrays:
+            groups.append(Group(entry, tensors, is_state, arrays))
     return groups
 
 
@@ -90,6 +104,7 @@ def _floats(group: Group, dimensions: int) -> list[str]:
 
 def candidates(groups: Collection[Group]) -> list[Group]:
     """The groups that may be a model. Beside a matrix, vectors are statistics or logs."""
+    groups = [each for each in groups if not NO_MODEL.search(each.entry)]
     return ([each for each in groups if _floats(each, 2)]
             or [each for each in groups if _floats(each, 1)])
 
@@ -114,6 +129,7 @@ def left_out(groups: Collection[Group], taken: Mapping[str, Tensor]) -> list[str
     ids, names = set(map(id, taken.values())), []
     for group in groups:
         others = [key for key in _floats(group, 1) if id(group.tensors[key]) not in ids]
+        others += () if group.is_training_state else group.arrays
         is_whole = group.entry and others and ids.isdisjoint(map(id, group.tensors.values()))
         names += [group.entry] if is_whole else [
             _joined(group.entry, key.partition(".")[0]) for key in others]
