@@ -6,6 +6,7 @@ one. A rank that has not seen DECIDING cannot have passed that chance, even with
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import json
 import os
 import signal
@@ -19,10 +20,13 @@ from typing import Any
 from ... import ending
 from ...common.messages.mail import WorldLost
 from .. import channel
-from . import handlers, words
-from .words import CAN_SAVE, CHANCES, DECIDING, LEAVE, SAVED, TARGET
+from . import handlers, holds, words
+from .words import CAN_SAVE, CHANCES, DECIDING, HOLDS, LEAVE, ONLY_HALTS, SAVED, TARGET
 
 LOOK_S = 0.005
+LOOP_CHANCES = 1 << 36      # more than any loop has
+
+_is_shared = contextvars.ContextVar("is_shared", default=True)      # of the innermost loop
 
 
 def spec() -> dict[str, Any]:
@@ -37,14 +41,36 @@ def is_in_folder(path: str) -> bool:
 
 
 @contextlib.contextmanager
-def offered(obstacle: str) -> Iterator[None]:
-    """Surrounds a framework's training loop. obstacle: why it cannot save on request, if so."""
+def _counted(is_shared: bool) -> Iterator[None]:
+    """Lets all ranks count from the same number, although a signal has cut an earlier loop short.
+
+    The count never goes back, or an old SAVED could pass for the answer to a new TARGET.
+    """
+    before = _is_shared.get()
+    _is_shared.set(is_shared)
+    if is_shared:
+        own = words.own()
+        own[CHANCES] = (own[CHANCES] // LOOP_CHANCES + 1) * LOOP_CHANCES
+    try:
+        with holds.holding() if is_shared else contextlib.nullcontext():
+            yield
+    finally:
+        _is_shared.set(before)
+
+
+@contextlib.contextmanager
+def offered(obstacle: str, is_shared: bool) -> Iterator[None]:
+    """Surrounds a framework's training loop. obstacle: why it cannot save on request, if so.
+
+    is_shared: all ranks make its steps together. Any other loop has an obstacle, and no chances.
+    """
     if obstacle or threading.current_thread() is not threading.main_thread():
         if spec().get("folder"):
             channel.ask("obstacle", text=obstacle or "it trains outside the main thread")
-        yield
+        with _counted(is_shared):
+            yield
         return
-    with handlers.deferred():
+    with handlers.deferred(), _counted(is_shared):
         words.own()[CAN_SAVE] = 1
         try:
             yield
@@ -70,22 +96,32 @@ def withdraw() -> None:
 
 
 def is_due() -> bool:
-    """Counts a chance to save, and returns whether all ranks take this one."""
+    """Counts a chance to save, and returns whether all ranks take this one. It may run handlers."""
     own = words.own()
-    if not own[CAN_SAVE]:
+    if not (own[CAN_SAVE] or own[HOLDS]) or not _is_shared.get():
         return False
     own[CHANCES] += 1
     while (target := own[TARGET]) == DECIDING:
         time.sleep(LOOK_S)
-    return 0 < target <= own[CHANCES]
+    is_target = 0 < target <= own[CHANCES]
+    if is_target and own[ONLY_HALTS]:
+        _await_others(target)
+        return False
+    return is_target and bool(own[CAN_SAVE])
+
+
+def _await_others(target: int) -> None:
+    own = words.own()
+    own[SAVED] = target
+    while target and own[TARGET] == target:
+        time.sleep(LOOK_S)
+    holds.deliver(words.DUE)
 
 
 def saved() -> None:
     """Waits until all ranks have saved. Then the rank trains on, or its process ends."""
     own = words.own()
-    target = own[SAVED] = own[TARGET]
-    while target and own[TARGET] == target:
-        time.sleep(LOOK_S)
+    _await_others(own[TARGET])
     if own[TARGET] == LEAVE:
         from ..folder import attach as folder
         folder.after_last_step()
