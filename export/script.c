@@ -320,6 +320,7 @@ static int read_answer(struct stage *s, const char *path, const struct process_e
     secrets_mask_of_run(s->run, s->verdicts.warning);
     if (s->verdicts.warning[0])
         log_warn(&s->log, "%s", s->verdicts.warning);
+    secrets_mask_of_run(s->run, s->verdicts.saved.left_out);
     for (unsigned i = 0; i < s->verdicts.count; i++)
         secrets_mask_of_run(s->run, s->verdicts.at[i].server.text);
     if (rc < 0)
@@ -422,7 +423,7 @@ int script_copy_onnx(const struct stage *s, const char *name, const char *dir, s
     return 0;
 }
 
-/* Most programs save only pickles. That fails no run whose spec has just the default export. */
+/* A program may save no model, or several. That fails no run with just the default export. */
 static int without_model(struct stage *s, struct err *err)
 {
     if (s->always || job_export_needs_script(&s->job.spec))

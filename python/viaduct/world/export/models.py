@@ -2,7 +2,11 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
+import functools
 import json
+import mmap
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +15,7 @@ import torch
 from ...compress import pretrained
 from ...compress.needs import ExportError
 from ...compress.tensor_file import load_file
+from .saves.tensors import Tensor
 
 GIVE_MODEL = ('Write a file whose function export() returns {"model": MODULE, "eval": DATA}, and '
               "run `viaduct export RUN export.script=FILE.py`")
@@ -18,19 +23,62 @@ TASKS = {"CAUSAL_LM": "AutoModelForCausalLM", "SEQ_2_SEQ_LM": "AutoModelForSeq2S
          "SEQ_CLS": "AutoModelForSequenceClassification", "FEATURE_EXTRACTION": "AutoModel",
          "TOKEN_CLS": "AutoModelForTokenClassification",
          "QUESTION_ANS": "AutoModelForQuestionAnswering"}
+MADV_PAGEOUT = 21       # unlike MADV_DONTNEED, it loses no change that a hook has made
+PAGED_BYTES = 1 << 20
 
 
-def _fill(model: torch.nn.Module, weights: Path) -> None:
+def _fill(model: torch.nn.Module, tensors: Mapping[str, torch.Tensor]) -> None:
     """The program may have saved the model in DDP or compiled, and tied weights only once."""
     own = model.state_dict(keep_vars=True)
     saved = {name if name in own else name.replace("_orig_mod.", "").removeprefix("module."): tensor
-             for name, tensor in load_file(str(weights)).items()}
+             for name, tensor in tensors.items()}
     tied = {id(own[name]): tensor for name, tensor in saved.items() if name in own}
     try:
         model.load_state_dict({**{name: tied[id(each)] for name, each in own.items()
                                   if id(each) in tied}, **saved})
     except RuntimeError as why:
-        raise ExportError(f"the model of export.script is not the saved one: {why}") from None
+        raise ExportError(f"the model of export.script is not the saved one: {_hint(saved, own)}"
+                          f"{why}") from None
+
+
+@contextlib.contextmanager
+def _paging_out(model: torch.nn.Module, mapped: Mapping[str, torch.Tensor]) -> Iterator[None]:
+    """Frees the file's pages behind each module, so that memory holds the weights only once."""
+    madvise = ctypes.CDLL(None).madvise
+
+    def page_out(names: list[str], *_: object) -> None:
+        for each in (mapped[name] for name in names if name in mapped):
+            if each.nbytes >= PAGED_BYTES:
+                madvise(ctypes.c_void_p(each.data_ptr() & -mmap.PAGESIZE),
+                        ctypes.c_size_t(each.nbytes), MADV_PAGEOUT)
+
+    with contextlib.ExitStack() as hooks:
+        for prefix, module in model.named_modules():
+            if not isinstance(module, torch.jit.ScriptModule):      # it takes no hooks
+                names = [name for name, _ in module.named_parameters(prefix, recurse=False)]
+                hooks.enter_context(module.register_load_state_dict_post_hook(
+                    functools.partial(page_out, names)))
+        yield
+
+
+def _hint(saved: Mapping[str, object], own: Mapping[str, object]) -> str:
+    """As for the network inside a LightningModule."""
+    first = next(iter(own), "")
+    for prefix in (name.removesuffix(first) for name in saved if name.endswith(f".{first}")):
+        if all(prefix + name in saved for name in own):
+            return (f"the save has it under '{prefix[:-1]}'. Return the module around it, or "
+                    'name that entry, as in {"weights": ":state_dict.model"}. ')
+    return ""
+
+
+def try_shapes(model: torch.nn.Module, saved: Mapping[str, Tensor]) -> None:
+    """Raises what the loading would raise, without reading the values."""
+    try:
+        _fill(model, {name: torch.zeros((), dtype=getattr(torch, each.dtype)).expand(each.shape)
+                      for name, each in saved.items()})
+    except ExportError as why:      # a hook of the model may need the values
+        if any(words in str(why) for words in ("Missing key", "Unexpected key", "size mismatch")):
+            raise
 
 
 def base_name(folder: Path) -> str | None:
@@ -80,7 +128,9 @@ def load(kind: str, weights: Path, given: torch.nn.Module | None) -> torch.nn.Mo
     if kind == "adapter":
         return _with_adapter(given, weights)
     if given is not None:
-        _fill(given, weights)
+        tensors = load_file(str(weights))
+        with _paging_out(given, tensors):
+            _fill(given, tensors)
         return given
     if kind == "bare":
         raise ExportError(f"the program has saved weights without a config.json. {GIVE_MODEL}")

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import ast
+import contextlib
 import json
 import os
 import runpy
@@ -9,17 +10,25 @@ import shutil
 import sys
 import traceback
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from ...compress import finite
 from ...compress.needs import ExportError, check_packages, outlasts_training, without_nan
-from ..folder import stored
-from . import choice, edits, files
+from ...compress.progress import say
+from . import choice, edits, files, own_loading
+from .source import Source
 
 OPTIONS = ("weights", "model", "eval", "calibration", "metric", "inputs", "tokenizer")
 
 
-def _options(script: str | None, program: str = "") -> dict[str, Any]:
+class Taken(NamedTuple):
+    saved: choice.Saved
+    weights: Path
+    left_out: list[str]
+    doubt: str      # a warning, if the user may have meant another save
+
+
+def options_of(script: str | None, program: str = "") -> dict[str, Any]:
     """The file is read before it runs, because it could be the training program."""
     if script is None:
         return {}
@@ -36,42 +45,86 @@ def _options(script: str | None, program: str = "") -> dict[str, Any]:
     if not isinstance(options, dict) or not options.keys() <= set(OPTIONS):
         raise ExportError(f"export() of {script} must return a dict with some of the keys "
                           f"{', '.join(OPTIONS)}")
+    if isinstance(options.get("weights"), os.PathLike):
+        options["weights"] = os.fspath(options["weights"])
+    named = options.get("weights")
+    if not (named is None or isinstance(named, str) or (named is False and "model" in options)):
+        raise ExportError(f"export() of {script} must return a path for `weights`, or False "
+                          "beside a `model` that it has loaded")
     return {key: value for key, value in options.items() if value is not None}
 
 
-def _export(request: dict[str, Any], options: dict[str, Any]) -> dict[str, Any]:
+def _loaded(options: dict[str, Any], source: Source, paths: list[str]) -> choice.Saved:
+    """The origin of the weights that export() has loaded."""
+    if path := own_loading.origin(options["model"], paths, source):
+        return choice.Saved(path, "bare", source.files[path])
+    raise ExportError(own_loading.NO_MATCH.format(path=paths[0]))
+
+
+def _doubt(saved: choice.Saved, options: dict[str, Any], source: Source, read: list[str]) -> str:
+    other = source.later_model(saved)
+    if read and not other:
+        with contextlib.suppress(ExportError):      # the export itself needs none of these files
+            other = own_loading.origin(options["model"], read, source)
+    if not other:
+        return ""
+    how = ('To choose, let export.script return {"weights": PATH}.' if source.is_readable(other)
+           else 'It cannot read that file. To export it, let export.script load the model and '
+           'return {"weights": False}.')
+    return f"The export has taken {saved.path} and not {other}. {how}"
+
+
+def _weights(request: dict[str, Any], options: dict[str, Any], source: Source,
+             opened: set[str]) -> Taken:
+    top, named = Path(request["dir"], "saved"), options.get("weights")
+    top.mkdir()
+    own = options["model"].state_dict() if "model" in options else {}
+    has_steps = request["step"] > 0
+    read = own_loading.saves_among(opened, source) if own and named is None else []
+    # Safetensors are loaded into the model whatever export() has read, such as its settings.
+    if named is False or (read and not choice.has_safetensors(source.files, has_steps)):
+        saved = _loaded(options, source, read) if read else choice.Saved(
+            "export.script", "bare", choice.Written(request["step"], 0))
+        from ...compress.tensor_file import save_file
+        save_file({name: each.cpu() for name, each in own.items() if hasattr(each, "cpu")},
+                  top / "model.safetensors")
+        return Taken(saved, top / "model.safetensors", [], "")
+    saved = source.choose(named, has_steps, own)
+    doubt = _doubt(saved, options, source, read) if named is None else ""
+    weights, entries = files.unpack(source, saved, top, own)
+    beside = {path: each for path, each in source.files.items()
+              if source.copy.entries[path].kind == "file"}
+    return Taken(saved, weights, entries + choice.left_out(saved, beside), doubt)
+
+
+def _export(request: dict[str, Any], options: dict[str, Any], opened: set[str]) -> dict[str, Any]:
     top = Path(request["dir"])
     if request.get("trial"):
         if "model" not in options:      # only the program has it: see outlook.py
             return {}
         from .work import trial
         return trial(request, options)
-    copy = stored.Copy(Path(request["folder"]))
-    found = {path: choice.Written(entry.step, entry.mtime_ns)
-             for path, entry in copy.entries.items() if entry.kind in ("file", "log")}
-    saved = choice.choose(found, options.get("weights"), request["step"] > 0)
-    (top / "saved").mkdir()
-    copy.unpack(top / "saved", lambda path: path in found and saved.needs(path))
-    weights = files.as_one_file(saved, top / "saved")
-    has_diverged = saved.written.step >= copy.label.get("nan_step", saved.written.step + 1)
+    source = Source(request["folder"])
+    saved, weights, left_out, doubt = _weights(request, options, source, opened)
+    if left_out:
+        say(f"leaves out what the program has saved beside the weights: {choice.counted(left_out)}")
+    has_diverged = saved.written.step >= source.copy.label.get("nan_step", saved.written.step + 1)
     warning = finite.check(weights, saved.kind == "adapter", has_diverged)
     answer: dict[str, Any] = {"models": [{"folder": "float", "format": "safetensors",
                                           "method": "float", "passed": True, "published": True}]}
     if request["formats"] or options.keys() & {"model", "eval"}:
         from .work import export
         answer = export(request, options, saved.kind, weights, answer)
-    if warning:
+    if warning := " ".join(filter(None, [warning, doubt])):
         answer["warning"] = warning
-    answer.update(pretrained=True, saved={"path": saved.path, "step": saved.written.step,
-                                          "sha256": files.sha256_of(weights)})
+    answer.update(pretrained=True, saved={
+        "path": saved.path if saved.entry is None else f"{saved.path}:{saved.entry}",
+        "step": saved.written.step, "sha256": files.sha256_of(weights),
+        "left_out": choice.counted(left_out)})
     if answer["models"][0]["format"] == "safetensors":
         answer["models"][0].update(file=weights.name, bytes=weights.stat().st_size)
     if request["safetensors"]:
-        (top / "float").mkdir(exist_ok=True)
-        for path in weights.parent.iterdir():
-            if path.is_file() and path.name != "modules.json":      # it names other folders
-                shutil.copyfile(path, top / "float" / path.name)
-    shutil.rmtree(top / "saved")
+        files.publish(weights.parent, top / "float")
     return answer
 
 
@@ -81,8 +134,9 @@ def main() -> int:
     try:
         check_packages(",".join(request["formats"]))
         with edits.handled(request) as warning:
-            options = _options(request.get("script"), request.get("program", ""))
-            answer = _export(request, options)
+            with own_loading.opened_files() as opened:
+                options = options_of(request.get("script"), request.get("program", ""))
+            answer = _export(request, options, opened)
         if text := warning():
             answer["warning"] = "; ".join(filter(None, [answer.get("warning"), text]))
     except Exception as why:        # also of a library, or of the user's functions
@@ -92,6 +146,8 @@ def main() -> int:
             text = f"{type(why).__name__}: {why}"
         may_pass = request.get("trial") and not outlasts_training(why, in_script=options is None)
         answer = {"untried" if may_pass else "error": text}
+    # Also after an error, so that a full disk has room for the answer.
+    shutil.rmtree(Path(request["dir"], "saved"), ignore_errors=True)
     for key in answer.keys() & {"error", "failure"}:
         answer[key] = " ".join(answer[key].split()).replace("run.leave(",
                                                             "let export.script return dict(")
