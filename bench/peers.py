@@ -63,8 +63,9 @@ class Job(one_world.Job):
         return (time.perf_counter() - began) / count
 
     def pause_s(self) -> float:
-        """From the kill of a rank right after a save, until both sites have made the next step."""
+        """From the kill of a rank one step after a save, until both sites have made a new step."""
         self.ask("save")
+        self.step_s(1)      # only this shows Viaduct that the save is complete
         time.sleep(COPY_S)
         victim = max(self.ask("place"))[1]
         self.step += 1
