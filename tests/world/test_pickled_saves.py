@@ -130,6 +130,14 @@ def test_a_second_model_needs_a_choice(average):
                 {name.removeprefix("model."): each for name, each in state.items()})
 
 
+def test_a_model_named_opt_is_not_taken_for_an_optimizer():
+    model, optimizer = trained()
+    state = model.state_dict()
+    assert_same(weights_in(dumped({"net": state, "opt": optimizer.state_dict()})), state)
+    with pytest.raises(ExportError, match="several models: ':opt_model', ':teacher'"):
+        weights_in(dumped({"opt_model": state, "teacher": trained()[0].state_dict()}))
+
+
 @pytest.mark.parametrize(("saved", "own", "plain"), [
     ("module._orig_mod.a _orig_mod.module.b", "", "a b"), ("module.a b", "", "module.a b"),
     ("net._orig_mod.a my_orig_mod.b", "", "net.a my_orig_mod.b"),

@@ -11,7 +11,10 @@ from .tensors import Tensor
 
 TRAINING_STATE = re.compile(r"(^|[^a-z])(opt|optim|optimizers?|scheduler|rng)([^a-z]|$)")
 # A scaler is no model, but it may be that of the inputs, which the model needs.
-NO_MODEL = re.compile(rf"{TRAINING_STATE.pattern}|(^|[^a-z])scaler([^a-z]|$)")
+_SCALER = re.compile(r"(^|[^a-z])scaler([^a-z]|$)")
+NO_MODEL = re.compile(f"{TRAINING_STATE.pattern}|{_SCALER.pattern}")
+# "opt" is also a model's name, and an optimizer with that name still has param_groups.
+_STATE_ENTRY = re.compile(r"(^|[^a-z])(optim|optimizers?|scheduler|rng)([^a-z]|$)")
 # What torch.compile, activation checkpointing and FSDP put into a name, at any depth.
 _WRAPPERS = re.compile(r"(?<![^.])(_orig_mod|_checkpoint_wrapped_module|_fsdp_wrapped_module)\.")
 TENSORS_MAX, NAME_LETTERS_MAX = 1_000_000, 1000
@@ -87,7 +90,7 @@ def find(root: object, tensor_of: TensorOf) -> list[Group]:
             elif isinstance(child, (StandIn, dict, list, tuple)) and id(child) not in seen:
                 seen.add(id(child))
                 todo.append((_joined(entry, key), child,
-                             is_state or bool(TRAINING_STATE.search(_joined("", key)))))
+                             is_state or bool(_STATE_ENTRY.search(_joined("", key)))))
         arrays = tuple(_joined("", key) for key, child in children if _is_float_array(child))
         if (count := count + len(tensors) + len(arrays)) > TENSORS_MAX:
             raise ValueError(f"it has more than {TENSORS_MAX} tensors")
@@ -104,7 +107,7 @@ def _floats(group: Group, dimensions: int) -> list[str]:
 
 def candidates(groups: Collection[Group]) -> list[Group]:
     """The groups that may be a model. Beside a matrix, vectors are statistics or logs."""
-    groups = [each for each in groups if not NO_MODEL.search(each.entry)]
+    groups = [each for each in groups if not _SCALER.search(each.entry)]
     return ([each for each in groups if _floats(each, 2)]
             or [each for each in groups if _floats(each, 1)])
 
