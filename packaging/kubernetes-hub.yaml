@@ -1,4 +1,4 @@
-# A hub on Kubernetes 1.27 or newer. See "As a service" in docs/manual/install.md.
+# A hub on Kubernetes 1.27 or newer. See docs/manual/service.md.
 # The image has Viaduct, and in /app the spec and the program. The spec's first site is:
 #   {name: hub, ranks: 0, door: "0.0.0.0:7443", door_address: "NAME_OF_THE_LOAD_BALANCER:7443"}
 apiVersion: v1

@@ -9,7 +9,7 @@ from cluster.home import Home
 from cluster.lan import Lan
 
 HUB, RUN = "viaduct-coordinator@first", "/var/lib/viaduct/first"
-# As docs/manual/install.md has it.
+# As docs/manual/service.md has it.
 AS_THE_SERVICE = f"p=$(systemctl show -P MainPID {HUB}); nsenter -t $p -m -S $(stat -c %u /proc/$p)"
 
 

@@ -21,7 +21,7 @@ from harness import FULL, PROGRAM, ROOT, finish, paced, skip, test, viaduct, wor
 
 BIN = str(Path(PROGRAM).parent)
 PAGES = sorted((ROOT / "docs/manual").glob("*.md"))
-# tests/packaging/test_install.py follows first-run.md and first-port.md, from a wheel.
+# tests/packaging/test_install.py follows guide/install.md and first-port.md, from a wheel.
 RUNNABLE = ["built-in-models", "lanes-operation"]
 WAIT_S = 240
 

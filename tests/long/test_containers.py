@@ -158,10 +158,10 @@ def test_default_mounts_need_only_the_folder_of_viaduct(workspace, images):
     survives(world, 2)
 
 
-@pytest.mark.parametrize("number", [0, 1])
-def test_the_scripts_of_the_manual(workspace, images, number):
-    script = re.findall(r"```sh\n(.*?)```", (ROOT / "docs/manual/containers.md").read_text(), re.S)
-    options = re.search(r"apptainer exec (.*) pytorch.sif python3 train.py", script[number], re.S)
+@pytest.mark.parametrize("page", ["guide/program.md", "manual/containers.md"])
+def test_the_scripts_of_the_manual(workspace, images, page):
+    script, = re.findall(r"```sh\n(.*?)```", (ROOT / "docs" / page).read_text(), re.S)
+    options = re.search(r"apptainer exec (.*) pytorch.sif python3 train.py", script, re.S)
     world = Contained(workspace, images / "new", options[1].replace("/opt/viaduct", str(ROOT)),
                       (1,))
     shutil.copy(needs.VARIABLES_FILE, world.site("a"))

@@ -196,7 +196,7 @@ def test_pip_installs_the_wheel(workspace, venv):
 
 def follow(name, venv, folder):
     """Does what a page of the manual says, in an empty folder. Returns what was printed."""
-    page = (ROOT / "docs/manual" / name).read_text()
+    page = (ROOT / "docs" / name).read_text()
     script, spec, commands, shown = (
         "".join(re.findall(rf"^```{kind}\n(.*?)^```", page, re.S | re.M))
         for kind in ("python", "yaml", "sh", "text"))
@@ -209,16 +209,16 @@ def follow(name, venv, folder):
     assert shown in printed and "notice" not in printed, printed
     *echoed, onprem, cloud = re.findall(r"accuracy: ([\d.]+)", printed)
     assert float(onprem) == float(cloud) > 0.9
-    assert echoed == [onprem] * (name == "first-run.md")    # an unchanged program's rank 0
+    assert echoed == [onprem] * (name == "guide/install.md")    # an unchanged program's rank 0
     listed = re.findall("`(.*?)`", "".join(re.findall(r"^\| (`.*?) \|", page, re.M)))
     assert listed and not [name for name in listed if not (folder / "runs/first" / name).exists()]
     return printed
 
 
 def test_the_first_pages_of_the_manual_run_from_the_wheel(workspace, venv):
-    assert "rank 1 of 2" in follow("first-run.md", venv, workspace / "unchanged")
+    assert "rank 1 of 2" in follow("guide/install.md", venv, workspace / "unchanged")
     with forking(venv):     # a rehearsal would import PyTorch a dozen times
-        printed = follow("first-port.md", venv, workspace / "ported")
+        printed = follow("manual/first-port.md", venv, workspace / "ported")
     assert re.search("^same", printed, re.M), printed
 
 
