@@ -1,4 +1,4 @@
-/* Chooses the configuration files that a joining site gets. docs/manual/join.md states the rule. */
+/* Chooses the configuration files that a joining site gets: see docs/manual/joined-sites.md. */
 #include <ctype.h>
 #include <dirent.h>
 #include <limits.h>

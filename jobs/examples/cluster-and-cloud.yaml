@@ -1,4 +1,4 @@
-# A Slurm cluster and a cloud machine train together: docs/manual/cluster-and-cloud.md. `viaduct init --via slurm --cloud login.example.org:7443` writes such a spec.
+# A Slurm cluster and a cloud machine train together: docs/guide/slurm.md. `viaduct init --via slurm --cloud login.example.org:7443` writes such a spec.
 viaduct: v1
 name: cluster-and-cloud
 model: {family: cnn, classes: 10, input: [1, 28, 28]}

@@ -68,8 +68,8 @@ def test_the_sites_continue_when_their_hub_has_booted_again(lan):
 
 def test_a_site_joins_again_when_it_has_booted_again(lan):
     guest, work = lan.guest, "/home/ana/train"
-    (unit,) = re.findall(r"```ini\n(.*?)```", (harness.ROOT / "docs/manual/join.md").read_text(),
-                         re.DOTALL)
+    page = (harness.ROOT / "docs/manual/joined-sites.md").read_text()
+    (unit,) = re.findall(r"```ini\n(.*?)```", page, re.DOTALL)
     guest.write("/etc/systemd/system/viaduct-join.service", unit)
     home = Home(lan, lan.add("a"), {"via": "join", "ranks": 1}, holds=[7, 12])
     token = home.dir / "state/tokens/edge.token"

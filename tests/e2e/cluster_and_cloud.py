@@ -1,5 +1,7 @@
-"""docs/manual/cluster-and-cloud.md, tried as a reader would: its commands are taken from its text and typed on a login node, in front of a real Slurm with two nodes, and on
-a cloud machine that reaches nothing but the login node. Each is a host with a network of its own. What the page says that they print is compared. Prints TAP."""
+"""The cloud machine of docs/guide/slurm.md, tried as a reader would: its commands are taken from its text and typed on a login node, in front of a real Slurm with two nodes, and on
+a cloud machine that reaches nothing but the login node. Each is a host with a network of its own. What the page says that they print is compared. Prints TAP.
+
+A built-in model stands in for the page's program, which tests/cluster runs with the same commands."""
 import os
 import re
 import signal
@@ -13,7 +15,7 @@ from harness import (PROGRAM, ROOT, below, complete, cut, events, finish, hurry,
                      step_of, test, wait_for)
 from net import Switch, inside, reason_not
 
-PAGE = ROOT / "docs/manual/cluster-and-cloud.md"
+PAGE = ROOT / "docs/guide/slurm.md"
 STAYS = ("viaduct relay", "viaduct join")       # commands that a reader leaves running
 SLOW = "worker-reduce:slow:1000"                # the run must last until the page is read
 # The page's scp names a machine that only the page knows; here both machines share a file system.
@@ -23,9 +25,9 @@ SCP = '#!/bin/sh\nto="${2#cloud.example.org:}"\nexec cp "$1" "$CLOUD/${to:-$(bas
 def steps_of(page):
     """(section, machine, command, what it prints) for each command of the page, in order."""
     found, section = [], ""
-    for part in re.findall(r"^## [^\n]*$|^```console\n.*?^```$", page.read_text(), re.S | re.M):
-        if part.startswith("## "):
-            section = part[3:]
+    for part in re.findall(r"^### [^\n]*$|^```console\n.*?^```$", page.read_text(), re.S | re.M):
+        if part.startswith("### "):
+            section = part[4:]
             continue
         for machine, command, printed in re.findall(r"^(\w+)\$ (.*)\n((?:(?!\w+\$ |```).*\n)*)", part, re.M):
             found.append((section, machine, command, printed.splitlines()))
@@ -47,7 +49,7 @@ class Reader:
             d.mkdir()
         (folder / "bin/scp").write_text(SCP)
         (folder / "bin/scp").chmod(0o755)
-        self.run_dir = self.home["login"] / "runs/both"
+        self.run_dir = self.home["login"] / "runs/first"
         self.path = f"{folder}/bin:{Path(PROGRAM).parent}:{os.environ['PATH']}"
 
     def here(self, text):
@@ -68,9 +70,10 @@ class Reader:
             self.stays.append((machine, p, out))
         return out, stays or p.wait(timeout=120) == 0
 
-    def has_less_data(self):
-        """All that differs from what the page trains: an epoch of seconds."""
-        job = self.home["login"] / "job.yaml"
+    def writes_spec(self):
+        """The page's sites, with a built-in model and an epoch of seconds."""
+        self.follows(("", "login", "viaduct init train --via slurm --cloud login.example.org:7443 --out train.yaml", []))
+        job = self.home["login"] / "train.yaml"
         text = job.read_text().replace("family: cnn", "family: cnn, channels: [4, 4], hidden: [32]")
         for name, dims in (("train-images-idx3", 3), ("train-labels-idx1", 1), ("t10k-images-idx3", 3), ("t10k-labels-idx1", 1)):
             text = text.replace(f"/usr/share/datasets/fashion-mnist/{name}-ubyte.gz", cut(name, 10000 if "train" in name else 1000, dims))
@@ -122,9 +125,8 @@ def whole_page(reader):
     test("the page has commands in each of its sections, on both machines", list(sections) == ["1", "2", "3", "4", "5"] and {s[1] for s in steps} == {"login", "cloud"}, list(sections))
     cluster.command("scontrol", "update", "PartitionName=main", "State=DOWN")     # the job waits for the relay
     try:
-        reader.follows(sections["1"][0])
-        reader.has_less_data()
-        if not all(reader.follows(s) for s in sections["1"][1:] + sections["2"]):
+        reader.writes_spec()
+        if not all(reader.follows(s) for s in sections["1"] + sections["2"]):
             return
         test("the cloud machine does its share of the steps", reader.works(1), reader.story())
         for step in sections["3"]:
@@ -149,6 +151,7 @@ def whole_page(reader):
     test("completed, every sample counted once", not wrong, wrong)
     for step in sections["5"]:
         reader.follows(step)
+    test("the model is exported", (run_dir / "export/float/model.onnx").exists())
     ends = [(machine, wait_for(lambda p=p: p.poll() is not None, 30), p.returncode) for machine, p, _ in reader.stays if p.poll() != -signal.SIGKILL]
     test("relay and cloud machine end with the run", {e[0] for e in ends} == {"login", "cloud"} and all(over and code == 0 for _, over, code in ends), ends)
 

@@ -118,7 +118,7 @@ class Conductor:
             self.stage.write_edition(self.edition)
         self._start("run", self.dir / "spec.yaml", "--dir", self.dir, "--resume",
                     f"sync.between={json.dumps(between(it))}", *words)
-        if new_spec and (it.layout, it.token) == ("joined", "single-use"):      # as join.md asks
+        if new_spec and (it.layout, it.token) == ("joined", "single-use"):      # as the manual asks
             for site in it.joining:
                 self.stage.ends(self.stage.start("user", "token", self.dir, "--site", site))
                 self.homes[site] = self.homes[site].with_name(f"{self.homes[site].name}-new")
