@@ -56,7 +56,7 @@ def pages_in(entry):
 
 def test_each_guide_names_its_modes_below_its_title(root, config):
     guides = pages_in([section for section in config["nav"] if not section.keys() & NO_GUIDES])
-    assert "manual/resume.md" in guides
+    assert "manual/backups.md" in guides
     assert [page for page in guides if not re.search(
         "#what-each-mode-gives|`parallel: ", (root / "docs" / page).read_text().split("\n\n")[1])
     ] == []

@@ -10,8 +10,15 @@ from serve_rig import Models
 
 
 def commands_by_heading(root):
-    sections = (root / "docs/manual/backups.md").read_text().split("\n## ")[1:]
-    return {text.split("\n")[0]: re.findall(r"^    viaduct (.*)", text, re.M) for text in sections}
+    def of_page(page):
+        sections = (root / "docs" / page).read_text().replace("train.yaml", "job.yaml")
+        return {text.split("\n")[0]: re.findall(r"^    viaduct (.*)", text, re.M)
+                for text in sections.split("\n## ")[1:]}
+
+    page = of_page("manual/backups.md")     # two of its sections link to their commands
+    page["Prove a backup"] += of_page("manual/own-loop-failures.md")["Drill a backup"]
+    page["A lost disk"][:0] = of_page("guide/failures.md")["Keep a backup"]
+    return page
 
 
 def test_each_command_of_the_page(root, program, workspace, s3):

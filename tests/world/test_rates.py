@@ -64,7 +64,7 @@ class Loop:
 
 def manual(name):
     """The code of the manual that defines this name."""
-    page = (harness.ROOT / "docs/manual/resume.md").read_text()
+    page = (harness.ROOT / "docs/guide/operate.md").read_text()
     code, = (each for each in re.findall(r"```python\n(.*?)```", page, re.DOTALL)
              if re.search(rf"^(def|class) {name}\(", each, re.MULTILINE))
     return code

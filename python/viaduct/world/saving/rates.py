@@ -107,4 +107,4 @@ def text(change: Change, rate: float) -> str:
     return (f"{what} has changed from {change.old:g} to {change.new:g}, but the optimizer keeps "
             f"the learning rate of its save, and trains with {rate:.4g}. The program must set "
             'the new rate after it has loaded the save; see "Change the learning rate" in '
-            "docs/manual/resume.md")
+            "docs/guide/operate.md")
