@@ -73,7 +73,7 @@ static void print_connections(FILE *f, const struct job_spec *s)
     fprintf(f, "], \"public_sites\": %u}", public_sites);
 }
 
-/* For python/viaduct/world/folder/rules.py. */
+/* For python/viaduct/world/folder/files/rules.py. */
 static void print_patterns(FILE *f, const char *name, const struct job_patterns *p)
 {
     if (p->count)

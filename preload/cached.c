@@ -1,4 +1,4 @@
-/* What the folder needs on a file system like NFS. world/folder/cached.py has the reasons. */
+/* What the folder needs on a file system like NFS. world/folder/files/cached.py has the reasons. */
 #include "preload/preload.h"
 
 void refresh_parent(struct name name)

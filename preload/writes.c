@@ -1,5 +1,5 @@
 /* Tells the rank which of its threads and processes write into the folder.
- * python/viaduct/world/folder/writes.py reads these records. */
+ * python/viaduct/world/folder/program/writes.py reads these records. */
 #include "preload/preload.h"
 
 #include <sys/resource.h>

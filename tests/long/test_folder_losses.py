@@ -9,7 +9,7 @@ from world import runs
 from world.folder_runs import Saving
 from world.folder_sites import files_in
 
-from viaduct.world.folder import stored
+from viaduct.world.folder.files import stored
 
 
 def cut_power(world, process, gate=None):

@@ -6,7 +6,7 @@ import harness
 import pytest
 from sim.unchanged import changes, version_core, world
 
-from viaduct.world.folder import cuts, savers
+from viaduct.world.folder.saves import cuts, savers
 from viaduct.world.parent import deaths, leader, member, proofs
 
 SEEDS = 100_000 if harness.FULL else 1000

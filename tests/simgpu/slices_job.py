@@ -10,10 +10,10 @@ import torch.distributed as dist
 import simgpu
 from viaduct.world.gradients import marks
 from viaduct.world.gradients.codec import rounding
-from viaduct.world.group import sections, slices
-from viaduct.world.group.inside import Inside
-from viaduct.world.group.nccl import Nccl
 from viaduct.world.group.observers import OBSERVERS, Treatment
+from viaduct.world.group.sums import sections, slices
+from viaduct.world.group.sums.nccl import Nccl
+from viaduct.world.group.transport.inside import Inside
 
 sections.SECTION_BYTES = slices.SMALL_BYTES_MAX = 1 << 18
 ELEMENTS = 300_004

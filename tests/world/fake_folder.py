@@ -3,7 +3,9 @@ import threading
 import time
 from collections import defaultdict
 
-from viaduct.world.group import limits, observers, order
+from viaduct.world.group import observers
+from viaduct.world.group.timeouts import limits
+from viaduct.world.group.transport import order
 
 
 class Folder(observers.Observer):

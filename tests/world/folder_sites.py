@@ -15,11 +15,12 @@ import pytest
 from world import fake
 
 from viaduct.common.messages.mail import WorldLost
-from viaduct.world.folder import names, rules, stored, writes
 from viaduct.world.folder.copies import Copies
-from viaduct.world.folder.journal import Journal, home_of
+from viaduct.world.folder.exchange.journal import Journal, home_of
+from viaduct.world.folder.files import names, rules, stored
 from viaduct.world.folder.live import board
-from viaduct.world.folder.watcher import Watcher
+from viaduct.world.folder.program import writes
+from viaduct.world.folder.program.watcher import Watcher
 
 
 class Link:
@@ -51,8 +52,9 @@ def make(tmp_path, monkeypatch):
     (tmp_path / "run/state/job").write_text("0123456789abcdef\n")
     monkeypatch.setenv("VIADUCT_RUN", str(tmp_path / "run"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
-    for name, value in {"copier.POLL_S": 0.01, "live.keeper.DELAY_S": 3600, "wires.WAIT_S": 0.05,
-                        "live.node.WAIT_S": 0.05, "contents.transfer.WAIT_S": 0.05}.items():
+    for name, value in {"copying.copier.POLL_S": 0.01, "live.keeper.DELAY_S": 3600,
+                        "exchange.wires.WAIT_S": 0.05, "live.node.WAIT_S": 0.05,
+                        "contents.transfer.WAIT_S": 0.05}.items():
         monkeypatch.setattr(f"viaduct.world.folder.{name}", value)
     runs = []
 

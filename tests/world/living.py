@@ -14,8 +14,8 @@ from viaduct.common.messages import place
 from viaduct.common.messages.post import Post
 from viaduct.world import channel
 from viaduct.world.entry.watch import GROUPED
-from viaduct.world.folder.journal import Journal, home_of
-from viaduct.world.folder.watcher import Watcher
+from viaduct.world.folder.exchange.journal import Journal, home_of
+from viaduct.world.folder.program.watcher import Watcher
 
 STEPS = 20
 GATES, SAVE = Path(sys.argv[1]), Path("out/save.json")

@@ -13,22 +13,14 @@ import torch.distributed as dist
 from fake import World
 
 from viaduct.common.messages.mail import WorldLost
-from viaduct.world.group import (
-    callbacks,
-    calls,
-    collectives,
-    nccl,
-    pairs,
-    parcels,
-    sections,
-    sliced,
-    slices,
-    streams,
-)
-from viaduct.world.group.line import Line
-from viaduct.world.group.members import Members
+from viaduct.world.group.operations import collectives, pairs
 from viaduct.world.group.process_group import SitesGroup
-from viaduct.world.group.work import Latch
+from viaduct.world.group.running import callbacks, calls, streams
+from viaduct.world.group.running.work import Latch
+from viaduct.world.group.sums import nccl, sections, sliced, slices
+from viaduct.world.group.transport import parcels
+from viaduct.world.group.transport.line import Line
+from viaduct.world.group.transport.members import Members
 
 OPS = {"SUM": torch.add, "PRODUCT": torch.mul, "MIN": torch.minimum, "MAX": torch.maximum,
        "BAND": torch.bitwise_and, "BOR": torch.bitwise_or, "BXOR": torch.bitwise_xor}

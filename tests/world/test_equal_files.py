@@ -9,7 +9,7 @@ from world.trees import write
 
 from viaduct.world.equal import differences, inputs, mentions, probes
 from viaduct.world.equal.survey import Began, Surveyor, of_arguments
-from viaduct.world.folder import missing
+from viaduct.world.folder.program import missing
 
 PROJECT = {
     "train.py": "from models import net\nopen('vocab.txt'), main(config_path='conf')\n"

@@ -19,8 +19,13 @@ from viaduct.common.messages.mail import WorldLost
 from viaduct.common.messages.place import Place, Site
 from viaduct.errors import ViaductError
 from viaduct.world import channel
-from viaduct.world.folder import attach, copier, disk, entries, missing, restoring, resume, stored
+from viaduct.world.folder import attach
+from viaduct.world.folder.copying import copier
+from viaduct.world.folder.files import disk, entries, stored
 from viaduct.world.folder.live import changes
+from viaduct.world.folder.program import missing
+from viaduct.world.folder.saves import resume
+from viaduct.world.folder.start import restoring
 
 LARGE = random.Random(1).randbytes(3 << 20)
 

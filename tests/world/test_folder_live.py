@@ -17,8 +17,8 @@ from world.folder_sites import files_in
 
 from viaduct.common.messages.mail import WorldLost
 from viaduct.errors import ViaductError
-from viaduct.world.folder import cached, disk, entries, ledger, placing, stored
 from viaduct.world.folder.contents import catalog, pacing, staging
+from viaduct.world.folder.files import cached, disk, entries, ledger, placing, stored
 from viaduct.world.folder.live import board, keeper
 
 MIB = 1 << 20

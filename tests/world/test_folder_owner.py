@@ -11,7 +11,9 @@ from world.test_folder_rules import saved
 from world.test_life import STEPS, Living
 
 from viaduct.errors import ViaductError
-from viaduct.world.folder import entries, going_back, resume, stored
+from viaduct.world.folder.files import entries, stored
+from viaduct.world.folder.saves import resume
+from viaduct.world.folder.start import going_back
 
 ARGS = ["OUT/save-*"]
 

@@ -9,7 +9,7 @@ import stat
 import pytest
 from world.folder_sites import files_in
 
-from viaduct.world.folder import disk, placing
+from viaduct.world.folder.files import disk, placing
 from viaduct.world.folder.live import applying, changes, keeper
 
 MIB = 1 << 20

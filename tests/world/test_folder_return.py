@@ -15,11 +15,13 @@ from world.folder_sites import files_in
 
 from viaduct.errors import ViaductError
 from viaduct.world.entry import loading, preload
-from viaduct.world.folder import going_back, later, returning, shelf, stored
 from viaduct.world.folder.contents.catalog import Catalog
 from viaduct.world.folder.copies import Copies
-from viaduct.world.folder.entries import DIR, FILE, LOG, Entry
+from viaduct.world.folder.copying import later, shelf
+from viaduct.world.folder.files import stored
+from viaduct.world.folder.files.entries import DIR, FILE, LOG, Entry
 from viaduct.world.folder.live import arrivals
+from viaduct.world.folder.start import going_back, returning
 
 SIZE = 1_100_000
 OLD = ["save-1/model.pt", "save-2/model.pt"]

@@ -12,7 +12,9 @@ import pytest
 
 from viaduct.errors import ViaductError
 from viaduct.world import channel
-from viaduct.world.folder import background, entries, names, rules, savers, writes
+from viaduct.world.folder.files import entries, names, rules
+from viaduct.world.folder.program import background, writes
+from viaduct.world.folder.saves import savers
 
 
 @pytest.mark.parametrize(("pattern", "named", "others"), [
@@ -306,7 +308,7 @@ def test_a_child_process_that_outlasts_a_step_is_told(make, monkeypatch, marker)
     run.start()
     saved(run, 2, {"model.pt": b"2", "optimizer.pt": b"2"})
     run.await_copy(2)
-    code = ("import sys, time; from viaduct.world.folder import writes; "
+    code = ("import sys, time; from viaduct.world.folder.program import writes; "
             "writes.note(sys.argv[1], 'model.pt'); open(sys.argv[2], 'w').close(); "
             "print(flush=True); time.sleep(600)")
     with subprocess.Popen([sys.executable, "-c", code, run.parents[0], run.roots[0] / "model.pt"],

@@ -11,8 +11,9 @@ from world.preload_site import CONTENT, Site
 from world.runs import World
 
 from viaduct.world.entry import preload
-from viaduct.world.folder import cached, direct_calls
+from viaduct.world.folder.files import cached
 from viaduct.world.folder.live import board
+from viaduct.world.folder.program import direct_calls
 
 STARTS = {
     "execve": "subprocess.run([program, 'out/save'], env=dict(os.environ))",

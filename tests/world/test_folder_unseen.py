@@ -13,8 +13,8 @@ from world.folder_drawn import content
 from world.folder_sites import files_in
 
 from viaduct.errors import ViaductError
-from viaduct.world.folder import cached, disk, placing
 from viaduct.world.folder.contents import staging
+from viaduct.world.folder.files import cached, disk, placing
 from viaduct.world.folder.live import arrivals, keeper
 
 MIB = 1 << 20

@@ -10,7 +10,7 @@ import pytest
 from world.test_life import Living
 
 from viaduct.world.folder import unpacking
-from viaduct.world.folder.entries import DIR, FILE, LINK, Entry
+from viaduct.world.folder.files.entries import DIR, FILE, LINK, Entry
 
 SAVE_BYTES = 2_000_000
 WEIGHTS = f"Path('out/weights.bin').write_bytes(os.urandom({SAVE_BYTES}))"

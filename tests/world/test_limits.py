@@ -12,7 +12,8 @@ from fake_folder import Folder
 from test_collectives import in_group, loopback  # noqa: F401
 from world import runs
 
-from viaduct.world.group import limits, native_limits, nccl
+from viaduct.world.group.sums import nccl
+from viaduct.world.group.timeouts import limits, native_limits
 
 LIMIT_S = 0.1
 

@@ -13,11 +13,13 @@ from test_collectives import LARGE, in_group, loopback  # noqa: F401
 
 from viaduct.world.gradients.codec import rounding
 from viaduct.world.gradients.peers import Peers, Position
-from viaduct.world.group import collectives, device_sum, order, slices
-from viaduct.world.group.calls import Call
 from viaduct.world.group.observers import TOKEN_BYTES_MAX, Treatment
-from viaduct.world.group.tunnel import LOOPBACK, Tunnel
-from viaduct.world.group.work import Work
+from viaduct.world.group.operations import collectives
+from viaduct.world.group.running.calls import Call
+from viaduct.world.group.running.work import Work
+from viaduct.world.group.sums import device_sum, slices
+from viaduct.world.group.transport import order
+from viaduct.world.group.transport.tunnel import LOOPBACK, Tunnel
 
 
 @pytest.fixture

@@ -14,9 +14,11 @@ from test_collectives import in_group, loopback  # noqa: F401
 
 from viaduct.common.messages.mail import WorldLost
 from viaduct.world.gradients.codec import rounding
-from viaduct.world.group import between, collectives, node, sections, sliced, slices
-from viaduct.world.group.members import Members
 from viaduct.world.group.observers import Treatment
+from viaduct.world.group.operations import collectives
+from viaduct.world.group.sums import node, sections, sliced, slices
+from viaduct.world.group.transport import between
+from viaduct.world.group.transport.members import Members
 
 
 @pytest.fixture(autouse=True)

@@ -9,7 +9,8 @@ import pytest
 from world.test_life import STEPS, Living
 
 from viaduct.world import channel
-from viaduct.world.folder import cuts, entries, resume
+from viaduct.world.folder.files import entries
+from viaduct.world.folder.saves import cuts, resume
 from viaduct.world.parent import agreement, leader, proofs, shell
 from viaduct.world.saving import batches
 from viaduct.world.saving.batches import Batch

@@ -13,7 +13,7 @@ from .. import patches
 from ..common.messages.mail import Mail
 from ..common.messages.place import Place
 from . import channel
-from .group.limits import Limit
+from .group.timeouts.limits import Limit
 
 CHANNEL = 255       # of their Post
 _KEY = b"children"

@@ -19,8 +19,11 @@ from ..common.messages.mail import Mail, WorldLost
 from ..common.messages.place import Place, from_environment
 from . import channel, children, file_stores
 from .entry import one_node, start
-from .group import batches, callbacks, native_limits, registry, streams
-from .group.tunnel import LOOPBACK, NEAR_PORTS
+from .group import registry
+from .group.operations import batches
+from .group.running import callbacks, streams
+from .group.timeouts import native_limits
+from .group.transport.tunnel import LOOPBACK, NEAR_PORTS
 
 if TYPE_CHECKING:
     from ..common.messages.post import Post
@@ -106,8 +109,8 @@ class _Rank:
             self._refuse("makes a process group in a fork of a rank", "Make it in the rank itself.")
         if self._groups is None:
             from ..common.messages.post import Post
-            from .group import deferred
             from .group.groups import Groups
+            from .group.running import deferred
             is_rank = start.claim()
             callbacks.install()
             streams.install()

@@ -71,7 +71,8 @@ class UnderViaduct(Plain):
     def __init__(self):
         from viaduct.common.messages.place import from_environment
         from viaduct.world.entry import start
-        from viaduct.world.folder import attach, ordering, watcher
+        from viaduct.world.folder import attach
+        from viaduct.world.folder.program import ordering, watcher
         place, journal = from_environment(), attach._journal()
         start.claim()
         start.attach()

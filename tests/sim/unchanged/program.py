@@ -3,7 +3,7 @@ import signal
 from typing import NamedTuple
 
 from viaduct.world import channel
-from viaduct.world.folder import cuts, savers
+from viaduct.world.folder.saves import cuts, savers
 from viaduct.world.saving import words
 
 STYLES = FRAMEWORK, FLAG, AT_ONCE, EXITS, NO_HANDLER = (

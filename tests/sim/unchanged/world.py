@@ -12,7 +12,7 @@ from sim.unchanged import program
 from sim.unchanged.clock import Clock
 from sim.unchanged.program import Disk, Plan, Rank
 
-from viaduct.world.folder import cuts
+from viaduct.world.folder.saves import cuts
 from viaduct.world.parent import actions, deaths, leader, member, verdicts
 from viaduct.world.saving import words
 

@@ -6,7 +6,8 @@ from datetime import timedelta
 import torch
 import torch.distributed as dist
 
-from viaduct.world.group import groups, native_limits
+from viaduct.world.group import groups
+from viaduct.world.group.timeouts import native_limits
 
 CONNECT = timedelta(minutes=2)      # on a busy machine, that takes longer than the group's timeout
 make, await_members = groups.Groups.make, groups._await_members

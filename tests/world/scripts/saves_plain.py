@@ -7,8 +7,9 @@ from pathlib import Path
 
 from viaduct.common.messages import place
 from viaduct.world import channel
-from viaduct.world.folder import journal, missing
-from viaduct.world.folder.watcher import Watcher
+from viaduct.world.folder.exchange import journal
+from viaduct.world.folder.program import missing
+from viaduct.world.folder.program.watcher import Watcher
 
 here, gates, out = place.from_environment(), Path(sys.argv[1]), Path("out")
 watcher = Watcher(journal.Journal.latest(journal.home_of(here.sites[here.site].name)), here.rank,

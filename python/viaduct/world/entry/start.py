@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from ...common.messages import place
 from ...imports import after_import, hasten_import
 from .. import channel
-from ..folder import removals
+from ..folder.program import removals
 from ..saving import exits, handlers, lightning, trainer
 from ..sight import loggers, stacks
 from ..version import imported
@@ -55,7 +55,7 @@ def _install(torch: ModuleType) -> None:
         choose_interface()
     rank.install()
     if place.from_environment().rank == 0 and channel.VARIABLE in os.environ:
-        from ..folder import sighting
+        from ..folder.discovery import sighting
         from ..saving import rate_hooks
         sighting.install()
         rate_hooks.install(torch)

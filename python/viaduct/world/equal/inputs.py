@@ -16,7 +16,7 @@ from pathlib import Path
 from ...common.messages.mail import ANYONE, BODY_BYTES_MAX, URGENT_BYTES_MAX, Mail, WorldLost
 from ...common.messages.place import Place
 from ...consistency import facts
-from ..folder import missing
+from ..folder.program import missing
 from ..version import imported, pinned
 from ..version.pinned import RECEIVED_FILE
 from . import differences

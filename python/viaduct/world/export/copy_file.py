@@ -9,7 +9,7 @@ from typing import Any
 
 from ...common.native import encrypted
 from ...errors import ViaductError
-from ..folder import disk, stored
+from ..folder.files import disk, stored
 
 
 class Decrypter:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from ... import safetensors_header
 from ...compress.needs import ExportError
-from ..folder import stored
+from ..folder.files import stored
 from . import choice
 from .copy_file import CopyFile, Decrypter
 from .saves import distributed, groups, tensors, torch_save

@@ -3,7 +3,7 @@ import sys
 from pathlib import Path
 
 from ...errors import ViaductError
-from .stored import Copy
+from .files.stored import Copy
 
 if len(sys.argv) != 3:
     sys.exit("usage: python3 -m viaduct.world.folder RUN/ckpt/SITE/step-N FOLDER")

@@ -16,11 +16,13 @@ from ...common.messages.place import Place, from_environment
 from .. import channel
 from ..export import outlook
 from ..group.observers import OBSERVERS
-from . import direct_calls, elsewhere, missing, names, stored, writes
-from .journal import Journal, home_of
+from .discovery import elsewhere
+from .exchange.journal import Journal, home_of
+from .files import names, stored
 from .live import board
-from .ordering import Ordering
-from .watcher import Chunks, Watcher
+from .program import direct_calls, missing, writes
+from .program.ordering import Ordering
+from .program.watcher import Chunks, Watcher
 
 if TYPE_CHECKING:
     from ..divergence import Weights

@@ -20,38 +20,27 @@ from ...common.messages.mail import Mail, WorldLost
 from ...common.messages.place import Place
 from ...common.native.link import Link, Stopped
 from ...errors import ViaductError
-from . import (
-    cuts,
-    deletions,
-    disk,
-    elsewhere,
-    entries,
-    levelling,
-    markers,
-    missing,
-    names,
-    restoring,
-    returning,
-    rules,
-    sites,
-    union,
-    writes,
-)
 from .contents.supply import Supply
-from .copier import Copier
-from .gathering import Gatherer, Overwritten
-from .journal import Journal, home_of
+from .copying.copier import Copier
+from .copying.gathering import Gatherer, Overwritten
+from .copying.shelf import Hooks, Shelf, folder_of, without_logs
+from .discovery import elsewhere
+from .discovery.opens import LogReads, Opens
+from .exchange import sites
+from .exchange.journal import Journal, home_of
+from .exchange.neighbours import CLAIM_S, Neighbours
+from .exchange.wires import Wires
+from .files import disk, entries, names, rules, union
+from .files.placing import Aside
 from .live import board
 from .live.keeper import Keeper
 from .live.node import Node
 from .live.nodes import Nodes
 from .live.replica import Replica
-from .neighbours import CLAIM_S, Neighbours
-from .opens import LogReads, Opens
-from .placing import Aside
-from .shelf import Hooks, Shelf, folder_of, without_logs
-from .starting import Restored, Starter, tell_aside
-from .wires import Wires
+from .program import missing, writes
+from .saves import cuts, deletions, markers
+from .start import levelling, restoring, returning
+from .start.starting import Restored, Starter, tell_aside
 
 PROGRESS_S = 1.0
 SIGNAL_S = 120.0

@@ -18,9 +18,9 @@ from pathlib import Path, PurePosixPath
 from ...common.checkpoint.directory import label_of
 from ...common.native import encrypted, hdf5
 from ...errors import ViaductError
-from . import entries
-from .entries import FILE, Listing
-from .stored import Copy
+from .files import entries
+from .files.entries import FILE, Listing
+from .files.stored import Copy
 
 SAVES_NAMED = 12
 

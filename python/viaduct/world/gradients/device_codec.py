@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import torch
 
 from ...common.tensors import codecs, devices
-from ..group.parcels import from_bytes
-from ..group.tensors import on_host
+from ..group.running.tensors import on_host
+from ..group.transport.parcels import from_bytes
 
 WORD_BYTES = 4
 NORM_MAX = 1e38     # below it, no sum of a span overflows in any order

@@ -12,8 +12,8 @@ import torch
 import torch.distributed as dist
 
 from .. import channel
-from ..group.limits import local_steps
 from ..group.observers import Treatment
+from ..group.timeouts.limits import local_steps
 from ..step_times import link_clock
 from .codec import rounding
 from .replicas import Replicas, reals

@@ -15,8 +15,9 @@ from ...common.messages.mail import Mail, WorldLost
 from ...common.settings import Settings
 from ...common.tensors.devices import is_gpu
 from ..equal import attach as equal
-from ..group import native_limits, streams
-from ..group.limits import local_steps
+from ..group.running import streams
+from ..group.timeouts import native_limits
+from ..group.timeouts.limits import local_steps
 from ..sight import loggers
 from . import changes
 from .codec import rounding

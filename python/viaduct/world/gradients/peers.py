@@ -24,8 +24,8 @@ import torch
 from ...common import locks
 from ...common.messages.mail import ANYONE, BODY_BYTES_MAX, Mail, WorldLost
 from .. import channel
-from ..group import order
-from ..group.limits import Limit
+from ..group.timeouts.limits import Limit
+from ..group.transport import order
 from .replicas import Replicas
 from .site_waits import SiteWaits
 

@@ -47,7 +47,7 @@ class Replicas:
         """Starts an all_reduce that the program's own calls and waits may pass."""
         with marks.treated(treatment), link_clock.aside():
             work: dist.Work = dist.all_reduce(row, op, self._group, async_op=True)
-        work.get_future()       # takes it out of the order of group/streams.py
+        work.get_future()       # takes it out of the order of group/running/streams.py
         return work
 
     def holds_anywhere(self, fact: bool) -> bool:

@@ -14,8 +14,8 @@ from torch.optim.optimizer import (
 from ... import patches
 from ...common.tensors.local_shards import local
 from .. import channel
-from ..group import watchdog
 from ..group.observers import OBSERVERS
+from ..group.timeouts import watchdog
 from .by_hand import ByHand
 from .ddp import DdpSums, Function
 from .fsdp import FsdpSums

@@ -12,11 +12,12 @@ import torch.distributed as dist
 
 from ...common.messages.mail import Mail
 from ...common.messages.place import Place
-from . import native_limits, registry, watchdog
-from .line import Line
-from .members import Members
+from . import registry
 from .process_group import SitesGroup
-from .tunnel import LOOPBACK, Tunnel
+from .timeouts import native_limits, watchdog
+from .transport.line import Line
+from .transport.members import Members
+from .transport.tunnel import LOOPBACK, Tunnel
 
 START_LIMIT = timedelta(minutes=30)     # gloo's default
 LINGER_S = 10.0

@@ -15,19 +15,20 @@ from torch import Tensor
 
 from ...common.messages.mail import ANYONE
 from ...imports import after_import
-from . import callbacks, deferred, native_limits, profiler
-from .calls import TAGS, Calls
-from .collectives import Collectives, Tensors, sized
-from .inside import Inside
-from .limits import Limit
-from .line import SLICE_S, Line
-from .nccl import Nccl
-from .neighbours import Neighbours
 from .observers import OBSERVERS
-from .pairs import Pairs
-from .site_sums import SiteSums
-from .tensors import await_streams, is_on_device, plain
-from .work import Work, together
+from .operations.collectives import Collectives, Tensors, sized
+from .operations.neighbours import Neighbours
+from .operations.pairs import Pairs
+from .running import callbacks, deferred, profiler
+from .running.calls import TAGS, Calls
+from .running.tensors import await_streams, is_on_device, plain
+from .running.work import Work, together
+from .sums.nccl import Nccl
+from .sums.site_sums import SiteSums
+from .timeouts import native_limits
+from .timeouts.limits import Limit
+from .transport.inside import Inside
+from .transport.line import SLICE_S, Line
 
 Options = Any       # of that call; or nothing; or, in the short forms, its one value
 Method = Callable[..., Work]

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Any, NamedTuple, TypeVar, Union
 
-from ..folder import cuts
+from ..folder.saves import cuts
 from .proofs import State
 
 

@@ -10,7 +10,7 @@ from typing import Any, Callable
 
 from ...common.messages.mail import Mail, WorldLost
 from ...common.messages.place import Place
-from ..folder.wires import Wires
+from ..folder.exchange.wires import Wires
 
 KEY = b"life/calls"
 

@@ -10,7 +10,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from ...common.messages.mail import WorldLost
-from ..folder import cuts
+from ..folder.saves import cuts
 from . import actions, verdicts
 from .actions import Probe, Remember, Steps
 

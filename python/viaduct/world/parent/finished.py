@@ -10,7 +10,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from ..folder import names
+from ..folder.files import names
 
 FILE_BYTES_MAX = 1 << 22    # a larger file is data
 TEXT = ("the program has already run to its end, so this start only completes the run. To start "

@@ -8,7 +8,7 @@ import math
 import signal
 from typing import Callable, NamedTuple
 
-from ..folder import cuts
+from ..folder.saves import cuts
 from ..saving.words import LEAVE, WARNINGS
 from . import actions, proofs
 from .actions import Call, Deadline, Notice, Steps, Wait, positions

@@ -28,9 +28,9 @@ from .. import channel
 from ..entry import loading, watch
 from ..entry.command import program_command
 from ..equal.inputs import Inputs
-from ..folder import missing
 from ..folder.copies import Copies, newest_key
-from ..folder.starting import Restored
+from ..folder.program import missing
+from ..folder.start.starting import Restored
 from ..saving import time_limit, words
 from ..sight import hangs
 from ..sight.values import Values

@@ -5,7 +5,7 @@ import signal
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from ..folder import entries
+from ..folder.files import entries
 from ..saving.words import ENTERED, ORDERLY, RETURNED, UNCALLED
 
 # A shell or a launcher dies of the signal, whatever its rank does.

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Callable
 
 from ... import patches
-from ..folder import names
+from ..folder.files import names
 from . import files
 from .views import View
 

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 from typing import Any
 
-from ..folder import names, rules
+from ..folder.files import names, rules
 from . import files
 from .compare import Trace
 from .verdict import Leg

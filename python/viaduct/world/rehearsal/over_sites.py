@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from .. import processes
-from ..folder import resume
+from ..folder.saves import resume
 from . import files, lending, pinned, saves
 from .orders import Orders
 from .verdict import ACROSS, INSIDE, SITES, SLOW_LINK

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Callable
 
 from .. import channel
-from ..folder.entries import Listing
+from ..folder.files.entries import Listing
 from ..saving import chances
 from . import files, saves
 

@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from ..folder import elsewhere, proposals
-from ..folder.proposals import Proposal
-from ..folder.sighting import Sighting
-from ..folder.strays import Saved
+from ..folder.discovery import elsewhere, proposals
+from ..folder.discovery.proposals import Proposal
+from ..folder.discovery.sighting import Sighting
+from ..folder.discovery.strays import Saved
 from . import files, pace
 from .compare import steps_of
 from .verdict import Leg, Result

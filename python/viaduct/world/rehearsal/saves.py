@@ -6,7 +6,8 @@ import os
 from pathlib import Path
 
 from ...errors import ViaductError
-from ..folder import entries, names, resume, stored
+from ..folder.files import entries, names, stored
+from ..folder.saves import resume
 
 
 def _is_state(path: str) -> bool:

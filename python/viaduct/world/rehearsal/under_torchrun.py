@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Callable
 
 from ..entry.command import HOOK
-from ..folder import resume
+from ..folder.saves import resume
 from ..parent import verdicts
 from . import files, place_of_saves, saves
 from .compare import Trace, steps_of

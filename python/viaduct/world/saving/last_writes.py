@@ -10,8 +10,9 @@ from typing import Any
 
 from .. import channel
 from ..folder import attach as folder
-from ..folder import names, writes
+from ..folder.files import names
 from ..folder.live import writers
+from ..folder.program import writes
 from . import exits, words
 from .words import EXIT, ORDERLY, TORN
 

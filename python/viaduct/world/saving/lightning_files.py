@@ -9,7 +9,7 @@ from . import chances
 
 
 def _matches(path: str, pattern: str) -> bool:
-    from ..folder import resume
+    from ..folder.saves import resume
     names, wanted = path.split("/"), pattern.split("/")
     return len(names) == len(wanted) and all(map(resume.matches, names, wanted))
 

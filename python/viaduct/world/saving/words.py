@@ -13,7 +13,7 @@ from pathlib import Path
 from .. import channel
 
 FILE = "saving"
-WRITES = "writes"       # ../folder/writes.py
+WRITES = "writes"       # ../folder/program/writes.py
 WRITTEN = "written"     # a file with the paths that the rank has written since its signal
 (CAN_SAVE,          # a framework trains, which Viaduct can ask for a save
  CHANCES,           # for such a save, so far; all ranks count alike, and each loop skips some

@@ -13,7 +13,7 @@ from ...common.messages.place import Place
 from ...common.tensors.devices import is_gpu
 from .. import channel
 from ..folder import attach as folder
-from ..group import streams
+from ..group.running import streams
 from ..step_times import link_clock
 from .courier import Courier
 from .deal import Shape, Totals, first_ranks

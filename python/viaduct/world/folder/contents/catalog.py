@@ -9,9 +9,9 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from .. import entries, stored
-from ..entries import Entry, Key
-from ..stored import Piece
+from ..files import entries, stored
+from ..files.entries import Entry, Key
+from ..files.stored import Piece
 from .pool import Pool
 
 FOLDER, COPY, READER = NEEDS = range(3)     # who needs a content; the last is served first

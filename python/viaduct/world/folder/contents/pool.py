@@ -13,8 +13,8 @@ from pathlib import Path
 from ....common.checkpoint.directory import sync
 from ....common.native import encrypted, hdf5
 from ....errors import ViaductError
-from .. import disk, names, placing, stored
-from ..stored import LARGE, PACK, PACK_BYTES, SMALL_BYTES, Location
+from ..files import disk, names, placing, stored
+from ..files.stored import LARGE, PACK, PACK_BYTES, SMALL_BYTES, Location
 
 TINY_PACK_BYTES = 1 << 14   # such packs are merged, so that their number does not grow
 

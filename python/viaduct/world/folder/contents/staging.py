@@ -15,10 +15,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Callable
 
-from .. import cached, disk, stored, union
-from ..entries import LOG, Entry, Key
-from ..stored import Piece
-from ..wires import Wires
+from ..exchange.wires import Wires
+from ..files import cached, disk, stored, union
+from ..files.entries import LOG, Entry, Key
+from ..files.stored import Piece
 from .catalog import Catalog, Item, Loan
 
 THREADS_MAX = 8

@@ -4,10 +4,10 @@ from __future__ import annotations
 from pathlib import Path
 
 from ....common.native import encrypted
-from ..journal import home_of
-from ..placing import Scratch
-from ..sites import Sites
-from ..wires import Wires
+from ..exchange.journal import home_of
+from ..exchange.sites import Sites
+from ..exchange.wires import Wires
+from ..files.placing import Scratch
 from .catalog import Catalog
 from .pool import Pool
 from .staging import Stager

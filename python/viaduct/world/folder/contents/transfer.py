@@ -15,9 +15,9 @@ from collections.abc import Iterator, Sequence
 from typing import Callable
 
 from ....errors import ViaductError
-from ..entries import Key
-from ..stored import PACK_BYTES, Piece
-from ..wires import WAIT_S, Wires
+from ..exchange.wires import WAIT_S, Wires
+from ..files.entries import Key
+from ..files.stored import PACK_BYTES, Piece
 from . import pacing
 from .catalog import FOLDER, READER, Catalog, Item, decode_pieces
 from .staging import News

@@ -12,9 +12,9 @@ import stat
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from .. import cached, disk, entries, names, placing, union
-from ..entries import ABSENT, DIR, FILE, GONE, LINK, LOG, ROOT, SOCKET, Entry, Listing
-from ..ledger import Batch, Growth, Put
+from ..files import cached, disk, entries, names, placing, union
+from ..files.entries import ABSENT, DIR, FILE, GONE, LINK, LOG, ROOT, SOCKET, Entry, Listing
+from ..files.ledger import Batch, Growth, Put
 from . import tails
 from .mirror import NOTHING, Shown
 from .parts import LINES_BYTES, SMALL_BYTES, Parts

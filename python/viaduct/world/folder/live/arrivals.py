@@ -14,10 +14,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Callable
 
-from .. import cached, disk, placing, union
 from ..contents.catalog import FOLDER
 from ..contents.supply import Supply
-from ..entries import ABSENT, LOG, SOCKET, Entry
+from ..files import cached, disk, placing, union
+from ..files.entries import ABSENT, LOG, SOCKET, Entry
 from . import tails
 from .mirror import Mirror
 

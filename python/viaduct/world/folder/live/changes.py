@@ -9,8 +9,8 @@ import struct
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
-from .. import cached, disk, entries, names
-from ..entries import ROOT
+from ..files import cached, disk, entries, names
+from ..files.entries import ROOT
 from . import writers
 
 _MODIFIED, _CLOSED, _MOVED_FROM, _MOVED_TO, _CREATED = 0x2, 0x8, 0x40, 0x80, 0x100

@@ -4,10 +4,10 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 
-from .. import names, union
 from ..contents.catalog import COPY, keys_of
-from ..entries import DIR
-from ..union import Versions
+from ..files import names, union
+from ..files.entries import DIR
+from ..files.union import Versions
 from .parts import Parts
 
 TOLD_MAX = 8

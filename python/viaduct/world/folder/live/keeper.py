@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Callable
 
 from ....common.native.link import Link
-from .. import cached, disk, entries, names, union
 from ..contents.catalog import keys_of
 from ..contents.supply import Supply
-from ..entries import ABSENT, DIR, FILE, GONE, LINK, LOG, SOCKET, Entry, Listing
-from ..journal import Journal
-from ..ledger import Batch
+from ..exchange.journal import Journal
+from ..files import cached, disk, entries, names, union
+from ..files.entries import ABSENT, DIR, FILE, GONE, LINK, LOG, SOCKET, Entry, Listing
+from ..files.ledger import Batch
 from . import board, tails
 from .applying import Applier
 from .arrivals import IMPOSSIBLE, Arrival, Arrivals, are_possible

@@ -4,8 +4,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import NamedTuple
 
-from ..entries import ABSENT, ROOT, SOCKET, Entry, parent_of
-from ..ledger import Growth
+from ..files.entries import ABSENT, ROOT, SOCKET, Entry, parent_of
+from ..files.ledger import Growth
 
 
 class Shown(NamedTuple):

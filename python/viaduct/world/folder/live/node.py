@@ -15,8 +15,8 @@ import time
 from pathlib import Path
 
 from ... import channel
-from .. import cached, disk, names
-from ..wires import WAIT_S, Wires
+from ..exchange.wires import WAIT_S, Wires
+from ..files import cached, disk, names
 from . import board
 from .changes import APPENDED, WRITTEN, Changes
 

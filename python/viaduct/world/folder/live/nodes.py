@@ -5,7 +5,7 @@ import threading
 from collections.abc import Collection, Mapping, Sequence
 from typing import Callable
 
-from ..wires import Wires
+from ..exchange.wires import Wires
 from .changes import CLOSED, FOLDER, OPEN, RELISTED, WRITTEN, Hints
 from .node import TO_KEEPER, TO_NODE, Node
 

@@ -5,10 +5,10 @@ import contextlib
 import time
 from collections.abc import Collection
 
-from .. import disk, entries, names, union
 from ..contents.catalog import READER
-from ..entries import ABSENT, DIR, FILE, GONE, LOG, ROOT, SOCKET, Entry, Listing
-from ..ledger import Batch, Growth, Put
+from ..files import disk, entries, names, union
+from ..files.entries import ABSENT, DIR, FILE, GONE, LOG, ROOT, SOCKET, Entry, Listing
+from ..files.ledger import Batch, Growth, Put
 from . import tails
 from .changes import APPENDED, CLOSED, FOLDER, OPEN, WRITTEN, Hints
 from .mirror import NOTHING, Shown

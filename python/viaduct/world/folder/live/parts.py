@@ -4,7 +4,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from ..contents.supply import Supply
-from ..journal import Journal
+from ..exchange.journal import Journal
 from .arrivals import Arrivals
 from .mirror import Mirror
 from .replica import Replica

@@ -7,13 +7,13 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Callable
 
-from .. import ledger
 from ..contents.catalog import FOLDER, keys_of
 from ..contents.staging import News
 from ..contents.supply import Supply
-from ..entries import Key, Listing
-from ..journal import BATCHES, CONTENTS, Journal
-from ..ledger import Batch, History, Ledger
+from ..exchange.journal import BATCHES, CONTENTS, Journal
+from ..files import ledger
+from ..files.entries import Key, Listing
+from ..files.ledger import Batch, History, Ledger
 
 KEY = b"folder-batches"
 JOURNAL_PUTS_MIN = 10_000   # then the journal gets the ledger in place of its batches

@@ -3,8 +3,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from .. import names
-from ..journal import Journal
+from ..exchange.journal import Journal
+from ..files import names
 from . import tails
 
 

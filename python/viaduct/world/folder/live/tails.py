@@ -5,9 +5,9 @@ import contextlib
 import os
 from pathlib import Path
 
-from .. import cached, disk, names, placing
-from ..entries import FILE, LOG, Entry
-from ..ledger import Growth
+from ..files import cached, disk, names, placing
+from ..files.entries import FILE, LOG, Entry
+from ..files.ledger import Growth
 from .mirror import Mirror
 
 SAMPLE_BYTES, TEXT_BYTES = 1 << 18, 4096

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator
 
 from ....common.native.link import Link
-from ..entries import Entry
+from ..files.entries import Entry
 from . import board
 from .nodes import Nodes
 from .parts import Parts

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Callable
 
-from .. import cached, disk, names
+from ..files import cached, disk, names
 
 LEASES_MAX = 1000       # more of them take longer than a search of all processes
 _SHARED = re.compile(rb"^0*(\w+)-0*(\w+) .w.s ", re.MULTILINE)      # a line of /proc/PID/maps

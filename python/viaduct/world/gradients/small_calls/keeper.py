@@ -9,8 +9,8 @@ from typing import Any
 import torch
 
 from ... import channel
-from ...group.limits import local_steps
 from ...group.observers import OBSERVERS, Observer, Route
+from ...group.timeouts.limits import local_steps
 from ..meter import IN_A_ROW
 from ..models import Models
 from . import known, origins

@@ -1,0 +1,35 @@
+"""A copy that another site has published, and of which this site still lacks contents."""
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from ..contents.catalog import Catalog
+from ..files import stored
+from ..files.entries import Listing
+from ..files.stored import Piece
+
+
+class Owed(stored.Copy):
+    """Lives only in memory, so no later start, store or export can take it for a checkpoint."""
+
+    def __init__(self, catalog: Catalog, listing: Listing, extras: dict[str, str],
+                 label: dict[str, Any]) -> None:
+        """The catalog must know the pieces of all contents."""
+        stored.Blobs.__init__(self, Path())
+        self._catalog, self.label, self.extras = catalog, label, extras
+        self.entries = {path: catalog.hashed(entry)._replace(inode=0, version=0)
+                        for path, entry in listing.items()}
+        self._known = {digest: catalog.pieces(digest) for digest in extras.values()}
+        self._known.update({self.entries[path].content: catalog.pieces(entry.key)
+                            for path, entry in listing.items() if entry.has_bytes})
+
+    def pieces(self, digest: str) -> list[Piece]:
+        return self._known[digest]
+
+    def read(self, digest: str) -> Iterator[bytes]:
+        return self._catalog.read(digest)
+
+    def lacking(self) -> list[str]:
+        return [digest for digest in self._known if not self._catalog.has(digest)]

@@ -1,0 +1,73 @@
+"""Makes the folders of all sites equal while no program runs: before a start, and at the end."""
+from __future__ import annotations
+
+import collections
+import contextlib
+from collections.abc import Iterable
+from pathlib import Path
+
+from ..contents.catalog import Catalog, keys_of
+from ..copying.gathering import Gatherer, keys_in
+from ..files import disk, entries, union
+from ..files.entries import ABSENT, LOG, Listing
+from ..files.placing import Aside, Incoming
+
+COMPARED_BYTES_MAX = 1 << 28
+_NO_SITE = 15       # in the inodes of the files that a start finds
+
+
+def has_all_lines(longer: Iterable[bytes], shorter: Iterable[bytes], size_bytes: int) -> bool:
+    """Whether one site's log has all lines of another's, in whatever order."""
+    if size_bytes > COMPARED_BYTES_MAX:
+        return False
+    whole, own = b"".join(longer), b"".join(shorter)
+    return whole.startswith(own) or not (
+        collections.Counter(own.splitlines()) - collections.Counter(whole.splitlines()))
+
+
+def place(root: Path, catalog: Catalog, own: Listing, whole: Listing, aside: Aside) -> None:
+    """Writes what the own disk lacks. A file that would be lost goes aside."""
+    new = {path: entry for path, entry in whole.items()
+           if not entry.equals(catalog.hashed(own.get(path, ABSENT)))}
+    with Incoming(root) as incoming:
+        for digest in {entry.content for entry in new.values() if entry.has_bytes}:
+            incoming.add(digest, catalog.read(digest))
+        for path in sorted(new.keys() & own.keys()):
+            entry, found = new[path], disk.look(root, path)
+            if not (entry.kind == LOG and found.has_bytes and found.size_bytes <= entry.size_bytes
+                    and has_all_lines(catalog.read(entry.key),
+                                      disk.read(root / path, found._replace(kind=LOG)),
+                                      entry.size_bytes)):
+                aside.take(path)
+        incoming.place(new)
+
+
+def level_modes(root: Path, whole: Listing) -> None:
+    """Gives the program's files equal modes, since a kill may have cut off a chmod."""
+    for path, entry in whole.items():
+        if (entry.step or entry.kind == LOG) and (found := disk.look(root, path)).has_bytes and (
+                found.mode != entry.mode):
+            with contextlib.suppress(PermissionError):
+                (root / path).chmod(entry.mode | 0o400)
+
+
+def level(root: Path, gatherer: Gatherer, found: Listing | None, aside: Aside) -> Listing:
+    """Gives all sites the union of their files, and returns it. Collective.
+
+    found: None at a site that shares an earlier site's disk.
+    """
+    catalog, own = gatherer.supply.catalog, gatherer.offer(found or {})
+    claims = union.claims(list(map(entries.decode, gatherer.supply.sites.share(own))))
+    with gatherer.holding([*keys_in(claims), *keys_of(own.values())]):
+        listing = gatherer.resolve(claims)
+        gatherer.fetch(catalog.undeferred(keys_of(listing.values())))
+        gatherer.await_staged(keys_of(own.values()))
+    whole = {}
+    for number, (path, entry) in enumerate(sorted(listing.items()), 1):
+        whole[path] = catalog.hashed(entry)._replace(
+            version=0, inode=union.tag(_NO_SITE, number) * entry.has_bytes)
+        if entry.has_bytes:
+            catalog.name(whole[path].content, catalog.pieces(entry.key))
+    if found is not None:
+        place(root, catalog, own, whole, aside)
+    return whole

@@ -1,0 +1,75 @@
+"""Copies a save that the start before had finished, but whose copy a kill has interrupted."""
+from __future__ import annotations
+
+import contextlib
+from typing import Any
+
+from ..contents.catalog import decode_pieces
+from ..contents.supply import Supply
+from ..copying.gathering import Overwritten
+from ..copying.shelf import Hooks, Shelf, Unfinished, without_logs
+from ..exchange.journal import BATCHES, CONTENTS, Journal
+from ..files import disk, ledger
+from ..files.entries import LOG, Listing
+from ..files.ledger import History, Ledger
+from ..files.union import Claims, Conflict
+from ..saves import cuts, markers
+from .restoring import boot
+
+
+def _history(journals: list[list[Any]]) -> History:
+    """Each site's journal has a ledger, and the own batches that have followed it."""
+    history = History(Ledger.load(max((rows[0] for rows in journals),
+                                      key=lambda dump: sum(dump[0]))))
+    for rows in journals:
+        for row in rows[1:]:
+            history.add(ledger.decode(row, b"", len(journals)))
+    return history
+
+
+def _find_contents(supply: Supply, earlier: Journal, claims: Claims, found: Listing) -> None:
+    """Looks for the large files that this site has written: in the pool, or else in the folder."""
+    files = {entry.key: entry for versions in claims.values() for entry in versions.values()}
+    paths = {entry.stamp: path for path, entry in found.items()}    # follows renames
+    for key, known in dict(earlier.rows(CONTENTS)).items():
+        if key not in files or supply.catalog.has(key):
+            continue
+        if isinstance(known, list):
+            supply.catalog.learn(key, decode_pieces(known))
+        elif path := paths.get((lent := files[key]._replace(inode=known)).stamp):
+            supply.stager.lend(earlier.root / path, lent, inode=key)
+
+
+def salvage(shelf: Shelf, earlier: Journal | None, logs: set[str]) -> None:
+    """Does so if all sites of that start still have their files. Collective."""
+    supply, label = shelf.gatherer.supply, shelf.newest.label if shelf.newest else {}
+    sites, (number, copied), offer = supply.sites, label.get("cut", (0, 0)), None
+    if earlier and earlier.start.sites == sites.names and (earlier.folder / BATCHES).exists() and (
+            earlier.start.origin == label.get("id", "") or earlier.start.number == number):
+        host, boot_id = earlier.start.boot
+        if host != boot()[0] or boot_id == boot()[1]:   # a crash loses what was not synced
+            offer = [earlier.start.number, earlier.spans()]
+    offers = sites.share(offer)
+    if not earlier or not all(each and each[0] == offers[0][0] for each in offers):
+        return
+    spans, disks = [[cuts.Span(*span) for span in each[1]] for each in offers], earlier.start.disks
+    newer = [cut for cut in cuts.cuts(spans, disks)
+             if earlier.start.number != number or cut > copied]
+    if not newer or not all(journals := sites.share(earlier.rows(BATCHES))):
+        return
+    found = disk.scan(earlier.root, logs, earlier.is_shared)
+    hooks = Hooks(lambda: shelf.gatherer.offer(
+        {path: entry for path, entry in found.items() if entry.kind == LOG}))
+    clocks = [cuts.batches_at(spans, disks, cut) for cut in cuts.cuts(spans, disks)]
+    shelf.save_steps = markers.save_steps(_history(journals), clocks[::-1])
+    # The marks of old cuts may be gone.
+    copy = shelf.newest.entries if shelf.newest else {}
+    shelf.save_steps |= {each.step for each in copy.values()}
+    for cut in newer:
+        claims = _history(journals).advance(cuts.batches_at(spans, disks, cut))
+        if claims is None:
+            return
+        _find_contents(supply, earlier, claims := without_logs(claims, logs), found)
+        with contextlib.suppress(Overwritten, Conflict, Unfinished):
+            if shelf.copy_cut(earlier, cut, claims, hooks):
+                return

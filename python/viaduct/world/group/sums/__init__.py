@@ -1,0 +1,1 @@
+"""Adds up tensors, and divides a large call among the members of a site. See README.md."""
