@@ -29,7 +29,7 @@ files() {
     echo "644 packaging/viaduct-coordinator@.service $PREFIX/lib/systemd/system/viaduct-coordinator@.service"
     echo "644 packaging/kubernetes-hub.yaml $share/viaduct/kubernetes-hub.yaml"
     for f in report/monitoring/*; do echo "644 $f $share/viaduct/monitoring/${f##*/}"; done
-    for f in README.md docs/concepts.md docs/limits.md docs/manual/*.md; do echo "644 $f $share/doc/viaduct/$f"; done
+    for f in README.md docs/concepts.md docs/limits.md docs/{guide,manual}/*.md; do echo "644 $f $share/doc/viaduct/$f"; done
 }
 
 viaduct() { LD_LIBRARY_PATH=${BUNDLE_LIBS:-${LD_LIBRARY_PATH:-}} ./viaduct "$@"; }   # BUNDLE_LIBS: see needed.sh
@@ -94,7 +94,7 @@ case $1 in
         done | xargs -0 rm -f
         mapfile -t packages < <(find python/viaduct -depth -type d ! -name __pycache__)
         for d in "${packages[@]}"; do rm -rf "$DESTDIR$PREFIX/lib/viaduct/$d/__pycache__"; done   # made by whoever imported it
-        for d in "${packages[@]/#/lib/viaduct/}" lib/viaduct/python lib/viaduct include/viaduct share/viaduct/examples share/viaduct/monitoring share/viaduct share/doc/viaduct/docs/manual share/doc/viaduct/docs share/doc/viaduct; do   # the others are not ours
+        for d in "${packages[@]/#/lib/viaduct/}" lib/viaduct/python lib/viaduct include/viaduct share/viaduct/examples share/viaduct/monitoring share/viaduct share/doc/viaduct/docs/{guide,manual} share/doc/viaduct/docs share/doc/viaduct; do   # the others are not ours
             [ ! -d "$DESTDIR$PREFIX/$d" ] || rmdir --ignore-fail-on-non-empty "$DESTDIR$PREFIX/$d"
         done ;;
 esac

@@ -198,8 +198,8 @@ def specs_are_valid(work):
             text, own = as_spec(fragment, base)
             if page.name in ("language-models.md", "shrink.md", "residency.md", "late-sites.md", "faults.md"):       # no built-in model has these keys
                 text = of_script + "".join(own.values())
-            if page.name == "torchrun.md" or "connections: " in fragment:
-                text = of_script.replace("parallel: script", "parallel: torchrun") + "checkpoint: {folder: out}\n" + "".join(own.values())
+            if page.name in ("program.md", "contract.md") or "connections: " in fragment:
+                text = of_script.replace("parallel: script", "parallel: torchrun") + "".join({"checkpoint": "checkpoint: {folder: out}\n", **own}.values())
             if fragment.startswith("checkpoint: {folder:"):
                 text = of_script.replace("parallel: script", "parallel: torchrun") + fragment
             if "ranks: 0," in fragment or "\nparallel: torchrun" in fragment:       # these need a script, so their spec is whole
