@@ -212,6 +212,8 @@ static char *section_as_recovered(const char *second, const struct job *job)
         *mixed = *job; /* owns nothing */
         mixed->spec.recovery = stored->spec.recovery;
         mixed->spec.recovery.teacher = NULL;
+        if (!mixed->spec.export_file)
+            mixed->spec.export_file = stored->spec.export_file;
         if (stored->spec.recovery.aware) {
             mixed->spec.quantize = stored->spec.quantize;
             mixed->spec.export_to = stored->spec.export_to;

@@ -187,8 +187,13 @@ int script_ask(const struct stage *s, const char *request, const char *answer, s
         page_quote(&p, realpath(s->run, path) ? path : s->run);
         page_add(&p, ",");
     }
-    if (spec->torchrun)
+    if (spec->torchrun || spec->export_file)
         add_for_edits(s, &p);
+    if (spec->torchrun && s->is_trial && job_recovers(spec)) {
+        char *wishes = job_recovery_json(spec, false);
+        page_add(&p, "\"shrink\":%s,\"ranks\":%u,", wishes, job_ranks(spec));
+        free(wishes);
+    }
     if (spec->export_file) {
         page_add(&p, "\"script\":");
         page_quote(&p, spec->export_file);
@@ -233,11 +238,11 @@ static void become(const struct worker_command *c, pid_t stage, bool is_trial)
 }
 
 /* In the program's Python and environment, but not the program. A hub may lack its folder. */
-static int command_for_saved(struct job_worker w, struct worker_command *c, struct err *err)
+static int command_for_saved(struct job_worker w, bool tries_recovery, struct worker_command *c,
+                             struct err *err)
 {
-    static const char *args[] = {"-c", "import sys; sys.path[:] = filter(None, sys.path); "
-                                       "from viaduct.world.export.stage import main; "
-                                       "raise SystemExit(main())"};
+    const char *args[] = {"-c", tries_recovery ? PYTHON_MAIN("viaduct.shrink.saved", "trial")
+                                               : PYTHON_MAIN("viaduct.world.export.stage", "main")};
     char *python;
     TRY(job_worker_python(&w, &python, err));
     w.program = python;
@@ -258,7 +263,8 @@ static int command_of(struct stage *s, const char *request, struct job_worker *w
                        "a PyTorch script trained this model, but the spec of the run does not name "
                        "the script; add worker.program=train.py");
     bool saved = s->job.spec.torchrun;
-    TRY(saved ? command_for_saved(*w, c, err) : worker_command(w, c, err));
+    TRY(saved ? command_for_saved(*w, s->is_trial && job_recovers(&s->job.spec), c, err)
+              : worker_command(w, c, err));
     c->tell.run = saved ? "" : s->run; /* in a run, the package imports torch */
     c->tell.site = s->site;
     c->tell.rank = LAUNCH_NUMBER(0);

@@ -60,11 +60,12 @@ static bool has_container(const struct job_spec *spec)
     return false;
 }
 
-/* Plain safetensors never fail a run. A student has nothing in common with the script's model. */
+/* Plain safetensors never fail a run. A student has nothing in common with the script's model,
+ * and an own loop tries it in its first step. */
 static bool has_script_to_try(const struct job_spec *spec)
 {
     return spec->own_loop && spec->worker.program && job_export_needs_script(spec) &&
-           !spec->recovery.student && !has_container(spec) && !switch_is("off");
+           (spec->torchrun || !spec->recovery.student) && !has_container(spec) && !switch_is("off");
 }
 
 /* A job that meets its time limit here is not requeued. */

@@ -88,7 +88,7 @@ void check_formats(struct job *job, const struct tree *root)
     struct job_quantize *q = &job->spec.quantize;
     if (!tree_at(root, "export.gate.max_total_drop"))
         q->max_total_drop = TOTAL_DROP_UNSET;
-    if (job->spec.export_file && !job->spec.torchrun)
+    if (job->spec.export_file && !job->spec.torchrun && !job->spec.recovery.teacher)
         refuse(job, root, "export.script",
                "a file needs `parallel: torchrun`; other scripts call run.export themselves");
     if (job->spec.export_script == EXPORT_SCRIPT_START && job->spec.torchrun)

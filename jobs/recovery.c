@@ -1,5 +1,5 @@
-/* export.shrink, export.recover, and export.prune of an own loop: their rules, and what the script
- * of the recovery run is told (python/viaduct/shrink/). */
+/* export.shrink, export.recover, and export.prune of an own loop or an unchanged program: their
+ * rules, and what the script of the recovery run is told (python/viaduct/shrink/). */
 #include <inttypes.h>
 #include <stdlib.h>
 #include <string.h>
@@ -29,7 +29,7 @@ static void check_own_loop(struct job *job, const struct tree *root)
         problem_at(job, tree_at(root, path), path,
                    job->spec.worker.program ? "port the script to its own loop, or use export.prune"
                                             : "use export.prune and export.quantize",
-                   "a recovery run needs a PyTorch script with `parallel: script`");
+                   "a recovery run needs a PyTorch program with `parallel: script` or `torchrun`");
 }
 
 static void check_shrink(struct job *job, const struct tree *root)
@@ -57,17 +57,23 @@ static void check_shrink(struct job *job, const struct tree *root)
             }
 }
 
+static void check_unchanged(struct job *job, const struct tree *root)
+{
+    const struct job_spec *s = &job->spec;
+    if (s->recovery.teacher)
+        problem_at(job, tree_at(root, "export.recover.teacher"), "export.recover.teacher",
+                   "remove it", "only Viaduct sets this key, in the spec of the recovery run");
+    else if (job_recovers(s) && !s->export_file)
+        problem_at(job, tree_at(root, "export"), "export",
+                   "set export.script to a file whose function export() returns {\"train\": DATA}",
+                   "export.shrink, prune and quantize.aware train the model again, and need the "
+                   "training data for that");
+}
+
 void check_recovery(struct job *job, const struct tree *root)
 {
     struct job_spec *s = &job->spec;
     struct job_recovery *r = &s->recovery;
-    if (s->torchrun && (r->given || job_recovers(s) || s->prune.sparsity > 0)) {
-        problem_at(job, tree_at(root, "export"), "export",
-                   "remove export.shrink, prune, recover and quantize.aware",
-                   "a recovery run needs `parallel: script`; Viaduct cannot train the model of an "
-                   "unchanged program again");
-        return;
-    }
     if (!s->own_loop) {
         check_own_loop(job, root);
         return;
@@ -76,6 +82,8 @@ void check_recovery(struct job *job, const struct tree *root)
     r->prune_epochs = s->prune.epochs;
     s->prune.sparsity = s->prune.epochs = 0;
     check_shrink(job, root);
+    if (s->torchrun)
+        check_unchanged(job, root);
     refuse_both(job, root, "export.recover.steps", "export.recover.epochs");
     if (r->given && !job_recovers(s))
         problem_at(job, tree_at(root, "export.recover"), "export.recover",
@@ -86,9 +94,28 @@ void check_recovery(struct job *job, const struct tree *root)
                    "with 0, export.shrink.student would learn nothing from the trained model");
 }
 
+/* The second run is an own loop. Viaduct saves its state, and it has no collectives of a program.
+ * worker.program stays, because export() imports the modules beside it. */
+static void forget_program(struct job_spec *s)
+{
+    s->torchrun = false;
+    s->worker.resume_args = NULL;
+    s->worker.resume_arg_count = 0;
+    s->worker.restarts_always = s->worker.trusts_command = false;
+    s->checkpoint_folder = s->checkpoint_marker = NULL;
+    s->checkpoint_missing_ok = false;
+    s->checkpoint_logs = s->checkpoint_state = s->checkpoint_local = (struct job_patterns){0};
+    s->keep_inside = s->keep_global = (struct job_patterns){0};
+    s->between.lend = (struct job_lend){0};
+    for (uint32_t i = 0; i < s->site_count; i++)
+        s->sites[i].connections = 0;
+}
+
 void job_make_recovery(struct job *job, const char *teacher)
 {
     struct job_spec *s = &job->spec;
+    if (s->torchrun)
+        forget_program(s);
     s->recovery.given = true;
     s->recovery.teacher = arena_strdup(&job->arena, teacher);
     CHECK(s->recovery.teacher != NULL);
@@ -204,6 +231,10 @@ char *job_recovery_json(const struct job_spec *spec, bool only_training)
     if (r->teacher && !only_training) {
         fputs(", \"teacher\": ", f);
         print_text(f, r->teacher);
+    }
+    if (spec->export_file && !only_training) {
+        fputs(", \"script\": ", f);
+        print_text(f, spec->export_file);
     }
     fputs("}", f);
     CHECK(fclose(f) == 0);

@@ -115,15 +115,16 @@ static char *find_command(const struct job_worker *w, const char *name)
     return NULL;
 }
 
-static bool is_torchrun(const struct job_worker *w)
+/* Whether a rank is a module of Viaduct, whatever the program is. */
+static bool starts_module(const struct job_worker *w)
 {
-    return w->own_loop && w->own_loop->torchrun;
+    return w->own_loop && (w->own_loop->torchrun || job_recovers_saved(w->own_loop));
 }
 
 bool job_worker_is_python(const struct job_worker *w)
 {
     char head[4096];
-    if (is_torchrun(w) || names_python(w->program))
+    if (starts_module(w) || names_python(w->program))
         return true;
     for (uint32_t i = 0; i < w->arg_count; i++)
         if (names_python(w->args[i]))
@@ -149,7 +150,7 @@ const char *job_worker_variable(const struct job_worker *w, const char *name)
 
 int job_worker_python(const struct job_worker *w, char **out, struct err *err)
 {
-    bool needed = is_torchrun(w) || is_python(w->program);
+    bool needed = starts_module(w) || is_python(w->program);
     *out = needed ? find_command(w, "python3") : NULL;
     return *out || !needed
                ? 0

@@ -68,7 +68,8 @@ static void add_own_files(const struct job_worker *w, struct worker_command *c)
     const char *path = job_worker_variable(w, "PYTHONPATH");
     c->tell.library = c->text[LIBRARY] = library;
     /* The hook adapts trainers. With `parallel: torchrun`, the parent adds it for the program. */
-    char *hook = w->own_loop && !w->own_loop->torchrun ? find_beside(own, hooks, "") : NULL;
+    bool adapts = w->own_loop && !w->own_loop->torchrun && !job_recovers_saved(w->own_loop);
+    char *hook = adapts ? find_beside(own, hooks, "") : NULL;
     if (package || hook)
         c->text[PYTHONPATH] =
             text_of("PYTHONPATH=%s%s%s%s%s", hook ? hook : "", hook && package ? ":" : "",
@@ -134,6 +135,9 @@ int worker_command(const struct job_worker *w, struct worker_command *out, struc
     if (w->own_loop && w->own_loop->torchrun) { /* the parent, which starts the program */
         out->argv[n++] = "-m";
         out->argv[n++] = "viaduct.world";
+    } else if (w->own_loop && job_recovers_saved(w->own_loop)) { /* it never starts the program */
+        out->argv[n++] = "-c";
+        out->argv[n++] = PYTHON_MAIN("viaduct.shrink.saved", "main");
     }
     if (out->program)
         out->argv[n++] = w->program;

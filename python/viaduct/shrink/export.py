@@ -21,7 +21,7 @@ from .script import Script
 from .task import Task
 
 
-class _Work(OwnWork):
+class StudentWork(OwnWork):
     """The student has its weights already."""
 
     def __init__(self, run: ExportRun, task: Task, student: torch.nn.Module) -> None:
@@ -39,7 +39,7 @@ class _Work(OwnWork):
 class _Pipeline(Pipeline):
     """The model as trained is another module here, not other weights of the same."""
 
-    def __init__(self, work: _Work, teacher: torch.nn.Module) -> None:
+    def __init__(self, work: StudentWork, teacher: torch.nn.Module) -> None:
         super().__init__(work)
         self._teacher, self.request = teacher, {**self.request, "trained": "the teacher"}
 
@@ -99,4 +99,7 @@ class StudentExport(Script, ExportRun):
                 parameter.data = parameter.data.to(dtype)
         told = {"parameters_before": size_of(task.teacher), "parameters_after": size_of(student),
                 "sparsity": sparsity, "summary": made["summary"]}
-        return {**_Pipeline(_Work(self, task, student), task.teacher).run(), "shrink": told}
+        return {**_Pipeline(self._work(task, student), task.teacher).run(), "shrink": told}
+
+    def _work(self, task: Task, student: torch.nn.Module) -> StudentWork:
+        return StudentWork(self, task, student)

@@ -24,7 +24,7 @@ from .export import StudentExport
 from .recover import Lesson, batches_of_pass, recover
 from .script import Script, in_these_words
 from .student import cuts_of
-from .task import clone
+from .task import Task, clone
 
 TRIAL_PARAMETERS = 200_000_000      # a trial takes the memory of three more such models
 
@@ -86,9 +86,13 @@ class FirstRun(Script):
             batches_of_pass(next(loader for loader, _ in self._asked if loader.samples))
         cuts_of(self.module, self.wishes, self.options.get("student"))
         if self._is_small:
-            lesson = Lesson(self.task(clone(self.module), [self._batch]), self.wishes)
-            lesson.maker.choose(None)
-            lesson.backward(lesson.task.samples[0])
+            try_lesson(self.task(clone(self.module), [self._batch]), self.wishes)
+
+
+def try_lesson(task: Task, wanted: wishes.Wishes) -> None:
+    lesson = Lesson(task, wanted)
+    lesson.maker.choose(None)
+    lesson.backward(task.samples[0])
 
 
 def _without_autocast() -> Any:

@@ -37,6 +37,20 @@ def in_these_words() -> Iterator[None]:
         raise
 
 
+def resized(asked: dict[str, Any], loader: Loader, batch: int | None) -> dict[str, Any]:
+    """asked: the arguments that have made the loader. batch: export.recover.batch."""
+    if not batch:
+        return asked
+    if loader.batch_size is None:
+        raise ExportError("export.recover.batch cannot change batches that the script's "
+                          "data set or batch sampler makes. Remove that key")
+    asked = {**asked, "batch_size": batch}
+    if asked.get("batch_sampler") is not None:
+        asked.update(sampler=asked["batch_sampler"].sampler, batch_sampler=None,
+                     drop_last=loader.drop_last)
+    return asked
+
+
 class Script(Run):
     """Comes before a kind of Run among the bases, and notes what the script tells it."""
 
@@ -104,15 +118,7 @@ class Script(Run):
         if batches is not None:
             asked = {**asked, "batch_size": UNSET, "sampler": None, "batch_sampler": batches,
                      "seed": self._settings.seed}
-        if self.wishes.batch:
-            if loader.batch_size is None:
-                raise ExportError("export.recover.batch cannot change batches that the script's "
-                                  "data set or batch sampler makes. Remove that key")
-            asked = {**asked, "batch_size": self.wishes.batch}
-            if asked.get("batch_sampler") is not None:
-                asked.update(sampler=asked["batch_sampler"].sampler, batch_sampler=None,
-                             drop_last=loader.drop_last)
-        return asked
+        return resized(asked, loader, self.wishes.batch)
 
     def task(self, teacher: torch.nn.Module, batches: Any = None) -> Task:
         """teacher: `module` or a copy, which is changed. batches: by default the first ones."""

@@ -45,6 +45,7 @@ class Wishes:
     freeze: tuple[str, ...] = ()
     precision: str = "auto"
     teacher: str | None = None      # None in the run that trains the teacher
+    script: str | None = None       # export.script of an unchanged program
 
     def identity(self) -> str:
         """What decides the student's first weights, and so cannot change at a resume."""
@@ -87,7 +88,8 @@ def parse(text: str) -> Wishes:
                           tuple(said.get("formats") or ()),
                           Layers(quantize.get("layers", ()), quantize.get("skip", ())))
         return Wishes(**{**_section(said, "shrink"), **_section(said, "prune"), "aware": aware,
-                         **_section(said, "recover"), "teacher": said.get("teacher")})
+                         **_section(said, "recover"), "teacher": said.get("teacher"),
+                         "script": said.get("script")})
     except (ValueError, TypeError, AttributeError, RecursionError) as why:
         raise ExportError(f"{VARIABLE} cannot be read ({why}). Install the viaduct command and its "
                           "Python package from one version") from None

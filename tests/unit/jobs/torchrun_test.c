@@ -31,7 +31,7 @@ static void keys_without_effect_are_refused(void **state)
         {"checkpoint.to=['s3://b/x']", "checkpoint.to", "names no folder"},
         {"checkpoint.folder='s3://b/x'", "checkpoint.folder", "site's disk"},
         {"checkpoint.folder=''", "checkpoint.folder", "1 to"},
-        {"export={to: [safetensors], prune: {sparsity: 0.5}}", "export", "recovery run"},
+        {"export={to: [safetensors], prune: {sparsity: 0.5}}", "export", "the training data"},
         {"worker.program=no-such-command", "worker.program", "no command on the PATH"},
         {"worker.program=./sh", "worker.program", "cannot open"}};
     for (unsigned i = 0; i < ARRAY_LEN(cases); i++) {
@@ -89,6 +89,36 @@ static void the_resolved_spec_reads_again(void **state)
         assert_string_equal(b.spec.checkpoint_folder, "out");
         assert_int_equal(b.spec.worker.resume_args != NULL, i > 0);
         assert_int_equal(b.spec.between.wait_s, WAIT_FOREVER);
+        job_fini(&a);
+        job_fini(&b);
+    }
+}
+
+/* The keys of a program would be refused in the second run, and only after the training. */
+static void its_recovery_run_is_an_own_loop(void **state)
+{
+    (void)state;
+    static const char text[] =
+        "viaduct: v1\nname: job\nparallel: torchrun\n"
+        "worker: {program: sh, resume_args: [-r], restart: always, exit_code: command}\n"
+        "coordinator: {listen: '0.0.0.0:7000', address: 'here:7000'}\n"
+        "sites: [{name: a}, {name: b, via: join, connections: 16}]\n"
+        "checkpoint: {folder: out, every: 5m, missing_ok: true, logs: [a], state: [b], local: [c], "
+        "marker: d}\n"
+        "export: {script: export.py, prune: {sparsity: 0.5}, quantize: {aware: true}}\n";
+    static const char *const syncs[] = {
+        "sync.between={lend: auto, codec: bf16}",
+        "sync.between={mode: local, codec: int4, overlap: 2, outer: auto, keep_global: [x], "
+        "keep_inside: ['a.py:f']}"};
+    for (unsigned i = 0; i < ARRAY_LEN(syncs); i++) {
+        load(&a, text, syncs[i], NULL);
+        assert_true(job_starts_recovery(&a.spec) && !job_recovers_saved(&a.spec));
+        job_make_recovery(&a, "../ckpt/{site}/step-00000009");
+        load(&b, a.resolved_yaml, NULL, NULL);
+        assert_string_equal(a.resolved_yaml, b.resolved_yaml);
+        assert_true(job_recovers_saved(&b.spec) && b.spec.own_loop && !b.spec.torchrun);
+        assert_int_equal(b.spec.between.mode, a.spec.between.mode);
+        assert_int_equal(b.problems.count, 0);
         job_fini(&a);
         job_fini(&b);
     }
@@ -198,6 +228,7 @@ int main(void)
         cmocka_unit_test(a_misspelt_mode_is_one_error),
         cmocka_unit_test(the_resolved_spec_keeps_lending),
         cmocka_unit_test(the_resolved_spec_reads_again),
+        cmocka_unit_test(its_recovery_run_is_an_own_loop),
         cmocka_unit_test(a_resume_keeps_the_mode_and_a_folder),
         cmocka_unit_test(a_site_that_joins_gets_no_file_for_a_command)};
     return cmocka_run_group_tests_name("specs of unchanged programs", tests, NULL, NULL);

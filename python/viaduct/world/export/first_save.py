@@ -21,8 +21,9 @@ from pathlib import Path
 from typing import Any, Callable
 
 from ...common import room
+from ...shrink import wishes as shrinking
 from .. import processes
-from . import sandbox
+from . import sandbox, sent_script
 
 MEMORY_BYTES, PATIENCE_S = 3 << 30, 600
 # A save in a format that the export does not read. Other files may be data, or the program's notes.
@@ -42,6 +43,21 @@ class Look:
         is_off = os.environ.get("VIADUCT_EXPORT_TRIAL") == "off"
         self._wishes, self._tell = torchrun.get("export"), tell
         self._is_due = bool(self._wishes) and not is_off
+        self._site_is_due = self._is_due
+        if self._wishes and self._wishes["file"]:
+            self._wishes["file"] = sent_script.find(self._wishes["file"], self._wishes["program"],
+                                                    os.environ.get("VIADUCT_RUN", ""))
+
+    def at_site(self) -> None:
+        """Each site needs more for a recovery run. The trial has seen only the first machine."""
+        if self._site_is_due and os.environ.get(shrinking.VARIABLE):
+            self._site_is_due = False
+            lacks, file = shrinking.from_environment().missing(), self._wishes["file"]
+            if not os.path.isfile(file):
+                lacks.append(f"export.script is missing. Copy it to {os.path.abspath(file)}")
+            if lacks:
+                self._tell(f"the recovery run will fail at site {os.environ['VIADUCT_SITE']}: "
+                           + ". ".join(lacks))
 
     def at(self, folder: os.PathLike[str]) -> None:
         if self._is_due:
@@ -74,6 +90,27 @@ def _options(wishes: dict[str, Any]) -> dict[str, Any]:
         return stage.options_of(wishes["file"], wishes["program"])
 
 
+def _try_cuts(source: Any, saved: Any, options: dict[str, Any]) -> None:
+    """Raises what export.shrink would raise for the saved config of a model of transformers."""
+    import torch
+    import transformers
+
+    from ...shrink.student import cuts_of
+    from .models import TASKS
+    if saved.kind == "adapter":
+        adapter = source.settings(saved, "adapter_config.json")
+        config = transformers.AutoConfig.from_pretrained(adapter["base_model_name_or_path"],
+                                                         trust_remote_code=False)
+        name = TASKS.get(adapter.get("task_type"), "AutoModel")
+    else:
+        said = source.settings(saved, "config.json")
+        config, name = transformers.AutoConfig.for_model(**said), said["architectures"][0]
+    kind = getattr(transformers, name)
+    with torch.device("meta"):
+        model = getattr(kind, "from_config", kind)(config)
+    cuts_of(model, shrinking.from_environment(), options.get("student"))
+
+
 def problem(folder: str, wishes: dict[str, Any]) -> str | None:
     """Empty if none is known. None if the copy has no save yet."""
     from ...compress.needs import ExportError
@@ -100,11 +137,17 @@ def problem(folder: str, wishes: dict[str, Any]) -> str | None:
             if model is not None:
                 from .models import try_shapes
                 try_shapes(model, weights.tensors)
+        if os.environ.get(shrinking.VARIABLE) and model is None:    # else the trial has tried it
+            from .models import NO_CONFIG
+            if saved.kind == "bare":
+                return NO_CONFIG
+            _try_cuts(source, saved, options)
     except choice.NoModel as why:
         # A named file may be one that the program writes at its end.
         return "" if named or has_tensors else str(why)
     except ExportError as why:
-        return str(why)
+        from .stage import in_these_words
+        return in_these_words(str(why))
     return ""
 
 

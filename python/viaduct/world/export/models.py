@@ -19,6 +19,7 @@ from .saves.tensors import Tensor
 
 GIVE_MODEL = ('Write a file whose function export() returns {"model": MODULE, "eval": DATA}, and '
               "run `viaduct export RUN export.script=FILE.py`")
+NO_CONFIG = f"the program has saved weights without a config.json. {GIVE_MODEL}"
 TASKS = {"CAUSAL_LM": "AutoModelForCausalLM", "SEQ_2_SEQ_LM": "AutoModelForSeq2SeqLM",
          "SEQ_CLS": "AutoModelForSequenceClassification", "FEATURE_EXTRACTION": "AutoModel",
          "TOKEN_CLS": "AutoModelForTokenClassification",
@@ -133,7 +134,7 @@ def load(kind: str, weights: Path, given: torch.nn.Module | None) -> torch.nn.Mo
             _fill(given, tensors)
         return given
     if kind == "bare":
-        raise ExportError(f"the program has saved weights without a config.json. {GIVE_MODEL}")
+        raise ExportError(NO_CONFIG)
     if weights.with_name("modules.json").exists():
         raise ExportError("the model of sentence-transformers has further modules, such as its "
                           f"pooling, which the export would lose. {GIVE_MODEL}")

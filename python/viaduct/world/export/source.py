@@ -5,10 +5,11 @@ import contextlib
 import hashlib
 import io
 import itertools
+import json
 import posixpath
 from collections.abc import Collection, Iterator
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ... import safetensors_header
 from ...compress.needs import ExportError
@@ -79,6 +80,11 @@ class Source:
             self._windows.pop(path, None)       # a folder may have a million other files
             return []
         return groups.find(save.root, save.tensor)
+
+    def settings(self, saved: choice.Saved, name: str) -> Any:
+        """A JSON file beside the weights."""
+        window = self._open(posixpath.join(saved.folder, name))
+        return json.loads(window.read(window.size_bytes))
 
     def groups_of(self, path: str) -> list[groups.Group]:
         """Empty for a file of another format. A damaged save is an error, and not passed over."""

@@ -5,12 +5,14 @@ import ast
 import contextlib
 import json
 import os
+import re
 import runpy
 import shutil
 import sys
 import traceback
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Callable, NamedTuple
 
 from ...compress import finite
 from ...compress.needs import ExportError, check_packages, outlasts_training, without_nan
@@ -18,7 +20,10 @@ from ...compress.progress import say
 from . import choice, edits, files, own_loading
 from .source import Source
 
-OPTIONS = ("weights", "model", "eval", "calibration", "metric", "inputs", "tokenizer")
+OPTIONS = ("weights", "model", "eval", "calibration", "metric", "inputs", "tokenizer", "train",
+           "loss", "student")
+# From the request, the result of export() and the files that it has opened, to the answer.
+Export = Callable[[dict[str, Any], dict[str, Any], set[str]], dict[str, Any]]
 
 
 class Taken(NamedTuple):
@@ -28,8 +33,11 @@ class Taken(NamedTuple):
     doubt: str      # a warning, if the user may have meant another save
 
 
-def options_of(script: str | None, program: str = "") -> dict[str, Any]:
-    """The file is read before it runs, because it could be the training program."""
+def options_of(script: str | None, program: str = "", first: Sequence[str] = ()) -> dict[str, Any]:
+    """The file is read before it runs, because it could be the training program.
+
+    first: folders whose modules come before those beside the file.
+    """
     if script is None:
         return {}
     path = Path(script).absolute()
@@ -38,7 +46,7 @@ def options_of(script: str | None, program: str = "") -> dict[str, Any]:
     if not any(isinstance(node, ast.FunctionDef) and node.name == "export"
                for node in ast.parse(path.read_bytes(), script).body):
         raise ExportError(f"export.script: {script} must define a function export()")
-    sys.path.insert(0, str(path.parent))
+    sys.path[:0] = [*first, str(path.parent)]
     if program.endswith(".py"):     # a joined site has the program's modules in another folder
         sys.path.append(str(Path(program).absolute().parent))
     options = runpy.run_path(str(path))["export"]()
@@ -74,8 +82,8 @@ def _doubt(saved: choice.Saved, options: dict[str, Any], source: Source, read: l
     return f"The export has taken {saved.path} and not {other}. {how}"
 
 
-def _weights(request: dict[str, Any], options: dict[str, Any], source: Source,
-             opened: set[str]) -> Taken:
+def take_weights(request: dict[str, Any], options: dict[str, Any], source: Source,
+                 opened: set[str]) -> Taken:
     top, named = Path(request["dir"], "saved"), options.get("weights")
     top.mkdir()
     own = options["model"].state_dict() if "model" in options else {}
@@ -97,7 +105,8 @@ def _weights(request: dict[str, Any], options: dict[str, Any], source: Source,
     return Taken(saved, weights, entries + choice.left_out(saved, beside), doubt)
 
 
-def _export(request: dict[str, Any], options: dict[str, Any], opened: set[str]) -> dict[str, Any]:
+def export_saved(request: dict[str, Any], options: dict[str, Any],
+                 opened: set[str]) -> dict[str, Any]:
     top = Path(request["dir"])
     if request.get("trial"):
         if "model" not in options:      # only the program has it: see outlook.py
@@ -105,7 +114,7 @@ def _export(request: dict[str, Any], options: dict[str, Any], opened: set[str]) 
         from .work import trial
         return trial(request, options)
     source = Source(request["folder"])
-    saved, weights, left_out, doubt = _weights(request, options, source, opened)
+    saved, weights, left_out, doubt = take_weights(request, options, source, opened)
     if left_out:
         say(f"leaves out what the program has saved beside the weights: {choice.counted(left_out)}")
     has_diverged = saved.written.step >= source.copy.label.get("nan_step", saved.written.step + 1)
@@ -128,15 +137,22 @@ def _export(request: dict[str, Any], options: dict[str, Any], opened: set[str]) 
     return answer
 
 
-def main() -> int:
-    request = json.loads(Path(os.environ["VIADUCT_EXPORT_REQUEST"]).read_bytes())
+def in_these_words(text: str) -> str:
+    """The errors of other modes name a call of their scripts."""
+    return re.sub(r"(before (the|its) loop: )?run\.(leave|export)\(",
+                  "let export.script return dict(", " ".join(text.split()))
+
+
+def main(export: Export = export_saved, **changes: object) -> int:
+    """changes: of the request."""
+    request = {**json.loads(Path(os.environ["VIADUCT_EXPORT_REQUEST"]).read_bytes()), **changes}
     options = None
     try:
         check_packages(",".join(request["formats"]))
         with edits.handled(request) as warning:
             with own_loading.opened_files() as opened:
                 options = options_of(request.get("script"), request.get("program", ""))
-            answer = _export(request, options, opened)
+            answer = export(request, options, opened)
         if text := warning():
             answer["warning"] = "; ".join(filter(None, [answer.get("warning"), text]))
     except Exception as why:        # also of a library, or of the user's functions
@@ -149,7 +165,6 @@ def main() -> int:
     # Also after an error, so that a full disk has room for the answer.
     shutil.rmtree(Path(request["dir"], "saved"), ignore_errors=True)
     for key in answer.keys() & {"error", "failure"}:
-        answer[key] = " ".join(answer[key].split()).replace("run.leave(",
-                                                            "let export.script return dict(")
+        answer[key] = in_these_words(answer[key])
     Path(request["answer"]).write_text(json.dumps(without_nan(answer)))
     return 1 if "error" in answer else 0

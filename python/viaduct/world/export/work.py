@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch.utils.data import (DataLoader, DistributedSampler, RandomSampler, SequentialSampler,
+                              Subset)
 
 from ...compress import pretrained
 from ...compress.batches import Data, Inputs, forward_names, is_indexed, values_of
@@ -64,20 +66,35 @@ class OwnText:
         return tokens
 
 
+def _takes_all(loader: DataLoader[Any]) -> bool:
+    """Another sampler may select a part, such as the training's share of a split."""
+    return loader.batch_size is not None and type(loader.sampler) in (
+        SequentialSampler, RandomSampler, DistributedSampler) and is_indexed(loader.dataset)
+
+
+def training_samples(options: dict[str, Any], seed: int) -> Data:
+    """For the calibration, and for a gate without `eval`."""
+    key = next(each for each in ("calibration", "train", "eval") if each in options)
+    data, size, collate = options[key], 1, None
+    if key == "train" and isinstance(data, DataLoader) and _takes_all(data):
+        data, size, collate = data.dataset, min(data.batch_size or 1, BATCH_SIZE), data.collate_fn
+    if is_indexed(data):        # it may be sorted by class
+        order = torch.randperm(len(data), generator=torch.Generator().manual_seed(seed))
+        data = Subset(data, order.tolist())
+    return Data(data, size, collate)
+
+
 class SavedWork(Work):
     """The model has its weights already, and stage.py publishes the saved files."""
 
     def __init__(self, request: dict[str, Any], model: torch.nn.Module,
                  options: dict[str, Any]) -> None:
         run = types.SimpleNamespace(request=request, model=model, batch_size=1, collate=None)
-        super().__init__(run, options["eval"], options.get("metric"), options.get("inputs"), None,
-                         options["tokenizer"])
-        data = options.get("calibration", options["eval"])
-        if is_indexed(data):        # it may be sorted by class
-            generator = torch.Generator().manual_seed(request["seed"])
-            order = torch.randperm(len(data), generator=generator).tolist()
-            data = torch.utils.data.Subset(data, order)
-        self._calibration = Data(self.eval if data is options["eval"] else data)
+        super().__init__(run, options.get("eval"), options.get("metric"), options.get("inputs"),
+                         None, options["tokenizer"])
+        if self.eval is not None and not is_indexed(options["eval"]):
+            options = {**options, "eval": self.eval}        # a generator runs once
+        self._calibration = training_samples(options, request["seed"])
         if next(iter(self._calibration), None) is None:
             raise ExportError("the data of export.script has no sample")
         if "use_cache" in forward_names(model):
@@ -128,11 +145,16 @@ def trial(request: dict[str, Any], options: dict[str, Any]) -> dict[str, Any]:
     if "tokenizer" not in options and _writes_text(model):
         request["formats"] = ["huggingface" if each == "gguf" else each
                               for each in request["formats"]]
-    if "eval" in options:
+    if options.keys() & {"eval", "train"}:
         return SavedWork(request, model, {"tokenizer": None, **options}).run_all()
     if not _writes_text(model) and not is_too_large(model, request):
         _unjudged(request, model, None)
     return {}
+
+
+def copy_processors(saved: Path, into: Path) -> None:
+    for path in saved.glob("*processor_config.json") if into.is_dir() else ():
+        shutil.copyfile(path, into / path.name)
 
 
 def export(request: dict[str, Any], options: dict[str, Any], kind: str, weights: Path,
@@ -141,7 +163,7 @@ def export(request: dict[str, Any], options: dict[str, Any], kind: str, weights:
     model = models.load(kind, weights, options.get("model")).cpu().eval()
     if "tokenizer" not in options:
         options["tokenizer"] = models.tokenizer_of(weights.parent)
-    if "eval" in options:
+    if options.keys() & {"eval", "train"}:
         answer = SavedWork(request, model, options).run_all()
     elif _writes_text(model):
         say("without samples from export.script, the gate uses text that the saved model writes")
@@ -152,7 +174,5 @@ def export(request: dict[str, Any], options: dict[str, Any], kind: str, weights:
         answer.update(eval=None, trained=None, evaluation=None, on_generated_text=True)
     else:
         answer = {"models": plain["models"] + _unjudged(request, model, options["tokenizer"])}
-    folder = Path(request["dir"], "huggingface")
-    for path in weights.parent.glob("*processor_config.json") if folder.is_dir() else ():
-        shutil.copyfile(path, folder / path.name)
+    copy_processors(weights.parent, Path(request["dir"], "huggingface"))
     return {**answer, "base_model": models.base_name(weights.parent)}

@@ -180,6 +180,7 @@ class Copier:
             if not self._shelf.owed:
                 self._link.saved(self._shelf.step, False)
             self._was_behind, self._saves_before = False, self._saves
+            self._export.at_site()
             if self._sites.own == 0 and self._shelf.newest:
                 self._export.at(self._shelf.newest.folder)
 

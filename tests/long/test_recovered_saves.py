@@ -1,0 +1,185 @@
+"""The recovery run of an unchanged program, from the training to the student's files."""
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import harness
+import pytest
+import torch
+import transformers
+from safetensors.torch import load_file
+from world.runs import World
+
+sys.path.append(str(harness.ROOT / "tests/compress"))
+import tiny_llama  # noqa: E402
+
+PROGRAM = harness.ROOT / "tests/world/scripts/recovered.py"
+EXPORT = "import train\ndef export():\n    return {{**train.export(), {more}}}\n"
+STEPS = 40
+
+
+class Recovered(World):
+    def __init__(self, folder: Path, export: dict[str, Any], **options: Any) -> None:
+        self.notes = folder / "notes"
+        self.notes.mkdir()
+        super().__init__(folder, folder / "work/train.py", saves="out", resume_args=[],
+                         worker={"env": {"NOTES": str(self.notes)}}, export=export, **options)
+        shutil.copy(PROGRAM, folder / "work/train.py")
+        self.second = self.dir / "recovery"
+        self.returns("")
+
+    def returns(self, more: str) -> None:
+        (self.folder / "work/export.py").write_text(EXPORT.format(more=more))
+
+    def story(self) -> str:
+        return f"{super().story()}\n{harness.logs(self.second)}"
+
+    def exports(self, *keys: str, code: int = 0) -> None:
+        assert self.viaduct("export", self.dir, *keys).wait() == code, self.story()
+
+    def student(self) -> dict[str, Any]:
+        """The section `export` of a completed recovery from the first run's weights."""
+        first, second = harness.report(self.dir), harness.report(self.second)
+        assert (second["status"], second["steps"]) == ("completed", STEPS), self.story()
+        assert second["lineage"]["recovers"]["weights_sha256"] == first["weights_sha256"]
+        return second["export"]
+
+    def held(self, process: subprocess.Popen[bytes], count: int) -> list[int]:
+        def pids() -> list[int]:
+            assert process.poll() is None, self.story()
+            return [int(path.name[len("held-"):]) for path in self.notes.glob("held-*")]
+        self.wait_for(lambda: len(pids()) >= count)
+        return pids()
+
+
+def wishes(**keys: Any) -> dict[str, Any]:
+    return {"script": "export.py", "recover": {"steps": STEPS}, "gate": {
+        "max_drop": 0.05, "max_total_drop": 0.05}, **keys}
+
+
+def zeros(run: Path) -> float:
+    tensors = load_file(run / "export/float/model.safetensors")
+    return float(torch.cat([tensors[name].flatten() == 0 for name in ("0.weight", "3.weight")])
+                 .float().mean())
+
+
+def test_two_sites_prune_and_quantize(workspace: Path) -> None:
+    world = Recovered(workspace, wishes(prune={"sparsity": 0.5}, quantize={"bits": 8},
+                                        registry=str(workspace / "models")), ranks=(2, 1))
+    world.completed()
+    told = world.student()
+    assert told["served"]["quantized"] and told["served"]["passed"], told
+    assert zeros(world.dir) == 0 and zeros(world.second) == pytest.approx(0.5, abs=0.01)
+    # The gate's reference is the model that the program has saved.
+    assert harness.report(world.second)["eval"]["accuracy"] > 0.95
+    assert not world.notices("export_will_fail")
+    assert not harness.events(world.second, "notice")
+    versions = harness.viaduct("models", "ls", "world", "--registry", workspace / "models", "--json")
+    assert len(json.loads(versions.stdout)["versions"]) == 1
+
+    # In the first 5 steps three ranks read 240 of the 256 samples, each once.
+    read = [path.read_text().split()[:5 * 16] for path in world.notes.glob("read-*")]
+    assert len(read) == 3 and len({index for each in read for index in each}) == 240
+
+    world.returns('"weights": "epoch-0.pt"')
+    world.exports(code=3)
+    assert "now takes other weights (epoch-0.pt)" in world.terminal()
+
+
+def test_a_finished_run_gets_students_and_one_survives_a_stop_and_a_kill(workspace: Path) -> None:
+    world = Recovered(workspace, {})
+    world.completed()
+    keys = "export.script=export.py", f"export.recover.steps={STEPS}", "export.gate.max_total_drop=1"
+    (world.notes / "hold").touch()
+    process = world.viaduct("export", world.dir, *keys, "export.shrink.channels=0.5")
+    os.kill(world.held(process, 2)[0], signal.SIGKILL)
+    stop = world.viaduct("stop", world.dir)
+    (world.notes / "hold").unlink()
+    assert stop.wait() == 0 and process.wait() in (0, 75), world.story()
+    world.exports(*keys, "export.shrink.channels=0.5")
+    shrink = world.student()["shrink"]
+    assert shrink["parameters_after"] < 0.3 * shrink["parameters_before"]
+    assert not list(world.second.glob("state/teacher-*"))
+
+    world.exports(*keys, "export.shrink.student=true", "export.quantize.aware=true")
+    told = world.student()
+    assert "trained for its quantization" in told["shrink"]["summary"]
+    assert load_file(world.second / "export/float/model.safetensors")["0.weight"].shape[0] == 4
+    assert told["served"]["quantized"] and (world.dir / "recovery-1").is_dir()
+
+
+def test_sites_follow_an_encrypted_hub_with_the_code_that_trained(workspace: Path) -> None:
+    key = workspace / "run.key"
+    subprocess.run(["age-keygen", "-o", key], check=True, capture_output=True)
+    world = Recovered(workspace, wishes(prune={"sparsity": 0.5}), hub=True,
+                      encryption={"key": str(key)},
+                      sync={"between": {"mode": "local", "every": 4, "codec": "int8"}})
+    hub, sites = world.start(), []
+    world.wait_for(lambda: (world.dir / "state/tokens/b.token").exists() and (
+        world.dir / "state/coordinator.addr").exists())
+    # A person edits the model during the training, and mends export().
+    program = workspace / "work/train.py"
+    program.write_text(program.read_text().replace("def net(width=16)", "def net(width=24)"))
+    world.returns(f'"loss": lambda output, batch: open("{world.notes}/loss", "w").close() '
+                  "or output.square().mean()")
+    for name in "ab":       # in their own folders, which lack both files
+        sites.append(world.join(name, f"encryption.key={key}",
+                                before=("env", "-C", str(world.site(name)))))
+    world.ends(hub)
+    assert [site.wait() for site in sites] == [0, 0], world.story()
+    assert world.student()["shrink"]["sparsity"] == pytest.approx(0.5, abs=0.01)
+    assert (world.notes / "loss").exists()
+    assert not list(world.dir.rglob("*.safetensors"))
+
+
+@pytest.mark.parametrize(("keys", "more", "words"), [
+    ({"prune": {"sparsity": 0.5}}, '"train": None', "needs the training data"),
+    ({"shrink": {"layers": 1}}, "", "no model of transformers"),
+    ({"shrink": {"student": True}}, '"student": lambda: train.nn.Linear(3, 2)',
+     "cannot be called like the teacher")])
+def test_a_refusal_costs_no_training(workspace: Path, keys: dict[str, Any], more: str,
+                                     words: str) -> None:
+    world = Recovered(workspace, wishes(**keys))
+    world.returns(more)
+    assert world.start().wait() == 3 and not world.dir.exists()
+    assert words in world.terminal() and "run.export" not in world.terminal()
+
+
+TRAINER = """
+import sys, transformers
+sys.path.append({helpers!r})
+import tiny_llama
+words = transformers.AutoTokenizer.from_pretrained({base!r})
+data = [{{**each, "labels": each["input_ids"]}} for each in tiny_llama.samples(words)]
+def export():
+    return {{"train": data, "eval": data}}
+if __name__ == "__main__":
+    model = transformers.AutoModelForCausalLM.from_pretrained({base!r})
+    transformers.Trainer({wrap}(model), transformers.TrainingArguments(
+        "out", max_steps=20, save_steps=10, per_device_train_batch_size=4, learning_rate=0.01,
+        report_to=[], use_cpu=True, disable_tqdm=True),
+        train_dataset=data, processing_class=words).train()
+"""
+
+
+@pytest.mark.parametrize("wrap", ["", "tiny_llama.with_adapters"])
+def test_a_trainers_model_loses_a_layer(workspace: Path, wrap: str) -> None:
+    words, base = tiny_llama.tokenizer(), workspace / "base"
+    config = tiny_llama.new_model(words).config.to_dict()
+    transformers.LlamaForCausalLM(transformers.LlamaConfig(
+        **{**config, "num_hidden_layers": 3})).save_pretrained(base)
+    words.save_pretrained(base)
+    world = Recovered(workspace, wishes(
+        shrink={"layers": 1}, recover={"steps": STEPS, "batch": 4}, to=["huggingface"]))
+    (workspace / "work/train.py").write_text(TRAINER.format(
+        helpers=str(Path(tiny_llama.__file__).parent), base=str(base), wrap=wrap))
+    world.completed()
+    assert world.student()["served"]["passed"] and not world.notices("export_will_fail")
+    folder = world.second / "export/huggingface"
+    assert transformers.AutoModelForCausalLM.from_pretrained(folder).config.num_hidden_layers == 2
+    assert len(transformers.AutoTokenizer.from_pretrained(folder)) == len(words)
