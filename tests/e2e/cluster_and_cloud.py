@@ -1,7 +1,8 @@
 """The cloud machine of docs/guide/slurm.md, tried as a reader would: its commands are taken from its text and typed on a login node, in front of a real Slurm with two nodes, and on
 a cloud machine that reaches nothing but the login node. Each is a host with a network of its own. What the page says that they print is compared. Prints TAP.
 
-A built-in model stands in for the page's program, which tests/cluster runs with the same commands."""
+A built-in model stands in for the page's program, which tests/cluster runs with the same commands.
+"""
 import os
 import re
 import signal
@@ -72,7 +73,8 @@ class Reader:
 
     def writes_spec(self):
         """The page's sites, with a built-in model and an epoch of seconds."""
-        self.follows(("", "login", "viaduct init train --via slurm --cloud login.example.org:7443 --out train.yaml", []))
+        init = "viaduct init train --via slurm --cloud login.example.org:7443 --out train.yaml"
+        self.follows(("", "login", init, []))
         job = self.home["login"] / "train.yaml"
         text = job.read_text().replace("family: cnn", "family: cnn, channels: [4, 4], hidden: [32]")
         for name, dims in (("train-images-idx3", 3), ("train-labels-idx1", 1), ("t10k-images-idx3", 3), ("t10k-labels-idx1", 1)):
