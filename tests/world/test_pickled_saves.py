@@ -358,6 +358,32 @@ def test_a_normalizer_inside_the_save_is_named(form):
     assert groups.left_out(found, groups.below(found, "model")) == ["mean", "scaler", "fitted"]
 
 
+@pytest.mark.parametrize("form", FORMS)
+def test_a_learned_scalar_beside_the_weights_is_named(form):
+    found = groups_in(dumped({
+        "model": trained()[0].state_dict(), "logit_scale": torch.tensor(2.6), "step": 9,
+        "loss_weight": nn.Parameter(torch.tensor(0.5)), "loss": torch.tensor(0.1),
+        "head": {"temperature": torch.tensor(0.07)}, "scaler": {"mean": torch.tensor(0.1)}},
+        **form))
+    assert groups.left_out(found, groups.below(found, "model")) == [
+        "logit_scale", "loss_weight", "head", "scaler"]
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_an_ordinary_save_leaves_nothing_out(form):
+    model, optimizer = trained()
+    one = torch.tensor(1.0)
+    found = groups_in(dumped({
+        "model": model.state_dict(), "opt": optimizer.state_dict(), "step": one, "epoch": one,
+        "seen": torch.tensor(7), "best_val_loss": one, "best_acc1": one, "losses": [one, one],
+        "loss": model(torch.randn(4, 2, 2, 2)).sum(), "metrics": {"mAP": one}, "lr": one,
+        "rng": torch.get_rng_state(), "scaler": {"scale": one, "growth_factor": 2.0},
+        "scheduler": torch.optim.lr_scheduler.StepLR(optimizer, 1).state_dict(),
+        "callbacks": {"ModelCheckpoint": {"kth_value": one, "best_k_models": {"a.ckpt": one}}}},
+        **form))
+    assert groups.left_out(found, groups.below(found, "model")) == []
+
+
 class InMemory(source.Source):
     """Of PATH: (STEP, BYTES)."""
 
@@ -388,6 +414,48 @@ def test_a_later_model_in_an_unread_format_gives_a_warning(path, step, warns):
     saves = InMemory({"step4.pt": (4, dumped(trained()[0])), path: (step, b"other")})
     said = stage._doubt(saves.choose(None, True), {}, saves, [])
     assert f"and not {path}. It cannot read" in said if warns else not said
+
+
+def layer(kind):
+    """Its number in the model, and the value of its weights."""
+    return dumped({f"layers.{kind[0]}.weight": torch.full((2, 2), float(kind[1]))})
+
+
+def exported(tmp_path, monkeypatch, text, **options):
+    """Of words PATH:STEP:LAYER. Returns the warning."""
+    saves = InMemory({path: (each.step, layer(each.content) if each.content else b"PK")
+                      for path, each in listing(text).items()})
+    for entry in saves.copy.entries.values():
+        entry.kind = "file"
+    monkeypatch.setattr(stage.files, "unpack", lambda *_: (tmp_path, []))
+    return stage._weights({"dir": tmp_path, "step": 9}, options, saves, set()).doubt
+
+
+@pytest.mark.parametrize(("text", "named", "other"), [
+    ("ckpt_0.pt:9:01 ckpt_1.pt:9:11", None, "ckpt_1.pt"),
+    ("stage0.pt:8:01 stage1.pt:9:11", None, "stage0.pt"),
+    ("tp0/model.pt:9:01 tp1/model.pt:9:01 tp2/model.pt:9:02", "tp0", "tp2/model.pt")])
+def test_one_part_of_a_model_gives_a_warning(tmp_path, monkeypatch, text, named, other):
+    said = exported(tmp_path, monkeypatch, text, weights=named)
+    assert f"and {other} has other weights. {choice.JOIN_PARTS}." in said
+
+
+@pytest.mark.parametrize(("text", "named"), [
+    ("rank0.pt:9:01 rank1.pt:9:01", None), ("epoch1.pt:9:01 epoch2.pt:9:02", None),
+    ("model_8.pt:8:01 model_9.pt:9:02", None), ("stage1.pt:4:01 stage2.pt:9:11", None),
+    ("best.pt:9:01 last.pt:9:02", "best.pt"), ("step8.pt:8:01 step9.pt:9:", "step8.pt")])
+def test_replicas_and_earlier_saves_are_no_parts(tmp_path, monkeypatch, text, named):
+    assert exported(tmp_path, monkeypatch, text, weights=named) == ""
+
+
+def test_the_model_of_the_user_decides_whether_a_save_is_whole(tmp_path, monkeypatch):
+    assert exported(tmp_path, monkeypatch, "net0.pt:9:01 net1.pt:9:11", weights="net0.pt",
+                    model=nn.Linear(2, 2)) == ""
+
+
+def test_the_files_of_several_ranks_are_refused_with_the_way_to_join_them(tmp_path, monkeypatch):
+    with pytest.raises(ExportError, match="rank0.pt, rank1.pt.*parts of one model"):
+        exported(tmp_path, monkeypatch, "rank0.pt:9:01 rank1.pt:9:11")
 
 
 def test_an_unreadable_pickle_does_not_fail_the_export_of_safetensors():

@@ -1,6 +1,7 @@
 """Which files of a program's folder are its trained model."""
 from __future__ import annotations
 
+import contextlib
 import itertools
 import posixpath
 import re
@@ -15,6 +16,8 @@ from .saves.tensors import Tensor
 
 SUFFIX, INDEX = ".safetensors", ".safetensors.index.json"
 ADAPTER = "adapter_model.safetensors"
+JOIN_PARTS = ('If they are parts of one model, such as the stages of a pipeline, let export() '
+              'load them all and return {"model": MODULE, "weights": False}')
 SHARD = re.compile(r"-\d+-of-\d+\.safetensors$")
 BESIDE = re.compile(r"(.*config|tokenizer|vocab|special_tokens_map|added_tokens|chat_template"
                     r"|modules|merges|spiece|spm|sentencepiece.*)\.(json|txt|model|jinja)")
@@ -200,7 +203,7 @@ def choose(files: Mapping[str, Written], named: str | None, has_steps: bool,
         is_clear = len(found) == 1
     if not is_clear:
         raise ExportError("the program's last save has several models: "
-                          f"{_listed([each.path for each in found])}. {how}")
+                          f"{_listed([each.path for each in found])}. {how}. {JOIN_PARTS}")
     if path is None and (parts := _further_modules(found[0], files)):
         weights = [path for path in parts if not path.endswith(".json")]
         what = f"weights in {min(weights)}" if weights else f"the module {min(parts)}"
@@ -222,6 +225,32 @@ def choose_entry(saved: Saved, found: Collection[groups.Group]) -> dict[str, Ten
     what = "several models" if saved.entry is None else f"no entry '{saved.entry}', but"
     raise ExportError(f"{saved.path} has {what}: {_listed(entries, 8)}. Let export.script return "
                       f'one of them, as in {{"weights": ":{min(each.entry for each in models)}"}}')
+
+
+def other_part(saved: Saved, files: Mapping[str, Written],
+               groups_of: Callable[[str], Collection[groups.Group]],
+               are_equal: Callable[[str, str], bool]) -> str | None:
+    """A file that may have another rank's part of the model. Its path differs only in numbers.
+
+    The saves of a series have equal shapes, and those of replicas have equal weights too.
+    """
+    def shapes(path: str) -> list[dict[str, tuple[int, ...]]]:
+        return [{name: each.shape for name, each in group.tensors.items()}
+                for group in groups.candidates(groups_of(path))]
+
+    def is_part(other: Saved) -> bool:
+        if other.written.step == saved.written.step and _series(other) != _series(saved):
+            return other.path.endswith(INDEX) or not are_equal(saved.path, other.path)
+        return shapes(other.path) not in ([], shapes(saved.path))
+
+    pattern = re.sub(r"\d+", "0", saved.path)
+    for path in sorted(files.keys() - {saved.path}):
+        # The stages of a pipeline may be one step apart.
+        if abs(files[path].step - saved.written.step) <= 1 and re.sub(r"\d+", "0", path) == pattern:
+            with contextlib.suppress(ExportError):      # the user may have passed over that file
+                if is_part(Saved(path, "bare", files[path])):
+                    return path
+    return None
 
 
 def left_out(saved: Saved, files: Mapping[str, Written]) -> list[str]:

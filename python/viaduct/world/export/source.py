@@ -101,7 +101,7 @@ class Source:
             return bool(self.groups_of(path))
         return False
 
-    def _are_equal(self, *paths: str) -> bool:
+    def are_equal(self, *paths: str) -> bool:
         return all(one == other for one, other in itertools.zip_longest(*map(self._digests, paths)))
 
     def _digests(self, path: str) -> Iterator[tuple[object, ...]]:
@@ -129,7 +129,7 @@ class Source:
             return groups.has_model(self.groups_of(path), own) if named is None else (
                 self.has_tensors(path))
 
-        return choice.choose(self.files, named, has_steps, has_weights, self._are_equal)
+        return choice.choose(self.files, named, has_steps, has_weights, self.are_equal)
 
     def later_model(self, saved: choice.Saved) -> str | None:
         """A model of a later step: a pickle after safetensors, or one in an unread format."""

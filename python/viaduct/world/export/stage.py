@@ -99,6 +99,10 @@ def take_weights(request: dict[str, Any], options: dict[str, Any], source: Sourc
         return Taken(saved, top / "model.safetensors", [], "")
     saved = source.choose(named, has_steps, own)
     doubt = _doubt(saved, options, source, read) if named is None else ""
+    if not own and (part := choice.other_part(saved, source.files, source.groups_of,
+                                              source.are_equal)):
+        doubt = (f"The export has only {saved.path}, and {part} has other weights. "
+                 f"{choice.JOIN_PARTS}. {doubt}").strip()
     weights, entries = files.unpack(source, saved, top, own)
     beside = {path: each for path, each in source.files.items()
               if source.copy.entries[path].kind == "file"}

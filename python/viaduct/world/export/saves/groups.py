@@ -15,6 +15,12 @@ _SCALER = re.compile(r"(^|[^a-z])scaler([^a-z]|$)")
 NO_MODEL = re.compile(f"{TRAINING_STATE.pattern}|{_SCALER.pattern}")
 # "opt" is also a model's name, and an optimizer with that name still has param_groups.
 _STATE_ENTRY = re.compile(r"(^|[^a-z])(optim|optimizers?|scheduler|rng)([^a-z]|$)")
+# A loss may have a gradient, and a learned scalar none, so only its name shows a mere record.
+# Lightning keeps its records in `callbacks` and `loops`.
+_RECORD = re.compile(
+    r"(^|[^a-z])((step|epoch|iter|iteration|update|token|sample|count|lr|best|val|valid"
+    r"|eval|test|metric|score|acc|accuracy|ppl|perplexity|grad|sched|callback|loop)s?|loss(es)?"
+    r"|learning_rate|history|scaler\._?scale)([^a-z]|$)", re.IGNORECASE)
 # What torch.compile, activation checkpointing and FSDP put into a name, at any depth.
 _WRAPPERS = re.compile(r"(?<![^.])(_orig_mod|_checkpoint_wrapped_module|_fsdp_wrapped_module)\.")
 TENSORS_MAX, NAME_LETTERS_MAX = 1_000_000, 1000
@@ -26,6 +32,7 @@ class Group(NamedTuple):
     tensors: dict[str, Tensor]
     is_training_state: bool
     arrays: tuple[str, ...] = ()    # the keys of NumPy's arrays of floats, which are never read
+    parameters: frozenset[str] = frozenset()    # the keys that were saved as nn.Parameter
 
 
 def _joined(entry: str, key: object) -> str:
@@ -95,7 +102,9 @@ def find(root: object, tensor_of: TensorOf) -> list[Group]:
         if (count := count + len(tensors) + len(arrays)) > TENSORS_MAX:
             raise ValueError(f"it has more than {TENSORS_MAX} tensors")
         if tensors or arrays:
-            groups.append(Group(entry, tensors, is_state, arrays))
+            parameters = frozenset(_joined("", key) for key, child in children if isinstance(
+                child, StandIn) and child.maker.startswith("torch._utils._rebuild_parameter"))
+            groups.append(Group(entry, tensors, is_state, arrays, parameters))
     return groups
 
 
@@ -127,11 +136,18 @@ def below(groups: Collection[Group], entry: str) -> dict[str, Tensor]:
     return {name.removeprefix(prefix): tensor for name, tensor in named if name.startswith(prefix)}
 
 
+def _is_record(group: Group, key: str) -> bool:
+    """A scalar that only describes the training, such as the best loss."""
+    return not (group.tensors[key].shape or key in group.parameters) and bool(
+        _RECORD.search(_joined(group.entry, key)))
+
+
 def left_out(groups: Collection[Group], taken: Mapping[str, Tensor]) -> list[str]:
-    """The entries with numbers that a model could need, such as those of a normalizer."""
+    """The entries with numbers that a model could need, such as a normalizer or a temperature."""
     ids, names = set(map(id, taken.values())), []
     for group in groups:
-        others = [key for key in _floats(group, 1) if id(group.tensors[key]) not in ids]
+        others = [key for key in _floats(group, 0)
+                  if id(group.tensors[key]) not in ids and not _is_record(group, key)]
         others += () if group.is_training_state else group.arrays
         is_whole = group.entry and others and ids.isdisjoint(map(id, group.tensors.values()))
         names += [group.entry] if is_whole else [
