@@ -56,93 +56,97 @@ nav:
   - Start:
       - Overview: README.md
       - When to choose Viaduct: manual/when-to-choose.md
-      - Install: manual/install.md
-      - First run: manual/first-run.md
       - Concepts and glossary: concepts.md
-  - Run your program:
-      - An unchanged program: manual/torchrun.md
-      - What Viaduct expects of a program: manual/contract.md
-      - A program in a container: manual/containers.md
-      - Write a spec with init: manual/init.md
-      - Rehearse a restart: manual/rehearse.md
-      - GPUs: manual/gpus.md
-  - Add machines:
-      - Choose a topology: manual/topology.md
-      - A second machine: manual/join.md
-      - Slurm: manual/slurm.md
-      - Slurm and a cloud machine: manual/cluster-and-cloud.md
-      - A hub: manual/hub.md
-      - Change a live run: manual/apply.md
-      - Kubernetes and SkyPilot: manual/kubernetes.md
-      - mpirun: manual/mpirun.md
-      - File systems: manual/file-systems.md
-  - Survive failures:
-      - What a failure costs: manual/failures.md
-      - Stops and preemption: manual/preemption.md
-      - Stop and resume: manual/resume.md
-      - Backups and stores: manual/backups.md
-      - The loss of every disk: manual/disaster-recovery.md
-      - Takeover: manual/takeover.md
-  - Cross a slow link: manual/two-sites.md
-  - Share the work of unequal sites: manual/lending.md
-  - Watch:
-      - Monitor: manual/monitoring.md
-      - Notices: manual/notices.md
-      - Disk space and cleaning up: manual/housekeeping.md
-      - Troubleshooting: manual/troubleshooting.md
-  - Serve:
-      - Export and quantize: manual/prune-and-quantize.md
-      - Language models: manual/language-models.md
-      - Model registry: manual/serving.md
-      - Serve a model: manual/model-server.md
-      - Deploy on Kubernetes: manual/deploy.md
-  - Protect:
-      - Access: manual/access.md
-      - Secrets and personal data: manual/secrets.md
-      - Encryption: manual/encryption.md
-      - Audit: manual/audit.md
-  - Port a script:
-      - First port: manual/first-port.md
-      - Port your script: manual/pytorch.md
-      - Frameworks: manual/frameworks.md
-      - Data: manual/data.md
-      - Start, errors and end: manual/scripts.md
-      - Overlap and top-k: manual/overlap.md
-      - Late and returning sites: manual/late-sites.md
-      - Schedules and unequal sites: manual/schedules.md
-      - Faulty sites and loss spikes: manual/faults.md
-      - What a resume can change: manual/resume-changes.md
-      - Data residency: manual/residency.md
-      - Large models: manual/large-models.md
-      - Shrink and prune: manual/shrink.md
-      - Write an adapter: manual/adapters.md
-      - Walk-throughs:
-          - To a chat server: manual/walk-chat.md
-          - To an image server: manual/walk-images.md
-          - Slurm and Kubernetes: manual/slurm-and-kubernetes.md
-  - Runs with lanes:
-      - Lanes and built-in models: manual/built-in-models.md
-      - C programs: manual/own-trainer.md
-      - The earlier interface: manual/earlier-interface.md
-      - GPUs with lanes: manual/lanes-gpus.md
-      - Operate and export: manual/lanes-operation.md
+  - Guide:
+      - guide/install.md
+      - guide/program.md
+      - guide/contract.md
+      - guide/rehearse.md
+      - guide/machines.md
+      - guide/slurm.md
+      - guide/failures.md
+      - guide/slow-links.md
+      - guide/operate.md
+      - guide/model.md
+  - More on unchanged programs:
+      - manual/init.md
+      - manual/containers.md
+      - manual/folder.md
+      - manual/output.md
+      - manual/joined-sites.md
+      - manual/clusters.md
+      - manual/mpirun.md
+      - manual/preemption.md
+      - manual/link-tuning.md
+      - manual/lending.md
+      - manual/apply.md
+      - manual/housekeeping.md
+  - Services:
+      - manual/install.md
+      - manual/service.md
+      - manual/kubernetes.md
+      - manual/monitoring.md
+      - manual/backups.md
+      - manual/disaster-recovery.md
+      - manual/takeover.md
+  - Serving:
+      - manual/prune-and-quantize.md
+      - manual/shrink.md
+      - manual/language-models.md
+      - manual/serving.md
+      - manual/model-server.md
+      - manual/deploy.md
+  - Security:
+      - manual/access.md
+      - manual/secrets.md
+      - manual/encryption.md
+      - manual/audit.md
+      - Threats and reports: repository/SECURITY.md
+  - Guide for own loops:
+      - manual/own-loop.md
+      - manual/first-port.md
+      - manual/pytorch.md
+      - manual/frameworks.md
+      - manual/data.md
+      - manual/own-loop-rehearse.md
+      - manual/scripts.md
+      - manual/own-loop-machines.md
+      - manual/own-loop-failures.md
+      - manual/own-loop-slow-links.md
+      - manual/resume-changes.md
+      - manual/late-sites.md
+      - manual/schedules.md
+      - manual/faults.md
+      - manual/residency.md
+      - manual/large-models.md
+      - manual/adapters.md
+      - manual/framework-support.md
+      - manual/loader-support.md
+      - manual/walk-chat.md
+      - manual/walk-images.md
+      - manual/slurm-and-kubernetes.md
   - Reference:
-      - Python API: manual/python-api.md
       - Commands: manual/commands.md
       - Spec: manual/spec.md
-      - Environment variables: manual/environment.md
-      - Framework support: manual/framework-support.md
-      - Data loader support: manual/loader-support.md
-      - Limits of the earlier interface: manual/earlier-notices.md
+      - Notices: manual/notices.md
       - Messages and exit codes: manual/messages.md
+      - Python API: manual/python-api.md
+      - Environment variables: manual/environment.md
       - Metrics and report fields: manual/metrics.md
       - Files and formats: manual/file-formats.md
+      - File systems: manual/file-systems.md
       - Deadlines: manual/deadlines.md
       - Limits: limits.md
       - Benchmarks: benchmarks.md
       - Compatibility: manual/compatibility.md
       - Changelog: repository/CHANGELOG.md
-      - Security: repository/SECURITY.md
+  - "Appendix: runs with lanes":
+      - manual/built-in-models.md
+      - manual/own-trainer.md
+      - manual/earlier-interface.md
+      - manual/earlier-notices.md
+      - manual/lanes-gpus.md
+      - manual/lanes-operation.md
   - Design and contributing:
       - Architecture: architecture.md
       - Design pages: design/README.md

@@ -41,7 +41,7 @@ static char *value_of(const struct tree *t)
     if (t)
         print_value(t, f);
     else
-        fputs("not said", f);
+        fputs("not set", f);
     CHECK(fclose(f) == 0);
     return text_plain(text);
 }
@@ -71,8 +71,8 @@ static bool compare_private(const struct comparison *c, const char *path, const 
     if (!hidden[0] && !hidden[1])
         return false;
     if (!a || !b)
-        c->differs(c->arg, path, a ? "a private value" : "not said",
-                   b ? "a private value" : "not said");
+        c->differs(c->arg, path, a ? "a private value" : "not set",
+                   b ? "a private value" : "not set");
     else if (value[0] && value[1] &&
              (hidden[0] == hidden[1] ? strcmp(value[0], value[1]) != 0
                                      : !is_written(value[hidden[1]], value[hidden[0]])))
@@ -317,7 +317,7 @@ static void on_joining(void *arg, const char *path, const char *run, const char 
     struct joining *j = arg;
     /* The first release stored this default. */
     if (strcmp(path, "checkpoint.ram_every") == 0 && strcmp(run, "1") == 0 &&
-        strcmp(here, "not said") == 0)
+        strcmp(here, "not set") == 0)
         return;
     /* Its default follows the GPUs and the release. Agents start the servers that a view names. */
     if (j->own_loop && strncmp(path, "sites[", 6) == 0 && strstr(path, "].ps_shards"))

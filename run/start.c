@@ -220,9 +220,9 @@ static int tell_completed(struct supervisor *s, int *code)
     if (s->goes_on)
         return 0;
     if (s->job.spec.torchrun)
-        fprintf(stderr, "viaduct run: this run is complete. To train longer, start a new run with "
-                        "other worker.args, and with --from and the last checkpoint. To go back to "
-                        "an earlier save, add --from and its step\n");
+        fprintf(stderr, "viaduct run: this run is complete. To train longer, resume with other "
+                        "worker.args. If you have only edited the program, add --from and the last "
+                        "step. To go back to an earlier save, add --from and its step\n");
     else if (s->job.spec.own_loop && !s->job.spec.recovery.teacher)
         fprintf(stderr, "viaduct run: this run is complete. If the script's loop is longer now, "
                         "resume with its new length: train.steps=N or train.epochs=N\n");

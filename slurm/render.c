@@ -269,7 +269,7 @@ int slurm_render_join(const struct job_spec *spec, unsigned site, const struct s
             "# below the last #SBATCH line, and the options --signal, --requeue and --open-mode.\n"
             "#\n"
             "# This script becomes `viaduct join`. %u s before the time limit, or at a preemption, "
-            "the other sites take over the work of this site, and\n"
+            "this site leaves the run gracefully, and\n"
             "# the job is requeued. Each later start joins again with the certificates in its "
             "folder; only the first start needs the token.\n",
             s->name, spec->name, s->slurm.drain_s);

@@ -79,7 +79,7 @@ def test_a_run_and_its_resumes(workspace):
                    "worker.env.MORE=a phrase")
     assert done.returncode == 0, done.stderr
     assert "${WANDB_API_KEY} has a new value" in done.stderr
-    assert "worker.env.MORE was not said and is a private value now" in done.stderr
+    assert "worker.env.MORE was not set and is a private value now" in done.stderr
     assert "DB_PASSWORD" not in done.stderr
     assert (workspace / "seen-a").read_text() == seen(KEY)
     assert not leaks(run)
