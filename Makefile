@@ -241,11 +241,18 @@ docs:
 	@echo "to read it: python3 -m http.server --bind 127.0.0.1 --directory build/site"
 .PHONY: man reference docs
 
-#: demo           installs what is missing, builds, runs the main job over two sites into build/demo/<UTC time>
+#: demo           the main job, into build/demo/<UTC time>: a torchrun program over two sites, a kill, pruning, int8, predictions; installs what is missing
 demo:
+	@bash tests/deps.sh pytorch
+	@bash tests/oracle/venv.sh export
+	@$(MAKE) --no-print-directory all
+	@bash jobs/examples/demo.sh
+
+#: demo-lanes     trains, prunes and quantizes a built-in CNN over two sites into build/demo/lanes-<UTC time>; needs no PyTorch
+demo-lanes:
 	@bash tests/deps.sh build
 	@$(MAKE) --no-print-directory all
-	@./viaduct run jobs/examples/fashion-mnist.yaml --dir build/demo/$$(date -u +%Y%m%dT%H%M%SZ)
+	@./viaduct run jobs/examples/fashion-mnist.yaml --dir build/demo/lanes-$$(date -u +%Y%m%dT%H%M%SZ)
 
 #: demo-gpt       trains a GPT with PyTorch over two sites into build/demo/gpt-<UTC time> and prints what it writes; installs PyTorch into build/
 demo-gpt:
@@ -255,7 +262,7 @@ demo-gpt:
 	@run=build/demo/gpt-$$(date -u +%Y%m%dT%H%M%SZ) && \
 	    PATH="$$PWD/build/venv-oracle/bin:$$PATH" ./viaduct run jobs/examples/gpt/spec.yaml --dir $$run && \
 	    sed -n '/^---/,$$p' $$run/log/worker-onprem-0.out | fold -s -w 100 && echo "report: $$run/report.html"
-.PHONY: demo-gpt
+.PHONY: demo-lanes demo-gpt
 
 #: walk-chat      fine-tunes a chat model over two sites, quantizes it, serves it and asks it; installs its tools into build/
 #: walk-images    the same for an image classifier, with 32 clients through a promotion and a rollback

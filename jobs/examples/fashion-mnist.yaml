@@ -1,4 +1,4 @@
-# The main job: Fashion-MNIST over two sites. `make demo` runs it.
+# A built-in CNN learns Fashion-MNIST over two sites. `make demo-lanes` runs it.
 viaduct: v1
 name: fashion-mnist
 model: {family: cnn, classes: 10, input: [1, 28, 28], channels: [24, 48], hidden: 128, norm: batch}

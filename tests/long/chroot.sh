@@ -25,8 +25,8 @@ step() {
 step "git and make, a clone" "apt-get update -qq && apt-get install -y -qq --no-install-recommends git make >/dev/null && git clone -q /mnt /root/viaduct"
 step "make demo" "cd /root/viaduct && make demo"
 path=$(sed -n 's/^report: //p' "$root.log" | tail -1)
-grep -q '"status": *"completed"' "$root$path"
-step "its last line names the report of a completed run" "[ $? = 0 ]"
+grep -q '"status": *"completed"' "$root$path" && grep -Eq '^(8[89]|9[0-9])[0-9]{2} of 10000 test images' "$root.log"
+step "it names the report of a completed run, and the promoted model predicts well" "[ $? = 0 ]"
 [ "${CHROOT_TEST:-}" != test ] || step "make test" "cd /root/viaduct && make test"
 rm -f "$root.log"
 echo "1..$n"

@@ -54,6 +54,13 @@ group_torch() {
     imports 'numpy, torch, torch._dynamo, torch.distributed.fsdp, torch.distributed.tensor'
 }
 
+# For `make demo`: the packages of the extra `export`.
+group_export() {
+    need torch
+    install --no-warn-conflicts onnx onnxscript onnxruntime
+    imports 'onnx, onnxscript, onnxruntime'
+}
+
 group_models() {
     need torch
     install --no-warn-conflicts onnx onnxscript onnxruntime safetensors 'tritonclient[grpc]' \

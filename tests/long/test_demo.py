@@ -1,0 +1,106 @@
+"""`make demo` does what it prints, and ends all its processes if it is interrupted or fails."""
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import harness
+import numpy as np
+import onnx
+import pytest
+import torch
+from onnx.numpy_helper import to_array
+
+EXAMPLE = harness.ROOT / "jobs/examples/classifier"
+DEMO_S = 1200
+
+
+class Demo:
+    def __init__(self, workspace):
+        self.folder, self._output = workspace / "demo", workspace / "output"
+        self.run = self.folder / "onprem/run"
+        with self._output.open("w") as output:
+            self.process = subprocess.Popen(
+                ["bash", harness.ROOT / "jobs/examples/demo.sh", self.folder],
+                stdout=output, stderr=subprocess.STDOUT, start_new_session=True,
+                preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL))  # as in a terminal
+
+    def output(self):
+        return self._output.read_text()
+
+    def wait_for_training(self):
+        harness.wait_for(lambda: "the link carries" in self.output(), DEMO_S,
+                         running=[self.process], story=self.output)
+
+    def ends(self, code):
+        assert self.process.wait(DEMO_S) == code, self.output()
+        assert not self.processes(), self.output()
+
+    def processes(self):
+        """Each process of the demo works in the folder of a site, or names it."""
+        def works_here(pid):
+            return Path(os.path.realpath(f"/proc/{pid}/cwd")).is_relative_to(self.folder)
+        return {*harness.below(self.folder),
+                *(pid for pid, words in harness.command_lines() if words[0] and works_here(pid))}
+
+
+@pytest.fixture
+def demo(workspace):
+    started = Demo(workspace)
+    yield started
+    started.process.terminate()
+    started.process.wait(DEMO_S)
+
+
+def weights_under_torchrun(folder):
+    shutil.copytree(EXAMPLE, folder)
+    subprocess.run([sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2",
+                    "--master-addr=127.0.0.1", f"--master-port={harness.free_ports(1)[0]}",
+                    "train.py"], cwd=folder, check=True, timeout=DEMO_S,
+                   env={**os.environ, "OMP_NUM_THREADS": "1"})
+    return torch.load(folder / "out/last.pt")["model"]
+
+
+def test_the_claims_hold_in_the_files(demo, workspace):
+    demo.ends(0)
+    assert "viaduct" not in (EXAMPLE / "train.py").read_text().lower()
+
+    trained = harness.report(demo.run)
+    restart, = trained["restarts"]
+    assert (restart["who"], restart["cause"]) == ("worker cloud/0", "killed by signal 9")
+    assert re.search(r"^resumed from out/last.pt after epoch [12]$", demo.output(), re.M)
+    saves = [demo.folder / site / "out/last.pt" for site in ("onprem", "cloud")]
+    assert saves[0].read_bytes() == saves[1].read_bytes() and not saves[0].samefile(saves[1])
+    torch.testing.assert_close(torch.load(saves[1])["model"],
+                               weights_under_torchrun(workspace / "plain"), rtol=0, atol=0)
+
+    recovered = harness.report(demo.run / "recovery")
+    assert recovered["samples"] == recovered["steps"] * 2 * 128       # both sites, in each step
+    served = recovered["export"]["served"]
+    assert served["passed"] and served["trained_score"] == trained["final"]["eval_accuracy"] > 0.9
+    promoted = demo.folder / "onprem/models/store/clothes/1/model.onnx"
+    assert promoted.read_bytes() == (demo.run / "recovery/export/quantized/model.onnx").read_bytes()
+    shown = harness.viaduct("models", "show", "clothes", "--registry", promoted.parents[3])
+    assert re.search(r"alias champion +version 1", shown.stdout)
+    largest = max(map(to_array, onnx.load(promoted).graph.initializer), key=np.size)
+    assert largest.dtype == np.int8 and (largest == 0).mean() >= 0.7
+
+    right = int(re.search(r"^(\d+) of 10000 test images", demo.output(), re.M)[1])
+    assert right == round(served["score"] * 10000)
+
+
+def test_ctrl_c_leaves_no_process(demo):
+    demo.wait_for_training()
+    assert demo.processes()
+    os.killpg(demo.process.pid, signal.SIGINT)
+    demo.ends(130)
+
+
+def test_a_run_that_ends_early_fails_the_demo(demo):
+    demo.wait_for_training()
+    assert harness.viaduct("stop", demo.run).returncode == 0
+    demo.ends(1)
+    assert "did not complete" in demo.output() and "Register" not in demo.output()
