@@ -78,6 +78,7 @@ PYTHON
 
 stage "3. Prune and quantize"
 say "The same command now prunes the model, retrains it at both sites, and checks its int8 file."
+say "Site cloud joins that recovery run by itself."
 wait "$onprem" || fail "viaduct run has failed"
 wait "$cloud" || fail "viaduct join has failed; see $folder/cloud/join.log"
 

@@ -47,7 +47,7 @@ def main() -> None:
     is_first_rank = dist.get_rank() == 0
     torch.manual_seed(0)
     data = fashion_mnist("train")
-    sampler = DistributedSampler(data)
+    sampler: DistributedSampler = DistributedSampler(data)
     loader = DataLoader(data, batch_size=128, sampler=sampler)
     model = nn.parallel.DistributedDataParallel(Classifier())
     optimizer = torch.optim.AdamW(model.parameters())
