@@ -196,6 +196,9 @@ PATCHES: dict[str, Patch] = {
     **dict.fromkeys(("signal:signal", "signal:getsignal"), Patch(
         "chooses when a handler runs, and sees whether its save is whole",
         "world/test_stops.py::test_which_save_of_a_handler_counts")),
+    "signal:set_wakeup_fd": Patch(
+        "sees that an event loop gets each signal at once",
+        "world/test_handlers.py::test_only_a_handler_that_cannot_wait_needs_the_sites_in_step"),
     "torch.utils.data._utils.signal_handling:_set_worker_signal_handlers": Patch(
         "a loader process outlasts a signal to all processes", _OF_FRAMEWORKS),
     **dict.fromkeys(("transformers.training_args:TrainingArguments.__post_init__",

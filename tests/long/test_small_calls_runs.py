@@ -21,10 +21,11 @@ def python(frameworks):
         yield None if forks.FULL else path
 
 
-def world_with(folder, python, *kinds, ranks=RANKS, between=(), **more):
+def world_with(folder, python, *kinds, ranks=RANKS, between=(), grace="10h", **more):
+    """With such a grace, the parents halt no site that is ahead."""
     return world_of(folder, "frameworks.py", *kinds, ranks=ranks, forking=python,
                     between={**LOCAL, "every": 5, **dict(between)},
-                    worker={"env": {**OFFLINE, "TEST_GATES": str(folder)}}, **more)
+                    worker={"env": {**OFFLINE, "TEST_GATES": str(folder)}, "grace": grace}, **more)
 
 
 def results(world, ranks=RANKS):
@@ -152,6 +153,38 @@ def test_so_does_a_signal_from_outside(workspace, python, number, ranks):
     world.wait_for(lambda: run.poll() is not None)
     assert steps_of_saves(world, (1, 1)) == [["10"], ["10"]], world.story()
     assert (world.site("b") / "out/checkpoint-10/model.safetensors").exists(), world.story()
+
+
+def test_a_save_at_another_signal_finds_the_sites_in_one_step(workspace, python):
+    world = world_with(workspace, python, "alarm", ranks=(1, 1), between={"every": 40})
+    world.completed()
+    assert steps_of_saves(world, (1, 1)) == [["8"], ["8"]], world.story()
+    assert "the program handles SIGALRM" in world.notices("local-steps/calls")[0]
+    assert not world.notices("local-steps/signal")
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_an_event_loop_needs_the_flag_and_a_late_handler_gets_a_notice(workspace, python,
+                                                                       is_listed):
+    entry = "lightning/pytorch/loops/training_epoch_loop.py:_broadcast_sigterm_tensor"
+    kinds = "event_loop", "late_alarm"
+    world = world_with(workspace, python, *kinds, ranks=(1, 1),
+                       between={"keep_inside": [entry]} if is_listed else {})
+    for found in results(world, (1, 1)):
+        assert [found[kind]["calls"] for kind in kinds] == [int(not is_listed), 0]
+    assert (entry in str(world.notices("local-steps/calls"))) != is_listed
+    assert ("handles SIGALRM" in str(world.notices("local-steps/signal"))) != is_listed
+
+
+def test_a_slow_site_stays_near_enough_for_a_stop(workspace, python):
+    """Without a halt, site a would be 60 s ahead."""
+    world = world_with(workspace, python, "slow", ranks=(1, 1), between={"every": 70}, grace="60s")
+    run = world.start()
+    world.wait_for((workspace / "step-1-8").exists)
+    assert not (workspace / "step-0-30").exists()
+    stop(world, run)
+    at_a, at_b = steps_of_saves(world, (1, 1))
+    assert at_a and at_a == at_b, world.story()
 
 
 def test_each_training_votes_again_and_its_last_metrics_are_global(workspace, python):

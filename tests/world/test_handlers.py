@@ -2,9 +2,11 @@
 import asyncio
 import contextlib
 import itertools
+import math
 import queue
 import re
 import signal
+import subprocess
 import sys
 import threading
 import time
@@ -165,6 +167,61 @@ def test_a_stop_passes_a_held_warning_on_and_leaves_its_handler_time():
     assert calls[0] == Call("warn", (signal.SIGUSR1,))
     assert Call("release", (signal.SIGUSR1,)) in calls
     assert core.facts.now_s == pytest.approx(450, abs=1)
+
+
+def drifted(rates, sites_drift=True):
+    """Trains for 300 s at these steps per second. Returns each site's steps, and the most lead."""
+    core = leader.Leader(leader.Facts(0.0, sites_drift=sites_drift), 0, 600)
+    steps, result, made, target, lead = core.run(), None, [0.0] * len(rates), 0, 0.0
+    while core.facts.now_s < 300:
+        action, result = steps.send(result), False
+        if isinstance(action, Wait):
+            core.facts = core.facts._replace(now_s=core.facts.now_s + action.seconds)
+            made = [min(each + rate * action.seconds, target or math.inf)
+                    for each, rate in zip(made, rates)]
+            lead = max(lead, max(made) - min(made))
+        elif action.name == "aim":
+            target = action.arguments[0]
+            assert not target or action.arguments[1]    # nobody saves
+        else:
+            assert sites_drift
+            result = [int(each) + 1 if action.name == "propose" else
+                      State(holds=True, chances=int(each)) for each in made]
+    return made, lead
+
+
+@pytest.mark.parametrize("rates", [(2, 1), (50, 10), (0.2, 0.05), (1, 5, 3)])
+def test_the_slowest_site_can_catch_up_soon_and_never_waits(rates):
+    made, lead = drifted(rates)
+    assert lead / min(rates) < 65 and min(made) == pytest.approx(300 * min(rates), 0.01)
+
+
+def test_no_other_site_is_halted():
+    assert drifted((10, 10.1))[0] == pytest.approx([3000, 3030], 0.003)
+    assert drifted((2, 1), sites_drift=False)[0] == pytest.approx([600, 300], 0.003)
+
+
+def test_only_a_handler_that_cannot_wait_needs_the_sites_in_step():
+    code = """if 1:
+        import asyncio, signal
+        from viaduct.world import signals
+        from viaduct.world.saving import handlers
+        handlers.install()
+        for number in *signals.HELD, signal.SIGCHLD, signal.SIGWINCH:
+            signal.signal(number, print)
+        signal.signal(signal.SIGINT, signal.getsignal(signal.SIGINT))
+        found = [signals.unheld()]
+        for number in signal.SIGALRM, signal.SIGINT, signal.SIGRTMIN + 1:
+            before = signal.signal(number, print)
+            found.append(signals.unheld())
+            signal.signal(number, before)
+        (loop := asyncio.new_event_loop()).add_signal_handler(signal.SIGTERM, print)
+        signal.signal(signal.SIGTERM, print)    # as Lightning does
+        found.append(signals.unheld())
+        loop.close()
+        print(*found, signals.unheld(), sep=",", end="")"""
+    assert subprocess.check_output([sys.executable, "-c", code], cwd=PACKAGE.parent, text=True) == (
+        f",SIGALRM,SIGINT,signal {signal.SIGRTMIN + 1},signals in an event loop,")
 
 
 @pytest.mark.parametrize("held", [(), (signal.SIGUSR1,)], ids=["none", "held"])

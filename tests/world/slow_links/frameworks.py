@@ -1,4 +1,5 @@
 """Trains with each framework that its arguments name, and prints a line of JSON for each."""
+import asyncio
 import hashlib
 import json
 import os
@@ -16,7 +17,7 @@ from viaduct.world.gradients.small_calls import known
 from viaduct.world.saving import words
 
 STEPS, TOKENS_MAX = 8, 750
-TRAINERS = "trainer", "sft", "dpo", "handler", "thread", "twice"
+TRAINERS = "trainer", "sft", "dpo", "handler", "thread", "twice", "alarm", "slow"
 WORDS = [f"w{n}" for n in range(30)]
 GATES = Path(os.environ["TEST_GATES"])
 signals = []
@@ -33,6 +34,24 @@ def drift(kind, step, has_signal=lambda: signals):
         (GATES / f"{kind}-{RANK}").touch()
         while not has_signal() and words.own()[words.TARGET] in (0, words.DECIDING):
             time.sleep(0.01)
+
+
+def ring(step):
+    """Site b is slow, and all ranks get SIGALRM when site a has begun step 8."""
+    if step == 1:
+        (GATES / f"pid-{RANK}").write_text(str(os.getpid()))
+    if step == STEPS - 1 and not RANK:
+        for path in GATES.glob("pid-*"):
+            os.kill(int(path.read_text()), signal.SIGALRM)
+    while step == STEPS - 1 and not signals:
+        time.sleep(0.01)
+    time.sleep(0.3 * PLACE.site)
+
+
+def crawl(step):
+    """A step takes a second at site b, and a tenth at site a."""
+    (GATES / f"step-{RANK}-{step}").touch()
+    time.sleep(0.1 + 0.9 * PLACE.site)
 
 
 def text(number, length):
@@ -65,7 +84,12 @@ def with_trainer(kind):
             if state.global_step == 2 and kind == "handler":
                 for number in signal.SIGTERM, signal.SIGUSR1:
                     handle(number)
-            drift(kind, state.global_step)
+            if kind == "alarm":
+                ring(state.global_step)
+            elif kind == "slow":
+                crawl(state.global_step)
+            else:
+                drift(kind, state.global_step)
 
         def on_step_end(self, args, state, control, **_):
             if signals:
@@ -109,9 +133,13 @@ def with_trainer(kind):
         return batches, count
 
     trainer.get_batch_samples = counted
-    if kind in ("handler", "thread"):       # with save_only_model, Viaduct asks for no save
+    if kind in ("handler", "thread", "alarm", "slow"):
+        # With save_only_model, Viaduct asks for no save.
         vars(trainer.args).update(save_only_model=True, logging_steps=100, eval_strategy="no")
         trainer.add_callback(SavesAtSignal())
+    if kind in ("alarm", "slow"):
+        handle(signal.SIGALRM if kind == "alarm" else signal.SIGTERM)
+        trainer.args.max_steps = 100
     if kind == "thread":
         handle(signal.SIGTERM)
         (thread := threading.Thread(target=trainer.train)).start()
@@ -145,6 +173,8 @@ def with_lightning(kind):
             calls.append(len(crossed))
             if kind == "in_handler" and self.global_step == 2:
                 signal.signal(signal.SIGTERM, lambda *_: (save(), sys.exit(0)))
+            if kind == "late_alarm" and self.global_step == 2:
+                handle(signal.SIGALRM)
             if kind in ("finally", "in_handler"):
                 drift(kind, self.global_step, lambda: self.trainer.received_sigterm)
             if kind in ("max_time", "endless", "last"):
@@ -163,10 +193,14 @@ def with_lightning(kind):
         print("saves after step", trainer.global_step, flush=True)
         trainer.save_checkpoint("out/end.ckpt")
 
+    loop = asyncio.new_event_loop()
+    if kind == "event_loop":
+        loop.add_signal_handler(signal.SIGTERM, save)
     torch.manual_seed(0)
     module, rows = Line(), torch.utils.data.DataLoader(torch.randn(14 * SIZE, 8), 2)
     options = {"lightning": {"max_epochs": 2}, "max_time": {"max_time": {"seconds": 2}},
                "early": {"callbacks": [callbacks.EarlyStopping("score", patience=2)]},
+               "event_loop": {"max_epochs": 1}, "late_alarm": {"max_epochs": 1},
                "by_time": {"val_check_interval": {"hours": 1}, "max_epochs": 1},
                "last": {"callbacks": [callbacks.ModelCheckpoint("out", save_last=True,
                                                                 every_n_train_steps=10**6)]},
@@ -179,6 +213,7 @@ def with_lightning(kind):
     try:
         trainer.fit(module, rows, rows if kind in ("early", "by_time") else None)
     finally:
+        loop.close()
         if kind == "finally":
             save()
     report(kind, module, calls, steps=trainer.global_step)

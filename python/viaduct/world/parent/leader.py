@@ -22,6 +22,7 @@ WARNING_S = 15.0        # for a program that looks at its flag only now and then
 SAME_STEP_S = 15.0      # for which a signal is held while all ranks stay in one step
 EXIT_S, STOP_EXIT_S = 8.0, 30.0     # from SIGTERM to SIGKILL, at a restart and at a stop
 SAVE_SHARE = 0.75       # of the time until Slurm's kill; the job must be requeued in the rest
+LEAD_SHARE = 0.01       # of worker.grace; the period of _limit_lead()
 
 
 class Facts(NamedTuple):
@@ -32,6 +33,7 @@ class Facts(NamedTuple):
     copy_step: int = 0      # of the newest copy
     was_by_handler: bool = False    # the program has once saved because of a signal
     obstacle: str = ""      # why a framework cannot save on request
+    sites_drift: bool = False       # a framework trains with local steps
 
 
 class Leader:
@@ -43,6 +45,7 @@ class Leader:
         self._has_news = False      # that a wait inside a decision has taken
         self._half_time_s = math.inf     # when half of the time for the end is over
         self._end_s = math.inf      # when all of it is
+        self._compared_s, self._slowest = facts.now_s, 0    # the fewest chances, and when
 
     def _look(self) -> Steps[None]:
         self._states = yield from actions.states()
@@ -113,9 +116,11 @@ class Leader:
         while True:
             has_news, self._has_news = self._has_news, False
             has_news |= yield Wait(0 if self._is_ending or has_news else IDLE_S)
-            has_copied, copied = copied != self.facts.copy_step, self.facts.copy_step
+            copied_before, copied = copied, self.facts.copy_step
             is_time = 0 < self._every_s <= self.facts.now_s - saved_s
-            if not (has_news or is_time or self._is_ending or self.facts.wish):
+            compares = self.facts.sites_drift and not self._is_ending and (
+                self.facts.now_s > self._compared_s + LEAD_SHARE * self._grace_s)
+            if not (has_news or is_time or compares or self._is_ending or self.facts.wish):
                 continue
             yield from self._look()
             if all(each.is_finished for each in self._states):
@@ -124,6 +129,9 @@ class Leader:
             if not self._is_ending and (held := [n for each in self._states for n in each.held]):
                 yield from self._deliver(held[0], is_own=False)
                 self._has_news = True
+                continue
+            if compares and (yield from self._limit_lead()):
+                self._has_news, copied = True, copied_before
                 continue
             is_asked = self._is_ending or self.facts.wish == END_AT_SAVE
             if is_asked and self._loses_nothing():
@@ -136,7 +144,7 @@ class Leader:
                 yield from self._until(lambda: not self._is_finishing())
                 self._has_news = True
             elif self._is_ending or (is_asked and not has_offered and (
-                    has_copied or self.facts.was_by_handler)):
+                    copied != copied_before or self.facts.was_by_handler)):
                 return (yield from self._signal())
             elif is_time and not has_offered:
                 steps = self._steps() if steps is None else steps
@@ -159,6 +167,28 @@ class Leader:
         target: int = max((yield Call("propose")))
         yield Call("aim", (target, only_halts))
         return target
+
+    def _limit_lead(self) -> Steps[bool]:
+        """Halts the sites that are so far ahead that the slowest could not catch up for a save.
+
+        They may lead by as many steps as it has made since the last call. They would wait for it
+        at the end of the round anyway. Returns whether there was a halt.
+        """
+        def is_too_far() -> bool:
+            chances = [each.chances for each in self._states]
+            return (max(chances) - min(chances) > lead and self.facts.now_s < until_s
+                    and not self._is_ending
+                    and all(each.holds and not each.held for each in self._states))
+
+        lead = max(min(each.chances for each in self._states) - self._slowest, 1)
+        until_s = self.facts.now_s + self._grace_s / 2
+        if halts := is_too_far():
+            yield from self._aim(only_halts=True)
+            yield from self._until(lambda: not is_too_far())
+            yield Call("aim", (0,))
+        self._compared_s = self.facts.now_s
+        self._slowest = min(each.chances for each in self._states)
+        return halts
 
     def _save(self) -> Steps[bool]:
         """Lets all ranks save at one step. Returns whether the program has then ended."""

@@ -392,7 +392,7 @@ class Parent:
         def lead() -> None:
             def facts() -> Facts:
                 return Facts(time.monotonic(), self._wish, copies.step, copies.was_by_handler,
-                             self._obstacle)
+                             self._obstacle, bool(self._member.words[words.HOLDS]))
 
             leader = Leader(facts(), self._settings["checkpoint"].get("every_s", 0),
                             self._settings["torchrun"]["grace_s"])

@@ -20,6 +20,7 @@ from typing import Any
 from ... import ending
 from ...common.messages.mail import WorldLost
 from .. import channel
+from ..step_times import link_clock
 from . import handlers, holds, words
 from .words import CAN_SAVE, CHANCES, DECIDING, HOLDS, LEAVE, ONLY_HALTS, SAVED, TARGET
 
@@ -105,7 +106,8 @@ def is_due() -> bool:
         time.sleep(LOOK_S)
     is_target = 0 < target <= own[CHANCES]
     if is_target and own[ONLY_HALTS]:
-        _await_others(target)
+        with link_clock.waiting():
+            _await_others(target)
         return False
     return is_target and bool(own[CAN_SAVE])
 

@@ -12,7 +12,7 @@ from typing import Any, Callable
 
 from ... import patches
 from ...common import locks
-from .. import channel
+from .. import channel, signals
 from . import holds, time_limit, words
 from .words import EXIT, HANDLED_S, HANDLER, IS_ENDING, SIGNALS
 
@@ -127,6 +127,7 @@ def _protect_loader(original: Callable[[], None]) -> None:
 
 
 def install() -> None:
+    signals.install()
     patches.wrap("signal:signal", _signal)
     patches.wrap("torch.autograd:backward", _backward)
     patches.wrap("signal:getsignal", lambda original, signalnum: _plain(original(signalnum)))

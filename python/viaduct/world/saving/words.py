@@ -7,10 +7,9 @@ from __future__ import annotations
 import functools
 import mmap
 import os
-import signal
 from pathlib import Path
 
-from .. import channel
+from .. import channel, signals
 
 FILE = "saving"
 WRITES = "writes"       # ../folder/program/writes.py
@@ -40,7 +39,7 @@ WRITTEN = "written"     # a file with the paths that the rank has written since 
  ONLY_HALTS,        # TARGET is for those handlers, and not for a save
  *_HELD,            # what has become of each of SIGNALS
  BATCH) = range(27)     # the first of the numbers of a batches.Batch
-SIGNALS = signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2
+SIGNALS = signals.HELD
 WARNINGS = SIGNALS[1:]
 HELD = dict(zip(map(int, SIGNALS), _HELD))
 SIZE_BYTES = 8 * (BATCH + 4)

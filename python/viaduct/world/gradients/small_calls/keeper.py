@@ -49,7 +49,7 @@ class Keeper(Observer):
         return self._trainings[trainer][1]
 
     def _may_vote(self, row: known.Known, trainer: Any) -> bool:
-        return not (known.validates_by_time(trainer)
+        return not (known.obstacle(trainer, self._inside)
                     or (row.kind == known.METRICS and self._logs.lacking))
 
     def _route_known(self, ballots: Ballots, row: known.Known, trainer: Any) -> Route | None:
@@ -59,6 +59,12 @@ class Keeper(Observer):
             if not self._may_vote(row, trainer):
                 return None
             return Route(vote=ballots.vote(row.word, local_steps.made))
+        if name := known.unheld_signal(self._inside):
+            channel.notice("local-steps/signal", (
+                f"the program handles {name}, but did not at its first step. The sites may be at "
+                "different steps by now, so a save at that signal can hang. Install the handler "
+                "before the training, or set `keep_global: [tokens, metrics, sigterm]` in "
+                "sync.between."))
         if row.kind == known.METRICS:
             self._logs.trainers.add(trainer)
         if row.kind == known.TOKENS and not self._models.place.rank:

@@ -5,11 +5,14 @@ branch, and no gradient other than through the count of tokens. So GRPO's reward
 """
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Callable, NamedTuple
 
 import torch
 
+from ... import signals
 from .. import callers
+from . import origins
 from .origins import source_digest
 
 SIGTERM, TOKENS, METRICS = "sigterm", "tokens", "metrics"       # of sync.between.keep_global
@@ -74,9 +77,18 @@ def present() -> tuple[Known, Any] | None:
     return known, owner.trainer if known.kind == SIGTERM else owner
 
 
-def validates_by_time(trainer: Any) -> bool:
-    """Each rank of Lightning then reads its own clock, so only the flag keeps them in step."""
-    return getattr(trainer, "_val_check_time_interval", None) is not None
+def unheld_signal(inside: Sequence[str]) -> str:
+    """inside: sync.between.keep_inside. An entry for this caller says that no handler saves."""
+    name = signals.unheld()
+    return "" if name and origins.present().is_among(inside) else name
+
+
+def obstacle(trainer: Any, inside: Sequence[str]) -> str:
+    """Says why only the present call keeps this rank in step with the others, if that is so."""
+    if getattr(trainer, "_val_check_time_interval", None) is not None:
+        return "val_check_interval is a time"       # each rank of Lightning reads its own clock
+    name = unheld_signal(inside)
+    return name and f"the program handles {name}, so {origins.present().function} keeps it in step"
 
 
 def training_of(known: Known, trainer: Any) -> object:

@@ -45,11 +45,6 @@ def _is_flag(call: str, tensor: torch.Tensor) -> bool:
         tensor.numel() == 1 and tensor.item() in ((0, 1) if call == "all_reduce" else (0,)))
 
 
-def _obstacle_of_known(trainer: Any) -> str:
-    return "val_check_interval is a time" if known.validates_by_time(trainer) else (
-        "the ranks' versions differ")
-
-
 class StepCalls(Observer):
     def __init__(self, inside: Sequence[str], crossing: Sequence[str]) -> None:
         self._inside, self._crossing = inside, crossing
@@ -80,7 +75,8 @@ class StepCalls(Observer):
             return
         key = call, origins.present()
         cost = self._costs[key]
-        cost.obstacle = _obstacle_of_known(found[1]) if found else ""
+        cost.obstacle = (known.obstacle(found[1], self._inside)
+                         or "the ranks' versions or signal handlers differ") if found else ""
         cost.count, cost.size_bytes = cost.count + 1, max(cost.size_bytes, size_bytes)
         cost.streak = self._streaks.note(key, WATCHED_STEPS - self._steps_left)
         self._thread.open = cost, time.monotonic()
