@@ -5,6 +5,9 @@
 
 #include "client/viaduct.h"
 
+/* musl lacks it, and the preloaded library must load there too. */
+#pragma weak on_exit
+
 VIADUCT_API int viaduct_write_exit_code(int fd);
 
 static int destination;
@@ -21,5 +24,5 @@ static void write_code(int status, void *unused)
 int viaduct_write_exit_code(int fd)
 {
     destination = fd;
-    return on_exit(write_code, NULL);
+    return on_exit ? on_exit(write_code, NULL) : -1;
 }

@@ -17,23 +17,34 @@ static bool may_be_in_version(const char *path)
 }
 
 /* The open fails for a path whose folder holds no file of the version. */
-static void touch(const char *path, const char *end)
+static bool touch(const char *path, const char *end)
 {
     SCRATCH mark = scratch_new();
     if (!mark || strlen(marks_folder()) + strlen(path) + strlen(end) >= SCRATCH_BYTES)
-        return;
+        return false;
     stpcpy(stpcpy(stpcpy(mark, marks_folder()), path), end);
     const int fd = raw_open(AT_FDCWD, mark, O_RDONLY | O_CREAT);
     if (fd >= 0) {
         syscall(SYS_utimensat, fd, NULL, NULL, 0);
         close(fd);
     }
+    return fd >= 0;
 }
 
-void mark_file(const char *path)
+static bool mark_file(const char *path)
 {
-    if (path && marks_folder() && may_be_in_version(path))
-        touch(path, "");
+    return path && marks_folder() && may_be_in_version(path) && touch(path, "");
+}
+
+/* The link lets the rank's parent renew the mark until the file is closed. */
+void mark_open(const char *path, int fd)
+{
+    SCRATCH link = mark_file(path) && opened_folder() ? scratch_new() : NULL;
+    struct stat file;
+    if (link && strlen(opened_folder()) < PATH_MAX && syscall(SYS_fstat, fd, &file) == 0) {
+        put_number(stpcpy(link, opened_folder()), file.st_ino);
+        syscall(SYS_symlinkat, path, AT_FDCWD, link);
+    }
 }
 
 char *path_to_mark(struct name name, bool may_be_folder)

@@ -44,6 +44,7 @@ const char *appends_path(void);
 const char *writes_path(void);
 const char *folder_paths(void);
 const char *marks_folder(void);
+const char *opened_folder(void);
 
 /* Tells whether this process is a rank or was started by one. */
 bool is_below_rank(void);
@@ -135,7 +136,7 @@ int note_new_name(int result, struct name name);
 /* ---- marks.c: these ignore a NULL path, and all but the first keep errno ---- */
 
 /* Records that the program has changed the file of this absolute path without links. */
-void mark_file(const char *path);
+void mark_open(const char *path, int fd);
 
 /* Returns a scratch with the path of a name that is about to go, or NULL if it needs no mark. */
 char *path_to_mark(struct name name, bool may_be_folder);

@@ -14,7 +14,18 @@
 #define FIRST_GLIBC_WITH_AT "GLIBC_2.4"
 #endif
 
+/* musl lacks it, and would refuse to start a program with a library that needs it. */
+#pragma weak dlvsym
+
 EXPORTED const int viaduct_folder_preloaded = 1;
+
+/* AddressSanitizer's library would end a program in which another library comes before it. */
+EXPORTED const char *sanitizer_options(void) __asm__("__asan_default_options");
+
+const char *sanitizer_options(void)
+{
+    return "verify_asan_link_order=0";
+}
 
 extern struct next first_next[] __asm__("__start_nexts"), end_of_nexts[] __asm__("__stop_nexts");
 __asm__(".hidden __start_nexts, __stop_nexts");
@@ -33,9 +44,9 @@ void *next_function(struct next *next)
     int before = errno;
     void *found = dlsym(RTLD_NEXT, next->name);
     /* Some versions of glibc keep the __xstat family only under its old version. */
-    if (!found)
+    if (!found && dlvsym)
         found = dlvsym(RTLD_NEXT, next->name, FIRST_GLIBC);
-    if (!found)
+    if (!found && dlvsym)
         found = dlvsym(RTLD_NEXT, next->name, FIRST_GLIBC_WITH_AT);
     if (!found)
         dlerror();
@@ -106,6 +117,12 @@ const char *marks_folder(void)
     return variable(&kept, "VIADUCT_WRITTEN", "");
 }
 
+const char *opened_folder(void)
+{
+    static char *_Atomic kept;
+    return variable(&kept, "VIADUCT_PINNED", "-opened/");
+}
+
 const char *appends_path(void)
 {
     static char *_Atomic kept;
@@ -142,4 +159,5 @@ __attribute__((constructor)) static void start(void)
     is_below_rank();
     folder_paths();
     marks_folder();
+    opened_folder();
 }

@@ -93,7 +93,9 @@ WRAPPER(char *, canonicalize_file_name, const char *path)
 WRAPPER(char *, realpath, const char *path, char *out)
 {
     OWN(path, NULL);
-    return out ? NEXT(realpath)(path, out) : NEXT(canonicalize_file_name)(path);
+    return out || !NEXT(canonicalize_file_name) /* musl lacks it */
+               ? NEXT(realpath)(path, out)
+               : NEXT(canonicalize_file_name)(path);
 }
 
 WRAPPER(char *, __realpath_chk, const char *path, char *out, size_t room)

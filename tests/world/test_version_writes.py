@@ -3,6 +3,7 @@ import os
 import shutil
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import harness
 import pytest
@@ -12,6 +13,7 @@ from world.test_versions import _image
 from viaduct.world.entry import preload
 from viaduct.world.entry.command import HOOK
 from viaduct.world.equal.mentions import CODE, CONFIGURATION
+from viaduct.world.parent.open_marks import LOOK_S, OpenMarks
 from viaduct.world.version import pinned, reading, written
 
 OLD, NEW = "NAME = 'old'", "NAME = 'anew'"
@@ -53,8 +55,8 @@ class Site:
         path = os.pathsep.join([str(self.folder), os.path.normpath(f"{HOOK}/../../../..")])
         env = {**os.environ, **pinned.command([program], pins, str(private))[1],
                "PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": "1"}
-        assert not preload.variables(env)       # it would abort a child with ASan or musl
-        env.update({"LD_PRELOAD": str(preload.library())} if is_preloaded else {})
+        env.update(preload.variables(env) if is_preloaded else {})
+        self.open_marks = OpenMarks(pins.own, env[reading.VARIABLE] + written.OPENED)
 
         def run(code):
             done = subprocess.run([sys.executable, "-c", code], env=env, text=True, check=False,
@@ -83,7 +85,9 @@ IN_TOOLS = {
     "sed": "os.system('sed -i s/old/anew/ sed.py')",
 }
 NATIVE = {
-    "native": "c = ctypes.CDLL(None); c.write(c.creat(b'native.py', 0), new.encode(), len(new))"}
+    "native": "c = ctypes.CDLL(None); c.write(c.creat(b'native.py', 0), new.encode(), len(new))",
+    "behind": "os.mkfifo('done'); subprocess.Popen('cp new.txt behind.py; echo >done', shell=True);"
+              "open('done').read()"}
 
 
 @pytest.mark.parametrize("is_preloaded", [True, False])
@@ -97,7 +101,7 @@ def test_each_rank_and_start_imports_what_the_program_has_written(tmp_path, is_p
              "importlib.util.find_spec('gone'))")
     right = ["anew"] * len(ways) + ["own", "None"], ""
     assert first("\n".join([
-        f"import ctypes, os, pathlib, shutil; new = {NEW!r}", *ways.values(),
+        f"import ctypes, os, pathlib, shutil, subprocess; new = {NEW!r}", *ways.values(),
         "os.remove('gone.py')",
         "for name in 'a.yaml', 'progress.json': pathlib.Path(name).write_text('own')",
         reads])) == right
@@ -165,10 +169,42 @@ def test_a_mark_does_not_cover_a_later_edit(tmp_path, is_preloaded):
                                       )[0] == ["old", *OLD.split()]
 
 
-def test_a_mark_lasts_while_its_file_is_open(tmp_path):
-    _, run = Site(tmp_path).rank()
-    assert run("import time\nwith open('hand.py', 'w') as file:\n"
-               f"    time.sleep({written.GRACE_S + 0.1}); file.write({NEW!r})\n"
+SLOW_S = written.GRACE_S + 0.1
+
+
+@pytest.mark.parametrize(("is_preloaded", "code"), [
+    (False, f"with open('hand.py', 'w') as file: time.sleep({SLOW_S}); file.write({NEW!r})"),
+    (True, "os.mkfifo('done');"
+           f"os.system('((sleep {SLOW_S}; cat new.txt) >hand.py; echo >done) &');"
+           "open('done').read()")], ids=["Python", "background"])
+def test_a_mark_lasts_while_its_file_is_open(tmp_path, is_preloaded, code):
+    site = Site(tmp_path)
+    pins, run = site.rank(is_preloaded)
+    with ThreadPoolExecutor() as pool:
+        rank = pool.submit(run, f"import os, time\n{code}\nimport hand; print(hand.NAME)")
+        while wait([rank], LOOK_S).not_done:
+            site.open_marks.look()
+    assert rank.result() == (["anew"], "")
+    site.open_marks.look()
+    site.let_time_pass()
+    site.open_marks.look()
+    assert not pins.own.has(str(tmp_path / "hand.py"))
+
+
+RESOLVES = """#include <stdio.h>
+#include <stdlib.h>
+int main(void) { return fputs("NAME = 'anew'", fopen(realpath("hand.py", NULL), "w")) < 0; }"""
+
+
+@pytest.mark.parametrize("compiler", ["gcc -fsanitize=address", "musl-gcc"])
+def test_the_library_enters_a_child_with_another_runtime(tmp_path, compiler):
+    if not shutil.which(compiler.split()[0]):
+        pytest.skip(f"{compiler} is not installed")
+    subprocess.run([*compiler.split(), "-xc", "-", "-o", "tool"], input=RESOLVES, text=True,
+                   check=True)
+    _, run = Site(tmp_path).rank(is_preloaded=True)
+    assert run("import os; os.environ['ASAN_OPTIONS'] = 'detect_leaks=0'\n"
+               "assert not os.spawnv(os.P_WAIT, 'tool', ['tool'])\n"
                "import hand; print(hand.NAME)") == (["anew"], "")
 
 
@@ -237,6 +273,28 @@ def test_a_run_without_saves_generates_for_two_sites_with_one_disk(workspace):
     world.completed()
     assert all("start 0 anew anew anew" in world.output(site) for site in "ab")
     assert not world.notices(reading.NOTICE) + world.notices("files_differ")
+
+
+@pytest.mark.full
+def test_a_run_without_saves_sees_native_code_and_a_slow_background_process(workspace):
+    script = generator(workspace)
+    script.write_text(f"""import ctypes, os, torch.distributed as dist
+dist.init_process_group("gloo")
+os.chdir(os.path.dirname(__file__))
+if dist.get_rank() == 0:
+    c, text = ctypes.CDLL(None), {NEW.encode()!r}
+    c.write(c.creat(b"gen.py", 0), text, len(text))
+    os.mkfifo("done")
+    os.system("((sleep {SLOW_S}; cat gen.py) >tool.py; echo >done) &")
+    open("done").read()
+dist.barrier()
+import gen, tool
+print("has", gen.NAME, tool.NAME, flush=True)
+""")
+    world = World(workspace, script)
+    world.completed()
+    assert all("has anew anew" in world.output(site) for site in "ab")
+    assert not world.notices(reading.NOTICE)
 
 
 @pytest.mark.full

@@ -34,13 +34,14 @@ from ..folder.start.starting import Restored
 from ..saving import time_limit, words
 from ..sight import hangs
 from ..sight.values import Values
-from ..version import imported, pinned, reading
+from ..version import imported, pinned, reading, written
 from . import agreement, deaths, finished, gather, verdicts
 from .agreement import DONE, ENDED, RESTORES, RUNS, Past, Start
 from .alarms import Alarms
 from .calls import Calls
 from .leader import END_NEVER, END_NOW, Facts, Leader
 from .member import Member
+from .open_marks import OpenMarks
 from .program import Program
 from .progress import LOOK_S, Progress
 from .requests import Requests
@@ -315,6 +316,8 @@ class Parent:
         folder = self._requests.folder
         with channel.naming_tmpdir():
             argv, own = pinned.command([*self._argv, *more], pins, folder)
+        if pins.own.folder:
+            self._spawn(OpenMarks(pins.own, own[reading.VARIABLE] + written.OPENED).run)
         own.update({channel.VARIABLE: folder, **copies.environment})
         if pins.edited and self._rounds.leads:
             self._notice(reading.NOTICE, reading.notice(pins.edited))

@@ -98,7 +98,8 @@ def _at_exit(folder: str, ended_pid: int) -> None:
         descriptor = os.open(Path(folder, words.FILE), os.O_WRONLY)
         os.lseek(descriptor, words.own().itemsize * ENDED_CODE, os.SEEK_SET)
         try:
-            _library().viaduct_write_exit_code(descriptor)
+            if _library().viaduct_write_exit_code(descriptor):
+                raise OSError("this libc has no on_exit")
         except (OSError, AttributeError):   # so `code` stays a guess, which misses a sys.exit(1)
             if channel.is_stepping():
                 words.note_exit(words.UNKNOWN)

@@ -163,6 +163,7 @@ def command(argv: Sequence[str], pins: Pins, folder: str) -> tuple[list[str], di
         return list(argv), {}
     with open(path := os.path.join(folder, "pinned.json"), "w", encoding="ascii") as file:
         json.dump([pins.edited, pins.code, pins.own], file)
+    os.makedirs(path + written.OPENED, exist_ok=True)
     variables = {VARIABLE: path, written.VARIABLE: pins.own.folder}
     if argv[0].endswith(".py"):
         return list(argv), variables

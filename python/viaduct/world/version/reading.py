@@ -43,7 +43,7 @@ def named(paths: Iterable[str]) -> str:
 def notice(paths: Iterable[str]) -> str:
     return (f"the program reads {named(paths)} as the run's version has it, and not as it is on "
             "the disk now. `viaduct apply` or a resume brings your edits into the run. If it is "
-            "no edit, but the work of native code or of a background process of the program, "
+            "no edit, but the work of a background process that Viaduct cannot watch, "
             f"start the run again with {SWITCH}=off")
 
 
@@ -123,7 +123,7 @@ def install(edited: Mapping[str, str] | None = None) -> set[str]:
         runner = os.path.join(os.path.dirname(__file__), "pinned_script.py")
         os.execv(sys.executable, [sys.executable, *options, runner, *sys.argv])
     if marks.folder:
-        written.listen(marks)
+        written.listen(marks, os.environ[VARIABLE] + written.OPENED)
     # A partial stays unbound in a class, as they do. inspect.getsource reads through tokenize.
     patches.replace("tokenize:_builtin_open",
                     lambda plain: functools.partial(reader.open, reader.for_python, plain))

@@ -1,7 +1,7 @@
 """Marks the files of a version that have changed while the program waited for a tool. No torch.
 
-Nothing shows who has written such a file, so this is a guess. equal/inputs.py reports a wrong one
-that gives the sites different modules.
+The preloaded library does not see a static tool, or one that works through `ssh` or `srun`. So
+this is a guess. equal/inputs.py reports a wrong one that gives the sites different modules.
 """
 from __future__ import annotations
 

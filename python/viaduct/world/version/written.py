@@ -3,16 +3,13 @@
 A tree in the run directory repeats the paths of the folders that hold the version's files. A
 process of the program that writes, renames or deletes a file there touches an empty file of the
 same path in the tree. So all ranks and later starts see it. A mark counts for no later change.
-preload/marks.c adds the writes of native code, and tools.py those of child processes.
+preload/marks.c adds the writes of native code and of other programs. tools.py guesses the rest.
 """
 from __future__ import annotations
 
-import _thread
 import contextlib
 import os
-import stat
 import sys
-import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -21,6 +18,7 @@ from ...common import fresh
 
 VARIABLE = "VIADUCT_WRITTEN"    # the tree
 GRACE_S = 2.0                   # a mark precedes its write
+OPENED = "-opened"              # after the path in reading.VARIABLE: see parent/open_marks.py
 _MOVED = ".moved"               # the mark of a whole folder lies inside it
 _SUFFIXES = (".py", ".sh", ".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".gin", ".jsonnet",
              ".jinja")
@@ -80,66 +78,21 @@ def _status(path: str | Path) -> os.stat_result | None:
     return None
 
 
-def _written_now() -> set[str]:
-    """Returns the files that this process has open for writing."""
-    paths = set()
-    with contextlib.suppress(OSError):
-        for link in Path("/proc/self/fd").iterdir():
-            with contextlib.suppress(OSError):
-                if link.lstat().st_mode & stat.S_IWUSR:
-                    paths.add(os.readlink(link))
-    return paths
-
-
-class _Renewer:
-    """Renews the marks of open files, because no audit event tells of a write or a close."""
-
-    def __init__(self, marks: Marks) -> None:
-        self._marks = marks
-        self._reset()
-        os.register_at_fork(after_in_child=self._reset)
-
-    def _reset(self) -> None:
-        self._opened: dict[str, object] = {}
-        self._running = _thread.allocate_lock()
-
-    def add(self, real: str) -> None:
-        self._opened[real] = object()       # the open is still to come, so one round must pass
-        self._start()
-
-    def _start(self) -> None:
-        if self._opened and self._running.acquire(blocking=False):
-            with contextlib.suppress(RuntimeError):     # Python is ending
-                _thread.start_new_thread(self._run, ())
-
-    def _run(self) -> None:
-        while opened := self._opened.copy():
-            time.sleep(GRACE_S / 4)
-            now = _written_now()
-            for real, opening in opened.items():
-                if real in now:
-                    self._marks.touch(real)
-                elif self._opened[real] is opening:
-                    del self._opened[real]
-        self._running.release()
-        self._start()
-
-
 def _real_name(path: Any, at: int) -> str:
     """Follows no link at the end."""
     given = Path(f"/proc/self/fd/{at}" if at >= 0 else "", os.fsdecode(path))
     return os.path.join(os.path.realpath(given.parent), given.name)
 
 
-def listen(marks: Marks) -> None:
-    """Marks what this process does from Python."""
+def listen(marks: Marks, links: str) -> None:
+    """Marks what this process does from Python, even if it lacks the preloaded library."""
     def audit(event: str, arguments: tuple[Any, ...]) -> None:
         if event == "open":
             if arguments[2] & os.O_ACCMODE != os.O_RDONLY and not isinstance(arguments[0], int):
                 with contextlib.suppress(OSError, ValueError):
                     real = os.path.realpath(os.fsdecode(arguments[0]))
                     if real.endswith(_SUFFIXES) and marks.touch(real):
-                        renewer.add(real)
+                        os.symlink(real, f"{links}/{hash(real)}")
         elif event in _CHANGED:
             with contextlib.suppress(OSError, ValueError):
                 paths = [_real_name(arguments[i], arguments[at]) for i, at in _CHANGED[event]]
@@ -148,5 +101,4 @@ def listen(marks: Marks) -> None:
                     if is_folder or path.endswith(_SUFFIXES):
                         marks.touch(f"{path}/{_MOVED}" if is_folder else path)
 
-    renewer = _Renewer(marks)
     sys.addaudithook(audit)
