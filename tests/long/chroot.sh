@@ -11,6 +11,10 @@ root=${KEEP:-build/chroot/readme.$$}
 root=$(realpath -m "$root")
 [ -n "${KEEP:-}" ] || trap 'rm -rf "$root"' EXIT
 copy_base "$root" || exit 1
+# The demo installs PyTorch, and this machine may reach PyPI through a mirror with its own certificate.
+if [ -n "${PIP_CERT:-}" ]; then
+    cp "$PIP_CERT" "$root/etc/pip.crt" && printf '[global]\ncert = /etc/pip.crt\ntimeout = 180\n' >"$root/etc/pip.conf" || exit 1
+fi
 n=0
 # NAME COMMAND: in the clone
 step() {
