@@ -1,4 +1,5 @@
 """`make demo` does what it prints, and ends all its processes if it is interrupted or fails."""
+import contextlib
 import os
 import re
 import shutil
@@ -41,10 +42,12 @@ class Demo:
 
     def processes(self):
         """Each process of the demo works in the folder of a site, or names it."""
-        def works_here(pid):
-            return Path(os.path.realpath(f"/proc/{pid}/cwd")).is_relative_to(self.folder)
-        return {*harness.below(self.folder),
-                *(pid for pid, words in harness.command_lines() if words[0] and works_here(pid))}
+        found = set(harness.below(self.folder))
+        for pid, _ in harness.command_lines():
+            with contextlib.suppress(OSError):      # it has ended, or is not ours
+                if Path(os.readlink(f"/proc/{pid}/cwd")).is_relative_to(self.folder):
+                    found.add(pid)
+        return found
 
 
 @pytest.fixture
