@@ -1,5 +1,4 @@
 """The recovery run of an unchanged program, from the training to the student's files."""
-import json
 import os
 import shutil
 import signal
@@ -13,6 +12,7 @@ import pytest
 import torch
 import transformers
 from safetensors.torch import load_file
+from serve_rig import Models
 from world.runs import World
 
 sys.path.append(str(harness.ROOT / "tests/compress"))
@@ -76,11 +76,12 @@ def test_two_sites_prune_and_quantize(workspace: Path) -> None:
     assert told["served"]["quantized"] and told["served"]["passed"], told
     assert zeros(world.dir) == 0 and zeros(world.second) == pytest.approx(0.5, abs=0.01)
     # The gate's reference is the model that the program has saved.
-    assert harness.report(world.second)["eval"]["accuracy"] > 0.95
+    assert told["served"]["trained_score"] > 0.95
     assert not world.notices("export_will_fail")
     assert not harness.events(world.second, "notice")
-    versions = harness.viaduct("models", "ls", "world", "--registry", workspace / "models", "--json")
-    assert len(json.loads(versions.stdout)["versions"]) == 1
+    registry = Models(workspace / "models", "world")
+    assert told["served"]["sha256"] in registry("show", "world", 1, "--json").stdout
+    assert registry("show", "world", 2, code=None).returncode
 
     # In the first 5 steps three ranks read 240 of the 256 samples, each once.
     read = [path.read_text().split()[:5 * 16] for path in world.notes.glob("read-*")]
@@ -91,7 +92,10 @@ def test_two_sites_prune_and_quantize(workspace: Path) -> None:
     assert "now takes other weights (epoch-0.pt)" in world.terminal()
 
 
-def test_a_finished_run_gets_students_and_one_survives_a_stop_and_a_kill(workspace: Path) -> None:
+def test_a_finished_run_gets_students_and_one_survives_a_kill_and_a_stop(
+        workspace: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(harness.ROOT / "build/venv-oracle/torchao"),
+                       prepend=os.pathsep)
     world = Recovered(workspace, {})
     world.completed()
     keys = "export.script=export.py", f"export.recover.steps={STEPS}", "export.gate.max_total_drop=1"
