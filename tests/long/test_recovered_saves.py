@@ -1,4 +1,5 @@
 """The recovery run of an unchanged program, from the training to the student's files."""
+import json
 import os
 import shutil
 import signal
@@ -15,12 +16,19 @@ from safetensors.torch import load_file
 from serve_rig import Models
 from world.runs import World
 
+from viaduct.world.export import first_save
+
 sys.path.append(str(harness.ROOT / "tests/compress"))
 import tiny_llama  # noqa: E402
 
 PROGRAM = harness.ROOT / "tests/world/scripts/recovered.py"
 EXPORT = "import train\ndef export():\n    return {{**train.export(), {more}}}\n"
 STEPS = 40
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _packages() -> None:
+    subprocess.run(["bash", "tests/oracle/venv.sh", "shrink"], cwd=harness.ROOT, check=True)
 
 
 class Recovered(World):
@@ -172,7 +180,8 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize("wrap", ["", "tiny_llama.with_adapters"])
-def test_a_trainers_model_loses_a_layer(workspace: Path, wrap: str) -> None:
+def test_a_trainers_model_loses_a_layer(workspace: Path, wrap: str,
+                                        monkeypatch: pytest.MonkeyPatch) -> None:
     words, base = tiny_llama.tokenizer(), workspace / "base"
     config = tiny_llama.new_model(words).config.to_dict()
     transformers.LlamaForCausalLM(transformers.LlamaConfig(
@@ -187,3 +196,10 @@ def test_a_trainers_model_loses_a_layer(workspace: Path, wrap: str) -> None:
     folder = world.second / "export/huggingface"
     assert transformers.AutoModelForCausalLM.from_pretrained(folder).config.num_hidden_layers == 2
     assert len(transformers.AutoTokenizer.from_pretrained(folder)) == len(words)
+
+    # Without a model from export(), only the first save shows what can be removed.
+    copy = max(world.dir.glob("ckpt/a/step-*"))
+    for layers, said in (2, ""), (3, "one must stay"):
+        monkeypatch.setenv("VIADUCT_SHRINK", json.dumps({"shrink": {"layers": layers}}))
+        text = first_save.problem(str(copy), {})
+        assert text is not None and said in text and bool(text) == bool(said)
