@@ -1,4 +1,4 @@
-"""The jobs of shrink_modes.py: `shrink_modes_job.py script` is an own loop, and `torchrun` a program
+"""The jobs of shrink_modes.py. The argument `script` gives an own loop, and `torchrun` a program
 that knows nothing of Viaduct. The file is also export.script. MODEL is resnet or smollm.
 """
 from __future__ import annotations

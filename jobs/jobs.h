@@ -497,8 +497,8 @@ static inline bool job_recovers_saved(const struct job_spec *s)
     return s->recovery.teacher && s->export_file;
 }
 /* Python code for -c, without the working folder on the path. */
-#define PYTHON_MAIN(module, function)                                                              \
-    "import sys; sys.path[:] = filter(None, sys.path); from " module " import " function           \
+#define PYTHON_MAIN(module, function)                                                    \
+    "import sys; sys.path[:] = filter(None, sys.path); from " module " import " function \
     "; raise SystemExit(" function "())"
 /* VIADUCT_SHRINK; malloc. only_training: without what only changes the export after it. */
 char *job_recovery_json(const struct job_spec *spec, bool only_training);

@@ -3,8 +3,10 @@ import json
 import os
 import shutil
 import signal
+import statistics
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +33,11 @@ def _packages() -> None:
     subprocess.run(["bash", "tests/oracle/venv.sh", "shrink"], cwd=harness.ROOT, check=True)
 
 
+@pytest.fixture(autouse=True)
+def _with_trial(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("VIADUCT_EXPORT_TRIAL", raising=False)
+
+
 class Recovered(World):
     def __init__(self, folder: Path, export: dict[str, Any], **options: Any) -> None:
         self.notes = folder / "notes"
@@ -43,6 +50,12 @@ class Recovered(World):
 
     def returns(self, more: str) -> None:
         (self.folder / "work/export.py").write_text(EXPORT.format(more=more))
+
+    def edit_model(self) -> None:
+        """As a person may, once the run has begun. The recovery must use the code that trained."""
+        self.wait_for((self.dir / "state/coordinator.addr").exists)
+        program = self.folder / "work/train.py"
+        program.write_text(program.read_text().replace("def net(width=16)", "def net(width=24)"))
 
     def story(self) -> str:
         return f"{super().story()}\n{harness.logs(self.second)}"
@@ -76,10 +89,12 @@ def zeros(run: Path) -> float:
                  .float().mean())
 
 
-def test_two_sites_prune_and_quantize(workspace: Path) -> None:
+def test_three_sites_prune_and_quantize(workspace: Path) -> None:
     world = Recovered(workspace, wishes(prune={"sparsity": 0.5}, quantize={"bits": 8},
-                                        registry=str(workspace / "models")), ranks=(2, 1))
-    world.completed()
+                                        registry=str(workspace / "models")), ranks=(2, 1, 1))
+    process = world.start()
+    world.edit_model()
+    world.ends(process)
     told = world.student()
     assert told["served"]["quantized"] and told["served"]["passed"], told
     assert zeros(world.dir) == 0 and zeros(world.second) == pytest.approx(0.5, abs=0.01)
@@ -91,9 +106,12 @@ def test_two_sites_prune_and_quantize(workspace: Path) -> None:
     assert told["served"]["sha256"] in registry("show", "world", 1, "--json").stdout
     assert registry("show", "world", 2, code=None).returncode
 
-    # In the first 5 steps three ranks read 240 of the 256 samples, each once.
-    read = [path.read_text().split()[:5 * 16] for path in world.notes.glob("read-*")]
-    assert len(read) == 3 and len({index for each in read for index in each}) == 240
+    # 40 steps of four ranks are 10 epochs. The ranks read a few more samples to compare their data.
+    read = Counter(index for path in world.notes.glob("read-*")
+                   for index in path.read_text().split())
+    assert len(read) == 256 and min(read.values()) == statistics.median(read.values()) == 10
+    # Each site has the teacher, though checkpoint.replicas is 2.
+    assert len({max(world.dir.glob(f"ckpt/{site}/step-*")).name for site in "abc"}) == 1
 
     world.returns('"weights": "epoch-0.pt"')
     world.exports(code=3)
@@ -106,7 +124,8 @@ def test_a_finished_run_gets_students_and_one_survives_a_kill_and_a_stop(
                        prepend=os.pathsep)
     world = Recovered(workspace, {})
     world.completed()
-    keys = "export.script=export.py", f"export.recover.steps={STEPS}", "export.gate.max_total_drop=1"
+    keys = ("export.script=export.py", f"export.recover.steps={STEPS}",
+            "export.gate.max_total_drop=1")
     (world.notes / "hold").touch()
     process = world.viaduct("export", world.dir, *keys, "export.shrink.channels=0.5")
     os.kill(world.held(process, 2)[0], signal.SIGKILL)
@@ -116,7 +135,7 @@ def test_a_finished_run_gets_students_and_one_survives_a_kill_and_a_stop(
     world.exports(*keys, "export.shrink.channels=0.5")
     shrink = world.student()["shrink"]
     assert shrink["parameters_after"] < 0.3 * shrink["parameters_before"]
-    assert not list(world.second.glob("state/teacher-*"))
+    assert not list(world.second.glob("state/rank-*/viaduct.plain.*"))
 
     world.exports(*keys, "export.shrink.student=true", "export.quantize.aware=true")
     told = world.student()
@@ -132,11 +151,8 @@ def test_sites_follow_an_encrypted_hub_with_the_code_that_trained(workspace: Pat
                       encryption={"key": str(key)},
                       sync={"between": {"mode": "local", "every": 4, "codec": "int8"}})
     hub, sites = world.start(), []
-    world.wait_for(lambda: (world.dir / "state/tokens/b.token").exists() and (
-        world.dir / "state/coordinator.addr").exists())
-    # A person edits the model during the training, and mends export().
-    program = workspace / "work/train.py"
-    program.write_text(program.read_text().replace("def net(width=16)", "def net(width=24)"))
+    world.edit_model()
+    # A mend of export() counts at once.
     world.returns(f'"loss": lambda output, batch: open("{world.notes}/loss", "w").close() '
                   "or output.square().mean()")
     for name in "ab":       # in their own folders, which lack both files

@@ -6,10 +6,12 @@ This is the only module that uses both viaduct.world and viaduct.loop, so nothin
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import json
 import os
 import shutil
 import sys
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,6 +19,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils.data import DataLoader
 
+from ..common.native import encrypted
 from ..compress.batches import Data, forward_names, is_indexed
 from ..compress.needs import ExportError
 from ..compress.progress import say
@@ -161,24 +164,44 @@ def _options(script: str, program: str, run: Path) -> dict[str, Any]:
                                 program, first)
 
 
+@contextlib.contextmanager
+def _room_for_weights(own: Path) -> Iterator[Path]:
+    """Plain weights of an encrypted run stay in memory. base/security/crypt_scratch.c removes a
+    folder of that name if nobody has locked it, as after a kill."""
+    above = (os.environ.get("VIADUCT_SHM_DIR") or "/dev/shm") if encrypted.suffix_in(own) else own
+    while True:
+        folder = tempfile.mkdtemp(prefix="viaduct.plain.", dir=above)
+        with contextlib.suppress(FileNotFoundError):
+            lock = os.open(folder, os.O_RDONLY)
+            with contextlib.suppress(OSError):      # some file systems have no locks
+                fcntl.flock(lock, fcntl.LOCK_EX)
+            if os.path.isdir(folder):
+                break
+            os.close(lock)
+    try:
+        yield Path(folder)
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+        os.close(lock)
+
+
 def _recover(run: Path, program: str, arguments: list[str]) -> None:
     script, device = wishes.from_environment().script, torch.device("cpu")
     assert script
     if torch.cuda.is_available():
         device = torch.device("cuda", int(os.environ["LOCAL_RANK"]) % torch.cuda.device_count())
         torch.cuda.set_device(device)
-    # The name is the same at each start, so a killed rank leaves no files for good.
-    scratch = run / f"state/teacher-{os.environ['VIADUCT_SITE']}-{os.environ['RANK']}"
+    # The rank never returns here. Its next start removes what it has left.
+    own = run / f"state/rank-{os.environ['VIADUCT_SITE']}-{os.environ['RANK']}"
+    shutil.rmtree(own, ignore_errors=True)
+    own.mkdir(mode=0o700)
     with edits.handled({"run": str(run.parent), "script": script, "program": program,
-                        "json_arguments": [each for each in arguments if each.endswith(".json")]}):
+                        "json_arguments": [each for each in arguments if each.endswith(".json")]},
+                       str(own)):
         with own_loading.opened_files() as opened:
             options = _options(script, program, run)
-        shutil.rmtree(scratch, ignore_errors=True)
-        scratch.mkdir(mode=0o700)
-        try:
+        with _room_for_weights(own) as scratch:
             teacher = load_teacher(options, opened, run, scratch)
-        finally:
-            shutil.rmtree(scratch, ignore_errors=True)
         rank = _Rank(teacher.model.to(device), None, {})
         rank.name_task(options, teacher.sha256)
         rank.finish()

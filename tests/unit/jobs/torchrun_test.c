@@ -108,7 +108,7 @@ static void its_recovery_run_is_an_own_loop(void **state)
         "export: {script: export.py, prune: {sparsity: 0.5}, quantize: {aware: true}}\n";
     static const char *const syncs[] = {
         "sync.between={lend: auto, codec: bf16}",
-        "sync.between={mode: local, codec: int4, overlap: 2, outer: auto, keep_global: [x], "
+        "sync.between={mode: local, codec: int4, overlap: 2, outer: auto, keep_global: [tokens], "
         "keep_inside: ['a.py:f']}"};
     for (unsigned i = 0; i < ARRAY_LEN(syncs); i++) {
         load(&a, text, syncs[i], NULL);

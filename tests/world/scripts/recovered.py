@@ -1,4 +1,4 @@
-"""A small convolutional classifier under torchrun. As export.script it gives the model and its data.
+"""A small image classifier under torchrun. As export.script it gives the model and its data.
 
 In a recovery run each rank notes its samples in $NOTES, and waits halfway while NOTES/hold exists.
 """
@@ -29,7 +29,8 @@ class Stripes(torch.utils.data.Dataset):
         # The recovery's loop has taken VIADUCT_SHRINK away.
         if self.notes and "RANK" in os.environ and "VIADUCT_SHRINK" not in os.environ:
             notes, self.count = Path(os.environ["NOTES"]), self.count + 1
-            with (notes / f"read-{os.environ['VIADUCT_SITE']}{os.environ['RANK']}").open("a") as file:
+            rank = os.environ["VIADUCT_SITE"] + os.environ["RANK"]
+            with (notes / f"read-{rank}").open("a") as file:
                 print(index, file=file)
             while self.count > HOLD_AFTER_BATCHES * BATCH and (notes / "hold").exists():
                 (notes / f"held-{os.getpid()}").touch()

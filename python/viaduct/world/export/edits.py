@@ -37,9 +37,9 @@ def _of_version(used: set[str]) -> str:
 
 
 @contextlib.contextmanager
-def handled(request: dict[str, Any]) -> Iterator[Callable[[], str]]:
-    """Yields what gives the warning afterwards, or nothing."""
-    with tempfile.TemporaryDirectory(prefix="viaduct-export-") as folder:
+def handled(request: dict[str, Any], above: str | None = None) -> Iterator[Callable[[], str]]:
+    """Yields what gives the warning afterwards, or nothing. above: the place for the copies."""
+    with tempfile.TemporaryDirectory(prefix="viaduct-export-", dir=above) as folder:
         copies = _copies(request, folder)
         if request.get("is_asked") or not copies:       # a person asks in order to mend it
             yield lambda: _of_disk(copies, request.get("script", ""))

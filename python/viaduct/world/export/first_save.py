@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import importlib.util
 import json
 import os
 import re
@@ -53,6 +54,8 @@ class Look:
         if self._site_is_due and os.environ.get(shrinking.VARIABLE):
             self._site_is_due = False
             lacks, file = shrinking.from_environment().missing(), self._wishes["file"]
+            if not importlib.util.find_spec("torch"):       # the program may be in a container
+                lacks.append(f"{sys.executable} lacks PyTorch")
             if not os.path.isfile(file):
                 lacks.append(f"export.script is missing. Copy it to {os.path.abspath(file)}")
             if lacks:

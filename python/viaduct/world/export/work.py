@@ -8,8 +8,13 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torch.utils.data import (DataLoader, DistributedSampler, RandomSampler, SequentialSampler,
-                              Subset)
+from torch.utils.data import (
+    DataLoader,
+    DistributedSampler,
+    RandomSampler,
+    SequentialSampler,
+    Subset,
+)
 
 from ...compress import pretrained
 from ...compress.batches import Data, Inputs, forward_names, is_indexed, values_of
@@ -77,7 +82,8 @@ def training_samples(options: dict[str, Any], seed: int) -> Data:
     key = next(each for each in ("calibration", "train", "eval") if each in options)
     data, size, collate = options[key], 1, None
     if key == "train" and isinstance(data, DataLoader) and _takes_all(data):
-        data, size, collate = data.dataset, min(data.batch_size or 1, BATCH_SIZE), data.collate_fn
+        size, collate = min(data.batch_size or 1, BATCH_SIZE), data.collate_fn
+        data = data.dataset
     if is_indexed(data):        # it may be sorted by class
         order = torch.randperm(len(data), generator=torch.Generator().manual_seed(seed))
         data = Subset(data, order.tolist())
