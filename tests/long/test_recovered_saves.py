@@ -47,6 +47,8 @@ class Recovered(World):
         shutil.copy(PROGRAM, folder / "work/train.py")
         self.second = self.dir / "recovery"
         self.returns("")
+        for site in () if options.get("hub") else folder.glob("sites/*"):
+            shutil.copy(folder / "work/export.py", site)
 
     def returns(self, more: str) -> None:
         (self.folder / "work/export.py").write_text(EXPORT.format(more=more))
@@ -161,7 +163,7 @@ def test_sites_follow_an_encrypted_hub_with_the_code_that_trained(workspace: Pat
     world.ends(hub)
     assert [site.wait() for site in sites] == [0, 0], world.story()
     assert world.student()["shrink"]["sparsity"] == pytest.approx(0.5, abs=0.01)
-    assert (world.notes / "loss").exists()
+    assert (world.notes / "loss").exists() and not world.notices("export_will_fail")
     assert not list(world.dir.rglob("*.safetensors"))
 
 
