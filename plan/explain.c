@@ -401,6 +401,8 @@ void plan_explain(struct run_plan *p, const struct job_spec *spec, const char *w
                BYTES_TEXT(p->checkpoint_memory_bytes));
     } else if (why)
         reason(p, "limit: could not measure %s: %s", p->script, why);
+    else if (spec->recovery.teacher)
+        reason(p, "the student trains in a loop of Viaduct, which `viaduct plan` cannot measure");
     else if (spec->torchrun)
         reason(p, "the program starts when all sites are there; %s",
                spec->worker.resume_args ? "after a failure it starts again from its newest save"

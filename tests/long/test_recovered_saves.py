@@ -3,7 +3,6 @@ import json
 import os
 import shutil
 import signal
-import statistics
 import subprocess
 import sys
 from collections import Counter
@@ -14,6 +13,7 @@ import harness
 import pytest
 import torch
 import transformers
+from loop.test_own_launchers import cluster
 from safetensors.torch import load_file
 from serve_rig import Models
 from world.runs import World
@@ -23,6 +23,7 @@ from viaduct.world.export import first_save
 sys.path.append(str(harness.ROOT / "tests/compress"))
 import tiny_llama  # noqa: E402
 
+__all__ = ["cluster"]
 PROGRAM = harness.ROOT / "tests/world/scripts/recovered.py"
 EXPORT = "import train\ndef export():\n    return {{**train.export(), {more}}}\n"
 STEPS = 40
@@ -108,10 +109,10 @@ def test_three_sites_prune_and_quantize(workspace: Path) -> None:
     assert told["served"]["sha256"] in registry("show", "world", 1, "--json").stdout
     assert registry("show", "world", 2, code=None).returncode
 
-    # 40 steps of four ranks are 10 epochs. The ranks read a few more samples to compare their data.
+    # 40 steps of four ranks are 10 epochs. Before those, each rank surveys the data.
     read = Counter(index for path in world.notes.glob("read-*")
-                   for index in path.read_text().split())
-    assert len(read) == 256 and min(read.values()) == statistics.median(read.values()) == 10
+                   for index in path.read_text().split()[-STEPS * 16:])
+    assert len(read) == 256 and set(read.values()) == {10}
     # Each site has the teacher, though checkpoint.replicas is 2.
     assert len({max(world.dir.glob(f"ckpt/{site}/step-*")).name for site in "abc"}) == 1
 
@@ -165,6 +166,17 @@ def test_sites_follow_an_encrypted_hub_with_the_code_that_trained(workspace: Pat
     assert world.student()["shrink"]["sparsity"] == pytest.approx(0.5, abs=0.01)
     assert (world.notes / "loss").exists() and not world.notices("export_will_fail")
     assert not list(world.dir.rglob("*.safetensors"))
+
+
+def test_one_slurm_job_of_two_nodes_makes_both_runs(workspace: Path, cluster: Any) -> None:
+    world = Recovered(workspace, wishes(prune={"sparsity": 0.5}), sites=[
+        {"name": "hpc", "via": "slurm", "nodes": 2, "ranks": 2, "time": "30m"}])
+    submitted = cluster.command(harness.PROGRAM, "submit", world.spec, "--dir", world.dir, "--json")
+    number = str(json.loads(submitted.stdout)["jobs"][0]["id"])
+    harness.wait_for(lambda: cluster.job(number).get("JobState") in ("COMPLETED", "FAILED"),
+                     world.patience_s, 0.5, story=lambda: harness.logs(world.dir))
+    assert world.student()["shrink"]["sparsity"] == pytest.approx(0.5, abs=0.01)
+    assert cluster.job(number)["JobState"] == "COMPLETED"
 
 
 @pytest.mark.parametrize(("keys", "more", "words"), [
