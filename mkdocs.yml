@@ -101,7 +101,6 @@ nav:
       - manual/secrets.md
       - manual/encryption.md
       - manual/audit.md
-      - Threats and reports: repository/SECURITY.md
   - Guide for own loops:
       - manual/own-loop.md
       - manual/first-port.md
@@ -140,6 +139,7 @@ nav:
       - Benchmarks: benchmarks.md
       - Compatibility: manual/compatibility.md
       - Changelog: repository/CHANGELOG.md
+      - Security policy: repository/SECURITY.md
   - "Appendix: runs with lanes":
       - manual/built-in-models.md
       - manual/own-trainer.md

@@ -32,7 +32,7 @@ GONE = """<!doctype html>
 log = logging.getLogger("mkdocs.hooks.redirects")
 
 
-def on_site(link: str) -> tuple[str, str]:
+def site_address(link: str) -> tuple[str, str]:
     """The file on the site and the anchor, for a link that is relative to docs/."""
     page, _, anchor = link.partition("#")
     page = re.sub(r"^\.\./", "repository/", page)
@@ -51,7 +51,8 @@ def read_moves(site: Path) -> dict[str, dict[str, str]]:
         if not row or row.startswith("#"):
             continue
         old, new = row.split()
-        (old_page, old_anchor), (new_page, new_anchor) = on_site(old), on_site(new)
+        old_page, old_anchor = site_address(old)
+        new_page, new_anchor = site_address(new)
         if is_there(site, old_page, old_anchor):
             log.warning("%s: %s has not moved", TABLE.name, old)
         if not is_there(site, new_page, new_anchor):
