@@ -176,9 +176,10 @@ $B/plugins/viaduct-mpi.so: $B/collectives/mpi_plugin.o $B/lib/collectives.a $B/l
 
 # It enters every process of a user's program, so all modes share one build without a sanitizer.
 # Lazy binding would take kilobytes of a caller's stack. An older glibc in a container has dlsym in libdl.
+# musl lacks the functions of _FORTIFY_SOURCE. With -Wp, the -U also follows a packager's -Wp,-D.
 PRELOAD_LINK := $(CC) $(filter-out -fsanitize%,-std=c11 -D_GNU_SOURCE -I. -fPIC -fvisibility=hidden $(WARN) $(CFLAGS_release) \
     $(CPPFLAGS) $(CFLAGS) $(LDFLAGS)) -shared -Wl,--as-needed,-z,now,-z,defs -include preload/old_glibc.h \
-    $(sort $(wildcard preload/*.c)) client/exit_code.c -Wl,--no-as-needed -l:libdl.so.2
+    $(sort $(wildcard preload/*.c)) client/exit_code.c -Wl,--no-as-needed -l:libdl.so.2 -Wp,-U_FORTIFY_SOURCE
 $(PRELOAD): $(wildcard preload/*.[ch]) client/exit_code.c Makefile | $(NOT_READY)
 	@echo "  LD $@"
 	@mkdir -p $(@D) && $(PRELOAD_LINK) -o $@.$(MODE) && mv $@.$(MODE) $@

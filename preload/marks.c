@@ -36,13 +36,21 @@ static bool mark_file(const char *path)
     return path && marks_folder() && may_be_in_version(path) && touch(path, "");
 }
 
+/* FNV-1a */
+static uint64_t hash_of(const char *path)
+{
+    uint64_t hash = 0xcbf29ce484222325;
+    for (; *path; path++)
+        hash = (hash ^ (unsigned char)*path) * 0x100000001b3;
+    return hash;
+}
+
 /* The link lets the rank's parent renew the mark until the file is closed. */
-void mark_open(const char *path, int fd)
+void mark_open(const char *path)
 {
     SCRATCH link = mark_file(path) && opened_folder() ? scratch_new() : NULL;
-    struct stat file;
-    if (link && strlen(opened_folder()) < PATH_MAX && syscall(SYS_fstat, fd, &file) == 0) {
-        put_number(stpcpy(link, opened_folder()), file.st_ino);
+    if (link && strlen(opened_folder()) < PATH_MAX) {
+        put_number(stpcpy(link, opened_folder()), hash_of(path));
         syscall(SYS_symlinkat, path, AT_FDCWD, link);
     }
 }

@@ -136,7 +136,7 @@ int note_new_name(int result, struct name name);
 /* ---- marks.c: these ignore a NULL path, and all but the first keep errno ---- */
 
 /* Records that the program has changed the file of this absolute path without links. */
-void mark_open(const char *path, int fd);
+void mark_open(const char *path);
 
 /* Returns a scratch with the path of a name that is about to go, or NULL if it needs no mark. */
 char *path_to_mark(struct name name, bool may_be_folder);

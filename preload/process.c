@@ -19,7 +19,8 @@
 
 EXPORTED const int viaduct_folder_preloaded = 1;
 
-/* AddressSanitizer's library would end a program in which another library comes before it. */
+/* AddressSanitizer's library would end a program in which another library comes before it.
+ * entry/preload.py sets the same option, but a program may replace ASAN_OPTIONS. */
 EXPORTED const char *sanitizer_options(void) __asm__("__asan_default_options");
 
 const char *sanitizer_options(void)

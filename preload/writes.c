@@ -55,7 +55,7 @@ void note_write(int fd)
     if (!writes_path() && !marks_folder())
         return;
     SCRATCH path = path_of_descriptor(fd);
-    mark_open(path, fd);
+    mark_open(path);
     if (writes_path())
         note_path(path);
 }

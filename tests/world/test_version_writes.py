@@ -4,6 +4,7 @@ import shutil
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor, wait
+from unittest.mock import Mock
 
 import harness
 import pytest
@@ -13,6 +14,7 @@ from world.test_versions import _image
 from viaduct.world.entry import preload
 from viaduct.world.entry.command import HOOK
 from viaduct.world.equal.mentions import CODE, CONFIGURATION
+from viaduct.world.folder.live import writers
 from viaduct.world.parent.open_marks import LOOK_S, OpenMarks
 from viaduct.world.version import pinned, reading, written
 
@@ -191,6 +193,31 @@ def test_a_mark_lasts_while_its_file_is_open(tmp_path, is_preloaded, code):
     assert not pins.own.has(str(tmp_path / "hand.py"))
 
 
+def test_two_paths_with_one_inode_are_both_renewed(tmp_path):
+    site = Site(tmp_path)
+    _, run = site.rank(is_preloaded=True)
+    os.link("hand.py", "twin.py")       # as when a new file gets the inode of a deleted one
+    run("import os; os.system(': >hand.py; : >twin.py')")
+    assert sorted(site.open_marks._take_new()) == [f"{tmp_path}/hand.py", f"{tmp_path}/twin.py"]
+
+
+def test_one_search_serves_all_files_on_a_disk_without_leases(tmp_path, monkeypatch):
+    paths = [tmp_path / name for name in ("a/x.py", "b/x.py", "b/y.py", "z.py")]
+    (links := tmp_path / "links").mkdir()
+    for number, path in enumerate(paths):
+        path.parent.mkdir(exist_ok=True)
+        path.touch()
+        (links / str(number)).symlink_to(path)
+    monkeypatch.setattr(writers, "_may_be_open", lambda _: True)
+    monkeypatch.setattr(writers, "open_files", search := Mock(wraps=writers.open_files))
+    open_marks = OpenMarks(marks := Mock(), str(links))
+    with paths[1].open("w"), paths[3].open("w"):
+        for _ in range(3):
+            open_marks.look()
+    assert search.call_count == 1
+    assert {call.args[0] for call in marks.touch.call_args_list} == {str(paths[1]), str(paths[3])}
+
+
 RESOLVES = """#include <stdio.h>
 #include <stdlib.h>
 int main(void) { return fputs("NAME = 'anew'", fopen(realpath("hand.py", NULL), "w")) < 0; }"""
@@ -206,6 +233,24 @@ def test_the_library_enters_a_child_with_another_runtime(tmp_path, compiler):
     assert run("import os; os.environ['ASAN_OPTIONS'] = 'detect_leaks=0'\n"
                "assert not os.spawnv(os.P_WAIT, 'tool', ['tool'])\n"
                "import hand; print(hand.NAME)") == (["anew"], "")
+
+
+def test_a_child_may_have_its_own_defaults_for_the_sanitizer(tmp_path, monkeypatch):
+    source = RESOLVES + 'const char *__asan_default_options(void) { return "exitcode=9"; }'
+    subprocess.run(["gcc", "-fsanitize=address", "-xc", "-", "-o", "tool"], input=source,
+                   text=True, check=True)
+    monkeypatch.setenv("ASAN_OPTIONS", "detect_leaks=0")
+    _, run = Site(tmp_path).rank(is_preloaded=True)
+    (options,), _ = run("import os; assert not os.system('./tool && echo $ASAN_OPTIONS')")
+    assert options.endswith(":detect_leaks=0")
+
+
+def test_a_hardened_build_needs_no_function_that_musl_lacks(tmp_path):
+    built = tmp_path / preload.NAME
+    subprocess.run(["make", "-s", "-C", harness.ROOT, f"PRELOAD={built}", built,
+                    "CPPFLAGS=-D_FORTIFY_SOURCE=2", "CFLAGS=-Wp,-D_FORTIFY_SOURCE=2"], check=True)
+    needed = subprocess.check_output(["nm", "-Duj", built], text=True).split()
+    assert needed and not [name for name in needed if name.split("@")[0].endswith("_chk")]
 
 
 def test_a_write_counts_for_a_version_that_was_taken_before_it(tmp_path):

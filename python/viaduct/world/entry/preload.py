@@ -14,6 +14,7 @@ NAME = "viaduct-preload.so"
 _PACKAGE = Path(__file__).resolve().parents[2]
 _PLACES = ("bundle/lib/viaduct", "../../build/release/plugins", "../..")    # wheel, clone, prefix
 _SPECIAL = re.compile(r"[ :$]")     # in LD_PRELOAD, which has no way to quote them
+_ANY_ORDER = "verify_asan_link_order=0"     # or AddressSanitizer ends a program with the library
 
 
 def library() -> Path | None:
@@ -48,4 +49,5 @@ def variables(environ: Mapping[str, str]) -> dict[str, str]:
     if not name:
         return {}
     return {"LD_PRELOAD": ":".join(filter(None, [environ.get("LD_PRELOAD"), name])),
+            "ASAN_OPTIONS": ":".join(filter(None, [_ANY_ORDER, environ.get("ASAN_OPTIONS")])),
             **({PATHS: _with_resolved(environ[PATHS])} if environ.get(PATHS) else {})}

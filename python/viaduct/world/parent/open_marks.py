@@ -7,7 +7,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import NoReturn
 
@@ -15,6 +15,15 @@ from ..folder.live import writers
 from ..version import written
 
 LOOK_S = written.GRACE_S / 4
+
+
+def _find_writers(reals: Collection[str]) -> dict[str, str]:
+    """Asks once for all paths, because on a disk without leases each call searches all of /proc."""
+    if not reals:
+        return {}
+    root = Path(os.path.commonpath([os.path.dirname(real) for real in reals]))
+    by_path = {os.path.relpath(real, root): real for real in reals}
+    return {by_path[path]: writer for path, writer in writers.open_files(root, by_path).items()}
 
 
 class OpenMarks:
@@ -33,15 +42,13 @@ class OpenMarks:
     def look(self) -> None:
         """A new file has a fresh mark, and its open may be still to come. So it waits one round."""
         known, self._writers = self._writers, dict.fromkeys(self._take_new(), "")
-        for real, writer in known.items():
-            if real in self._writers:
-                continue
-            was_open, path = bool(writer), Path(real)
-            if not (was_open and writers.is_writer(writer, real)):
-                writer = writers.open_files(path.parent, [path.name]).get(path.name, "")
-            if writer:
-                self._writers[real] = writer
-            if writer or was_open:
+        known = {real: writer for real, writer in known.items() if real not in self._writers}
+        found = {real: writer for real, writer in known.items()
+                 if writer and writers.is_writer(writer, real)}
+        found.update(_find_writers(known.keys() - found.keys()))
+        self._writers.update(found)
+        for real, old_writer in known.items():
+            if old_writer or real in found:
                 self._marks.touch(real)
 
     def run(self) -> NoReturn:

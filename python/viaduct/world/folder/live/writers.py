@@ -84,7 +84,7 @@ def _search(prefix: str, paths: Collection[str],
 
 def open_files(root: Path, paths: Collection[str]) -> dict[str, str]:
     """Finds those of these paths that this node has open for writing, each with a descriptor."""
-    prefix = f"{root}/"
+    prefix = os.path.join(root, "")
     if not _may_have_writer(prefix, paths):
         return {}
     found = _search(prefix, paths, _descriptors)
