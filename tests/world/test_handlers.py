@@ -169,16 +169,20 @@ def test_a_stop_passes_a_held_warning_on_and_leaves_its_handler_time():
     assert core.facts.now_s == pytest.approx(450, abs=1)
 
 
-def drifted(rates, sites_drift=True):
-    """Trains for 300 s at these steps per second. Returns each site's steps, and the most lead."""
+def drifted(rates, sites_drift=True, stalls=lambda site, now_s: False, first=lambda now_s: 0):
+    """Trains for 300 s at these steps per second. Returns each site's steps, and the most lead.
+
+    first: the number from which the ranks count their chances.
+    """
     core = leader.Leader(leader.Facts(0.0, sites_drift=sites_drift), 0, 600)
     steps, result, made, target, lead = core.run(), None, [0.0] * len(rates), 0, 0.0
     while core.facts.now_s < 300:
         action, result = steps.send(result), False
         if isinstance(action, Wait):
             core.facts = core.facts._replace(now_s=core.facts.now_s + action.seconds)
-            made = [min(each + rate * action.seconds, target or math.inf)
-                    for each, rate in zip(made, rates)]
+            made = [each if stalls(site, core.facts.now_s) else
+                    min(each + rate * action.seconds, target or math.inf)
+                    for site, (each, rate) in enumerate(zip(made, rates))]
             lead = max(lead, max(made) - min(made))
         elif action.name == "aim":
             target = action.arguments[0]
@@ -186,14 +190,25 @@ def drifted(rates, sites_drift=True):
         else:
             assert sites_drift
             result = [int(each) + 1 if action.name == "propose" else
-                      State(holds=True, chances=int(each)) for each in made]
+                      State(holds=True, chances=first(core.facts.now_s) + int(each))
+                      for each in made]
     return made, lead
 
 
 @pytest.mark.parametrize("rates", [(2, 1), (50, 10), (0.2, 0.05), (1, 5, 3)])
 def test_the_slowest_site_can_catch_up_soon_and_never_waits(rates):
     made, lead = drifted(rates)
-    assert lead / min(rates) < 65 and min(made) == pytest.approx(300 * min(rates), 0.01)
+    assert lead / min(rates) < 120 and min(made) == pytest.approx(300 * min(rates), 0.01)
+
+
+def test_sites_that_stall_in_turn_do_not_slow_each_other():
+    made, _ = drifted((10, 10), stalls=lambda site, now_s: now_s // 30 in (2 + site, 6 + site))
+    assert made == pytest.approx([2400, 2400], 0.005)
+
+
+def test_the_count_of_a_new_loop_is_no_progress():
+    _, lead = drifted((5, 1), first=lambda now_s: chances.LOOP_CHANCES * (now_s > 10))
+    assert lead < 120
 
 
 def test_no_other_site_is_halted():

@@ -9,7 +9,7 @@ import signal
 from typing import Callable, NamedTuple
 
 from ..folder.saves import cuts
-from ..saving.words import LEAVE, WARNINGS
+from ..saving.words import LEAVE, LOOP_CHANCES, WARNINGS
 from . import actions, proofs
 from .actions import Call, Deadline, Notice, Steps, Wait, positions
 from .proofs import State
@@ -22,7 +22,8 @@ WARNING_S = 15.0        # for a program that looks at its flag only now and then
 SAME_STEP_S = 15.0      # for which a signal is held while all ranks stay in one step
 EXIT_S, STOP_EXIT_S = 8.0, 30.0     # from SIGTERM to SIGKILL, at a restart and at a stop
 SAVE_SHARE = 0.75       # of the time until Slurm's kill; the job must be requeued in the rest
-LEAD_SHARE = 0.01       # of worker.grace; the period of _limit_lead()
+# Of worker.grace: the period of _limit_lead(), the lead, and the time over which a rate is taken.
+COMPARE_SHARE, LEAD_SHARE, RATE_SHARE = 0.01, 0.1, 0.2
 
 
 class Facts(NamedTuple):
@@ -45,7 +46,8 @@ class Leader:
         self._has_news = False      # that a wait inside a decision has taken
         self._half_time_s = math.inf     # when half of the time for the end is over
         self._end_s = math.inf      # when all of it is
-        self._compared_s, self._slowest = facts.now_s, 0    # the fewest chances, and when
+        self._compared_s = facts.now_s
+        self._slowest: list[tuple[float, int]] = []     # recent times, and the fewest chances then
 
     def _look(self) -> Steps[None]:
         self._states = yield from actions.states()
@@ -119,7 +121,7 @@ class Leader:
             copied_before, copied = copied, self.facts.copy_step
             is_time = 0 < self._every_s <= self.facts.now_s - saved_s
             compares = self.facts.sites_drift and not self._is_ending and (
-                self.facts.now_s > self._compared_s + LEAD_SHARE * self._grace_s)
+                self.facts.now_s > self._compared_s + COMPARE_SHARE * self._grace_s)
             if not (has_news or is_time or compares or self._is_ending or self.facts.wish):
                 continue
             yield from self._look()
@@ -168,11 +170,23 @@ class Leader:
         yield Call("aim", (target, only_halts))
         return target
 
+    def _allowed_lead(self) -> float:
+        """In chances. The slowest site's rate is a mean, so a short stall lowers it only a bit."""
+        now_s, fewest = self.facts.now_s, min(each.chances for each in self._states)
+        if self._slowest and self._slowest[-1][1] // LOOP_CHANCES != fewest // LOOP_CHANCES:
+            self._slowest.clear()
+        self._slowest.append((now_s, fewest))
+        while len(self._slowest) > 2 and self._slowest[1][0] < now_s - RATE_SHARE * self._grace_s:
+            del self._slowest[0]
+        then_s, before = self._slowest[0]
+        if then_s == now_s:
+            return math.inf
+        return max((fewest - before) / (now_s - then_s) * LEAD_SHARE * self._grace_s, 1)
+
     def _limit_lead(self) -> Steps[bool]:
         """Halts the sites that are so far ahead that the slowest could not catch up for a save.
 
-        They may lead by as many steps as it has made since the last call. They would wait for it
-        at the end of the round anyway. Returns whether there was a halt.
+        Returns whether there was a halt.
         """
         def is_too_far() -> bool:
             chances = [each.chances for each in self._states]
@@ -180,14 +194,13 @@ class Leader:
                     and not self._is_ending
                     and all(each.holds and not each.held for each in self._states))
 
-        lead = max(min(each.chances for each in self._states) - self._slowest, 1)
+        lead = self._allowed_lead()
         until_s = self.facts.now_s + self._grace_s / 2
         if halts := is_too_far():
             yield from self._aim(only_halts=True)
             yield from self._until(lambda: not is_too_far())
             yield Call("aim", (0,))
         self._compared_s = self.facts.now_s
-        self._slowest = min(each.chances for each in self._states)
         return halts
 
     def _save(self) -> Steps[bool]:

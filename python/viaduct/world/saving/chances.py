@@ -22,10 +22,19 @@ from ...common.messages.mail import WorldLost
 from .. import channel
 from ..step_times import link_clock
 from . import handlers, holds, words
-from .words import CAN_SAVE, CHANCES, DECIDING, HOLDS, LEAVE, ONLY_HALTS, SAVED, TARGET
+from .words import (
+    CAN_SAVE,
+    CHANCES,
+    DECIDING,
+    HOLDS,
+    LEAVE,
+    LOOP_CHANCES,
+    ONLY_HALTS,
+    SAVED,
+    TARGET,
+)
 
 LOOK_S = 0.005
-LOOP_CHANCES = 1 << 36      # more than any loop has
 
 _is_shared = contextvars.ContextVar("is_shared", default=True)      # of the innermost loop
 

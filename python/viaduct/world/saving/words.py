@@ -40,6 +40,7 @@ WRITTEN = "written"     # a file with the paths that the rank has written since 
  *_HELD,            # what has become of each of SIGNALS
  BATCH) = range(27)     # the first of the numbers of a batches.Batch
 SIGNALS = signals.HELD
+LOOP_CHANCES = 1 << 36      # more than any loop has
 WARNINGS = SIGNALS[1:]
 HELD = dict(zip(map(int, SIGNALS), _HELD))
 SIZE_BYTES = 8 * (BATCH + 4)
