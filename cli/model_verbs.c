@@ -212,8 +212,8 @@ static char *section_as_recovered(const char *second, const struct job *job)
         *mixed = *job; /* owns nothing */
         mixed->spec.recovery = stored->spec.recovery;
         mixed->spec.recovery.teacher = NULL;
-        if (!mixed->spec.export_file)
-            mixed->spec.export_file = stored->spec.export_file;
+        mixed->spec.recovery.from_disk = false;
+        mixed->spec.export_file = stored->spec.export_file;
         if (stored->spec.recovery.aware) {
             mixed->spec.quantize = stored->spec.quantize;
             mixed->spec.export_to = stored->spec.export_to;
@@ -338,6 +338,7 @@ static int export_with_recovery(const char *run, struct job *job, const struct a
         job_fini(job);
         return rc < 0 ? err_print("export", &err) : 0;
     }
+    job->spec.recovery.from_disk = job->spec.torchrun; /* as this command's first export does */
     int code = run_recovery(run, job);
     if (code == 0 && !is_completed(second)) /* it was stopped, and has said so */
         return err_exit_code(ERR_TEMPORARY);

@@ -21,7 +21,8 @@ const struct verb verbs_of_models[] = {
              "RUN/export, and updates result.json and report.json. With a checkpoint folder of a "
              "built-in model, it writes model.onnx and model.safetensors into --out DIR. RUN may "
              "also be the --dir of a joined site. You can override export.* "
-             "and data.*, except export.prune, which belongs to training.",
+             "and data.*. With `parallel: torchrun` or `script`, export.prune and export.shrink "
+             "start a recovery run. In other runs, export.prune belongs to the training.",
      .options = {{"--out", "DIR",
                   "writes only the model files, into this folder, default exported; the run does "
                   "not change",

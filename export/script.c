@@ -144,7 +144,7 @@ static void add_wishes(const struct job_spec *spec, struct page *p)
              schemes[q->scheme], q->bits, job_calibration_name(q->calibration), q->images);
 }
 
-/* For python/viaduct/world/export/edits.py. The other arguments may be secrets. */
+/* For python/viaduct/world/export/edits.py and one_process.py. Other arguments may be secrets. */
 static void add_for_edits(const struct stage *s, struct page *p)
 {
     const struct job_worker *w = &s->job.spec.worker;
@@ -156,6 +156,7 @@ static void add_for_edits(const struct stage *s, struct page *p)
     }
     add_words(p, "json_arguments", named, w->arg_count);
     page_add(p, "\"is_asked\":%s,", s->always ? "true" : "false");
+    page_add(p, "\"has_arguments\":%s,", w->arg_count ? "true" : "false");
     free(named);
 }
 
@@ -195,7 +196,7 @@ int script_ask(const struct stage *s, const char *request, const char *answer, s
         free(wishes);
     }
     if (spec->export_file) {
-        page_add(&p, "\"script\":");
+        page_add(&p, "\"recover_batch\":%u,\"script\":", spec->recovery.batch);
         page_quote(&p, spec->export_file);
         struct job_worker w;
         page_add(&p, ",\"program\":");

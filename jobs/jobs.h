@@ -232,6 +232,7 @@ struct job_recovery {
     uint32_t batch, precision, freeze_count;
     const char *freeze[LAYER_PATTERNS_MAX];
     const char *teacher; /* not NULL: this is the second run */
+    bool from_disk;      /* export() reads the user's files, and not the first run's version */
 };
 
 struct job_spec {

@@ -60,9 +60,12 @@ static void check_shrink(struct job *job, const struct tree *root)
 static void check_unchanged(struct job *job, const struct tree *root)
 {
     const struct job_spec *s = &job->spec;
-    if (s->recovery.teacher)
-        problem_at(job, tree_at(root, "export.recover.teacher"), "export.recover.teacher",
-                   "remove it", "only Viaduct sets this key, in the spec of the recovery run");
+    const char *own = s->recovery.teacher     ? "export.recover.teacher"
+                      : s->recovery.from_disk ? "export.recover.from_disk"
+                                              : NULL;
+    if (own)
+        problem_at(job, tree_at(root, own), own, "remove it",
+                   "only Viaduct sets this key, in the spec of the recovery run");
     else if (job_recovers(s) && !s->export_file)
         problem_at(job, tree_at(root, "export"), "export",
                    "set export.script to a file whose function export() returns {\"train\": DATA}",
@@ -232,7 +235,9 @@ char *job_recovery_json(const struct job_spec *spec, bool only_training)
         fputs(", \"teacher\": ", f);
         print_text(f, r->teacher);
     }
-    if (spec->export_file && !only_training) {
+    if (r->from_disk && !only_training)
+        fputs(", \"from_disk\": true", f);
+    if (spec->export_file) {
         fputs(", \"script\": ", f);
         print_text(f, spec->export_file);
     }

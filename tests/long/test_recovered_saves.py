@@ -1,6 +1,7 @@
 """The recovery run of an unchanged program, from the training to the student's files."""
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -145,6 +146,26 @@ def test_a_finished_run_gets_students_and_one_survives_a_kill_and_a_stop(
     assert "trained for its quantization" in told["shrink"]["summary"]
     assert load_file(world.second / "export/float/model.safetensors")["0.weight"].shape[0] == 4
     assert told["served"]["quantized"] and (world.dir / "recovery-1").is_dir()
+
+
+def test_an_asked_recovery_reads_the_disk_and_keeps_its_teacher(workspace: Path) -> None:
+    world = Recovered(workspace, {}, ranks=(1, 1))
+    world.completed()
+    with (workspace / "work/train.py").open("a") as program:
+        program.write("def load_data():\n    return Stripes(0)\n")
+    world.returns('"train": train.load_data()')
+    for site in workspace.glob("sites/*"):
+        shutil.copy(workspace / "work/export.py", site)
+    world.exports("export.script=export.py", f"export.recover.steps={STEPS}",
+                  "export.gate.max_total_drop=1", "export.prune.sparsity=0.5")
+    assert world.student()["shrink"]["sparsity"] == pytest.approx(0.5, abs=0.01)
+    assert not re.search(r"own loop|run\.(export|loader|leave)|parsed the command", world.story())
+
+    # As at a joined site, no lineage tells that the teacher is another one.
+    (world.second / "lineage.json").unlink()
+    world.returns('"weights": "epoch-0.pt"')
+    assert world.viaduct("export", world.second).wait() == 3, world.story()
+    assert "learned from other weights" in world.terminal()
 
 
 def test_sites_follow_an_encrypted_hub_with_the_code_that_trained(workspace: Path) -> None:

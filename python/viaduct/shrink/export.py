@@ -16,7 +16,7 @@ from ..compress.search import References
 from ..loop.phases.export import ExportRun, OwnWork, restore, set_stance
 from . import wishes
 from .channels import size_of
-from .recover import Lesson
+from .recover import Lesson, check_teacher, notes_of
 from .script import Script
 from .task import Task
 
@@ -86,12 +86,13 @@ class StudentExport(Script, ExportRun):
     def _write(self) -> dict[str, Any]:
         self.stop_watching()
         set_stance("default")
-        self.load_teacher()
+        mark = self.load_teacher()
         dtype = getattr(pretrained.find(self.module), "dtype", torch.float32)
         task = self.task(self.module.cpu())
-        lesson, made = Lesson(task, self.wishes), {"summary": ""}
+        lesson, made = Lesson(task, self.wishes), notes_of(self.wishes, "")
         student = lesson.student.eval()
         restore(self._site, student, {"shrink": made}, Path(self.request["folder"]))
+        check_teacher(made, mark)
         sparsity = lesson.sparsity.measured()
         student.eval().zero_grad(set_to_none=True)
         for parameter in student.parameters():      # it trained in float32

@@ -102,16 +102,29 @@ def _agree(run: Run, own: dict[str, Any]) -> dict[str, Any]:
     return dict(found[0])
 
 
+def notes_of(wishes: Wishes, teacher_mark: str) -> dict[str, str]:
+    """For the export, in the student's checkpoint. Only export.script can name another teacher."""
+    return {"summary": "", **({"teacher": teacher_mark} if wishes.script else {})}
+
+
+def check_teacher(notes: dict[str, str], teacher_mark: str) -> None:
+    if notes.get("teacher", teacher_mark) != teacher_mark:
+        raise ExportError("the student has learned from other weights than export.script takes "
+                          "now. Rename RUN/recovery, and repeat `viaduct export` with your keys")
+
+
 def recover(task: Task, wishes: Wishes, join: Callable[..., Run], data: dict[str, Any],
             teacher_mark: str) -> None:
     """data: the arguments of run.loader. teacher_mark: tells one teacher from another."""
     lesson = Lesson(task, wishes)
     fused = task.device.type in ("cpu", "cuda") and all(p.is_contiguous() for p in lesson.trained)
     optimizer = torch.optim.AdamW(lesson.trained, betas=(0.9, 0.98), weight_decay=0, fused=fused)
-    made = {"summary": ""}      # the export reads it from the checkpoint
+    made = notes_of(wishes, teacher_mark)
     run = join(lesson.student, state={"optimizer": optimizer, "shrink": made})
     run._parts.notices.words.update({SIZE: "", COUNT: ""})      # the script has no say in this loop
     for text in lesson.loss.idle_settings():
+        if wishes.script:
+            text = text.replace("run.export(loss=...)", "`loss` of export.script")
         run._parts.notices.tell("unused_option", text)
     torch.manual_seed(task.seed + 1 + run.rank)     # each rank has its own dropout
     loader = run.loader(**data)

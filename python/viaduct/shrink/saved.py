@@ -28,6 +28,7 @@ from ..loop.data.loader import Loader
 from ..loop.errors import DataError
 from ..loop.phases.export import OneReader
 from ..world.export import choice, edits, files, models, own_loading, sent_script, stage, work
+from ..world.export.one_process import OF_A_RANK, hidden_ranks
 from ..world.export.source import Source
 from . import wishes
 from .channels import size_of
@@ -39,9 +40,6 @@ from .student import cuts_of
 from .task import Task, clone
 
 BATCH = 32      # of one rank, if `train` is a data set
-# With these, export() could take only one rank's part of the data, which is then divided again.
-OF_A_RANK = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK",
-             "GROUP_WORLD_SIZE", "ROLE_RANK", "ROLE_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 
 
 class Teacher(NamedTuple):
@@ -75,7 +73,7 @@ def load_teacher(options: dict[str, Any], opened: set[str], run: Path, scratch: 
     step = max((each.step for each in source.files.values()), default=0)
     taken = stage.take_weights({"dir": scratch, "step": step}, options, source, opened)
     sha256, lineage = files.sha256_of(taken.weights), run / "lineage.json"
-    # A joined site has no lineage. The ranks compare their teachers.
+    # A joined site has no lineage. The ranks compare their teachers, and the export checks theirs.
     recovers = json.loads(lineage.read_bytes()).get("recovers") if lineage.exists() else None
     if recovers and recovers["weights_sha256"] != sha256:
         raise ExportError(
@@ -146,20 +144,16 @@ class _Rank(_Named, SecondRun):
             raise
 
 
-@contextlib.contextmanager
-def _as_one_process() -> Iterator[None]:
-    hidden = {name: os.environ.pop(name) for name in OF_A_RANK if name in os.environ}
-    try:
-        yield
-    finally:
-        os.environ.update(hidden)
-
-
 def _options(script: str, program: str, run: Path) -> dict[str, Any]:
     """A joined site has the program as it trained, and export.script as the run has just sent it.
+
+    After `viaduct export`, all its files are those just sent.
     """
-    first = [os.path.dirname(program)] * sent_script.has_received(program, str(run.parent))
-    with _as_one_process():
+    has_received, sent = sent_script.has_received(program, str(run.parent)), run / "script"
+    if has_received and wishes.from_environment().from_disk:
+        program = str(sent / os.path.basename(program))
+    first = [os.path.dirname(program)] * has_received
+    with hidden_ranks():
         return stage.options_of(sent_script.find(script, program, str(run), str(run.parent)),
                                 program, first)
 
@@ -195,7 +189,9 @@ def _recover(run: Path, program: str, arguments: list[str]) -> None:
     own = run / f"state/rank-{os.environ['VIADUCT_SITE']}-{os.environ['RANK']}"
     shutil.rmtree(own, ignore_errors=True)
     own.mkdir(mode=0o700)
+    # The export of the student reads the same files, and warns of edits.
     with edits.handled({"run": str(run.parent), "script": script, "program": program,
+                        "is_asked": wishes.from_environment().from_disk,
                         "json_arguments": [each for each in arguments if each.endswith(".json")]},
                        str(own)):
         with own_loading.opened_files() as opened:
@@ -210,7 +206,7 @@ def _recover(run: Path, program: str, arguments: list[str]) -> None:
 # ---- the export of the student ----
 class _Work(StudentWork):
     def training_data(self, seed: int) -> Data:
-        return work.training_samples(self.run.options, seed)
+        return work.training_samples(self.run.options, seed, self.request.get("recover_batch"))
 
 
 class _Export(_Named, StudentExport):
@@ -225,7 +221,7 @@ def _export(request: dict[str, Any], options: dict[str, Any], opened: set[str]) 
     if "tokenizer" not in options:
         options["tokenizer"] = models.tokenizer_of(saved)
     run = _Export(teacher.model, None, {})
-    run.name_task(options)
+    run.name_task(options, teacher.sha256)
     answer = run._write()
     for name in "float", "huggingface":
         work.copy_processors(saved, top / name)
@@ -243,7 +239,8 @@ def main() -> int:
     if os.environ.get("VIADUCT_PHASE") == "export":
         for name in OF_A_RANK:
             os.environ.pop(name, None)
-        return stage.main(_export, run=str(run.parent))
+        asked = {"is_asked": True} if wishes.from_environment().from_disk else {}
+        return stage.main(_export, run=str(run.parent), **asked)
     if os.environ.get("VIADUCT_PHASE") == "probe":
         sys.exit("`viaduct plan` cannot measure a recovery run. Plan the first run")
     try:

@@ -46,6 +46,7 @@ class Wishes:
     precision: str = "auto"
     teacher: str | None = None      # None in the run that trains the teacher
     script: str | None = None       # export.script of an unchanged program
+    from_disk: bool = False         # `viaduct export` has started the recovery
 
     def identity(self) -> str:
         """What decides the student's first weights, and so cannot change at a resume."""
@@ -89,7 +90,7 @@ def parse(text: str) -> Wishes:
                           Layers(quantize.get("layers", ()), quantize.get("skip", ())))
         return Wishes(**{**_section(said, "shrink"), **_section(said, "prune"), "aware": aware,
                          **_section(said, "recover"), "teacher": said.get("teacher"),
-                         "script": said.get("script")})
+                         "script": said.get("script"), "from_disk": "from_disk" in said})
     except (ValueError, TypeError, AttributeError, RecursionError) as why:
         raise ExportError(f"{VARIABLE} cannot be read ({why}). Install the viaduct command and its "
                           "Python package from one version") from None

@@ -113,6 +113,9 @@ static void its_recovery_run_is_an_own_loop(void **state)
     for (unsigned i = 0; i < ARRAY_LEN(syncs); i++) {
         load(&a, text, syncs[i], NULL);
         assert_true(job_starts_recovery(&a.spec) && !job_recovers_saved(&a.spec));
+        char *request = job_recovery_json(&a.spec, true); /* another script, another student */
+        assert_non_null(strstr(request, "\"script\": \"export.py\""));
+        free(request);
         job_make_recovery(&a, "../ckpt/{site}/step-00000009");
         load(&b, a.resolved_yaml, NULL, NULL);
         assert_string_equal(a.resolved_yaml, b.resolved_yaml);

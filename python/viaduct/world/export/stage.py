@@ -17,7 +17,7 @@ from typing import Any, Callable, NamedTuple
 from ...compress import finite
 from ...compress.needs import ExportError, check_packages, outlasts_training, without_nan
 from ...compress.progress import say
-from . import choice, edits, files, own_loading
+from . import choice, edits, files, one_process, own_loading
 from .source import Source
 
 OPTIONS = ("weights", "model", "eval", "calibration", "metric", "inputs", "tokenizer", "train",
@@ -49,7 +49,8 @@ def options_of(script: str | None, program: str = "", first: Sequence[str] = ())
     sys.path[:0] = [*first, str(path.parent)]
     if program.endswith(".py"):     # a joined site has the program's modules in another folder
         sys.path.append(str(Path(program).absolute().parent))
-    options = runpy.run_path(str(path))["export"]()
+    with one_process.without_ranks():
+        options = runpy.run_path(str(path))["export"]()
     if not isinstance(options, dict) or not options.keys() <= set(OPTIONS):
         raise ExportError(f"export() of {script} must return a dict with some of the keys "
                           f"{', '.join(OPTIONS)}")
@@ -143,8 +144,10 @@ def export_saved(request: dict[str, Any], options: dict[str, Any],
 
 def in_these_words(text: str) -> str:
     """The errors of other modes name a call of their scripts."""
+    text = re.sub(r"run\.export\((\w+)=\.\.\.\)(?= (calls|must|gives) )", r"`\1` of export.script",
+                  " ".join(text.split()))
     return re.sub(r"(before (the|its) loop: )?run\.(leave|export)\(",
-                  "let export.script return dict(", " ".join(text.split()))
+                  "let export.script return dict(", text.replace("run.loader", "Viaduct's loader"))
 
 
 def main(export: Export = export_saved, **changes: object) -> int:
@@ -154,11 +157,14 @@ def main(export: Export = export_saved, **changes: object) -> int:
     try:
         check_packages(",".join(request["formats"]))
         with edits.handled(request) as warning:
-            with own_loading.opened_files() as opened:
+            with own_loading.opened_files() as opened, one_process.watched_arguments(
+                    request) as of_arguments:
                 options = options_of(request.get("script"), request.get("program", ""))
+            if of_arguments():      # at once, because it may explain an error
+                say(f"warning: {of_arguments()}")
             answer = export(request, options, opened)
-        if text := warning():
-            answer["warning"] = "; ".join(filter(None, [answer.get("warning"), text]))
+        if text := "; ".join(filter(None, [answer.get("warning"), warning(), of_arguments()])):
+            answer["warning"] = text
     except Exception as why:        # also of a library, or of the user's functions
         text = str(why)
         if not isinstance(why, ExportError):

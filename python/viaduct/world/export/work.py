@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import shutil
 import types
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +11,7 @@ import torch
 from torch.utils.data import (
     DataLoader,
     DistributedSampler,
+    IterableDataset,
     RandomSampler,
     SequentialSampler,
     Subset,
@@ -77,13 +78,24 @@ def _takes_all(loader: DataLoader[Any]) -> bool:
         SequentialSampler, RandomSampler, DistributedSampler) and is_indexed(loader.dataset)
 
 
-def training_samples(options: dict[str, Any], seed: int) -> Data:
-    """For the calibration, and for a gate without `eval`."""
+class _Stream(IterableDataset[Any]):
+    def __init__(self, samples: Iterable[Any]) -> None:
+        self._samples = samples
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._samples)
+
+
+def training_samples(options: dict[str, Any], seed: int, batch: int | None = None) -> Data:
+    """For the calibration, and for a gate without `eval`. batch: export.recover.batch."""
     key = next(each for each in ("calibration", "train", "eval") if each in options)
     data, size, collate = options[key], 1, None
     if key == "train" and isinstance(data, DataLoader) and _takes_all(data):
         size, collate = min(data.batch_size or 1, BATCH_SIZE), data.collate_fn
         data = data.dataset
+    elif key == "train" and not isinstance(data, (DataLoader, Iterator)):
+        size = min(batch or BATCH_SIZE, BATCH_SIZE)     # it has samples, as for the recovery run
+        data = data if is_indexed(data) else DataLoader(_Stream(data), size)
     if is_indexed(data):        # it may be sorted by class
         order = torch.randperm(len(data), generator=torch.Generator().manual_seed(seed))
         data = Subset(data, order.tolist())
@@ -100,7 +112,7 @@ class SavedWork(Work):
                          None, options["tokenizer"])
         if self.eval is not None and not is_indexed(options["eval"]):
             options = {**options, "eval": self.eval}        # a generator runs once
-        self._calibration = training_samples(options, request["seed"])
+        self._calibration = training_samples(options, request["seed"], request.get("recover_batch"))
         if next(iter(self._calibration), None) is None:
             raise ExportError("the data of export.script has no sample")
         if "use_cache" in forward_names(model):
