@@ -244,7 +244,7 @@ docs:
 
 #: demo           the main job, into build/demo/<UTC time>: a torchrun program over two sites, a kill, pruning, int8, predictions; installs what is missing
 demo:
-	@bash tests/deps.sh pytorch
+	@bash tests/deps.sh build
 	@bash tests/oracle/venv.sh export
 	@$(MAKE) --no-print-directory all
 	@bash jobs/examples/demo.sh
