@@ -485,9 +485,7 @@ const struct key keys[] = {
      .doc = "set by Viaduct in the spec of the second run: the original model's checkpoint folder. "
             "The path is relative to the run directory, and {site} is the site's name"},
     {"export.recover.from_disk", KEY_BOOL, SPEC(recovery.from_disk),
-     .doc =
-         "set by Viaduct in the spec of a second run that `viaduct export` has started: export() "
-         "imports your files as they are now, and not as they trained"},
+     .doc = "set by Viaduct if `viaduct export` starts the second run, which reads your edits"},
     {"export.quantize", KEY_MAP, SPEC(quantize.on),
      .doc = "quantization to integers; a built-in model needs data.eval to check the accuracy"},
     {"export.quantize.scheme", KEY_ENUM, CHOICES("static", "dynamic", "weight-only", "auto"),

@@ -394,7 +394,8 @@ static int fill(struct run_plan *p, const struct job_spec *spec, const struct su
     memcpy(p->slot_node, placement->slot_node, sizeof p->slot_node);
     snprintf(p->name, sizeof p->name, "%s", spec->name);
     p->script = s->graph ? NULL : spec->worker.program;
-    if (job_recovers_saved(spec))
+    p->recovers_saved = job_recovers_saved(spec);
+    if (p->recovers_saved)
         p->script = spec->export_file;
     p->measured = s->graph || s->script;
     p->optimizer_slots =

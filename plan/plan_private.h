@@ -123,8 +123,9 @@ struct plan_variant {
 struct run_plan {
     char name[64];
     struct machine machine;
-    const char *script; /* that the ranks run; NULL: a model of ours */
-    bool measured;      /* else model, memory, bytes and times are not known */
+    const char *script;  /* that the ranks run; NULL: a model of ours */
+    bool recovers_saved; /* the recovery run of an unchanged program */
+    bool measured;       /* else model, memory, bytes and times are not known */
     struct {
         bool on; /* the script has its own loop; then steps and batch are 0 where not known */
         bool torchrun;

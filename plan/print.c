@@ -256,7 +256,9 @@ static void print_costs(const struct run_plan *p, FILE *out)
 static void print_own_sizes(const struct run_plan *p, FILE *out)
 {
     fprintf(out, "plan of %s: %s", p->name,
-            p->own.torchrun ? "one torchrun world over all sites" : "a script with its own loop");
+            p->own.torchrun     ? "one torchrun world over all sites"
+            : p->recovers_saved ? "the recovery run"
+                                : "a script with its own loop");
     if (p->steps)
         fprintf(out, ", about %" PRIu64 " steps", p->steps);
     if (p->measured && p->batch)
