@@ -428,7 +428,7 @@ def exported(tmp_path, monkeypatch, text, **options):
     for entry in saves.copy.entries.values():
         entry.kind = "file"
     monkeypatch.setattr(stage.files, "unpack", lambda *_: (tmp_path, []))
-    return stage._weights({"dir": tmp_path, "step": 9}, options, saves, set()).doubt
+    return stage.take_weights({"dir": tmp_path, "step": 9}, options, saves, set()).doubt
 
 
 @pytest.mark.parametrize(("text", "named", "other"), [

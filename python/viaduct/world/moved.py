@@ -12,21 +12,26 @@ from types import CodeType, ModuleType
 # package -> sub-package -> the modules that lay in the package itself. New modules need no entry.
 MOVED = {
     "group": {
-        "operations": "batches collectives kept neighbours pairs",
-        "running": "callbacks calls deferred profiler streams tensors work",
-        "sums": "device_sum nccl node reductions sections site_sums sliced slices",
-        "timeouts": "limits native_limits watchdog",
-        "transport": "between inside line members order parcels spares tunnel",
+        "operations": ("batches", "collectives", "kept", "neighbours", "pairs"),
+        "running": ("callbacks", "calls", "deferred", "profiler", "streams", "tensors", "work"),
+        "sums": ("device_sum", "nccl", "node", "reductions", "sections", "site_sums", "sliced",
+                 "slices"),
+        "timeouts": ("limits", "native_limits", "watchdog"),
+        "transport": ("between", "inside", "line", "members", "order", "parcels", "spares",
+                      "tunnel"),
     },
     "folder": {
-        "copying": "copier gathering later owed shelf",
-        "discovery": "elsewhere opens proposals sighting strays",
-        "exchange": "journal left neighbours sites wires",
-        "files": "cached disk entries ledger names placing rules stored union",
-        "live": "changes writers",
-        "program": "background direct_calls missing ordering removals watcher writes",
-        "saves": "cuts deletions links markers resume savers",
-        "start": "asked_back going_back levelling restoring returning salvage starting",
+        "copying": ("copier", "gathering", "later", "owed", "shelf"),
+        "discovery": ("elsewhere", "opens", "proposals", "sighting", "strays"),
+        "exchange": ("journal", "left", "neighbours", "sites", "wires"),
+        "files": ("cached", "disk", "entries", "ledger", "names", "placing", "rules", "stored",
+                  "union"),
+        "live": ("changes", "writers"),
+        "program": ("background", "direct_calls", "missing", "ordering", "removals", "watcher",
+                    "writes"),
+        "saves": ("cuts", "deletions", "links", "markers", "resume", "savers"),
+        "start": ("asked_back", "going_back", "levelling", "restoring", "returning", "salvage",
+                  "starting"),
     },
 }
 
@@ -57,7 +62,7 @@ class _Finder:
 
 _NEW_NAMES = {f"{__package__}.{package}.{module}": f"{__package__}.{package}.{place}.{module}"
               for package, places in MOVED.items()
-              for place, modules in places.items() for module in modules.split()}
+              for place, modules in places.items() for module in modules}
 _FINDER = _Finder()
 
 
