@@ -46,7 +46,7 @@ def test_the_table_names_real_files_and_hides_none():
     for package, places in moved.MOVED.items():
         folder = PYTHON / "viaduct/world" / package
         for place, modules in places.items():
-            for module in modules.split():
+            for module in modules:
                 assert (folder / place / f"{module}.py").is_file()
                 assert not (folder / f"{module}.py").exists()
                 assert not (folder / module / "__init__.py").exists()
