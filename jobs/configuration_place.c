@@ -111,7 +111,7 @@ static int place_file(struct target *t, const struct packed_file *f, FILE *tell,
     *slash = '\0';
     TRY(fs_mkdirs(&fs_real, path, err));
     *slash = '/';
-    TRY(fs_publish_secret(&fs_real, path, f->bytes, f->size, err));
+    TRY(pack_write_file(path, f, err));
     note_received(t, f->name, hash);
     if (exists) /* another run may still read it */
         fprintf(tell, "this run's version replaces %s, which an earlier join received\n", path);

@@ -1,6 +1,7 @@
 /* The files of a script as one image, for a machine that joins a run and does not have them. */
 #include <dirent.h>
 #include <errno.h>
+#include <fcntl.h>
 #include <limits.h>
 #include <stdlib.h>
 #include <string.h>
@@ -168,6 +169,21 @@ char *worker_pack_names(const void *image, size_t size)
     return names;
 }
 
+/* Python reuses bytecode while the source has the same size and the same second. A version that
+ * fails at once is replaced within that second. */
+int pack_write_file(const char *path, const struct packed_file *f, struct err *err)
+{
+    struct stat before, after;
+    const bool replaces = stat(path, &before) == 0;
+    TRY(fs_publish_secret(&fs_real, path, f->bytes, f->size, err));
+    if (!replaces || (stat(path, &after) == 0 && after.st_mtime > before.st_mtime))
+        return 0;
+    const struct timespec times[] = {{.tv_nsec = UTIME_OMIT}, {.tv_sec = before.st_mtime + 1}};
+    return utimensat(AT_FDCWD, path, times, 0) == 0
+               ? 0
+               : err_errno(err, errno, "cannot set the time of %s", path);
+}
+
 static int unpack_file(struct reader *r, const char *folder, char *path, struct err *err)
 {
     struct packed_file f;
@@ -179,7 +195,7 @@ static int unpack_file(struct reader *r, const char *folder, char *path, struct 
     *slash = '\0';
     TRY(fs_mkdirs(&fs_real, path, err));
     *slash = '/';
-    TRY(fs_write_file(&fs_real, path, f.bytes, f.size, err));
+    TRY(pack_write_file(path, &f, err));
     return chmod(path, f.flags ? 0700 : 0600) == 0 ? 0 : err_errno(err, errno, "%s", path);
 }
 

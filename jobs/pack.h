@@ -33,6 +33,8 @@ void pack_put(struct writer *w, const char *name, uint8_t flags, const void *byt
 bool pack_get(struct reader *r, struct packed_file *out);
 /* Whether the name stays below its folder, and is neither hidden nor that of a folder. */
 bool pack_is_safe(const char *name);
+/* Writes a received file. Its time lies in a later second than that of the file it replaces. */
+int pack_write_file(const char *path, const struct packed_file *f, struct err *err);
 /* Lists the code that `folder` has just received, and names code that the run no longer sends. */
 void pack_list_code(struct reader image, const char *folder, FILE *tell);
 /* Folders of installed packages, and of runs. */

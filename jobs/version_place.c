@@ -46,7 +46,7 @@ static int place(const char *folder, const struct packed_file *f, struct version
     *slash = '\0';
     TRY(fs_mkdirs(&fs_real, path, err));
     *slash = '/';
-    TRY(fs_publish_secret(&fs_real, path, f->bytes, f->size, err));
+    TRY(pack_write_file(path, f, err));
     return !f->flags || chmod(path, S_IRWXU) == 0 ? 0 : err_errno(err, errno, "%s", path);
 }
 

@@ -159,6 +159,44 @@ static void a_module_that_is_no_longer_sent_stays_and_is_named(void **state)
     assert_holds("site/script/lib/a.py", "2");
 }
 
+static void change_version(const char *text)
+{
+    uint8_t image[100];
+    struct err e = ERR_INIT;
+    struct writer w = writer_over(image, sizeof image);
+    put_str(&w, "viaduct-script-1");
+    pack_put(&w, "train.py", 0, text, strlen(text));
+    const struct version after = {.part[PART_CODE] = {image, (uint32_t)w.pos}};
+    assert_ok(version_place_code(&(struct version){0}, &after, "site", &e));
+}
+
+static void assert_renewed(const char *path, const char *text, time_t *second)
+{
+    struct stat st;
+    assert_holds(path, text);
+    assert_int_equal(stat(path, &st), 0);
+    assert_true(st.st_mtime > *second);
+    *second = st.st_mtime;
+}
+
+/* Otherwise Python would run the bytecode of the file before. */
+static void a_renewed_file_of_the_same_size_has_a_later_second(void **state)
+{
+    (void)state;
+    struct err e = ERR_INIT;
+    time_t code = 0, settings = 0;
+    for (int i = 0; i < 3; i++) {
+        assert_ok(fs_write_file(&fs_real, "work/train.py", "1", 1, &e));
+        receive_code();
+        assert_renewed("site/script/train.py", "1", &code);
+        change_version("2");
+        assert_renewed("site/script/train.py", "2", &code);
+        const char text[] = {(char)('1' + i), '\0'};
+        assert_ok(receive("conf/a.py", IN_WORKING_FOLDER, text));
+        assert_renewed("work/conf/a.py", text, &settings);
+    }
+}
+
 #define T(f) cmocka_unit_test_setup_teardown(f, set_up, tear_down)
 int main(void)
 {
@@ -168,6 +206,7 @@ int main(void)
         T(an_own_subfolder_gets_only_what_is_named),
         T(a_file_that_is_no_longer_sent_stays_and_is_named),
         T(a_module_that_is_no_longer_sent_stays_and_is_named),
+        T(a_renewed_file_of_the_same_size_has_a_later_second),
         T(a_wrong_place_is_refused_and_a_blocked_one_is_named),
     };
     return cmocka_run_group_tests_name("configuration", tests, NULL, NULL);
