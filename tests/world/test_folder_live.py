@@ -125,6 +125,28 @@ def test_a_hard_link_that_gets_its_name_late_stays_a_link(make, size_bytes, name
     assert run.files() == {"2.pt": b"new", name: b"new"}
 
 
+@pytest.mark.parametrize("has_arrived", [False, True])
+@pytest.mark.parametrize(("gone", "kept"), [("best.pt", "rows.jsonl"), ("rows.jsonl", "best.pt")])
+def test_a_name_stays_deleted_after_a_hard_link_has_changed_the_time(make, has_arrived, gone, kept):
+    run = started(make)
+    run.world.bulk_flows.clear()
+    run.write(0, "rows.jsonl", content(1, MIB))
+    run.barrier()
+    os.utime(run.roots[1] / "rows.jsonl", (1e9, 1e9))       # a log keeps its time at other sites
+    run.barrier()
+    if has_arrived:
+        run.world.bulk_flows.set()
+        run.read(1, "rows.jsonl")
+        run.barrier()
+    os.link(run.roots[0] / "rows.jsonl", run.roots[0] / "best.pt")
+    run.call([0], [1])
+    (run.roots[0] / gone).unlink()
+    run.call([0], [1])
+    run.world.bulk_flows.set()
+    run.barrier()
+    assert run.files() == {kept: content(1, MIB)}
+
+
 def test_a_folder_may_become_a_link_that_leads_in_a_circle(make):
     run = started(make)
     run.write(0, "last/train.log", b"line\n")

@@ -240,6 +240,8 @@ class Applier:
                 is_touched and entry.kind == FILE and not self._catalog.item(entry.key).loan):
             placing.set_time(at, entry.mtime_ns)
             found = disk.look(at.parent, at.name)
+        if found.inode == now.inode and now.stamp == shown.found.stamp:     # else it was written
+            self._mirror.note_attributes(shown.found, found)
         return shown._replace(entry=entry, found=found, tag=wanted.tag, known=wanted.known)
 
     def _move_writers(self, source: str, link: Path) -> None:

@@ -52,6 +52,16 @@ class Mirror:
         """Returns the paths that show a version, given by the inode that all sites know."""
         return self._showing.get(inode, ())
 
+    def note_attributes(self, before: Entry, after: Entry) -> None:
+        """Notes under all names of a file that Viaduct has changed its mode or its time.
+
+        A look would else publish them as the program's change, and so undo another site's deletion.
+        """
+        for path in self.names(before.inode):
+            if (shown := self.get(path)).found.stamp == before.stamp:
+                self.set(path, shown._replace(
+                    found=shown.found._replace(mode=after.mode, mtime_ns=after.mtime_ns)))
+
     def set(self, path: str, shown: Shown) -> None:
         before = self.get(path)
         _unlist(self._names, before.found.inode, path)
