@@ -169,8 +169,8 @@ char *worker_pack_names(const void *image, size_t size)
     return names;
 }
 
-/* Python reuses bytecode while the source has the same size and the same second. A version that
- * fails at once is replaced within that second. */
+/* Python reuses bytecode if the source file has the same size and the same modification time in
+ * whole seconds. A version that fails at once can be replaced within one second. */
 int pack_write_file(const char *path, const struct packed_file *f, struct err *err)
 {
     struct stat before, after;

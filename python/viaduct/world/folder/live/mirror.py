@@ -55,7 +55,8 @@ class Mirror:
     def note_attributes(self, before: Entry, after: Entry) -> None:
         """Notes under all names of a file that Viaduct has changed its mode or its time.
 
-        A look would else publish them as the program's change, and so undo another site's deletion.
+        Otherwise the next look would take that for the program's change, and publish the file
+        again. That would bring back a name that another site has deleted.
         """
         for path in self.names(before.inode):
             if (shown := self.get(path)).found.stamp == before.stamp:
