@@ -125,9 +125,8 @@ def test_a_hard_link_that_gets_its_name_late_stays_a_link(make, size_bytes, name
     assert run.files() == {"2.pt": b"new", name: b"new"}
 
 
-@pytest.mark.parametrize("has_arrived", [False, True])
-@pytest.mark.parametrize(("gone", "kept"), [("best.pt", "rows.jsonl"), ("rows.jsonl", "best.pt")])
-def test_a_name_stays_deleted_after_a_hard_link_has_changed_the_time(make, has_arrived, gone, kept):
+def touched_elsewhere(make, has_arrived):
+    """Returns a run in which rows.jsonl has another time at site 1 than at site 0."""
     run = started(make)
     run.world.bulk_flows.clear()
     run.write(0, "rows.jsonl", content(1, MIB))
@@ -138,13 +137,43 @@ def test_a_name_stays_deleted_after_a_hard_link_has_changed_the_time(make, has_a
         run.world.bulk_flows.set()
         run.read(1, "rows.jsonl")
         run.barrier()
-    os.link(run.roots[0] / "rows.jsonl", run.roots[0] / "best.pt")
+    return run
+
+
+@pytest.mark.parametrize("has_arrived", [False, True])
+@pytest.mark.parametrize("gone", ["a.jsonl", "best.pt", "rows.jsonl"])
+def test_a_name_stays_deleted_after_a_hard_link_has_changed_the_time(make, has_arrived, gone):
+    run = touched_elsewhere(make, has_arrived)
+    for name in "a.jsonl", "best.pt":
+        os.link(run.roots[0] / "rows.jsonl", run.roots[0] / name)
     run.call([0], [1])
     (run.roots[0] / gone).unlink()
     run.call([0], [1])
     run.world.bulk_flows.set()
     run.barrier()
-    assert run.files() == {kept: content(1, MIB)}
+    kept = {"a.jsonl", "best.pt", "rows.jsonl"} - {gone}
+    assert run.files() == dict.fromkeys(kept, content(1, MIB))
+
+
+@pytest.mark.parametrize("change", ["mode", "bytes"])
+def test_a_change_is_sent_that_comes_while_a_hard_link_changes_the_time(make, monkeypatch, change):
+    run, set_time = touched_elsewhere(make, has_arrived=True), placing.set_time
+    unseen = run.folder / "unseen"      # inotify reports nothing that goes through this name
+    os.link(run.roots[1] / "rows.jsonl", unseen)
+
+    def set_time_and_change(path, mtime_ns):
+        set_time(path, mtime_ns)
+        if unseen.exists() and path.samefile(unseen):
+            unseen.chmod(0o600) if change == "mode" else unseen.write_bytes(content(2, MIB))
+            unseen.unlink()
+
+    monkeypatch.setattr(placing, "set_time", set_time_and_change)
+    os.link(run.roots[0] / "rows.jsonl", run.roots[0] / "best.pt")
+    run.barrier()
+    run.barrier()
+    assert not unseen.exists()
+    assert run.files()["best.pt"] == content(1 if change == "mode" else 2, MIB)
+    assert len({(root / "best.pt").stat().st_mode for root in run.roots}) == 1
 
 
 def test_a_folder_may_become_a_link_that_leads_in_a_circle(make):

@@ -11,6 +11,7 @@ import shutil
 import stat
 from collections.abc import Iterable, Mapping
 from pathlib import Path
+from typing import Any
 
 from ..files import cached, disk, entries, names, placing, union
 from ..files.entries import ABSENT, DIR, FILE, GONE, LINK, LOG, ROOT, SOCKET, Entry, Listing
@@ -28,6 +29,7 @@ class Applier:
         self._growths: list[Growth] = []    # of deferred paths, as is the next
         self._kept: dict[str, tuple[Path, Shown]] = {}      # the files that they are to name
         self._insisted: set[str] = set()    # open logs that this site has published once more
+        self._attributes: list[tuple[Entry, dict[str, Any]]] = []   # set on files, not yet noted
 
     def apply(self, batch: Batch) -> None:
         sources = {put.path: put for put in batch.puts if self._has_source(put)}
@@ -161,6 +163,9 @@ class Applier:
                 for path in *(each for each in removed if each.startswith(f"{top}/")), top:
                     self._remove(path, gone.get(path, ABSENT))
             self._rename(made[top], {path: plan[path] for path in members[top]})
+        for found, values in self._attributes:      # the mirror has all new names only now
+            self._mirror.note_attributes(found, values)
+        self._attributes.clear()
         self._keep(sources)
         # This site may have made a folder too that the other one has renamed or deleted since.
         doubled = {path for path, entry in gone.items() if path not in plan
@@ -231,17 +236,22 @@ class Applier:
         except disk.VANISHED:
             at.unlink(missing_ok=True)
             return None
+        values: dict[str, Any] = {}
         if entry.mode != shown.entry.mode:
             at.chmod(entry.mode | 0o400 | stat.S_ISVTX * (found.kind == SOCKET))
-            found = found._replace(mode=entry.mode | 0o400)
+            values["mode"] = entry.mode | 0o400
         # Another time would look like a write to those who still read the file.
         is_touched = entry.mtime_ns != shown.entry.mtime_ns and entry.inode == shown.entry.inode
-        if at.lstat().st_ino != found.inode or (
-                is_touched and entry.kind == FILE and not self._catalog.item(entry.key).loan):
+        if at.lstat().st_ino != found.inode:
             placing.set_time(at, entry.mtime_ns)
-            found = disk.look(at.parent, at.name)
-        if found.inode == now.inode and now.stamp == shown.found.stamp:     # else it was written
-            self._mirror.note_attributes(shown.found, found)
+            found, values = disk.look(at.parent, at.name), {}
+        elif (is_touched and entry.kind == FILE and not self._catalog.item(entry.key).loan
+              and now.stamp == found.stamp):
+            placing.set_time(at, entry.mtime_ns)
+            # The disk may round the time down. A later time is that of the program's write.
+            values["mtime_ns"] = min(at.lstat().st_mtime_ns, entry.mtime_ns)
+        if values:
+            self._attributes.append((found, values))
         return shown._replace(entry=entry, found=found, tag=wanted.tag, known=wanted.known)
 
     def _move_writers(self, source: str, link: Path) -> None:

@@ -1,8 +1,8 @@
 """Remembers which version each path of the site's folder shows. No I/O."""
 from __future__ import annotations
 
-from collections.abc import Collection
-from typing import NamedTuple
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
 
 from ..files.entries import ABSENT, ROOT, SOCKET, Entry, parent_of
 from ..files.ledger import Growth
@@ -52,7 +52,7 @@ class Mirror:
         """Returns the paths that show a version, given by the inode that all sites know."""
         return self._showing.get(inode, ())
 
-    def note_attributes(self, before: Entry, after: Entry) -> None:
+    def note_attributes(self, before: Entry, values: Mapping[str, Any]) -> None:
         """Notes under all names of a file that Viaduct has changed its mode or its time.
 
         Otherwise the next look would take that for the program's change, and publish the file
@@ -60,8 +60,7 @@ class Mirror:
         """
         for path in self.names(before.inode):
             if (shown := self.get(path)).found.stamp == before.stamp:
-                self.set(path, shown._replace(
-                    found=shown.found._replace(mode=after.mode, mtime_ns=after.mtime_ns)))
+                self.set(path, shown._replace(found=shown.found._replace(**values)))
 
     def set(self, path: str, shown: Shown) -> None:
         before = self.get(path)
