@@ -19,7 +19,7 @@ from viaduct.common.messages.mail import WorldLost
 from viaduct.errors import ViaductError
 from viaduct.world.folder.contents import catalog, pacing, staging
 from viaduct.world.folder.files import cached, disk, entries, ledger, placing, stored
-from viaduct.world.folder.live import board, keeper
+from viaduct.world.folder.live import applying, board, keeper
 
 MIB = 1 << 20
 SEED = int(os.environ.get("VIADUCT_TEST_SEED", 1))
@@ -174,6 +174,33 @@ def test_a_change_is_sent_that_comes_while_a_hard_link_changes_the_time(make, mo
     assert not unseen.exists()
     assert run.files()["best.pt"] == content(1 if change == "mode" else 2, MIB)
     assert len({(root / "best.pt").stat().st_mode for root in run.roots}) == 1
+
+
+@pytest.mark.parametrize("obstacle", ["a name in use", "a refused time"])
+def test_a_touch_from_another_site_is_not_sent_back(make, monkeypatch, obstacle):
+    run = started(make)
+    run.world.bulk_flows.clear()
+    run.write(0, "b.pt", b"old")
+    run.write(1, "a.pt", content(1, MIB))
+    run.barrier()
+    items = run.copies[1]._supply.catalog._items
+    wait_for(lambda: not any(item.loan for item in list(items.values())))   # else it keeps its time
+    with monkeypatch.context() as patch:
+        if obstacle == "a name in use":
+            patch.setattr(applying.Applier, "_is_in_use", lambda _, path, *__: path == "b.pt")
+        else:
+            patch.setattr(placing, "set_time", lambda *_: None)
+        (run.roots[0] / "b.pt").unlink()
+        os.link(run.roots[0] / "a.pt", run.roots[0] / "b.pt")
+        run.call([0], [1])
+        os.utime(run.roots[0] / "a.pt", (1e9, 1e9))
+        run.call([0], [1])
+    run.write(0, "c.pt", b"")
+    run.call([0], [1])
+    (run.roots[0] / "a.pt").unlink()
+    run.world.bulk_flows.set()
+    run.barrier()
+    assert run.files() == {"b.pt": content(1, MIB), "c.pt": b""}
 
 
 def test_a_folder_may_become_a_link_that_leads_in_a_circle(make):

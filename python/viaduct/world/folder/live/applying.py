@@ -163,9 +163,7 @@ class Applier:
                 for path in *(each for each in removed if each.startswith(f"{top}/")), top:
                     self._remove(path, gone.get(path, ABSENT))
             self._rename(made[top], {path: plan[path] for path in members[top]})
-        for found, values in self._attributes:      # the mirror has all new names only now
-            self._mirror.note_attributes(found, values)
-        self._attributes.clear()
+        self._note_attributes()     # the mirror has all new names only now
         self._keep(sources)
         # This site may have made a folder too that the other one has renamed or deleted since.
         doubled = {path for path, entry in gone.items() if path not in plan
@@ -178,6 +176,19 @@ class Applier:
         growths, self._growths = self._growths, []
         for growth in growths:
             self._grow(self._ledger.follow(growth))
+
+    def _note_attributes(self) -> None:
+        """Notes under all names of a file that Viaduct has changed its mode or its time.
+
+        Otherwise the next look would take that for the program's change, and publish the file
+        again. That would bring back a name that another site has deleted.
+        """
+        for before, values in self._attributes:
+            for path in self._mirror.names(before.inode):
+                self._mirror.set(path, self._mirror.get(path).with_attributes(before, values))
+            self._kept = {path: (link, shown.with_attributes(before, values))
+                          for path, (link, shown) in self._kept.items()}
+        self._attributes.clear()
 
     def _other_name(self, path: str, entry: Entry) -> tuple[Path, Shown] | None:
         """Finds an unchanged file that has this version under a name that came earlier.
@@ -248,8 +259,9 @@ class Applier:
         elif (is_touched and entry.kind == FILE and not self._catalog.item(entry.key).loan
               and now.stamp == found.stamp):
             placing.set_time(at, entry.mtime_ns)
-            # The disk may round the time down. A later time is that of the program's write.
-            values["mtime_ns"] = min(at.lstat().st_mtime_ns, entry.mtime_ns)
+            # The disk may refuse the time, or round it down. A later time is the program's write.
+            if (mtime_ns := at.lstat().st_mtime_ns) != now.mtime_ns:
+                values["mtime_ns"] = min(mtime_ns, entry.mtime_ns)
         if values:
             self._attributes.append((found, values))
         return shown._replace(entry=entry, found=found, tag=wanted.tag, known=wanted.known)

@@ -21,6 +21,11 @@ class Shown(NamedTuple):
     was_open: bool = False
     is_at_offset: bool = False  # a rank has it open without O_APPEND, and has written to it
 
+    def with_attributes(self, before: Entry, values: Mapping[str, Any]) -> Shown:
+        """Takes a new mode or time, if this is the file that was found as `before`."""
+        is_that = self.found.stamp == before.stamp
+        return self._replace(found=self.found._replace(**values)) if is_that else self
+
 
 NOTHING = Shown()
 
@@ -51,16 +56,6 @@ class Mirror:
     def showing(self, inode: int) -> tuple[str, ...]:
         """Returns the paths that show a version, given by the inode that all sites know."""
         return self._showing.get(inode, ())
-
-    def note_attributes(self, before: Entry, values: Mapping[str, Any]) -> None:
-        """Notes under all names of a file that Viaduct has changed its mode or its time.
-
-        Otherwise the next look would take that for the program's change, and publish the file
-        again. That would bring back a name that another site has deleted.
-        """
-        for path in self.names(before.inode):
-            if (shown := self.get(path)).found.stamp == before.stamp:
-                self.set(path, shown._replace(found=shown.found._replace(**values)))
 
     def set(self, path: str, shown: Shown) -> None:
         before = self.get(path)
