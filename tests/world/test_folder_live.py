@@ -169,6 +169,8 @@ def test_a_change_is_sent_that_comes_while_a_hard_link_changes_the_time(make, mo
 
     monkeypatch.setattr(placing, "set_time", set_time_and_change)
     os.link(run.roots[0] / "rows.jsonl", run.roots[0] / "best.pt")
+    run.call([0], [])
+    run.step()      # else two sites would save one file in one step, which is an error
     run.barrier()
     run.barrier()
     assert not unseen.exists()
