@@ -1,4 +1,5 @@
-/* What the folder needs on a file system like NFS. world/folder/files/cached.py has the reasons. */
+/* Keeps the program and Viaduct from using one name at once, which matters most on a file system
+ * like NFS. world/folder/files/cached.py has the reasons. */
 #include "preload/preload.h"
 
 void refresh_parent(struct name name)
@@ -29,12 +30,13 @@ static void tell(const char *verb, uint64_t inode)
 
 uint64_t taking_begin(struct name name, bool keeps_file)
 {
-    if (!name.path || !is_cached())
+    if (!name.path || !server_folder())
         return 0;
     int before = errno;
     struct stat file;
     SCRATCH path = raw_stat(name.at, name.path, &file, name.flags) == 0 &&
-                           (S_ISSOCK(file.st_mode) || (S_ISREG(file.st_mode) && !keeps_file))
+                           (S_ISSOCK(file.st_mode) ||
+                            (S_ISREG(file.st_mode) && !keeps_file && is_cached()))
                        ? resolved(name)
                        : NULL;
     errno = before;

@@ -145,9 +145,9 @@ char *path_to_mark(struct name name, bool may_be_folder);
 int mark_deletion(int result, const char *path);
 int mark_new_name(int result, const char *old_path, struct name name);
 
-/* ---- cached.c: these do nothing on other file systems, and keep errno ---- */
+/* ---- cached.c: these keep errno ---- */
 
-/* Makes this node see what others have done in the directory of a name. */
+/* Makes this node see what others have done in the directory of a name on NFS. */
 void refresh_parent(struct name name);
 
 /* Surrounds a call that takes a name away from a file. The scope ends when Viaduct has let go of

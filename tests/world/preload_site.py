@@ -40,7 +40,7 @@ class Site:
         self.folder.mkdir()
         self.home.mkdir()
         (self.home / "appends").write_bytes(bytes(8 * SLOTS))
-        self.others, self.requests, self.pending = [], [], {}
+        self.others, self.requests, self.takings, self.pending = [], [], [], {}
         self._listener = socket.socket(socket.AF_UNIX)
         home = os.open(self.home, os.O_PATH)
         self._listener.bind(f"/proc/self/fd/{home}/socket")
@@ -63,6 +63,10 @@ class Site:
                 return
             with self.connection, contextlib.suppress(ConnectionError):
                 verb, inode = self.connection.recv(64).decode().split(" ")
+                if verb in ("spare", "release") and int(inode):
+                    self.takings.append((verb, int(inode)))
+                    self.connection.sendall(b"\n")
+                    continue
                 self.requests.append(verb)
                 self.connection.sendall(self.answer(verb, int(inode)))
 

@@ -190,6 +190,33 @@ def test_an_arrival_leaves_a_placeholder_alone_while_the_program_replaces_it(mak
     assert run.read(1, "best.pt") == content(1, MIB)
 
 
+def test_an_arrival_never_takes_the_name_of_the_file_that_has_replaced_it(make, monkeypatch):
+    run, place, rename = started(make), arrivals.Arrivals.place, placing._rename
+    there, tried, shown = run.roots[1] / "best.pt", threading.Event(), set()
+
+    def place_late(*given):
+        if not tried.is_set():
+            run.write(1, "best.pt", b"own")     # after the keeper's look
+        place(*given)
+        tried.set()
+
+    def rename_and_read(source, target, how):
+        is_done = rename(source, target, how)
+        if target == there:
+            shown.add(there.read_bytes())
+        return is_done
+
+    run.world.bulk_flows.clear()
+    run.write(0, "best.pt", content(1, MIB))
+    run.barrier()
+    monkeypatch.setattr(arrivals.Arrivals, "place", place_late)
+    monkeypatch.setattr(placing, "_rename", rename_and_read)
+    run.world.bulk_flows.set()
+    assert tried.wait(60)
+    run.barrier()
+    assert shown <= {b"own"} and run.files() == {"best.pt": b"own"}
+
+
 def test_no_placeholder_exists_while_a_tool_without_the_library_runs(make):
     run, first, second = started(make), content(1, MIB), content(2, MIB)
     run.world.bulk_flows.clear()

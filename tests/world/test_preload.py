@@ -173,6 +173,17 @@ def test_overwriting_does_not_wait(site, call):
     assert (site.work / "link").is_symlink()
 
 
+@pytest.mark.parametrize("call", [
+    "open('out/save', 'w')", "os.rename('out/whole', 'out/save')", "os.unlink('out/save')",
+    "os.rename('out/save', 'out/best')"])
+def test_only_the_change_of_a_placeholder_is_announced_on_a_local_disk(site, call):
+    inode = site.announce()
+    for name in "whole", "old":
+        (site.folder / name).write_bytes(b"mine")
+    site.python(f"os.unlink('out/old'); {call}")
+    assert site.takings == [("spare", inode), ("release", inode)]
+
+
 def test_overwriting_keeps_hard_links_and_so_waits(site):
     site.announce()
     for name in "kept", "best":

@@ -36,6 +36,8 @@ def put(made: Path, target: Path, expected: Entry) -> bool:
         if expected is entries.ABSENT:
             if _rename(made, target, _NO_REPLACE):
                 return True
+        elif disk.look(target.parent, target.name).inode != expected.inode:
+            return False    # during an exchange and its reversal, the program opens the wrong file
         elif _rename(made, target, _EXCHANGE):
             if made.lstat().st_ino != expected.inode:
                 _rename(made, target, _EXCHANGE)

@@ -137,8 +137,8 @@ class Arrivals:
     def spare(self, inode: int) -> None:
         """Leaves a placeholder alone until release(), because the program changes its name.
 
-        NFS cannot replace a name only if it still is the placeholder's. So place() could undo a
-        deletion, or overwrite a file that the program has just put there.
+        No call replaces a name only if it still is the placeholder's. So place() could undo a
+        deletion, or displace a file that the program has just put there.
         """
         if arrival := self.by_inode.get(inode):
             arrival.spared_until_s = time.monotonic() + OPEN_S
