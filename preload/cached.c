@@ -34,11 +34,10 @@ uint64_t taking_begin(struct name name, bool keeps_file)
         return 0;
     int before = errno;
     struct stat file;
-    SCRATCH path = raw_stat(name.at, name.path, &file, name.flags) == 0 &&
-                           (S_ISSOCK(file.st_mode) ||
-                            (S_ISREG(file.st_mode) && !keeps_file && is_cached()))
-                       ? resolved(name)
-                       : NULL;
+    bool concerns_keeper =
+        raw_stat(name.at, name.path, &file, name.flags) == 0 &&
+        (S_ISSOCK(file.st_mode) || (S_ISREG(file.st_mode) && !keeps_file && is_cached()));
+    SCRATCH path = concerns_keeper ? resolved(name) : NULL;
     errno = before;
     if (!path || !folder_paths() || !path_below(path, folder_paths()))
         return 0;
