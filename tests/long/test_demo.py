@@ -63,7 +63,8 @@ def weights_under_torchrun(folder):
     subprocess.run([sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2",
                     "--master-addr=127.0.0.1", f"--master-port={harness.free_ports(1)[0]}",
                     "train.py"], cwd=folder, check=True, timeout=DEMO_S,
-                   env={**os.environ, "OMP_NUM_THREADS": "1"})
+                   env={**os.environ, "OMP_NUM_THREADS": "1",
+                        "PYTHONPATH": str(harness.ROOT / "tests/reference")})
     return torch.load(folder / "out/last.pt")["model"]
 
 

@@ -55,7 +55,7 @@ def torchrun(ranks, script, *args, cwd=None, preloaded=()):
              "--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1", script,
              *map(str, args)], capture_output=True, text=True, timeout=TIMEOUT_S, cwd=cwd,
             check=False, env={**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo",
-                              "PYTHONPATH": str(harness.ROOT / "python"),
+                              "PYTHONPATH": f"{harness.ROOT}/python:{harness.ROOT}/tests/reference",
                               **({"PYTHON_EXEC": python} if preloaded else {})})
     assert result.returncode == 0, result.stderr[-3000:]
     return result.stdout

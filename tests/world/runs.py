@@ -150,11 +150,13 @@ class World(harness.Watched):
 def torchrun(folder, ranks, *words, **environment):
     """The real torchrun on loopback, in `folder`. Returns what the program has printed."""
     Path(folder).mkdir(parents=True, exist_ok=True)
+    path = os.pathsep.join(filter(None, [{**os.environ, **environment}.get("PYTHONPATH"),
+                                         str(harness.ROOT / "tests/reference")]))
     result = subprocess.run(
         [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}",
          "--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1",
          *map(str, words)], capture_output=True, text=True, timeout=TIMEOUT_S, cwd=folder,
         check=False, env={**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo",
-                          "PYTHONHASHSEED": "1", **environment})
+                          "PYTHONHASHSEED": "1", **environment, "PYTHONPATH": path})
     assert result.returncode == 0, result.stderr[-3000:]
     return result.stdout

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import importlib.machinery
 import os
+import runpy
 import sys
 import time
 from pathlib import Path
@@ -67,3 +68,5 @@ class Finder:
 
 
 sys.meta_path.insert(0, Finder())
+if "VIADUCT_PARENT" not in os.environ:
+    runpy.run_path(str(Path(__file__).parents[2] / "reference/sitecustomize.py"))

@@ -94,10 +94,8 @@ def with_lightning():
 
 def with_handler():
     signal.signal(signal.SIGTERM, lambda number, _frame: signals.append(number))
-    # If the first optimizer comes after the group, Gloo's threads outlive the group's end, and
-    # can abort the exit.
-    optimizer, first = torch.optim.Adam(line.parameters(), 0.05), 0
     torch.distributed.init_process_group("gloo")
+    optimizer, first = torch.optim.Adam(line.parameters(), 0.05), 0
     if RESUME:      # each rank needs the file of the other one too
         first = int(RESUME.rpartition("-")[2])
         for rank, part in enumerate((line, optimizer)):
