@@ -5,8 +5,6 @@
 #include "base/base.h"
 #include "jobs/check.h"
 
-#define WAIT_S 600
-
 static const struct {
     const char *path, *why, *way_out;
 } unused[] = {
@@ -54,12 +52,9 @@ static void check_variables(struct job *job, const struct tree *env, const char 
 
 static void read_wait(struct job *job, const struct tree *wait)
 {
-    struct job_spec *s = &job->spec;
-    double seconds = WAIT_S;
-    if (wait && !scalar_duration(wait, &seconds))
-        seconds = WAIT_S;
-    bool forever = wait ? scalar_is(wait, "forever") : s->torchrun;
-    s->between.wait_s = forever ? WAIT_FOREVER : (uint32_t)seconds;
+    double seconds = 0;
+    bool ends = wait && scalar_duration(wait, &seconds);
+    job->spec.between.wait_s = ends ? (uint32_t)seconds : WAIT_FOREVER;
 }
 
 /* Each exchange passes through a parameter server, also at a single site. */

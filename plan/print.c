@@ -150,7 +150,6 @@ static const char *codec_of(const struct plan_way *w)
     return w->top_k ? "top-k" : codecs[w->encoding];
 }
 
-#define DEFAULT_WAIT_S 600
 
 static bool spec_has(const struct run_plan *p, const struct plan_way *w)
 {
@@ -182,11 +181,7 @@ static void print_setting(const struct run_plan *p, FILE *out)
         fprintf(out, ", outer: auto");
     if (p->own.quorum && best->every > 1)
         fprintf(out, ", quorum: %u", p->own.quorum);
-    const bool has_wait =
-        p->own.on && p->own.wait_s != (p->own.torchrun ? WAIT_FOREVER : DEFAULT_WAIT_S);
-    if (has_wait && p->own.wait_s == WAIT_FOREVER)
-        fprintf(out, ", wait: forever");
-    else if (has_wait)
+    if (p->own.on && p->own.wait_s != WAIT_FOREVER)
         fprintf(out, ", wait: %us", p->own.wait_s);
     fprintf(out, "}}: ");
 }

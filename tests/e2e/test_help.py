@@ -64,7 +64,7 @@ def test_no_reserved_value_is_offered(words: str) -> None:
 
 def test_a_default_that_depends_on_the_mode_says_so() -> None:
     rows = dict(re.findall(r"^\| `(\S+)` .*; (default .*) \|$", said("schema", "--markdown"), re.M))
-    assert rows["sync.between.wait"] == "default 10m in the other cases"
+    assert rows["checkpoint.every"] == "default 1000 steps in the other cases"
     assert rows["checkpoint.keep"] == "default 3"
 
 

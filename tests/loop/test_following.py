@@ -294,7 +294,7 @@ def test_a_site_that_came_late_is_replayed(workspace: Path, mode: str,
     if not harness.FULL:
         monkeypatch.setenv("FOLLOW_SAMPLES", "800")
     between = {"mode": "local", "every": EVERY, "quorum": 1} if mode == "local" else {}
-    job = Job(workspace / "first", sync={"between": between})
+    job = Job(workspace / "first", sync={"between": {"wait": "10m", **between}})
     run, cloud = job.run(), job.join("cloud")
     job.trains("cloud", 1, steps=2)
     cluster = job.join("cluster")

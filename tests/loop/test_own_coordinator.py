@@ -161,7 +161,7 @@ def visit(workspace, port):
 def test_the_others_wait_for_a_joined_site_and_then_say_that_they_go_on(workspace):
     port, = harness.free_ports(1)
     spec = own_runs.write_spec(
-        workspace, SCRIPT, 12, "hold=7", sync={"between": {"wait": "forever"}},
+        workspace, SCRIPT, 12, "hold=7",
         coordinator={"listen": f"127.0.0.1:{port}", "address": f"127.0.0.1:{port}"},
         sites=[{"name": "a", "via": "local", "ranks": 1}, {"name": "b", "via": "join", "ranks": 1}])
     process = harness.start(spec, workspace / "run", GO=str(workspace / "go"))

@@ -45,8 +45,7 @@ class Job(harness.Watched):
     def with_edge(cls, folder, home, edge, holds):
         address = f"127.0.0.1:{harness.free_ports(1)[0]}"
         sites = [{"name": "home", **home}, {"name": "edge", "via": "join", **edge}]
-        return cls(folder, sites, holds, coordinator={"listen": address, "address": address},
-                   sync={"between": {"wait": "forever"}})
+        return cls(folder, sites, holds, coordinator={"listen": address, "address": address})
 
     def way_in(self):
         return (json.loads(self.spec.read_text())["coordinator"]["address"], "--site", "edge",

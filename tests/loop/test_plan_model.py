@@ -176,12 +176,12 @@ def test_a_plan_with_a_quorum_says_how_long_a_return_takes(spec: Path) -> None:
     assert "never" not in text
 
 
-@pytest.mark.parametrize("wait", ["forever", "90s"])
-def test_a_proposal_keeps_the_wait_and_names_its_memory(spec: Path, wait: str) -> None:
+@pytest.mark.parametrize(("wait", "kept"), [("forever", ""), ("90s", ", wait: 90s")])
+def test_a_proposal_keeps_the_wait_and_names_its_memory(spec: Path, wait: str, kept: str) -> None:
     text = text_of(spec, LOCAL, f"sync.between.wait={wait}", "--link", "1Gbit/s",
                    "--step-time", "2")
     setting = re.findall(r"use sync: (\{.*\}):", text)[0]
-    assert f"codec: top-k, wait: {wait}}}" in setting
+    assert f"codec: top-k{kept}}}" in setting
     for site in plan(spec, "--model", "70B", *with_hub(), f"sync={setting}")["sites"]:
         most = max(node["memory_bytes"] for node in site["nodes"])
         assert f"a node of {site['name']} needs {most / GB:.2f} GB instead of" in text

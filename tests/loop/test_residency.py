@@ -97,7 +97,8 @@ def test_the_run_waits_for_a_source(workspace, forked):
 @FULL
 @pytest.mark.parametrize("between", [LOCAL, {**LOCAL, "quorum": 1}])
 def test_only_the_lost_round_lacks_an_awaited_source(workspace, forked, between):
-    sites = Sites(workspace, {"cloud": 1, "clinic": 1}, 16, holds=[6], sync={"between": between})
+    sites = Sites(workspace, {"cloud": 1, "clinic": 1}, 16, holds=[6],
+                  sync={"between": {"wait": "10m", **between}})
     cloud, clinic = sites.begin("cloud"), sites.begin("clinic")
     sites.at(6, "clinic")
     assert harness.viaduct("drain", sites.dir, "--site", "clinic").returncode == 0

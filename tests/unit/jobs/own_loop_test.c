@@ -161,12 +161,12 @@ static void only_what_the_user_wrote_is_kept(void **state)
     (void)state;
     load_resolved(NULL, NULL);
     assert_true(a.spec.batch == 0 && a.spec.epochs == 0 && a.spec.steps == 0);
-    assert_int_equal(a.spec.between.wait_s, 600);
+    assert_int_equal(a.spec.between.wait_s, WAIT_FOREVER);
     assert_int_equal(a.spec.sites[0].ps_shards, 1);
     job_fini(&a);
-    load_resolved("train={batch: 256, epochs: 1}", "sync.between={mode: local, wait: forever}");
+    load_resolved("train={batch: 256, epochs: 1}", "sync.between={mode: local, wait: 10m}");
     assert_true(a.spec.batch == 256 && a.spec.epochs == 1 && a.spec.steps == 0);
-    assert_int_equal(a.spec.between.wait_s, WAIT_FOREVER);
+    assert_int_equal(a.spec.between.wait_s, 600);
     assert_int_equal(a.spec.between.mode, BETWEEN_LOCAL);
     assert_false(pace_is_local(job_pace(&a.spec)));
     job_fini(&a);
@@ -295,7 +295,7 @@ static void a_resume_keeps_interface_and_seed(void **state)
     expect_resume("worker.args=[--epochs, 9]", NULL);
     expect_resume("checkpoint.every=7", NULL);
     expect_resume("train={batch: 96, steps: 7}", NULL);
-    expect_resume("sync.between.wait=forever", NULL);
+    expect_resume("sync.between.wait=10m", NULL);
     expect_resume("parallel=null", "one interface");
     expect_resume("train.seed=2", "train.seed");
     expect_resume("sync.between.mode=local", NULL);
