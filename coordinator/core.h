@@ -269,6 +269,10 @@ void core_on_ended(struct core *c, uint64_t now_ms, struct process_id from, stru
 void core_on_synced(struct core *c, uint64_t now_ms, uint64_t position, struct core_out *out);
 void core_on_failed(struct core *c, uint64_t now_ms, const struct msg_failed *m,
                     struct core_out *out);
+/* A process has evidence that the run would give a wrong result or lose work. The run fails, unless
+ * the sites differ and one of them has just entered: that site is then sent away. */
+void core_on_harm(struct core *c, uint64_t now_ms, unsigned site, bool sites_differ,
+                  const char *text, struct core_out *out);
 /* a person asked: checkpoint, then stop */
 /* torchrun: whether the run is to stop after the program's next save, for another version. */
 void core_on_change(struct core *c, uint64_t now_ms, bool is_wanted, struct core_out *out);

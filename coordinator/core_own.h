@@ -43,6 +43,11 @@ struct pauses {
     uint64_t until_ms[SITES_LIMIT]; /* no deadline runs for the site's processes before that */
     uint8_t silent;                 /* sites that have paused for so long that they count as away */
 };
+/* Joined sites that have entered a run which was training, and have no step in a checkpoint yet. */
+struct entering {
+    uint8_t sites, added; /* added: by `viaduct apply`, so the run has never needed them */
+    uint64_t after_step[SITES_LIMIT];
+};
 struct own {
     uint64_t step;    /* committed */
     uint64_t reached; /* the most of this start */
@@ -60,6 +65,7 @@ struct own {
     uint8_t behind;                /* of those, with `unsaved`: they have only the checkpoint */
     uint8_t named;                 /* an event has said that they are away */
     struct grace grace;
+    struct entering entering;
 
     /* core_torchrun.c: deaths without progress; the step at the last tick, if a world ran then */
     uint64_t saved_at_death, timed_step, stepped_ms;
@@ -117,6 +123,9 @@ void own_lane_lost(struct core *c, struct core_out *out, unsigned site, const ch
 /* All permanent sites with servers are away: a further rollback would find nobody either. */
 bool own_awaits_servers(const struct core *c);
 void own_wait(struct core *c, struct core_out *out); /* every tick */
+
+/* core_harm.c */
+void harm_tick(struct core *c);
 
 /* core_grace.c */
 void grace_heard(struct core *c, struct core_out *out, struct process_id who,

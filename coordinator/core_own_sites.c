@@ -260,6 +260,7 @@ void own_wait(struct core *c, struct core_out *out)
     struct own *own = &c->own;
     uint64_t passed_ms = MIN(c->now_ms - own->counted_ms, (uint64_t)ASLEEP_MS);
     own->counted_ms = c->now_ms;
+    harm_tick(c);
     torchrun_tick(c, out);
     grace_tick(c, out);
     for (unsigned i = 0; i < c->next.site_count && !own_closed(c); i++) {

@@ -220,19 +220,12 @@ static void admit_added(struct shell *s)
             log_warn(&s->log, "%s", err.text);
 }
 
-/* A request for a save would store the untrained model, so the ranks end as after an error. */
-bool shell_change_hears(struct shell *s, struct process_id who, const struct msg_notice *m)
+void shell_change_hears(struct shell *s, const struct msg_notice *m)
 {
     if (strcmp(m->kind, VERSION_STEPPED) == 0) {
         stepped(s, m->step);
         admit_added(s);
     }
-    if ((strcmp(m->kind, "not_resumed") != 0 && strcmp(m->kind, "folder_no_match") != 0) ||
-        s->ending || !shell_change_fails(s, who, m->text))
-        return false;
-    shell_fail_job(s, who, ERR_TEMPORARY, 0, m->text);
-    shell_run(s);
-    return true;
 }
 
 void shell_change_tick(struct shell *s)

@@ -74,8 +74,8 @@ static void describe_data(const struct known *k, const struct teller *t,
 }
 
 /* False: this difference needs no notice. */
-static bool describe(const char *name, const struct known *k, const struct teller *t,
-                     const char *told, struct msg_notice *out)
+static bool describe(const struct job_spec *spec, const char *name, const struct known *k,
+                     const struct teller *t, const char *told, struct msg_notice *out)
 {
     char now[NAME_BYTES + 8], then[NAME_BYTES + 32], list[260];
     struct fact_difference d;
@@ -94,12 +94,18 @@ static bool describe(const char *name, const struct known *k, const struct telle
         return t->later;
     }
     if (strcmp(name, "script") == 0) {
-        snprintf(out->kind, sizeof out->kind, "scripts_differ");
+        /* The ranks of one site restart together, so an edit reaches them all, as with torchrun. */
+        if (job_training_sites(spec) > 1)
+            snprintf(out->kind, sizeof out->kind, "scripts_differ");
+        else
+            snprintf(out->kind, sizeof out->kind, "files_edited");
         snprintf(out->text, sizeof out->text,
                  "%.80s runs another version of %.90s than %.100s. A restarted rank reads "
-                 "the file again, and a machine that has joined keeps its copy in DIR/script. If "
-                 "the versions train differently, stop the run and give all sites the same one",
-                 now, strcmp(d.key, "the-script") == 0 ? "the script" : d.key, then);
+                 "the file again, and a machine that has joined keeps its copy in DIR/script. "
+                 "%s",
+                 now, strcmp(d.key, "the-script") == 0 ? "the script" : d.key, then,
+                 job_training_sites(spec) > 1 ? "Give all sites the same version, and resume"
+                                              : "The run trains on with the edit");
         return !t->later; /* a resume may mend the script */
     }
     if (strcmp(name, "versions") == 0) {
@@ -279,7 +285,7 @@ bool shell_facts(struct shell *s, struct process_id from, const struct msg_notic
     snprintf(t.site, sizeof t.site, "%s", s->job.spec.sites[from.site].name);
     shell_who(s, from, t.who);
     t.later = *k.facts && strcmp(k.start, start.start) != 0;
-    bool differs = describe(name, &k, &t, m->text, &notice);
+    bool differs = describe(&s->job.spec, name, &k, &t, m->text, &notice);
     if (strcmp(name, "settings") == 0 && t.later) { /* those of the first start count for ever */
         if (differs)
             shell_notice(s, from, &notice);

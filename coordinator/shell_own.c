@@ -82,9 +82,54 @@ static void tell_visitors(struct shell *s, unsigned sites, const struct msg_noti
     }
 }
 
-void shell_notice(struct shell *s, struct process_id from, const struct msg_notice *m)
+/* The line has all accepted kinds, because it replaces the spec's line. */
+static void describe_stop(const struct job_spec *spec, const struct msg_notice *m,
+                          char out[TEXT_LIMIT])
+{
+    char kinds[TEXT_LIMIT / 2] = "", way_out[TEXT_LIMIT / 2 + 100];
+    for (size_t i = 0, used = 0; i < spec->accept.count && used < sizeof kinds; i++)
+        used +=
+            (size_t)snprintf(kinds + used, sizeof kinds - used, "%s, ", spec->accept.pattern[i]);
+    const int bytes = snprintf(way_out, sizeof way_out,
+                               ". All saves are kept. To train on in spite of this, add `accept: "
+                               "[%s%s]` to the spec",
+                               kinds, m->kind);
+    text_shorten(out, TEXT_LIMIT - (size_t)bytes, m->text);
+    memcpy(out + strlen(out), way_out, (size_t)bytes + 1);
+}
+
+/* A request for a save could store the harm, so the ranks end as after an error. */
+static void stop_for(struct shell *s, struct process_id from, const struct msg_notice *m,
+                     enum notice_effect effect)
+{
+    char text[TEXT_LIMIT];
+    describe_stop(&s->job.spec, m, text);
+    if (shell_change_fails(s, from, m->text))
+        shell_fail_job(s, from, ERR_TEMPORARY, 0, m->text);
+    else
+        core_on_harm(s->core, loop_now_ms(s->loop), from.site, effect == NOTICE_STOPS_OR_SENDS_AWAY,
+                     text, s->out);
+    shell_run(s);
+    s->out->count = 0; /* the handler of a message runs the actions too */
+}
+
+static void record_notice(struct shell *s, struct process_id from, const struct notice *notice,
+                          const struct msg_notice *masked)
 {
     char who[120];
+    const uint32_t version = s->versions ? s->versions->facts.now.current : 0;
+    if (!notices_add_of_version(s->restarts, notice, version))
+        return;
+    shell_who(s, from, who);
+    report_notice(s->events, who, notice);
+    log_warn(&s->log, "notice of %s (step %llu): %s", who, (unsigned long long)masked->step,
+             masked->text);
+    tell_visitors(s, UINT8_MAX, masked);
+    shell_report(s, "running"); /* the next coordinator knows it from there */
+}
+
+void shell_notice(struct shell *s, struct process_id from, const struct msg_notice *m)
+{
     bool at_site = from.role > ROLE_COORDINATOR && from.site < s->job.spec.site_count;
     struct msg_notice masked = *m;
     const struct notice notice = {m->kind, at_site ? s->job.spec.sites[from.site].name : NULL,
@@ -96,15 +141,13 @@ void shell_notice(struct shell *s, struct process_id from, const struct msg_noti
     if (alarms_take(&s->alarms, &masked) || is_source_read(s, notice.site, m) ||
         (strcmp(m->kind, "partial_line") == 0 && !shell_metrics_lacked(s, m->step)))
         return;
-    const uint32_t version = s->versions ? s->versions->facts.now.current : 0;
-    if ((at_site && shell_facts(s, from, m)) ||
-        !notices_add_of_version(s->restarts, &notice, version))
+    if (at_site && shell_facts(s, from, m))
         return;
-    shell_who(s, from, who);
-    report_notice(s->events, who, &notice);
-    log_warn(&s->log, "notice of %s (step %llu): %s", who, (unsigned long long)m->step, m->text);
-    tell_visitors(s, UINT8_MAX, &masked);
-    shell_report(s, "running"); /* the next coordinator knows it from there */
+    record_notice(s, from, &notice, &masked);
+    /* A replaced process speaks of ranks that have ended. The next ones would find it again. */
+    const enum notice_effect effect = job_notice_effect(&s->job.spec, m->kind);
+    if (effect != NOTICE_INFORMS && at_site && !s->ending && shell_is_current(s, from))
+        stop_for(s, from, &masked, effect);
 }
 
 void shell_tell_cause(struct shell *s, const struct core_action *a, const char *who)

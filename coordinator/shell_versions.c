@@ -167,6 +167,6 @@ bool shell_versions_hear(struct shell *s, struct member *me, enum msg_type type,
              versions_keep_batch(s->run.path, n->text, &err) < 0)
         log_warn(&s->log, "%s", err.text);
     else if (n && me->joined && shell_is_current(s, me->who))
-        return shell_change_hears(s, me->who, n) || is_ours;
+        shell_change_hears(s, n);
     return is_ours;
 }

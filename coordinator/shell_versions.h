@@ -32,7 +32,6 @@ void shell_change_tick(struct shell *s);
 void shell_change_checked(struct shell *s, unsigned site, const struct msg_notice *m);
 /* True: the version is on trial, so this error ends neither the run nor a site. */
 bool shell_change_fails(struct shell *s, struct process_id who, const char *text);
-/* True: it has ended the ranks of a version on trial, which start from the beginning. */
-bool shell_change_hears(struct shell *s, struct process_id who, const struct msg_notice *m);
+void shell_change_hears(struct shell *s, const struct msg_notice *m);
 
 #endif

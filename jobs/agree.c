@@ -340,7 +340,7 @@ int job_agree(const struct job *run, const struct job *here, const char *site, s
     struct joining j = {
         .own = {"data.train.images", "data.train.labels", "data.eval.images", "data.eval.labels",
                 "worker.program", "worker.folder", "coordinator", "serve.labels", "encryption",
-                gpus,
+                "accept", gpus,
                 /* a release did not store it, and it always names all sites */
                 "data.residency",
                 /* in an own-loop run, all sites number their ranks by the spec */

@@ -538,6 +538,7 @@ void check_whole(struct job *job, const struct tree *root, bool check_files)
     check_joined_sites(job, root);
     check_metrics(job, root);
     read_mask(job, root);
+    read_accept(job, root, check_files);
     read_serve(job, root);
     if (check_files && reads_here(&job->spec) && worker)
         check_worker_file(job, worker);

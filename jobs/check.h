@@ -57,6 +57,8 @@ void warn_residency(struct job *job, const struct tree *root);
 struct key;
 bool scalar_names_file(const struct key *k, const struct tree *t);    /* see file_at */
 void read_keys(const struct tree *map, const char *path, void *into); /* check.c */
+/* accept.c. is_new: not a stored spec, which must load even if a kind is gone. */
+void read_accept(struct job *job, const struct tree *root, bool is_new);
 /* doors.c */
 void check_doors(struct job *job, const struct tree *root);
 /* HOST of HOST:PORT has only the characters of names and addresses, and is short. */

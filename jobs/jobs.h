@@ -12,11 +12,13 @@
 #include "base/encoding.h"
 #include "base/err.h"
 #include "base/ledger.h"
+#include "base/notice_kinds.h"
 #include "base/optimizer.h"
 #include "base/phases.h"
 #include "base/security/secrets.h"
 #include "jobs/between.h"
 #include "jobs/connections.h"
+#include "jobs/problems.h"
 #include "jobs/site_files.h"
 #include "jobs/version.h"
 
@@ -99,6 +101,9 @@ struct job_worker {
     const char *const *args, *const *env; /* env: "NAME=value" */
     const char *const *resume_args;       /* NULL: not given, which differs from an empty list */
     uint32_t resume_arg_count;
+    const char *const *inputs; /* worker.inputs: further files and folders that travel */
+    const char *const *local;  /* worker.local: paths that differ between the sites on purpose */
+    uint32_t input_count, local_count;
     bool restarts_always, trusts_command; /* worker.restart, worker.exit_code */
     const char *lost; /* "env.NAME" or "args.N": a private value that is not at hand; or NULL */
     uint32_t grace_s; /* for the code behind the training loop */
@@ -282,6 +287,7 @@ struct job_spec {
         const char *pattern[PATTERNS_OF_KEY_MAX];
         uint32_t count;
     } checkpoint_logs, checkpoint_state, checkpoint_local, keep_inside, keep_global;
+    struct job_patterns accept;    /* kinds of notice that do not stop this run */
     const char *checkpoint_marker; /* one pattern of paths, or NULL */
     bool checkpoint_missing_ok;
     struct {
@@ -309,30 +315,9 @@ struct job_spec {
 enum job_export_script { EXPORT_SCRIPT_AUTO, EXPORT_SCRIPT_START, EXPORT_SCRIPT_SKIP };
 bool job_export_needs_script(const struct job_spec *spec); /* for what only a script can write */
 bool job_export_starts_script(const struct job_spec *spec);
+enum notice_effect job_notice_effect(const struct job_spec *spec, const char *kind);
 uint32_t job_ranks(const struct job_spec *spec);      /* of all sites */
 bool job_has_large_site(const struct job_spec *spec); /* more than RANKS_MAX ranks */
-
-enum problem_level { PROBLEM_ERROR, PROBLEM_WARNING };
-/* one finding; positions count from 1; 0: no position (an override or the environment) */
-struct problem {
-    enum problem_level level;
-    const char *file;              /* file name, or "command line" */
-    uint32_t line, column, length; /* length: characters to underline */
-    const char *path;              /* "train.optimizer.lr" */
-    /* what is wrong and what is allowed; names both ends of a conflict */
-    const char *text;
-    const char *hint;        /* "did you mean 'optimizer'?" or NULL */
-    const char *source_line; /* the offending line, or what is shown of a long one; NULL */
-    /* where in it the problem begins, from 1, and how much of it is there */
-    uint32_t caret, shown;
-};
-#define PROBLEMS_MAX 100
-struct problems {
-    uint32_t count, errors; /* errors: also those beyond PROBLEMS_MAX */
-    /* the first so many are of values by themselves: nothing speaks of those values again */
-    uint32_t own;
-    struct problem item[PROBLEMS_MAX];
-};
 
 /* Where strings and problems live; freed by job_fini. */
 struct job {

@@ -71,6 +71,8 @@ void read_worker(struct job *job, const struct tree *worker)
     w->env = read_list(job, tree_get(worker, "env"), &w->env_count);
     if (tree_at(worker, "resume_args"))
         w->resume_args = read_list(job, tree_get(worker, "resume_args"), &w->resume_arg_count);
+    w->inputs = read_list(job, tree_get(worker, "inputs"), &w->input_count);
+    w->local = read_list(job, tree_get(worker, "local"), &w->local_count);
     w->lost = private_lost(&job->secrets);
     w->restarts_always = is_word(tree_get(worker, "restart"), "always");
     w->trusts_command = is_word(tree_get(worker, "exit_code"), "command");

@@ -98,6 +98,19 @@ static void print_lend(FILE *f, const struct job_spec *s)
     fputs("]}", f);
 }
 
+/* For python/viaduct/world/parent/life.py, which holds a program that has sent such a notice. */
+static void print_stops(FILE *f, const struct job_spec *s)
+{
+    const char *before = "";
+    fputs(", \"stops\": [", f);
+    for (const struct stopping_kind *kind = stopping_kinds; kind->name; kind++)
+        if (job_notice_effect(s, kind->name) != NOTICE_INFORMS) {
+            print_text(f, before, kind->name);
+            before = ", ";
+        }
+    fputc(']', f);
+}
+
 static void print_torchrun(FILE *f, const struct job_spec *s)
 {
     const struct job_worker *w = &s->worker;
@@ -113,6 +126,7 @@ static void print_torchrun(FILE *f, const struct job_spec *s)
     print_export(f, s);
     print_connections(f, s);
     print_lend(f, s);
+    print_stops(f, s);
     fputs(w->restarts_always ? ", \"restart\": \"always\"" : "", f);
     fputs(w->trusts_command ? ", \"exit_code\": \"command\"" : "", f);
     fprintf(f, ", \"grace_s\": %u", w->grace_s);

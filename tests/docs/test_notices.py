@@ -5,7 +5,7 @@ import re
 import pytest
 
 KIND = r"[a-z][a-z0-9_/-]*"
-SENDERS = {"notice", "_notice", "tell", "_tell", "_tell_once", "Notice"}
+SENDERS = {"notice", "_notice", "tell", "_tell", "_tell_once", "Notice", "on_unread"}
 # These travel like notices, but no report lists them.
 INTERNAL = {"dead", "program/ended", "same/read", "version/batch", "version/stepped"}
 # This module puts a prefix before each kind.
@@ -102,3 +102,10 @@ def test_the_index_has_each_notice_of_the_source_once(root, rows):
 
 def test_each_row_has_a_cause_and_a_remedy(rows):
     assert [row for row in rows if len(row) != 3 or not all(x.endswith(".") for x in row[1:])] == []
+
+
+def test_the_index_marks_the_kinds_that_stop(root, rows):
+    table = re.findall(r'\{"(.+)", NOTICE_STOPS', (root / "base/notice_kinds.c").read_text())
+    marked = [kind for row in rows if row[1].startswith("**Stop.**")
+              for kind in re.findall(f"`({KIND})`", row[0])]
+    assert table and sorted(marked) == sorted(table)

@@ -119,6 +119,6 @@ def test_a_shell_script_must_pass_on_the_arguments_for_a_resume(workspace, passe
     script = executable(workspace / "train.sh",
                         f"#!/bin/sh\npython3 {workspace}/train.py {passed_on}")
     world = World(workspace, script, ranks=(1,), saves="out", resume_args=["--resume"])
-    world.completed()
+    world.failed() if notices else world.completed()
     assert len(world.notices("restarted")) == 1
     assert len(world.notices("not_resumed")) == notices

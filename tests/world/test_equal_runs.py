@@ -28,7 +28,8 @@ def world_of(workspace, source, *args, **keys):
 
 @pytest.mark.parametrize("other", ["0.1 2.0", "0.2 2.1"])
 def test_each_difference_gets_one_notice(workspace, forked, other):
-    world = world_of(workspace, TRAINS, "a.cfg")
+    world = world_of(workspace, TRAINS, "a.cfg",
+                     accept=["files_differ", "optimizers_differ", "weights_differ"])
     write(workspace / "sites", {"a/a.cfg": "0.1 2.0", "b/a.cfg": other})
     kinds = sorted(each["kind"] for each in world.completed().get("notices", []))
     if other == "0.1 2.0":
@@ -98,7 +99,7 @@ open(here / "words.txt")
 def test_a_joined_site_with_other_arguments_gets_a_notice(workspace):
     world = world_of(workspace, f"""import pathlib, time
 while not pathlib.Path("{workspace}/go").exists():
-    time.sleep(0.05)""", "--scale", "4", hub=True)
+    time.sleep(0.05)""", "--scale", "4", hub=True, accept=["files_differ"])
     run, sites = world.start(), [world.join("a"), world.join("b", "worker.args=[--scale, '1']")]
     world.wait_for(lambda: world.notices("files_differ"))
     (workspace / "go").touch()

@@ -40,11 +40,13 @@ CASES = {
     "local steps of other shards": ({"merges": [0, 2]}, {"merges": [1, 3], "seed": 1}, set()),
     "local steps from other weights": ({"merges": [0, 1]}, {"seed": 1}, {WEIGHTS}),
     "decay": ({}, {"weight_decay": 0.1}, {OPTIMIZERS, WEIGHTS}),
-    "decay of shards": ({}, {"weight_decay": 0.1, "data": 1}, {OPTIMIZERS}),
+    "stages of equal shapes with their own decay": ({}, {"weight_decay": 0.1, "data": 1}, set()),
+    "decay with a trivial loss": ({"is_constant": True}, {"weight_decay": 0.1}, {OPTIMIZERS}),
     "schedule": ({}, {"rate": lambda step: 0.1 / (1 + step // 50)}, {OPTIMIZERS, WEIGHTS}),
     "clipping": ({}, {"clip": 0.7}, {WEIGHTS}),
     "no seed": ({"dtype": torch.bfloat16}, {"seed": 1}, {WEIGHTS}),
-    "a late change": ({}, {"drift": 0.01}, {WEIGHTS}),
+    "a late change": ({}, {"drift": 0.05}, {WEIGHTS}),
+    "a drift that hardware can cause": ({}, {"drift": 0.003}, {"weights_drifted"}),
 }
 
 
@@ -72,7 +74,7 @@ def test_unusual_parameters_do_not_disturb_a_step():
     assert [len(probe.weights) for probe in given] == [1, 0, 0]
 
 
-def test_an_error_switches_the_check_off_with_one_line(capsys):
+def test_an_error_costs_one_probe_and_one_line(capsys):
     class Unhashable(torch.optim.SGD):
         __hash__ = None
 
@@ -84,4 +86,4 @@ def test_an_error_switches_the_check_off_with_one_line(capsys):
         training.after_step(kind(weights, 0.1))
     training.after_merge("model", [0, 1], weights)
     (line,) = capsys.readouterr().err.splitlines()
-    assert "stops comparing" in line and "unhashable" in line and len(given) == 1
+    assert "left out a comparison" in line and "unhashable" in line and len(given) == 3

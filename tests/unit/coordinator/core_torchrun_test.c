@@ -208,6 +208,76 @@ static void test_so_do_its_deaths(void **state)
     assert_true(has_lane(0) && !has_lane(1) && !core_failure(core));
 }
 
+static void finds_harm(bool sites_differ)
+{
+    core_on_harm(core, now, 0, sites_differ, "harm", out);
+    took();
+}
+
+static void test_a_difference_at_the_start_ends_the_run(void **state)
+{
+    (void)state;
+    b_visits();
+    trains(5);
+    pass(LEASE_MS);
+    finds_harm(true);
+    assert_ended(STOP_FAILED, "harm");
+}
+
+static void b_returns(void)
+{
+    b_leaves_after_a_save();
+    starts_again(5);
+    pass(LEASE_MS);
+    silent = 0;
+    site_joins(1);
+    assert_true(exchange(6, 0));
+    pass(LEASE_MS);
+    saves(0, 6, false, true);
+    has_ended(0);
+    starts_again(6);
+    pass(LEASE_MS);
+}
+
+static void test_a_site_that_returns_with_a_difference_is_sent_away(void **state)
+{
+    (void)state;
+    b_returns();
+    finds_harm(true);
+    assert_true(has_lane(0) && !core_failure(core));
+    assert_non_null(strstr(events, "site failed"));
+}
+
+static void test_other_harm_is_not_blamed_on_it(void **state)
+{
+    (void)state;
+    b_returns();
+    finds_harm(false);
+    assert_ended(STOP_FAILED, "harm");
+}
+
+static void test_nor_is_a_difference_once_a_checkpoint_has_its_steps(void **state)
+{
+    (void)state;
+    b_returns();
+    assert_true(exchange(9, 0));
+    saves(0, 9, false, true);
+    saves(1, 9, false, true);
+    pass(LEASE_MS);
+    finds_harm(true);
+    assert_ended(STOP_FAILED, "harm");
+}
+
+static void test_nobody_waits_for_an_added_site_that_differs_after_its_first_step(void **state)
+{
+    (void)state;
+    added_b_enters();
+    pass(LEASE_MS);
+    assert_int_equal(core_note_step(core), 2);
+    finds_harm(true);
+    assert_true(has_lane(0) && !has_lane(1) && !core_failure(core));
+}
+
 static void test_after_a_step_it_is_a_site_like_the_others(void **state)
 {
     (void)state;
@@ -331,6 +401,11 @@ int main(void)
         TORCHRUN_TEST(test_a_site_leaves_and_enters_after_a_save_without_a_death),
         TORCHRUN_TEST(test_an_error_at_any_rank_sends_an_added_site_away),
         TORCHRUN_TEST(test_so_do_its_deaths),
+        TORCHRUN_TEST(test_a_difference_at_the_start_ends_the_run),
+        TORCHRUN_TEST(test_a_site_that_returns_with_a_difference_is_sent_away),
+        TORCHRUN_TEST(test_other_harm_is_not_blamed_on_it),
+        TORCHRUN_TEST(test_nor_is_a_difference_once_a_checkpoint_has_its_steps),
+        TORCHRUN_TEST(test_nobody_waits_for_an_added_site_that_differs_after_its_first_step),
         TORCHRUN_TEST(test_after_a_step_it_is_a_site_like_the_others),
         TORCHRUN_TEST(test_a_drained_site_is_awaited_without_a_finite_wait),
         TORCHRUN_TEST(test_the_ranks_hear_of_a_second_drain),

@@ -68,7 +68,7 @@ static bool same_texts(const char *const *a, uint32_t a_count, const char *const
 }
 
 /* All of it, so that a new member is compared at once: whatever points into a spec's memory is a
- * text, but for the three lists of texts. */
+ * text, but for the lists of texts. */
 static bool same_spec(const struct job *a, const struct job *b)
 {
     static struct job_spec one, two;
@@ -77,9 +77,12 @@ static bool same_spec(const struct job *a, const struct job *b)
     struct job_worker *v = &one.worker, *w = &two.worker;
     if (!same_texts(v->args, v->arg_count, w->args, w->arg_count) ||
         !same_texts(v->resume_args, v->resume_arg_count, w->resume_args, w->resume_arg_count) ||
+        !same_texts(v->inputs, v->input_count, w->inputs, w->input_count) ||
+        !same_texts(v->local, v->local_count, w->local, w->local_count) ||
         !same_texts(v->env, v->env_count, w->env, w->env_count))
         return false;
     v->args = w->args = v->env = w->env = v->resume_args = w->resume_args = NULL;
+    v->inputs = w->inputs = v->local = w->local = NULL;
     for (size_t at = 0; at < sizeof one; at += sizeof(uint64_t)) {
         uint64_t x, y;
         memcpy(&x, (const char *)&one + at, sizeof x);

@@ -15,6 +15,9 @@ from ...common.messages.place import from_environment
 from .. import channel
 
 _origin: dict[int, str] = {}    # the pid and the working folder of this Python at its start
+# The lengths of the data sets that have a sampler for RANK, and one for another LOCAL_RANK.
+_sampled: set[int] = set()
+_sampled_locally: set[int] = set()
 
 
 def _is_local_rank(rank: object, size: object) -> bool:
@@ -53,11 +56,21 @@ def _new_sampler(original: Callable[..., None], sampler: Any, *arguments: Any,
                  **keywords: Any) -> None:
     """It is not corrected, because the number may be meant, as in a loop over all ranks."""
     original(sampler, *arguments, **keywords)
-    if _is_local_rank(sampler.rank, sampler.num_replicas):
+    if sampler.rank == from_environment().rank:
+        _sampled.add(sampler.total_size)
+    elif _is_local_rank(sampler.rank, sampler.num_replicas):
+        _sampled_locally.add(sampler.total_size)
+        if _check_samplers not in channel.AFTER_STEP:
+            channel.AFTER_STEP.append(_check_samplers)
+
+
+def _check_samplers() -> None:
+    """Runs after each step. A loop over all ranks has made this rank's sampler by then."""
+    if _sampled_locally - _sampled:
         channel.notice("local_rank_in_sampler", (
-            f"rank {from_environment().rank} makes a DistributedSampler for rank {sampler.rank}, "
-            "which is its LOCAL_RANK. So several ranks read the same samples, and no rank reads "
-            "the others. Give the sampler RANK, or no rank"))
+            f"rank {from_environment().rank} makes a DistributedSampler for rank "
+            f"{os.environ['LOCAL_RANK']}, which is its LOCAL_RANK. So several ranks read the same "
+            "samples, and no rank reads the others. Give the sampler RANK, or no rank"))
 
 
 def install() -> None:

@@ -30,7 +30,7 @@ def _notice_lone_steps(size: int) -> None:
     from torch.optim.optimizer import register_optimizer_step_post_hook
     text = watch.no_group_text(size)
     _until_grouped.append(
-        register_optimizer_step_post_hook(lambda *_: channel.notice(watch.NO_GROUP, text)))
+        register_optimizer_step_post_hook(lambda *_: channel.notice("separate_models", text)))
 
 
 def _watch_lone_rank(torch: ModuleType) -> None:

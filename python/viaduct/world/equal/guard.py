@@ -8,19 +8,17 @@ from typing import Callable
 
 
 class Guard:
-    """Runs the parts of the comparison, in any thread, until one of them fails."""
+    """Runs the parts of the comparison, in any thread. An error costs only that one part."""
 
     def __init__(self) -> None:
-        self._off = threading.Lock()    # the first failure takes it for good
+        self._has_told = threading.Lock()   # the first failure takes it for good
 
     def run(self, part: Callable[[], None]) -> None:
-        if self._off.locked():
-            return
         try:
             part()
         except Exception as error:
-            if self._off.acquire(blocking=False):
+            if self._has_told.acquire(blocking=False):
                 cause = " ".join(f"{type(error).__name__}: {error}".split())
                 with contextlib.suppress(OSError, ValueError):      # stderr may be closed
-                    print("viaduct: this site stops comparing its optimizers and weights, "
-                          f"and the training continues ({cause})", file=sys.stderr)
+                    print("viaduct: this site has left out a comparison of its optimizers and "
+                          f"weights, and the training continues ({cause})", file=sys.stderr)

@@ -13,7 +13,10 @@ from typing import NamedTuple
 from ...common.messages.mail import URGENT_BYTES_MAX
 
 OPTIMIZERS_DIFFER, WEIGHTS_DIFFER = "optimizers_differ", "weights_differ"
+WEIGHTS_DRIFTED = "weights_drifted"
 TOLERANCE = 1e-4    # of the weights' norm, as in coordinator/facts.c: hardware rounds differently
+# Unequal GPUs let replicas drift apart too, most with an update in bf16, as that of Muon.
+DRIFT_MAX = 0.01
 DISTINCT_MIN = 4    # fewer values of gradients may be equal by chance
 SHOWN_MAX = 4
 MERGE = -1          # in place of `sums`: local steps have just made the weights equal
@@ -51,17 +54,24 @@ def decode(data: bytes | bytearray) -> Probe:
     return probe
 
 
+def _have_equal_gradients(a: Probe, b: Probe) -> bool:
+    """Up to a factor, because the sites may clip differently."""
+    one, other = (math.hypot(*each.gradients) or math.nan for each in (a, b))
+    return len(a.gradients) == len(b.gradients) and all(
+        math.isclose(x / one, y / other, rel_tol=4 * max(a.epsilon, b.epsilon, 1e-7))
+        for x, y in zip(a.gradients, b.gradients))
+
+
 def _are_replicas(a: Probe, b: Probe) -> bool:
     if a.part != b.part or len(a.weights) != len(b.weights):
         return False
-    if a.sums == MERGE:
-        return True
-    if len(a.gradients) != len(b.gradients) or len(set(a.gradients)) < DISTINCT_MIN:
-        return False
-    # Up to a factor, because the sites may clip differently.
-    one, other = (math.hypot(*each.gradients) or math.nan for each in (a, b))
-    return all(math.isclose(x / one, y / other, rel_tol=4 * max(a.epsilon, b.epsilon, 1e-7))
-               for x, y in zip(a.gradients, b.gradients))
+    return a.sums == MERGE or (len(set(a.gradients)) >= DISTINCT_MIN
+                               and _have_equal_gradients(a, b))
+
+
+def _are_stages(a: Probe, b: Probe) -> bool:
+    """Tensors of equal shapes with other gradients belong to other parts of the model."""
+    return a.part == b.part and any(a.gradients) and not _have_equal_gradients(a, b)
 
 
 def notices(sites: Sequence[str], a: Probe, b: Probe) -> Iterator[tuple[str, str]]:
@@ -69,16 +79,24 @@ def notices(sites: Sequence[str], a: Probe, b: Probe) -> Iterator[tuple[str, str
     are_replicas = _are_replicas(a, b)
     changed = [f"{key} {b.settings[key]} instead of {value}" for key, value in a.settings.items()
                if b.settings.get(key, value) != value]
-    if changed and (are_replicas or a.sums == b.sums):
+    if changed and (are_replicas or (a.sums == b.sums and not _are_stages(a, b))):
         yield OPTIMIZERS_DIFFER, (
             f"the optimizers differ in their step {a.number} of this start. Compared with site "
-            f"{sites[0]}, site {sites[1]} has {', '.join(changed[:SHOWN_MAX])}. Unless that is "
-            "intended, stop the run and give all sites the same configuration and arguments")
+            f"{sites[0]}, site {sites[1]} has {', '.join(changed[:SHOWN_MAX])}. Give all sites the "
+            "same configuration and arguments")
     norm = max(math.hypot(*a.weights), math.hypot(*b.weights))
     share = math.dist(a.weights, b.weights) / norm if are_replicas and norm else 0.0
-    if share > max(TOLERANCE, a.epsilon, b.epsilon):
-        yield WEIGHTS_DIFFER, (
-            f"the weights of site {sites[0]} and site {sites[1]} differ by {100 * share:.3g} % "
+    rounding = max(a.epsilon, b.epsilon)
+    if not share > max(TOLERANCE, rounding):
+        return
+    text = (f"the weights of site {sites[0]} and site {sites[1]} differ by {100 * share:.3g} % "
             f"after {'merge' if a.sums == MERGE else 'step'} {a.number} of this start, although "
-            "they are replicas. So the sites train different models. Check that they have the same "
-            "settings and seeds, and that they load the same files")
+            "they are replicas")
+    if a.sums == MERGE or share > max(DRIFT_MAX, 4 * rounding):
+        yield WEIGHTS_DIFFER, (
+            f"{text}. So the sites train different models. Check that they have the same settings "
+            "and seeds, and that they load the same files")
+    else:
+        yield WEIGHTS_DRIFTED, (
+            f"{text}. Different hardware can cause that much. The run stops if the difference "
+            "grows beyond a few percent")

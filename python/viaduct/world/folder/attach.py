@@ -96,6 +96,12 @@ def _part(optimizer: Any) -> tuple[int, int]:
     return id(optimizer), 0
 
 
+def _weight_count(optimizer: Any) -> int:
+    from torch.nn.parameter import is_lazy
+    return sum(each.numel() for group in getattr(optimizer, "param_groups", ())
+               for each in group["params"] if not is_lazy(each))
+
+
 class Steps:
     """Counts the program's steps, and lets the watcher look at the folder before each.
 
@@ -126,7 +132,7 @@ class Steps:
         if self._is_open or is_further:
             return
         self._done.clear()
-        self._is_open = self._look()
+        self._is_open = self._look(optimizer)
 
     def _only_prepares(self, optimizer: Any) -> bool:
         """Returns whether this step only creates the optimizer's state.
@@ -136,7 +142,7 @@ class Steps:
         return not (self.has_gradients or self._pid) and bool(optimizer.param_groups) and all(
             group.get("lr", 1) == 0 for group in optimizer.param_groups)
 
-    def _look(self) -> bool:
+    def _look(self, optimizer: Any = None) -> bool:
         """Lets the watcher note the folder's state before a step.
 
         Returns False in a fork of the process that trains.
@@ -147,7 +153,7 @@ class Steps:
                 outlook.tell()
         if self.must_tell and self.has_gradients:   # a loader may step first, to make the state
             self.must_tell = False
-            channel.ask("first_step")
+            channel.ask("first_step", weight_count=_weight_count(optimizer))
         if os.getpid() != self._pid:
             return False
         if self.watcher:
@@ -231,15 +237,13 @@ def attach(place: Place) -> None:
         ordering = Ordering(place, journal)
         OBSERVERS.append(ordering)
         steps = Steps(lambda: Watcher(_journals[0], place.rank, _extras), lambda: ordering.calls)
-        steps.must_tell = place.rank == 0 and bool(journal.start.resumed)
-        if place.rank == 0:
-            steps.checks_export = True
+        steps.must_tell = steps.checks_export = place.rank == 0
         if not writes.is_preloaded():
             with contextlib.closing(board.Board(os.environ[board.VARIABLE], 0)) as node:
                 node.ask("unloaded")
             writes.listen(journal.root,
                           functools.partial(writes.note, os.environ[channel.VARIABLE]))
-        elsewhere.install(journal.root)
+        elsewhere.install(journal.root, home_of(place.sites[place.site].name))
         direct_calls.install(journal.root)
         os.environ[board.BELOW_RANK] = "1"
     steps.weights = _weights(place.rank, journal)

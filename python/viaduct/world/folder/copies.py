@@ -24,8 +24,8 @@ from .contents.supply import Supply
 from .copying.copier import Copier
 from .copying.gathering import Gatherer, Overwritten
 from .copying.shelf import Hooks, Shelf, folder_of, without_logs
-from .discovery import elsewhere
-from .discovery.opens import LogReads, Opens
+from .discovery import elsewhere, unread
+from .discovery.opens import LogReads
 from .exchange import sites
 from .exchange.journal import Journal, home_of
 from .exchange.neighbours import CLAIM_S, Neighbours
@@ -82,7 +82,8 @@ class Copies:
         self.on_backlog: Callable[[str], None] = lambda text: None      # "": all sites have a copy
         self._neighbours: Neighbours | None = None
         self.label: dict[str, Any] = {}     # of the copy from which this start resumes
-        self.unresumed_wait_s = 0.0
+        # Returns only if the program may train on.
+        self.on_unread: Callable[[str, str], None] = lambda kind, text: link.notice(kind, 0, text)
         self.was_by_handler = False         # the program has once saved because of a signal
         self.command = 0        # for the last copy: names the program that has run to its end
         self._live: tuple[Journal, Replica] | None = None
@@ -91,7 +92,7 @@ class Copies:
         self._closed = threading.Event()
         self._claiming: threading.Thread | None = None
         self._log_reads: LogReads | None = None
-        self._opens: tuple[Opens, int] | None = None      # with the step of the save
+        self._unread: unread.Unread | None = None
         self.environment: dict[str, str] = {}       # for the program, after restore()
         self.handlers: dict[str, Callable[..., Any]] = {"missing": self.cause_of_missing,
                                                         "working_folder": os.getcwd,
@@ -145,12 +146,13 @@ class Copies:
             with self._naming_site():
                 self._keep(self._root, disks, home == scratch, has_inodes)
             self._claiming = self._wires.spawn(lambda: self._claim(writes.Reader(scratch, False)))
-        if found and self._root and self._place.rank == 0 and self._shelf.newest and self._keeper:
-            saves = [path for path in entries.saves(self._shelf.newest.entries)
-                     if os.path.lexists(self._root / path)]
-            self._opens = Opens(len(saves)), self.step
-            self._keeper.watch(saves, self._opens[0].add)
-            self._log_reads = LogReads(self._root, self._live[0].logs() if self._live else set())
+        if self._root and self._place.rank == 0 and self._keeper:
+            self._unread = unread.Unread(
+                self._root, self._shelf.newest.entries if self._shelf.newest else {},
+                home_of(self._name), self._keeper.watch)
+            if found:
+                self._log_reads = LogReads(self._root,
+                                           self._live[0].logs() if self._live else set())
         return Restored(*found) if found else None
 
     def _claim(self, reader: writes.Reader) -> None:
@@ -220,14 +222,10 @@ class Copies:
                     f"directory, {run}: {error.strerror}. Make room on that disk, and resume")
         return f"site {self._name} cannot keep checkpoint.folder: {error}"
 
-    def _check_resume(self) -> None:
-        if self._opens and not self._opens[0].close():
-            self._link.notice("not_resumed", self._opens[1], (
-                "the program trains without having opened its save, so it seems to start from the "
-                "beginning, and may overwrite that save. Check worker.resume_args; a shell script "
-                'must pass them on with "$@"'))
+    def _check_resume(self, weight_count: int = 0) -> None:
+        if self._unread and (text := self._unread.close(weight_count)):
             # Until this step begins, no copy can take what the program has overwritten.
-            self._closed.wait(self.unresumed_wait_s)
+            self.on_unread(unread.NOTICE, text)
         if self._log_reads and (path := self._log_reads.close()):
             self._link.notice("log_at_resume", self.step, (
                 f"the restarted program has read {path}. Viaduct takes that file for a log, so it "
@@ -275,8 +273,8 @@ class Copies:
         return int(self._by_first_parent(lambda: self._finish(step)))
 
     def close(self) -> None:
-        if self._opens:
-            self._opens[0].close()
+        if self._unread:
+            self._unread.close()
         if self._log_reads:
             self._log_reads.close()
         self._closed.set()

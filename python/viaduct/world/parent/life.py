@@ -53,7 +53,7 @@ LINK_WAIT_S = 0.2       # an error of one thread may only mean that the link has
 REMEMBER_S = 30.0
 RESTART_GRACE_S = 8.0   # an agent waits at least 10 s for a rank that cleans up
 ANSWER_S = 8.0          # for the leader to say that the program was meant to end
-UNRESUMED_S = 10.0      # for the run to end a version on trial that starts from the beginning
+REPEAT_S = 10.0         # a coordinator may die between a notice and the stop that follows it
 SWITCH_S = 0.0005       # a call of the program may wait for a thread, while another makes a copy
 PARENTS = 1             # the channel of the post
 HAS_ENDED = "program/ended"             # coordinator/shell_links.c
@@ -188,6 +188,14 @@ class Parent:
         """Sends a notice with the same step on all ranks, so that the run shows it once."""
         self._link.notice(kind, self._progress.first.step, text)
 
+    def _notice_of_program(self, kind: str, text: str) -> None:
+        """Does not return if the notice stops the run, so the program cannot go on meanwhile."""
+        self._notice(kind, text)
+        if kind in self._settings["torchrun"]["stops"]:
+            while not self._link_over.wait(REPEAT_S):
+                self._notice(kind, text)
+            threading.Event().wait()    # run() ends the program, and then this process
+
     def _smaller_world(self, start: Start) -> str:
         return verdicts.smaller_world(start, self._settings["sites"], self._settings["ranks"])
 
@@ -305,13 +313,13 @@ class Parent:
         if place.rank == 0:
             copies.on_uncopied = self._alarms.note_uncopied
             copies.on_backlog = self._alarms.note_backlog
-            copies.unresumed_wait_s = UNRESUMED_S
+            copies.on_unread = self._notice_of_program
         more = self._restore(copies, start, place)
         calls, shell = self._follow_leader(place, copies)
         errors = gather.union(post, place, b"life/errors",
                               errors_of(start.before.starts) if self._rounds.leads else ())
-        self._requests.handlers.update(copies.handlers, notice=self._notice, fail=self._link.fail,
-                                       recurs=self._note_obstacle)
+        self._requests.handlers.update(copies.handlers, notice=self._notice_of_program,
+                                       fail=self._link.fail, recurs=self._note_obstacle)
         self._requests.handlers[imported.REQUEST] = inputs.take_imported
         folder = self._requests.folder
         with channel.naming_tmpdir():

@@ -18,7 +18,7 @@ from ....common import locks
 from ....common.messages import place
 from ....common.messages.mail import WorldLost
 from ... import channel
-from . import proposals
+from . import proposals, unread
 from .strays import OPTIMIZER, WEIGHTS, Judge, Saved
 
 if TYPE_CHECKING:
@@ -74,7 +74,11 @@ def _folder_line(file: Saved) -> str:
 class Saves:
     """Has each file outside the folder judged at the next save, after a pause, and at the exit."""
 
-    def __init__(self, root: Path, rank: int, ranks: int) -> None:
+    def __init__(self, root: Path, rank: int, ranks: int,
+                 keep: Callable[[Saved | None], None] = lambda file: None) -> None:
+        """keep: gets the rank's newest save outside the folder, or None once it saves inside."""
+        self._keep = keep
+        self._kept: Saved | None = None
         self._root, self._rank, self._judge = root, rank, Judge(root, rank, ranks)
         self._pid, self._lock = os.getpid(), locks.lock()
         self._first_step = self._last_step = channel.steps()
@@ -97,11 +101,17 @@ class Saves:
             if not found:       # a buffer, which may go anywhere
                 self._judge.kinds_inside |= kinds
             elif found[0].is_relative_to(self._root):
+                if not self._judge.kinds_inside:
+                    self._keep(None)
                 self._judge.kinds_inside |= {*kinds, unseen}
             else:
                 self._note_outside(Saved(*found, frozenset(kinds), step))
 
     def _note_outside(self, file: Saved) -> None:
+        if file.kinds and not self._judge.kinds_inside and not (self._kept and (
+                self._kept.step, self._kept.status.st_size) > (file.step, file.status.st_size)):
+            self._kept = file
+            self._keep(file)
         if self._rank == 0 and not self._root.exists():
             # The first save may lie in a temporary folder that the program then renames.
             self._steps_without_folder.add(file.step)
@@ -175,9 +185,10 @@ def watch_writers(saves: Saves | Sighting) -> None:
                  optional=True)
 
 
-def install(root: Path) -> None:
-    """Watches the saves of this rank."""
+def install(root: Path, home: Path) -> None:
+    """Watches the saves of this rank. home: the folder's state at this site."""
     own = place.from_environment()
-    saves = Saves(root, own.rank, own.size)
+    saves = Saves(root, own.rank, own.size,
+                  lambda file: None if own.rank else unread.note_elsewhere(home, file))
     watch_writers(saves)
     atexit.register(saves.judge)

@@ -1,0 +1,27 @@
+#include "base/notice_kinds.h"
+
+#include <string.h>
+
+/* A kind belongs here if the run would otherwise give a wrong result or lose work, and if its
+ * sender has evidence of that. docs/manual/notices.md marks the same kinds. */
+const struct stopping_kind stopping_kinds[] = {
+    /* The sites would train different things. */
+    {"files_differ", NOTICE_STOPS_OR_SENDS_AWAY},
+    {"scripts_differ", NOTICE_STOPS_OR_SENDS_AWAY},
+    {"optimizers_differ", NOTICE_STOPS_OR_SENDS_AWAY},
+    {"weights_differ", NOTICE_STOPS_OR_SENDS_AWAY},
+    /* The ranks would not train one model on all samples. */
+    {"separate_models", NOTICE_STOPS},
+    {"local_rank_in_sampler", NOTICE_STOPS},
+    /* A restart would lose the saves. */
+    {"not_resumed", NOTICE_STOPS},
+    {NULL, NOTICE_INFORMS},
+};
+
+enum notice_effect notice_effect_of(const char *kind)
+{
+    const struct stopping_kind *row = stopping_kinds;
+    while (row->name && strcmp(row->name, kind) != 0)
+        row++;
+    return row->effect;
+}

@@ -1,0 +1,73 @@
+"""Finds a restarted program that trains without its save, and would overwrite it. No torch.
+
+The evidence is that the program has saved enough bytes for its weights, and has read none of them
+before its first step. A program that dies before its first save may have written smaller files.
+"""
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from collections import Counter
+from collections.abc import Callable, Collection
+from pathlib import Path
+
+from ..files import entries
+from ..files.entries import Listing
+from .opens import Opens
+from .strays import Saved, present_path
+
+NOTICE = "not_resumed"
+ELSEWHERE = "saved-elsewhere"       # in the site's state: rank 0's newest save outside the folder
+
+Watch = Callable[[Collection[str], Callable[[Path, str], None]], None]
+
+
+def note_elsewhere(home: Path, file: Saved | None) -> None:
+    """Runs in the program. None: it saves in the folder after all."""
+    with contextlib.suppress(OSError):      # a full disk is named at the next copy
+        if file:
+            (home / ELSEWHERE).write_text(json.dumps([str(file.path), list(file.status)]))
+        else:
+            (home / ELSEWHERE).unlink()
+
+
+def _elsewhere(home: Path) -> tuple[Path, int] | None:
+    """Returns the path and the size of that save, if it is still there."""
+    with contextlib.suppress(OSError, ValueError, TypeError):
+        path, status = json.loads((home / ELSEWHERE).read_text())
+        if found := present_path(Saved(Path(path), os.stat_result(status), frozenset(), 0)):
+            return found, found.stat().st_size
+    return None
+
+
+class Unread:
+    """Watches the saves at the node of rank 0, from before the program starts."""
+
+    def __init__(self, root: Path, copy: Listing, home: Path, watch: Watch) -> None:
+        """watch: as Keeper.watch, which also knows the files that are still on their way."""
+        saves = {path: entry for path, entry in entries.saves(copy).items()
+                 if os.path.lexists(root / path)}
+        bytes_by_step: Counter[int] = Counter()
+        for entry in saves.values():
+            bytes_by_step[entry.step] += entry.size_bytes
+        self._root, self._size_bytes = root, max(bytes_by_step.values(), default=0)
+        self._elsewhere = _elsewhere(home)
+        self._opens = Opens(len(saves) + 1)
+        watch(saves, self._opens.add)
+        if self._elsewhere:
+            self._opens.add(self._elsewhere[0], str(self._elsewhere[0]))
+
+    def close(self, weight_count: int = 0) -> str:
+        """Returns the text of the notice for a program that now steps so many weights, if any."""
+        if self._opens.close():
+            return ""
+        if self._size_bytes >= max(weight_count, 1):
+            return ("the program trains without having opened its save, so it starts from the "
+                    "beginning, and would overwrite that save. Correct worker.resume_args; a shell "
+                    'script must pass them on with "$@"')
+        if self._elsewhere and self._elsewhere[1] >= max(weight_count, 1):
+            return (f"the program has saved {self._elsewhere[0]}, but trains from the beginning, "
+                    f"because checkpoint.folder is {self._root}. Name the folder in which the "
+                    "program saves, and resume with `--from` and the path of that save")
+        return ""

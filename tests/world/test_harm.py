@@ -1,0 +1,124 @@
+"""Notices that stop a run: nothing is lost or exported, and `accept` or the remedy resumes it."""
+import subprocess
+
+import harness
+import pytest
+import torch
+from world.runs import World
+from world.trees import write
+
+SAVES = """import os, sys, torch, torch.distributed as dist
+dist.init_process_group("gloo")
+path, reads, kill_step = sys.argv[1], "--resume" in sys.argv, int(sys.argv[2])
+weight = torch.zeros(64, requires_grad=True)
+optimizer, done = torch.optim.SGD([weight], 0.01), 0
+if reads:
+    weight.data, done = torch.load(path)["weight"], torch.load(path)["step"]
+os.makedirs("out", exist_ok=True)
+for step in range(done + 1, 21):
+    optimizer.zero_grad()
+    (weight - torch.arange(64)).square().sum().backward()
+    dist.all_reduce(weight.grad)
+    optimizer.step()
+    print("STEP", step, flush=True)
+    if step == 2 and not dist.get_rank():
+        open("out/began.dat", "w").write("small")
+    if step % 10 == 0 and not dist.get_rank():
+        torch.save({"weight": weight, "step": step}, path)
+    if step == kill_step and not os.path.exists("killed"):
+        open("killed", "w").close()
+        os.kill(os.getpid(), 9)
+"""
+
+
+def world_of(workspace, source, *args, **keys):
+    write(workspace, {"work/train.py": source} if keys.get("hub") else {"train.py": source})
+    return World(workspace, workspace / ("work/train.py" if keys.get("hub") else "train.py"),
+                 *args, **keys)
+
+
+@pytest.mark.parametrize("resume_args", [
+    pytest.param([], id="unread"),
+    pytest.param(["--resume", "out/step-*"], id="pattern", marks=pytest.mark.full)])
+def test_a_restart_that_ignores_its_save_stops_before_its_first_step(workspace, forked,
+                                                                     resume_args):
+    world = world_of(workspace, SAVES, "out/last.pt", 14, ranks=(1,), saves="out",
+                     resume_args=resume_args, export={})
+    assert "add `accept: [not_resumed]` to the spec" in world.failed()
+    assert world.output("a").count("STEP 1\n") == 1 and not (world.dir / "export/float").exists()
+    assert torch.load(world.site("a") / "out/last.pt")["step"] == 10
+    assert world.completed("--resume", "worker.resume_args=[--resume]")["steps"] == 20
+    assert world.output("a").count("STEP 1\n") == 1
+
+
+@pytest.mark.full
+def test_the_same_resume_stops_again_until_the_spec_accepts_it(workspace, forked):
+    world = world_of(workspace, SAVES, "out/last.pt", 14, ranks=(1,), saves="out", resume_args=[])
+    world.failed()
+    world.failed("--resume")
+    world.completed("--resume", "accept=[not_resumed]")
+    assert world.output("a").count("STEP 1\n") == 2
+
+
+@pytest.mark.full
+def test_a_save_outside_the_folder_is_not_overwritten_either(workspace, forked):
+    world = world_of(workspace, SAVES, "last.pt", 14, ranks=(1,), saves="out", resume_args=[])
+    assert "last.pt, but trains from the beginning" in world.failed()
+    assert torch.load(world.site("a") / "last.pt")["step"] == 10
+
+
+def test_a_death_before_the_first_save_is_no_reason_to_stop(workspace, forked):
+    world = world_of(workspace, SAVES, "out/last.pt", 7, ranks=(1,), saves="out", resume_args=[])
+    world.completed()
+    assert world.output("a").count("STEP 1\n") == 2 and not world.notices("not_resumed")
+
+
+@pytest.mark.full
+def test_joined_sites_hear_that_a_resume_accepts_a_kind(workspace):
+    world = world_of(workspace, SAVES, "out/last.pt", 14, ranks=(1,), saves="out", resume_args=[],
+                     hub=True)
+    for words, code, status in ((), 3, "failed"), (("--resume", "accept=[not_resumed]"), 0,
+                                                    "completed"):
+        run, site = world.start(*words), world.join("a", f"worker.folder={world.site('a')}")
+        world.ends(run, code, status)
+        assert site.wait(world.patience_s) == code
+
+
+@pytest.mark.full
+def test_sites_with_other_rates_do_not_complete(workspace, forked):
+    world = world_of(workspace, SAVES.replace(
+        "0.01", "0.01 * (1 + dist.get_rank())").replace(
+        'print("STEP"', 'import time; time.sleep(0.3); print("STEP"'), "out/last.pt", 0,
+        saves="out", resume_args=[])
+    assert "accept: [optimizers_differ]" in world.failed()
+
+
+def test_ranks_without_a_process_group_stop_at_their_first_step(workspace, forked):
+    world = world_of(workspace, "\n".join(
+        line for line in SAVES.replace("dist.get_rank()", "0").splitlines() if "dist." not in line),
+        "out/last.pt", 0, saves="out", resume_args=[])
+    assert "accept: [separate_models]" in world.failed()
+    assert "STEP" not in world.output("a")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("rank", "stops"), [("int(os.environ['LOCAL_RANK'])", True),
+                                             ("each", False)], ids=["local rank", "all ranks"])
+def test_a_sampler_for_the_local_rank(workspace, forked, rank, stops):
+    world = world_of(workspace, SAVES.replace("os.makedirs(", f"""
+[torch.utils.data.DistributedSampler(range(8), 2, {rank}) for each in range(2)]
+os.makedirs("""), "out/last.pt", 0, saves="out", resume_args=[])
+    if stops:
+        assert "accept: [local_rank_in_sampler]" in world.failed()
+    else:
+        world.completed()
+        assert not world.notices("local_rank_in_sampler")
+
+
+@pytest.mark.parametrize(("kind", "hint"), [("not_resume", "did you mean 'not_resumed'"),
+                                            ("restarted", "no kind of notice that stops")])
+def test_accept_takes_only_kinds_that_stop(workspace, kind, hint):
+    world = world_of(workspace, "", accept=[kind])
+    result = subprocess.run([harness.PROGRAM, "validate", world.spec], capture_output=True,
+                            text=True, check=False)
+    assert result.returncode == 2 and hint in result.stderr + result.stdout
