@@ -28,7 +28,7 @@ def verdict(tmp_path, forking):
     ("forgets", "--resume=out/*.pt", "inexact", "the state `exp_avg_sq` of AdamW"),
     ("unseeded", "--resume=out/*.pt", "unrepeatable", "in step 1, the weights"),
     ("", "--continue", "not_resumed", "unrecognized arguments: --continue"),
-    ("", "--out=other", "not_resumed", "does not have the weights of the save"),
+    ("", "--out=other", "not_resumed", "without having opened its save"),
     ("--every=2", "--resume=out/2.pt", "not_resumed", "from a later save"),
     ("looks-outside", "--resume=out/*.pt", "differs", "the loss, at rank b/0"),
     ("reads-outside", "--resume=out/*.pt", "differs", "scale.txt"),
