@@ -120,9 +120,13 @@ static bool check_python(struct checkup *c, const struct role *r, bool has_gpus)
     int rc = worker_command(w, &command, &err);
     if (rc == 0) {
         const char *gpus = !has_gpus ? "none" : r->requires_gpus ? "required" : "present";
-        const char *const argv[] = {"env",           "-C", r->joined ? "." : w->folder,
-                                    command.program, "-m", "viaduct.doctor",
-                                    w->program,      gpus, NULL};
+        const struct job_lend *lend = &r->spec->between.lend;
+        const char *argv[10 + LEND_TRUST_MAX] = {
+            "env",           "-C", r->joined ? "." : w->folder,
+            command.program, "-m", "viaduct.doctor",
+            w->program,      gpus, lend->is_on && job_training_sites(r->spec) > 1 ? "lend" : NULL};
+        for (uint32_t i = 0; i < lend->trust_count; i++)
+            argv[9 + i] = lend->trust[i];
         rc = command_run_with(argv, command.env, PROGRAM_ASKS, PYTHON_MS, said, sizeof said, &err);
         worker_command_free(&command);
     }

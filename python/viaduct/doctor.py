@@ -1,17 +1,19 @@
 """For `viaduct doctor SPEC`: whether this Python can run a script. The script is not started.
 
-    python -m viaduct.doctor SCRIPT none|present|required
+    python -m viaduct.doctor SCRIPT none|present|required [lend TRUSTED ...]
 
-The last word is about GPUs. Each line of the output is one Finding, with tabs between its fields.
+The second word is about GPUs. Each line of the output is one Finding, with tabs between its fields.
 """
 from __future__ import annotations
 
 import ast
+import contextlib
+import importlib.metadata
 import importlib.util
 import platform
 import shlex
 import sys
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -89,11 +91,42 @@ def check_imports(script: Path) -> Finding:
     return Finding("ok", "imports", ", ".join(names) or "none at the top of the script")
 
 
-def main(script: Path, gpus: str) -> None:
+def _trainer_packages(tree: ast.Module, folder: Path) -> list[str]:
+    """The packages whose trainer the script probably uses. Lightning's models may be any."""
+    imported = set(certain_imports(tree, folder))
+    if found := imported & {"lightning", "pytorch_lightning"}:
+        return sorted(found)
+    return ["trl", "transformers"] if "trl" in imported else list(imported & {"transformers"})
+
+
+def check_lending(script: Path, trust: Collection[str]) -> Iterator[Finding]:
+    """The run would refuse these versions only when the trainer begins."""
+    try:
+        tree = ast.parse(script.read_bytes())
+    except (OSError, SyntaxError, ValueError):      # check_imports() reports it
+        return
+    called = {ast.unparse(node.func).rpartition(".")[2] for node in ast.walk(tree)
+              if isinstance(node, ast.Call)}
+    trainers = {name for name in called if name.endswith("Trainer")}
+    for package in _trainer_packages(tree, script.parent):
+        if package in trust or (package == "trl" and trainers & {*trust}):
+            continue
+        with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+            if why := versions.untested_for_lending(package, importlib.metadata.version(package)):
+                yield Finding(
+                    "missing" if trainers else "warning", "lending", why,
+                    f"{shlex.quote(sys.executable)} -m pip install "
+                    f"'{package}=={versions.LENDING[package][-1]}.*', or add `{package}` to "
+                    "sync.between.lend.trust and check it with `viaduct rehearse`")
+                return
+
+
+def main(script: Path, gpus: str, lend: Sequence[str] = ()) -> None:
     sys.path[0] = str(script.parent)        # as for the script itself
-    for finding in (check_python(), check_torch(gpus), check_imports(script)):
+    for finding in (check_python(), check_torch(gpus), check_imports(script),
+                    *(check_lending(script, lend[1:]) if lend else ())):
         print("\n" + "\t".join(" ".join(field.split())[:900] for field in finding))
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]).resolve(), sys.argv[2])
+    main(Path(sys.argv[1]).resolve(), sys.argv[2], sys.argv[3:])

@@ -110,6 +110,26 @@ def test_only_certain_imports_count(spec: Path, bare: str, source: str, state: s
     assert doctor(spec, PATH=bare)["imports"]["state"] == state
 
 
+@pytest.mark.parametrize(("source", "lend", "is_needed"), [
+    ("import transformers\ntransformers.Trainer()", "auto", True),
+    ("import transformers\ntransformers.Trainer()", "null", None),
+    ("import transformers\ntransformers.Trainer()", "{trust: [Own, transformers]}", None),
+    ("from trl import SFTTrainer\nSFTTrainer()", "auto", True),
+    ("import transformers", "auto", False),
+    ("import transformers, lightning\nlightning.Trainer()", "auto", None),
+])
+def test_lending_needs_a_tested_trainer(spec: Path, bare: str, source: str, lend: str,
+                                        is_needed: "bool | None") -> None:
+    (spec.parent / "train.py").write_text(source)
+    for name, version in ("transformers", "9.0"), ("trl", "1.21.1"), ("lightning", "2.6.6"):
+        (folder := spec.parent / f"{name}-{version}.dist-info").mkdir()
+        (folder / "METADATA").write_text(f"Name: {name}\nVersion: {version}\n")
+    found = doctor(spec, "parallel=torchrun", "export=null", f"sync.between.lend={lend}",
+                   "sites=[{name: a, gpus: 0}, {name: b, gpus: 0}]", PATH=bare).get("lending")
+    assert (found and found["needed"]) == is_needed
+    assert not found or "it has transformers 9.0" in found["found"]
+
+
 def test_a_key_must_be_one(spec: Path) -> None:
     assert problems(doctor(spec, *HUB, f"encryption.key={spec}")) == {"key"}
 

@@ -88,6 +88,15 @@ def test_fsdp_inside_each_site(workspace, kind):
     assert found.counts("fsdp", 0) == [6, 6, 2, 2]
 
 
+@pytest.mark.parametrize("kind, shards", [("trainer", 2), ("lightning", 1)])
+def test_fsdp_with_a_parameter_that_no_micro_batch_uses(workspace, kind, shards):
+    trainings = {"fsdp": {"kind": kind, "shards": shards, "fault": "unused"}}
+    with lending(workspace, trainings, {"shares": [7, 1]}, (shards, shards)) as world:
+        found, wanted = world.printed(), world.oracle()
+    found.check_equals(wanted, "fsdp")
+    assert found.counts("fsdp", 0) == [7] * shards + [1] * shards
+
+
 @pytest.mark.parametrize("options", [
     {"settings": {"bf16": True}}, {"kind": "lightning", "settings": {"precision": "bf16-mixed"}}],
     ids=["trainer", "lightning"])
@@ -168,6 +177,9 @@ def test_measured_shares_outlast_a_restart(workspace):
     ({"fault": "schedule", "kind": "lightning"}, (1, 1), "a micro-batch changes `SGD.lr`"),
     ({"kind": "grpo"}, (1, 1), "GRPOTrainer has its own"),
     ({"fault": "version"}, (1, 1), "it has transformers 9.0, and lending is tested only with"),
+    ({"fault": "version of trl", "kind": "sft"}, (1, 1), "it has trl 9.0, and lending is tested"),
+    ({"fault": "turns", "shards": 1, "kind": "lightning"}, (1, 1), "only some micro-batches"),
+    ({"fault": "turns", "shards": 2}, (2, 2), "only some micro-batches of a step use `other."),
     ({"fault": "replaced"}, (1, 1), "has replaced its Trainer's compute_loss"),
     ({"fault": "norm"}, (1, 1), "the running statistics of `module.norm`"),
     ({"kind": "own"}, (1, 1), "Own has its own compute_loss"),

@@ -15,7 +15,7 @@ import torch
 from torch.distributed.fsdp import CPUOffloadPolicy
 
 from viaduct.common.messages.mail import BODY_BYTES_MAX, URGENT_BYTES_MAX
-from viaduct.world.shares import courier, deal, idling, pace, state
+from viaduct.world.shares import courier, deal, guard, idling, pace, state
 from viaduct.world.shares.deal import Shape
 from viaduct.world.shares.pace import Pace, Report
 
@@ -175,7 +175,7 @@ settings = types.ModuleType("settings")
     (lambda own: setattr(Helper, "count", Helper.count + 1), "Helper.count"),
     (lambda own: setattr(own, "other_data", iter([1])), "Model.other_data"),
     (lambda own: setattr(HOOK, "last", random.random()), "Hook.last"),
-    (lambda own: HISTORY.append(1), "HISTORY"),
+    (lambda own: HISTORY.append(1), f"{__name__}.HISTORY"),
     (lambda own: own.queue.data[5:6].add_(1), "Model.queue"),
     (lambda own: own.bank[5:6].add_(1), "Model.bank"),
     (lambda own: own.line.weight.data.mul_(0.9), "Linear.weight"),
@@ -191,13 +191,13 @@ settings = types.ModuleType("settings")
     (lambda own: own.ring.copy_(own.ring.roll(64)), "Model.ring"),
     (lambda own: setattr(own.control, "should_save", True), None),
     (lambda own: setattr(OF_WEIGHT, "norm", random.random()), "Hook.norm"),
-    (lambda own: setattr(settings, "calls", random.random()), "calls"),
+    (lambda own: setattr(settings, "calls", random.random()), "settings.calls"),
     (lambda own: setattr(Helper.static, "calls", random.random()), "static.calls"),
     (lambda own: own.helper()[1].append(1), "__call__.__defaults__"),
     (lambda own: own.helper()[2].update({random.random(): 1}), "__call__.__kwdefaults__"),
-    (lambda own: OF_CALL.append(1), "OF_CALL"),
-    (lambda own: OF_STATIC.append(1), "OF_STATIC"),
-    (lambda own: OF_PROPERTY.append(1), "OF_PROPERTY"),
+    (lambda own: OF_CALL.append(1), f"{__name__}.OF_CALL"),
+    (lambda own: OF_STATIC.append(1), f"{__name__}.OF_STATIC"),
+    (lambda own: OF_PROPERTY.append(1), f"{__name__}.OF_PROPERTY"),
     (lambda own: own.eval()(torch.ones(2)).sum().backward(), None)])
 def test_the_search_for_state(change, name):
     for trust in [], [str(name)], [str(name).rpartition(".")[2]]:
@@ -208,16 +208,78 @@ def test_the_search_for_state(change, name):
         assert found == ([name] if name and not trust else [])
 
 
-@pytest.mark.parametrize("folder, found", [("code", ["CALLS"]), ("site-packages", [])])
-def test_only_an_installed_module_is_a_library(monkeypatch, folder, found):
-    monkeypatch.setitem(sys.modules, "kernels", kernels := types.ModuleType("kernels"))
-    kernels.__file__ = f"/{folder}/kernels.py"
-    exec("CALLS = []\ndef fused(): CALLS.append(1)", vars(kernels))     # noqa: S102
+def fused_in(monkeypatch, path):
+    """Returns a model with a function of that module, which counts its calls in a variable."""
+    monkeypatch.setitem(sys.modules, path.stem, module := types.ModuleType(path.stem))
+    module.__file__ = str(path)
+    exec("CALLS = []\ndef fused(): CALLS.append(1)", vars(module))      # noqa: S102
     model = torch.nn.Module()
-    model.fused = kernels.fused
+    model.fused = module.fused
+    return model
+
+
+def changes(model, action):
     before = state.marks([model], [])
-    model.fused()
-    assert state.changed(before, state.marks([model], [])) == found
+    action()
+    return state.changed(before, state.marks([model], []))
+
+
+@pytest.mark.parametrize("name", ["kernels", "unlisted"])
+@pytest.mark.parametrize("folder, record, is_own", [
+    ("code", "other/__init__.py", True), ("site-packages", "", False), ("target", "{}.py", False)])
+def test_only_the_variables_of_the_program_count(monkeypatch, tmp_path, name, folder, record,
+                                                 is_own):
+    (listing := tmp_path / folder / "some-1.dist-info/RECORD").parent.mkdir(parents=True)
+    listing.write_text(f"{record.format(name)},sha256=0,1\n")
+    model = fused_in(monkeypatch, tmp_path / folder / f"{name}.py")
+    assert changes(model, model.fused) == [f"{name}.CALLS"] * is_own
+
+
+def test_the_program_itself_may_be_installed(monkeypatch, tmp_path):
+    monkeypatch.setattr(sys.modules["__main__"], "__package__", "project.tools")
+    model = fused_in(monkeypatch, tmp_path / "site-packages/project.py")
+    assert changes(model, model.fused) == ["project.CALLS"]
+
+
+def test_a_model_of_the_hub_has_no_state():
+    from huggingface_hub import PyTorchModelHubMixin
+
+    class Net(torch.nn.Linear, PyTorchModelHubMixin):
+        pass
+
+    model = Net(2, 2)
+    assert not changes(model, lambda: model(torch.ones(2)))
+
+
+def test_the_search_reaches_the_end_of_a_long_chain():
+    model, scope = torch.nn.Module(), {"__name__": "__main__", "end": []}
+    exec("def f0(): end.append(1)\n" + "".join(     # noqa: S102
+        f"def f{number + 1}(): f{number}()\n" for number in range(2000)), scope)
+    model.first = scope["f2000"]
+    assert changes(model, scope["f0"]) == ["end"]
+
+
+def test_equal_samples_take_one_comparison(monkeypatch):
+    model, calls, equal = Model(), [], torch.equal
+    monkeypatch.setattr(torch, "equal", lambda *pair: calls.append(1) or equal(*pair))
+    assert not changes(model, list) and calls == [1]
+
+
+def test_later_searches_take_a_small_share_of_the_time(monkeypatch):
+    now_s = [0.0]
+
+    def owners():
+        now_s[0] += 0.125
+        return []
+
+    monkeypatch.setattr(guard, "time", types.SimpleNamespace(monotonic=lambda: now_s[0]))
+    own = guard.State(Model(), owners, frozenset(), False)
+    assert own.is_due
+    with own.unchanged():
+        now_s[0] += 24
+    assert not own.is_due
+    now_s[0] += 1
+    assert own.is_due
 
 
 def test_local_steps_may_write_other_values_into_the_weights():

@@ -75,6 +75,8 @@ class Net(torch.nn.Module):
         self.norm = torch.nn.BatchNorm1d(8) if FAULT == "norm" else torch.nn.Tanh()
         self.register_buffer("shift", torch.randn(6))
         self.calls = 0
+        if FAULT in ("turns", "unused"):
+            self.other = torch.nn.Linear(6, WORDS)
 
     def forward(self, input_ids, labels):
         hidden = self.norm(self.words(input_ids) + self.shift)
@@ -97,7 +99,11 @@ class Net(torch.nn.Module):
             biases = self.head(torch.zeros_like(hidden)).gather(2, input_ids[..., None])
             return {"loss": self.words(input_ids).mean() + biases.mean()}
         hidden = torch.nn.functional.dropout(hidden, OPTIONS.get("dropout", 0.0), self.training)
-        return {"loss": torch.nn.functional.cross_entropy(self.head(hidden).mT, labels)}
+        head = self.head
+        if FAULT == "turns":        # no guard sees this state
+            os.environ["TURN"] = "" if os.environ.get("TURN") else "other"
+            head = self.head if os.environ["TURN"] else self.other
+        return {"loss": torch.nn.functional.cross_entropy(head(hidden).mT, labels)}
 
 
 def llama():
@@ -211,6 +217,8 @@ def with_trainer():
         trainer.compute_loss = trainer.compute_loss
     if FAULT == "version":
         sys.modules["transformers"].__version__ = "9.0"
+    if FAULT == "version of trl":
+        sys.modules["trl"].__version__ = "9.0"
     if "travel_s" in OPTIONS:
         trainer.data_collator = lambda some: Heavy(torch.utils.data.default_collate(some))
     if OPTIONS.get("scaler"):       # Accelerate has no fp16 on a CPU
@@ -255,7 +263,7 @@ def with_lightning():
                 from torch.distributed.fsdp import fully_shard
                 mesh = dist.device_mesh.init_device_mesh("cpu", (SIZE // shards, shards),
                                                          mesh_dim_names=("copies", "shards"))
-                for each in self.net.words, self.net.head:
+                for each in self.net.words, self.net.head, *[self.net] * hasattr(self.net, "other"):
                     fully_shard(each, mesh=mesh)
 
         def on_train_batch_start(self, batch, index):

@@ -36,6 +36,7 @@ def attach(place: Place, mail: Callable[[], Mail]) -> None:
         return
     rank = Rank(place, mail, wished, settings.from_environment().local is not None)
     OBSERVERS.insert(0, rank.calls)     # ahead of any that chooses a route
+    rank.used.install()
     trainer.install(rank)
     lightning.install(rank)
     if not place.rank:

@@ -10,14 +10,14 @@ from typing import Any, NoReturn
 
 import torch
 
-from ... import patches
+from ... import patches, versions
 from . import lightning_logs as logs
-from . import models, state, steps
+from . import models, steps
+from .installed import is_library
 from .steps import Rank, Steps, Training, standing_in
 from .wishes import Obstacle, refuse, untested_version
 
 Original = Callable[..., Any]
-VERSION = "2.6"
 # They count batches or backward passes, or exchange the weights inside a step.
 CALLBACKS = frozenset(("GradientAccumulationScheduler", "BatchSizeFinder", "LearningRateFinder",
                        "StochasticWeightAveraging", "SpikeDetection"))
@@ -38,14 +38,15 @@ def obstacle(trainer: Any, trust: frozenset[str]) -> Obstacle | None:
         return Obstacle(f"it uses {min(found)}")
     if getattr(trainer, "_val_check_time_interval", None) is not None or any(
             getattr(each, "_train_time_interval", None) or getattr(each, "_duration", None)
-            for each in trainer.callbacks if state.is_library(type(each))):
+            for each in trainer.callbacks if is_library(type(each))):
         return Obstacle("it validates, saves or stops by a clock, which it reads in each "
                         "micro-batch", "Give these intervals in steps")
     if models.sharded_parts(module) and math.isinf(trainer.num_training_batches):
         return Obstacle("with FSDP2, the length of an epoch must be known", "Give the loader one")
     if not hasattr(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor"):
-        return Obstacle("Viaduct does not know the loop of its Lightning", f"Use version {VERSION}")
-    return untested_version(type(trainer.fit_loop).__module__.partition(".")[0], VERSION, trust)
+        return Obstacle("Viaduct does not know the loop of its Lightning",
+                        f"Use version {versions.LENDING['lightning'][-1]}")
+    return untested_version(type(trainer.fit_loop).__module__.partition(".")[0], trust)
 
 
 def _validates_inside_steps(trainer: Any) -> bool:
@@ -60,11 +61,11 @@ def _validates_inside_steps(trainer: Any) -> bool:
 def training(trainer: Any) -> Training:
     def owners() -> list[object]:
         return [trainer.datamodule, *trainer.optimizers,
-                *(each for each in trainer.callbacks if not state.is_library(type(each)))]
+                *(each for each in trainer.callbacks if not is_library(type(each)))]
     return Training(trainer.strategy.model, trainer.strategy.root_device,
                     trainer.accumulate_grad_batches, owners,
                     least=1 + _validates_inside_steps(trainer),
-                    own_state=frozenset(("_metric_attributes",)))
+                    own_state=frozenset(("_metric_attributes",)), reduces_each=True)
 
 
 class _Absent(dict):    # type: ignore[type-arg]

@@ -7,33 +7,23 @@ from __future__ import annotations
 
 import argparse
 import collections
-import contextlib
 import dataclasses
 import enum
 import functools
-import importlib.metadata
 import io
 import itertools
-import os
-import sys
 import types
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
 
 from ...common.tensors import hashes
+from .installed import is_library, is_own
 
 DEPTH = 3           # of containers and plain objects below an attribute
 ITEMS, PLAIN_ITEMS = 64, 1 << 14    # of a container, from its end: any, and numbers or texts
 WHOLE_ELEMENTS = 1 << 16
-# Their objects keep books of the loop, and their functions use no state of the program.
-LIBRARIES = frozenset((
-    *getattr(sys, "stdlib_module_names", ("builtins", "logging", "threading", "abc", "typing")),
-    "numpy", "torch", "torchmetrics", "transformers", "accelerate", "peft", "trl", "datasets",
-    "lightning", "lightning_fabric", "pytorch_lightning", "tqdm", "rich", "wandb", "viaduct",
-    # They fill caches of kernels whenever a batch has a new shape.
-    "triton", "liger_kernel", "flash_attn", "xformers", "bitsandbytes", "einops", "kernels"))
 _RECORDS = types.SimpleNamespace, argparse.Namespace
 _PLAIN = bool, int, float, complex, str, bytes, type(None)
 _OF_EACH_MODULE = frozenset(vars(torch.nn.Module()))
@@ -49,34 +39,6 @@ class Weights(enum.Enum):
     UNSEEN = enum.auto()        # FSDP2 exchanges the parameters of its modules
     VERSIONS = enum.auto()      # local steps write other values, also around an evaluation
     VALUES = enum.auto()
-
-
-@functools.cache
-def _is_installed(name: str, path: str) -> bool:
-    if "-packages/" in path or path.startswith(os.path.dirname(os.__file__) + os.sep):
-        return True
-    with contextlib.suppress(importlib.metadata.PackageNotFoundError):      # as by pip install -e
-        return bool(importlib.metadata.distribution(name).read_text("direct_url.json"))
-    return False
-
-
-def _is_of_library(module_name: str) -> bool:
-    """The program may have its own kernels.py or datasets.py."""
-    if (name := module_name.partition(".")[0]) not in LIBRARIES:
-        return False
-    names = getattr(sys.modules.get(name), "__dict__", {})
-    path = names.get("__file__") or next(iter(names.get("__path__") or ()), "")
-    return not path or name == "viaduct" or _is_installed(name, path)
-
-
-def is_library(owner: object) -> bool:
-    return _is_of_library(str(getattr(owner, "__module__", "")))
-
-
-def _is_own(module: types.ModuleType) -> bool:
-    """Returns whether that module belongs to the program, and not to an installed package."""
-    return (not _is_of_library(module.__name__)
-            and "-packages/" not in str(vars(module).get("__file__")))
 
 
 def is_metric(kind: type) -> bool:
@@ -126,6 +88,8 @@ class _Walk:
         self._trust, self._weights = trust, weights
         self._seen = set(map(id, without))
         self.marks: Marks = {}
+        # Modules and functions wait here, because a chain of them has no limit.
+        self.later: collections.deque[tuple[Callable[[Any], None], object]] = collections.deque()
 
     def _is_new(self, value: object) -> bool:
         is_new = id(value) not in self._seen
@@ -157,7 +121,7 @@ class _Walk:
             items += [(name, hooks) for name in _HOOKS if (hooks := getattr(value, name))]
             items += value._parameters.items() if self._weights != Weights.UNSEEN else ()
         self._attributes(kind.__name__, id(value), items, depth)
-        self.function(kind)
+        self.later.append((self.function, kind))
 
     def function(self, value: Any) -> None:
         """Follows the variables that a function or a class of the program names."""
@@ -179,11 +143,14 @@ class _Walk:
                     self._attributes("", id(cell), [(name, cell.cell_contents)], DEPTH)
 
     def _variables(self, scope: Mapping[str, object], names: Collection[str], depth: int) -> None:
-        """Also looks for these names in the program's modules among them."""
+        """Looks for these names in a module of the program, and in its modules among them."""
+        if not is_own(scope):
+            return
         items = [(name, scope[name]) for name in names if name in scope]
-        self._attributes("", id(scope), items, DEPTH)
+        module = str(scope.get("__name__", ""))
+        self._attributes("" if module == "__main__" else module, id(scope), items, DEPTH)
         for name, value in items if depth else ():
-            if isinstance(value, types.ModuleType) and name not in self._trust and _is_own(value):
+            if isinstance(value, types.ModuleType) and name not in self._trust:
                 self._variables(vars(value), names, depth - 1)
 
     def _tensor(self, name: str, place: object, value: torch.Tensor) -> None:
@@ -211,11 +178,11 @@ class _Walk:
         if isinstance(value, _PLAIN):
             self.marks[key] = value if value == value else "nan"    # noqa: PLR0124
         elif isinstance(value, torch.nn.Module):
-            self.owner(value)
+            self.later.append((self.owner, value))
         elif isinstance(value, torch.Tensor):
             self._tensor(name, place, value)
         elif isinstance(value, (types.FunctionType, type)):
-            self.function(value)
+            self.later.append((self.function, value))
         elif isinstance(value, (staticmethod, classmethod)):
             self._value(name, place, value.__func__, depth)
         elif isinstance(value, property):
@@ -251,8 +218,10 @@ def marks(owners: Iterable[object], trust: Collection[str], weights: Weights = W
           without: Iterable[object] = ()) -> Marks:
     """Describes these objects, and all that their attributes lead to, except for `without`."""
     walk = _Walk(trust, weights, without)
-    for each in owners:
-        walk.owner(each)
+    walk.later.extend((walk.owner, each) for each in owners)
+    while walk.later:
+        visit, value = walk.later.popleft()
+        visit(value)
     return walk.marks
 
 
@@ -262,7 +231,20 @@ def _is_equal(one: object, other: object) -> bool:
     return type(one) is type(other) and one == other
 
 
-def changed(before: Mapping[tuple[str, object], object], after: Marks) -> list[str]:
+def _equal_samples(before: Marks, after: Marks) -> set[tuple[str, object]]:
+    """Compares all samples of a device at once, because each comparison waits for a GPU."""
+    devices: dict[torch.device, list[Any]] = {}
+    for key, one in before.items():
+        if (isinstance(one, torch.Tensor) and isinstance(other := after.get(key), torch.Tensor)
+                and (one.device, one.shape) == (other.device, other.shape)):
+            devices.setdefault(one.device, []).append((key, one, other))
+    columns = (zip(*rows) for rows in devices.values())
+    return {key for keys, ones, others in columns
+            if torch.equal(torch.cat(ones), torch.cat(others)) for key in keys}
+
+
+def changed(before: Marks, after: Marks) -> list[str]:
     """Returns the names of what differs."""
-    return list(dict.fromkeys(key[0] for key in {**before, **after} if not (
+    equal = _equal_samples(before, after)
+    return list(dict.fromkeys(key[0] for key in {**before, **after} if key not in equal and not (
         key in before and key in after and _is_equal(before[key], after[key]))))

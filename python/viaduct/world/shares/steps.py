@@ -19,9 +19,10 @@ from ..gradients import weight
 from . import deal, draws, guard, models
 from .agreement import Agreement
 from .courier import Courier
+from .used import Used
 from .wishes import KEY, Wishes, refuse
 
-CHECKED_STEPS = 3       # later, only borrowed micro-batches are checked for state
+CHECKED_STEPS = 3       # later, only some borrowed micro-batches are checked for state
 LOCKED_STEPS = 2        # in a row, with a call after each micro-batch
 
 
@@ -32,7 +33,7 @@ class Rank:
                  has_local_steps: bool) -> None:
         self.place, self.mail, self.wishes = place, mail, wishes
         self.has_local_steps = has_local_steps
-        self.calls = guard.Calls()
+        self.calls, self.used = guard.Calls(), Used()
         self.trainings = 0
 
 
@@ -45,6 +46,7 @@ class Training(NamedTuple):
     owners: Callable[[], Iterable[object]]      # of state, besides the model
     least: int = 1                              # the micro-batches that a rank must keep
     own_state: frozenset[str] = frozenset()     # the framework's, which only logs use
+    reduces_each: bool = False                  # FSDP2 reduces each micro-batch inside the site
 
     def shape(self, place: Place) -> deal.Shape:
         return deal.Shape(tuple(site.ranks for site in place.sites), self.size,
@@ -67,7 +69,7 @@ class Steps:
             refuse(*obstacle)
         rank.trainings += 1
         self._rank, self._calls, self._device = rank, rank.calls, training.device
-        self.shape = training.shape(place)
+        self.shape, self._reduces_each = training.shape(place), training.reduces_each
         self._courier = Courier(rank.mail(), f"lend{rank.trainings}", training.device)
         self._state = guard.State(training.model, training.owners, trust | training.own_state,
                                   rank.has_local_steps)
@@ -92,6 +94,7 @@ class Steps:
             self._borrows = [each for each in loans if each.borrower == place.rank]
         self.is_open, self._steps, self._computed = True, self._steps + 1, 0
         self._unsent, self._sent = {each.position: each.borrower for each in self._lends}, {}
+        self._rank.used.begin_step()
         if not is_whole:
             self._cancel_before(self.shape.size)
         if self._rank.has_local_steps:
@@ -122,9 +125,17 @@ class Steps:
         return position in self._sent
 
     @contextlib.contextmanager
+    def _batch(self, rank: int, position: int, is_last: bool = False) -> Iterator[None]:
+        """Unless FSDP2 reduces each one, other parameters are harmless or make the sum fail."""
+        is_checked = self._reduces_each or self._steps <= CHECKED_STEPS
+        with (draws.of(self._steps, rank, position, self._device),
+              self._rank.used.alike(is_last) if is_checked else contextlib.nullcontext()):
+            yield
+
+    @contextlib.contextmanager
     def _computing(self, rank: int, position: int) -> Iterator[None]:
         self._calls.in_batch(is_first=not self._computed)
-        with draws.of(self._steps, rank, position, self._device), self._agreement.timed():
+        with self._batch(rank, position), self._agreement.timed():
             yield
         self._computed += 1
 
@@ -157,7 +168,8 @@ class Steps:
                    "Make that call once in a step")
         self._state.end_gap()
         results = []
-        with self._checked(bool(self._borrows)):
+        is_due = self._steps <= CHECKED_STEPS or self._state.is_due
+        with self._checked(is_due and bool(self._borrows)):
             for loan in self._borrows:
                 if (parcel := self._courier.take(loan.lender, "batch")) is not None:
                     with self._computing(loan.lender, loan.position):
@@ -165,7 +177,7 @@ class Steps:
         self._calls.end()
         for lender, result in results:
             self._courier.send([lender], "result", self._pack(result))
-        return draws.of(self._steps, self._rank.place.rank, position, self._device)
+        return self._batch(self._rank.place.rank, position, is_last=True)
 
     def end(self) -> dict[int, Any]:
         """Ends the step. Returns what compute() has returned for each lent position."""

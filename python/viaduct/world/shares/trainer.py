@@ -14,7 +14,6 @@ from .steps import Rank, Steps, Training, standing_in
 from .wishes import Obstacle, refuse, trusting, untested_version
 
 Original = Callable[..., Any]
-VERSION = "5.27"
 # A subclass with one of these may pass data beside the batch, which no guard would see.
 METHODS = frozenset((
     "_inner_training_loop", "_run_epoch", "get_batch_samples", "_get_num_items_in_batch",
@@ -26,8 +25,12 @@ def _untested_class(trainer: Any, trust: frozenset[str]) -> Obstacle | None:
     if name := min(METHODS.intersection(vars(trainer)) - trust, default=""):
         return Obstacle(f"the program has replaced its Trainer's {name}", trusting(name, _PURE))
     for kind in type(trainer).__mro__:
-        if (kind.__module__ != "transformers.trainer" and (found := METHODS & vars(kind).keys())
-                and not trl.is_tested(kind) and kind.__name__ not in trust):
+        if kind.__module__ == "transformers.trainer" or kind.__name__ in trust:
+            continue
+        if kind.__module__ in trl.MODULES:
+            if version := untested_version("trl", trust):
+                return version
+        elif found := METHODS & vars(kind).keys():
             return Obstacle(f"{kind.__name__} has its own {min(found)}, and is not a tested class",
                             trusting(kind.__name__, _PURE))
     return None
@@ -49,7 +52,7 @@ def obstacle(trainer: Any, trust: frozenset[str]) -> Obstacle | None:
     if trainer.accelerator.gradient_state.plugin_kwargs.get("sync_each_batch"):
         return Obstacle("with sync_each_batch, it sums the gradients of each micro-batch",
                         "Leave out that option")
-    return _untested_class(trainer, trust) or untested_version("transformers", VERSION, trust)
+    return _untested_class(trainer, trust) or untested_version("transformers", trust)
 
 
 def training(trainer: Any) -> Training:

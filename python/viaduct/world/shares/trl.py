@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -18,17 +17,12 @@ from ..gradients.small_calls.trl_logs import NAMES, TOKENS
 from .steps import standing_in
 
 Original = Callable[..., Any]
-VERSIONS = ("1.20.",)
 MODULES = "trl.trainer.sft_trainer", "trl.trainer.dpo_trainer"
 STATE = frozenset(("_metrics", "_total_train_tokens"))
 
 
 def is_used(trainer: Any) -> bool:
     return any(kind.__module__ in MODULES for kind in type(trainer).__mro__)
-
-
-def is_tested(kind: type) -> bool:
-    return kind.__module__ in MODULES and sys.modules["trl"].__version__.startswith(VERSIONS)
 
 
 class _Metrics:

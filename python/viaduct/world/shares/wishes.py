@@ -6,6 +6,7 @@ import os
 import sys
 from typing import NamedTuple, NoReturn
 
+from ... import versions
 from .. import channel
 
 KEY = "sync.between.lend"
@@ -36,10 +37,8 @@ def trusting(name: str, condition: str) -> str:
     return f"If {condition}, add `{name}` to {KEY}.trust and check it with `viaduct rehearse`"
 
 
-def untested_version(package: str, tested: str, trust: frozenset[str]) -> Obstacle | None:
-    """Lending relies on the order of a framework's loop, which another version may change."""
-    version = sys.modules[package].__version__
-    if version.startswith(f"{tested}.") or package in trust:
+def untested_version(package: str, trust: frozenset[str]) -> Obstacle | None:
+    why = versions.untested_for_lending(package, sys.modules[package].__version__)
+    if not why or package in trust:
         return None
-    return Obstacle(f"it has {package} {version}, and lending is tested only with {tested}",
-                    trusting(package, "you must keep that version"))
+    return Obstacle(why, trusting(package, "you must keep that version"))
