@@ -13,6 +13,9 @@ const struct stopping_kind stopping_kinds[] = {
     /* The ranks would not train one model on all samples. */
     {"separate_models", NOTICE_STOPS},
     {"local_rank_in_sampler", NOTICE_STOPS},
+    /* The weights of an unchanged program would lack the other sites' local steps. */
+    {"local-steps/undone", NOTICE_STOPS},
+    {"local-steps/folded", NOTICE_STOPS},
     /* A restart would lose the saves. */
     {"not_resumed", NOTICE_STOPS},
     {NULL, NOTICE_INFORMS},

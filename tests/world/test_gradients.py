@@ -69,6 +69,15 @@ def test_local_steps(workspace, args=()):
     assert world.notices() == world.notices("weights_not_finite"), "\n".join(world.notices())
 
 
+@pytest.mark.parametrize("kind", ["folded", pytest.param("undone", marks=pytest.mark.full)])
+def test_a_spoiled_merge_stops_the_run_before_its_save(workspace, kind):
+    world = world_of(workspace, "spoiled.py", kind, between=LOCAL, saves="out")
+    assert f"`accept: [local-steps/{kind}]`" in world.failed()
+    assert not (world.site("a") / "out/last.pt").exists()
+    world.completed("--resume", f"worker.args=[{kind}, --mended]")
+    assert (world.site("a") / "out/last.pt").exists()
+
+
 def test_only_buffers_that_differ_cross_beside_the_codec(workspace):
     world = world_of(workspace, "buffers.py", between={"codec": "int4"})
     world.completed()

@@ -99,7 +99,7 @@ def refused(words):
 
 
 @contextlib.contextmanager
-def noticed(kind):
+def noticed(*kinds):
     with mock.patch.object(channel, "notice") as notice:
         yield
-    assert {call[0][0] for call in notice.call_args_list} == {kind}, notice.call_args_list
+    assert {call[0][0] for call in notice.call_args_list} == {*kinds}, notice.call_args_list

@@ -303,9 +303,46 @@ def saves_of_single_parameters():
     train(model, [sgd(model)], [7])
     with noticed("local-steps/thread"), ThreadPoolExecutor() as pool:
         pool.submit(model.state_dict).result()
-    del model.module[0]
-    with noticed("local-steps/folded"):
-        model.state_dict()
+
+
+class Adapted(torch.nn.Linear):
+    def __init__(self):
+        super().__init__(8, 3)
+        self.weight.requires_grad_(False)
+        self.delta = torch.nn.Parameter(torch.zeros(3, 8))
+
+    def forward(self, x):
+        return super().forward(x) + x @ self.delta.T
+
+    def fold(self):
+        self.weight.data += self.delta.data
+        del self.delta
+
+
+def only_a_fold_before_the_merge_is_named():
+    def inside_a_round(inner):
+        model = DistributedDataParallel(inner)
+        train(model, [sgd(model)], range(4))
+        meet()
+        return inner
+
+    for make, fold in ((Adapted, Adapted.fold), (
+            lambda: torch.nn.utils.parametrizations.weight_norm(torch.nn.Linear(8, 3)),
+            lambda inner: torch.nn.utils.parametrize.remove_parametrizations(inner, "weight"))):
+        fold(inner := inside_a_round(make()))
+        with noticed("local-steps/folded"):
+            inner.state_dict()
+        inner = inside_a_round(make())
+        with noticed():
+            inner.state_dict()
+            fold(inner)
+            inner.state_dict()
+    for head in torch.nn.Identity(), torch.nn.Linear(15, 2):
+        inner = net()
+        inner[0].bias.requires_grad_(False)
+        inside_a_round(inner)[2] = head
+        with noticed():
+            inner.bfloat16().state_dict()
 
 
 class OwnSGD(torch.optim.Optimizer):
@@ -419,6 +456,7 @@ for case in (only_merges_cross, a_saved_average_of_plain_tensors_is_named,
              costly_habits_are_named, one_rank_reads_while_the_others_wait,
              rank_0_saves_while_the_others_train_on, one_site_skips_steps,
              saves_of_single_parameters, rank_0_evaluates_alone, halves_are_frozen_in_turn,
+             only_a_fold_before_the_merge_is_named,
              each_evaluation_sees_merged_weights, a_distributed_checkpoint_steps_inside_the_save,
              copies_of_single_tensors_are_saved_merged, a_frozen_average_is_named,
              a_step_tries_other_weights, evaluations_at_odd_moments_see_merged_weights,

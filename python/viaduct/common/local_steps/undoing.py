@@ -1,7 +1,8 @@
 """Finds a weight whose merges do not last, whatever puts it back.
 
 The first step after such a merge is an ordinary step minus the merge. The second step shows what an
-ordinary one is.
+ordinary one is. A clamp or a large rate can also reverse a merge. But only with a second copy of
+the weights do the sites drift apart, so that the merges get longer. A finding stops the run.
 """
 from __future__ import annotations
 
@@ -18,6 +19,7 @@ LARGEST, ELEMENTS = 16, 96              # the weights that it follows, and how m
 TOLERANCE = 0.3         # of the share of a merge that is taken back
 LEFT = 0.1              # of a merge, if the round has no second step
 LEAST_MERGES, MOST = 4, 0.8
+DRIFT = 1.5             # the newest undone merge is so much longer than the first
 
 
 class Undoing:
@@ -31,6 +33,7 @@ class Undoing:
         self._ready: tuple[list[str], list[torch.Tensor]] | None = None
         self._judged: Counter[str] = Counter()
         self._undone: Counter[str] = Counter()
+        self._first_length: dict[str, float] = {}
 
     def before_merge(self, weights: Mapping[str, torch.Tensor], step: int) -> None:
         self._finish()
@@ -72,7 +75,8 @@ class Undoing:
         (names, samples), self._ready = self._ready, None
         before, merged, first, *second = torch.stack(
             [each.to(samples[0]) for each in samples]).cpu().float().unflatten(1, (-1, ELEMENTS))
-        jump = merged - before
+        # An element at a bound returns to just that value, or stays where the first step left it.
+        jump = (merged - before) * ((first != before) & (first != (second or [merged])[0]))
         counts = (jump != 0).sum(1) >= ELEMENTS // 8        # a few may return by rounding
         if second:
             share = ((second[0] - 2 * first + merged) * jump).sum(1) / jump.square().sum(1)
@@ -81,5 +85,9 @@ class Undoing:
             undone = counts = counts & ((first - before).norm(dim=1) < LEFT * jump.norm(dim=1))
         self._judged.update(dict(zip(names, counts.tolist())))
         self._undone.update(dict(zip(names, (counts & undone).tolist())))
-        return next((name for name in names
-                     if self._undone[name] >= max(LEAST_MERGES, MOST * self._judged[name])), "")
+        for name, is_undone, length in zip(names, (counts & undone).tolist(),
+                                           jump.norm(dim=1).tolist()):
+            if (is_undone and length >= DRIFT * self._first_length.setdefault(name, length)
+                    and self._undone[name] >= max(LEAST_MERGES, MOST * self._judged[name])):
+                return name
+        return ""

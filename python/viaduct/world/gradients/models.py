@@ -16,7 +16,7 @@ from ...common.settings import Settings
 from .. import channel
 from ..folder import attach as folder
 from ..group.observers import Treatment
-from . import callers, marks, masters
+from . import callers, folds, marks, masters
 from .codec import rounding
 from .replicas import Replicas
 from .rounds import FindBuffers, Rounds, memory
@@ -64,6 +64,8 @@ class Model:
         self.trains_in_eval_mode = False
         self.backward = -2          # autograd's number of the newest pass with a sum
         self.frozen: dict[str, torch.Tensor] = {}
+        self.moving: set[str] = set()       # frozen, but changed during the training
+        self.slots = folds.Slots(module)
         self.before_merge: tuple[str, torch.Tensor] | None = None   # a sample, until the next step
         # By the way of a call: after how many steps, and whether it had left out the step before.
         self.evaluated: dict[int, tuple[int, bool]] = {}
@@ -82,6 +84,14 @@ class Model:
         A scaler may have skipped the step.
         """
         return self.is_outside_backward and (self.is_counted or not self.is_in_step)
+
+    def changed_frozen(self, trained: Collection[str]) -> list[str]:
+        """Returns the names of the frozen parameters with other values, apart from a cast."""
+        held = {name: each for name, each in self.parameters().items()
+                if name in self.frozen and name not in trained}
+        return [name for name, values in _frozen(held).items()
+                if values.shape == self.frozen[name].shape and not values.allclose(
+                    masters.sample(self.frozen[name], memory(held[name])), 0, 0, True)]
 
 
 class Models:
@@ -269,14 +279,18 @@ class Models:
                             "Give the model's own parameters to a torch.optim.Optimizer")
 
     def _check_frozen(self, model: Model, rounds: Rounds) -> None:
-        now = _frozen({name: each for name, each in model.parameters().items()
-                       if name in model.frozen and name not in rounds.parameters})
-        for name, values in now.items():
-            before = model.frozen[name]
-            if values.shape == before.shape and not values.allclose(before.to(values), 0, 0, True):
-                channel.notice("local-steps/frozen", f"'{name}' changes without a gradient, and "
-                               "is not merged. If it is a moving average, it follows this site's "
-                               "weights, and differs a little between the sites.")
+        for name in model.changed_frozen(rounds.parameters):
+            model.moving.add(name)
+            channel.notice("local-steps/frozen", f"'{name}' changes without a gradient, and is not "
+                           "merged. If it is a moving average, it follows this site's weights, and "
+                           "differs a little between the sites.")
+
+    def _check_folded(self, model: Model, rounds: Rounds) -> None:
+        changed = set(model.changed_frozen(rounds.parameters)) - model.moving
+        if into := min(changed, default="") or model.slots.first_new(rounds.parameters.values()):
+            channel.notice("local-steps/folded", f"the program has folded '{rounds.left}' into "
+                           f"'{into}' before it was merged, so the model lacks the other sites' "
+                           "last local steps. Call the model's state_dict() before the folding.")
 
     def show(self, model: Model, saves: bool, only: Collection[str] | None = None) -> None:
         """Shows the merged weights, and tells the user of tensors that stay as they are.
@@ -284,7 +298,10 @@ class Models:
         A reader must not get this site's own weights unawares.
         """
         rounds = self.open[model]
-        if (altered := rounds.show(saves, only)) and not rounds.was_loaded:
+        altered = rounds.show(saves, only)
+        if rounds.is_shown and rounds.left and not rounds.was_loaded:
+            self._check_folded(model, rounds)
+        if altered and not rounds.was_loaded:
             channel.notice("local-steps/altered", f"the program has changed '{altered[0]}' since "
                            "its optimizer's step, as by a mask or a moving average. At "
                            f"{callers.line()}, such tensors stay as they are, without the other "

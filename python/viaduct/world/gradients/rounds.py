@@ -15,8 +15,9 @@ import torch
 from ...common.local_steps import tensor_lists
 from ...common.messages.mail import Mail
 from ...common.settings import Settings
-from ...common.tensors.local_shards import is_distributed, local, reshard
+from ...common.tensors.local_shards import local, reshard
 from .. import channel
+from . import folds
 from .buffers import Buffers
 from .ledger import Ledger, Tensors
 from .peers import Position
@@ -55,6 +56,7 @@ class Rounds:
         self._owed: Tensors = {}        # `stepped` before the merges that the model still lacks
         self._resumed: Tensors = {}     # momentum that waits for its parameter
         self._merged: Tensors = {}      # what show() has put into the model
+        self.left = ""                  # a parameter that the model had lost before that
         self.at_hide: list[Callable[[], None]] = []     # for other tensors that got them
         self._shown_state: tuple[int, Tensors] | None = None
         self._saved_state: tuple[int, Tensors] | None = None
@@ -220,14 +222,6 @@ class Rounds:
         self.show(saves=True, only=[name])
         return self._merged.get(name)
 
-    def _look_for_folded(self) -> None:
-        held = {id(each) for inner in self.module.modules() for each in inner._parameters.values()}
-        for name, parameter in self.parameters.items():
-            if id(parameter) not in held and not is_distributed(parameter):
-                channel.notice("local-steps/folded", f"'{name}' has left the model before it was "
-                               "merged. What the program made of it, as by merge_and_unload(), "
-                               "lacks the other sites' last local steps. Call state_dict() first.")
-
     @torch.no_grad()
     def hide(self) -> None:
         """Takes back what show() did, so that a save does not change the training."""
@@ -252,7 +246,7 @@ class Rounds:
     def _preview(self) -> None:
         if self._merged:
             return
-        self._look_for_folded()
+        self.left = folds.first_left(self.module, self.parameters)
         with self._waits.waiting():
             self._merged, momenta = self._ledger.preview()
         self._shown_state = self._ledger.sums, momenta
