@@ -110,15 +110,36 @@ def test_a_finished_save_that_had_no_copy_yet_is_not_lost(make):
     assert run.start() is None and "step_*" in run.link.notices["folder_no_match"]
 
 
-@pytest.mark.parametrize("sites", [(0,), (1,), (0, 1)])
-def test_a_new_run_tells_of_a_save_that_only_another_site_has(make, sites):
+@pytest.mark.parametrize("times", [1, 1 << 18])
+@pytest.mark.parametrize(("first", "second"), [
+    (b"saved", None), (None, b"saved"), (b"saved", b"saved"), (b"saved", b"other"),
+    (b"saved", b"longer")])
+def test_a_new_run_begins_with_the_folder_of_rank_0(make, first, second, times):
     run = make()
-    for site in sites:
-        run.roots[site].mkdir()
-        (run.roots[site] / "old.pt").write_bytes(b"saved")
+    for root, data in zip(run.roots, (first, second)):
+        if data:
+            root.mkdir(0o700)
+            (root / "last").mkdir()
+            (root / "last/old.pt").write_bytes(data * times)
     run.start()
-    assert ("old.pt" in run.link.notices.get("folder_differs", "")) == (sites == (1,))
-    assert run.files() == {"old.pt": b"saved"}
+    assert run.files() == ({"last/old.pt": first * times} if first else {})
+    is_left_over = second not in (None, first)
+    assert list(run.link.notices) == ["folder_set_aside"] * is_left_over
+    if is_left_over:
+        assert run.aside(1) == {"last/old.pt": second * times}
+        home = run.roots[1].with_name("out.set-aside")
+        assert {path.stat().st_mode & 0o777 for path in (home, *home.iterdir())} == {0o700}
+
+
+def test_a_log_that_is_being_written_is_no_leftover(make):
+    run = make()
+    (run.roots[1] / "logs").mkdir(parents=True)
+    (run.roots[1] / "logs/old.log").write_bytes(b"trial\n")
+    with open(run.roots[1] / "logs/job.log", "ab", buffering=0) as output:
+        output.write(b"job\n")
+        run.start()
+    assert run.files() == {"logs/job.log": b"job\n"}
+    assert run.aside(1) == {"logs/old.log": b"trial\n"}
 
 
 @pytest.mark.parametrize("last", [(), (0,), (1,), (0, 1)])
@@ -269,7 +290,7 @@ def test_a_lost_site_gets_everything_and_nothing_crosses_twice(make):
 def test_files_of_the_user_are_delivered_and_survive(make):
     run = make()
     run.write(0, "ckpt.pt", b"pretrained")
-    run.write(1, "notes/vocabulary", b"words")
+    run.write(0, "notes/vocabulary", b"words")
     before = {"ckpt.pt": b"pretrained", "notes/vocabulary": b"words"}
     assert run.start() is None and run.files() == before
     run.step()

@@ -195,6 +195,9 @@ class Aside:
 
     def take(self, path: str) -> None:
         if os.path.lexists(self._root / path):      # else it went with its folder
+            self.folder.parent.mkdir(self._root.stat().st_mode & 0o777 | 0o700, exist_ok=True)
+            # The folder's group, or a subfolder's mode, may have kept other users out.
+            self.folder.mkdir(0o700, exist_ok=True)
             (self.folder / path).parent.mkdir(parents=True, exist_ok=True)
             shutil.move(self._root / path, self.folder / path)
             self.paths[path] = None

@@ -3,13 +3,13 @@ from __future__ import annotations
 
 import collections
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from pathlib import Path
 
 from ..contents.catalog import Catalog, keys_of
 from ..copying.gathering import Gatherer, keys_in
-from ..files import disk, entries, union
-from ..files.entries import ABSENT, LOG, Listing
+from ..files import disk, entries, names, union
+from ..files.entries import ABSENT, DIR, LOG, ROOT, Listing
 from ..files.placing import Aside, Incoming
 
 COMPARED_BYTES_MAX = 1 << 28
@@ -51,13 +51,37 @@ def level_modes(root: Path, whole: Listing) -> None:
                 (root / path).chmod(entry.mode | 0o400)
 
 
-def level(root: Path, gatherer: Gatherer, found: Listing | None, aside: Aside) -> Listing:
+def drop_leftovers(found: Listing, first: Listing, in_use: Collection[str],
+                   aside: Aside) -> Listing:
+    """Sets aside what the first site lacks at the start of a new run, and returns the rest.
+
+    in_use: the paths that another process is writing, which stay.
+    """
+    spared = {each for path in in_use for each in (path, *entries.ancestors(path))}
+    kept = {ROOT: found[ROOT]} if ROOT in found else {}
+    for path, entry in sorted(found.items()):
+        if path == ROOT or entries.parent_of(path) not in kept:
+            continue
+        other = first.get(path, ABSENT)
+        may_be_equal = entry.kind == other.kind and (
+            not entry.has_bytes or entry.size_bytes == other.size_bytes)
+        if may_be_equal or path in spared or (entry.kind == DIR and names.holds_local(path)):
+            kept[path] = entry
+        else:
+            aside.take(path)
+    return kept
+
+
+def level(root: Path, gatherer: Gatherer, found: Listing | None, aside: Aside,
+          withheld: Collection[str] = ()) -> Listing:
     """Gives all sites the union of their files, and returns it. Collective.
 
     found: None at a site that shares an earlier site's disk.
+    withheld: paths of which this site takes another site's version, and never sends its own.
     """
     catalog, own = gatherer.supply.catalog, gatherer.offer(found or {})
-    claims = union.claims(list(map(entries.decode, gatherer.supply.sites.share(own))))
+    told = {path: entry for path, entry in own.items() if path not in withheld}
+    claims = union.claims(list(map(entries.decode, gatherer.supply.sites.share(told))))
     with gatherer.holding([*keys_in(claims), *keys_of(own.values())]):
         listing = gatherer.resolve(claims)
         gatherer.fetch(catalog.undeferred(keys_of(listing.values())))

@@ -18,6 +18,7 @@ from ..files import disk, entries, names, rules
 from ..files.entries import Listing
 from ..files.placing import Aside, obstacle
 from ..files.stored import Copy
+from ..live import writers
 from ..live.arrivals import remove_placeholders
 from ..saves import deletions, resume
 from . import asked_back, levelling, restoring, returning, salvage
@@ -162,7 +163,7 @@ class Starter:
     def _spare_neighbours(self, neighbours: Neighbours, has_begun: bool) -> None:
         """Makes local what only other runs have written into the folder."""
         sites, foreign = self._sites, set[str]()
-        # A first start moves nothing, and the program may read the other run's files.
+        # At a first start, the program may read the other run's files.
         if any(told := sites.share(sorted(neighbours.theirs()) if has_begun else [])):
             own = {path for each in sites.share(sorted(neighbours.own())) for path in each}
             foreign = {path for each in told for path in each} - own
@@ -260,29 +261,25 @@ class Starter:
             found = disk.scan(root) if is_first else restoring.reset(
                 root, shelf.newest, self._wanted(), logs, aside, neighbours.latest,
                 shelf.gatherer.supply.catalog.deferred)
-        base = levelling.level(root, shelf.gatherer, found, aside)
+        first = entries.decode(self._sites.share(
+            found if self._sites.own == 0 else {})[0]) if is_first else {}
+        withheld = set[str]()
+        if is_first and found and self._sites.own:
+            logs_found = {path for path, entry in found.items() if entry.kind == entries.LOG}
+            in_use = neighbours.latest().union(writers.open_files(root, logs_found))
+            found = levelling.drop_leftovers(found, first, in_use, aside)
+            withheld = {path for path in found if found[path].kind != entries.DIR} - in_use
+        base = levelling.level(root, shelf.gatherer, found, aside, withheld)
         if found is not None and not is_first:
             levelling.level_modes(root, base)
         tell_aside(self._link, shelf, aside,
-                   "another site has other files of these names" if is_first else
+                   f"a new run takes the folder of site {self._sites.names[0]}" if is_first else
                    f"the run goes on from the files of step {shelf.step}" if shelf.step else
                    "no save was followed by a step of all ranks, and copied")
-        if is_first and found is not None and self._sites.own == 0:
-            self._tell_received(sorted(path for path, entry in base.items() if entry.has_bytes
-                                       and entry.kind != entries.LOG and path not in found))
         if is_first and base.keys() - {entries.ROOT}:   # the program may overwrite these
             shelf.copy(journal, {path: {0: entry} for path, entry in base.items()}, shelf.label(0),
                        Hooks())
         return base
-
-    def _tell_received(self, paths: list[str]) -> None:
-        """A user who empties the folder to start anew may forget the other machines."""
-        if paths:
-            self._link.notice("folder_differs", 0, (
-                f"this new run begins with {len(paths)} file(s) in checkpoint.folder that only "
-                f"other sites than {self._sites.names[0]} had, such as {paths[-1]}. The program "
-                "may resume from them. If they are left over from an earlier run, stop this run, "
-                "empty the folder at all sites, and start a new run"))
 
     def _resumes(self, resume_args: Sequence[str]) -> Restored | None:
         if not entries.saves(wanted := self._wanted()):
