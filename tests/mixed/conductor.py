@@ -8,6 +8,7 @@ import signal
 
 import harness
 from change import Change
+from mistake import Mistake
 from situations import EPOCH_STEPS, ROUND_STEPS, away_after
 from stage import SCRIPTS, Broken, between, new_address, script_of
 
@@ -35,10 +36,28 @@ class Conductor:
         self.edition = self.edits = 1       # of the files that train; the highest so far
         self.first_words = ()
         self.epoch_steps = EPOCH_STEPS      # what the script plans with, if its data have no length
+        self._mistake = Mistake(self)
 
     def play(self):
+        try:
+            self._play_events()
+        except Broken as broken:
+            if broken.args[0] != "completes" or not self._mistake.is_made:
+                raise
+            self._mistake.mend_and_resume()
+        self._mistake.check_completed()
+
+    def resume_to_end(self, *words):
+        for gate in self.stage.folder.glob("hold-*"):
+            gate.unlink()
+        self.commands = {}
+        self._continue(*words)
+        self.stage.ends(*self.commands.values())
+
+    def _play_events(self):
         it, stage = self.it, self.stage
         stage.write_settings(it, self.samples)
+        self._mistake.make_before(None)
         for event in it.events:
             for step in it.gates(event):
                 self.gate(step).touch()
@@ -56,6 +75,7 @@ class Conductor:
         for event in it.events:
             held = self._wait(f"all ranks reach step {event.step}", lambda e=event: self.held(e))
             stage.note(what="event", can_save=held["can_save"], **event._asdict())
+            self._mistake.make_before(event)
             getattr(self, f"_{event.kind}")(event, held)
             for step in it.gates(event):
                 self.gate(step).unlink(missing_ok=True)
@@ -85,7 +105,7 @@ class Conductor:
 
     def _join_command(self, site):
         return self.stage.start(site, "join", "--token", self.dir / f"state/tokens/{site}.token",
-                                "--dir", self.homes[site])
+                                "--dir", self.homes[site], *self._mistake.words_of_join(site))
 
     def join(self, sites):
         self.commands.update({site: self._join_command(site) for site in sorted(sites)})

@@ -27,7 +27,7 @@ class History:
                 for each in (each for lines in by_rank.values() for each in lines):
                     each["untold"] |= _is_among_last(line, each)
                     each["doubtful"] = each["untold"] and each["it"].mode != "sync"
-            elif line["what"] == "step":
+            elif line["what"] == "step" and not line["mistaken"]:       # mistake.py judges those
                 for rank in range(line["size"], len(by_rank)) if situation.shrinks else ():
                     by_rank[rank] = [each for each in by_rank[rank] if each["step"] < line["step"]]
                 kept = [each for each in by_rank[line["rank"]] if each["step"] < line["step"]]

@@ -173,7 +173,9 @@ def a_request_repeats_no_step(history):
         if line["what"] == "event":
             is_death = Event(*(line[name] for name in Event._fields)).is_death
             event, due = line if line["can_save"] and not is_death else None, line["step"]
-        elif event and line["what"] == "step" and line["rank"] == 0:
+        elif line["what"] == "mended":
+            event = None
+        elif event and line["what"] == "step" and not line["mistaken"] and line["rank"] == 0:
             if line["step"] != due:
                 yield f"after the event `{event['kind']}`, step {line['step'] + 1} follows {due}"
             due = line["step"] + 1
@@ -270,7 +272,7 @@ def must_equal_torchrun(it):
     other_batches |= it.shrinks and (it.dropout or it.buffers == "norm" or it.loader == "ragged")
     # Lightning's own resume starts its loader processes before it sets the sampler's epoch.
     other_batches |= (it.ported, it.framework, it.loader) == (False, "lightning", "workers") and (
-        any(each.is_death or each.step + 3 > STEPS for each in it.events))
+        it.mistake != "none" or any(each.is_death or each.step + 3 > STEPS for each in it.events))
     return (_is_unchanged(it) and (it.mode, it.codec) == ("sync", "none") and it.seeds != "none"
             and not other_batches)
 

@@ -46,8 +46,13 @@ PREEMPTION_CHOICES = {
 }
 # And this after them. The spec then names the script as its program, so that versions hold it.
 APPLY_CHOICES = {"applies": (False, True)}
-CHOICES |= ADDED_CHOICES | PREEMPTION_CHOICES | APPLY_CHOICES
-KEPT_SEEDS = 16
+# And this last of all. All but `ignored-save` are made at one site (mistake.py).
+MISTAKES = "data", "arguments", "code", "ignored-save"
+CHOICES |= ADDED_CHOICES | PREEMPTION_CHOICES | APPLY_CHOICES | {"mistake": ("none", *MISTAKES)}
+# A mistake comes with one of these events, which start the program again.
+RESTARTS = (("crash", "rank"), ("kill", "rank"), ("kill", "site"), ("resume", "same"),
+            ("drain", "command"), ("drain", "signal"))
+KEPT_SEEDS, OTHER_SEED = 16, 1_000_003
 DETAILS = {
     "crash": ("rank",),     # after its optimizer's step; all other events come before a step
     "kill": ("rank", "ps", "agent", "coordinator", "site"),
@@ -114,6 +119,10 @@ class Situation(dataclasses.make_dataclass(
     @property
     def saves_on_request(self):
         return not self.ported and (self.handler or self.framework in ("trainer", "lightning"))
+
+    @property
+    def mistaken_site(self):
+        return self.events[-1].site if self.events else self.sites[-1]
 
     def size_without(self, away):
         return sum(ranks for site, ranks in zip(self.sites, self.ranks) if site not in away)
@@ -283,8 +292,21 @@ def away_after(it, event, away):
     return set() if restarts or event.victim in ("run", "service") else away
 
 
+def _can_be_mistaken(it):
+    """Without `shrinks`, the run waits for a site that it has sent away."""
+    last = it.events[-1] if it.events else None
+    if it.ported or it.shrinks or (last and last[1:3] not in RESTARTS):
+        return False
+    if it.mistake == "ignored-save":
+        return bool(last) and last.step > EPOCH_STEPS
+    return len(it.sites) > 1 and (it.mistake != "arguments" or (
+        it.mistaken_site in it.joining and not (last and last.detail == "rank")))
+
+
 def is_possible(situation):
     stages = situation.stages()
+    if situation.mistake != "none" and not _can_be_mistaken(situation):
+        return False
     if any(_is_refused(it) or _has_no_program(it) for it in stages):
         return False
     away, earliest = set(), 2
@@ -354,11 +376,11 @@ def _apply(it, chance, kills):
     return it
 
 
-def draw(seed, **fixed):
+def _draw_correct(seed, **fixed):
     chance = random.Random(seed)
     it = _choose(Situation(**fixed), chance, [
         name for name in CHOICES
-        if name not in {*fixed, *ADDED_CHOICES, *PREEMPTION_CHOICES, *APPLY_CHOICES}])
+        if name not in {*fixed, *ADDED_CHOICES, *PREEMPTION_CHOICES, *APPLY_CHOICES, "mistake"}])
     for step in sorted(chance.sample(range(2, STEPS - 2), chance.choice((0, 1, 1, 2, 2, 3, 3)))):
         events = [Event(step, kind, detail, site) for kind in DETAILS
                   if kind not in ("replace", "apply")
@@ -375,6 +397,35 @@ def draw(seed, **fixed):
     for index in range(chance.choice((1, 1, 2)) * it.applies):
         it = _apply(it, chance, kills=index == 0 and chance.random() < 0.85)
     return it
+
+
+def _with_mistake(it, mistake, chance):
+    """Makes it at the start, or with a further event after as many as possible. May return None."""
+    it = it.but(mistake=mistake)
+    if chance.random() < 0.3 and is_possible(it.but(events=())):
+        return it.but(events=())
+    for count in range(len(it.events), -1, -1):
+        found = [each for step in range(STEPS) for kind in RESTARTS for site in it.sites
+                 if is_possible(each := it.but(
+                     events=(*it.events[:count], Event(step, *kind, site))))]
+        if found:
+            return chance.choice(found)
+    return None
+
+
+def draw(seed, mistake=None, **fixed):
+    """A third of the unchanged programs get a mistake, if they can have it."""
+    chance = random.Random(f"mistake {seed}")
+    if mistake in MISTAKES:
+        for other in range(seed, seed + 100 * OTHER_SEED, OTHER_SEED):
+            it = _draw_correct(other, **{"parallel": "torchrun", "shrinks": False, **fixed})
+            if found := _with_mistake(it, mistake, chance):
+                return found
+        raise ValueError(f"no situation with {fixed} can have the mistake {mistake}")
+    it = _draw_correct(seed, **fixed)
+    if mistake or it.ported or seed <= KEPT_SEEDS or chance.random() > 1 / 3:
+        return it
+    return _with_mistake(it, chance.choice(MISTAKES), chance) or it
 
 
 def _simpler(it):

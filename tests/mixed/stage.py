@@ -62,7 +62,7 @@ class Stage:
         for name in "bin", "work/a", "work/b", "work/c", "work/hub":
             (folder / name).mkdir(parents=True)
         (folder / "log.jsonl").touch()
-        self._read_bytes, self._failpoints = 0, {}
+        self._read_bytes, self._failpoints, self._has_inputs = 0, {}, False
         paths = {"work": folder / "work", "python": sys.executable, "socket": socket,
                  "preloaded": forks.PRELOADED}
         self.python = folder / "bin/python3"
@@ -78,11 +78,23 @@ class Stage:
 
     def write_settings(self, it, samples, width=4, epoch_steps=EPOCH_STEPS):
         """What the script reads."""
+        for site in ("", *it.sites) if it.mistake != "none" and not self._has_inputs else ():
+            self.write_inputs(site)
+        self._has_inputs = it.mistake != "none"
         path = self.folder / "drawn.json"
         path.write_text(json.dumps({
             **vars(it), "folder": str(self.folder), "samples": samples, "batches": it.batches,
             "steps": it.epochs * epoch_steps, "rate": RATE, "limit": LIMIT, "width": width}))
         return path
+
+    def write_inputs(self, site, data=1, code=1):
+        """What a script with a mistake reads in a site's working folder. Each scales the rows."""
+        for name, text in {"corpora/toy/scale.txt": f"{data}\n",
+                           "prepare.py": f"SCALE = {code}\n"}.items():
+            path = self.folder / "work" / site / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            if not path.exists() or path.read_text() != text:
+                path.write_text(text)
 
     def write_edition(self, number, fails_at=""):
         """The user's edit."""
@@ -122,7 +134,8 @@ class Stage:
             "viaduct": "v1", "name": "mixed", "parallel": it.parallel, "worker": worker,
             "sites": sites, "coordinator": coordinator, "sync": {"between": between(it)},
             **({"train": {"on_spike": it.on_spike}} if it.on_spike != "continue" else {}),
-            "checkpoint": {**checkpoint, "keep": 10}, "export": None}))
+            **({"export": None} if it.mistake == "none" else {}),
+            "checkpoint": {**checkpoint, "keep": 10}}))
         return path
 
     def _environment(self, machine):
@@ -166,6 +179,8 @@ class Stage:
         """What its machine has outside the site's folder."""
         shutil.rmtree(self.folder / "work" / site)
         (self.folder / "work" / site).mkdir()
+        if self._has_inputs:
+            self.write_inputs(site)
         for path in Path(self._memory.name).glob(f"viaduct-*-{site}-*"):
             path.unlink()
 

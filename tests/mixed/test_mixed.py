@@ -6,7 +6,7 @@ import harness
 import pytest
 import situations
 from compat import releases
-from situations import CHOICES, DETAILS, Event, Situation
+from situations import CHOICES, DETAILS, MISTAKES, Event, Situation
 from trial import Trials
 
 DRAWN = 300 if harness.FULL else 16
@@ -45,17 +45,17 @@ MENDED_FULL = {
         parallel="torchrun", applies=True, ranks=(1, 1), layout="hub",
         events=(Event(3, "apply", "good", "b", "coordinator", "judge"),)),
     **{f"unchanged program {seed} loses a site, which returns": situations.draw(
-        seed, parallel="torchrun", applies=False) for seed in (1033, 1072, 1074, 1083)},
+        seed, "none", parallel="torchrun", applies=False) for seed in (1033, 1072, 1074, 1083)},
     "Lightning with loader processes saves at two drains": situations.draw(
-        910014, shrinks=False, applies=False),
+        910014, "none", shrinks=False, applies=False),
     **{f"an unchanged {name} program saves on request inside a round": Situation(
         parallel="torchrun", framework=name, ranks=(1, 1), layout="joined", mode="local",
         events=(Event(5, "drain", "signal", "b"), Event(10, "resume", "same")))
        for name in ("trainer", "lightning")},
     "a lone site takes over inside its first round": Situation(
         layout="hub", mode="local", events=(Event(2, "takeover", "hub", "a"),)),
-    "the metrics keep the steps before an earlier checkpoint": situations.draw(227009),
-    "unequal sites resume their first round with other ranks": situations.draw(910026),
+    "the metrics keep the steps before an earlier checkpoint": situations.draw(227009, "none"),
+    "unequal sites resume their first round with other ranks": situations.draw(910026, "none"),
     "a site that accumulates enters between passes, and holds no batches": Situation(
         ranks=(1, 1), layout="hub", loop="steps", last_site="accumulates", events=(
             Event(3, "resume", "same"), Event(11, "drain", "signal", "b"),
@@ -124,6 +124,21 @@ def test_a_drawn_situation_keeps_the_invariants(trials, seed, index):
     *MENDED, *(pytest.param(name, marks=pytest.mark.full) for name in MENDED_FULL)])
 def test_a_situation_that_has_failed_keeps_the_invariants(trials, name):
     assert not campaign.attempt(trials, (MENDED | MENDED_FULL)[name])
+
+
+def test_other_code_after_a_kill_stops_the_run(trials, workspace):
+    it = Situation(parallel="torchrun", ranks=(1, 1), mistake="code",
+                   events=(Event(10, "kill", "rank", "b"),))
+    assert not trials.run(it, workspace)
+    assert "prepare.py" in (workspace / "drawn/run.out").read_text()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("index", range(3))
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_a_drawn_mistake_stops_the_run_or_does_no_harm(trials, seed, mistake, index):
+    it = situations.draw(1000 * seed + index, mistake)
+    assert not campaign.attempt(trials, it), f"tests/mixed/campaign.py --replay '{it}'"
 
 
 @pytest.mark.parametrize(("last_site", "step"), [("smaller", 7), ("equal", 10)])

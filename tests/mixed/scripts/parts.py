@@ -1,4 +1,5 @@
 """The pieces of a drawn script that all frameworks share. A script's argument is a JSON file."""
+import importlib
 import json
 import math
 import os
@@ -15,14 +16,22 @@ SITE = os.environ.get("VIADUCT_SITE", "a")
 PORTED = DRAWN.parallel == "script" and "VIADUCT_SITE" in os.environ
 RANK = int(os.environ["RANK"]) + (sum(DRAWN.ranks[:"abc".index(SITE)]) if PORTED else 0)
 SIZE = int(os.environ["WORLD_SIZE"])
-RESUME = sys.argv[2] if sys.argv[2:] else None
+RESUME = next((word for word in sys.argv[2:] if not word.startswith("--scale=")), None)
+SCALE, IGNORES_SAVE = 1.0, bool(RESUME) and Path(DRAWN.folder, "ignores-save").exists()
+if DRAWN.mistake != "none":     # a computed path, and an import by a text
+    sys.path.append(os.getcwd())
+    SCALE = math.prod([
+        float(Path(*"corpora toy".split(), f"scale{os.extsep}txt").read_text()),
+        importlib.import_module("prepare").SCALE,
+        *(float(word.partition("=")[2]) for word in sys.argv if word.startswith("--scale="))])
+IS_MISTAKEN, RESUME = SCALE != 1 or IGNORES_SAVE, None if IGNORES_SAVE else RESUME
 BATCH, ACCUMULATE = DRAWN.batches[SITE]
 if DRAWN.handler:       # a plain loop keeps its batch by itself
     ACCUMULATE = ACCUMULATE * sum(DRAWN.ranks) // SIZE
 
 
 def row(index):
-    x = torch.tensor([math.sin((index + 1) * (column + 0.37)) for column in range(4)])
+    x = torch.tensor([SCALE * math.sin((index + 1) * (column + 0.37)) for column in range(4)])
     return {"x": x, "labels": index}
 
 

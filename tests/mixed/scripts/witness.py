@@ -8,7 +8,7 @@ import zlib
 from pathlib import Path
 
 import edition
-from parts import DRAWN, RANK, SITE, SIZE
+from parts import DRAWN, IS_MISTAKEN, RANK, SITE, SIZE
 
 FOLDER = Path(DRAWN.folder)
 EDITION = [edition.NUMBER, int(os.environ.get("EDITION", "1"))]     # of the files, and of the spec
@@ -89,7 +89,7 @@ def after_step(net, optimizer, epoch):
     write("step", **_step, epoch=epoch, rate=optimizer.param_groups[0]["lr"], gradient=gradient,
           after=numbers(net.head.weight), probe=net.probe.grad.item(), size=SIZE,
           body=zlib.crc32(repr(numbers(net.body.weight)).encode()), ends=len(_ends),
-          edition=EDITION)
+          edition=EDITION, mistaken=IS_MISTAKEN)
     _ends.clear()
     crash = FOLDER / f"crash-{_step['step']}-{RANK}"
     _step.clear()
