@@ -44,29 +44,27 @@ static bool wait_for_flock(const struct folder_lock *l)
     return true;
 }
 
-static int make_folder(const struct folder_lock *l, struct err *err)
+/* Waiters give up at different times. */
+static uint64_t patience_ms_of(const struct folder_lock *l)
 {
-    uint64_t since_ms = clock_now_ms(), seen = 0, patience_ms = 0;
-    for (; mkdir(l->folder, 0700) < 0; usleep(POLL_US)) {
-        if (errno != EEXIST)
-            return err_errno(err, errno, "cannot create %s", l->folder);
-        if (!patience_ms) { /* waiters give up at different times */
-            uint8_t jitter;
-            random_bytes(&jitter, 1);
-            bool local = fs_lock_excludes(l->file) && fs_probe_wal(l->file);
-            patience_ms = local ? ABANDONED_LOCAL_MS : ABANDONED_MS + (JITTER_STEP_MS * jitter);
-        }
-        uint64_t now_ms = clock_now_ms(), sign = sign_of_progress(l);
-        if (sign != seen)
-            since_ms = now_ms;
-        seen = sign;
-        if (now_ms - since_ms > patience_ms && rmdir(l->folder) < 0 && errno != ENOENT)
-            return err_errno(err, errno, "cannot remove %s", l->folder);
-    }
-    return 0;
+    uint8_t jitter;
+    random_bytes(&jitter, 1);
+    const bool local = fs_lock_excludes(l->file) && fs_probe_wal(l->file);
+    return local ? ABANDONED_LOCAL_MS : ABANDONED_MS + (JITTER_STEP_MS * jitter);
 }
 
-int folder_lock_take(const struct folder_lock *l, struct err *err)
+static int make_folder(struct folder_lock *l, struct err *err)
+{
+    int error = held_folder_try(&l->held, l->folder, 0, UINT64_MAX);
+    const uint64_t patience_ms = error == EEXIST ? patience_ms_of(l) : 0;
+    while (error == EEXIST) {
+        usleep(POLL_US);
+        error = held_folder_try(&l->held, l->folder, sign_of_progress(l), patience_ms);
+    }
+    return error ? err_errno(err, error, "cannot create %s", l->folder) : 0;
+}
+
+int folder_lock_take(struct folder_lock *l, struct err *err)
 {
     int rc = wait_for_flock(l)
                  ? make_folder(l, err)
@@ -76,10 +74,19 @@ int folder_lock_take(const struct folder_lock *l, struct err *err)
     return rc;
 }
 
-void folder_lock_release(const struct folder_lock *l)
+int folder_lock_check(struct folder_lock *l, struct err *err)
 {
-    rmdir(l->folder);
+    return held_folder_renew(&l->held)
+               ? 0
+               : err_set(err, ERR_TEMPORARY, "another process has taken %s; try again", l->folder);
+}
+
+bool folder_lock_release(struct folder_lock *l)
+{
+    const bool was_held = *l->held.entry;
+    held_folder_release(&l->held);
     flock(l->fd, LOCK_UN); /* a child of another thread may have the descriptor, too */
+    return was_held;
 }
 
 static int append(const char *path, const char *line, struct err *err)
@@ -111,7 +118,7 @@ int folder_lock_append(const char *path, const char *line, struct err *err)
                       snprintf(folder, sizeof folder, "%s-taken", path) < (int)sizeof folder;
     const int fd =
         fits && is_in_networked_folder(path) ? open(file, O_RDWR | O_CREAT | O_CLOEXEC, 0600) : -1;
-    const struct folder_lock lock = {
+    struct folder_lock lock = {
         .fd = fd, .file = file, .folder = folder, .written = path, .wait_ms = APPEND_WAIT_MS};
     const bool is_held = fd >= 0 && folder_lock_take(&lock, &(struct err)ERR_INIT) == 0;
     const int rc = append(path, line, err);

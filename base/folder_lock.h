@@ -7,6 +7,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 #include "base/err.h"
+#include "base/held_folder.h"
 
 struct folder_lock {
     int fd;              /* of `file`, open for writing */
@@ -15,12 +16,16 @@ struct folder_lock {
     const char *written; /* a file whose growth shows that the holder makes progress */
     uint64_t wait_ms;    /* for the flock */
     bool in_loop;        /* the caller has an event loop to serve */
+    struct held_folder held;
 };
 
 /* Open the protected file only after this: NFS shows what other hosts wrote at an open.
  * ERR_TEMPORARY: another process holds the flock. */
-int folder_lock_take(const struct folder_lock *l, struct err *err);
-void folder_lock_release(const struct folder_lock *l);
+int folder_lock_take(struct folder_lock *l, struct err *err);
+/* Call it before each write. ERR_TEMPORARY: this process has stalled, and lost the lock. */
+int folder_lock_check(struct folder_lock *l, struct err *err);
+/* False: folder_lock_check has found the lock lost, so take it again and repeat the work. */
+bool folder_lock_release(struct folder_lock *l);
 
 /* Appends to a file that several hosts append to. With O_APPEND alone, NFS lets them overwrite
  * each other's lines. */

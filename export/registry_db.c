@@ -152,11 +152,11 @@ int registry_db_open(const char *path, bool create, struct registry_db **out, st
     snprintf(d->path, sizeof d->path, "%s", path);
     int flags = SQLITE_OPEN_READWRITE | SQLITE_OPEN_NOMUTEX | (create ? SQLITE_OPEN_CREATE : 0);
     const bool has_locks = fs_probe_locks(path);
-    int rc = sqlite3_open_v2(path, &d->db, flags, has_locks ? NULL : "unix-none") == SQLITE_OK
-                 ? 0
-                 : sql_fail(d, "open", err);
-    if (rc == 0 && (!has_locks || locks_may_be_local(path)))
-        d->lock = registry_lock_add(d->db, path, ABANDONED_MS);
+    const char *vfs = has_locks ? NULL : "unix-none";
+    const int opened = !has_locks || locks_may_be_local(path)
+                           ? registry_lock_open(path, &d->db, flags, vfs, ABANDONED_MS, &d->lock)
+                           : sqlite3_open_v2(path, &d->db, flags, vfs);
+    int rc = opened == SQLITE_OK ? 0 : sql_fail(d, "open", err);
     if (rc == 0)
         rc = set_up(d, err);
     if (rc < 0) {

@@ -61,30 +61,37 @@ int access_write(const char *run_dir, const struct access *a, struct err *err)
     return rc;
 }
 
+static int change(const char *run_dir, const struct access_entry *e, bool alone,
+                  struct folder_lock *lock, struct err *err)
+{
+    struct access a = {0};
+    int rc = access_read(run_dir, &a, err);
+    bool is_known = !alone && e->key[0] && !e->revoked && access_find(&a, e->name, e->key);
+    if (rc == 0)
+        rc = (alone ? access_put_alone : access_put)(&a, e, err);
+    if (rc == 0 && !is_known && (rc = folder_lock_check(lock, err)) == 0)
+        rc = access_write(run_dir, &a, err);
+    access_free(&a);
+    return rc;
+}
+
 static int store(const char *run_dir, struct access_entry e, bool alone, struct err *err)
 {
     char path[PATH_BYTES], taken[PATH_BYTES];
-    struct access a = {0};
     path_of(run_dir, "access.lock", path);
     path_of(run_dir, "access-taken", taken);
     int fd = open(path, O_RDWR | O_CREAT | O_CLOEXEC, 0600);
     if (fd < 0)
         return err_errno(err, errno, "cannot write %s", path);
     e.changed_s = (uint64_t)time(NULL);
-    const struct folder_lock lock = {
+    struct folder_lock lock = {
         .fd = fd, .file = path, .folder = taken, .written = path, .wait_ms = LOCK_MS};
-    int rc = folder_lock_take(&lock, err);
-    const bool is_held = rc == 0;
-    if (rc == 0)
-        rc = access_read(run_dir, &a, err);
-    bool is_known = !alone && e.key[0] && !e.revoked && access_find(&a, e.name, e.key);
-    if (rc == 0)
-        rc = (alone ? access_put_alone : access_put)(&a, &e, err);
-    if (rc == 0 && !is_known)
-        rc = access_write(run_dir, &a, err);
-    access_free(&a);
-    if (is_held)
-        folder_lock_release(&lock);
+    int rc;
+    while ((rc = folder_lock_take(&lock, err)) == 0) {
+        rc = change(run_dir, &e, alone, &lock, err);
+        if (folder_lock_release(&lock))
+            break;
+    }
     close(fd);
     return rc;
 }

@@ -24,6 +24,7 @@
 struct appender {
     char folder[PATH_MAX], path[PATH_BYTES];
     int fd;
+    struct folder_lock *lock;
     char *tail; /* the end of the log, terminated */
     size_t tail_bytes;
     off_t tail_offset;
@@ -117,6 +118,7 @@ static void facts_of(const char *run_dir, const struct audit_entry *e, char out[
 
 static int put(const struct appender *w, const char *bytes, size_t size, struct err *err)
 {
+    TRY(folder_lock_check(w->lock, err));
     ssize_t n = write(w->fd, bytes, size);
     if (n == (ssize_t)size && fsync(w->fd) == 0)
         return 0;
@@ -167,6 +169,7 @@ static int find_end(struct appender *w, struct err *err)
             (rc < 0 || audit_line_follows(&w->head, at, (size_t)(next - at))))
             w->head = last;
     bool torn = at < end && last.position == w->head.position;
+    TRY(folder_lock_check(w->lock, err));
     if (torn && ftruncate(w->fd, w->tail_offset + (at - w->tail)) < 0)
         return err_errno(err, errno, "cannot remove the unfinished last line of %s", w->path);
     if (at < end && !torn)
@@ -202,6 +205,7 @@ static int append(struct appender *w, const char *facts, bool once, struct err *
     if (rc == 0 && !(once && w->tail && stands_since_start(w->tail, facts)))
         rc = put_entry(w, facts, err);
     free(w->tail);
+    w->tail = NULL;
     close(w->fd);
     return rc;
 }
@@ -218,18 +222,18 @@ static int add(const char *run_dir, const struct audit_entry *e, bool in_loop, s
     int fd = open(lock, O_RDWR | O_CREAT | O_NOFOLLOW | O_CLOEXEC, 0600);
     if (fd < 0)
         return err_errno(err, errno, "cannot open %s", lock);
-    const struct folder_lock held = {.fd = fd,
-                                     .file = lock,
-                                     .folder = taken,
-                                     .written = w.path,
-                                     .wait_ms = in_loop ? LOOP_WAIT_MS : LOCK_WAIT_MS,
-                                     .in_loop = in_loop};
+    struct folder_lock held = {.fd = fd,
+                               .file = lock,
+                               .folder = taken,
+                               .written = w.path,
+                               .wait_ms = in_loop ? LOOP_WAIT_MS : LOCK_WAIT_MS,
+                               .in_loop = in_loop};
     int rc = give_to_owner(&w, lock, err);
-    if (rc == 0)
-        rc = folder_lock_take(&held, err);
-    if (rc == 0) {
+    w.lock = &held;
+    for (bool again = rc == 0; again && (rc = folder_lock_take(&held, err)) == 0;) {
+        w.head = (struct audit_head){0};
         rc = append(&w, facts, e->once, err);
-        folder_lock_release(&held);
+        again = !folder_lock_release(&held);
     }
     close(fd);
     return rc;
