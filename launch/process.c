@@ -46,8 +46,9 @@ static char **whole_env(const struct launch *what, char ***told,
         more[n++] = *t;
     const struct launch_variables *v = &what->tell;
     const char *address = v->host_address ? v->host_address : launch_variables_read().host_address;
-    if (v->host_index.set && v->host_index.value >= 0 && address &&
-        nccl_interface_variable(address, interface))
+    if (v->host_index.set && v->host_index.value < 0) /* the site's only node */
+        address = STORE_LOOPBACK;
+    if (v->host_index.set && address && nccl_interface_variable(address, interface))
         more[n++] = interface; /* last, so that worker.env overrides it */
     char **env = environment_for(what->kind, more);
     free(more);

@@ -91,7 +91,8 @@ PATCHES: dict[str, Patch] = {
     "torch.distributed.rendezvous:_rendezvous_helper": Patch(
         "every init_method leads to rank 0's store", "world/test_groups.py::test_calls"),
     "torch.distributed:TCPStore.__init__": Patch(
-        "MASTER_ADDR leads to rank 0 from every site", "world/test_groups.py::test_calls"),
+        "MASTER_ADDR leads to rank 0 from every site; a server listens only on the site's address",
+        "world/test_groups.py::test_calls"),
     **{f"torch._C._distributed_c10d:{name}.__init__": Patch(
         "refuses a group that would bypass Viaduct", "world/test_groups.py::test_bypass")
        for name in BACKENDS},

@@ -1,7 +1,7 @@
 """Prepares torch.distributed in a rank of a script with its own loop, when the package is imported.
 
-PyTorch's own store listens on all addresses of the host. So rank 0 starts it here, on loopback if
-the site has one node. init_process_group() finds the running server by its port, and shares it.
+Rank 0 starts the site's store here. init_process_group() finds the running server by its port,
+and shares it.
 """
 from __future__ import annotations
 
@@ -14,38 +14,40 @@ import time
 
 import torch.distributed as dist
 
-LOOPBACK = "127.0.0.1"
+from . import listening
+from .listening import LOOPBACK
+
 WAIT_S = 2.0
 LOOK_S = 0.005
 FEW_RANKS, FILES_PER_RANK = 64, 16
 _store: dist.Store | None = None
 
 
-def _listen(host: str, port: int) -> socket.socket:
-    """create_server sets SO_REUSEADDR, which the launcher's reservation of the port admits."""
-    if host != LOOPBACK and socket.has_dualstack_ipv6():
-        return socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True,
-                                    backlog=socket.SOMAXCONN)
-    return socket.create_server((host if host == LOOPBACK else "", port), backlog=socket.SOMAXCONN)
+def _listen(host: str, port: int) -> tuple[socket.socket, str]:
+    """Returns the socket, and the address at which this node reaches it."""
+    try:
+        return listening.listen_at(host, port), host
+    except ValueError:
+        pass
+    except OSError as why:      # behind NAT, the address is not one of this node
+        if why.errno == errno.EADDRINUSE:
+            raise
+    has_both = socket.has_dualstack_ipv6()
+    return socket.create_server(("", port), family=socket.AF_INET6 if has_both else socket.AF_INET,
+                                dualstack_ipv6=has_both, backlog=socket.SOMAXCONN), LOOPBACK
 
 
 def _serve(host: str, port: int) -> dist.Store | None:
     """None in a process that the rank has started: there the store runs already."""
     try:
-        listener = _listen(host, port)
+        listener, host = _listen(host, port)
     except OSError as why:
         if why.errno != errno.EADDRINUSE:
             raise
         return None
-    port = listener.getsockname()[1]
-    os.environ["MASTER_PORT"] = str(port)  # a process that is alone is told port 0
-    store = functools.partial(dist.TCPStore, LOOPBACK, port, is_master=True, wait_for_workers=False,
-                              multi_tenant=True, master_listen_fd=listener.detach())
-    try:
-        return store()
-    except NotImplementedError:  # in PyTorch 2.4, only the earlier server takes an open socket
-        os.environ["USE_LIBUV"] = "0"
-        return store(use_libuv=False)
+    os.environ["MASTER_PORT"] = str(listener.getsockname()[1])  # a lone process is told port 0
+    return listening.serve(functools.partial(
+        dist.TCPStore, host, is_master=True, wait_for_workers=False, multi_tenant=True), listener)
 
 
 def _wait_for_store(host: str, port: int) -> None:

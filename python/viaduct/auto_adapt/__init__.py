@@ -6,7 +6,7 @@ import importlib
 import os
 from typing import Any, Callable
 
-from .. import patches
+from .. import listening, patches
 from ..imports import after_import
 from ..loop import planned
 from . import seeds, sources
@@ -24,6 +24,8 @@ _under_construction: set[int] = set()
 def install() -> None:
     """Before the program's first line, in a fresh interpreter or a fork of the spare process."""
     global _ranks
+    if os.environ.get("VIADUCT_LOOP") and "MASTER_ADDR" in os.environ:
+        listening.install(os.environ["MASTER_ADDR"])
     if not _is_off() and sources.use_of_viaduct(sources.files_at_start()) == Use.CALLS:
         _leave_to_program()
     if os.environ.get("VIADUCT_LOOP") and planned.trains_across():

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import codecs
+import os
 import shutil
 import tempfile
 import threading
@@ -86,9 +87,10 @@ class Backend:
                 raise ServeError("the server was stopped")
             folder = self._repository() if self.server is servers.TRITON else self.version.folder
             at = servers.Place(str(folder), LOOPBACK, self.port, self.metrics_port)
+            defaults = {k: v for k, v in servers.ON_LOOPBACK.items() if k not in os.environ}
             self.process = Process(
                 [self._program, *servers.arguments(self.version, self.settings, at)],
-                self._folder / "server.log", servers.ENVIRONMENT)
+                self._folder / "server.log", {**defaults, **servers.ENVIRONMENT})
             return self.process
 
     def load(self, timeout_s: float, hurries: bool = False) -> None:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Callable
 import torch
 import torch.distributed as dist
 
-from .. import patches
+from .. import listening, patches
 from ..common.messages.mail import Mail, WorldLost
 from ..common.messages.place import Place, from_environment
 from . import channel, children, file_stores
@@ -178,9 +178,7 @@ class _Rank:
     def new_store(self, original: Original, store: dist.Store, *arguments: Any,
                   **keywords: Any) -> None:
         place = self.place
-        given = {**dict(zip(("host_name", "port", "world_size", "is_master", "timeout",
-                             "wait_for_workers", "multi_tenant", "master_listen_fd", "use_libuv"),
-                            arguments)), **keywords}
+        given = {**dict(zip(listening.STORE_ARGUMENTS, arguments)), **keywords}
         host, port, size = given.get("host_name"), given.get("port", 0), given.get("world_size")
         if not registry.is_building() and (_is_at_rank_0(place, host, port, size) or (
                 _is_master_address(host, port) and size in (None, -1, place.size)
@@ -232,6 +230,7 @@ def install() -> None:
         return
     _rank = _Rank(from_environment())
     patches.wrap("torch.distributed.distributed_c10d:_new_process_group_helper", _rank.new_group)
+    listening.install(_rank.place.store_host)
     if len(_rank.place.sites) == 1:
         return
     atexit.register(_rank.leave)        # early, so that it follows the program's own handlers

@@ -26,14 +26,15 @@ static void test_nodes_use_the_interface_of_their_address(void **state)
     unsetenv("NCCL_SOCKET_IFNAME");
     expect(1, "127.0.0.1", NULL, "=lo");
     expect(0, "localhost", NULL, "=lo");
-    expect(-1, "127.0.0.1", NULL, "unset"); /* a site with one node */
-    expect(1, "0.0.0.0", NULL, "unset");    /* no interface has it */
+    expect(-1, "0.0.0.0", NULL, "=lo");  /* a site with one node */
+    expect(1, "0.0.0.0", NULL, "unset"); /* no interface has it */
 }
 
 static void test_the_users_choice_counts(void **state)
 {
     (void)state;
     expect(1, "127.0.0.1", "NCCL_SOCKET_IFNAME=ib0", "ib0");
+    expect(-1, NULL, "NCCL_SOCKET_IFNAME=ib0", "ib0");
     setenv("NCCL_SOCKET_IFNAME", "eth7", 1);
     expect(1, "127.0.0.1", NULL, "eth7");
 }
