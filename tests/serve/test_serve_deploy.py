@@ -20,7 +20,7 @@ from viaduct.serve import monitoring, servers
 CLUSTERS = [{"name": "onprem", "scaling": "fixed", "replicas": 3},
             {"name": "cloud", "scaling": "demand", "gpus": 1, "max_replicas": 20},
             {"name": "edge", "cpus": 1, "gpus": 2, "memory_mib": 512}]
-SERVE = {"cpus": 4, "cache_mib": 64, "clients": ["shop"], "clusters": CLUSTERS}
+SERVE = {"cpus": 4, "cache_mib": 64, "clusters": CLUSTERS}
 ON_CPUS = {**SERVE, "image": "example.org/vllm-cpu:1"}
 # KServe's own definition is not installed here. The types of its SDK check the content instead.
 KSERVE = {"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
@@ -123,13 +123,24 @@ def test_each_cluster_gets_what_the_spec_says(top, kubectl, model):
         policy = objects["NetworkPolicy"]["spec"]
         labels = template["metadata"]["labels"]
         assert policy["podSelector"]["matchLabels"].items() <= labels.items()
-        assert "shop" in json.dumps(policy["ingress"])
+        assert ("knative-serving" in json.dumps(policy["ingress"])) == (objects is cloud)
         if model == "onnx":
             config = objects["ConfigMap"]
             volume = template["spec"]["volumes"][-1]
             assert volume["configMap"]["name"] == config["metadata"]["name"]
             assert ("KIND_GPU" in config["data"]["config.pbtxt"]) == bool(gpus)
             assert config["data"]["labels.txt"] == (top / "names.txt").read_text()
+
+
+def test_clients_are_refused_where_they_would_restrict_nothing(program, workspace):
+    models, out = Models(workspace / "models", "chat"), workspace / "out"
+    run = exported(workspace / "run", "gguf", {"model.gguf": b"GGUF"},
+                   serve={**SERVE, "clients": ["shop"]})
+    words = "deploy", "chat", models.register(run), "--out", out
+    assert "serve.clients cannot restrict" in models(*words, code=2).stderr
+    assert not out.exists()
+    models(*words, "serve.clusters.1.scaling=auto")
+    assert "shop" in (out / "base/networkpolicy.yaml").read_text()
 
 
 def test_the_image_of_vllm_needs_a_gpu_in_each_cluster(program, workspace):

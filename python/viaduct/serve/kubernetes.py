@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from . import servers
+from .errors import USAGE, ServeError
 from .settings import MIB, Settings
 from .versions import Version
 from .yaml_text import dump
@@ -175,7 +176,7 @@ class Workload:
 
     def network_policy(self, knative: bool = False) -> Object:
         """A server needs no outgoing connection, but a service mesh beside it does."""
-        namespaces = [*self.settings.clients, *(KNATIVE_NAMESPACES if knative else ())]
+        namespaces = KNATIVE_NAMESPACES if knative else self.settings.clients
         sources = [{"podSelector": {}},
                    *({"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": name}}}
                      for name in namespaces)]
@@ -252,6 +253,11 @@ def files(version: Version, settings: Settings, labels: str | None,
     texts = {f"base/{name}": text for name, text in resources.items()}
     texts["base/kustomization.yaml"] = dump({**KUSTOMIZATION, "resources": list(resources)})
     for cluster, own in settings.by_cluster().items():
+        if own.clients and own.scaling == "demand":
+            raise ServeError(
+                "serve.clients cannot restrict a model with `scaling: demand`, because all "
+                "namespaces can reach it through Knative; choose `auto` or `fixed`, or remove "
+                "serve.clients", USAGE)
         added, patches = _overlay(base, Workload(version, own, labels, encrypted))
         texts[f"overlays/{cluster}/resources.yaml"] = dump(*added)
         texts[f"overlays/{cluster}/kustomization.yaml"] = dump({
