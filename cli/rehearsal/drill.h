@@ -37,6 +37,7 @@ struct drill {
     const struct args *a;
     const char *copy;
     char run[PATH_MAX]; /* "": there are no records to compare with */
+    bool is_in_run;     /* the checkpoint lies in that run's directory */
     uint64_t steps;
     double tolerance; /* below 0: not given */
     const volatile sig_atomic_t *interrupted;

@@ -143,19 +143,34 @@ static const char *why_runs_spec(const struct training *g)
                : NULL;
 }
 
-static int load_spec(struct training *g, struct err *err)
+/* A spec names a program, and others may be able to write a store or a copy. */
+static int choose_spec(struct training *g, struct err *err)
 {
     const char *given = args_value(g->d->a, "--spec");
     char of_run[DRILL_PATH_BYTES];
-    TRY(load(g, given, err));
-    const char *why = !given && *g->d->run ? why_runs_spec(g) : NULL;
-    if (why) {
-        snprintf(of_run, sizeof of_run, "%s/spec.yaml", g->d->run);
-        fprintf(stderr, "%s; using %s\n", why, of_run);
-        job_fini(&g->job);
-        memset(&g->job, 0, sizeof g->job);
-        TRY(load(g, of_run, err));
-    }
+    snprintf(of_run, sizeof of_run, "%s/spec.yaml", g->d->run);
+    if (given)
+        return load(g, given, err);
+    if (!*g->d->run)
+        return err_set(err, ERR_USAGE,
+                       "the files of %s are valid, but a drill runs no spec from a copy outside a "
+                       "run directory. Add --run RUN or --spec SPEC",
+                       g->t->source);
+    if (!g->d->is_in_run)
+        return load(g, of_run, err);
+    TRY(load(g, NULL, err));
+    const char *why = why_runs_spec(g);
+    if (!why)
+        return 0;
+    fprintf(stderr, "%s; using %s\n", why, of_run);
+    job_fini(&g->job);
+    memset(&g->job, 0, sizeof g->job);
+    return load(g, of_run, err);
+}
+
+static int load_spec(struct training *g, struct err *err)
+{
+    TRY(choose_spec(g, err));
     if (g->job.spec.recovery.teacher || g->m->meta.merged_json)
         return err_set(err, ERR_USAGE,
                        "the files of %s are valid, but it is %s; drill the run that it comes from",

@@ -44,6 +44,7 @@ static int find_run(struct drill *d, const struct trial *t, const char *job_id, 
                      t->source, run.path, job_id, run.job);
     if (rc < 0 || !realpath(run.path, d->run))
         *d->run = '\0';
+    d->is_in_run = *d->run && realpath(t->source, above) && path_is_within(above, d->run);
     return given || rc == ERR_CONFLICT ? rc : 0;
 }
 

@@ -1,4 +1,5 @@
 """`viaduct ckpt drill`, for runs with lanes and for own loops."""
+import hashlib
 import json
 import shutil
 import subprocess
@@ -59,11 +60,26 @@ def test_a_copy_trains_as_the_run_did_and_nothing_changes(run):
 
 def test_a_copy_elsewhere_is_compared_only_with_its_own_run(run, workspace):
     copy = shutil.copytree(run / "ckpt/cloud/step-00000040", workspace / "tape")
-    assert verdict(copy) == ("trained", [(40, 48, 0, None)])
+    assert "Add --run RUN or --spec SPEC" in drill(copy, code=2).stderr
+    assert verdict(copy, "--spec", run / "spec.yaml") == ("trained", [(40, 48, 0, None)])
     assert verdict(copy, "--run", run)[0] == "same"
     assert verdict(copy, "--run", run, "train.steps=6000", code=3)[0] == "differs"
     assert verdict(run / "ckpt/cloud/step-00000060", "--run", run, code=4)[0] == "trained"
     assert "is no backup of" in drill(copy, "--run", train(workspace), code=6).stderr
+
+
+def test_the_program_that_a_copy_names_does_not_start(run, workspace):
+    copy = shutil.copytree(run / "ckpt/cloud/step-00000040", workspace / "tape")
+    (script := workspace / "other.sh").write_text(f"#!/bin/sh\ntouch {workspace}/started\n")
+    script.chmod(0o755)
+    manifest = json.loads((copy / "manifest.json").read_text())
+    meta = manifest["meta"]
+    meta["spec"] += f"worker: {{program: {script}}}\n"
+    meta["spec_sha256"] = hashlib.sha256(meta["spec"].encode()).hexdigest()
+    (copy / "manifest.json").write_text(json.dumps(manifest))
+    assert "are valid, but a drill runs no spec" in drill(copy, code=2).stderr
+    harness.viaduct("ckpt", "drill", copy, "--run", run)
+    assert not (workspace / "started").exists()
 
 
 @pytest.mark.parametrize("name", ["part-*", "manifest.json", "model.h5"])

@@ -163,7 +163,7 @@ def test_a_stopped_hub_waits_for_its_sites_and_each_gets_its_state_back(address,
 
     stored, = workspace.glob("store/*/cloud")
     stored.rename(stored.with_name("hub"))      # as if the hub had uploaded it first
-    drilled = ckpt("drill", address, "--steps", 1).stdout
+    drilled = ckpt("drill", address, "--steps", 1, "--spec", job.spec).stdout
     assert "also restored the checkpoint of site cloud" in drilled
     shutil.rmtree(stored.parent)
     assert "no site has stored" in ckpt("upload", job.dir, code=75).stderr

@@ -91,7 +91,8 @@ def test_a_kill_before_any_change_of_the_store_loses_no_copy(store, keys, worksp
         old, new = new, old
     assert cut > 12
     old.unlink()
-    assert "checkpoint of site b" in command("ckpt", "drill", store, f"encryption.key={new}")
+    assert "checkpoint of site b" in command(
+        "ckpt", "drill", store, "--spec", run / "spec.yaml", f"encryption.key={new}")
 
 
 @pytest.mark.full
