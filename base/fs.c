@@ -264,26 +264,8 @@ int fs_fsync_parent(const struct fs *fs, const char *path, struct err *err)
     return fs_fsync_dir(fs, dir, err);
 }
 
-static mode_t shared_bits(const struct stat *st)
-{
-    return S_ISDIR(st->st_mode) ? 0555 : 0444;
-}
-
-bool fs_is_shared(const char *path)
-{
-    struct stat st;
-    return stat(path, &st) == 0 && (st.st_mode & shared_bits(&st)) == shared_bits(&st);
-}
-
-bool fs_share(const char *path)
-{
-    struct stat st;
-    return fs_is_shared(path) ||
-           (stat(path, &st) == 0 && chmod(path, (st.st_mode & 07777) | shared_bits(&st)) == 0);
-}
-
-static int publish(const struct fs *fs, const char *path, int mode, bool share, const void *p,
-                   size_t n, struct err *err)
+static int publish(const struct fs *fs, const char *path, int mode, const void *p, size_t n,
+                   struct err *err)
 {
     char temporary[PATH_MAX];
     uint32_t id;
@@ -291,8 +273,6 @@ static int publish(const struct fs *fs, const char *path, int mode, bool share, 
     if (snprintf(temporary, sizeof temporary, "%s.tmp-%08x", path, id) >= (int)sizeof temporary)
         return err_set(err, ERR_FAILED, "the path is too long: %s", path);
     int rc = write_file(fs, temporary, mode, p, n, err);
-    if (rc == 0 && share)
-        fs_share(temporary);
     if (rc == 0) {
         int renamed = fs->rename(fs->state, temporary, path);
         if (renamed < 0)
@@ -307,16 +287,12 @@ static int publish(const struct fs *fs, const char *path, int mode, bool share, 
 
 int fs_publish_file(const struct fs *fs, const char *path, const void *p, size_t n, struct err *err)
 {
-    return publish(fs, path, 0644, false, p, n, err);
+    return publish(fs, path, 0644, p, n, err);
 }
 int fs_publish_secret(const struct fs *fs, const char *path, const void *p, size_t n,
                       struct err *err)
 {
-    return publish(fs, path, 0600, false, p, n, err);
-}
-int fs_publish_shared(const char *path, const void *p, size_t n, struct err *err)
-{
-    return publish(&fs_real, path, 0644, true, p, n, err);
+    return publish(fs, path, 0600, p, n, err);
 }
 
 /* Whether the folder above that path is one that a group shares. */
@@ -329,7 +305,7 @@ static bool is_in_groups_folder(const char *path)
     return stat(above, &st) == 0 && (st.st_mode & S_ISGID) && (st.st_mode & S_IWGRP);
 }
 
-static int mkdirs(const struct fs *fs, const char *path, bool share, struct err *err)
+int fs_mkdirs(const struct fs *fs, const char *path, struct err *err)
 {
     char part[PATH_MAX];
     if (snprintf(part, sizeof part, "%s", path) >= (int)sizeof part)
@@ -344,21 +320,10 @@ static int mkdirs(const struct fs *fs, const char *path, bool share, struct err 
         int rc = fs->mkdir(fs->state, part, leads_on && is_in_groups_folder(part) ? 0775 : 0755);
         if (rc < 0 && rc != -EEXIST)
             return err_errno(err, -rc, "cannot create folder %s", part);
-        if (rc == 0 && share)
-            fs_share(part);
         *p = was;
         if (was == '\0')
             return 0;
     }
-}
-
-int fs_mkdirs(const struct fs *fs, const char *path, struct err *err)
-{
-    return mkdirs(fs, path, false, err);
-}
-int fs_mkdirs_shared(const char *path, struct err *err)
-{
-    return mkdirs(&fs_real, path, true, err);
 }
 
 int fs_reserve_at(int fd, uint64_t offset_bytes, uint64_t bytes)

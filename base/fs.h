@@ -51,14 +51,6 @@ int fs_fsync_dir(const struct fs *fs, const char *dir, struct err *err);
 bool fs_is_lacking(int error);
 int fs_fsync_parent(const struct fs *fs, const char *path, struct err *err); /* path's own name */
 int fs_mkdirs(const struct fs *fs, const char *path, struct err *err);
-/* For other users: servers, collectors, colleagues. A umask of 077 must not take a published model
- * away from them. Each adds read permission for all (and search permission to a folder) as far as
- * the file system and the owner allow; fs_is_shared says whether all may read. */
-bool fs_share(const char *path);
-bool fs_is_shared(const char *path);
-int fs_publish_shared(const char *path, const void *p, size_t n, struct err *err);
-/* shares the folders that it makes, no others */
-int fs_mkdirs_shared(const char *path, struct err *err);
 /* room for that many from the start, found out now; signals do not end it. 0 or an errno value */
 int fs_reserve(int fd, uint64_t bytes);
 /* The same for a range that begins at offset_bytes. */

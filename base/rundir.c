@@ -86,7 +86,7 @@ int rundir_make(const char *path, struct err *err)
 {
     struct stat st;
     bool is_new = stat(path, &st) < 0;
-    TRY(fs_mkdirs_shared(path, err));
+    TRY(fs_mkdirs(&fs_real, path, err));
     /* A file system without modes gets its warning for RUN/state. */
     if (is_new && stat(path, &st) == 0)
         (void)chmod(path, st.st_mode & 07700);

@@ -310,7 +310,7 @@ static int tell_place(struct shell *s, struct err *err)
     int n = snprintf(text, sizeof text, PLACE_FORMAT, target, s->scrape->web ? "https" : "http");
     for (unsigned i = 0; i < ARRAY_LEN(places); i++) {
         place_path(s, i, path);
-        TRY(fs_publish_shared(path, text, (size_t)n, err));
+        TRY(fs_publish_file(&fs_real, path, text, (size_t)n, err));
     }
     return 0;
 }
@@ -383,7 +383,7 @@ void shell_scrape_end(struct shell *s, const char *status)
             s->scrape->values.phase[i] = i == (failed ? CORE_FAILED : CORE_DONE);
         size_t n = scrape_write(&s->scrape->values, false, text, HTTP_BODY_MAX);
         snprintf(path, sizeof path, "%s/metrics.prom", s->run.path);
-        if (fs_publish_shared(path, text, n, &err) < 0)
+        if (fs_publish_file(&fs_real, path, text, n, &err) < 0)
             log_warn(&s->log, "%s", err.text);
         for (unsigned i = 0; i < ARRAY_LEN(places) && !failed; i++) {
             place_path(s, i, path);

@@ -100,12 +100,18 @@ int64_t folder_newest(const char *dir)
     return newest;
 }
 
+struct below {
+    const char *top;
+    bool is_open;
+};
+
 /* The samples of a version keep the readers that the registry gave them. */
-static void share(void *top_length, const char *path, const struct stat *st)
+static void inherit(void *arg, const char *path, const struct stat *st)
 {
     (void)st;
-    if (!is_between(path + *(size_t *)top_length, "/" VERSION_EVALUATION, ""))
-        fs_share(path);
+    const struct below *b = arg;
+    if (!strstr(path + strlen(b->top), "/" VERSION_EVALUATION))
+        registry_inherit(b->top, path);
 }
 
 /* Not a model's file that the registry's store holds, too. */
@@ -117,11 +123,11 @@ static void set_time(void *to, const char *path, const struct stat *st)
                   AT_SYMLINK_NOFOLLOW);
 }
 
-void folder_settle(const char *dir, int64_t after)
+void folder_settle(const char *top, const char *dir, int64_t after)
 {
     /* nanoseconds; some file systems keep no more than every second second */
     static const int64_t step[] = {1000, 2000000000};
-    walk(dir, DEPTH_MAX, share, &(size_t){strlen(dir)});
+    walk(dir, DEPTH_MAX, inherit, &(struct below){.top = top});
     for (unsigned i = 0; i < ARRAY_LEN(step) && folder_newest(dir) <= after; i++) {
         struct timespec later = {.tv_sec = (after + step[i]) / 1000000000,
                                  .tv_nsec = (after + step[i]) % 1000000000};
@@ -129,16 +135,18 @@ void folder_settle(const char *dir, int64_t after)
     }
 }
 
-static void see_mode(void *shared, const char *path, const struct stat *st)
+static void see_mode(void *arg, const char *path, const struct stat *st)
 {
-    (void)st, *(bool *)shared = *(bool *)shared && fs_is_shared(path);
+    (void)st;
+    struct below *b = arg;
+    b->is_open = b->is_open && registry_is_open(b->top, path);
 }
 
-bool folder_is_shared(const char *dir)
+bool folder_is_open(const char *top, const char *dir)
 {
-    bool shared = true;
-    walk(dir, DEPTH_MAX, see_mode, &shared);
-    return shared;
+    struct below b = {.top = top, .is_open = true};
+    walk(dir, DEPTH_MAX, see_mode, &b);
+    return b.is_open;
 }
 
 /* No name that anything is published under: neither of a model nor of an alias. */
@@ -225,7 +233,7 @@ int attempt_publish(const char *export_dir, const char *attempt_dir, const char 
     TRY(path_in(export_dir, name, final, err));
     TRY(trash_of(final, trash, err));
     if (strcmp(name, "evaluation") != 0) /* the user's data, which no server needs */
-        folder_settle(made, folder_newest(final));
+        folder_settle(attempt_dir, made, folder_newest(final));
     TRY(fs_fsync_dir(&fs_real, made, err));
     TRY(fs_fsync_dir(&fs_real, attempt_dir, err));
     failpoint(FAIL_EXPORT_RENAME);

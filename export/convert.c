@@ -326,7 +326,7 @@ static int write_index(const char *out, struct plan *p, struct err *err)
     page_add(&index, "\n  }\n}\n");
     snprintf(name, sizeof name, "%s.index.json", out);
     int rc = index.failed ? err_set(err, ERR_NO_MEMORY, "no memory for %s", name)
-                          : fs_publish_shared(name, index.at, index.used, err);
+                          : fs_publish_file(&fs_real, name, index.at, index.used, err);
     page_free(&index);
     return rc;
 }

@@ -37,7 +37,7 @@ int encrypted_begin(struct stage *s, struct err *err)
     TRY(crypt_keys_check(&s->keys, err));
     TRY(crypt_scratch_open_guarded(&s->scratch, err));
     memcpy(s->disk_dir, s->attempt_dir, PATH_MAX);
-    TRY(fs_mkdirs_shared(s->disk_dir, err));
+    TRY(fs_mkdirs(&fs_real, s->disk_dir, err));
     TRY(path_in(s->scratch.path, "attempt", s->attempt_dir, err));
     TRY(path_in(s->scratch.path, "tmp", temporary, err));
     TRY(fs_mkdirs(&fs_real, temporary, err));

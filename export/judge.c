@@ -187,7 +187,7 @@ static int write_idx(const char *dir, const char *name, const uint32_t *dims, un
     for (size_t i = 0, each = size / dims[0]; i < dims[0]; i++)
         memcpy(file + head + i * each, data + sample_of(i, dims[0], total) * each, each);
     sha256_add(sum, file, head + size);
-    int rc = fs_publish_shared(path, file, head + size, err);
+    int rc = fs_publish_file(&fs_real, path, file, head + size, err);
     free(file);
     return rc;
 }

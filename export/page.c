@@ -71,7 +71,7 @@ int page_publish(struct page *p, const char *dir, const char *name, struct err *
     int rc = path_in(dir, name, path, err);
     if (rc == 0)
         rc = p->failed ? err_set(err, ERR_NO_MEMORY, "no memory for %s", path)
-                       : fs_publish_shared(path, p->at, p->used, err);
+                       : fs_publish_file(&fs_real, path, p->at, p->used, err);
     page_free(p);
     return rc;
 }

@@ -119,16 +119,18 @@ int attempt_withdraw(const char *export_dir, const char *name, struct err *err);
 /* A folder and all below it, as deep as an attempt makes them; 0 also when there is none. */
 int folder_remove(const char *dir, struct err *err);
 
-/* ---- folders that a server reads. It is another user, and Triton's poll mode loads a model again
+/* ---- folders that a server reads. It may be another user, and Triton's poll mode loads a model again
  * only when the newest time below the model's folder has
  * grown: clocks of hosts differ, and a clock may go back. attempt_publish does both steps of
  * folder_settle.
  * ---- */
 /* nanoseconds since 1970; 0: there is no such folder */
 int64_t folder_newest(const char *dir);
-/* Shares the folder (or file) and all below it; its files become newer than `after`. */
-void folder_settle(const char *dir, int64_t after);
-bool folder_is_shared(const char *dir);
+/* The folder (or file) and all below it get the readers of the folder `top` above it, because some
+ * libraries write private files. Its files become newer than `after`. */
+void folder_settle(const char *top, const char *dir, int64_t after);
+/* registry_is_open of the folder and all below it. */
+bool folder_is_open(const char *top, const char *dir);
 
 /* fs_read_file of an encrypted file. */
 int encrypted_read(const char *path, size_t max_bytes, void **out, size_t *size, struct err *err);

@@ -96,16 +96,14 @@ int registry_open(const char *root, bool create, struct registry **out, struct e
                      "--registry %s`, or with export.registry in a spec",
                      root, SHELL_WORD(root));
     if (rc == 0 && create)
-        rc = fs_mkdirs_shared(root, err);
+        rc = fs_mkdirs(&fs_real, root, err);
     if (rc == 0 && create)
         rc = fs_fsync_parent(&fs_real, root, err);
     bool is_new = create && access(path, F_OK) < 0;
     if (rc == 0)
         rc = registry_db_open(path, create, &r->db, err);
-    if (rc == 0 && is_new) {
-        fs_share(path); /* who may not promote may look */
-        registry_inherit_group(root, path);
-    }
+    if (rc == 0 && is_new)
+        registry_inherit(root, path);
     if (rc < 0) {
         registry_close(r);
         return rc;

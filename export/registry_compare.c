@@ -154,8 +154,9 @@ static bool kept_read(const struct kept *k, double max_drop, struct comparison *
 static void kept_write(const char *root, const struct kept *k, const char *answer)
 {
     struct err ignored = ERR_INIT; /* the next try scores again */
-    if (registry_mkdirs(root, k->dir, &ignored) == 0)
-        (void)fs_publish_shared(k->file, answer, strlen(answer), &ignored);
+    if (registry_mkdirs(root, k->dir, &ignored) == 0 &&
+        fs_publish_file(&fs_real, k->file, answer, strlen(answer), &ignored) == 0)
+        registry_inherit(root, k->file);
 }
 
 static int measure(const char *root, const struct registry_version *v,

@@ -31,7 +31,6 @@ static int path_of(char out[PATH_MAX], struct err *err, const char *fmt, ...)
 static int make_durable(const char *root, const char *dir, struct err *err)
 {
     TRY(registry_mkdirs(root, dir, err));
-    fs_share(dir);
     return fs_fsync_parent(&fs_real, dir, err);
 }
 
@@ -143,16 +142,17 @@ static bool is_folder(const char *path)
 
 /* Into a folder that servers read already. The configuration must be newer than all that was there,
  * or a server that polls does not see it. */
-static int take_turn(const struct registry_version *v, const struct place *p, struct err *err)
+static int take_turn(const char *root, const struct registry_version *v, const struct place *p,
+                     struct err *err)
 {
     /* which names the version: last */
     static const char *const text[] = {"labels.txt", "config.pbtxt"};
     char folder[PATH_MAX], made[PATH_MAX], final[PATH_MAX];
     struct err damaged = ERR_INIT; /* then it is replaced */
     int64_t newest = folder_newest(p->final);
-    fs_share(p->final);
+    registry_inherit(root, p->final);
     TRY(path_of(folder, err, "%s/%s", p->final, p->number));
-    if (version_verify_model(folder, v, &damaged) < 0 || !folder_is_shared(folder))
+    if (version_verify_model(folder, v, &damaged) < 0 || !folder_is_open(root, folder))
         TRY(attempt_publish(p->final, p->made, p->number, err));
     failpoint(FAIL_REGISTRY_RENDER);
     for (unsigned i = 0; i < ARRAY_LEN(text); i++) {
@@ -160,7 +160,7 @@ static int take_turn(const struct registry_version *v, const struct place *p, st
         TRY(path_of(final, err, "%s/%s", p->final, text[i]));
         /* each time: a server may look between two steps */
         newest = MAX(newest, folder_newest(p->final));
-        folder_settle(made, newest);
+        folder_settle(p->made, made, newest);
         if (rename(made, final) < 0)
             return err_errno(err, errno, "cannot rename %s to %s", made, final);
     }
@@ -206,7 +206,7 @@ int registry_render(const char *root, const struct registry_alias *a,
     if (rc == 0)
         rc = make_folder(root, v, p, err);
     if (rc == 0)
-        rc = is_folder(p->final) ? take_turn(v, p, err)
+        rc = is_folder(p->final) ? take_turn(root, v, p, err)
                                  : attempt_publish(p->triton, p->staging, p->folder, err);
     if (rc == 0 && is_champion(a))
         rc = render_manifests(root, p, v, err);
@@ -266,16 +266,14 @@ static int verify_manifests(const char *root, const struct registry_version *v, 
     return err->code;
 }
 
-/* A server is another user. A registry with a closed folder and database is private as a whole:
- * the first release left all modes to the umask. */
+/* A server may be another user. */
 static int verify_modes(const char *root, const char *dir, struct err *err)
 {
-    char triton[PATH_MAX], db[PATH_MAX];
-    TRY(path_of(db, err, "%s/registry.db", root));
-    if (!fs_is_shared(root) && !fs_is_shared(db))
-        return 0;
+    char triton[PATH_MAX];
     TRY(path_of(triton, err, "%s/triton", root));
-    const char *closed = !fs_is_shared(triton) ? triton : !folder_is_shared(dir) ? dir : NULL;
+    const char *closed = !registry_is_open(root, triton) ? triton
+                         : !folder_is_open(root, dir)    ? dir
+                                                         : NULL;
     return closed ? err_set(err, ERR_DENIED,
                             "other users, for example the user of a model server, cannot read %s",
                             closed)

@@ -21,30 +21,6 @@
 #define INCOMING "incoming-"
 #define ABANDONED_S 86400 /* where no lock shows that the owner lives */
 
-/* ---- a group's folder ---- */
-void registry_inherit_group(const char *root, const char *path)
-{
-    struct stat top, st;
-    if (stat(root, &top) < 0 || !(top.st_mode & S_IWGRP) || stat(path, &st) < 0 ||
-        st.st_uid != geteuid() || chown(path, (uid_t)-1, top.st_gid) < 0)
-        return;
-    mode_t more = S_ISDIR(st.st_mode) ? S_IRWXG | (top.st_mode & S_ISGID) : S_IRGRP | S_IWGRP;
-    chmod(path, (st.st_mode & 07777) | more);
-}
-
-int registry_mkdirs(const char *root, const char *dir, struct err *err)
-{
-    char part[PATH_MAX];
-    for (size_t n = strlen(root) + 1; n <= strlen(dir); n++) {
-        if (dir[n] && dir[n] != '/')
-            continue;
-        snprintf(part, sizeof part, "%.*s", (int)n, dir);
-        TRY(fs_mkdirs(&fs_real, part, err));
-        registry_inherit_group(root, part);
-    }
-    return 0;
-}
-
 /* ---- the model's files ---- */
 /* The folder of an ONNX file may hold the same weights in other formats too. */
 static int list_model(const char *dir, const struct registry_version *v, struct file_list *list,
@@ -97,10 +73,11 @@ int version_identify(const struct version_source *from, struct registry_version 
 
 /* The same bytes under another name, or a copy where there are no hard links, or where the store's
  * file is closed to servers and belongs to another user. */
-static int link_file(const char *from, const char *to, struct err *err)
+static int link_file(const char *root, const char *from, const char *to, struct err *err)
 {
     if (link(from, to) == 0) {
-        if (fs_share(to))
+        registry_inherit(root, to);
+        if (registry_is_open(root, to))
             return 0;
         unlink(to);
     }
@@ -108,8 +85,7 @@ static int link_file(const char *from, const char *to, struct err *err)
 }
 
 static int transfer(const char *root, const struct file_list *list, const char *from,
-                    const char *to, int (*how)(const char *, const char *, struct err *),
-                    struct err *err)
+                    const char *to, bool links, struct err *err)
 {
     char source[PATH_MAX], target[PATH_MAX], folder[PATH_MAX];
     for (unsigned i = 0; i < list->count; i++) {
@@ -117,7 +93,7 @@ static int transfer(const char *root, const struct file_list *list, const char *
         TRY(path_in(to, list->file[i].name, target, err));
         snprintf(folder, sizeof folder, "%.*s", (int)(strrchr(target, '/') - target), target);
         TRY(registry_mkdirs(root, folder, err));
-        TRY(how(source, target, err));
+        TRY(links ? link_file(root, source, target, err) : file_copy(source, target, err));
         TRY(fs_fsync_dir(&fs_real, folder, err));
         TRY(fs_fsync_parent(&fs_real, folder, err));
     }
@@ -142,7 +118,7 @@ int version_link_model(const char *root, const struct registry_version *v, const
     if (rc == 0 && !list->count)
         rc = err_set(err, ERR_CORRUPT, "%s has no model", dir);
     if (rc == 0)
-        rc = transfer(root, list, dir, to, link_file, err);
+        rc = transfer(root, list, dir, to, true, err);
     free(list);
     return rc;
 }
@@ -309,7 +285,7 @@ int incoming_open(const char *root, struct incoming *in, struct err *err)
     in->lock_fd = open(lock, O_RDWR | O_CREAT | O_CLOEXEC, 0644);
     if (in->lock_fd < 0)
         return err_errno(err, errno, "cannot create %s", lock);
-    registry_inherit_group(root, lock);
+    registry_inherit(root, lock);
     flock(in->lock_fd, LOCK_EX | LOCK_NB);
     return 0;
 }
@@ -332,7 +308,7 @@ int incoming_fill(const char *root, struct incoming *in, const struct version_so
     char copy[PATH_MAX], to[PATH_MAX];
     TRY(path_in(in->dir, INCOMING_COPY, copy, err));
     TRY(list_model(from->model, v, in->files, err));
-    TRY(transfer(root, in->files, from->model, copy, file_copy, err));
+    TRY(transfer(root, in->files, from->model, copy, false, err));
     bool encrypted = model_is_encrypted(copy);
     if (encrypted) {
         TRY(model_hash_plain(in->files, copy, from->model, err));
@@ -407,8 +383,6 @@ int incoming_place(const char *root, struct incoming *in, const struct registry_
     TRY(path_in(root, "store", store, err));
     TRY(path_in(store, v->model, of_model, err));
     TRY(registry_mkdirs(root, of_model, err));
-    fs_share(store);
-    fs_share(of_model);
     TRY(fs_fsync_parent(&fs_real, store, err));
     TRY(fs_fsync_parent(&fs_real, of_model, err));
     if (rename(copy, named) < 0)

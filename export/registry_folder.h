@@ -22,10 +22,14 @@ struct version_source {
 /* For a model that a release has pruned: compares the accuracies that its export has recorded. */
 int version_check_pruned(const char *run, const struct registry_version *v, struct err *err);
 
-/* Makes a folder below root. A group that may write root may write the new folders too. */
+/* ---- registry_modes.c ---- */
+/* Gives a file or folder of this user the readers of the folder `root` above it, and the right to
+ * write if root's group has that. Evaluation samples get only the rights of such a group. */
+void registry_inherit(const char *root, const char *path);
+/* Whether other users, such as that of a server, can read path if they can read root. */
+bool registry_is_open(const char *root, const char *path);
+/* Makes a folder below root. Each folder on the way inherits. */
 int registry_mkdirs(const char *root, const char *dir, struct err *err);
-/* The same right for a file or folder that this process has made. */
-void registry_inherit_group(const char *root, const char *path);
 
 /* Copies the evaluation samples into the new folder `to`, which only their readers can open. */
 struct file_list;

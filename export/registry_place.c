@@ -45,7 +45,7 @@ int copy_write(const char *copy, const char *name, const struct page *text, stru
         return store_write(path, text->at, text->used, err);
     TRY(make_parent(copy, path, err));
     TRY(fs_publish_file(&fs_real, path, text->at, text->used, err));
-    registry_inherit_group(copy, path);
+    registry_inherit(copy, path);
     return 0;
 }
 
@@ -70,7 +70,7 @@ static int make_folders(const char *top, const char *dir, const struct store_fil
     }
     TRY(path_in(dir, VERSION_EVALUATION, path, err));
     if (chmod(path, S_IRWXU) == 0)
-        registry_inherit_group(top, path);
+        registry_inherit(top, path);
     return 0;
 }
 
@@ -94,7 +94,7 @@ static int copy_files(const char *top, const char *from, const char *to,
         else if (rename(temporary, target) < 0)
             rc = err_errno(err, errno, "cannot create %s", target);
         else if ((rc = fs_fsync_parent(&fs_real, target, err)) == 0)
-            registry_inherit_group(top, target);
+            registry_inherit(top, target);
     }
     unlink(temporary);
     temporary[folder_end] = '\0';
@@ -124,7 +124,7 @@ int copy_get(const char *copy, const char *folder, const char *dir, const struct
     TRY(store_get(there, dir, files, err));
     for (uint32_t i = 0; i < files->count; i++) { /* rclone does not sync */
         TRY(path_in(dir, files->file[i].name, path, err));
-        registry_inherit_group(dir, path);
+        registry_inherit(dir, path);
         int fd = open(path, O_RDONLY | O_CLOEXEC), failure = fd < 0 || fsync(fd) < 0 ? errno : 0;
         if (fd >= 0)
             close(fd);

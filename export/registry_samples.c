@@ -62,7 +62,7 @@ int samples_copy(const char *root, const struct file_list *list, const char *fro
         TRY(path_in(from, list->file[i].name, source, err));
         TRY(path_in(to, list->file[i].name, target, err));
         TRY(file_copy(source, target, err));
-        registry_inherit_group(root, target);
+        registry_inherit(root, target);
         TRY(set_mode(target, S_IRUSR | S_IWUSR | readers, err));
     }
     TRY(set_mode(

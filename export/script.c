@@ -92,7 +92,7 @@ int script_take(struct stage *s, const char *dir, const struct ckpt_manifest *m,
     TRY(path_in(s->attempt_dir, last ? LAST : TRAINED, file, err));
     /* A folder may have many old saves. The export checks the files that it unpacks. */
     TRY((ckpt_is_folder(m) ? ckpt_present : ckpt_verify)(&fs_real, dir, m, err));
-    TRY(fs_mkdirs_shared(s->attempt_dir, err));
+    TRY(fs_mkdirs(&fs_real, s->attempt_dir, err));
     if (s->job.spec.has_export && !s->job.spec.torchrun)
         TRY(checkpoint_convert(dir, m, &how, &done, err));
     s->script.on = true;
@@ -372,7 +372,7 @@ int script_files(struct stage *s, const char *name, struct published *out, struc
 {
     char dir[PATH_MAX], from[PATH_MAX], file[PATH_MAX];
     TRY(path_in(s->attempt_dir, name, dir, err));
-    TRY(fs_mkdirs_shared(dir, err));
+    TRY(fs_mkdirs(&fs_real, dir, err));
     TRY(path_in(dir, "model.safetensors", file, err));
     if (needs_safetensors(&s->job.spec) && out == &s->floats && !s->script.pretrained) {
         TRY(path_in(s->attempt_dir, LAST, from, err));
@@ -403,7 +403,7 @@ int script_keep_trained(struct stage *s, struct err *err)
     TRY(path_in(s->attempt_dir, "trained", dir, err));
     TRY(path_in(s->attempt_dir, TRAINED, from, err));
     TRY(path_in(dir, "model.safetensors", file, err));
-    TRY(fs_mkdirs_shared(dir, err));
+    TRY(fs_mkdirs(&fs_real, dir, err));
     if (!s->script.trained_pretrained && rename(from, file) < 0)
         return err_errno(err, errno, "cannot rename %s", from);
     return sync_files(dir, err);
@@ -414,7 +414,7 @@ int script_copy_onnx(const struct stage *s, const char *name, const char *dir, s
     static const char *const files[] = {"model.onnx", "model.onnx.data"}; /* above 2 GB: both */
     char from_dir[PATH_MAX], from[PATH_MAX], to[PATH_MAX];
     TRY(path_in(s->attempt_dir, name, from_dir, err));
-    TRY(fs_mkdirs_shared(dir, err));
+    TRY(fs_mkdirs(&fs_real, dir, err));
     for (unsigned i = 0; i < ARRAY_LEN(files); i++) {
         TRY(path_in(from_dir, files[i], from, err));
         TRY(path_in(dir, files[i], to, err));
@@ -423,7 +423,7 @@ int script_copy_onnx(const struct stage *s, const char *name, const char *dir, s
         void *bytes; /* a file system without hard links */
         size_t size;
         TRY(fs_read_file(&fs_real, from, SIZE_MAX / 2, &bytes, &size, err));
-        int rc = fs_publish_shared(to, bytes, size, err);
+        int rc = fs_publish_file(&fs_real, to, bytes, size, err);
         free(bytes);
         TRY(rc);
     }

@@ -43,7 +43,7 @@ static int load_spec(struct stage *s, struct err *err)
     snprintf(attempt, sizeof attempt, "attempt-%u-%08x.tmp", s->attempt, own);
     TRY(path_in(s->run, "export", s->export_dir, err));
     TRY(path_in(s->export_dir, attempt, s->attempt_dir, err));
-    TRY(fs_mkdirs_shared(s->export_dir, err));
+    TRY(fs_mkdirs(&fs_real, s->export_dir, err));
     TRY(fs_fsync_dir(&fs_real, s->run, err));
     return attempt_sweep(s->export_dir, err);
 }

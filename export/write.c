@@ -40,7 +40,7 @@ int exported_model_write(const struct exported_model *m, const char *dir, unsign
         return err_set(err, ERR_USAGE, "%s", why);
     if (to & EXPORT_TRITON)
         to |= EXPORT_ONNX;
-    TRY(fs_mkdirs_shared(dir, err));
+    TRY(fs_mkdirs(&fs_real, dir, err));
     for (unsigned i = 0; i < ARRAY_LEN(format); i++) {
         char path[PATH_MAX];
         void *image;
@@ -49,7 +49,7 @@ int exported_model_write(const struct exported_model *m, const char *dir, unsign
             continue;
         TRY(path_in(dir, format[i].name, path, err));
         TRY(image_of(m, format[i].what, &image, &size, err));
-        int rc = fs_publish_shared(path, image, size, err);
+        int rc = fs_publish_file(&fs_real, path, image, size, err);
         free(image);
         if (rc < 0)
             return rc;

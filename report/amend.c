@@ -44,7 +44,7 @@ static int complete_scrape(const char *run_dir, struct err *err)
     TRY(fs_read_file(&fs_real, path, SCRAPE_BYTES_MAX, &text, &size, err));
     set_sample(text, "phase=\"failed\"} 1", '0');
     set_sample(text, "phase=\"done\"} 0", '1');
-    int rc = fs_publish_shared(path, text, size, err);
+    int rc = fs_publish_file(&fs_real, path, text, size, err);
     free(text);
     return rc;
 }

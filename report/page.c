@@ -366,7 +366,7 @@ int page_write_live(const char *run_dir, const char *status_json, struct err *er
     CHECK(fclose(out) == 0);
     free(data);
     snprintf(path, sizeof path, "%s/report.html", run_dir);
-    int rc = fs_publish_shared(path, page, page_size, err);
+    int rc = fs_publish_file(&fs_real, path, page, page_size, err);
     free(page);
     return rc;
 }

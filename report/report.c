@@ -418,7 +418,7 @@ int report_write_whole(const char *run_dir, json_t *all, struct err *err)
         return err_set(err, ERR_NO_MEMORY, "no memory for the report");
     }
     snprintf(path, sizeof path, "%s/report.json", run_dir);
-    int rc = fs_publish_shared(path, text, size, err);
+    int rc = fs_publish_file(&fs_real, path, text, size, err);
     free(text);
     return rc;
 }

@@ -41,7 +41,7 @@ int report_rounds(const char *run_dir, const char *script_json, struct err *err)
     const json_t *rounds = json_object_get(json_object_get(script, "label"), "rounds");
     const char *text = json_string_value(rounds);
     snprintf(path, sizeof path, "%s/rounds.txt", run_dir);
-    int rc = text ? fs_publish_shared(path, text, strlen(text), err) : 0;
+    int rc = text ? fs_publish_file(&fs_real, path, text, strlen(text), err) : 0;
     json_decref(script);
     return rc;
 }

@@ -92,7 +92,7 @@ static int write_records(const char *dir, const struct job *job, const struct ck
             : job_store(job, dir, "spec.yaml", err));
     snprintf(path, sizeof path, "%s/" REPORT_LINEAGE_FILE, dir);
     CHECK(asprintf(&lineage, "{\"merged_from\": %s}\n", meta->merged_json) >= 0);
-    int rc = fs_publish_shared(path, lineage, strlen(lineage), err);
+    int rc = fs_publish_file(&fs_real, path, lineage, strlen(lineage), err);
     free(lineage);
     return rc;
 }

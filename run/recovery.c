@@ -53,7 +53,7 @@ int recovery_record(const struct recovery *r, struct err *err)
 {
     char path[PATH_MAX + 64];
     snprintf(path, sizeof path, "%s/" REPORT_LINEAGE_FILE, r->dir);
-    return fs_publish_shared(path, r->lineage, strlen(r->lineage), err);
+    return fs_publish_file(&fs_real, path, r->lineage, strlen(r->lineage), err);
 }
 
 /* ---- looking ---- */
@@ -186,7 +186,7 @@ int recovery_prepare(struct recovery *r, const char *first, struct job *job, str
     r->resume = recovery_matches(first, &job->spec);
     if (!r->resume) {
         TRY(set_aside(r, err));
-        TRY(fs_mkdirs_shared(r->dir, err)); /* as private as the first run around it */
+        TRY(fs_mkdirs(&fs_real, r->dir, err)); /* as private as the first run around it */
         take_identity(r);
     }
     char *request = job_recovery_json(&job->spec, true);

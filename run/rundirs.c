@@ -55,20 +55,19 @@ static int write_text(const char *dir, const char *name, const char *text, struc
     return fs_publish_file(&fs_real, path, text, strlen(text), err);
 }
 
-/* Report, metrics and exported models are for other users, too (servers, collectors), once the
- * owner opens the directory. `state` is for nobody else. All else follows the umask. */
+/* `state` is for nobody else. All else follows the umask. */
 static int make_folders(const char *dir, struct err *err)
 {
     static const struct {
         const char *name;
-        enum { BY_UMASK, SHARED, CLOSED } who;
-    } folder[] = {{"", SHARED},       {"/state", CLOSED},  {"/state/tls", CLOSED},
-                  {"/log", BY_UMASK}, {"/ckpt", BY_UMASK}, {"/export", SHARED}};
+        enum { BY_UMASK, CLOSED } who;
+    } folder[] = {{"", BY_UMASK},     {"/state", CLOSED},  {"/state/tls", CLOSED},
+                  {"/log", BY_UMASK}, {"/ckpt", BY_UMASK}, {"/export", BY_UMASK}};
     char path[PATH_MAX + 128], type[24];
     bool open_to_others = false;
     for (unsigned i = 0; i < ARRAY_LEN(folder); i++) {
         snprintf(path, sizeof path, "%s%s", dir, folder[i].name);
-        TRY(folder[i].who == SHARED ? fs_mkdirs_shared(path, err) : fs_mkdirs(&fs_real, path, err));
+        TRY(fs_mkdirs(&fs_real, path, err));
         if (folder[i].who == CLOSED)
             TRY(fs_make_private(path, &open_to_others, err));
     }

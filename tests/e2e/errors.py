@@ -468,7 +468,7 @@ def exposed(run_dir):
 
 
 def umask_of_one(w):
-    """A umask of 077 does not close what servers and collectors read once the owner opens the run."""
+    """Under a umask of 077, each file of a run is private."""
     was = os.umask(0o077)
     try:
         job, run_dir = tiny_folder(w, "umask", coordinator={"listen": "127.0.0.1:0", "metrics": "127.0.0.1:0"}, export={"to": ["onnx", "safetensors", "triton"]})
@@ -476,13 +476,10 @@ def umask_of_one(w):
     finally:
         os.umask(was)
     failed = complete(run_dir, result)
-    for_others = [*(run_dir / f for f in ("report.json", "report.html", "metrics.prom")), run_dir / "export", *(run_dir / "export").rglob("*")]
-    samples = run_dir / "export/evaluation"
-    for_others = [p for p in for_others if samples not in (p, p.parent)]
-    wrong = [f"{p} is closed" for p in for_others if ~p.stat().st_mode & (0o555 if p.is_dir() else 0o444)]
-    wrong += [f"{p} is open" for p in (run_dir, samples) if p.stat().st_mode & 0o077]
-    wrong += [f"{p} is open" for f in ("state", "ckpt", "log") for p in ((run_dir / f), *(run_dir / f).rglob("*")) if p.stat().st_mode & 0o077]
-    test("umask 077: report, metrics and exported models are for others, all else is not", not failed and not wrong and len(for_others) > 15, failed or wrong)
+    made = [run_dir, *run_dir.rglob("*")]
+    wrong = [f"{p} is open" for p in made if not p.is_symlink() and p.stat().st_mode & 0o077]
+    wrong += [f"{f} is missing" for f in ("report.json", "report.html", "metrics.prom", "export/triton") if run_dir / f not in made]
+    test("umask 077: report, metrics, exported models and all else are private", not failed and not wrong, failed or wrong)
 
 
 def nowhere(w, other):

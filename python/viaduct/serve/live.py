@@ -108,8 +108,11 @@ class Beacon:
     def _write(self, text: str) -> None:
         new = self._path.with_name(f".{socket.gethostname()}-{os.getpid()}.new")
         new.write_text(text)
+        folder = new.parent.stat()
         with contextlib.suppress(OSError):
-            new.chmod(0o644)
+            os.chown(new, -1, folder.st_gid)
+        with contextlib.suppress(OSError):      # for those who may read the folder
+            new.chmod(0o600 | folder.st_mode & 0o044)
         new.replace(self._path)
 
     def set(self, value: Status | Lease) -> None:

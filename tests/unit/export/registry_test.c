@@ -169,10 +169,16 @@ static void test_weights_for_any_cpu(void **state)
     place_close(&p);
 }
 
-/* The server is another user, whatever the umask of who registers and promotes. */
-static void test_a_server_may_read(void **state)
+static mode_t mode_of(const char *path)
 {
-    (void)state;
+    struct stat st;
+    assert_int_equal(stat(path, &st), 0);
+    return st.st_mode & 0777;
+}
+
+/* So a server of another user can read an open registry, whatever the umask of its writers. */
+static void expect_readers_of_the_folder(mode_t mode)
+{
     static const char *const served_paths[] = {"",
                                                "/registry.db",
                                                "/triton",
@@ -191,26 +197,43 @@ static void test_a_server_may_read(void **state)
     struct place p;
     char path[200];
     unsigned files, wrong = 0;
-    mode_t was = umask(077);
-    two_versions(&p);
+    const mode_t was = umask(077);
+    int64_t version;
+    place_open(&p);
+    if (mode != 0700) { /* else the registry makes its folder */
+        assert_int_equal(mkdir(p.root, 0700), 0);
+        assert_int_equal(chmod(p.root, mode), 0);
+    }
+    assert_ok(registry_open(p.root, true, &p.r, &e));
+    for (unsigned i = 0; i < 2; i++)
+        assert_ok(enter(p.r, p.run[i], &version, &e));
     assert_ok(move(p.r, 1, 0, &e));
     assert_ok(move(p.r, 2, 1, &e));
     for (unsigned i = 0; i < ARRAY_LEN(served_paths); i++) {
         snprintf(path, sizeof path, "%s%s", p.root, served_paths[i]);
-        if (!fs_is_shared(path))
-            fail_msg("%s is closed to others", path);
+        if (mode_of(path) != (strchr(served_paths[i], '.') ? mode & 0666 : mode))
+            fail_msg("%s has mode %o in a registry of mode %o", path, mode_of(path), mode);
     }
     /* Files that an earlier version, or somebody else, closed. */
     snprintf(path, sizeof path, "%s/triton/small/1", p.root);
     assert_int_equal(chmod(path, 0700), 0);
     assert_ok(move(p.r, 0, 2, &e));
-    assert_true(fs_is_shared(path));
+    assert_int_equal(mode_of(path), mode & 04 ? mode : 0700);
     assert_ok(registry_verify(p.r, ignore, &wrong, &files, &e));
     assert_int_equal(chmod(path, 0700), 0);
-    assert_int_equal(registry_verify(p.r, ignore, &wrong, &files, &e), ERR_CORRUPT);
-    assert_int_equal(wrong, 1);
+    assert_int_equal(registry_verify(p.r, ignore, &wrong, &files, &e), mode & 04 ? ERR_CORRUPT : 0);
+    assert_int_equal(wrong, mode & 04 ? 1 : 0);
     umask(was);
     place_close(&p);
+}
+
+static void test_files_have_the_readers_of_the_registrys_folder(void **state)
+{
+    (void)state;
+    expect_readers_of_the_folder(0700);
+    expect_readers_of_the_folder(0750);
+    expect_readers_of_the_folder(0755);
+    expect_readers_of_the_folder(0770);
 }
 
 /* Triton's poll mode loads a model again when the newest time below its folder has grown, also if
@@ -402,7 +425,7 @@ int main(void)
         cmocka_unit_test(test_manifests),
         cmocka_unit_test(test_versions_are_given_once),
         cmocka_unit_test(test_weights_for_any_cpu),
-        cmocka_unit_test(test_a_server_may_read),
+        cmocka_unit_test(test_files_have_the_readers_of_the_registrys_folder),
         cmocka_unit_test(test_newer_than_all_before),
         cmocka_unit_test(test_aliases_are_a_stack),
         cmocka_unit_test(test_aliases_side_by_side),
