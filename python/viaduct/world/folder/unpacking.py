@@ -18,7 +18,7 @@ from pathlib import Path, PurePosixPath
 from ...common.checkpoint.directory import label_of
 from ...common.native import encrypted, hdf5
 from ...errors import ViaductError
-from .files import entries
+from .files import entries, modes
 from .files.entries import FILE, Listing
 from .files.stored import Copy
 
@@ -78,7 +78,7 @@ def unpack(copy: Copy, chosen: Listing, target: Path) -> None:
     """The target appears only when it is whole."""
     draft = target.with_name(f".{target.name}.{secrets.token_hex(4)}")
     is_secret = any(path.suffix == encrypted.SUFFIX for path in copy.files.values())
-    draft.mkdir(0o700 if is_secret else 0o777, parents=True)
+    draft.mkdir(0o700 if is_secret else modes.of_root(copy.entries), parents=True)
     try:
         copy.unpack(draft, chosen.__contains__)
         draft.rename(target)

@@ -97,7 +97,7 @@ class Pool(stored.Blobs):
                 size_bytes += len(chunk)
                 yield chunk
 
-        self.folder.mkdir(parents=True, exist_ok=True)
+        self.folder.mkdir(0o700, parents=True, exist_ok=True)
         stem, ending = self.folder / (self._stem + secrets.token_hex(8)), ""
         try:
             with disk.naming(self.folder):
@@ -178,7 +178,7 @@ class Pool(stored.Blobs):
     # ---- at a start ----
     def adopt(self, copy: stored.Copy) -> None:
         """Takes the pieces of a copy that was verified. They stay until sweep()."""
-        self.folder.mkdir(parents=True, exist_ok=True)
+        self.folder.mkdir(0o700, parents=True, exist_ok=True)
         blobs: dict[str, dict[str, Location]] = collections.defaultdict(dict)
         for sha256, location in copy.locations.items():
             if not self.has(sha256):

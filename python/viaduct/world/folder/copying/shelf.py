@@ -17,7 +17,7 @@ from ....errors import ViaductError
 from ..contents.catalog import COPY, keys_of
 from ..exchange.journal import Journal
 from ..exchange.left import Left
-from ..files import disk, entries, names, stored, union
+from ..files import disk, entries, modes, names, stored, union
 from ..files.entries import ABSENT, DIR, Entry, Key, Listing
 from ..files.stored import Copy
 from ..files.union import Claims
@@ -139,7 +139,7 @@ class Shelf:
     def _seal(self, draft: Path, listing: Listing, extras: dict[str, str],
               label: dict[str, Any]) -> None:
         contents = self._hashes([*keys_of(listing.values()), *extras.values()])
-        draft.mkdir(parents=True)
+        draft.mkdir(modes.of_copy(listing), parents=True)
         locations, blobs = self._catalog.pool.link_into(
             draft, {each for hashes in contents for each in hashes})
         index = stored.Index(

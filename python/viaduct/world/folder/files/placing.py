@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterable
 from pathlib import Path
 
-from . import disk, entries
+from . import disk, entries, modes
 from .entries import DIR, LINK, ROOT, Entry, Listing
 from .names import OURS
 
@@ -151,6 +151,7 @@ class Incoming:
 
     def __init__(self, root: Path) -> None:
         self._root, self._folder = root, root / (INCOMING + secrets.token_hex(8))
+        self._makes_root = not root.exists()
 
     def __enter__(self) -> Incoming:
         return self
@@ -165,6 +166,9 @@ class Incoming:
     def place(self, listing: Listing) -> None:
         """Equal files do not become hard links, because the program may overwrite one in place."""
         uses = collections.Counter(entry.content for entry in listing.values() if entry.has_bytes)
+        if self._makes_root and self._root.exists():        # add() did not know its mode
+            with contextlib.suppress(PermissionError):
+                self._root.chmod(self._root.stat().st_mode & (0o7000 | modes.of_root(listing)))
         for path, entry in sorted(listing.items()):
             target = self._root / path
             target.parent.mkdir(parents=True, exist_ok=True)
@@ -177,7 +181,7 @@ class Incoming:
                 uses[entry.content] -= 1
                 if uses[entry.content]:
                     made = shutil.copyfile(made, self._folder / "again")
-                set_attributes(made, entry)
+                set_attributes(made, modes.allowed(entry))
                 made.replace(target)
         for path, entry in listing.items():     # programs sort their checkpoints by these times
             if entry.kind == DIR and entry.mtime_ns and path != ROOT:

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from ..files import cached, disk, entries, names, placing, union
+from ..files import cached, disk, entries, modes, names, placing, union
 from ..files.entries import ABSENT, DIR, FILE, GONE, LINK, LOG, ROOT, SOCKET, Entry, Listing
 from ..files.ledger import Batch, Growth, Put
 from . import tails
@@ -225,7 +225,7 @@ class Applier:
         elif self._catalog.has(entry.key) and (
                 entry.size_bytes <= SMALL_BYTES or parts.needs_whole_files):
             placing.write(at, self._catalog.read(entry.key))
-            placing.set_attributes(at, entry)
+            placing.set_attributes(at, modes.allowed(entry))
             wanted = wanted._replace(fingerprint=tails.fingerprint_of(at, path, entry),
                                      is_young=True)
         elif parts.has_placeholders:
@@ -249,8 +249,8 @@ class Applier:
             return None
         values: dict[str, Any] = {}
         if entry.mode != shown.entry.mode:
-            at.chmod(entry.mode | 0o400 | stat.S_ISVTX * (found.kind == SOCKET))
-            values["mode"] = entry.mode | 0o400
+            values["mode"] = modes.allowed(entry).mode | 0o400
+            at.chmod(values["mode"] | stat.S_ISVTX * (found.kind == SOCKET))
         # Another time would look like a write to those who still read the file.
         is_touched = entry.mtime_ns != shown.entry.mtime_ns and entry.inode == shown.entry.inode
         if at.lstat().st_ino != found.inode:

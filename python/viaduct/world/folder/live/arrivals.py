@@ -16,7 +16,7 @@ from typing import Callable
 
 from ..contents.catalog import FOLDER
 from ..contents.supply import Supply
-from ..files import cached, disk, placing, union
+from ..files import cached, disk, modes, placing, union
 from ..files.entries import ABSENT, LOG, SOCKET, Entry
 from . import tails
 from .mirror import Mirror
@@ -86,7 +86,7 @@ class Arrivals:
     def make(self, path: str, entry: Entry, at: Path) -> None:
         node = self._supply.scratch.new_path()
         os.mknod(node, stat.S_IFSOCK | 0o600)
-        placing.set_attributes(node, entry, stat.S_ISVTX | 0o400)
+        placing.set_attributes(node, modes.allowed(entry), stat.S_ISVTX | 0o400)
         inode = node.lstat().st_ino
         self.by_inode[inode] = Arrival(path, entry, node, inode, entry.size_bytes)
         os.link(node, at)

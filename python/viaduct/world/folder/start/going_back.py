@@ -23,7 +23,7 @@ from ....errors import ViaductError
 from ..contents.pool import Pool
 from ..exchange import journal, left
 from ..exchange.journal import BATCHES, Journal
-from ..files import disk, entries, ledger, names, rules, stored
+from ..files import disk, entries, ledger, modes, names, rules, stored
 from ..files.entries import DIR, FILE, Entry, Listing
 from ..files.stored import UNSURE_CHARS_MAX, Copy
 from ..saves import deletions
@@ -191,7 +191,7 @@ def write(found: Found, root: Path, generation: int, target: Path) -> None:
                 sha256 = pool.add(disk.read(root / path, entry), entry.size_bytes).sha256
                 entry, pieces[sha256] = entry._replace(content=sha256), [sha256]
             listing[path] = entry._replace(inode=0, version=0)
-        target.mkdir(parents=True)
+        target.mkdir(modes.of_copy(listing), parents=True)
         locations, blobs = pool.link_into(target, {each for own in pieces.values() for each in own})
         several = {digest: own for digest, own in pieces.items() if len(own) > 1}
         stored.seal(target, stored.Index(listing, {}, locations, several), blobs,

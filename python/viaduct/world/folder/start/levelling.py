@@ -8,7 +8,7 @@ from pathlib import Path
 
 from ..contents.catalog import Catalog, keys_of
 from ..copying.gathering import Gatherer, keys_in
-from ..files import disk, entries, names, union
+from ..files import disk, entries, modes, names, union
 from ..files.entries import ABSENT, DIR, LOG, ROOT, Listing
 from ..files.placing import Aside, Incoming
 
@@ -48,7 +48,7 @@ def level_modes(root: Path, whole: Listing) -> None:
         if (entry.step or entry.kind == LOG) and (found := disk.look(root, path)).has_bytes and (
                 found.mode != entry.mode):
             with contextlib.suppress(PermissionError):
-                (root / path).chmod(entry.mode | 0o400)
+                (root / path).chmod(modes.allowed(entry).mode | 0o400)
 
 
 def drop_leftovers(found: Listing, first: Listing, in_use: Collection[str],
