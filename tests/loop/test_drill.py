@@ -206,7 +206,7 @@ def test_an_own_loop_in_an_encrypted_store(workspace, s3, forked):
     assert verdict(run / "ckpt/a/step-00000010", f"worker.program={script}",
                    "--tolerance", 0.1)[0] == "rough"
     key.unlink()
-    drill(address, code=5)
+    drill(address, "--run", run, code=5)
 
 
 def test_the_sites_of_a_hub_run_on_this_machine(workspace, forked):

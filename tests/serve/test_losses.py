@@ -74,7 +74,7 @@ def test_each_command_of_the_page(root, program, workspace, s3):
     assert models.shown() == shown
 
     key.unlink()
-    viaduct("ckpt drill s3://bucket/first", code=5)
+    viaduct("ckpt drill s3://bucket/first --spec job.yaml", code=5)
     assert "steps 81 to 88" in follow("A lost key")[0]
     assert not any(page.values())
 
