@@ -127,6 +127,9 @@ static void print_torchrun(FILE *f, const struct job_spec *s)
     print_connections(f, s);
     print_lend(f, s);
     print_stops(f, s);
+    for (uint32_t i = 0; i < w->local_count; i++)
+        print_text(f, i ? ", " : ", \"worker_local\": [", w->local[i]);
+    fputs(w->local_count ? "]" : "", f);
     fputs(w->restarts_always ? ", \"restart\": \"always\"" : "", f);
     fputs(w->trusts_command ? ", \"exit_code\": \"command\"" : "", f);
     fprintf(f, ", \"grace_s\": %u", w->grace_s);

@@ -36,15 +36,6 @@ static bool mark_file(const char *path)
     return path && marks_folder() && may_be_in_version(path) && touch(path, "");
 }
 
-/* FNV-1a */
-static uint64_t hash_of(const char *path)
-{
-    uint64_t hash = 0xcbf29ce484222325;
-    for (; *path; path++)
-        hash = (hash ^ (unsigned char)*path) * 0x100000001b3;
-    return hash;
-}
-
 /* The link lets the rank's parent renew the mark until the file is closed. */
 void mark_open(const char *path)
 {

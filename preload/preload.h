@@ -2,10 +2,12 @@
 #ifndef VIADUCT_PRELOAD_H
 #define VIADUCT_PRELOAD_H
 
+#include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
 #include <stdbool.h>
+#include <stddef.h>
 #include <stdint.h>
 #include <string.h>
 #include <sys/stat.h>
@@ -45,6 +47,9 @@ const char *writes_path(void);
 const char *folder_paths(void);
 const char *marks_folder(void);
 const char *opened_folder(void);
+const char *reads_path(void);
+const char *seen_path(void);
+const char *order_folder(void);
 
 /* Tells whether this process is a rank or was started by one. */
 bool is_below_rank(void);
@@ -57,6 +62,9 @@ bool is_cached(void);
 #define SCRATCH __attribute__((cleanup(scratch_free))) char *
 char *scratch_new(void);
 void scratch_free(char **scratch);
+
+/* Returns zeroed pages for munmap, or NULL. */
+char *map_memory(size_t bytes);
 
 /* The library's own calls pass no wrapper. */
 static inline int raw_open(int at, const char *path, int flags)
@@ -74,6 +82,12 @@ static inline int raw_stat(int at, const char *path, struct stat *out, int flags
 /* Returns what follows the folder in an absolute path, or NULL if the path is not in it. */
 const char *path_below(const char *path, const char *folder);
 bool path_is_above(const char *path, const char *folder);
+
+/* Appends a path to a folder's, which may be empty, and resolves "." and ".." by the text. */
+void path_extend(char *folder, const char *path);
+
+/* FNV-1a */
+uint64_t hash_of(const char *path);
 
 /* Writes at most 20 digits and a terminator, and returns the terminator's address. */
 char *put_number(char *out, uint64_t number);
@@ -111,6 +125,9 @@ bool is_inside(int at, const char *path);
 
 /* ---- server.c ---- */
 
+/* Returns a connection to `socket` in that folder, or -1. */
+int connect_in(const char *folder);
+
 /* Reads the answer without its newline. Returns 0, EIO, or EINTR if that is allowed. */
 int server_ask(const char *verb, uint64_t inode, bool interruptible, char *answer, size_t bytes);
 
@@ -132,6 +149,44 @@ void note_write(int fd);
 
 /* Records a rename or a link with that result, which it returns. It keeps errno. */
 int note_new_name(int result, struct name name);
+
+/* ---- reads.c ---- */
+
+/* The letters of the records. A capital says that the program gave a relative path. */
+enum use { USE_READ = 'r', USE_WRITE = 'w', USE_UPDATE = 'u', USE_MISS = 'm' };
+
+/* These keep errno. note_miss takes the result of a call that looks for a path, and returns it. */
+void note_use(enum use use, int at, const char *path);
+int note_miss(int result, int at, const char *path);
+void note_opening(int fd, int at, const char *path, int flags);
+
+bool is_traced(void);
+
+/* Follows no link. False: the path does not fit, or its folder has no name. */
+bool absolute_path(int at, const char *path, char *out, size_t room);
+
+/* Tells whether an absolute path is the kernel's or Python's. The parent leaves out more. */
+bool is_of_machine(const char *path);
+
+/* ---- order.c ---- */
+
+struct listing;
+typedef struct dirent *(*entry_reader)(DIR *stream);
+
+/* Lets a new stream, which may be NULL, follow the common order. It returns the stream. */
+DIR *listing_begin(DIR *stream, int at, const char *name);
+
+/* Returns NULL for a stream that keeps the order of its disk. */
+struct listing *listing_of(DIR *stream);
+
+/* Like readdir. The first call reads the whole folder. */
+struct dirent *listing_next(struct listing *listing, entry_reader read_entry);
+size_t *listing_position(struct listing *listing);
+void listing_rewind(struct listing *listing);
+void listing_end(struct listing *listing);
+
+/* Sorts what scandir has found. It keeps errno. */
+void order_scanned(int at, const char *name, struct dirent **entries, size_t count);
 
 /* ---- marks.c: these ignore a NULL path, and all but the first keep errno ---- */
 

@@ -56,7 +56,7 @@ void *next_function(struct next *next)
     return found;
 }
 
-static char *map(size_t bytes)
+char *map_memory(size_t bytes)
 {
     void *pages = mmap(NULL, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     return pages == MAP_FAILED ? NULL : pages;
@@ -64,7 +64,7 @@ static char *map(size_t bytes)
 
 char *scratch_new(void)
 {
-    return map(SCRATCH_BYTES);
+    return map_memory(SCRATCH_BYTES);
 }
 
 void scratch_free(char **scratch)
@@ -79,7 +79,7 @@ static const char *variable(char *_Atomic *kept, const char *name, const char *s
     const char *value = *kept ? NULL : getenv(name);
     if (value && *value == '/') {
         size_t bytes = strlen(value) + strlen(suffix) + 1;
-        char *copy = map(bytes), *none = NULL;
+        char *copy = map_memory(bytes), *none = NULL;
         if (copy) {
             stpcpy(stpcpy(copy, value), suffix);
             if (!atomic_compare_exchange_strong(kept, &none, copy))
@@ -124,6 +124,24 @@ const char *opened_folder(void)
     return variable(&kept, "VIADUCT_PINNED", "-opened/");
 }
 
+const char *reads_path(void)
+{
+    static char *_Atomic kept;
+    return variable(&kept, "VIADUCT_READS", "/log");
+}
+
+const char *seen_path(void)
+{
+    static char *_Atomic kept;
+    return variable(&kept, "VIADUCT_READS", "/seen");
+}
+
+const char *order_folder(void)
+{
+    static char *_Atomic kept;
+    return variable(&kept, "VIADUCT_ORDER", "");
+}
+
 const char *appends_path(void)
 {
     static char *_Atomic kept;
@@ -161,4 +179,7 @@ __attribute__((constructor)) static void start(void)
     folder_paths();
     marks_folder();
     opened_folder();
+    reads_path();
+    seen_path();
+    order_folder();
 }

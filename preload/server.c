@@ -8,17 +8,22 @@
 #define APPENDS_SLOTS 65536
 #define CALL_PIDFD_OPEN 434 /* on all architectures; older headers lack it */
 
-static bool connect_to_server(int connection)
+int connect_in(const char *folder)
 {
-    int folder = raw_open(AT_FDCWD, server_folder(), O_PATH);
-    if (folder < 0)
-        return false;
+    const int at = raw_open(AT_FDCWD, folder, O_PATH);
+    if (at < 0)
+        return -1;
     /* The folder's own path may be too long for an address. */
     struct sockaddr_un address = {.sun_family = AF_UNIX};
-    stpcpy(put_number(stpcpy(address.sun_path, "/proc/self/fd/"), (uint64_t)folder), "/socket");
-    long rc = TEMP_FAILURE_RETRY(connect(connection, (struct sockaddr *)&address, sizeof address));
-    close(folder);
-    return rc == 0;
+    stpcpy(put_number(stpcpy(address.sun_path, "/proc/self/fd/"), (uint64_t)at), "/socket");
+    int connection = socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0);
+    if (connection >= 0 &&
+        TEMP_FAILURE_RETRY(connect(connection, (struct sockaddr *)&address, sizeof address)) != 0) {
+        close(connection);
+        connection = -1;
+    }
+    close(at);
+    return connection;
 }
 
 static int read_line(int connection, bool interruptible, char *line, size_t bytes)
@@ -46,11 +51,10 @@ int server_ask_and_hold(const char *verb, uint64_t inode, bool interruptible, ch
 {
     char request[32];
     long length = stpcpy(put_number(stpcpy(stpcpy(request, verb), " "), inode), "\n") - request;
-    int error = EIO, connection = socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0);
+    int error = EIO, connection = connect_in(server_folder());
     if (connection < 0)
         return -error;
-    if (connect_to_server(connection) &&
-        TEMP_FAILURE_RETRY(send(connection, request, (size_t)length, MSG_NOSIGNAL)) == length)
+    if (TEMP_FAILURE_RETRY(send(connection, request, (size_t)length, MSG_NOSIGNAL)) == length)
         error = read_line(connection, interruptible, answer, bytes);
     if (error)
         close(connection);

@@ -49,6 +49,30 @@ bool path_is_above(const char *path, const char *folder)
     return *path == '/' && !w.depth && !is_end(*w.unmatched);
 }
 
+void path_extend(char *folder, const char *path)
+{
+    char *end = strcmp(folder, "/") == 0 ? folder : strchr(folder, '\0');
+    for (size_t n = 0; *(path += strspn(path, "/")); path += n) {
+        n = strcspn(path, "/");
+        if (n == 2 && path[0] == '.' && path[1] == '.') {
+            if (end != folder)
+                end = memrchr(folder, '/', (size_t)(end - folder));
+        } else if (n != 1 || path[0] != '.') {
+            *end++ = '/';
+            end = mempcpy(end, path, n);
+        }
+    }
+    stpcpy(end, end == folder ? "/" : "");
+}
+
+uint64_t hash_of(const char *path)
+{
+    uint64_t hash = 0xcbf29ce484222325;
+    for (; *path; path++)
+        hash = (hash ^ (unsigned char)*path) * 0x100000001b3;
+    return hash;
+}
+
 char *put_number(char *out, uint64_t number)
 {
     char *end = out + 1;

@@ -12,6 +12,7 @@
     do                                                                                  \
         fd = is_started() ? (call) : (int)syscall(SYS_openat, at, t.path, flags, mode); \
     while (fd < 0 && try_again(&t, ENXIO));                                             \
+    note_opening(fd, at, path, flags);                                                  \
     note_open(fd, flags);                                                               \
     return fd
 
@@ -30,8 +31,9 @@ static int flags_of(const char *mode)
     return O_WRONLY | O_CREAT | (*mode == 'w' ? O_TRUNC : O_APPEND);
 }
 
-static FILE *noted(FILE *file, int flags)
+static FILE *noted(FILE *file, const char *path, int flags)
 {
+    note_opening(file ? fileno(file) : -1, AT_FDCWD, path, flags);
     if (file && flags != O_RDONLY)
         note_open(fileno(file), flags);
     return file;
@@ -46,7 +48,7 @@ static FILE *open_stream(FILE *(*next)(const char *, const char *), const char *
     do
         file = next(t.path, mode);
     while (!file && try_again(&t, ENXIO));
-    return noted(file, t.open_flags);
+    return noted(file, path, t.open_flags);
 }
 
 /* A failed freopen closes the stream, so there is only one try. */
@@ -59,7 +61,7 @@ static FILE *reopen_stream(FILE *(*next)(const char *, const char *, FILE *), co
     file = next(t.path, mode, file);
     if (!file && has_failed)
         errno = EIO;
-    return noted(file, t.open_flags);
+    return noted(file, path, t.open_flags);
 }
 
 static int truncate_file(int (*next)(const char *, off_t), const char *path, off_t bytes)

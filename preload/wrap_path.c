@@ -10,7 +10,6 @@
         return NEXT(name)(__VA_ARGS__);    \
     }
 
-PLAIN(int, faccessat, (int at, const char *path, int mode, int flags), at, path, mode, flags)
 PLAIN(int, eaccess, (const char *path, int mode), path, mode)
 PLAIN(int, euidaccess, (const char *path, int mode), path, mode)
 PLAIN(int, chdir, (const char *path), path)
@@ -55,10 +54,16 @@ PLAIN(ssize_t, __readlinkat_chk, (int at, const char *path, char *out, size_t by
 XATTR_FAMILY()
 XATTR_FAMILY(l)
 
+WRAPPER(int, faccessat, int at, const char *path, int mode, int flags)
+{
+    OWN(path, -1);
+    return note_miss(NEXT(faccessat)(at, path, mode, flags), at, path);
+}
+
 WRAPPER(int, access, const char *path, int mode)
 {
     OWN(path, -1);
-    return is_started() ? NEXT(access)(path, mode)
+    return is_started() ? note_miss(NEXT(access)(path, mode), AT_FDCWD, path)
                         : (int)syscall(SYS_faccessat, AT_FDCWD, path, mode);
 }
 
@@ -144,6 +149,7 @@ static void copy_letters(char *pattern, const char *own, int suffix_bytes)
         int fd = NEXT(name)(own_path ? own_path : __VA_ARGS__); \
         if (fd >= 0)                                            \
             copy_letters(pattern, own_path, suffix_bytes);      \
+        note_opening(fd, AT_FDCWD, pattern, O_WRONLY);          \
         note_open(fd, O_RDWR | (flags));                        \
         return fd;                                              \
     }

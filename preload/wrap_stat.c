@@ -61,7 +61,7 @@ static bool shows_root(const char *path, int flags)
     for (int changes = 0, before = errno; changes < CHANGES_MAX; changes++) {                     \
         if ((call) != 0) {                                                                        \
             if (!shows_root(path, flags))                                                         \
-                return -1;                                                                        \
+                return note_miss(-1, at, path);                                                   \
             path = "/";                                                                           \
             errno = before;                                                                       \
             continue;                                                                             \

@@ -62,6 +62,8 @@ void note_write(int fd)
 
 int note_new_name(int result, struct name name)
 {
+    if (result == 0)
+        note_use(USE_WRITE, name.at, name.path);
     if (result < 0 || !writes_path())
         return result;
     const int before = errno;

@@ -153,7 +153,7 @@ PATCHES: dict[str, Patch] = {
         "`deepspeed` starts only this rank",
         "long/test_world_tools.py::test_deepspeed_starts_one_rank"),
     "torch.utils.data.distributed:DistributedSampler.__init__": Patch(
-        "tells when a program takes LOCAL_RANK for its share of the samples",
+        "tells when a program takes LOCAL_RANK for its share of the samples; compares their number",
         "world/test_entry_tools.py::test_a_sampler_for_the_local_rank_gets_a_notice"),
     **dict.fromkeys(LIGHTNING_DEVICES, Patch(
         "`devices` counts the GPUs of all sites",

@@ -1,126 +1,144 @@
-"""Which files of an unchanged program are compared, and which of them an error names."""
+"""The rules by which the sites compare files and arguments. test_equal_runs.py has whole runs."""
 import contextlib
-import math
 import os
 import random
+import subprocess
+import sys
 
 import pytest
 from world.trees import write
 
-from viaduct.world.equal import differences, inputs, mentions, probes
-from viaduct.world.equal.survey import Began, Surveyor, of_arguments
+from viaduct.world.entry import preload
+from viaduct.world.equal import arguments, differences, listings, probes, trace
+from viaduct.world.equal.digests import Digests
+from viaduct.world.equal.places import CACHE, IGNORED, INPUT, Places, existing
 from viaduct.world.folder.program import missing
 
-PROJECT = {
-    "train.py": "from models import net\nopen('vocab.txt'), main(config_path='conf')\n"
-                "open('results.json', 'w'), exists(f'stop-{n}.flag'), Path('cache')  # 'old.txt'",
-    "models/net.py": "from . import (\n    layers as x)", "models/layers.py": "1\n",
-    "a.yaml": "base: b.yaml\nlog_dir: curves\nfirst: saves/a.pt", "b.yaml": "data_dir: corpus",
-    **dict.fromkeys(["conf/x/c.yaml", "corpus/0.txt", "vocab.txt", "old.txt", "results.json",
-                     "curves/0", "saves/a.pt", "init.pt", "cache/0", "unused.py"], "1")}
-ARGS = ["--config", "a.yaml", "--init=init.pt", "--resume", "saves/a.pt", "saves", ".", "/proc"]
-MISMATCH = "the calls do not match"
+DIGESTS = Digests(b"key")
 
 
 @pytest.fixture
-def compare(tmp_path, monkeypatch):
-    def compare(changes, args=ARGS, began_s=math.inf):
-        """changes and args: of site b."""
-        surveys = []
-        for site, files, words in ("a", PROJECT, ARGS), ("b", {**PROJECT, **changes}, args):
-            folder = tmp_path / site
-            write(folder, {name: text for name, text in files.items() if text})
-            (folder / "corpus/link").symlink_to("../saves/a.pt")
-            monkeypatch.chdir(folder)
-            python = ["/venv/bin/python3"] * (site == "b")
-            found = Surveyor([*python, f"{folder}/train.py", *words], f"{folder}/saves",
-                             Began(began_s, began_s), differences.MENTIONED).found
-            surveys.append(differences.decode(differences.encode(found)))
-        return list(differences.between("ab", *surveys))
-    return compare
+def places(tmp_path, monkeypatch):
+    def places(site, command, **environ):
+        write(tmp_path / site, ["data/x", "mnt/x", "src/train.py"])
+        monkeypatch.chdir(tmp_path / site)
+        monkeypatch.setenv("HOME", f"/home/{site}")
+        return Places(command.split(), "out", ["mine"], environ)
+    return places
 
 
-@pytest.mark.parametrize("name", ["train.py", "models/layers.py", "a.yaml", "b.yaml", "init.pt",
-                                  "conf/x/c.yaml", "vocab.txt", "corpus/0.txt"])
-def test_an_input_that_differs_is_named(compare, name):
-    text = differences.notice(compare({name: "2"}))
-    assert f": {name.removesuffix('/0.txt')} differs between site a and site b" in text
-    assert ";" not in text
+@pytest.mark.parametrize(("path", "kind"), [
+    *((path, INPUT) for path in ["data/x", "cache/x", "run/x", ".data/x", "/mnt/x", "/tmp/named/x",
+                                 "/home/a/data/x", "/opt/ml/input/x"]),
+    *((path, CACHE) for path in ["/tmp/x", "/dev/shm/x", "/home/a/.cache/huggingface/x", "/hf/x",
+                                 ".cache/x", "/c/x"]),
+    *((path, IGNORED) for path in ["/etc/hosts", "/usr/share/x", "/home/a/.aws/config", "out/x",
+                                   "/home/a/.bashrc", "mine/x", "mine", ".env", ".git/HEAD",
+                                   "/opt/conda/lib/python3.9/os.py", "/tmp/torchinductor_a/x",
+                                   "mnt/x"])])
+def test_the_place_of_a_file_decides_what_a_difference_means(places, path, kind):
+    own = places("a", "src/train.py /tmp/named --resume out/x --tmp /tmp --cache_dir /c "
+                 "--tokenizer data/x --token_file mnt/x", HF_HOME="/hf")
+    assert own.kind(os.path.abspath(path)) == kind
 
 
-@pytest.mark.parametrize("name", ["init.pt", "conf/x/c.yaml", "corpus/0.txt"])
-def test_an_input_that_a_site_lacks_is_named(compare, name):
-    text = differences.notice(compare({name: None, "corpus/.keep": "1"}))
-    assert f"site a has {name}, which site b lacks" in text
+@pytest.mark.parametrize(("path", "wanted"), [
+    ("mnt/x", "a/data/x"), ("other/x", "a/other/x"), ("../near/x", "near/x"), ("/srv/x", "/srv/x"),
+    ("/home/b/x", "/home/a/x"), ("/copy/util.py", "a/src/util.py"), ("out/x", "a/out/x")])
+def test_a_path_has_its_counterpart_at_another_site(places, tmp_path, path, wanted):
+    roots = places("a", "src/train.py --data data").roots
+    own = places("b", "/venv/python3 /copy/train.py --data=mnt")
+    paths = own.at(roots, os.path.abspath(path), not os.path.isabs(path))
+    assert existing(paths, bool) == [str(tmp_path / wanted)]
 
 
-def test_outputs_and_other_files_may_differ(compare):
-    names = "old.txt results.json curves/0 cache/1 unused.py corpus/a.log corpus/.index".split()
-    assert not differences.notice(compare({**dict.fromkeys(names, "2"), "conf/job.yaml":
-                                           "viaduct: v1", "models/layers.py": "1\r\n"}))
+@pytest.mark.parametrize(("words", "options"), [
+    ("train.py --amp --scale=1 --model org/m --data mnt", []),
+    ("apptainer exec image python3 /run/train.py --model org/m --scale 1 --amp", []),
+    ("train.py --data /not/yet --model org/m --scale 1 --amp --init mnt/*.pt", []),
+    ("train.py --data data --model org/n --scale 1 --amp", ["--model"]),
+    ("train.py --data data --model org/m --amp", ["--scale"]),
+    ("train.py --data data --model org/m --scale 1", ["--amp"]),
+    ("train.py --data data --model org/m --scale 1 --amp lr=-1", ["lr"])])
+def test_arguments_may_differ_only_in_paths(places, words, options):
+    a, b = ({name: "" if name in each.path_values else DIGESTS.of_text(value)
+             for name, value in each.values.items()}
+            for each in (places("a", "train.py --data data --model org/m --scale 1 --amp"),
+                         places("b", words)))
+    assert sorted({option for own, other in ((a, b), (b, a)) for option in arguments.differing(
+        own, {DIGESTS.of_text(name): value for name, value in other.items()}, DIGESTS.of_text)
+    }) == options
 
 
-def test_the_folder_is_not_compared(compare):
-    assert compare({"saves/a.pt": "22", "saves/b.pt": "2"}) == []
+@pytest.mark.parametrize(("other", "verdict"), [
+    ({}, differences.STOP), ({"written_ns": 5}, differences.STOP),
+    ({"written_ns": 15}, differences.WATCH), ({"is_open": True}, differences.LATER),
+    ({"is_edited": True}, differences.NOTHING),
+    ({"is_edited": True, "has_read": True}, differences.STOP)])
+def test_a_change_at_the_other_site_counts_only_if_a_read_follows(other, verdict):
+    side = differences.Side("x", INPUT, 1, False, 0, False, False)
+    assert differences.of_read(side._replace(has_read=True), side._replace(**other), 10,
+                               False) == verdict
 
 
-def test_a_download_that_is_under_way_gets_no_notice(compare):
-    assert not differences.notice(compare({"corpus/1.txt": "1"}, began_s=0))
+def test_a_digest_depends_on_the_key(tmp_path):
+    write(tmp_path, {"small": "1", "large": "1" * (2 << 20)})
+    for path in map(str, tmp_path.iterdir()):
+        assert DIGESTS.of_file(path, 0) == Digests(b"key").of_file(path, 0)
+        assert DIGESTS.of_file(path, 0) != Digests(b"other").of_file(path, 0)
 
 
-@pytest.mark.parametrize("is_restart", [False, True])
-@pytest.mark.parametrize("is_received", [False, True])
-def test_only_what_the_program_may_have_written_is_excused(tmp_path, monkeypatch, is_restart,
-                                                           is_received):
-    monkeypatch.chdir(tmp_path)
-    write(tmp_path, {"run/state/job": "1", "conf.json": "1", inputs.RECEIVED_FILE: "1"})
-    os.utime("run/state/job", (1, 1))
-    os.utime(inputs.RECEIVED_FILE, ns=(0, os.stat("conf.json").st_ctime_ns * is_received))
-    found, = Surveyor(["train", "--config=conf.json"], "",
-                      inputs.began(tmp_path / "run", is_restart), differences.READ).found.values()
-    assert found.is_new == (is_restart and not is_received)
+def test_entries_that_rank_0_lacks_follow_by_name():
+    order = [DIGESTS.of_text(name) for name in "cxa"]
+    assert listings.places_of([b"a", b"e", b".", b"c", b"d"], order, DIGESTS.of_bytes) == (
+        [2, 4, 0, 1, 3], False)
 
 
-@pytest.mark.parametrize("text", "12")
-def test_an_argument_may_have_another_path(compare, text):
-    found = compare({"init.pt": None, "mnt/x.pt": text}, ["--init", "mnt/x.pt", *ARGS[:2]])
-    assert [each.path for each in found] == ["init.pt"] * (text == "2")
+def test_the_library_records_each_path_once(tmp_path):
+    given = []
+    own = trace.Trace(str(tmp_path / "reads"), given.append)
+    long = "/".join(["x" * 200] * 3)
+    write(tmp_path, ["a", long])
+    env = {trace.VARIABLE: str(tmp_path / "reads")}
 
+    def records(code):
+        subprocess.run([sys.executable, "-S", "-c", code], cwd=tmp_path, check=True,
+                       env={**env, **preload.variables(env)})
+        given.clear()
+        own.pump()
+        return [(use, os.path.relpath(path, tmp_path), is_relative)
+                for use, _, path, is_relative in trace.decode("".join(given))
+                if path.startswith(f"{tmp_path}/") and "venv" not in path]
 
-@pytest.mark.parametrize(("words", "differs"), [
-    ("train.py --data corpus --scale 1", False), ("train.py --data /mnt/c --scale 1", False),
-    ("apptainer exec image python3 /run/train.py --data corpus --scale 1", False),
-    ("train.py --data corpus --scale 4", True), ("train.py --data corpus --scale 1 --amp", True)])
-def test_arguments_may_differ_only_in_paths(words, differs):
-    a, b = (differences.decode(differences.encode({differences.ARGUMENTS: of_arguments(each)}))
-            for each in (["train.py", "--data", "corpus", "--scale", "1"], words.split()))
-    assert bool(differences.arguments_notice("ab", a, b)) == differs
-    assert not differences.arguments_notice("ab", a, {})    # as from release 0.4.0
-
-
-@pytest.mark.parametrize("name", ["stop-3.flag", "cache/done.txt"])
-def test_only_a_fitting_error_blames_a_file(compare, name):
-    found = compare({name: "1"}, began_s=0)
-    assert f"site b has {name}, which site a" in differences.likely_cause(found, MISMATCH, "")
-    assert name in differences.likely_cause(found, "AssertionError", f"assert exists('{name}')")
-    assert not differences.likely_cause(found, "out of memory", 'File "train.py"')
-    assert not differences.likely_cause([], MISMATCH, "")
+    assert records(f"import os; open('a'), open('.//a'), open('{tmp_path}/{long}', 'r+'), "
+                   "open('b', 'w'), os.path.exists('c'), os.access('d', 0)") == [
+        ("r", "a", True), ("u", long, False), ("r", long, False), ("w", "b", True),
+        ("m", "c", True), ("m", "d", True)]
+    assert records("open('a')") == []
+    own.watch([f"{tmp_path}/a"])
+    assert [len(records(code)) for code in ("", "", "open('a')")] == [1, 0, 1]
 
 
 def test_fuzzed_messages_are_refused_or_harmless():
     rng = random.Random(os.environ.get("VIADUCT_TEST_SEED", "1"))
-    survey = {"a": differences.Found("a", "1", 2, False, "1 files", ["b"])}
     probe = probes.Probe("a", 1, 1, {"lr": "1"}, "a", 0.1, [1.0], [1.0, 2.0, 3.0, 4.0])
     odd = [b"", b"0", b"null", b"NaN", b"e999", b"[" * 2000, b"[]", b"{}", b'"', b"\0", b"\xff"]
+    own = Places(["train.py"], None, [], {})
+    sorter = listings.Sorter(own, DIGESTS, own.roots, lambda *_: ([], {}))
+
+    def nonempty(found):
+        if not found:
+            raise ValueError
+        return found
+
     for good, decode, use in (
-            (differences.encode(survey), differences.decode,
-             lambda found: differences.notice(list(differences.between("ab", survey, found)))),
+            (b"R 12 /data/__pycache__/a.cpython-39.pyc\0",
+             lambda data: nonempty(list(trace.decode(os.fsdecode(data)))),
+             lambda found: own.at(own.roots, *found[0][2:]) + [own.kind(found[0][2])]),
+            (b"R/data\0b\0a\0", lambda data: nonempty(sorter.answer(data)), len),
             (probes.encode(probe), probes.decode,
              lambda found: list(probes.notices("ab", probe, found))),
-            (b"0123456789abcdef\0a/b\0<script>/c", missing.answer, len),
-            (PROJECT["train.py"].encode(), bytes.decode,
-             lambda text: [*mentions.in_file("a.py", text), *mentions.in_file("a.yaml", text),
-                           *mentions.in_arguments(text.split())])):
+            (b"0123456789abcdef\0a/b\0<script>/c", missing.answer, len)):
         accepted = []
         for _ in range(2000):
             at = rng.randrange(len(good))

@@ -1,4 +1,9 @@
 """Whole runs of unchanged programs whose sites differ, or lack a file."""
+import os
+import shutil
+import tempfile
+from pathlib import Path
+
 import harness
 import pytest
 from world.runs import World
@@ -49,7 +54,20 @@ if os.path.exists("best.pt"):
 dist.barrier()
 """)
     text = world.failed()
-    assert "calls do not match" in text and "site a has best.pt, which site b lacks" in text
+    assert "calls do not match" in text and "site b has looked in vain for best.pt" in text
+
+
+@pytest.mark.parametrize("lengths", [(8, 8), (8, 6)])
+def test_samplers_must_have_data_of_one_length(workspace, forked, lengths):
+    world = world_of(workspace, GROUP + f"""
+rank or torch.utils.data.DistributedSampler(range(3))
+torch.utils.data.DistributedSampler(range(rank + 1), 1, 0)
+torch.utils.data.DistributedSampler(range({lengths}[rank]))
+""")
+    if lengths[0] == lengths[1]:
+        assert not world.completed().get("notices")
+    else:
+        assert "train.py:7 has 8 samples at site a, and 6 at site b" in world.failed()
 
 
 @pytest.mark.parametrize(("line", "path"), [
@@ -96,18 +114,6 @@ open(here / "words.txt")
     assert not world.notices("script_outdated")
 
 
-def test_a_joined_site_with_other_arguments_gets_a_notice(workspace):
-    world = world_of(workspace, f"""import pathlib, time
-while not pathlib.Path("{workspace}/go").exists():
-    time.sleep(0.05)""", "--scale", "4", hub=True, accept=["files_differ"])
-    run, sites = world.start(), [world.join("a"), world.join("b", "worker.args=[--scale, '1']")]
-    world.wait_for(lambda: world.notices("files_differ"))
-    (workspace / "go").touch()
-    world.ends(run)
-    assert not any(each.wait(world.patience_s) for each in sites)
-    assert "other arguments at site b than at site a" in world.notices("files_differ")[0]
-
-
 def test_shards_tensor_parallelism_and_uneven_inputs_get_no_notice(workspace, forked):
     world = world_of(workspace, GROUP + """
 from torch.distributed.fsdp import fully_shard
@@ -127,3 +133,117 @@ for epoch in range(2):
         train(model, 1 + 2 * rank)
 """)
     assert not [each for each in world.completed().get("notices", []) if "differ" in each["kind"]]
+
+
+# ---- what the ranks read; this program needs no torch ----
+READING = Path(__file__).with_name("reading.py")
+LARGE = "0" * (20 << 20)
+
+
+def reading(workspace, code, a, b, *args, worker=(), **keys):
+    world = World(workspace, READING, *args, worker={"env": {"CODE": code}, **dict(worker)}, **keys)
+    write(world.site("a"), a)
+    write(world.site("b"), b)
+    return world
+
+
+def kinds(report):
+    return sorted(each["kind"] for each in report.get("notices", []) if "differ" in each["kind"])
+
+
+def test_a_difference_at_the_start_stops_the_run_before_a_save(workspace):
+    world = reading(workspace, "read('da' + 'ta/x'); first_step(); write('saved', '')",
+                     {"data/x": "1"}, {"data/x": "2"})
+    text = world.failed()
+    assert "data/x differs between site a and site b" in text
+    assert "`worker: {local: [data/x]}`" in text
+    assert not list(workspace.glob("sites/*/saved"))
+
+
+@pytest.mark.parametrize(("code", "a", "b", "named"), [
+    pytest.param("first_step(); RANK == 2 and open('x', 'r+')", {"x": LARGE + "0" * 9000},
+                 {"x": LARGE[:-20000] + "1" + LARGE[-28999:]}, "x differs", id="one byte, late"),
+    pytest.param("import sys; sys.path.append(''); first_step(); import late",
+                 {"late.py": "A = 1"}, {"late.py": "A = 2"}, "late.py differs", id="late import"),
+    pytest.param("read('x'); first_step(); RANK or write('x', '2'); barrier(); read('x')",
+                 {"x": "1"}, {"x": "1"}, "written it only at site a", id="read again"),
+    pytest.param("RANK == 2 and write('x', '2'); barrier(); RANK or read('x')",
+                 {"x": "1"}, {"x": "1"}, "written it only at site b", id="read by rank 0"),
+    pytest.param("os.path.exists('x') and read('x'); first_step()", {"x": "1"}, {},
+                 "site b has looked in vain for x, which site a has read", id="optional"),
+    pytest.param("os.path.isdir('m') or exit('the library has its own words')", {"m/x": "1"}, {},
+                 "site b has looked in vain for m, which site a has", id="any error")])
+def test_the_run_does_not_complete(workspace, code, a, b, named):
+    assert named in reading(workspace, code, a, b, ranks=(1, 2)).failed()
+
+
+def test_a_correct_program_gets_no_notice_also_after_a_restart(workspace):
+    files = {"state": "1", "updated": "x", "shards/meta": "1", "crlf.yaml": "a\n"}
+    a, b = ({**files, f"shards/{site}": site, **dict.fromkeys(
+        ["mine/x", "log", ".env", ".git/index", "venv/pyvenv.cfg", "venv/share/x", "unread"], site)}
+            for site in "ab")
+    world = reading(workspace, """
+import glob, signal
+if not START:
+    read('state'), barrier(), RANK or write('state', 'later')
+    write('draft', str(RANK)), os.rename('draft', 'made')
+    with open('updated', 'r+') as file:
+        file.write(str(RANK))
+    os.mkdir('new'), write('new/x', str(RANK)), os.rename('new', 'moved')
+open('log', 'a').write('x')
+for name in 'made updated moved/x log mine/x .env .git/index venv/share/x crlf.yaml'.split():
+    read(name)
+[read(path) for path in ('shards/a', 'shards/b', 'shards/meta') if os.path.exists(path)]
+first_step()
+START or not RANK or os.kill(os.getpid(), signal.SIGKILL)
+""", a, {**b, "crlf.yaml": "a\r\n"}, worker={"local": ["mine"]}, saves="out", resume_args=[])
+    assert kinds(world.completed()) == []
+    assert (world.site("b") / "log").read_text() == "bxx"
+
+
+@pytest.mark.parametrize("code", ["read('.cache/x')", "RANK or read('x')"])
+def test_a_cache_and_a_file_of_rank_0_are_only_information(workspace, code):
+    a, b = (dict.fromkeys(["x", ".cache/x"], site) for site in "ab")
+    assert kinds(reading(workspace, code, a, b).completed()) == ["files_may_differ"]
+
+
+def test_all_ranks_list_in_the_order_of_rank_0(workspace):
+    world = reading(workspace, """
+import ctypes, subprocess
+found = ctypes.POINTER(ctypes.c_void_p)()
+count = ctypes.CDLL(None).scandir(b'data', ctypes.byref(found), None, None)
+scanned = [ctypes.string_at(found[i] + 19).decode() for i in range(count)]
+assert [name for name in scanned if name[0] != '.'] == os.listdir('data')
+assert os.listdir(fd := os.open('data', os.O_RDONLY)) == os.listdir(fd) == os.listdir('data')
+assert subprocess.check_output(['ls', '-U', 'data'], text=True).split() == os.listdir('data')
+print(list(os.walk('data')))
+""", {}, {}, ranks=(1, 2))
+    names = [f"{folder}/{file}" for folder in range(40) for file in "xyz"]
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as disks:      # it lists by age
+        for site, step in ("a", 1), ("b", -1):
+            write(Path(disks, site), (names[50:] + names[:50])[::step])
+            (world.site(site) / "data").symlink_to(f"{disks}/{site}")
+        assert os.listdir(f"{disks}/a") != os.listdir(f"{disks}/b")
+        world.completed()
+        wanted = str(list(os.walk(f"{disks}/a"))).replace(f"{disks}/a", "data")
+    assert all(wanted in world.output(*rank) for rank in (("a", 0), ("b", 0), ("b", 1)))
+
+
+@pytest.mark.parametrize(("words", "text", "named"), [
+    ("--model, org/m, --data=mnt", "1", ""),
+    ("--data, mnt, --model, org/m", "2", "data/x differs between site a and site b, where it is"),
+    ("--data, mnt, --model, org/n", "1", "they differ in --model")])
+def test_a_joined_site_may_override_only_a_path(workspace, words, text, named):
+    code = "import sys; read(('mnt' if 'mnt' in str(sys.argv) else 'data') + '/x')"
+    program = workspace / "work/src/reading.py"
+    program.parent.mkdir(parents=True)
+    shutil.copy(READING, program)
+    world = World(workspace, program, "--data", "data", "--model", "org/m", hub=True,
+                  worker={"env": {"CODE": code}})
+    write(workspace / "sites", {"a/data/x": "1", "b/mnt/x": text})
+    run, sites = world.start(), [world.join("a"), world.join("b", f"worker.args=[{words}]")]
+    report = world.ends(run, *(3, "failed") * bool(named))
+    for each in sites:
+        each.wait(world.patience_s)
+    assert kinds(report) == ["files_differ"] * bool(named)
+    assert named in " ".join(world.notices("files_differ"))

@@ -67,7 +67,7 @@ def test_a_later_version_has_only_its_own_notices(workspace):
                       for each in harness.report(world.dir)["notices"]
                       if "version" in each and not each.get("resolved"))
 
-    world = with_home(workspace, "b")
+    world = with_home(workspace, "b", accept=["files_differ"])
     run, b = world.start(), world.join("b")
     world.saved()
     (world.code / "words.py").write_text("NAME = mistyped\n")

@@ -13,7 +13,7 @@ from world.test_versions import _image
 
 from viaduct.world.entry import preload
 from viaduct.world.entry.command import HOOK
-from viaduct.world.equal.mentions import CODE, CONFIGURATION
+from viaduct.world.equal.digests import TEXT
 from viaduct.world.folder.live import writers
 from viaduct.world.parent.open_marks import LOOK_S, OpenMarks
 from viaduct.world.version import pinned, reading, written
@@ -108,9 +108,8 @@ def test_each_rank_and_start_imports_what_the_program_has_written(tmp_path, is_p
         "for name in 'a.yaml', 'progress.json': pathlib.Path(name).write_text('own')",
         reads])) == right
     assert second(reads) == right
-    assert not pinned.changed_in_start(pins)
     pins, restarted = site.rank(is_preloaded)
-    assert not pins.edited and not pinned.doubt("run", ["train.py"], None)
+    assert not pins.edited
     assert restarted(reads) == right
     site.write({"hand.py": NEW})
     printed, said = restarted("import hand; print(hand.NAME)")
@@ -276,7 +275,7 @@ def test_the_programs_write_replaces_an_edit_that_an_apply_has_tried(tmp_path):
 
 @pytest.mark.parametrize("is_preloaded", [True, False])
 def test_only_files_that_a_version_can_hold_leave_a_mark(tmp_path, is_preloaded):
-    names = [f"a{suffix}" for suffix in CODE + CONFIGURATION]
+    names = [f"a{suffix}" for suffix in TEXT]
     others = ["a.pt", "py", "data/a.json"]
     (tmp_path / "data").mkdir()
     pins, run = Site(tmp_path).rank(is_preloaded)
@@ -358,7 +357,7 @@ def test_a_restart_keeps_what_each_site_has_generated(workspace):
 
 
 @pytest.mark.full
-def test_an_edit_during_a_tool_that_reaches_one_site_gets_a_notice(workspace):
+def test_an_edit_during_a_tool_that_reaches_one_site_stops_the_run(workspace):
     local = {"name": "a", "via": "local", "ranks": 1, "threads": 1,
              "door": f"127.0.0.1:{harness.free_ports(1)[0]}"}
     script = generator(workspace)
@@ -366,5 +365,6 @@ def test_an_edit_during_a_tool_that_reaches_one_site_gets_a_notice(workspace):
     world = World(workspace, script, "0", coordinator={"door": "a"},
                   sites=[local, {"name": "b", "via": "join", "ranks": 1, "threads": 1}])
     for process in world.start(), world.join("b"):
-        world.ends(process)
-    assert "tool.py differs between site a and site b" in str(world.notices("files_differ"))
+        world.wait_for(lambda process=process: process.poll() is not None)
+    assert harness.report(world.dir)["status"] == "failed"
+    assert ".py differs between site a and site b" in str(world.notices("files_differ"))

@@ -395,7 +395,6 @@ def test_a_program_reads_its_version(tmp_path, monkeypatch, program):
     monkeypatch.chdir(tmp_path)
     argv = [str(tmp_path / program), "word"]
     assert not pinned.pin("run", argv, None, str(state)).edited
-    assert not pinned.doubt("run", argv, None)
     (failed := tmp_path / "run/state/versions/5/state").mkdir(parents=True)
     (failed / "configuration").write_bytes(
         _image("viaduct-configuration-1", 1, {**settings, "tried.json": "50"}))
@@ -404,7 +403,6 @@ def test_a_program_reads_its_version(tmp_path, monkeypatch, program):
     for name, text in edits.items():
         (tmp_path / name).write_text(text)
     (tmp_path / "gone.py").unlink()
-    assert pinned.doubt("run", argv, None).startswith("progress.json has changed")
     argv, variables = pinned.command(argv, pinned.pin("run", argv, None, str(state)), str(state))
     (tmp_path / "sitecustomize.py").write_text(
         "from viaduct.world.version import reading\nreading.install()\n")

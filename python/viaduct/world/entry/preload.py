@@ -1,4 +1,4 @@
-"""Gives a program the library that sees its writes, and waits for files on their way. No torch."""
+"""Gives a program the library that sees its opens, and waits for files on their way. No torch."""
 from __future__ import annotations
 
 import os
@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from .. import channel
+from ..equal import trace
 from ..version import written
 
 PATHS = "VIADUCT_FOLDER_PATHS"
@@ -44,7 +45,7 @@ def _with_resolved(paths: str) -> str:
 
 def variables(environ: Mapping[str, str]) -> dict[str, str]:
     """Returns the variables to change. There are none if the library is not needed or missing."""
-    path = library() if environ.get(PATHS) or environ.get(written.VARIABLE) else None
+    path = library() if any(map(environ.get, (PATHS, written.VARIABLE, trace.VARIABLE))) else None
     name = _name_for_loader(path, environ.get(channel.VARIABLE)) if path else None
     if not name:
         return {}

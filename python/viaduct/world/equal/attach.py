@@ -4,13 +4,17 @@ from __future__ import annotations
 import atexit
 import contextlib
 import os
+import re
 import threading
+import traceback
+from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import Callable
+from typing import Any, Callable
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from ... import patches
 from ...common import settings
 from ...common.messages.mail import Mail
 from ...common.messages.place import Place
@@ -23,6 +27,8 @@ from .probes import Probe
 from .training import Training
 
 TURN_S = 1.0
+SAMPLER = "sampler"     # a request that inputs.py serves
+SAMPLERS_OF_CALL_MAX = 4
 
 _trainings: list[Training] = []     # one in the first rank of each site
 
@@ -63,6 +69,28 @@ def _compare_training(place: Place, mail: Mail) -> None:
     atexit.register(finish)
 
 
+def _compare_samplers(place: Place) -> None:
+    """Also finds other data that no trace shows, such as a stream or a shorter listing."""
+    counts = Counter[str]()
+
+    def new_sampler(original: Callable[..., None], sampler: Any, *given: Any, **named: Any) -> None:
+        original(sampler, *given, **named)
+        if sampler.num_replicas != place.size:
+            return
+        # One rank may make more samplers than another, so the calls identify a sampler.
+        frames = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_stack(None)]
+        calls = " ".join(f"{os.path.basename(file)}:{line}" for file, line in frames)
+        counts[calls] += 1
+        if counts[calls] <= SAMPLERS_OF_CALL_MAX:
+            where = next((f"{os.path.basename(file)}:{line}" for file, line in frames
+                          if not re.search(r"-packages/|/viaduct/(world|patches)", file)),
+                         "the program")
+            with contextlib.suppress(channel.Refused):
+                channel.ask(SAMPLER, calls=calls, where=where, length=len(sampler.dataset))
+
+    patches.wrap("torch.utils.data.distributed:DistributedSampler.__init__", new_sampler)
+
+
 def attach(place: Place, mail: Callable[[], Mail]) -> None:
     """Once, when the process becomes a rank."""
     if channel.VARIABLE not in os.environ or "VIADUCT_RUN" not in os.environ:
@@ -75,6 +103,7 @@ def attach(place: Place, mail: Callable[[], Mail]) -> None:
     imported.tell(has_stepped=False)
     if is_first and len(place.sites) > 1:
         _compare_training(place, mail())
+        _compare_samplers(place)
     has_stepped = False
 
     def after_step(optimizer: object, *_: object) -> None:

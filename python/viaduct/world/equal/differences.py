@@ -1,125 +1,129 @@
-"""Compares the files of two sites, and puts the result into words. Pure."""
+"""Decides what a difference between two sites means, and puts it into words. Pure."""
 from __future__ import annotations
 
 import json
 import os
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
-from ...common.messages.mail import BODY_BYTES_MAX
+from .places import IGNORED, INPUT
 
-# How surely the program reads a path. Only the lack of a NEEDED one gets a notice.
-MENTIONED, READ, NEEDED = range(3)
-BESIDE = "beside "      # begins the key of a second file that a word may mean
-ARGUMENTS = "the arguments"     # the key of an entry whose members stand for the words
+STOP, INFORMATION = "files_differ", "files_may_differ"      # kinds of notice
+NOTHING, WATCH, LATER = "", "watch", "later"
+BEFORE_START = 1    # as the time of a write
 SHOWN_MAX = 3
-# The ranks have taken different ways, have built different models, or have found no samples.
-_PARTED = re.compile(r"calls do not match|WorldLost.* has ended|viaduct: .*Timed out after"
-                     r"|expects same model|appears not to match|num_samples=0")
+_REMEDY = "If that is on purpose, add `worker: {{local: [{}]}}` to the spec"
 
 
-class Found(NamedTuple):
-    """A file or a folder that the program names."""
+class Side(NamedTuple):
+    """What one site knows of a path."""
 
-    path: str
-    digest: str
-    weight: int
-    is_new: bool    # the program may have written it
-    amount: str     # such as "3 files"
-    members: list[str] | None = None    # of a small folder
-
-
-Survey = Mapping[str, Found]
+    shown: str
+    kind: int           # of places.py
+    size_bytes: int
+    has_read: bool      # the present content
+    written_ns: int     # when its program first wrote the path, or 0
+    is_edited: bool     # something else has changed it during this start
+    is_open: bool       # for writing
 
 
 class Difference(NamedTuple):
-    path: str
-    text: str
-    weight: int
-    is_new: bool
+    """Both pairs have the site with the lower number first."""
+
+    sites: Sequence[str]
+    sides: Sequence[Side]
 
 
-def encode(survey: Survey) -> bytes:
-    return json.dumps(survey).encode()
+def of_read(own: Side, other: Side, read_ns: int, is_first_site: bool) -> str:
+    """Judges a file that this site has read. Both times are by this site's clock.
+
+    The disk of rank 0's site stands for torchrun's shared disk. So what only that site reads
+    gives torchrun's result, whatever lies at the other sites.
+    """
+    if IGNORED in (own.kind, other.kind) or own.written_ns or not own.has_read:
+        return NOTHING
+    if other.written_ns > read_ns:
+        return WATCH    # a further read would miss that write
+    if other.is_open:
+        return LATER
+    if other.is_edited and not other.has_read:
+        return NOTHING
+    matters = not is_first_site or other.has_read or other.written_ns
+    return STOP if matters and own.kind == other.kind == INPUT else INFORMATION
 
 
-def decode(data: bytes | bytearray) -> Survey:
-    """Raises ValueError."""
-    try:
-        survey = {key: Found(*each) for key, each in json.loads(data[:BODY_BYTES_MAX]).items()}
-        if all(list(map(type, each[:-1])) == [str, str, int, bool, str]
-               and (each.members is None or {type(name) for name in each.members} <= {str})
-               for each in survey.values()):
-            return survey
-    except (TypeError, AttributeError, RecursionError):
-        pass
-    raise ValueError("a site's list of files is damaged")
+def of_miss(kind: int, other: Side, is_final: bool) -> str:
+    """Judges a path that this site has missed. is_final: it trains, and is not making it."""
+    if kind != INPUT or other.kind != INPUT or not other.has_read:
+        return NOTHING
+    return STOP if is_final and not other.written_ns else INFORMATION
 
 
-def _member(folder: str, name: str) -> str:
-    """The folder may end with a pattern."""
-    return os.path.join(os.path.dirname(folder) if "*" in folder else folder, name)
+def _word(path: str) -> str:
+    return path if re.fullmatch(r"[\w/][\w./-]*", path) else json.dumps(path)
 
 
-def _of_both(sites: Sequence[str], a: Found, b: Found) -> Difference:
-    path, other = a.path, "" if a.path == b.path else f", where it is {b.path}"
-    amounts = "" if a.amount == b.amount else f" ({a.amount} and {b.amount})"
-    text = f"{path} differs between site {sites[0]} and site {sites[1]}{other}{amounts}"
-    if a.members is not None and b.members is not None and (
-            lone := set(a.members) ^ set(b.members)):
-        site, folder = (sites[0], a.path) if min(lone) in a.members else (sites[1], b.path)
-        path = _member(folder, min(lone))
-        text = f"site {site} has {path}, which site {sites[site == sites[0]]} lacks"
-    return Difference(path, text, min(a.weight, b.weight), a.is_new or b.is_new)
+def _text(difference: Difference) -> str:
+    (a, b), (first, second) = difference.sites, difference.sides
+    text = f"{first.shown} differs between site {a} and site {b}"
+    if first.shown != second.shown:
+        text += f", where it is {second.shown}"
+    if first.size_bytes != second.size_bytes:
+        text += f" ({first.size_bytes} and {second.size_bytes} bytes)"
+    return text
 
 
-def between(sites: Sequence[str], a: Survey, b: Survey) -> Iterator[Difference]:
-    shared = [_of_both(sites, a[key], b[key]) for key in a
-              if key in b and a[key].digest != b[key].digest]
-    yield from shared
-    if any(each.weight and not each.is_new for each in shared):
-        return      # files that differ also name different paths
-    for (has, lacks), own, other in (sites, a, b), (sites[::-1], b, a):
-        paths = {each.path for each in other.values()}
-        for key, each in own.items():
-            if key not in other and each.path not in paths and not key.startswith(BESIDE):
-                path = _member(each.path, min(each.members)) if each.members else each.path
-                yield Difference(path, f"site {has} has {path}, which site {lacks} lacks",
-                                 READ if each.weight == NEEDED else MENTIONED, each.is_new)
+def _listed(differences: Sequence[Difference]) -> tuple[str, str]:
+    """Returns the text, and the list for worker.local."""
+    paths = list(dict.fromkeys(each.sides[0].shown for each in differences))
+    text = _text(differences[0])
+    if len(paths) > 1:
+        more = len(paths) - SHOWN_MAX
+        text += f". So does {', '.join(paths[1:SHOWN_MAX])}" + f", and {more} more" * (more > 0)
+        if folder := os.path.commonprefix(paths).rpartition("/")[0]:
+            paths = [folder]
+    return text, ", ".join(map(_word, paths[:SHOWN_MAX]))
 
 
-def _listed(differences: Sequence[Difference], most: int) -> str:
-    texts = list({each.path: each.text for each in differences}.values())
-    return "; ".join(texts[:most]) + (f"; and {len(texts) - most} more" if texts[most:] else "")
+def of_others(differences: Sequence[Difference]) -> str:
+    return (f"{_listed(differences)[0]}. The run continues, because that is a cache, a temporary "
+            "file, or a file that only the site of rank 0 has read")
 
 
-def notice(differences: Sequence[Difference]) -> str:
-    """For the start. Empty if the program's inputs are equal."""
-    text = _listed([each for each in differences if each.weight and not each.is_new], SHOWN_MAX)
-    return text and (f"the sites have different files: {text}. The program or its arguments name "
-                     "them, so the sites may train differently. Unless that is intended, stop the "
-                     "run and give all sites the same files")
+def of_inputs(differences: Sequence[Difference]) -> str:
+    text, paths = _listed(differences)
+    writers = [site for site, side in zip(*differences[0]) if side.written_ns]
+    remedy = (f"The program has written it only at site {writers[0]}, and the sites share no "
+              "disk. Choose a path inside checkpoint.folder" if writers else
+              "The program reads it, so give all sites the same file")
+    return f"{text}. {remedy}. {_REMEDY.format(paths)}"
 
 
-def arguments_notice(sites: Sequence[str], a: Survey, b: Survey) -> str:
-    """Empty if the program's arguments are equal, apart from paths."""
-    own, other = (each[ARGUMENTS].members if ARGUMENTS in each else None for each in (a, b))
-    if own is None or other is None or (len(own) == len(other) and all(
-            first == second or not (first and second) for first, second in zip(own, other))):
-        return ""
-    return (f"the program has other arguments at site {sites[1]} than at site {sites[0]}, so the "
-            "sites may train differently. A joined site keeps the overrides of its `viaduct join`. "
-            "Unless the difference is intended, join that site again with the run's worker.args")
+def in_vain(site: str, path: str, owner: str) -> str:
+    return f"site {site} has looked in vain for {path}, which site {owner} has"
 
 
-def likely_cause(differences: Sequence[Difference], error: str, trace: str) -> str:
-    """For a program that has failed. Empty unless its error points to files."""
-    def is_named(path: str) -> bool:
-        name = os.path.basename(path)
-        return "." in name and not name.endswith(".py") and name in trace
+def of_missing(site: str, path: str, owner: str) -> str:
+    return (f"{in_vain(site, path, owner)} read. The sites share no disk, so put it at each site. "
+            + _REMEDY.format(_word(path)))
 
-    suspects = [each for each in differences if is_named(each.path) or _PARTED.search(error)]
-    suspects.sort(key=lambda each: (not is_named(each.path), -each.weight, not each.is_new))
-    text = _listed(suspects, 2)
+
+def of_arguments(sites: Sequence[str], options: Sequence[str]) -> str:
+    return (f"the program has other arguments at site {sites[1]} than at site {sites[0]}: they "
+            f"differ in {', '.join(options[:SHOWN_MAX])}. Only paths may differ. An override of "
+            "worker.args replaces the whole list, so join that site again with all arguments")
+
+
+def of_lengths(sites: Sequence[str], lengths: Sequence[int], where: str) -> str:
+    return (f"the DistributedSampler of {where} has {lengths[0]} samples at site {sites[0]}, and "
+            f"{lengths[1]} at site {sites[1]}. So the ranks would skip or repeat samples. Give all "
+            "sites the same data. If it differs on purpose, add `worker: {local: [PATH]}` with its "
+            "path to the spec")
+
+
+def likely_cause(misses: Sequence[Sequence[str]], output: str) -> str:
+    """For a program that has failed. misses: the arguments of in_vain(), the newest first."""
+    named = sorted(misses, key=lambda each: os.path.basename(each[1]) not in output)
+    text = "; ".join(in_vain(*each) for each in named[:2])
     return text and f"Likely cause: {text}. Outside checkpoint.folder, the sites share no disk"

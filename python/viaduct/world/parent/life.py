@@ -34,7 +34,7 @@ from ..folder.start.starting import Restored
 from ..saving import time_limit, words
 from ..sight import hangs
 from ..sight.values import Values
-from ..version import imported, pinned, reading, written
+from ..version import pinned, reading, written
 from . import agreement, deaths, finished, gather, verdicts
 from .agreement import DONE, ENDED, RESTORES, RUNS, Past, Start
 from .alarms import Alarms
@@ -306,8 +306,9 @@ class Parent:
         saves = self._settings["torchrun"]["folder"]
         with channel.naming_tmpdir():
             pins = pinned.pin(os.environ["VIADUCT_RUN"], self._argv, saves, self._requests.folder)
-        inputs = Inputs(place, post, self._argv, saves, self._notice,
-                        is_restart=start.before.starts > 0, pins=pins)
+            inputs = Inputs(place, post, self._argv, saves, self._notice_of_program, pins)
+            traced = inputs.begin(self._settings["torchrun"].get("worker_local", ()),
+                                  self._requests.folder, self._outcomes.put)
         copies = self._copies = Copies(place, self._link, post, self._settings,
                                        self._progress.steps, self._progress.batch)
         if place.rank == 0:
@@ -315,23 +316,20 @@ class Parent:
             copies.on_backlog = self._alarms.note_backlog
             copies.on_unread = self._notice_of_program
         more = self._restore(copies, start, place)
-        calls, shell = self._follow_leader(place, copies)
+        calls, shell = self._follow_leader(place, copies, inputs)
         errors = gather.union(post, place, b"life/errors",
                               errors_of(start.before.starts) if self._rounds.leads else ())
         self._requests.handlers.update(copies.handlers, notice=self._notice_of_program,
                                        fail=self._link.fail, recurs=self._note_obstacle)
-        self._requests.handlers[imported.REQUEST] = inputs.take_imported
+        self._requests.handlers.update(inputs.handlers)
         folder = self._requests.folder
         with channel.naming_tmpdir():
             argv, own = pinned.command([*self._argv, *more], pins, folder)
         if pins.own.folder:
             self._spawn(OpenMarks(pins.own, own[reading.VARIABLE] + written.OPENED).run)
-        own.update({channel.VARIABLE: folder, **copies.environment})
+        own.update({channel.VARIABLE: folder, **copies.environment, **traced})
         if pins.edited and self._rounds.leads:
             self._notice(reading.NOTICE, reading.notice(pins.edited))
-        if self._rounds.leads and len(place.sites) > 1 and start.before.starts and (
-                doubt := pinned.doubt(os.environ["VIADUCT_RUN"], self._argv, saves)):
-            self._notice("files_differ", doubt)
         if "nan_step" in copies.label:
             own[channel.HAD_NAN] = "1"
         argv, env = program_command(place, argv, {**os.environ, **own}, start.before.starts)
@@ -369,8 +367,9 @@ class Parent:
             final = shell.run(deaths.verdict(death, errors))
             raise Died(code, final, JOB_FAILED) if final else Died(code, text)
 
-    def _follow_leader(self, place: Place, copies: Copies) -> tuple[Calls, Shell]:
+    def _follow_leader(self, place: Place, copies: Copies, inputs: Inputs) -> tuple[Calls, Shell]:
         def finish(step: int) -> None:
+            inputs.finish()
             copies.command = self._shared_fingerprint(place)
             if code := self._member.early_failure():
                 self._notice(watch.NO_GROUP, verdicts.failed_early(code))

@@ -100,8 +100,7 @@ def keep(run: str, argv: Sequence[str], modules: Modules, began_s: float) -> tup
 def _notice(paths: Iterable[str]) -> str:
     return (f"the run's version lacks {reading.named(paths)}, because it keeps at most "
             f"{MODULES_MAX:,} imported modules of up to {MODULE_BYTES >> 20} MiB each. The program "
-            "reads such a module from the disk, and Viaduct does not compare it between the "
-            "sites. So give all sites the same, and do not edit it while the run trains")
+            "reads such a module from the disk, so do not edit it while the run trains")
 
 
 def _keep_one(version: str, path: str, digest: str, needs_copy: bool) -> None:

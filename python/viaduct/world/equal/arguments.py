@@ -1,0 +1,57 @@
+"""Splits the program's arguments into paths, which a site may override, and other words. Pure."""
+from __future__ import annotations
+
+import os
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Callable
+
+PATH = ""       # in place of the digest of a value
+
+
+def script_index(argv: Sequence[str]) -> int:
+    """A site may put its own interpreter or container before the script or the module."""
+    for index, word in enumerate(argv):
+        if word.endswith(".py") or (index > 1 and argv[index - 1] == "-m"
+                                    and os.path.basename(argv[index - 2]).startswith("python")):
+            return index
+    return 0
+
+
+def _pairs(words: Sequence[str]) -> Iterator[tuple[str, str]]:
+    option = ""
+    for word, following in zip(words, [*words[1:], "--end"]):
+        if given := re.fullmatch(r"([-+]*[A-Za-z][\w./@-]*)=(.*)", word):
+            option = ""
+            yield from ((given[1], value) for value in re.split(r"""[,\[\]'"]+""", given[2]))
+        elif re.match(r"--?[A-Za-z]", word):
+            option = word
+            if re.match(r"--?[A-Za-z]|\+*[A-Za-z][\w./@-]*=", following):
+                yield option, ""
+        else:
+            yield from ((option, value) for value in re.split(r"""[,\[\]'"]+""", word))
+
+
+def values(argv: Sequence[str], exists: Callable[[str], bool]) -> dict[str, str]:
+    """Names each value by its option and its number, so the order of the options is free."""
+    index, seen, found = script_index(argv), Counter[str](), {}
+    module = [argv[index]] * (index > 0 and not argv[index].endswith(".py"))
+    # A shell gets its whole command as one word.
+    words = [part for word in argv[index + 1:]
+             for part in ([word] if exists(word.rpartition("=")[2]) else word.split())]
+    for option, value in _pairs([*module, *words]):
+        seen[option] += 1
+        found[f"{option} {seen[option]}"] = value
+    return found
+
+
+def differing(own: Mapping[str, str], other: Mapping[str, str],
+              digest: Callable[[str], str]) -> list[str]:
+    """Returns own options that the other site lacks, or for which it has another word.
+
+    Both map the values to their digests or to PATH. `other` also has digests as its keys.
+    """
+    return list(dict.fromkeys(
+        name.rpartition(" ")[0] or "a positional argument" for name, value in own.items()
+        if value != PATH and other.get(digest(name)) not in (PATH, value)))

@@ -1,0 +1,264 @@
+"""Asks the other sites about each file that this site reads. It runs in the site's first parent."""
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Sequence
+from typing import Callable
+
+from ...common.messages.place import Place
+from . import differences
+from .answers import MISSED, Answers
+from .differences import BEFORE_START, INFORMATION, LATER, STOP, WATCH, Difference, Side
+from .digests import PIECE_BYTES, WHOLE_BYTES, Digests, last_piece
+from .disk import Disk
+from .peers import Peers
+from .places import IGNORED, INPUT, Roots
+from .trace import WATCHED_MAX
+
+TURN_S, RETRY_S = 0.2, 2.0
+FREE_S, SHARE_OF_CORES = 0.3, 0.005     # the processor time that it takes while the program runs
+BATCH_FILES = 500
+FILES_AT_FIRST_STEP = 2000
+# The end of a run waits for piece 0 of each input, and until the rest has had this many bytes.
+AWAITED_BYTES, LEAST_BYTES = 1 << 29, 1 << 16
+MISSES_MAX, JUDGED_MISSES_MAX = 2000, 8
+PINGS = 5
+
+Item = tuple[str, int, str]     # a path, a piece, and the name of its module or none
+
+
+class Comparison:
+    def __init__(self, place: Place, disk: Disk, peers: Peers, digests: Digests,
+                 roots: dict[int, Roots], tell: Callable[[str, str], None]) -> None:
+        """roots: of the other sites, by their first ranks. tell: does not return at a stop."""
+        self._place, self._disk, self._peers, self._digests = place, disk, peers, digests
+        self._roots, self._tell_run, self._places = roots, tell, disk.places
+        self.answers = Answers(disk, peers, digests, self._flush)
+        self._lock = threading.Lock()       # of all that follows
+        self._first: deque[Item] = deque()
+        self._rest: deque[Item] = deque()
+        self._later: dict[Item, float] = {}     # when to ask again
+        self._rest_bytes, self._spent_s = 0, 0.0
+        self._told: set[str] = set()
+        self._written_elsewhere: set[str] = set()
+
+    def _name(self, rank: int) -> str:
+        return self._place.sites[self._place.site_of(rank)].name
+
+    def _flush(self) -> None:
+        self._peers.call_all(self._place.ranks_of(self._place.site), "pump")
+
+    def _tell(self, kind: str, text: str) -> None:
+        if kind not in self._told:
+            self._told.add(kind)
+            self._tell_run(kind, text)
+
+    def _at(self, rank: int, path: str) -> list[str]:
+        return self._places.at(self._roots[rank], path, path not in self._disk.absolute)
+
+    # ---- files that another site writes ----
+    def _announce_writes(self) -> None:
+        self._disk.confirm_writes()
+        news = self._disk.new_writes
+        while paths := [news.popleft() for _ in range(min(len(news), BATCH_FILES))]:
+            for rank, roots in self._roots.items():
+                self._peers.send([rank], "written", [
+                    each for path in paths if self._places.kind(path) == INPUT
+                    for each in {*self._places.at(roots, path, False),
+                                 *self._places.at(roots, path, True)} if each])
+
+    def _watch(self, path: str) -> None:
+        """Compares that file again at each further read."""
+        watched = self._disk.watched
+        if not (path in watched or path in self._disk.writes) and len(watched) < WATCHED_MAX:
+            watched.add(path)
+            self._peers.send(self._place.ranks_of(self._place.site), "watch", [path])
+
+    def _take_news(self) -> None:
+        self._announce_writes()
+        while self._disk.written_elsewhere:
+            self._written_elsewhere.add(path := self._disk.written_elsewhere.popleft())
+            if path in self._disk.reads and path not in self._disk.watched:
+                self._watch(path)
+                self._first.append((path, 0, ""))
+
+    # ---- reads ----
+    def take_modules(self, modules: dict[str, str]) -> None:
+        """Only its name shows which module of another site a path stands for."""
+        self._disk.modules.update(modules)
+        for name, path in modules.items():
+            self._disk.reads.setdefault(path, self._disk.began_ns)
+            self._first.append((path, 0, name))
+
+    def _sort_reads(self) -> None:
+        news = self._disk.new_reads
+        for path in [news.popleft() for _ in range(min(len(news), BATCH_FILES))]:
+            if (kind := self._places.kind(path)) == IGNORED:
+                continue
+            if is_shared := path in self._written_elsewhere:
+                self._watch(path)
+            may_stop = kind == INPUT and (self._place.site or is_shared or self._is_edited(path))
+            (self._first if may_stop else self._rest).append((path, 0, ""))
+
+    def _is_edited(self, path: str) -> bool:
+        with contextlib.suppress(OSError):
+            return os.stat(path).st_ctime_ns > self._disk.began_ns
+        return False
+
+    def _clock_ahead_ns(self, rank: int) -> int:
+        """Returns by how much that rank's clock is ahead, to within the link's delay."""
+        def ping() -> tuple[int, int]:
+            sent_ns, there_ns, back_ns = (
+                time.time_ns(), self._peers.call(rank, "clock"), time.time_ns())
+            return back_ns - sent_ns, there_ns - (sent_ns + back_ns) // 2
+        return min(ping() for _ in range(PINGS))[1]
+
+    def _judge(self, rank: int, differing: Sequence[tuple[Item, Side]]) -> None:
+        self._flush()
+        is_written = any(side.written_ns > BEFORE_START for _, side in differing)
+        ahead_ns = self._clock_ahead_ns(rank) if is_written else 0
+        order = 1 if self._place.rank < rank else -1
+        names = [self._name(self._place.rank), self._name(rank)][::order]
+        found: dict[str, list[Difference]] = {STOP: [], INFORMATION: []}
+        for item, other in differing:
+            if other.written_ns > BEFORE_START:
+                other = other._replace(written_ns=other.written_ns - ahead_ns)
+            own = self._disk.side(path := item[0])[0]
+            verdict = differences.of_read(own, other, self._disk.reads[path], not self._place.site)
+            if verdict == WATCH:
+                self._watch(path)
+            elif verdict == LATER:
+                self._later[item] = time.monotonic() + RETRY_S
+            elif verdict:
+                found[verdict].append(Difference(names, [own, other][::order]))
+        if found[STOP]:
+            self._tell(differences.STOP, differences.of_inputs(found[STOP]))
+        if found[INFORMATION]:
+            self._tell(differences.INFORMATION, differences.of_others(found[INFORMATION]))
+
+    def _compare(self, queue: deque[Item]) -> int:
+        """Compares a batch from that queue, and returns its cost in bytes."""
+        batch: list[tuple[Item, str, int]] = []
+        cost_bytes = 0
+        for _ in range(min(len(queue), BATCH_FILES)):
+            if cost_bytes >= PIECE_BYTES:
+                break
+            path, piece, _ = item = queue.popleft()
+            write = self._disk.writes.get(path)
+            if STOP in self._told or (write and write.is_sure):
+                continue
+            digest, size_bytes = self._digests.of_file(self._disk.source(path), piece)
+            cost_bytes += max(min(size_bytes, PIECE_BYTES if piece else WHOLE_BYTES), LEAST_BYTES)
+            if digest:
+                batch.append((item, digest, size_bytes))
+        goes_on = [False] * len(batch)      # some site has an equal piece, so the next one counts
+        for rank in self._roots if batch else ():
+            lacks, sides = self._peers.call(rank, "check", [
+                (self._at(rank, path), module, piece, digest)
+                for (path, piece, module), digest, _ in batch])
+            for at in set(range(len(batch))).difference(lacks, (at for at, _ in sides)):
+                goes_on[at] = True
+            if sides:
+                self._judge(rank, [(batch[at][0], Side(*side)) for at, side in sides])
+        for (path, piece, module), _, size_bytes in itertools.compress(batch, goes_on):
+            if piece < last_piece(size_bytes):
+                self._rest.append((path, piece + 1, module))
+        return cost_bytes
+
+    def _turn(self, takes_rest: bool, now_s: float) -> bool:
+        """Returns whether there was work."""
+        with self._lock:
+            began_s = time.thread_time()
+            self._take_news()
+            for item in [item for item, due_s in self._later.items() if due_s < now_s]:
+                del self._later[item]
+                self._first.append(item)
+            has_work = bool(self._disk.new_reads or self._first or (takes_rest and self._rest))
+            self._sort_reads()
+            if self._first:
+                self._compare(self._first)
+            elif takes_rest and not self._disk.new_reads:
+                self._rest_bytes += self._compare(self._rest)
+            self._spent_s += time.thread_time() - began_s
+            return has_work
+
+    def run(self) -> None:
+        share, began_s = SHARE_OF_CORES * len(os.sched_getaffinity(0)), time.monotonic()
+        while True:
+            allowed_s = FREE_S + share * (time.monotonic() - began_s)
+            if self._spent_s + self.answers.spent_s > allowed_s or not self._turn(
+                    True, time.monotonic()):
+                time.sleep(TURN_S)
+
+    # ---- paths that this site has missed ----
+    def _owners(self) -> list[tuple[str, int, Side]]:
+        """Returns the paths that are still missing and that another site has, the newest first."""
+        misses = self._disk.misses.copy()
+        paths = list(itertools.islice(
+            (path for path in sorted(misses, key=misses.__getitem__, reverse=True)
+             if self._places.kind(path) != IGNORED and not self._disk.exists(path)), MISSES_MAX))
+        found = [(at, rank, Side(*side)) for rank in (self._roots if paths else ())
+                 for at, side in self._peers.call(rank, "check", [
+                     (self._at(rank, path), "", 0, MISSED) for path in paths])[1]]
+        return [(paths[at], rank, side) for at, rank, side in sorted(found)
+                # It may have come meanwhile, or the program may have deleted its own file.
+                if not (self._disk.exists(paths[at]) or self._disk.write_of(paths[at], 0))]
+
+    def in_vain(self) -> list[tuple[str, str, str]]:
+        """For differences.likely_cause()."""
+        self._flush()
+        return [(self._name(self._place.rank), side.shown, self._name(rank))
+                for _, rank, side in self._owners()]
+
+    def _may_make(self, missed: str) -> bool:
+        folder = missed.rpartition("/")[0]
+        return any(path.startswith(f"{folder}/") for path in list(self._disk.writes))
+
+    def _has_other_way(self, missed: str, rank: int) -> bool:
+        """Tells whether the program has read another file in its place.
+
+        That is a file of the same name, or one beside it that only this site has, such as a shard.
+        """
+        folder, _, name = missed.rpartition("/")
+        reads = list(self._disk.reads)
+        if any(path.endswith(f"/{name}") for path in reads):
+            return True
+        beside = [path for path in reads if path.rpartition("/")[0] == folder][:BATCH_FILES]
+        return bool(self._peers.call(rank, "check", [
+            (self._at(rank, path), "", 0, MISSED) for path in beside])[0])
+
+    def compare_misses(self, is_first_step: bool) -> None:
+        with self._lock:
+            for path, rank, other in [each for each in self._owners()
+                                      if each[2].has_read][:JUDGED_MISSES_MAX]:
+                kind = differences.of_miss(self._places.true_kind(path), other,
+                                           is_first_step and not self._may_make(path))
+                if kind and not self._has_other_way(path, rank):
+                    self._tell(kind, differences.of_missing(
+                        self._name(self._place.rank), other.shown, self._name(rank)))
+
+    # ---- waits ----
+    def gather(self) -> None:
+        """All sites do this before any of them settles."""
+        self._flush()
+        with self._lock:
+            self._announce_writes()
+
+    def settle(self, is_end: bool) -> None:
+        """Returns when the reads so far are compared, and never after a stop."""
+        with self._lock:
+            self._take_news()
+        self._flush()
+        turns = itertools.count() if is_end else range(FILES_AT_FIRST_STEP // BATCH_FILES)
+        for turn in turns:
+            if not self._turn(is_end and self._rest_bytes < AWAITED_BYTES,
+                              0 if turn else math.inf):
+                break
+        if is_end:
+            self.compare_misses(is_first_step=False)

@@ -1,0 +1,83 @@
+"""The records of preload/reads.c: what one rank's processes read, write and miss. No torch."""
+from __future__ import annotations
+
+import mmap
+import os
+import re
+import threading
+from collections.abc import Iterable, Iterator
+from typing import Callable
+
+VARIABLE = "VIADUCT_READS"      # a folder with the files `log` and `seen`
+READ, WRITE, UPDATE, MISS = "rwum"      # UPDATE: opened for both, so it may have been written
+SLOTS, PROBES_MAX = 1 << 20, 64
+CHUNK_BYTES = 1 << 18
+WATCHED_MAX = 1000
+
+_RECORD = re.compile(r"([rwumRWUM]) (\d{1,20}) (/[^\0]{0,8191})\0")
+_PYC = re.compile(r"/__pycache__/([^/.]+)\.[^/]*\.pyc$")
+
+
+def encode(use: str, time_ns: int, path: str, is_relative: bool = False) -> str:
+    return f"{use.upper() if is_relative else use} {time_ns} {path}\0"
+
+
+def decode(records: str) -> Iterator[tuple[str, int, str, bool]]:
+    """Yields the use, the time, the path, and whether the program gave a relative path.
+
+    It skips what a full disk has torn. Python reads a module's cache in place of its source.
+    """
+    for letter, time_ns, path in _RECORD.findall(records):
+        use = letter.lower()
+        if "/__pycache__/" in path:
+            if use != READ:
+                continue
+            path = _PYC.sub(r"/\1.py", path)
+        yield use, int(time_ns), path, letter != use
+
+
+def _hash_of_read(path: str) -> int:
+    value = 0xcbf29ce484222325
+    for byte in os.fsencode(path):
+        value = (value ^ byte) * 0x100000001b3 % (1 << 64)
+    return value ^ ord(READ) << 32 | 1 << 63
+
+
+class Trace:
+    def __init__(self, folder: str, give: Callable[[str], None]) -> None:
+        """Makes the folder. give: gets the new records at each pump()."""
+        os.mkdir(folder)
+        self._give, self._lock = give, threading.Lock()
+        self._log, self._offset = os.open(f"{folder}/log", os.O_RDONLY | os.O_CREAT, 0o600), 0
+        with open(f"{folder}/seen", "w+b") as file:
+            # A write into a hole of a mapping would kill the program when the disk is full.
+            os.posix_fallocate(file.fileno(), 0, 16 * SLOTS)
+            self._seen = memoryview(mmap.mmap(file.fileno(), 0)).cast("Q")
+        self._watched: dict[str, tuple[int, int]] = {}      # the hash, and the last time given
+
+    def watch(self, paths: Iterable[str]) -> None:
+        """From now on, each pump gives the last read of these paths, and not only the first."""
+        for path in paths:
+            if len(self._watched) < WATCHED_MAX:
+                self._watched.setdefault(path, (_hash_of_read(path), 0))
+
+    def _last_ns(self, value: int) -> int:
+        for probe in range(PROBES_MAX):
+            slot = ((value ^ value >> 32) + probe) % SLOTS
+            if self._seen[2 * slot] in (0, value):
+                return self._seen[2 * slot + 1]
+        return 0
+
+    def pump(self) -> None:
+        with self._lock:
+            size_bytes = os.fstat(self._log).st_size
+            while self._offset < size_bytes:
+                data = os.pread(self._log, CHUNK_BYTES, self._offset)
+                if not (end := data.rfind(b"\0") + 1):
+                    break
+                self._offset += end
+                self._give(os.fsdecode(data[:end]))
+            for path, (value, given_ns) in self._watched.copy().items():
+                if (last_ns := self._last_ns(value)) != given_ns:
+                    self._watched[path] = value, last_ns
+                    self._give(encode(READ, last_ns, path))
