@@ -41,7 +41,7 @@ def saved(folder, step):
 
 
 def begin_save(rig, step, place):
-    rig.seals.write(step % 2, label(step), rig.state.capture(None, (), thorough=True))
+    rig.seals.write(step % 2, label(step), rig.state.capture(None, ()))
     with mock.patch.object(room, "spare_bytes", lambda *_: ROOM_BYTES[place]):
         return rig.checkpoints.save(rig.seals, step % 2, label(step), {}, periodic=True)
 
@@ -91,8 +91,8 @@ def test_the_copy_hides_no_change_from_a_stop(tmp_path):
         begin_save(rig, step, "memory").result(WAIT_S)
     CHANGES["one element"](rig.model[0].weight)
     rig.seal(4)
-    with pytest.raises(ViaductError, match="'0.weight' has changed"):
-        rig.save(4)
+    rig.save(4)
+    assert saved(tmp_path, 4) == values(rig)
 
 
 def test_a_damaged_copy_gives_no_checkpoint(tmp_path):

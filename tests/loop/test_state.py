@@ -453,7 +453,7 @@ def test_a_large_frozen_parameter_is_only_in_checkpoints(based):
 
 @pytest.mark.parametrize("change", [
     lambda p: p.data.mul_(0.99), lambda p: p[0, 1].add_(1), lambda p: p.requires_grad_(True),
-    lambda p: setattr(p, "data", p.data + 1)])
+    lambda p: setattr(p, "data", p.data + 1), lambda p: p.data[0, 1].add_(1)])
 def test_a_frozen_parameter_that_changes_is_sealed(based, change):
     rig = based()
     for step in range(4):
@@ -466,17 +466,15 @@ def test_a_frozen_parameter_that_changes_is_sealed(based, change):
     assert weights(again.named["teacher"]) == weights(rig.named["teacher"])
 
 
-def test_a_change_that_the_sample_misses_is_found_at_a_checkpoint(based):
+def test_a_frozen_parameter_that_changes_behind_its_seal_spoils_no_checkpoint(based):
     rig = based()
-    for step in range(4):
-        rig.seal(step)
-    rig.model[0].weight.data[0, 1] += 1
     rig.seal(5)
+    rig.model[0].weight.data[0, 1] += 1
     with pytest.raises(ViaductError, match="frozen parameter '0.weight' has changed"):
         rig.save(5)
     assert rig.checkpoints.labels() == []
     rig.named["teacher"][0].weight.data[0, 1] += 1
-    rig.seals.write(0, label(6), rig.state.capture(None, (), thorough=True))
+    rig.seals.write(0, label(6), rig.state.capture(None, ()))
     rig.save(6)
     again = based()
     again.restore(6, stored=True)

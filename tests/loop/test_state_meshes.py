@@ -211,6 +211,34 @@ def test_ranks_that_differ_each_get_their_own(tmp_path, ranks, alike):
     assert all(a != b for a, b in zip(first, second))
 
 
+def swap_two_elements(folder, place):
+    def make():
+        model = net(0, 128)
+        return Rig(folder, model, {"optimizer": torch.optim.Adagrad(model.parameters())})
+
+    def tensor_of(rig):
+        weight = rig.model[0].weight
+        return weight.data if place == "weight" else rig.named["optimizer"].state[weight]["sum"]
+
+    rig = make()
+    for step in range(7):
+        for each in (*rig.model.parameters(), tensor_of(rig)):
+            each.data += torch.arange(each.shape[-1])
+        if step == 6 and rig.site.rank:
+            tensor_of(rig)[0, [1, 3]] = tensor_of(rig)[0, [3, 1]]
+        rig.seal(step)
+    again = make()
+    again.restore(6)
+    assert torch.equal(tensor_of(again), tensor_of(rig))
+    return tensor_of(again).tolist()
+
+
+@pytest.mark.parametrize("place", ["weight", "optimizer"])
+def test_a_rank_gets_back_the_few_elements_in_which_it_differs(tmp_path, ranks, place):
+    first, second = ranks(swap_two_elements, tmp_path, place)
+    assert first != second
+
+
 def copies(folder, change):
     """Seals an outer optimizer, two averages and the best weights. Then rank 1 changes one."""
     def make(seed):
@@ -231,7 +259,7 @@ def copies(folder, change):
         rig.named["best"].clear()
         own["outer"].clear()
     elif rig.site.rank and change:
-        # Neither a sum nor a glance sees the swap, and through .data no version does.
+        # Neither a sum nor a sample sees the swap, and through .data no version does.
         tensor = {"ema": rig.named["ema"][0].weight.data, "average": rig.named["average"][0].data,
                   "best": rig.named["best"]["0.weight"].data,
                   "outer": own["outer"]["common"]["0.weight"]}[change]
@@ -279,18 +307,6 @@ def test_a_replica_never_gets_the_value_of_another_stage(tmp_path):
         three(stages_with_replicas, tmp_path)
 
 
-@pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])
-def test_a_fingerprint_follows_the_writes_of_the_outer_step(mode):
-    """Lightning ends a round in inference mode. No glance sees the first element."""
-    common, change, taken = torch.zeros(1024), torch.eye(1, 1024)[0], fingerprints.Fingerprints()
-    items = [tensor_file.Item("common", common, (1024,), (0,))]
-    for write in (torch._foreach_add_, torch._foreach_sub_, torch._foreach_copy_):
-        before = taken.take(items, ["common"], False)
-        with mode():
-            write([common], [change])
-        assert taken.take(items, ["common"], False) != before
-
-
 @pytest.mark.parametrize("has_library", [True, False])
 def test_a_fingerprint_is_of_all_values_in_any_layout(monkeypatch, has_library):
     monkeypatch.setattr(tensor_file, "CHUNK_BYTES", 64)
@@ -299,9 +315,8 @@ def test_a_fingerprint_is_of_all_values_in_any_layout(monkeypatch, has_library):
         monkeypatch.setattr(hdf5, "checksum", mock.Mock(side_effect=ImportError))
     x = torch.arange(64.0).view(8, 8)
     tensors = [x, x.T.contiguous().T, x.T, -x, x.clamp(min=1), x.clamp(max=62)]
-    items = [tensor_file.Item(str(i), each, (8, 8), (0, 0)) for i, each in enumerate(tensors)]
-    found = fingerprints.Fingerprints().take(items, (), False)
-    assert found["0"] == found["1"] and len(set(found.values())) == 5
+    found = fingerprints.of([(each, (0, 0)) for each in tensors])
+    assert found[0] == found[1] and len(set(found)) == 5
 
 
 def change_frozen(folder, thaws):

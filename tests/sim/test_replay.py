@@ -68,7 +68,7 @@ MUTATIONS = {restart_policy: [
     ("if facts.restored and ", "if facts.first and "),
     ("facts.first or ", ""),
     ("sealed_step >= facts.pace", "sealed_step == facts.pace"),
-    ("[Action.SEAL_THOROUGHLY, *uses]", "[*uses, Action.SEAL_THOROUGHLY]"),
+    ("[Action.SEAL, *uses]", "[*uses, Action.SEAL]"),
     ("every > facts.saved_step", "every >= facts.saved_step"),
 ]}
 
@@ -124,7 +124,7 @@ def actions_of(module: ModuleType, given: Mapping[str, int]) -> list[str]:
     done: list[boundary.Action] = []
     for stage in module.STAGES:
         done += stage(facts, done)
-    return [action.name.removesuffix("_THOROUGHLY") for action in done]
+    return [action.name for action in done]
 
 
 def agrees(module: ModuleType, decision: Decision) -> bool:

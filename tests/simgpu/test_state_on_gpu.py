@@ -169,11 +169,11 @@ def test_a_frozen_base_costs_one_wait_and_its_change_is_seen(tmp_path, monkeypat
     monkeypatch.setattr(frozen, "SEAL_ALL_BYTES", 1000)
     model = nn.Sequential(*(nn.Linear(80, 80, bias=False) for _ in range(5)))
     state = Rig(tmp_path, model.to(OTHER).requires_grad_(False)).state
-    for waits in (1, 2, 2, 1):      # two early captures hash all
+    for _ in range(2):
         with simgpu.counted() as counts:
             state.capture(None, ())
-        assert counts["waits"] == waits and len(state.frozen.starts) == 5
-    model[3].weight.data.mul_(2)
+        assert counts["waits"] == 1 and len(state.frozen.starts) == 5
+    model[3].weight.data[0, 1:2].mul_(2)
     keys = [item.key for item in state.capture(None, ()).items]
     assert [key for key in keys if key.startswith("parameters/")] == ["parameters/3.weight"]
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 import ctypes
 import functools
 import math
-import zlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -22,7 +21,6 @@ ROWS_CHUNK_ELEMENTS = 1 << 21   # of _row_sums, which copies nothing
 GPU_CHUNK_ELEMENTS = 1 << 24    # 128 MiB as int64 or float64
 STACKED_ELEMENTS, OPEN_ELEMENTS = 1 << 14, 1 << 20      # see _GpuSums: of one tensor, and of all
 SAMPLE_ELEMENTS = 256
-GLANCE_BYTES = 256
 INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 Index = tuple[int, ...]
 Weights = Callable[[int, int, int, torch.device], torch.Tensor]
@@ -208,26 +206,12 @@ def sum_of_squares(tensor: torch.Tensor) -> float:
     return measure([(tensor, (0,) * tensor.dim())], hashes=False)[0][1]
 
 
-def quick_hash(tensor: torch.Tensor) -> int:
-    """As fast as memory can be read, and blind to the order of the elements."""
-    bits = _bits(tensor)
-    if (bits.is_contiguous() and bits.nbytes % 8 == 0
-            and bits.storage_offset() * bits.element_size() % 8 == 0):
-        bits = bits.view(-1).view(torch.int64)
-    return int(bits.sum())
-
-
-def glance(tensors: Sequence[torch.Tensor]) -> int:
-    """Of a few bytes of each tensor, on the CPU."""
-    value = 0
-    for tensor in tensors:
-        if tensor.is_cpu and tensor.is_contiguous():
-            count = min(tensor.nbytes, GLANCE_BYTES)
-            middle = ctypes.string_at(tensor.data_ptr() + (tensor.nbytes - count) // 2, count)
-            value = zlib.crc32(middle, value)
-        else:
-            value = zlib.crc32(b"%d" % int(sample(tensor).sum()), value)
-    return value
+def word_sum(tensor: torch.Tensor) -> torch.Tensor:
+    """Of all bits of a dense tensor, on its device and in one kernel. It is blind to the order."""
+    bits = _bits(tensor.as_strided((tensor.numel(),), (1,)))
+    if bits.nbytes % 8 == 0 and bits.storage_offset() * bits.element_size() % 8 == 0:
+        bits = bits.view(torch.int64)
+    return bits.sum()
 
 
 def sample(tensor: torch.Tensor) -> torch.Tensor:
@@ -237,11 +221,6 @@ def sample(tensor: torch.Tensor) -> torch.Tensor:
         return bits.view(-1)[::bits.numel() // SAMPLE_ELEMENTS | 1]
     each = max(2, round(SAMPLE_ELEMENTS ** (1 / bits.dim())))
     return bits[tuple(slice(None, None, n // each | 1) for n in bits.shape)]
-
-
-def samples(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-    """On the CPU. That of a tensor on the CPU is a view."""
-    return _on_host([sample(tensor) for tensor in tensors])
 
 
 def bytes_of(tensor: torch.Tensor) -> bytes:

@@ -106,7 +106,7 @@ class LeftOut:
             self._copy_to_memory(site)
 
     def copy_once(self, site: Site, path: Path, kept_checkpoints: int) -> None:
-        """Only for a seal that has hashed all: an earlier copy would hide a change that it missed.
+        """For this checkpoint and all later ones.
 
         path: for a file, if memory is short.
         """

@@ -190,7 +190,7 @@ class CheckpointManager:
         """Writes a seal as a checkpoint in the background, and tells the coordinator.
 
         final: the script leaves. A last seal that a meeting hands on, or a stop saves, ends no run.
-        periodic: the seal is thorough, and the training goes on.
+        periodic: the training goes on.
         """
         slot = self.slot_of(key_of(label))
         assert slot is not None

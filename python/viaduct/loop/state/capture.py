@@ -28,7 +28,6 @@ from .tensor_file import DTYPE_NAMES, MALFORMED, STATE, WEIGHTS, Item, Snapshot,
 from .tree import Origins, Writer
 from .tree_reader import Reader
 
-THOROUGH_CAPTURES = (2, 3)      # finds what changes a few frozen elements in every step
 SMALL_BYTES = 1 << 10           # a copy of these is cheaper than a comparison
 
 
@@ -40,7 +39,6 @@ class State:
         self._covered: dict[int, Any] = {}
         self._names: set[str] | None = None     # fixed by the first step
         self._listing: tuple[Any, Any] = None, None
-        self._captures = 0
         self._first: FirstValues | None = None
         self._shapes: set[tuple[int, ...]] | None = None
 
@@ -94,19 +92,17 @@ class State:
         except MALFORMED as why:
             raise damaged(source.name, repr(why)) from why
 
-    def capture(self, own: object, gradients: Collection[str], thorough: bool = False) -> Snapshot:
-        """Collective. `thorough`: a checkpoint will be made of it, so hash all that is frozen."""
+    def capture(self, own: object, gradients: Collection[str]) -> Snapshot:
+        """Collective."""
         if self._names is None:
             self.check()
         inventory = self._inventory()
         self._check_names(inventory)
-        self._captures += 1
-        thorough = thorough or self._captures in THOROUGH_CAPTURES
         writer = Writer(inventory, self._origins)
         rows: dict[str, Any] = {}
         frozen: list[tuple[Item, int]] = []
         trained: list[Item] = []
-        unchanged = self.frozen.unchanged(inventory.parameters, thorough)
+        unchanged = self.frozen.unchanged(inventory.parameters)
         for name, p in inventory.parameters.items():
             item = writer.add(f"parameters/{name}", p)
             item.role = WEIGHTS if name in inventory.model_names else STATE
@@ -130,9 +126,8 @@ class State:
         if self._first and self._first.text:
             tree.update(first=self._first.text, at_loop=self._first.at_loop)
         if self._site.size > 1:
-            candidates = _candidates(writer, inventory, trained, frozen,
-                                     shapes=self._site_shapes(inventory), hidden=self._hidden())
-            self._replicas.assign(candidates, thorough)
+            hashed = _comparable(writer, inventory, trained, self._site_shapes(inventory))
+            self._replicas.assign(Candidates(hashed, frozen))
         for item, _ in frozen:
             rows[item.key.partition("/")[2]][4][1] = item.role
         self._origins.open, self._covered = False, writer.tensors
@@ -146,11 +141,6 @@ class State:
             mine = sorted({tuple(p.shape) for p in inventory.parameters.values()})
             self._shapes = {tuple(each) for some in self._site.share(lambda: mine) for each in some}
         return self._shapes
-
-    def _hidden(self) -> tuple[str, ...]:
-        """How the keys of tensors begin that no script can write through `.data`."""
-        is_trainers = type(self._named.get("best")).__module__.startswith("viaduct.")
-        return ("run/outer/", "state/best/") if is_trainers else ("run/outer/",)
 
     def _listed(self, inventory: Inventory) -> Any:
         """joined_model.listing, made again only if a tensor's shape or type has changed."""
@@ -254,25 +244,20 @@ class State:
                 for name, parts in sorted(boxes.items())}
 
 
-def _candidates(writer: Writer, inventory: Inventory, trained: list[Item],
-                frozen: list[tuple[Item, int]], *, shapes: Collection[tuple[int, ...]],
-                hidden: tuple[str, ...]) -> Candidates:
+def _comparable(writer: Writer, inventory: Inventory, trained: list[Item],
+                shapes: Collection[tuple[int, ...]]) -> list[Item]:
     """Parameters, optimizers, and all else that has a parameter's shape, as an average has."""
     private, changing = _renormed(inventory), {item.key for item in trained}
-    glanced, hashed, steady = [], [], set()
+    found = []
     for key, item in writer.items.items():
         if key in changing and key in private:
             item.role = STATE
-        elif key in changing and item.tensor.is_cpu:
-            glanced.append(item)
-        elif key.startswith("parameters/"):
-            hashed += [item] if item.sealed else []
+        elif key.startswith("parameters/") or (key in changing and item.tensor.is_cpu):
+            found += [item] if item.sealed else []
         elif (item.tensor.nbytes > SMALL_BYTES and (key in changing or item.shape in shapes)
               and not key.startswith("gradients/")):
-            hashed.append(item)
-            if key.startswith(hidden) and key.rpartition("/")[2] in inventory.parameters:
-                steady.add(key)
-    return Candidates(glanced, hashed, frozen, steady)
+            found.append(item)
+    return found
 
 
 def _renormed(inventory: Inventory) -> set[str]:

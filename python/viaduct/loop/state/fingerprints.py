@@ -2,16 +2,15 @@
 from __future__ import annotations
 
 import functools
-import weakref
 import zlib
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 
 from ...common.native import hdf5
 from ...common.tensors import hashes
 from . import tensor_file
-from .tensor_file import Item, memory_of, row_major
+from .tensor_file import memory_of, row_major
 
 
 @functools.cache
@@ -32,25 +31,7 @@ def _of_host(tensor: torch.Tensor) -> int:
     return value
 
 
-class Fingerprints:
-    def __init__(self) -> None:
-        self._last: dict[str, tuple[weakref.ref[torch.Tensor], tuple[int, ...], int]] = {}
-
-    def take(self, items: Sequence[Item], steady: Collection[str], afresh: bool) -> dict[str, int]:
-        """By key. steady: keys of tensors that nothing writes behind PyTorch's back.
-
-        A CPU reads about as slowly as it copies, so it reads those only after a change.
-        """
-        on_gpu = {item.key: (item.tensor, item.first) for item in items if not item.tensor.is_cpu}
-        found = dict(zip(on_gpu, hashes.box_hashes(list(on_gpu.values()))))
-        before, self._last = {} if afresh else self._last, {}
-        for key, tensor in ((item.key, item.tensor) for item in items if item.key not in on_gpu):
-            if key not in steady or tensor.is_inference():
-                found[key] = _of_host(tensor)
-                continue
-            stamp = tensor._version, tensor.data_ptr(), hashes.glance([tensor])
-            last = before.get(key)
-            if last is None or last[0]() is not tensor or last[1] != stamp:
-                last = weakref.ref(tensor), stamp, _of_host(tensor)
-            self._last[key], found[key] = last, last[2]
-        return found
+def of(boxes: Sequence[tuple[torch.Tensor, hashes.Index]]) -> list[int]:
+    """One for each tensor, which begins at its index. A GPU gives another than a CPU."""
+    on_gpus = iter(hashes.box_hashes([box for box in boxes if not box[0].is_cpu]))
+    return [_of_host(tensor) if tensor.is_cpu else next(on_gpus) for tensor, _ in boxes]

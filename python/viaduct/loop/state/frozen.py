@@ -10,30 +10,26 @@ import torch
 
 from ...common.tensors import hashes
 from ...common.tensors.local_shards import box_of, local
+from . import fingerprints
 
 SEAL_ALL_BYTES = 8 << 20        # if a rank has no more than this, copying is cheap enough
 SMALL_BYTES = 16 << 10
 
 
+def _boxes(parameters: Mapping[str, torch.Tensor]) -> list[tuple[torch.Tensor, hashes.Index]]:
+    return [(local(p), box_of(p).first) for p in parameters.values()]
+
+
 def hashes_of(parameters: Mapping[str, torch.Tensor]) -> dict[str, int]:
-    boxes = [(local(p), box_of(p).first) for p in parameters.values()]
-    return dict(zip(parameters, hashes.box_hashes(boxes)))
-
-
-def _samples_of(parameters: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    return dict(zip(parameters, hashes.samples([local(p) for p in parameters.values()])))
-
-
-def _version(parameter: torch.Tensor) -> tuple[int, int]:
-    return (0, 0) if parameter.is_inference() else (parameter._version, local(parameter)._version)
+    return dict(zip(parameters, hashes.box_hashes(_boxes(parameters))))
 
 
 class Start:
     """What a parameter was when the run first saw it."""
 
-    def __init__(self, parameter: torch.Tensor, value: int, sample: torch.Tensor) -> None:
-        self.hash, self.version, self.sample = value, _version(parameter), sample.clone()
-        self.doubted = False
+    def __init__(self, value: int) -> None:
+        self.hash = value           # equal on all hardware
+        self.fingerprint = value    # of the same values; a CPU computes this much faster
         self.copy: Callable[[], Iterator[torch.Tensor]] | None = None   # of frozen_copies.py
 
 
@@ -49,42 +45,28 @@ class Frozen:
         self._seen.update(parameters)
         if sum(new.values()) > SEAL_ALL_BYTES:
             large = {name: parameters[name] for name in new if new[name] > SMALL_BYTES}
-            samples = _samples_of(large)
-            for name, value in hashes_of(large).items():
-                self.starts[name] = Start(large[name], value, samples[name])
+            self.starts.update({name: Start(value) for name, value in hashes_of(large).items()})
             self.live.update(large)
 
-    def unchanged(self, parameters: Mapping[str, torch.Tensor], thorough: bool) -> dict[str, int]:
-        """The hashes of those that may be left out. A change counts for good."""
+    def unchanged(self, parameters: Mapping[str, torch.Tensor]) -> dict[str, int]:
+        """The hashes of those that may be left out. A change counts for good.
+
+        It reads each of them whole, because a write through `.data` leaves no other trace.
+        """
         starts = dict(self.starts)      # a checkpoint's thread may find a change meanwhile
         watched = {name: parameters[name] for name in starts if name in parameters}
-        found, to_hash = {}, {}
-        for name, sample in _samples_of(watched).items():
-            start, parameter = starts[name], watched[name]
-            if parameter.requires_grad or not torch.equal(sample, start.sample):
-                continue
-            version = _version(parameter)
-            if version != start.version or parameter is not self.live.get(name):
-                # Copying equal values in, as at a join, is no change. Once is let pass.
-                if not start.doubted:
-                    to_hash[name] = parameter
-                start.version, start.doubted, self.live[name] = version, True, parameter
-            elif thorough:
-                to_hash[name] = parameter
-            else:
-                found[name] = start.hash
-        found.update({name: value for name, value in hashes_of(to_hash).items()
-                      if value == starts[name].hash})
+        resting = {name: p for name, p in watched.items() if not p.requires_grad}
+        now = dict(zip(resting, fingerprints.of(_boxes(resting))))
+        # The first fingerprint on a device has none to be compared with.
+        doubted = hashes_of({name: p for name, p in resting.items()
+                             if now[name] != starts[name].fingerprint})
+        found = {name: starts[name].hash for name in resting
+                 if doubted.get(name, starts[name].hash) == starts[name].hash}
+        for name in found:
+            starts[name].fingerprint, self.live[name] = now[name], resting[name]
         for name in watched.keys() - found.keys():
             self.changed(name)
         return found
-
-    def restored(self, parameters: Mapping[str, torch.Tensor]) -> None:
-        for name, parameter in parameters.items():
-            start = self.starts.get(name)
-            if start is not None:
-                start.version, self.live[name] = _version(parameter), parameter
-        self.unchanged(parameters, True)
 
     def drop_copies(self) -> None:
         for start in list(self.starts.values()):

@@ -2,27 +2,19 @@
 
 No optimizer's class says that. So the ranks compare hashes at each seal, and share a tensor until
 it first differs.
-
-For the trained parameters and the optimizers on a CPU, that would take as long as the copy. Those
-are compared in the first steps, and rarely after, and are shared once they have changed alike. At
-each seal the ranks compare a few bytes of each, and all of it if those differ.
 """
 from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Collection, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple
 
-from ...common.tensors import hashes
 from ..mesh.site import Site
-from .fingerprints import Fingerprints
+from . import fingerprints
 from .tensor_file import ELSEWHERE, STATE, Item
 
-COMPARE_AT = (1, 2, 3, 4, 16, 64)
-COMPARE_EVERY = 256
-# How a rank knows a tensor's values: by a few bytes, by all, or from the start (frozen.py).
-GLANCED, HASHED, FROZEN = range(3)
+HASHED, FROZEN = range(2)       # a rank has just hashed a tensor, or frozen.py has
 Place = tuple[str, tuple[int, ...], tuple[int, ...]]    # a tensor's key, and a box of it
 
 
@@ -34,10 +26,8 @@ class Duty(NamedTuple):
 class Candidates(NamedTuple):
     """The tensors of one seal that other ranks may have too."""
 
-    glanced: list[Item]
     hashed: list[Item]
     frozen: list[tuple[Item, int]]      # with its hash; only a checkpoint has it
-    steady: Collection[str]             # see Fingerprints.take
 
 
 def deal(holders: dict[Place, list[int]], size_bytes: dict[Place, int], node_of: Sequence[int],
@@ -62,34 +52,26 @@ def _place(item: Item) -> Place:
 
 class Replicas:
     def __init__(self, site: Site) -> None:
-        self._site, self._captures = site, 0
-        self._hashes: dict[Place, Any] = {}
-        self._moved: set[Place] = set()
+        self._site = site
         self._differ: set[Place] = set()
         self._apart: set[Place] = set()         # those that differ, or have had only one holder
         self._duties: dict[Place, Duty] = {}
         self._holders: dict[Place, str] = {}    # a name for the set of ranks that share it
         self._places: list[list[Place]] = []    # hashed and frozen, at the last seal
-        self._fingerprints = Fingerprints()
 
-    def assign(self, candidates: Candidates, thorough: bool = False) -> None:
+    def assign(self, candidates: Candidates) -> None:
         """Sets the items' duties; collective."""
-        self._captures += 1
-        is_due = thorough or self._captures in COMPARE_AT or self._captures % COMPARE_EVERY == 0
-        glanced = {_place(item): item for item in candidates.glanced}
         hashed = {_place(item): item for item in candidates.hashed}
         frozen = {_place(item): item for item, _ in candidates.frozen}
         unknown = {place: item for place, item in hashed.items() if place not in self._apart}
-        found = self._fingerprints.take(list(unknown.values()), candidates.steady, is_due)
-        values = {place: f"{item.tensor.dtype}{item.shape}{found[item.key]}"
-                  for place, item in unknown.items()}
+        found = fingerprints.of([(item.tensor, item.first) for item in unknown.values()])
+        values = {place: f"{item.tensor.dtype}{item.shape}{value}"
+                  for (place, item), value in zip(unknown.items(), found)}
         before, self._places = self._places, [list(hashed), list(frozen)]
-        if is_due or self._has_parted(glanced, values, before != self._places):
-            self._compare([
-                *((item, GLANCED, hashes.quick_hash(item.tensor)) for item in glanced.values()),
-                *((item, HASHED, values.get(place)) for place, item in hashed.items()),
-                *((item, FROZEN, value) for item, value in candidates.frozen)])
-        for place, item in (*glanced.items(), *hashed.items(), *frozen.items()):
+        if self._has_parted(values, before != self._places):
+            self._compare([*((item, HASHED, values.get(place)) for place, item in hashed.items()),
+                           *((item, FROZEN, value) for item, value in candidates.frozen)])
+        for place, item in (*hashed.items(), *frozen.items()):
             duty = self._duties.get(place)
             if duty is not None:
                 item.sealed = item.sealed and duty.seals
@@ -97,19 +79,13 @@ class Replicas:
             elif place in self._differ:
                 item.role = STATE
 
-    def _has_parted(self, glanced: dict[Place, Item], values: dict[Place, str],
-                    has_others: bool) -> bool:
+    def _has_parted(self, values: dict[Place, str], has_others: bool) -> bool:
         """has_others: this rank's tensors are not those of its last seal."""
-        tensors: dict[str, list[Any]] = {holders: [] for holders in self._holders.values()}
-        texts: dict[str, list[str]] = {holders: [] for holders in tensors}
+        texts: dict[str, list[str]] = {}
         for place, holders in self._holders.items():
-            if place in glanced:
-                tensors[holders].append(glanced[place].tensor)
-            else:
-                texts[holders].append(values.get(place, ""))
-        mine = {holders: [hashes.glance(tensors[holders]),
-                          hashlib.sha256(" ".join(texts[holders]).encode()).hexdigest()[:16]]
-                for holders in tensors}
+            texts.setdefault(holders, []).append(values.get(place, ""))
+        mine = {holders: hashlib.sha256(" ".join(some).encode()).hexdigest()[:16]
+                for holders, some in texts.items()}
         data = json.dumps(None if has_others else mine).encode()
         found = [json.loads(each) for each in self._site.gather(data)]
         first: dict[str, object] = {}
@@ -133,13 +109,9 @@ class Replicas:
                 if place in now and (value is None or now[place] != (kind, value)):
                     self._differ.add(place)
                 now[place] = kind, value
-        self._moved |= {place for place, (kind, value) in self._hashes.items()
-                        if place in now and now[place][0] == kind and now[place][1] != value}
-        self._hashes = now
         self._apart |= self._differ | {place for place in now if len(holders[place]) == 1}
         equal = {place: kind for place, (kind, _) in now.items() if place not in self._differ}
-        shared = {place: holders[place] for place, kind in equal.items()
-                  if kind == HASHED or (kind == GLANCED and place in self._moved)}
+        shared = {place: holders[place] for place, kind in equal.items() if kind == HASHED}
         node_of = [node for node, _ in found]
         self._duties = deal(shared, size_bytes, node_of, site.rank)
         names = {ranks: str(i) for i, ranks in enumerate(sorted({*map(tuple, shared.values())}))}

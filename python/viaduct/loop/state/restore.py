@@ -146,7 +146,7 @@ class Restore:
                 p.grad = torch.zeros_like(p, dtype=getattr(p, "grad_dtype", None))
             else:
                 local(p.grad).zero_()
-        self._frozen.restored(parameters)
+        self._frozen.unchanged(parameters)
         return kept | {name for name in self._ranks[0][1]["gradients"]
                        if name in self._inventory.parameters}
 

@@ -15,7 +15,6 @@ from ..sync.sites import drift
 
 class Action(enum.Enum):
     SEAL = enum.auto()
-    SEAL_THOROUGHLY = enum.auto()   # a checkpoint may be made of it
     END_ROUND = enum.auto()         # of local steps: merge the change, or let it depart
     MERGE = enum.auto()             # the change that is in flight
     CHECK_FINITE = enum.auto()
@@ -78,7 +77,7 @@ def keeping(facts: Facts, done: Collection[Action]) -> list[Action]:
     if facts.restored and Action.END_ROUND not in done and Action.COMPARE not in done:
         return uses
     if uses:
-        return [Action.SEAL_THOROUGHLY, *uses]
+        return [Action.SEAL, *uses]
     # A restart goes back to the seal that the round's change named.
     if Action.END_ROUND in done or facts.in_flight:
         return []

@@ -92,7 +92,7 @@ class Learned:
 
     def take(self) -> Copy:
         companions = Companions(self._model, self._named, ())
-        resting = self._frozen.unchanged(companions.inventory.parameters, False)
+        resting = self._frozen.unchanged(companions.inventory.parameters)
         outer = self._outer.state_dict() if self._outer else None
         copy: Copy = _copied({
             "tensors": {name: each for name, each in self._tensors(companions).items()

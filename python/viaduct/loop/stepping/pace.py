@@ -18,7 +18,7 @@ from ..sync.exchange.exchanges import Exchanges
 from ..sync.exchange.topk_exchange import CODED
 from ..sync.notes import ReaderFields
 
-FIRST_SEALS = 4     # come in each step: the first lacks the optimizer's state, and two more hash
+FIRST_SEALS = 4     # come in each step: the first ones lack the optimizer's state, or cost more
 FILE_BYTES = 4096   # of the journal, for any round
 RARE = ("merge", CODED, "copy")     # kinds whose sums do not come with each step
 

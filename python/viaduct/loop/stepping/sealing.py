@@ -74,11 +74,11 @@ class Sealing:
         with timing.part("seals"):
             yield
 
-    def seal(self, thorough: bool = False, final: bool = False) -> None:
+    def seal(self, final: bool = False) -> None:
         with self.timed():
             began_s, before = time.monotonic(), self._manager.newest
             self._metrics.seal()
-            written = self._manager.seal(self._label(final), self._snapshots.capture(thorough))
+            written = self._manager.seal(self._label(final), self._snapshots.capture())
             # The first seal of a site that comes in has only the steps of other sites.
             if before and self._outer and self._outer.is_open and self._group.site.rank == 0:
                 self._exchanges.link.sealed(self._progress.step)
@@ -127,7 +127,7 @@ class Sealing:
         self._manager.leaves_at(self._progress.step, self._exchanges.round)
         self._comm.exchange(LEAVE)
         self._metrics.samples.drop_untrained(untrained)
-        self.seal(thorough=True, final=True)
+        self.seal(final=True)
         failure = self._manager.save(self._newest(), True).exception()
         if failure and self._group.site.rank:       # rank 0 has told the coordinator of its own
             raise failure

@@ -68,12 +68,12 @@ class Snapshots:
         self._progress, self._comm, self._metrics = progress, comm, metrics
         self._loaders, self._weights, self._notices = loaders, weights, notices
 
-    def capture(self, thorough: bool = False) -> Snapshot:
-        """Collective. thorough: a checkpoint may be made of it."""
+    def capture(self) -> Snapshot:
+        """Collective."""
         hooks = self._weights.hooks
         if self._check:
             self._check(self._named)
-        snapshot = self._state.capture(self._loop_state(), hooks.pending(), thorough)
+        snapshot = self._state.capture(self._loop_state(), hooks.pending())
         if hooks.has_unchecked:
             hooks.check_optimizers(self._named, self._notices.tell)
         return snapshot

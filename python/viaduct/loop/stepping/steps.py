@@ -119,7 +119,7 @@ class Steps:
                 facts = self._facts(sealing, first, restored)
                 if not facts.in_flight and (facts.round_open or stage is keeping) and (
                         self._comm.begin_recorded_resume(facts.round_open)):
-                    sealing.seal(thorough=True)
+                    sealing.seal()
                     sealing.meet()
                     has_met_late = stage is keeping
             actions = stage(self._facts(sealing, first, restored), done)
@@ -152,8 +152,8 @@ class Steps:
             just_merged=bool(overlap and overlap.has_just_merged))
 
     def _act(self, action: Action, sealing: Sealing) -> None:
-        if action in (Action.SEAL, Action.SEAL_THOROUGHLY):
-            sealing.seal(thorough=action is Action.SEAL_THOROUGHLY)
+        if action is Action.SEAL:
+            sealing.seal()
         elif action is Action.END_ROUND and self._overlap and self._comm.must_commit:
             self._overlap.settle()
         elif action is Action.END_ROUND and self._overlap:

@@ -126,7 +126,7 @@ class Followers:
         table = by_notes.survey(self._site, {
             name: each for name, (each, _, optimizer, _) in companions.found.items()
             if not optimizer and (each.shape in shapes or (each.dim() == 1 and len(each) > matrix))
-        }, self._frozen.unchanged(parameters, False))
+        }, self._frozen.unchanged(parameters))
         outer.settled = {self._group.name: {name: row.bits for name, row in table.items()}}
         if not outer.common and any(name.startswith(STATE) for name in table):
             weights = {name: each for name, each in parameters.items() if each.requires_grad
@@ -137,7 +137,7 @@ class Followers:
 
     def look(self, outer: Outer, last: bool = False) -> Look:
         """Before the exchange of a merge, or of the last comparison."""
-        found = self._sort(outer, last)
+        found = self._sort(outer)
         table = self._table(found, NAMED if last else EACH_MERGE)
         value = [hashlib.sha256(json.dumps(table).encode()).hexdigest()[:16] if table else "",
                  PAUSE in found.times.values(), found.equal, self._hash_unnamed(outer, last)]
@@ -206,12 +206,12 @@ class Followers:
             outer.twins_wait = False
             self._merge(outer, PAUSE)
 
-    def _sort(self, outer: Outer, thorough: bool) -> _Sorted:
+    def _sort(self, outer: Outer) -> _Sorted:
         companions, alike = self._find(outer.common)
         if not self._across:
             return _Sorted(companions, alike, {}, {}, {}, [])
         parameters, found = companions.inventory.parameters, companions.found
-        hashes = self._frozen.unchanged(parameters, thorough)
+        hashes = self._frozen.unchanged(parameters)
         # Once a twin, always one: a slow average may fall far behind.
         outer.twins = (outer.twins | alike.twins) & found.keys()
         mirrors = {found[name].group for name in outer.twins}
@@ -256,7 +256,7 @@ class Followers:
                                found.hashes) if names else {}
 
     def _merge(self, outer: Outer, time: int) -> None:
-        found = self._sort(outer, time == NAMED)
+        found = self._sort(outer)
         companions, table = found.companions, self._table(found, time)
         told = self._compare(outer, found, table)
         listed = {name for each in told for name in each["table"]}
