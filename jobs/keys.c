@@ -415,10 +415,9 @@ const struct key keys[] = {
             "leave and enter at the same steps as in that run"},
     CALL_KEYS,
     LEND_KEYS,
-    {"sync.between.wait", KEY_DURATION, .word = "forever", .fallback = "10m",
+    {"sync.between.wait", KEY_DURATION, .word = "forever", .fallback = "forever",
      .doc = "with `parallel: script` or `torchrun`: how long the other sites wait for a site that "
-            "is away, before they continue without it. With `parallel: torchrun`, "
-            "the default is forever instead of 10m"},
+            "is away, before they continue without it"},
 
     {"checkpoint", KEY_MAP, .doc = "checkpoints"},
     {"checkpoint.every", KEY_STEPS, 1, 1e12, .fallback = "1000 steps", SPEC(checkpoint_every),

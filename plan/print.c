@@ -150,7 +150,6 @@ static const char *codec_of(const struct plan_way *w)
     return w->top_k ? "top-k" : codecs[w->encoding];
 }
 
-
 static bool spec_has(const struct run_plan *p, const struct plan_way *w)
 {
     if (w->every != MAX(p->pace.every, 1U) || w->overlap != p->own.overlap)
