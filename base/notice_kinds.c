@@ -10,6 +10,7 @@ const struct stopping_kind stopping_kinds[] = {
     {"scripts_differ", NOTICE_STOPS_OR_SENDS_AWAY},
     {"optimizers_differ", NOTICE_STOPS_OR_SENDS_AWAY},
     {"weights_differ", NOTICE_STOPS_OR_SENDS_AWAY},
+    {"data_differ", NOTICE_STOPS_OR_SENDS_AWAY},
     /* The ranks would not train one model on all samples. */
     {"separate_models", NOTICE_STOPS},
     {"local_rank_in_sampler", NOTICE_STOPS},
@@ -18,6 +19,13 @@ const struct stopping_kind stopping_kinds[] = {
     {"local-steps/folded", NOTICE_STOPS},
     /* A restart would lose the saves. */
     {"not_resumed", NOTICE_STOPS},
+    /* An own loop would train something else than under torchrun, or than before its restart. */
+    {"state_not_restored", NOTICE_STOPS_OR_SENDS_AWAY},
+    {"rates_differ", NOTICE_STOPS},
+    {"loss_spans_site", NOTICE_STOPS},
+    {"epoch_cut_short", NOTICE_STOPS},
+    {"merge_undone", NOTICE_STOPS},
+    {"weights_grew", NOTICE_STOPS},
     {NULL, NOTICE_INFORMS},
 };
 

@@ -65,7 +65,10 @@ static void describe_data(const struct known *k, const struct teller *t,
                  strcmp(key, "batch") == 0       ? "collate_fn makes another batch of equal samples"
                  : strstr(key, "shards") != NULL ? "a shard begins with another row"
                                                  : "the same index gives another sample");
-    snprintf(out->kind, sizeof out->kind, "data_differ");
+    if (t->later) /* a resume may bring new data, as under torchrun */
+        snprintf(out->kind, sizeof out->kind, "data_changed");
+    else
+        snprintf(out->kind, sizeof out->kind, "data_differ");
     snprintf(out->text, sizeof out->text,
              "%.80s has different training data than %.100s: %s. So an epoch may miss some samples "
              "and repeat others, whatever the ledger says. Give all ranks and all starts the same "
@@ -305,7 +308,8 @@ bool shell_facts(struct shell *s, struct process_id from, const struct msg_notic
     /* Facts of a rank that differs must not become those that the others are measured by. */
     if (((!differs || t.later) && facts_add(k.facts, sizeof k.facts, m->text)) || news || t.later)
         write_known(s, path, &k);
-    if (news)
+    /* A site that was sent away may join again as it was. */
+    if (news || (differs && job_notice_effect(&s->job.spec, notice.kind) != NOTICE_INFORMS))
         shell_notice(s, from, &notice);
     return true;
 }

@@ -233,7 +233,8 @@ PATCHES: dict[str, Patch] = {
         "announces the sum over the replicas, and defers the wait for it",
         "world/test_gradients.py::test_fsdp"),
     "torch.nn.modules.module:Module.state_dict": Patch(
-        "a save gets merged weights", "world/test_gradients.py::test_local_steps"),
+        "a save gets merged weights; an own loop saves no untrained ones between two loops",
+        "world/test_gradients.py::test_local_steps"),
     "torch.nn.modules.module:Module.named_parameters": Patch(
         "so does code behind the training loop", "world/test_gradients.py::test_local_steps"),
     "torch.nn.parameter:Parameter.__deepcopy__": Patch(

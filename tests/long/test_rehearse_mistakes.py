@@ -13,7 +13,6 @@ from loop.rehearsals import SCRIPT, hints, rehearse, verdict
     ("noise", "kill", 6, "input", "argument[0]", "noise"),
     ("augment", "kill", 6, "batch", "batch[0]", None),
     ("scaler", "kill", 5, "unnamed", "scaler (GradScaler)", None),
-    ("schedule", "kill", 5, "unnamed", "schedule (StepLR)", None),
     ("average", "kill", 5, "unnamed", "average (Sequential)", None),
     ("epochs", "resume", 11, "rate", "weight_decay of AdamW 1, group 1", "epochs_done")])
 def test_the_first_difference_is_near_the_cause(workspace, word, after, step, kind, name, hint):

@@ -148,7 +148,7 @@ def test_weights_that_the_script_sets_at_the_first_site_reach_all(workspace, for
     (OVERLAP, ["data:b:42"], {"weights_grew"}),
     pytest.param(TOP_K | QUORUM, ["init:b:42"], set(), marks=full)], ids=["all", "unseen", "seen"])
 def test_weights_that_the_script_sets_are_merged(workspace, forked, between, words, notices):
-    report = train(workspace, *words, between=between)
+    report = train(workspace, *words, between=between, accept=sorted(notices) or None)
     assert kinds(report) == notices and "skipped" not in report["ledger"]
     assert torch.load(workspace / "b0.pt")["0.weight"].std() > 2
 

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 import torch
 from encrypted_runs import command, new_key
-from state_rig import WAIT_S, Rig, ViaductError, label, net, weights
+from state_rig import WAIT_S, Rig, label, net, weights
 from test_state_meshes import ranks  # noqa: F401
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard

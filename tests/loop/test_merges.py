@@ -94,7 +94,8 @@ def test_a_late_site_has_the_constants_at_its_join_and_a_constraint_is_named(wor
 
 
 def test_an_undone_merge_is_named_and_a_nan_stays_at_its_site(workspace, forked):
-    text = notices(own_runs.completed(spec_of(workspace, "hidden", "nan")))["site_failed"]
+    text = notices(own_runs.completed(spec_of(workspace, "hidden", "nan"),
+                                      "accept=[merge_undone]"))["site_failed"]
     assert "'ahead.bias' is NaN or infinite at site b" in text
     assert "cannot take it out of 'state/optimizers/" in text
     assert results(workspace)[0]["left"]["ahead.bias"].isfinite().all()

@@ -97,7 +97,7 @@ def test_models_and_optimizers_must_be_named(joined):
         next(steps)
 
 
-def test_a_schedule_that_is_not_named_is_noticed(joined):
+def test_a_schedule_that_no_variable_holds_is_noticed(joined):
     model, optimizer, run = joined
     torch.optim.lr_scheduler.StepLR(optimizer, 1)
     with pytest.warns(UserWarning, match="a schedule that is not in the run's state"):

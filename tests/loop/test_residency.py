@@ -234,7 +234,7 @@ def test_the_search_finds_a_sample_that_is_not_restricted(workspace, forked):
     sites = Sites(workspace, {"cloud": 1, "clinic": 1}, 4, "eval", holds=[3, *IN_EXPORT],
                   export={"to": ["safetensors"], "script": "start"},
                   data={"sources": [{"name": name, "share": 1} for name in ("patients", "web")]},
-                  sync={"between": {"wait": "forever"}})
+                  accept=["data_differ"])
     (workspace / "cloud-data/patients.json").write_text(json.dumps(sites.rows["web"]))
     (sites.gates / "raise-1-clinic").touch()
     cloud, clinic = sites.begin("cloud"), sites.begin("clinic")

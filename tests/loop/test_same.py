@@ -2,6 +2,7 @@
 import json
 import os
 import random
+import shutil
 import sys
 import time
 from pathlib import Path
@@ -231,6 +232,10 @@ def arguments(*words):
 
 def test_sites_that_differ_are_named(workspace, forked):
     spec = own_runs.write_spec(workspace, SCRIPT, 0.1, 16, "reversed", "older")
+    assert "accept: [data_differ]" in own_runs.failed(spec)
+    spec = own_runs.write_spec(workspace, SCRIPT, 0.1, 16, "reversed", "older",
+                               accept=["data_differ"])
+    shutil.rmtree(workspace / "run")
     own_runs.completed(spec)
     told = notices(spec)
     assert sorted(told) == ["data_differ", "versions_differ"]
@@ -242,7 +247,7 @@ def test_sites_that_differ_are_named(workspace, forked):
 
 def test_own_loaders_that_differ_and_idle_settings_are_named(workspace, forked):
     spec = own_runs.write_spec(workspace, SCRIPT, 0.1, 16, "own", "idle", ranks=[1, 1],
-                               train={"seed": 5})
+                               train={"seed": 5}, accept=["data_differ", "scripts_differ"])
     report = own_runs.completed(spec)
     told = notices(spec)
     assert sorted(told) == ["data_differ", "samples_not_counted", "script_seed_counts",

@@ -223,6 +223,24 @@ def test_a_native_write_counts_whenever_it_begins():
     simgpu.ranks(2, check_native_writes)
 
 
+def check_a_late_hidden_write(device):
+    make_small()
+    model = DistributedDataParallel(Net().to(device))
+    run = viaduct.join(model)
+    for step in run.steps(3):
+        model.zero_grad()
+        backward(model, run.rank)
+        if step == 2:
+            torch.autograd.Variable(torch.Tensor.grad.__get__(model.module.a)).data[0, 1:2].add_(1)
+        run.average()
+    with pytest.raises(RuntimeError, match="native code has changed a gradient"):
+        run.leave()
+
+
+def test_a_write_that_the_mean_has_missed_is_refused():
+    simgpu.ranks(2, check_a_late_hidden_write)
+
+
 def check_hidden_uses(device):
     def unscale(net):
         scaler = torch.amp.GradScaler("sim", 8)
@@ -392,11 +410,13 @@ def costs(device, size):
     return average, link, torch.sim.max_memory_allocated() - torch.sim.memory_allocated()
 
 
-@pytest.mark.parametrize(("size", "in_average", "for_link"), [
-    ("1B", 70, 500), pytest.param("8B", 0, 3000, marks=pytest.mark.full)])
-def test_a_large_model_takes_few_kernels_no_wait_and_little_memory(size, in_average, for_link):
+@pytest.mark.parametrize(("size", "large_gradients", "in_average", "for_link"), [
+    ("1B", 114, 70, 500), pytest.param("8B", 0, 0, 3000, marks=pytest.mark.full)])
+def test_a_large_model_takes_few_kernels_no_wait_and_little_memory(size, large_gradients,
+                                                                   in_average, for_link):
     """The copy out of DDP's buckets is one call, of which PyTorch makes 59 kernels."""
     for average, link, extra_bytes in simgpu.ranks(2, costs, size):
-        assert average["kernels"] + average["collectives"] <= in_average
+        assert average["op:sum"] <= large_gradients
+        assert average["kernels"] - average["op:sum"] + average["collectives"] <= in_average
         assert link["kernels"] + link["collectives"] <= for_link
         assert not average["waits"] and not link["waits"] and extra_bytes < 500e6

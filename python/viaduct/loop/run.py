@@ -20,8 +20,11 @@ from . import seeds
 from .checks import late_export, own_weights, step_limit
 from .checks.agreement import Agreement
 from .checks.egress import Egress
+from .checks.first_step import FirstStep
 from .checks.forgotten import Forgotten, Script
+from .checks.rates import Rates
 from .checks.site_only import SiteOnly
+from .checks.skipped_loop import SkippedLoop
 from .checks.torchrun_trace import trace
 from .data.loader import Loader
 from .data.options import UNSET
@@ -96,6 +99,8 @@ class Run:
         self._forgotten: Forgotten | None = None
         self._mixture: Mixture | None = None
         self._evaluations: Evaluations | None = None
+        self._first_step: FirstStep | None = None
+        self._skipped: SkippedLoop | None = None
         self._left = False
         self._end_call = "run.leave()"      # as the script knows it
         if settings:
@@ -120,8 +125,12 @@ class Run:
             seeds.seed_apart(self.rank)
         if self._trace:
             self._trace.joined(self, model, prepared.state)
+        self._rates = Rates(Script(model, prepared.state, self.state, self._parts.loaders),
+                            prepared.state, self.state, self._parts.notices.tell)
         if self._link:
             self._start_checks(self._link, prepared)
+        self._began_apart, self._has_begun = prepared.beginning.began_apart, False
+        self._steps.observe(self._check_first_boundary)
         self._feeds = self._new_feeds(Feeds)
         if self._link:
             own_weights.watch(self._site.model, prepared, self._parts, self._feeds, self.step)
@@ -151,6 +160,24 @@ class Run:
                 orders, self._steps, site=self._site, site_name=self.site, resumed=self.resumed,
                 state=prepared.state, named=self.state, position=parts.position,
                 progress=self._progress, comm=parts.comm, script=script)
+
+    def _check_first_boundary(self) -> None:
+        if self._has_begun:
+            return
+        self._has_begun, is_scripts = True, self._parts.position.kind != MANUAL
+        if self._link and not self._rehearsal:      # a rehearsal has its own verdict
+            if is_scripts:
+                self._rates.check_counters()
+            if self.step:
+                self._rates.check_restored()
+        if is_scripts and self._site.assumes_replicas and not self.resumed:
+            self._first_step = FirstStep(self._site, self._began_apart)
+
+    def _end_watches(self) -> None:
+        for each in (self._first_step, self._skipped):
+            if each:
+                each.close()
+        self._first_step = self._skipped = None
 
     def _new_feeds(self, kind: type[FeedsT]) -> FeedsT:
         return self._parts.feeds(kind, self._rehearsal.delivered if self._rehearsal else None)
@@ -440,6 +467,9 @@ class Run:
                 self._agreement.loop_begins(leads=self._site.rank == 0 and self._parts.group.leads)
             if self._forgotten:
                 self._forgotten.loop_begins()
+            self._end_watches()
+            if not position.loop:
+                self._rates.name_schedules()
             position.enter(MANUAL, None)
             position.begin(0)
         self._begin_step()
@@ -461,6 +491,10 @@ class Run:
 
     def _indices(self, kind: str, count: int | None) -> Iterator[int]:
         self._check_joined()
+        self._end_watches()
+        if not self._parts.position.loop:
+            self._rates.name_schedules()
+        self._rates.loop_begins()
         self._check_sources()
         if count != 0 and not self.resumed:
             late_export.check(self)
@@ -479,6 +513,9 @@ class Run:
         at = position.enter(kind, count, self.step)
         if at is None:
             self._progress.skip_to(position.first_steps[position.loop])
+            if self.step:
+                self._skipped = SkippedLoop(each for each in self._parts.weights.parameters.values()
+                                            if each.requires_grad)
             return
         loop = position.loop
         if loop == 2 and self._link and not position.goal:
@@ -549,6 +586,9 @@ class Run:
             self._link.progress()
         if self._evaluations:
             self._evaluations.note_step()
+        if self._first_step:
+            first_step, self._first_step = self._first_step, None
+            first_step.check()
         self._feeds.check_average()
         if self._mixture is not None:
             self._mixture.check_used()
@@ -693,6 +733,7 @@ class Run:
             run.leave()
             ```
         """
+        self._end_watches()
         handled = sys.exc_info()[0]
         if self._left or handled not in (None, StopIteration):
             # `finally: run.leave()` must not complete a run that has failed.

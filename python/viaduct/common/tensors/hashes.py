@@ -207,7 +207,9 @@ def sum_of_squares(tensor: torch.Tensor) -> float:
 
 
 def word_sum(tensor: torch.Tensor) -> torch.Tensor:
-    """Of all bits of a dense tensor, on its device and in one kernel. It is blind to the order."""
+    """Of all bits of a tensor, on its device and mostly in one kernel. It is blind to order."""
+    if not tensor.is_contiguous(memory_format=torch.channels_last):
+        tensor = tensor.contiguous()
     bits = _bits(tensor.as_strided((tensor.numel(),), (1,)))
     if bits.nbytes % 8 == 0 and bits.storage_offset() * bits.element_size() % 8 == 0:
         bits = bits.view(torch.int64)

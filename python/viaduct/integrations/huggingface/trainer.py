@@ -295,7 +295,7 @@ class _Trainer(Base):
             everyone.hooks.guard.check_texts("a metric's name", mine)
         told = [each for each in everyone.gather_values([output.num_samples, mine]) if each[1]]
         if len({count for count, _ in told}) > 1:
-            everyone.hooks.notice("data_differ", (
+            everyone.hooks.notice("gather_incomplete", (
                 "the sites evaluate on different numbers of samples, and the metrics of the first "
                 "count. Give eval_dataset one entry per data set, which is [] at other sites"))
         count, metrics = told[0] if told else (output.num_samples, {})

@@ -21,8 +21,8 @@ ROLES = {
         "torch.utils._contextlib", "accelerate", "lightning", "lightning_fabric",
         "lightning_utilities", "pytorch_lightning", "torchmetrics", "transformers.training_args",
         "viaduct.patches", "viaduct.loop.checks.site_only", "viaduct.loop.checks.site_size",
-        "torch._dynamo.eval_frame", "contextlib", "functools", "os", "collections.abc",
-        "typing_extensions", "warnings"), PASSES),
+        "viaduct.loop.checks.first_step", "torch._dynamo.eval_frame", "contextlib", "functools",
+        "os", "collections.abc", "typing_extensions", "warnings"), PASSES),
     # These divide a model inside the site, or an adapter or the loader completes their work.
     **dict.fromkeys((
         "viaduct", "torch", "torchao", "torchtitan", "torchdata", "transformers",
@@ -58,6 +58,14 @@ def own_caller(frame: FrameType | None) -> tuple[FrameType | None, bool]:
             ("accelerate", "lightning", "pytorch_lightning", "transformers"))
         frame = frame.f_back
     return (frame if frame and role_of(module_of(frame)) == OWN else None), indirect
+
+
+def is_in_model(frame: FrameType | None) -> bool:
+    """Whether a forward() or backward() of the script's own code has led to this frame."""
+    while frame and not (frame.f_code.co_name in ("forward", "backward")
+                         and role_of(module_of(frame)) == OWN):
+        frame = frame.f_back
+    return frame is not None
 
 
 def place_of(code: CodeType, line: int, scope: Mapping[str, object]) -> str:

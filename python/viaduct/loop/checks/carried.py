@@ -21,6 +21,7 @@ SETTINGS = (type(None), bool, int, float, str, argparse.Namespace)
 SHOWS = re.compile(r"p?print.*|log|log_(metric|dict|scalar).*|info|debug|warning|write|flush|plot"
                    r"|display|add_scalars?|set_postfix.*|set_description.*"
                    r"|synchronize|empty_cache")
+SETS_RATE = re.compile(r"((adjust|set|update)_(learning_rate|lr)|sched\w*\.step(_update)?)$")
 
 
 class Loop(NamedTuple):
@@ -141,6 +142,51 @@ class Source:
                 and not isinstance(self._parents[node], ast.AugAssign)]
         return len(sets) == 1 and isinstance(sets[0], ast.Assign) and (
             "run.step" in ast.unparse(sets[0].value))
+
+    def _scope(self, node: ast.AST) -> ast.AST | None:
+        return next((each for each in self._above(node) if isinstance(each, FUNCTIONS)), None)
+
+    def _counts_from_constant(self, name: str, loop: ast.AST) -> bool:
+        sets = [self._statement(node) for node in self._stores if getattr(node, "id", "") == name]
+        adds = [each for each in sets if isinstance(each, ast.AugAssign)]
+        starts = [each for each in sets if each not in adds]
+        return (any(loop in self._above(each) for each in adds)
+                and any(self._scope(each) is self._scope(loop) for each in starts)
+                and all(isinstance(each, ast.Assign) and isinstance(each.value, ast.Constant)
+                        for each in starts))
+
+    def _is_rate(self, node: Any) -> bool:
+        """Whether this statement gives an optimizer its learning rate."""
+        if isinstance(node.value, ast.Call) and SETS_RATE.search(ast.unparse(node.value.func)):
+            return True
+        over = getattr(self._parents[node], "iter", node)       # for group in x.param_groups
+        return any(isinstance(each, ast.Subscript) and _word(each) == "lr"
+                   and "param_groups" in ast.unparse(each) + ast.unparse(over)
+                   for each in getattr(node, "targets", ()))
+
+    def sets_rate(self, name: str, loop: Loop, variables: Mapping[str, object]) -> bool:
+        """Whether a loop computes a learning rate from a counter that begins at a constant.
+
+        It follows values and no conditions, so it misses some scripts and accuses no right one.
+        """
+        top = next(node for node in self._nodes
+                   if isinstance(node, LOOPS) and node.lineno == loop.line)
+        if name != loop.counter and not (name in loop.carried
+                                         and self._counts_from_constant(name, top)):
+            return False
+        reached = {name}
+        for node in sorted((node for node in ast.walk(top) if isinstance(node, ast.stmt)),
+                           key=lambda node: node.lineno):
+            value = getattr(node, "value", None)
+            follows = value is not None and any(
+                isinstance(each, ast.Name) and each.id in reached
+                and not self._is_turned_off(each, variables) for each in ast.walk(value))
+            targets = getattr(node, "targets", [])
+            if follows and self._is_rate(node):
+                return True
+            names = {each.id for each in targets if isinstance(each, ast.Name)} - {name}
+            reached = reached | names if follows else reached - names
+        return False
 
     def loops_at(self, line: int) -> list[Loop]:
         """Those around a line in its function, the innermost first."""

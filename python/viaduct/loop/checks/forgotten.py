@@ -83,6 +83,19 @@ class Script:
         return {**found, **{loop.counter: variables.get(loop.counter) for loop in loops
                             if loop.counter and self.acts(loop.counter)}}
 
+    def variable(self, name: str) -> object:
+        return self._variables().get(name)
+
+    def rate_counters(self) -> list[str]:
+        """At a boundary: the counters that a restart resets, and that decide a learning rate."""
+        variables = self._variables()
+        return sorted({
+            name for frame in script_frames() for path in [frame.f_code.co_filename]
+            for loop in _source(path).loops_at(frame.f_lineno)
+            if (path, loop.line) not in self._outside
+            for name in (*loop.carried, loop.counter)
+            if name and _source(path).sets_rate(name, loop, variables)})
+
     def values(self, without: Iterable[str],
                kind: Callable[[Saved, Mapping[str, object]], Search] = Search) -> dict[str, Value]:
         saved, variables = self._saved(), self._variables()

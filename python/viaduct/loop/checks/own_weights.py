@@ -13,7 +13,8 @@ from typing import Any
 
 import torch
 
-from ...common.tensors import likeness
+from ...common.tensors import hashes, likeness
+from ...common.tensors.local_shards import local
 from ..stepping.assembly import Parts, Prepared
 from ..stepping.batches import Feeds
 from .forgotten import Script
@@ -52,6 +53,7 @@ class Copies:
     def __init__(self, script: Script, later: Tensors, tell: Callable[[str, str], None]) -> None:
         self._script, self._later, self._tell = script, later, tell
         self._passing: set[str] = set()     # variables that each step sets anew
+        self._hooks: list[Any] = []
 
     def find(self, weights: Tensors) -> dict[str, torch.Tensor]:
         """By its path: one tensor of each variable outside `state` that resembles one of these."""
@@ -80,12 +82,27 @@ class Copies:
         return found
 
     def boundary(self) -> None:
+        while self._hooks:
+            self._hooks.pop().remove()
         later, self._later = self._later, {}
-        if names := later and [re.split(r"[.\[]", path)[0] for path in self.find(later)]:
-            self._tell("copy_not_named", (
-                f"'{names[0]}' is a copy of trained weights here, and not of the run's first ones. "
-                "This site has come late or resumed, and has built its model with another seed. "
-                "Keep the copy in state=, or build the model with one seed"))
+        for path, tensor in self.find(later).items() if later else ():
+            name = re.split(r"[.\[]", path)[0]
+            text = (f"'{name}' is a copy of trained weights here, and not of the run's first ones. "
+                    "This site has come late or resumed, and has built its model with another "
+                    "seed. Keep the copy in state=, or build the model with one seed")
+            self._tell("copy_not_named", text)
+            if isinstance(module := self._script.variable(name), torch.nn.Module):
+                self._watch_use(module, local(tensor).detach(), text)
+
+    def _watch_use(self, module: torch.nn.Module, tensor: torch.Tensor, text: str) -> None:
+        """A script may fill a copy anew before each use, so only a use as it is proves harm."""
+        before = hashes.box_hash(tensor, (0,) * tensor.dim())
+
+        def on_forward(*_: object) -> None:
+            if hashes.box_hash(tensor, (0,) * tensor.dim()) == before:
+                self._tell("state_not_restored", f"the step computes with wrong weights: {text}")
+
+        self._hooks.append(module.register_forward_pre_hook(on_forward))
 
 
 @functools.cache

@@ -34,6 +34,7 @@ OF_ACCELERATE = {"gather": "gather", "gather_object": "gather_object", "broadcas
                  "_reduce_across_processes": "reduce"}      # public names, by the inner function
 RANK_OF_RUN = re.compile(r"run\.rank|viaduct\.rank\(|\.process_index|\.global_rank")
 SIZE_OF_STATE = re.compile(r"(accelerator\.state|distributed_state|State\(\))\.num_processes")
+COMBINES = re.compile(r"all_?reduce|all_?gather|reduce_scatter")
 WAY_OUT = "or run the unchanged script with `parallel: torchrun`"
 Tell = Callable[[str, str], None]
 Seeds = Sequence[Sequence[Any]]     # by site and reader
@@ -48,6 +49,8 @@ class Watch:
         self._sizes, self._ranks = site_size.watch(), site_rank.watch()
         self._has_looped = False
         self._collectives: dict[str, str] = {}      # their names by place
+        self._in_model: set[str] = set()            # places of those that enter the gradient
+        self.judges_model = False                   # only in a first step, where a stop is cheap
         self._told: set[str] = set()
         self._notices = 0
 
@@ -71,6 +74,13 @@ class Watch:
                     f"draws the same random numbers. Seed by viaduct.rank(), {WAY_OUT}"))
         sizes, self._sizes.places = self._sizes.places, []
         found, self._collectives = self._collectives, {}
+        if sure := [f"{name} at {place}" for place, name in found.items()
+                    if place in self._in_model and place not in self._told]:
+            self._told.update(self._in_model)
+            tell("loss_spans_site", (
+                f"the model or its loss combines the ranks of one site only: {_listed(sure)}. So "
+                "the gradients differ from those of one large job. Run the unchanged script with "
+                "`parallel: torchrun`"))
         calls = [f"{name} at {place}" for place, name in found.items() if place not in self._told]
         self._told.update(found)
         if calls and self._notices < NOTICES_MAX:
@@ -84,6 +94,12 @@ class Watch:
             tell("size_counts_site", (
                 f"the world size at {_listed(sizes)} counts one site. If a batch, a rate or a "
                 f"length follows from it, use viaduct.world_size(), {WAY_OUT}"))
+
+    def _note(self, frame: FrameType, name: str, indirect: bool = False) -> None:
+        self._collectives.setdefault(_place(frame), name)
+        if self.judges_model and COMBINES.match(name) and not indirect and (
+                callers.is_in_model(frame)):
+            self._in_model.add(_place(frame))
 
     def _is_new(self, frame: FrameType) -> bool:
         count = len(self._seen)
@@ -121,13 +137,15 @@ class Watch:
                         dist, inner.f_code.co_name):
                     name = inner.f_code.co_name
                 inner = inner.f_back
-            self._collectives.setdefault(_place(frame), name)
+            self._note(frame, name, indirect)
 
     def compiles(self, name: str, tracer: Any) -> None:
         if self._would_span_sites(None) and (
                 callers.role_of(str(tracer.f_globals.get("__name__"))) == callers.OWN):
-            self._collectives[callers.place_of(tracer.f_code, tracer.lineno,
-                                               tracer.f_globals)] = name
+            place = callers.place_of(tracer.f_code, tracer.lineno, tracer.f_globals)
+            self._collectives[place] = name
+            if self.judges_model and COMBINES.match(name) and tracer.f_code.co_name == "forward":
+                self._in_model.add(place)
 
     def finds_no_group(self) -> None:
         """A site of one rank needs no process group, and libraries then skip their collectives."""
@@ -139,7 +157,7 @@ class Watch:
             if not frame or callers.role_of(callers.module_of(frame)) != callers.OWN:
                 return
             if name := callers.collective_in(frame.f_code):
-                self._collectives.setdefault(_place(frame), f"{name} (skipped with one rank)")
+                self._note(frame, f"{name} (skipped with one rank)")
                 return
 
     def accelerate_is_alone(self, asker: FrameType) -> None:
@@ -243,12 +261,15 @@ class SiteOnly:
         self._link, self._data_ranks, self._seeds = link, data_ranks, seeds
         self._first_site, self._group = first_site, group
         self._told_of_rank_0 = False
+        # With data_mesh, such a call may serve the experts or shards of one site.
+        self._judges_model = not group.site.has_mesh
 
     def _tell(self, kind: str, text: str) -> None:
         self._link.notice(kind, 0, text)        # with one step, a restart does not repeat it
 
     def boundary(self) -> None:
         watch().boundary(self._data_ranks, self._tell, self._seeds())
+        watch().judges_model, self._judges_model = self._judges_model, False
         if "torch._dynamo" in sys.modules:
             hide_from_compiler()
         if "rank" in planned.asked and not self._told_of_rank_0 and (
@@ -261,3 +282,4 @@ class SiteOnly:
 
     def loop_ends(self) -> None:
         watch().boundary((), self._tell)
+        watch().judges_model = False

@@ -55,7 +55,7 @@ def _package(value: object) -> str:
     return str(type(value).__module__).lstrip("_").partition(".")[0]
 
 
-def _attributes(value: object) -> dict[str, Any]:
+def attributes_of(value: object) -> dict[str, Any]:
     """Without a call of the object's own __getattr__."""
     try:
         return dict(object.__getattribute__(value, "__dict__"))
@@ -76,7 +76,7 @@ def _is_proxy(value: object) -> bool:
         "__class__" in vars(kind) for kind in type(value).__mro__[:-1])
 
 
-def _has_state(value: object) -> bool:
+def has_state(value: object) -> bool:
     return hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict")
 
 
@@ -126,7 +126,7 @@ class Saved:
         if not depth or id(value) in self.whole or id(value) in self.declared or (
                 value is None or _is_proxy(value) or isinstance(value, (numbers.Number, str))):
             return
-        inner = _attributes(value)
+        inner = attributes_of(value)
         if _package(value) == "viaduct" and hasattr(type(value), "kept_objects"):
             for each in value.kept_objects():
                 (self.whole if _is_generator(each) else self.adapted)[id(each)] = each
@@ -134,13 +134,13 @@ class Saved:
         if isinstance(value, torch.nn.Module):
             self.whole.update({id(each): each for each in (*value.parameters(), *value.buffers())})
             return
-        if _has_state(value) and is_scripts(type(value)) and not isinstance(value, CONTAINERS):
+        if has_state(value) and is_scripts(type(value)) and not isinstance(value, CONTAINERS):
             self.declared[id(value)] = value
             inner = {key: item for key, item in inner.items() if _is_saved_by(value, key)}
         else:
             self.whole[id(value)] = value
         items = value if isinstance(value, CONTAINERS) else inner if (
-            _package(value) != "viaduct" and (_has_state(value) or _is_open(value))) else ()
+            _package(value) != "viaduct" and (has_state(value) or _is_open(value))) else ()
         for _, item in _pairs(items, MAX_VALUES):
             self._add(item, depth - 1)
 
@@ -150,7 +150,7 @@ class Saved:
             return
         self.whole[id(value)] = value
         fields = dict(zip(getattr(value, "_fields", ()), value)) if isinstance(
-            value, tuple) else _attributes(value)
+            value, tuple) else attributes_of(value)
         for key, item in fields.items():
             if _is_generator(item) or re.search("sampler|chooser|loader", key) or isinstance(
                     item, (Sampler, DataLoader, IterableDataset)):
@@ -170,7 +170,7 @@ def _is_open(value: object) -> bool:
     if isinstance(value, (type, torch.optim.Optimizer, DataLoader, Sampler, IterableDataset)) or (
             _package(value) in WITH_ADAPTERS):
         return False
-    return is_scripts(kind) or _has_state(value) or fields_of(value) is not None or bool(
+    return is_scripts(kind) or has_state(value) or fields_of(value) is not None or bool(
         re.search(r"Meter$|Ema|EMA", kind.__name__))
 
 
@@ -250,7 +250,7 @@ class Search:
     def _unsaved(self, prefix: str, owner: object,
                  declares: bool) -> Iterator[tuple[str, object, type]]:
         is_adapted = id(owner) in self._saved.adapted
-        for key, item in _attributes(owner).items():
+        for key, item in attributes_of(owner).items():
             if not (key in OF_MODULE or (is_adapted and is_plain(item) and not _is_generator(item))
                     or (declares and _is_saved_by(owner, key))):
                 yield prefix + key, item, type(owner)

@@ -71,7 +71,7 @@ class Site:
 
     def __init__(self, model: torch.nn.Module,
                  data_mesh: DeviceMesh | dist.ProcessGroup | None = None) -> None:
-        self.model, self._has_mesh = model, data_mesh is not None
+        self.model, self.has_mesh = model, data_mesh is not None
         self._group: Any = None
         self._store: Any = None
         self._vote = ""     # the key of the latest
@@ -94,6 +94,9 @@ class Site:
             atexit.register(self._exit)
         found = self.share(lambda: self._describe(data_mesh))
         _check_ignored(found)
+        #: Only the names and shapes of the parameters say that the ranks hold replicas.
+        self.assumes_replicas = self.size > 1 and not any(
+            each["data"] or each["peers"] for each in found)
         self.data_rank, self.data_size = _data_place(found, self.rank)
         self.data_ranks = [each["data"][0] if each["data"] else i for i, each in enumerate(found)]
 
@@ -108,7 +111,7 @@ class Site:
 
     def check_stages(self) -> None:
         """Refuses pipeline stages that look like replicas. They may be made after the join."""
-        if not self._has_mesh and models.is_pipelined(self.model):
+        if not self.has_mesh and models.is_pipelined(self.model):
             raise ValueError(
                 "the ranks hold stages of a pipeline whose parameters have the same names, and "
                 "would be averaged. Let the stages keep the names of the whole model (an "

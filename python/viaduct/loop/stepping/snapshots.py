@@ -71,6 +71,7 @@ class Snapshots:
     def capture(self) -> Snapshot:
         """Collective."""
         hooks = self._weights.hooks
+        self._weights.check_gradients()
         if self._check:
             self._check(self._named)
         snapshot = self._state.capture(self._loop_state(), hooks.pending())

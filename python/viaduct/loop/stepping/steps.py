@@ -184,6 +184,7 @@ class Steps:
     def leave(self) -> None:
         """Gives all sites the same weights, and saves them. It is collective."""
         self.end_step()
+        self._weights.check_gradients()
         self._metrics.samples.defer_unused()
         if self._sealing is None:
             self._comm.exchange(LEAVE)

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Iterable, Iterator
 
 import torch
@@ -147,6 +148,11 @@ class Weights:
                                    sums.device)
         return result, means
 
+    def check_gradients(self) -> None:
+        """Raises if a step since the last call has lost a change to its gradients."""
+        if self._early:
+            self._early.check()
+
     def merge(self, last: bool) -> None:
         """Ends a round of local steps, if it has any."""
         if not self.outer or not self.outer.steps:
@@ -182,6 +188,7 @@ class Weights:
 
         Returns the look at the followers, and the fields for the round's note.
         """
+        self.check_gradients()
         if self._watch:
             self._watch.end_step()
         fields: ReaderFields = self.health.give(outer, last) if self.health else {}
@@ -298,6 +305,8 @@ class Weights:
             fields["value"], fields["seed"] = self._beginning.rest(), torch.initial_seed()
         elif self.outer and last:
             fields["value"] = self._followers.look(self.outer, last=True).value
+        elif not (self.outer or last):
+            fields["top_rate"] = self._top_rate()
         result = self._comm.exchange("last" if last else "compare", fields=fields)
         digests = {site: note.fields["first"] for site, note in result.sites.items()}
         self.seeds = [[each.get("seed") for each in note.fields["readers"]]
@@ -305,6 +314,12 @@ class Weights:
         taken = () if step else self._beginning.take_rest(result, self._group.name, self._comm)
         names = [name for name in drift.differing(digests) if name not in taken]
         sources, is_fault = {next(iter(digests)): names}, False
+        told = {site: note.fields["readers"][0] for site, note in result.sites.items()}
+        # Sites with their own batches size their schedules apart, and take the first one's rates.
+        if names and not any("rates" in each for each in told.values()) and (
+                text := drift.other_rates({site: each.get("top_rate")
+                                           for site, each in told.items()}, step)):
+            self._tell("rates_differ", text)
         # At the start and the end, the script's first rank alone may have loaded weights.
         if names and step and not last and all("votes" in each for each in result.readers.values()):
             sources, is_fault = self._vote(result, digests, step)
@@ -321,6 +336,13 @@ class Weights:
             return None
         return ("site_outvoted" if is_fault else "weights_drifted",
                 drift.describe({source: digests[source], **digests}, some))
+
+    def _top_rate(self) -> float | None:
+        """Of all stages, so that it does not depend on how a site divides the model."""
+        mine = [float(group["lr"]) for each in self._state.optimizers()
+                for group in each.param_groups if group.get("lr") is not None]
+        return max((rate for some in self._group.site.share(lambda: mine) for rate in some
+                    if math.isfinite(rate)), default=None)
 
     @property
     def witness(self) -> drift.Witness:

@@ -74,6 +74,7 @@ class Beginning:
         self._writes = False
         self._replaced: set[str] = set()    # by another site's values
         self._renewed: set[str] = set()     # parameters, by any other rank's
+        self.began_apart = False        # from the first rank of the site
         self.table: Table = {}          # when the join returns
         self.later: Tensors = {}        # weights that had trained values then
         self.uneven: list[str] = []     # buffers that stay different, probably by mistake
@@ -102,6 +103,7 @@ class Beginning:
     def at_join(self) -> None:
         """After Sums.equalize."""
         self._note_renewed()
+        self.began_apart = bool(self._renewed)
         self.inside_site()
 
     def inside_site(self) -> None:

@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from ....common.tensors import devices
+from ....errors import TrainingError
 from ...mesh import buckets, models, transport_check
 from ...mesh.site import Site
 from ...mesh.sums import Sums
@@ -64,6 +65,8 @@ class _Model:
         self._marks: list[untouched.Mark | None] = []
         self._probe: untouched.Probe | None = None
         self._is_probed = self._has_hidden_writes = False
+        self._sums: Tensor | None = None        # of the gradients at the end of that pass
+        self.lost_writes: Tensor | None = None  # a flag, which stays on the GPU
 
     def _is_usual(self) -> bool:
         return not self._ddp._join_config.enable and not any(
@@ -129,7 +132,8 @@ class _Model:
                 p.grad = gradient
             elif p.grad is not None:        # DDP has made it, because another rank has one
                 p.grad.zero_()
-            self._marks.append(untouched.watch(p))
+        self._sums = untouched.word_sums(p for p, _ in self._means)
+        self._marks = [untouched.watch(p) for p, _ in self._means]
 
     def _release(self) -> dict[str, Tensor]:
         """The means, if they are still those of the gradients."""
@@ -142,7 +146,12 @@ class _Model:
         if self._probe:     # that counts as a use, so no means hold before its answer
             found, self._probe = self._probe.has_hidden_write(), None
             self._is_probed, self._has_hidden_writes = found is not None, bool(found)
+        parameters = [p for p, _ in self._means]
         passes, means = self._passes, self._release()
+        now = untouched.word_sums(parameters) if means else None
+        if now is not None and self._sums is not None:
+            is_lost = (self._sums != now).any()
+            self.lost_writes = is_lost if self.lost_writes is None else self.lost_writes | is_lost
         self._averages, self._passes = self._averages + 1, 0
         return (0 if self._has_hidden_writes else passes, bool(means)), means
 
@@ -180,6 +189,16 @@ class EarlySums:
             if not wanted.isdisjoint(model.names.values()):
                 reports[i], self._found[i] = model.end()
         return reports
+
+    def check(self) -> None:
+        """Before the weights are sealed or leave the site. It waits for the GPU."""
+        for model in self._models:
+            flag, model.lost_writes = model.lost_writes, None
+            if flag is not None and flag.item():
+                raise TrainingError(
+                    "native code has changed a gradient between backward() and run.average(), "
+                    "and the mean lacks that change. Read p.grad in Python before you call the "
+                    "extension, or give DDP gradient_as_bucket_view=True. Then resume the run.")
 
     def agree(self, ranks: Sequence[Reports]) -> dict[str, Tensor]:
         """Collective. The means that hold on all ranks."""

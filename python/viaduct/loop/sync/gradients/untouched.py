@@ -99,6 +99,12 @@ def release_all() -> None:
             _make_plain(gradient)
 
 
+def word_sums(parameters: Iterable[torch.Tensor]) -> torch.Tensor | None:
+    """Of their gradients, without a wait for the GPU. Call it outside the watch."""
+    found = [hashes.word_sum(each) for each in map(_gradient, parameters) if each is not None]
+    return torch.stack(found) if found else None
+
+
 class Probe:
     """Finds native code that writes to gradients past the watch. It waits for the GPU twice."""
 

@@ -16,6 +16,7 @@ EVERY_STEPS = 100
 # Differences of norms, as shares of the model's norm.
 NEAR = 1e-3     # rounding explains it
 FAR = 0.1       # these are different models
+OTHER_RATE = 0.01       # as a share of the larger one; rounding does not explain it
 
 
 class Witness(NamedTuple):
@@ -111,6 +112,17 @@ def describe(digests: Mapping[str, Digest], names: list[str]) -> str:
             f"({share:.1e} of its norm). All go on with those of site {leader}. Different hardware "
             "causes small differences; large ones come from a script that changes weights or "
             "learning rates by values of its own rank, or from a faulty GPU.")
+
+
+def other_rates(rates: Mapping[str, float | None], step: int) -> str:
+    """The text of a notice if the sites' learning rates explain their drift, or nothing."""
+    known = sorted((rate, site) for site, rate in rates.items() if rate is not None)
+    if not known or math.isclose(known[0][0], known[-1][0], rel_tol=OTHER_RATE):
+        return ""
+    return (f"after step {step}, the learning rate is {known[0][0]:.3g} at site {known[0][1]} and "
+            f"{known[-1][0]:.3g} at site {known[-1][1]}, and their weights have moved apart. Give "
+            "the sites the same arguments, and compute the rate only from values that are equal "
+            "everywhere, such as run.step or the result of run.mean")
 
 
 def not_finite(digest: Digest, trained: set[str]) -> str | None:
