@@ -179,13 +179,14 @@ size_t proxy_request(const struct proxy *p, const char *host, const char *port,
 
 static size_t head_size(const char *bytes, size_t size)
 {
-    for (size_t i = 2; i < MIN(size, (size_t)PROXY_ANSWER_MAX); i++)
+    for (size_t i = 2; i < size; i++)
         if (bytes[i] == '\n' && bytes[i - (bytes[i - 1] == '\r' ? 2 : 1)] == '\n')
             return i + 1;
     return 0;
 }
 
-int proxy_answer(const char *bytes, size_t size)
+/* 0: more bytes must come. */
+static int status_of(const char *bytes, size_t size)
 {
     const size_t form = strlen(STATUS_FORM);
     for (size_t i = 0; i < MIN(size, form); i++)
@@ -196,12 +197,21 @@ int proxy_answer(const char *bytes, size_t size)
     if (!isspace((unsigned char)bytes[form]))
         return ERR_CORRUPT;
     int status = (int)strtol(bytes + form - 3, NULL, 10);
-    if (status < 200)
-        return ERR_CORRUPT;
-    if (status >= 300) /* the rest is a page for browsers */
-        return status;
-    size_t head = head_size(bytes, size);
-    if (!head)
-        return size < PROXY_ANSWER_MAX ? 0 : ERR_CORRUPT;
-    return head == size ? status : ERR_CORRUPT; /* a TLS server never sends first */
+    return status < 100 || status == 101 ? ERR_CORRUPT : status; /* 101: HTTP ends here */
+}
+
+int proxy_answer(const char *bytes, size_t size)
+{
+    const size_t seen = MIN(size, (size_t)PROXY_ANSWER_MAX);
+    for (size_t at = 0;;) {
+        int status = status_of(bytes + at, seen - at);
+        if (status < 0 || status >= 300) /* the rest is a page for browsers */
+            return status;
+        size_t head = status ? head_size(bytes + at, seen - at) : 0;
+        if (!head)
+            return size < PROXY_ANSWER_MAX ? 0 : ERR_CORRUPT;
+        at += head;
+        if (status >= 200)                            /* else the final answer follows */
+            return at == size ? status : ERR_CORRUPT; /* a TLS server never sends first */
+    }
 }

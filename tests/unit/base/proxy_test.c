@@ -106,12 +106,31 @@ static void an_answer_counts_when_it_is_whole(void **state)
     assert_int_equal(proxy_answer(endless, sizeof endless), ERR_CORRUPT);
 }
 
+static void interim_answers_are_skipped(void **state)
+{
+    (void)state;
+    static const char interim[] = "HTTP/1.1 100 Continue\r\n\r\n";
+    const char *good =
+        "HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103\nLink: a\n\nHTTP/1.1 200 OK\r\n\r\n";
+    static char endless[PROXY_ANSWER_MAX];
+    for (size_t size = 0; size < strlen(good); size++)
+        assert_int_equal(proxy_answer(good, size), 0);
+    assert_int_equal(answer(good), 200);
+    assert_int_equal(answer("HTTP/1.1 102\n\nHTTP/1.1 407 Proxy"), 407);
+    assert_int_equal(answer("HTTP/1.1 100\n\n<html>"), ERR_CORRUPT);
+    assert_int_equal(answer("HTTP/1.1 101 Switching\r\n\r\n"), ERR_CORRUPT);
+    for (size_t i = 0; i < sizeof endless; i++)
+        endless[i] = interim[i % strlen(interim)];
+    assert_int_equal(proxy_answer(endless, sizeof endless), ERR_CORRUPT);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {cmocka_unit_test(urls_give_the_place_and_the_credentials),
                                        cmocka_unit_test(errors_do_not_repeat_the_url),
                                        cmocka_unit_test(no_proxy_names_domains_networks_and_ports),
                                        cmocka_unit_test(loopback_never_goes_to_a_proxy),
-                                       cmocka_unit_test(an_answer_counts_when_it_is_whole)};
+                                       cmocka_unit_test(an_answer_counts_when_it_is_whole),
+                                       cmocka_unit_test(interim_answers_are_skipped)};
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
