@@ -29,7 +29,7 @@ static const struct rule {
 } rules[] = {
     /* how to reach the controller */
     {"SLURM_CONF*", 0},
-    {"SLURM_JWT", 0},
+    {"SLURM_JWT", SRUN}, /* srun fails with it */
     {"SLURM_SACK_*", 0},
     {"SLURM_DEBUG_FLAGS", 0},
     {"SLURM_CLUSTERS", SRUN | MPIRUN},

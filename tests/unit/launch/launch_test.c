@@ -82,6 +82,7 @@ static void test_environment_of_other_programs(void **state)
         {"USERS_OWN", "ASRMP"},
         {"SBATCH_ACCOUNT", "ASRMP"},
         {"SLURM_CONF", "ASRMP"},
+        {"SLURM_JWT", "ASMP"},
         {"SBATCH_SIGNAL", "ARMP"},
         {"SBATCH_NO_REQUEUE", "ARMP"},
         {"SLURM_MEM_PER_CPU", "AP"},
