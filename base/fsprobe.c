@@ -147,17 +147,66 @@ int fs_probe(const char *dir, struct err *err)
     return rc == 0 ? fs_fsync_dir(&fs_real, dir, err) : rc;
 }
 
+/* ---- options of mounts ---- */
+static bool has_option(const char *options, const char *word)
+{
+    for (size_t n; *options; options += n + (options[n] != '\0')) {
+        n = strcspn(options, ", \n");
+        if (strlen(word) == n && strncmp(options, word, n) == 0)
+            return true;
+    }
+    return false;
+}
+
+static bool is_mounted_so(dev_t mounted, bool (*fits)(const char *options))
+{
+    char device[32], *line = NULL;
+    size_t size = 0;
+    bool found = false;
+    snprintf(device, sizeof device, " %u:%u /", major(mounted), minor(mounted));
+    FILE *mounts = fopen("/proc/self/mountinfo", "re");
+    while (mounts && !found && getline(&line, &size, mounts) > 0)
+        found = strstr(line, device) && fits(strrchr(line, ' '));
+    free(line);
+    if (mounts)
+        fclose(mounts);
+    return found;
+}
+
+/* The kernel lists noac and actimeo=0 as these limits. */
+bool fs_options_keep_old_files(const char *options)
+{
+    return has_option(options, "nocto") &&
+           !(has_option(options, "acregmax=0") && has_option(options, "acdirmax=0"));
+}
+
+int fs_check_shared(const char *path, struct err *err)
+{
+    char existing[PATH_MAX + 2], *slash;
+    struct stat st;
+    snprintf(existing, sizeof existing, "%s%s", *path == '/' ? "/." : "./", path);
+    while (stat(existing, &st) < 0) {
+        if (!(slash = strrchr(existing, '/')))
+            return 0;
+        *slash = '\0';
+    }
+    if (!is_mounted_so(st.st_dev, fs_options_keep_old_files))
+        return 0;
+    return err_set(err, ERR_IO,
+                   "%s is mounted with `nocto`, so one node would read old files after another "
+                   "has replaced them. For several nodes, mount it without `nocto`, or choose "
+                   "another folder",
+                   path);
+}
+
 /* ---- locks ---- */
 bool fs_options_keep_locks_local(const char *options)
 {
     static const char *const words[] = {"nolock",           "local_lock=all", "local_lock=flock",
                                         "local_lock=posix", "localflock",     "nobrl"};
-    for (size_t n; *options; options += n + (options[n] != '\0')) {
-        n = strcspn(options, ", \n");
-        for (size_t i = 0; i < sizeof words / sizeof *words; i++)
-            if (strlen(words[i]) == n && strncmp(options, words[i], n) == 0)
-                return true;
-    }
+    for (size_t i = 0; i < sizeof words / sizeof *words; i++)
+        if (has_option(options, words[i]))
+            return true;
     return false;
 }
 
@@ -168,17 +217,8 @@ bool fs_locks_are_local(int fd)
     const struct file_system *type = fstatfs(fd, &s) == 0 ? type_of((uint32_t)s.f_type) : NULL;
     if (!type || type->sharing == ONE_HOST || fstat(fd, &st) < 0)
         return false;
-    char device[32], *line = NULL;
-    size_t size = 0;
-    bool local = type->magic == FUSE_MAGIC; /* it does not tell */
-    snprintf(device, sizeof device, " %u:%u /", major(st.st_dev), minor(st.st_dev));
-    FILE *mounts = fopen("/proc/self/mountinfo", "re");
-    while (mounts && !local && getline(&line, &size, mounts) > 0)
-        local = strstr(line, device) && fs_options_keep_locks_local(strrchr(line, ' '));
-    free(line);
-    if (mounts)
-        fclose(mounts);
-    return local;
+    return type->magic == FUSE_MAGIC /* it does not tell */ ||
+           is_mounted_so(st.st_dev, fs_options_keep_locks_local);
 }
 
 static bool locks(int fd)

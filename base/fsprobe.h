@@ -20,6 +20,12 @@ bool fs_type_caches_names(uint32_t magic);
  * lacks and the remedy. */
 int fs_probe(const char *dir, struct err *err);
 
+/* ERR_IO: this host would read old versions of the files that others write below PATH, as with
+ * NFS's option nocto. PATH need not exist yet. */
+int fs_check_shared(const char *path, struct err *err);
+/* The same by the options of a mount, as /proc/self/mountinfo lists them. */
+bool fs_options_keep_old_files(const char *options);
+
 /* Whether other hosts may not see a lock on this file, as with NFS's option nolock. */
 bool fs_locks_are_local(int fd);
 /* The same by the options of a mount, as /proc/self/mountinfo lists them. */

@@ -138,6 +138,10 @@ static enum state probe_disk(struct look *l)
                  speed);
     if (state != MISSING && fs_probe(".", &err) < 0)
         return FOUND(l, "%.200s", err.text), MISSING;
+    n = strlen(l->found);
+    if (fs_check_shared(".", &err) < 0)
+        snprintf(l->found + n, sizeof l->found - n,
+                 "; mounted with `nocto`, so it can only hold a run of one node");
     return state;
 }
 

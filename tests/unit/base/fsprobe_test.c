@@ -137,6 +137,18 @@ static void test_options_that_keep_locks_local(void **state)
     assert_false(fs_options_keep_locks_local(""));
 }
 
+static void test_options_that_keep_old_files(void **state)
+{
+    (void)state;
+    struct err e = ERR_INIT;
+    assert_true(fs_options_keep_old_files(" rw,vers=4.2,hard,nocto,proto=tcp\n"));
+    assert_true(fs_options_keep_old_files(" rw,acregmin=0,acregmax=0,nocto\n"));
+    assert_false(fs_options_keep_old_files(" rw,acregmax=0,acdirmax=0,nocto,noac\n"));
+    assert_false(fs_options_keep_old_files(" rw,vers=4.2,hard,proto=tcp\n"));
+    assert_ok(fs_check_shared(dir, &e));
+    assert_ok(fs_check_shared("not/there/yet", &e));
+}
+
 static void test_private_folders(void **state)
 {
     (void)state;
@@ -161,6 +173,7 @@ int main(void)
         cmocka_unit_test_setup_teardown(test_folders_that_cannot_be_synced, set_up, tear_down),
         cmocka_unit_test_setup_teardown(test_databases, set_up, tear_down),
         cmocka_unit_test(test_options_that_keep_locks_local),
+        cmocka_unit_test(test_options_that_keep_old_files),
         cmocka_unit_test_setup_teardown(test_private_folders, set_up, tear_down),
     };
     return cmocka_run_group_tests_name("file systems", tests, NULL, NULL);
