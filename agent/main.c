@@ -107,6 +107,22 @@ static int probe_folders(const struct agent *a, struct err *err)
     return known && stat(path, &ckpt) == 0 && ckpt.st_dev == state.st_dev ? 0 : fs_probe(path, err);
 }
 
+/* One host sees its own writes on any mount. */
+static int check_shared_folders(const struct agent *a, struct err *err)
+{
+    char path[2 * PATH_MAX];
+    const struct job_spec *spec = &a->job.spec;
+    const char *saves = spec->checkpoint_folder, *working = spec->worker.folder;
+    const bool has_nodes = a->nodes > 1 || launch_variables_read().mpi_world_spread.set;
+    if (has_nodes || (spec->sites[a->site_index].via == VIA_SLURM && slurm_node_count(spec) > 1))
+        TRY(fs_check_shared(a->run.path, err));
+    if (!has_nodes || !saves)
+        return 0;
+    const bool below = working && *saves != '/';
+    snprintf(path, sizeof path, "%s%s%s", below ? working : "", below ? "/" : "", saves);
+    return fs_check_shared(path, err);
+}
+
 /* For cli/logs.c: the output outlives a spec that names this site. */
 static int mark_restricted(const struct agent *a, struct err *err)
 {
@@ -203,6 +219,7 @@ static int take_over(struct agent *a, struct err *err)
         c->mpirun = a->mpirun;
     }
     snprintf(c->record_path, sizeof c->record_path, AGENT_RECORD_FILE, a->run.path, a->name);
+    TRY(check_shared_folders(a, err));
     TRY(probe_folders(a, err));
     if (c->withholds_output)
         TRY(mark_restricted(a, err));
@@ -324,6 +341,7 @@ static int start(struct agent *a, struct err *err)
     char name[100], who[80];
     snprintf(name, sizeof name, "agent-%s", a->name);
     snprintf(who, sizeof who, a->node ? "agent %.64s/%u" : "agent %.64s", a->site, a->node);
+    TRY(slurm_step_check(err));
     TRY(rundir_begin(&a->run, name, who, &a->log, err));
     failpoint(FAIL_AGENT_START);
     return set_up(a, err);

@@ -408,6 +408,7 @@ static int settle_beside(struct joining *j, struct err *err)
     char path[PATH_MAX + 64];
     struct rundir site;
     join_default_dir(j->site, j->q->dir, path, PATH_MAX);
+    TRY(slurm_step_check(err));
     TRY(slurm_run_enter(j->q->verb, err));
     TRY(nodes_await_first(path, j->q, patience_of(&j->patience), err));
     if (!realpath(path, j->dir))

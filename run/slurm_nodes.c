@@ -60,3 +60,19 @@ bool slurm_nodes_any_down(const char *book, const char *first_node)
     free(nodes);
     return down;
 }
+
+void slurm_nodes_address(const char *verb, const char *node, uint64_t until_ms, char *out,
+                         size_t size)
+{
+    char *text;
+    struct err err = ERR_INIT;
+    const char *argv[] = {"scontrol", "-o", "show", "node", node, NULL};
+    out[0] = '\0';
+    if (slurm_ask(argv, until_ms, NULL, &text, &err) < 0)
+        fprintf(stderr, "viaduct %s: %s\n", verb, err.text);
+    else
+        slurm_node_address(text, out, size);
+    free(text);
+    if (!out[0])
+        snprintf(out, size, "%s", node);
+}

@@ -15,6 +15,7 @@
 #include "run/preemption.h"
 #include "run/slurm_nodes.h"
 #include "run/slurm_notes.h"
+#include "run/slurm_places.h"
 
 /* How long Slurm is asked. At the start, only a controller that answers can start the steps. */
 #define START_MS 300000
@@ -28,6 +29,7 @@ struct slurm_run {
     const struct job_slurm *settings; /* of the site that asked for this job */
     const char *verb;
     struct slurm_environment env;
+    struct slurm_places places;
     struct slurm_book book; /* before this start was written into it */
     char path[600], run_dir[512], job[24], program[PATH_MAX], srun[PATH_MAX];
     char job_dir[PATH_MAX]; /* of the run that the job was submitted for */
@@ -125,21 +127,6 @@ int slurm_run_check(const struct job_spec *spec, struct err *err)
     return 0;
 }
 
-/* Without an answer, the node's name must do: it is Slurm's default for NodeAddr. */
-static void ask_address(struct slurm_run *r)
-{
-    char *text;
-    struct err err = ERR_INIT;
-    const char *argv[] = {"scontrol", "-o", "show", "node", r->env.node, NULL};
-    if (slurm_ask(argv, clock_now_ms() + START_MS, NULL, &text, &err) < 0)
-        fprintf(stderr, "viaduct %s: %s\n", r->verb, err.text);
-    else
-        slurm_node_address(text, r->address, sizeof r->address);
-    free(text);
-    if (!r->address[0])
-        snprintf(r->address, sizeof r->address, "%s", r->env.node);
-}
-
 /* The state that accounting has of the book's last start (-D: each start of a job is a line);
  * unknown without accounting. */
 static enum slurm_state ask_accounting(const struct slurm_book *book)
@@ -164,9 +151,8 @@ static void take_end(struct slurm_run *r, const struct slurm_job *job)
     r->planned_end_s = job->end_s;
 }
 
-static void ask_end(struct slurm_run *r, int site)
+static void ask_end(struct slurm_run *r, int site, struct slurm_job *job)
 {
-    struct slurm_job job;
     r->started_s = now_s();
     for (unsigned i = 0; i < r->spec->site_count; i++) {
         const struct job_site *s = &r->spec->sites[i];
@@ -176,8 +162,8 @@ static void ask_end(struct slurm_run *r, int site)
         if (of_this_job && s->slurm.time_s && (!r->planned_end_s || end_s < r->planned_end_s))
             r->planned_end_s = end_s;
     }
-    ask_job(r->verb, r->job, 0, &job);
-    take_end(r, &job);
+    ask_job(r->verb, r->job, 0, job);
+    take_end(r, job);
     int64_t drain_s =
         r->planned_end_s - slurm_drain_at_s(r->started_s, r->planned_end_s, r->settings->drain_s);
     if (r->planned_end_s && drain_s != r->settings->drain_s)
@@ -344,21 +330,29 @@ int slurm_run_open(const struct job_spec *spec, int site, const struct rundir *r
     slurm_run_submitted_for(r, run->path);
     if (joins)
         snprintf(r->go_on, sizeof r->go_on, "sbatch, and the script of this job");
+    struct slurm_job job;
     int rc = begin(r, err);
+    if (rc == 0) {
+        ask_end(r, site, &job);
+        rc = slurm_places_ask(spec, (unsigned)site, &job, clock_now_ms() + START_MS, &r->places,
+                              err);
+    }
     if (rc < 0) {
-        free(r);
+        slurm_run_free(r);
         return rc;
     }
-    ask_end(r, site);
     /* others dial this node */
     if (!joins && (slurm_node_count(spec) > 1 || spec->coordinator_door))
-        ask_address(r);
+        slurm_nodes_address(r->verb, r->env.node, clock_now_ms() + START_MS, r->address,
+                            sizeof r->address);
     *out = r;
     return 0;
 }
 
 void slurm_run_free(struct slurm_run *r)
 {
+    if (r)
+        slurm_places_free(&r->places);
     free(r);
 }
 const char *const *slurm_run_ended(const struct slurm_run *r)
@@ -376,7 +370,8 @@ const char *slurm_run_address(const struct slurm_run *r)
 
 void slurm_run_step(const struct slurm_run *r, unsigned site, unsigned node, struct slurm_step *out)
 {
-    slurm_step_of(r->spec, site, node, r->env.heterogeneous, r->program, r->run_dir, out);
+    slurm_step_of(&r->spec->sites[site], &r->places.of_site[site][node], r->program, r->run_dir,
+                  out);
 }
 
 /* ---- signals ---- */

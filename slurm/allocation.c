@@ -138,6 +138,13 @@ static void read_record(const char *text, struct slurm_job *out)
         out->end_s = time_of(value);
     if (value_of(text, "PreemptTime", value, sizeof value))
         out->preempt_s = time_of(value);
+    if (value_of(text, "TresPerNode", value, sizeof value)) {
+        const unsigned gpus = slurm_gpus_in(value);
+        const unsigned long component =
+            value_of(text, "HetJobOffset", value, sizeof value) ? strtoul(value, NULL, 10) : 0;
+        if (component < SITES_MAX)
+            out->node_gpus[component] = gpus;
+    }
     out->time_limit_reason =
         value_of(text, "Reason", value, sizeof value) && strcmp(value, "TimeLimit") == 0;
 }
@@ -153,6 +160,8 @@ static void add_component(struct slurm_job *job, const struct slurm_job *part)
         job->end_s = part->end_s;
     job->restarts = MAX(job->restarts, part->restarts);
     job->preempt_s = MAX(job->preempt_s, part->preempt_s);
+    for (unsigned i = 0; i < SITES_MAX; i++)
+        job->node_gpus[i] = MAX(job->node_gpus[i], part->node_gpus[i]);
     job->time_limit_reason = job->time_limit_reason || part->time_limit_reason;
 }
 

@@ -329,21 +329,25 @@ int slurm_output_option(const char *run_dir, char *out, size_t size, struct err 
 }
 
 /* ---- steps ---- */
-void slurm_step_of(const struct job_spec *spec, unsigned site, unsigned node, bool heterogeneous,
+void slurm_step_of(const struct job_site *site, const struct slurm_place *place,
                    const char *program, const char *run_dir, struct slurm_step *out)
 {
-    const struct job_site *s = &spec->sites[site];
-    unsigned n = 0, t = 0, component = 0;
-    for (unsigned i = 0; i < site; i++)
-        component += spec->sites[i].via == VIA_SLURM;
-    if (heterogeneous) {
-        snprintf(out->text[t], sizeof out->text[t], "--het-group=%u", component);
+    const struct job_site *s = site;
+    unsigned n = 0, t = 0, node = place->index;
+    if (place->component >= 0) {
+        snprintf(out->text[t], sizeof out->text[t], "--het-group=%d", place->component);
         out->argv[n++] = out->text[t++];
     }
     snprintf(out->text[t], sizeof out->text[t],
              node ? "--job-name=viaduct-%.64s.%u" : "--job-name=viaduct-%.64s", s->name, node);
     out->argv[n++] = out->text[t++];
-    snprintf(out->text[t], sizeof out->text[t], "--relative=%u", node);
+    snprintf(out->text[t], sizeof out->text[t], "--nodelist=%s", place->node);
+    out->argv[n++] = out->text[t++];
+    if (place->overlaps)
+        out->argv[n++] = "--overlap";
+    snprintf(out->text[t], sizeof out->text[t],
+             "--export=ALL," SLURM_WANTED_NODE "=%s," SLURM_WANTED_GPUS "=%u", place->node,
+             place->gpus);
     out->argv[n++] = out->text[t++];
     /* srun takes it from the job in some versions only. It confines the step to these cores. */
     snprintf(out->text[t], sizeof out->text[t], "--cpus-per-task=%u", cores_a_node(s));
@@ -359,9 +363,8 @@ void slurm_step_of(const struct job_spec *spec, unsigned site, unsigned node, bo
     }
     /* The agents of a site must outlive each other: no MPI bootstrap, and no end of all when one
      * ends. */
-    static const char *const always[] = {
-        "--nodes=1", "--ntasks=1",   "--mpi=none",  "--kill-on-bad-exit=0",
-        "--overlap", "--input=none", "--export=ALL"};
+    static const char *const always[] = {"--nodes=1", "--ntasks=1", "--mpi=none",
+                                         "--kill-on-bad-exit=0", "--input=none"};
     for (unsigned i = 0; i < ARRAY_LEN(always); i++)
         out->argv[n++] = always[i];
     snprintf(out->text[t], sizeof out->text[t], "%u", node);

@@ -49,15 +49,41 @@ bool slurm_inherited(const struct job_spec *spec, unsigned site, char *out, size
 /* Index of the first Slurm site, whose node runs the batch script; -1: none. */
 int slurm_first_site(const struct job_spec *spec);
 
+/* Where the step of one of a site's nodes runs. */
+#define SLURM_NODE_BYTES 64
+struct slurm_place {
+    char node[SLURM_NODE_BYTES]; /* Slurm's name */
+    unsigned index;              /* among the site's nodes */
+    int component;               /* of a heterogeneous job; else -1 */
+    uint32_t gpus;               /* that the step must get */
+    bool overlaps;               /* other steps hold the job's cores */
+};
 /* The step that starts the agent of one of a site's nodes: srun's arguments. argv points into the
  * step and to the caller's texts. A step for each: what ends on one node is started again there,
  * and the other agents do not notice. For a site that joins, argv ends with the program. */
 struct slurm_step {
     const char *argv[32 + SRUN_OPTIONS_MAX];
-    char text[10][96];
+    char text[10][160];
 };
-void slurm_step_of(const struct job_spec *spec, unsigned site, unsigned node, bool heterogeneous,
+void slurm_step_of(const struct job_site *site, const struct slurm_place *place,
                    const char *program, const char *run_dir, struct slurm_step *out);
+
+/* ---- Slurm: the places of steps (places.c) ---- */
+/* Fills in the nodes of at most `most` places, and gives their number. names: what `scontrol show
+ * hostnames LIST` prints. own: the node of the batch script, which comes first. */
+unsigned slurm_places_name(const char *names, const char *list, const char *own,
+                           struct slurm_place *out, unsigned most);
+/* Whether `scontrol -o show step` lists a step that is not an agent's. */
+bool slurm_has_other_steps(const char *text);
+/* Of a request such as "gres/gpu:h100:4,gres/shard:2". */
+unsigned slurm_gpus_in(const char *tres);
+/* How many GPUs each step of a site must get. of_job: what the job has requested per node. */
+uint32_t slurm_step_gpus(const struct job_site *site, uint32_t of_job);
+/* These variables tell a step its place. */
+#define SLURM_WANTED_NODE "VIADUCT_STEP_NODE"
+#define SLURM_WANTED_GPUS "VIADUCT_STEP_GPUS"
+/* ERR_JOB: this process is a step, and lacks its node or some of its GPUs. Removes the variables. */
+int slurm_step_check(struct err *err);
 
 /* ---- Slurm: commands (command.c) ---- */
 /* Full path of a command in PATH. */
@@ -128,6 +154,7 @@ struct slurm_job {
     uint32_t restarts;
     int64_t start_s, end_s, preempt_s;
     bool time_limit_reason, known, heterogeneous;
+    uint32_t node_gpus[SITES_MAX]; /* that each component has requested per node */
 };
 void slurm_job_parse(const char *text, struct slurm_job *out);
 /* False: the text has no job, or breaks off in a record. */

@@ -15,7 +15,8 @@ import harness
 COMMANDS = {"srun": 'while [ "${1#--}" != "$1" ]; do shift; done\n'
                     '[ -z "$STUB_NICE" ] || { echo "$STUB_NICE" >/proc/self/autogroup; } 2>&-\n'
                     'exec nice -n "${STUB_NICE:-0}" "$@"',
-            "scontrol": 'echo "JobId=1 HetJobId=1 JobState=RUNNING Restarts=0"\n'
+            "scontrol": '[ "$2" != hostnames ] || exec seq -f stub%g 512\n'
+                        'echo "JobId=1 HetJobId=1 JobState=RUNNING Restarts=0"\n'
                         'echo "NodeName=stub NodeAddr=127.0.0.1"'}
 PATIENCE_S = 240
 
@@ -55,6 +56,8 @@ class StubRun(harness.Watched):
             "sync": {"between": {"wait": "forever"}}, **top}))
         slurm = {"PATH": f"{folder}{os.pathsep}{os.environ['PATH']}", "SLURM_JOB_ID": "1",
                  "SLURMD_NODENAME": "stub", "SLURM_HET_SIZE": str(len(sites))}
+        for group in "", *(f"_HET_GROUP_{i}" for i in range(len(sites))):
+            slurm[f"SLURM_JOB_NODELIST{group}"] = "stub[1-512]"
         self.process = self._start(["run", folder / "job.yaml", "--dir", self.dir],
                                    slurm if sites[0]["ranks"] else {})
 

@@ -26,6 +26,10 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     CHECK(slurm_accounted(text, 7, 0) < SLURM_STATES);
     CHECK(slurm_outcome_of(ERR_FAILED, text) != SLURM_DONE);
     (void)slurm_node_is_down(text);
+    (void)slurm_has_other_steps(text);
+    (void)slurm_gpus_in(text);
+    struct slurm_place named[2];
+    CHECK(slurm_places_name(text, text, "n1", named, 2) <= 2);
     struct mpi_host hosts[2];
     struct mpi_place places[2];
     if (mpi_host_parse(text, &hosts[0]) && mpi_host_parse("1 a - 10.0.0.1/8 ::2/0\n", &hosts[1]))

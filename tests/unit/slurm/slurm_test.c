@@ -191,14 +191,24 @@ static void test_output(void **state)
                      ERR_USAGE);
 }
 
+static bool has_word(const struct slurm_step *step, const char *word)
+{
+    for (unsigned n = 0; step->argv[n]; n++)
+        if (strcmp(step->argv[n], word) == 0)
+            return true;
+    return false;
+}
+
 static void test_steps(void **state)
 {
     (void)state;
     static struct job job;
     struct slurm_step step;
     load(&job, text);
-    slurm_step_of(&job.spec, 2, 0, true, "/bin/viaduct", "/runs/job", &step);
-    /* the local site between them is no component */
+    slurm_step_of(&job.spec.sites[2],
+                  &(struct slurm_place){.node = "n0", .component = 1, .overlaps = true},
+                  "/bin/viaduct", "/runs/job", &step);
+    assert_true(has_word(&step, "--overlap"));
     assert_string_equal(step.argv[0], "--het-group=1");
     bool mpi = false, cores = false;
     unsigned n = 0;
@@ -209,14 +219,76 @@ static void test_steps(void **state)
     assert_true(mpi && cores);
     assert_string_equal(step.argv[n - 3], "cloud");
     assert_string_equal(step.argv[n - 7], "agent");
-    slurm_step_of(&job.spec, 0, 3, false, "/bin/viaduct", "/runs/job", &step);
+    slurm_step_of(&job.spec.sites[0],
+                  &(struct slurm_place){.node = "n07", .index = 3, .component = -1, .gpus = 8},
+                  "/bin/viaduct", "/runs/job", &step);
     assert_true(strncmp(step.argv[0], "--het-group", 11) != 0);
-    bool there = false;
+    assert_true(has_word(&step, "--nodelist=n07") && !has_word(&step, "--overlap"));
+    assert_true(has_word(&step, "--export=ALL,VIADUCT_STEP_NODE=n07,VIADUCT_STEP_GPUS=8"));
     for (n = 0; step.argv[n]; n++)
-        there = there || strcmp(step.argv[n], "--relative=3") == 0;
-    assert_true(there);
+        continue;
     assert_string_equal(step.argv[n - 1], "3"); /* --node */
     job_fini(&job);
+}
+
+static void test_names_of_nodes(void **state)
+{
+    (void)state;
+    static const char
+        list[] = "gpu[08-10],big,7a",
+        *const wanted[] = {"gpu10", "gpu08", "gpu09", "big", "7a"},
+        names[] = "Welcome\n-----\ngpu08\ngpu09\ngpu10\r\nbig\n7a\n\ngpu 1 is down\nbigger\n";
+    struct slurm_place places[8];
+    assert_int_equal(slurm_places_name(names, list, "gpu10", places, 8), ARRAY_LEN(wanted));
+    for (unsigned i = 0; i < ARRAY_LEN(wanted); i++)
+        assert_string_equal(places[i].node, wanted[i]);
+    assert_int_equal(slurm_places_name(names, list, "login", places, 1), 1);
+    assert_string_equal(places[0].node, "gpu08");
+}
+
+static void test_other_steps(void **state)
+{
+    (void)state;
+    assert_false(slurm_has_other_steps("Job step 7 not found. 1\n"));
+    assert_false(
+        slurm_has_other_steps("StepId=7.batch UserId=0 Name=batch\nStepId=7.extern Name=extern\n"
+                              "StepId=7.interactive Name=interactive\n"
+                              "StepId=7.0 UserId=0 Name=viaduct-a.1 Network=(null)\n"));
+    assert_true(
+        slurm_has_other_steps("StepId=7+0.3 UserId=0 Name=bash\nStepId=7.4 Name=viaduct-a\n"));
+}
+
+static void test_requested_gpus(void **state)
+{
+    (void)state;
+    static const struct {
+        const char *tres;
+        unsigned gpus;
+    } cases[] = {{"gpu:4", 4},
+                 {"gres:gpu:h100:4", 4},
+                 {"gres/gpu=8", 8},
+                 {"gres/gpu", 1},
+                 {"gres/gpu:1g.5gb", 1},
+                 {"gres/gpu:a:2,gres/nic:4,gres/gpu:b:1", 3},
+                 {"gres/gpumem:8000,gres/shard:2", 0},
+                 {"gres", 0},
+                 {"N/A", 0}};
+    for (unsigned i = 0; i < ARRAY_LEN(cases); i++)
+        assert_int_equal(slurm_gpus_in(cases[i].tres), cases[i].gpus);
+    struct slurm_job job;
+    slurm_job_parse("JobId=8 HetJobId=8 HetJobOffset=0 JobState=RUNNING\n"
+                    "JobId=9 HetJobId=8 HetJobOffset=1 JobState=RUNNING TresPerNode=gres/gpu:4\n",
+                    &job);
+    assert_true(job.node_gpus[0] == 0 && job.node_gpus[1] == 4);
+    assert_int_equal(slurm_step_gpus(&(struct job_site){.gpus = GPUS_AUTO}, 4), 4);
+    assert_int_equal(slurm_step_gpus(&(struct job_site){.gpus = 2}, 0), 2);
+    assert_int_equal(slurm_step_gpus(&(struct job_site){.gpus = 0}, 4), 0);
+    /* the user has asked for fewer */
+    assert_int_equal(
+        slurm_step_gpus(&(struct job_site){.gpus = GPUS_AUTO,
+                                           .slurm = {.srun_count = 1, .srun = {"--gres=gpu:1"}}},
+                        4),
+        0);
 }
 
 /* ---- what Slurm says ---- */
@@ -402,6 +474,9 @@ int main(void)
         cmocka_unit_test(test_a_value_is_one_option),
         cmocka_unit_test(test_output),
         cmocka_unit_test(test_steps),
+        cmocka_unit_test(test_names_of_nodes),
+        cmocka_unit_test(test_other_steps),
+        cmocka_unit_test(test_requested_gpus),
         cmocka_unit_test(test_states_are_total),
         cmocka_unit_test(test_show_job),
         cmocka_unit_test(test_why_term),
