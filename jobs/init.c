@@ -15,7 +15,8 @@ static void print_path(FILE *out, const char *path)
         strlen(path);
     if (!plain)
         json_quote(quoted, sizeof quoted, path);
-    fputs(plain ? path : quoted, out);
+    for (const char *at = plain ? path : quoted; *at; at++)
+        fprintf(out, "%s%c", *at == '$' ? "$" : "", *at);
 }
 
 static void print_set(FILE *out, const char *name, const char *const file[2])

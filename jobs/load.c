@@ -17,6 +17,7 @@
 #include "jobs/check.h"
 #include "jobs/keys.h"
 #include "jobs/tree.h"
+#include "jobs/variables.h"
 
 #define VALUE_MAX 1000   /* bytes of a value whose variables are filled in */
 #define LINE_SHOWN 160u  /* characters of an offending line */
@@ -65,6 +66,7 @@ struct expansion {
     size_t bytes;       /* of all values with variables */
     bool has_commands;  /* worker.program may be one */
     char *value;        /* ARGUMENT_BYTES_MAX + 2 */
+    const struct tree *program, *shell_command; /* worker.program; of the list at hand */
 };
 
 static bool is_for_script(const char *path)
@@ -96,8 +98,28 @@ static void keep_expanded(struct job *job, struct expansion *e, struct tree *t, 
         t->text = join_text(job, e->value, "", "");
 }
 
+/* The default of ${NAME:-default}. NULL: it has a variable itself. */
+static const char *default_of(struct job *job, const struct expansion *e, const struct tree *t,
+                              const char *path, const char *from, const char *end)
+{
+    char *text = arena_alloc(&job->arena, (size_t)(end - from) + 1, 1), *out = text;
+    CHECK(text != NULL);
+    for (const char *p = from; p < end; p += 1 + (p[0] == '$' && p[1] == '$')) {
+        if (p[0] == '$' &&
+            (p[1] == '{' || (t != e->shell_command && variables_name_length(p + 1)))) {
+            problem_at(job, t, path, NULL,
+                       "a default cannot contain a variable; for a dollar sign write $$");
+            return NULL;
+        }
+        *out++ = *p;
+    }
+    *out = '\0';
+    return text;
+}
+
 static void expand_variables(struct job *job, struct expansion *e, struct tree *t, const char *path)
 {
+    const bool is_for_shell = t == e->shell_command;
     char *out = e->value;
     size_t n = 0, most = is_for_script(path) ? ARGUMENT_BYTES_MAX + 1 : VALUE_MAX;
     if (!strchr(t->text, '$'))
@@ -106,7 +128,7 @@ static void expand_variables(struct job *job, struct expansion *e, struct tree *
         if (p[0] == '$' && p[1] == '$') {
             out[n++] = '$';
             p += 2;
-        } else if (p[0] == '$' && p[1] == '{') {
+        } else if (p[0] == '$' && p[1] == '{' && !(is_for_shell && variables_is_of_rank(p + 2))) {
             char name[128];
             size_t k = strcspn(p + 2, ":}");
             const char *fallback = p[2 + k] == ':' && p[3 + k] == '-' ? p + 4 + k : NULL,
@@ -116,6 +138,8 @@ static void expand_variables(struct job *job, struct expansion *e, struct tree *
                            "write ${NAME} or ${NAME:-default}; for a dollar sign write $$");
                 return;
             }
+            if (fallback && !(fallback = default_of(job, e, t, path, fallback, end)))
+                return;
             snprintf(name, sizeof name, "%.*s", (int)k, p + 2);
             const char *value = getenv(name);
             if (!value && !fallback) {
@@ -135,11 +159,12 @@ static void expand_variables(struct job *job, struct expansion *e, struct tree *
             }
             if (value)
                 note_variable(job, t, path, name, value);
-            int wrote = snprintf(out + n, most + 1 - n, "%.*s",
-                                 value ? (int)strlen(value) : (int)(end - fallback),
-                                 value ? value : fallback);
+            int wrote = snprintf(out + n, most + 1 - n, "%s", value ? value : fallback);
             n = MIN(n + (size_t)wrote, most);
             p = end + 1;
+        } else if (!is_for_shell && *p == '$' && variables_name_length(p + 1)) {
+            variables_refuse_bare(job, t, path, p + 1);
+            return;
         } else {
             out[n++] = *p++;
         }
@@ -184,6 +209,9 @@ static bool names_command(const char *written, const char *completed)
 static void expand(struct job *job, struct expansion *e, struct tree *t, const char *path)
 {
     char below[200];
+    if (t->kind == TREE_LIST)
+        e->shell_command =
+            variables_shell_command(strcmp(path, "worker.args") == 0 ? e->program : NULL, t);
     for (uint32_t i = 0; i < t->count; i++) {
         if (t->kind == TREE_MAP)
             snprintf(below, sizeof below, "%.100s%s%.80s", path, *path ? "." : "",
@@ -436,6 +464,7 @@ static int load(struct job *job, const char *file, const char *text, size_t size
             override_one(job, root, overrides[i]);
         struct expansion e = {.beside = beside,
                               .has_commands = names_mode(tree_at(root, "parallel")),
+                              .program = tree_at(root, "worker.program"),
                               .value = malloc(ARGUMENT_BYTES_MAX + 2)};
         CHECK(e.value != NULL);
         expand(job, &e, root, "");

@@ -84,6 +84,62 @@ static void test_defaults(void **state)
     job_fini(&j);
 }
 
+#define PROGRAM \
+    "viaduct: v1\nname: job\nparallel: torchrun\nworker: {program: python3, args: [a]}\n"
+
+static void test_a_bare_variable_is_refused(void **state)
+{
+    (void)state;
+    static const char *const cases[][3] = {
+        {"worker.env.LD_LIBRARY_PATH=/lib:$SET", "worker.env.LD_LIBRARY_PATH", "as in ${SET};"},
+        {"worker.env.API_KEY=$SET", "worker.env.API_KEY", "as in ${SET};"},
+        {"worker.env.PASSWORD=pa$sword123", "worker.env.PASSWORD", "as in ${NAME};"},
+        {"worker.args.0=--data=$_x/a", "worker.args[0]", "needs braces"},
+        {"worker.args.0=--rank=$LOCAL_RANK", "worker.args[0]", "when a rank starts"},
+        {"worker.args.0=${SET:-$SET}", "worker.args[0]", "a default cannot"},
+        {"worker.args=[sh, -c, '${NONE:-${SET}}']", "worker.args[2]", "a default cannot"},
+        {"worker.args=[train.py, -c, $SET]", "worker.args[2]", "needs braces"},
+        {"worker.args=[bash, train.sh, -c, $SET]", "worker.args[3]", "needs braces"},
+        {"worker.args=[bash, -c, 'echo $1', name, $SET]", "worker.args[4]", "needs braces"},
+        {"worker.folder=$SET/work", "worker.folder", "needs braces"},
+        {"checkpoint.folder=$SET/out", "checkpoint.folder", "needs braces"}};
+    static struct job j;
+    setenv("SET", "value", 1);
+    for (unsigned i = 0; i < ARRAY_LEN(cases); i++) {
+        struct err e = ERR_INIT;
+        if (job_load_text(&j, "t", PROGRAM, strlen(PROGRAM), cases[i], 1, false, &e) != ERR_USAGE ||
+            !strstr(e.text, cases[i][1]) || !strstr(e.text, cases[i][2]) || strstr(e.text, "sword"))
+            fail_msg("%s: %s", cases[i][0], e.text);
+        job_fini(&j);
+    }
+}
+
+static void test_a_shell_keeps_its_variables(void **state)
+{
+    (void)state;
+    static const char *const cases[][2] = {
+        {"worker={program: bash, args: [-c, 'a $RANK $SET ${SET} $$x']}", "a $RANK $SET value $x"},
+        {"worker={args: [-ec, '${RANK:-0} ${LOCAL_RANK} ${LORA_RANK:-$r}'], program: /bin/sh}",
+         "${RANK:-0} ${LOCAL_RANK} $r"},
+        {"worker.args=[exec, image, bash, --norc, -euo, pipefail, -c, --, $x]", "$x"},
+        {"worker.args.0=5$ $1 $(a) $$SET ${NONE:-$$x} a$", "5$ $1 $(a) $SET $x a$"},
+        {"worker.args.0=${DOLLAR}", "$RANK"}};
+    static struct job j, again;
+    setenv("SET", "value", 1);
+    setenv("DOLLAR", "$RANK", 1);
+    for (unsigned i = 0; i < ARRAY_LEN(cases); i++) {
+        load(&j, PROGRAM, cases[i][0], NULL);
+        const uint32_t last = j.spec.worker.arg_count - 1;
+        assert_string_equal(j.spec.worker.args[last], cases[i][1]);
+        if (!strstr(j.resolved_yaml, "${private:")) {
+            load(&again, j.resolved_yaml, NULL, NULL);
+            assert_string_equal(again.spec.worker.args[last], cases[i][1]);
+            job_fini(&again);
+        }
+        job_fini(&j);
+    }
+}
+
 static void test_export(void **state)
 {
     (void)state;
@@ -474,6 +530,8 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(test_golden_diagnostics),
         cmocka_unit_test(test_defaults),
+        cmocka_unit_test(test_a_bare_variable_is_refused),
+        cmocka_unit_test(test_a_shell_keeps_its_variables),
         cmocka_unit_test(test_export),
         cmocka_unit_test(test_overrides),
         cmocka_unit_test(test_door_of_a_slurm_site),
