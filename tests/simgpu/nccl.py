@@ -3,6 +3,7 @@
 The ranks exchange their inputs through gloo during the call. The results land late.
 """
 import functools
+import os
 import pickle
 import threading
 import warnings
@@ -248,8 +249,18 @@ def _operator(schema, function, /, *arguments):
         return work if len(schema.returns) == 1 else (arguments[0], work)
 
 
+def _create(options, _):
+    """As PyTorch's NCCL does, it binds the group to a device, so a mesh takes split_group."""
+    group, ranks, at = options.process_group, options.global_ranks_in_group, options.group_rank
+    if group.bound_device_id is None:
+        rank = os.environ.get("LOCAL_RANK", ranks[at] if ranks else at)
+        group.bound_device_id = torch.device("sim", int(rank) % module.device_count())
+    return Gloo(options.store, at, options.group_size, options.timeout)
+
+
 def install():
-    dist.Backend.register_backend("simnccl", Gloo, devices=["sim"])
+    dist.Backend.register_backend("simnccl", _create, extended_api=True, devices=["sim"])
+    Gloo.perform_nocolor_split = lambda *_: None    # of a rank that is not in a new group
     dist.ProcessGroup._start_coalescing = _start_coalescing
     dist.ProcessGroup._end_coalescing = _end_coalescing
     for name, function in {
