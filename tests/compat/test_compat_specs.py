@@ -52,6 +52,21 @@ def test_a_copy_of_the_stored_spec_runs_elsewhere(workspace, monkeypatch, env, w
         assert seen(workspace) == wanted == without_run
 
 
+@pytest.mark.parametrize("name", cases(WITH_PYTHON))
+def test_a_stored_spec_keeps_a_variable_without_braces(workspace, name):
+    """Today refuses the user's own spec, but still reads what the release has made of it."""
+    folder = workspace / "$work"
+    folder.mkdir()
+    spec = write_spec(folder, {"MODE": "$fast", "NOTE": "a $HOME b"})
+    (folder / "train.sh").write_text('#!/bin/sh\necho "$MODE|$NOTE|$1" > seen\nexit 2\n')
+    release(name).call("run", spec, "--dir", "run", "worker.args=[--to=$out]", cwd=workspace,
+                       code=None)
+    assert seen(folder) == "$fast|a $HOME b|--to=$out"
+    assert "needs braces" in TODAY.call("validate", spec, cwd=workspace, code=2).stderr
+    TODAY.call("run", "run/spec.yaml", "--dir", "again", cwd=workspace, code=None)
+    assert seen(folder) == "$fast|a $HOME b|--to=$out"
+
+
 @pytest.mark.parametrize("name", cases([*WITH_PYTHON, "today"]))
 def test_a_rendered_script_passes_a_literal_secret_on(workspace, name):
     """Today's program runs it, on this host instead of under Slurm."""

@@ -3,8 +3,8 @@
 # alone: it runs several programs
 set -u
 cd "$(dirname "$0")/../.." || exit 1
-programs=(tests/e2e/{slurm,nodes,cluster_and_cloud}.sh tests/e2e/test_slurm_answers.py
-    tests/long/test_slurm_mishaps.py tests/long/test_cloud_sites.py
+programs=(tests/e2e/{slurm,nodes,cluster_and_cloud}.sh tests/e2e/test_slurm_{answers,places}.py
+    tests/long/test_slurm_{mishaps,eight_nodes}.py tests/long/test_cloud_sites.py
     tests/cluster/test_run_directory.py)
 [ $# -eq 0 ] || programs=("$@")
 if [ "$(id -u)" -ne 0 ]; then
