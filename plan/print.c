@@ -554,7 +554,7 @@ int run_plan_print_json(const struct run_plan *p, FILE *out)
     plan_connections_json(p, out);
     plan_sent_files_json(p, out);
     if (p->own.on)
-        fprintf(out, ",\"parallel\":\"script\"");
+        fprintf(out, ",\"parallel\":\"%s\"", p->own.torchrun ? "torchrun" : "script");
     else
         fprintf(out, ",\"parallel\":{\"data\":%u,\"tensor\":%u,\"pipeline\":1,\"zero\":%u}",
                 data_parallel(p), p->parallel.tensor, p->parallel.shard);

@@ -44,7 +44,7 @@ def test_it_predicts_what_the_benchmark_estimates(plan, model, case, gbits):
                                               gbits * 1e9 / 8, 1.1)
     found = plan(model, f"{gbits}Gbit/s,25ms", "--json", f"sync.between={json.dumps(between)}")
     assert found["step_seconds_predicted"] - alone_s == pytest.approx(step_s - alone_s, rel=0.01)
-    assert found["slowest_stage"] == slowest
+    assert (found["slowest_stage"], found["parallel"]) == (slowest, "torchrun")
 
 
 @pytest.mark.parametrize(("link", "every"), [("10Gbit/s,25ms", 30), ("1Mbit/s", 200)])
