@@ -43,22 +43,25 @@ static const char *join_text(struct job *job, const char *before, const char *be
     return whole;
 }
 
-/* ./~/FILE is a file in a folder called ~. */
-static void expand_home(struct job *job, struct tree *t, const char *path)
+/* Removes the ~ of ~/FILE, and gives its folder; else "". ./~/FILE is in a folder called ~. */
+static const char *take_home(struct job *job, struct tree *t, const char *path)
 {
     const char *home, *below = path_below_home(t->text, &home);
     if (!below)
-        return;
+        return "";
+    if (home && is_utf8(home)) {
+        t->text = below;
+        return home;
+    }
     if (!home)
         problem_at(
             job, t, path, NULL,
             "~ needs the environment variable HOME, which is not set; write the absolute path");
-    else if (!is_utf8(home))
+    else
         problem_at(
             job, t, path, NULL,
             "the value of HOME is not valid UTF-8; use another path, for example a symbolic link");
-    else
-        t->text = join_text(job, home, "", below);
+    return "";
 }
 
 struct expansion {
@@ -222,8 +225,10 @@ static void expand(struct job *job, struct expansion *e, struct tree *t, const c
     }
     if (t->kind != TREE_SCALAR || (is_for_script(path) && private_take(job, e->beside, t)))
         return;
-    expand_home(job, t, path);
+    const char *home = take_home(job, t, path); /* a dollar sign in it is no variable */
     expand_variables(job, e, t, path);
+    if (*home)
+        t->text = join_text(job, home, "", t->text);
     const char *written = t->text;
     complete_path(job, t, path);
     if (e->has_commands && strcmp(path, "worker.program") == 0 && names_command(written, t->text))

@@ -405,11 +405,11 @@ static void test_variables(void **state)
         "data: {train: {images: \"${VIADUCT_TEST_D}/x\", labels: ~/y}}\n";
     char home[200];
     snprintf(home, sizeof home, "%s", getenv("HOME") ? getenv("HOME") : "");
-    setenv("HOME", "/home/ann", 1);
+    setenv("HOME", "/home/lab$ann", 1);
     setenv("VIADUCT_TEST_D", "/a\xc2\x81\xe2\x80\xa8\xef\xbb\xbf$\"\\\n\xf0\x9f\x98\x80\xc3\xb6",
            1);
     load(&j, text, NULL, NULL);
-    assert_string_equal(j.spec.train.labels, "/home/ann/y");
+    assert_string_equal(j.spec.train.labels, "/home/lab$ann/y");
     load(&again, j.resolved_yaml, NULL, NULL);
     assert_string_equal(again.spec.train.images,
                         "/a\xc2\x81\xe2\x80\xa8\xef\xbb\xbf$\"\\\n\xf0\x9f\x98\x80\xc3\xb6/x");

@@ -125,11 +125,12 @@ def run(orders: Orders) -> dict[str, Any]:
     is_exact = leg == SITES
     say(f"training with {count} rank{'s' * (count > 1)} until a save has its copy at each site"
         if is_exact else TITLES[leg])
+    folder = orders.settings["torchrun"]["folder"].replace("$", "$$")
     argv = [os.readlink(f"/proc/{os.getppid()}/exe"), "run",
             str(orders.folder.with_name("spec.yaml")), "--dir", str(orders.folder / "run"),
             f"sites={json.dumps(orders.sites)}", "export=null", "coordinator=null",
             "encryption=null",
-            f"checkpoint={json.dumps({'folder': orders.settings['torchrun']['folder']})}",
+            f"checkpoint={json.dumps({'folder': folder})}",
             "sync.between={wait: forever}" if is_exact else "sync.between.wait=forever",
             *["sync.between.keep_inside=null"] * (leg == ACROSS)]
     has_kill, outcome = leg not in (INSIDE, ACROSS, *lending.LEGS), dict[str, Any]()
