@@ -87,13 +87,16 @@ def ring(group):
 def neighbours_use_nccl():
     assert dist.batch_isend_irecv is dist.distributed_c10d.batch_isend_irecv
     group = dist.new_group()
-    assert ring(group) == (2, 4, 2, 0)[rank]
+    with mock.patch.object(Nccl, "is_eager", lambda _: False):      # as in an older PyTorch
+        assert ring(group) == (2, 4, 2, 0)[rank]
+        dist.barrier(used := dist.new_group())
+        assert not ring(used)   # after a collective, a batch may lack ranks that must connect
     own, got = torch.full((2, 5), float(rank), device=device)
     with dist._coalescing_manager(group, device):
         dist.isend(own, rank ^ 1, group)
         dist.irecv(got, rank ^ 1, group)
     assert got.tolist() == [rank ^ 1] * 5
-    assert not ring(None)       # after a collective, a batch may lack ranks that must connect
+    assert ring(None) == (2, 4, 2, 0)[rank]
     with simgpu.counted() as counts:
         if rank:
             dist.recv(own, rank - 1)

@@ -76,13 +76,18 @@ def test_an_overlap_and_a_save_in_it_give_the_weights_of_cpus(run, kind, ranks):
 @pytest.fixture
 def complete(socket, workspace, monkeypatch):
     monkeypatch.setattr(world_runs, "_can_mount", lambda: False)
-    return lambda job, ranks: world_runs.World(
-        workspace, forks.PRELOADED, socket, runs.HERE / job, ranks=ranks).completed(
+    return lambda job, ranks, *words: world_runs.World(
+        workspace, forks.PRELOADED, socket, runs.HERE / job, *words, ranks=ranks).completed(
         VIADUCT_SPARE="off", TEST_SITECUSTOMIZE="1")
 
 
 def test_a_group_over_sites_keeps_the_rules_of_nccl(complete):
     complete("rules_job.py", (2, 1))
+
+
+@pytest.mark.parametrize("sites", ["gpus", "mixed"])
+def test_all_sites_make_a_mesh_in_the_same_way(complete, sites):
+    complete("mesh_job.py", (2, 2), sites)
 
 
 def test_host_buffers_keep_their_type_inside_zero_init(complete, root):

@@ -28,7 +28,6 @@ def check_collectives():
 
 device = simgpu.start(jobs.ON_GPU)
 rank, size = dist.get_rank(), dist.get_world_size()
-assert dist.group.WORLD.bound_device_id == (device if jobs.ON_GPU else None)
 if not {"cpu", "switches"} & set(OPTIONS):
     check_collectives()
 for dtype in torch.float32, torch.float16:      # whatever devices the other sites have

@@ -119,6 +119,8 @@ class Groups:
         if is_default:      # programs take init_process_group for a barrier
             group.meet()
             self._is_mixed = _are_backends_mixed(line, gpu_type)
+            if self._is_mixed:      # else a mesh takes split_group at only some sites, and hangs
+                group.bound_device_id = None
         group.ignores_tags = bool(gpu_type) and not self._is_mixed
         return group, its_store
 
