@@ -174,6 +174,11 @@ struct core_config {
     struct takeover takeover; /* of a hub; leader 0: it has begun the run itself */
     bool torchrun;            /* own loop: see core_torchrun.c */
     uint64_t grace_ms;        /* torchrun: for a save on request */
+    /* own loop: the joined sites of the last step, and those of them that are not back since
+     * `viaduct run` has started again; see core_own_sites.c. given_up: and in no step since */
+    struct returns {
+        uint8_t trained, awaited, given_up;
+    } returns;
     uint8_t added_sites;      /* torchrun: nobody waits for these until they have made a step */
     const char *resume_lacks; /* torchrun: the keys without which no restart is made; or NULL */
     /* nothing of an earlier start lives (run, resume): all processes are launched anew */
@@ -245,6 +250,7 @@ void core_on_stuck(struct core *c, uint64_t now_ms, const struct msg_stuck *m,
 void core_note_evaluation(struct core *c, unsigned site);
 /* An unchanged program has made a step. Returns the added sites for which it was the first. */
 uint8_t core_note_step(struct core *c);
+struct returns core_returns(const struct core *c); /* as they are now */
 void core_on_ready(struct core *c, uint64_t now_ms, const struct msg_ready *m,
                    struct core_out *out);
 /* Measured: for how long a site computes in each step with its present lanes; 0: not measured. A

@@ -183,7 +183,7 @@ void grace_tick(struct core *c, struct core_out *out)
         if (c->own.grace.site[i].late_incarnation)
             await_restart(c, out, i);
         if (!is_over || !RULE_GRACEENDS || !own_has_lane(c, i) || !own_can_spare(c, i) ||
-            own_holds_source(c, i))
+            own_holds_source(c, i) || own_must_return(c, i))
             continue;
         if (is_gone(c, i, q.grace_ms))
             leave_out(c, out, i, "it was away for longer than the grace (sync.between.quorum)");

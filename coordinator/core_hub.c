@@ -70,6 +70,13 @@ static void forget(struct core *c, struct core_out *out, unsigned site, uint64_t
     own_log(c, out, &e);
 }
 
+/* The run has gone back from that step, and only sites that were given up offer it. */
+static bool is_given_up_state(const struct core *c, uint64_t step)
+{
+    return !(view_working_lanes(&c->view) & ~c->config.returns.given_up) &&
+           step > hub_sealed_step(c) && RULE(HUBGIVEN);
+}
+
 /* Those who meet would begin with an older state. Theirs would then count, and replace the later
  * one when its site is back. A site that is there says itself what it still has. */
 uint8_t hub_awaited(const struct core *c)
@@ -78,8 +85,9 @@ uint8_t hub_awaited(const struct core *c)
     uint8_t sites = 0;
     if (!r || !RULE_HUBWAITS || own_closed(c) || r->cover_count == 0 || r->totals.with_state)
         return 0;
+    const uint64_t offered = takeover_offered(c, r->totals.offered);
     for (unsigned i = HUB_SITE + 1; i < c->view.site_count; i++)
-        if (hub_newest_at(c, i) > takeover_offered(c, r->totals.offered))
+        if (hub_newest_at(c, i) > (is_given_up_state(c, offered) ? 0 : offered))
             sites |= (uint8_t)(1U << i);
     return (sites | takeover_needs(c, r->totals.offered)) & (uint8_t)~view_working_lanes(&c->view);
 }
@@ -196,6 +204,7 @@ void hub_give_up(struct core *c, struct core_out *out, unsigned site)
             c, out, "given up", (struct process_id){.role = ROLE_AGENT, .site = (uint8_t)site},
             "its checkpoint of step %llu no longer counts, on request", (unsigned long long)step);
     forget(c, out, site, 0);
+    c->config.returns.given_up |= (uint8_t)(1U << site);
     takeover_give_up(c, site);
     send_away(c, out, site, STOP_DRAINED, "given up on request");
 }

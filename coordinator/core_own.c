@@ -179,6 +179,7 @@ void own_committed(struct core *c, const struct record *r)
     }
     if (r->totals.with_state)
         own->with_state = r->totals.with_state;
+    own_note_sites(c, r);
     grace_committed(c, r->round);
     if (!(r->flags & RECORD_LAST))
         return;

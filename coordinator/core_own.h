@@ -115,6 +115,9 @@ bool own_can_spare(const struct core *c, unsigned site);
 bool own_needs_guest(const struct core *c, unsigned site);
 /* It is the last site with a lane that may read a source for which the run waits. */
 bool own_holds_source(const struct core *c, unsigned site);
+/* It was in the last step of an earlier start, is not back, and may have taken the run over. */
+bool own_must_return(const struct core *c, unsigned site);
+void own_note_sites(struct core *c, const struct record *r);
 uint64_t own_wait_ms(const struct core *c, unsigned site);
 void own_first_view(struct core *c);
 /* A visiting site's processes are gone. True: it has a lane, and keeps it for the wait. */

@@ -68,9 +68,32 @@ bool own_holds_source(const struct core *c, unsigned site)
     return false;
 }
 
+/* A site that follows a new hub never returns. So an old coordinator waits for ever. */
+bool own_must_return(const struct core *c, unsigned site)
+{
+    return c->config.returns.awaited >> site & 1 && RULE(OWNRETURNS);
+}
+
+void own_note_sites(struct core *c, const struct record *r)
+{
+    uint8_t sites = 0;
+    for (uint16_t i = 0; i < r->cover_count; i++)
+        sites |= (uint8_t)lane_mask(r->cover[i].lanes);
+    if (!c->started || r->totals.own.flags & OWN_MEETS)
+        return;
+    c->config.returns.trained = sites & c->config.placement.visiting;
+    c->config.returns.given_up &= (uint8_t)~sites;
+}
+
+struct returns core_returns(const struct core *c)
+{
+    return c->config.returns;
+}
+
 uint64_t own_wait_ms(const struct core *c, unsigned site)
 {
-    return own_holds_source(c, site) ? WAIT_FOREVER_MS : c->config.wait_ms;
+    return own_holds_source(c, site) || own_must_return(c, site) ? WAIT_FOREVER_MS
+                                                                 : c->config.wait_ms;
 }
 
 /* The run must not begin before such a site has joined. */
@@ -90,7 +113,8 @@ void own_first_view(struct core *c)
         if (c->config.added_sites >> i & 1)
             continue;
         if ((c->config.wait_ms == WAIT_FOREVER_MS && takeover_expects(c, i)) ||
-            (has_hub(c) && c->own.with_state >> i & 1) || brings_source(c, i) || c->config.torchrun)
+            (has_hub(c) && c->own.with_state >> i & 1) || brings_source(c, i) ||
+            c->config.torchrun || own_must_return(c, i))
             c->next.gang[i].wanted = c->next.gang[i].ranks > 0;
     }
 }
@@ -204,6 +228,12 @@ static void name_away(struct core *c, struct core_out *out, unsigned site)
                    "site %s is away; the others wait until it is back, because they may not read "
                    "its data (data.sources[].away: wait)",
                    c->plan.site_name[site]);
+    else if (own_must_return(c, site) && (c->config.wait_ms != WAIT_FOREVER_MS || c->config.quorum))
+        core_event(c, out, "site needed", who,
+                   "the run waits for it without a limit, because it made the last step, and may "
+                   "have taken the run over since. Join it again. If it is lost, and nobody has "
+                   "taken over: viaduct drain RUN --site %s%s",
+                   c->plan.site_name[site], has_hub(c) ? " --give-up" : "");
     else if (others_are_a_quorum(c, site))
         core_event(c, out, "waiting", who,
                    "site %s is away; the others go on without it after their round and a grace "

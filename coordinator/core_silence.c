@@ -164,7 +164,8 @@ static bool shards_are_elsewhere(const struct core *c, unsigned site, bool in_sy
  * there or will be. */
 static bool others_can_go_on(const struct core *c, unsigned site, bool whole)
 {
-    bool works = c->plan.own ? own_can_spare(c, site) : !gang_needed(c, site);
+    bool works =
+        c->plan.own ? own_can_spare(c, site) && !own_must_return(c, site) : !gang_needed(c, site);
     for (unsigned i = 0; i < c->next.site_count && !c->plan.own; i++)
         works = works || (i != site && gives_lanes(c, i));
     return works && shards_are_elsewhere(c, site, whole);

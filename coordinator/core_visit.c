@@ -194,6 +194,10 @@ void send_away(struct core *c, struct core_out *out, unsigned site, enum stop_wh
     stop->to = agent;
     stop->u.stop.why = (uint8_t)how;
     c->agent[site].sent_away = true;
+    if (how == STOP_DRAINED) {
+        c->config.returns.trained &= (uint8_t) ~(1U << site);
+        c->config.returns.awaited &= (uint8_t) ~(1U << site);
+    }
     bool is_awaited = how != STOP_DRAINED || own_holds_source(c, site) || c->config.torchrun;
     (is_awaited ? site_gone : site_left)(c, out, site, why);
     hub_lost_state(c, site); /* its agent removes the seals */

@@ -145,6 +145,7 @@ static int open_log(struct shell *s, struct err *err)
     void *memory = aligned_alloc(16, core_size());
     s->out = malloc(sizeof *s->out);
     CHECK(memory && s->out);
+    shell_read_returns(s);
     s->core = core_init(memory, &s->config);
     TRY(shell_replay(s, err));
     shell_hub_find_base(s);

@@ -486,6 +486,7 @@ static bool act(struct shell *s, const struct core_action *a)
 
 void shell_run(struct shell *s)
 {
+    shell_keep_returns(s);
     for (unsigned i = 0; i < s->out->count; i++)
         if (!act(s, &s->out->action[i]))
             return;

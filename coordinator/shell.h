@@ -260,6 +260,7 @@ struct shell {
         bool hands_over;        /* it was let in again, because the run needed its checkpoint */
         uint64_t back_until_ms; /* the first node of the drained visit has just dialled again */
     } drain[SITES_LIMIT];
+    struct returns returns; /* as the run directory has them */
     struct log_few refused, strangers;
     struct {
         struct process_id one, other;
@@ -358,7 +359,10 @@ struct shell {
 struct shell *shell_new(void);
 /* but for the loop and the decision log, which are closed before */
 void shell_free(struct shell *s);
-void shell_run(struct shell *s); /* executes s->out */
+void shell_run(struct shell *s);
+/* shell_returns.c */
+void shell_read_returns(struct shell *s); /* into the core's settings */
+void shell_keep_returns(struct shell *s); /* executes s->out */
 /* a checkpoint, then the end; also by the next coordinator, should this one die */
 void shell_stop_asked(struct shell *s, const char *who);
 void shell_end(struct shell *s, int code, uint64_t after_ms);

@@ -59,6 +59,7 @@ def test_an_old_hub_that_trains_before_the_new_one_replaces_no_later_steps(works
     (job.gates / "hold-8").touch()
     run = job.run("--resume", "sync.between.wait=1s")
     cluster = job.join("cluster")
+    job.gives_up("cloud")
     job.at(8, "cluster")
     harness.viaduct("stop", job.dir)
     job.ends(run)

@@ -3,6 +3,7 @@ import contextlib
 import os
 import shutil
 import signal
+import time
 from pathlib import Path
 
 import harness
@@ -50,6 +51,15 @@ class Lost(Hub):
         process = self.run("--resume")
         self.wait_for(lambda: launches() > before)
         return process
+
+    def gives_up(self, site, hub=True):
+        """A resume waits for each site of its last step, whatever sync.between.wait is."""
+        def waits():
+            return f"waiting for {site}" in harness.viaduct("status", self.dir).stdout
+        self.wait_for(waits)
+        time.sleep(3)
+        assert waits() and (self.dir / f"state/trained-{site}").exists(), self.story()
+        self.ends(self.start("drain", self.dir, "--site", site, *["--give-up"] * hub))
 
     def mirror(self, site):
         path = self.folder / site / "state/mirror"

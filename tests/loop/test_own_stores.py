@@ -234,6 +234,7 @@ def test_an_old_hub_that_completes_changes_neither_store_nor_registry(address, w
     (workspace / "store").rename(workspace / "hidden")      # so it starts
     (job.gates / "hold-9").touch()
     run = job.run("--resume", "sync.between.wait=1s")
+    job.gives_up("cloud")
     (workspace / "away").rename(registry[1])
     shutil.copytree(workspace / "hidden", workspace / "store", dirs_exist_ok=True)
     job.release(9)

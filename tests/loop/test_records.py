@@ -287,7 +287,9 @@ def test_a_checkpoint_before_a_meeting_tells_no_step_twice(workspace, monkeypatc
     job.release(5)
     job.ends(run)
     job.ends(late)
-    job.ends(job.run("--resume", "--from", 8, "sync.between.wait=1s"))
+    run = job.run("--resume", "--from", 8, "sync.between.wait=1s")
+    job.gives_up("b", hub=False)
+    job.ends(run)
     lines = harness.json_lines(job.dir / "metrics.jsonl")
     assert 8 in [line["step"] for line in lines]
     assert sum(line["samples"] for line in lines) == harness.report(job.dir)["samples"] == 48

@@ -186,6 +186,7 @@ def test_an_old_hub_that_returns_does_no_harm(workspace, monkeypatch):
     monkeypatch.setenv("VIADUCT_SHM_DIR", str(old_dir))
     run = job.run("--resume", "sync.between.wait=1s")
     monkeypatch.setenv("VIADUCT_SHM_DIR", str(workspace))
+    job.gives_up("cloud")
     job.at(10, "cluster")
     cloud = job.join("cloud")       # with the old token
     job.wait_for(lambda: "the token is of an earlier coordinator" in job.output.read_text())

@@ -395,6 +395,30 @@ static void test_a_site_that_is_behind_saves_if_no_other_is_left(void **state)
     assert_true(!has_lane(1) && has_lane(2));
 }
 
+static void test_a_step_that_was_given_up_does_not_replace_those_made_since(void **state)
+{
+    (void)state;
+    const struct totals b_offers = {.offered = 7, .own.flags = OWN_MEETS};
+    resumes_with_a_site_behind();
+    silent = 2;
+    core_on_given_up(core, now, 1, out);
+    took();
+    pass(LEASE_MS);
+    assert_true(shards_hold(4, true, (struct totals){.with_state = 4, .own.step = 5}, 0));
+    core_on_drain(core, now, 2, out);
+    took();
+    saves(2, 5, false, true);
+    silent = 4;
+    site_joins(1);
+    pass(2 * LEASE_MS);
+    assert_true(has_lane(1) && !has_lane(2));
+    assert_false(shards_hold(2, true, b_offers, 0));
+    assert_true(core_site_wait(core, 2).awaited);
+    core_on_given_up(core, now, 2, out); /* then it is the best that is left */
+    took();
+    assert_true(shards_hold(2, true, b_offers, 0));
+}
+
 /* ---- reusable tokens ---- */
 static const struct applicant empty = {.site = 1, .has_predecessor = true};
 
@@ -573,6 +597,7 @@ int main(void)
         OWN_TEST(test_a_resume_does_not_wait_for_seals_that_were_given_up),
         OWN_TEST(test_an_older_checkpoint_does_not_stand_in_for_a_drained_site),
         OWN_TEST(test_a_site_that_is_behind_saves_if_no_other_is_left),
+        OWN_TEST(test_a_step_that_was_given_up_does_not_replace_those_made_since),
         OWN_TEST(test_a_run_ends_rather_than_lose_its_only_checkpoints),
         OWN_TEST(test_an_empty_machine_never_displaces_unsaved_steps),
         OWN_TEST(test_an_older_copy_of_the_folder_does_not_displace_it),
