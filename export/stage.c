@@ -270,10 +270,13 @@ static int enter(struct stage *s, struct err *err)
     CHECK(v != NULL);
     int rc = registry_open(s->job.spec.registry, true, &r, err);
     if (rc == 0) {
-        rc = registry_register(r, s->run, s->job.spec.registry_model, v, err);
         struct registry_copies copies;
         struct err behind = ERR_INIT; /* printed, and `viaduct models ls` repeats it */
-        if (rc == 0)
+        /* A registry that was restored from a copy may have taken the next number. */
+        const bool is_absent = registry_sync_all(r, false, &copies, &behind) == ERR_TEMPORARY &&
+                               copies.count == 1; /* then one wait is enough */
+        rc = registry_register(r, s->run, s->job.spec.registry_model, v, err);
+        if (rc == 0 && !is_absent)
             (void)registry_sync_all(r, false, &copies, &behind);
         registry_close(r);
     }

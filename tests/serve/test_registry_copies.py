@@ -251,6 +251,18 @@ def test_no_number_gets_two_models(home, copy, workspace):
     other("sync", code=4)
 
 
+def test_a_run_skips_a_number_that_a_restored_registry_has_taken(program, copy, workspace):
+    home = Models(workspace / "home")
+    home("replicate", copy)
+    first = train(workspace / "first")
+    home.register(first)
+    restored = clone(home, "restored", copy, verb="restore")
+    restored.register(train(workspace / "second", "train.seed=2"))
+    train(workspace / "third", "train.seed=3", f"export.registry={home.root}")
+    restored("sync")
+    assert sorted(each.name for each in restored.root.glob("store/small/?")) == ["1", "2", "3"]
+
+
 @pytest.mark.parametrize("verb", ["clone", "restore"])
 def test_a_failed_clone_leaves_no_valid_registry(home, copy, workspace, s3, verb):
     for place, code in (s3.address(), 2), (workspace / "typo", 75):
