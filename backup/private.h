@@ -157,7 +157,8 @@ struct sync {
     uint64_t damaged[SYNC_DAMAGED_MAX]; /* local checkpoints that are not tried again */
     unsigned damaged_count;
     bool behind;
-    bool is_hub; /* it answers for the copies of all sites */
+    bool deletes_nothing; /* the directory has moved, and its source may still use the branch */
+    bool is_hub;          /* it answers for the copies of all sites */
     enum { SYNC_TRAINING, SYNC_ENDING, SYNC_LAST } stage;
     uint64_t due_steps; /* of the run's last checkpoint, which a stopped hub does not have */
     bool awaits_sites;

@@ -155,6 +155,8 @@ static int prune(struct pass *p, struct err *err)
     char address[STORE_ADDRESS_BYTES];
     const struct backup_copy *awaited = holdings_awaited(&p->holdings);
     bool sweeps = pool_has_garbage(&p->catalog, p->s->run.job);
+    if (p->s->deletes_nothing)
+        return 0;
     for (uint32_t i = p->catalog.count; !p->survey.unsure && i-- > 0;)
         if (&p->catalog.copy[i] != awaited &&
             holdings_may_delete(&p->holdings, &p->catalog.copy[i])) {

@@ -10,6 +10,7 @@
 
 #include "backup/private.h"
 #include "base/base.h"
+#include "base/home.h"
 #include "base/security/crypt.h"
 #include "report/report.h"
 
@@ -132,7 +133,9 @@ int backup_upload(const char *run_dir, const struct job_spec *spec, const char *
                   uint64_t *steps, struct err *err)
 {
     struct uploader u = {.prints = true};
+    TRY(home_refuse_copy(run_dir, "and the backups are the original's", err));
     TRY(prepare(&u, run_dir, spec, address, err));
+    u.sync.deletes_nothing = home_look(run_dir, NULL) == HOME_MOVED;
     u.sync.reread = REREAD_ALL;
     u.sync.stage = SYNC_LAST;
     u.sync.due_steps = report_checkpoint_step(run_dir);

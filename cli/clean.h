@@ -20,10 +20,11 @@ void clean_texts_free(struct clean_texts *t);
 struct clean_subject {
     const char *dir;
     const struct job_spec *spec;
-    char state[32];        /* as `viaduct status` names it */
-    char site[80];         /* "": it is no joined site */
-    char folder[PATH_MAX]; /* checkpoint.folder on this machine; "": none */
-    bool lives;            /* or will start again without a person */
+    char state[32];         /* as `viaduct status` names it */
+    char site[80];          /* "": it is no joined site */
+    char folder[PATH_MAX];  /* checkpoint.folder on this machine; "": none */
+    bool is_folder_foreign; /* the run that this one was copied from may use it */
+    bool lives;             /* or will start again without a person */
 };
 /* Fills in the rest from dir and spec, which may be NULL. */
 void clean_look(struct clean_subject *s);

@@ -58,6 +58,7 @@ static void find_folder(struct clean_subject *s)
                    folder);
     if (!realpath(path, s->folder))
         s->folder[0] = '\0';
+    s->is_folder_foreign = copy_shares_saves(s->dir, s->spec);
 }
 
 void clean_look(struct clean_subject *s)
@@ -105,6 +106,8 @@ static void note_other(const struct clean_subject *s, struct clean_plan *p, cons
         why = "it lies in checkpoint.folder";
     else if (lstat(path, &st) == 0 && S_ISLNK(st.st_mode))
         why = "it is a link";
+    else if (!clean_lies_in(path, s->dir) && strncmp(path, s->dir, strlen(s->dir)) == 0)
+        why = "a link leads to it";
     clean_texts_add(&p->notes, "%s stays, because %s", path, why);
 }
 
@@ -277,7 +280,20 @@ static void find_unfinished_saves(const struct clean_subject *s, struct clean_pl
 {
     if (!s->folder[0] || (!s->site[0] && job_has_hub(s->spec)))
         return;
-    offer_set_aside(s, p, s->folder, ".set-aside/*");
+    char beside[PATH_MAX + 16];
+    struct stat st;
+    (void)snprintf(beside, sizeof beside, "%s.set-aside", s->folder);
+    if (s->is_folder_foreign) {
+        clean_texts_add(&p->notes,
+                        "%s stays, because this directory was copied, and that folder may be the "
+                        "original's",
+                        beside);
+        return;
+    }
+    if (lstat(beside, &st) == 0 && S_ISLNK(st.st_mode))
+        note_other(s, p, beside);
+    else
+        offer_set_aside(s, p, s->folder, ".set-aside/*");
     offer_set_aside(s, p, s->folder, "/.viaduct-set-aside");
 }
 

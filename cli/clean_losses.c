@@ -72,7 +72,8 @@ static void warn_of_copy(const struct clean_subject *s, const char *copy,
     for (void *at = json_object_iter(entries); at; at = json_object_iter_next(entries, at)) {
         const json_t *row = json_object_iter_value(at);
         const json_int_t bytes = json_integer_value(json_array_get(row, 1));
-        if (bytes > largest_bytes && !folder_has(s->folder, json_object_iter_key(at), row)) {
+        if (bytes > largest_bytes &&
+            !folder_has(s->is_folder_foreign ? "" : s->folder, json_object_iter_key(at), row)) {
             (void)snprintf(largest, sizeof largest, "%s", json_object_iter_key(at));
             largest_bytes = bytes;
         }

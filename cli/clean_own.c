@@ -18,7 +18,6 @@ enum owner {
     OWN_FILE,
     OWN_TREE,   /* a folder of internal files, with all that is in it */
     OWN_FOLDER, /* Viaduct has made it, but each entry is judged by itself */
-    OWN_PLACE,  /* likewise, and it may be a link to another disk */
     OWN_MODEL,  /* a folder whose files other libraries name, so their times decide */
     RECEIVED,   /* a list of hashes decides */
 };
@@ -47,7 +46,7 @@ static const struct {
     {"@(@(audit|events|metrics).jsonl|metrics.prom)" DRAFT, OWN_FILE},
     {"@(log|tb|slurm|state|" ASIDE ")", OWN_FOLDER},
     {ASIDE "/@(metrics.jsonl|report.json)", OWN_FILE},
-    {"@(ckpt|" SITE ")", OWN_PLACE},
+    {"@(ckpt|" SITE ")", OWN_FOLDER},
     {SITE "/.@(new|old|incoming)-*", OWN_TREE},
     {SITE "/" ASIDE, OWN_FOLDER},
     {COPY, OWN_FOLDER},
@@ -72,7 +71,8 @@ static const struct {
      "set-aside|kubernetes|teacher|program-*.errors|before-resume|next|next-leader|node-" NUMBER
      ")",
      OWN_TREE},
-    {"state/@(agent|gang|node)-*", OWN_FILE},
+    {"state/@(agent|gang|node|trained)-*", OWN_FILE},
+    {"state/@(home|original)" DRAFT, OWN_FILE},
     {"state/@(" STATE_NAMES ")?(-+([!.]))?(.@(addr|age|json|lock|sha256|token))" DRAFT, OWN_FILE},
     {"?(script/).viaduct-@(code|received)", OWN_FILE},
     {"script", OWN_FOLDER},
@@ -164,9 +164,7 @@ static enum owner by_name(const struct clean_subject *s, const char *name, mode_
         return OTHERS;
     for (unsigned i = 0; i < ARRAY_LEN(layout); i++) {
         const enum owner owner = layout[i].owner;
-        const bool fits = owner == OWN_FILE
-                              ? S_ISREG(mode)
-                              : S_ISDIR(mode) || (owner == OWN_PLACE && S_ISLNK(mode));
+        const bool fits = owner == OWN_FILE ? S_ISREG(mode) : S_ISDIR(mode);
         if (fits && fnmatch(layout[i].pattern, name, FNM_EXTMATCH) == 0)
             return owner;
     }
@@ -238,7 +236,7 @@ static void divide(const struct clean_subject *s, const char *path, struct clean
     const enum owner owner = judge(s, path, &st);
     if (owner == OWN_TREE) {
         clean_texts_add(own, "%s", path);
-    } else if (owner == OTHERS || !divide_entries(s, path, own, others) || S_ISLNK(st.st_mode)) {
+    } else if (owner == OTHERS || !divide_entries(s, path, own, others)) {
         clean_texts_add(others, "%s", path);
     } else if (owner == RECEIVED && own->count == own_before) {
         cut(others, others_before);

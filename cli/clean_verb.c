@@ -117,7 +117,7 @@ static void remove_empty_folders(const struct clean_subject *s, enum clean_kind 
 {
     char path[PATH_MAX + 16];
     (void)snprintf(path, sizeof path, "%s.set-aside", s->folder);
-    if (kind == CLEAN_SET_ASIDE && s->folder[0] && !s->lives)
+    if (kind == CLEAN_SET_ASIDE && s->folder[0] && !s->is_folder_foreign && !s->lives)
         rmdir(path);
     if (kind != CLEAN_RUN)
         return;

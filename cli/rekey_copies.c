@@ -7,6 +7,7 @@
 
 #include "backup/backup.h"
 #include "base/base.h"
+#include "base/home.h"
 #include "cli/json_fields.h"
 #include "export/export.h"
 #include "report/report.h"
@@ -207,7 +208,9 @@ static int visit_run(struct search *s, const char *dir, struct err *err)
     TRY(rundirs_hold(dir, &lock, err)); /* a run's copies have one writer */
     snprintf(path, sizeof path, "%s/state/tls/ca.key", dir);
     s->is_home = access(path, F_OK) == 0;
-    if (s->is_home || job_has_hub(spec)) /* other joined sites upload nothing */
+    if (home_is_copy(dir))
+        fprintf(stderr, "not checked: the stores, because %s is a copy of their run\n", dir);
+    else if (s->is_home || job_has_hub(spec)) /* other joined sites upload nothing */
         visit_stores(s);
     rundirs_let_go(lock);
     snprintf(path, sizeof path, "%s/export/result.json", dir);

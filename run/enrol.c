@@ -9,6 +9,7 @@
 #include <unistd.h>
 
 #include "base/fsprobe.h"
+#include "base/home.h"
 #include "base/leader.h"
 #include "base/routes.h"
 #include "run/join_version.h"
@@ -431,9 +432,13 @@ static int fill_folder(struct joining *j, struct err *err)
 
 int joining_enrol(struct joining *j, struct err *err)
 {
-    int rc = fill_folder(j, err);
+    int rc = home_refuse_copy(
+        j->dir, "and only one folder can be the site. For another machine, use an empty --dir",
+        err);
+    if (rc == 0)
+        rc = fill_folder(j, err);
     joining_hold_sigterm(j, SIG_UNBLOCK);
-    return rc;
+    return rc < 0 ? rc : home_record(j->dir, err);
 }
 
 int joining_take_spec(struct joining *j, struct err *err)

@@ -12,6 +12,7 @@
 
 #include "base/base.h"
 #include "base/fsprobe.h"
+#include "base/home.h"
 #include "slurm/slurm.h"
 
 /* an owner beats each second; network file systems show it late */
@@ -76,7 +77,9 @@ static bool read_holder(const char *run_dir, const char *name, struct holder *ou
     snprintf(path, sizeof path, "%s/state/%s", run_dir, name);
     if (fs_read_file(&fs_real, path, 512, &bytes, &size, &err) < 0)
         return false;
-    bool good = sscanf(bytes, "%63s %ld %llu %u %llu %19s %63s %llu", out->host, &out->pid, &job,
+    /* A copy that was made during a run names the original's owner. */
+    bool good = !home_is_copy(run_dir) &&
+                sscanf(bytes, "%63s %ld %llu %u %llu %19s %63s %llu", out->host, &out->pid, &job,
                        &out->restart, &beat, out->id, out->place, &born) >= 5;
     free(bytes);
     if (good) {

@@ -6,6 +6,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/home.h"
 #include "report/report.h"
 #include "run/echo.h"
 #include "run/export_progress.h"
@@ -157,7 +158,8 @@ void live_tick(struct live *l)
     if (l->open) {
         if (link_send(l->link, MSG_STATUS, 0, &ask, NULL, 0, &err) < 0)
             l->open = false;
-    } else if (!l->link && rundir_coordinator(l->run, "unix", address, &err) == 0) {
+    } else if (!l->link && !home_is_copy(l->run->path) &&
+               rundir_coordinator(l->run, "unix", address, &err) == 0) {
         struct msg_hello hello = hello_from((struct process_id){.role = ROLE_CLI}, l->run->job);
         if (net_dial(l->loop, address, NULL, &hello, &live_ops, l, &l->link, &err) < 0)
             l->link = NULL; /* tried again at the next tick */

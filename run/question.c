@@ -2,6 +2,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "base/home.h"
 #include "net/net.h"
 #include "run/run.h"
 
@@ -60,6 +61,7 @@ static int ask(const struct rundir *run, enum msg_type type, const void *message
     char address[ADDRESS_LIMIT];
     struct msg_hello hello = hello_from((struct process_id){.role = ROLE_CLI}, run->job);
     struct link *link;
+    TRY(home_refuse_copy(run->path, "and only the original has a coordinator", err));
     TRY(rundir_coordinator(run, "unix", address, err));
     TRY(loop_new(&q.loop, err));
     int rc = net_dial(q.loop, address, NULL, &hello, &question_ops, &q, &link, err);

@@ -7,6 +7,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/home.h"
 #include "base/shell.h"
 #include "base/leader.h"
 #include "coordinator/coordinator.h"
@@ -181,7 +182,8 @@ static int update(struct on_disk *d, const struct job_spec *spec, struct backup_
         s->count = 0;
     if (was_stored && !d->has_log)
         TRY(check_not_abandoned(d, s, err));
-    if (fetch(d->dir, spec, s, d->has_log, &d->newest, &why) == 0 &&
+    const bool keeps_branch = d->has_log && home_look(d->dir, NULL) == HOME_HERE;
+    if (fetch(d->dir, spec, s, keeps_branch, &d->newest, &why) == 0 &&
         (!s->unread.code || (d->has_log && d->newest.steps >= saved_steps)))
         return 0;
     return err_set(err, why.code,
@@ -194,6 +196,8 @@ int restore_checkpoint(const char *dir, const struct job_spec *spec, struct err 
 {
     struct on_disk d = {.dir = dir};
     struct backup_stores s;
+    if (home_is_copy(dir)) /* what the original has saved since is not this run's */
+        return 0;
     TRY(look_at_disk(&d, spec, err));
     const uint64_t saved_steps = origin_outdates_report(dir) ? 0 : report_checkpoint_step(dir);
     backup_stores_open(&s, spec, job_has_hub(spec) || (d.has_log && d.newest.steps >= saved_steps));

@@ -29,6 +29,9 @@ int run_check_file_limits(const char *verb, const struct job_spec *spec, const c
  * shown, once. */
 bool script_ends_tell(const char *run_dir, bool run_over, FILE *out);
 
+/* Whether the checkpoint.folder of that spec may belong to a run that `dir` was copied from. */
+bool copy_shares_saves(const char *dir, const struct job_spec *spec);
+
 /* ---- start ---- */
 /* The command line of `viaduct run`; NULL: an option that was not given. */
 struct run_request {

@@ -15,6 +15,7 @@
 #include "ckpt/ckpt.h"
 #include "coordinator/coordinator.h"
 #include "report/report.h"
+#include "run/copy.h"
 #include "run/encryption.h"
 #include "run/origin.h"
 #include "run/restore.h"
@@ -232,6 +233,7 @@ static int fill(struct opened_run *o, const char *dir, const struct job *job, st
     bool empty, has_id = false; /* of a start that never trained; its certificates name the ID */
     TRY(look_into(dir, &empty, &has_id, err));
     TRY(o->resumed || has_id ? restore_id(dir, err) : new_id(dir, "state/job", err));
+    TRY(copy_settle(dir, &job->spec, from, err));
     /* agents of an earlier start, on hosts that nobody reaches, see that they are not of this
      * one */
     TRY(new_id(dir, "state/start", err));
@@ -326,12 +328,14 @@ static int open_run(struct opened_run *o, const char *dir, const struct job *job
     TRY(origin_check_spec(from, &job->spec, resume, err));
     const bool has_origin = from->given || (resume && job->spec.checkpoint_to_count);
     TRY(check_contents(dir, resume, has_origin, &made.me, &made.resumed, err));
+    TRY(copy_check(dir, &job->spec, err));
     TRY(encryption_check(dir, &job->spec, made.resumed, err));
     TRY(use_stores(dir, job, resume, from, &made.resumed, err));
     if (from->given && !made.resumed && store_is_address(from->given))
         TRY(origin_download(from, dir, resume, err));
     if (from->given && !made.resumed && !origin_is_at_sites(from, &job->spec, resume))
         TRY(origin_open(from, &job->spec, err));
+    TRY(copy_check_origin(from, &job->spec, err));
     TRY(probe_folder(dir, err));
     if (resume && !made.resumed)
         TRY(origin_give_checkpoint(from, &job->spec, dir, err));
@@ -384,6 +388,7 @@ int rundirs_check_from(const char *dir, const struct job *job, bool resume, cons
     bool resumed = false;
     TRY(origin_check_spec(&origin, &job->spec, resume, err));
     TRY(check_contents(dir, resume, true, &me, &resumed, err));
+    TRY(copy_check(dir, &job->spec, err));
     if (origin_is_at_sites(&origin, &job->spec, resume))
         return 0;
     if (resumed)
@@ -392,6 +397,8 @@ int rundirs_check_from(const char *dir, const struct job *job, bool resume, cons
         return origin_download(&origin, NULL, resume, err);
     int rc = resumed ? origin_find_in_run(&origin, dir, &job->spec, true, err)
                      : origin_open(&origin, &job->spec, err);
+    if (rc == 0 && !resumed)
+        rc = copy_check_origin(&origin, &job->spec, err);
     origin_close(&origin);
     return rc;
 }

@@ -9,6 +9,7 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "base/home.h"
 #include "base/security/audit.h"
 #include "base/fsprobe.h"
 #include "launch/launch.h"
@@ -102,6 +103,7 @@ static int open_site(struct taking *t, struct err *err)
                        "%s is the folder of a coordinator, so nothing is lost; continue with: "
                        "viaduct run %s/spec.yaml --resume --dir %s",
                        dir, SHELL_WORD(dir), SHELL_WORD(dir));
+    TRY(home_refuse_copy(dir, "and only one folder can be the site", err));
     TRY(load_spec(t->site_dir.path, &t->before, NULL, err));
     if (!spec->own_loop)
         return err_set(err, ERR_USAGE,

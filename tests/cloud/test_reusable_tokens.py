@@ -68,6 +68,9 @@ def test_copies_of_a_folder_never_work_as_one_site(workspace: Path) -> None:
     first.terminate()
     code_of(first)
     shutil.copytree(workspace / "first", workspace / "image", symlinks=True)
+    refused = harness.viaduct("join", "--dir", workspace / "image")
+    assert refused.returncode == 6 and "is a copy of" in refused.stderr, refused.stderr
+    (workspace / "image/state/home").unlink()       # another machine does not see the original
     first = run.join("edge", "first", new_token=False)
     with tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
         def clone(*words: str | Path) -> subprocess.Popen:

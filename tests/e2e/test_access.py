@@ -154,6 +154,7 @@ def test_a_revoked_site_stays_out_and_the_others_train_on(workspace):
     assert not list(run.dir.glob("state/tokens/*"))
 
     shutil.copytree(workspace / "edge", workspace / "copy")
+    (workspace / "copy/state/home").unlink()        # another machine does not see the original
     edge = run.join("edge")
     assert (workspace / "edge/state/tls/own.key").read_text() != key
     ends_as_revoked(run.start_join("edge", "copy"))

@@ -95,7 +95,7 @@ def test_an_old_coordinator_on_the_same_host_leaves_seals_and_sockets(workspace,
     beside = harness.run(job.spec, workspace / "new", "--resume", "--from", saved.parent,
                          "sites=[{name: cloud}]", "coordinator={}",
                          f"worker.args.0={workspace}")      # without the gates
-    assert "has taken this run over" in beside.stderr, (job.seals(), beside.stderr)
+    assert "this is another run" in beside.stderr and job.seals("cloud"), beside.stderr
     assert before and sockets() == before
     job.dir = new_dir
     job.release(8)

@@ -173,7 +173,10 @@ def test_a_store_gets_ciphertext_and_follows_a_new_key(s3, workspace):
     copy, = listed(address)
     ckpt("upload", run)
     assert "key of 1 copies in stores; 0 copies still" in (run / "audit.jsonl").read_text()
+    ckpt("upload", forgotten, code=6)
+    away = run.rename(workspace / "away")
     ckpt("upload", forgotten, code=5)       # it must not bring the old key back
+    shutil.rmtree(away)
     assert listed(address) == [copy]
     assert [name for name in s3.names(copy["path"]) if not name.endswith(".age")] == [
         "manifest.json", "model.h5", "verified"]

@@ -113,9 +113,10 @@ def test_a_new_run_names_the_stored_one_and_leaves_it_alone(job, workspace):
 
     job.run = workspace / "third"
     assert advice(job.train(3, "--resume", code=6)) == way_back
+    unseen = first.rename(workspace / "unseen")     # as from another machine
     job.train(3, "--resume", *way_back)
     assert job.resumed_at() == 2
-    job.run = first
+    job.run = unseen.rename(first)
     assert "has step 3" in job.train(4, "--resume", code=6)
 
 

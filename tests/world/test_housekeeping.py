@@ -48,9 +48,14 @@ def check_that_other_files_stay(run, scratch):
     """run: has ended, and has the copies 5, 15 and 20 of site a."""
     (run / "ckpt").rename(scratch)
     (run / "ckpt").symlink_to(scratch)
+    behind = files(scratch)
+    assert "a link leads to it" in call("clean", run, "--remove", "copies")
+    assert files(scratch) == behind
+    shelf = scratch.with_name("shelf")
+    (run / "ckpt").unlink()
+    scratch = scratch.rename(run / "ckpt")
     for name in "backup/step-00000005", "backup/step-00000020", "a/set-aside-1/step-00000005":
         shutil.copytree(scratch / "a/step-00000005", scratch / name)
-    shelf = scratch.with_name("shelf")
     linked = plant(shelf, "manifest.json", "events.out.tfevents.1.2.viaduct")
     shutil.rmtree(run / "tb")
     for link in run / "tb", scratch / "a/step-00000001":
@@ -84,7 +89,7 @@ def check_that_other_files_stay(run, scratch):
     named = [os.path.realpath(line.split()[1]) for line in said.splitlines()
              if " stays, because" in line and "is a link" not in line]
     assert all(any(path.is_relative_to(each) for each in named) for path in mine)
-    assert (run / "ckpt").is_symlink() and (run / "tb").is_symlink()
+    assert (run / "tb").is_symlink()
 
 
 def train_to_18(workspace, saves, **more):
