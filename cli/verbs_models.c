@@ -72,7 +72,7 @@ const struct verb verbs_of_models[] = {
           {"--run", "RUN", "the run to compare with, default: the run directory that contains COPY",
            TAKES_RUN},
           {"--steps", "N", "steps to train, default 8", TAKES_NUMBER},
-          {"--spec", "SPEC", "the spec to train with; a copy outside a run directory needs this or --run", TAKES_SPEC},
+          {"--spec", "SPEC", "the spec to train with, if not that of the run", TAKES_SPEC},
           {"--site", "NAME", "the site of this machine, if only some sites may read the data",
            TAKES_TEXT},
           {"--tolerance", "X",

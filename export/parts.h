@@ -119,11 +119,9 @@ int attempt_withdraw(const char *export_dir, const char *name, struct err *err);
 /* A folder and all below it, as deep as an attempt makes them; 0 also when there is none. */
 int folder_remove(const char *dir, struct err *err);
 
-/* ---- folders that a server reads. It may be another user, and Triton's poll mode loads a model again
- * only when the newest time below the model's folder has
- * grown: clocks of hosts differ, and a clock may go back. attempt_publish does both steps of
- * folder_settle.
- * ---- */
+/* ---- folders that a server reads. It may be another user, and Triton's poll mode loads a model
+ * again only when the newest time below the model's folder has grown: clocks of hosts differ, and a
+ * clock may go back. attempt_publish does both steps of folder_settle. ---- */
 /* nanoseconds since 1970; 0: there is no such folder */
 int64_t folder_newest(const char *dir);
 /* The folder (or file) and all below it get the readers of the folder `top` above it, because some
