@@ -34,6 +34,15 @@ def test_a_right_script_hears_only_of_first_weights_that_a_resume_lacks(workspac
     assert "'anchor' is a copy of trained weights" in str([e["text"] for e in report["notices"]])
 
 
+def test_a_step_with_such_a_copy_stops_the_resume(workspace, forked):
+    script = workspace / "anchored.py"
+    script.write_text(SCRIPT.read_text().replace("(model(x) - y)", "(model(x) - y + anchor(x))"))
+    spec = own_runs.write_spec(workspace, script, "right", 1, sync=SYNC)
+    assert notices(own_runs.completed(spec)) == {}
+    assert "accept: [state_not_restored]" in own_runs.failed(spec, "--resume",
+                                                             "worker.args=[right, '9']")
+
+
 @pytest.mark.parametrize(("project", "is_told"), [
     (lambda w: w.clamp_(-1, 1), True), (lambda w: w.clamp_(min=0), True),
     (lambda w: w.renorm_(2, 1, 1.0), True), (lambda w: w.div_(w.norm()), True),
@@ -86,7 +95,7 @@ def test_the_total_of_steps_follows_a_site_that_leaves(workspace, forked):
 import time, viaduct
 model = torch.nn.Linear(1, 1)
 run = viaduct.join(model)
-loader = run.loader(torch.randn(40, 1), 2)
+loader = run.loader(torch.arange(40.0).view(40, 1), 2)
 for epoch in run.epochs(3):
     for x in loader:
         while (run.site, run.step) in (("b", 4), ("a", 30)):

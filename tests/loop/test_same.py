@@ -144,6 +144,7 @@ def test_the_data_of_an_own_loader_is_compared_or_the_user_is_told():
             "a stream": told_of(DataLoader(torch.utils.data.ChainDataset([]))),
             "changes": told_of(divided(data), data=data),
             "its whole data set": told_of(DataLoader(data, shuffle=True)),
+            "among all ranks": told_of(divided(data), 4),
             "only the length": told_of(divided(Data(lambda *_: os.urandom(8))))}.items():
         assert why in told["data_not_compared"]
 

@@ -36,6 +36,9 @@ def _obstacle(loader: object, restored: set[int], world_size: int) -> str:
     if world_size > 1 and type(
             loader.sampler if sampler is None else sampler).__name__ in WHOLE_SAMPLERS:
         return "each rank reads its whole data set, so each may have another"
+    if world_size > 1 and getattr(loader.sampler if sampler is None else sampler,
+                                  "num_replicas", None) != world_size:
+        return "its sampler does not divide one data set among all ranks"
     return ""
 
 
