@@ -12,6 +12,7 @@ GPUS = 2
 PARAMETERS = {"1B": 1_235_814_400, "8B": 8_030_261_248}
 ONE_SITE = Settings("a", ("a",), paced=True)
 TWO_SITES = ONE_SITE._replace(sites=("a", "b"))
+LARGE_GRADIENTS = 114       # of 1B, which is in DDP
 FULL_8B = pytest.param("8B", marks=pytest.mark.full)
 
 
@@ -25,7 +26,8 @@ def counted(size, settings, codec, sealed_bytes_each):
         assert part["to_host_pageable_bytes"] + part["to_device_pageable_bytes"] < 1 << 16, name
         # The link gets each batch after a wait, during which the GPU has the next one to work on.
         batches = 1.25 * PARAMETERS[size] / GPUS / BATCH_ELEMENTS if part["link_bytes"] > 1e6 else 0
-        assert part["waits"] <= 4 + batches and not part["registered_bytes"], name
+        checks = name in ("seal", "end_round")      # reads whether a gradient's change was lost
+        assert part["waits"] <= 4 + checks + batches and not part["registered_bytes"], name
     assert parts["seal"]["beside:to_host_pinned_bytes"] == share(size, sealed_bytes_each)
     assert parts["seal"]["kernels"] < 2000 and parts["compare"]["kernels"] < 3000
     return parts
@@ -34,7 +36,10 @@ def counted(size, settings, codec, sealed_bytes_each):
 def check_step_stays_on_gpu(parts):
     step, alone = parts["boundary"] + parts["backward"] + parts["average"], parts["backward alone"]
     assert step["waits"] == step["copies"] == 0
-    assert step["kernels"] <= alone["kernels"] + 4 and step["collectives"] < 128
+    # Each large gradient is added up twice, and five kernels compare those sums.
+    sums = step["op:sum"] - alone["op:sum"]
+    assert sums <= 2 * LARGE_GRADIENTS and step["collectives"] < 128
+    assert step["kernels"] <= alone["kernels"] + 4 + (sums and sums + 5)
     assert step["collective_bytes"] == alone["collective_bytes"]
     assert parts["average"]["collective_bytes"] < 1 << 20      # all else is in the backward pass
 
