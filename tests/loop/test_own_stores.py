@@ -151,6 +151,7 @@ def test_a_stopped_hub_waits_for_its_sites_and_each_gets_its_state_back(address,
     last = harness.report(job.dir)["checkpoint"]
     assert last["stores"][0]["verified"] and "warning" not in job.output.read_text(), job.story()
 
+    shutil.rmtree(job.dir)      # else the new directory would be another run, with its own ID
     harness.run(job.spec, workspace / "new", "--resume", "--from", address, "checkpoint.to=null",
                 "sites=[{name: cluster}, {name: cloud}]", "coordinator={}").check_returncode()
     for site in sites:
@@ -191,6 +192,7 @@ def test_the_site_of_a_hub_uploads_also_after_a_takeover(address, workspace):
     assert list(stored) == [12, 10, 5]
 
     wanted = weights(job.dir, workspace)        # all machines are lost: go on without a hub
+    shutil.rmtree(job.dir)
     done = harness.run(job.spec, workspace / "new", "--resume", "--from", stored[10], "export=null",
                        "sites=[{name: cloud}]", "coordinator={}")
     assert not harness.complete(workspace / "new", done)
