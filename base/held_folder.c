@@ -114,7 +114,7 @@ bool held_folder_renew(struct held_folder *h)
     return *h->entry;
 }
 
-/* If the folder is a later taker's and still empty, that taker notices the loss, and tries again. */
+/* If the folder is a later taker's and still empty, that taker notices it, and tries again. */
 void held_folder_release(struct held_folder *h)
 {
     if (!*h->entry)
