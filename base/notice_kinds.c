@@ -26,6 +26,8 @@ const struct stopping_kind stopping_kinds[] = {
     {"epoch_cut_short", NOTICE_STOPS},
     {"merge_undone", NOTICE_STOPS},
     {"weights_grew", NOTICE_STOPS},
+    /* The training would count as complete, although it is unfinished. */
+    {"ended_after_signal", NOTICE_STOPS},
     {NULL, NOTICE_INFORMS},
 };
 

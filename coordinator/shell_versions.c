@@ -4,6 +4,9 @@
 #include <stdlib.h>
 #include <string.h>
 
+/* The program has ended with 0, without a step and without its save (world/parent/finished.py). */
+#define VERSION_UNTRAINED "version/untrained"
+
 int shell_versions_open(struct shell *s, struct err *err)
 {
     char dir[PATH_MAX];
@@ -151,6 +154,16 @@ static void hear_join(struct shell *s, const struct member *me)
         log_warn(&s->log, "%s", err.text);
 }
 
+/* A version that has trained may find the training finished without a look at its save. */
+static void hear_untrained(struct shell *s, struct process_id who, struct msg_notice m)
+{
+    const struct version_facts *f = &s->versions->facts;
+    if (f->now.current == 1 || f->of_current == VERSION_TRAINS)
+        return;
+    (void)snprintf(m.kind, sizeof m.kind, "not_resumed");
+    shell_notice(s, who, &m);
+}
+
 bool shell_versions_hear(struct shell *s, struct member *me, enum msg_type type, const void *m)
 {
     struct err err = ERR_INIT;
@@ -166,6 +179,8 @@ bool shell_versions_hear(struct shell *s, struct member *me, enum msg_type type,
     else if (n && me->joined && strcmp(n->kind, VERSION_BATCH) == 0 &&
              versions_keep_batch(s->run.path, n->text, &err) < 0)
         log_warn(&s->log, "%s", err.text);
+    else if (n && me->joined && strcmp(n->kind, VERSION_UNTRAINED) == 0)
+        hear_untrained(s, me->who, *n);
     else if (n && me->joined && shell_is_current(s, me->who))
         shell_change_hears(s, n);
     return is_ours;

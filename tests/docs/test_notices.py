@@ -7,7 +7,8 @@ import pytest
 KIND = r"[a-z][a-z0-9_/-]*"
 SENDERS = {"notice", "_notice", "tell", "_tell", "_tell_once", "Notice", "on_unread"}
 # These travel like notices, but no report lists them.
-INTERNAL = {"dead", "program/ended", "same/read", "version/batch", "version/stepped"}
+INTERNAL = {"dead", "program/ended", "same/read", "version/batch", "version/stepped",
+            "version/untrained"}
 # This module puts a prefix before each kind.
 PREFIXES = {"world/gradients/watch.py": "local-steps/"}
 IN_C = [r'msg_notice \w+ = \{\s*\.kind = "(\w+)"', r'struct notice \w+ = \{"(\w+)"',

@@ -21,8 +21,8 @@ RULES = {
     "the slowest rank's chance is too early": (
         leader, 'max((yield Call("propose")))', 'min((yield Call("propose")))', 42),
     "a handler's save needs a proof": (
-        leader, "counts = bool(files) and not doubt", "counts = bool(files)", 7),
-    "a proven save counts": (leader, "counts = bool(files) and not doubt", "counts = False", 63),
+        leader, "if files and not doubt else", "if files else", 7),
+    "a proven save counts": (leader, "if files and not doubt else", "if False else", 63),
     "the proof waits for all ranks": (
         leader, "yield from self._until(self._have_ended)", "pass", 74),
     "a stop asks a framework": (

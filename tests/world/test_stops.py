@@ -11,7 +11,7 @@ from world.test_life import STEPS, Living
 from viaduct.world import channel
 from viaduct.world.folder.files import entries
 from viaduct.world.folder.saves import cuts, resume
-from viaduct.world.parent import agreement, leader, proofs, shell
+from viaduct.world.parent import agreement, leader, proofs, shell, verdicts
 from viaduct.world.saving import batches
 from viaduct.world.saving.batches import Batch
 from viaduct.world.saving.words import ENTERED, ORDERLY, RETURNED, TORN
@@ -39,7 +39,7 @@ def stop(world, run):
 
 
 def resumes_after(world, step):
-    world.release(8)
+    (world.gates / "hold-8").unlink(missing_ok=True)
     assert not world.completed("--resume")["restarts"]
     world.check()
     assert f"start 1: rank 1 of 2 after step {step}\n" in world.output("b")
@@ -139,9 +139,23 @@ def test_a_later_python_process_hides_no_error_before_the_training(workspace, st
     world = Living(workspace, script=early + '"$@"; python3 -c pass')
     world.order(8, 1, "if START == '0': 1 / 0")
     report = world.completed()
-    if start:
-        assert "code 6" in report["restarts"][1]["cause"] and report["steps"] == STEPS
-    assert ["code 6" in each for each in world.notices("no_process_group")] == [True] * (not start)
+    assert "code 6" in report["restarts"][start]["cause"] and report["steps"] == STEPS
+    world.check()
+
+
+ATTACH = "from viaduct.world.entry import start; start.attach()"
+
+
+@pytest.mark.parametrize(("before", "end", "cause"), [
+    (ATTACH, "1 / 0", "ZeroDivisionError"), ("pass", "os.kill(os.getpid(), 9)", "code 137"),
+    (ATTACH, "pass", "")], ids=["after a group", "kill", "no crash"])
+def test_a_script_hides_no_crash_before_the_process_group(workspace, before, end, cause):
+    (workspace / "early.py").write_text(f"import os, sys, torch\n{end}\n")
+    world = Living(workspace, sites=[{"name": "a", "ranks": 1}], script=(
+        f'[ $TORCHELASTIC_RESTART_COUNT = 0 ] && set -- python3 "{workspace}/early.py"; '
+        f'python3 -c "{before}"; "$@" 2>&1 | tee'))
+    causes = [each["cause"] for each in world.completed()["restarts"]]
+    assert [cause in each for each in causes] == [True] * bool(cause)
 
 
 def test_a_program_may_tolerate_its_own_child(workspace):
@@ -154,15 +168,20 @@ TERM, UNHANDLED = "post.close(); signal.raise_signal(15)", "signal.signal(15, si
 DEFERRED = "from viaduct.world.saving.handlers import deferred; it = deferred(); it.__enter__(); "
 
 
-@pytest.mark.parametrize("limit, end", [("1", "pass"), ("1", UNHANDLED + TERM),
-                                        ("1", DEFERRED + TERM), ("1h", UNHANDLED + TERM)])
-def test_a_script_may_limit_its_training_and_tolerate_other_failures(workspace, limit, end):
+@pytest.mark.parametrize("limit, end, accept", [
+    ("1", "pass", []), ("1", UNHANDLED + TERM, []), ("1", DEFERRED + TERM, ["ended_after_signal"]),
+    ("1", TERM, []), ("1h", UNHANDLED + TERM, [])])
+def test_a_script_may_limit_its_training_and_tolerate_other_failures(workspace, limit, end, accept):
     fails, is_cut = "python3 -c 1/0", limit == "1" and end != "pass"
     # The limit passes without harm, and the ranks send its signal at a known step.
-    world = Living(workspace, script=f'{fails}; timeout -s CONT {limit} "$@"; {fails}; true')
+    world = Living(workspace, script=f'{fails}; timeout -s CONT {limit} "$@"; {fails}; true',
+                   accept=accept)
     for rank in 0, 1:
-        world.order(8, rank, "from viaduct.world.entry import start; start.attach()\n"
-                             f"if START == '0': {end}")
+        world.order(8, rank, f"{ATTACH}\nif START == '0': {end}")
+    if is_cut and not accept:
+        assert "`timeout` has ended the training after step 8" in world.failed()
+        resumes_after(world, 5)
+        return
     report = world.completed()
     assert (report["steps"], bool(report["restarts"])) == (8 if is_cut else 20, limit == "1h")
     assert len(world.notices("ended_after_signal")) == is_cut
@@ -171,8 +190,9 @@ def test_a_script_may_limit_its_training_and_tolerate_other_failures(workspace, 
 
 @pytest.mark.parametrize(("lines", "is_condition"), [
     ("exit(1)", True), ("1 / 0", False), ("sys.modules['torch'] = sys; exit(1)", False),
+    ("sys.exit('no data')", False),
     ("import subprocess; exit(subprocess.call([sys.executable, '-c', '1 / 0']))", False)],
-    ids=["condition", "exception", "training", "launcher"])
+    ids=["condition", "exception", "training", "message", "launcher"])
 @pytest.mark.parametrize("after", ["", pytest.param("; python3 -c pass", marks=pytest.mark.full)])
 def test_a_condition_may_skip_the_training(workspace, lines, is_condition, after):
     (workspace / "asks.py").write_text(f"import sys\n{lines}\n")
@@ -182,18 +202,15 @@ def test_a_condition_may_skip_the_training(workspace, lines, is_condition, after
     report = world.completed()
     assert (len(report["restarts"]), report["steps"] == STEPS) == (
         (1, False) if is_condition else (2, True))
-    assert ["code 1" in each for each in world.notices("no_process_group")] == [True] * is_condition
+    assert not world.notices("no_process_group")
 
 
-@pytest.mark.parametrize(("lines", "keys", "is_condition"), [
-    ("sys.exit(1)", {}, True), ("try: 1 / 0\nexcept Exception: sys.exit(1)", {}, False),
-    ("1 / 0", {"exit_code": "command"}, True)], ids=["condition", "caught error", "key"])
-def test_a_condition_of_the_first_start_may_use_pytorch(workspace, lines, keys, is_condition):
-    (workspace / "asks.py").write_text(f"import sys\nsys.modules['torch'] = sys\n{lines}\n")
-    world = Living(workspace, script=f'if python3 "{workspace}/asks.py"; then "$@"; fi',
+@pytest.mark.parametrize("keys", [{}, {"exit_code": "command"}], ids=["default", "key"])
+def test_a_first_start_without_a_training_is_no_success(workspace, keys):
+    world = Living(workspace, script='if python3 -c "exit(1)"; then "$@"; fi',
                    worker=keys, sites=[{"name": "a", "ranks": 1}])
-    if is_condition:
-        assert not world.completed()["restarts"] and world.notices("no_process_group")
+    if keys:
+        assert not world.completed()["restarts"]
     else:
         assert "exit_code: command" in world.failed()
 
@@ -219,17 +236,41 @@ def test_a_script_hides_no_kill_of_a_rank_without_a_group(workspace):
     assert "code 137" in world.completed()["restarts"][0]["cause"]
 
 
-@pytest.mark.parametrize("is_sent", [True, False])
-def test_an_exit_after_a_signal_from_outside_gets_a_notice(workspace, is_sent):
-    world, run, ranks = holding(workspace, handler(SAVE, "sys.exit(0)", number="SIGUSR1"))
-    if is_sent:
-        for rank in 0, 1:
-            os.kill(ranks[rank][0], signal.SIGUSR1)
-    else:
-        world.release(8)
-    world.ends(run)
-    notices = world.notices("ended_after_signal")
-    assert len(notices) == is_sent and all("after step 8" in each for each in notices)
+def signalled(workspace, code, number):
+    world, run, ranks = holding(workspace, code)
+    for rank in 0, 1:
+        os.kill(ranks[rank][0], number)
+    return world, run
+
+
+@pytest.mark.parametrize("code, number, step", [
+    (handler(SAVE, "sys.exit(0)", number="SIGUSR1"), signal.SIGUSR1, 8),
+    ("RANK or SAVE.write_text('[8,'); " + handler("sys.exit(0)", number="SIGHUP"),
+     signal.SIGHUP, 5),
+    ("sys.excepthook = lambda *_: os._exit(0)", signal.SIGINT, 5)], ids=["save", "torn", "caught"])
+def test_an_exit_after_a_signal_from_outside_stops_the_run(workspace, code, number, step):
+    world, run = signalled(workspace, code, number)
+    error = world.ends(run, 3, "failed")["error"]
+    assert f"after step 8, soon after a {number.name}" in error and "accept: [ended_after" in error
+    resumes_after(world, step)
+
+
+def test_a_program_that_outlives_a_signal_completes(workspace):
+    world, run = signalled(workspace, handler("print('alive')", number="SIGUSR1"), signal.SIGUSR1)
+    world.wait_for(lambda: all("alive" in world.output(site) for site in "ab"))
+    world.release(8)
+    assert world.ends(run)["steps"] == STEPS and not world.notices("ended_after_signal")
+
+
+@pytest.mark.parametrize("signal_step, steps, copy_step, is_cut", [
+    (20, 20, 0, True), (20, 21, 20, True), (1, 3, 0, True), (0, 0, 0, True),
+    (950, 1000, 900, True),     # it may look at its flag after each epoch
+    (950, 1000, 950, False), (20, 1000, 0, False)])
+def test_a_signal_counts_until_the_program_has_trained_on(signal_step, steps, copy_step, is_cut):
+    states = [proofs.State(steps), proofs.State(steps, stray_signal=signal.SIGUSR1,
+                                                stray_step=signal_step)]
+    assert bool(verdicts.cut_short(states, copy_step)) == is_cut
+    assert not verdicts.cut_short(states[:1], copy_step)
 
 
 @pytest.mark.parametrize("change", [[], pytest.param(["worker.env.A=b"], marks=pytest.mark.full)])

@@ -294,6 +294,18 @@ def test_the_only_joined_site_is_added_and_removed(workspace):
     world.finish(run)
 
 
+def test_a_version_that_trains_nothing_completes_no_run(workspace, forked):
+    world = Steered(workspace, ranks=(1,), hub=False)
+    run = world.start()
+    world.saved()
+    (world.code / "train.py").write_text("")
+    assert "has made no step and has opened no save" in world.apply(code=3)
+    world.trains("first", "a")
+    (world.code / "train.py").write_text(PROGRAM.replace("torch.zeros(1)", "True"))
+    assert "version 3 trains" in world.apply()      # it finds its save complete
+    world.ends(run)
+
+
 @pytest.mark.full
 def test_a_local_site_keeps_its_version_after_an_edit(workspace):
     world = Steered(workspace, hub=False)

@@ -234,6 +234,10 @@ class Copies:
                 f"{rules.line_for('state', path)} to the spec. Otherwise add "
                 f"{rules.line_for('logs', path)}"))
 
+    def has_ignored_save(self) -> bool:
+        """Returns whether a program that has ended without a step has left its save unread."""
+        return bool(self._unread and self._unread.close())
+
     def position(self) -> cuts.Position | None:
         """Returns how far the folder has come, in a site's first parent."""
         if not self._live:

@@ -11,10 +11,17 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ..folder.files import names
+from ..version import pinned
 
 FILE_BYTES_MAX = 1 << 22    # a larger file is data
+UNTRAINED = "version/untrained"     # coordinator/shell_versions.c
 TEXT = ("the program has already run to its end, so this start only completes the run. To start "
         "it again, resume with other worker.args")
+
+
+def may_be_new_version() -> bool:
+    """Returns whether the program may have changed since its last step. The coordinator knows."""
+    return os.path.basename(pinned.folder_of(os.environ["VIADUCT_RUN"])) != "1"
 
 
 def fingerprint(argv: Sequence[str]) -> int:

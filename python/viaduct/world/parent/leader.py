@@ -6,18 +6,19 @@ from __future__ import annotations
 
 import math
 import signal
+from collections.abc import Sequence
 from typing import Callable, NamedTuple
 
 from ..folder.saves import cuts
 from ..saving.words import LEAVE, LOOP_CHANCES, WARNINGS
-from . import actions, proofs
+from . import actions, proofs, verdicts
 from .actions import Call, Deadline, Notice, Steps, Wait, positions
 from .proofs import State
 
 END_NEVER, END_AT_SAVE, END_NOW = range(3)      # coordinator/core_own.h
 IDLE_S, LOOK_S, LOOK_SHARE = 0.5, 0.02, 0.05
 SAVE_WAIT_S = 5.0       # for a periodic save that is under way, before the signal
-WAIT_STEPS = 3          # in which a program answers a signal, or proves a save
+WAIT_STEPS = verdicts.ANSWER_STEPS
 WARNING_S = 15.0        # for a program that looks at its flag only now and then
 SAME_STEP_S = 15.0      # for which a signal is held while all ranks stay in one step
 EXIT_S, STOP_EXIT_S = 8.0, 30.0     # from SIGTERM to SIGKILL, at a restart and at a stop
@@ -35,6 +36,7 @@ class Facts(NamedTuple):
     was_by_handler: bool = False    # the program has once saved because of a signal
     obstacle: str = ""      # why a framework cannot save on request
     sites_drift: bool = False       # a framework trains with local steps
+    accepts_signal: bool = False    # the spec lets a run complete that a signal has cut short
 
 
 class Leader:
@@ -126,8 +128,7 @@ class Leader:
                 continue
             yield from self._look()
             if all(each.is_finished for each in self._states):
-                yield Call("finish", (max(each.steps for each in self._states),))
-                return
+                return (yield from self._finish())
             if not self._is_ending and (held := [n for each in self._states for n in each.held]):
                 yield from self._deliver(held[0], is_own=False)
                 self._has_news = True
@@ -154,14 +155,27 @@ class Leader:
                     yield from self._explain("checkpoint.every has no effect")
                     saved_s = self.facts.now_s
 
-    def _end(self, clock: list[int] | None, by_handler: bool = False) -> Steps[None]:
+    def _finish(self) -> Steps[None]:
+        """Completes the run after all programs have ended with code 0, unless a signal did that."""
+        states, text = self._states, verdicts.cut_short(self._states, self.facts.copy_step)
+        if text and not self.facts.accepts_signal:
+            clock = yield from self._whole_save(
+                [each._replace(handler=each.stray_handler) for each in states])
+            return (yield from self._end(clock, stop=text))
+        if text:
+            yield Notice(verdicts.ENDED_AFTER_SIGNAL, text)
+        yield Call("finish", (max(each.steps for each in states),))
+
+    def _end(self, clock: list[int] | None, by_handler: bool = False,
+             stop: str = "") -> Steps[None]:
         """Ends all programs, and makes the last copy.
 
         clock names the changes of each site that make a whole save, although no step follows.
+        stop: why the run must stop after that copy.
         """
         yield from self._begin_end()
         yield Call("end", (STOP_EXIT_S if self.facts.wish == END_NOW else EXIT_S,))
-        yield Call("copy_last", (clock, by_handler))
+        yield Call("copy_last", (clock, by_handler, stop))
 
     # ---- a Trainer or Lightning ----
     def _aim(self, only_halts: bool) -> Steps[int]:
@@ -282,17 +296,22 @@ class Leader:
         torn = yield Call("terminate", (is_warned, opened))
         yield from self._deliver(signal.SIGTERM)
         yield from self._until(self._have_ended)
+        clock = yield from self._whole_save(self._states, opened, torn)
+        yield from self._end(clock, clock is not None)
+
+    def _whole_save(self, states: Sequence[State], opened: Sequence[str] = (),
+                    torn: Sequence[list[str]] = ()) -> Steps[list[int] | None]:
+        """Returns the clock of the last save of programs that a signal has ended, if it counts."""
         found = yield from positions()
         files = cuts.unproven(found)
-        doubt = proofs.doubt(self._states, (yield Call("written")), files)
+        doubt = proofs.doubt(states, (yield Call("written")), files)
         if cut_off := set(cuts.opened(found)).union(*torn).intersection(files):
             doubt = f"another process was writing {min(cut_off)}"
         elif doubt and opened:
             doubt = proofs.still_open(opened)
         if files and doubt:
             yield _discarded(doubt)
-        counts = bool(files) and not doubt
-        yield from self._end([each.batch for each in found] if counts else None, counts)
+        return [each.batch for each in found] if files and not doubt else None
 
 
 def _discarded(reason: str) -> Notice:

@@ -43,7 +43,7 @@ from .leader import END_NEVER, END_NOW, Facts, Leader
 from .member import Member
 from .open_marks import OpenMarks
 from .program import Program
-from .progress import LOOK_S, Progress
+from .progress import LOOK_S, STEPPED, Progress
 from .requests import Requests
 from .rounds import Rounds, errors_of, remember_error
 from .shell import Shell
@@ -113,6 +113,7 @@ class Parent:
         self._progress = Progress(rounds, self._member, self._requests.counts)
         self._fingerprint = finished.fingerprint(argv)
         self._had_finished = False      # in an earlier start
+        self._earlier_step = 0          # how far the start before had come
         self._obstacles: dict[int, str] = {}    # by the program's count of steps
         self._outcomes: queue.Queue[Exception] = queue.Queue()
         self._link_over, self._all_restored = threading.Event(), threading.Event()
@@ -242,7 +243,7 @@ class Parent:
         step = self._requests.counts[channel.STEPS] = copy_step or 0
         if not start.before.batch_ranks:    # as on new machines
             self._progress.set_batch(copies.label.get("batch", ()))
-        self._member.first_step = step
+        self._member.first_step, self._earlier_step = step, start.before.step
         self._member.words[words.LACKS_SITE] = bool(self._smaller_world(start))
         self._progress.first = Past(start.before.starts + 1, step, step, 0, *self._progress.batch())
         self._enter(RUNS)
@@ -367,31 +368,41 @@ class Parent:
             final = shell.run(deaths.verdict(death, errors))
             raise Died(code, final, JOB_FAILED) if final else Died(code, text)
 
+    def _question_end(self, place: Place, copies: Copies, step: int) -> None:
+        """Tells the run if the programs have ended with code 0, but show no sign of a training."""
+        folder, first = self._requests.folder, self._member.first_step
+        # Without a save, only an earlier start shows whether the program's steps can be seen.
+        has_trained = step > first or (not copies.has_ignored_save() if first else
+                                       watch.is_grouped(folder) and not self._earlier_step)
+        if not has_trained and self._progress.first.starts > 1 and finished.may_be_new_version():
+            self._notice(finished.UNTRAINED, verdicts.UNTRAINED)
+            if self._link_over.wait(REPEAT_S):  # the last copy would count as the program's end
+                threading.Event().wait()
+        elif step == first > 0:     # it has found its save complete, which ends a trial too
+            self._notice(STEPPED, "the program has run to its end")
+        # After a restart, a script may find that the training is finished, and skip it.
+        if place.size > 1 and not (watch.is_grouped(folder) or step == first > 0):
+            self._notice(watch.NO_GROUP, watch.lone_ranks_text(folder, place.size))
+
     def _follow_leader(self, place: Place, copies: Copies, inputs: Inputs) -> tuple[Calls, Shell]:
         def finish(step: int) -> None:
             inputs.finish()
+            if place.rank == 0 and not self._had_finished:
+                self._question_end(place, copies, step)
             copies.command = self._shared_fingerprint(place)
-            if code := self._member.early_failure():
-                self._notice(watch.NO_GROUP, verdicts.failed_early(code))
-            elif place.size > 1 and not (self._had_finished
-                                         or watch.is_grouped(self._requests.folder)):
-                self._notice(watch.NO_GROUP,
-                             watch.lone_ranks_text(self._requests.folder, place.size))
-            if self._member.was_cut_short:
-                self._notice("ended_after_signal", verdicts.CUT_SHORT)
-            if number := self._member.words[words.STRAY_SIGNAL]:
-                self._notice("ended_after_signal", verdicts.ended_after_signal(number, step))
             self._requests.counts[channel.STEPS] = step
             self._last_copy = max(gather.union(self._post, place, b"life/copied",
                                                [copies.finish(step)]))
             self._count_bytes()
             self._enter(DONE)
 
-        def copy_last(clock: list[int] | None, by_handler: bool) -> None:
+        def copy_last(clock: list[int] | None, by_handler: bool, stop: str) -> None:
             copies.copy_last(clock, by_handler)
             # A scheduler signals the ranks and the run at once, and the run may hear of it later.
             time.sleep(verdicts.SIGNAL_WAIT_S * (self._wish == END_NEVER))
             copies.hand_over(bool(self._leaving >> self._link.site & 1))
+            if stop and place.rank == 0 and self._wish != END_NOW:
+                self._notice_of_program(verdicts.ENDED_AFTER_SIGNAL, stop)
             self._count_bytes()
             self._enter(ENDED)
 
@@ -400,9 +411,12 @@ class Parent:
             raise Late(text)
 
         def lead() -> None:
+            stops = self._settings["torchrun"]["stops"]
+
             def facts() -> Facts:
                 return Facts(time.monotonic(), self._wish, copies.step, copies.was_by_handler,
-                             self._obstacle, bool(self._member.words[words.HOLDS]))
+                             self._obstacle, bool(self._member.words[words.HOLDS]),
+                             verdicts.ENDED_AFTER_SIGNAL not in stops)
 
             leader = Leader(facts(), self._settings["checkpoint"].get("every_s", 0),
                             self._settings["torchrun"]["grace_s"])

@@ -38,13 +38,13 @@ class Member:
         trusts_command: only the exit code of the program's command counts.
         """
         self._trusts_command = trusts_command
-        self.is_guessed = False     # the code is that of a process which has not trained
+        self.is_guessed = False     # the code is that of a process which has made no step
         self._root = Path(saves or ".").resolve()
         self._program, self._counts, self._folder = program, counts, folder
         self.words, self._old_note = words.create(folder), _signal_note()
         self.first_step = 0
         self.code: int | None = None
-        self.was_cut_short = False      # its script has limited the training, and tolerates that
+        self._is_timed_out = False      # its script has limited the training, and tolerates that
         self._is_idle = False   # the program only waits for other sites
         self._was_signalled = False
         self.is_ending = threading.Event()      # so the program's end is no death
@@ -76,15 +76,13 @@ class Member:
             return 0 if words.says_no(own) else own[words.ENDED_CODE]
         return (128 + signal.SIGKILL) * (pid == own[words.RANK_PID])
 
-    def _without_rank(self, code: int) -> int:
-        has_rank = self._counts[channel.STEPPING_PID] or self.words[words.RANK_PID]
-        return 0 if has_rank or self.words[words.HANDLER] else code
-
-    def early_failure(self) -> int:
-        """Returns the error code of any Python process, if no process has become the rank."""
+    def _early_code(self) -> int:
+        """Returns the error code of an earlier Python process, if none has become the rank."""
         own = self.words
-        return self._without_rank(own[words.EARLIER_CODE] or own[words.SAID_NO]
-                                  or own[words.ENDED_CODE])
+        if self._counts[channel.STEPPING_PID] or own[words.RANK_PID] or own[words.HANDLER]:
+            return 0
+        was_killed = self._program.has_hidden_end(own[words.TORCH_PID])
+        return own[words.EARLIER_CODE] or (128 + signal.SIGKILL) * was_killed
 
     def note_end(self, code: int) -> int:
         """Takes the program's exit code. Returns the rank's own, if a script has hidden that."""
@@ -93,11 +91,10 @@ class Member:
             return code
         hidden = 0 if code else self._hidden_code()
         if hidden and time_limit.is_over(self.words, self._rank_pid()):
-            self.was_cut_short = not verdicts.is_own_end(hidden, self._program.last_output())
-        if self.first_step:     # the program is known to train, and this start has not got there
-            hidden = hidden or self._without_rank(self.words[words.EARLIER_CODE])
-        self.is_guessed = not code and bool(self._without_rank(hidden))
-        self.code = 0 if self.was_cut_short else code or hidden
+            self._is_timed_out = not verdicts.is_own_end(hidden, self._program.last_output())
+        hidden = hidden or self._early_code()
+        self.is_guessed = bool(hidden) and not (code or self._counts[channel.STEPPING_PID])
+        self.code = 0 if self._is_timed_out else code or hidden
         return self.code
 
     def _exit(self) -> int:
@@ -120,7 +117,11 @@ class Member:
             has_trained=own[words.TRAINED_STEP] == steps > 0, saved=own[words.SAVED],
             wants_end=wants_end, handler=own[words.HANDLER], exit=self._exit(),
             warning=warning, left_s=left_s, holds=code is None and bool(own[words.HOLDS]),
-            held=self._held() if code is None else [], chances=own[words.CHANCES])
+            held=self._held() if code is None else [], chances=own[words.CHANCES],
+            first_step=self.first_step, stray_signal=own[words.STRAY_SIGNAL],
+            stray_step=own[words.STRAY_STEP], stray_handler=own[words.STRAY_HANDLER],
+            is_timed_out=self._is_timed_out or (own[words.STRAY_SIGNAL] == signal.SIGTERM
+                                                and time_limit.is_over(own, self._rank_pid())))
 
     def _held(self) -> list[int]:
         return [number for number, word in words.HELD.items() if self.words[word] == words.WAITING]

@@ -1,4 +1,4 @@
-"""Whose fault the end of a program is, and what the user is told of a start. Pure."""
+"""Whether a program is complete, whose fault its end is, and the notices of a start. Pure."""
 from __future__ import annotations
 
 import itertools
@@ -8,13 +8,16 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from .agreement import Past, Start
+from .proofs import State
 
 # Longer than the coordinator needs to find a site silent.
 VICTIM_WAIT_S = 12.0
 # A scheduler signals all processes of a job at once, and the run then stops.
 SIGNAL_WAIT_S = 2.0
-CUT_SHORT = ("the command `timeout` has ended the training, and its script has "
-             "ended with code 0. The run counts as completed, even if the training is unfinished")
+ENDED_AFTER_SIGNAL = "ended_after_signal"
+ANSWER_STEPS = 3    # in which a program answers a signal, or proves a save
+UNTRAINED = ("the program has ended with code 0, but has made no step and has opened no save. "
+             "Check that the script still starts the training")
 FULL = ("the disk of checkpoint.folder is full (delete old saves, or the folder beside it whose "
         "name ends in .set-aside)")
 _ASKING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
@@ -137,21 +140,33 @@ def other_world(saved_size: int, size: int) -> str:
             "may change its batch and its learning rate") * (saved_size != size)
 
 
-def ended_after_signal(number: int, step: int) -> str:
-    return (f"the program has handled a {signal.Signals(number).name} that Viaduct did not send, "
-            f"and has ended with code 0 after step {step}. The run counts as completed, even if "
-            "that signal has cut the training short. To pause a run, use `viaduct stop`")
+def _has_outlived_signal(state: State, copy_step: int) -> bool:
+    """Returns whether the rank has trained on after its signal, and so has not ended by it.
+
+    A program may look at its flag only every few steps or after an epoch, but it then saves and
+    ends. So it must have trained on after a later save, or for most of this start.
+    """
+    after = state.steps - state.stray_step
+    return after > ANSWER_STEPS and (copy_step >= state.stray_step
+                                     or after > state.stray_step - state.first_step)
+
+
+def cut_short(states: Sequence[State], copy_step: int) -> str:
+    """Returns why programs that have ended with code 0 are not complete; or nothing."""
+    step = max(state.steps for state in states)
+    if any(state.is_timed_out for state in states):
+        return (f"the command `timeout` has ended the training after step {step}, so the training "
+                "may be unfinished. Resume the run to continue it")
+    for state in states:
+        if state.stray_signal and not _has_outlived_signal(state, copy_step):
+            return (f"the program has ended after step {step}, soon after a "
+                    f"{signal.Signals(state.stray_signal).name} that Viaduct did not send, so the "
+                    "training may be unfinished. Resume the run to finish it. To pause a run, use "
+                    "`viaduct stop`")
+    return ""
 
 
 def hidden_by_script(text: str) -> str:
     """Adds the override to the cause of a start in which no process has trained."""
     return with_hint(text, "A Python command of the script has failed, and no training has "
                            "followed. If that is intended, set `worker: {exit_code: command}`")
-
-
-def failed_early(code: int) -> str:
-    return (f"the program has made no process group, and a Python process in it has ended with "
-            f"code {code}. The run counts as completed, because the program itself has ended with "
-            "code 0. Unless its shell script has skipped the training on purpose, read the "
-            "output. Begin the script with `set -eo pipefail`, and put each command on its own "
-            "line instead of behind `&&`")

@@ -14,12 +14,13 @@ from pathlib import Path
 from typing import Any, Callable
 
 from ... import patches
+from ...imports import after_import
 from .. import channel
 from . import time_limit, words
-from .words import EARLIER_CODE, ENDED_CODE, ENDED_PID, PLAIN_PID, RANK_PID, SAID_NO
+from .words import EARLIER_CODE, ENDED_CODE, ENDED_PID, PLAIN_PID, RANK_PID, TORCH_PID
 
 before_exit: list[Callable[[], None]] = []      # judge the files that this process leaves
-_after_error: list[bool] = []       # not empty if sys.exit() was called while an error was handled
+_after_error: list[bool] = []       # not empty if sys.exit() has reported an error
 
 
 def begin() -> None:
@@ -34,10 +35,29 @@ def begin() -> None:
 def _earlier_code() -> int:
     """Returns the last failure before this process began. It sees those of its children itself."""
     own = words.own()
-    if words.says_no(own):
-        own[SAID_NO] = 1
-        return own[EARLIER_CODE]
-    return own[ENDED_CODE] or own[EARLIER_CODE]
+    return (0 if words.says_no(own) else own[ENDED_CODE]) or own[EARLIER_CODE]
+
+
+def _is_command(folder: str) -> bool:
+    """Returns whether no other Python process of this rank runs. The lock ends with this one."""
+    lock = os.open(Path(folder, "command"), os.O_WRONLY | os.O_CREAT, 0o600)
+    try:
+        os.lockf(lock, os.F_TLOCK, 0)
+    except OSError:
+        os.close(lock)
+        return False
+    return True
+
+
+def _may_train(pid: int) -> None:
+    """Lets the end of a command that imports PyTorch count, until a process has made a step."""
+    own = words.own()
+    if pid != os.getpid() or channel.stepping_pid():
+        return
+    if not own[RANK_PID]:
+        own[TORCH_PID] = channel.own_name()
+    elif own[ENDED_PID] == own[RANK_PID] and not own[ENDED_CODE]:   # that one has only prepared
+        begin()
 
 
 def _note(code: int) -> bool:
@@ -46,6 +66,8 @@ def _note(code: int) -> bool:
     if (rank := channel.stepping_pid() or own[RANK_PID]) and not channel.is_own(rank):
         return False
     own[EARLIER_CODE] = _earlier_code()
+    if channel.is_own(own[TORCH_PID]):
+        own[TORCH_PID] = 0
     own[ENDED_CODE], own[ENDED_PID] = code & 255, channel.own_name()
     for judge in before_exit:
         judge()
@@ -61,15 +83,16 @@ def _exit_at_once(original: Callable[[int], None], status: int) -> None:
 def _may_be_training(ended_pid: int) -> bool:
     """Returns whether this process could have trained, or passes on the failure of a child."""
     own = words.own()
-    # A run that has trained must not complete by mistake, so there any use of PyTorch counts.
-    return bool(("torch" in sys.modules and (channel.steps() or _after_error))
+    # A run without a save has no training that a condition could find finished.
+    return bool("torch" in sys.modules or _after_error or not channel.steps()
                 or own[RANK_PID] or channel.stepping_pid()
                 or (own[ENDED_PID] != ended_pid and own[ENDED_CODE]))
 
 
 def _exit(original: Callable[..., None], *arguments: object) -> None:
     """Hydra, for one, catches each exception, and then exits with code 1."""
-    _after_error[:] = [True] * (sys.exc_info()[0] is not None)
+    has_message = any(not isinstance(each, int) and each is not None for each in arguments)
+    _after_error[:] = [True] * (has_message or sys.exc_info()[0] is not None)
     original(*arguments)
 
 
@@ -111,5 +134,8 @@ def install(folder: str) -> None:
         _earlier_code()
         # Early, so that it follows the program's own.
         atexit.register(_at_exit, folder, words.own()[ENDED_PID])
+        if _is_command(folder):
+            pid = os.getpid()
+            after_import("torch", lambda _: _may_train(pid))
     patches.wrap("os:_exit", _exit_at_once)
     patches.wrap("sys:exit", _exit)

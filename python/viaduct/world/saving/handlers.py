@@ -14,10 +14,12 @@ from ... import patches
 from ...common import locks
 from .. import channel, signals
 from . import holds, time_limit, words
-from .words import EXIT, HANDLED_S, HANDLER, IS_ENDING, SIGNALS
+from .words import EXIT, HANDLED_S, HANDLER, IS_ENDING, SIGNALS, STRAY_HANDLER, STRAY_SIGNAL
 
 Original = Callable[..., Any]
 RETRY_S, RETRY_MAX_S = 0.001, 0.05      # a lock can span a wait for the link
+# These may ask a program to end too, but Viaduct never sends or holds them.
+OTHER_ENDINGS = signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGXCPU
 
 _set_handler = signal.signal
 _raised: list[BaseException] = []       # by a handler, such as SystemExit
@@ -46,18 +48,37 @@ class _Watched:
             self._retry_s = min(2 * self._retry_s, RETRY_MAX_S)
             return
         self._retry_s = RETRY_S
-        if number not in SIGNALS:
+        if number in OTHER_ENDINGS:
+            self._watch_stray(number, frame)
+        elif number not in SIGNALS:
             self.handler(number, frame)
         elif not self._may_wait or holds.admits(number, lambda: self._watch(number, None)):
             self._watch(number, frame)
+
+    def _watch_stray(self, number: int, frame: FrameType | None) -> None:
+        """Notes a signal from outside, which may cut the training short; parent/verdicts.py."""
+        own = words.own()
+        if not channel.is_own(channel.stepping_pid() or own[words.RANK_PID]) or own[IS_ENDING] or (
+                own[words.TRAINED_STEP] == channel.steps() > 0):
+            self.handler(number, frame)
+            return
+        first_step = own[words.STRAY_STEP] if own[STRAY_SIGNAL] == number else channel.steps()
+        own[words.STRAY_STEP], own[STRAY_SIGNAL] = channel.steps(), number
+        own[STRAY_HANDLER] = words.ENTERED
+        is_watched = channel.is_stepping() and not own[HANDLER] and channel.VARIABLE in os.environ
+        if is_watched:
+            from . import last_writes
+            last_writes.begin()
+        self.handler(number, frame)
+        own[words.STRAY_STEP], own[STRAY_HANDLER] = first_step, words.RETURNED
+        if is_watched:
+            own[EXIT] = words.UNKNOWN
 
     def _watch(self, number: int, frame: FrameType | None) -> None:
         own = words.own()
         is_request = number == signal.SIGTERM and not time_limit.is_over(own, channel.own_name())
         if not channel.is_stepping() or not (is_request or own[IS_ENDING]):
-            if channel.is_stepping():
-                own[words.STRAY_SIGNAL] = number
-            self.handler(number, frame)
+            self._watch_stray(number, frame)
             return
         if self._is_running:    # a scheduler's signal and the parent's must not make two saves
             return
@@ -128,6 +149,8 @@ def _protect_loader(original: Callable[[], None]) -> None:
 
 def install() -> None:
     signals.install()
+    if signal.getsignal(signal.SIGINT) is signal.default_int_handler:   # a program may catch that
+        _set_handler(signal.SIGINT, _Watched(signal.default_int_handler))
     patches.wrap("signal:signal", _signal)
     patches.wrap("torch.autograd:backward", _backward)
     patches.wrap("signal:getsignal", lambda original, signalnum: _plain(original(signalnum)))

@@ -1,6 +1,6 @@
 """Recognizes the signal of a script's own limit, as in `timeout 2h torchrun train.py || true`.
 
-That signal means to end the training, so it is neither a request for a save nor a death.
+That signal means to end the training, so no restart follows it.
 """
 from __future__ import annotations
 

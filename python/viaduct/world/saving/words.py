@@ -26,7 +26,9 @@ WRITTEN = "written"     # a file with the paths that the rank has written since 
  EXIT_PID,          # of that process; a shell script may start several
  TRAINED_STEP,      # at which a framework has come to the end of its loop
  LACKS_SITE,        # a site of the spec is away
- STRAY_SIGNAL,      # a SIGUSR1 or SIGUSR2 that the program has handled outside a request
+ STRAY_SIGNAL,      # the last one that the rank has handled outside a request
+ STRAY_STEP,        # after which it first came, as long as its handler returns
+ STRAY_HANDLER,     # as HANDLER
  RANK_PID,          # the last process that has made a process group or a step
  LIMITED_PID,       # the last such process that the command `timeout` may end
  LIMIT_END_S,       # when it does so, by CLOCK_BOOTTIME
@@ -34,11 +36,11 @@ WRITTEN = "written"     # a file with the paths that the rank has written since 
  ENDED_CODE,        # its exit code
  EARLIER_CODE,      # of the last such process that had failed before that one began
  PLAIN_PID,         # the last such process that shows no sign of being the training
- SAID_NO,           # says_no() was true of an earlier process
+ TORCH_PID,         # a command of the script that has imported PyTorch, and has noted no end
  HOLDS,             # a framework trains with local steps, so the program's handlers must wait
  ONLY_HALTS,        # TARGET is for those handlers, and not for a save
  *_HELD,            # what has become of each of SIGNALS
- BATCH) = range(27)     # the first of the numbers of a batches.Batch
+ BATCH) = range(29)     # the first of the numbers of a batches.Batch
 SIGNALS = signals.HELD
 LOOP_CHANCES = 1 << 36      # more than any loop has
 WARNINGS = SIGNALS[1:]
