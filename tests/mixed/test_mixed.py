@@ -126,11 +126,11 @@ def test_a_situation_that_has_failed_keeps_the_invariants(trials, name):
     assert not campaign.attempt(trials, (MENDED | MENDED_FULL)[name])
 
 
-def test_other_code_after_a_kill_stops_the_run(trials, workspace):
-    it = Situation(parallel="torchrun", ranks=(1, 1), mistake="code",
+def test_other_data_after_a_kill_stop_the_run(trials, workspace):
+    it = Situation(parallel="torchrun", ranks=(1, 1), mistake="data",
                    events=(Event(10, "kill", "rank", "b"),))
     assert not trials.run(it, workspace)
-    assert "prepare.py" in (workspace / "drawn/run.out").read_text()
+    assert "corpora/toy/scale.txt" in (workspace / "drawn/run.out").read_text()
 
 
 @pytest.mark.full
