@@ -56,4 +56,4 @@
     {"serve.clusters[].cpus", KEY_INT, 1, 1024, .doc = "as serve.cpus"},
     {"serve.clusters[].gpus", KEY_INT, 0, 16, .doc = "as serve.gpus"},
     {"serve.clusters[].memory_mib", KEY_INT, 64, 1e7, .doc = "as serve.memory_mib"},
-/* clang-format on */
+    /* clang-format on */
