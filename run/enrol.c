@@ -32,8 +32,8 @@ void joining_path_override(char out[PATH_MAX + 40], const char *key, const char 
     size_t n = (size_t)snprintf(out, PATH_MAX + 40, "%s='", key);
     for (; *path && n + 4 < PATH_MAX + 40; path++) {
         out[n++] = *path;
-        if (*path == '\'')
-            out[n++] = '\'';
+        if (*path == '\'' || *path == '$')
+            out[n++] = *path;
     }
     snprintf(out + n, 2, "'");
 }

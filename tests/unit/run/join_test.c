@@ -1,5 +1,6 @@
 /* How long a machine that joined stays when it is alone. */
 #include "run/join.h"
+#include "run/joining.h"
 #include "tests/unit/unit.h"
 
 #define MINUTE 60000ull
@@ -68,11 +69,21 @@ static void only_an_agent_that_keeps_its_ranks_uses_up_the_patience(void **state
     assert_false(join_has_waited(&p, ALONE, 900));
 }
 
+static void a_path_stays_text_in_an_override(void **state)
+{
+    (void)state;
+    char text[PATH_MAX + 40];
+    joining_path_override(text, "worker.folder", "/home/lab$ann/it's");
+    assert_string_equal(text, "worker.folder='/home/lab$$ann/it''s'");
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(each_outage_has_ten_minutes), cmocka_unit_test(patience_may_be_longer),
+        cmocka_unit_test(each_outage_has_ten_minutes),
+        cmocka_unit_test(patience_may_be_longer),
         cmocka_unit_test(a_crash_is_no_outage),
+        cmocka_unit_test(a_path_stays_text_in_an_override),
         cmocka_unit_test(what_ends_at_once_will_do_no_better),
         cmocka_unit_test(only_an_agent_that_keeps_its_ranks_uses_up_the_patience)};
     return cmocka_run_group_tests_name("join", tests, NULL, NULL);
