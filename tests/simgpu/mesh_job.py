@@ -20,4 +20,5 @@ for dimension, total in enumerate([2 + rank % 2 * 2, 1 + rank // 2 * 4]):
     assert value.item() == total
 dist.all_reduce(value, group=dist.new_group())
 assert value.item() == 12
+dist.new_group([0, 2], backend="fake")      # as torchtitan makes them for unused dimensions
 dist.destroy_process_group()

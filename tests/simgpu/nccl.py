@@ -260,7 +260,9 @@ def _create(options, _):
 
 def install():
     dist.Backend.register_backend("simnccl", _create, extended_api=True, devices=["sim"])
-    dist.Backend.backend_capability["gloo"].append("sim")   # as it has "cuda"
+    for name in "gloo", "fake":     # their groups inherit the bound device, and they take "cuda"
+        dist.Backend._ensure_backend_registered(name)
+        dist.Backend.backend_capability[name].append("sim")
     Gloo.perform_nocolor_split = lambda *_: None    # of a rank that is not in a new group
     dist.ProcessGroup._start_coalescing = _start_coalescing
     dist.ProcessGroup._end_coalescing = _end_coalescing

@@ -14,8 +14,6 @@ from torch._C._distributed_c10d import FakeProcessGroup
 from . import module
 
 LIMIT = timedelta(minutes=10)
-# It searches all packages: once here, and not in each fork.
-dist.Backend._ensure_backend_registered("gloo")
 
 
 def start(gpu=True, **options):
