@@ -151,7 +151,7 @@ def test_a_stopped_hub_waits_for_its_sites_and_each_gets_its_state_back(address,
     last = harness.report(job.dir)["checkpoint"]
     assert last["stores"][0]["verified"] and "warning" not in job.output.read_text(), job.story()
 
-    shutil.rmtree(job.dir)      # else the new directory would be another run, with its own ID
+    away = job.dir.rename(workspace / "away")       # else the new one would get its own ID
     harness.run(job.spec, workspace / "new", "--resume", "--from", address, "checkpoint.to=null",
                 "sites=[{name: cluster}, {name: cloud}]", "coordinator={}").check_returncode()
     for site in sites:
@@ -161,6 +161,7 @@ def test_a_stopped_hub_waits_for_its_sites_and_each_gets_its_state_back(address,
     renamed = harness.run(job.spec, workspace / "renamed", "--resume", "--from", address,
                           "checkpoint.to=null", "sites=[{name: other}]", "coordinator={}")
     assert "stored state is left out" in renamed.stderr
+    away.rename(job.dir)
 
     stored, = workspace.glob("store/*/cloud")
     stored.rename(stored.with_name("hub"))      # as if the hub had uploaded it first
