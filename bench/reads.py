@@ -48,8 +48,10 @@ def run(work: Path, *args: str) -> tuple[float, float]:
     shutil.rmtree(work / "run", ignore_errors=True)
     path = f"{os.path.dirname(sys.executable)}{os.pathsep}{os.environ['PATH']}"
     began_s = time.monotonic()
-    subprocess.run([HERE.parent / "viaduct", "run", "job.yaml", "--dir", "run"], cwd=work,
-                   env={**os.environ, "PATH": path}, check=True, stdout=subprocess.DEVNULL)
+    done = subprocess.run([HERE.parent / "viaduct", "run", "job.yaml", "--dir", "run"], cwd=work,
+                          env={**os.environ, "PATH": path}, check=False, capture_output=True)
+    if done.returncode:
+        sys.exit(done.stderr.decode(errors="replace"))
     return float((work / "epoch_s").read_text()), time.monotonic() - began_s
 
 
@@ -58,12 +60,14 @@ def measure(work: Path, part: str, given: argparse.Namespace) -> dict[str, objec
     (wrapper := work / "start.sh").write_text(
         WRAPPER.format(python=sys.executable, script=HERE / "reads_script.py"))
     wrapper.chmod(0o755)
-    turns = [{mode: run(work, mode, part, str(given.samples))
+    turns = [{mode: run(work, mode, part, str(given.samples), str(given.channels))
               for mode in ("with", "without")[::(-1) ** turn]} for turn in range(given.turns)]
     figures: dict[str, object] = {"part": part}
     for at, name in enumerate(("epoch", "run")):
         ratios = sorted(round(turn["with"][at] / turn["without"][at], 3) for turn in turns)
+        added_s = median(turn["with"][at] - turn["without"][at] for turn in turns)
         figures[name] = {"without_s": round(median(turn["without"][at] for turn in turns), 2),
+                         "added_s": round(added_s, 2),
                          "ratio": round(median(ratios), 3), "ratios": ratios}
     return figures
 
@@ -73,7 +77,8 @@ def main() -> None:
     parser.add_argument("--parts", nargs="+", choices=["files", "map"], default=["files", "map"])
     parser.add_argument("--samples", type=int, default=100_000, help="also the number of files")
     parser.add_argument("--gb", type=float, default=10, help="size of the mapped file")
-    parser.add_argument("--turns", type=int, default=5)
+    parser.add_argument("--channels", type=int, default=64, help="of the first convolution")
+    parser.add_argument("--turns", type=int, default=3)
     parser.add_argument("--folder", help="for the data; default: TMPDIR")
     given = parser.parse_args()
     for part in given.parts:

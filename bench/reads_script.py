@@ -34,9 +34,10 @@ class Samples(Dataset[torch.Tensor]):
 
 def main() -> None:
     dist.init_process_group("gloo")
+    width = int(sys.argv[3])
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(
-        torch.nn.Unflatten(1, (3, 32, 32)), torch.nn.Conv2d(3, 16, 3), torch.nn.ReLU(),
-        torch.nn.Conv2d(16, 32, 3), torch.nn.AdaptiveAvgPool2d(1)))
+        torch.nn.Unflatten(1, (3, 32, 32)), torch.nn.Conv2d(3, width, 3), torch.nn.ReLU(),
+        torch.nn.Conv2d(width, 2 * width, 3), torch.nn.AdaptiveAvgPool2d(1)))
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     began_s = time.monotonic()
     samples = Samples(sys.argv[1], int(sys.argv[2]))
