@@ -77,7 +77,7 @@ def main() -> None:
     parser.add_argument("--parts", nargs="+", choices=["files", "map"], default=["files", "map"])
     parser.add_argument("--samples", type=int, default=100_000, help="also the number of files")
     parser.add_argument("--gb", type=float, default=10, help="size of the mapped file")
-    parser.add_argument("--channels", type=int, default=64, help="of the first convolution")
+    parser.add_argument("--channels", type=int, default=32, help="of the first convolution")
     parser.add_argument("--turns", type=int, default=3)
     parser.add_argument("--folder", help="for the data; default: TMPDIR")
     given = parser.parse_args()

@@ -22,7 +22,7 @@ from .places import IGNORED, INPUT, Roots
 from .trace import WATCHED_MAX
 
 TURN_S, RETRY_S = 0.2, 2.0
-FREE_S, SHARE_OF_CORES = 0.3, 0.005     # the processor time that it takes while the program runs
+BURST_S, SHARE_OF_CORES = 0.05, 0.003   # the processor time that it takes while the program runs
 BATCH_FILES = 500
 FILES_AT_FIRST_STEP = 2000
 # The end of a run waits for piece 0 of each input, and until the rest has had this many bytes.
@@ -189,11 +189,14 @@ class Comparison:
             return has_work
 
     def run(self) -> None:
-        share, began_s = SHARE_OF_CORES * len(os.sched_getaffinity(0)), time.monotonic()
+        share = SHARE_OF_CORES * len(os.sched_getaffinity(0))
+        credit_s, balance_s = BURST_S, share * time.monotonic()
         while True:
-            allowed_s = FREE_S + share * (time.monotonic() - began_s)
-            if self._spent_s + self.answers.spent_s > allowed_s or not self._turn(
-                    True, time.monotonic()):
+            before_s = balance_s
+            balance_s = share * time.monotonic() - self._spent_s - self.answers.spent_s
+            # The work for a first step must not switch the comparison off for long.
+            credit_s = min(max(credit_s + balance_s - before_s, -BURST_S), BURST_S)
+            if credit_s < 0 or not self._turn(True, time.monotonic()):
                 time.sleep(TURN_S)
 
     # ---- paths that this site has missed ----
