@@ -24,21 +24,19 @@ static int pack(const struct shell *s, struct question *q, const struct pem *pem
 {
     const struct version *v = s->versions ? &s->versions->current : NULL;
     struct bytes code = {0}, files = {0};
-    void *packed[2] = {NULL, NULL};
+    struct worker_files packed = {0};
     if (v) {
         code = (struct bytes){v->part[PART_CODE].data, v->part[PART_CODE].size};
         files = (struct bytes){v->part[PART_CONFIGURATION].data, v->part[PART_CONFIGURATION].size};
-    } else {
-        if (s->job.spec.worker.program)
-            TRY(worker_pack(s->job.spec.worker.program, &packed[0], &code.size, err));
-        configuration_pack(&s->job.spec, &packed[1], &files.size);
-        code.data = packed[0], files.data = packed[1];
+    } else if (s->job.spec.worker.program) {
+        TRY(worker_pack(&s->job.spec, &packed, err));
+        code = (struct bytes){packed.code, packed.code_bytes};
+        files = (struct bytes){packed.configuration, packed.configuration_bytes};
     }
     const int rc = enrol_pack(s->run.path, q->m->site, code, pems, &q->image, &q->size, err);
     if (rc == 0)
         enrol_add_configuration(files, &q->image, &q->size);
-    free(packed[0]);
-    free(packed[1]);
+    worker_files_free(&packed);
     return rc;
 }
 

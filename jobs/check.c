@@ -540,6 +540,8 @@ void check_whole(struct job *job, const struct tree *root, bool check_files)
     read_mask(job, root);
     read_accept(job, root, check_files);
     read_serve(job, root);
+    if (check_files)
+        check_inputs(job, root);
     if (check_files && reads_here(&job->spec) && worker)
         check_worker_file(job, worker);
     else if (check_files && reads_here(&job->spec))

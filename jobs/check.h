@@ -68,6 +68,7 @@ void check_data_files(struct job *job, const struct tree *root);
 /* The keys of `worker`, and whether its script can be started on this host. */
 void read_worker(struct job *job, const struct tree *worker);
 void check_worker_file(struct job *job, const struct tree *worker);
+void check_inputs(struct job *job, const struct tree *root); /* travel_inputs.c */
 /* references.c. A key is "env.NAME" or "args.N". */
 #define PRIVATE_KEY_BYTES 1100 /* YAML has no longer keys */
 bool private_key_in(const char *reference, char *key, size_t size);

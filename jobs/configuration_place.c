@@ -1,15 +1,18 @@
 /* Writes the configuration files that a joining site has received, except over its own files.
  * Each folder lists what Viaduct wrote there, in the format of sha256sum. So a later run may
  * replace a file that nobody has edited since. */
+#include <errno.h>
 #include <limits.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
+#include <unistd.h>
 
-#include "jobs/pack.h"
+#include "jobs/travel.h"
 
-#define RECEIVED_FILE ".viaduct-received" /* also in python/viaduct/world/equal/inputs.py */
+#define RECEIVED_FILE ".viaduct-received" /* also in python/viaduct/world/version/pinned.py */
 #define CODE_FILE ".viaduct-code"         /* the same list for the script and its modules */
+#define MODULES_FILE "state/modules"
 #define RECEIVED_BYTES (16U << 20)
 #define HEX_BYTES ((size_t)2 * SHA256_BYTES)
 #define PATH_BYTES (PATH_MAX + PACK_NAME_BYTES + 16)
@@ -19,6 +22,7 @@ struct target {
     char list[PATH_BYTES];
     char *received; /* the text of its list; malloc */
     bool has_changed;
+    bool pins_modules; /* the site has not chosen a checkout of its own */
 };
 
 bool configuration_is_sound(const void *image, size_t size)
@@ -29,7 +33,7 @@ bool configuration_is_sound(const void *image, size_t size)
     if (r.bad || strcmp(f.name, CONFIGURATION_MARK) != 0)
         return false;
     for (unsigned count = 0; !reader_done(&r); count++)
-        if (count == PACK_FILES_MAX || !pack_get(&r, &f) || f.size > CONFIGURATION_FILE_BYTES ||
+        if (count == PACK_FILES_MAX || !pack_get(&r, &f) ||
             ((f.flags & ABOVE_SCRIPT) && !configuration_is_folder(f.name)))
             return false;
     return true;
@@ -104,14 +108,12 @@ static int place_file(struct target *t, const struct packed_file *f, FILE *tell,
         return 0;
     const bool exists = lstat(path, &st) == 0;
     if (exists && !(S_ISREG(st.st_mode) && holds(path, find_received(t, f->name)))) {
-        fprintf(tell, "this machine keeps its own %s, which is not the run's version\n", path);
+        fprintf(tell, "this machine keeps its own %s, which is not the run's version%s\n", path,
+                t->pins_modules && f->flags & IS_MODULE ? "; an unchanged program imports the run's"
+                                                        : "");
         return 0;
     }
-    char *slash = strrchr(path, '/');
-    *slash = '\0';
-    TRY(fs_mkdirs(&fs_real, path, err));
-    *slash = '/';
-    TRY(pack_write_file(path, f, err));
+    TRY(pack_write_file(path, f, f->flags & IS_EXECUTABLE, err));
     note_received(t, f->name, hash);
     if (exists) /* another run may still read it */
         fprintf(tell, "this run's version replaces %s, which an earlier join received\n", path);
@@ -175,6 +177,20 @@ bool pack_has_received_in(const char *folder, const char *subfolder, bool is_cod
     return has;
 }
 
+void pack_each_received(const char *folder, void (*visit)(void *arg, const char *name), void *arg)
+{
+    static const char *const lists[] = {CODE_FILE, RECEIVED_FILE};
+    for (unsigned i = 0; i < ARRAY_LEN(lists); i++) {
+        struct target t;
+        open_target(&t, folder, lists[i]);
+        char *rest = t.received;
+        for (const char *line; (line = strsep(&rest, "\n"));)
+            if (strlen(line) > HEX_BYTES + 2)
+                visit(arg, line + HEX_BYTES + 2);
+        free(t.received);
+    }
+}
+
 static void close_target(struct target *t, struct reader image, FILE *tell, struct err *err)
 {
     char *lines = strdup(t->received), *rest = lines;
@@ -189,13 +205,15 @@ static void close_target(struct target *t, struct reader image, FILE *tell, stru
 }
 
 /* A folder that cannot be written is no error, because the program may need none of the files. */
-static void place_all(struct reader image, unsigned places, const char *folder, FILE *tell)
+static void place_all(struct reader image, unsigned places, const char *folder, bool pins_modules,
+                      FILE *tell)
 {
     struct target t;
     struct packed_file f;
     struct reader r = image;
     struct err err = ERR_INIT;
     open_target(&t, folder, RECEIVED_FILE);
+    t.pins_modules = pins_modules;
     get_str(&r, f.name, sizeof f.name);
     while (pack_get(&r, &f)) {
         const unsigned here = f.flags & places;
@@ -226,6 +244,29 @@ void pack_list_code(struct reader image, const char *folder, FILE *tell)
                 err.text);
 }
 
+/* The ranks import these in place of the site's own: python/viaduct/world/version/pinned.py. */
+static int keep_modules(struct reader image, const char *dir, struct err *err)
+{
+    char path[PATH_BYTES];
+    struct packed_file f;
+    unsigned count = 0;
+    uint8_t *kept = malloc(WORKER_PACK_BYTES);
+    CHECK(kept != NULL);
+    struct writer w = writer_over(kept, WORKER_PACK_BYTES);
+    put_str(&w, CONFIGURATION_MARK);
+    for (get_str(&image, f.name, sizeof f.name); pack_get(&image, &f);)
+        if (f.flags & IS_MODULE)
+            pack_put(&w, f.name, f.flags, f.bytes, f.size), count++;
+    snprintf(path, sizeof path, "%s/" MODULES_FILE, dir);
+    int rc = 0;
+    if (count)
+        rc = fs_publish_secret(&fs_real, path, kept, w.pos, err);
+    else if (unlink(path) < 0 && errno != ENOENT)
+        rc = err_errno(err, errno, "cannot remove %s", path);
+    free(kept);
+    return rc;
+}
+
 int configuration_place(const void *image, size_t size, const char *dir,
                         const struct job_worker *worker, FILE *tell, struct err *err)
 {
@@ -235,9 +276,37 @@ int configuration_place(const void *image, size_t size, const char *dir,
         return err_set(err, ERR_CORRUPT, "the run sent configuration files that are damaged");
     const size_t n = (size_t)snprintf(script, sizeof script, "%s/script", dir);
     if (strncmp(worker->program, script, n) == 0) { /* else the site has its own checkout */
-        place_all(r, BESIDE_SCRIPT, script, tell);
-        place_all(r, ABOVE_SCRIPT, dir, tell);
+        place_all(r, BESIDE_SCRIPT, script, false, tell);
+        place_all(r, ABOVE_SCRIPT, dir, false, tell);
     }
-    place_all(r, IN_WORKING_FOLDER | IN_NEW_SUBFOLDER, worker->folder, tell);
-    return 0;
+    const bool pins_modules =
+        !travel_has_suffix(worker->program, ".py") || strncmp(worker->program, script, n) == 0;
+    place_all(r, IN_WORKING_FOLDER | IN_NEW_SUBFOLDER, worker->folder, pins_modules, tell);
+    return keep_modules(pins_modules ? r : reader_over(image, 0), dir, err);
+}
+
+int configuration_check_modules(const char *dir, const char *working_folder, struct err *err)
+{
+    char path[PATH_BYTES], hash[HEX_BYTES + 1];
+    struct packed_file f;
+    void *image = NULL;
+    size_t size = 0;
+    snprintf(path, sizeof path, "%s/" MODULES_FILE, dir);
+    if (access(path, F_OK) < 0)
+        return 0;
+    TRY(fs_read_file(&fs_real, path, WORKER_PACK_BYTES, &image, &size, err));
+    struct reader r = reader_over(image, size);
+    int rc = 0;
+    for (get_str(&r, f.name, sizeof f.name); rc == 0 && pack_get(&r, &f);) {
+        snprintf(path, sizeof path, "%s/%s", working_folder, f.name);
+        hash_text(f.bytes, f.size, hash);
+        if (!holds(path, hash) && access(path, F_OK) == 0)
+            rc = err_set(err, ERR_USAGE,
+                         "%s is not the run's version, and the new hub would send it to all sites. "
+                         "Update this machine's code, or remove %s/" MODULES_FILE
+                         " to train with it",
+                         path, dir);
+    }
+    free(image);
+    return rc;
 }

@@ -521,16 +521,19 @@ static inline uint32_t job_model_ranks(const struct job_spec *s)
     return together ? together : 1;
 }
 
-/* The files of a script, for a machine that joins: the script itself, and with a .py file all other
- * .py files in its folder and below. *out: malloc. */
+/* The files of a program, for a machine that joins, as two images. */
 #define WORKER_PACK_BYTES (4u << 20)
-int worker_pack(const char *program, void **out, size_t *size, struct err *err);
-/* Writes them into a folder; program (PATH_MAX): where the script lies there. */
+struct worker_files {
+    void *code;          /* the script and the code beside it */
+    void *configuration; /* all other files; it has no bytes if there are none */
+    size_t code_bytes, configuration_bytes;
+    char *staying; /* the files that were chosen and must stay, as in worker_pack_names */
+};
+int worker_pack(const struct job_spec *spec, struct worker_files *out, struct err *err);
+void worker_files_free(struct worker_files *files);
+/* Writes the code into a folder; program (PATH_MAX): where the script lies there. */
 int worker_unpack(const void *image, size_t size, const char *folder, char *program,
                   struct err *err);
-/* The program's configuration files, as a second image. It leaves out what does not fit.
- * *out: malloc. *size is 0 if there are none. */
-void configuration_pack(const struct job_spec *spec, void **out, size_t *size);
 bool configuration_has_suffix(const char *name);
 /* The names in either image, each with its NUL, and then an empty one; malloc. */
 char *worker_pack_names(const void *image, size_t size);

@@ -7,18 +7,21 @@
 
 #define PACK_FILES_MAX 1000
 #define PACK_ENTRIES_MAX 20000 /* that are looked at: a home directory is no project */
-#define PACK_DEPTH_MAX 8
 #define PACK_NAME_BYTES 240
+#define SCRIPT_MARK "viaduct-script-1"
+#define COMMAND_MARK "viaduct-command-1" /* the whole image of a command that each site installs */
 #define CONFIGURATION_MARK "viaduct-configuration-1"
 #define CONFIGURATION_FILE_BYTES (1U << 20)
 
-/* Where a site puts a configuration file. */
+/* Where a site puts a file of the second image, and what it is. */
 enum {
     BESIDE_SCRIPT = 1,
     ABOVE_SCRIPT = 2,
     IN_WORKING_FOLDER = 4,
     /* Likewise, unless the site has that subfolder itself. It may hold the site's own data. */
     IN_NEW_SUBFOLDER = 8,
+    IS_MODULE = 16, /* code in the working folder, for which a site's own file is no substitute */
+    IS_EXECUTABLE = 32,
 };
 
 /* An image is a mark, and then such files. */
@@ -28,17 +31,20 @@ struct packed_file {
     uint32_t size;
     const uint8_t *bytes;
 };
+size_t pack_bytes(const char *name, size_t size); /* that such a file takes in an image */
 void pack_put(struct writer *w, const char *name, uint8_t flags, const void *bytes, size_t size);
 /* False: the image has ended or is damaged, or the name leads out of its folder. */
 bool pack_get(struct reader *r, struct packed_file *out);
 /* Whether the name stays below its folder, and is neither hidden nor that of a folder. */
 bool pack_is_safe(const char *name);
-/* Writes a received file. Its time lies in a later second than that of the file it replaces. */
-int pack_write_file(const char *path, const struct packed_file *f, struct err *err);
+/* Writes a received file and its new folders, for their owner alone. Its time lies in a later
+ * second than that of the file it replaces. */
+int pack_write_file(const char *path, const struct packed_file *f, bool is_executable,
+                    struct err *err);
 /* Lists the code that `folder` has just received, and names code that the run no longer sends. */
 void pack_list_code(struct reader image, const char *folder, FILE *tell);
-/* Folders of installed packages, and of runs. */
-bool pack_is_foreign(const char *folder, const char *name);
+/* Visits the names in the folder's lists of received files. */
+void pack_each_received(const char *folder, void (*visit)(void *arg, const char *name), void *arg);
 /* Whether the first part of this relative path is a name such as `conf`. */
 bool configuration_is_folder(const char *path);
 bool configuration_is_sound(const void *image, size_t size);

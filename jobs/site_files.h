@@ -13,6 +13,8 @@ struct job_worker;
 /* dir: the site's folder. `tell` gets a line for each file of which the site keeps its own. */
 int configuration_place(const void *image, size_t size, const char *dir,
                         const struct job_worker *worker, FILE *tell, struct err *err);
+/* ERR_USAGE: a module in the site's working folder is not the one that its ranks have imported. */
+int configuration_check_modules(const char *dir, const char *working_folder, struct err *err);
 /* Whether that file of the folder is still as Viaduct has written it. */
 bool pack_is_received(const char *folder, const char *name, bool is_code);
 /* Whether Viaduct has ever written into that subfolder. */

@@ -85,18 +85,15 @@ int version_write_part(const char *dir, enum version_part part, const void *data
     return 0;
 }
 
-int version_store(const struct job *job, const struct version *before, const char *dir,
-                  struct err *err)
+int version_store(const struct job *job, const char *dir, struct err *err)
 {
-    void *code = NULL, *files = NULL;
-    size_t code_bytes = 0, files_bytes = 0;
-    TRY(worker_pack(job->spec.worker.program, &code, &code_bytes, err));
-    version_pack_configuration(&job->spec, before, &files, &files_bytes);
-    int rc = version_write_part(dir, PART_CODE, code, code_bytes, err);
+    struct worker_files f;
+    TRY(worker_pack(&job->spec, &f, err));
+    int rc = version_write_part(dir, PART_CODE, f.code, f.code_bytes, err);
     if (rc == 0)
-        rc = version_write_part(dir, PART_CONFIGURATION, files, files_bytes, err);
-    free(code);
-    free(files);
+        rc = version_write_part(dir, PART_CONFIGURATION, f.configuration, f.configuration_bytes,
+                                err);
+    worker_files_free(&f);
     return rc < 0 ? rc : job_store(job, dir, part_files[PART_SPEC], err);
 }
 

@@ -38,11 +38,7 @@ struct job;
 struct job_worker;
 struct job_spec;
 /* Takes the snapshot: stores `job` and its files, as they are now, in that folder. */
-int version_store(const struct job *job, const struct version *before, const char *dir,
-                  struct err *err);
-/* configuration.c: as configuration_pack, and also with the files of `before` that still exist. */
-void version_pack_configuration(const struct job_spec *spec, const struct version *before,
-                                void **out, size_t *size);
+int version_store(const struct job *job, const char *dir, struct err *err);
 /* An empty part removes its file. */
 int version_write_part(const char *dir, enum version_part part, const void *data, size_t size,
                        struct err *err);

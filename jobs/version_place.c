@@ -42,12 +42,7 @@ static int place(const char *folder, const struct packed_file *f, struct version
                       path);
         return 0;
     }
-    char *slash = strrchr(path, '/');
-    *slash = '\0';
-    TRY(fs_mkdirs(&fs_real, path, err));
-    *slash = '/';
-    TRY(pack_write_file(path, f, err));
-    return !f->flags || chmod(path, S_IRWXU) == 0 ? 0 : err_errno(err, errno, "%s", path);
+    return pack_write_file(path, f, f->flags, err);
 }
 
 int version_place_code(const struct version *before, const struct version *after, const char *dir,
@@ -115,7 +110,9 @@ static void print_if_kept(const struct site *s, const char *folder, bool arrives
     (void)snprintf(path, sizeof path, "%s/%s", folder, c->name);
     const bool stays = access(path, F_OK) == 0 ? !arrives || is_own(folder, c)
                                                : !arrives && c->is_code && c->after.data;
-    if (stays && !holds(path, c->after))
+    const bool is_replaced = arrives && folder == s->working_folder && c->after.data &&
+                             c->places & IS_MODULE; /* the ranks import the run's version */
+    if (stays && !is_replaced && !holds(path, c->after))
         (void)fprintf(s->out, ", %s", path);
 }
 
@@ -181,7 +178,7 @@ static void set_aside(const struct site *s, const char *folder, bool arrives,
         move(path, to, s->err) < 0)
         return;
     (void)fprintf(stderr, "the run's version lacks %s; it is now %s\n", path, to);
-    if (c->is_code)
+    if (c->is_code || c->places & IS_MODULE)
         remove_empty_folders(path, strlen(folder));
 }
 

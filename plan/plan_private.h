@@ -119,7 +119,7 @@ struct plan_variant {
     double exchange_seconds;                 /* of the slowest process */
 };
 
-#define PLAN_SENT_KINDS 2
+#define PLAN_SENT_KINDS 3
 struct run_plan {
     char name[64];
     struct machine machine;
@@ -194,7 +194,7 @@ struct run_plan {
         double step_ms; /* that an own loop stands still per step, with the spec's settings */
         double follow_ms, kept_bytes; /* of a site that comes without the state, with `best` */
     } link;
-    /* worker_pack_names() of the code and of the configuration; NULL: no site gets them */
+    /* the names of the code, of the other files, and of those that stay; NULL: no site gets them */
     char *sent[PLAN_SENT_KINDS];
     struct err sent_error;
     struct {

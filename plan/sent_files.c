@@ -9,29 +9,63 @@
 #define SHOWN_FILES 20
 #define QUOTED_BYTES 1500
 
-static const char *const kinds[PLAN_SENT_KINDS] = {"code", "configuration"};
+enum { CODE, OTHERS, STAYING };
+static const char *const kinds[PLAN_SENT_KINDS] = {"code", "configuration", "staying"};
+static const char *const headings[PLAN_SENT_KINDS] = {
+    "  code: ", "  configuration: ", "these stay here, unless worker.inputs names them: "};
 
 static const char *next_name(const char *name)
 {
     return name + strlen(name) + 1;
 }
 
+static bool has_name(const char *list, const char *wanted)
+{
+    while (*list && strcmp(list, wanted) != 0)
+        list = next_name(list);
+    return *list;
+}
+
+static bool is_code(const char *name)
+{
+    const char *dot = strrchr(name, '.');
+    return dot && (strcmp(dot, ".py") == 0 || strcmp(dot, ".sh") == 0);
+}
+
+/* The second image has the code for the working folder. A file that is in both is listed once. */
+static char *list_of(const char *first, const char *second, bool wants_code)
+{
+    char *list = NULL;
+    size_t size = 0;
+    FILE *f = open_memstream(&list, &size);
+    CHECK(f != NULL);
+    for (const char *name = first; *name && wants_code; name = next_name(name))
+        fprintf(f, "%s%c", name, '\0');
+    for (const char *name = second; *name; name = next_name(name))
+        if (is_code(name) == wants_code && !has_name(first, name))
+            fprintf(f, "%s%c", name, '\0');
+    CHECK(fclose(f) == 0);
+    return list;
+}
+
 void plan_sent_files(struct run_plan *p, const struct job_spec *spec)
 {
-    void *image = NULL;
-    size_t size = 0;
+    struct worker_files files;
     bool has_joining_site = false;
     for (uint32_t i = 0; i < spec->site_count; i++)
         has_joining_site |= spec->sites[i].via == VIA_JOIN;
     if (!has_joining_site || !spec->worker.program)
         return;
-    if (worker_pack(spec->worker.program, &image, &size, &p->sent_error) < 0)
+    if (worker_pack(spec, &files, &p->sent_error) < 0)
         return;
-    p->sent[0] = worker_pack_names(image, size);
-    free(image);
-    configuration_pack(spec, &image, &size);
-    p->sent[1] = worker_pack_names(image, size);
-    free(image);
+    char *first = worker_pack_names(files.code, files.code_bytes),
+         *second = worker_pack_names(files.configuration, files.configuration_bytes);
+    p->sent[CODE] = list_of(first, second, true);
+    p->sent[OTHERS] = list_of(first, second, false);
+    p->sent[STAYING] = files.staying, files.staying = NULL;
+    free(first);
+    free(second);
+    worker_files_free(&files);
 }
 
 void plan_sent_files_print(const struct run_plan *p, FILE *out)
@@ -42,11 +76,16 @@ void plan_sent_files_print(const struct run_plan *p, FILE *out)
         return;
     fprintf(out, "a joining site gets:\n");
     for (unsigned i = 0; i < PLAN_SENT_KINDS; i++) {
+        char shown[QUOTED_BYTES];
         unsigned count = 0;
-        fprintf(out, "  %s: ", kinds[i]);
-        for (const char *name = p->sent[i]; *name; name = next_name(name))
+        if (i == STAYING && !*p->sent[i])
+            break;
+        fputs(headings[i], out);
+        for (const char *name = p->sent[i]; *name; name = next_name(name)) {
+            snprintf(shown, sizeof shown, "%s", name);
             if (count++ < SHOWN_FILES)
-                fprintf(out, "%s%s", count > 1 ? ", " : "", name);
+                fprintf(out, "%s%s", count > 1 ? ", " : "", text_plain(shown));
+        }
         if (count > SHOWN_FILES)
             fprintf(out, ", and %u more (viaduct plan --json lists all)", count - SHOWN_FILES);
         fprintf(out, "%s\n", count ? "" : "no file");

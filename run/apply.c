@@ -104,8 +104,7 @@ static int record(const struct change *c, struct err *err)
 static int propose(struct change *c, bool *is_new, struct err *err)
 {
     char dir[PATH_MAX];
-    TRY(version_store(&c->now, &c->before, version_folder(c->run.path, c->proposal.number, dir),
-                      err));
+    TRY(version_store(&c->now, version_folder(c->run.path, c->proposal.number, dir), err));
     TRY(version_read(dir, dir, &c->after, err));
     *is_new = c->q->is_forced || *c->keys || change_files(c, NULL, NULL) > 0;
     if (!*is_new)

@@ -238,21 +238,23 @@ struct given {
     uint8_t sha256[3][SHA256_BYTES];
 };
 
-static int hash_given(const char *job_file, const char *run_dir, const char *program,
+static int hash_given(const char *job_file, const char *run_dir, const struct job_spec *spec,
                       struct given *out, struct err *err)
 {
     char spec_file[PATH_BYTES];
     const char *const files[] = {job_file, spec_file};
     snprintf(spec_file, sizeof spec_file, "%s/spec.yaml", run_dir);
-    for (unsigned i = 0; i < ARRAY_LEN(out->sha256); i++) {
+    for (unsigned i = 0; i < ARRAY_LEN(files); i++) {
         void *bytes = NULL;
         size_t size = 0;
-        TRY(i < ARRAY_LEN(files)
-                ? fs_read_file(&fs_real, files[i], OUTPUT_BYTES, &bytes, &size, err)
-                : worker_pack(program, &bytes, &size, err));
+        TRY(fs_read_file(&fs_real, files[i], OUTPUT_BYTES, &bytes, &size, err));
         sha256_of(bytes, size, out->sha256[i]);
         free(bytes);
     }
+    struct worker_files sent;
+    TRY(worker_pack(spec, &sent, err));
+    sha256_of(sent.code, sent.code_bytes, out->sha256[ARRAY_LEN(files)]);
+    worker_files_free(&sent);
     return 0;
 }
 
@@ -279,7 +281,7 @@ static int submit(struct kubernetes *k, const struct job_spec *spec, const char 
     fix_context(k);
     TRY(write_job(k, spec, path, err));
     if (spec->own_loop)
-        TRY(hash_given(path, run_dir, spec->worker.program, &given, err));
+        TRY(hash_given(path, run_dir, spec, &given, err));
     TRY(look_at_job(k, &k->is_kept, err));
     if (k->is_kept)
         return keep_job(k, given_file, &given, err);

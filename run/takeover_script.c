@@ -81,6 +81,7 @@ int takeover_copy_script(struct job *hub, const char *site_dir, const char *run_
     struct job_worker *worker = &hub->spec.worker;
     if (!realpath(run_dir, run))
         return err_errno(err, errno, "cannot resolve %s", run_dir);
+    TRY(configuration_check_modules(site_dir, worker->folder, err));
     TRY(path_in(from, site_dir, "script", err));
     const char *name = worker->program ? below(worker->program, from) : NULL;
     if (!name || below(run, site_dir) || strcmp(run, site_dir) == 0)

@@ -110,11 +110,10 @@ bool version_pauses(const char *dir, const char *error)
 
 bool version_continues(const char *dir, const struct job_spec *spec)
 {
-    void *image = NULL;
-    size_t size = 0;
+    struct worker_files files = {0};
     const bool fits = spec->torchrun && versions_read(dir).now.current &&
-                      worker_pack(spec->worker.program, &image, &size, &(struct err)ERR_INIT) == 0;
-    free(image);
+                      worker_pack(spec, &files, &(struct err)ERR_INIT) == 0;
+    worker_files_free(&files);
     return fits;
 }
 
@@ -185,10 +184,7 @@ static int take_snapshot(const char *dir, const struct job *job, uint32_t before
     char folder[PATH_MAX];
     struct err why = ERR_INIT;
     TRY(version_create(dir, number, err));
-    struct version was = {0};
-    (void)version_read(version_folder(dir, before, folder), folder, &was, &(struct err)ERR_INIT);
-    const int rc = version_store(job, &was, version_folder(dir, *number, folder), &why);
-    version_free(&was);
+    const int rc = version_store(job, version_folder(dir, *number, folder), &why);
     if (rc == 0 && !(before && is_same(dir, before, *number, job)))
         return 0;
     version_remove(dir, *number);

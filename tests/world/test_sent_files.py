@@ -1,12 +1,11 @@
-"""The configuration files that a joining site gets, as `viaduct plan` lists them."""
-import itertools
+"""The files that a joining site gets, as `viaduct plan` lists them."""
 import json
 import os
-import random
 import subprocess
 
 import harness
 import pytest
+from world.runs import World
 from world.trees import write
 
 SPEC = {"viaduct": "v1", "name": "a", "parallel": "torchrun", "export": None,
@@ -29,94 +28,180 @@ def plan(project, *words, **keys):
 
 
 def sent(project, **keys):
-    return sorted(json.loads(plan(project, "--json", **keys))["sent_files"]["configuration"])
+    lists = json.loads(plan(project, "--json", **keys))["sent_files"]
+    return sorted({*lists["code"], *lists["configuration"]} - {"train.py"})
 
 
-def test_the_rule(project):
-    wanted = ["a.yaml", "conf/data/b.json", "models/c.toml"]
-    write(project, [*wanted, ".d.json", ".hydra/d.yaml", "d.txt", "out/config.json", "venv/d.json",
-                    "venv/pyvenv.cfg", "run/state/job", "run/report.json", "Secrets.yaml",
-                    "data/small.json", "ignored.yaml"])
-    large = " " * ((1 << 20) + 1)
-    write(project, {"data/large.json": large, "conf/large.json": large, ".gitignore": "ign*",
-                    "account.json": "-----BEGIN PRIVATE KEY-----"})
-    (project / "link.json").symlink_to("out/config.json")
-    os.mkfifo(project / "pipe.json")
+def track(project, *names):
+    subprocess.run(["git", "init", "-q"], cwd=project, check=True)
+    subprocess.run(["git", "add", "-f", *names], cwd=project, check=True)
+
+
+def worker(*args, program="train.py", **keys):
+    return {"program": program, "args": args, **keys}
+
+
+UNUSED = {"keys.py": "KEY = 1", "warehouse.yaml": "a: 1", "patients.json": "[]",
+          "pkg/unused.py": "", "configs/database.yaml": "", "data/records.json": "[]"}
+
+# The text of train.py, its arguments, and the files that it uses.
+PROGRAMS = {
+    "no file": ('"""Needs warehouse.yaml.\nimport keys\n"""\n# import keys\n'
+                'print("see patients.json", "keys.txt", "keys", "other/patients.json", "data")', [],
+                {}),
+    "imports": ("import a as b, pkg.c\ndef late():\n\tfrom pkg import (d,  # keys\n e as keys)\n"
+                "if b: from \\\r\n space.f import *", [],
+                {"a.py": "\ufeffimport g", "g.py": "", "pkg/__init__.py": "__all__ = ['h']",
+                 "pkg/c.py": "from . import i", "pkg/d.py": "from.sub.j import k", "pkg/e.py": "",
+                 "pkg/h.py": "", "pkg/i.py": "", "pkg/sub/j.py": "from ..l import m",
+                 "pkg/l.py": "", "space/f.py": ""}),
+    "path": ("sys.path.append(os.path.join(HERE, 'lib'))\nimport a", [], {"lib/a.py": ""}),
+    "computed module": ("importlib.import_module(f'pkg.{name}')", ["--model=a"], {"pkg/a.py": ""}),
+    "computed package": ("__import__(NAME := 'a')", [], {"a/__init__.py": ""}),
+    "registry": ("import models", [],
+                 {"models/__init__.py": "pkgutil.iter_modules(__path__)", "models/a.py": "",
+                  "models/b/__init__.py": ""}),
+    "strings": ("open(HERE + '/a.json'); open(Path(__file__).parent / 'sets' / 'b.toml')\n"
+                "exec(open('c.py').read()); open('my file.ini'); os.system('python3 e.py')", [],
+                {"a.json": "", "sets/b.toml": "", "c.py": "import d", "d.py": "",
+                 "my file.ini": "", "e.py": ""}),
+    "computed file": ("open(f'configs/{size}.json'); open(f'tasks/{task}.yaml')", ["small", "a"],
+                      {"configs/small.json": "", "tasks/a.yaml": ""}),
+    "pattern": ("glob('conf/*.json')", [], {"conf/a.json": ""}),
+    "settings name more": ("", ["--config=./x/a.yaml"],
+                           {"x/a.yaml": "base: ../b.yaml\nclass: pkg.net.Net  # warehouse.yaml",
+                            "b.yaml": "", "pkg/net.py": "class Net: pass"}),
+    "hydra": ("import hydra\n@hydra.main(config_path='conf')", [],
+              {"conf/config.yaml": "", "conf/model/a.yaml": "_target_: pkg.a.build",
+               "pkg/a.py": "def build(): pass"}),
+    "hydra beside the script": ("import hydra\n@hydra.main('.', 'main')", ["db=b"],
+                                {"main.yaml": "defaults:\n- model: a", "model/a.yaml": "",
+                                 "db/b.yaml": ""}),
+}
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_only_what_the_program_uses_travels(project, name):
+    text, args, used = PROGRAMS[name]
+    write(project, {**UNUSED, **used, "train.py": text})
+    assert sent(project, worker=worker(*args)) == sorted(used)
+
+
+@pytest.mark.parametrize("keys", [
+    worker("-m", "pkg", program="python3", env={"PYTHONPATH": "lib:/elsewhere"}),
+    worker("-c", "cd lib && python3 -m pkg", program="sh"), worker(program="./run.sh")])
+def test_a_command_gets_its_modules(project, keys):
+    used = {"lib/pkg/__init__.py": "", "lib/pkg/__main__.py": "from pkg.a import b",
+            "lib/pkg/a.py": "open('a.json')", "lib/pkg/a.json": ""}
+    write(project, {**UNUSED, **used, "lib/pkg/unused.py": "",
+                    "run.sh": '#!/bin/sh\n# keys.py\nPYTHONPATH="$PWD/lib" python3 -m pkg'})
+    (project / "run.sh").chmod(0o700)
+    assert [name for name in sent(project, worker=keys) if name != "run.sh"] == sorted(used)
+    track(project, "lib/pkg/unused.py")
+    assert "lib/pkg/unused.py" in sent(project, worker=keys)
+
+
+def test_a_package_that_does_not_fit_stays_whole(project):
+    write(project, {"pkg/__init__.py": "from . import a", "pkg/a.py": "#" * (4 << 20),
+                    "pkg/b.py": ""})
+    track(project, "pkg")
+    keys = worker("-m", "pkg", program="python3")
+    assert sent(project, worker=keys) == []
+    assert "pkg/a.py (it exceeds a limit)" in plan(project, worker=keys)
+
+
+def test_tracked_code_and_configuration_travel(project):
+    wanted = ["a.py", "b/c.yaml", "d.sh"]
+    write(project, {**UNUSED, **dict.fromkeys(wanted, "import keys"), "e.txt": "", ".f.json": "",
+                    "out/config.json": "", "run/state/job": "", "run/g.json": "",
+                    "samples/0.json": "", "samples/1.json": " " * ((1 << 20) + 1),
+                    "account.json": "-----BEGIN PRIVATE KEY-----", "other.yaml": "viaduct: 'v1'"})
+    write(project, [f"many/{i % 2}/{i}.json" for i in range(1001)])
+    (project / "link.json").symlink_to("patients.json")
+    track(project, *wanted, "e.txt", ".f.json", "out", "run", "samples", "account.json", "many",
+          "other.yaml", "link.json")
     assert sent(project, checkpoint={"folder": "./out/"}) == wanted
-    assert "code: train.py\n  configuration: conf/data/b.json, a.yaml" in plan(project)
     assert "joining site" not in plan(project, sites=SPEC["sites"][:1])
 
 
-def test_secrets_and_specs_stay(project):
-    harmless = {"tokenizer.json": '{"secret": 35, "password":7, "password=": 8, "token": "a"}',
-                "a.yaml": "pad_token: x\nhf_token: null\napi_key: ${env:KEY}\npassword:\nb: 1",
-                "b.yaml": "use_auth_token: true\nsecret: ''\nhf_token: \"${HF_TOKEN:-}\"",
-                "conf/c.py": "api_key = os.environ['KEY']"}
-    texts = ["db:\n  password: 1234", '{"clientSecret":"x"}', "WANDB_API_KEY = 'x'", "hf_token: x",
-             "access-token=x", "auth_token: x", '{"refresh_token":\n"x"}', "token: " + "x" * 20,
-             'viaduct: "v1"', '{"viaduct":"v1"}', "viaduct:  'v1'"]
-    write(project, ["kaggle.json", "token.json", "hf_token.json", "api_keys.yaml"])
-    write(project, {**harmless, **{f"{i}.yaml": text for i, text in enumerate(texts)},
-                    "conf/d.py": "api_key = 'x'"})
-    assert sent(project) == sorted(harmless)
+@pytest.mark.parametrize("has_repository", [False, True])
+def test_an_ignored_file_travels_only_as_an_import_or_an_input(project, has_repository):
+    write(project, {"train.py": "import made\nopen('a.yaml'); open('mine.yaml'); open('link.yaml')",
+                    ".gitignore": "m*", "a.yaml": "", "made.py": "", "mine.yaml": ""})
+    (project / "link.yaml").symlink_to("mine.yaml")
+    if has_repository:
+        track(project, "train.py")
+    assert sent(project) == ["a.yaml", "made.py"]
+    assert "mine.yaml (git ignores it)" in plan(project)
+    assert "mine.yaml" in sent(project, worker=worker(inputs=["mine.yaml"]))
 
 
-def test_a_link_is_judged_by_its_target_too(project):
-    targets = ["../shared/a.json", "..data/a.json", "../.docker/config.json", "../token.json",
-               "mine/a.json"]
-    write(project, {".gitignore": "mine/", **dict.fromkeys(targets, "{}")})
-    for i, target in enumerate(targets):
-        (project / f"{i}.json").symlink_to(target)
-    assert sent(project) == ["0.json", "1.json"]
+def test_without_an_answer_of_git_a_named_file_stays(project, capfd):
+    write(project, {"train.py": "import a\nopen('b.yaml')", "a.py": "", "b.yaml": "",
+                    ".git": "damaged"})
+    assert sent(project) == ["a.py"]
+    assert "git has failed" in capfd.readouterr().err
 
 
-def test_no_part_of_a_data_folder_travels(project):
-    wanted = ["conf/a.json", "plain/a.json", "src/model/a.json"]
-    write(project, {".gitignore": "images/\n__pycache__/"})
-    write(project, [*wanted, "conf/a.png", "plain/__pycache__/a.pyc", "src/model/a.py",
-                    "src/data/a.json", "src/data/a.bin", "data/dataset_dict.json",
-                    "data/train/0.arrow", "ignored/meta.json", "ignored/x/images/0.json",
-                    "linked/meta.json"])
-    (project / "linked/train").symlink_to("../data/train")
-    assert sent(project) == wanted
+def test_the_script_of_the_export_travels(project):
+    write(project, {**UNUSED, "gives.py": "import a", "a.py": ""})
+    assert sent(project, export={"script": "gives.py"}, checkpoint={"folder": "out"}) == [
+        "a.py", "gives.py"]
 
 
-def test_a_command_gets_only_what_is_named_or_in_a_folder_of_configuration(project):
-    write(project, ["x/a.yaml", "b.json", "c.json", "configs/base.py", "../d.json", ".e/e.json"])
-    args = ["train.py", "./x/a.yaml", "--b=b.json", "../d.json", ".e/e.json", f"{project}/c.json"]
-    assert sent(project, worker={"program": "sh", "args": args}) == [
-        "b.json", "configs/base.py", "train.py", "x/a.yaml"]
-
-
-def test_a_subfolder_that_does_not_fit_stays_whole(project):
-    write(project, ["a.json", "z/a.json", *(f"many/{i % 2}/{i}.json" for i in range(1001))])
-    write(project, {f"large/{i}.json": " " * (1 << 20) for i in range(4)})
-    assert sent(project) == ["a.json", "z/a.json"]
+def test_data_and_local_paths_stay(project):
+    write(project, {"train.py": "import paths\nopen('cache/index.json'); open('pipe.json')",
+                    "paths.py": "", "cache/index.json": "", "cache/0.bin": ""})
+    os.mkfifo(project / "pipe.json")
+    assert sent(project, worker=worker(local=["paths.py"])) == []
 
 
 @pytest.mark.parametrize(("keys", "wanted"), [({}, ["a.json"]), ({"residency": ["a"]}, [])])
 def test_nothing_travels_beside_restricted_data(project, keys, wanted):
-    write(project, ["a.json"])
+    write(project, {"train.py": "open('a.json')", "a.json": ""})
     sources = [{"name": "one", "share": 0.5, **keys}, {"name": "web", "share": 0.5}]
     assert sent(project, parallel="script", data={"sources": sources}) == wanted
 
 
-def test_drawn_patterns_ignore_what_git_ignores(project):
-    rng, top = random.Random(os.environ.get("VIADUCT_TEST_SEED", "1")), project.parent
-    subprocess.run(["git", "init", "-q", top], check=True)
-    write(top, {".gitconfig": "[core]\n\texcludesFile = ~/.mine\n"})
-    write(project, ["/".join([*folders, name]) for depth in range(3)
-                    for folders in itertools.product("ab", repeat=depth)
-                    for name in ("a.json", "b.json", "code.py")])
-    parts = ["a", "b", "*", "**", "?", "a.json", "[!a].json", "b*", "project", "\\a"]
-    for _ in range(80):
-        lists = {name: "".join(
-            rng.choice(["", "", "!", "/", "#", "!/"])
-            + "/".join(rng.choices(parts, k=rng.randint(1, 3)))
-            + rng.choice(["\n", "/\n", " \n", "\r\n"]) for _ in range(rng.randrange(3)))
-            for name in (".mine", ".git/info/exclude", ".gitignore", "project/.gitignore",
-                         "project/a/.gitignore")}
-        write(top, lists)
-        assert sent(project) == subprocess.check_output(
-            ["git", "ls-files", "-o", "--exclude-standard", "*.json"], cwd=project,
-            text=True).split(), lists
+def test_inputs_travel_with_their_imports(project):
+    used = {"a.py": "", "more/b.py": "import a", "more/c/d.bin": "", "words.txt": "x" * (2 << 20)}
+    write(project, {**UNUSED, **used, "more/.hidden": "", "more/__pycache__/b.pyc": ""})
+    assert sent(project, worker=worker(inputs=["./more/", "words.txt"])) == sorted(used)
+
+
+@pytest.mark.parametrize(("path", "text"), [
+    ("typo.txt", "No such file"), ("a/../../outside", "leaves the working folder"),
+    ("/etc", "is absolute"), ("linked", "linked/out is a link that leaves"), (".env", "is hidden"),
+    ("large", "with large/1, the inputs exceed the limit of 4 MiB"), ("out", "checkpoint.folder"),
+    ("pipe", "neither a file nor a folder")])
+def test_validate_refuses_a_wrong_input(project, path, text):
+    write(project, ["../outside", ".env", "linked/a", "out/a"])
+    write(project, {f"large/{i}": " " * (2 << 20) for i in range(2 * (path == "large"))})
+    (project / "linked/out").symlink_to("../../outside")
+    os.mkfifo(project / "pipe")
+    (project / "job.yaml").write_text(json.dumps(
+        {**SPEC, "worker": worker(inputs=["train.py", path]), "checkpoint": {"folder": "out"}}))
+    done = subprocess.run([harness.PROGRAM, "validate", "job.yaml"], cwd=project, text=True,
+                          capture_output=True, check=False)
+    assert done.returncode == 2 and "worker.inputs[1]" in done.stderr and text in done.stderr
+
+
+def test_a_site_with_an_older_checkout_runs_the_modules_of_the_run(workspace):
+    files = {"src/pkg/__init__.py": "", "src/pkg/words.py": "NAME = 'older'",
+             "src/pkg/train.py": "from pkg import words, new\n"
+                                 "print('has', words.NAME, open('data/a.txt').read())"}
+    world = World(workspace, "python3", "-m", "pkg.train", ranks=(1,), hub=True,
+                  worker={"env": {"PYTHONPATH": "src"}, "inputs": ["data/a.txt"]})
+    write(world.site("a"), files)
+    write(workspace / "work", {**files, **UNUSED, "src/pkg/words.py": "NAME = 'newer'",
+                               "src/pkg/new.py": "", "data/a.txt": "input"})
+    run = world.start()
+    token = world.dir / "state/tokens/a.token"
+    world.wait_for(lambda: "to join as" in world.terminal())
+    subprocess.run([harness.PROGRAM, "join", "--token", token, "--dir", workspace / "join-a"],
+                   cwd=world.site("a"), env=harness.environment(), timeout=world.patience_s,
+                   check=True)
+    world.ends(run)
+    assert "has newer input" in world.output("a")
+    assert (world.site("a") / "src/pkg/words.py").read_text() == "NAME = 'older'"
+    assert not [name for name in UNUSED if (world.site("a") / name).exists()]

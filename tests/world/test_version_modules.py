@@ -245,6 +245,7 @@ def test_a_file_that_was_sent_stays_whatever_lies_beside_it(workspace):
     world = Steered(workspace, ranks=(1,))
     (settings := world.code / "settings").mkdir()
     (settings / "a.yaml").write_text("rate: 1")
+    (world.code / "train.py").write_text(PROGRAM + "'settings/a.yaml'")
     run, a = world.start(), world.join("a")
     world.saved()
     (settings / "notes.txt").write_text("this makes the folder look like data")
@@ -253,7 +254,7 @@ def test_a_file_that_was_sent_stays_whatever_lies_beside_it(workspace):
     world.apply()
     assert (workspace / "join-a/script/settings/a.yaml").read_text() == "rate: 2"
     (world.code / ".gitignore").write_text("a.yaml")
-    assert "joined sites no longer get" in world.apply()
+    assert "settings/a.yaml is gone" in world.apply()
     world.finish(run, a)
     assert world.viaduct("clean", workspace / "join-a", "--remove", "run", "--force").wait() == 0
     assert not (workspace / "join-a/state").exists(), world.terminal()

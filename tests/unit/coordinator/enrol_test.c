@@ -180,12 +180,10 @@ static void configuration_files_leave_the_rest_as_it_was(void **state)
     assert_ok(fs_write_file(&fs_real, path, "{}", 2, &e));
     spec.worker = (struct job_worker){
         .program = "sh", .folder = r->run, .arg_count = 1, .args = (const char *[]){"a.json"}};
-    void *code = NULL, *files = NULL;
-    size_t code_bytes = 0, files_bytes = 0;
-    assert_ok(worker_pack("sh", &code, &code_bytes, &e));
-    configuration_pack(&spec, &files, &files_bytes);
-    assert_ok(enrol_pack(r->run, SITE, (struct bytes){code, code_bytes}, &r->certificates, &image,
-                         &size, &e));
+    struct worker_files f;
+    assert_ok(worker_pack(&spec, &f, &e));
+    assert_ok(enrol_pack(r->run, SITE, (struct bytes){f.code, f.code_bytes}, &r->certificates,
+                         &image, &size, &e));
     const size_t before = size;
     assert_ok(enrol_take_configuration(r->visitor, &(struct bytes){image, size - 1}, &e));
     assert_false(visitor_has(r, ENROL_CONFIGURATION_FILE));
@@ -193,9 +191,8 @@ static void configuration_files_leave_the_rest_as_it_was(void **state)
     assert_true(visitor_has(r, ENROL_CONFIGURATION_FILE)); /* so the last file can be named too */
     snprintf(path, sizeof path, "%s/" ENROL_CONFIGURATION_FILE, r->visitor);
     assert_ok(unlink(path));
-    enrol_add_configuration((struct bytes){files, files_bytes}, &image, &size);
-    free(code);
-    free(files);
+    enrol_add_configuration((struct bytes){f.configuration, f.configuration_bytes}, &image, &size);
+    worker_files_free(&f);
     for (size_t n = 0; n <= size; n++) {
         struct bytes rest = {image, n};
         assert_ok(enrol_take_configuration(r->visitor, &rest, &e));

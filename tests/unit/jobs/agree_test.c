@@ -171,8 +171,9 @@ static void test_a_script_travels_with_its_modules(void **state)
     struct err e = ERR_INIT;
     char dir[] = "/tmp/viaduct-test-XXXXXX", from[80], to[80], script[120], program[4096],
          command[100];
-    void *image;
-    size_t size;
+    struct worker_files f;
+    static struct job_spec spec;
+    spec.worker.program = script;
     assert_non_null(mkdtemp(dir));
     snprintf(from, sizeof from, "%s/from", dir);
     snprintf(to, sizeof to, "%s/to", dir);
@@ -182,7 +183,10 @@ static void test_a_script_travels_with_its_modules(void **state)
                                         "runs/a/state/job", "runs/a/script/old.py"};
     for (unsigned i = 0; i < ARRAY_LEN(files); i++)
         write_below(from, files[i], files[i]);
-    assert_ok(worker_pack(script, &image, &size, &e));
+    write_below(from, "train.py", "import models.gpt, venv.lib.torch, runs.a.script.old, large");
+    assert_ok(worker_pack(&spec, &f, &e));
+    void *image = f.code;
+    const size_t size = f.code_bytes;
     assert_ok(worker_unpack(image, size, to, program, &e));
     snprintf(script, sizeof script, "%s/train.py", to);
     assert_string_equal(program, script);
@@ -195,13 +199,13 @@ static void test_a_script_travels_with_its_modules(void **state)
     assert_non_null(name);
     memcpy(name, "../../../gpt.", 13);
     assert_int_equal(worker_unpack(image, size, to, program, &e), ERR_CORRUPT);
-    free(image);
+    worker_files_free(&f);
     char *large = calloc(1, WORKER_PACK_BYTES + 1);
     memset(large, '#', WORKER_PACK_BYTES);
     write_below(from, "large.py", large);
     free(large);
     snprintf(script, sizeof script, "%s/train.py", from);
-    assert_int_equal(worker_pack(script, &image, &size, &e), ERR_USAGE);
+    assert_int_equal(worker_pack(&spec, &f, &e), ERR_USAGE);
     assert_non_null(strstr(e.text, "worker.program=FILE"));
     snprintf(command, sizeof command, "rm -r %s", dir);
     assert_int_equal(system(command), 0);

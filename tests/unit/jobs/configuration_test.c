@@ -132,15 +132,15 @@ static void receive_code(void)
 {
     struct err e = ERR_INIT;
     char program[4096];
-    void *image = NULL;
-    size_t size = 0;
-    assert_ok(worker_pack("work/train.py", &image, &size, &e));
-    assert_ok(worker_unpack(image, size, "site/script", program, &e));
+    struct worker_files f;
+    static const struct job_spec spec = {.worker.program = "work/train.py"};
+    assert_ok(worker_pack(&spec, &f, &e));
+    assert_ok(worker_unpack(f.code, f.code_bytes, "site/script", program, &e));
     *told = '\0';
     FILE *tell = fmemopen(told, sizeof told, "w");
-    pack_list_code(reader_over(image, size), "site/script", tell);
+    pack_list_code(reader_over(f.code, f.code_bytes), "site/script", tell);
     fclose(tell);
-    free(image);
+    worker_files_free(&f);
 }
 
 static void a_module_that_is_no_longer_sent_stays_and_is_named(void **state)
@@ -148,15 +148,51 @@ static void a_module_that_is_no_longer_sent_stays_and_is_named(void **state)
     (void)state;
     struct err e = ERR_INIT;
     assert_ok(fs_mkdirs(&fs_real, "work/lib", &e));
-    assert_ok(fs_write_file(&fs_real, "work/train.py", "1", 1, &e));
+    assert_ok(fs_write_file(&fs_real, "work/train.py", "import lib.a", 12, &e));
     assert_ok(fs_write_file(&fs_real, "work/lib/a.py", "2", 1, &e));
     receive_code();
     assert_string_equal(told, "");
-    assert_ok(rename("work/lib", "moved"));
-    assert_ok(symlink("../moved", "work/lib")); /* the script can still import it */
+    assert_ok(fs_write_file(&fs_real, "work/train.py", "", 0, &e));
     receive_code();
     assert_non_null(strstr(told, "keeps site/script/lib/a.py"));
     assert_holds("site/script/lib/a.py", "2");
+}
+
+static unsigned mode_of(const char *path)
+{
+    struct stat st;
+    assert_int_equal(stat(path, &st), 0);
+    return st.st_mode & 0777;
+}
+
+static void only_the_owner_may_open_what_arrives(void **state)
+{
+    (void)state;
+    struct err e = ERR_INIT;
+    const mode_t before = umask(0);
+    assert_ok(receive("a/b/c.json", IN_WORKING_FOLDER, "1"));
+    assert_ok(receive("run.sh", IN_WORKING_FOLDER | IS_EXECUTABLE, "1"));
+    umask(before);
+    assert_int_equal(mode_of("work/a"), 0700);
+    assert_int_equal(mode_of("work/a/b"), 0700);
+    assert_int_equal(mode_of("work/a/b/c.json"), 0600);
+    assert_int_equal(mode_of("work/run.sh"), 0700);
+}
+
+static void a_hub_takes_no_module_that_the_ranks_have_not_used(void **state)
+{
+    (void)state;
+    struct err e = ERR_INIT;
+    assert_ok(fs_mkdirs(&fs_real, "site/state", &e));
+    assert_ok(receive("a.py", IN_WORKING_FOLDER | IS_MODULE, "1"));
+    assert_ok(configuration_check_modules("site", "work", &e));
+    assert_ok(fs_write_file(&fs_real, "work/a.py", "own", 3, &e));
+    assert_ok(receive("a.py", IN_WORKING_FOLDER | IS_MODULE, "2"));
+    assert_holds("work/a.py", "own");
+    assert_int_equal(configuration_check_modules("site", "work", &e), ERR_USAGE);
+    assert_non_null(strstr(e.text, "work/a.py is not the run's version"));
+    assert_ok(receive("", 0, ""));
+    assert_ok(configuration_check_modules("site", "work", &e));
 }
 
 static void change_version(const char *text)
@@ -207,6 +243,8 @@ int main(void)
         T(a_file_that_is_no_longer_sent_stays_and_is_named),
         T(a_module_that_is_no_longer_sent_stays_and_is_named),
         T(a_renewed_file_of_the_same_size_has_a_later_second),
+        T(only_the_owner_may_open_what_arrives),
+        T(a_hub_takes_no_module_that_the_ranks_have_not_used),
         T(a_wrong_place_is_refused_and_a_blocked_one_is_named),
     };
     return cmocka_run_group_tests_name("configuration", tests, NULL, NULL);

@@ -152,13 +152,14 @@ static void a_site_that_joins_gets_no_file_for_a_command(void **state)
     (void)state;
     struct err e = ERR_INIT;
     char program[PATH_MAX] = "x";
-    void *image = NULL;
-    size_t size = 0;
-    assert_ok(worker_pack("sh", &image, &size, &e));
-    assert_ok(worker_unpack(image, size, "/nonexistent", program, &e));
+    struct worker_files f;
+    static const struct job_spec spec = {.worker.program = "sh"};
+    assert_ok(worker_pack(&spec, &f, &e));
+    assert_ok(worker_unpack(f.code, f.code_bytes, "/nonexistent", program, &e));
     assert_string_equal(program, "");
-    assert_int_equal(worker_unpack(image, size - 1, "/nonexistent", program, &e), ERR_CORRUPT);
-    free(image);
+    assert_int_equal(worker_unpack(f.code, f.code_bytes - 1, "/nonexistent", program, &e),
+                     ERR_CORRUPT);
+    worker_files_free(&f);
 }
 
 static void arguments_that_cannot_work_get_a_warning(void **state)

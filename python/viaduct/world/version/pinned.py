@@ -49,7 +49,11 @@ def _write(path: str, data: bytes) -> None:
 
 
 def _is_setting(name: str, argv: Sequence[str]) -> bool:
-    """Programs write their results and their progress as JSON, and must find those again."""
+    """Programs write their results and their progress as JSON, and must find those again.
+    No mark tells who has changed a file of another kind, which worker.inputs has named.
+    """
+    if not name.endswith(written.SUFFIXES):
+        return False
     return not name.endswith(".json") or "conf" in name or any(name in word for word in argv)
 
 
@@ -95,8 +99,12 @@ def received(run: str) -> Iterator[tuple[str, str]]:
                 yield prefix + name, os.path.realpath(folder / name)
 
 
-def _files(version: str, argv: Sequence[str]) -> Iterator[tuple[str, bytes, bool]]:
+def _files(run: str, argv: Sequence[str]) -> Iterator[tuple[str, bytes, bool]]:
+    version = folder_of(run)
     yield from snapshot(version, argv)
+    # A joined site may have an older checkout in its working folder: jobs/configuration_place.c.
+    for name, _, content in unpack(read(f"{run}/state/modules") or b""):
+        yield name, content, True
     for folder, _, names in os.walk(top := f"{version}/{IMPORTED}"):
         for path in (f"{folder[len(top):]}/{name}" for name in names if name.endswith(".py")):
             # A missing module may lie on a local disk of another site.
@@ -116,7 +124,7 @@ def _survey(run: str, argv: Sequence[str], saves: str | None) -> Iterator[_File]
     tried = {each[:2] for folder in glob.glob(f"{glob.escape(run)}/state/versions/[0-9]*")
              if (name := os.path.basename(folder)).isdecimal() and int(name) > number
              for each in snapshot(folder, argv)}
-    for path, content, is_setting in _files(folder_of(run), argv):
+    for path, content, is_setting in _files(run, argv):
         real = os.path.realpath(path)
         if not (own and real.startswith(own)):
             now = read(real)
@@ -137,7 +145,7 @@ class Pins(NamedTuple):
 def pin(run: str, argv: Sequence[str], saves: str | None, folder: str) -> Pins:
     """Copies the version's code into `folder`, and its other files where the user's differ."""
     files = list(_survey(run, argv, saves))
-    paths = [each.real for each in files] or [real for _, real in received(run)]
+    paths = sorted({each.real for each in files} | {real for _, real in received(run)})
     if not paths or os.environ.get(SWITCH) == "off":
         return Pins({}, {}, {})
     pins = Pins({}, {}, {}, written.of_run(run, paths))

@@ -42,8 +42,9 @@ def named(paths: Iterable[str]) -> str:
 
 def notice(paths: Iterable[str]) -> str:
     return (f"the program reads {named(paths)} as the run's version has it, and not as it is on "
-            "the disk now. `viaduct apply` or a resume brings your edits into the run. If it is "
-            "no edit, but the work of a background process that Viaduct cannot watch, "
+            "the disk now. `viaduct apply` or a resume brings your edits into the run. If a joined "
+            "site has an older checkout, update it there. If it is no edit, but the work of a "
+            "background process that Viaduct cannot watch, "
             f"start the run again with {SWITCH}=off")
 
 

@@ -20,8 +20,8 @@ VARIABLE = "VIADUCT_WRITTEN"    # the tree
 GRACE_S = 2.0                   # a mark precedes its write
 OPENED = "-opened"              # after the path in reading.VARIABLE: see parent/open_marks.py
 _MOVED = ".moved"               # the mark of a whole folder lies inside it
-_SUFFIXES = (".py", ".sh", ".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".gin", ".jsonnet",
-             ".jinja")
+SUFFIXES = (".py", ".sh", ".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".gin", ".jsonnet",
+            ".jinja")
 # By audit event, the places of each changed path and of its folder's descriptor.
 _CHANGED = {"os.rename": ((0, 2), (1, 3)), "os.link": ((1, 3),), "os.remove": ((0, 1),)}
 
@@ -91,14 +91,14 @@ def listen(marks: Marks, links: str) -> None:
             if arguments[2] & os.O_ACCMODE != os.O_RDONLY and not isinstance(arguments[0], int):
                 with contextlib.suppress(OSError, ValueError):
                     real = os.path.realpath(os.fsdecode(arguments[0]))
-                    if real.endswith(_SUFFIXES) and marks.touch(real):
+                    if real.endswith(SUFFIXES) and marks.touch(real):
                         os.symlink(real, f"{links}/{hash(real)}")
         elif event in _CHANGED:
             with contextlib.suppress(OSError, ValueError):
                 paths = [_real_name(arguments[i], arguments[at]) for i, at in _CHANGED[event]]
                 is_folder = event == "os.rename" and os.path.isdir(paths[0])
                 for path in paths:
-                    if is_folder or path.endswith(_SUFFIXES):
+                    if is_folder or path.endswith(SUFFIXES):
                         marks.touch(f"{path}/{_MOVED}" if is_folder else path)
 
     sys.addaudithook(audit)

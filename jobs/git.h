@@ -1,0 +1,16 @@
+/* Asks git about the files of a project. Paths are absolute. */
+#ifndef VIADUCT_JOBS_GIT_H
+#define VIADUCT_JOBS_GIT_H
+
+#include <stddef.h>
+
+#include "base/err.h"
+
+/* *names: the tracked files below the folder in git's order, each with its NUL; malloc.
+ * Outside a repository there are none. */
+int git_tracked(const char *folder, char **names, size_t *size, struct err *err);
+/* Returns 1 if git ignores the file, else 0. Outside a repository, the files .gitignore from `top`
+ * downwards count. */
+int git_ignores(const char *file, const char *top, struct err *err);
+
+#endif
