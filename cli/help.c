@@ -426,7 +426,8 @@ void cli_print_spec_markdown(FILE *out)
     char text[600];
     fputs("# Keys of the spec\n\n<!-- made by `viaduct schema --markdown`, from jobs/keys.c "
           "-->\n\nValues follow the core schema of YAML 1.2. `${VAR}` and `${VAR:-default}` in "
-          "values are environment variables. A key that ends with `[]` is an element of a "
+          "values are [environment variables](environment.md#variables-in-the-spec), and `$$` is a "
+          "dollar sign. A key that ends with `[]` is an element of a "
           "list.\n`null` restores the default of a key. `viaduct schema` prints this table as a "
           "JSON Schema for editors, and `viaduct schema --man` as a man page.\n\n| key | meaning | "
           "value |\n| --- | --- | --- |\n",
