@@ -321,7 +321,7 @@ static int adopt(struct children *c, const char *line, struct err *err)
     }
     process_unwatch(k->watch);
     if (c->worker && who.role == ROLE_WORKER)
-        children_keep_unseen_end(c->run_dir, c->site, k, !c->run_failed, c->log);
+        children_note_unseen_end(c, k);
     struct msg_exited m = {.who = who, .code = -1, .signal = -1};
     snprintf(m.text, sizeof m.text, "ended while no agent was running");
     add_death(c, &m);

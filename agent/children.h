@@ -64,6 +64,12 @@ struct children {
     struct oom_watch oom;
     struct msg_exited death[CHILDREN_MAX]; /* until children_forget */
     unsigned death_count;
+    /* Ranks of a joined site that an earlier agent has launched, and whose exit codes are lost. */
+    struct lost_rank {
+        struct process_id who;
+        uint64_t output_from;
+    } lost[CHILDREN_MAX];
+    unsigned lost_count;
     /* A process is gone. Not killed by us: its death is remembered already. */
     void (*ended)(void *arg, const struct msg_exited *exited, bool killed);
     void *arg;
@@ -106,5 +112,10 @@ bool children_parse_alive(const char *line, struct child *out);
 /* Notes the failure of a script that has ended after its loop, while no agent watched it. */
 void children_keep_unseen_end(const char *run_dir, const char *site, const struct child *k,
                               bool was_stopped, struct log *log);
+/* Does so for a rank that this agent cannot adopt. At a joined site the rank may be one of an
+ * earlier start of the run, so a lost code counts only at children_keep_lost_ends. */
+void children_note_unseen_end(struct children *c, const struct child *k);
+/* The run has finished: notes the lost codes of ranks that were not launched again. */
+void children_keep_lost_ends(struct children *c);
 
 #endif

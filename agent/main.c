@@ -357,6 +357,8 @@ int agent_main(int argc, char **argv)
         rc = start(a, &err);
     if (rc == 0) {
         loop_run(a->loop);
+        if (a->leader.finished)
+            children_keep_lost_ends(&a->children);
         if (a->put_out) /* `viaduct join` shows the last line */
             fprintf(stderr, "viaduct: agent: %s\n", a->lost_why);
         if (a->sent_away)

@@ -103,11 +103,8 @@ void children_keep_unseen_end(const char *run_dir, const char *site, const struc
     char output[PATH_MAX];
     struct err err = ERR_INIT;
     const struct process_end end = process_zombie_end(k->pid, k->start_ticks);
-    /* At a joined site, a rank without a trace is one of an earlier `viaduct join`. */
-    const bool is_earlier = end.signo < 0 && launch_variables_read().visiting.set;
     /* A preemption may take the codes with it, and that must not fail a stop. */
-    if (end.code == 0 || is_earlier ||
-        !has_left_loop(run_dir, site, k, was_stopped && end.signo >= 0))
+    if (end.code == 0 || !has_left_loop(run_dir, site, k, was_stopped && end.signo >= 0))
         return;
     (void)snprintf(output, sizeof output, "%s/log/worker-%s-%u.out", run_dir, site, k->who.index);
     struct script_end e = {.rank = k->who.index,
@@ -119,6 +116,25 @@ void children_keep_unseen_end(const char *run_dir, const char *site, const struc
     (void)snprintf(e.site, sizeof e.site, "%s", site);
     if (script_end_add(run_dir, &e, &err) < 0)
         log_warn(log, "%s", err.text);
+}
+
+void children_note_unseen_end(struct children *c, const struct child *k)
+{
+    if (!launch_variables_read().visiting.set ||
+        process_zombie_end(k->pid, k->start_ticks).signo >= 0)
+        children_keep_unseen_end(c->run_dir, c->site, k, !c->run_failed, c->log);
+    else if (c->lost_count < ARRAY_LEN(c->lost))
+        c->lost[c->lost_count++] = (struct lost_rank){k->who, k->output_from};
+}
+
+void children_keep_lost_ends(struct children *c)
+{
+    for (const struct lost_rank *r = c->lost; r < c->lost + c->lost_count; r++)
+        if (r->who.instance == c->gang_launched)
+            children_keep_unseen_end(c->run_dir, c->site,
+                                     &(struct child){.who = r->who, .output_from = r->output_from},
+                                     false, c->log);
+    c->lost_count = 0;
 }
 
 void agent_keep_unseen_ends(const char *run_dir, const char *agent, const char *site,

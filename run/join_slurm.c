@@ -2,6 +2,8 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "agent/agent.h"
+#include "run/joined.h"
 #include "run/joining.h"
 
 #define START_FILE "%s/state/start"
@@ -52,10 +54,26 @@ int joining_check_start(const struct joining *j, struct err *err)
                    j->dir);
 }
 
+/* A step that has died has taken the exit codes of its scripts with it. */
+static void keep_lost_ends(const struct joining *j)
+{
+    char agent[sizeof j->agent_name];
+    unsigned site = 0;
+    if (!j->has_script || !joined_has_note(j->dir, j->agent_name, "finished") ||
+        join_find_site(&j->job->spec, j->site, &site, &(struct err)ERR_INIT) < 0)
+        return;
+    for (unsigned node = 1; node < j->job->spec.sites[site].nodes; node++) {
+        (void)snprintf(agent, sizeof agent, "%.64s.%u", j->site, node);
+        agent_keep_unseen_ends(j->dir, agent, j->site, false, NULL);
+    }
+}
+
 void joining_end_steps(struct joining *j, bool all_end)
 {
     if (j->steps)
         steps_close(j->steps, all_end ? 1000ULL * j->job->spec.worker.grace_s + LEAVE_MS : 0);
+    if (j->steps && all_end)
+        keep_lost_ends(j);
     j->steps = NULL;
 }
 

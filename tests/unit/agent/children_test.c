@@ -14,6 +14,7 @@
 #include "agent/children.h"
 #include "agent/door.h"
 #include "agent/segments.h"
+#include "base/janitor.h"
 #include "launch/launch.h"
 #include "tests/unit/unit.h"
 
@@ -365,6 +366,39 @@ static void the_door_closes_with_its_agent_and_opens_again(void **state)
     }
 }
 
+/* Returns whether the agent after a dead one notes the lost code of a script behind its loop. */
+static bool notes_lost_code(struct room *r, uint32_t instance, bool is_launched_again)
+{
+    char path[200];
+    struct rundir run = {0};
+    struct err e = ERR_INIT;
+    snprintf(run.path, sizeof run.path, "%s", r->dir);
+    const pid_t pid = launch(r, 0, instance);
+    assert_ok(rundir_say_finished(&run, "a", 0, instance, true, &e));
+    end_life(r);
+    kill(pid, SIGKILL);
+    waitpid(pid, NULL, 0);
+    begin_life(r);
+    if (is_launched_again)
+        assert_ok(children_mark(r->c, ROLE_WORKER, 0, instance + 1, &e));
+    children_keep_lost_ends(r->c);
+    snprintf(path, sizeof path, "%s/state/scripts", r->dir);
+    return access(path, F_OK) == 0;
+}
+
+static void a_joined_site_keeps_a_lost_code_unless_it_trains_again(void **state)
+{
+    struct room *r = *state;
+    char folder[200];
+    snprintf(folder, sizeof folder, "%s/state", r->dir);
+    assert_int_equal(mkdir(folder, 0700), 0);
+    setenv("VIADUCT_VISITING", "1", 1);
+    const bool after_resume = notes_lost_code(r, 1, true), at_end = notes_lost_code(r, 3, false);
+    unsetenv("VIADUCT_VISITING");
+    janitor_remove(folder);
+    assert_true(at_end && !after_resume);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -382,6 +416,8 @@ int main(void)
                                         set_up, tear_down),
         cmocka_unit_test_setup_teardown(a_program_that_cannot_be_started_is_an_error_here, set_up,
                                         tear_down),
+        cmocka_unit_test_setup_teardown(a_joined_site_keeps_a_lost_code_unless_it_trains_again,
+                                        set_up, tear_down),
         cmocka_unit_test(memory_of_dead_gangs_goes_and_of_living_ones_stays),
         cmocka_unit_test_setup_teardown(the_door_closes_with_its_agent_and_opens_again, set_up,
                                         tear_down),
