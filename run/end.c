@@ -10,6 +10,7 @@
 #include "base/service.h"
 #include "launch/launch.h"
 #include "report/report.h"
+#include "run/full_disk.h"
 #include "run/managed.h"
 #include "run/script_ends.h"
 #include "run/supervisor.h"
@@ -205,6 +206,8 @@ int supervisor_end(struct supervisor *s)
     if (!over && !rundirs_diverged(s->dir_name))
         print_gpu_advice(&s->job.spec);
     print_summary(s, over, reason);
+    if (!over)
+        full_disk_tell("run", s->dir.run.path);
     if (s->recovery && !over)
         fprintf(stderr, "the model as trained is in %s/export/float\n", s->recovery->first);
     if (strcmp(status, "completed") != 0)

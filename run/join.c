@@ -20,6 +20,7 @@
 #include "run/encryption.h"
 #include "run/join_leader.h"
 #include "run/echo.h"
+#include "run/full_disk.h"
 #include "run/join_version.h"
 #include "run/joined.h"
 #include "run/joining.h"
@@ -301,6 +302,7 @@ static int supervise(struct joining *j, struct echo *echo, struct err *err)
     struct sigaction act = {.sa_handler = on_signal};
     struct process_end end;
     struct join_line line = {.echo = echo};
+    struct full_disk disk = {0};
     long notices = notices_end(j->dir);
     sigaction(SIGINT, &act, NULL);
     sigaction(SIGTERM, &act, NULL);
@@ -335,6 +337,8 @@ static int supervise(struct joining *j, struct echo *echo, struct err *err)
         joining_check_version(j);
         TRY(follow_nodes(j, err));
         tell_progress(j);
+        if (full_disk_is_news(&disk, j->dir, clock_now_ms()))
+            full_disk_tell(j->q->verb, j->dir);
         uploads_tend(&j->uploads);
         if (j->q->successor && !j->q->node && !is_leaving(j))
             successor_tend(j->q->successor, j->q,
@@ -559,5 +563,7 @@ int joining_visit(const struct join_request *q, bool second, bool *interrupted)
     join_leader_tell_seals(j.run.run.job, j.site);
     int code = rc < 0 ? err_print(q->verb, &err) : tell_end(&j);
     *interrupted = signals > 0 || slurm_run_signalled(j.slurm);
-    return joining_end_slurm(&j, code);
+    const bool lags = j.uploads.lags && agent_is(&j, "ending") && !*interrupted;
+    code = joining_end_slurm(&j, code);
+    return code == 0 && lags ? err_exit_code(ERR_TEMPORARY) : code;
 }

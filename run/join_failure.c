@@ -4,6 +4,7 @@
 #include <unistd.h>
 
 #include "launch/launch.h"
+#include "run/full_disk.h"
 #include "run/joining.h"
 #include "run/script_ends.h"
 
@@ -68,6 +69,7 @@ int joining_tell_failure(const struct joining *j)
     last_line_of(path, line, sizeof line);
     fprintf(stderr, "viaduct %s: the agent ended with code %d%s%s; see %s/log\n", j->q->verb,
             j->code, line[0] ? ": " : "", line, j->dir);
+    full_disk_tell(j->q->verb, j->dir);
     print_gpu_advice(j);
     rundirs_resume_command(j->node_dir, command, sizeof command);
     if (j->code == 75 && (world_ended || (!j->slurm && !j->q->managed)))

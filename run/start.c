@@ -466,6 +466,20 @@ static int run_versions(struct supervisor *s, const struct run_request *first)
     return code;
 }
 
+/* A scheduler deletes the machine after code 0, and with it perhaps the only copy. The next start of
+ * a requeued job catches up by itself. */
+static bool has_uploaded(const struct supervisor *s)
+{
+    char second[PATH_MAX];
+    const bool may_retry = !s->loop || s->goes_on;
+    if (slurm_notes_queued_job(s->dir_name))
+        return true;
+    if (!may_retry && s->uploads.lags)
+        return false;
+    return uploads_are_complete(s->dir_name, may_retry) &&
+           (!recovery_find(s->dir_name, second) || uploads_are_complete(second, !s->loop));
+}
+
 int run_start(const struct run_request *q)
 {
     struct err err = ERR_INIT;
@@ -483,10 +497,15 @@ int run_start(const struct run_request *q)
     int rc = job_load_or_print(&s->job, "run", q->spec, q->overrides, q->override_count, true);
     int code = rc < 0 ? err_exit_code(rc) : run_versions(s, q);
     /* The ranks of an MPI world start a supervisor for each run. */
-    if (code == 0 && s->goes_on && !(q->external_gang && s->opened))
+    const bool is_last = !(s->goes_on && q->external_gang && s->opened);
+    /* The sites of a hub upload for themselves, and may still be at it. */
+    const bool uploads = s->job.spec.checkpoint_to_count && !job_has_hub(&s->job.spec);
+    if (code == 0 && s->goes_on && is_last)
         code = run_second(s->dir_name, &s->job, q);
     else
         job_fini(&s->job);
+    if (code == 0 && is_last && uploads && !has_uploaded(s))
+        code = err_exit_code(ERR_TEMPORARY);
     free(s);
     return code;
 }

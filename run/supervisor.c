@@ -306,6 +306,10 @@ static void on_tick(void *arg)
     if (++s->ticks % (1000 / TICK_MS) != 0)
         return;
     oom_look(&s->oom, loop_now_ms(s->loop));
+    if (full_disk_is_news(&s->disk, s->dir.run.path, loop_now_ms(s->loop))) {
+        live_clear(s->live);
+        full_disk_tell("run", s->dir.run.path);
+    }
     for (unsigned i = 0; i < SITES_MAX && !s->farewell; i++)
         kubernetes_watch(s->pods[i], s->live, &s->log);
     int beaten = rundirs_beat(&s->dir, s->dir.run.path, &err);

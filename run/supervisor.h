@@ -9,6 +9,7 @@
 #include "run/recovery.h"
 #include "run/rundirs.h"
 #include "run/slurm_run.h"
+#include "run/full_disk.h"
 #include "run/uploads.h"
 #include "run/version_start.h"
 
@@ -52,6 +53,7 @@ struct supervisor {
     unsigned ticks, unanswered; /* unanswered: ticks since the coordinator last answered */
     uint64_t heard_ms;          /* when that was */
     uint64_t beat_quiet_until_ms;
+    struct full_disk disk;
     struct oom_watch oom;
     /* why the run is not this start's any more: another has it, or its folder is gone; code 0: it
      * is */

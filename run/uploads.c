@@ -194,6 +194,14 @@ int uploads_finish(struct uploads *u, struct opened_run *run, bool hurry, bool w
     return interrupted;
 }
 
+static void tell_lag(const char *address, const char *dir)
+{
+    (void)fprintf(stderr,
+                  "warning: %s may lack the last checkpoint; catch up with: viaduct ckpt upload "
+                  "%s\n",
+                  address, SHELL_WORD(dir));
+}
+
 void uploads_close(struct uploads *u)
 {
     struct process_end end;
@@ -203,11 +211,11 @@ void uploads_close(struct uploads *u)
     for (unsigned i = 0; i < u->count; i++) {
         if (u->to[i].pid && kill(u->to[i].pid, SIGKILL) == 0)
             process_wait(u->to[i].pid, &end);
-        if (!u->to[i].done)
-            (void)fprintf(stderr,
-                          "warning: %s may lack the last checkpoint; catch up with: viaduct ckpt "
-                          "upload %s\n",
-                          u->to[i].address, SHELL_WORD(u->dir));
+        if (u->to[i].done)
+            continue;
+        u->lags = true;
+        note_failure(u, i, "the last upload was interrupted");
+        tell_lag(u->to[i].address, u->dir);
     }
     u->count = 0;
 }
@@ -226,4 +234,39 @@ void uploads_close_if_empty(struct uploads *u)
     for (unsigned i = 0; i < u->count; i++)
         u->to[i].done = true;
     uploads_close(u);
+}
+
+static int upload_again(const char *dir, unsigned store, struct err *err)
+{
+    char path[PATH_MAX + 32];
+    struct job job = {0};
+    uint64_t steps = 0;
+    int lock = -1;
+    TRY(rundirs_hold(dir, &lock, err)); /* a run's copies have one writer */
+    (void)snprintf(path, sizeof path, "%s/spec.yaml", dir);
+    int rc = job_load(&job, path, NULL, 0, false, err);
+    if (rc == 0 && store < job.spec.checkpoint_to_count)
+        rc = backup_upload(dir, &job.spec, job.spec.checkpoint_to[store], &steps, err);
+    job_fini(&job);
+    report_refresh(dir);
+    rundirs_let_go(lock);
+    return rc;
+}
+
+bool uploads_are_complete(const char *dir, bool may_retry)
+{
+    bool are_complete = true;
+    for (unsigned i = 0; i < CHECKPOINT_STORES_MAX; i++) {
+        struct store_status status;
+        struct err why = ERR_INIT;
+        if (!store_status_read(dir, i, &status) || !*status.error ||
+            (may_retry && upload_again(dir, i, &why) == 0))
+            continue;
+        are_complete = false;
+        if (may_retry) {
+            (void)fprintf(stderr, "viaduct run: %s\n", why.text);
+            tell_lag(status.address, dir);
+        }
+    }
+    return are_complete;
 }

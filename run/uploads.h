@@ -1,5 +1,5 @@
 /* The uploaders of a run directory, one process per address of checkpoint.to. No training waits for
- * them, and their failure ends nothing. */
+ * them, but a command does not end with 0 while a store lacks the last checkpoint. */
 #ifndef VIADUCT_RUN_UPLOADS_H
 #define VIADUCT_RUN_UPLOADS_H
 
@@ -9,6 +9,7 @@
 struct uploads { /* zeroed: none */
     const char *dir;
     unsigned count;
+    bool lags; /* after uploads_close: a store may lack the last checkpoint */
     struct upload {
         char address[STORE_ADDRESS_BYTES];
         pid_t pid;
@@ -32,5 +33,8 @@ int uploads_finish(struct uploads *u, struct opened_run *run, bool hurry, bool w
 void uploads_close(struct uploads *u);
 /* Closes without a warning if the folder has no checkpoint. */
 void uploads_close_if_empty(struct uploads *u);
+/* For a run that has ended. Whether no store's last upload has failed.
+ * may_retry: such an upload is first tried again. */
+bool uploads_are_complete(const char *dir, bool may_retry);
 
 #endif

@@ -78,8 +78,8 @@ def test_a_hub_counts_a_step_only_with_all_sites(address, workspace, monkeypatch
     job.release(3)
     job.wait_for(lambda: "step-00000006" in stored())
     job.release(7)
-    for process in processes:
-        job.ends(process)
+    for process, code in zip(processes, (0, 75, 0)):
+        job.ends(process, code)
     assert stored().count("step-00000002") == 2 and "step-00000006" not in stored()
     shutil.rmtree(job.dir / "ckpt/hub/step-00000012")
 

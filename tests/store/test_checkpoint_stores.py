@@ -75,7 +75,8 @@ def test_an_absent_store_is_reported_and_caught_up(s3, workspace, monkeypatch):
     address, other, run = s3.address(), f"rclone://disk/{workspace}/disk", workspace / "run"
     job, port = spec(workspace, address, other, replicas=3, keep=1), harness.free_ports(1)[0]
     s3.kill()
-    done = trained(job, run, "train.steps=1")
+    done = harness.run(job, run, "train.steps=1")
+    assert done.returncode == 75 and harness.report(run)["status"] == "completed"
     assert "(2 of 3 copies)" in done.stderr
     assert f"{address} may lack the last checkpoint" in done.stderr
     assert [each["verified"] for each in harness.report(run)["checkpoint"]["stores"]] == [0, 1]
@@ -234,7 +235,8 @@ def test_wrong_credentials_are_a_lasting_error(s3, workspace, monkeypatch, varia
     address, run = s3.address(), workspace / "run"
     job = spec(workspace, address)
     monkeypatch.setenv(variable, "mistyped")
-    assert "refuses the credentials" in trained(job, run, "train.steps=1").stderr
+    done = harness.run(job, run, "train.steps=1")
+    assert done.returncode == 75 and "refuses the credentials" in done.stderr
     for words in ["ls", address], ["upload", run]:
         assert "mistyped" not in ckpt(*words, code=5).stderr
     assert harness.run(job, workspace / "new", "--from", address).returncode == 5

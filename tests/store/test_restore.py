@@ -70,6 +70,23 @@ def test_a_resume_takes_the_newest_good_copy_of_any_store(job, monkeypatch):
     assert (job.resumed_at(), harness.report(job.run)["weights_sha256"]) == (4, weights)
 
 
+@pytest.mark.parametrize(("first", "again"), [((), ("--resume",)), (("--managed",),) * 2],
+                         ids=["resume", "managed"])
+def test_code_0_needs_the_last_upload(job, monkeypatch, first, again):
+    rclone, refusal = job.folder / "bin/rclone", job.folder / "refusal"
+    rclone.parent.mkdir()
+    rclone.write_text(f'#!/bin/sh\n[ -e {refusal} ] && case "$*" in *step-*) exit 1 ;; esac\n'
+                      f'exec {shutil.which("rclone")} "$@"\n')
+    rclone.chmod(0o755)
+    monkeypatch.setenv("PATH", str(rclone.parent), prepend=os.pathsep)
+    refusal.touch()
+    for words in first, again:
+        assert "may lack the last checkpoint" in job.train(1, *words, code=75)
+    refusal.unlink()
+    job.train(1, *again)
+    assert [copy["step"] for copy in listed(job.one)] == [1]
+
+
 def test_what_the_user_has_abandoned_never_wins(job):
     job.train(6)
     job.remove("run/ckpt/*/step-00000006")
