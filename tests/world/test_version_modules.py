@@ -62,10 +62,10 @@ def test_modules_beyond_the_limits_are_named(tmp_path, monkeypatch):
         with monkeypatch.context() as patch:
             patch.setattr(imported, "sys", types.SimpleNamespace(modules=modules))
             found = imported.own_modules()
-        pinned.pin(run, argv, None, run)
+        pins = pinned.pin(run, argv, None, run)
         told = []
         inputs = Inputs(types.SimpleNamespace(sites=[], rank=0), None, argv, None,
-                        lambda *given: told.append(given), False)
+                        lambda *given: told.append(given), pins)
         for has_stepped in False, True:
             inputs.take_imported(found, has_stepped)
         return told
@@ -79,7 +79,7 @@ def test_modules_beyond_the_limits_are_named(tmp_path, monkeypatch):
     monkeypatch.setattr(imported, "MODULES_MAX", 2)
     assert not notice(train=imported.MODULE_BYTES + 1, fits=imported.MODULE_BYTES)
     ((kind, text),) = notice(large=imported.MODULE_BYTES + 1, second=1, third=1)
-    assert kind == "files_differ" and "version lacks large.py, third.py, because" in text
+    assert kind == "files_edited" and "version lacks large.py, third.py, because" in text
     assert sorted(os.path.basename(path) for path in pinned.pin(run, argv, None, run).code) == [
         "fits.py", "second.py", "train.py"]
 
@@ -119,15 +119,12 @@ def test_an_edit_after_the_start_stays_out(tmp_path, monkeypatch, switch, printe
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv(reading.SWITCH, switch)
     pins = pinned.pin("run", ["train.py"], None, str(state))
-    assert not pinned.changed_in_start(pins)
     argv, variables = pinned.command(["train.py"], pins, str(state))
     path = os.pathsep.join([str(tmp_path), os.path.normpath(f"{HOOK}/../../../..")])
     done = subprocess.run([sys.executable, *argv], text=True, check=False, capture_output=True,
                           env={**os.environ, **variables, "PYTHONPATH": path})
     assert done.stdout == printed, done.stderr
     assert ("No module named 'gone'" if switch else "as the run's version has it") in done.stderr
-    (tmp_path / "other.yaml").write_text("edited")
-    assert pinned.changed_in_start(pins).startswith("other.yaml has changed") == (not switch)
 
 
 @pytest.mark.full
@@ -180,7 +177,8 @@ def test_a_package_that_a_joined_site_lacks_is_named(workspace):
     local = {"name": "a", "via": "local", "ranks": 1, "threads": 1,
              "door": f"127.0.0.1:{harness.free_ports(1)[0]}"}
     world = Steered(workspace, hub=False, program=OUTSIDE, coordinator={"door": "a"},
-                    sites=[local, {"name": "b", "via": "join", "ranks": 1, "threads": 1}])
+                    sites=[local, {"name": "b", "via": "join", "ranks": 1, "threads": 1}],
+                    accept=["files_differ"])
     run = world.start(**library(workspace / "here", "'first'"))
     b = world.join("b", **library(workspace / "there", "'first'"))
     world.saved()

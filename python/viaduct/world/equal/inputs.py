@@ -14,7 +14,7 @@ from ...common.messages.place import Place
 from ...consistency import facts
 from ..folder.exchange.wires import Wires
 from ..folder.program import missing
-from ..version import imported, pinned
+from ..version import imported, pinned, reading
 from .peers import Peers
 from .places import Places
 from .sites import Sites
@@ -24,7 +24,7 @@ def _received_settings(argv: Sequence[str], pins: pinned.Pins) -> Iterator[tuple
     """Yields the name and checksum of each configuration file that came with the site's token,
     unless the program has rewritten it."""
     for name, path in pinned.received(os.environ["VIADUCT_RUN"]):
-        if (not name.endswith(".py") and pinned._is_setting(name.removeprefix("./"), argv)
+        if (not name.endswith(".py") and pinned.is_a_setting(name.removeprefix("./"), argv)
                 and not pins.own.has(path)):
             with contextlib.suppress(OSError):
                 yield name, facts.checksum(path)
@@ -68,7 +68,7 @@ class Inputs:
         """Only the running program shows where Python has found its modules."""
         _, left_out = imported.keep(os.environ["VIADUCT_RUN"], self._argv, modules, self._began_s)
         if left_out and self._only_one_notice.acquire(blocking=False):
-            self._notice("files_differ", left_out)
+            self._notice(reading.NOTICE, left_out)
         if has_stepped and self._sites:
             self._sites.after_first_step({name: each[0] for name, each in modules.items()})
 

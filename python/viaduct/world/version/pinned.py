@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from . import tools, written
-from .reading import ALWAYS, STAMP, SWITCH, VARIABLE, named, read
+from .reading import ALWAYS, STAMP, SWITCH, VARIABLE, read
 from .written import stamp
 
 IMPORTED = "imported"   # in a version's folder: see imported.py
@@ -48,7 +48,7 @@ def _write(path: str, data: bytes) -> None:
         file.write(data)
 
 
-def _is_setting(name: str, argv: Sequence[str]) -> bool:
+def is_a_setting(name: str, argv: Sequence[str]) -> bool:
     """Programs write their results and their progress as JSON, and must find those again.
     No mark tells who has changed a file of another kind, which worker.inputs has named.
     """
@@ -87,7 +87,7 @@ def snapshot(version: str, argv: Sequence[str]) -> Iterator[tuple[str, bytes, bo
     for name, places, content in unpack(read(f"{version}/state/configuration") or b""):
         folder = (script if places & _BESIDE_SCRIPT else f"{script}/.."
                   if places & _ABOVE_SCRIPT else "")
-        yield os.path.join(folder, name), content, _is_setting(name, argv)
+        yield os.path.join(folder, name), content, is_a_setting(name, argv)
 
 
 def received(run: str) -> Iterator[tuple[str, str]]:
@@ -138,7 +138,6 @@ class Pins(NamedTuple):
 
     edited: dict[str, str]
     code: dict[str, str]        # Python imports these from the copy, also after a later edit
-    stamps: dict[str, str]      # of the files for which a later edit would reach the program
     own: written.Marks = written.Marks()    # the program reads what it has written from the disk
 
 
@@ -147,16 +146,14 @@ def pin(run: str, argv: Sequence[str], saves: str | None, folder: str) -> Pins:
     files = list(_survey(run, argv, saves))
     paths = sorted({each.real for each in files} | {real for _, real in received(run)})
     if not paths or os.environ.get(SWITCH) == "off":
-        return Pins({}, {}, {})
-    pins = Pins({}, {}, {}, written.of_run(run, paths))
+        return Pins({}, {})
+    pins = Pins({}, {}, written.of_run(run, paths))
     pins.own.watch(paths)
     for number, each in enumerate(each for each in files if each.is_setting):
         name, now = os.path.basename(each.real), stamp(each.real)
         copy = os.path.join(folder, f"pinned-{number}-{name}")
         if name.endswith(".py"):
             pins.code[each.real] = copy
-        elif not each.is_tried:
-            pins.stamps[each.real] = now
         if each.differs:
             pins.edited[each.real] = copy
             _write(copy + STAMP, (ALWAYS if each.is_tried else now).encode())
@@ -183,26 +180,3 @@ def command(argv: Sequence[str], pins: Pins, folder: str) -> tuple[list[str], di
         argv = [*shell, "-c", '. "$VIADUCT_PINNED_SCRIPT"', *argv]      # $0 stays
         return argv, {**variables, "VIADUCT_PINNED_SCRIPT": copy}
     return [copy or argv[0], *argv[1:]], variables
-
-
-def changed_in_start(pins: Pins) -> str:
-    """Returns a notice of settings whose edit this site may have read, or nothing."""
-    paths = [real for real, then in pins.stamps.items()
-             if stamp(real) != then and not pins.own.has(real)]
-    return (f"{named(paths)} has changed while the ranks were starting, so the sites may have read "
-            "different files. `viaduct apply` gives all sites the same. If the program writes the "
-            "file, name it in .gitignore") * bool(paths)
-
-
-def is_read_from_copy(pins: Pins, real: str) -> bool:
-    return real in pins.code and read(real) != read(pins.code[real]) and not pins.own.has(real)
-
-
-def doubt(run: str, argv: Sequence[str], saves: str | None) -> str:
-    """Returns a notice of changed files that this site reads from its disk, or nothing."""
-    paths = [each.real for each in _survey(run, argv, saves)
-             if each.differs and not each.is_setting]
-    return (f"{named(paths)} has changed since the run's version, and the program reads it from "
-            "the disk. A joined site has its own copy. If the file holds settings, give it to all "
-            "sites with `viaduct apply`. If the program writes it, name it in .gitignore"
-            ) * bool(paths)
