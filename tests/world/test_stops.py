@@ -1,10 +1,12 @@
 """Which save counts when a stop, a signal or its own error ends a program. It has no torch."""
 import os
 import signal
+import subprocess
 import sys
 import threading
 from unittest.mock import Mock
 
+import harness
 import pytest
 from world.test_life import STEPS, Living
 
@@ -292,6 +294,19 @@ def test_a_rank_that_exits_too_early_gets_one_more_try(workspace):
     world = Living(workspace)
     world.order(8, 1, "post.close(); sys.exit(0)")
     assert "too early" in world.failed() and "start 2" not in world.output("a")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("is_full", [False, True])
+def test_a_full_disk_is_named(workspace, is_full):
+    world, disk = Living(workspace, sites=[{"name": "a", "ranks": 1}]), workspace / "disk"
+    disk.mkdir()
+    world.order(8, 0, f"os.system('cat /dev/zero > {disk}/fill'); time.sleep(12)" * is_full)
+    said = subprocess.run(
+        ["unshare", "-rm", "sh", "-ec", 'mount -t tmpfs -o size=20m tmpfs "$0"; exec "$@"', disk,
+         harness.PROGRAM, "run", world.spec, "--dir", disk / "run"], cwd=world.site("a"),
+        env=harness.environment(), capture_output=True, text=True, timeout=120, check=False)
+    assert (said.returncode, "the disk is full at" in said.stderr) == (3 * is_full, is_full), said
 
 
 def test_an_error_after_the_last_save_leaves_the_folder_as_it_is(workspace):
