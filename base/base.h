@@ -20,7 +20,7 @@
 #include "base/rundir.h"
 #include "base/shm.h"
 
-#define VIADUCT_VERSION "0.5.0"
+#define VIADUCT_VERSION "0.6.0"
 #define VIADUCT_DATE "2026-11-27" /* of its man pages */
 
 #define ARRAY_LEN(a) (sizeof(a) / sizeof((a)[0]))

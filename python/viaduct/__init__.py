@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from .loop.data.shard_formats import Shards
     from .loop.source_set import Sources
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 __all__ = ["Accelerator", "LightningStrategy", "Run", "Shards", "Sources", "TrainerCallback",
            "ViaductError", "__version__", "adapt", "adapter", "join", "may_read", "mesh",
            "rank", "torchtitan", "world_size"]

@@ -19,6 +19,7 @@ RELEASES = {
     "22b4dc13": "22b4dc13a5b9d3872126668045942c97659bb167",
     "8a3b021a": "8a3b021a7641c59b4601f9ed4484c2ed53a1ef34",
     "38840142": "388401421319949666c3ee62370531351da895eb",
+    "688b4386": "688b43862b1d0371063a0032849eadd733946f8e",
 }
 FIRST = next(iter(RELEASES))
 WITH_PYTHON = list(RELEASES)[1:]
@@ -27,7 +28,7 @@ WITH_OWN_LOOPS = list(RELEASES)[2:]
 WITH_TORCHRUN = list(RELEASES)[3:]
 # These store what the release before them stores, apart from what test_compat_local_steps.py
 # covers. So the other tests that train try them only with TEST_FULL.
-LIKE_EARLIER = {"8a3b021a", "38840142"}
+LIKE_EARLIER = {"8a3b021a", "38840142", "688b4386"}
 
 # Without optimization a release builds several times faster. Its bits stay the same with the plain
 # kernels, which have no fused multiply-add. The first release has no VIADUCT_KERNELS, so the
