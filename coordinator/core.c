@@ -581,21 +581,3 @@ void core_on_tick(struct core *c, uint64_t now_ms, struct core_out *out)
     }
     settle(c, out);
 }
-
-/* ---- reading ---- */
-enum core_phase core_phase(const struct core *c)
-{
-    return c->phase;
-}
-const struct view *core_view(const struct core *c)
-{
-    return &c->view;
-}
-const struct msg_plan *core_plan(const struct core *c)
-{
-    return &c->plan;
-}
-uint64_t core_log_waits(const struct core *c)
-{
-    return c->log_waits;
-}

@@ -94,18 +94,8 @@ static int put_damaged_log_aside(struct shell *s, const char *path, struct err *
     return 0;
 }
 
-static int open_log(struct shell *s, struct err *err)
+static void configure_core(struct shell *s)
 {
-    char path[700];
-    uint64_t leader;
-    snprintf(path, sizeof path, "%s/log/decisions.db", s->run.path);
-    if (s->fresh && job_has_hub(&s->job.spec))
-        TRY(shell_hub_check_log(s, verify_log(path, &(struct err)ERR_INIT) == ERR_CORRUPT, err));
-    if (s->fresh)
-        TRY(put_damaged_log_aside(s, path, err));
-    TRY(decision_log_sqlite.open(path, &s->db, err));
-    TRY(decision_log_sqlite.take_over(s->db, &leader, err));
-    TRY(work_thread_open(s->loop, &s->syncer, err));
     const struct job_spec *spec = &s->job.spec;
     placement_of(spec, &s->config.placement);
     s->config.checkpoint_replicas =
@@ -139,6 +129,21 @@ static int open_log(struct shell *s, struct err *err)
     s->config.tensor = name_tensor;
     s->config.tensor_arg = s;
     s->config.fresh = s->fresh;
+}
+
+static int open_log(struct shell *s, struct err *err)
+{
+    char path[700];
+    uint64_t leader;
+    snprintf(path, sizeof path, "%s/log/decisions.db", s->run.path);
+    if (s->fresh && job_has_hub(&s->job.spec))
+        TRY(shell_hub_check_log(s, verify_log(path, &(struct err)ERR_INIT) == ERR_CORRUPT, err));
+    if (s->fresh)
+        TRY(put_damaged_log_aside(s, path, err));
+    TRY(decision_log_sqlite.open(path, &s->db, err));
+    TRY(decision_log_sqlite.take_over(s->db, &leader, err));
+    TRY(work_thread_open(s->loop, &s->syncer, err));
+    configure_core(s);
     TRY(takeover_read(s->run.path, &s->config.takeover, err));
     if (s->fresh && !s->config.placement.hub)
         TRY(shell_find_base(s, err));

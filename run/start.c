@@ -466,8 +466,8 @@ static int run_versions(struct supervisor *s, const struct run_request *first)
     return code;
 }
 
-/* A scheduler deletes the machine after code 0, and with it perhaps the only copy. The next start of
- * a requeued job catches up by itself. */
+/* A scheduler deletes the machine after code 0, and with it perhaps the only copy. The next start
+ * of a requeued job catches up by itself. */
 static bool has_uploaded(const struct supervisor *s)
 {
     char second[PATH_MAX];

@@ -82,7 +82,7 @@ uint32_t slurm_step_gpus(const struct job_site *site, uint32_t of_job);
 /* These variables tell a step its place. */
 #define SLURM_WANTED_NODE "VIADUCT_STEP_NODE"
 #define SLURM_WANTED_GPUS "VIADUCT_STEP_GPUS"
-/* ERR_JOB: this process is a step, and lacks its node or some of its GPUs. Removes the variables. */
+/* ERR_JOB: this step lacks its node or some of its GPUs. Removes the variables. */
 int slurm_step_check(struct err *err);
 
 /* ---- Slurm: commands (command.c) ---- */

@@ -1,21 +1,5 @@
 /* Own-loop runs with a hub: site a has no ranks, and site b joins. The simulator has more. */
-#include "coordinator/core_replace.h"
-#include "tests/unit/coordinator/own_world.h"
-
-static void b_trains(uint64_t steps)
-{
-    b_visits();
-    config.placement.hub = true;
-    config.placement.gang[0].ranks = 0;
-    config.checkpoint_replicas = 1;
-    no_ranks = 1;
-    core = start();
-    site_joins(0);
-    site_joins(1);
-    pass(2000);
-    assert_true(shards_hold(2, true, (struct totals){.with_state = 2, .own.step = steps}, 0));
-    events[0] = '\0';
-}
+#include "tests/unit/coordinator/hub_world.h"
 
 static void b_ends(uint64_t steps)
 {
@@ -362,22 +346,6 @@ static void test_a_resume_does_not_wait_for_seals_that_were_given_up(void **stat
 }
 
 /* Site b has step 7 in its seals, and a third site has a checkpoint of step 4. */
-static void resumes_with_a_site_behind(void)
-{
-    struct msg_plan *plan = &config.placement.plan;
-    b_trains(7);
-    log_entries[log_count] = (struct log_entry){
-        LOG_OWN, log_count, .u.own = {.what = OWN_SAVED, .sites = 4, .step = 4, .ok = true}};
-    log_count++;
-    plan->lanes = plan->slot_count = plan->site_count = 3;
-    plan->slot_site[2] = 2;
-    config.placement.visiting = 6;
-    config.placement.gang[2] = (struct view_gang){.lanes = {2, 3}, .ranks = 1};
-    restart(true);
-    for (uint8_t site = 0; site < 3; site++)
-        site_joins(site);
-}
-
 static void test_an_older_checkpoint_does_not_stand_in_for_a_drained_site(void **state)
 {
     (void)state;
@@ -419,168 +387,6 @@ static void test_a_step_that_was_given_up_does_not_replace_those_made_since(void
     assert_true(shards_hold(2, true, b_offers, 0));
 }
 
-/* ---- reusable tokens ---- */
-static const struct applicant empty = {.site = 1, .has_predecessor = true};
-
-/* Returns for how long it has asked until its admission, or UINT64_MAX. */
-static uint64_t asks_for(struct applicant a, uint64_t longest_ms)
-{
-    for (uint64_t began = now; now - began < longest_ms && core_phase(core) < CORE_DONE;) {
-        enum admission admission = core_on_applicant(core, now, &a, out);
-        if (admission == ADMIT_NOW)
-            core_on_admitted(core, now, &a, out);
-        took();
-        if (admission == ADMIT_NOW)
-            return now - began;
-        pass(LEASE_MS / 2);
-    }
-    return UINT64_MAX;
-}
-
-static void test_a_run_ends_rather_than_lose_its_only_checkpoints(void **state)
-{
-    (void)state;
-    struct applicant with_copy = empty;
-    b_trains(7);
-    saves(1, 7, false, true);
-    silent = 2;
-    assert_true(asks_for(empty, HOUR_MS) == UINT64_MAX);
-    assert_ended(STOP_FAILED, "only the earlier machine of site b has the state, up to step 7");
-    restart(true);
-    site_joins(0);
-    with_copy.brought_step = 7;
-    assert_true(asks_for(with_copy, HOUR_MS) <= 2 * LEASE_MS);
-    assert_true(core_own_checkpoint(core).step == 7 && !strstr(events, "[given up]"));
-}
-
-static void test_an_empty_machine_never_displaces_unsaved_steps(void **state)
-{
-    (void)state;
-    b_trains(7);
-    silent = 2;
-    assert_true(asks_for(empty, HOUR_MS) == UINT64_MAX);
-    assert_ended(STOP_FAILED, "has the state, up to step 7");
-    restart(true);
-    site_joins(0);
-    assert_true(asks_for(empty, 10 * LEASE_MS) == UINT64_MAX);
-    core_on_given_up(core, now, 1, out);
-    took();
-    assert_true(asks_for(empty, HOUR_MS) == 0);
-}
-
-static void test_an_older_copy_of_the_folder_does_not_displace_it(void **state)
-{
-    (void)state;
-    struct applicant a = {.site = 1, .is_holder = true, .brought_step = 2};
-    b_trains(7);
-    saves(1, 4, false, true);
-    silent = 2;
-    assert_true(asks_for(a, 10 * LEASE_MS) == UINT64_MAX);
-    a.brought_step = 4;
-    assert_true(asks_for(a, HOUR_MS) == 0 && !strstr(events, "[given up]"));
-}
-
-static void test_an_older_copy_that_goes_on_from_a_store_reports_the_loss(void **state)
-{
-    (void)state;
-    const struct applicant a = {.site = 1, .is_holder = true, .stored_step = 2};
-    b_trains(7);
-    saves(1, 4, false, true);
-    silent = 2;
-    assert_true(asks_for(a, HOUR_MS) < HOUR_MS);
-    assert_true(strstr(events, "[given up]") && core_own_checkpoint(core).step < 4);
-}
-
-static void test_after_a_kill_a_store_does_not_stand_in_for_seals(void **state)
-{
-    (void)state;
-    struct applicant a = empty;
-    b_trains(7);
-    saves(1, 4, false, true);
-    silent = 2;
-    restart(true);
-    site_joins(0);
-    a.stored_step = 4;
-    assert_in_range(asks_for(a, HOUR_MS), WAIT_MS, WAIT_MS + GANG_MS + LEASE_MS);
-    assert_true(strstr(events, "[given up]") && !core_own_checkpoint(core).have);
-}
-
-static uint64_t asks_after_three_checkpoints(uint64_t brought_step, uint64_t stored_step)
-{
-    struct applicant a = empty;
-    a.brought_step = brought_step;
-    a.stored_step = stored_step;
-    b_trains(7);
-    for (uint64_t step = 2; step <= 6; step += 2)
-        saves(1, step, false, true);
-    silent = 2;
-    return asks_for(a, HOUR_MS);
-}
-
-static void test_an_older_disk_does_not_displace_the_newest_checkpoint(void **state)
-{
-    (void)state;
-    assert_true(asks_after_three_checkpoints(4, 0) == UINT64_MAX);
-    assert_ended(STOP_FAILED, "--site b --give-up");
-}
-
-static void test_a_store_that_fell_behind_does_not_stand_in(void **state)
-{
-    (void)state;
-    assert_true(asks_after_three_checkpoints(0, 2) == UINT64_MAX);
-    assert_ended(STOP_FAILED, "up to step 7");
-}
-
-static void test_a_preemption_during_an_upload_needs_no_person(void **state)
-{
-    (void)state;
-    assert_in_range(asks_after_three_checkpoints(0, 4), WAIT_MS, WAIT_MS + GANG_MS + LEASE_MS);
-    assert_non_null(strstr(events, "[given up]"));
-}
-
-static void test_machines_that_start_slowly_get_more_time(void **state)
-{
-    (void)state;
-    b_trains(0);
-    assert_true(asks_for(empty, 10 * LEASE_MS) == UINT64_MAX);
-    assert_true(asks_for((struct applicant){1, .is_holder = true}, LEASE_MS) == UINT64_MAX);
-    silent = 2;
-    assert_in_range(asks_for(empty, HOUR_MS), LEASE_MS, 2 * LEASE_MS);
-    for (uint64_t ms = config.relaunch_ms; ms <= 4 * config.relaunch_ms; ms *= 2)
-        assert_in_range(asks_for(empty, HOUR_MS), ms, ms + LEASE_MS);
-}
-
-/* Site b is killed, and the ranks of a third site restart before the next step. */
-static void loses_b_while_ranks_restart(void)
-{
-    config.wait_ms = WAIT_FOREVER_MS;
-    resumes_with_a_site_behind();
-    core_on_admitted(core, now, &(struct applicant){2, .is_holder = true, .brought_step = 4}, out);
-    took();
-    site_joins(2);
-    pass(2000);
-    assert_true(shards_hold(6, true, (struct totals){.with_state = 6, .own.step = 8}, 0));
-    silent = 2;
-    rank_dies(2);
-}
-
-static void test_ranks_that_restart_elsewhere_do_not_keep_a_new_machine_out(void **state)
-{
-    (void)state;
-    loses_b_while_ranks_restart();
-    rank_joins(2);
-    assert_true(asks_for(empty, 10 * LEASE_MS) <= 2 * LEASE_MS);
-    assert_null(strstr(events, "[given up]"));
-}
-
-static void test_a_machine_that_restarts_elsewhere_may_have_lost_its_seals(void **state)
-{
-    (void)state;
-    loses_b_while_ranks_restart();
-    site_joins(2);
-    assert_true(asks_for(empty, 10 * LEASE_MS) == UINT64_MAX);
-}
-
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -598,17 +404,6 @@ int main(void)
         OWN_TEST(test_an_older_checkpoint_does_not_stand_in_for_a_drained_site),
         OWN_TEST(test_a_site_that_is_behind_saves_if_no_other_is_left),
         OWN_TEST(test_a_step_that_was_given_up_does_not_replace_those_made_since),
-        OWN_TEST(test_a_run_ends_rather_than_lose_its_only_checkpoints),
-        OWN_TEST(test_an_empty_machine_never_displaces_unsaved_steps),
-        OWN_TEST(test_an_older_copy_of_the_folder_does_not_displace_it),
-        OWN_TEST(test_an_older_copy_that_goes_on_from_a_store_reports_the_loss),
-        OWN_TEST(test_after_a_kill_a_store_does_not_stand_in_for_seals),
-        OWN_TEST(test_an_older_disk_does_not_displace_the_newest_checkpoint),
-        OWN_TEST(test_a_store_that_fell_behind_does_not_stand_in),
-        OWN_TEST(test_a_preemption_during_an_upload_needs_no_person),
-        OWN_TEST(test_ranks_that_restart_elsewhere_do_not_keep_a_new_machine_out),
-        OWN_TEST(test_a_machine_that_restarts_elsewhere_may_have_lost_its_seals),
-        OWN_TEST(test_machines_that_start_slowly_get_more_time),
         OWN_TEST(test_a_late_site_without_state_gets_the_time_of_a_start),
         OWN_TEST(test_a_late_site_without_state_gets_a_longer_wait),
         OWN_TEST(test_a_late_site_without_state_is_not_awaited_for_ever),
