@@ -6,6 +6,7 @@ import subprocess
 import harness
 import pytest
 from world.runs import World
+from world.test_versions import PROGRAM, Steered
 from world.trees import write
 
 SPEC = {"viaduct": "v1", "name": "a", "parallel": "torchrun", "export": None,
@@ -205,3 +206,23 @@ def test_a_site_with_an_older_checkout_runs_the_modules_of_the_run(workspace):
     assert "has newer input" in world.output("a")
     assert (world.site("a") / "src/pkg/words.py").read_text() == "NAME = 'older'"
     assert not [name for name in UNUSED if (world.site("a") / name).exists()]
+
+
+@pytest.mark.full
+def test_apply_renews_the_modules_and_the_inputs_of_a_command(workspace):
+    text = PROGRAM.replace("import words",
+                           "from pkg import words\nwords.NAME += open('a.txt').read()")
+    files = {"pkg/__init__.py": "", "pkg/train.py": text, "pkg/words.py": "NAME = 'own'"}
+    world = Steered(workspace, ranks=(1,))
+    write(world.site("a"), files)
+    write(workspace / "work", {**files, "pkg/words.py": "NAME = 'first'", "a.txt": "One"})
+    run = world.start("worker.program=python3", f"worker.args=[-m, pkg.train, {world.gate}]",
+                      "worker.inputs=[a.txt]")
+    site = world.join("a", f"worker.folder={world.site('a')}")
+    world.trains("firstOne", "a")
+    world.saved()
+    write(workspace / "work", {"pkg/words.py": "NAME = 'second'", "a.txt": "Two"})
+    said = world.apply()
+    assert "pkg/words.py has changed" in said and "a.txt has changed" in said
+    world.trains("secondTwo", "a")
+    world.finish(run, site)

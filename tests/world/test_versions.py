@@ -181,7 +181,7 @@ def test_an_edit_at_a_site_stays_and_is_named(workspace):
 def test_a_deleted_file_leaves_the_joined_sites(workspace):
     looks = ("import glob, importlib.util as util\n"
              "words.NAME += str([name for name in ('tweak', 'extra') if util.find_spec(name)]"
-             " + glob.glob('*.yaml', root_dir=sys.path[0]))\ndist.init")
+             " + glob.glob('rate.yaml', root_dir=sys.path[0]))\ndist.init")
     world = Steered(workspace, ranks=(1,), program=PROGRAM.replace("dist.init", looks))
     (world.code / "extra").mkdir()
     names = "tweak.py", "extra/__init__.py", "rate.yaml"
@@ -259,15 +259,13 @@ def test_a_resume_goes_on_without_a_snapshot(workspace):
     for process in run, a:
         world.ends(process, status="stopped")
     assert "last received" not in world.terminal()
-    for number in range(20_100):
-        (world.code / f"{number}.png").touch()
-    world.name("second")
+    (world.code / "words.py").write_text("NAME = 'second'\n" + "#" * (4 << 20))
     run, a = world.start("--resume"), world.viaduct("join", "--dir", workspace / "join-a")
     world.trains("first", "a")
     world.finish(run, a)
     said = " ".join(world.terminal().split())
     assert "sites run the files and the spec that they last received" in said
-    assert "more than 20000 files of all kinds" in said and ".py files" not in said
+    assert "more than 1000 files or 4 MB" in said
 
 
 @pytest.mark.full
