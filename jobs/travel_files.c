@@ -365,7 +365,7 @@ bool choice_add(struct choice *c, enum base base, const char *name, bool is_impo
         e->reason = IS_LARGE;
     if (e->reason == IS_USED && !is_imported && is_ignored(c, base, name, real))
         e->reason = IS_IGNORED;
-    if (e->reason == IS_USED && !travel_is_code(name) && is_part_of_data(c, base, name))
+    if (e->reason == IS_USED && travel_has_suffix(name, ".json") && is_part_of_data(c, base, name))
         e->reason = IS_DATA;
     return true;
 }
