@@ -7,6 +7,7 @@
 const struct stopping_kind stopping_kinds[] = {
     /* The sites would train different things. */
     {"files_differ", NOTICE_STOPS_OR_SENDS_AWAY},
+    {"arguments_differ", NOTICE_STOPS_OR_SENDS_AWAY},
     {"scripts_differ", NOTICE_STOPS_OR_SENDS_AWAY},
     {"optimizers_differ", NOTICE_STOPS_OR_SENDS_AWAY},
     {"weights_differ", NOTICE_STOPS_OR_SENDS_AWAY},

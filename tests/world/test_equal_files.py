@@ -35,6 +35,7 @@ def places(tmp_path, monkeypatch):
     *((path, IGNORED) for path in ["/etc/hosts", "/usr/share/x", "/home/a/.aws/config", "out/x",
                                    "/home/a/.bashrc", "mine/x", "mine", ".env", ".git/HEAD",
                                    "/opt/conda/lib/python3.9/os.py", "/tmp/torchinductor_a/x",
+                                   "/var/lib/sss/mc/passwd", "wandb/settings",
                                    "mnt/x"])])
 def test_the_place_of_a_file_decides_what_a_difference_means(places, path, kind):
     own = places("a", "src/train.py /tmp/named --resume out/x --tmp /tmp --cache_dir /c "
@@ -56,12 +57,14 @@ def test_a_path_has_its_counterpart_at_another_site(places, tmp_path, path, want
     ("train.py --amp --scale=1 --model org/m --data mnt", []),
     ("apptainer exec image python3 /run/train.py --model org/m --scale 1 --amp", []),
     ("train.py --data /not/yet --model org/m --scale 1 --amp --init mnt/*.pt", []),
+    ("train.py --data s3://bucket/x --model org/m --scale 1 --amp", []),
+    ("train.py --data data --model org/m --scale 1 --amp --config mnt/b.yaml", ["--config"]),
     ("train.py --data data --model org/n --scale 1 --amp", ["--model"]),
     ("train.py --data data --model org/m --amp", ["--scale"]),
     ("train.py --data data --model org/m --scale 1", ["--amp"]),
     ("train.py --data data --model org/m --scale 1 --amp lr=-1", ["lr"])])
 def test_arguments_may_differ_only_in_paths(places, words, options):
-    a, b = ({name: "" if name in each.path_values else DIGESTS.of_text(value)
+    a, b = ({name: arguments.word_for(value) if name in each.path_values else DIGESTS.of_text(value)
              for name, value in each.values.items()}
             for each in (places("a", "train.py --data data --model org/m --scale 1 --amp"),
                          places("b", words)))
@@ -79,6 +82,24 @@ def test_a_change_at_the_other_site_counts_only_if_a_read_follows(other, verdict
     side = differences.Side("x", INPUT, 1, False, 0, False, False)
     assert differences.of_read(side._replace(has_read=True), side._replace(**other), 10,
                                False) == verdict
+
+
+@pytest.mark.parametrize(("names", "verdict"), [
+    (("mnt/train.bin", "data/train.bin"), differences.STOP),
+    (("b.yaml", "a.yaml"), differences.STOP),
+    (("part1.bin", "part0.bin"), differences.INFORMATION)])
+def test_an_override_may_name_another_shard(names, verdict):
+    own, other = (differences.Side(name, INPUT, 1, True, 0, False, False) for name in names)
+    assert differences.of_read(own, other, 10, False) == verdict
+
+
+def test_the_look_ahead_stays_below_listed_folders_and_shows_no_name(places, tmp_path):
+    source = listings.Source(places("a", "train.py"), DIGESTS)
+    write(tmp_path, ["a/data/cats/1", "a/data/dogs/1", "private/plans/1"])
+    assert source.orders(1, [f"{tmp_path}/a", ""], True)[1] == {}
+    source.orders(1, [f"{tmp_path}/a/data", ""], False)
+    assert source.orders(1, [f"{tmp_path}/a/data/cats", ""], True)[1] == {
+        DIGESTS.of_text(f"{tmp_path}/a/data/dogs"): [DIGESTS.of_text("1")]}
 
 
 def test_a_digest_depends_on_the_key(tmp_path):

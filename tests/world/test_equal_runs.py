@@ -245,5 +245,6 @@ def test_a_joined_site_may_override_only_a_path(workspace, words, text, named):
     report = world.ends(run, *(3, "failed") * bool(named))
     for each in sites:
         each.wait(world.patience_s)
-    assert kinds(report) == ["files_differ"] * bool(named)
-    assert named in " ".join(world.notices("files_differ"))
+    kind = "arguments_differ" if "--" in named else "files_differ"
+    assert kinds(report) == [kind] * bool(named)
+    assert named in " ".join(world.notices(kind))

@@ -43,6 +43,7 @@ CASES = {
     "stages of equal shapes with their own decay": ({}, {"weight_decay": 0.1, "data": 1}, set()),
     "decay with a trivial loss": ({"is_constant": True}, {"weight_decay": 0.1}, {OPTIMIZERS}),
     "schedule": ({}, {"rate": lambda step: 0.1 / (1 + step // 50)}, {OPTIMIZERS, WEIGHTS}),
+    "a schedule by each rank's clock": ({}, {"rate": lambda _: 0.0999999}, set()),
     "clipping": ({}, {"clip": 0.7}, {WEIGHTS}),
     "no seed": ({"dtype": torch.bfloat16}, {"seed": 1}, {WEIGHTS}),
     "a late change": ({}, {"drift": 0.05}, {WEIGHTS}),

@@ -23,6 +23,7 @@ for step in range(done + 1, 21):
     print("STEP", step, flush=True)
     if step == 2 and not dist.get_rank():
         open("out/began.dat", "w").write("small")
+        open("out/predictions.npy", "w").write("large" * 100)
     if step % 10 == 0 and not dist.get_rank():
         torch.save({"weight": weight, "step": step}, path)
     if step == kill_step and not os.path.exists("killed"):

@@ -7,7 +7,16 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Callable
 
-PATH = ""       # in place of the digest of a value
+PATH, SETTINGS = "", "settings"     # in place of the digest of a value
+
+
+def holds_settings(path: str) -> bool:
+    """Such a file is the same at all sites, whatever its name. Data may come in shards."""
+    return path.endswith((".py", ".sh", ".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".gin"))
+
+
+def word_for(path: str) -> str:
+    return SETTINGS if holds_settings(path) else PATH
 
 
 def script_index(argv: Sequence[str]) -> int:
@@ -50,8 +59,14 @@ def differing(own: Mapping[str, str], other: Mapping[str, str],
               digest: Callable[[str], str]) -> list[str]:
     """Returns own options that the other site lacks, or for which it has another word.
 
-    Both map the values to their digests or to PATH. `other` also has digests as its keys.
+    Both map the values to their digests, or to word_for() of a path. `other` also has digests as
+    its keys. One site alone may name a path of data, because the others may use the default.
     """
+    def differs(value: str, there: str | None) -> bool:
+        if there is None:
+            return value != PATH
+        return value != there and {PATH, SETTINGS}.isdisjoint([value, there])
+
     return list(dict.fromkeys(
         name.rpartition(" ")[0] or "a positional argument" for name, value in own.items()
-        if value != PATH and other.get(digest(name)) not in (PATH, value)))
+        if differs(value, other.get(digest(name)))))

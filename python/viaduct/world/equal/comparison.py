@@ -23,6 +23,7 @@ from .trace import WATCHED_MAX
 
 TURN_S, RETRY_S = 0.2, 2.0
 BURST_S, SHARE_OF_CORES = 0.05, 0.003   # the processor time that it takes while the program runs
+REST_BYTES_PER_S = 50 << 20     # what it may read of large files, which may lie on a network
 BATCH_FILES = 500
 FILES_AT_FIRST_STEP = 2000
 # The end of a run waits for piece 0 of each input, and until the rest has had this many bytes.
@@ -190,14 +191,17 @@ class Comparison:
 
     def run(self) -> None:
         share = SHARE_OF_CORES * len(os.sched_getaffinity(0))
-        credit_s, balance_s = BURST_S, share * time.monotonic()
+        credit_s, balance_s, rest_due_s = BURST_S, share * time.monotonic(), 0.0
         while True:
             before_s = balance_s
             balance_s = share * time.monotonic() - self._spent_s - self.answers.spent_s
             # The work for a first step must not switch the comparison off for long.
             credit_s = min(max(credit_s + balance_s - before_s, -BURST_S), BURST_S)
-            if credit_s < 0 or not self._turn(True, time.monotonic()):
+            takes_rest, before_bytes = time.monotonic() >= rest_due_s, self._rest_bytes
+            if credit_s < 0 or not self._turn(takes_rest, time.monotonic()):
                 time.sleep(TURN_S)
+            if takes_rest:
+                rest_due_s = time.monotonic() + (self._rest_bytes - before_bytes) / REST_BYTES_PER_S
 
     # ---- paths that this site has missed ----
     def _owners(self) -> list[tuple[str, int, Side]]:

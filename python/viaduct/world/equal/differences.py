@@ -7,9 +7,11 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from .arguments import holds_settings
 from .places import IGNORED, INPUT
 
 STOP, INFORMATION = "files_differ", "files_may_differ"      # kinds of notice
+ARGUMENTS, LENGTHS = "arguments_differ", "data_differ"
 NOTHING, WATCH, LATER = "", "watch", "later"
 BEFORE_START = 1    # as the time of a write
 SHOWN_MAX = 3
@@ -50,7 +52,9 @@ def of_read(own: Side, other: Side, read_ns: int, is_first_site: bool) -> str:
     if other.is_edited and not other.has_read:
         return NOTHING
     matters = not is_first_site or other.has_read or other.written_ns
-    return STOP if matters and own.kind == other.kind == INPUT else INFORMATION
+    is_shard = os.path.basename(own.shown) != os.path.basename(other.shown) and not (
+        holds_settings(own.shown))
+    return STOP if matters and not is_shard and own.kind == other.kind == INPUT else INFORMATION
 
 
 def of_miss(kind: int, other: Side, is_final: bool) -> str:
@@ -88,7 +92,7 @@ def _listed(differences: Sequence[Difference]) -> tuple[str, str]:
 
 def of_others(differences: Sequence[Difference]) -> str:
     return (f"{_listed(differences)[0]}. The run continues, because that is a cache, a temporary "
-            "file, or a file that only the site of rank 0 has read")
+            "file, a shard with a name of its own, or a file that only the site of rank 0 has read")
 
 
 def of_inputs(differences: Sequence[Difference]) -> str:
@@ -118,8 +122,7 @@ def of_arguments(sites: Sequence[str], options: Sequence[str]) -> str:
 def of_lengths(sites: Sequence[str], lengths: Sequence[int], where: str) -> str:
     return (f"the DistributedSampler of {where} has {lengths[0]} samples at site {sites[0]}, and "
             f"{lengths[1]} at site {sites[1]}. So the ranks would skip or repeat samples. Give all "
-            "sites the same data. If it differs on purpose, add `worker: {local: [PATH]}` with its "
-            "path to the spec")
+            "sites the same data")
 
 
 def likely_cause(misses: Sequence[Sequence[str]], output: str) -> str:

@@ -37,7 +37,6 @@ class Inputs:
         self._place, self._mail, self._argv, self._notice = place, mail, argv, notice
         self._saves, self._pins = saves, pins
         self._root = os.path.realpath(saves) if saves else ""
-        self._has_local_paths = False
         self._began_s = time.time()
         self._only_one_notice = threading.Lock()
         self._samplers = Counter[str]()
@@ -57,7 +56,6 @@ class Inputs:
             facts.tell(self._notice, "script", dict(received[:facts.FILES_MAX]))
         if len(place.sites) == 1:
             return {}
-        self._has_local_paths = bool(local)
         places = Places(self._argv, self._saves, local, os.environ,
                         [folder, *(f"{run}/{name}" for name in ("state", "ckpt", "log"))])
         self._sites = Sites(place, Peers(Wires(self._mail, place.rank, failed)), places,
@@ -73,9 +71,8 @@ class Inputs:
             self._sites.after_first_step({name: each[0] for name, each in modules.items()})
 
     def _take_sampler(self, calls: str, where: str, length: int) -> None:
-        """Data that differs on purpose may also differ in its length."""
         self._samplers[calls] += 1      # a shell script may train several times
-        if self._sites and not self._has_local_paths:
+        if self._sites:
             self._sites.note_length(f"{self._samplers[calls]} {calls}", where, length)
 
     def finish(self) -> None:

@@ -21,7 +21,7 @@ AHEAD_ENTRIES, AHEAD_S, FRESH_S = 20_000, 0.2, 30.0
 TRIES = 3       # for a folder of which rank 0's site lacks entries; it may still be filling it
 KEPT_MAX = 1_000_000
 
-Orders = dict[str, list[str]]   # by folder, the digests of its names
+Orders = dict[str, list[str]]   # by the digest of a folder's path, the digests of its names
 
 
 def places_of(names: Sequence[bytes], order: Sequence[str],
@@ -52,7 +52,12 @@ class Source:
                 [each.path for each in entries if each.is_dir(follow_symlinks=False)])
 
     def _nearby(self, folder: str, sent: set[str]) -> Iterator[tuple[str, list[str]]]:
-        """A data set with a folder per sample must not cost a round trip per folder."""
+        """A data set with a folder per sample must not cost a round trip per folder.
+
+        It stays below a folder that the rank has listed, so it enters no unrelated tree.
+        """
+        if os.path.dirname(folder) not in sent:
+            return
         with contextlib.suppress(OSError):
             waiting = [each.path for each in os.scandir(os.path.dirname(folder))
                        if each.path not in sent and each.is_dir(follow_symlinks=False)]
@@ -71,11 +76,12 @@ class Source:
             ahead[path], room = order, room - len(order) - 1
             if room < 0 or time.monotonic() > until_s:
                 break
-        if len(sent) < KEPT_MAX:
-            sent.update(ahead)
         if not found:
             return [], {}
-        return ahead.pop(found[0]) if found[0] in ahead else self._list(found[0])[0], ahead
+        if len(sent) < KEPT_MAX:
+            sent.update([found[0], *ahead])
+        order = ahead.pop(found[0]) if found[0] in ahead else self._list(found[0])[0]
+        return order, {self._digests.of_text(path): each for path, each in ahead.items()}
 
 
 class Sorter:
@@ -90,7 +96,7 @@ class Sorter:
         self._kept: dict[str, tuple[bytes, int]] = {}   # by request: the answer and the tries left
 
     def _sort(self, paths: Sequence[str], names: Sequence[bytes]) -> tuple[list[int], bool]:
-        got_s, order = self._ahead.pop(paths[0] or paths[1], (-FRESH_S, []))
+        got_s, order = self._ahead.pop(self._digests.of_text(paths[0] or paths[1]), (-FRESH_S, []))
         if time.monotonic() < got_s + FRESH_S:
             places, is_whole = places_of(names, order, self._digests.of_bytes)
             if is_whole:

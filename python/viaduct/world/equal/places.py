@@ -18,17 +18,17 @@ Roots = Mapping[str, Sequence[str]]     # by a name that all sites use: as given
 LINKS_AMONG = 200       # the entries of a folder that are searched for links
 
 _SYSTEM = ("/proc", "/sys", "/dev", "/etc", "/usr", "/bin", "/sbin", "/lib", "/lib64", "/run",
-           "/snap", "/nix", "/var/cache", "/var/log", "/var/run", "/var/spool",
-           "/.singularity.d")
+           "/boot", "/snap", "/nix", "/var/cache", "/var/db", "/var/lib", "/var/log", "/var/run",
+           "/var/spool", "/.singularity.d")
 _TEMPORARY = ("/tmp", "/var/tmp", "/dev/shm")
 # The variables and options by which users move such files.
 _NAMES_CACHE = re.compile(r"CACHE|^(HF|TORCH|KERAS)_HOME$|^TMPDIR$|(?i:cache.?dir )")
 _NAMES_SECRET = re.compile(r"credential|token(.?(file|path))?\b|secret|cert(?!ain)|key.?file"
                            r"|netrc", re.I)
-# Python's, git's, credentials, and what compilers keep for one machine.
+# Python's, git's, a tracker's, credentials, and what compilers keep for one machine.
 _NO_INPUT_FOLDER = re.compile(r"/(__pycache__|\.git|(site|dist)-packages|lib(64)?/python3[.\dt]*"
                               r"|[^/]*\.(egg|dist)-info|torchinductor_[^/]*|torch_extensions"
-                              r"|\.?triton/cache|\.cache/(matplotlib|fontconfig|pip|uv))/")
+                              r"|wandb|\.?triton/cache|\.cache/(matplotlib|fontconfig|pip|uv))/")
 _NO_INPUT_NAME = re.compile(r"\.env(\..*)?|\.netrc|\.git|pyvenv\.cfg|\.viaduct-.*|token")
 
 
@@ -104,7 +104,7 @@ class Places:
     def _is_path(self, word: str) -> bool:
         """A word such as `org/model` is none, unless there is such a folder."""
         return bool(word) and (
-            word.startswith(("/", "./", "../", "~/")) or os.path.lexists(word)
+            word.startswith(("/", "./", "../", "~/")) or "://" in word or os.path.lexists(word)
             or os.path.isdir(os.path.dirname(word.partition("*")[0]))
             or not self._left_out.isdisjoint(above(os.path.abspath(word))))
 

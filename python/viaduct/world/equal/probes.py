@@ -5,6 +5,7 @@ a mesh, and never holds for different shards, stages or steps.
 """
 from __future__ import annotations
 
+import contextlib
 import json
 import math
 from collections.abc import Iterator, Sequence
@@ -17,6 +18,7 @@ WEIGHTS_DRIFTED = "weights_drifted"
 TOLERANCE = 1e-4    # of the weights' norm, as in coordinator/facts.c: hardware rounds differently
 # Unequal GPUs let replicas drift apart too, most with an update in bf16, as that of Muon.
 DRIFT_MAX = 0.01
+RATE_TOLERANCE = 0.01   # a schedule may follow each rank's own clock
 DISTINCT_MIN = 4    # fewer values of gradients may be equal by chance
 SHOWN_MAX = 4
 MERGE = -1          # in place of `sums`: local steps have just made the weights equal
@@ -74,11 +76,19 @@ def _are_stages(a: Probe, b: Probe) -> bool:
     return a.part == b.part and any(a.gradients) and not _have_equal_gradients(a, b)
 
 
+def _is_same(key: str, value: str, other: str) -> bool:
+    with contextlib.suppress(ValueError):
+        if key.endswith(".lr") and value.count(",") == other.count(","):
+            return all(math.isclose(float(x), float(y), rel_tol=RATE_TOLERANCE)
+                       for x, y in zip(value.split(","), other.split(","))) or value == other
+    return value == other
+
+
 def notices(sites: Sequence[str], a: Probe, b: Probe) -> Iterator[tuple[str, str]]:
     """Yields the kind and the text for each difference."""
     are_replicas = _are_replicas(a, b)
     changed = [f"{key} {b.settings[key]} instead of {value}" for key, value in a.settings.items()
-               if b.settings.get(key, value) != value]
+               if not _is_same(key, value, b.settings.get(key, value))]
     if changed and (are_replicas or (a.sums == b.sums and not _are_stages(a, b))):
         yield OPTIMIZERS_DIFFER, (
             f"the optimizers differ in their step {a.number} of this start. Compared with site "

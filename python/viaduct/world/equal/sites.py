@@ -97,7 +97,7 @@ class Sites:
             self._comparison.set_result(comparison)
             for rank, other in zip(others, peers.call_all(others, "arguments")):
                 if options := arguments.differing(self._arguments(), other, digests.of_text):
-                    self._tell(differences.STOP, differences.of_arguments(
+                    self._tell(differences.ARGUMENTS, differences.of_arguments(
                         self._names(place.site, place.site_of(rank)), options))
             self._has_begun.set()
             comparison.run()
@@ -108,7 +108,7 @@ class Sites:
     def _arguments(self) -> dict[str, str]:
         """A word may be a secret."""
         digest, places = self._digests.result().of_text, self._places
-        return {name: arguments.PATH if name in places.path_values else digest(value)
+        return {name: arguments.word_for(value) if name in places.path_values else digest(value)
                 for name, value in places.values.items()}
 
     def _hidden_arguments(self) -> dict[str, str]:
@@ -130,7 +130,7 @@ class Sites:
             other = self._lengths.setdefault(key, (site, length))
             if other[1] != length:
                 sites, lengths = zip(*sorted([other, (site, length)]))
-                self._tell_once(differences.STOP,
+                self._tell_once(differences.LENGTHS,
                                 differences.of_lengths(self._names(*sites), lengths, where))
 
     def _settle(self, is_end: bool) -> None:

@@ -12,13 +12,14 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from pathlib import Path
 
-from ..files import entries
+from ..files import entries, names
 from ..files.entries import Listing
 from .opens import Opens
 from .strays import Saved, present_path
 
 NOTICE = "not_resumed"
 ELSEWHERE = "saved-elsewhere"       # in the site's state: rank 0's newest save outside the folder
+RESULTS = (".npy", ".parquet", ".arrow", ".txt", ".json")   # one array or table is no model
 
 Watch = Callable[[Collection[str], Callable[[Path, str], None]], None]
 
@@ -49,8 +50,9 @@ class Unread:
         saves = {path: entry for path, entry in entries.saves(copy).items()
                  if os.path.lexists(root / path)}
         bytes_by_step: Counter[int] = Counter()
-        for entry in saves.values():
-            bytes_by_step[entry.step] += entry.size_bytes
+        for path, entry in saves.items():
+            if names.is_given_state(path) or not path.endswith(RESULTS):
+                bytes_by_step[entry.step] += entry.size_bytes
         self._root, self._size_bytes = root, max(bytes_by_step.values(), default=0)
         self._elsewhere = _elsewhere(home)
         self._opens = Opens(len(saves) + 1)
