@@ -49,10 +49,20 @@ def _is_command(folder: str) -> bool:
     return True
 
 
+def _stepping_pid() -> int:
+    with contextlib.suppress(OSError):      # a sandbox may hide the parent's folder
+        return channel.stepping_pid()
+    return 0
+
+
+def is_rank() -> bool:
+    return channel.is_own(_stepping_pid() or words.own()[RANK_PID])
+
+
 def _may_train(pid: int) -> None:
     """Lets the end of a command that imports PyTorch count, until a process has made a step."""
     own = words.own()
-    if pid != os.getpid() or channel.stepping_pid():
+    if pid != os.getpid() or _stepping_pid():
         return
     if not own[RANK_PID]:
         own[TORCH_PID] = channel.own_name()

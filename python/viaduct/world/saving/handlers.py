@@ -13,7 +13,7 @@ from typing import Any, Callable
 from ... import patches
 from ...common import locks
 from .. import channel, signals
-from . import holds, time_limit, words
+from . import exits, holds, time_limit, words
 from .words import EXIT, HANDLED_S, HANDLER, IS_ENDING, SIGNALS, STRAY_HANDLER, STRAY_SIGNAL
 
 Original = Callable[..., Any]
@@ -58,8 +58,7 @@ class _Watched:
     def _watch_stray(self, number: int, frame: FrameType | None) -> None:
         """Notes a signal from outside, which may cut the training short; parent/verdicts.py."""
         own = words.own()
-        if not channel.is_own(channel.stepping_pid() or own[words.RANK_PID]) or own[IS_ENDING] or (
-                own[words.TRAINED_STEP] == channel.steps() > 0):
+        if not exits.is_rank() or own[IS_ENDING] or own[words.TRAINED_STEP] == channel.steps() > 0:
             self.handler(number, frame)
             return
         first_step = own[words.STRAY_STEP] if own[STRAY_SIGNAL] == number else channel.steps()
