@@ -109,8 +109,8 @@ def _files(run: str, argv: Sequence[str]) -> Iterator[tuple[str, bytes, bool]]:
         for path in (f"{folder[len(top):]}/{name}" for name in names if name.endswith(".py")):
             # A missing module may lie on a local disk of another site.
             is_here = os.path.exists(path) or os.path.exists(mark_of(version, path))
-            if is_here and (content := read(top + path)) is not None:
-                yield path, content, True
+            if is_here and (kept := read(top + path)) is not None:
+                yield path, kept, True
 
 
 def _survey(run: str, argv: Sequence[str], saves: str | None) -> Iterator[_File]:
