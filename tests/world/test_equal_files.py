@@ -45,10 +45,11 @@ def test_the_place_of_a_file_decides_what_a_difference_means(places, path, kind)
 
 @pytest.mark.parametrize(("path", "wanted"), [
     ("mnt/x", "a/data/x"), ("other/x", "a/other/x"), ("../near/x", "near/x"), ("/srv/x", "/srv/x"),
-    ("/home/b/x", "/home/a/x"), ("/copy/util.py", "a/src/util.py"), ("out/x", "a/out/x")])
+    ("/home/b/x", "/home/a/x"), ("/copy/util.py", "a/src/util.py"), ("out/x", "a/out/x"),
+    ("/there/lib/x.py", "/here/lib/x.py")])
 def test_a_path_has_its_counterpart_at_another_site(places, tmp_path, path, wanted):
-    roots = places("a", "src/train.py --data data").roots
-    own = places("b", "/venv/python3 /copy/train.py --data=mnt")
+    roots = places("a", "src/train.py --data data", PYTHONPATH="/here/lib").roots
+    own = places("b", "/venv/python3 /copy/train.py --data=mnt", PYTHONPATH="/other:/there/lib")
     paths = own.at(roots, os.path.abspath(path), not os.path.isabs(path))
     assert existing(paths, bool) == [str(tmp_path / wanted)]
 

@@ -131,6 +131,8 @@ class Comparison:
             if other.written_ns > BEFORE_START:
                 other = other._replace(written_ns=other.written_ns - ahead_ns)
             own = self._disk.side(path := item[0])[0]
+            if item[2] and own.kind != IGNORED:     # the user's modules count also below /tmp
+                own, other = own._replace(kind=INPUT), other._replace(kind=INPUT)
             verdict = differences.of_read(own, other, self._disk.reads[path], not self._place.site)
             if verdict == WATCH:
                 self._watch(path)

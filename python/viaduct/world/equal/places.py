@@ -81,7 +81,9 @@ class Places:
         own = {WORK: [self.work]}
         if program.endswith((".py", ".sh")):
             own.update({SCRIPT: _forms(os.path.dirname(program)), PROGRAM: _forms(program)})
-        self.roots: Roots = {**given, **own, HOME: _forms("~"),
+        imports = {f"imports {os.path.basename(os.path.abspath(path))}": _forms(path)
+                   for path in environ.get("PYTHONPATH", "").split(os.pathsep) if path}
+        self.roots: Roots = {**imports, **given, **own, HOME: _forms("~"),
                              **({FOLDER: _forms(saves)} if saves else {})}
         caches = [value for name, value in named.items()
                   if _NAMES_CACHE.search(name) and (os.path.isabs(value) or os.path.isdir(value))]
