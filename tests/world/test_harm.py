@@ -45,7 +45,8 @@ def test_a_restart_that_ignores_its_save_stops_before_its_first_step(workspace, 
                                                                      resume_args):
     world = world_of(workspace, SAVES, "out/last.pt", 14, ranks=(1,), saves="out",
                      resume_args=resume_args, export={})
-    assert "add `accept: [not_resumed]` to the spec" in world.failed()
+    said = world.failed()
+    assert "add `accept: [not_resumed]` to the spec" in said and "your own spec" in said
     assert world.output("a").count("STEP 1\n") == 1 and not (world.dir / "export/float").exists()
     assert torch.load(world.site("a") / "out/last.pt")["step"] == 10
     assert world.completed("--resume", "worker.resume_args=[--resume]")["steps"] == 20
