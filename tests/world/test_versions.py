@@ -83,7 +83,7 @@ class Steered(World):
 
 
 def test_apply_changes_all_sites_or_none(workspace, forked):
-    world = Steered(workspace)
+    world = Steered(workspace, accept=["arguments_differ"])
     run, a, b = world.start(), world.join("a"), world.join("b", f"worker.args=[{world.gate}, own]")
     world.trains("first", "a", "b")
     assert "nothing differs from version 1" in world.apply()
