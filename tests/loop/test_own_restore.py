@@ -228,6 +228,7 @@ def test_going_back_below_a_takeover_outlasts_the_disks(workspace):
     spec["worker"]["args"][1] = 6
     job.spec.write_text(json.dumps({**spec, "coordinator": {}, "sites": [{"name": "a"}]}))
     step_4 = listed(job.addresses[0])[-1]["path"]
+    job.remove("a/hub")     # beside that run, the new one would be a trial with its own ID
     job.dir = workspace / "back"
     back = job.start("run", job.spec, "--dir", job.dir, "--resume", "--from", step_4)
     assert job.finish(back) == 4

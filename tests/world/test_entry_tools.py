@@ -106,9 +106,12 @@ def test_a_step_without_a_process_group_gets_a_notice(forks):
 
 
 def test_a_sampler_for_the_local_rank_gets_a_notice(forks):
-    code = "import torch; torch.utils.data.DistributedSampler(range(8), {}, {})".format
-    assert "read the same samples" in forks.run(code(4, 0))
-    assert "viaduct:" not in forks.run(code(4, 3)) + forks.run(code(2, 0))
+    code = """import torch
+from viaduct.world import channel
+[torch.utils.data.DistributedSampler(range(8), {}, rank) for rank in {}]
+channel.stepped()""".format
+    assert "read the same samples" in forks.run(code(4, [0]))
+    assert "viaduct:" not in "".join(map(forks.run, [code(4, [3]), code(2, [0]), code(4, [0, 3])]))
 
 
 def test_a_python_without_viaduct_gets_the_hook():
