@@ -9,8 +9,12 @@
 /* *names: the tracked files below the folder in git's order, each with its NUL; malloc.
  * Outside a repository there are none. */
 int git_tracked(const char *folder, char **names, size_t *size, struct err *err);
+
+/* Has one git process for each project that it was asked about. It begins as NULL. */
+struct git_ignore;
 /* Returns 1 if git ignores the file, else 0. Outside a repository, the files .gitignore from `top`
  * downwards count. */
-int git_ignores(const char *file, const char *top, struct err *err);
+int git_ignores(struct git_ignore **all, const char *file, const char *top, struct err *err);
+void git_ignore_close(struct git_ignore *all);
 
 #endif

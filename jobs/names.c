@@ -13,8 +13,11 @@ struct scan {
     name_visitor *visit;
     void *arg;
     unsigned ways;
-    bool awaits_module; /* the last word was -m */
-    bool is_inline;     /* in code that a string holds */
+    bool awaits_module;   /* the last word was -m */
+    bool is_inline;       /* in code that a string holds */
+    bool has_own_file;    /* this line has named __file__ */
+    bool is_elsewhere;    /* a path is being joined that leads out of the project */
+    bool awaits_variable; /* the next string names a variable of the environment */
 };
 
 static void scan_python(struct scan *s, struct span t);
@@ -174,6 +177,10 @@ static void scan_import_list(struct scan *s, struct span *t, struct span from)
 
 static void scan_identifier(struct scan *s, struct span *t, struct span word)
 {
+    s->has_own_file |= has(word, "__file__");
+    s->is_elsewhere = has(word, "Path.home");
+    s->awaits_variable = equals(word, "environ") || begins(word, "environ.") ||
+                         begins(word, "os.environ") || has(word, "getenv");
     if (equals(word, "import")) {
         scan_import_list(s, t, (struct span){t->at, t->at});
     } else if (equals(word, "from")) {
@@ -190,6 +197,36 @@ static void scan_identifier(struct scan *s, struct span *t, struct span word)
     }
 }
 
+static bool is_hidden(struct span t)
+{
+    return bytes_of(t) > 1 && *t.at == '.' && isalpha((unsigned char)t.at[1]);
+}
+
+/* join("~", ".docker", "config.json") does not name the project's config.json. */
+static void scan_literal(struct scan *s, struct span t)
+{
+    const bool is_variable = s->awaits_variable;
+    s->awaits_variable = false;
+    if (is_variable) {
+        s->is_elsewhere = equals(t, "HOME");
+        return;
+    }
+    if (s->has_own_file && is_hidden(t))
+        tell(s, NAME_OWN_SUFFIX, t);
+    s->is_elsewhere |= begins(t, "~");
+    if (!s->is_elsewhere || is_hidden(t))
+        scan_string(s, t, false);
+    s->is_elsewhere |= is_hidden(t);
+}
+
+/* Commas, slashes and brackets join the parts of a path, within one line. */
+static void scan_sign(struct scan *s, char sign)
+{
+    s->is_elsewhere &= is_one_of(sign, " \t,/+()]");
+    s->awaits_variable &= is_one_of(sign, "([ ");
+    s->has_own_file &= !is_one_of(sign, "\n;");
+}
+
 /* A string in three quotes is prose. */
 static void scan_quoted(struct scan *s, struct span *t)
 {
@@ -201,7 +238,7 @@ static void scan_quoted(struct scan *s, struct span *t)
     while (t->at < t->end && !begins(*t, quote) && (is_long || *t->at != '\n'))
         t->at += *t->at == '\\' && bytes_of(*t) > 1 ? 2 : 1;
     if (!is_long)
-        scan_string(s, (struct span){start, t->at}, false);
+        scan_literal(s, (struct span){start, t->at});
     t->at += begins(*t, quote) ? strlen(quote) : 0;
 }
 
@@ -219,7 +256,7 @@ static void scan_python(struct scan *s, struct span t)
         else if (is_one_of(*t.at, "\"'"))
             scan_quoted(s, &t);
         else
-            t.at++;
+            scan_sign(s, *t.at++);
     }
 }
 

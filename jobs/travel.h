@@ -10,7 +10,17 @@
 enum base { BASE_SCRIPT, BASE_ABOVE, BASE_WORK, BASES };
 
 /* Why a file travels or stays. */
-enum reason { NO_REASON, IS_INPUT, IS_USED, IS_TRACKED, IS_IGNORED, IS_DATA, IS_PRIVATE, IS_LARGE };
+enum reason {
+    NO_REASON,
+    IS_INPUT,
+    IS_USED,
+    IS_TRACKED,
+    IS_IGNORED,
+    IS_DATA,
+    IS_PRIVATE,
+    IS_CREDENTIAL,
+    IS_LARGE
+};
 
 struct item {
     const char *name; /* of a file or a folder: relative to its base, and "" for the base itself */
@@ -35,8 +45,10 @@ struct choice {
     struct items files;                       /* with those that stay */
     struct items tracked;                     /* the code and configuration that git tracks */
     struct items projects;                    /* the folders whose tracked files travel */
-    unsigned guesses[BASES]; /* chosen files that are no import; git is asked about each */
-    struct err git_error;    /* the first one */
+    struct items arguments;                   /* the real paths of the files that arguments name */
+    unsigned guesses[BASES];                  /* chosen files that are no import */
+    struct git_ignore *git;
+    struct err git_error; /* the first one */
 };
 
 /* ---- travel_files.c: whether one file may travel ---- */
@@ -64,7 +76,9 @@ void choice_close(struct choice *c);
 /* Whether the folder lies in none of Viaduct's and of installed packages. */
 bool choice_may_enter(const struct choice *c, enum base base, const char *folder);
 void choice_add_project(struct choice *c, enum base base, const char *folder);
-/* Returns whether the file exists. An imported module travels even if git ignores it. */
+/* word: of an argument; it may be the path of a file. */
+void choice_note_argument(struct choice *c, const char *word);
+/* Returns whether the file exists. Git is not asked about an import or the file of an argument. */
 bool choice_add(struct choice *c, enum base base, const char *name, bool is_imported);
 void choice_add_tracked(struct choice *c);
 

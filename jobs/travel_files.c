@@ -195,6 +195,8 @@ void choice_close(struct choice *c)
     items_free(&c->files);
     items_free(&c->tracked);
     items_free(&c->projects);
+    items_free(&c->arguments);
+    git_ignore_close(c->git);
     free(c);
 }
 
@@ -238,12 +240,14 @@ void choice_add_project(struct choice *c, enum base base, const char *folder)
     if (items_find(&c->projects, base, folder) || !*travel_path(c, base, folder, path))
         return;
     items_add(&c->projects, base, folder);
-    git_tracked(path, &names, &size, &c->git_error);
+    const unsigned before = c->tracked.count;
+    if (base == BASE_SCRIPT && !*folder) /* after a takeover, the lists stand for the repository */
+        pack_each_received(path, note_received, c);
+    if (c->tracked.count == before && !c->git_error.code)
+        git_tracked(path, &names, &size, &c->git_error);
     for (size_t at = 0; at < size; at += strlen(names + at) + 1)
         note_tracked(c, base, folder, names + at);
     free(names);
-    if (base == BASE_SCRIPT && !*folder) /* after a takeover, the lists stand for the repository */
-        pack_each_received(path, note_received, c);
 }
 
 /* ---- one file ---- */
@@ -298,6 +302,19 @@ static bool is_private(const char *path)
     return has_mark;
 }
 
+/* `token` alone is too common, as in added_tokens.json and next_token.yaml. */
+static bool is_credential(const char *name)
+{
+    static const char *const marks[] = {
+        "secret",          "credential",      "password",   "api_key",    "api-key",
+        "apikey",          "hf_token",        "api_token",  "auth_token", "access_token",
+        "service_account", "service-account", "kaggle.json"};
+    for (unsigned i = 0; i < ARRAY_LEN(marks); i++)
+        if (strcasestr(name, marks[i]))
+            return true;
+    return strncmp(basename(name), "token.", strlen("token.")) == 0;
+}
+
 /* A program that finds the index of a data set or of a cache takes the rest for granted. */
 static bool is_part_of_data(const struct choice *c, enum base base, const char *name)
 {
@@ -333,7 +350,7 @@ static bool is_ignored(struct choice *c, enum base base, const char *name, const
                           : travel_below(files[i], c->base[base])    ? c->base[base]
                                                                      : files[i];
         if (!(i == 0 && items_find(&c->tracked, base, name)) &&
-            (c->git_error.code || git_ignores(files[i], top, &c->git_error) != 0))
+            (c->git_error.code || git_ignores(&c->git, files[i], top, &c->git_error) != 0))
             return true;
     }
     return false;
@@ -343,9 +360,19 @@ static enum reason judge_content(const char *name, const char *real, const struc
 {
     if (travel_is_code(name))
         return IS_USED;
+    if (is_credential(name) || is_credential(basename(real)))
+        return IS_CREDENTIAL;
     return st->st_size > CONFIGURATION_FILE_BYTES ? IS_LARGE
            : is_private(real)                     ? IS_PRIVATE
                                                   : IS_USED;
+}
+
+void choice_note_argument(struct choice *c, const char *word)
+{
+    char real[PATH_MAX];
+    resolve(real, c->base[BASE_WORK], word);
+    if (*real)
+        items_add(&c->arguments, 0, real);
 }
 
 bool choice_add(struct choice *c, enum base base, const char *name, bool is_imported)
@@ -363,8 +390,12 @@ bool choice_add(struct choice *c, enum base base, const char *name, bool is_impo
     e->reason = judge_content(name, real, &st);
     if (e->reason == IS_USED && !is_imported && c->guesses[base]++ >= PACK_FILES_MAX)
         e->reason = IS_LARGE;
-    if (e->reason == IS_USED && !is_imported && is_ignored(c, base, name, real))
+    const bool is_guess = !is_imported && !items_find(&c->arguments, 0, real);
+    if (e->reason == IS_USED && is_guess && is_ignored(c, base, name, real))
         e->reason = IS_IGNORED;
+    if (e->reason == IS_USED && is_guess && is_credential(name) &&
+        !items_find(&c->tracked, base, name)) /* code, such as secrets.py */
+        e->reason = IS_CREDENTIAL;
     if (e->reason == IS_USED && travel_has_suffix(name, ".json") && is_part_of_data(c, base, name))
         e->reason = IS_DATA;
     return true;
@@ -398,7 +429,7 @@ void choice_add_tracked(struct choice *c)
         const struct item *t = c->tracked.item[i];
         struct item *e = items_find(&c->files, t->base, t->name);
         folder_of(t->name, folder);
-        if (t->reason == IS_USED && (!e || e->reason == IS_DATA) &&
+        if (t->reason == IS_USED && (!e || e->reason == IS_DATA || e->reason == IS_CREDENTIAL) &&
             (travel_is_code(t->name) || !items_find(&of_samples, t->base, folder)) &&
             (e = items_add(&c->files, t->base, t->name)))
             e->reason = IS_TRACKED;

@@ -175,6 +175,7 @@ static char *list_staying(const struct choice *c)
     static const char *const why[] = {[IS_IGNORED] = "git ignores it",
                                       [IS_DATA] = "it lies among data",
                                       [IS_PRIVATE] = "it is a job spec or holds a private key",
+                                      [IS_CREDENTIAL] = "its name is that of a credential",
                                       [IS_LARGE] = "it exceeds a limit"};
     char *text = NULL, path[PATH_MAX];
     size_t size = 0;
@@ -199,6 +200,22 @@ static char *list_staying(const struct choice *c)
     return text;
 }
 
+/* With a shorter list, a joined site would set aside files that it has received before. */
+static int tell_git_error(const struct choice *c, struct err *err)
+{
+    for (uint32_t i = 0; i < c->spec->site_count; i++)
+        if (c->spec->sites[i].via == VIA_JOIN)
+            return err_set(
+                err, ERR_CONFLICT,
+                "only git can say which of the project's files site %s may get, but %.500s",
+                c->spec->sites[i].name, c->git_error.text);
+    fprintf(stderr,
+            "warning: %s. Until then, the run's versions keep no file that git might ignore, apart "
+            "from the script, its imports, the files in its arguments and worker.inputs\n",
+            c->git_error.text);
+    return 0;
+}
+
 static int choose(struct choice *c, struct err *err)
 {
     if (c->script && !pack_is_safe(c->script))
@@ -214,12 +231,7 @@ static int choose(struct choice *c, struct err *err)
     choice_add_used(c);
     choice_add_tracked(c);
     items_sort(&c->files, script != NULL); /* a site starts the first file */
-    if (c->git_error.code)
-        fprintf(stderr,
-                "warning: %s. Until then, a joined site gets no file that git might ignore, apart "
-                "from the script, its imports and worker.inputs\n",
-                c->git_error.text);
-    return 0;
+    return c->git_error.code ? tell_git_error(c, err) : 0;
 }
 
 static struct image image_begin(const char *mark)

@@ -23,13 +23,15 @@ struct search {
     unsigned scanned[BASES];   /* files */
     struct items listed, tops; /* folders, and the names of their entries up to the first dot */
     struct items words;        /* single parts of paths, and suffixes */
+    struct items given;        /* those of the words that come from the spec */
     struct items patterns;     /* folders that are listed with a star */
     struct items paths;        /* words with the suffix of code or configuration */
     struct items folders;      /* that are named, or hold a chosen file */
     struct items roots;        /* of imports */
     struct items imports;      /* absolute ones, under the base of the file that has them */
     struct items guesses;      /* words like `package.module.Class` */
-    const struct item *in;     /* the file that is being scanned, or NULL */
+    bool is_in_arguments;
+    const struct item *in; /* the file that is being scanned, or NULL */
 };
 
 static mode_t mode_of(const struct search *s, enum base base, const char *name)
@@ -220,6 +222,8 @@ static void note_parts(struct search *s, const char *word)
                 items_add(&s->words, 0, strsep(&rest, "."));
         else
             items_add(&s->words, 0, part);
+        if (!s->in)
+            items_add(&s->given, 0, part);
     }
 }
 
@@ -256,6 +260,17 @@ static void note_word(struct search *s, const char *given)
     }
 }
 
+/* Path(__file__).with_suffix(".yaml") */
+static void add_namesake(struct search *s, const char *suffix)
+{
+    char name[PACK_NAME_BYTES + NAME_BYTES];
+    if (!s->in || !travel_has_suffix(s->in->name, ".py") || !configuration_has_suffix(suffix))
+        return;
+    snprintf(name, sizeof name, "%.*s%s", (int)(strlen(s->in->name) - strlen(".py")), s->in->name,
+             suffix);
+    choice_add(s->choice, s->in->base, name, false);
+}
+
 static void on_name(void *arg, enum name_kind kind, const char *name)
 {
     char folder[PACK_NAME_BYTES];
@@ -266,7 +281,11 @@ static void on_name(void *arg, enum name_kind kind, const char *name)
         note_module(s, &s->imports, name, kind == NAME_STARTED);
     if (kind == NAME_PATTERN && travel_join(folder, "", name) >= 0)
         items_add(&s->patterns, 0, folder);
-    if (kind != NAME_IMPORT)
+    if (s->is_in_arguments && (travel_is_code(name) || configuration_has_suffix(name)))
+        choice_note_argument(s->choice, name);
+    if (kind == NAME_OWN_SUFFIX)
+        add_namesake(s, name);
+    else if (kind != NAME_IMPORT)
         note_word(s, name);
 }
 
@@ -280,7 +299,9 @@ static void scan_arguments(struct search *s, const char *const *words, uint32_t 
     for (uint32_t i = 0; i < count; i++)
         fprintf(f, "%s%c", words[i] + (are_variables ? strcspn(words[i], "=") : 0), '\0');
     CHECK(fclose(f) == 0);
+    s->is_in_arguments = !are_variables;
     s->ways |= names_scan(TEXT_ARGUMENTS, text, size, on_name, s);
+    s->is_in_arguments = false;
     free(text);
 }
 
@@ -377,8 +398,12 @@ static bool is_computed(const struct search *s, const struct item *folder, const
     if (is_module)
         return !is_beside_script(s, folder->base, folder->name) &&
                (folder->reason == IS_USED || (is_named && s->ways & IMPORTS_BY_NAME));
-    return is_named && strcmp(suffix, ".json") != 0 &&
-           (is_word(s, suffix) || (is_yaml && s->ways & USES_HYDRA));
+    if (is_named && is_yaml && s->ways & USES_HYDRA)
+        return true;
+    /* Code has many words, so one of them and a suffix somewhere else are too little. */
+    const bool has_more =
+        items_find(&s->given, 0, stem) || (*folder->name && is_word(s, basename(folder->name)));
+    return is_named && has_more && strcmp(suffix, ".json") != 0 && is_word(s, suffix);
 }
 
 static bool may_descend(const struct search *s, const struct item *folder, const char *name)
@@ -516,7 +541,7 @@ void choice_add_used(struct choice *c)
         find_modules(&s, &s.guesses, GUESSED);
     }
     struct items *const sets[] = {&s.words,   &s.patterns, &s.paths,  &s.folders, &s.roots,
-                                  &s.imports, &s.guesses,  &s.listed, &s.tops};
+                                  &s.imports, &s.guesses,  &s.listed, &s.tops,    &s.given};
     for (unsigned i = 0; i < ARRAY_LEN(sets); i++)
         items_free(sets[i]);
 }

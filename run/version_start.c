@@ -108,13 +108,34 @@ bool version_pauses(const char *dir, const char *error)
             version_settle(dir, f.now.current, VERSION_FAILED, error, &(struct err)ERR_INIT) == 0);
 }
 
-bool version_continues(const char *dir, const struct job_spec *spec)
+/* ERR_CONFLICT: git gives no answer, and a site joins. */
+static int try_packing(const struct job_spec *spec, struct err *err)
 {
     struct worker_files files = {0};
-    const bool fits = spec->torchrun && versions_read(dir).now.current &&
-                      worker_pack(spec, &files, &(struct err)ERR_INIT) == 0;
+    const int rc = worker_pack(spec, &files, err);
     worker_files_free(&files);
-    return fits;
+    return rc;
+}
+
+bool version_continues(const char *dir, const struct job_spec *spec)
+{
+    if (!spec->torchrun || !versions_read(dir).now.current)
+        return false;
+    const int rc = try_packing(spec, &(struct err)ERR_INIT);
+    return rc == 0 || rc == ERR_CONFLICT; /* a new snapshot refuses that */
+}
+
+/* Without versions, the coordinator packs the files for each machine that joins. */
+static int check_git(const struct job_spec *spec, struct err *err)
+{
+    struct err why = ERR_INIT;
+    bool has_guest = false;
+    for (unsigned i = 0; i < spec->site_count; i++)
+        has_guest |= spec->sites[i].via == VIA_JOIN;
+    if (!has_guest || !spec->worker.program || try_packing(spec, &why) != ERR_CONFLICT)
+        return 0;
+    *err = why;
+    return ERR_CONFLICT;
 }
 
 /* ---- going back through a hub ---- */
@@ -188,6 +209,10 @@ static int take_snapshot(const char *dir, const struct job *job, uint32_t before
     if (rc == 0 && !(before && is_same(dir, before, *number, job)))
         return 0;
     version_remove(dir, *number);
+    if (rc == ERR_CONFLICT) {
+        *err = why;
+        return rc;
+    }
     *number = rc == 0 ? before : 0;
     if (rc < 0 && some_site_follows(dir, &job->spec))
         (void)fprintf(stderr,
@@ -220,7 +245,7 @@ int version_begin(const struct version_start *v, const char *dir, const struct j
     struct versions now = v->chosen;
     const struct job_spec *spec = &job->spec;
     if (!spec->torchrun)
-        return 0;
+        return check_git(spec, err);
     /* The spec of such a hub has the overrides of the site that has made it. */
     TRY(takeover_read(dir, &took, err));
     if (took.leader)

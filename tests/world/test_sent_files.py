@@ -1,7 +1,9 @@
 """The files that a joining site gets, as `viaduct plan` lists them."""
 import json
 import os
+import shutil
 import subprocess
+import sys
 
 import harness
 import pytest
@@ -50,6 +52,16 @@ PROGRAMS = {
     "no file": ('"""Needs warehouse.yaml.\nimport keys\n"""\n# import keys\n'
                 'print("see patients.json", "keys.txt", "keys", "other/patients.json", "data")', [],
                 {}),
+    "words that merely match": (
+        'join(home, ".docker", "x", "patients.json"); Path.home() / "warehouse.yaml"\n'
+        'open("~/patients.json"); join(os.environ["HOME"], "patients.json"); Path("configs")\n'
+        'os.environ.get("database"); table["warehouse"]; name.endswith(".yaml")', [], {}),
+    "after such words": ('p = Path.home()\nopen("a.json"); load(getenv("B", "b.json"))', [],
+                         {"a.json": "", "b.json": ""}),
+    "namesake": ('Path(__file__).with_suffix(".yaml")\nimport pkg.a', [],
+                 {"train.yaml": "", "pkg/a.py": "__file__.replace('.py', '.json')",
+                  "pkg/a.json": ""}),
+    "stem in an argument": ("open(name + '.toml')", ["--name=a"], {"a.toml": ""}),
     "imports": ("import a as b, pkg.c\ndef late():\n\tfrom pkg import (d,  # keys\n e as keys)\n"
                 "if b: from \\\r\n space.f import *", [],
                 {"a.py": "\ufeffimport g", "g.py": "", "pkg/__init__.py": "__all__ = ['h']",
@@ -126,22 +138,62 @@ def test_tracked_code_and_configuration_travel(project):
 
 
 @pytest.mark.parametrize("has_repository", [False, True])
-def test_an_ignored_file_travels_only_as_an_import_or_an_input(project, has_repository):
+def test_an_ignored_file_travels_only_as_an_import_an_argument_or_an_input(project, has_repository):
     write(project, {"train.py": "import made\nopen('a.yaml'); open('mine.yaml'); open('link.yaml')",
-                    ".gitignore": "m*", "a.yaml": "", "made.py": "", "mine.yaml": ""})
+                    ".gitignore": "m*\na*\n!a.yaml", "a.yaml": "", "made.py": "", "mine.yaml": ""})
     (project / "link.yaml").symlink_to("mine.yaml")
     if has_repository:
         track(project, "train.py")
     assert sent(project) == ["a.yaml", "made.py"]
     assert "mine.yaml (git ignores it)" in plan(project)
     assert "mine.yaml" in sent(project, worker=worker(inputs=["mine.yaml"]))
+    assert "mine.yaml" in sent(project, worker=worker("--config=./mine.yaml"))
+    assert "mine.yaml" not in sent(project, worker=worker("other/mine.yaml", "not-mine.yaml"))
 
 
-def test_without_an_answer_of_git_a_named_file_stays(project, capfd):
-    write(project, {"train.py": "import a\nopen('b.yaml')", "a.py": "", "b.yaml": "",
-                    ".git": "damaged"})
-    assert sent(project) == ["a.py"]
-    assert "git has failed" in capfd.readouterr().err
+@pytest.mark.parametrize("has_repository", [False, True])
+def test_git_is_asked_once_for_all_files(project, monkeypatch, has_repository):
+    names = [f"conf/{i}.yaml" for i in range(200)]
+    write(project, {**dict.fromkeys(names, ""), ".gitignore": "?.yaml",
+                    "train.py": "glob('conf/*.yaml')",
+                    "../bin/git": f'#!/bin/sh\necho >>~/calls\nexec {shutil.which("git")} "$@"'})
+    if has_repository:
+        track(project, "train.py")
+    (project / "../bin/git").chmod(0o700)
+    monkeypatch.setenv("PATH", f"{project.parent}/bin:{os.environ['PATH']}")
+    assert sent(project) == sorted(names[10:])
+    assert (project / "../calls").read_text() == "\n" * 2
+
+
+@pytest.mark.parametrize("mode", ["torchrun", "script"])
+def test_a_run_with_a_joined_site_needs_an_answer_of_git(project, mode):
+    write(project, {".git": "damaged"})
+    assert "git has failed" in plan(project, parallel=mode)
+    for _ in range(2):
+        done = subprocess.run([harness.PROGRAM, "run", "job.yaml", "--dir", "run"], cwd=project,
+                              env=harness.environment(), capture_output=True, text=True,
+                              check=False, timeout=harness.TIMEOUT_S)
+        assert done.returncode == 6 and "run `git status` there" in done.stderr, done.stderr
+
+
+def test_without_git_only_a_guess_is_refused(project, monkeypatch):
+    write(project, {".gitignore": "", "a.yaml": ""})
+    (project / "python3").symlink_to(sys.executable)
+    monkeypatch.setenv("PATH", str(project))
+    assert sent(project, worker=worker("--config", "a.yaml")) == ["a.yaml"]
+    write(project, {"train.py": "open('a.yaml')"})
+    assert "git is not on the PATH; install it" in plan(project)
+
+
+def test_a_credential_travels_only_as_an_input(project):
+    names = ["kaggle.json", "secrets.yaml", "hf_token.json", "link.yaml", "credentials.py"]
+    write(project, {**dict.fromkeys(names, ""), "added_tokens.json": "",
+                    "train.py": f"ignore = {names}\nopen('added_tokens.json')"})
+    (project / "link.yaml").unlink()
+    (project / "link.yaml").symlink_to("secrets.yaml")
+    assert sent(project) == ["added_tokens.json"]
+    assert all(f"{name} (its name is that of a credential)" in plan(project) for name in names)
+    assert "kaggle.json" in sent(project, worker=worker(inputs=["kaggle.json"]))
 
 
 def test_the_script_of_the_export_travels(project):
