@@ -1,5 +1,6 @@
 #include "base/home.h"
 
+#include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <inttypes.h>
@@ -7,6 +8,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
+#include <sys/syscall.h>
 #include <unistd.h>
 
 #include "base/base.h"
@@ -15,6 +17,7 @@
 
 #define RECORD_FILE "%s/state/home"
 enum { PATH_BYTES = PATH_MAX + 64, JOB_BYTES = 40 };
+enum { NEIGHBOURS_MAX = 2000, SPEC_BYTES = 1 << 20, SPEC_PATHS_MAX = 4 };
 
 /* The device is left out, because its number changes with each mount of NFS. */
 struct record {
@@ -138,9 +141,96 @@ static bool is_twin(const char *dir, const struct role *own, const char *other)
            !home_is_same_folder(dir, other);
 }
 
+/* ---- a run that was last started before there were records ---- */
+/* No file of such a run has the run's own path. So its original is the oldest twin nearby. */
+struct nearby {
+    const char *dir;
+    const struct role *own;
+    char real[PATH_MAX], oldest[PATH_MAX];
+    int64_t oldest_ns;
+};
+
+/* No copy keeps the time of birth. Where that is unknown, the ID's last change stands for it. */
+static int64_t birth_ns(const char *dir)
+{
+    enum { STATX_BIRTH = 0x800 }; /* old headers lack statx */
+    struct {
+        uint32_t mask, before[19];
+        int64_t birth_s;
+        uint32_t birth_ns, after[41];
+    } answer = {0};
+    char path[PATH_BYTES];
+    struct stat st;
+    if (syscall(SYS_statx, AT_FDCWD, dir, 0, STATX_BIRTH, &answer) == 0 &&
+        answer.mask & STATX_BIRTH && answer.birth_s)
+        return (answer.birth_s * 1000000000) + answer.birth_ns;
+    (void)snprintf(path, sizeof path, "%s/state/job", dir);
+    return stat(path, &st) == 0 ? (st.st_ctim.tv_sec * 1000000000) + st.st_ctim.tv_nsec : INT64_MAX;
+}
+
+static void look_at(struct nearby *n, const char *folder, const char *name)
+{
+    char path[PATH_MAX];
+    if (snprintf(path, sizeof path, "%s/%s", folder, name) >= PATH_MAX ||
+        !is_twin(n->dir, n->own, path) || birth_ns(path) >= n->oldest_ns)
+        return;
+    n->oldest_ns = birth_ns(path);
+    memcpy(n->oldest, path, sizeof path);
+}
+
+static void look_into(struct nearby *n, const char *folder)
+{
+    DIR *d = opendir(folder);
+    if (!d)
+        return;
+    const struct dirent *e;
+    for (unsigned i = 0; i < NEIGHBOURS_MAX && (e = readdir(d)); i++)
+        if (e->d_type != DT_REG)
+            look_at(n, folder, e->d_name);
+    closedir(d);
+}
+
+/* The copy /b/runs/first of a run that names /a/p.py may come from /a/first or /a/runs. */
+static void look_above(struct nearby *n, char *path)
+{
+    char runs[PATH_BYTES];
+    for (char *slash = strchr(path, '\0'); slash; slash = strrchr(path, '/')) {
+        *slash = '\0';
+        for (const char *end = n->real; (end = strchr(end, '/'));)
+            look_at(n, path, ++end);
+        (void)snprintf(runs, sizeof runs, "%s/runs", path);
+        look_into(n, runs);
+    }
+}
+
+/* It looks beside the directory, and along the first absolute paths of the stored spec. */
+static bool find_nearby(const char *dir, const struct role *own, char out[PATH_MAX])
+{
+    char path[PATH_BYTES];
+    struct nearby n = {.dir = dir, .own = own, .oldest_ns = birth_ns(dir)};
+    void *spec = NULL;
+    size_t size = 0;
+    if (!realpath(dir, n.real))
+        return false;
+    (void)snprintf(path, sizeof path, "%.*s", (int)(strrchr(n.real, '/') - n.real), n.real);
+    look_into(&n, path);
+    (void)snprintf(path, sizeof path, "%s/spec.yaml", dir);
+    (void)fs_read_file(&fs_real, path, SPEC_BYTES, &spec, &size, &(struct err)ERR_INIT);
+    const char *at = spec;
+    for (unsigned i = 0; at && i < SPEC_PATHS_MAX && (at = strstr(at, ": \"/")); i++) {
+        at += strlen(": \"");
+        (void)snprintf(path, sizeof path, "%.*s", (int)strcspn(at, "\""), at);
+        look_above(&n, path);
+    }
+    free(spec);
+    memcpy(out, n.oldest, PATH_MAX);
+    return *out != '\0';
+}
+
+/* ---- the answer ---- */
 enum home_place home_look(const char *dir, char original[PATH_MAX])
 {
-    char announced[PATH_MAX];
+    char other[PATH_MAX];
     struct record was;
     struct role own;
     struct stat st;
@@ -151,8 +241,10 @@ enum home_place home_look(const char *dir, char original[PATH_MAX])
     if (has_inode && home_is_same_folder(dir, was.path))
         return HOME_HERE;
     const char *found = has_record && is_twin(dir, &own, was.path) ? was.path : NULL;
-    if (!found && own.coordinates && home_find(own.job, announced) && is_twin(dir, &own, announced))
-        found = announced;
+    if (!found && own.coordinates && home_find(own.job, other) && is_twin(dir, &own, other))
+        found = other;
+    if (!found && own.coordinates && !has_record && find_nearby(dir, &own, other))
+        found = other;
     if (found && original)
         (void)snprintf(original, PATH_MAX, "%s", found);
     if (found)

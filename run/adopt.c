@@ -59,7 +59,8 @@ int rundirs_check_not_joined(const char *dir, struct err *err)
         return 0;
     return err_set(err, ERR_CONFLICT,
                    "%s belongs to a machine that joined a run. To resume from its checkpoints, "
-                   "copy %s/ckpt into a new directory, and name that one with --dir",
+                   "copy %s/ckpt into a new directory, and name that one with --dir. If this "
+                   "machine still has the run's own directory, rename that first",
                    dir, dir);
 }
 

@@ -16,6 +16,8 @@
 #include "run/run.h"
 
 #define ORIGINAL_FILE "%s/state/original"
+#define REMOVE_IT ". If the copy is to replace the original, remove the original first"
+#define RENAME_IT ". To replace that run instead, stop it, rename its directory, and start again"
 enum { PATH_BYTES = (2 * PATH_MAX) + 64, ID_BYTES = 8 };
 
 /* ---- finding the original ---- */
@@ -48,6 +50,13 @@ static bool find_writer(const char *job, const struct origin *from, char out[PAT
             return true;
     }
     return home_find(job, out);
+}
+
+/* Only its link leads to a run whose checkpoint has come from elsewhere, and a rename ends that. */
+static const char *remedy_for(const struct origin *from, const char *original)
+{
+    const size_t n = strlen(original);
+    return strncmp(from->dir, original, n) == 0 && from->dir[n] == '/' ? "" : RENAME_IT;
 }
 
 /* ---- what a copy must not share ---- */
@@ -91,37 +100,91 @@ static bool find_counterpart(const char *dir, const char *original, const char *
     return access(out, F_OK) == 0 && !home_is_same_folder(out, real);
 }
 
-/* dir NULL: only a checkpoint was copied. */
+/* The same for a path anywhere in a value such as "--out=/a/code/new", which need not exist yet. */
+static bool find_counterpart_in(const char *dir, const char *original, const char *value,
+                                char out[PATH_BYTES])
+{
+    static const char ends[] = "/ =:,;\"'";
+    char path[PATH_MAX];
+    for (const char *at = value; at && (at = strchr(at, '/')); at++) {
+        if (at > value && !strchr(ends + 1, at[-1]))
+            continue;
+        (void)snprintf(path, sizeof path, "%s", at);
+        size_t n = strlen(path);
+        while (n > 1 && access(path, F_OK) < 0) {
+            while (--n && !strchr(ends, path[n]))
+                continue;
+            path[n] = '\0';
+        }
+        if (n > 1 && find_counterpart(dir, original, path, out))
+            return true;
+    }
+    return false;
+}
+
+/* A program may write beside its own file, or to any path that it is given. */
+static int check_project(const char *dir, const char *original, const struct job_spec *own,
+                         struct err *err)
+{
+    const struct job_worker *w = &own->worker;
+    const struct {
+        const char *key;
+        const char *const *value;
+        uint32_t count;
+        bool is_list;
+    } keys[] = {{"worker.folder", &w->folder, 1, false},
+                {"worker.program", &w->program, 1, false},
+                {"export.script", &own->export_file, 1, false},
+                {"worker.args", w->args, w->arg_count, true},
+                {"worker.resume_args", w->resume_args, w->resume_arg_count, true},
+                {"worker.env", w->env, w->env_count, true}};
+    char path[PATH_BYTES], changes[sizeof err->text] = "";
+    for (unsigned i = 0; i < ARRAY_LEN(keys); i++)
+        for (uint32_t k = 0; k < keys[i].count; k++) {
+            const size_t n = strlen(changes);
+            if (!find_counterpart_in(dir, original, keys[i].value[k], path))
+                continue;
+            (void)snprintf(
+                changes + n, sizeof changes - n,
+                keys[i].is_list ? "%s%s with the paths of the copy, such as %s" : "%s%s=%s",
+                n && keys[i].is_list ? ", and " : " ", keys[i].key, SHELL_WORD(path));
+            break;
+        }
+    return *changes ? err_set(err, ERR_CONFLICT,
+                              "this run is a copy of %.200s, and its spec has paths of the "
+                              "original's project. Resume with the copied project's own spec, or "
+                              "add:%s",
+                              original, changes)
+                    : 0;
+}
+
+/* dir NULL: only a checkpoint was copied. to_replace: a further remedy, or "". */
 static int compare_folders(const char *dir, const char *original, const struct job_spec *theirs,
-                           const struct job_spec *own, struct err *err)
+                           const struct job_spec *own, const char *to_replace, struct err *err)
 {
     char path[PATH_BYTES];
     if (dir && own->worker.program && theirs->worker.program &&
-        is_same_place(own->worker.folder, theirs->worker.folder) &&
         find_counterpart(dir, original, theirs->worker.folder, path))
-        return err_set(err, ERR_CONFLICT,
-                       "this run is a copy of %.200s, and its program would work in the original's "
-                       "folder %.200s. Resume with the spec of the copied project, or add: "
-                       "worker.folder=%s",
-                       original, theirs->worker.folder, SHELL_WORD(path));
+        TRY(check_project(dir, original, own, err));
     if (!have_same_saves(own, theirs))
         return 0;
     return err_set(err, ERR_CONFLICT,
                    "this run would change the saves of the run %.250s in %.250s. Give it another "
-                   "worker.folder, or another checkpoint.folder and the program's arguments for it",
-                   original, saves_of(own, path));
+                   "worker.folder, or another checkpoint.folder and the program's arguments for "
+                   "it%s",
+                   original, saves_of(own, path), to_replace);
 }
 
 /* Without its spec, the original has no folder that it would return to. */
 static int check_folders(const char *dir, const char *original, const struct job_spec *spec,
-                         struct err *err)
+                         const char *to_replace, struct err *err)
 {
     char path[PATH_BYTES];
     struct job *theirs = calloc(1, sizeof *theirs);
     CHECK(theirs != NULL);
     (void)snprintf(path, sizeof path, "%s/spec.yaml", original);
     const int rc = job_load(theirs, path, NULL, 0, false, &(struct err)ERR_INIT) == 0
-                       ? compare_folders(dir, original, &theirs->spec, spec, err)
+                       ? compare_folders(dir, original, &theirs->spec, spec, to_replace, err)
                        : 0;
     job_fini(theirs);
     free(theirs);
@@ -161,14 +224,14 @@ int copy_check(const char *dir, const struct job_spec *spec, struct err *err)
     if (!find_original(dir, original))
         return 0;
     TRY(check_links(dir, original, spec, err));
-    return check_folders(dir, original, spec, err);
+    return check_folders(dir, original, spec, home_is_copy(dir) ? REMOVE_IT : "", err);
 }
 
 int copy_check_origin(const struct origin *from, const struct job_spec *spec, struct err *err)
 {
     char original[PATH_MAX];
     return from->dir[0] && find_writer(from->manifest.meta.job_id, from, original)
-               ? check_folders(NULL, original, spec, err)
+               ? check_folders(NULL, original, spec, remedy_for(from, original), err)
                : 0;
 }
 
@@ -177,7 +240,7 @@ bool copy_shares_saves(const char *dir, const struct job_spec *spec)
     char original[PATH_MAX];
     return home_is_copy(dir) || home_was_elsewhere(dir) ||
            (find_original(dir, original) &&
-            check_folders(NULL, original, spec, &(struct err)ERR_INIT) < 0);
+            check_folders(NULL, original, spec, "", &(struct err)ERR_INIT) < 0);
 }
 
 /* ---- becoming another run ---- */
@@ -277,7 +340,7 @@ int copy_settle(const char *dir, const struct job_spec *spec, const struct origi
     TRY(rundir_look(&run, dir, err));
     const enum home_place place = home_look(dir, original);
     if (place == HOME_COPY || (!job_has_hub(spec) && has_borrowed_id(&run, from, original))) {
-        TRY(check_folders(NULL, original, spec, err));
+        TRY(check_folders(NULL, original, spec, remedy_for(from, original), err));
         TRY(separate(dir, original, run.job, err));
     } else if (place == HOME_MOVED && spec->checkpoint_to_count && !job_has_hub(spec)) {
         TRY(backup_begin_branch(dir, err)); /* its source may live on at another machine */

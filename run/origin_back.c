@@ -104,8 +104,8 @@ int origin_find_in_run(struct origin *o, const char *run_dir, const struct job_s
     struct err first = ERR_INIT;
     if (store_is_address(o->given))
         return err_set(err, ERR_USAGE,
-                       "--from a store needs an empty --dir, but %s has a run; to resume that run, "
-                       "leave --from out",
+                       "--from a store needs an empty --dir, but %s has a run. To resume that run, "
+                       "leave --from out. To replace it, rename its directory first",
                        run_dir);
     int rc = list(run_dir, &l, &first);
     if (rc == 0)

@@ -132,12 +132,13 @@ static int check_not_continued(const struct on_disk *d, const struct job_spec *s
     for (const struct backup_copy *c = s->copy; c < s->copy + s->count; c++)
         if (strcmp(c->job, d->job) == 0 &&
             backup_is_beyond(c, job_has_hub(spec) ? 0 : branch, d->generation))
-            return err_set(err, ERR_CONFLICT,
-                           "the store has step %" PRIu64 " of a start that the log in %s does not "
-                           "know, such as a takeover or a restore. Resume in the directory of that "
-                           "start, or in an empty --dir with --resume --from %s. To continue here "
-                           "without those steps, give checkpoint.to another address",
-                           c->steps, d->dir, SHELL_WORD(backup_run_address(c, address)));
+            return err_set(
+                err, ERR_CONFLICT,
+                "the store has step %" PRIu64 " of a start that the log in %s does not "
+                "know, such as a takeover or a restore. Resume in the directory of that "
+                "start, or rename this directory, and resume in an empty --dir with --from "
+                "%s. To continue here without those steps, give checkpoint.to another address",
+                c->steps, d->dir, SHELL_WORD(backup_run_address(c, address)));
     return 0;
 }
 
@@ -161,8 +162,8 @@ static int check_not_abandoned(const struct on_disk *d, const struct backup_stor
         return 0;
     return err_set(err, ERR_CONFLICT,
                    "the run has abandoned step %" PRIu64 " in %s, and its newest stored copy has "
-                   "step %" PRIu64 ". For that copy, resume in an empty --dir. To continue here "
-                   "anyway, add: --from %" PRIu64,
+                   "step %" PRIu64 ". For that copy, rename this directory, and resume in an "
+                   "empty --dir. To continue here anyway, add: --from %" PRIu64,
                    d->newest.steps, d->dir, history->copy->steps, d->newest.steps);
 }
 

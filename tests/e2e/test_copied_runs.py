@@ -7,12 +7,15 @@ from pathlib import Path
 
 import harness
 import pytest
+from compat.releases import release
 
 PROGRAM = """
 import pathlib, sys
-pathlib.Path("out").mkdir(exist_ok=True)
-pathlib.Path("out/last.txt").write_text(sys.argv[1])
+out = pathlib.Path(__file__).parent / "out"
+out.mkdir(exist_ok=True)
+(out / "last.txt").write_text(sys.argv[1])
 """
+CHANGED = "worker.args=[second]", "accept=[not_resumed]"    # that program makes no step
 
 
 def files(folder: Path) -> dict[Path, bytes]:
@@ -123,21 +126,26 @@ def test_a_copy_that_shares_files_through_links_is_refused(spec, workspace):
     assert files(workspace / "scratch") == before
 
 
-def test_a_copied_project_stays_out_of_the_original(workspace, monkeypatch):
-    project = workspace / "project"
-    project.mkdir()
-    (project / "p.py").write_text(PROGRAM)
-    (project / "s.yaml").write_text(
+@pytest.fixture
+def project(workspace, monkeypatch):
+    folder = workspace / "project"
+    folder.mkdir()
+    (folder / "p.py").write_text(PROGRAM)
+    (folder / "s.yaml").write_text(
         "viaduct: v1\nname: t\nparallel: torchrun\nexport: null\ncheckpoint: {folder: out}\n"
         "worker: {program: p.py, args: [first], resume_args: []}\nsites: [{name: a, ranks: 1}]\n")
+    monkeypatch.chdir(folder)
+    return folder
 
-    def call(*words: str | Path, code: int = 0) -> str:
-        done = subprocess.run([harness.PROGRAM, *words], capture_output=True, text=True,
-                              check=False, env=harness.environment(), timeout=harness.TIMEOUT_S)
-        assert done.returncode == code, done.stderr
-        return done.stdout + done.stderr
 
-    monkeypatch.chdir(project)
+def call(*words: str | Path, code: int = 0) -> str:
+    done = subprocess.run([harness.PROGRAM, *words], capture_output=True, text=True,
+                          check=False, env=harness.environment(), timeout=harness.TIMEOUT_S)
+    assert done.returncode == code, done.stderr
+    return done.stdout + done.stderr
+
+
+def test_a_copied_project_stays_out_of_the_original(project, workspace, monkeypatch):
     call("run", "s.yaml", "--dir", "run")
     aside = project / "out.set-aside/20270101-000000-abcdef"
     aside.mkdir(parents=True)
@@ -148,11 +156,14 @@ def test_a_copied_project_stays_out_of_the_original(workspace, monkeypatch):
 
     monkeypatch.chdir(archive := copy_of(project, workspace / "archive"))
     assert "may be the original's" in call("clean", "run", "--remove", "set-aside")
-    again = "run", "run/spec.yaml", "--dir", "run", "--resume", "worker.args=[second]"
-    assert f"worker.folder={archive}" in call(*again, code=6)
-    assert "would change the saves" in call(*again, f"worker.folder={archive}",
-                                            f"checkpoint.folder={project}/out", code=6)
-    call(*again, f"worker.folder={archive}")
+    again = "run", "run/spec.yaml", "--dir", "run", "--resume", *CHANGED
+    own = call(*again, code=6).split(" add: ")[1].split()
+    assert own == [f"worker.folder={archive}", f"worker.program={archive}/p.py"]
+    assert f"add: {own[1]}" in call(*again, own[0], code=6)
+    assert "worker.args with" in call(*again, *own, f"worker.args=[--to={project}/new/a]", code=6)
+    assert "would change the saves" in call(*again, *own, f"checkpoint.folder={project}/out",
+                                            code=6)
+    call(*again, *own, f"worker.env.DATA={workspace}/data")
     assert (archive / "out/last.txt").read_text() == "second"
     call("clean", "run", "--remove", "set-aside")
     assert not (archive / "out.set-aside" / aside.name).exists()
@@ -161,3 +172,40 @@ def test_a_copied_project_stays_out_of_the_original(workspace, monkeypatch):
     monkeypatch.chdir(project)
     call("clean", "run", "--remove", "set-aside")
     assert not aside.exists()
+
+
+def test_a_restore_replaces_a_run_that_was_renamed(project, store):
+    call("run", "s.yaml", "--dir", "run", store)
+    first_id = id_of(project / "run")
+    again = "run", "s.yaml", "--resume", store, "--dir"
+    address = f"rclone://disk/{project.parent}/store/{first_id}"
+    assert "rename its directory" in call(*again, "run", "--from", address, code=2)
+    assert "rename its directory" in call(*again, "new", "--from", address, code=6)
+    assert "rename its directory" in call(*again, "new", code=6)
+    (project / "run").rename("old")
+    call(*again, "new")
+    assert id_of(project / "new") == first_id
+    assert "would change the saves" in call(*again, "old", *CHANGED, code=6)
+
+
+def test_a_copy_of_a_run_of_the_last_release_is_another_run(project, spec, store, workspace):
+    old, run = release("688b4386"), workspace / "run"
+    old.call("run", spec, "--dir", run, "train.steps=2", store, cwd=workspace)
+    first_id = id_of(run)
+    before = files(workspace / "store" / first_id)
+    copy_of(run, workspace / "archive")
+    copy = copy_of(run, workspace / "copy")
+    assert "this is another run" in train(spec, copy, 4, store, "--resume")
+    assert files(workspace / "store" / first_id) == before
+    assert "another run" not in train(spec, run, 4, store, "--resume")
+    assert id_of(run) == first_id != id_of(copy)
+
+    old.call("run", "s.yaml", "--dir", "a/run", cwd=project)
+    before = files(project)
+    (workspace / "far").mkdir()
+    trial = copy_of(project, workspace / "far/trial")
+    again = "--dir", trial / "a/run", "--resume", *CHANGED
+    assert "is a copy of" in call("run", trial / "a/run/spec.yaml", *again, code=6)
+    os.chdir(trial)
+    assert "this is another run" in call("run", "s.yaml", *again)
+    assert files(project) == before and (trial / "out/last.txt").read_text() == "second"
