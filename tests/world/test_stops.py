@@ -253,26 +253,23 @@ def signalled(workspace, code, number):
 def test_an_exit_after_a_signal_from_outside_stops_the_run(workspace, code, number, step):
     world, run = signalled(workspace, code, number)
     error = world.ends(run, 3, "failed")["error"]
-    assert f"after step 8, soon after a {number.name}" in error and "accept: [ended_after" in error
+    assert f"After step 8, it got a {number.name}" in error and "accept: [ended_after" in error
     resumes_after(world, step)
 
 
-def test_a_program_that_outlives_a_signal_completes(workspace):
+def test_a_resume_completes_a_program_that_has_outlived_a_signal(workspace):
     world, run = signalled(workspace, handler("print('alive')", number="SIGUSR1"), signal.SIGUSR1)
     world.wait_for(lambda: all("alive" in world.output(site) for site in "ab"))
     world.release(8)
-    assert world.ends(run)["steps"] == STEPS and not world.notices("ended_after_signal")
+    assert f"ended after step {STEPS}. After step 8" in world.ends(run, 3, "failed")["error"]
+    assert world.completed("--resume")["steps"] == STEPS
 
 
-@pytest.mark.parametrize("signal_step, steps, copy_step, is_cut", [
-    (20, 20, 0, True), (20, 21, 20, True), (1, 3, 0, True), (0, 0, 0, True),
-    (950, 1000, 900, True),     # it may look at its flag after each epoch
-    (950, 1000, 950, False), (20, 1000, 0, False)])
-def test_a_signal_counts_until_the_program_has_trained_on(signal_step, steps, copy_step, is_cut):
+@pytest.mark.parametrize("signal_step, steps", [(0, 0), (20, 21), (20, 50), (20, 1000)])
+def test_a_signal_counts_however_late_the_program_ends(signal_step, steps):
     states = [proofs.State(steps), proofs.State(steps, stray_signal=signal.SIGUSR1,
                                                 stray_step=signal_step)]
-    assert bool(verdicts.cut_short(states, copy_step)) == is_cut
-    assert not verdicts.cut_short(states[:1], copy_step)
+    assert "SIGUSR1" in verdicts.cut_short(states) and not verdicts.cut_short(states[:1])
 
 
 @pytest.mark.parametrize("change", [[], pytest.param(["worker.env.A=b"], marks=pytest.mark.full)])

@@ -18,7 +18,7 @@ from .proofs import State
 END_NEVER, END_AT_SAVE, END_NOW = range(3)      # coordinator/core_own.h
 IDLE_S, LOOK_S, LOOK_SHARE = 0.5, 0.02, 0.05
 SAVE_WAIT_S = 5.0       # for a periodic save that is under way, before the signal
-WAIT_STEPS = verdicts.ANSWER_STEPS
+WAIT_STEPS = 3      # in which a program answers a signal, or proves a save
 WARNING_S = 15.0        # for a program that looks at its flag only now and then
 SAME_STEP_S = 15.0      # for which a signal is held while all ranks stay in one step
 EXIT_S, STOP_EXIT_S = 8.0, 30.0     # from SIGTERM to SIGKILL, at a restart and at a stop
@@ -157,7 +157,7 @@ class Leader:
 
     def _finish(self) -> Steps[None]:
         """Completes the run after all programs have ended with code 0, unless a signal did that."""
-        states, text = self._states, verdicts.cut_short(self._states, self.facts.copy_step)
+        states, text = self._states, verdicts.cut_short(self._states)
         if text and not self.facts.accepts_signal:
             clock = yield from self._whole_save(
                 [each._replace(handler=each.stray_handler) for each in states])

@@ -32,7 +32,6 @@ class State(NamedTuple):
     holds: bool = False         # its handlers wait until all ranks have halted; saving/holds.py
     held: Sequence[int] = ()    # the signals that wait
     chances: int = 0            # for a save or a halt, so far
-    first_step: int = 0         # of this start
     is_timed_out: bool = False  # the command `timeout` has ended it, and its script tolerates that
     stray_signal: int = 0       # this and the next two: saving/words.py
     stray_step: int = 0

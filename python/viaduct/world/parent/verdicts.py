@@ -15,7 +15,6 @@ VICTIM_WAIT_S = 12.0
 # A scheduler signals all processes of a job at once, and the run then stops.
 SIGNAL_WAIT_S = 2.0
 ENDED_AFTER_SIGNAL = "ended_after_signal"
-ANSWER_STEPS = 3    # in which a program answers a signal, or proves a save
 UNTRAINED = ("the program has ended with code 0, but has made no step and has opened no save. "
              "Check that the script still starts the training")
 FULL = ("the disk of checkpoint.folder is full (delete old saves, or the folder beside it whose "
@@ -140,29 +139,22 @@ def other_world(saved_size: int, size: int) -> str:
             "may change its batch and its learning rate") * (saved_size != size)
 
 
-def _has_outlived_signal(state: State, copy_step: int) -> bool:
-    """Returns whether the rank has trained on after its signal, and so has not ended by it.
+def cut_short(states: Sequence[State]) -> str:
+    """Returns why programs that have ended with code 0 are not complete; or nothing.
 
-    A program may look at its flag only every few steps or after an epoch, but it then saves and
-    ends. So it must have trained on after a later save, or for most of this start.
+    A program may look at a signal's flag only after an epoch. So no number of later steps or saves
+    proves that the signal has not ended it.
     """
-    after = state.steps - state.stray_step
-    return after > ANSWER_STEPS and (copy_step >= state.stray_step
-                                     or after > state.stray_step - state.first_step)
-
-
-def cut_short(states: Sequence[State], copy_step: int) -> str:
-    """Returns why programs that have ended with code 0 are not complete; or nothing."""
     step = max(state.steps for state in states)
     if any(state.is_timed_out for state in states):
         return (f"the command `timeout` has ended the training after step {step}, so the training "
                 "may be unfinished. Resume the run to continue it")
     for state in states:
-        if state.stray_signal and not _has_outlived_signal(state, copy_step):
-            return (f"the program has ended after step {step}, soon after a "
-                    f"{signal.Signals(state.stray_signal).name} that Viaduct did not send, so the "
-                    "training may be unfinished. Resume the run to finish it. To pause a run, use "
-                    "`viaduct stop`")
+        if state.stray_signal:
+            return (f"the program has ended after step {step}. After step {state.stray_step}, it "
+                    f"got a {signal.Signals(state.stray_signal).name} that Viaduct did not send, "
+                    "so the training may be unfinished. Resume the run to finish it. To pause a "
+                    "run, use `viaduct stop`")
     return ""
 
 
