@@ -2,12 +2,13 @@
 
 The first step after such a merge is an ordinary step minus the merge. The second step shows what an
 ordinary one is. A clamp or a large rate can also reverse a merge. But only with a second copy of
-the weights do the sites drift apart, so that the merges get longer. A finding stops the run.
+the weights do the sites drift apart, so that the merges get longer. Only then is a finding sure.
 """
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
+from typing import NamedTuple
 
 import torch
 
@@ -22,6 +23,46 @@ LEAST_MERGES, MOST = 4, 0.8
 DRIFT = 1.5             # the newest undone merge is so much longer than the first
 
 
+class Finding(NamedTuple):
+    name: str
+    is_sure: bool       # a clamp or a large rate does not explain it
+
+
+class _Tally:
+    """Counts by weight how many merges the next step has reversed."""
+
+    def __init__(self) -> None:
+        self._judged: Counter[str] = Counter()
+        self._undone: Counter[str] = Counter()
+
+    def add(self, names: list[str], samples: torch.Tensor, jump: torch.Tensor) -> dict[str, float]:
+        """Returns the length of this merge for each weight in which it is undone."""
+        before, merged, first, *second = samples
+        counts = (jump != 0).sum(1) >= ELEMENTS // 8        # a few may return by rounding
+        if second:
+            share = ((second[0] - 2 * first + merged) * jump).sum(1) / jump.square().sum(1)
+            undone = counts & ((share - 1).abs() < TOLERANCE)
+        else:
+            undone = counts = counts & ((first - before).norm(dim=1) < LEFT * jump.norm(dim=1))
+        self._judged.update(dict(zip(names, counts.tolist())))
+        self._undone.update(dict(zip(names, undone.tolist())))
+        return {name: length for name, is_undone, length
+                in zip(names, undone.tolist(), jump.norm(dim=1).tolist()) if is_undone}
+
+    def is_usual(self, name: str) -> bool:
+        return self._undone[name] >= max(LEAST_MERGES, MOST * self._judged[name])
+
+
+def _is_held(samples: torch.Tensor, is_coarse: torch.Tensor) -> torch.Tensor:
+    """Marks the elements that a bound or a mask may hold."""
+    before, merged, first, *second = samples
+    # Such an element returns to just its value, or stays where the first step has left it.
+    rests = (first == before) | (first == (second or [merged])[0])
+    # With 16 bits, so does each element whose step is lost in the rounding.
+    is_at_edge = (first == 0) | (first == first.amax(1, True)) | (first == first.amin(1, True))
+    return rests & (is_at_edge | ~is_coarse[:, None])
+
+
 class Undoing:
     """Only verdict() waits for a GPU."""
 
@@ -30,9 +71,8 @@ class Undoing:
         self._rounds = 0
         self._followed: Mapping[str, torch.Tensor] = {}
         self._samples: list[torch.Tensor] = []      # before, merged, and after each step
-        self._ready: tuple[list[str], list[torch.Tensor]] | None = None
-        self._judged: Counter[str] = Counter()
-        self._undone: Counter[str] = Counter()
+        self._ready: tuple[Mapping[str, torch.Tensor], list[torch.Tensor]] | None = None
+        self._all, self._free = _Tally(), _Tally()      # of all elements; of those not held
         self._first_length: dict[str, float] = {}
 
     def before_merge(self, weights: Mapping[str, torch.Tensor], step: int) -> None:
@@ -65,29 +105,23 @@ class Undoing:
 
     def _finish(self) -> None:
         if len(self._samples) > 2:
-            self._ready = list(self._followed), self._samples
+            self._ready = self._followed, self._samples
         self._samples = []
 
-    def verdict(self) -> str:
-        """The name of such a weight, or nothing."""
+    def verdict(self) -> Finding | None:
         if not self._ready:
-            return ""
-        (names, samples), self._ready = self._ready, None
-        before, merged, first, *second = torch.stack(
-            [each.to(samples[0]) for each in samples]).cpu().float().unflatten(1, (-1, ELEMENTS))
-        # An element at a bound returns to just that value, or stays where the first step left it.
-        jump = (merged - before) * ((first != before) & (first != (second or [merged])[0]))
-        counts = (jump != 0).sum(1) >= ELEMENTS // 8        # a few may return by rounding
-        if second:
-            share = ((second[0] - 2 * first + merged) * jump).sum(1) / jump.square().sum(1)
-            undone = (share - 1).abs() < TOLERANCE
-        else:
-            undone = counts = counts & ((first - before).norm(dim=1) < LEFT * jump.norm(dim=1))
-        self._judged.update(dict(zip(names, counts.tolist())))
-        self._undone.update(dict(zip(names, (counts & undone).tolist())))
-        for name, is_undone, length in zip(names, (counts & undone).tolist(),
-                                           jump.norm(dim=1).tolist()):
-            if (is_undone and length >= DRIFT * self._first_length.setdefault(name, length)
-                    and self._undone[name] >= max(LEAST_MERGES, MOST * self._judged[name])):
-                return name
-        return ""
+            return None
+        (weights, parts), self._ready = self._ready, None
+        names = list(weights)
+        samples = torch.stack(
+            [each.to(parts[0]) for each in parts]).cpu().float().unflatten(1, (-1, ELEMENTS))
+        jump = samples[1] - samples[0]
+        is_coarse = torch.tensor([each.element_size() < 4 for each in weights.values()],
+                                 device="cpu")
+        self._all.add(names, samples, jump)
+        free_jump = jump * ~_is_held(samples, is_coarse)
+        for name, length in self._free.add(names, samples, free_jump).items():
+            if (length >= DRIFT * self._first_length.setdefault(name, length)
+                    and self._free.is_usual(name)):
+                return Finding(name, True)
+        return next((Finding(name, False) for name in names if self._all.is_usual(name)), None)

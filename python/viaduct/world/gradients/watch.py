@@ -54,10 +54,14 @@ class Watch(BaseWatch):
                            "it again to the saved weights.")
         if text := self.constraints.verdict():
             self._tell("outside", f"{text}.")
-        if name := self.undoing.verdict():
-            self._tell("undone", f"the step after each merge puts '{name}' back, so the sites "
-                       "train unrelated models. Keep the weights only in the model, or remove "
-                       "`mode: local` from sync.between.")
+        if (found := self.undoing.verdict()) and found.is_sure:
+            self._tell("undone", f"the step after each merge puts '{found.name}' back, so the "
+                       "sites train unrelated models. Keep the weights only in the model, or "
+                       "remove `mode: local` from sync.between.")
+        elif found:
+            self._tell("reversed", f"the step after most merges puts '{found.name}' back. A clamp "
+                       "or a large rate does that without harm. If the program keeps a second "
+                       "copy of the weights, remove it, or the sites train unrelated models.")
 
     def twin_of(self, data: torch.Tensor, common: Collection[int]) -> str:
         """The weight that these bytes resemble, unless all sites have had just these values."""

@@ -75,12 +75,17 @@ class MergeWatch(BaseWatch):
         for names, _ in changes:
             self._outside.update(name for name, change in zip(names, next(found).tolist())
                                  if name and change > 0 and name not in wrapped)
-        if undone := self.undoing.verdict():
+        if (weight := self.undoing.verdict()) and weight.is_sure:
             self._tell("merge_undone", (
-                f"the step after each merge puts '{undone}' back, so the sites train unrelated "
-                "models. The script or its optimizer has a copy of the weights that Viaduct cannot "
-                "find. Keep it in state= as tensors of the weights' shapes, or remove "
-                "`mode: local` from sync.between"))
+                f"the step after each merge puts '{weight.name}' back, so the sites train "
+                "unrelated models. The script or its optimizer has a copy of the weights that "
+                "Viaduct cannot find. Keep it in state= as tensors of the weights' shapes, or "
+                "remove `mode: local` from sync.between"))
+        elif weight:
+            self._tell("merge_reversed", (
+                f"the step after most merges puts '{weight.name}' back. A clamp or a large rate "
+                "does that without harm. If the script keeps a second copy of the weights, put it "
+                "into state=, or the sites train unrelated models"))
         if outside := [name for name in self._outside if self._keeps_changing(name)]:
             self._tell(OUTSIDE, (
                 f"the script changes weights outside its optimizer, such as '{outside[0]}'. A "
