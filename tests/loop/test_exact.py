@@ -5,12 +5,14 @@ import harness
 import pytest
 import torch
 import torch.distributed as dist
+import torch.distributed.nn
 from loop import own_runs
 from mesh_ranks import Ranks
 from torch import nn
 from torch.optim import lr_scheduler
 
 import viaduct
+from viaduct.loop.checks import site_only
 from viaduct.loop.checks.carried import Source
 
 SCRIPT = """\
@@ -102,6 +104,12 @@ for step in run.steps(99):
     ("n = 0", "sched.adjust_learning_rate(o, n / 9)", True),
     ("n = 0", "lr_scheduler.step_update(n)", True),
     ("n = 0", "adjust_lr(o, epoch + i / 9)", True),
+    ("n = 0", "lr = 0.1 * min(1, math.sqrt(n))\n o.param_groups[0]['lr'] = lr", True),
+    ("n = 0", "cosine_scheduler.step(i / 9)", True),
+    ("n = 0", "val = validate(model, log_at=i)\n scheduler.step(val)", False),
+    ("n = 0", "val = validate(model, i)\n adjust_lr(o, val)", False),
+    ("n = 0", "scheduler.step(total / (i + 1))", False),
+    ("n = 0", "self.scheduler.step(total / n)", False),
     ("n = run.step", "o.param_groups[0]['lr'] = rate(n)", False),
     ("n = first", "o.param_groups[0]['lr'] = rate(n)", False),
     ("n = 0", "n = 0\n o.param_groups[0]['lr'] = rate(n)", False),
@@ -112,7 +120,10 @@ for step in run.steps(99):
 def test_only_a_counter_that_reaches_the_rate_counts(start, body, is_wrong):
     source = Source(f"{start}\nfor i, x in enumerate(loader):\n {body}\n n += 1")
     (loop,) = source.loops_at(2)
-    assert any(source.sets_rate(name, loop, {"decays": False}) for name in "ni") is is_wrong
+    optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters(), lr=1)
+    variables = {"decays": False, "scheduler": lr_scheduler.ReduceLROnPlateau(optimizer),
+                 "cosine_scheduler": lr_scheduler.CosineAnnealingWarmRestarts(optimizer, 9)}
+    assert any(source.sets_rate(name, loop, variables) for name in "ni") is is_wrong
 
 
 def test_a_restart_does_not_save_untrained_weights_between_two_loops(workspace, forked):
@@ -145,10 +156,42 @@ for step in run.steps(99):
 
 
 def test_a_loss_over_the_ranks_of_one_site_stops_the_run(workspace, forked):
-    forward = "if torch.distributed.is_initialized(): torch.distributed.all_reduce(x)"
+    forward = "if torch.distributed.is_initialized(): torch.distributed.all_gather([x], x)"
     spec = spec_of(workspace, "for step in run.steps(99): train(step)", forward=forward,
                    ranks=(1, 1))
     assert "train.py:5" in stopped_by("loss_spans_site", spec)
+
+
+def notices_of_calls():
+    class Summed(torch.autograd.Function):
+        forward = staticmethod(lambda _, x: x.clone())
+
+        @staticmethod
+        def backward(_, gradient):
+            dist.all_reduce(gradient := gradient.clone())
+            return gradient
+
+    def forward(call):
+        return call(torch.ones(2, requires_grad=True) * 2)
+
+    kinds, watch = [], site_only.watch()
+    for call in (lambda x: dist.all_reduce(x.detach().clone()),
+                 lambda x: dist.all_gather(list(torch.zeros(2, 1)), x.detach()[:1]),
+                 lambda x: dist.all_gather_object([None, None], x.tolist()),
+                 lambda x: dist.all_gather(list(torch.zeros(2, 2)), x.detach()),
+                 lambda x: dist.all_reduce(x),
+                 lambda x: torch.distributed.nn.all_reduce(x),
+                 lambda x: Summed.apply(x).sum().backward()):
+        watch.boundary((0, 1), lambda *_: None)
+        watch.judges_model = True
+        forward(call)
+        watch.boundary((), lambda kind, _: kinds.append(kind))
+    return [kind for kind in kinds if "spans" in kind]
+
+
+def test_a_collective_for_a_log_only_informs(tmp_path):
+    with contextlib.closing(Ranks(2, tmp_path)) as two:
+        assert two(notices_of_calls)[0] == 3 * ["collective_spans_site"] + 4 * ["loss_spans_site"]
 
 
 class Exchanging(nn.Linear):

@@ -7,7 +7,7 @@ import linecache
 import os
 import re
 import warnings
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from types import CodeType, FrameType
 from typing import Any
 
@@ -60,9 +60,9 @@ def own_caller(frame: FrameType | None) -> tuple[FrameType | None, bool]:
     return (frame if frame and role_of(module_of(frame)) == OWN else None), indirect
 
 
-def is_in_model(frame: FrameType | None) -> bool:
-    """Whether a forward() or backward() of the script's own code has led to this frame."""
-    while frame and not (frame.f_code.co_name in ("forward", "backward")
+def is_in_model(frame: FrameType | None, methods: Container[str] = ("forward", "backward")) -> bool:
+    """Whether such a method of the script's own code has led to this frame."""
+    while frame and not (frame.f_code.co_name in methods
                          and role_of(module_of(frame)) == OWN):
         frame = frame.f_back
     return frame is not None

@@ -22,6 +22,9 @@ SHOWS = re.compile(r"p?print.*|log|log_(metric|dict|scalar).*|info|debug|warning
                    r"|display|add_scalars?|set_postfix.*|set_description.*"
                    r"|synchronize|empty_cache")
 SETS_RATE = re.compile(r"((adjust|set|update)_(learning_rate|lr)|sched\w*\.step(_update)?)$")
+# The result of another function need not depend on its arguments, as with validate(log_at=i).
+COMPUTES = re.compile(r"^(min|max|abs|pow|round|int|float|(math|np|numpy)\..*"
+                      r"|(.*[._])?(lrs?|rate|schedule|warmup|decay)(_\w*)?)$")
 
 
 class Loop(NamedTuple):
@@ -91,6 +94,24 @@ def _shows(node: ast.AST) -> bool:
         SHOWS.fullmatch(_word(node.value.func)))
 
 
+def _operands(node: ast.AST) -> Iterator[ast.Name]:
+    """The names from which an expression computes its value."""
+    if isinstance(node, ast.Name):
+        yield node
+    elif not isinstance(node, ast.Call) or any(
+            each.search(ast.unparse(node.func)) for each in (COMPUTES, SETS_RATE)):
+        for child in ast.iter_child_nodes(node):
+            yield from _operands(child)
+
+
+def _may_take_metric(function: ast.AST, variables: Mapping[str, object]) -> bool:
+    """Whether this is the step() of a plateau scheduler, or of an unknown one."""
+    if not isinstance(function, ast.Attribute) or function.attr != "step":
+        return False
+    scheduler = variables.get(ast.unparse(function.value))
+    return scheduler is None or any("Plateau" in each.__name__ for each in type(scheduler).__mro__)
+
+
 class Source:
     """One file. Text that is no Python has no loops and no names."""
 
@@ -155,10 +176,10 @@ class Source:
                 and all(isinstance(each, ast.Assign) and isinstance(each.value, ast.Constant)
                         for each in starts))
 
-    def _is_rate(self, node: Any) -> bool:
+    def _is_rate(self, node: Any, variables: Mapping[str, object]) -> bool:
         """Whether this statement gives an optimizer its learning rate."""
         if isinstance(node.value, ast.Call) and SETS_RATE.search(ast.unparse(node.value.func)):
-            return True
+            return not _may_take_metric(node.value.func, variables)
         over = getattr(self._parents[node], "iter", node)       # for group in x.param_groups
         return any(isinstance(each, ast.Subscript) and _word(each) == "lr"
                    and "param_groups" in ast.unparse(each) + ast.unparse(over)
@@ -179,10 +200,10 @@ class Source:
                            key=lambda node: node.lineno):
             value = getattr(node, "value", None)
             follows = value is not None and any(
-                isinstance(each, ast.Name) and each.id in reached
-                and not self._is_turned_off(each, variables) for each in ast.walk(value))
+                each.id in reached and not self._is_turned_off(each, variables)
+                for each in _operands(value))
             targets = getattr(node, "targets", [])
-            if follows and self._is_rate(node):
+            if follows and self._is_rate(node, variables):
                 return True
             names = {each.id for each in targets if isinstance(each, ast.Name)} - {name}
             reached = reached | names if follows else reached - names

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
+from torch.utils._pytree import tree_flatten
 
 from ... import patches
 from ...consistency import facts
@@ -35,6 +36,7 @@ OF_ACCELERATE = {"gather": "gather", "gather_object": "gather_object", "broadcas
 RANK_OF_RUN = re.compile(r"run\.rank|viaduct\.rank\(|\.process_index|\.global_rank")
 SIZE_OF_STATE = re.compile(r"(accelerator\.state|distributed_state|State\(\))\.num_processes")
 COMBINES = re.compile(r"all_?reduce|all_?gather|reduce_scatter")
+SPREADS = re.compile(r"all_?gather|reduce_scatter")     # an all-reduce may only serve a log
 WAY_OUT = "or run the unchanged script with `parallel: torchrun`"
 Tell = Callable[[str, str], None]
 Seeds = Sequence[Sequence[Any]]     # by site and reader
@@ -95,10 +97,10 @@ class Watch:
                 f"the world size at {_listed(sizes)} counts one site. If a batch, a rate or a "
                 f"length follows from it, use viaduct.world_size(), {WAY_OUT}"))
 
-    def _note(self, frame: FrameType, name: str, indirect: bool = False) -> None:
+    def _note(self, frame: FrameType, name: str, enters_gradient: bool) -> None:
         self._collectives.setdefault(_place(frame), name)
-        if self.judges_model and COMBINES.match(name) and not indirect and (
-                callers.is_in_model(frame)):
+        if self.judges_model and COMBINES.match(name) and callers.is_in_model(
+                frame, ("forward", "backward") if enters_gradient else ("backward",)):
             self._in_model.add(_place(frame))
 
     def _is_new(self, frame: FrameType) -> bool:
@@ -118,7 +120,7 @@ class Watch:
         except (KeyError, ValueError):      # torch.distributed has not made it
             return False
 
-    def collective(self, name: str, group: object) -> None:
+    def collective(self, name: str, group: object, given: object = ()) -> None:
         if not self._data_ranks and (name == "barrier" or group is None
                                      or group is not dist.group.WORLD):
             return
@@ -132,19 +134,24 @@ class Watch:
         if not self._data_ranks and (indirect or not RANK_OF_RUN.search(callers.source_of(frame))):
             return
         if self._is_new(frame):
+            enters = _enters_gradient(name, given)
             while inner.f_back and inner is not frame:      # by the name that the script knows
                 if callers.module_of(inner).startswith("torch.distributed") and hasattr(
                         dist, inner.f_code.co_name):
                     name = inner.f_code.co_name
+                enters |= callers.module_of(inner).startswith("torch.distributed.nn")
                 inner = inner.f_back
-            self._note(frame, name, indirect)
+            if indirect:
+                self._collectives.setdefault(_place(frame), name)
+            else:
+                self._note(frame, name, enters)
 
     def compiles(self, name: str, tracer: Any) -> None:
         if self._would_span_sites(None) and (
                 callers.role_of(str(tracer.f_globals.get("__name__"))) == callers.OWN):
             place = callers.place_of(tracer.f_code, tracer.lineno, tracer.f_globals)
             self._collectives[place] = name
-            if self.judges_model and COMBINES.match(name) and tracer.f_code.co_name == "forward":
+            if self.judges_model and SPREADS.match(name) and tracer.f_code.co_name == "forward":
                 self._in_model.add(place)
 
     def finds_no_group(self) -> None:
@@ -157,7 +164,7 @@ class Watch:
             if not frame or callers.role_of(callers.module_of(frame)) != callers.OWN:
                 return
             if name := callers.collective_in(frame.f_code):
-                self._note(frame, f"{name} (skipped with one rank)")
+                self._note(frame, f"{name} (skipped with one rank)", bool(SPREADS.match(name)))
                 return
 
     def accelerate_is_alone(self, asker: FrameType) -> None:
@@ -167,6 +174,13 @@ class Watch:
             frame, _ = callers.own_caller(asker)
             if frame:
                 self._collectives.setdefault(_place(frame), f"{name} (skipped with one rank)")
+
+
+def _enters_gradient(name: str, given: object) -> bool:
+    """Whether the arguments of a collective show that it does more than to feed a log."""
+    tensors = [each for each in tree_flatten(given)[0] if isinstance(each, torch.Tensor)]
+    return any(each.requires_grad for each in tensors) or bool(
+        SPREADS.search(name) and all(each.numel() > 1 for each in tensors))
 
 
 def _sizes_of_state() -> list[str]:
@@ -228,7 +242,7 @@ def watch() -> Watch:
 
     def method(name: str, original: Any, group: object, *given: object, **options: object) -> Any:
         if not traces():
-            made.collective(name, group)
+            made.collective(name, group, given)
         return original(group, *given, **options)
 
     patches.replace("accelerate.state:PartialState.initialized", of_accelerate, optional=True)
