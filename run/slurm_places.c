@@ -5,16 +5,26 @@
 
 #include "base/base.h"
 
+/* The batch script and the shell of salloc have ids from here on, and hold nothing. */
+#define SPECIAL_STEPS 0xfffffff0ULL
+
 /* A step without --overlap waits until the others end. So it needs the option if `viaduct run`
- * itself is a step, as in a shell of `srun --pty`, or if the batch script has started one. */
-static bool ask_overlap(uint64_t job, uint64_t until_ms)
+ * itself is a step, as in a shell of `srun --pty`, or if the job has another step. */
+static bool ask_overlap(const struct job_spec *spec, uint64_t job, uint64_t until_ms)
 {
+    /* Until this process has started agents, a step with their name is another run's. */
+    static bool has_started;
+    const struct job_spec *own = has_started ? spec : NULL;
+    const char *step = getenv("SLURM_STEP_ID");
     char id[24], *text;
+    has_started = true;
+    if (step && strtoull(step, NULL, 10) < SPECIAL_STEPS)
+        return true;
     snprintf(id, sizeof id, "%llu", (unsigned long long)job);
     const char *argv[] = {"scontrol", "-o", "show", "step", id, NULL};
     if (slurm_ask(argv, until_ms, NULL, &text, &(struct err)ERR_INIT) < 0)
-        return getenv("SLURM_STEP_ID") != NULL;
-    bool others = slurm_has_other_steps(text);
+        return false;
+    bool others = slurm_has_other_steps(text, own);
     free(text);
     return others;
 }
@@ -66,7 +76,8 @@ int slurm_places_ask(const struct job_spec *spec, unsigned site, const struct sl
         if (!has_steps(spec, i, site))
             continue;
         if (component == 0)
-            overlaps = ask_overlap(env.job, until_ms);
+            overlaps = ask_overlap(spec, env.job, until_ms);
+        slurm_let_tools_overlap(); /* for the first node of a joined site, which is no step */
         struct slurm_place *places = out->of_site[i] = calloc(s->nodes, sizeof *places);
         CHECK(places != NULL);
         for (unsigned node = 0; node < s->nodes; node++)

@@ -40,14 +40,31 @@ unsigned slurm_places_name(const char *names, const char *list, const char *own,
     return count;
 }
 
-bool slurm_has_other_steps(const char *text)
+/* The names are those of slurm_step_of(). */
+static bool is_agent_of(const char *line, const struct job_spec *spec)
 {
-    static const char mark[] = "StepId=", ours[] = " Name=viaduct-";
+    for (unsigned i = 0; spec && i < spec->site_count; i++) {
+        char name[96];
+        const int length = snprintf(name, sizeof name, " Name=viaduct-%.64s", spec->sites[i].name);
+        const char *end = memmem(line, strcspn(line, "\n"), name, (size_t)length);
+        if (!end)
+            continue;
+        end += length;
+        end += *end == '.' ? 1 + strspn(end + 1, DIGITS) : 0;
+        if (strcspn(end, " \n") == 0)
+            return true;
+    }
+    return false;
+}
+
+bool slurm_has_other_steps(const char *text, const struct job_spec *own)
+{
+    static const char mark[] = "StepId=";
     for (; *text; text = next_line(text)) {
         /* not 12.batch, 12.extern or 12.interactive, which hold nothing */
         const char *dot = text + strcspn(text, ". \n");
         if (strncmp(text, mark, strlen(mark)) == 0 && *dot == '.' && strspn(dot + 1, DIGITS) &&
-            !memmem(text, strcspn(text, "\n"), ours, strlen(ours)))
+            !is_agent_of(text, own))
             return true;
     }
     return false;
@@ -102,9 +119,16 @@ static int compare_step(struct err *err)
     return 0;
 }
 
+void slurm_let_tools_overlap(void)
+{
+    setenv("SLURM_OVERLAP", "1", 0);
+}
+
 int slurm_step_check(struct err *err)
 {
     int rc = compare_step(err);
+    if (getenv(SLURM_WANTED_NODE))
+        slurm_let_tools_overlap();
     unsetenv(SLURM_WANTED_NODE);
     unsetenv(SLURM_WANTED_GPUS);
     return rc;

@@ -73,8 +73,11 @@ void slurm_step_of(const struct job_site *site, const struct slurm_place *place,
  * hostnames LIST` prints. own: the node of the batch script, which comes first. */
 unsigned slurm_places_name(const char *names, const char *list, const char *own,
                            struct slurm_place *out, unsigned most);
-/* Whether `scontrol -o show step` lists a step that is not an agent's. */
-bool slurm_has_other_steps(const char *text);
+/* Whether `scontrol -o show step` lists a step that is no agent of `own`; NULL: any step. */
+bool slurm_has_other_steps(const char *text, const struct job_spec *own);
+/* Lets each srun of the user's programs run beside the agents' steps, instead of waiting for their
+ * end. Viaduct's own srun does not get that variable (launch/environment.c). */
+void slurm_let_tools_overlap(void);
 /* Of a request such as "gres/gpu:h100:4,gres/shard:2". */
 unsigned slurm_gpus_in(const char *tres);
 /* How many GPUs each step of a site must get. of_job: what the job has requested per node. */
@@ -82,7 +85,8 @@ uint32_t slurm_step_gpus(const struct job_site *site, uint32_t of_job);
 /* These variables tell a step its place. */
 #define SLURM_WANTED_NODE "VIADUCT_STEP_NODE"
 #define SLURM_WANTED_GPUS "VIADUCT_STEP_GPUS"
-/* ERR_JOB: this step lacks its node or some of its GPUs. Removes the variables. */
+/* ERR_JOB: this step lacks its node or some of its GPUs. Removes the variables, and lets
+ * tools overlap. */
 int slurm_step_check(struct err *err);
 
 /* ---- Slurm: commands (command.c) ---- */

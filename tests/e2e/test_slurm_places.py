@@ -30,9 +30,18 @@ def test_a_restarted_agent_gets_its_node_and_gpus_again(cluster, workspace, via)
         assert "--overlap" not in (job.folder / "srun.words").read_text()
 
 
+@pytest.mark.parametrize("via", ["slurm", pytest.param("join", marks=pytest.mark.full)])
+def test_a_rank_may_start_a_tool_with_srun(cluster, workspace, via):
+    with Placed(cluster, workspace / "job", 2, via=via) as job:
+        job.spec.write_text(job.spec.read_text().replace("echo ", "srun true && echo "))
+        job.start()
+        job.places()
+
+
 def test_agents_do_not_wait_for_another_step_of_the_job(cluster, workspace):
+    """That step has the name of an agent, as with a second run of the same spec."""
     with Placed(cluster, workspace / "job", 1) as job:
-        job.start(first="srun sh -c 'touch held; exec sleep 600' &\n"
+        job.start(first="srun -J viaduct-a sh -c 'touch held; exec sleep 600' &\n"
                         "until [ -e held ]; do sleep 0.1; done")
         job.places()
 

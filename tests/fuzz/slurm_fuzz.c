@@ -26,7 +26,8 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     CHECK(slurm_accounted(text, 7, 0) < SLURM_STATES);
     CHECK(slurm_outcome_of(ERR_FAILED, text) != SLURM_DONE);
     (void)slurm_node_is_down(text);
-    (void)slurm_has_other_steps(text);
+    static const struct job_spec own = {.site_count = 1, .sites = {{.name = "a"}}};
+    (void)slurm_has_other_steps(text, &own);
     (void)slurm_gpus_in(text);
     struct slurm_place named[2];
     CHECK(slurm_places_name(text, text, "n1", named, 2) <= 2);

@@ -249,13 +249,16 @@ static void test_names_of_nodes(void **state)
 static void test_other_steps(void **state)
 {
     (void)state;
-    assert_false(slurm_has_other_steps("Job step 7 not found. 1\n"));
-    assert_false(
-        slurm_has_other_steps("StepId=7.batch UserId=0 Name=batch\nStepId=7.extern Name=extern\n"
-                              "StepId=7.interactive Name=interactive\n"
-                              "StepId=7.0 UserId=0 Name=viaduct-a.1 Network=(null)\n"));
-    assert_true(
-        slurm_has_other_steps("StepId=7+0.3 UserId=0 Name=bash\nStepId=7.4 Name=viaduct-a\n"));
+    static const struct job_spec own = {.site_count = 2, .sites = {{.name = "a"}, {.name = "ab"}}};
+    static const char ours[] = "StepId=7.batch UserId=0 Name=batch\nStepId=7.extern Name=extern\n"
+                               "StepId=7.interactive Name=interactive\n"
+                               "StepId=7.0 UserId=0 Name=viaduct-a.1 Network=(null)\n"
+                               "StepId=7.1 UserId=0 Name=viaduct-ab\n";
+    assert_false(slurm_has_other_steps("Job step 7 not found. 1\n", NULL));
+    assert_false(slurm_has_other_steps(ours, &own));
+    assert_true(slurm_has_other_steps(ours, NULL));
+    assert_true(slurm_has_other_steps("StepId=7+0.3 Name=bash\nStepId=7.4 Name=viaduct-a\n", &own));
+    assert_true(slurm_has_other_steps("StepId=7.3 Name=viaduct-a-test\n", &own));
 }
 
 static void test_requested_gpus(void **state)
