@@ -131,7 +131,9 @@ static void expand_variables(struct job *job, struct expansion *e, struct tree *
         if (p[0] == '$' && p[1] == '$') {
             out[n++] = '$';
             p += 2;
-        } else if (p[0] == '$' && p[1] == '{' && !(is_for_shell && variables_is_of_rank(p + 2))) {
+        } else if (p[0] == '$' && p[1] == '{' &&
+                   !(is_for_shell &&
+                     (variables_is_of_rank(p + 2) || variables_is_assigned(t->text, p + 2)))) {
             char name[128];
             size_t k = strcspn(p + 2, ":}");
             const char *fallback = p[2 + k] == ':' && p[3 + k] == '-' ? p + 4 + k : NULL,

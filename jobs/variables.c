@@ -55,12 +55,84 @@ const struct tree *variables_shell_command(const struct tree *program, const str
 
 bool variables_is_of_rank(const char *text)
 {
-    static const char *const names[] = {
-        "RANK",        "LOCAL_RANK",       "ROLE_RANK",       "GROUP_RANK",       "NODE_RANK",
-        "WORLD_SIZE",  "LOCAL_WORLD_SIZE", "ROLE_WORLD_SIZE", "GROUP_WORLD_SIZE", "MASTER_ADDR",
-        "MASTER_PORT", "SLURM_PROCID",     "SLURM_LOCALID",   "SLURM_NODEID",     "VIADUCT_SITE",
-        "VIADUCT_RANK"};
+    static const char *const names[] = {"RANK",
+                                        "LOCAL_RANK",
+                                        "ROLE_RANK",
+                                        "GROUP_RANK",
+                                        "NODE_RANK",
+                                        "WORLD_SIZE",
+                                        "LOCAL_WORLD_SIZE",
+                                        "ROLE_WORLD_SIZE",
+                                        "GROUP_WORLD_SIZE",
+                                        "MASTER_ADDR",
+                                        "MASTER_PORT",
+                                        "SLURM_PROCID",
+                                        "SLURM_LOCALID",
+                                        "SLURM_NODEID",
+                                        "VIADUCT_SITE",
+                                        "VIADUCT_RANK",
+                                        "CUDA_VISIBLE_DEVICES"};
     return is_among(text, variables_name_length(text), names, ARRAY_LEN(names));
+}
+
+#define SEPARATORS ";&|()\n"
+
+/* Quotes, $(...) and ${...} belong to their word. */
+static const char *end_of_word(const char *p)
+{
+    char quote = 0;
+    for (unsigned depth = 0; *p && (quote || depth || !strchr(SEPARATORS " \t", *p)); p++) {
+        if (*p == '\\' && quote != '\'' && p[1]) {
+            p++;
+        } else if (quote) {
+            if (*p == quote)
+                quote = 0;
+        } else if (strchr("'\"`", *p)) {
+            quote = *p;
+        } else if (strchr("$=", *p) && p[1] && strchr("({", p[1])) {
+            depth++;
+            p++;
+        } else if (depth) {
+            depth += *p == '(';
+            depth -= *p == ')' || *p == '}';
+        }
+    }
+    return p;
+}
+
+/* A=1 before a program holds only for that program, and behind it is an argument. In A=${A}, the
+ * shell has not assigned A yet. */
+bool variables_is_assigned(const char *command, const char *use)
+{
+    static const char *const leading[] = {"if",    "then", "elif", "else", "while",
+                                          "until", "do",   "{",    "!",    "\\\n"},
+                             *const setting[] = {"export",  "local", "declare", "readonly",
+                                                 "typeset", "for",   "read"};
+    enum { BEFORE_PROGRAM, NAMES, ARGUMENTS } part = BEFORE_PROGRAM;
+    const size_t length = variables_name_length(use);
+    bool is_set = false;
+    for (const char *word = command, *end; length && word < use; word = end) {
+        end = *word == '#' ? word + strcspn(word, "\n") : end_of_word(word);
+        const size_t size = (size_t)(end - word), name = variables_name_length(word);
+        const bool is_it = name == length && strncmp(word, use, length) == 0;
+        if (size == 0) {
+            if (is_set && strchr(SEPARATORS, *word))
+                return true;
+            part = strchr(SEPARATORS, *word) ? BEFORE_PROGRAM : part;
+            end++;
+        } else if (part == ARGUMENTS || *word == '#') {
+            continue;
+        } else if (part == NAMES) {
+            is_set = is_set || (is_it && (word[name] == '=' || name == size));
+            part = size == 2 && strncmp(word, "in", 2) == 0 ? ARGUMENTS : NAMES;
+        } else if (name && word[name] == '=') {
+            is_set = is_set || is_it;
+        } else if (!is_among(word, size, leading, ARRAY_LEN(leading))) {
+            part = is_among(word, size, setting, ARRAY_LEN(setting)) ? NAMES : ARGUMENTS;
+            is_set = false;
+        }
+    }
+    return false;
 }
 
 void variables_refuse_bare(struct job *job, const struct tree *t, const char *path,

@@ -121,6 +121,14 @@ static void test_a_shell_keeps_its_variables(void **state)
         {"worker={program: bash, args: [-c, 'a $RANK $SET ${SET} $$x']}", "a $RANK $SET value $x"},
         {"worker={args: [-ec, '${RANK:-0} ${LOCAL_RANK} ${LORA_RANK:-$r}'], program: /bin/sh}",
          "${RANK:-0} ${LOCAL_RANK} $r"},
+        {"worker.args=[sh, -c, 'LR=0.1; a ${LR:-0.001} ${CUDA_VISIBLE_DEVICES:-0}']",
+         "LR=0.1; a ${LR:-0.001} ${CUDA_VISIBLE_DEVICES:-0}"},
+        {"worker.args=[sh, -c, 'for s in SET 2; do export a=\"1 2\" b=$(c d) && e ${s} ${b%.x} "
+         "${SET}; done']",
+         "for s in SET 2; do export a=\"1 2\" b=$(c d) && e ${s} ${b%.x} value; done"},
+        {"worker.args=[sh, -c, 'SET=${SET:-x}; a ${SET}']", "SET=value; a ${SET}"},
+        {"worker.args=[sh, -c, 'SETS=1; SET=${SET} a ${SET}; b SET=1 \"; SET=2; \"; c ${SET}']",
+         "SETS=1; SET=value a value; b SET=1 \"; SET=2; \"; c value"},
         {"worker.args=[exec, image, bash, --norc, -euo, pipefail, -c, --, $x]", "$x"},
         {"worker.args.0=5$ $1 $(a) $$SET ${NONE:-$$x} a$", "5$ $1 $(a) $SET $x a$"},
         {"worker.args.0=${DOLLAR}", "$RANK"}};
