@@ -239,7 +239,8 @@ bool spare_prepare(struct spare *s, unsigned ranks)
 static bool send_order(int fd, const struct launch *what, const char *variable,
                        const char *const *torchrun)
 {
-    char *text = NULL, **told = launch_variables_write(&what->tell);
+    char interface[INTERFACE_VARIABLE_BYTES], *text = NULL,
+                                              **told = launch_variables_write(&what->tell);
     size_t size = 0;
     FILE *f = open_memstream(&text, &size);
     CHECK(f != NULL);
@@ -254,6 +255,8 @@ static bool send_order(int fd, const struct launch *what, const char *variable,
         fprintf(f, "%s%c", *t, '\0');
     if (variable)
         fprintf(f, "%s%c", variable, '\0');
+    if (nccl_interface_variable(what, interface))
+        fprintf(f, "%s%c", interface, '\0');
     fputc('\0', f);
     CHECK(fclose(f) == 0);
     bool sent = send(fd, text, size, MSG_NOSIGNAL | MSG_DONTWAIT) == (ssize_t)size;

@@ -7,7 +7,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "launch/interface.h"
+#include "launch/launch.h"
 
 #define VARIABLE "NCCL_SOCKET_IFNAME"
 
@@ -23,14 +23,12 @@ static bool same_address(const struct sockaddr *a, const struct sockaddr *b)
                               &((const struct sockaddr_in6 *)(const void *)b)->sin6_addr);
 }
 
-bool nccl_interface_variable(const char *host_address, char out[INTERFACE_VARIABLE_BYTES])
+static bool variable_for(const char *host_address, char out[INTERFACE_VARIABLE_BYTES])
 {
     struct addrinfo hints = {.ai_socktype = SOCK_STREAM}, *addresses;
     struct ifaddrs *interfaces;
     char host[256];
     bool found = false;
-    if (getenv(VARIABLE))
-        return false;
     host_address += *host_address == '[';
     snprintf(host, sizeof host, "%.*s", (int)strcspn(host_address, "]"), host_address);
     if (getaddrinfo(host, NULL, &hints, &addresses) != 0)
@@ -45,4 +43,18 @@ bool nccl_interface_variable(const char *host_address, char out[INTERFACE_VARIAB
     }
     freeaddrinfo(addresses);
     return found;
+}
+
+bool nccl_interface_variable(const struct launch *what, char out[INTERFACE_VARIABLE_BYTES])
+{
+    const struct launch_variables *v = &what->tell;
+    if (!v->host_index.set || getenv(VARIABLE))
+        return false;
+    for (const char *const *t = what->env; t && *t; t++)
+        if (strncmp(*t, VARIABLE "=", sizeof VARIABLE) == 0)
+            return false;
+    const char *address = v->host_address ? v->host_address : launch_variables_read().host_address;
+    if (v->host_index.value < 0) /* the site's only node */
+        address = STORE_LOOPBACK;
+    return address && variable_for(address, out);
 }

@@ -122,6 +122,13 @@ char *launch_settings(const struct job_spec *spec);
 int worker_command(const struct job_worker *w, struct worker_command *out, struct err *err);
 void worker_command_free(struct worker_command *c);
 
+/* ---- the network that NCCL should use (interface.c) ---- */
+#define INTERFACE_VARIABLE_BYTES 64
+/* "NCCL_SOCKET_IFNAME==eth1", for the interface that has the address of a rank's node. False: this
+ * is no rank, the variable is set already, or no interface has the address, as behind address
+ * translation. */
+bool nccl_interface_variable(const struct launch *what, char out[INTERFACE_VARIABLE_BYTES]);
+
 /* ---- a script with its own loop: a site is one torchrun job (torchrun.c, store.c) ---- */
 #define STORE_LOOPBACK "127.0.0.1"
 struct store_address { /* MASTER_ADDR, MASTER_PORT */

@@ -11,7 +11,6 @@
 
 #include "base/log.h"
 #include "base/process.h"
-#include "launch/interface.h"
 #include "launch/launch.h"
 
 /* argv[0] and what->argv; malloc. */
@@ -44,12 +43,8 @@ static char **whole_env(const struct launch *what, char ***told,
         more[n++] = *t;
     for (const char *const *t = what->env; t && *t; t++)
         more[n++] = *t;
-    const struct launch_variables *v = &what->tell;
-    const char *address = v->host_address ? v->host_address : launch_variables_read().host_address;
-    if (v->host_index.set && v->host_index.value < 0) /* the site's only node */
-        address = STORE_LOOPBACK;
-    if (v->host_index.set && address && nccl_interface_variable(address, interface))
-        more[n++] = interface; /* last, so that worker.env overrides it */
+    if (nccl_interface_variable(what, interface))
+        more[n++] = interface;
     char **env = environment_for(what->kind, more);
     free(more);
     return env;
