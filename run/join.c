@@ -563,7 +563,7 @@ int joining_visit(const struct join_request *q, bool second, bool *interrupted)
     join_leader_tell_seals(j.run.run.job, j.site);
     int code = rc < 0 ? err_print(q->verb, &err) : tell_end(&j);
     *interrupted = signals > 0 || slurm_run_signalled(j.slurm);
-    const bool lags = j.uploads.lags && agent_is(&j, "ending") && !*interrupted;
+    const int lag = agent_is(&j, "ending") && !*interrupted ? j.uploads.lag : 0;
     code = joining_end_slurm(&j, code);
-    return code == 0 && lags ? err_exit_code(ERR_TEMPORARY) : code;
+    return code == 0 ? err_exit_code(lag) : code;
 }

@@ -468,16 +468,16 @@ static int run_versions(struct supervisor *s, const struct run_request *first)
 
 /* A scheduler deletes the machine after code 0, and with it perhaps the only copy. The next start
  * of a requeued job catches up by itself. */
-static bool has_uploaded(const struct supervisor *s)
+static int lag_of_uploads(const struct supervisor *s)
 {
     char second[PATH_MAX];
     const bool may_retry = !s->loop || s->goes_on;
     if (slurm_notes_queued_job(s->dir_name))
-        return true;
-    if (!may_retry && s->uploads.lags)
-        return false;
-    return uploads_are_complete(s->dir_name, may_retry) &&
-           (!recovery_find(s->dir_name, second) || uploads_are_complete(second, !s->loop));
+        return 0;
+    if (!may_retry && s->uploads.lag)
+        return s->uploads.lag;
+    TRY(uploads_lag(s->dir_name, may_retry));
+    return recovery_find(s->dir_name, second) ? uploads_lag(second, !s->loop) : 0;
 }
 
 int run_start(const struct run_request *q)
@@ -504,8 +504,8 @@ int run_start(const struct run_request *q)
         code = run_second(s->dir_name, &s->job, q);
     else
         job_fini(&s->job);
-    if (code == 0 && is_last && uploads && !has_uploaded(s))
-        code = err_exit_code(ERR_TEMPORARY);
+    if (code == 0 && is_last && uploads)
+        code = err_exit_code(lag_of_uploads(s));
     free(s);
     return code;
 }

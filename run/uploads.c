@@ -87,6 +87,7 @@ static unsigned reap(struct uploads *u)
         if (to->pid && process_look(to->pid, &end) != PROCESS_RUNS) {
             to->pid = 0;
             to->done = end.code == 0;
+            to->exit_code = end.code;
             if (!to->done)
                 note_failure(u, i, "the uploader has died");
         }
@@ -202,6 +203,14 @@ static void tell_lag(const char *address, const char *dir)
                   address, SHELL_WORD(dir));
 }
 
+/* Adds a failed upload to a result of uploads_lag. One that may pass justifies another start. */
+static int with_failure(int lag, int exit_code)
+{
+    const bool lasts =
+        exit_code >= err_exit_code(ERR_USAGE) && exit_code <= err_exit_code(ERR_CONFLICT);
+    return lasts && lag != ERR_TEMPORARY ? ERR_JOB : ERR_TEMPORARY;
+}
+
 void uploads_close(struct uploads *u)
 {
     struct process_end end;
@@ -213,7 +222,7 @@ void uploads_close(struct uploads *u)
             process_wait(u->to[i].pid, &end);
         if (u->to[i].done)
             continue;
-        u->lags = true;
+        u->lag = with_failure(u->lag, u->to[i].pid ? 0 : u->to[i].exit_code);
         note_failure(u, i, "the last upload was interrupted");
         tell_lag(u->to[i].address, u->dir);
     }
@@ -242,7 +251,8 @@ static int upload_again(const char *dir, unsigned store, struct err *err)
     struct job job = {0};
     uint64_t steps = 0;
     int lock = -1;
-    TRY(rundirs_hold(dir, &lock, err)); /* a run's copies have one writer */
+    if (rundirs_hold(dir, &lock, err) < 0) /* a run's copies have one writer */
+        return ERR_TEMPORARY;
     (void)snprintf(path, sizeof path, "%s/spec.yaml", dir);
     int rc = job_load(&job, path, NULL, 0, false, err);
     if (rc == 0 && store < job.spec.checkpoint_to_count)
@@ -253,20 +263,22 @@ static int upload_again(const char *dir, unsigned store, struct err *err)
     return rc;
 }
 
-bool uploads_are_complete(const char *dir, bool may_retry)
+int uploads_lag(const char *dir, bool may_retry)
 {
-    bool are_complete = true;
+    int lag = 0;
     for (unsigned i = 0; i < CHECKPOINT_STORES_MAX; i++) {
         struct store_status status;
         struct err why = ERR_INIT;
-        if (!store_status_read(dir, i, &status) || !*status.error ||
-            (may_retry && upload_again(dir, i, &why) == 0))
+        if (!store_status_read(dir, i, &status) || !*status.error)
             continue;
-        are_complete = false;
+        const int rc = may_retry ? upload_again(dir, i, &why) : ERR_TEMPORARY;
+        if (rc == 0)
+            continue;
+        lag = with_failure(lag, err_exit_code(rc));
         if (may_retry) {
             (void)fprintf(stderr, "viaduct run: %s\n", why.text);
             tell_lag(status.address, dir);
         }
     }
-    return are_complete;
+    return lag;
 }

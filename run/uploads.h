@@ -9,12 +9,13 @@
 struct uploads { /* zeroed: none */
     const char *dir;
     unsigned count;
-    bool lags; /* after uploads_close: a store may lack the last checkpoint */
+    int lag; /* after uploads_close: as the result of uploads_lag */
     struct upload {
         char address[STORE_ADDRESS_BYTES];
         pid_t pid;
         uint64_t restart_ms;
         bool done;
+        int exit_code; /* of its last uploader */
     } to[CHECKPOINT_STORES_MAX];
     pid_t restorer; /* answers `request`; 0: none */
     char request[PATH_MAX];
@@ -33,8 +34,9 @@ int uploads_finish(struct uploads *u, struct opened_run *run, bool hurry, bool w
 void uploads_close(struct uploads *u);
 /* Closes without a warning if the folder has no checkpoint. */
 void uploads_close_if_empty(struct uploads *u);
-/* For a run that has ended. Whether no store's last upload has failed.
- * may_retry: such an upload is first tried again. */
-bool uploads_are_complete(const char *dir, bool may_retry);
+/* For a run that has ended. Returns 0 if no store's last upload has failed. Else ERR_TEMPORARY if
+ * a later start may catch up, or ERR_JOB if only the user can help, so that no scheduler restarts
+ * the run. may_retry: such an upload is first tried again. */
+int uploads_lag(const char *dir, bool may_retry);
 
 #endif

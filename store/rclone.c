@@ -208,8 +208,10 @@ static int verdict(struct child *c, struct process_end end, struct err *err)
     text_shorten(cause, sizeof cause, whole);
     if (refuses_credentials(whole))
         return err_set(err, ERR_DENIED, "the store refuses the credentials: %s", cause);
-    bool unknown_remote = strstr(whole, "didn't find section in config file") != NULL;
-    return err_set(err, unknown_remote ? ERR_USAGE : ERR_TEMPORARY, "%s", cause);
+    const bool is_unknown = strstr(whole, "didn't find section in config file") ||
+                            strstr(whole, "NoSuchBucket") || strstr(whole, "ContainerNotFound") ||
+                            strstr(whole, "specified bucket does not exist");
+    return err_set(err, is_unknown ? ERR_USAGE : ERR_TEMPORARY, "%s", cause);
 }
 
 int rclone_run(struct rclone_call *call, struct err *err)
