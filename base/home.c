@@ -193,7 +193,7 @@ static void look_into(struct nearby *n, const char *folder)
 /* The copy /b/runs/first of a run that names /a/p.py may come from /a/first or /a/runs. */
 static void look_above(struct nearby *n, char *path)
 {
-    char runs[PATH_BYTES];
+    char runs[PATH_BYTES + sizeof "/runs"];
     for (char *slash = strchr(path, '\0'); slash; slash = strrchr(path, '/')) {
         *slash = '\0';
         for (const char *end = n->real; (end = strchr(end, '/'));)
