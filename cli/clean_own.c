@@ -71,8 +71,8 @@ static const struct {
      "set-aside|kubernetes|teacher|program-*.errors|before-resume|next|next-leader|node-" NUMBER
      ")",
      OWN_TREE},
-    {"state/@(agent|gang|node|trained)-*", OWN_FILE},
-    {"state/@(home|original)" DRAFT, OWN_FILE},
+    {"state/@(agent|gang|node|trained|written)-*", OWN_FILE},
+    {"state/@(home|modules|original)" DRAFT, OWN_FILE},
     {"state/@(" STATE_NAMES ")?(-+([!.]))?(.@(addr|age|json|lock|sha256|token))" DRAFT, OWN_FILE},
     {"?(script/).viaduct-@(code|received)", OWN_FILE},
     {"script", OWN_FOLDER},

@@ -156,7 +156,7 @@ def test_a_difference_at_the_start_stops_the_run_before_a_save(workspace):
                      {"data/x": "1"}, {"data/x": "2"})
     text = world.failed()
     assert "data/x differs between site a and site b" in text
-    assert "`worker: {local: [data/x]}`" in text
+    assert "`local: [data/x]` below `worker`" in text
     assert not list(workspace.glob("sites/*/saved"))
 
 

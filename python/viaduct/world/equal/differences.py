@@ -15,7 +15,7 @@ ARGUMENTS, LENGTHS = "arguments_differ", "data_differ"
 NOTHING, WATCH, LATER = "", "watch", "later"
 BEFORE_START = 1    # as the time of a write
 SHOWN_MAX = 3
-_REMEDY = "If that is on purpose, add `worker: {{local: [{}]}}` to the spec"
+_REMEDY = "If that is on purpose, add `local: [{}]` below `worker` in the spec"
 
 
 class Side(NamedTuple):

@@ -51,7 +51,9 @@ def own_modules() -> Modules:
     found: dict[str, Sequence[Any]] = {}
     room = MODULES_MAX
     for name, module in sys.modules.copy().items():
-        if not (path := file_of(module)).endswith(".py") or _NOT_OWN.search(path):
+        path = file_of(module)
+        # multiprocessing gives the script that second name.
+        if name == "__mp_main__" or not path.endswith(".py") or _NOT_OWN.search(path):
             continue
         with contextlib.suppress(OSError):
             real = os.path.realpath(path)

@@ -66,8 +66,8 @@ class Unread:
             return ""
         if self._size_bytes >= max(weight_count, 1):
             return ("the program trains without having opened its save, so it starts from the "
-                    "beginning, and would overwrite that save. Correct worker.resume_args; a shell "
-                    'script must pass them on with "$@"')
+                    "beginning, and would overwrite that save. Check that worker.resume_args "
+                    'make it load the save; a shell script must pass them on with "$@"')
         if self._elsewhere and self._elsewhere[1] >= max(weight_count, 1):
             return (f"the program has saved {self._elsewhere[0]}, but trains from the beginning, "
                     f"because checkpoint.folder is {self._root}. Name the folder in which the "
