@@ -91,9 +91,9 @@ static void test_a_bare_variable_is_refused(void **state)
 {
     (void)state;
     static const char *const cases[][3] = {
-        {"worker.env.LD_LIBRARY_PATH=/lib:$SET", "worker.env.LD_LIBRARY_PATH", "as in ${SET};"},
-        {"worker.env.API_KEY=$SET", "worker.env.API_KEY", "as in ${SET};"},
-        {"worker.env.PASSWORD=pa$sword123", "worker.env.PASSWORD", "as in ${NAME};"},
+        {"worker.env.LD_LIBRARY_PATH=/lib:$SET", "worker.env.LD_LIBRARY_PATH", "as in \"${SET}\";"},
+        {"worker.env.API_KEY=$SET", "worker.env.API_KEY", "as in \"${SET}\";"},
+        {"worker.env.PASSWORD=pa$sword123", "worker.env.PASSWORD", "as in \"${NAME}\";"},
         {"worker.args.0=--data=$_x/a", "worker.args[0]", "needs braces"},
         {"worker.args.0=--rank=$LOCAL_RANK", "worker.args[0]", "when a rank starts"},
         {"worker.args.0=${SET:-$SET}", "worker.args[0]", "a default cannot"},
