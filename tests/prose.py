@@ -11,7 +11,7 @@ import sys
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 WORDS_MAX = 30
-STRINGS = ["cli/verbs.c", "cli/verbs_models.c", "cli/subcommands.c", "cli/help.c", "jobs/keys.c", "jobs/check.c", "jobs/check_slurm.c",
+STRINGS = ["cli/verbs.c", "cli/verbs_models.c", "cli/subcommands.c", "cli/help.c", "jobs/keys.c", "jobs/keys_serve.h", "jobs/check.c", "jobs/check_slurm.c",
            "jobs/load.c"]
 # The home-made phrase, and what to write instead. Each is a regular expression.
 BANNED = {

@@ -109,7 +109,7 @@ PATCHES: dict[str, Patch] = {
         "only on request: succeeds if another site has done the same already",
         "world/test_folder_owner.py::test_each_node_removes_the_same_save")),
     "sys:exit": Patch("tells a caught error from the answer of a shell's condition",
-                      "world/test_stops.py::test_a_condition_of_the_first_start_may_use_pytorch"),
+                      "world/test_stops.py::test_a_condition_may_skip_the_training"),
     **dict.fromkeys(("torch:Future.then", "torch:Future.add_done_callback"), Patch(
         "a collective in a callback is matched by the call that it follows",
         "world/test_collectives.py::test_calls_in_callbacks_match_in_any_order")),

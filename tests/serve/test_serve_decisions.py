@@ -179,7 +179,7 @@ def test_yaml_keeps_every_value():
 
 
 def test_the_defaults_are_those_of_the_spec(root):
-    rows = re.findall(r'\{"serve\.(\w+)", ([^}]*)\}', (root / "jobs/keys.c").read_text())
+    rows = re.findall(r'\{"serve\.(\w+)", ([^}]*)\}', (root / "jobs/keys_serve.h").read_text())
     defaults = {key: str(value) for key, value in asdict(Settings()).items()}
     assert {key for key, _ in rows} == defaults.keys()
     told = {key: found[1] for key, row in rows if (found := re.search(r'fallback = "(\w+)"', row))}

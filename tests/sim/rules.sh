@@ -21,9 +21,11 @@ core_copies="CKLATE CKSAME CKHOLD CKOLDER CKROOM CKLAST CKFEW CKSTAYS CKSTART CK
 ckpt_core="PUBGEN PUBROOM PUBOWN PUBKNOWN KEEPASKED KEEPPARTS LOADEND LOADNEXT"
 core_deaths="PROGRESS SNAPSHOT CKDEATH NEWINST SAYFAIL JOINFREE"
 core_rules="CHAIN VIEWSYNC PROMOTE PLANFIRST BEHIND RAMEND ASLEEP REBEAT HEAD"
-core_own="OWNRETURNS OWNCOVER OWNMEETS OWNSTEPS OWNBASE OWNWAIT OWNSTAYS OWNGUEST OWNSLOW OWNFINITE GRACEUSUAL GRACEENDS"
+core_returns="OWNRETURNS"
+core_own="OWNCOVER OWNMEETS OWNSTEPS OWNBASE OWNWAIT OWNSTAYS OWNGUEST OWNSLOW OWNFINITE GRACEUSUAL GRACEENDS"
 core_own_end="OWNFAULTY OWNLAST OWNKEEP OWNLOG OWNAGAIN OWNCOPY OWNSAVE OWNREDO"
-core_hub="HUBGIVEN HUBKNOWS NEXTSTATE NEXTENDS NEXTLAST NEXTCOPY OWNHEARS NEWHEARS HUBTWICE HUBBEHIND DRAINHEARD"
+core_replace="NEXTSTATE NEXTENDS NEXTLAST NEXTCOPY"
+core_hub="HUBGIVEN HUBKNOWS OWNHEARS NEWHEARS HUBTWICE HUBBEHIND DRAINHEARD"
 rank="EPPULL GENPULL VOID STILL LEVEL LASTW NEWEST OVER AGAIN TURN BACK"
 declare -A known
 while read -r _ rule seed; do known[$rule]=$seed; done < <(grep -v '^#' tests/sim/seeds.txt)
@@ -53,7 +55,7 @@ for kind in lanes script hub takeover store quorum local; do
         fi
     done
 done
-for program in shard shard_copies host host_own core core_copies core_deaths core_rules core_own core_own_end core_hub ckpt_core rank; do
+for program in shard shard_copies host host_own core core_copies core_deaths core_rules core_own core_own_end core_returns core_hub core_replace ckpt_core rank; do
     said=$(unit_test "$program" "") && ! grep -q '^not ok' <<<"$said"
     ok $? "with all rules the unit test of $program finds nothing"
     for rule in ${!program}; do
@@ -70,7 +72,7 @@ for name in $(printf '%s\n' "${named[@]}" | uniq -d); do
     [[ " $shard $shard_copies $host " == *" $name "* && " $core $core_deaths $core_rules " == *" $name "* ]]
     ok $? "$name is taken out of each folder that has it"
 done
-mapfile -t tried < <(printf '%s\n' $lanes $script $hub $takeover $store $quorum $local $shard $shard_copies $host $host_own $core $core_copies $core_deaths $core_rules $core_own $core_own_end $core_hub $ckpt_core $rank | sort -u)
+mapfile -t tried < <(printf '%s\n' $lanes $script $hub $takeover $store $quorum $local $shard $shard_copies $host $host_own $core $core_copies $core_deaths $core_rules $core_own $core_own_end $core_returns $core_hub $core_replace $ckpt_core $rank | sort -u)
 [ "$(printf '%s\n' "${named[@]}" | uniq)" = "$(printf '%s\n' "${tried[@]}")" ]
 ok $? "every rule is taken out, ${#tried[@]} names in all"
 echo "1..$n"

@@ -26,7 +26,7 @@ $(eval $(call RULES_PROGRAM,sim,$(SIM_SRC),plan net base))
 $(foreach t,shard shard_copies,$(eval $(call RULES_PROGRAM,$t,tests/unit/ps/$t_test.c $(wildcard ps/shard*.c),net base)))
 $(eval $(call RULES_PROGRAM,host,tests/unit/ps/host_test.c ps/host.c,$(CLOSURE_ps)))
 $(eval $(call RULES_PROGRAM,host_own,tests/unit/ps/host_own_test.c $(wildcard ps/shard*.c),$(CLOSURE_ps)))
-$(foreach t,core core_copies core_deaths core_rules core_own core_own_end core_hub,$(eval $(call RULES_PROGRAM,$t,tests/unit/coordinator/$t_test.c $(SIM_CORE),plan net base)))
+$(foreach t,core core_copies core_deaths core_rules core_own core_own_end core_returns core_hub core_replace,$(eval $(call RULES_PROGRAM,$t,tests/unit/coordinator/$t_test.c $(SIM_CORE),plan net base)))
 $(eval $(call RULES_PROGRAM,ckpt_core,tests/unit/ckpt/core_test.c $(wildcard ckpt/core*.c),base))
 $(eval $(call RULES_PROGRAM,rank,tests/unit/client/core_test.c $(wildcard client/core*.c) client/offers.c,net base))
 

@@ -193,8 +193,9 @@ def test_a_script_may_limit_its_training_and_tolerate_other_failures(workspace, 
 @pytest.mark.parametrize(("lines", "is_condition"), [
     ("exit(1)", True), ("1 / 0", False), ("sys.modules['torch'] = sys; exit(1)", False),
     ("sys.exit('no data')", False),
+    pytest.param("try: 1 / 0\nexcept Exception: sys.exit(1)", False, marks=pytest.mark.full),
     ("import subprocess; exit(subprocess.call([sys.executable, '-c', '1 / 0']))", False)],
-    ids=["condition", "exception", "training", "message", "launcher"])
+    ids=["condition", "exception", "training", "message", "caught error", "launcher"])
 @pytest.mark.parametrize("after", ["", pytest.param("; python3 -c pass", marks=pytest.mark.full)])
 def test_a_condition_may_skip_the_training(workspace, lines, is_condition, after):
     (workspace / "asks.py").write_text(f"import sys\n{lines}\n")
