@@ -1,6 +1,7 @@
 #include "jobs/keys.h"
 
 #include "jobs/keys_rows.h"
+#include "jobs/keys_serve.h"
 #include "jobs/keys_torchrun.h"
 
 #define BIG 1e15
@@ -550,6 +551,6 @@ const struct key keys[] = {
     {"log.mask", KEY_VARIABLES, 0, 32,
      .doc = "regular expressions (PCRE2) by name; their matches are masked in logs and reports"},
 
-#include "jobs/keys_serve.h"
+    SERVE_KEYS,
     {.path = NULL},
 };

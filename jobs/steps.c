@@ -28,12 +28,13 @@ struct phases job_phases(const struct job_spec *s, uint64_t samples, struct pace
 double job_lr(const struct job_optim *o, uint64_t step, uint64_t total_steps)
 {
     double lr = o->lr, at = total_steps > 1 ? (double)step / (double)(total_steps - 1) : 0;
+    const uint64_t drops = o->schedule == SCHEDULE_STEP ? step / o->step_every : 0;
     if (o->schedule == SCHEDULE_LINEAR)
         lr = o->lr * (1 + (o->final - 1) * at);
     else if (o->schedule == SCHEDULE_COSINE)
         lr = o->lr * (o->final + (1 - o->final) * 0.5 * (1 + cos(3.14159265358979323846 * at)));
     else if (o->schedule == SCHEDULE_STEP)
-        lr = o->lr * pow(o->step_factor, (double)(step / o->step_every));
+        lr = o->lr * pow(o->step_factor, (double)drops);
     if (step < o->warmup) {
         double warm = o->lr * (double)(step + 1) / (double)o->warmup;
         lr = warm < lr ? warm : lr;
