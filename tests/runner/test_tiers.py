@@ -16,7 +16,7 @@ def tiers(root):
 def test_each_program_is_in_one_tier(tiers):
     programs = [program for _, program in tiers]
     assert len(programs) == len(set(programs))
-    assert ("test-ci", "tests/oracle/pytorch_binding.sh") in tiers
+    assert ("test-ci", "tests/oracle/parity.sh") in tiers
 
 
 def test_a_newcomer_sees_kills_in_all_three_modes(tiers):

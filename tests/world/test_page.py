@@ -39,7 +39,7 @@ def shows(chromium, part, pattern):
             seen.update(chromium.value(STATE) or {})
         except RuntimeError:        # it is between two versions
             return False
-        return re.search(pattern, seen.get(part, ""))
+        return re.search(pattern, str(seen.get(part, "")))
     harness.wait_for(has_words, every=0.2, story=lambda: str(seen))
     return seen
 
@@ -70,7 +70,8 @@ def test_an_open_page_follows_the_run(workspace, chromium):
     world.release(7)
     seen = shows(chromium, "lead", "Loss 1.500 .* step 13 of 20 Time left .* until about")
     assert seen["notices"] == "1 notice that no longer holds" and "1 restart" in seen["all"]
-    assert (seen["open"], seen["y"]) == (opened, 40) and "start 1: rank 1" in seen["output"]
+    assert seen["open"] == opened and "start 1: rank 1" in seen["output"]
+    shows(chromium, "y", "^40$")    # the browser scrolls back only after the page is ready
 
     world.release(13)
     assert [each.get("resolved") for each in world.ends(run)["notices"]] == [True]
