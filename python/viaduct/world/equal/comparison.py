@@ -47,6 +47,7 @@ class Comparison:
         self._later: dict[Item, float] = {}     # when to ask again
         self._rest_bytes, self._spent_s = 0, 0.0
         self._told: set[str] = set()
+        self._has_settled = False   # before that, another site may be about to read a file too
         self._written_elsewhere: set[str] = set()
 
     def _name(self, rank: int) -> str:
@@ -136,7 +137,8 @@ class Comparison:
             verdict = differences.of_read(own, other, self._disk.reads[path], not self._place.site)
             if verdict == WATCH:
                 self._watch(path)
-            elif verdict == LATER:
+            elif verdict == LATER or (verdict == INFORMATION and not self._has_settled
+                                      and own.kind == other.kind == INPUT):
                 self._later[item] = time.monotonic() + RETRY_S
             elif verdict:
                 found[verdict].append(Difference(names, [own, other][::order]))
@@ -262,6 +264,7 @@ class Comparison:
     def settle(self, is_end: bool) -> None:
         """Returns when the reads so far are compared, and never after a stop."""
         with self._lock:
+            self._has_settled = True
             self._take_news()
         self._flush()
         turns = itertools.count() if is_end else range(FILES_AT_FIRST_STEP // BATCH_FILES)
