@@ -103,6 +103,11 @@ def test_the_look_ahead_stays_below_listed_folders_and_shows_no_name(places, tmp
         DIGESTS.of_text(f"{tmp_path}/a/data/dogs"): [DIGESTS.of_text("1")]}
 
 
+def test_an_empty_entry_of_worker_local_leaves_nothing_out(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert Places(["train.py"], None, [""], {}).kind(str(tmp_path / "data/x")) == INPUT
+
+
 def test_a_digest_depends_on_the_key(tmp_path):
     write(tmp_path, {"small": "1", "large": "1" * (2 << 20)})
     for path in map(str, tmp_path.iterdir()):

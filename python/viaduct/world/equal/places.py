@@ -69,7 +69,7 @@ class Places:
         self._saves = set(_forms(saves) if saves else ())
         self.values = arguments.values(argv, os.path.exists)
         named = {**environ, **self.values}
-        self._left_out = self._saves.union(*map(_forms, local), *(
+        self._left_out = self._saves.union(*map(_forms, filter(None, local)), *(
             _forms(value) for name, value in named.items()
             if _NAMES_SECRET.search(name) and os.path.isfile(value)))
         self.path_values = {name for name, value in self.values.items() if self._is_path(value)}
