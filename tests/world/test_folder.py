@@ -203,6 +203,73 @@ def test_a_report_of_each_step_costs_no_save(make, name):
     assert run.start().step == 5 and run.files()[name] == b"[8]"
 
 
+@pytest.mark.parametrize("is_copied", [False, True])
+@pytest.mark.parametrize(("ranks", "disks"), [((2,), "a"), ((1, 1), "ab"), ((1, 1), "aa")])
+def test_a_restart_takes_each_list_back_to_its_save(make, ranks, disks, is_copied):
+    run, last = make(ranks, disks), len(ranks) - 1
+    run.start()
+    if not is_copied:
+        run.stop_copying()
+    run.write(0, "large.jsonl", b"header\n" * 200_000)
+    with run.open(0, "open.csv", "wb") as table:
+        for step in range(1, 8):
+            run.step(1)
+            run.write(last, "early.jsonl", b"%d\n" % step, "ab")    # rank 0 is still before it
+            run.step(0)
+            if step == 3:
+                run.write(0, "ckpt.pt", b"saved")
+            for name in "done", "large.jsonl", "events.out.tfevents.1":
+                run.write(0, name, b"%d\n" % step, "ab")
+            table.write(b"%d\n" % step)
+            if step == 5:
+                run.write(0, "late.jsonl", b"5\n", "ab")
+                run.write(0, "late.png", b"picture")
+    if is_copied:
+        run.await_copy(3)
+    saved, whole = b"1\n2\n3\n", b"1\n2\n3\n4\n5\n6\n7\n"
+    for _ in range(2):
+        assert run.start().step == 3
+        assert run.files() == {
+            "ckpt.pt": b"saved", "early.jsonl": saved, "done": saved, "open.csv": saved,
+            "large.jsonl": b"header\n" * 200_000 + saved, "events.out.tfevents.1": whole}
+        assert run.aside(0)["done"] == run.aside(last)["early.jsonl"] == whole
+
+
+def test_a_copy_leaves_out_the_later_lines_of_a_site_that_is_ahead(make):
+    run = make()
+    run.start()
+    run.step()
+    run.write(0, "all.jsonl", b"a1\n", "ab")
+    run.barrier()
+    run.step(1, times=2)
+    run.write(1, "all.jsonl", b"b3\n", "ab")
+    run.barrier()
+    run.step(0)
+    run.write(0, "all.jsonl", b"a2\n", "ab")
+    run.write(0, "ckpt.pt", b"saved")
+    run.barrier()
+    run.step(0)
+    run.start()
+    assert run.files()["all.jsonl"] == b"a1\na2\n"
+
+
+def test_a_late_copy_has_the_version_of_a_rewritten_log_at_its_save(make, monkeypatch):
+    monkeypatch.setattr("viaduct.world.folder.live.timeline.RECENT", 2)
+    run, may_copy, poll = make((1,)), threading.Event(), copier.Copier.poll
+    monkeypatch.setattr(copier.Copier, "poll", lambda self: may_copy.wait() and poll(self))
+    run.start()
+    for step in range(1, 12):
+        run.step()
+        run.write(0, "history.csv", b"%d\n" % step)
+        if step == 3:
+            run.write(0, "ckpt.pt", b"saved")
+    harness.wait_for(lambda: len(run.journals[0].rows("timeline")) < 6, 60, 0.01)
+    may_copy.set()
+    run.await_copy(3)
+    run.start()
+    assert run.files()["history.csv"] == b"3\n"
+
+
 def test_progress_may_be_all_that_a_program_saves(make):
     run = make((1,))
     run.start()

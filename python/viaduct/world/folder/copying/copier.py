@@ -66,8 +66,10 @@ class Copier:
             if found and found[0] > self._tried:
                 clocks = self._clocks(found)
                 self._shelf.save_steps |= markers.save_steps(self._replica.history, clocks)
+                newer = len(clocks) - 1 - self._replica.history.first_with_saves(clocks)
+                has_all_cuts = has_all_cuts and not newer
                 with contextlib.suppress(Ending):
-                    self._copy(found[0])
+                    self._copy(found[newer])
             self._count_uncopied()
             self._catch_up()
             if has_all_cuts:
@@ -147,9 +149,9 @@ class Copier:
             self._cause = cause
             self.on_uncopied(cause)
 
-    def own_logs(self) -> Listing:
-        """Returns the logs of this site's disk, as they are now."""
-        known, grown = self._keeper.logs() if self._keeper else ({}, {})
+    def own_logs(self, cut: int = cuts.LAST_MOMENT) -> Listing:
+        """Returns the logs of this site's disk, as they were at that cut."""
+        known, grown = self._keeper.logs(cut) if self._keeper else ({}, {})
         return {**known, **self._shelf.gatherer.offer(grown)}
 
     def _is_settled(self) -> bool:
@@ -186,7 +188,7 @@ class Copier:
 
         try:
             if self._shelf.copy_cut(self._journal, cut, without_logs(claims, self.logs),
-                                    Hooks(self.own_logs, staged, published)):
+                                    Hooks(lambda: self.own_logs(cut), staged, published)):
                 self._refusal = ""
             self._replica.shorten_journal()
             self._journal.end_hold()

@@ -6,11 +6,11 @@ state in any order, and versions that two sites have written side by side both r
 from __future__ import annotations
 
 import collections
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from . import entries, union
-from .entries import GONE, LOG, Entry, Listing, Malformed
+from .entries import DIR, FILE, GONE, LOG, Entry, Listing, Malformed
 from .union import Claims
 
 CLOCKS_KEPT = RENAMES_KEPT = 4096
@@ -46,6 +46,8 @@ class Batch(NamedTuple):
     growths: list[Growth]
     times: dict[str, int]       # of the folders in which names have changed
     small: list[bytes]          # the contents that travel with it
+    moment: int = 0             # of the first step that can follow it
+    ways: Mapping[str, int] = {}    # how the program has opened some of its files
 
     @property
     def number(self) -> int:
@@ -68,7 +70,7 @@ def covers(clock: Iterable[int], other: Iterable[int]) -> bool:
 def encode(batch: Batch) -> tuple[list[object], bytes]:
     parts = [*(growth.data for growth in batch.growths), *batch.small]
     return [batch.site, batch.clock, batch.puts, [growth[:-1] for growth in batch.growths],
-            batch.times, list(map(len, parts))], b"".join(parts)
+            batch.times, list(map(len, parts)), batch.moment, batch.ways], b"".join(parts)
 
 
 def _fields(row: object, *types: type) -> list[Any]:
@@ -82,16 +84,20 @@ def _are_counts(values: Iterable[object], least: int = 0) -> bool:
 
 
 def decode(value: object, data: bytes, site_count: int) -> Batch:
-    site, clock, puts, growths, times, sizes = _fields(value, int, list, list, list, dict, list)
-    if not (0 <= site < site_count == len(clock) and _are_counts([*clock, *sizes])
+    if isinstance(value, list) and len(value) == 6:     # from the journal of an earlier release
+        value = [*value, 0, {}]
+    site, clock, puts, growths, times, sizes, moment, ways = _fields(
+        value, int, list, list, list, dict, list, int, dict)
+    if not (0 <= site < site_count == len(clock) and _are_counts([*clock, *sizes, moment])
             and sum(sizes) == len(data) and len(growths) <= len(sizes)
+            and _are_counts(ways.values())
             and all(map(entries.is_path, times)) and _are_counts(times.values(), -1 << 63)):
         raise Malformed("a batch of changes is not valid")
     parts, offset = [], 0
     for size_bytes in sizes:
         parts.append(data[offset:offset + size_bytes])
         offset += size_bytes
-    batch = Batch(site, clock, [], [], times, parts[len(growths):])
+    batch = Batch(site, clock, [], [], times, parts[len(growths):], moment, ways)
     for row in puts:
         path, entry, replaces, source, is_state = _fields(row, str, list, list, str, bool)
         if not _are_counts(replaces) or (source and not entries.is_path(source)):
@@ -183,6 +189,19 @@ class History:
     def add(self, batch: Batch) -> None:
         if batch.puts and batch.number > self.ledger.clock[batch.site]:
             self.later[batch.site].append(batch)
+
+    def first_with_saves(self, clocks: Sequence[Sequence[int]]) -> int:
+        """Returns the index of the first clock that has the saves of the last one.
+
+        What the program has written after that clock would be ahead of its save.
+        """
+        puts = [(batch, put) for batches, number in zip(self.later, clocks[-1])
+                for batch in list(batches) if batch.number <= number
+                for put in batch.puts if put.entry.kind != DIR]
+        saves = entries.saves({put.path: put.entry._replace(kind=FILE) for _, put in puts})
+        needed = {(batch.site, batch.number) for batch, put in puts if put.path in saves}
+        return next((at for at, clock in enumerate(clocks) if needed and all(
+            number <= clock[site] for site, number in needed)), len(clocks) - 1)
 
     def advance(self, clock: Sequence[int]) -> Claims | None:
         """Returns the state after so many batches of each site. None: it is not known."""

@@ -21,6 +21,8 @@ _DIAGNOSTIC = re.compile(r"\.(log(\.\d+)?|err|lock|wandb)$|\.tfevents\.[^/]*$"
                          r"|(^|/)mlflow\.db[^/]*$")
 _LOG = re.compile(r"\.(out|csv|tsv|jsonl|ndjson)$|(^|/)(wandb|mlruns|swanlog|\.aim)/"
                   r"|(^|[/_.-])(logs?|stdout|stderr)([\d_-][^/.]*)?(\.txt)?$")
+_OF_TOOLS = re.compile(r"\.wandb$|\.tfevents\.[^/]*$|(^|/)(mlflow\.db[^/]*|slurm-[^/]*\.(out|err))$"
+                       r"|(^|/)(wandb|mlruns|swanlog|\.aim)/")
 _REWRITTEN = re.compile(r"\.(json|ya?ml|toml|(db|sqlite3?)(-\w+)?)$")
 _PULSE = re.compile(r"(progress|status|heartbeat|alive|timing|throughput)[^/]*$")
 _DESCRIPTION = re.compile(r"\.(ya?ml|toml|ini|cfg|md|html|py|sh|png|jpe?g|gif|svg|pdf|mp4|wav)$")
@@ -92,6 +94,12 @@ def is_diagnostic(path: str) -> bool:
 def is_log(path: str) -> bool:
     return is_diagnostic(path) or (not holds_state(path) and (
         bool(_LOG.search(path)) or rules.any_matches(path, given().logs)))
+
+
+def keeps_lines(path: str) -> bool:
+    """Such a log does not return to its save at a restart, because no training reads it."""
+    return is_diagnostic(path) or bool(_OF_TOOLS.search(path)) or rules.any_matches(
+        path, given().logs)
 
 
 def is_rewritten(path: str) -> bool:

@@ -29,7 +29,8 @@ APPEND_SLOTS, SITES_MAX = 1 << 16, 16
  EXCUSED_NS,        # when that last held
  EXPECTS_FILES,
  RECEIVES,          # how many large calls the site's first rank is receiving
- CLOCK) = range(11)     # the batches of each site that the folder shows
+ BEGUN,             # one more than the last moment at which a rank of the node has begun a step
+ CLOCK) = range(12)     # the batches of each site that the folder shows
 ORDERED = CLOCK + SITES_MAX     # those that a call has asked for
 WORDS_BYTES = 8 * (ORDERED + SITES_MAX)
 

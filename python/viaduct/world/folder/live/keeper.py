@@ -15,7 +15,8 @@ from ..exchange.journal import Journal
 from ..files import cached, disk, entries, names, union
 from ..files.entries import ABSENT, DIR, FILE, GONE, LINK, LOG, SOCKET, Entry, Listing
 from ..files.ledger import Batch
-from . import board, tails
+from ..saves import cuts
+from . import board, tails, timeline
 from .applying import Applier
 from .arrivals import IMPOSSIBLE, Arrival, Arrivals, are_possible
 from .changes import OPEN
@@ -26,6 +27,7 @@ from .observing import Look
 from .parts import Parts
 from .replica import Replica
 from .roles import Roles
+from .timeline import Logs, Timeline
 from .waits import Waits
 
 TICK_S = 0.5
@@ -58,6 +60,9 @@ class Keeper:
                 continue
             fingerprint = tails.fingerprint_of(journal.root / path, path, entry)
             mirror.set(path, Shown(entry, found, known=(0,), fingerprint=fingerprint))
+        mirror.changed.clear()
+        journal.append(timeline.FILE, ())
+        self._timeline, self._applied_moment = Timeline(journal, supply.catalog), 0
         self._applier, self._disputes = Applier(parts), Disputes(parts)
         self._waits = Waits(parts, nodes, link)
         self._lock, self._looks = threading.Condition(), 0
@@ -182,7 +187,9 @@ class Keeper:
         look = Look(self.parts, hints, max(step, self._steps()))
         self.parts.opened = {path for path, flags in hints.items()
                              if flags & OPEN and look.found[path].kind == FILE}
-        if batch := look.commit(self._nodes.own.written_again()):
+        batch = look.commit(self._nodes.own.written_again(), self._nodes.moment)
+        self._note_logs(self._nodes.moment, {path: look.found[path] for path in self.parts.opened})
+        if batch:
             self._note(batch)
             if state := {put.path: put.entry for put in batch.puts if put.is_state}:
                 self._state = batch.number
@@ -192,6 +199,22 @@ class Keeper:
             self._notice("folder_unwatched", (
                 "each step must read all names in checkpoint.folder, because the kernel grants no "
                 "more watches. Raise fs.inotify.max_user_watches and max_user_instances"))
+
+    def _note_logs(self, moment: int, opened: Listing) -> None:
+        """opened: files that may have more than the other sites have got."""
+        def goes_back(path: str) -> bool:
+            return self.parts.roles.is_log(path) and not names.keeps_lines(path)
+
+        mirror = self._mirror
+        now = {path: mirror.get(path) for path in filter(goes_back, mirror.changed)}
+        for path in filter(goes_back, opened):
+            if (found := opened[path]).stamp != (shown := mirror.get(path)).found.stamp:
+                fingerprint = tails.fingerprint(self._journal.root / path, found.size_bytes)
+                now[path] = Shown(shown.entry._replace(kind=LOG), found, has_grown=True,
+                                  fingerprint=fingerprint)
+        self._timeline.note(moment, ((path, mirror.changed.get(path, mirror.get(path)), shown)
+                                     for path, shown in now.items()))
+        mirror.changed.clear()
 
     def _note(self, batch: Batch) -> None:
         self._disputes.note(put.path for put in batch.puts)
@@ -253,6 +276,8 @@ class Keeper:
         for batch in self._replica.due(lambda _, batch: id(batch) in due):
             self._journal.claim(None, (put.path for put in batch.puts if put.entry.has_bytes))
             self._applier.apply(batch)
+            self._note_logs(batch.moment, {})
+            self._applied_moment = max(self._applied_moment, batch.moment)
             self._note(batch)
         if not due and not self._applier.deferred:
             return
@@ -261,6 +286,7 @@ class Keeper:
             if not (deferred := set(self._applier.deferred)):
                 return
             self._applier.retry()
+            self._note_logs(self._applied_moment, {})
             if deferred == self._applier.deferred <= self.parts.opened:
                 return
         self._look()
@@ -310,6 +336,7 @@ class Keeper:
                 self._disputes.judge()
                 self._tell_differences()
                 self.parts.arrivals.tidy()
+                self._timeline.keep(self._replica.save_moments)
 
     def _fill(self) -> None:
         """Replaces the placeholders whose contents have arrived, first those with a reader."""
@@ -361,10 +388,11 @@ class Keeper:
         return {path: shown.entry for path, shown in dict(self._mirror.paths).items()
                 if shown.entry.kind == LINK}
 
-    def logs(self) -> tuple[Listing, Listing]:
-        """Returns the logs whose contents all sites know, and the others as the disk has them."""
+    def logs(self, cut: int) -> Logs:
+        """Returns the logs as they were at the cut to which the history has advanced."""
         with self._turn():
             self._apply(lambda *_: True)
+            changes = self._timeline.until(cut)
         known, grown, shown = {}, {}, dict(self._mirror.paths)
         for path in filter(self.parts.roles.is_log, {*shown, *self.parts.opened}):
             each = shown.get(path, Shown())
@@ -374,7 +402,8 @@ class Keeper:
             elif (found := disk.look(self._journal.root, path, self._journal.is_shared)).has_bytes:
                 grown[path] = found._replace(kind=LOG, version=each.entry.version,
                                              step=each.entry.step)
-        return known, grown
+        now, claims = Logs(known, grown), self._replica.history.ledger.claims
+        return now if cut >= cuts.LAST_MOMENT else self._timeline.at(cut, changes, claims, now)
 
     # ---- the end ----
     def last_look(self) -> None:

@@ -39,6 +39,7 @@ class Mirror:
     def __init__(self) -> None:
         self.paths: dict[str, Shown] = {}
         self.unsent: list[Growth] = []      # own lines that lie before another site's
+        self.changed: dict[str, Shown] = {}     # as they were before, until the keeper clears it
         self._children: dict[str, set[str]] = {}
         self._names: dict[int, tuple[str, ...]] = {}
         self._showing: dict[int, tuple[str, ...]] = {}
@@ -59,6 +60,7 @@ class Mirror:
 
     def set(self, path: str, shown: Shown) -> None:
         before = self.get(path)
+        self.changed.setdefault(path, before)
         _unlist(self._names, before.found.inode, path)
         _unlist(self._showing, before.entry.inode, path)
         if shown.entry.has_bytes and shown.entry.inode:

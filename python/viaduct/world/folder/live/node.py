@@ -91,10 +91,11 @@ class Node:
         with self._lock:
             self.words[board.IS_DIRTY] = 1
             hints = self._changes.take(folders, asked)
+            moment = self.words[board.BEGUN]
             self._is_unanswered = self._is_unanswered or bool(hints)
             self._read()
         hints.update({path: hints[path] | APPENDED for path in filter(self._is_appended, hints)})
-        self._wires.send([keeper], TO_KEEPER, "hints", hints, self._changes.is_blind)
+        self._wires.send([keeper], TO_KEEPER, "hints", hints, self._changes.is_blind, moment)
 
     def _show(self, _keeper: int, words: list[tuple[int, int]], ends_look: bool) -> None:
         for index, value in words:

@@ -15,11 +15,12 @@ class Nodes:
         """ranks: those whose parents watch a node."""
         self._wires, self.ranks, self.own = wires, ranks, own
         self._reported, self._showing = threading.Condition(), threading.Lock()
-        self._reports: dict[int, tuple[Hints, bool]] = {}
+        self._reports: dict[int, tuple[Hints, bool, int]] = {}
         self._unanswered: set[int] = set()
         self._words: dict[int, int] = {}
         self._relisted: set[str] = set()    # while the nodes were refreshing them
         self.is_blind = False
+        self.moment = 0     # of the last hints; see timeline.py
 
     def serve(self, handlers: Mapping[str, Callable[..., str | None]]) -> None:
         """Each request gets a thread of its own."""
@@ -31,9 +32,9 @@ class Nodes:
             self._wires.spawn(answer, *arguments)
         self._wires.listen(TO_KEEPER, {"hints": self._hear, "request": request})
 
-    def _hear(self, node: int, hints: Hints, is_blind: bool) -> None:
+    def _hear(self, node: int, hints: Hints, is_blind: bool, moment: int) -> None:
         with self._reported:
-            self._reports[node] = hints, is_blind
+            self._reports[node] = hints, is_blind, moment
             self._reported.notify_all()
 
     def hints(self, folders: Collection[str], asked: Collection[str]) -> Hints:
@@ -43,24 +44,27 @@ class Nodes:
         """
         found: Hints = {}
         folders, self._relisted = {*folders, *self._relisted}, set()
-        told = set(folders)
+        told, moments = set(folders), []
         while True:
             self._reports = {}
             self._wires.send(self.ranks, TO_NODE, "report", list(folders), list(asked))
             self._wires.wait(self._reported, lambda: len(self._reports) == len(self.ranks))
             found = {path: flags & ~OPEN for path, flags in found.items()}  # each report has all
-            for node, (hints, is_blind) in self._reports.items():
+            for node, (hints, is_blind, moment) in self._reports.items():
+                # A node that has written nothing may be a step ahead.
+                moments.append((any(flags & WRITTEN for flags in hints.values()), moment))
                 self.is_blind = self.is_blind or is_blind
                 self._unanswered.update([node] * bool(hints))
                 for path, flags in hints.items():
                     found[path] = found.get(path, 0) | flags
                     self._relisted.update([path] * bool(flags & RELISTED and path in told))
-            for hints, _ in self._reports.values():     # one node's close ends no other's writing
+            for hints, *_ in self._reports.values():    # one node's close ends no other's writing
                 found.update({path: found[path] & ~CLOSED for path, flags in hints.items()
                               if flags & (OPEN | WRITTEN | CLOSED) == OPEN | WRITTEN})
             folders = {path for path, flags in found.items() if flags & (FOLDER | RELISTED)} - told
             told.update(folders)
             if not folders or len(self.ranks) == 1:
+                self.moment = max(moments)[1]
                 return found
 
     def show(self, words: Mapping[int, int], ends_look: bool = False) -> None:

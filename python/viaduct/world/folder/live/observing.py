@@ -166,9 +166,13 @@ class Look:
     def _fits(self, size_bytes: int) -> bool:
         return self._is_alone or self._lines_bytes + size_bytes <= LINES_BYTES
 
+    def _is_unread(self, path: str) -> bool:
+        """No site needs the lines of such a log, and a copy reads them from the disk."""
+        return self._is_alone and names.keeps_lines(path)
+
     def _has_grown(self, path: str, now: Entry, old: Shown, flags: int) -> bool:
         more_bytes = now.size_bytes - old.found.size_bytes
-        if self._is_alone:      # nobody needs the lines, and a copy reads them from the disk
+        if self._is_unread(path):
             return old.entry.kind == LOG
         return bool(
             (flags & (APPENDED | OPEN) or old.was_open or (old.is_appended and more_bytes))
@@ -178,9 +182,10 @@ class Look:
             and tails.fingerprint(self._root / path, old.found.size_bytes) == old.fingerprint)
 
     def _grow(self, path: str, now: Entry, old: Shown, flags: int) -> Shown:
-        if self._is_alone:
-            return old._replace(has_grown=True, fingerprint="")
         full, offset = self._root / path, old.found.size_bytes
+        if self._is_alone:
+            return old._replace(has_grown=True, is_appended=bool(flags & APPENDED), fingerprint=(
+                "" if self._is_unread(path) else tails.fingerprint(full, now.size_bytes)))
         data = b"".join(disk.read(full, Entry(LOG), offset, now.size_bytes - offset))
         self._lines_bytes += len(data)
         # A rank may have appended just after its node's report.
@@ -194,7 +199,8 @@ class Look:
         has_old_lines = now.kind == LOG and 0 < had_bytes <= now.size_bytes and (
             old.fingerprint in ("", tails.fingerprint(full, had_bytes)))
         is_growing = flags & (APPENDED | OPEN) and self._fits(now.size_bytes) and not has_old_lines
-        if now.kind == LOG and len(self._names[now.inode]) == 1 and (self._is_alone or is_growing):
+        if now.kind == LOG and len(self._names[now.inode]) == 1 and (
+                is_growing or self._is_unread(path)):
             # It begins empty, so that sites which begin it side by side have the same file.
             return self._grow(path, now, self._inline(now, b""), flags)
         if now.size_bytes <= min(SMALL_BYTES, SMALL_FILES_BYTES - self._small_bytes):
@@ -249,7 +255,7 @@ class Look:
             entry=entry, tag=own, known=(*rivals, own))
         return Put(path, entry, [tag for tag in known if tag not in rivals], source, is_state)
 
-    def commit(self, written_again: Collection[str]) -> Batch | None:
+    def commit(self, written_again: Collection[str], moment: int) -> Batch | None:
         """Publishes the changes, except those of files whose writer has begun again."""
         replica, moved = self._parts.replica, self._moved_folders()
         clock = list(replica.ledger.clock)
@@ -279,6 +285,7 @@ class Look:
         times = {path: self.found[path].mtime_ns for put in puts
                  for path in (put.path, entries.parent_of(put.path))
                  if self.found[path].kind == DIR}
-        batch = Batch(replica.site, clock, puts, growths, times, list(self._small.values()))
+        batch = Batch(replica.site, clock, puts, growths, times, list(self._small.values()),
+                      moment)
         replica.publish(batch, self._lent)
         return batch

@@ -11,11 +11,12 @@ from ..contents.catalog import FOLDER, keys_of
 from ..contents.staging import News
 from ..contents.supply import Supply
 from ..exchange.journal import BATCHES, CONTENTS, Journal
-from ..files import ledger
+from ..files import entries, ledger
 from ..files.entries import Key, Listing
 from ..files.ledger import Batch, History, Ledger
 
 KEY = b"folder-batches"
+SAVES_KEPT = 4
 JOURNAL_PUTS_MIN = 10_000   # then the journal gets the ledger in place of its batches
 
 
@@ -34,6 +35,7 @@ class Replica:
             collections.deque() for _ in range(count)]
         self._writing, self._written_puts = threading.Lock(), 0
         self._lost: set[Key] = set()
+        self.save_moments: list[int] = []       # the last few, of all sites
         supply.catalog.need(keys_of(base.values()), FOLDER, 1)
         journal.replace(BATCHES, [self.ledger.dump()])
         journal.append(CONTENTS, [(key, pieces) for key in keys_of(base.values())
@@ -70,6 +72,8 @@ class Replica:
 
     def _hold(self, batch: Batch) -> None:
         self._supply.catalog.need(keys_of(put.entry for put in batch.puts), FOLDER, 1)
+        if entries.saves({put.path: put.entry for put in batch.puts if put.is_state}):
+            self.save_moments = sorted({*self.save_moments, batch.moment})[-SAVES_KEPT:]
 
     def _receive(self, _peer: int, value: object, data: bytes = b"") -> None:
         batch = ledger.decode(value, data, len(self.received))

@@ -33,10 +33,15 @@ def fingerprint(path: Path, size_bytes: int) -> str:
     return disk.sha256_of([read(path, 0, head_bytes), read(path, tail_at, size_bytes - tail_at)])
 
 
+def of_content(entry: Entry) -> str:
+    """Returns the fingerprint of a small file, which is its hash."""
+    return entry.content if entry.has_bytes and entry.size_bytes <= SAMPLE_BYTES else ""
+
+
 def fingerprint_of(file_path: Path, name: str, entry: Entry) -> str:
     """Returns the fingerprint of a file with that entry, if it may become a log."""
-    if entry.has_bytes and entry.content and entry.size_bytes <= SAMPLE_BYTES:
-        return entry.content
+    if known := of_content(entry):
+        return known
     may_be_log = entry.kind == LOG or (
         entry.size_bytes > SAMPLE_BYTES and not names.holds_state(name) and is_text(file_path))
     return fingerprint(file_path, entry.size_bytes) if may_be_log else ""

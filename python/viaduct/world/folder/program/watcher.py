@@ -80,6 +80,7 @@ class Watcher:
             self._flushed_s = now_s
         if is_new and state:
             self._obey_hold(now_s)
+        words[board.BEGUN] = max(words[board.BEGUN], self._moment + 1)
 
     def _obey_hold(self, now_s: float) -> None:
         """Pauses the rank during a hold, for a limited time.

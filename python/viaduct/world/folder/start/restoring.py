@@ -25,7 +25,6 @@ from ..files.entries import ABSENT, DIR, LOG, ROOT, Key, Listing
 from ..files.placing import INCOMING, Aside
 from ..files.stored import Copy
 from ..live import writers
-from . import levelling
 
 
 def key_of(label: Any) -> tuple[int, int, int]:
@@ -161,27 +160,6 @@ def _take_origin(shelf: Shelf, sites: Sites) -> None:
         shelf.spread({**shelf.label(label["step"]), "rates": label.get("rates", {})}, held)
 
 
-def _log_stays(root: Path, path: str, entry: entries.Entry, copy: Copy | None) -> bool:
-    """A log that the program rewrites, and reads at a resume, may be half written."""
-    if not copy or not (copied := copy.entries.get(path)):
-        return not path.endswith(".json") or disk.whole_json(root, path) is not None
-    if not copied.has_bytes:
-        return False
-    if entry.size_bytes < copied.size_bytes:    # each start of the program may begin it anew
-        return names.is_diagnostic(path) and not _is_behind(root, path, entry, copy)
-    return (names.is_diagnostic(path) or disk.begins_with(root / path, copy.pieces(copied.content))
-            or levelling.has_all_lines(disk.read(root / path, entry), copy.read(copied.content),
-                                       entry.size_bytes))
-
-
-def _is_behind(root: Path, path: str, entry: entries.Entry, copy: Copy | None) -> bool:
-    """Whether the copy's log has all lines of this one, which has not got the last ones yet."""
-    if not copy or not (copied := copy.entries.get(path, ABSENT)).has_bytes:
-        return False
-    return entry.size_bytes <= copied.size_bytes and levelling.has_all_lines(
-        copy.read(copied.content), disk.read(root / path, entry), copied.size_bytes)
-
-
 def drop_outdated(root: Path, outdated: Listing, wanted: Listing) -> None:
     """Deletes the saves that the program has deleted or replaced while this site was away."""
     found = disk.scan(root) if outdated else {}
@@ -200,23 +178,23 @@ def reset(root: Path, copy: Copy | None, wanted: Listing, logs: set[str], aside:
           of_others: Callable[[], set[str]], deferred: Collection[Key] = ()) -> Listing:
     """Gives the folder the wanted files of the copy, and no others. Returns its listing.
 
-    Logs keep their later lines. of_others: gives the paths of other runs, which stay.
+    Some logs keep their later lines. of_others: gives the paths of other runs, which stay.
     deferred: contents whose files are only listed, because the keeper gives them placeholders.
     """
     for left in root.glob(INCOMING + "*"):
         shutil.rmtree(left, ignore_errors=True)
     found = disk.scan(root, logs, True)
     spared = {each for path in of_others() for each in (path, *entries.ancestors(path))}
+    found_logs = {path for path, entry in found.items() if entry.kind == LOG}
+    staying = {*writers.open_files(root, found_logs)}       # such as the output of a Slurm job
     # A program that starts from the beginning may refuse to run beside its earlier log.
-    stale = set() if entries.saves(wanted) else {
-        path for path, entry in found.items() if entry.kind == LOG and path not in wanted}
-    stale -= writers.open_files(root, stale).keys()     # such as the output of a Slurm job
+    has_saves = bool(entries.saves(wanted))
+    staying.update(path for path in found_logs if names.keeps_lines(path)
+                   and (wanted[path].has_bytes if path in wanted else has_saves))
     with_logs, with_state = (
-        {folder for path, entry in found.items() if test(path, entry)
-         for folder in entries.ancestors(path)}
-        for test in (lambda path, entry: entry.kind == LOG and path not in stale,
-                     lambda path, entry: entry.kind == entries.FILE
-                     and not names.is_description(path)))
+        {folder for path in paths for folder in entries.ancestors(path)}
+        for paths in (staying, [path for path, entry in found.items()
+                                if entry.kind == entries.FILE and not names.is_description(path)]))
     # In the working folder, the user may have mended the program before a resume.
     sources = {path for path, entry in found.items() if entry.has_bytes and names.is_source(path)
                and not wanted.get(path, ABSENT).step} if Path.cwd().is_relative_to(root) else set()
@@ -225,10 +203,8 @@ def reset(root: Path, copy: Copy | None, wanted: Listing, logs: set[str], aside:
         other = wanted.get(path, ABSENT)
         if path == ROOT or entries.parent_of(path) not in kept:
             continue
-        if path in spared:
+        if path in spared or path in staying:
             stays = True
-        elif entry.kind == LOG:
-            stays = path not in stale and _log_stays(root, path, entry, copy)
         elif entry.kind == DIR and other is ABSENT:
             stays = (path in with_logs and path not in with_state and not names.holds_state(path)
                      ) or names.holds_local(path)
@@ -241,7 +217,7 @@ def reset(root: Path, copy: Copy | None, wanted: Listing, logs: set[str], aside:
             sources.discard(path)
         if stays or path in sources:
             kept.add(path)
-        elif entry.kind != LOG or not _is_behind(root, path, entry, copy):
+        else:
             aside.take(path)
     coming = {path: entry for path, entry in wanted.items()
               if entry.has_bytes and entry.content in deferred and path not in kept}

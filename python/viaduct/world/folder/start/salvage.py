@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from typing import Any
 
 from ..contents.catalog import decode_pieces
@@ -13,6 +14,7 @@ from ..files import disk, ledger
 from ..files.entries import LOG, Listing
 from ..files.ledger import History, Ledger
 from ..files.union import Claims, Conflict
+from ..live import timeline
 from ..saves import cuts, markers
 from .restoring import boot
 
@@ -40,6 +42,17 @@ def _find_contents(supply: Supply, earlier: Journal, claims: Claims, found: List
             supply.stager.lend(earlier.root / path, lent, inode=key)
 
 
+def _logs(shelf: Shelf, earlier: Journal, cut: int, claims: Claims, found: Listing) -> Listing:
+    supply = shelf.gatherer.supply
+    if earlier.start.disks[supply.sites.own] != supply.sites.own:
+        return {}
+    logs = timeline.Logs({}, {path: entry for path, entry in found.items() if entry.kind == LOG})
+    if (earlier.folder / timeline.FILE).exists():       # an earlier release has kept none
+        changes = timeline.Timeline(earlier, supply.catalog)
+        logs = changes.at(cut, changes.until(cut), claims, logs)
+    return {**logs.known, **shelf.gatherer.offer(logs.found)}
+
+
 def salvage(shelf: Shelf, earlier: Journal | None, logs: set[str]) -> None:
     """Does so if all sites of that start still have their files. Collective."""
     supply, label = shelf.gatherer.supply, shelf.newest.label if shelf.newest else {}
@@ -58,17 +71,18 @@ def salvage(shelf: Shelf, earlier: Journal | None, logs: set[str]) -> None:
     if not newer or not all(journals := sites.share(earlier.rows(BATCHES))):
         return
     found = disk.scan(earlier.root, logs, earlier.is_shared)
-    hooks = Hooks(lambda: shelf.gatherer.offer(
-        {path: entry for path, entry in found.items() if entry.kind == LOG}))
     clocks = [cuts.batches_at(spans, disks, cut) for cut in cuts.cuts(spans, disks)]
     shelf.save_steps = markers.save_steps(_history(journals), clocks[::-1])
     # The marks of old cuts may be gone.
     copy = shelf.newest.entries if shelf.newest else {}
     shelf.save_steps |= {each.step for each in copy.values()}
-    for cut in newer:
+    while newer:
+        first = _history(journals).first_with_saves(clocks[:len(newer)][::-1])
+        cut, newer, clocks = newer[~first], newer[len(newer) - first:], clocks[len(newer) - first:]
         claims = _history(journals).advance(cuts.batches_at(spans, disks, cut))
         if claims is None:
             return
+        hooks = Hooks(functools.partial(_logs, shelf, earlier, cut, claims, found))
         _find_contents(supply, earlier, claims := without_logs(claims, logs), found)
         with contextlib.suppress(Overwritten, Conflict, Unfinished):
             if shelf.copy_cut(earlier, cut, claims, hooks):
