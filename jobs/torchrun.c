@@ -1,4 +1,5 @@
 /* `parallel: torchrun`: an unchanged program. The rules of own_loop.c hold too. */
+#include <fnmatch.h>
 #include <limits.h>
 #include <stdio.h>
 #include <string.h>
@@ -10,6 +11,8 @@
 #define FOLDER "checkpoint.folder"
 #define RESUME_ARGS "worker.resume_args"
 #define MISSING_OK "checkpoint.missing_ok"
+#define LOCAL "checkpoint.local"
+#define LOGS "checkpoint.logs"
 #define EVERY "checkpoint.every"
 #define CODEC "sync.between.codec"
 #define KEEP_INSIDE "sync.between.keep_inside"
@@ -80,16 +83,84 @@ static bool is_absolute(const char *pattern, const char *folder, size_t n)
            (*pattern == '/' && slash && slash[1] && !begins_with_folder(pattern + 1, folder, n));
 }
 
+/* Returns checkpoint.folder as a path into it would begin, and that text's length. */
+static const char *plain_folder(const struct job_spec *s, size_t *bytes)
+{
+    const char *folder = s->checkpoint_folder;
+    if (strncmp(folder, "./", 2) == 0)
+        folder += 2;
+    *bytes = strlen(folder);
+    while (*bytes && folder[*bytes - 1] == '/')
+        --*bytes;
+    return folder;
+}
+
+static bool begins_at_top(const char *pattern)
+{
+    const char *slash = strchr(pattern, '/');
+    return slash && slash[1];
+}
+
+/* Whether `wide` names all that `path` can stand for, as matches() in folder/files/rules.py reads
+ * it. is_at_top: the path begins at the folder, and not at any depth. */
+static bool covers(const char *wide, const char *path, bool is_at_top)
+{
+    char names[PATTERN_BYTES_MAX + 1];
+    const bool is_anchored = begins_at_top(wide);
+    (void)snprintf(names, sizeof names, "%s", wide + strspn(wide, "/"));
+    if (*names && names[strlen(names) - 1] == '/')
+        names[strlen(names) - 1] = '\0';
+    if (is_anchored && !is_at_top)
+        return false;
+    for (; *(path += strspn(path, "/")); path += strcspn(path, "/")) {
+        const bool is_match =
+            fnmatch(names, path, FNM_PATHNAME | FNM_LEADING_DIR | FNM_NOESCAPE) == 0;
+        if (is_match || is_anchored)
+            return is_match;
+    }
+    return false;
+}
+
+/* Returns the part of an argument that follows checkpoint.folder, or NULL. */
+static const char *path_in_folder(const struct job_spec *s, const char *argument)
+{
+    size_t n;
+    const char *folder = plain_folder(s, &n), *value = strchr(argument, '=');
+    const char *path = value && !begins_with_folder(argument, folder, n) ? value + 1 : argument;
+    if (strncmp(path, "./", 2) == 0)
+        path += 2;
+    return begins_with_folder(path, folder, n) ? path + n : NULL;
+}
+
+/* With such a pattern, no save would count, and each restart would begin at step 0. */
+static void check_hiding(struct job *job, const struct tree *root, const char *key,
+                         const char *pattern)
+{
+    static const char way_out[] = "write a pattern that leaves out the files of the saves";
+    const struct job_spec *s = &job->spec;
+    const char *marker = strcmp(key, LOCAL) == 0 ? s->checkpoint_marker : NULL, *save = NULL;
+    for (uint32_t i = 0; !save && i < s->worker.resume_arg_count; i++) {
+        const char *path = path_in_folder(s, s->worker.resume_args[i]);
+        save = path && covers(pattern, path, true) ? s->worker.resume_args[i] : NULL;
+    }
+    if (!pattern[strspn(pattern, "/*")] && covers(pattern, "name", true))
+        problem_at(job, tree_at(root, key), key, way_out,
+                   "the pattern '%s' matches the saves too, so no save would count", pattern);
+    else if (marker && covers(pattern, marker, begins_at_top(marker)))
+        problem_at(job, tree_at(root, key), key, way_out,
+                   "the pattern '%s' matches checkpoint.marker, so no save would count", pattern);
+    else if (save)
+        problem_at(job, tree_at(root, key), key, way_out,
+                   "the pattern '%s' matches %.100s of " RESUME_ARGS ", so no save would count",
+                   pattern, save);
+}
+
 /* A pattern that matches nothing would change nothing, and without a word. */
 static void check_pattern(struct job *job, const struct tree *root, const char *key,
                           const char *pattern)
 {
-    const char *folder = job->spec.checkpoint_folder;
-    if (strncmp(folder, "./", 2) == 0)
-        folder += 2;
-    size_t n = strlen(folder);
-    while (n && folder[n - 1] == '/')
-        n--;
+    size_t n;
+    const char *folder = plain_folder(&job->spec, &n);
     if (!pattern[strspn(pattern, "/")] || strlen(pattern) > PATTERN_BYTES_MAX)
         problem_at(job, tree_at(root, key), key, NULL, "a pattern has 1 to %d bytes",
                    PATTERN_BYTES_MAX);
@@ -107,6 +178,8 @@ static void check_pattern(struct job *job, const struct tree *root, const char *
         problem_at(job, tree_at(root, key), key,
                    "leave the folder out; if a subfolder has the same name, begin with /",
                    "the pattern '%s' begins with " FOLDER ", but is relative to it", pattern);
+    else if (strcmp(key, LOCAL) == 0 || strcmp(key, LOGS) == 0)
+        check_hiding(job, root, key, pattern);
 }
 
 static void check_patterns(struct job *job, const struct tree *root)

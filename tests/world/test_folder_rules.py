@@ -39,10 +39,19 @@ def test_a_pattern_reads_as_in_gitignore(pattern, named, others):
     ("folder: out, local: [./a]", "cannot have"),
     ("folder: out, local: ['../a']", "cannot have"), ("folder: out, state: ['**/a']", "cannot"),
     ("folder: out, state: ['']", "1 to 100 bytes"), ("marker: done", "names no folder"),
+    ("folder: out, marker: .done, local: ['.*']", "matches checkpoint.marker"),
+    ("folder: out, marker: 'step-*/done', local: [/step-*/]", "matches checkpoint.marker"),
+    ("folder: out, marker: a/b/done, local: [b]", "matches checkpoint.marker"),
+    ("folder: out, marker: done, local: [/done, a/done, done-*], logs: [done]", ""),
+    ("folder: out, logs: ['*']", "matches the saves"),
+    ("folder: ./saves, local: ['*.pt']", "matches --from=saves/a/*.pt"),
+    ("folder: saves, logs: [/a]", "no save would count"),
+    ("folder: saves, local: [best.pt, '/*.pt', b/*.pt, '*/*/*']", ""),
     ("folder: out, logs: [outs/a, /out/a], state: [a], local: [b/], marker: '*.done'", "")])
 def test_a_pattern_that_cannot_match_is_refused(tmp_path, keys, words):
     (spec := tmp_path / "spec.yaml").write_text(
-        "{viaduct: v1, name: a, parallel: torchrun, worker: {program: 'true'}, export: null, "
+        "{viaduct: v1, name: a, parallel: torchrun, export: null, "
+        "worker: {program: 'true', resume_args: ['--from=saves/a/*.pt']}, "
         f"sites: [{{name: a}}], checkpoint: {{{keys}}}}}")
     result = subprocess.run([harness.PROGRAM, "validate", spec], capture_output=True, text=True,
                             check=False)
