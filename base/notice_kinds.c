@@ -20,6 +20,8 @@ const struct stopping_kind stopping_kinds[] = {
     {"local-steps/folded", NOTICE_STOPS},
     /* A restart would lose the saves. */
     {"not_resumed", NOTICE_STOPS},
+    /* The program would read half a save, or one of two versions of a file. */
+    {"file_in_doubt", NOTICE_STOPS},
     /* An own loop would train something else than under torchrun, or than before its restart. */
     {"state_not_restored", NOTICE_STOPS_OR_SENDS_AWAY},
     {"rates_differ", NOTICE_STOPS},

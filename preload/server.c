@@ -1,6 +1,8 @@
 /* The socket and the table in VIADUCT_FOLDER. No descriptor is kept, since programs close them. */
 #include "preload/preload.h"
 
+#include <stdatomic.h>
+#include <sys/mman.h>
 #include <sys/resource.h>
 #include <sys/socket.h>
 #include <sys/un.h>
@@ -103,8 +105,40 @@ static void update_slot(uint64_t inode, bool appends)
     close(table);
 }
 
+/* The first word of the node's board tells whether the folder has a doubtful file. */
+static bool has_doubts(void)
+{
+    static _Atomic uint64_t *_Atomic kept;
+    const int at = kept || !server_folder() ? -1 : raw_open(AT_FDCWD, server_folder(), O_PATH);
+    const int fd = at < 0 ? -1 : raw_open(at, "words", O_RDONLY);
+    if (fd >= 0) {
+        _Atomic uint64_t *none = NULL;
+        _Atomic uint64_t *word = mmap(NULL, sizeof *word, PROT_READ, MAP_SHARED, fd, 0);
+        close(fd);
+        if (word != MAP_FAILED && !atomic_compare_exchange_strong(&kept, &none, word))
+            munmap((void *)word, sizeof *word);
+    }
+    if (at >= 0)
+        close(at);
+    return kept && *kept;
+}
+
+/* The keeper does not answer for a doubtful file, so the program never gets to read it. */
+static void ask_before_read(int fd, int flags)
+{
+    if (fd < 0 || (flags & O_ACCMODE) == O_WRONLY || (flags & (O_PATH | O_DIRECTORY | O_TRUNC)))
+        return;
+    const int before = errno;
+    SCRATCH path = has_doubts() && folder_paths() ? path_of_descriptor(fd) : NULL;
+    struct stat file;
+    if (path && path_below(path, folder_paths()) && syscall(SYS_fstat, fd, &file) == 0)
+        server_ask("read", file.st_ino, false, path, SCRATCH_BYTES);
+    errno = before;
+}
+
 void note_open(int fd, int flags)
 {
+    ask_before_read(fd, flags);
     if (fd < 0 || (flags & O_ACCMODE) == O_RDONLY || (flags & O_PATH) ||
         !(appends_path() || marks_folder()))
         return;

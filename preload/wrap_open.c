@@ -34,7 +34,7 @@ static int flags_of(const char *mode)
 static FILE *noted(FILE *file, const char *path, int flags)
 {
     note_opening(file ? fileno(file) : -1, AT_FDCWD, path, flags);
-    if (file && flags != O_RDONLY)
+    if (file)
         note_open(fileno(file), flags);
     return file;
 }

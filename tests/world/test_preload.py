@@ -421,6 +421,19 @@ def test_the_library_follows_those_of_the_user_from_any_path(site, monkeypatch, 
             f"{CONTENT.decode()}libm.so.6:/")
 
 
+@pytest.mark.parametrize("has_doubts", [0, 1])
+def test_a_reader_asks_only_while_a_file_is_doubtful(site, has_doubts):
+    (site.home / "words").write_bytes(bytes([has_doubts]) + bytes(7))
+    site.python("""
+        for path in "out/save", "elsewhere":
+            open(path, "w+").close()
+            open(path, "a").close()
+            read(path)
+            open(path, "r+").close()
+            pointer("fopen", path.encode(), b"r")""")
+    assert site.requests == ["read"] * 3 * has_doubts
+
+
 def test_a_folder_beside_the_path_of_another_site_can_be_made(site):
     site.others = [site.work / "far/run/ckpt"]
     site.python("""

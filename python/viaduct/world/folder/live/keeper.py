@@ -21,6 +21,7 @@ from .applying import Applier
 from .arrivals import IMPOSSIBLE, Arrival, Arrivals, are_possible
 from .changes import OPEN
 from .disputes import Disputes
+from .doubts import Doubts
 from .mirror import Mirror, Shown
 from .nodes import Nodes
 from .observing import Look
@@ -64,7 +65,7 @@ class Keeper:
         journal.append(timeline.FILE, ())
         self._timeline, self._applied_moment = Timeline(journal, supply.catalog), 0
         self._applier, self._disputes = Applier(parts), Disputes(parts)
-        self._waits = Waits(parts, nodes, link)
+        self._waits, self.doubts = Waits(parts, nodes, link), Doubts(parts, nodes, link, self.look)
         self._lock, self._looks = threading.Condition(), 0
         self._state = self._saves = 0
         self._is_last = False   # the programs have ended, so open files count as they are
@@ -77,7 +78,7 @@ class Keeper:
                      "await": self._await_file, "bare": self._without_library,
                      "spare": self._spare, "release": parts.arrivals.release,
                      "begin_tool": self._begin_tool, "end_tool": self._end_tool,
-                     "unloaded": self._note_bare})
+                     "read": self.doubts.read, "unloaded": self._note_bare})
         supply.stager.is_followed = True
         for work in self._tick, self._scan, self._fill:
             self._wires.spawn(work)
