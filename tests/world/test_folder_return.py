@@ -268,6 +268,29 @@ def ask_back(run, monkeypatch, name):
                         lambda folder, root, given: find(folder, root, str(root / given)))
 
 
+@pytest.mark.parametrize("has_hub", [True, False])
+def test_after_from_no_site_lists_the_abandoned_copies(make, monkeypatch, has_hub):
+    run = make()
+    run.start()
+    run.step()
+    for step in 1, 2:
+        run.write(0, f"save-{step}/model.pt", b"%d" % step)
+        run.step()
+        label = run.await_copy(step).label
+    run.stop()
+    if has_hub:
+        ask_back(run, monkeypatch, "1")
+    else:       # the coordinator has done this much at its own site
+        (run.folder / "run/state/went-back").write_text(f"1 1 {label['round'] - 1} 1")
+        (aside := run.folder / "run/ckpt/a/set-aside-1").mkdir()
+        run.copy(2).folder.rename(aside / "step-00000002")
+    for _ in range(2):
+        assert run.start().step == 1
+        for site in run.folder.glob("run/ckpt/*"):
+            assert sorted(str(path.relative_to(site)) for path in site.rglob("step-*")) == [
+                "set-aside-1/step-00000002", "step-00000001"]
+
+
 @pytest.mark.parametrize("is_whole", [True, False])
 @pytest.mark.full
 def test_from_takes_an_incomplete_folder_last(saved, flows, monkeypatch, is_whole):

@@ -10,9 +10,10 @@ import contextlib
 import itertools
 import os
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
 
-from ....common.checkpoint.directory import NEW, label_of
+from ....common.checkpoint.directory import NEW, label_of, sync
 from ....common.native import hdf5
 from ....common.native.link import Link
 from ....errors import ViaductError
@@ -119,3 +120,24 @@ def go_back(shelf: Shelf, sites: Sites, link: Link, root: Path, save: str) -> No
         raise ViaductError(f"--from {save}: {'; '.join(errors.values())}")
     finally:
         shutil.rmtree(draft, ignore_errors=True)
+
+
+def set_abandoned_aside(shelf: Shelf, back: Sequence[int], asked_after: int) -> None:
+    """Does for this site's later copies what run/origin_back.c does at the coordinator.
+
+    back: of restoring.went_back(). asked_after: of request().
+    """
+    folder, chosen = shelf.directory.folder, shelf.newest and shelf.newest.label
+    labels = restoring.labels_in(folder)
+    abandoned = [path for path, label in labels.items() if label != chosen and (
+        (label["generation"] <= asked_after and label["step"] > shelf.step)
+        or (label["generation"] <= back[0]
+            and (list(restoring.key_of(label)) > list(back[1:]) or label["step"] > back[-1])))]
+    if abandoned:
+        aside = next(path for number in itertools.count(1)
+                     if not (path := folder / f"set-aside-{number}").exists())
+        aside.mkdir()
+        for path in abandoned:
+            path.rename(aside / path.name)
+        sync(aside)
+        sync(folder)

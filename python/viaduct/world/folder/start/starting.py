@@ -87,6 +87,7 @@ class Starter:
             asked_back.go_back(shelf, sites, self._link, root, save)
         elif not shelf.step:
             asked_back.take_origin(shelf, sites)
+        asked_back.set_abandoned_aside(shelf, back, asked_after)
         self._refuse_beginning()
         supply.pool.recover()
         logs -= set(filter(names.is_given_state, logs))
