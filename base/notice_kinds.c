@@ -22,6 +22,8 @@ const struct stopping_kind stopping_kinds[] = {
     {"not_resumed", NOTICE_STOPS},
     /* The program would read half a save, or one of two versions of a file. */
     {"file_in_doubt", NOTICE_STOPS},
+    /* The sites' folders have not done what one disk would do. */
+    {"folder_conflict", NOTICE_STOPS},
     /* An own loop would train something else than under torchrun, or than before its restart. */
     {"state_not_restored", NOTICE_STOPS_OR_SENDS_AWAY},
     {"rates_differ", NOTICE_STOPS},

@@ -1,13 +1,12 @@
-/* The socket and the table in VIADUCT_FOLDER. No descriptor is kept, since programs close them. */
+/* The socket and the words in VIADUCT_FOLDER. No descriptor is kept, since programs close them. */
 #include "preload/preload.h"
+#include "preload/ways.h"
 
 #include <stdatomic.h>
 #include <sys/mman.h>
-#include <sys/resource.h>
 #include <sys/socket.h>
 #include <sys/un.h>
 
-#define APPENDS_SLOTS 65536
 #define CALL_PIDFD_OPEN 434 /* on all architectures; older headers lack it */
 
 int connect_in(const char *folder)
@@ -91,20 +90,6 @@ void server_send_process(int connection, pid_t pid)
     errno = before;
 }
 
-static void update_slot(uint64_t inode, bool appends)
-{
-    int table = raw_open(AT_FDCWD, appends_path(), O_RDWR);
-    if (table < 0)
-        return;
-    uint64_t held, wanted = appends ? inode : 0, offset = inode % APPENDS_SLOTS * sizeof held;
-    struct rlimit limit; /* A write beyond it would kill the program. */
-    if (pread(table, &held, sizeof held, (off_t)offset) == sizeof held &&
-        (held == inode) != appends && getrlimit(RLIMIT_FSIZE, &limit) == 0 &&
-        offset + sizeof held <= limit.rlim_cur)
-        syscall(SYS_pwrite64, table, &wanted, sizeof wanted, offset);
-    close(table);
-}
-
 /* The first word of the node's board tells whether the folder has a doubtful file. */
 static bool has_doubts(void)
 {
@@ -146,7 +131,7 @@ void note_open(int fd, int flags)
     struct stat file;
     if (syscall(SYS_fstat, fd, &file) == 0 && S_ISREG(file.st_mode)) {
         if (appends_path())
-            update_slot(file.st_ino, flags & O_APPEND);
+            note_way(fd, &file, flags);
         note_write(fd);
     }
     errno = before;

@@ -347,7 +347,7 @@ def test_a_lost_site_gets_everything_and_nothing_crosses_twice(make):
     lose(run, "a")
     assert run.start().step == 2
     assert run.files() == {**files, "best.pt": LARGE, "latest": LARGE}
-    assert os.readlink(run.roots[1] / "latest") == "best.pt"
+    assert all(os.readlink(root / "latest") == f"{root}/best.pt" for root in run.roots)
     assert (run.roots[0] / "last.pt").stat().st_mtime_ns == mtime_ns
     copy = run.copy(2)
     assert b"".join(copy.read(copy.extras["outer"])) == b"momentum of 2"
@@ -567,7 +567,8 @@ def test_only_different_state_is_a_conflict(make):
         "1.jsonl", "hparams.yaml", "metrics.csv"}
     run.finish()
     assert set(run.files().values()) == {b"equal", b"0"}
-    assert run.aside(1) == dict.fromkeys(["train.log", "metrics.csv", "1.jsonl", "2.jsonl"], b"1")
+    assert run.aside(1) == dict.fromkeys(
+        ["train.log", "metrics.csv", "hparams.yaml", "1.jsonl", "2.jsonl"], b"1")
     run.start()
     run.step()
     for site in 0, 1:

@@ -23,6 +23,7 @@ CLOCK_OF_FILES = 5      # CLOCK_REALTIME_COARSE
 _SECOND_NS = 10 ** 9
 _JSON_TRIES = _STALE_TRIES = 20
 _T = TypeVar("_T")
+WAS_ABSOLUTE = "././"    # begins such a link's content, which still leads to its target
 VANISHED = FileNotFoundError, NotADirectoryError
 _RETRIED = errno.ESTALE, errno.EINVAL, errno.ENXIO, errno.EISDIR    # a path was just replaced
 
@@ -93,8 +94,8 @@ def look(root: Path, path: str, revalidate: bool = False) -> Entry:
         status = os.lstat(full)
         if stat.S_ISLNK(status.st_mode):
             target = os.readlink(full)
-            if target.startswith(f"{root}/"):   # other sites have the folder elsewhere
-                target = os.path.relpath(target, os.path.dirname(full))
+            if f"{target}/".startswith(f"{root}/"):     # other sites have the folder elsewhere
+                target = WAS_ABSOLUTE + os.path.relpath(target, os.path.dirname(full))
             return entry_of(LINK, status)._replace(content=target)
         if stat.S_ISSOCK(status.st_mode):
             return entry_of(SOCKET, status)
@@ -108,6 +109,15 @@ def look(root: Path, path: str, revalidate: bool = False) -> Entry:
         if has_vanished(error):
             return ABSENT
         raise
+
+
+def target_of(root: Path, path: str, link: Entry) -> str:
+    """Returns the text that a link has in the program's folder."""
+    if link.content.startswith(WAS_ABSOLUTE):
+        target = os.path.normpath(os.path.join(root, entries.parent_of(path), link.content))
+        if f"{target}/".startswith(f"{root}/"):
+            return target
+    return link.content
 
 
 @again_if_stale

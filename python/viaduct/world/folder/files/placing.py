@@ -11,6 +11,7 @@ import shutil
 import time
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Callable
 
 from . import disk, entries, modes
 from .entries import DIR, LINK, ROOT, Entry, Listing
@@ -197,13 +198,15 @@ class Aside:
         self.folder = home / f"{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(3)}"
         self.paths: dict[str, None] = {}
 
-    def take(self, path: str) -> None:
+    def take(self, path: str, move: Callable[[Path, Path], object] = shutil.move) -> None:
         if os.path.lexists(self._root / path):      # else it went with its folder
             self.folder.parent.mkdir(self._root.stat().st_mode & 0o777 | 0o700, exist_ok=True)
             # The folder's group, or a subfolder's mode, may have kept other users out.
             self.folder.mkdir(0o700, exist_ok=True)
             (self.folder / path).parent.mkdir(parents=True, exist_ok=True)
-            shutil.move(self._root / path, self.folder / path)
+            if path in self.paths:      # an earlier version
+                (self.folder / path).unlink(missing_ok=True)
+            move(self._root / path, self.folder / path)
             self.paths[path] = None
 
     def describe(self) -> str:

@@ -16,7 +16,7 @@ from typing import Any
 from ..files import cached, disk, entries, modes, names, placing, union
 from ..files.entries import ABSENT, DIR, FILE, GONE, LINK, LOG, ROOT, SOCKET, Entry, Listing
 from ..files.ledger import Batch, Growth, Put
-from . import tails
+from . import tails, ways
 from .mirror import NOTHING, Shown
 from .parts import LINES_BYTES, SMALL_BYTES, Parts
 
@@ -30,10 +30,12 @@ class Applier:
         self._kept: dict[str, tuple[Path, Shown]] = {}      # the files that they are to name
         self._insisted: set[str] = set()    # open logs that this site has published once more
         self._attributes: list[tuple[Entry, dict[str, Any]]] = []   # set on files, not yet noted
+        self._aside = placing.Aside(self._root)     # gets the versions that have lost a dispute
 
     def apply(self, batch: Batch) -> None:
         sources = {put.path: put for put in batch.puts if self._has_source(put)}
         self._parts.replica.apply(batch)
+        self._parts.ways.note(batch)
         self._parts.roles.add([*(put.path for put in batch.puts if put.entry.kind == LOG),
                                *(growth.path for growth in batch.growths)])
         self._growths += batch.growths
@@ -70,6 +72,29 @@ class Applier:
             return now.inode != shown.found.inode
         return now.stamp != shown.found.stamp or (
             wanted is not NOTHING and not is_renamed and path in self._parts.opened)
+
+    def _meets_holder(self, path: str, shown: Shown, wanted: Shown) -> bool:
+        """Deals with a change in place of a file that is open here. True: it is made."""
+        parts, entry, way = self._parts, wanted.entry, self._parts.ways.of(path, wanted.tag)
+        if not way & ways.IN_PLACE or path not in parts.held or shown.entry.equals(entry):
+            return False
+        if (entry.size_bytes <= SMALL_BYTES and self._catalog.has(entry.key)
+                and path not in parts.opened and shown.tag not in wanted.known
+                and self._mirror.names(shown.found.inode) == (path,)):
+            with contextlib.suppress(*disk.VANISHED, PermissionError), disk.stale_as_gone(), (
+                    cached.access()), open(self._root / path, "r+b") as file:
+                if disk.entry_of(FILE, os.fstat(file.fileno())).stamp == shown.found.stamp:
+                    file.writelines(self._catalog.read(entry.key))
+                    file.truncate()
+                    placing.set_attributes(self._root / path, modes.allowed(entry))
+                    self._mirror.set(path, wanted._replace(
+                        found=disk.entry_of(FILE, os.fstat(file.fileno())), is_young=True,
+                        fingerprint=tails.of_content(entry)))
+                    return True
+        # After a truncation, the reader keeps the whole old file, and one disk would give it less.
+        if way & ways.UPDATED and entry.kind == FILE:
+            parts.conflicts[path] = ways.HELD
+        return False
 
     def _meets_writer(self, path: str, shown: Shown, wanted: Shown) -> bool:
         """Deals with a new version of a log that a rank here has open. False: that must wait."""
@@ -121,9 +146,14 @@ class Applier:
             if self._stays(path, shown, wanted):
                 if shown is not NOTHING:
                     self._mirror.set(path, shown._replace(known=wanted.known))
+            elif self._meets_holder(path, shown, wanted):
+                continue
             elif is_in_new or not (parent in self.deferred or self._is_in_use(
                     path, shown, wanted, path in renamed, path in moved)):
                 plan[path] = wanted
+                if shown.tag in wanted.known and ways.differ(shown.entry, wanted.entry):
+                    with contextlib.suppress(OSError), cached.access():     # as of a placeholder
+                        self._aside.take(path, shutil.copy2)
             elif path in renamed or not self._meets_writer(path, shown, wanted):
                 self.deferred.add(path)
         return plan
@@ -219,7 +249,9 @@ class Applier:
         if entry.kind == DIR:
             at.mkdir(entry.mode | 0o700)
         elif entry.kind == LINK:
-            at.symlink_to(entry.content)
+            at.symlink_to(disk.target_of(self._root, path, entry))
+            return wanted._replace(found=disk.look(at.parent, at.name)._replace(
+                content=entry.content))
         elif same and (linked := self._link(*same, wanted, at)):
             return linked
         elif self._catalog.has(entry.key) and (

@@ -20,7 +20,9 @@ _ONLY_FOLDER = 0x7000000            # follows no link, and ignores files that ha
 _EVENT = struct.Struct("iIII")
 # What is known of a path. With FOLDER, all its contents are among the hints too. With RELISTED,
 # a name in that folder has changed, which other nodes may still have in their caches.
-WRITTEN, CLOSED, FOLDER, OPEN, APPENDED, RENAMED, RELISTED = (1 << bit for bit in range(7))
+# With HELD, a process has it open in some way. The bits from WAY_BIT on are those of ways.py.
+WRITTEN, CLOSED, FOLDER, OPEN, APPENDED, RENAMED, RELISTED, HELD = (1 << bit for bit in range(8))
+WAY_BIT = 16
 Hints = dict[str, int]
 
 
@@ -176,6 +178,8 @@ class Changes:
             self._watch(folder)
         if self.is_blind:
             self._watch(ROOT, again=True)
+        for path in writers.held_files(self._root, asked):
+            self._hint(path, HELD)
         for path, descriptor in list(self._open.items()):
             if not writers.is_writer(descriptor, f"{self._root}/{path}"):
                 del self._open[path]

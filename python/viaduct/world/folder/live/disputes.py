@@ -2,33 +2,51 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
+from ....common.native.link import Link
 from ..contents.catalog import COPY, keys_of
 from ..files import names, union
 from ..files.entries import DIR
 from ..files.union import Versions
+from . import ways
+from .doubts import Doubts
 from .parts import Parts
 
 TOLD_MAX = 8
+STOP = "folder_conflict"
+DIFFERS = ("ranks at several sites write {path} in checkpoint.folder, and it does not get what all "
+           "have written. If the program reads it, put the rank into its name.")
+READ = ("the program reads {path} in checkpoint.folder, but ranks at several sites have written "
+        "different versions of it. Each version is at its site, in that folder or in the set-aside "
+        "folder. Let one rank write that file, or put the rank into its name")
 
 
 class Disputes:
-    def __init__(self, parts: Parts) -> None:
+    def __init__(self, parts: Parts, link: Link, doubts: Doubts) -> None:
         self._parts, self._catalog = parts, parts.supply.catalog
+        self._link, self._doubts = link, doubts
         self._paths: set[str] = set()
         self._told: set[str] = set()    # paths without their digits
         self.open: list[tuple[str, Versions]] = []      # their hashes are not known yet
 
     def note(self, paths: Iterable[str]) -> None:
         claims = self._parts.replica.ledger.claims
-        self._paths.update(path for path in paths if len(claims.get(path, ())) > 1)
+        for path in paths:
+            if len(versions := claims.get(path, {})) > 1:
+                self._paths.add(path)
+                # A created file may be a cache's lock, which is gone before the next call.
+                if self._parts.ways.conflict(path, versions) == ways.LOCKED:
+                    self._parts.conflicts[path] = ways.LOCKED
 
     def at_call(self) -> None:
         """The program may read these files now, so their verdict counts even if they change."""
         paths, self._paths = self._paths, set()
         for path in sorted(paths):
             if len(versions := self._parts.replica.ledger.claims.get(path, {})) > 1:
+                if text := self._parts.ways.conflict(path, versions):
+                    self._parts.conflicts[path] = text
+                    continue
                 self._catalog.need(keys_of(versions.values()), COPY, 1)
                 self.open.append((path, versions))
         self.judge()
@@ -37,15 +55,20 @@ class Disputes:
         """Raises Conflict if two sites have saved different state in one step."""
         self.open = [each for each in self.open if not self._is_judged(*each)]
 
-    def untold(self) -> Iterator[str]:
-        """Takes the differing paths, and yields those that need a notice: one of each series."""
-        paths, self._parts.differing = self._parts.differing, set()
-        for path in sorted(paths):
+    def tell(self, has_ended: bool) -> None:
+        """Stops the run at a conflict, and names one of each series of differing paths."""
+        parts, step = self._parts, self._parts.journal.start.step
+        conflicts, parts.conflicts = parts.conflicts, {}
+        paths, parts.differing = parts.differing, set()
+        if conflicts and STOP not in self._told:
+            self._told.add(STOP)
+            self._link.notice(STOP, step, conflicts[min(conflicts)].format(path=min(conflicts)))
+        for path in () if has_ended else sorted(paths):
             series = re.sub(r"\d", "", path)
             if not (names.is_diagnostic(path) or series in self._told
-                    or len(self._told) == TOLD_MAX):
+                    or len(self._told) >= TOLD_MAX):
                 self._told.add(series)
-                yield path
+                self._link.notice("folder_differs", step, DIFFERS.format(path=path))
 
     def _is_judged(self, path: str, versions: Versions) -> bool:
         hashed = {tag: self._catalog.hashed(entry) for tag, entry in versions.items()
@@ -59,7 +82,12 @@ class Disputes:
             if len({each.step for each in found}) == 1 or DIR in {each.kind for each in found}:
                 union.check(path, hashed, self._parts.supply.sites.names)
             # With Hydra, each rank writes its settings at the start. Any disk keeps one version.
-            if not names.is_description(path) or any(each.step for each in found):
+            if not names.is_description(path) or any(
+                    each.step > self._parts.journal.start.step for each in found):
                 self._parts.differing.add(path)
+                # The Trainers of several nodes write whole states that differ only in their times.
+                if self._parts.replica.ledger.claims.get(path) == versions and not (
+                        names.is_diagnostic(path) or path.endswith("trainer_state.json")):
+                    self._doubts.add(path, READ.format(path=path))
         self._catalog.need(keys_of(versions.values()), COPY, -1)
         return True

@@ -64,8 +64,8 @@ class Keeper:
         mirror.changed.clear()
         journal.append(timeline.FILE, ())
         self._timeline, self._applied_moment = Timeline(journal, supply.catalog), 0
-        self._applier, self._disputes = Applier(parts), Disputes(parts)
         self._waits, self.doubts = Waits(parts, nodes, link), Doubts(parts, nodes, link, self.look)
+        self._applier, self._disputes = Applier(parts), Disputes(parts, link, self.doubts)
         self._lock, self._looks = threading.Condition(), 0
         self._state = self._saves = 0
         self._is_last = False   # the programs have ended, so open files count as they are
@@ -310,7 +310,7 @@ class Keeper:
                     parts.ordered[:] = map(max, parts.ordered, clock)
                     self._disputes.at_call()
                     parts.differing |= self._applier.deferred & parts.opened
-                    self._tell_differences()
+                    self._disputes.tell(self._is_last)
                     return
 
     def _await_contents(self, batch: Batch) -> None:
@@ -322,12 +322,6 @@ class Keeper:
             supply.transfer.read_soon(keys, supply.sites.ranks[batch.site], -1)
             self._waits.held = []
 
-    def _tell_differences(self) -> None:
-        for path in () if self._is_last else self._disputes.untold():
-            self._link.notice("folder_differs", self._journal.start.step, (
-                f"ranks at several sites write {path} in checkpoint.folder, and it does not "
-                "get what all have written. If the program reads it, put the rank into its name."))
-
     def _tick(self) -> None:
         while not self._wires.ended.wait(TICK_S):
             with self._turn():
@@ -335,7 +329,7 @@ class Keeper:
                     self._apply(lambda at_s, _: time.monotonic() - at_s > DELAY_S)
                 self._follow_renames()
                 self._disputes.judge()
-                self._tell_differences()
+                self._disputes.tell(self._is_last)
                 self.parts.arrivals.tidy()
                 self._timeline.keep(self._replica.save_moments)
 

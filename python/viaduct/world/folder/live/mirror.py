@@ -20,6 +20,7 @@ class Shown(NamedTuple):
     is_young: bool = False      # a further write may have got the same time
     was_open: bool = False
     is_at_offset: bool = False  # a rank has it open without O_APPEND, and has written to it
+    way: int = 0        # in which this site's program has written it; see ways.py
 
     def with_attributes(self, before: Entry, values: Mapping[str, Any]) -> Shown:
         """Takes a new mode or time, if this is the file that was found as `before`."""

@@ -10,15 +10,16 @@ import itertools
 import os
 import select
 import socket
+import sys
 import threading
 import time
 from pathlib import Path
 
 from ... import channel
 from ..exchange.wires import WAIT_S, Wires
-from ..files import cached, disk, names
+from ..files import cached, disk
 from . import board
-from .changes import APPENDED, WRITTEN, Changes
+from .changes import APPENDED, WAY_BIT, WRITTEN, Changes
 
 TO_NODE, TO_KEEPER = b"folder-node", b"folder-keeper"
 REST_S = 0.005      # so that the writes of a large file cost few wake-ups
@@ -33,7 +34,7 @@ class Node:
             os.mkdir(folder)
             Path(folder, board.WORDS).write_bytes(bytes(board.WORDS_BYTES))
             # Not sparse: on a full disk, the preloaded library would lose its notes in silence.
-            Path(folder, board.APPENDS).write_bytes(bytes(8 * board.APPEND_SLOTS))
+            Path(folder, board.APPENDS).write_bytes(bytes(16 * board.APPEND_SLOTS))
             if cached.is_cached(root):
                 Path(folder, board.CACHED).touch()
         self.words = board.map_words(folder)
@@ -80,12 +81,14 @@ class Node:
             self._read()
             return {path for path, flags in self._changes.hints.items() if flags & WRITTEN}
 
-    def _is_appended(self, path: str) -> bool:
-        """Whether the last writer of the file has opened it with O_APPEND."""
-        inode = 0 if names.holds_state(path) and not names.is_log(path) else disk.look(
-            self._root, path).inode
-        slot = os.pread(self._appends.fileno(), 8, 8 * (inode % board.APPEND_SLOTS))
-        return bool(inode) and memoryview(slot).cast("Q")[0] == inode
+    def _way(self, path: str) -> int:
+        """Returns the hints that tell how the last writer of the file has opened it."""
+        inode = disk.look(self._root, path).inode
+        above, slot = divmod(inode, board.APPEND_SLOTS)
+        appended, way = (int.from_bytes(os.pread(self._appends.fileno(), 8, 8 * at), sys.byteorder)
+                         for at in (slot, slot + board.APPEND_SLOTS))
+        is_own = inode and way >> 32 == above % (1 << 32)
+        return APPENDED * (0 < inode == appended) | (way % (1 << 32) << WAY_BIT if is_own else 0)
 
     def _report(self, keeper: int, folders: list[str], asked: list[str]) -> None:
         with self._lock:
@@ -94,7 +97,7 @@ class Node:
             moment = self.words[board.BEGUN]
             self._is_unanswered = self._is_unanswered or bool(hints)
             self._read()
-        hints.update({path: hints[path] | APPENDED for path in filter(self._is_appended, hints)})
+        hints = {path: flags | self._way(path) for path, flags in hints.items()}
         self._wires.send([keeper], TO_KEEPER, "hints", hints, self._changes.is_blind, moment)
 
     def _show(self, _keeper: int, words: list[tuple[int, int]], ends_look: bool) -> None:

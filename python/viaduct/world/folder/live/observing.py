@@ -9,8 +9,8 @@ from ..contents.catalog import READER
 from ..files import disk, entries, names, union
 from ..files.entries import ABSENT, DIR, FILE, GONE, LOG, ROOT, SOCKET, Entry, Listing
 from ..files.ledger import Batch, Growth, Put
-from . import tails
-from .changes import APPENDED, CLOSED, FOLDER, OPEN, WRITTEN, Hints
+from . import tails, ways
+from .changes import APPENDED, CLOSED, FOLDER, HELD, OPEN, RENAMED, WAY_BIT, WRITTEN, Hints
 from .mirror import NOTHING, Shown
 from .parts import LINES_BYTES, SMALL_BYTES, SMALL_FILES_BYTES, Parts
 
@@ -109,7 +109,8 @@ class Look:
             if now.inode not in self._fresh:
                 self._fresh[now.inode] = self._joined(now, old) if now.kind == SOCKET else (
                     self._new(path, now._replace(kind=kind), old, flags))
-            new, source, is_touched = self._fresh[now.inode], "", True
+            way = flags >> WAY_BIT | ways.IN_PLACE * (source == path and not flags & RENAMED)
+            new, source, is_touched = self._fresh[now.inode]._replace(way=way), "", True
         is_at_offset = flags & (OPEN | APPENDED) == OPEN and (
             old.is_at_offset or (now.size_bytes > 0 and now.stamp != old.found.stamp))
         new = new._replace(found=now, was_open=bool(flags & OPEN), is_at_offset=is_at_offset,
@@ -272,6 +273,7 @@ class Look:
         # The close will report only the name that the writer has used.
         self._parts.postponed = {path for path, now in self.found.items() if now.kind != GONE
                                  and path not in self._updates and len(self._names[now.inode]) > 1}
+        self._parts.held = {path for path, flags in self._hints.items() if flags & HELD}
         growths = [*self._mirror.unsent, *self._growths.values()]
         self._mirror.unsent.clear()
         self._parts.taken_along.clear()
@@ -285,7 +287,10 @@ class Look:
         times = {path: self.found[path].mtime_ns for put in puts
                  for path in (put.path, entries.parent_of(put.path))
                  if self.found[path].kind == DIR}
+        how = {put.path: way & ~ways.IN_PLACE if put.source else way
+               for put in puts if (way := self._mirror.get(put.path).way)}
         batch = Batch(replica.site, clock, puts, growths, times, list(self._small.values()),
-                      moment)
+                      moment, how)
+        self._parts.ways.note(batch)
         replica.publish(batch, self._lent)
         return batch

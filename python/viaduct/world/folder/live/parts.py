@@ -9,6 +9,7 @@ from .arrivals import Arrivals
 from .mirror import Mirror
 from .replica import Replica
 from .roles import Roles
+from .ways import Ways
 
 SMALL_BYTES = 1 << 18       # such a file travels with its name
 SMALL_FILES_BYTES, LINES_BYTES = 4 << 20, 16 << 20      # that travel in one batch
@@ -30,6 +31,9 @@ class Parts:
     postponed: set[str] = field(default_factory=set)    # hard links of files in mid-write
     taken_along: set[str] = field(default_factory=set)  # old paths in a folder that has moved
     differing: set[str] = field(default_factory=set)    # they lack what another site has written
+    held: set[str] = field(default_factory=set)     # open in any way, if the last look has asked
+    ways: Ways = field(default_factory=Ways)
+    conflicts: dict[str, str] = field(default_factory=dict)     # by path: the text of a stop
 
     @property
     def needs_whole_files(self) -> bool:

@@ -1,4 +1,4 @@
-"""Finds the files of the folder that a process of this node has open for writing."""
+"""Finds the files of the folder that a process of this node has open, or open for writing."""
 from __future__ import annotations
 
 import contextlib
@@ -7,14 +7,14 @@ import os
 import re
 import signal
 import stat
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Callable
 
 from ..files import cached, disk, names
 
 LEASES_MAX = 1000       # more of them take longer than a search of all processes
-_SHARED = re.compile(rb"^0*(\w+)-0*(\w+) .w.s ", re.MULTILINE)      # a line of /proc/PID/maps
+_SHARED = re.compile(rb"^0*(\w+)-0*(\w+) ...s ", re.MULTILINE)      # a line of /proc/PID/maps
 
 
 def _names_in(folder: str) -> list[str]:
@@ -24,35 +24,35 @@ def _names_in(folder: str) -> list[str]:
         return []
 
 
-def is_writer(descriptor: str, file_path: str) -> bool:
-    """Whether that descriptor in /proc has the file open for writing.
+def is_writer(descriptor: str, file_path: str, mode: int = stat.S_IWUSR) -> bool:
+    """Whether that descriptor in /proc has the file open for writing, or in another mode.
 
     A container may have mounted the folder at a second path.
     """
     try:
-        return bool(os.lstat(descriptor).st_mode & stat.S_IWUSR) and (
+        return bool(os.lstat(descriptor).st_mode & mode) and (
             os.readlink(descriptor) == file_path or os.path.samefile(descriptor, file_path))
     except OSError:
         return False
 
 
 @cached.access()
-def _may_be_open(file_path: str) -> bool:
-    """The kernel grants a lease only if nobody writes. Most network disks grant none."""
+def _may_be_open(file_path: str, lease: int) -> bool:
+    """The kernel grants a lease only if nobody is in its way. Most network disks grant none."""
     try:
         if not stat.S_ISREG(os.lstat(file_path).st_mode):
             return False
         with open(file_path, "rb", buffering=0) as file:
             fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)    # SIGIO would end this process
-            fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+            fcntl.fcntl(file, fcntl.F_SETLEASE, lease)
             fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_UNLCK)
         return False
     except OSError as error:
         return not disk.has_vanished(error)
 
 
-def _may_have_writer(prefix: str, paths: Collection[str]) -> bool:
-    return len(paths) > LEASES_MAX or any(_may_be_open(prefix + path) for path in paths)
+def _may_have_writer(prefix: str, paths: Collection[str], lease: int = fcntl.F_RDLCK) -> bool:
+    return len(paths) > LEASES_MAX or any(_may_be_open(prefix + path, lease) for path in paths)
 
 
 def _descriptors(pid: str) -> Iterator[str]:
@@ -60,15 +60,15 @@ def _descriptors(pid: str) -> Iterator[str]:
 
 
 def _mappings(pid: str, prefix: str) -> Iterator[str]:
-    """Gives a link like that of a descriptor for each mapping that may write below the prefix."""
+    """Gives a link like that of a descriptor for each shared mapping below the prefix."""
     with contextlib.suppress(OSError):
         if os.fsencode(prefix) in (lines := Path(f"/proc/{pid}/maps").read_bytes()):
             for span in _SHARED.findall(lines):
                 yield f"/proc/{pid}/map_files/{b'-'.join(span).decode()}"
 
 
-def _search(prefix: str, paths: Collection[str],
-            links_of: Callable[[str], Iterator[str]]) -> dict[str, str]:
+def _search(prefix: str, paths: Collection[str], links_of: Callable[[str], Iterable[str]],
+            mode: int = stat.S_IWUSR) -> dict[str, str]:
     found = {}
     by_name: dict[str, list[str]] = {}
     for path in paths:
@@ -77,9 +77,19 @@ def _search(prefix: str, paths: Collection[str],
         for link in links_of(pid):
             with contextlib.suppress(OSError):
                 for path in by_name.get(os.path.basename(os.readlink(link)), ()):
-                    if is_writer(link, prefix + path):
+                    if is_writer(link, prefix + path, mode):
                         found[path] = link
     return found
+
+
+def held_files(root: Path, paths: Collection[str]) -> Iterable[str]:
+    """Finds those of these paths that another process of this node has open or mapped."""
+    def links_of(pid: str) -> Iterable[str]:
+        return () if int(pid) == os.getpid() else [*_descriptors(pid), *_mappings(pid, prefix)]
+
+    prefix = os.path.join(root, "")
+    return _search(prefix, paths, links_of, stat.S_IRWXU) if _may_have_writer(
+        prefix, paths, fcntl.F_WRLCK) else ()
 
 
 def open_files(root: Path, paths: Collection[str]) -> dict[str, str]:

@@ -3,13 +3,14 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import os
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
 from ..contents.catalog import Catalog, keys_of
 from ..copying.gathering import Gatherer, keys_in
-from ..files import disk, entries, modes, names, union
-from ..files.entries import ABSENT, DIR, LOG, ROOT, Listing
+from ..files import disk, entries, modes, names, placing, union
+from ..files.entries import ABSENT, DIR, LINK, LOG, ROOT, Listing
 from ..files.placing import Aside, Incoming
 
 COMPARED_BYTES_MAX = 1 << 28
@@ -40,6 +41,12 @@ def place(root: Path, catalog: Catalog, own: Listing, whole: Listing, aside: Asi
                                       entry.size_bytes)):
                 aside.take(path)
         incoming.place(new)
+    for path, entry in whole.items():
+        if entry.kind == LINK and os.readlink(root / path) != (
+                target := disk.target_of(root, path, entry)) and os.path.isabs(target):
+            (root / path).unlink()
+            (root / path).symlink_to(target)
+            placing.set_time((root / path).parent, whole[entries.parent_of(path)].mtime_ns)
 
 
 def level_modes(root: Path, whole: Listing) -> None:

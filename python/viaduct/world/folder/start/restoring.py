@@ -211,6 +211,8 @@ def reset(root: Path, copy: Copy | None, wanted: Listing, logs: set[str], aside:
         elif entry.has_bytes and copy:
             stays = (other.has_bytes and other.size_bytes == entry.size_bytes
                      and disk.begins_with(root / path, copy.pieces(other.content)))
+        elif entry.kind == other.kind == entries.LINK:      # earlier copies mark no absolute link
+            stays = entry.content in (other.content, disk.WAS_ABSOLUTE + other.content)
         else:
             stays = entry.equals(other)
         if stays:
