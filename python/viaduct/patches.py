@@ -108,6 +108,11 @@ PATCHES: dict[str, Patch] = {
     **dict.fromkeys((*REMOVALS, *RENAMES), Patch(
         "only on request: succeeds if another site has done the same already",
         "world/test_folder_owner.py::test_each_node_removes_the_same_save")),
+    **dict.fromkeys(
+        ("threading:Thread.start", "concurrent.futures.thread:ThreadPoolExecutor.submit",
+         "multiprocessing.process:BaseProcess.start"),
+        Patch("a save in the background is finished when its job ends; likewise for Popen",
+              "world/test_folder_savers.py::test_a_save_counts_when_its_job_has_ended")),
     "sys:exit": Patch("tells a caught error from the answer of a shell's condition",
                       "world/test_stops.py::test_a_condition_may_skip_the_training"),
     **dict.fromkeys(("torch:Future.then", "torch:Future.add_done_callback"), Patch(

@@ -1,4 +1,4 @@
-"""torch.distributed.checkpoint in a process, with hidden folders, a kill and a resume."""
+"""The frameworks' saves in the background, with hidden folders, a kill and a resume."""
 import json
 
 import harness
@@ -22,6 +22,18 @@ def test_saves_in_a_process(workspace, hub):
     joined = [world.join("a"), *(world.join("b", "--node", node) for node in "01")] if hub else []
     assert len(world.ends(run)["restarts"]) == 1
     assert not any(each.wait(60) for each in joined)
+    assert "its save of step 1;" in world.notices("restarted")[0]
     for site in "ab":
         assert "loads out/s-1 [1, 2, 3]" in world.output(site)
         assert "loads out/s-3 [3, 6, 9]" in world.output(site)
+
+
+@pytest.mark.parametrize(("saver", "resumed"), [
+    ("lightning", "out/*.ckpt"), ("dcp", "out/step-*"), ("torch_checkpointing", "out/step-*")])
+def test_a_framework_restarts_by_itself_at_the_step_of_its_save(workspace, saver, resumed):
+    world = World(workspace, PROGRAM.with_name("saves_beside.py"), saver, workspace / "run/ckpt",
+                  saves="out", resume_args=[resumed])
+    world.patience_s *= 2
+    assert len(world.completed()["restarts"]) == 1
+    assert "loads step 3" in world.output("b") and not world.notices("save_in_background")
+    assert "its save of step 3;" in world.notices("restarted")[0]

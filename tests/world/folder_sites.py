@@ -20,6 +20,7 @@ from viaduct.world.folder.exchange.journal import Journal, home_of
 from viaduct.world.folder.files import names, rules, stored
 from viaduct.world.folder.live import board
 from viaduct.world.folder.program import writes
+from viaduct.world.folder.program.background import Background
 from viaduct.world.folder.program.watcher import Watcher
 
 
@@ -54,7 +55,7 @@ def make(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
     for name, value in {"copying.copier.POLL_S": 0.01, "live.keeper.DELAY_S": 3600,
                         "exchange.wires.WAIT_S": 0.05, "live.node.WAIT_S": 0.05,
-                        "contents.transfer.WAIT_S": 0.05}.items():
+                        "copying.resting.LOOK_S": 3600, "contents.transfer.WAIT_S": 0.05}.items():
         monkeypatch.setattr(f"viaduct.world.folder.{name}", value)
     runs = []
 
@@ -118,7 +119,8 @@ class Run:
         self.steps = [restored[0].step if restored[0] else 0] * len(self.places)
         self.journals = [Journal.latest(home_of(site.name)) for site in self.places[0].sites]
         self.parents = [tempfile.mkdtemp(dir=self.folder / "run") for _ in self.places]
-        self.watchers = [Watcher(self.journals[place.site], place.rank, self.extras, node, parent)
+        self.watchers = [Watcher(self.journals[place.site], place.rank, self.extras,
+                                 Background(self.journals[place.site], place.rank, parent), node)
                          for place, node, parent in zip(self.places, self.nodes, self.parents)]
         return restored[0]
 

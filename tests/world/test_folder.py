@@ -1,7 +1,6 @@
 """Which saves count, and what barriers and restarts leave in checkpoint.folder. No torch."""
 import json
 import os
-import queue
 import random
 import shutil
 import subprocess
@@ -430,29 +429,6 @@ def test_an_open_file_holds_up_the_copy_with_a_notice(make, monkeypatch):
         assert "rank0.pt is open" in run.link.notices["folder_not_copied"]
     run.start()
     assert run.files() == old
-
-
-def test_a_save_in_a_thread_counts_when_it_is_over(make):
-    run, jobs, between = make(), queue.Queue(), threading.Barrier(2)
-
-    def save_in_background():
-        while jobs.get():
-            run.write(0, "rank0.pt", b"new")
-            between.wait(), between.wait()
-            run.write(0, "optimizer.pt", b"new")
-
-    saved_once(run)
-    threading.Thread(target=save_in_background, daemon=True).start()
-    jobs.put(True)
-    between.wait()
-    run.step(times=3)
-    last = run.journals[0].spans()[-1].last
-    between.wait()
-    assert last == 2
-    harness.wait_for(lambda: run.step() or run.copies[1].step > 2, 60, 0.02)
-    jobs.put(False)
-    run.start()
-    assert run.files() == {"rank0.pt": b"new", "optimizer.pt": b"new", "rank1.pt": b"old1"}
 
 
 def test_a_distributed_checkpoint_needs_its_metadata(make):

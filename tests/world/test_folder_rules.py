@@ -1,20 +1,14 @@
-"""The spec's rules for the folder, and saves beside the training. No program runs."""
-import concurrent.futures
+"""The spec's rules for the folder. No program runs."""
 import contextlib
-import queue
 import random
 import subprocess
-import sys
-import threading
 
 import harness
 import pytest
 
 from viaduct.errors import ViaductError
-from viaduct.world import channel
 from viaduct.world.folder.files import entries, names, rules
-from viaduct.world.folder.program import background, writes
-from viaduct.world.folder.saves import savers
+from viaduct.world.folder.program import writes
 
 
 @pytest.mark.parametrize(("pattern", "named", "others"), [
@@ -180,153 +174,10 @@ def test_settings_that_all_ranks_write_at_the_start_get_no_notice(make, steps):
     assert len(run.files()) == 1 and list(run.link.notices) == ["folder_differs"] * steps
 
 
-# ---- threads ----
-def in_thread(job):
-    threading.Thread(target=job, daemon=True).start()
-
-
-def in_queue(job):
-    def work():
-        while True:
-            jobs.get()()
-    jobs = queue.Queue()
-    in_thread(work)
-    jobs.put(job)
-
-
-def in_pool(job, pool=concurrent.futures.ThreadPoolExecutor(1)):     # noqa: B008
-    pool.submit(job)
-
-
-@pytest.mark.parametrize("begin", [in_thread, in_queue, in_pool])
-@pytest.mark.parametrize("first", ["model.pt", ""], ids=["between files", "before its files"])
-def test_a_job_is_a_save_whatever_its_name(make, seed, begin, first):
-    def job():
-        if first:
-            run.write(0, first, b"4")
-        paused.set()
-        with gate:
-            pass
-        for path in "model.pt", "optimizer.pt":
-            run.write(0, path, b"4")
-
-    run, paused, gate = make(), threading.Event(), threading.Lock()
-    gate.acquire()
-    name = "".join(random.Random(seed).choices("abcdefgh_", k=9))
-    job.__code__ = job.__code__.replace(co_name=name)
-    run.start()
-    saved(run, 2, {"model.pt": b"2", "optimizer.pt": b"2"})
-    run.write(1, "shard.pt", b"4")
-    begin(job)
-    paused.wait()
-    run.step(times=3)
-    last = run.journals[0].spans()[-1].last
-    gate.release()
-    assert last == 2
-    harness.wait_for(lambda: run.step() or run.copies[1].step > 2, 60, 0.02)
-    run.start()
-    assert set(run.files().values()) == {b"4"}
-
-
-def test_a_thread_of_one_save_may_wait_for_its_data(make):
-    def job():
-        for path in "model.pt", "optimizer.pt":
-            run.write(0, path, parts.get())
-            written.put(path)
-
-    def write(*data):
-        for each in data:
-            parts.put(each)
-            written.get()
-
-    run, parts, written = make(), queue.Queue(), queue.Queue()
-    run.start()
-    run.step()
-    (thread := threading.Thread(target=job)).start()
-    write(b"1")
-    run.step()      # it sees the thread
-    write(b"1")
-    thread.join()
-    run.step()
-    in_thread(job)
-    write(b"2")
-    run.step(times=20)
-    run.start()
-    assert set(run.files().values()) == {b"1"}
-    write(b"2")
-
-
 @pytest.mark.parametrize("key", ["local", "logs"])
 def test_a_rule_that_hides_the_saves_is_refused(make, key):
     with pytest.raises(ViaductError, match=f"checkpoint.{key}"):
         make(resume_args=["OUT/save-*.pt"], **{key: ["*.pt"]}).start()
-
-
-def test_threads_that_write_no_state_hold_up_no_copy(make):
-    def save_checkpoint():
-        run.write(0, "train.log", b"line\n", "ab")
-        with ends:
-            pass
-
-    run, ends = make(), threading.Lock()
-    ends.acquire()
-    run.start()
-    in_thread(save_checkpoint)
-    run.step()
-    in_thread(lambda: threading.Event().wait(5))
-    harness.wait_for(lambda: run.step() or run.journals[0].spans()[-1].last == run.steps[0] - 1,
-                     60, 0.01)
-    step = run.steps[0]
-    saved(run, step, {"model.pt": b"saved"})
-    ends.release()
-    assert run.start().step == step
-
-
-def looks(*events):
-    """events: a path that writer 1 writes, or the seconds until the next look."""
-    judge, now_s, found = savers.Savers(), 0.0, []
-    judge.look({1: "loop"}, now_s, False)
-    for event in events:
-        if isinstance(event, str):
-            judge.wrote(1, event, now_s)
-        else:
-            found.append(bool(judge.look({1: "loop"}, now_s := now_s + event, False)))
-    return found
-
-
-def test_a_loop_that_never_waits_for_work():
-    assert looks(1, 3600) == [False, False]
-    assert looks("a", 1, 50, "b", 50, 11, 1) == [True, True, True, False, False]
-    assert looks("a", "b", 40, "a", "b", 40, "a", 1, "b", 1) == [True, True, True, False]
-    assert looks("a", 40, "a", 40, "a", 1) == [True, True, False]
-    assert looks("a", "a", 1, "a", 1, "b", 1) == [True] * 3
-
-
-def test_a_job_may_be_a_function_of_python_itself():
-    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
-        (thread := threading.Thread(target=child.wait)).start()
-        harness.wait_for(lambda: background.job_of(sys._current_frames()[thread.ident])[0]
-                         is subprocess.Popen.wait.__code__, 60, 0.01)
-
-
-# ---- processes ----
-@pytest.mark.parametrize("marker", ["", "optimizer.pt"])
-def test_a_child_process_that_outlasts_a_step_is_told(make, monkeypatch, marker):
-    run, notices = make(marker=marker), []
-    monkeypatch.setattr(channel, "notice", lambda _, text: notices.append(text))
-    run.start()
-    saved(run, 2, {"model.pt": b"2", "optimizer.pt": b"2"})
-    run.await_copy(2)
-    code = ("import sys, time; from viaduct.world.folder.program import writes; "
-            "writes.note(sys.argv[1], 'model.pt'); open(sys.argv[2], 'w').close(); "
-            "print(flush=True); time.sleep(600)")
-    with subprocess.Popen([sys.executable, "-c", code, run.parents[0], run.roots[0] / "model.pt"],
-                          stdout=subprocess.PIPE, cwd=harness.ROOT / "python") as child:
-        child.stdout.readline()
-        run.step(times=3)
-        child.kill()
-    assert run.start().step == 2 and run.files()["model.pt"] == b"2"
-    assert ["checkpoint: {marker:" in each for each in notices] == [True] * (not marker)
 
 
 def test_records_outlast_the_renewal_of_their_file(tmp_path, monkeypatch):
@@ -350,17 +201,3 @@ def test_fuzzed_records_and_rules_are_refused_or_sound(seed):
         with contextlib.suppress(ValueError):
             assert all(rules.any_matches("b", each) is False for each in rules.decode(row)[:3])
     assert names.given() == rules.Rules()
-
-
-@pytest.mark.parametrize(("jobs", "parted"), [
-    (["1/model.pt", "1/optimizer.pt"], ("1/model.pt", "1/optimizer.pt")),
-    (["1/model.pt 1/optimizer.pt", "2/model.pt 2/optimizer.pt"], None),
-    (["tmpab last.pt", "tmpcd last.pt best.pt", "tmpef last.pt"], None)])
-@pytest.mark.parametrize("waits_in_queue", [True, False])
-def test_a_save_that_a_pause_parts_is_named(jobs, parted, waits_in_queue):
-    found = savers.Savers()
-    for number, job in enumerate(jobs):
-        for path in job.split():
-            found.wrote(7, path, 1000 * number)
-        assert not found.look({7: None if waits_in_queue else "sleeps"}, 1000 * number + 99, False)
-    assert found.parted == parted

@@ -38,3 +38,57 @@ for name in "first.pt", "last.pt":
     world.completed()
     early, late = world.notices("folder_unused")
     assert "last.pt, but checkpoint.folder" in early and "has saved no state" in late
+
+
+LOOP = """import glob, json, os, queue, sys, threading, time, torch
+weight = torch.ones(1, requires_grad=True)
+optimizer, shards = torch.optim.SGD([weight]), queue.Queue()
+def save(path, step):
+    torch.save(step, path)
+def serve():
+    while True:
+        save(*shards.get())
+        shards.task_done()
+def hand_over(path, step):
+    shards.put((path, step))
+    shards.join()
+threading.Thread(target=serve, daemon=True).start()
+os.makedirs("out", exist_ok=True)
+done = [torch.load(path) for path in sorted(glob.glob("out/*.pt"))]
+print("reads", done, flush=True)
+for step in range(max(done, default=0) + 1, 7):
+    weight.sum().backward()
+    optimizer.step()
+    for shard in "01" * (step % 2 == 0):
+        globals()[sys.argv[1]](f"out/{shard}.pt", step)
+    while step == 3 and not glob.glob(f"{sys.argv[3]}/ckpt/a/step-*2"):
+        time.sleep(0.05)
+    if step == int(sys.argv[2]) and not done:
+        (journal,) = glob.glob(f"{sys.argv[3]}/state/folder/a/start-*")
+        while True:
+            time.sleep(0.05)
+            if os.path.exists(f"{journal}/rest-0") and json.load(open(f"{journal}/rest-0")) == [
+                    step - 1, len(open(f"{journal}/batches").readlines()) - 1] and (
+                    open(f"{journal}/batches").read().count('["1.pt", ["file"') >= step // 2):
+                os.kill(os.getpid(), 9)
+"""
+
+
+def _dies_in_rest(workspace, saver, step):
+    """The program is killed when its parent has seen it rest after that step."""
+    return World(workspace, "python3", "-c", LOOP, saver, str(step), workspace / "run",
+                 ranks=[1], saves="out", resume_args=[])
+
+
+def test_a_kill_in_an_evaluation_loses_no_save(workspace, forked):
+    world = _dies_in_rest(workspace, "save", 4)
+    assert world.completed()["steps"] == 6
+    assert world.output("a").count("reads") == 2 and "reads [4, 4]" in world.output("a")
+
+
+def test_a_save_behind_a_queue_needs_the_users_word(workspace, forked):
+    world = _dies_in_rest(workspace, "hand_over", 3)
+    assert "resume with `--from 2`" in world.failed()
+    assert world.output("a").count("reads") == 1 and world.notices("save_in_background")
+    assert world.completed("--resume", "--from", "2")["steps"] == 6
+    assert "reads [2, 2]" in world.output("a")

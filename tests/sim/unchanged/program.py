@@ -48,8 +48,8 @@ class Rank:
         self.words = self.task = self.code = self.thread = None
         self.output, self.written, self.marks, self.moment = "", [], [], None
         self.awaits_rank = self.flag = self.in_handler = self.is_ready = self.is_signalled = False
-        self._cut_clock, self._savers, self._writes = cuts.Clock(), savers.Savers(), []
-        self._calls = self._threads = 0
+        self._cut_clock, self._calls, self._began, self._has_written = cuts.Clock(), 0, 0, False
+        self.notes, self.running = [], []      # for savers.py
         self._was_terminated = self._ends = False
         self.waits_for = None   # the number of a collective
         self.error = None       # to raise at the next chance
@@ -142,17 +142,25 @@ class Rank:
         self.waits_for = None
         return sum(values)
 
-    def _save(self, step, pause, thread=0):
+    def _save(self, step, pause, in_thread=False):
         plan = self.plan
         for index in range(plan.files * (self.number < plan.writers)):
             yield from pause(self.dice.random() * plan.file_s)
             path = f"{'last' if plan.in_place else step}/{self.number}-{index}.pt"
             self.disk.opened[path] = self, step
             self.written.append(path)
-            self._writes += [(thread, path)] * bool(thread)
+            if in_thread:
+                self._note(step, savers.AWAITED, path)
             yield from pause(self.dice.random() * plan.file_s)
             if path in self.disk.opened:    # else a handler has written it meanwhile
                 self.disk.close(path, True)
+        if in_thread and self._has_written:
+            self._note(step, savers.ENDED)
+
+    def _note(self, step, state, path=""):
+        self._has_written = bool(path)
+        self.notes.append(savers.Note(self.number, 1, self._began, self.moment, (step, self.step),
+                                      state, path))
 
     def _join(self):
         while self.thread and not self.thread.is_over:
@@ -166,15 +174,13 @@ class Rank:
             yield from self._save(self.step, self._pause)
             return
         yield from self._join()
-        self._threads += 1
-        self.thread = self.start.spawn(self._save(self.step, sleep, self._threads))
+        self._began = self.moment
+        self.thread = self.start.spawn(self._save(self.step, sleep, True))
 
     def _saver(self):
-        for thread, path in self._writes:
-            self._savers.wrote(thread, path, self.clock.now_s)
-        self._writes = []
-        jobs = {self._threads: "job"} if self.thread and not self.thread.is_over else {}
-        return self._savers.look(jobs, self.clock.now_s, bool(self.disk.opened))
+        """As background.py does."""
+        self.running = [(1, self._began)] if self.thread and not self.thread.is_over else []
+        return self._has_written
 
     def _before_step(self):
         """As watcher.py does."""
@@ -230,11 +236,11 @@ class Rank:
             yield from self._train()
             raise Exit(0)
         except Exit as end:
-            self.output = end.output
+            self.output, is_saving = end.output, self._saver()
             if not self.words[words.HANDLER]:
                 self._note_exit(words.ORDERLY)
             elif self.words[words.EXIT] != words.TORN:
-                is_torn = self._is_writing() or self._saver()
+                is_torn = self._is_writing() or is_saving
                 self._note_exit(words.TORN if is_torn else words.ORDERLY)
             self._ended(end.code)
 

@@ -12,7 +12,7 @@ from sim.unchanged import program
 from sim.unchanged.clock import Clock
 from sim.unchanged.program import Disk, Plan, Rank
 
-from viaduct.world.folder.saves import cuts
+from viaduct.world.folder.saves import cuts, savers
 from viaduct.world.parent import actions, deaths, leader, member, verdicts
 from viaduct.world.saving import words
 
@@ -51,6 +51,7 @@ class Start:
         self.members = [member.Member(rank, rank.counts, "", None) for rank in self.ranks]
         self.sums, self.steps, self.errors = {}, collections.defaultdict(list), set()
         self.wish, self.is_woken, self.tried, self.last_cut = leader.END_NEVER, False, -1, None
+        self._savers = savers.Savers()
         self.copied = dict.fromkeys(run.disks, 0)
         self.faults, self.waiting, self.ended_s = [], None, 0.0
         for rank, own in zip(self.ranks, self.members):
@@ -87,9 +88,15 @@ class Start:
         self.run.publish(self._files(clock))
         self.copied = {number: clock[number] for number in self.disks}
 
+    def _finished(self, found):
+        self._savers.add((rank.notes, rank.running) for rank in self.ranks)
+        for rank in self.ranks:
+            rank.notes = []
+        return self._savers.finished(found)
+
     def copy_newest_cut(self):
         spans = self._spans()
-        if (found := cuts.cuts(spans, self.run.disks)) and found[0] > self.tried:
+        if (found := self._finished(cuts.cuts(spans, self.run.disks))) and found[0] > self.tried:
             self.tried = found[0]
             self._take(cuts.batches_at(spans, self.run.disks, found[0]))
 
@@ -137,7 +144,7 @@ class Start:
         if has_finished:
             need(self.clock.now_s < self.ended_s + 2, "U3: the run ends with its program")
             clock = {number: len(disk.batches) for number, disk in self.disks.items()}
-        if clock:
+        if has_finished or (clock and self._finished([cuts.LAST_MOMENT])):
             self._take(clock)
             self.run.by_handler |= not has_finished and self.run.plan.style != program.FRAMEWORK
         self.run.ended(has_finished)

@@ -20,7 +20,8 @@ from .discovery import elsewhere
 from .exchange.journal import Journal, home_of
 from .files import names, stored
 from .live import board
-from .program import direct_calls, missing, writes
+from .program import direct_calls, jobs, missing, writes
+from .program.background import Background
 from .program.ordering import Ordering
 from .program.watcher import Chunks, Watcher
 
@@ -61,7 +62,14 @@ def after_last_step() -> None:
 
 
 def saves_in_background() -> bool:
-    return any(steps.watcher and steps.watcher.background.is_saving() for steps in _steps)
+    return any(steps.watcher and steps.watcher.background.awaited()[0] for steps in _steps)
+
+
+def note_signal() -> None:
+    """A handler may interrupt a step, so its save needs a proof of its own."""
+    for steps in _steps:
+        if steps.watcher and channel.is_stepping():
+            steps.watcher.before_end()
 
 
 def keep(name: str, chunks: Chunks) -> None:
@@ -114,7 +122,7 @@ class Steps:
 
         `watch` makes it at the first step, so a process that only launches has none.
         """
-        self._watch, self._calls, self._pid = watch, calls, 0
+        self._watch, self._calls, self.pid = watch, calls, 0
         self.watcher: Watcher | None = None
         self.weights: Weights | None = None
         self.has_optimizer: bool | None = None
@@ -139,7 +147,7 @@ class Steps:
 
         torch.distributed.checkpoint does that by a step with the rate 0.
         """
-        return not (self.has_gradients or self._pid) and bool(optimizer.param_groups) and all(
+        return not (self.has_gradients or self.pid) and bool(optimizer.param_groups) and all(
             group.get("lr", 1) == 0 for group in optimizer.param_groups)
 
     def _look(self, optimizer: Any = None) -> bool:
@@ -147,14 +155,14 @@ class Steps:
 
         Returns False in a fork of the process that trains.
         """
-        if not self._pid:
-            self._pid, self.watcher = os.getpid(), self._watch()
+        if not self.pid:
+            self.pid, self.watcher = os.getpid(), self._watch()
             if self.checks_export:
                 outlook.tell()
         if self.must_tell and self.has_gradients:   # a loader may step first, to make the state
             self.must_tell = False
             channel.ask("first_step", weight_count=_weight_count(optimizer))
-        if os.getpid() != self._pid:
+        if os.getpid() != self.pid:
             return False
         if self.watcher:
             self.watcher.before_step(channel.steps(), self._calls(), self._check_save)
@@ -180,17 +188,18 @@ class Steps:
             channel.stepped()
 
     def after(self, optimizer: object, *_: object) -> None:
-        if self._pid:
+        if self.pid:
             self._done[_part(optimizer)] = optimizer
         if self._is_open:
             self._is_open = False
             channel.stepped()
 
     def at_exit(self) -> None:
-        if os.getpid() != self._pid:
+        if os.getpid() != self.pid:
             return
         if self.watcher:
             self.watcher.write_extras(channel.steps())
+            self.watcher.before_end()
         if self.weights:
             with contextlib.suppress(RuntimeError):     # a GPU's error may be the cause of the exit
                 self.weights.finish(channel.steps())
@@ -236,11 +245,15 @@ def attach(place: Place) -> None:
         _journals.append(journal)
         ordering = Ordering(place, journal)
         OBSERVERS.append(ordering)
-        steps = Steps(lambda: Watcher(_journals[0], place.rank, _extras), lambda: ordering.calls)
+        background, pid = Background(journal, place.rank, os.environ[channel.VARIABLE]), os.getpid()
+        jobs.install(lambda: background if os.getpid() == (steps.pid or pid) else None)
+        steps = Steps(lambda: Watcher(_journals[0], place.rank, _extras, background),
+                      lambda: ordering.calls)
         steps.must_tell = steps.checks_export = place.rank == 0
         if not writes.is_preloaded():
             with contextlib.closing(board.Board(os.environ[board.VARIABLE], 0)) as node:
                 node.ask("unloaded")
+                node.ask("read", 0)
             writes.listen(journal.root,
                           functools.partial(writes.note, os.environ[channel.VARIABLE]))
         elsewhere.install(journal.root, home_of(place.sites[place.site].name))

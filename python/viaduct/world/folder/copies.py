@@ -21,6 +21,7 @@ from ...common.messages.place import Place
 from ...common.native.link import Link, Stopped
 from ...errors import ViaductError
 from .contents.supply import Supply
+from .copying import resting
 from .copying.copier import Copier
 from .copying.gathering import Gatherer, Overwritten
 from .copying.shelf import Hooks, Shelf, folder_of, without_logs
@@ -32,13 +33,13 @@ from .exchange.neighbours import CLAIM_S, Neighbours
 from .exchange.wires import Wires
 from .files import disk, entries, names, rules, union
 from .files.placing import Aside
-from .live import board
+from .live import board, doubts
 from .live.keeper import Keeper
 from .live.node import Node
 from .live.nodes import Nodes
 from .live.replica import Replica
 from .program import missing, writes
-from .saves import cuts, deletions, markers
+from .saves import cuts, deletions, doubtful, markers
 from .start import levelling, restoring, returning
 from .start.starting import Restored, Starter, tell_aside
 
@@ -88,6 +89,7 @@ class Copies:
         self.command = 0        # for the last copy: names the program that has run to its end
         self._live: tuple[Journal, Replica] | None = None
         self._keeper: Keeper | None = None
+        self._doubts: doubtful.Causes = {}      # of the files that this start has restored
         self._running: tuple[Copier, threading.Thread] | None = None
         self._closed = threading.Event()
         self._claiming: threading.Thread | None = None
@@ -145,6 +147,8 @@ class Copies:
                 "\n".join(paths) if len(set(disks)) > 1 else str(self._root))
             with self._naming_site():
                 self._keep(self._root, disks, home == scratch, has_inodes)
+            self._wires.spawn(resting.note_rests, Journal.latest(home_of(self._name)),
+                              self._place.rank, self.environment[board.VARIABLE], self._wires.ended)
             self._claiming = self._wires.spawn(lambda: self._claim(writes.Reader(scratch, False)))
         if self._root and self._place.rank == 0 and self._keeper:
             self._unread = unread.Unread(
@@ -176,6 +180,12 @@ class Copies:
         if restored and self._place.rank == 0 and (copy := self._shelf.newest) and (
                 doubt := deletions.doubt(copy.entries, self.step, copy.label.get("unsure", ""))):
             self._link.notice("state_of_other_step", self.step, doubt)
+        self._shelf.begin()
+        # The user has chosen a copy that `--from` has named, or that no cut has made.
+        back = restoring.went_back(self._sites, self._link.generation)
+        if (copy := self._shelf.newest) and any(copy.label["cut"]) and (
+                list(restoring.key_of(copy.label)) != back[1:]):
+            self._doubts = self._shelf.doubts
         self._live = journal, Replica(self._supply, journal, base)
         self._supply.keep_tidy()
         return restored, journal.start.disks, starter.paths()
@@ -192,6 +202,11 @@ class Copies:
             nodes = Nodes(self._wires, [rank for rank, each in zip(ranks, told) if each[0]], node)
             self._keeper = Keeper(self._live[0], self._supply, self._live[1], nodes, self._link,
                                   self._steps)
+            self._keeper.doubts.is_accepted = doubts.NOTICE not in self._spec.get("stops", ())
+            for path, cause in self._doubts.items():
+                self._keeper.doubts.add(path, doubtful.stop_text(path, cause, self.step))
+            if not all(each[1] for each in told):   # the keeper cannot tell which file is read
+                self._wires.spawn(self._keeper.doubts.read, 0)
             if len(set(disks)) > 1 and not all(each[1] for each in told):
                 self._keeper.hold_calls(OTHER_INODES)
             sites.send(self._post, ranks[1:], b"folder-kept", b"")
@@ -384,7 +399,8 @@ class Copies:
         step = max(self._sites.share(max(step, self.step)))
         claims = self._converge(replica)
         copier.poll()
-        claims = markers.by_save(without_logs(claims, copier.logs), sorted(shelf.save_steps))
+        claims = markers.by_save(without_logs(claims, copier.logs), sorted(shelf.save_steps),
+                                 shelf.savers.files(cuts.LAST_MOMENT)[1])
         shelf.gatherer.resolve(claims)      # raises if a file can never arrive
         if self._keeper:
             self._keeper.complete()

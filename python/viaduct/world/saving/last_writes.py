@@ -44,14 +44,16 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
 def _at_exit() -> None:
     own = words.own()
     if channel.is_stepping() and own[EXIT] != TORN:
-        is_whole = not (_is_writing() or folder.saves_in_background())
+        is_writing = _is_writing()
         folder.after_last_step()
+        is_whole = not (is_writing or folder.saves_in_background())
         words.note_exit(ORDERLY if is_whole else TORN)
 
 
 def begin() -> None:
     """At each call of the handler. Unless that returns, an open file remains half written."""
     _install()
+    folder.note_signal()
     os.ftruncate(_list[0], 0)
     words.note_exit(TORN if _is_writing() else words.UNKNOWN)
 

@@ -9,12 +9,12 @@ from typing import Callable
 from ....common.native.link import Link
 from ...export import first_save
 from ..exchange.journal import OPEN, Journal
-from ..files import disk, entries, names, rules, union
+from ..files import disk, entries, ledger, names, rules, union
 from ..files.entries import Listing
 from ..live import waits
 from ..live.keeper import Keeper
 from ..live.replica import Replica
-from ..saves import cuts, links, markers
+from ..saves import cuts, doubtful, links, markers, repeats
 from .gathering import Ending, Overwritten
 from .shelf import Hooks, Shelf, Unfinished, without_logs
 
@@ -23,6 +23,7 @@ HOLD_POLLS = 5          # then ranks that wait at different steps try again
 STARVED_S = 300.0
 LINK_POLLS = 300
 SHOW_S = 1.0
+REST_POLLS = 25     # a shorter pause after a save gets no early copy, unless the start ends in it
 
 
 class Copier:
@@ -46,8 +47,10 @@ class Copier:
         self.may_be_owed = False    # the same at all sites: one of them may owe the newest copy
         self._polls = 0
         self._spans: list[list[cuts.Span]] = []     # by site, of the last poll
+        self._rest: tuple[int, list[int]] | None = None     # see repeats.resting()
+        self._rest_polls = 0
         self._checked_s = time.monotonic()
-        self._was_behind = self._has_told = self._has_told_link = False
+        self._was_behind = self._has_told = self._has_told_link = self._has_told_doubt = False
         self._export = first_save.Look(
             lambda text: link.notice("export_will_fail", shelf.step, text))
         self._began_ns = time.clock_gettime_ns(disk.CLOCK_OF_FILES)
@@ -70,6 +73,8 @@ class Copier:
                 has_all_cuts = has_all_cuts and not newer
                 with contextlib.suppress(Ending):
                     self._copy(found[newer])
+            with contextlib.suppress(Ending):
+                self._copy_early(has_all_cuts)
             self._count_uncopied()
             self._catch_up()
             if has_all_cuts:
@@ -88,7 +93,11 @@ class Copier:
         learnt = self._keeper.parts.roles.logs - self.logs if self._keeper else ()
         told = self._sites.share([spans, sorted(learnt), self.ending.is_set(), is_last,
                                   *self._own_doubt(), self._shelf.backlog(),
-                                  bool(self._keeper and self._keeper.has_met_bare)])
+                                  bool(self._keeper and self._keeper.has_met_bare),
+                                  journal.savers(), journal.rests()])
+        self._shelf.savers.add(each[8] for each in told)
+        rest = repeats.resting([each[9] for each in told], journal.start.disks)
+        self._rest, self._rest_polls = rest, (self._rest_polls + 1) * (rest == self._rest)
         self._note_backlogs([each[6] for each in told])
         self._shelf.can_wait = not any(each[7] for each in told)
         self._doubt, self._saves = max(each[4] for each in told), [each[5] for each in told]
@@ -98,7 +107,8 @@ class Copier:
         if self._keeper:
             self._keeper.parts.roles.add(new)
         self._spans = [[cuts.Span(*span) for span in each[0]] for each in told]
-        return cuts.cuts(self._spans, journal.start.disks), any(each[2] for each in told)
+        found = self._shelf.savers.finished(cuts.cuts(self._spans, journal.start.disks))
+        return found, any(each[2] for each in told)
 
     def _note_backlogs(self, backlogs: list[list[int] | None]) -> None:
         self.may_be_owed = any(backlogs)
@@ -160,9 +170,30 @@ class Copier:
         time.sleep(POLL_S)
         return False
 
-    def _copy(self, cut: int) -> None:
+    def _copy_early(self, is_last: bool) -> None:
+        """Copies a save that no step has followed, as during an evaluation."""
+        if not self._rest or not (is_last or self._rest_polls >= REST_POLLS):
+            return
+        (moment, clock), history = self._rest, self._replica.history
+        if moment >= self._tried and self._shelf.savers.finished([moment + 1]) and (
+                ledger.covers(clock, history.ledger.clock)):
+            self._replica.await_batches(clock)
+            self._rest_polls = 0
+            if self._shelf.repeats_a_save(history, clock, self.logs):
+                self._copy(moment, clock)
+
+    def _tell_doubt(self) -> None:
+        paths = (path for path, cause in self._shelf.doubts.items()
+                 if cause == doubtful.CAUSE and names.holds_state(path))
+        if self._sites.own == 0 and not self._has_told_doubt and (path := max(paths, default="")):
+            self._has_told_doubt = True
+            self._link.notice("save_in_background", self._shelf.step, (
+                f"a restart that reads {path} will stop the run, because {doubtful.CAUSE}"))
+
+    def _copy(self, cut: int, early: list[int] | None = None) -> None:
+        """early: the batches that have followed the step of that moment."""
         was_overwritten, self._tried, self._overwritten = bool(self._overwritten), cut, ""
-        clock = cuts.batches_at(self._spans, self._journal.start.disks, cut)
+        clock = early or cuts.batches_at(self._spans, self._journal.start.disks, cut)
         self._replica.await_batches(clock)
         claims = self._replica.history.advance(clock)
         assert claims is not None, "a later cut has fewer batches"
@@ -176,19 +207,21 @@ class Copier:
             self._shelf.gatherer.until(self._is_settled)
             found = self.poll()[0]
             is_forgotten = any(not spans or spans[0].first > cut for spans in self._spans)
-            return cut in found or is_forgotten
+            return bool(early) or cut in found or is_forgotten
 
         def published() -> None:
             if not self._shelf.owed:
                 self._link.saved(self._shelf.step, False)
             self._was_behind, self._saves_before = False, self._saves
+            self._tell_doubt()
             self._export.at_site()
             if self._sites.own == 0 and self._shelf.newest:
                 self._export.at(self._shelf.newest.folder)
 
         try:
             if self._shelf.copy_cut(self._journal, cut, without_logs(claims, self.logs),
-                                    Hooks(lambda: self.own_logs(cut), staged, published)):
+                                    Hooks(lambda: self.own_logs(cut + bool(early)), staged,
+                                          published), bool(early)):
                 self._refusal = ""
             self._replica.shorten_journal()
             self._journal.end_hold()

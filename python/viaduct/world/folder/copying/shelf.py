@@ -19,9 +19,11 @@ from ..exchange.journal import Journal
 from ..exchange.left import Left
 from ..files import disk, entries, modes, names, stored, union
 from ..files.entries import ABSENT, DIR, Entry, Key, Listing
+from ..files.ledger import History
 from ..files.stored import Copy
 from ..files.union import Claims
-from ..saves import deletions, markers, resume
+from ..saves import deletions, doubtful, markers, repeats, resume, savers
+from ..saves.doubtful import Causes
 from . import later
 from .gathering import DAMAGED, Gatherer, Overwritten, keys_in
 from .owed import Owed
@@ -40,6 +42,7 @@ class Hooks(NamedTuple):
     logs: Callable[[], Listing] = dict      # gives this disk's logs, as they are now
     staged: Callable[[], bool] = lambda: True   # the program may write again; whether to go on
     published: Callable[[], None] = lambda: None    # this site has its copy, or owes it
+    doubts: Callable[[], Causes] = dict     # gives further doubtful files, after logs()
 
 
 def folder_of(site: str) -> Path:
@@ -78,6 +81,9 @@ class Shelf:
         self._owed_copies = 0   # of this start, since the site has last published one
         self.outdated: Listing = {}     # of the copy that this site had before a newer one came
         self.save_steps: set[int] = set()   # of this start; see markers.by_save()
+        self.savers, self._patterns = savers.Savers(), repeats.Patterns()
+        self.doubts: Causes = {}        # of the newest copy
+        self._restored: tuple[Causes, Listing] = {}, {}     # of the copy from before this start
         self.round = 0      # the highest of any site's copy
         self.facts: Callable[[], dict[str, Any]] = dict     # further entries of a label
         self.rates: dict[str, Any] = {}     # the learning rates in effect, at the site of rank 0
@@ -90,6 +96,17 @@ class Shelf:
     def owed(self) -> Owed | None:
         """Returns the newest copy, if this site has not published it yet."""
         return self.newest if isinstance(self.newest, Owed) else None
+
+    def begin(self) -> None:
+        """Takes from the newest copy what the copies of a start must know of earlier saves."""
+        copy, own = self.newest, {}
+        if copy and not self.owed and doubtful.EXTRA in copy.extras:
+            own = doubtful.decode(b"".join(copy.read(copy.extras[doubtful.EXTRA])))
+        self.doubts = max(self._sites.share(own), key=len)
+        self._restored = self.doubts, {path: copy.entries[path] for path in self.doubts
+                                       if copy and path in copy.entries}
+        self.save_steps, self.savers = set(), savers.Savers(
+            copy.label.get("savers", ()) if copy else ())
 
     def progress(self, digests: Collection[Key]) -> tuple[int, int]:
         """Returns how many bytes of these contents have arrived, and how many they have."""
@@ -115,6 +132,7 @@ class Shelf:
                 "id": f"{self._place.start}-{self.round}", "cut": list(cut),
                 "members": [[site.name, site.ranks] for site in self._place.sites],
                 "rates": self.rates or (self.newest.label.get("rates", {}) if self.newest else {}),
+                "savers": [*self.savers.functions][-savers.FUNCTIONS_MAX:],
                 "can_wait": self.can_wait, **self.facts()}
 
     def _set_newest(self, copy: Copy) -> None:
@@ -319,23 +337,47 @@ class Shelf:
         assert self.newest
         self._locate(stored.needed(self.newest.entries, self.newest.extras), self.step)
 
-    def copy_cut(self, journal: Journal, cut: int, claims: Claims, hooks: Hooks) -> bool:
+    def repeats_a_save(self, history: History, clock: list[int], logs: Collection[str]) -> bool:
+        """Returns whether the changes up to that clock are a whole save, even without a step.
+
+        The ranks write Viaduct's own state only at their next step.
+        """
+        if not (copy := self.newest) or copy.extras.keys() - {doubtful.EXTRA} or not (
+                save := repeats.written(history, clock, logs)):
+            return False
+        self._patterns.add(copy.entries, self.doubts)
+        return self._patterns.has(save)
+
+    def copy_cut(self, journal: Journal, cut: int, claims: Claims, hooks: Hooks,
+                 is_early: bool = False) -> bool:
         """Copies the state at a cut, if it has anything new to resume from. Raises Unfinished.
 
+        is_early: it is the state after the step of that moment, and no step has followed.
         False: the cut has turned out not to count.
         """
-        as_written, claims = claims, markers.by_save(claims, sorted(self.save_steps))
+        paths, jobs = self.savers.files(cut + is_early)
+        as_written, claims = claims, markers.by_save(claims, sorted(self.save_steps), jobs)
         whole = {path: versions[union.winner(versions)] for path, versions in claims.items()}
         before = self.newest.entries if self.newest else {}
-        if _state(whole).items() <= _state(before).items() or not entries.saves(whole):
+        doubts = {**doubtful.remaining(*self._restored, whole, self.savers.writers),
+                  **dict.fromkeys(markers.unmarked(as_written, paths), doubtful.CAUSE)}
+        # An early copy lacks the check for NaN, and the lines that its evaluation has added.
+        old = self.newest.label if self.newest else {}
+        is_outdated = (old.get("is_early") and old["cut"][0] == journal.start.number) or any(
+            cause == doubtful.CAUSE and path in whole and path not in doubts
+            for path, cause in self.doubts.items())
+        if not entries.saves(whole) or (
+                not is_outdated and _state(whole).items() <= _state(before).items()):
             # A deletion must not replace the copy, which may be the only one of those files.
             self.left.note_deleted(path for path, entry in before.items()
                                    if path not in whole and entry.kind != entries.LOG)
             return True
         if reason := markers.doubt(as_written):
             raise Unfinished(reason)
-        step = max(self.step, resume.newest(whole).step)
-        return self.copy(journal, claims, self.label(step, cut=(journal.start.number, cut)), hooks)
+        label = self.label(max(self.step, resume.newest(whole).step),
+                           cut=(journal.start.number, cut))
+        return self.copy(journal, claims, {**label, "is_early": is_early},
+                         hooks._replace(doubts=lambda: {**hooks.doubts(), **doubts}))
 
     def copy(self, journal: Journal, claims: Claims, label: dict[str, Any], hooks: Hooks) -> bool:
         gatherer, pool = self.gatherer, self._catalog.pool
@@ -345,12 +387,15 @@ class Shelf:
             holds.enter_context(gatherer.holding([*(own[0] or {}).values(),
                                                   *keys_of(own[1].values())]))
             carried = self.newest.extras if self.newest and label["step"] == self.step else {}
-            told = self._sites.share([carried, *own, label.get("rates", {})])
-            label["rates"] = next(iter(told[0][3:]), {})    # an earlier release sends none
+            told = self._sites.share([carried, *own, label.get("rates", {}), hooks.doubts()])
+            label["rates"] = told[0][3]
             if any(each[1] is None for each in told):
                 raise Overwritten("the state of the local steps")
             extras = {name: digest for column in (0, 1) for each in reversed(told)
-                      for name, digest in each[column].items()}
+                      for name, digest in each[column].items() if name != doubtful.EXTRA}
+            if doubts := {path: cause for each in told for path, cause in each[4].items()}:
+                data = doubtful.encode(doubts)
+                extras[doubtful.EXTRA] = self._catalog.add([data], len(data)).sha256
             folders = union.resolve(claims)
             logs = union.claims([{
                 path: entries.decode_entry(path, row) for path, row in each[2].items()
@@ -370,6 +415,7 @@ class Shelf:
             def publish() -> None:
                 is_whole = all(map(self._catalog.has, keys))
                 (self._publish if is_whole else self._owe)(whole, extras, label)
+                self.doubts = doubts
                 hooks.published()
             self._hasten(whole, label["step"])
             # The sites that have the older saves go on making copies while another fetches those.

@@ -9,7 +9,8 @@ import json
 import os
 import secrets
 import shutil
-from collections.abc import Iterable
+import struct
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -18,6 +19,8 @@ from ..saves import cuts
 
 MARKS_KEPT = 32
 BATCHES, CONTENTS = "batches", "contents"       # the files with rows
+# A rank's counter: its moment and its process, then the function and the beginning of some jobs.
+_PAIR, COUNTER_BYTES = struct.Struct("<qq"), 256
 OPEN = "a file is open for writing"     # a rank's doubt
 CLAIMS = "written"      # a folder with the paths that each rank has written, in all starts
 
@@ -34,6 +37,23 @@ class Start(NamedTuple):
     origin: str         # the id of the copy that was restored, if any
     resumed: str        # its path, if it holds a save
     boot: list[str]     # the host, and the id of its boot
+
+
+class Count(NamedTuple):
+    """Says how far a rank has come."""
+
+    moment: int     # the last one for which its marks hold
+    process: int = 0    # a name of processes.py; 0: it may be ending
+    running: Sequence[Sequence[int]] = ()   # see savers.py
+
+    def encode(self) -> bytes:
+        pairs = (_PAIR.pack(*each) for each in (self[:2], *self.running))
+        return b"".join(pairs).ljust(COUNTER_BYTES, b"\0")
+
+    @classmethod
+    def decode(cls, data: bytes) -> Count:
+        first, *rest = _PAIR.iter_unpack(data[:COUNTER_BYTES].ljust(COUNTER_BYTES, b"\0"))
+        return cls(first[0], first[1], [each for each in rest if each[0]])
 
 
 def home_of(site: str) -> Path:
@@ -68,6 +88,8 @@ class Journal:
         self.folder = home / f"start-{start.number}"
         self._claimed: set[str] = set()
         self._seen: list[Any] = []      # what the last call of spans() has read, by rank
+        self._counts: list[Count] = []
+        self._read_bytes = dict.fromkeys(start.ranks, 0)    # of the notes of each rank's savers
 
     @classmethod
     def latest(cls, home: Path) -> Journal | None:
@@ -123,8 +145,15 @@ class Journal:
 
     # ---- what the ranks have seen ----
     def counter(self, rank: int) -> Path:
-        """Returns the file with the last moment for which the rank's marks hold, as 8 bytes."""
+        """Returns the file with the rank's Count."""
         return self.folder / f"step-{rank}"
+
+    def count_of(self, rank: int) -> Count:
+        """Only the rank's own node may call it."""
+        try:
+            return Count.decode(_read(self.counter(rank)))
+        except FileNotFoundError:
+            return Count(0)
 
     def set_marks(self, rank: int, marks: list[tuple[int, str]], doubt: str = "",
                   saves: int = 0) -> None:
@@ -135,7 +164,7 @@ class Journal:
         """Makes the state after that batch a cut, in the name of ranks that have ended."""
         for rank in self.start.ranks:
             with open(os.open(self.counter(rank), os.O_RDWR | os.O_CREAT, 0o600), "r+b") as file:
-                last = int.from_bytes(file.read(), "little")
+                last = Count.decode(file.read()).moment
                 marks = load(self.folder / f"marks-{rank}", [[]])[0]
                 self.set_marks(rank, [*(mark for mark in marks if mark[0] <= last), (last + 1, ""),
                                       (cuts.LAST_MOMENT, str(batch))])
@@ -145,14 +174,40 @@ class Journal:
         """Returns the spans on which the site's ranks agree."""
         cached.refresh(self.folder)
         try:    # a rank writes its counter last, so the marks must be read later
-            counters = [_read(self.counter(rank)) for rank in self.start.ranks]
+            self._counts = [Count.decode(_read(self.counter(rank))) for rank in self.start.ranks]
         except FileNotFoundError:
             return []
         cached.refresh(self.folder)
         seen = self._seen = [load(self.folder / f"marks-{rank}", [[], "", 0], is_refreshed=True)
                              for rank in self.start.ranks]
-        return cuts.agreed([cuts.spans_of(row[0], int.from_bytes(counted, "little"))
-                            for row, counted in zip(seen, counters)])
+        return cuts.agreed([cuts.spans_of(row[0], count.moment)
+                            for row, count in zip(seen, self._counts)])
+
+    def add_savers(self, rank: int, notes: Iterable[object]) -> None:
+        self.append(f"savers-{rank}", notes)
+
+    def savers(self) -> tuple[list[Any], list[Sequence[int]]]:
+        """Returns the site's part of Savers.add(), with the notes since the last call.
+
+        It follows spans().
+        """
+        notes = []
+        for rank, offset in self._read_bytes.items():
+            with contextlib.suppress(FileNotFoundError, entries.Malformed):
+                with open(self.folder / f"savers-{rank}", "rb") as file:
+                    file.seek(offset)
+                    for line in (each for each in file if each.endswith(b"\n")):
+                        notes.append(entries.loads(line))
+                        self._read_bytes[rank] += len(line)
+        return notes, [each for count in self._counts for each in count.running]
+
+    def set_rest(self, rank: int, rest: tuple[int, int]) -> None:
+        """rest: the rank's moment, and a batch that it has outlived."""
+        store(self.folder / f"rest-{rank}", rest)
+
+    def rests(self) -> list[Any]:
+        """Returns the site's part of repeats.resting(). It follows spans()."""
+        return [load(self.folder / f"rest-{rank}", is_refreshed=True) for rank in self.start.ranks]
 
     def doubt(self) -> tuple[str, int]:
         """Returns a rank's doubt, and the most saves of any rank, as spans() has seen them."""

@@ -1,165 +1,230 @@
-"""Shows savers.py what the other threads and the child processes of a rank do. No torch."""
+"""Notes for savers.py which job of a rank has written which file, and when it ends. No torch."""
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import os
-import re
-import sysconfig
 import threading
-import time
-from collections.abc import Hashable, Iterator
-from pathlib import Path
-from types import CodeType, FrameType
+import zlib
+from collections.abc import Iterator
+from typing import Any, Callable
 
-from .... import patches
-from ... import channel, frames, processes
+from ....common import locks
+from ... import processes
 from ..exchange.journal import Journal
 from ..files import names
-from ..saves.savers import Savers
+from ..saves import savers
+from ..saves.savers import AWAITED, DOUBTED, ENDED, Note
 from . import writes
 
-_LIBRARY = sysconfig.get_path("stdlib") + os.sep
-_OWN = os.path.dirname(patches.__file__) + os.sep
-_QUEUES = "queue", "multiprocessing.queues", "multiprocessing.connection", "selectors"
-_RUNNERS = "threading", "concurrent.futures.thread", "multiprocessing.pool"
-_AWAITS_INPUT = re.compile("futex|pipe|poll|unix_stream|sk_wait")   # in /proc/PID/wchan
-_FOREIGN = "a process, or a thread without Python"
+# A task of these modules gives a save to a process that lives on, and waits for its answer.
+DELEGATES = ("torch.distributed.checkpoint._async_process_executor.",
+             "torch_checkpointing.checkpoint_process.")
+# These never serve more than one save, so copies wait for them without a limit.
+OF_ONE_SAVE = (*DELEGATES, "torch.distributed.checkpoint._async_thread_executor.",
+               "lightning.pytorch.plugins.io.", "pytorch_lightning.plugins.io.")
 
 
-def _is_of_python(code: CodeType) -> bool:
-    name = code.co_filename
-    return name.startswith("<frozen") or (name.startswith(_LIBRARY) and "-packages" not in name)
+@dataclasses.dataclass(eq=False)
+class _Save:
+    name: str
+    began: int
+    step: int
+    state: int
+    jobs: set[Job] = dataclasses.field(default_factory=set)     # that have not ended
+    paths: set[str] = dataclasses.field(default_factory=set)
+    has_state: bool = False
+    has_failed: bool = False
+
+    @property
+    def function(self) -> int:
+        return zlib.crc32(self.name.encode(errors="replace")) or 1
 
 
-def job_of(frame: FrameType | None) -> tuple[CodeType | None, bool]:
-    """Returns the outermost function of a thread's job, and whether the thread waits for input."""
-    job, of_python, waits = None, None, False
-    while frame:
-        if not _is_of_python(frame.f_code):
-            job = frame.f_code
-        elif not job and (module := frame.f_globals.get("__name__")) not in _RUNNERS:
-            waits |= module in _QUEUES
-            of_python = frame.f_code    # such as shutil.copytree
-        frame = frame.f_back
-    return None if job and job.co_filename.startswith(_OWN) else job or of_python, waits
-
-
-def _awaits_signal(frame: FrameType) -> bool:
-    return frame.f_code is threading.Condition.wait.__code__
+@dataclasses.dataclass(eq=False)
+class Job:
+    save: _Save
+    exit_code: Callable[[], int | None] | None = None       # of a process; None while it runs
 
 
 def _lineage(pid: int) -> Iterator[int]:
-    while pid > 1 and (status := processes.status_of(pid)) and not status.has_ended:
+    """Yields a process and its ancestors. The first one may have ended."""
+    while pid > 1 and pid != os.getpid():
         yield pid
-        pid = status.parent
+        pid = status.parent if (status := processes.status_of(pid)) else 0
 
 
 class Background:
-    """Lives in the process that trains."""
+    """Lives in the process that trains. Any thread may call it."""
 
     def __init__(self, journal: Journal, rank: int, folder: str) -> None:
         """folder: that of the rank's parent."""
-        self._journal, self._rank, self._reader = journal, rank, writes.Reader(folder)
-        self._savers, self._logs = Savers(), journal.logs()
-        self._is_saving = False
-        self._own_saves = 0     # steps after which the training thread has written state
-        self._children: dict[int, str] = {}     # that have written since the last step
-        self._threads: set[int] = set()         # those of Python at the last look
-        self._reader.take()
+        self._journal, self._rank, self._folder = journal, rank, folder
+        self._lock, self._logs = locks.lock(), journal.logs()
+        self._reader: writes.Reader | None = None
+        self._moment, self._step = -1, journal.start.step
+        self._saves: dict[tuple[str, int], _Save] = {}      # that have a job
+        self._jobs: dict[int, Job] = {}     # by the number of a thread or a process
+        self._trainers: set[int] = set()    # an optimizer may step in a thread of the backward pass
+        self._writers: dict[str, _Save] = {}
+        self._notes: list[Note] = []
+        self._own_saves, self._own_moment, self._ended_saves = 0, -1, 0
+        self.changes = 0    # how often a save with files has got another state
 
     @property
     def saves(self) -> int:
         """Returns how many saves this rank has finished. Both counts may be of the same saves."""
-        return max(self._own_saves, self._savers.finished)
+        return max(self._own_saves, self._ended_saves)
 
-    def _is_state(self, path: str) -> bool:
-        if not names.is_save(path) or path in self._logs or names.is_local(path):
-            return False
-        if not names.holds_state(path):     # the keeper may have found out that it is a log
-            self._logs = self._journal.logs()
-        return path not in self._logs
+    # ---- for jobs.py ----
+    def begin(self, name: str, is_task: bool = False) -> Job:
+        """A job that another job has begun is a part of that save, once it writes."""
+        with self._lock:
+            if outer := self._jobs.get(threading.get_native_id()):
+                return Job(outer.save)
+            return self._new(name, self._moment,
+                             AWAITED if is_task or self._moment >= 0 else DOUBTED)
 
-    def _take_writes(self, now_s: float) -> None:
-        if not (records := self._reader.take()):
-            return
-        pid, has_saved = os.getpid(), False
-        for write in (each for each in records if self._is_state(each.path)):
-            # An optimizer may step in a thread of the backward pass, while the main thread saves.
-            if write.thread in (pid, threading.get_native_id()):
-                has_saved = True
-            elif write.pid == pid:
-                self._savers.wrote(write.thread, write.path, now_s)
-            else:
-                # A shell script copies each file with another process.
-                for each in {write.pid, write.parent_pid} - {pid}:
-                    if pid in _lineage(each):
-                        self._savers.wrote(each, write.path, now_s)
-                        self._children[each] = write.path
-        self._own_saves += has_saved
+    def run(self, job: Job, function: Callable[[], Any]) -> Any:
+        with self._lock:
+            self._take_writes()
+            outer = self._jobs.get(number := threading.get_native_id())     # a pool's thread
+            self._jobs[number] = job
+        has_worked = False
+        try:
+            result, has_worked = function(), True
+            return result
+        finally:
+            with self._lock:
+                self.end(job, has_worked)
+                self._jobs.pop(number, None)
+                self._jobs.update({number: outer} if outer else {})
 
-    def _job(self, number: int, frame: FrameType) -> CodeType | None:
-        job, waits = job_of(frame)
-        if waits:
-            self._savers.note_kind(number, job)
-            return job if self._savers.ends_with_save(job) else None
-        # Monitors wait for an event. So may a save, between two of its files.
-        return None if _awaits_signal(frame) and not self._savers.may_save(number, job) else job
+    def follow(self, name: str, pid: int, exit_code: Callable[[], int | None]) -> None:
+        with self._lock:
+            self._end_processes()
+            self._jobs[pid] = self.begin(name)
+            self._jobs[pid].exit_code = exit_code
 
-    def _jobs(self) -> dict[int, Hashable]:
-        own = threading.get_ident(), threading.main_thread().ident
-        others = [each for each in threading.enumerate()
-                  if each.ident not in own and not each.name.startswith("viaduct")]
-        stacks = frames.of_threads() if others else {}
-        # The own frame would form a cycle that keeps the program's tensors alive.
-        stacks.pop(own[0], None)
-        found: dict[int, Hashable] = {}
-        for thread in others:
-            if thread.native_id and (frame := stacks.get(thread.ident or 0)):
-                found[thread.native_id] = self._job(thread.native_id, frame)
-        # The kernel still lists a thread for a moment after join() has returned.
-        ended, self._threads = self._threads - found.keys(), set(found)
-        for number in set(self._savers.numbers()) - found.keys() - ended:
-            if (status := processes.status_of(number)) and not status.has_ended:
-                with contextlib.suppress(OSError):
-                    waits = _AWAITS_INPUT.search(Path(f"/proc/{number}/wchan").read_text())
-                    found[number] = None if waits else _FOREIGN
-        return found
+    def end(self, job: Job, has_worked: bool) -> None:
+        with self._lock:
+            self._take_writes()
+            if job not in (save := job.save).jobs:
+                return
+            save.jobs.remove(job)
+            save.has_failed |= not has_worked
+            if not save.jobs:
+                self._saves.pop((save.name, save.began), None)
+                self._ended_saves += save.has_state
+                self._change(save, DOUBTED if save.has_failed else ENDED)
+            with contextlib.suppress(OSError):      # the next look tries again
+                self._flush()
 
-    def _look(self, is_open: bool) -> dict[int, str]:
-        now_s = time.monotonic()
-        self._take_writes(now_s)
-        jobs = self._jobs()
-        for number in jobs.keys() & self._children.keys():
-            self._tell(path := self._children[number], (
-                f"a process beside rank {self._rank} writes {path} while the training continues. "
-                "Since Viaduct cannot be sure when such a save is finished"))
-        self._children.clear()
-        busy = self._savers.look(jobs, now_s, is_open)
-        if parted := self._savers.parted:
-            self._savers.parted = None
-            self._tell(parted[1], f"a thread of rank {self._rank} has written {parted[0]}, and "
-                                  f"after a pause {parted[1]}. If these belong to one save")
-        self._is_saving = any(self._savers.may_save(number, jobs.get(number)) for number in busy)
-        return {} if names.given().marker else busy
+    def _end_processes(self) -> None:
+        for pid, job in list(self._jobs.items()):
+            if job.exit_code and (code := job.exit_code()) is not None:
+                self.end(job, code == 0)
+                del self._jobs[pid]
 
-    def is_saving(self) -> bool:
-        """Returns whether a writer of state is at work. A thread of a new kind is none."""
-        return bool(self._look(False)) and self._is_saving
+    # ---- the notes ----
+    def _new(self, name: str, began: int, state: int) -> Job:
+        save = self._saves.setdefault((name, began), _Save(name, began, self._step, state))
+        save.jobs.add(job := Job(save))
+        return job
 
-    def doubt(self, is_open: bool) -> str:
-        """Returns why a save may be under way beside the training, or nothing."""
-        if not (busy := self._look(is_open)):
-            return ""
-        if not (path := max(busy.values())):
-            return f"a thread of rank {self._rank} may be about to save"
-        return (f"rank {self._rank} has written {path} beside the training, and may write more. If "
-                "each save ends with a certain file, name that file in checkpoint.marker")
+    def _note(self, save: _Save, path: str = "") -> None:
+        self._notes.append(Note(self._rank, save.function, save.began, self._moment,
+                                (save.step, self._step), save.state, path))
 
-    def _tell(self, path: str, doubt: str) -> None:
-        if not (names.given().marker or names.has_own_marker(path)):
-            channel.notice("save_in_background", (
-                f"{doubt}, a restart may get a part of it. To prevent that, name the file that "
-                "each save writes last, as in `checkpoint: {marker: LAST_FILE}`"))
+    def _change(self, save: _Save, state: int) -> None:
+        save.state = state
+        if save.paths:
+            self.changes += 1
+            self._note(save)
+
+    def _flush(self) -> None:
+        if self._notes:
+            self._journal.add_savers(self._rank, self._notes)
+            self._notes = []
+
+    def _job_of(self, write: writes.Write) -> Job | None:
+        """None: the writer is the thread that trains, or has already ended."""
+        if write.thread == os.getpid() or write.thread in self._trainers:
+            return None
+        numbers = [write.thread]
+        if write.pid != os.getpid():    # a shell script copies each file with another process
+            numbers = [write.pid, *_lineage(write.parent_pid)]
+            for save in self._saves.values():
+                if save.name.startswith(DELEGATES) and save.jobs & {*self._jobs.values()}:
+                    return next(iter(save.jobs))
+        if known := [self._jobs[each] for each in numbers if each in self._jobs]:
+            return known[0]
+        # It has begun unseen, as in native code, or it is no child of this process.
+        if not processes.pid_of(name := processes.name_of(numbers[0])):
+            return None
+        job = self._jobs[numbers[0]] = self._new(f"{self._rank} {name}", -1, DOUBTED)
+        job.exit_code = lambda: None if processes.pid_of(name) else 0
+        return job
+
+    def _is_log(self, path: str) -> bool:
+        if not (path in self._logs or names.is_log(path) or names.holds_state(path)):
+            self._logs = self._journal.logs()   # the keeper may have found out that it is one
+        return path in self._logs or names.is_log(path)
+
+    def _take_writes(self) -> None:
+        for write in self._reader.take() if self._reader else ():
+            if names.is_local(path := write.path) or self._is_log(path):
+                continue
+            if not (job := self._job_of(write)):
+                if names.is_save(path) and self._own_moment != self._moment:
+                    self._own_saves, self._own_moment = self._own_saves + 1, self._moment
+                if self._writers.pop(path, None):
+                    self._notes.append(Note(self._rank, 0, -1, self._moment, (0, 0), ENDED, path))
+                continue
+            (save := job.save).jobs.add(job)
+            self._saves.setdefault((save.name, save.began), save)
+            save.state = save.state or AWAITED
+            save.has_state |= names.is_save(path)
+            if self._writers.get(path) is not save:
+                self._writers[path] = save
+                save.paths.add(path)
+                self._note(save, path)
+
+    # ---- for watcher.py ----
+    def catch_up(self) -> None:
+        """Notes the writes so far, and the processes that have ended."""
+        with self._lock:
+            self._end_processes()
+            self._take_writes()
+            self._flush()
+
+    def begin_step(self, step: int, moment: int) -> None:
+        """Comes before the look at the folder, so that look has all files of the ended jobs."""
+        with self._lock:
+            self._trainers.add(threading.get_native_id())
+            self._jobs.pop(threading.get_native_id(), None)
+            if not self._reader:
+                self._reader = writes.Reader(self._folder)
+                self._reader.take()
+            self.catch_up()
+            first = self._journal.start.step
+            for save in self._saves.values():
+                if save.state == AWAITED and not save.name.startswith(OF_ONE_SAVE) and (
+                        not savers.is_awaited(save.step - first, step - first)):
+                    self._change(save, DOUBTED)
+            self._moment, self._step = moment, step + 1
+
+    def awaited(self) -> tuple[str, list[tuple[int, int]]]:
+        """Returns a file of a save that is under way, and each function that runs, since when."""
+        with self._lock:
+            self._take_writes()
+            self._flush()
+            saves = [save for save in self._saves.values() if save.state == AWAITED]
+            path = max((max(save.paths) for save in saves if save.has_state), default="")
+            running = {save.function: save.began for save in reversed(saves)}
+        return "" if names.given().marker else path, [*running.items()][:savers.FUNCTIONS_MAX]
 
     def close(self) -> None:
-        self._reader.close()
+        if self._reader:
+            self._reader.close()
+            self._reader = None

@@ -10,7 +10,9 @@ from pathlib import Path
 from typing import Any, Callable
 
 from .... import patches
+from ... import channel
 from ..files import cached
+from . import writes
 
 WRITERS = "safetensors.torch:serialize_file", "safetensors.numpy:serialize_file"
 
@@ -33,6 +35,7 @@ def install(root: Path) -> None:
         target = _at_this_site(Path(os.fsdecode(filename)))
         if not target.is_relative_to(root):
             return original(tensors, filename, *more, **named)
+        writes.note(os.environ[channel.VARIABLE], str(target.relative_to(root)))
         if not (cached.is_cached(root) and target.is_file()) or target.is_symlink():
             return original(tensors, str(target), *more, **named)
         # On NFS, the keeper must hear of a file that is replaced, so that rename goes through libc.

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Callable
 
 from ... import channel
-from ..exchange.journal import MARKS_KEPT, OPEN, Journal
+from ..exchange.journal import MARKS_KEPT, OPEN, Count, Journal
 from ..files import stored
 from ..live import board
 from ..saves import cuts
@@ -23,18 +23,19 @@ Chunks = Callable[[], Iterable[bytes]]
 
 class Watcher:
     def __init__(self, journal: Journal, rank: int, extras: Mapping[str, Chunks],
-                 node: str = "", parent: str = "") -> None:
+                 background: Background | None = None, node: str = "") -> None:
         """Opens the node's board and the rank's counter.
 
-        node, parent: the values of board.VARIABLE and channel.VARIABLE, if they are not those of
-        this process.
+        background: one that has followed the jobs since before the first step.
+        node: the value of board.VARIABLE, if it is not that of this process.
         """
         self._journal, self._rank, self._extras = journal, rank, extras
         self.board = board.Board(node or os.environ[board.VARIABLE], len(journal.start.sites))
         self._counter = os.open(journal.counter(rank), os.O_WRONLY | os.O_CREAT, 0o600)
         self._marks: list[tuple[int, str]] = []
         self._clock, self._moment = cuts.Clock(), 0
-        self.background = Background(journal, rank, parent or os.environ[channel.VARIABLE])
+        self.background = background or Background(journal, rank, os.environ[channel.VARIABLE])
+        self._changes = 0       # those of the background, at the last step
         self._saves = 0     # the board's word at the last step
         self._noted = "", 0     # the doubt and the count of saves in the journal
         self._flushed_s = self._began_s = time.monotonic()
@@ -50,7 +51,8 @@ class Watcher:
         last, self._moment = self._moment, self._clock.moment(step, calls)
         now_s, words = time.monotonic(), self.board.words
         # In this order, because a save may end between the two looks.
-        saver = self.background.doubt(bool(words[board.STATE] % 2))
+        self.background.begin_step(step, self._moment)
+        changes, (saver, running) = self.background.changes, self.background.awaited()
         is_stale = self.board.is_stale()
         # Extra state needs the exact step of a save, also of one on another node.
         is_wanted = words[board.WANTS_STEP] or (self._extras and words[board.HAS_OTHER_NODES])
@@ -61,12 +63,14 @@ class Watcher:
         number, is_open = divmod(words[board.STATE], 2)
         if self._saves != words[board.SAVES]:
             self._saves = words[board.SAVES]
-            saver = saver or self.background.doubt(bool(is_open))   # or begin
+            saver = saver or self.background.awaited()[0]   # or begin
             self.write_extras(step)
             on_save()
-        doubt = OPEN if is_open else saver
+        doubt = OPEN if is_open else saver and (
+            f"the thread or process of rank {self._rank} that has written {saver} has not ended")
         state = "" if doubt else str(number)
-        is_new = not self._marks or self._marks[-1][1] != state
+        is_new = not self._marks or self._marks[-1][1] != state or self._changes != changes
+        self._changes = changes
         if is_new:
             # The rank has not looked at the moments between its steps.
             gap = [(last + 1, "")] if self._marks and last + 1 < self._moment else []
@@ -74,13 +78,19 @@ class Watcher:
         if is_new or (doubt and self._noted != (doubt, self.background.saves)):
             self._noted = doubt, self.background.saves
             self._journal.set_marks(self._rank, self._marks, *self._noted)
-        os.pwrite(self._counter, self._moment.to_bytes(8, "little"), 0)
+        os.pwrite(self._counter, Count(self._moment, channel.own_name(), running).encode(), 0)
         if is_new or (self._journal.start.nodes > 1 and now_s - self._flushed_s >= FLUSH_S):
             os.close(os.dup(self._counter))     # NFS sends it now
             self._flushed_s = now_s
         if is_new and state:
             self._obey_hold(now_s)
         words[board.BEGUN] = max(words[board.BEGUN], self._moment + 1)
+
+    def before_end(self) -> None:
+        """Notes the jobs as they are now. What the program writes from now on needs a step."""
+        self.background.catch_up()
+        os.pwrite(self._counter, Count(self._moment, 0, self.background.awaited()[1]).encode(), 0)
+        os.close(os.dup(self._counter))
 
     def _obey_hold(self, now_s: float) -> None:
         """Pauses the rank during a hold, for a limited time.

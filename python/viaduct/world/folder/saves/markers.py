@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 import bisect
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from ..files import entries, names, union
 from ..files.entries import Listing
@@ -39,17 +39,39 @@ def save_steps(history: History, clocks: Iterable[Sequence[int]]) -> set[int]:
     return found
 
 
-def by_save(claims: Claims, steps: Sequence[int]) -> Claims:
-    """Gives all files of a save its last step, so that nothing parts a save in the background.
+def by_save(claims: Claims, steps: Sequence[int], jobs: Mapping[str, Sequence[int]]) -> Claims:
+    """Gives all files of a save one step, so that nothing parts a save in the background.
 
-    steps: of save_steps(), sorted. Files from before this start have the tag 0.
+    That is the step at which its job has begun, or else its last one. steps: of save_steps(),
+    sorted. jobs: of Savers.files(). Files from before this start have the tag 0.
     """
     def last(step: int) -> int:
         index = bisect.bisect_left(steps, step)
         return steps[index] if step and index < len(steps) else step
 
-    return {path: {tag: entry._replace(step=last(entry.step)) if tag else entry
+    def began(path: str, step: int) -> int:
+        """A job may have renamed a folder above the file. The keeper sees a write a step late."""
+        above = (path, *entries.ancestors(path)) if jobs else ()
+        first, end = next((jobs[each] for each in above if each in jobs), (0, 0))
+        return first if first <= step <= end + 1 else 0
+
+    of_jobs = {last(entry.step) for path in jobs for entry in claims.get(path, {}).values()}
+
+    def dated(path: str, step: int) -> int:
+        return began(path, step) or (step if last(step) in of_jobs else last(step))
+
+    return {path: {tag: entry._replace(step=dated(path, entry.step)) if tag else entry
                    for tag, entry in versions.items()} for path, versions in claims.items()}
+
+
+def unmarked(claims: Claims, paths: Iterable[str]) -> list[str]:
+    """Returns those of these files of saves that no later marker proves, and no .metadata."""
+    def step(path: str) -> int:
+        return max((entry.step for entry in claims.get(path, {}).values()), default=0)
+
+    return [path for path in ([] if names.given().marker else paths) if names.is_save(path)
+            and step(path) > step(entries.below(entries.parent_of(path), ".metadata"))
+            and any(entry.kind == entries.FILE for entry in claims[path].values())]
 
 
 def doubt(claims: Claims) -> str:

@@ -1,126 +1,92 @@
-"""Decides whether a thread or a process beside the training is in the middle of a save. No I/O.
+"""Decides which files from beside the training belong to a finished save. No I/O.
 
-A **job** is what such a writer does between two waits for work. A job that has written state into
-the folder is a save until it ends. The names of its functions decide nothing.
+A **job** is a thread, a task of a thread pool, or a child process. The jobs that run one function
+and begin after one step make one save, also at different ranks. That save is finished when all of
+them have ended without an error. Until then it is awaited. If a job fails or lives on, as a thread
+behind a queue does, nothing shows where its saves end, and its files are doubtful.
 """
 from __future__ import annotations
 
-import collections
-import dataclasses
-import re
-from collections.abc import Hashable, Mapping
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
 
-PATIENCE_S = 60.0   # a save that writes nothing for so long is over
-# A job of a new kind may turn out to be a save, whose first file comes later than another rank's.
-NEW_KIND_S = 10.0
-KINDS_MAX = 4096
+from ..files import names
+
+ENDED, AWAITED, DOUBTED = range(3)
+AWAITED_STEPS_MIN = 100
+FUNCTIONS_MAX = 15      # in a label, and in a rank's counter
 
 
-@dataclasses.dataclass
-class _Writer:
-    kind: Hashable = None       # of its job, if that is known
-    last_kind: Hashable = None
-    since_s: float | None = None    # of the job's start or last write; None: it has no job
-    path: str = ""              # that this job has written last
-    first: str = ""             # that any of its jobs has written
-    first_s: float = 0.0
-    closing: str = ""           # that it had written last when it came back to the first
-    # The paths of this job and of the one before, without their numbers.
-    shapes: dict[str, str] = dataclasses.field(default_factory=dict)
-    earlier: dict[str, str] = dataclasses.field(default_factory=dict)
+def is_awaited(began_step: int, step: int) -> bool:
+    """Returns whether copies still wait for a job. Both steps count from the program's start.
+
+    This only chooses between an older copy and one with doubtful files.
+    """
+    return step - began_step < max(began_step, AWAITED_STEPS_MIN)
+
+
+class Note(NamedTuple):
+    """Says that a rank's jobs of one save have written a path, or have got another state."""
+
+    rank: int
+    function: int   # a hash of its name; 0: the thread that trains
+    began: int      # the moment of the rank's last step before the jobs began; see cuts.Clock
+    moment: int     # the same for this note
+    steps: Sequence[int]    # that the run had made at those two times
+    state: int
+    path: str = ""
 
 
 class Savers:
-    """Follows the writers of one rank. A writer's number is that of its thread or process."""
+    """Collects the notes of all ranks."""
 
-    def __init__(self) -> None:
-        self._writers: dict[int, _Writer] = collections.defaultdict(_Writer)
-        self._kinds: dict[Hashable, bool] = {}      # whether such a job writes state
-        self._of_one_save: set[Hashable] = set()    # kinds whose thread has ended after a save
-        self._is_first_look = True
-        self.finished = 0       # how many saves have ended
-        self.parted: tuple[str, str] | None = None      # files of two jobs that may be one save
+    def __init__(self, functions: Iterable[int] = ()) -> None:
+        """functions: those that have saved in earlier starts."""
+        self.functions = dict.fromkeys(functions)
+        self._saves: dict[tuple[int, int], dict[int, Note]] = {}    # each rank's last note
+        self._doubted: set[tuple[int, int]] = set()     # at any time
+        self.writers: dict[str, list[Note]] = {}
+        self._running: list[Sequence[int]] = []
 
-    def wrote(self, number: int, path: str, now_s: float) -> None:
-        writer = self._writers[number]
-        if not writer.first:
-            writer.first_s = now_s
-        # It writes the same files in a loop, so its rounds show. One save may open a file twice.
-        elif path == writer.first and now_s - writer.first_s > PATIENCE_S:
-            writer.closing = writer.path
-        writer.first, writer.path, writer.since_s = writer.first or path, path, now_s
-        if len(writer.shapes) < KINDS_MAX:
-            writer.shapes[re.sub(r"\d+", "*", path)] = path
+    def add(self, sites: Iterable[Sequence[Any]]) -> None:
+        """Takes each site's new notes, and the function and the beginning of its awaited jobs."""
+        self._running = []
+        for rows, running in sites:
+            self._running += running
+            for note in (Note(*row) for row in rows):
+                self._saves.setdefault(note[1:3], {})[note.rank] = note
+                if note.state == DOUBTED:
+                    self._doubted.add(note[1:3])
+                if note.path:
+                    self.writers.setdefault(note.path, []).append(note)
+                if note.state == AWAITED and note.path and names.is_save(note.path):
+                    self.functions[note.function] = None
 
-    def numbers(self) -> list[int]:
-        return list(self._writers)
+    def _is_over(self, save: tuple[int, int], cut: int) -> bool:
+        return all(note.state == ENDED and note.moment < cut for note in self._saves[save].values())
 
-    def note_kind(self, number: int, kind: Hashable) -> None:
-        """Notes the kind of a thread that waits for input."""
-        self._writers[number].last_kind = kind
+    def finished(self, cuts: Sequence[int]) -> list[int]:
+        """Returns the cuts at which no save was awaited.
 
-    def ends_with_save(self, kind: Hashable) -> bool:
-        """Returns whether such a thread serves one save. Its waits are then inside that save."""
-        return kind in self._of_one_save
-
-    def may_save(self, number: int, kind: Hashable) -> bool:
-        """Returns whether that writer, or a job of that kind, has ever written state."""
-        return self._kinds.get(kind, False) or (
-            number in self._writers and bool(self._writers[number].first))
-
-    def look(self, jobs: Mapping[int, Hashable], now_s: float, is_open: bool) -> dict[int, str]:
-        """Returns the writers that may be in a save, each with its last file, if it has one.
-
-        jobs: the kind of each living writer's job, or None if it waits for work.
-        is_open: a file of the folder is open for writing, which may take any time.
+        A job may not have opened a file yet, while the other parts of its save are there.
         """
-        if not (jobs or self._writers):
-            self._is_first_look = False
-            return {}
-        had_save = any(each.path and each.since_s is not None for each in self._writers.values())
-        busy = {}
-        for number in {*jobs, *self._writers}:
-            writer, kind = self._writers[number], jobs.get(number)
-            if kind is not None and kind != writer.kind:
-                self._begin(writer, kind, now_s)
-            if writer.since_s is not None:
-                if writer.path and is_open:
-                    writer.since_s = now_s
-                if self._saves(writer, kind is not None, now_s - writer.since_s):
-                    busy[number] = writer.path
-                else:
-                    self._end(writer)
-            if number not in jobs:
-                if writer.last_kind is not None and writer.path:
-                    self._of_one_save.add(writer.last_kind)
-                del self._writers[number]
-            elif kind is None:      # the end of each job shows, so its rounds are not needed
-                writer.kind, writer.first, writer.closing = None, "", ""
-        self._is_first_look = False
-        self.finished += had_save and not any(busy.values())
-        return busy
+        def is_inside(cut: int) -> bool:
+            return any(function in self.functions and began < cut for function, began in [
+                *self._running, *(save for save in self._saves.keys() - self._doubted
+                                  if not self._is_over(save, cut))])
 
-    def _begin(self, writer: _Writer, kind: Hashable, now_s: float) -> None:
-        if writer.since_s is None:      # else it has already written
-            writer.path, writer.since_s = "", now_s
-        writer.kind = writer.last_kind = kind
-        if self._is_first_look:     # it was there before the training
-            self._kinds.setdefault(kind, False)
+        return [cut for cut in cuts if names.given().marker or not is_inside(cut)]
 
-    def _end(self, writer: _Writer) -> None:
-        """Two saves have files of the same names. Two parts of one save have none."""
-        writer.since_s = None
-        if writer.shapes:
-            if writer.earlier and writer.earlier.keys().isdisjoint(writer.shapes):
-                self.parted = self.parted or (max(writer.earlier.values()), writer.path)
-            writer.earlier, writer.shapes = writer.shapes, {}
-
-    def _saves(self, writer: _Writer, has_job: bool, quiet_s: float) -> bool:
-        if len(self._kinds) > KINDS_MAX:
-            self._kinds.clear()
-            self._of_one_save.clear()
-        if writer.kind is not None and (writer.path or not has_job or quiet_s > NEW_KIND_S):
-            self._kinds[writer.kind] = self._kinds.get(writer.kind) or bool(writer.path)
-        if not has_job or (writer.path and writer.path == writer.closing):
-            return False
-        return self._kinds.get(writer.kind, True) and quiet_s <= PATIENCE_S
+    def files(self, cut: int) -> tuple[set[str], dict[str, Sequence[int]]]:
+        """Returns the doubtful files at a cut, and the first and last step of finished ones."""
+        doubtful, steps = set(), {}
+        for path, notes in self.writers.items():
+            last = max((note for note in reversed(notes) if note.began < cut >= note.moment),
+                       key=lambda note: note.moment, default=None)
+            if not (last and last.function):
+                continue
+            if not self._is_over(save := last[1:3], cut):
+                doubtful.add(path)
+            elif save not in self._doubted:
+                steps[path] = self._saves[save][last.rank].steps
+        return doubtful, steps

@@ -15,7 +15,7 @@ from ..files.entries import LOG, Listing
 from ..files.ledger import History, Ledger
 from ..files.union import Claims, Conflict
 from ..live import timeline
-from ..saves import cuts, markers
+from ..saves import cuts, markers, repeats
 from .restoring import boot
 
 
@@ -61,29 +61,47 @@ def salvage(shelf: Shelf, earlier: Journal | None, logs: set[str]) -> None:
             earlier.start.origin == label.get("id", "") or earlier.start.number == number):
         host, boot_id = earlier.start.boot
         if host != boot()[0] or boot_id == boot()[1]:   # a crash loses what was not synced
-            offer = [earlier.start.number, earlier.spans()]
+            offer = [earlier.start.number, earlier.spans(), earlier.savers(), earlier.rests()]
     offers = sites.share(offer)
     if not earlier or not all(each and each[0] == offers[0][0] for each in offers):
         return
+    shelf.begin()
+    shelf.savers.add(each[2] for each in offers)
     spans, disks = [[cuts.Span(*span) for span in each[1]] for each in offers], earlier.start.disks
-    newer = [cut for cut in cuts.cuts(spans, disks)
-             if earlier.start.number != number or cut > copied]
-    if not newer or not all(journals := sites.share(earlier.rows(BATCHES))):
+    finished = shelf.savers.finished(cuts.cuts(spans, disks))
+    newer = [cut for cut in finished if earlier.start.number != number or cut > copied]
+    rest = repeats.resting([each[3] for each in offers], disks)
+    if rest and (rest[0] < max(finished, default=0) or not shelf.savers.finished([rest[0] + 1])):
+        rest = None
+    if not (newer or rest) or not all(journals := sites.share(earlier.rows(BATCHES))):
         return
     found = disk.scan(earlier.root, logs, earlier.is_shared)
-    clocks = [cuts.batches_at(spans, disks, cut) for cut in cuts.cuts(spans, disks)]
+    clocks = [cuts.batches_at(spans, disks, cut) for cut in finished]
     shelf.save_steps = markers.save_steps(_history(journals), clocks[::-1])
     # The marks of old cuts may be gone.
     copy = shelf.newest.entries if shelf.newest else {}
     shelf.save_steps |= {each.step for each in copy.values()}
-    while newer:
-        first = _history(journals).first_with_saves(clocks[:len(newer)][::-1])
-        cut, newer, clocks = newer[~first], newer[len(newer) - first:], clocks[len(newer) - first:]
-        claims = _history(journals).advance(cuts.batches_at(spans, disks, cut))
-        if claims is None:
-            return
-        hooks = Hooks(functools.partial(_logs, shelf, earlier, cut, claims, found))
+
+    def is_copied(cut: int, clock: list[int], is_early: bool = False) -> bool:
+        if (claims := _history(journals).advance(clock)) is None:
+            return True     # the journals no longer reach back so far
+        hooks = Hooks(functools.partial(_logs, shelf, earlier,
+                                        cuts.LAST_MOMENT if is_early else cut, claims, found))
         _find_contents(supply, earlier, claims := without_logs(claims, logs), found)
         with contextlib.suppress(Overwritten, Conflict, Unfinished):
-            if shelf.copy_cut(earlier, cut, claims, hooks):
-                return
+            return shelf.copy_cut(earlier, cut, claims, hooks, is_early)
+        return False
+
+    left = len(newer)
+    while left:
+        at = len(newer) - left
+        first = _history(journals).first_with_saves(clocks[at:len(newer)][::-1])
+        if is_copied(newer[~first], clocks[len(newer) + ~first]):
+            break
+        left = first
+    if newer and shelf.doubts:      # their writer may have ended by a later step
+        is_copied(newer[0], clocks[0])
+    if rest:
+        (history := _history(journals)).advance(clocks[0] if clocks else [0] * len(disks))
+        if shelf.repeats_a_save(history, rest[1], logs):
+            is_copied(*rest, is_early=True)

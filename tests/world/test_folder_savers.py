@@ -1,0 +1,351 @@
+"""Saves beside the training, doubtful files, and saves that no step has followed. No torch."""
+import concurrent.futures
+import contextlib
+import multiprocessing
+import os
+import random
+import subprocess
+import sys
+import threading
+
+import harness
+import pytest
+
+from viaduct.world.folder.copying import copier, resting
+from viaduct.world.folder.exchange.journal import Count
+from viaduct.world.folder.files import entries
+from viaduct.world.folder.program import jobs, writes
+from viaduct.world.folder.saves import doubtful, savers
+
+BEGINS = []     # the Background of the rank that begins jobs now
+SAVERS = []
+FIRST = {"model.pt": b"2", "optimizer.pt": b"2"}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def hooks():
+    owners = ((threading.Thread, "start"), (concurrent.futures.ThreadPoolExecutor, "submit"),
+              (multiprocessing.process.BaseProcess, "start"), (subprocess.Popen, "__init__"))
+    with pytest.MonkeyPatch.context() as patch:
+        for owner, name in owners:
+            patch.setattr(owner, name, getattr(owner, name))
+        jobs.install(lambda: next(iter(BEGINS), None))
+        yield
+
+
+@pytest.fixture(autouse=True)
+def ends_savers():
+    yield
+    while SAVERS:
+        SAVERS.pop().end()
+
+
+@contextlib.contextmanager
+def at(run, rank=0):
+    BEGINS.append(run.watchers[rank].background)
+    try:
+        yield
+    finally:
+        BEGINS.clear()
+
+
+def saved(run, step, files, site=0):
+    run.step(times=step - run.steps[0])
+    for path, data in files.items():
+        run.write(site, path, data)
+    run.step()
+
+
+def is_doubted(run, path, site=0):
+    """Asks as the preloaded library does. The spec accepts the stop, so the call returns."""
+    run.link.notices.pop("file_in_doubt", None)
+    run.read(site, path)
+    run.watchers[run.places[0].ranks_of(site)[0]].board.ask(
+        "read", (run.roots[site] / path).stat().st_ino)
+    return path in run.link.notices.get("file_in_doubt", "")
+
+
+class Saver:
+    """Writes one file for each order, and ends at None."""
+
+    def __init__(self, run, begin, site=0):
+        self._orders, self._done = multiprocessing.SimpleQueue(), multiprocessing.Semaphore(0)
+        self._root, self._parent = run.roots[site], run.parents[site]
+        self._root.mkdir(exist_ok=True)
+        SAVERS.append(self)
+        with at(run, site):
+            self._join = begin(self._work)
+
+    def _work(self):
+        while order := self._orders.get():
+            if order == "fail":
+                raise OSError("the disk is full")
+            writes.note(self._parent, order[0])
+            (self._root / order[0]).write_bytes(order[1])
+            self._done.release()
+
+    def write(self, path, data):
+        self._orders.put((path, data))
+        assert self._done.acquire(timeout=60)
+
+    def end(self, order=None):
+        self._orders.put(order)
+        self._join()
+
+
+def in_thread(job):
+    (thread := threading.Thread(target=job, daemon=True)).start()
+    return thread.join
+
+
+def in_pool(job):
+    return concurrent.futures.ThreadPoolExecutor(1).submit(job).exception
+
+
+def in_process(job):
+    (process := multiprocessing.get_context("fork").Process(target=job, daemon=True)).start()
+    return process.join
+
+
+BEGINNINGS = in_thread, in_pool, in_process
+
+
+@pytest.mark.parametrize("begin", BEGINNINGS)
+@pytest.mark.parametrize("ends", [False, True])
+def test_a_save_counts_when_its_job_has_ended(make, begin, ends):
+    run = make()
+    run.start()
+    saved(run, 2, FIRST)
+    run.await_copy(2)
+    run.step()
+    saver = Saver(run, begin)
+    for path in list(FIRST)[:1 + ends]:
+        run.step(times=2)
+        saver.write(path, b"4")
+        run.step(times=2)
+        run.await_polls()
+    if ends:
+        saver.end()
+        run.step()
+    step = 4 if ends else 2     # at which the job has begun
+    assert run.start().step == step and set(run.files().values()) == {b"%d" % step}
+    assert not any(is_doubted(run, path) for path in FIRST)
+
+
+@pytest.mark.parametrize("begin", BEGINNINGS)
+@pytest.mark.parametrize("first", ["another rank's job", "the thread that trains"])
+def test_a_job_that_has_not_opened_a_file_is_awaited(make, begin, first):
+    run = make()
+    run.start()
+    run.step(times=2)
+    if first == "the thread that trains":   # the copy remembers the function
+        (saver := Saver(run, begin)).write("model.pt", b"2")
+        saver.end()
+    else:
+        run.write(0, "model.pt", b"2")
+    saved(run, 2, {"shard.pt": b"2"}, 1)
+    run.await_copy(2)
+    run.start()
+    run.step(times=2)
+    Saver(run, begin)
+    if first == "the thread that trains":
+        run.write(1, "shard.pt", b"4")
+    else:
+        (saver := Saver(run, begin, 1)).write("shard.pt", b"4")
+        saver.end()
+    run.step(times=3)
+    run.await_polls()
+    assert run.start().step == 2 and set(run.files().values()) == {b"2"}
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+@pytest.mark.parametrize("begin", BEGINNINGS)
+def test_the_files_of_a_failed_job_are_doubtful(make, begin):
+    run = make()
+    run.start()
+    saved(run, 2, FIRST)
+    (saver := Saver(run, begin)).write("model.pt", b"half")
+    saver.end("fail")
+    run.step()
+    run.start()
+    assert is_doubted(run, "model.pt") and not is_doubted(run, "optimizer.pt")
+
+
+@pytest.mark.parametrize("begin", [in_thread, in_process])
+@pytest.mark.parametrize("is_late", [False, True])
+def test_the_files_of_a_writer_that_lives_on_are_doubtful(make, begin, is_late):
+    run = make()
+    run.start()
+    run.step(times=is_late)
+    saver = Saver(run, begin)
+    saved(run, 2, {"own.pt": b"2"})
+    for path in "shard-0.pt", "shard-1.pt", "train.log", "plot.png":
+        saver.write(path, b"2")
+    run.step(times=1 + savers.AWAITED_STEPS_MIN * is_late)
+    run.await_copy(3)
+    assert "marker" in run.link.notices["save_in_background"]
+    for _ in range(2):      # a later copy keeps the doubt
+        run.start()
+        assert {path for path in run.files() if is_doubted(run, path, 1)} == {
+            "shard-0.pt", "shard-1.pt"}
+        saved(run, run.steps[0] + 1, {"own.pt": b"later"})
+        run.await_copy(run.steps[0] - 1)
+    (run.roots[0] / "shard-0.pt").rename(run.roots[0] / "shard-2.pt")
+    run.write(0, "shard-1.pt", b"by the thread that trains")
+    assert not is_doubted(run, "shard-1.pt")
+    is_doubted(run, "shard-2.pt")
+    assert "shard-0.pt, but its writer" in run.link.notices["file_in_doubt"]
+
+
+@pytest.mark.parametrize("proof", ["marker", ".metadata", "renamed folder", "end", "overwritten"])
+def test_a_later_proof_makes_the_files_sure(make, proof):
+    run = make(marker="save/done" * (proof == "marker"))
+    run.start()
+    saver, folder = Saver(run, in_thread), "draft" if proof == "renamed folder" else "save"
+    (run.roots[0] / folder).mkdir()
+    run.step(times=2)
+    saver.write(f"{folder}/model.pt", b"2")
+    run.step(times=2)
+    run.await_polls()
+    {"marker": lambda: saver.write("save/done", b""),
+     ".metadata": lambda: saver.write("save/.metadata", b""),
+     "renamed folder": lambda: (run.roots[0] / folder).rename(run.roots[0] / "save"),
+     "overwritten": lambda: run.write(0, "save/model.pt", b"4"), "end": saver.end}[proof]()
+    run.step()
+    assert run.start() and not any(is_doubted(run, path) for path in run.files())
+
+
+def test_a_command_of_the_rank_is_a_job(make):
+    run = make()
+    run.start()
+    saved(run, 2, FIRST)
+    run.await_copy(2)
+    code = ("import sys; from viaduct.world.folder.program import writes; "
+            "writes.note(sys.argv[1], 'model.pt'); open(sys.argv[2], 'w').write('3'); "
+            "print(flush=True); input()")
+    with at(run):
+        child = subprocess.Popen(
+            ["sh", "-c", '"$@"; true', "sh", sys.executable, "-c", code, run.parents[0],
+             run.roots[0] / "model.pt"], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+            cwd=harness.ROOT / "python")
+    child.stdout.readline()
+    run.step(times=3)
+    run.await_polls()
+    assert run.copies[0].step == 2
+    child.communicate(b"\n")
+    run.step()
+    assert not run.await_copy(3).extras
+
+
+@pytest.mark.parametrize("begin", BEGINNINGS)
+def test_jobs_that_write_no_state_hold_up_no_copy(make, begin):
+    run = make()
+    run.start()
+    run.step(times=2)
+    logger = Saver(run, begin)
+    for path in "events.out.tfevents.1", "metrics.json", "plot.png":
+        logger.write(path, b"1")
+    saved(run, 2, FIRST)
+    assert not run.await_copy(2).extras and not run.link.notices
+
+
+def test_a_stop_lets_no_reader_go_on(make):
+    run = make(stops=["file_in_doubt"])
+    run.start()
+    saver = Saver(run, in_thread)
+    run.step(times=2)
+    saver.write("model.pt", b"2")
+    run.step()
+    run.start()
+    (reader := threading.Thread(target=is_doubted, args=(run, "model.pt"), daemon=True)).start()
+    assert "`--from 2`" in harness.wait_for(lambda: run.link.notices.get("file_in_doubt"), 60, 0.01)
+    run.await_polls()
+    assert reader.is_alive()
+
+
+# ---- saves that no step has followed ----
+SAVE = {"save-2/model.pt": b"m" * 100, "save-2/rng-0.pt": b"r", "save-2/rng-1.pt": b"r"}
+NEXT = {path.replace("save-2", "save-5"): data.upper() for path, data in SAVE.items()}
+
+
+def rests(run, files):
+    """Saves after step 5, and waits until the parents have seen the ranks outlive that."""
+    run.step(times=5 - run.steps[0])
+    for path, data in files.items():
+        run.write(int("rng-1" in path), path, data)
+    run.barrier()
+    batches = [copies._keeper.position()[0] for copies in run.copies]
+    harness.wait_for(lambda: [each.rests() for each in run.journals] == [
+        [[4, batch]] for batch in batches], 60, 0.01)
+
+
+@pytest.mark.parametrize(("files", "step"), [
+    (NEXT, 5), ({**NEXT, "metrics.json": b"{}", "eval.log": b"1"}, 5),
+    (dict(list(NEXT.items())[:2]), 2), ({**NEXT, "save-5/model.pt": b"M" * 90}, 2),
+    ({**NEXT, "best/model.pt": b"M"}, 2)])
+@pytest.mark.parametrize("is_live", [False, True], ids=["after the kill", "during the rest"])
+def test_a_save_like_the_one_before_needs_no_step(make, monkeypatch, files, step, is_live):
+    monkeypatch.setattr(resting, "LOOK_S", 0.01)
+    monkeypatch.setattr(copier, "REST_POLLS", 0 if is_live else 10 ** 9)
+    run = make()
+    run.start()
+    saved(run, 2, SAVE)
+    run.await_copy(2)
+    rests(run, files)
+    run.await_polls()
+    assert run.copies[1].step == (step if is_live else 2)
+    assert run.start().step == step
+    assert ("save-5/model.pt" in run.files()) == (step == 5)
+
+
+@pytest.mark.parametrize("lacks", ["an earlier save", "a living rank", "own state", "new files"])
+def test_what_a_save_without_a_step_needs(make, monkeypatch, lacks):
+    monkeypatch.setattr(resting, "LOOK_S", 0.01)
+    monkeypatch.setattr(copier, "REST_POLLS", 0)
+    run = make()
+    run.extras.update({"momentum": lambda: [b"1"]} if lacks == "own state" else {})
+    run.start()
+    if lacks != "an earlier save":
+        saved(run, 2, SAVE)
+        run.await_copy(2)
+    if lacks == "new files":
+        run.step(times=2)
+        (run.roots[0] / "save-2").rename(run.roots[0] / "save-3")
+    if lacks == "a living rank":
+        run.step(times=2)
+        os.pwrite(run.watchers[1]._counter, Count(4, process=1 << 21).encode(), 0)
+        for path, data in NEXT.items():
+            run.write(1, path, data)
+        run.barrier()
+        harness.wait_for(lambda: run.journals[0].rests()[0], 60, 0.01)
+    else:
+        rests(run, {} if lacks == "new files" else NEXT)
+    run.await_polls()
+    restored = run.start()
+    assert (restored.step if restored else 0) == (0 if lacks == "an earlier save" else 2)
+
+
+def test_the_next_step_completes_an_early_copy(make, monkeypatch):
+    monkeypatch.setattr(resting, "LOOK_S", 0.01)
+    monkeypatch.setattr(copier, "REST_POLLS", 0)
+    run = make()
+    run.start()
+    saved(run, 2, SAVE)
+    run.await_copy(2)
+    rests(run, NEXT)
+    assert run.await_copy(5).label["is_early"]
+    run.link.steps.clear()
+    run.write(0, "done.jsonl", b"5\n", "ab")
+    run.step()
+    assert "done.jsonl" in run.await_copy(5).entries and not run.copy(5).label["is_early"]
+
+
+def test_fuzzed_doubts_and_counters_are_refused_or_sound(seed):
+    dice = random.Random(seed)
+    for _ in range(2000):
+        data = bytearray(doubtful.encode({"a/b.pt": "half"}))
+        data[dice.randrange(len(data))] = dice.choice(b'./"1[\xff')
+        with contextlib.suppress(entries.Malformed):
+            assert all(map(entries.is_path, doubtful.decode(bytes(data))))
+        count = Count.decode(dice.randbytes(dice.randrange(400)))
+        assert len(count.running) <= savers.FUNCTIONS_MAX
