@@ -80,7 +80,7 @@ void note_way(int fd, const struct stat *file, int flags)
     close(table);
 }
 
-/* Follows a call that has taken or left an exclusive lock. Of nested locks, the outer one counts. */
+/* Follows a call that has taken or left an exclusive lock. The outer of two locks counts. */
 static void note_lock(int fd, bool is_taken)
 {
     const int before = errno;

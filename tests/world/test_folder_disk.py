@@ -125,6 +125,35 @@ def test_what_programs_do_at_each_rank_stops_nothing(make, code):
         run.step()
 
 
+LIBRARIES = {
+    "filelock": """
+        import filelock
+        for kind, path in (filelock.FileLock, "cache/a.bin"), (filelock.SoftFileLock, "b.bin"):
+            with kind(path + ".lock"):
+                os.path.exists(path) or write(path, "data")""",
+    "datasets": """
+        os.environ.update(HF_HOME="cache", HF_HUB_OFFLINE="1", HF_HUB_DISABLE_TELEMETRY="1")
+        import datasets
+        rows = datasets.load_dataset("text", data_files="../../rows.txt")["train"]
+        assert rows.map(lambda row: {"size": len(row["text"])})["size"][1] == 2"""}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_a_library_at_each_rank_stops_nothing(make, frameworks, library):
+    run = make()
+    (run.folder / "rows.txt").write_text("a\nbc\n")
+    for _ in range(2):
+        run.start()
+        at(run, (0, 1), LIBRARIES[library], python=[sys.executable])
+        run.barrier()
+        run.step()
+        run.write(0, "model.pt", b"saved")
+        run.step()
+        run.await_copy(run.steps[0] - 1)
+        assert set(run.link.notices) <= {"folder_set_aside"}
+
+
 def test_a_reader_that_keeps_a_small_file_open_sees_its_changes(make):
     run = started(make)
     at(run, [0], "write('orders', 'first order')")

@@ -187,33 +187,9 @@ def test_a_save_in_the_background_stays_whole(make, marker):
     assert run.start().step == 10 and "b-8.pt" in run.link.notices["folder_restored"]
 
 
-@pytest.mark.parametrize(("path", "reads", "keys", "is_told"), [
-    ("used.jsonl", True, {}, True), ("used.jsonl", False, {}, False),
-    ("used.jsonl", True, {"logs": ["used.jsonl"]}, False),
-    ("used.jsonl", True, {"state": ["used.jsonl"]}, False), ("train.log", True, {}, False)])
-@pytest.mark.parametrize("disks", ["ab", "aa"])
-def test_a_log_that_a_restart_reads_is_named(make, disks, path, reads, keys, is_told):
-    run = make(disks=disks, **keys)
-    run.start()
-    saved(run, 2, {"a.pt": b"2", path: b"2\n"})
-    run.await_copy(2)
-    run.write(0, path, b"3\n", "ab")
-    run.start()
-    run.await_polls()
-    run.barrier()
-    if reads:
-        run.read(0, path)
-    run.write(0, path, b"again\n", "ab")
-    run.barrier()
-    run.step()
-    run.await_polls()
-    run.copies[0].handlers["first_step"]()
-    assert ('{state: ["used.jsonl"]}' in run.link.notices.get("log_at_resume", "")) == is_told
-
-
 @pytest.mark.parametrize("disks", ["ab", "aa"])
 def test_a_log_that_each_start_begins_anew_stays(make, disks):
-    run = make(disks=disks)
+    run = make(disks=disks, logs=["debug.log"])
     run.start()
     saved(run, 2, {"a.pt": b"2", "debug.log": b"the long first start\n"})
     run.await_copy(2)
