@@ -102,7 +102,7 @@ def test_a_finished_save_that_had_no_copy_yet_is_not_lost(make):
         run.write(0, "train.log", b"line\n", "ab")
     assert run.start()[:2] == (10, [f"--from={run.roots[0]}/checkpoint-10", "10"])
     assert sorted(os.listdir(run.roots[1])) == ["checkpoint-10", "checkpoint-5", "train.log"]
-    assert run.files()["train.log"] == b"line\n" * 3
+    assert (run.files()["train.log"], run.aside(0)["train.log"]) == (b"line\n" * 2, b"line\n" * 3)
     assert run.aside(1) == {"checkpoint-15/rng.pth": b"r15"}
     assert "folder_no_match" not in run.link.notices
     run.resume_args = ["OUT/step_*"]

@@ -98,8 +98,7 @@ def is_log(path: str) -> bool:
 
 def keeps_lines(path: str) -> bool:
     """Such a log does not return to its save at a restart, because no training reads it."""
-    return is_diagnostic(path) or bool(_OF_TOOLS.search(path)) or rules.any_matches(
-        path, given().logs)
+    return bool(_OF_TOOLS.search(path)) or rules.any_matches(path, given().logs)
 
 
 def is_rewritten(path: str) -> bool:
