@@ -249,6 +249,21 @@ def test_jobs_that_write_no_state_hold_up_no_copy(make, begin):
     assert not run.await_copy(2).extras and not run.link.notices
 
 
+def test_the_workers_of_a_loader_hold_up_no_copy(make):
+    def as_worker(job):
+        def loop():
+            job()
+        loop.__module__ = "torch.utils.data._utils.worker"
+        return in_process(loop)
+
+    run = make()
+    run.start()
+    run.step(times=2)
+    Saver(run, as_worker).write("cache.npy", b"1")
+    saved(run, 2, FIRST)
+    run.await_copy(2)
+
+
 def test_a_stop_lets_no_reader_go_on(make):
     run = make(stops=["file_in_doubt"])
     run.start()

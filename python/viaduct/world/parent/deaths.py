@@ -50,7 +50,7 @@ def verdict(death: Death, earlier: Collection[int]) -> Steps[str]:
         if files and any(each.is_culprit for each in states):
             return verdicts.with_hint(text, (
                 f"No step followed its save of {max(files)[-60:]}, so that may be incomplete. "
-                "--resume continues from the save before; add --from and a path to continue "
+                "--resume may continue from the save before; add --from and a path to continue "
                 f"from this one. {OVERRIDE}"))
         if not death.is_culprit and any(each.is_finished for each in states):
             text += ". Another rank's program has exited too early, with code 0"

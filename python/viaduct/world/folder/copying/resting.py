@@ -4,6 +4,7 @@ A kill closes the files that it has torn. So only a rank that still lives shows 
 """
 from __future__ import annotations
 
+import contextlib
 import threading
 
 from ... import processes
@@ -21,5 +22,6 @@ def note_rests(journal: Journal, rank: int, node: str, ended: threading.Event) -
         moment, name, _ = journal.count_of(rank)
         now = (moment, batch) if processes.runs(name) and not is_open else None
         if now and now == before != noted:      # a rank that trains fast gets no note
-            journal.set_rest(rank, noted := now)
+            with contextlib.suppress(OSError):      # a full disk shows in another place
+                journal.set_rest(rank, noted := now)
         before = now

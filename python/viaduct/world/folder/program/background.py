@@ -23,6 +23,7 @@ DELEGATES = ("torch.distributed.checkpoint._async_process_executor.",
 # These never serve more than one save, so copies wait for them without a limit.
 OF_ONE_SAVE = (*DELEGATES, "torch.distributed.checkpoint._async_thread_executor.",
                "lightning.pytorch.plugins.io.", "pytorch_lightning.plugins.io.")
+LOADERS = "torch.utils.data."       # their workers follow each other, so no copy could wait
 
 
 @dataclasses.dataclass(eq=False)
@@ -82,8 +83,8 @@ class Background:
         with self._lock:
             if outer := self._jobs.get(threading.get_native_id()):
                 return Job(outer.save)
-            return self._new(name, self._moment,
-                             AWAITED if is_task or self._moment >= 0 else DOUBTED)
+            lives_on = name.startswith(LOADERS) or not (is_task or self._moment >= 0)
+            return self._new(name, self._moment, DOUBTED if lives_on else AWAITED)
 
     def run(self, job: Job, function: Callable[[], Any]) -> Any:
         with self._lock:
