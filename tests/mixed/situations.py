@@ -49,6 +49,8 @@ APPLY_CHOICES = {"applies": (False, True)}
 # And this last of all. All but `ignored-save` are made at one site (mistake.py).
 MISTAKES = "data", "arguments", "code", "ignored-save"
 CHOICES |= ADDED_CHOICES | PREEMPTION_CHOICES | APPLY_CHOICES | {"mistake": ("none", *MISTAKES)}
+# A plain loop without a mistake may then save in the background, while it makes two more steps.
+CHOICES["saver"] = "own", "thread", "pool", "process"
 # A mistake comes with one of these events, which start the program again.
 RESTARTS = (("crash", "rank"), ("kill", "rank"), ("kill", "site"), ("resume", "same"),
             ("drain", "command"), ("drain", "signal"))
@@ -205,6 +207,8 @@ def _has_no_program(it):
         it.token == "reusable" and not it.joining,
         it.handler and (it.ported or not own),
         it.applies and it.ported,
+        it.saver != "own" and (it.ported or not own or it.handler or it.applies
+                               or it.mode != "sync" or it.mistake != "none"),
         it.shrinks and not (it.saves_on_request and it.joining and len(it.sites) > 1),
         it.quorum and (it.mode == "sync" or len(it.ranks) == 1),
         len(it.ranks) == 1 and (it.layout == "joined" or it.last_site != "equal"),
@@ -380,7 +384,8 @@ def _draw_correct(seed, **fixed):
     chance = random.Random(seed)
     it = _choose(Situation(**fixed), chance, [
         name for name in CHOICES
-        if name not in {*fixed, *ADDED_CHOICES, *PREEMPTION_CHOICES, *APPLY_CHOICES, "mistake"}])
+        if name not in {*fixed, *ADDED_CHOICES, *PREEMPTION_CHOICES, *APPLY_CHOICES, "mistake",
+                        "saver"}])
     for step in sorted(chance.sample(range(2, STEPS - 2), chance.choice((0, 1, 1, 2, 2, 3, 3)))):
         events = [Event(step, kind, detail, site) for kind in DETAILS
                   if kind not in ("replace", "apply")
@@ -423,8 +428,10 @@ def draw(seed, mistake=None, **fixed):
                 return found
         raise ValueError(f"no situation with {fixed} can have the mistake {mistake}")
     it = _draw_correct(seed, **fixed)
-    if mistake or it.ported or seed <= KEPT_SEEDS or chance.random() > 1 / 3:
+    if it.ported or seed <= KEPT_SEEDS:
         return it
+    if mistake or chance.random() > 1 / 3:
+        return _choose(it, chance, {"saver"} - {*fixed})
     return _with_mistake(it, chance.choice(MISTAKES), chance) or it
 
 

@@ -34,6 +34,12 @@ MENDED = {
         events=(Event(7, "late", "others", "a"),)) for name in ("lightning", "accelerate")},
 }
 MENDED_FULL = {
+    **{f"a kill inside and after a save in a {name}": Situation(
+        parallel="torchrun", ranks=(1, 1), layout="joined", saver=name,
+        events=(Event(11, "kill", "rank", "b"), Event(15, "crash", "rank", "a")))
+       for name in ("thread", "pool", "process")},
+    "a kill comes between a save and the next step": Situation(
+        parallel="torchrun", ranks=(1, 1), events=(Event(14, "kill", "rank", "b"),)),
     "a failed version does not fail `viaduct join` at the end": Situation(
         parallel="torchrun", applies=True, ranks=(1, 1), layout="hub",
         events=(Event(9, "apply", "fails", "a", "coordinator", "judge"),)),
@@ -162,6 +168,8 @@ def test_a_notice_says_what_a_lost_site_takes_from_the_batch_and_metrics(trials,
 def test_a_campaign_draws_each_choice_and_each_event():
     drawn = [situations.draw(seed) for seed in range(1, 301)]
     assert drawn[:20] == [situations.parse(str(situations.draw(seed))) for seed in range(1, 21)]
+    drawn += [situations.draw(seed, "none", parallel="torchrun", framework="own", handler=False,
+                              applies=False, mode="sync") for seed in range(17, 37)]
     for name, values in CHOICES.items():
         assert {getattr(it, name) for it in drawn} == set(values)
     assert {event[1:3] for it in drawn for event in it.events} == {

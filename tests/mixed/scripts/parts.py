@@ -1,9 +1,14 @@
 """The pieces of a drawn script that all frameworks share. A script's argument is a JSON file."""
+import functools
 import importlib
+import io
 import json
 import math
+import multiprocessing
 import os
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -16,6 +21,7 @@ SITE = os.environ.get("VIADUCT_SITE", "a")
 PORTED = DRAWN.parallel == "script" and "VIADUCT_SITE" in os.environ
 RANK = int(os.environ["RANK"]) + (sum(DRAWN.ranks[:"abc".index(SITE)]) if PORTED else 0)
 SIZE = int(os.environ["WORLD_SIZE"])
+_saving = []    # what the next steps do for a save in the background
 RESUME = next((word for word in sys.argv[2:] if not word.startswith("--scale=")), None)
 SCALE, IGNORES_SAVE = 1.0, bool(RESUME) and Path(DRAWN.folder, "ignores-save").exists()
 if DRAWN.mistake != "none":     # a computed path, and an import by a text
@@ -152,7 +158,34 @@ def save(objects, epochs):
     """The program's own checkpoint, for `parallel: torchrun`."""
     Path("out").mkdir(exist_ok=True)
     states = {name: each.state_dict() for name, each in objects.items()}
-    torch.save([epochs, torch.get_rng_state(), states], f"out/rank-{RANK}.pt")
+    if DRAWN.saver == "own":
+        torch.save([epochs, torch.get_rng_state(), states], f"out/rank-{RANK}.pt")
+        return
+    torch.save([epochs, torch.get_rng_state(), states], data := io.BytesIO())
+    finish_save()
+    go_on = multiprocessing.get_context("fork").Event()
+    job = functools.partial(_write_halves, data.getvalue(), go_on)
+    if DRAWN.saver == "pool":
+        join = ThreadPoolExecutor(1).submit(job).result
+    else:
+        runner = (threading.Thread if DRAWN.saver == "thread"
+                  else multiprocessing.get_context("fork").Process)(target=job, daemon=True)
+        runner.start()
+        join = runner.join
+    _saving.extend([lambda: None, lambda: (go_on.set(), join())])
+
+
+def _write_halves(data, go_on):
+    """The file is closed between its halves, so only the job's end shows that it is whole."""
+    Path(f"out/rank-{RANK}.pt").write_bytes(data[:len(data) // 2])
+    go_on.wait()
+    Path(f"out/rank-{RANK}.pt").write_bytes(data)
+
+
+def finish_save(steps=2):
+    """Lets a save in the background get as far as it does in so many steps."""
+    for _ in range(min(steps, len(_saving))):
+        _saving.pop(0)()
 
 
 def load(objects):

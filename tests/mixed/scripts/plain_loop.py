@@ -52,9 +52,11 @@ for epoch in range(parts.load(objects), DRAWN.epochs):
             witness.after_step(net, optimizer, epoch)
             optimizer.zero_grad()
             schedule.step()
+            parts.finish_save(steps=1)
             if DRAWN.handler and is_asked_to_save():
                 parts.save(objects, epoch)
                 sys.exit(0)
     parts.save(objects, epoch + 1)
+parts.finish_save()
 witness.end(net, average)
 torch.distributed.barrier()
