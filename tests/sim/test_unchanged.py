@@ -45,8 +45,8 @@ RULES = {
     "an interrupted save does not count": (
         proofs, "if others := [", "if others := False and [", 7),
     "all ranks of a disk see the same": (cuts, "if a.state == b.state and ", "if ", 41),
-    "a thread may be about to save": (savers, "*self._running, *(", "*(", 82),
-    "a thread that has ended was saving before": (savers, " and note.moment < cut", "", 0),
+    "a thread may be about to save": (savers, "if cut <= first", "if True", 709),
+    "a thread that has ended was saving before": (savers, " and note.moment < cut", "", 82),
     "the same error ends the run": (deaths, "if digest not in earlier:", "if True:", 11),
     "another error does not": (deaths, "if digest not in earlier:", "if not earlier:", 377),
     "an error after a save ends the run": (deaths, "if files and any(", "if False and any(", 446),

@@ -215,23 +215,24 @@ def test_a_later_proof_makes_the_files_sure(make, proof):
     assert run.start() and not any(is_doubted(run, path) for path in run.files())
 
 
-def test_a_command_of_the_rank_is_a_job(make):
+@pytest.mark.parametrize("is_seen", [True, False])
+def test_a_shell_script_is_one_job(make, is_seen):
     run = make()
     run.start()
     saved(run, 2, FIRST)
     run.await_copy(2)
     code = ("import sys; from viaduct.world.folder.program import writes; "
-            "writes.note(sys.argv[1], 'model.pt'); open(sys.argv[2], 'w').write('3'); "
-            "print(flush=True); input()")
-    with at(run):
+            "writes.note(sys.argv[1], 'model.pt'); open(sys.argv[2], 'w').write('3')")
+    with at(run) if is_seen else contextlib.nullcontext():
         child = subprocess.Popen(
-            ["sh", "-c", '"$@"; true', "sh", sys.executable, "-c", code, run.parents[0],
+            ["sh", "-c", '"$@"; echo; read line', "sh", sys.executable, "-c", code, run.parents[0],
              run.roots[0] / "model.pt"], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
             cwd=harness.ROOT / "python")
     child.stdout.readline()
     run.step(times=3)
     run.await_polls()
-    assert run.copies[0].step == 2
+    assert run.copies[0].step == 2 if is_seen else doubtful.EXTRA in run.await_copy(3).extras
+    run.link.steps.clear()
     child.communicate(b"\n")
     run.step()
     assert not run.await_copy(3).extras

@@ -161,9 +161,13 @@ class Background:
         if known := [self._jobs[each] for each in numbers if each in self._jobs]:
             return known[0]
         # It has begun unseen, as in native code, or it is no child of this process.
-        if not processes.pid_of(name := processes.name_of(numbers[0])):
+        above = set(_lineage(os.getppid()))
+        living = [each for each in numbers
+                  if each not in above and processes.pid_of(processes.name_of(each))]
+        if not living:
             return None
-        job = self._jobs[numbers[0]] = self._new(f"{self._rank} {name}", -1, DOUBTED)
+        name = processes.name_of(living[-1])
+        job = self._jobs[living[-1]] = self._new(f"{self._rank} {name}", -1, DOUBTED)
         job.exit_code = lambda: None if processes.pid_of(name) else 0
         return job
 

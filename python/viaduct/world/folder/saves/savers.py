@@ -7,6 +7,7 @@ behind a queue does, nothing shows where its saves end, and its files are doubtf
 """
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
@@ -70,12 +71,14 @@ class Savers:
 
         A job may not have opened a file yet, while the other parts of its save are there.
         """
-        def is_inside(cut: int) -> bool:
-            return any(function in self.functions and began < cut for function, began in [
-                *self._running, *(save for save in self._saves.keys() - self._doubted
-                                  if not self._is_over(save, cut))])
-
-        return [cut for cut in cuts if names.given().marker or not is_inside(cut)]
+        if names.given().marker:
+            return list(cuts)
+        first = min((began for function, began in self._running if function in self.functions),
+                    default=math.inf)
+        saves = [save for save in self._saves if save[0] in self.functions
+                 and save not in self._doubted and not self._is_over(save, min(cuts, default=0))]
+        return [cut for cut in cuts if cut <= first
+                and all(cut <= save[1] or self._is_over(save, cut) for save in saves)]
 
     def files(self, cut: int) -> tuple[set[str], dict[str, Sequence[int]]]:
         """Returns the doubtful files at a cut, and the first and last step of finished ones."""
