@@ -1,4 +1,5 @@
 /* The paths that checkpoint.folder has here and at other sites. */
+#include "preload/looks.h"
 #include "preload/preload.h"
 
 static const char *next_line(const char *lines)
@@ -14,7 +15,7 @@ static char *put_own_folder(char *scratch)
     return mempcpy(scratch, own, bytes < PATH_MAX ? bytes : PATH_MAX);
 }
 
-bool make_own(const char **path, char **scratch)
+static bool rewrite(const char **path, char **scratch)
 {
     const char *rest = NULL;
     /* One site's path may lie in another's. The longer one counts. */
@@ -30,6 +31,14 @@ bool make_own(const char **path, char **scratch)
         return false;
     stpcpy(put_own_folder(*scratch), rest);
     *path = *scratch;
+    return true;
+}
+
+bool make_own(const char **path, char **scratch)
+{
+    if (!rewrite(path, scratch))
+        return false;
+    before_look(AT_FDCWD, *path);
     return true;
 }
 

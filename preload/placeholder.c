@@ -1,4 +1,5 @@
 /* What a call does when it meets a socket. The name may change between any two system calls. */
+#include "preload/looks.h"
 #include "preload/preload.h"
 
 #include <time.h>
@@ -162,6 +163,7 @@ static enum verdict meet_socket(struct tries *t, const struct stat *node)
 
 struct tries tries_begin(int at, const char *path, int open_flags)
 {
+    LOOK_AT(at, path);
     return (struct tries){.name = {at, path, open_flags & O_NOFOLLOW ? AT_SYMLINK_NOFOLLOW : 0},
                           .open_flags = open_flags,
                           .path = path,

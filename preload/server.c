@@ -1,4 +1,5 @@
 /* The socket and the words in VIADUCT_FOLDER. No descriptor is kept, since programs close them. */
+#include "preload/looks.h"
 #include "preload/preload.h"
 #include "preload/ways.h"
 
@@ -90,22 +91,22 @@ void server_send_process(int connection, pid_t pid)
     errno = before;
 }
 
-/* The first word of the node's board tells whether the folder has a doubtful file. */
-static bool has_doubts(void)
+bool board_has(enum board_word index)
 {
     static _Atomic uint64_t *_Atomic kept;
     const int at = kept || !server_folder() ? -1 : raw_open(AT_FDCWD, server_folder(), O_PATH);
     const int fd = at < 0 ? -1 : raw_open(at, "words", O_RDONLY);
     if (fd >= 0) {
         _Atomic uint64_t *none = NULL;
-        _Atomic uint64_t *word = mmap(NULL, sizeof *word, PROT_READ, MAP_SHARED, fd, 0);
+        _Atomic uint64_t *word =
+            mmap(NULL, BOARD_WORDS * sizeof *word, PROT_READ, MAP_SHARED, fd, 0);
         close(fd);
         if (word != MAP_FAILED && !atomic_compare_exchange_strong(&kept, &none, word))
-            munmap((void *)word, sizeof *word);
+            munmap((void *)word, BOARD_WORDS * sizeof *word);
     }
     if (at >= 0)
         close(at);
-    return kept && *kept;
+    return kept && kept[index];
 }
 
 /* The keeper does not answer for a doubtful file, so the program never gets to read it. */
@@ -114,7 +115,7 @@ static void ask_before_read(int fd, int flags)
     if (fd < 0 || (flags & O_ACCMODE) == O_WRONLY || (flags & (O_PATH | O_DIRECTORY | O_TRUNC)))
         return;
     const int before = errno;
-    SCRATCH path = has_doubts() && folder_paths() ? path_of_descriptor(fd) : NULL;
+    SCRATCH path = board_has(HAS_DOUBTS) && folder_paths() ? path_of_descriptor(fd) : NULL;
     struct stat file;
     if (path && path_below(path, folder_paths()) && syscall(SYS_fstat, fd, &file) == 0)
         server_ask("read", file.st_ino, false, path, SCRATCH_BYTES);

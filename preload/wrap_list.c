@@ -1,5 +1,6 @@
 /* Listings hide incoming files, and leave the type of a socket to stat. They never wait for
  * a file. */
+#include "preload/looks.h"
 #include "preload/preload.h"
 
 #include <stdlib.h>
@@ -10,10 +11,12 @@ typedef int (*entry_order)(const struct dirent **, const struct dirent **);
 /* Viaduct's reads and arrivals can make NFS keep a file under a name of this form. */
 #define NFS_PREFIX ".nfs"
 #define NFS_NAME_BYTES 28
+#define SIGN_PREFIX ".viaduct-run-" /* python/viaduct/world/folder/exchange/neighbours.py */
 
 static bool is_hidden(const char *name)
 {
     return strncmp(name, INCOMING_PREFIX, strlen(INCOMING_PREFIX)) == 0 ||
+           strncmp(name, SIGN_PREFIX, strlen(SIGN_PREFIX)) == 0 ||
            (strncmp(name, NFS_PREFIX, strlen(NFS_PREFIX)) == 0 && strlen(name) == NFS_NAME_BYTES &&
             is_cached());
 }
@@ -92,6 +95,7 @@ static int copy_next(DIR *folder, entry_reader read_entry, struct dirent *room,
             entry_filter filter, entry_order order)                                          \
     {                                                                                        \
         OWN(path, -1);                                                                       \
+        LOOK_AT(at, path);                                                                   \
         return show_all(out, NEXT(scandirat##bits)(at, path, out, filter, order), at, path,  \
                         order);                                                              \
     }
@@ -109,6 +113,7 @@ WRAPPER(DIR *, opendir, const char *path)
 
 WRAPPER(DIR *, fdopendir, int fd)
 {
+    LOOK_AT(fd, ".");
     return listing_begin(NEXT(fdopendir)(fd), fd, ".");
 }
 

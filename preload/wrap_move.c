@@ -1,5 +1,6 @@
 /* Renames, links and deletions. Nothing replaces a placeholder outside the folder, so none may get
  * there. */
+#include "preload/looks.h"
 #include "preload/preload.h"
 
 #include <stdio.h>
@@ -36,6 +37,8 @@ static bool may_move(struct name from, struct name to)
 #define MOVE_HEAD(from_at, to_at, follows, exchanges)                            \
     OWN(from, -1);                                                               \
     OWN(to, -1);                                                                 \
+    LOOK_AT(from_at, from);                                                      \
+    LOOK_AT(to_at, to);                                                          \
     struct name source = {from_at, from, (follows) ? 0 : AT_SYMLINK_NOFOLLOW};   \
     struct name target = {to_at, to, AT_SYMLINK_NOFOLLOW};                       \
     if (!may_move(source, target) || ((exchanges) && !may_move(target, source))) \
@@ -81,6 +84,7 @@ WRAPPER(int, linkat, int from_at, const char *from, int to_at, const char *to, i
     WRAPPER(int, function, UNPACK parameters)                        \
     {                                                                \
         OWN(path, -1);                                               \
+        LOOK_AT(at, path);                                           \
         const struct name name = {at, path, AT_SYMLINK_NOFOLLOW};    \
         TAKES_NAME(deleted, name, false);                            \
         SCRATCH old_path = path_to_mark(name, false);                \

@@ -1,46 +1,51 @@
 /* The calls that only need another site's path rewritten. */
+#include "preload/looks.h"
 #include "preload/preload.h"
 
 #define PATTERN_LETTERS 6
 
-#define PLAIN(type, name, parameters, ...) \
-    WRAPPER(type, name, UNPACK parameters) \
-    {                                      \
-        OWN(path, -1);                     \
-        return NEXT(name)(__VA_ARGS__);    \
+#define PLAIN_AT(at, type, name, parameters, ...) \
+    WRAPPER(type, name, UNPACK parameters)        \
+    {                                             \
+        OWN(path, -1);                            \
+        LOOK_AT(at, path);                        \
+        return NEXT(name)(__VA_ARGS__);           \
     }
+#define PLAIN(...) PLAIN_AT(AT_FDCWD, __VA_ARGS__)
 
 PLAIN(int, eaccess, (const char *path, int mode), path, mode)
 PLAIN(int, euidaccess, (const char *path, int mode), path, mode)
 PLAIN(int, chdir, (const char *path), path)
 PLAIN(int, rmdir, (const char *path), path)
 PLAIN(int, mkfifo, (const char *path, mode_t mode), path, mode)
-PLAIN(int, mkfifoat, (int at, const char *path, mode_t mode), at, path, mode)
+PLAIN_AT(at, int, mkfifoat, (int at, const char *path, mode_t mode), at, path, mode)
 PLAIN(int, chmod, (const char *path, mode_t mode), path, mode)
 PLAIN(int, lchmod, (const char *path, mode_t mode), path, mode)
-PLAIN(int, fchmodat, (int at, const char *path, mode_t mode, int flags), at, path, mode, flags)
+PLAIN_AT(at, int, fchmodat, (int at, const char *path, mode_t mode, int flags), at, path, mode,
+         flags)
 PLAIN(int, chown, (const char *path, uid_t user, gid_t group), path, user, group)
 PLAIN(int, lchown, (const char *path, uid_t user, gid_t group), path, user, group)
-PLAIN(int, fchownat, (int at, const char *path, uid_t user, gid_t group, int flags), at, path, user,
-      group, flags)
+PLAIN_AT(at, int, fchownat, (int at, const char *path, uid_t user, gid_t group, int flags), at,
+         path, user, group, flags)
 PLAIN(int, utime, (const char *path, const void *times), path, times)
 PLAIN(int, utimes, (const char *path, const void *times), path, times)
 PLAIN(int, lutimes, (const char *path, const void *times), path, times)
-PLAIN(int, futimesat, (int at, const char *path, const void *times), at, path, times)
-PLAIN(int, utimensat, (int at, const char *path, const void *times, int flags), at, path, times,
-      flags)
+PLAIN_AT(at, int, futimesat, (int at, const char *path, const void *times), at, path, times)
+PLAIN_AT(at, int, utimensat, (int at, const char *path, const void *times, int flags), at, path,
+         times, flags)
 PLAIN(int, statfs, (const char *path, void *out), path, out)
 PLAIN(int, statfs64, (const char *path, void *out), path, out)
 PLAIN(int, statvfs, (const char *path, void *out), path, out)
 PLAIN(int, statvfs64, (const char *path, void *out), path, out)
 PLAIN(long, pathconf, (const char *path, int name), path, name)
 PLAIN(int, inotify_add_watch, (int fd, const char *path, uint32_t mask), fd, path, mask)
-PLAIN(ssize_t, readlinkat, (int at, const char *path, char *out, size_t bytes), at, path, out,
-      bytes)
+PLAIN_AT(at, ssize_t, readlinkat, (int at, const char *path, char *out, size_t bytes), at, path,
+         out, bytes)
 PLAIN(ssize_t, __readlink_chk, (const char *path, char *out, size_t bytes, size_t room), path, out,
       bytes, room)
-PLAIN(ssize_t, __readlinkat_chk, (int at, const char *path, char *out, size_t bytes, size_t room),
-      at, path, out, bytes, room)
+PLAIN_AT(at, ssize_t, __readlinkat_chk,
+         (int at, const char *path, char *out, size_t bytes, size_t room), at, path, out, bytes,
+         room)
 
 #define XATTR_FAMILY(l)                                                                          \
     PLAIN(ssize_t, l##getxattr, (const char *path, const char *key, void *out, size_t bytes),    \
@@ -57,6 +62,7 @@ XATTR_FAMILY(l)
 WRAPPER(int, faccessat, int at, const char *path, int mode, int flags)
 {
     OWN(path, -1);
+    LOOK_AT(at, path);
     return note_miss(NEXT(faccessat)(at, path, mode, flags), at, path);
 }
 
@@ -85,6 +91,7 @@ WRAPPER(int, symlinkat, const char *target, int at, const char *path)
 {
     OWN(target, -1);
     OWN(path, -1);
+    LOOK_AT(at, path);
     return NEXT(symlinkat)(target, at, path);
 }
 
@@ -130,6 +137,7 @@ WRAPPER(int, mkdir, const char *path, mode_t mode)
 
 WRAPPER(int, mkdirat, int at, const char *path, mode_t mode)
 {
+    LOOK_AT(at, path);
     MKDIR_BODY(NEXT(mkdirat)(at, path, mode));
 }
 

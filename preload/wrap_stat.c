@@ -1,5 +1,6 @@
 /* The stat family shows a placeholder as the file that it will be. In the folder, ctime is
  * mtime: programs find their newest save by it, and each link, arrival and restore changes it. */
+#include "preload/looks.h"
 #include "preload/preload.h"
 
 #define BLOCK_BYTES 512
@@ -57,6 +58,7 @@ static bool shows_root(const char *path, int flags)
  * times end with `tim`. */
 #define STAT_BODY(st, tim, at, flags, call)                                                       \
     OWN(path, -1);                                                                                \
+    LOOK_AT(at, path);                                                                            \
     bool is_settled = false;                                                                      \
     for (int changes = 0, before = errno; changes < CHANGES_MAX; changes++) {                     \
         if ((call) != 0) {                                                                        \

@@ -1,12 +1,11 @@
 /* Tells the rank which of its threads and processes write into the folder.
  * python/viaduct/world/folder/program/writes.py reads these records. */
+#include "preload/looks.h"
 #include "preload/preload.h"
 
 #include <sys/resource.h>
 
-/* Returns the part of an absolute path that follows the folder, or NULL. A container may have
- * mounted the folder at a second path. */
-static const char *relative_path(char *path)
+const char *path_in_folder(char *path)
 {
     const char *rest = path_below(path, folder_paths());
     SCRATCH folder = rest ? NULL : scratch_new();
@@ -45,7 +44,7 @@ static void append(const char *path)
 
 static void note_path(char *path)
 {
-    const char *rest = path && *path == '/' ? relative_path(path) : NULL;
+    const char *rest = path && *path == '/' ? path_in_folder(path) : NULL;
     if (rest && *(rest += strspn(rest, "/")))
         append(rest);
 }

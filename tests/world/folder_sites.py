@@ -43,16 +43,21 @@ class Link:
         pass
 
 
+def prepare(folder):
+    """Makes a run directory, and returns the variables that its parents need."""
+    (folder / "run/state").mkdir(parents=True)
+    (folder / "run/spec.yaml").write_text(json.dumps({
+        "viaduct": "v1", "name": "world", "parallel": "torchrun", "worker": {"program": "true"},
+        "sites": [{"name": "a"}]}))
+    (folder / "run/state/job").write_text("0123456789abcdef\n")
+    return {"VIADUCT_RUN": str(folder / "run")}
+
+
 @pytest.fixture
 def make(tmp_path, monkeypatch):
     """Makes a Run. Only calls deliver, unless the test shortens keeper.DELAY_S."""
-    (tmp_path / "run/state").mkdir(parents=True)
-    (tmp_path / "run/spec.yaml").write_text(json.dumps({
-        "viaduct": "v1", "name": "world", "parallel": "torchrun", "worker": {"program": "true"},
-        "sites": [{"name": "a"}]}))
-    (tmp_path / "run/state/job").write_text("0123456789abcdef\n")
-    monkeypatch.setenv("VIADUCT_RUN", str(tmp_path / "run"))
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
+    for name, value in prepare(tmp_path).items():
+        monkeypatch.setenv(name, value)
     for name, value in {"copying.copier.POLL_S": 0.01, "live.keeper.DELAY_S": 3600,
                         "exchange.wires.WAIT_S": 0.05, "live.node.WAIT_S": 0.05,
                         "copying.resting.LOOK_S": 3600, "contents.transfer.WAIT_S": 0.05}.items():
@@ -142,8 +147,6 @@ class Run:
         """Leaves all files as they are, placeholders too."""
         for copies in self.copies:
             copies._wires.ended.set()
-            if copies._neighbours:
-                copies._neighbours.close()
         for mail in self.mails:
             mail.close()
             mail.world.bulk_flows.set()
@@ -215,13 +218,15 @@ class Run:
             file.write(data)
 
     # ---- calls ----
-    def call(self, senders, receivers):
-        """Between these sites."""
+    def call(self, senders, receivers, looks=True):
+        """Between these sites. looks: the receivers then look into their folders."""
         boards = [self.watchers[self.places[0].ranks_of(site)[-1]].board
                   for site in range(len(self.ranks))]
         for clock in [boards[site].clock() for site in senders]:
             for site in receivers:
                 boards[site].reach(clock)
+                if looks and boards[site].words[board.HOLDS_NAMES]:
+                    boards[site].ask("touch", 0)
 
     def barrier(self, *members):
         members = members or range(len(self.ranks))

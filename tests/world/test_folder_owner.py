@@ -271,26 +271,6 @@ def test_a_run_goes_back_to_any_save_and_names_it(workspace):
     world.check(2, "a")
 
 
-def test_a_restart_leaves_a_save_that_another_run_is_writing(workspace):
-    worlds = []
-    for name in "ab":
-        (workspace / name).mkdir()
-        worlds.append(Living(workspace / name, [8], ranks=[1], saves=workspace / "out"))
-    for world, name in zip(worlds, "ab"):
-        for step in 5, 8:
-            world.order(step, 0, f"Path('{workspace}/out').mkdir(exist_ok=True); "
-                                 f"Path('{workspace}/out/{name}{step}.pt').write_text(START)")
-    runs = [world.start("worker.resume_args=[]") for world in worlds]
-    pids = [world.at(8, 0, 1)[0][0] for world in worlds]
-    os.kill(pids[0], 9)
-    worlds[0].at(8, 1, 1)
-    assert (workspace / "out/b8.pt").exists()
-    assert "a8.pt" in worlds[0].notices("folder_set_aside")[0]
-    for world, run in zip(worlds, runs):
-        world.release(8)
-        world.ends(run)
-
-
 @pytest.mark.parametrize("is_allowed", [False, True])
 def test_each_node_removes_the_same_save(workspace, is_allowed):
     """Release 0.3.0 gave each site a folder of its own, as torchrun does without a shared disk."""
@@ -314,30 +294,3 @@ for wrong in lambda: os.remove("outside"), lambda: os.replace("out/never.pt", "o
         assert not world.notices("restarted")
     else:
         assert "set `checkpoint: {missing_ok: true}`" in world.failed()
-
-
-@pytest.mark.parametrize("is_shared", [True, False])
-def test_a_restart_leaves_the_files_of_another_run(workspace, is_shared):
-    worlds = []
-    for name in "ab":
-        (workspace / name).mkdir()
-        folder = workspace / ("out" if is_shared else f"out-{name}")
-        worlds.append(Living(workspace / name, [8] * (name == "a"), saves=folder))
-        for step in 5, 8:
-            worlds[-1].order(step, 0, (
-                f"(own := Path('{folder}/all/{name}')).mkdir(0o700, True, True); "
-                "(own / f'{step}.pt').write_text(START)"))
-    first, second = worlds
-    run = first.start("worker.resume_args=[]")
-    pid = first.at(8, 0)[0][0]
-    second.completed()
-    os.kill(pid, 9)
-    first.at(8, 1)
-    first.release(8)
-    first.ends(run)
-    assert sorted(os.listdir(folder / "all/b")) == ["5.pt", "8.pt"]
-    assert "a/8.pt" in first.notices("folder_set_aside")[0]
-    assert bool(second.notices("folder_shared")) == is_shared
-    assert ["written all/b into" in each for each in first.notices("folder_shared")] == [
-        True] * is_shared
-    assert "its save of step 5" in first.notices("restarted")[0]

@@ -80,7 +80,6 @@ def test_a_pattern_that_has_matched_nothing_is_told_at_the_end(make, wrong):
     writes.note(run.nodes[0].rpartition("/")[0], "a.scratch")       # written, and deleted since
     saved(run, 2, {"model.pt": b"2", "used.jsonl": b"2\n"})
     run.await_copy(2)
-    harness.wait_for(lambda: "a.scratch" in run.copies[0]._neighbours.own(), 60)
     (run.roots[1] / "buffer").write_bytes(b"only at this site, and by a tool that is not seen")
     run.write(0, "eval/last.pkl", b"after the last save")
     run.finish()

@@ -11,7 +11,7 @@ import os
 import shutil
 import threading
 import traceback
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Callable
 
@@ -28,8 +28,8 @@ from .copying.shelf import Hooks, Shelf, folder_of, without_logs
 from .discovery import elsewhere, unread
 from .discovery.opens import LogReads
 from .exchange import sites
-from .exchange.journal import Journal, home_of
-from .exchange.neighbours import CLAIM_S, Neighbours
+from .exchange.journal import Journal, claimed, home_of
+from .exchange.neighbours import Sign
 from .exchange.wires import Wires
 from .files import disk, entries, names, rules, union
 from .files.placing import Aside
@@ -81,7 +81,7 @@ class Copies:
             self._shelf.facts = lambda: {"batch": list(batch()), "by_handler": self.was_by_handler}
         self.on_uncopied: Callable[[str], None] = lambda cause: None    # "": copies work again
         self.on_backlog: Callable[[str], None] = lambda text: None      # "": all sites have a copy
-        self._neighbours: Neighbours | None = None
+        self._sign: Sign | None = None
         self.label: dict[str, Any] = {}     # of the copy from which this start resumes
         # Returns only if the program may train on.
         self.on_unread: Callable[[str, str], None] = lambda kind, text: link.notice(kind, 0, text)
@@ -92,7 +92,7 @@ class Copies:
         self._doubts: doubtful.Causes = {}      # of the files that this start has restored
         self._running: tuple[Copier, threading.Thread] | None = None
         self._closed = threading.Event()
-        self._claiming: threading.Thread | None = None
+        self._readers: list[writes.Reader] = []
         self._log_reads: LogReads | None = None
         self._unread: unread.Unread | None = None
         self.environment: dict[str, str] = {}       # for the program, after restore()
@@ -130,26 +130,26 @@ class Copies:
         has_inodes = not self._root or self._place.sites[self._place.site].nodes == 1 or (
             restoring.check_nodes(self._root, self._place, self._post))
         told = self._collect(self._place.ranks_of(self._place.site), [node, scratch, is_preloaded])
-        homes = {each[0]: each[1] for each in reversed(told)}
+        homes = {name: [each[1] for each in told if each[0] == name] for name, *_ in told}
         hindrance = (returning.UNLOADED if not all(each[2] for each in told) else
                      "" if has_inodes else f"at site {self._name}, {OTHER_INODES}")
         found, disks, paths, homes, self.label, agreed = self._by_first_parent(lambda: [
             *self._restore(hindrance), homes,
             self._shelf.newest.label if self._shelf.newest else {},
-            [names.given(), names.foreign()]])
-        names.use(rules.Rules(*agreed[0]), agreed[1])
+            names.given()])
+        names.use(rules.Rules(*agreed))
         self.was_by_handler = bool(self.label.get("by_handler"))
         if self._root:
-            home = homes[node] if os.path.isdir(homes[node]) else scratch
+            home = homes[node][0] if os.path.isdir(homes[node][0]) else scratch
             self.environment[board.VARIABLE] = os.path.join(home, "folder")
-            self.environment[rules.VARIABLE] = json.dumps(agreed[0])
+            self.environment[rules.VARIABLE] = json.dumps(agreed)
             self.environment[board.PATHS] = (
                 "\n".join(paths) if len(set(disks)) > 1 else str(self._root))
             with self._naming_site():
-                self._keep(self._root, disks, home == scratch, has_inodes)
+                self._keep(self._root, disks, home == scratch, has_inodes,
+                           filter(os.path.isdir, homes[node]))
             self._wires.spawn(resting.note_rests, Journal.latest(home_of(self._name)),
                               self._place.rank, self.environment[board.VARIABLE], self._wires.ended)
-            self._claiming = self._wires.spawn(lambda: self._claim(writes.Reader(scratch, False)))
         if self._root and self._place.rank == 0 and self._keeper:
             self._unread = unread.Unread(
                 self._root, self._shelf.newest.entries if self._shelf.newest else {},
@@ -159,14 +159,6 @@ class Copies:
                                            self._live[0].logs() if self._live else set())
         return Restored(*found) if found else None
 
-    def _claim(self, reader: writes.Reader) -> None:
-        """Notes the program's paths as this run's, for another run that shares the folder."""
-        with contextlib.closing(reader):
-            journal, is_last = Journal.latest(home_of(self._name)), False
-            while journal and not is_last:
-                is_last = self._wires.ended.wait(CLAIM_S)
-                journal.claim(self._place.rank, (each.path for each in reader.take()))
-
     def _restore(self, hindrance: str) -> tuple[Restored | None, list[int], list[str]]:
         if len(self._place.sites) > 1:
             threading.Thread(target=missing.serve, args=(self._post,), daemon=True).start()
@@ -174,9 +166,8 @@ class Copies:
         if not self._root:
             return None, [], []
         starter = Starter(self._spec["folder"], self._place, self._shelf, self._link)
-        self._neighbours = Neighbours(self._root, self._name)
-        journal, base, restored = starter.run(self._spec, self._neighbours, hindrance,
-                                              self._is_relied_on)
+        self._sign = Sign(self._root, self._name)
+        journal, base, restored = starter.run(self._spec, self._sign, hindrance, self._is_relied_on)
         if restored and self._place.rank == 0 and (copy := self._shelf.newest) and (
                 doubt := deletions.doubt(copy.entries, self.step, copy.label.get("unsure", ""))):
             self._link.notice("state_of_other_step", self.step, doubt)
@@ -190,13 +181,19 @@ class Copies:
         self._supply.keep_tidy()
         return restored, journal.start.disks, starter.paths()
 
-    def _keep(self, root: Path, disks: list[int], watches: bool, has_inodes: bool) -> None:
-        """Starts the watchers of a disk's nodes, its keeper, and the site's copier."""
+    def _keep(self, root: Path, disks: list[int], watches: bool, has_inodes: bool,
+              parents: Iterable[str]) -> None:
+        """Starts the watchers of a disk's nodes, its keeper, and the site's copier.
+
+        parents: the private folders of this node's parents.
+        """
         place = self._place
         ranks = [rank for site, its in enumerate(disks) if its == disks[place.site]
                  for rank in place.ranks_of(site)]
         folder = self.environment[board.VARIABLE]
-        node = Node(root, folder, self._wires, ranks[0]) if watches else None
+        self._readers = [writes.Reader(each, False) for each in parents if watches]
+        node = Node(root, folder, self._wires, ranks[0], lambda: (
+            write.path for each in self._readers for write in each.take())) if watches else None
         told = self._collect(ranks, [watches, has_inodes])
         if told and node and self._live:
             nodes = Nodes(self._wires, [rank for rank, each in zip(ranks, told) if each[0]], node)
@@ -298,10 +295,8 @@ class Copies:
             self._log_reads.close()
         self._closed.set()
         self._wires.ended.set()
-        if self._claiming:
-            self._claiming.join()
-        if self._neighbours:
-            self._neighbours.close()
+        for reader in self._readers:
+            reader.close()
         with contextlib.suppress(OSError):      # the next start removes what is left
             if self._keeper:
                 self._keeper.close()
@@ -372,7 +367,7 @@ class Copies:
     def _tell_unmatched(self, root: Path, step: int, has_saves: bool) -> None:
         """Only at the end is it certain that the program writes no such file. Collective."""
         def paths() -> Iterator[str]:
-            yield from self._neighbours.own() if self._neighbours else ()   # also deleted ones
+            yield from claimed()    # also deleted ones
             for folder, subfolders, files in os.walk(root):
                 yield from (os.path.relpath(os.path.join(folder, name), root)
                             for name in (*subfolders, *files))
@@ -426,5 +421,7 @@ class Copies:
         for *_, path in journal.extras():     # a change of the key would not reach them
             path.unlink()
         self.close()
+        if self._sign:
+            self._sign.remove()
         shutil.rmtree(self._supply.pool.folder, ignore_errors=True)
         return step

@@ -32,6 +32,7 @@ class Pool(stored.Blobs):
         self._members: dict[str, hdf5.Member] = {}      # by blob, as are the next two
         self._stamps: dict[str, tuple[object, ...]] = {}
         self._inside: dict[str, set[str]] = {}
+        self.pinned: set[str] = set()       # blobs that an index names, so no piece may leave them
 
     def has(self, sha256: str) -> bool:
         return sha256 in self._loose or sha256 in self.locations
@@ -140,6 +141,7 @@ class Pool(stored.Blobs):
             for location in filter(None, map(self.locations.get, hashes)):
                 used[location.blob] += location.size_bytes
             sparse = {blob for blob, used_bytes in used.items() if is_all and blob.startswith(PACK)
+                      and blob not in self.pinned
                       and used_bytes < max(self._members[blob].size_bytes / 2, TINY_PACK_BYTES)}
             moved = [each for each in sorted(hashes) if each in self._loose]
             moved += [each for blob in sorted(sparse) for each in sorted(self._inside[blob])
@@ -153,18 +155,18 @@ class Pool(stored.Blobs):
                     self._write_pack(dict(sorted(pieces.items())))
                     pieces, size_bytes = {}, 0
 
-    def link_into(self, folder: Path,
-                  hashes: Collection[str]) -> tuple[dict[str, Location], list[hdf5.Member]]:
-        """Gives a new copy the blobs with these pieces, which the caller holds."""
+    def locate(self, hashes: Collection[str]) -> dict[str, Location]:
+        """Packs these pieces for a copy. The caller holds them."""
         with self._lock:
             self.pack(hashes)
-            locations = {each: self.locations[each] for each in hashes}
-        blobs = sorted({each.blob for each in locations.values()})
+            return {each: self.locations[each] for each in hashes}
+
+    def link_into(self, folder: Path, blobs: Collection[str]) -> list[hdf5.Member]:
         for blob in blobs:
             placing.link_or_copy(self.files[blob], made := folder / self.files[blob].name)
             if made.stat().st_nlink == 1:
                 sync(made)
-        return locations, [self._members[blob] for blob in blobs]
+        return [self._members[blob] for blob in sorted(blobs)]
 
     def drop_damaged(self) -> None:
         """Forgets the blobs that somebody has changed or deleted, so that no new copy has them."""

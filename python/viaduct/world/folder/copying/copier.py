@@ -197,6 +197,7 @@ class Copier:
         self._replica.await_batches(clock)
         claims = self._replica.history.advance(clock)
         assert claims is not None, "a later cut has fewer batches"
+        claims = self._shelf.split(claims, self.logs)
 
         def staged() -> bool:
             """Ends the hold, and returns whether the cut still counts.
@@ -221,7 +222,7 @@ class Copier:
         try:
             if self._shelf.copy_cut(self._journal, cut, without_logs(claims, self.logs),
                                     Hooks(lambda: self.own_logs(cut + bool(early)), staged,
-                                          published), bool(early)):
+                                          published, is_split=True), bool(early)):
                 self._refusal = ""
             self._replica.shorten_journal()
             self._journal.end_hold()

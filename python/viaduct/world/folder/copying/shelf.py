@@ -2,10 +2,12 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import operator
 import os
 import shutil
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Any, Callable, NamedTuple, cast
 
@@ -27,6 +29,7 @@ from ..saves.doubtful import Causes
 from . import later
 from .gathering import DAMAGED, Gatherer, Overwritten, keys_in
 from .owed import Owed
+from .settled import Part, Settled, index_of
 
 CHECK_WAIT_S = 10.0     # for a GPU's check of the saved weights, which the next step reads
 OWED_COPIES = 4         # after so many in a row, each further copy also waits for older files
@@ -43,6 +46,7 @@ class Hooks(NamedTuple):
     staged: Callable[[], bool] = lambda: True   # the program may write again; whether to go on
     published: Callable[[], None] = lambda: None    # this site has its copy, or owes it
     doubts: Callable[[], Causes] = dict     # gives further doubtful files, after logs()
+    is_split: bool = False      # the files are those of Shelf.split()
 
 
 def folder_of(site: str) -> Path:
@@ -75,7 +79,8 @@ class Shelf:
         self.site = self._sites.names[self._sites.own]
         self.directory = Directory(folder_of(self.site), keep)
         self.newest: Copy | None = None     # the same at all sites, and published at one at least
-        self.left = Left(self.site)
+        self.left, self._settled = Left(self.site), Settled(self._catalog)
+        self._held: dict[Part | None, set[str]] = {}    # the contents of the newest copy
         self._own_state = self.directory.folder / f"{NEW}{place.start}-state"
         self.can_wait = False   # all processes of the program were seen to wait at placeholders
         self._owed_copies = 0   # of this start, since the site has last published one
@@ -135,48 +140,56 @@ class Shelf:
                 "savers": [*self.savers.functions][-savers.FUNCTIONS_MAX:],
                 "can_wait": self.can_wait, **self.facts()}
 
-    def _set_newest(self, copy: Copy) -> None:
+    def _set_newest(self, copy: Copy, parts: Sequence[Part] = ()) -> None:
         """Makes this copy the newest one.
 
         Its contents stay in the pool, so that none of them travels again.
         """
-        new = stored.needed(copy.entries, copy.extras)
-        old = stored.needed(self.newest.entries, self.newest.extras) if self.newest else set()
-        self._catalog.need(new - old, COPY, 1)
-        for digest in new - old:
-            self._catalog.name(digest, copy.pieces(digest))
-        self._catalog.need(old - new, COPY, -1)
+        before, self._held = self._held, {part: part.digests for part in parts}
+        self._held[None] = stored.needed(copy.recent if parts else copy.entries, copy.extras)
+        for part in self._held.keys() - before.keys() | {None}:
+            self._catalog.need(new := self._held[part] - before.get(part, set()), COPY, 1)
+            for digest in () if part else new:
+                self._catalog.name(digest, copy.pieces(digest))
+        for part in before.keys() - self._held.keys() | before.keys() & {None}:
+            self._catalog.need(before[part] - self._held.get(part, set()), COPY, -1)
         is_other = not self.newest or self.newest.label["id"] != copy.label["id"]
         self.newest = copy
         if is_other:
             self.left.note_copy(copy.label)
 
-    def _hashes(self, keys: Iterable[Key]) -> list[list[str]]:
-        return [[piece.sha256 for piece in self._catalog.pieces(key)] for key in keys]
+    def split(self, claims: Claims, logs: Collection[str]) -> Claims:
+        """Returns the files of a cut without the old ones, which its copy takes over."""
+        told = self._sites.share([self._settled.is_damaged(), bool(self.owed)])
+        if is_damaged := any(each[0] for each in told):
+            self._settled.dissolve(self._settled.parts)
+        return self._settled.split(claims, {*logs, *self.doubts}, self.newest,
+                                   not (is_damaged or any(each[1] for each in told)))
 
-    def _seal(self, draft: Path, listing: Listing, extras: dict[str, str],
-              label: dict[str, Any]) -> None:
-        contents = self._hashes([*keys_of(listing.values()), *extras.values()])
-        draft.mkdir(modes.of_copy(listing), parents=True)
-        locations, blobs = self._catalog.pool.link_into(
-            draft, {each for hashes in contents for each in hashes})
-        index = stored.Index(
-            {path: self._catalog.hashed(entry)._replace(inode=0, version=0)
-             for path, entry in listing.items()}, extras, locations,
-            {stored.digest_of(each): each for each in contents if len(each) > 1})
-        stored.seal(draft, index, blobs, label)
+    def _seal(self, draft: Path, listing: Listing, extras: dict[str, str], label: dict[str, Any],
+              parts: Sequence[Part] = ()) -> None:
+        if parts and self._settled.is_damaged():
+            raise ViaductError(f"a file in {self._catalog.pool.folder} was changed or deleted")
+        index = index_of(self._catalog, listing, extras, [part.sha256 for part in parts])
+        draft.mkdir(functools.reduce(operator.and_, (part.mode for part in parts),
+                                     modes.of_copy(listing)), parents=True)
+        blobs = {each.blob for each in index.locations.values()}.union(
+            *(part.blobs for part in parts))
+        stored.seal(draft, index, self._catalog.pool.link_into(draft, blobs), label)
 
-    def _publish(self, listing: Listing, extras: dict[str, str], label: dict[str, Any]) -> None:
+    def _publish(self, listing: Listing, extras: dict[str, str], label: dict[str, Any],
+                 parts: Sequence[Part] = ()) -> None:
         draft = self.directory.folder / f"{NEW}{self._place.start}"
         try:
             with disk.naming(draft):
-                self._seal(draft, listing, extras, label)
+                self._seal(draft, listing, extras, label, parts)
                 if "nan_step" in label:
                     self._keep_finite()
                 self.directory.publish(draft, cast(Label, label))
         finally:
             shutil.rmtree(draft, ignore_errors=True)
-        self._set_newest(Copy(self.directory.folder / folder_name(cast(Label, label))))
+        self._set_newest(Copy(self.directory.folder / folder_name(cast(Label, label)),
+                              {part.sha256: part.index for part in parts}), parts)
         self._catalog.defer(())
         self._owed_copies = 0
         self.left.note_owed(None)
@@ -358,7 +371,7 @@ class Shelf:
         paths, jobs = self.savers.files(cut + is_early)
         as_written, claims = claims, markers.by_save(claims, sorted(self.save_steps), jobs)
         whole = {path: versions[union.winner(versions)] for path, versions in claims.items()}
-        before = self.newest.entries if self.newest else {}
+        before = self._settled.rest(self.newest) if self.newest else {}
         doubts = {**doubtful.remaining(*self._restored, whole, self.savers.writers),
                   **dict.fromkeys(markers.unmarked(as_written, paths), doubtful.CAUSE)}
         # An early copy lacks the check for NaN, and the lines that its evaluation has added.
@@ -396,6 +409,9 @@ class Shelf:
             if doubts := {path: cause for each in told for path, cause in each[4].items()}:
                 data = doubtful.encode(doubts)
                 extras[doubtful.EXTRA] = self._catalog.add([data], len(data)).sha256
+            parts = self._settled.parts * hooks.is_split
+            if parts:
+                claims = self._settled.above(path for each in told for path in each[2]) | claims
             folders = union.resolve(claims)
             logs = union.claims([{
                 path: entries.decode_entry(path, row) for path, row in each[2].items()
@@ -414,7 +430,10 @@ class Shelf:
 
             def publish() -> None:
                 is_whole = all(map(self._catalog.has, keys))
-                (self._publish if is_whole else self._owe)(whole, extras, label)
+                if is_whole:
+                    self._publish(whole, extras, label, parts)
+                else:
+                    self._owe({**self._settled.entries, **whole} if parts else whole, extras, label)
                 self.doubts = doubts
                 hooks.published()
             self._hasten(whole, label["step"])

@@ -22,7 +22,8 @@ BATCHES, CONTENTS = "batches", "contents"       # the files with rows
 # A rank's counter: its moment and its process, then the function and the beginning of some jobs.
 _PAIR, COUNTER_BYTES = struct.Struct("<qq"), 256
 OPEN = "a file is open for writing"     # a rank's doubt
-CLAIMS = "written"      # a folder with the paths that each rank has written, in all starts
+CLAIMS_BYTES_MAX = 1 << 27
+CLAIMS = "written"      # a folder with the paths that a site has written or got, in all starts
 
 
 class Start(NamedTuple):
@@ -80,6 +81,22 @@ def store(path: Path, value: object) -> None:
     with disk.naming(path):
         made.write_text(json.dumps(value))
     made.replace(path)
+
+
+def claimed() -> set[str]:
+    """Returns what the sites of this run directory have had in the folder, with its folders."""
+    paths: set[str] = set()
+    for home in home_of("any").parent.glob("*"):
+        cached.refresh(home / CLAIMS)
+        for file in (home / CLAIMS).glob("*"):
+            with contextlib.suppress(OSError), open(file, "rb") as rows:
+                paths.update(map(os.fsdecode, rows.read(CLAIMS_BYTES_MAX).split(b"\0")[:-1]))
+    return {each for path in filter(entries.is_path, paths)
+            for each in (path, *entries.ancestors(path))}
+
+
+def has_had(root: Path, paths: Iterable[str]) -> bool:
+    return not claimed().isdisjoint(os.path.relpath(os.path.realpath(each), root) for each in paths)
 
 
 class Journal:
@@ -214,14 +231,14 @@ class Journal:
         seen = self._seen
         return max((row[1] for row in seen), default=""), max((row[2] for row in seen), default=0)
 
-    def claim(self, rank: int | None, paths: Iterable[str]) -> None:
+    def claim(self, paths: Iterable[str]) -> None:
         """Notes paths that a rank has written, or that have come from other sites."""
         if not (new := set(paths) - self._claimed):
             return
         self._claimed |= new
         with contextlib.suppress(OSError):      # a full disk shows in another place
             (folder := self.folder.with_name(CLAIMS)).mkdir(exist_ok=True)
-            with open(folder / ("received" if rank is None else str(rank)), "ab") as file:
+            with open(folder / "paths", "ab") as file:
                 file.write(b"".join(os.fsencode(path) + b"\0" for path in new))
 
     # ---- NaN in the weights ----

@@ -150,7 +150,11 @@ def decode(rows: object) -> Listing:
     if not isinstance(rows, dict) or len(rows) > ENTRIES_MAX:
         raise Malformed(f"it is no table of at most {ENTRIES_MAX} files")
     listing = {path: decode_entry(path, row) for path, row in rows.items()}
+    check_folders(listing)
+    return listing
+
+
+def check_folders(listing: Listing) -> None:
     for path in present(listing):
         if listing.get(parent_of(path), ABSENT).kind != DIR:
             raise Malformed(f"{path!r} is not inside a folder")
-    return listing

@@ -8,7 +8,6 @@ import functools
 import json
 import os
 import re
-from collections.abc import Iterable
 
 from . import rules
 from .rules import Rules
@@ -30,22 +29,15 @@ _REPORT = re.compile(r"(config|args|hparams|metric|result|loss|eval|samples|hist
                      r"|status|heartbeat|(^|[/_.-])log)[^/]*\.(json|txt)$|(^|/)training_args\.bin$")
 
 _given = [Rules(*json.loads(os.environ.get(rules.VARIABLE, "[]")))]
-_foreign: set[str] = set()      # paths that only other runs have written
 
 
 def given() -> Rules:
     return _given[0]
 
 
-def foreign() -> list[str]:
-    return sorted(_foreign)
-
-
-def use(agreed: Rules, of_other_runs: Iterable[str] = ()) -> None:
+def use(agreed: Rules) -> None:
     """Sets the rules in a parent. A program gets them from its environment."""
     _given[0] = agreed
-    _foreign.clear()
-    _foreign.update(of_other_runs)
     for cached in is_log, is_given_state:
         cached.cache_clear()
 
@@ -56,13 +48,12 @@ def is_ignored(name: str) -> bool:
 
 def is_local(path: str) -> bool:
     """Such a file stays at its site, and Viaduct does not look at it."""
-    return (is_ignored(path.rpartition("/")[2]) or path in _foreign
-            or rules.any_matches(path, given().local))
+    return is_ignored(path.rpartition("/")[2]) or rules.any_matches(path, given().local)
 
 
 def holds_local(folder: str) -> bool:
     """Returns whether a path below that folder is named as local, so that the folder must stay."""
-    return any(path.lstrip("/").startswith(f"{folder}/") for path in (*_foreign, *given().local))
+    return any(path.lstrip("/").startswith(f"{folder}/") for path in given().local)
 
 
 def is_marker(path: str) -> bool:

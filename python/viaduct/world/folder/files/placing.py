@@ -192,14 +192,17 @@ class Incoming:
 class Aside:
     """Takes what must leave the folder: beside it, so that the program does not find it."""
 
-    def __init__(self, root: Path) -> None:
-        self._root = root
+    def __init__(self, root: Path, check: Callable[[], None] = lambda: None) -> None:
+        """check: is called before the first move, and may refuse it."""
+        self._root, self._check = root, check
         home = root / f"{OURS}set-aside" if _is_closed(root) else Path(f"{root}.set-aside")
         self.folder = home / f"{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(3)}"
         self.paths: dict[str, None] = {}
 
     def take(self, path: str, move: Callable[[Path, Path], object] = shutil.move) -> None:
         if os.path.lexists(self._root / path):      # else it went with its folder
+            if not self.paths:
+                self._check()
             self.folder.parent.mkdir(self._root.stat().st_mode & 0o777 | 0o700, exist_ok=True)
             # The folder's group, or a subfolder's mode, may have kept other users out.
             self.folder.mkdir(0o700, exist_ok=True)

@@ -7,6 +7,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import hashlib
+import itertools
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -18,7 +19,8 @@ from ....errors import ViaductError
 from . import disk, entries, placing
 from .entries import Listing, Malformed
 
-VERSION = 2
+VERSION, PLAIN_VERSION = 3, 2      # an index without parts has the earlier one
+PARTS_MAX = 1 << 14
 UNSURE_CHARS_MAX = 100      # of the names in a label whose files may not fit its save
 # `viaduct rekey` knows the secret files of a checkpoint by "state-".
 INDEX, PACK, LARGE = "state-index.json", "state-pack-", "state-file-"
@@ -56,6 +58,7 @@ class Index(NamedTuple):
     extras: dict[str, str]              # by name: the digest
     locations: dict[str, Location]      # by a piece's SHA-256; the sites may differ in these
     pieces: dict[str, list[str]]        # by digest, for the contents that have several
+    parts: Sequence[str] = ()           # pieces with further indexes; a path's last entry counts
 
 
 def needed(listing: Listing, extras: Mapping[str, str]) -> set[str]:
@@ -63,9 +66,11 @@ def needed(listing: Listing, extras: Mapping[str, str]) -> set[str]:
 
 
 def decode_index(value: object) -> Index:
-    if not (isinstance(value, list) and list(map(type, value)) in ([dict] * 3, [dict] * 4)):
+    if not (isinstance(value, list) and list(map(type, value)) in (
+            [dict] * 3, [dict] * 4, [dict] * 4 + [list])):
         raise Malformed("it is no index")
-    index = Index(entries.decode(value[0]), value[1], {}, value[3] if value[3:] else {})
+    index = Index(entries.decode(value[0]), value[1], {}, value[3] if value[3:] else {},
+                  value[4] if value[4:] else ())
     for sha256, row in value[2].items():
         if not (entries.SHA256.fullmatch(sha256) and isinstance(row, list)
                 and list(map(type, row)) == [str, int, int] and _BLOB.fullmatch(row[0])
@@ -82,7 +87,16 @@ def decode_index(value: object) -> Index:
             raise Malformed(f"the pieces of {digest!r} are not valid")
     if needed(index.entries, index.extras) - index.locations.keys() - index.pieces.keys():
         raise Malformed("a file has no location")
+    if len(index.parts) > PARTS_MAX or not all(
+            isinstance(each, str) and each in index.locations for each in index.parts):
+        raise Malformed("its parts are not valid")
     return index
+
+
+def encode_index(index: Index) -> bytes:
+    data = json.dumps(index if index.parts else index[:-1], sort_keys=True).encode()
+    decode_index(entries.loads(data))       # nothing is published that cannot be opened
+    return data
 
 
 def write_file(path: Path, chunks: Iterable[bytes]) -> Path:
@@ -158,17 +172,35 @@ def is_copy(folder: Path | str) -> bool:
 
 
 class Copy(Blobs):
-    def __init__(self, folder: Path | str) -> None:
+    def __init__(self, folder: Path | str, known: Mapping[str, Index] | None = None) -> None:
+        """known: the parts of its index, if the caller has just written them."""
         super().__init__(Path(folder))
         script = hdf5.script_of(folder)
-        if script.get("folder") not in (1, VERSION):
+        if script.get("folder") not in (1, PLAIN_VERSION, VERSION):
             raise ViaductError(f"{folder} is no checkpoint that this version of Viaduct wrote "
                                "with `parallel: torchrun`")
         self.label: dict[str, Any] = script["label"]
         self.files = {re.sub(encrypted.TAG + "$", "", name): self.folder / name
                       for name in hdf5.files_of(folder)}
-        self.entries, self.extras, self.locations, self._pieces = decode_index(
-            entries.loads(self._whole(INDEX)))
+        own = decode_index(entries.loads(self._whole(INDEX)))
+        self.entries: Listing = {}
+        self._pieces: dict[str, list[str]] = {}
+        self.extras, self.locations = own.extras, dict(own.locations)
+        for index in itertools.chain((known[each] if known else self._part(each, own)
+                                      for each in own.parts), [own]):
+            self.entries.update(index.entries)
+            self.locations.update(index.locations)
+            self._pieces.update(index.pieces)
+            entries.check_count(len(self.entries))
+        self.recent = own.entries       # those that lie in no part
+        if own.parts and not known:
+            entries.check_folders(self.entries)
+
+    def _part(self, sha256: str, own: Index) -> Index:
+        data = self._whole(blob := own.locations[sha256].blob)
+        if disk.sha256_of([data]) != sha256:
+            raise ViaductError(f"{self._file(blob)} is damaged")
+        return decode_index(entries.loads(data))
 
     def pieces(self, digest: str) -> list[Piece]:
         return [Piece(each, self.locations[each].size_bytes)
@@ -192,9 +224,9 @@ class Copy(Blobs):
 def seal(folder: Path, index: Index, blobs: Sequence[hdf5.Member],
          label: Mapping[str, Any]) -> None:
     """Makes a checkpoint of a folder that holds these blobs, without reading them again."""
-    data = json.dumps(index, sort_keys=True).encode()
-    decode_index(entries.loads(data))       # nothing is published that cannot be opened
-    script = {"folder": VERSION, "label": label, "summary": {"steps": label["step"]}}
+    data = encode_index(index)
+    script = {"folder": VERSION if index.parts else PLAIN_VERSION, "label": label,
+              "summary": {"steps": label["step"]}}
     meta = {"step": label["step"], "generation": label["generation"], "script": script}
 
     def zeros(_entry: int, _first: int, count: int, address: int) -> None:

@@ -19,6 +19,7 @@ from ..files.ledger import Batch, Growth, Put
 from . import tails, ways
 from .mirror import NOTHING, Shown
 from .parts import LINES_BYTES, SMALL_BYTES, Parts
+from .pending import Pending
 
 
 class Applier:
@@ -26,6 +27,7 @@ class Applier:
         self._parts, self._root, self._mirror = parts, parts.journal.root, parts.mirror
         self._ledger, self._catalog = parts.replica.ledger, parts.supply.catalog
         self.deferred: set[str] = set()
+        self.pending = Pending(parts)
         self._growths: list[Growth] = []    # of deferred paths, as is the next
         self._kept: dict[str, tuple[Path, Shown]] = {}      # the files that they are to name
         self._insisted: set[str] = set()    # open logs that this site has published once more
@@ -33,15 +35,32 @@ class Applier:
         self._aside = placing.Aside(self._root)     # gets the versions that have lost a dispute
 
     def apply(self, batch: Batch) -> None:
+        if not (may_hold := self.pending.may_hold(batch)):
+            self.show_pending(is_forced=True)
         sources = {put.path: put for put in batch.puts if self._has_source(put)}
         self._parts.replica.apply(batch)
         self._parts.ways.note(batch)
         self._parts.roles.add([*(put.path for put in batch.puts if put.entry.kind == LOG),
                                *(growth.path for growth in batch.growths)])
         self._growths += batch.growths
-        self._show([put.path for put in batch.puts], sources,
-                   {put.path: put.entry for put in batch.puts if put.entry.kind == GONE})
-        for path, mtime_ns in batch.times.items():
+        if may_hold:
+            self.pending.add(batch, sources)
+        self._show_puts([put for put in batch.puts if put.path not in self.pending.changes],
+                        sources, batch.times)
+
+    def show_pending(self, is_forced: bool) -> None:
+        for changes in self.pending.take(is_forced):
+            self._show_puts([each.put for each in changes], {
+                put.path: put for put, has_source, _ in changes
+                if has_source and self._mirror.get(put.source).entry.equals(put.entry)
+            }, changes[0].batch.times)
+
+    def _show_puts(self, puts: list[Put], sources: Mapping[str, Put],
+                   times: Mapping[str, int]) -> None:
+        self._show([put.path for put in puts],
+                   {put.path: put for put in puts if put.path in sources},
+                   {put.path: put.entry for put in puts if put.entry.kind == GONE})
+        for path, mtime_ns in times.items():
             if self._mirror.get(path).found.kind == DIR:
                 placing.set_time(self._root / path, mtime_ns)
 
@@ -254,9 +273,11 @@ class Applier:
                 content=entry.content))
         elif same and (linked := self._link(*same, wanted, at)):
             return linked
-        elif self._catalog.has(entry.key) and (
-                entry.size_bytes <= SMALL_BYTES or parts.needs_whole_files):
-            placing.write(at, self._catalog.read(entry.key))
+        elif (is_made := self.pending.move_file(path, entry.key, at)) or (
+                self._catalog.has(entry.key)
+                and (entry.size_bytes <= SMALL_BYTES or parts.needs_whole_files)):
+            if not is_made:
+                placing.write(at, self._catalog.read(entry.key))
             placing.set_attributes(at, modes.allowed(entry))
             wanted = wanted._replace(fingerprint=tails.fingerprint_of(at, path, entry),
                                      is_young=True)
@@ -372,7 +393,7 @@ class Applier:
         path, shown = growth.path, self._mirror.get(growth.path)
         versions = self._ledger.claims.get(path, {})
         base = next((each for each in versions.values() if each.inode == growth.inode), ABSENT)
-        if path in self.deferred:
+        if path in self.deferred or path in self.pending.changes:
             self._growths += [growth] * (base is not ABSENT)
         elif versions and not (base.has_bytes and shown.entry.has_bytes and shown.tag in versions
                                and (growth.is_append or base.equals(shown.entry))

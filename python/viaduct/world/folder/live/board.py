@@ -20,6 +20,7 @@ SOCKET, WORDS, APPENDS = "socket", "words", "appends"
 CACHED = "cached"       # exists only if the program's folder lies on a file system like NFS
 APPEND_SLOTS, SITES_MAX = 1 << 16, 16
 (HAS_DOUBTS,        # a file is doubtful; the preloaded library reads this word
+ HOLDS_NAMES,       # changes of other sites wait for their contents; the library reads this too
  IS_DIRTY,          # the node has seen a change that the other words do not include
  HAS_OTHER_NODES,   # they write to the same disk
  KEEPER,            # the rank whose parent keeps that disk
@@ -31,7 +32,7 @@ APPEND_SLOTS, SITES_MAX = 1 << 16, 16
  EXPECTS_FILES,
  RECEIVES,          # how many large calls the site's first rank is receiving
  BEGUN,             # one more than the last moment at which a rank of the node has begun a step
- CLOCK) = range(13)     # the batches of each site that the folder shows
+ CLOCK) = range(14)     # the batches of each site that the folder shows
 ORDERED = CLOCK + SITES_MAX     # those that a call has asked for
 WORDS_BYTES = 8 * (ORDERED + SITES_MAX)
 

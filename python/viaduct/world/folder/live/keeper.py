@@ -19,6 +19,7 @@ from ..saves import cuts
 from . import board, tails, timeline
 from .applying import Applier
 from .arrivals import IMPOSSIBLE, Arrival, Arrivals, are_possible
+from .authors import Authors
 from .changes import OPEN
 from .disputes import Disputes
 from .doubts import Doubts
@@ -61,11 +62,14 @@ class Keeper:
                 continue
             fingerprint = tails.fingerprint_of(journal.root / path, path, entry)
             mirror.set(path, Shown(entry, found, known=(0,), fingerprint=fingerprint))
+        self._logs = set(filter(names.is_log, base))    # by their names; some may be gone
         mirror.changed.clear()
         journal.append(timeline.FILE, ())
         self._timeline, self._applied_moment = Timeline(journal, supply.catalog), 0
         self._waits, self.doubts = Waits(parts, nodes, link), Doubts(parts, nodes, link, self.look)
         self._applier, self._disputes = Applier(parts), Disputes(parts, link, self.doubts)
+        self.pending = self._applier.pending
+        self._authors = Authors(parts, nodes)
         self._lock, self._looks = threading.Condition(), 0
         self._state = self._saves = 0
         self._is_last = False   # the programs have ended, so open files count as they are
@@ -78,7 +82,8 @@ class Keeper:
                      "await": self._await_file, "bare": self._without_library,
                      "spare": self._spare, "release": parts.arrivals.release,
                      "begin_tool": self._begin_tool, "end_tool": self._end_tool,
-                     "read": self.doubts.read, "unloaded": self._note_bare})
+                     "read": self.doubts.read, "touch": self._touch,
+                     "unloaded": self._note_unloaded})
         supply.stager.is_followed = True
         for work in self._tick, self._scan, self._fill:
             self._wires.spawn(work)
@@ -90,8 +95,8 @@ class Keeper:
             self._told.add(kind)
             self._link.notice(kind, self._journal.start.step, text)
 
-    def _note_bare(self) -> None:
-        self.has_met_bare = True
+    def _note_unloaded(self) -> None:
+        self.has_met_bare = self._authors.is_unsure = True
 
     def watch(self, paths: Collection[str], add: Callable[[Path, str], None]) -> None:
         """Calls add() with each of these files, before a process of the program can open it."""
@@ -108,7 +113,7 @@ class Keeper:
                     add(self._journal.root / path, path)
 
     def _without_library(self, other_paths: int) -> None:
-        self._note_bare()
+        self._note_unloaded()
         self.hold_calls("its program runs without Viaduct's entry in LD_PRELOAD" + (
             ". The folder has another path at another site, and that path does not lead to it here"
             if other_paths else ""))
@@ -122,6 +127,12 @@ class Keeper:
                 f"new files of checkpoint.folder have arrived whole, because {reason}"))
         self._await_arrivals()
 
+    def _touch(self, inode: int) -> None:
+        """Shows all names, because the program is about to look at that file or folder."""
+        with self._waits.of_call(), self._turn():
+            if self.pending.changes and self.pending.concerns(inode):
+                self._show_pending(is_forced=True)
+
     def _await_file(self, inode: int) -> str:
         if not (arrival := self.parts.arrivals.by_inode.get(inode)):
             return "-"
@@ -134,9 +145,13 @@ class Keeper:
 
         The next version of a lost content may take until the training ends, as with a memmap.
         """
-        self._note_bare()
+        self.has_met_bare = True
         with self._lock:
+            # A service, such as that of a logger, starts before the first step.
+            self._authors.is_unsure |= bool(names_folder) or (
+                self._steps() > self._journal.start.step)
             self.parts.bare_tools += 1
+        self._touch(0)
         arrivals = self.parts.arrivals
         while left := [each for each in arrivals.needed()
                        if names_folder or not self._catalog.is_lost(each.entry.key)]:
@@ -161,14 +176,16 @@ class Keeper:
             parts, clock, is_open = self.parts, self._replica.ledger.clock, bool(self.open_state())
             parts.ordered[self._replica.site] = clock[self._replica.site]
             self._nodes.show({
+                board.HOLDS_NAMES: bool(self.pending.changes),
                 board.SAVES: self._saves, board.WANTS_STEP: is_open or bool(parts.roles.changed),
                 board.STATE: 2 * self._state + is_open, **dict(enumerate(clock, board.CLOCK)),
                 **dict(enumerate(parts.ordered, board.ORDERED))}, ends_look=True)
             self._lock.notify_all()
 
     def open_state(self) -> set[str]:
-        """Returns the files that are open for writing, other than logs."""
-        return {path for path in self.parts.opened if not self.parts.roles.is_log(path)}
+        """Returns the program's files that are open for writing, other than logs."""
+        return {path for path in self.parts.opened - self.parts.strangers
+                if not self.parts.roles.is_log(path)}
 
     # ---- this disk's changes ----
     def _look(self, step: int = 0, asked: Collection[str] = (),
@@ -185,7 +202,8 @@ class Keeper:
                                   [*asked, *scanned])
         if self._is_last:
             hints = {path: flags & ~OPEN for path, flags in hints.items()}
-        look = Look(self.parts, hints, max(step, self._steps()))
+        look = Look(self.parts, hints, step := max(step, self._steps()))
+        self._authors.judge(look.found, hints, step)
         self.parts.opened = {path for path, flags in hints.items()
                              if flags & OPEN and look.found[path].kind == FILE}
         batch = look.commit(self._nodes.own.written_again(), self._nodes.moment)
@@ -207,6 +225,7 @@ class Keeper:
             return self.parts.roles.is_log(path) and not names.keeps_lines(path)
 
         mirror = self._mirror
+        self._logs.update(filter(names.is_log, mirror.changed))
         now = {path: mirror.get(path) for path in filter(goes_back, mirror.changed)}
         for path in filter(goes_back, opened):
             if (found := opened[path]).stamp != (shown := mirror.get(path)).found.stamp:
@@ -275,13 +294,26 @@ class Keeper:
                           for path in (put.path, put.source)
                           if put.entry.has_bytes and self._mirror.get(path).found.has_bytes})
         for batch in self._replica.due(lambda _, batch: id(batch) in due):
-            self._journal.claim(None, (put.path for put in batch.puts if put.entry.has_bytes))
+            self._journal.claim(put.path for put in batch.puts if put.entry.has_bytes)
             self._applier.apply(batch)
             self._note_logs(batch.moment, {})
             self._applied_moment = max(self._applied_moment, batch.moment)
             self._note(batch)
-        if not due and not self._applier.deferred:
-            return
+        if self.pending.changes:
+            self._nodes.show({board.HOLDS_NAMES: True})     # before any node answers a look
+            self._waits.expect_files()
+        if due or self._applier.deferred:
+            self._retry()
+
+    def _show_pending(self, is_forced: bool) -> None:
+        self._look(asked={path for each in self.pending.changes.values()
+                          for path in (each.put.path, each.put.source)
+                          if each.put.entry.has_bytes and self._mirror.get(path).found.has_bytes})
+        self._applier.show_pending(is_forced)
+        self._note_logs(self._applied_moment, {})
+        self._retry()
+
+    def _retry(self) -> None:
         for _ in range(RETRIES):
             self._look()    # also shows the new names to the other nodes
             if not (deferred := set(self._applier.deferred)):
@@ -327,6 +359,7 @@ class Keeper:
             with self._turn():
                 if not self._is_last:
                     self._apply(lambda at_s, _: time.monotonic() - at_s > DELAY_S)
+                self._authors.learn()
                 self._follow_renames()
                 self._disputes.judge()
                 self._disputes.tell(self._is_last)
@@ -336,8 +369,9 @@ class Keeper:
     def _fill(self) -> None:
         """Replaces the placeholders whose contents have arrived, first those with a reader."""
         arrivals, catalog = self.parts.arrivals, self._catalog
-        while not self._wires.ended.wait(FILL_S + SCAN_PATH_S * len(arrivals.by_inode)):
-            self._wires.wait(self._lock, lambda: arrivals.by_inode)
+        while not self._wires.ended.wait(
+                FILL_S + SCAN_PATH_S * (len(arrivals.by_inode) + len(self.pending.changes))):
+            self._wires.wait(self._lock, lambda: arrivals.by_inode or self.pending.changes)
             written: list[Arrival] = []
             size_bytes = 0
             for each in sorted((each for each in arrivals.needed() if catalog.has(each.entry.key)),
@@ -352,9 +386,22 @@ class Keeper:
                     for each in written:
                         arrivals.place(each)
                     self._look()    # shows the files to the other nodes
+            else:
+                self._fill_pending()
+
+    def _fill_pending(self) -> None:
+        with self._lock:
+            unwritten = self.pending.unwritten()
+        for path, key in unwritten:
+            if not self.parts.arrivals.awaited:
+                self.pending.write(path, key)
+        with self._lock:
+            if self.pending.is_due():
+                with self._turn():
+                    self._show_pending(is_forced=False)
 
     def _await_arrivals(self) -> None:
-        self._wires.wait(self._lock, lambda: all(
+        self._wires.wait(self._lock, lambda: not self.pending.changes and all(
             self._catalog.is_lost(each.entry.key) for each in self.parts.arrivals.needed()))
 
     # ---- for the copies ----
@@ -388,9 +435,14 @@ class Keeper:
         with self._turn():
             self._apply(lambda *_: True)
             changes = self._timeline.until(cut)
-        known, grown, shown = {}, {}, dict(self._mirror.paths)
+            self._logs = self._mirror.paths.keys() & self._logs
+            shown = {path: self._mirror.get(path)
+                     for path in self._mirror.paths.keys() & (self._logs | self.parts.roles.logs)}
+        known, grown = {}, {}
         for path in filter(self.parts.roles.is_log, {*shown, *self.parts.opened}):
             each = shown.get(path, Shown())
+            if path in self.pending.changes:       # the site that has changed it has it
+                continue
             if each.found.kind == SOCKET or (each.entry.has_bytes and not each.has_grown
                                              and path not in self.parts.opened):
                 known[path] = each.entry._replace(kind=LOG)
@@ -403,6 +455,8 @@ class Keeper:
     # ---- the end ----
     def last_look(self) -> None:
         self._is_last = True
+        with self._lock:
+            self._authors.learn()
         self._look_at_all()
 
     def complete(self) -> None:

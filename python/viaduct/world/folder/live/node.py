@@ -13,7 +13,9 @@ import socket
 import sys
 import threading
 import time
+from collections.abc import Iterable
 from pathlib import Path
+from typing import Callable
 
 from ... import channel
 from ..exchange.wires import WAIT_S, Wires
@@ -24,12 +26,18 @@ from .changes import APPENDED, WAY_BIT, WRITTEN, Changes
 TO_NODE, TO_KEEPER = b"folder-node", b"folder-keeper"
 REST_S = 0.005      # so that the writes of a large file cost few wake-ups
 LINE_BYTES_MAX = 512
+FULL_BYTES = 1 << 20
 
 
 class Node:
-    def __init__(self, root: Path, folder: str, wires: Wires, keeper: int) -> None:
-        """folder: the value of board.VARIABLE. keeper: the rank whose parent keeps the disk."""
+    def __init__(self, root: Path, folder: str, wires: Wires, keeper: int,
+                 written: Callable[[], Iterable[str]]) -> None:
+        """folder: the value of board.VARIABLE. keeper: the rank whose parent keeps the disk.
+
+        written: gives the paths that the node's ranks have written since its last call.
+        """
         self._root, self._wires, self._keeper = root, wires, keeper
+        self._written = written
         with channel.naming_tmpdir():
             os.mkdir(folder)
             Path(folder, board.WORDS).write_bytes(bytes(board.WORDS_BYTES))
@@ -48,7 +56,8 @@ class Node:
         os.close(home)
         self._listener.listen(socket.SOMAXCONN)
         self._read()
-        wires.listen(TO_NODE, {"report": self._report, "words": self._show, "answer": self._answer})
+        wires.listen(TO_NODE, {"report": self._report, "words": self._show, "answer": self._answer,
+                               "written": self._tell_written})
         wires.spawn(self._watch)
         wires.spawn(self._accept)
 
@@ -99,6 +108,12 @@ class Node:
             self._read()
         hints = {path: flags | self._way(path) for path, flags in hints.items()}
         self._wires.send([keeper], TO_KEEPER, "hints", hints, self._changes.is_blind, moment)
+
+    def _tell_written(self, keeper: int) -> None:
+        """On a full disk, the preloaded library loses its records."""
+        usage = os.fstatvfs(self._appends.fileno())
+        is_full = usage.f_bavail * usage.f_frsize < FULL_BYTES
+        self._wires.send([keeper], TO_KEEPER, "written", list(set(self._written())), is_full)
 
     def _show(self, _keeper: int, words: list[tuple[int, int]], ends_look: bool) -> None:
         for index, value in words:

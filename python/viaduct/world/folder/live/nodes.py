@@ -16,6 +16,7 @@ class Nodes:
         self._wires, self.ranks, self.own = wires, ranks, own
         self._reported, self._showing = threading.Condition(), threading.Lock()
         self._reports: dict[int, tuple[Hints, bool, int]] = {}
+        self._written: dict[int, tuple[list[str], bool]] = {}
         self._unanswered: set[int] = set()
         self._words: dict[int, int] = {}
         self._relisted: set[str] = set()    # while the nodes were refreshing them
@@ -30,12 +31,26 @@ class Nodes:
 
         def request(*arguments: object) -> None:
             self._wires.spawn(answer, *arguments)
-        self._wires.listen(TO_KEEPER, {"hints": self._hear, "request": request})
+        self._wires.listen(TO_KEEPER, {"hints": self._hear, "request": request,
+                                       "written": self._hear_written})
 
     def _hear(self, node: int, hints: Hints, is_blind: bool, moment: int) -> None:
         with self._reported:
             self._reports[node] = hints, is_blind, moment
             self._reported.notify_all()
+
+    def _hear_written(self, node: int, paths: list[str], may_lack: bool) -> None:
+        with self._reported:
+            self._written[node] = paths, may_lack
+            self._reported.notify_all()
+
+    def written(self) -> tuple[set[str], bool]:
+        """Returns the paths that the ranks have written since, and whether some may be missing."""
+        self._written = {}
+        self._wires.send(self.ranks, TO_NODE, "written")
+        self._wires.wait(self._reported, lambda: len(self._written) == len(self.ranks))
+        paths, may_lack = zip(*self._written.values())
+        return set().union(*paths), any(may_lack)
 
     def hints(self, folders: Collection[str], asked: Collection[str]) -> Hints:
         """Returns what all nodes have changed.

@@ -246,7 +246,8 @@ class Look:
         known = [tag for tag in old.known if tag in versions]
         rivals = [tag for tag in known if new.entry.kind == FILE and not old.has_grown
                   and self._is_rival(path, tag, versions[tag])]
-        is_old = source == path or source in self._parts.taken_along
+        is_old = (source == path or source in self._parts.taken_along
+                  or path in self._parts.strangers)
         entry = new.entry._replace(
             version=1 + max((versions[tag].version for tag in known), default=0),
             step=self._mirror.get(source).entry.step if is_old else self._step)

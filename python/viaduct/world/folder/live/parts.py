@@ -28,6 +28,7 @@ class Parts:
     has_placeholders: bool = True
     bare_tools: int = 0     # processes that use the folder without the preloaded library
     opened: set[str] = field(default_factory=set)       # for writing, on any node of the disk
+    strangers: set[str] = field(default_factory=set)    # files that are not the program's
     postponed: set[str] = field(default_factory=set)    # hard links of files in mid-write
     taken_along: set[str] = field(default_factory=set)  # old paths in a folder that has moved
     differing: set[str] = field(default_factory=set)    # they lack what another site has written

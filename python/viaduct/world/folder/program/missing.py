@@ -13,7 +13,7 @@ from types import TracebackType
 from ....common.messages.mail import ANYONE, Mail, WorldLost
 from ....common.messages.place import Place
 from ... import channel
-from ..exchange import neighbours
+from ..exchange import journal
 from . import removals
 
 KEY = b"folder-missing"
@@ -148,8 +148,8 @@ def hint(place: Place, mail: Mail | None, root: str, error: str) -> str:
         return ("The file exists by now, so this rank may have looked too early. A closed file of "
                 "checkpoint.folder reaches other sites with the next collective or send, or else "
                 "within seconds")
-    if len(place.sites) > 1 and "No such file" in error and inside and neighbours.has_had(
-            Path(root), place.sites[place.site].name, inside):
+    if len(place.sites) > 1 and "No such file" in error and inside and journal.has_had(
+            Path(root), inside):
         return removals.HINT
     return NOT_SENT if any(_in_copy(path) and not os.path.exists(path) and path in error
                            for path in paths) else ""

@@ -47,10 +47,10 @@ def _rename(result: Call, original: Call, *arguments: Any, **keywords: Any) -> A
     try:
         return original(*arguments, **keywords)
     except FileNotFoundError as error:
-        from ..exchange import neighbours
+        from ..exchange import journal
         source, target = error.filename, error.filename2
         if not ((root := _root_of(source, keywords)) and os.path.lexists(target) and
-                neighbours.has_had(root, os.environ["VIADUCT_SITE"], [os.fsdecode(source)])):
+                journal.has_had(root, [os.fsdecode(source)])):
             raise
         return result(target)
 

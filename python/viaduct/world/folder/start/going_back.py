@@ -154,7 +154,7 @@ def find(run: Path, root: Path, given: str) -> Found:
         listing = source.entries
     elif not stamps:
         raise ViaductError("neither checkpoint.folder nor a checkpoint holds a save of that name")
-    notes = () if source else (run / "state" / "folder").glob(f"*/{left.UNARRIVED}")
+    notes = () if source else (run / "state" / "folder").glob(f"*/{left.UNARRIVED}*")
     absent = sorted({each for note in notes for each in journal.load(note, [])} - listing.keys())
     for each in absent:
         if path in entries.ancestors(each):
@@ -192,7 +192,8 @@ def write(found: Found, root: Path, generation: int, target: Path) -> None:
                 entry, pieces[sha256] = entry._replace(content=sha256), [sha256]
             listing[path] = entry._replace(inode=0, version=0)
         target.mkdir(modes.of_copy(listing), parents=True)
-        locations, blobs = pool.link_into(target, {each for own in pieces.values() for each in own})
+        locations = pool.locate({each for own in pieces.values() for each in own})
+        blobs = pool.link_into(target, {each.blob for each in locations.values()})
         several = {digest: own for digest, own in pieces.items() if len(own) > 1}
         stored.seal(target, stored.Index(listing, {}, locations, several), blobs,
                     _label(found, generation))

@@ -8,7 +8,7 @@ import shutil
 import socket
 from collections.abc import Collection
 from pathlib import Path
-from typing import Any, Callable
+from typing import Any
 
 from ....common.checkpoint.directory import label_of
 from ....common.checkpoint.restore import START, Restorer
@@ -175,16 +175,20 @@ def drop_outdated(root: Path, outdated: Listing, wanted: Listing) -> None:
 
 
 def reset(root: Path, copy: Copy | None, wanted: Listing, logs: set[str], aside: Aside,
-          of_others: Callable[[], set[str]], deferred: Collection[Key] = ()) -> Listing:
+          strangers: Collection[str], deferred: Collection[Key] = ()) -> Listing:
     """Gives the folder the wanted files of the copy, and no others. Returns its listing.
 
-    Some logs keep their later lines. of_others: gives the paths of other runs, which stay.
+    Some logs keep their later lines. strangers: the files of other jobs, which stay.
     deferred: contents whose files are only listed, because the keeper gives them placeholders.
     """
     for left in root.glob(INCOMING + "*"):
         shutil.rmtree(left, ignore_errors=True)
     found = disk.scan(root, logs, True)
-    spared = {each for path in of_others() for each in (path, *entries.ancestors(path))}
+    strangers = {path for path in found.keys() & strangers if not wanted.get(path, ABSENT).step}
+    # What a job has put into an unfinished save must not keep that save's folder.
+    spared = {folder for path in strangers for folder in entries.ancestors(path)} - {
+        folder for path in found.keys() - strangers if strangers and found[path].kind != DIR
+        for folder in entries.ancestors(path)}
     found_logs = {path for path, entry in found.items() if entry.kind == LOG}
     staying = {*writers.open_files(root, found_logs)}       # such as the output of a Slurm job
     # A program that starts from the beginning may refuse to run beside its earlier log.
@@ -198,6 +202,7 @@ def reset(root: Path, copy: Copy | None, wanted: Listing, logs: set[str], aside:
     # In the working folder, the user may have mended the program before a resume.
     sources = {path for path, entry in found.items() if entry.has_bytes and names.is_source(path)
                and not wanted.get(path, ABSENT).step} if Path.cwd().is_relative_to(root) else set()
+    sources |= strangers
     kept = {ROOT} & found.keys()
     for path, entry in sorted(found.items()):
         other = wanted.get(path, ABSENT)

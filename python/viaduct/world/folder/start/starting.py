@@ -13,12 +13,12 @@ from ....common.native.link import Link
 from ....errors import ViaductError
 from ..copying.shelf import Hooks, Shelf
 from ..exchange.journal import Journal, Start, home_of
-from ..exchange.neighbours import Neighbours
+from ..exchange.neighbours import Sign
 from ..files import disk, entries, names, rules
 from ..files.entries import Listing
 from ..files.placing import Aside, obstacle
 from ..files.stored import Copy
-from ..live import writers
+from ..live import authors, writers
 from ..live.arrivals import remove_placeholders
 from ..saves import deletions, resume
 from . import asked_back, levelling, restoring, returning, salvage
@@ -56,7 +56,7 @@ class Starter:
         self._sites = shelf.gatherer.supply.sites
         self._deleted: set[str] = set()     # paths of the copy that the folder does not get
 
-    def run(self, spec: Mapping[str, Any], neighbours: Neighbours,
+    def run(self, spec: Mapping[str, Any], sign: Sign,
             hindrance: str, is_relied_on: bool) -> tuple[Journal, Listing, Restored | None]:
         """Chooses a copy, and makes the site's folder equal to it, except for deferred files.
 
@@ -67,6 +67,7 @@ class Starter:
         place, root, shelf, sites = self._place, self._root, self._shelf, self._sites
         home, supply = home_of(sites.names[sites.own]), shelf.gatherer.supply
         check(root)
+        sign.hold(supply.wires)
         shelf.left.add_unarrived(remove_placeholders(root))
         supply.scratch.clear()
         earlier = Journal.latest(home)
@@ -95,7 +96,6 @@ class Starter:
                         logs)
         shelf.save_steps = set()
         self._tell_newer(owed)
-        self._spare_neighbours(neighbours, has_begun)
         self._follow_deletions(had, deleted, doubtful)
         restored = self._resumes(resume_args)
         start = Start(place.start, self._link.generation, str(root), sites.names,
@@ -110,7 +110,7 @@ class Starter:
             "all sites have one folder" if len(set(start.disks)) == 1 else
             returning.RELIED_ON if is_relied_on and shelf.owed else
             "" if shelf.can_wait else returning.UNPROVEN))
-        base = self._level(Journal(home, start), logs, neighbours,
+        base = self._level(Journal(home, start), logs, Aside(root, sign.check_files),
                            is_first=not (has_begun or shelf.newest))
         if shelf.newest:
             start = start._replace(origin=shelf.newest.label["id"],
@@ -118,6 +118,7 @@ class Starter:
         if shelf.step and not shelf.owed:
             self._link.saved(shelf.step, False)
         sites.share()       # all have the first copy before any site counts as begun
+        sign.settle()
         journal = Journal(home, start)
         journal.begin(logs)
         shelf.left.begin(root, start.generation, start.origin, self._deleted)
@@ -160,26 +161,6 @@ class Starter:
             if agreed.resumed and rules.any_matches(agreed.resumed, patterns):
                 raise ViaductError(f"checkpoint.{key} names {agreed.resumed}, from which the "
                                    "program resumes. No restart would then find a save")
-
-    def _spare_neighbours(self, neighbours: Neighbours, has_begun: bool) -> None:
-        """Makes local what only other runs have written into the folder."""
-        sites, foreign = self._sites, set[str]()
-        # At a first start, the program may read the other run's files.
-        if any(told := sites.share(sorted(neighbours.theirs()) if has_begun else [])):
-            own = {path for each in sites.share(sorted(neighbours.own())) for path in each}
-            foreign = {path for each in told for path in each} - own
-            foreign = {path for path in foreign if entries.parent_of(path) not in foreign}
-            names.use(names.given(), foreign)
-        if foreign and sites.own == 0:
-            self._link.notice("folder_shared", self._shelf.step, (
-                f"another run has written {deletions.describe(foreign)} into checkpoint.folder. "
-                "These files stay as they are, and a program that looks for its save by itself "
-                "may take them for its own. Give each run a folder of its own"))
-        elif not foreign and (other := neighbours.running()):
-            self._link.notice("folder_shared", 0, (
-                f"another run, {other}, also uses checkpoint.folder at site "
-                f"{sites.names[sites.own]}. That run's files delay and enlarge this run's copies. "
-                "Give each run a folder of its own"))
 
     def _missing(self, went_back: int) -> tuple[Listing, set[str], set[str]]:
         """Returns the files that this site has had, and which of them are deleted or in doubt.
@@ -253,21 +234,20 @@ class Starter:
         self._link.notice("folder_waits", start.step, (
             f"{text}. Otherwise the run fails as soon as a rank of another site writes a file"))
 
-    def _level(self, journal: Journal, logs: set[str], neighbours: Neighbours,
-               is_first: bool) -> Listing:
-        root, shelf, aside, found = self._root, self._shelf, Aside(self._root), None
+    def _level(self, journal: Journal, logs: set[str], aside: Aside, is_first: bool) -> Listing:
+        root, shelf, found = self._root, self._shelf, None
         if journal.start.disks[self._sites.own] == self._sites.own:
             if shelf.newest:
                 restoring.drop_outdated(root, shelf.outdated, shelf.newest.entries)
             found = disk.scan(root) if is_first else restoring.reset(
-                root, shelf.newest, self._wanted(), logs, aside, neighbours.latest,
+                root, shelf.newest, self._wanted(), logs, aside, authors.strangers_of(shelf.site),
                 shelf.gatherer.supply.catalog.deferred)
         first = entries.decode(self._sites.share(
             found if self._sites.own == 0 else {})[0]) if is_first else {}
         withheld = set[str]()
         if is_first and found and self._sites.own:
             logs_found = {path for path, entry in found.items() if entry.kind == entries.LOG}
-            in_use = neighbours.latest().union(writers.open_files(root, logs_found))
+            in_use = writers.open_files(root, logs_found).keys()
             found = levelling.drop_leftovers(found, first, in_use, aside)
             withheld = {path for path in found if found[path].kind != entries.DIR} - in_use
         base = levelling.level(root, shelf.gatherer, found, aside, withheld)
