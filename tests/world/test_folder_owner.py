@@ -171,20 +171,21 @@ def test_a_save_in_the_background_stays_whole(make, marker):
     run.start()
     saved(run, 2, {"a-2.pt": b"2", "b-2.pt": b"2"})
     run.step(times=5)
-    (thread := threading.Thread(target=job)).start()
+    background = run.watchers[0].background
+    (thread := threading.Thread(target=background.run, args=(background.begin("job"), job))).start()
     between.wait()
     run.step(times=2)
     run.await_polls()
     between.wait()
     thread.join()
     run.step()
-    run.await_copy(10)
+    run.await_copy(8)
     run.barrier()
     run.stop()
-    with pytest.raises(ViaductError, match="they hold: 10, 2"):
-        going_back.find(run.folder / "run", run.roots[0], "8")
+    with pytest.raises(ViaductError, match="they hold: 8, 2"):
+        going_back.find(run.folder / "run", run.roots[0], "10")
     (run.roots[0] / "b-8.pt").unlink()
-    assert run.start().step == 10 and "b-8.pt" in run.link.notices["folder_restored"]
+    assert run.start().step == 8 and "b-8.pt" in run.link.notices["folder_restored"]
 
 
 @pytest.mark.parametrize("disks", ["ab", "aa"])

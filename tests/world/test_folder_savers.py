@@ -339,6 +339,7 @@ def test_what_a_save_without_a_step_needs(make, monkeypatch, lacks):
     run.await_polls()
     restored = run.start()
     assert (restored.step if restored else 0) == (0 if lacks == "an earlier save" else 2)
+    assert "resume with `--from` and its path" in run.link.notices["folder_set_aside"]
 
 
 def test_the_next_step_completes_an_early_copy(make, monkeypatch):

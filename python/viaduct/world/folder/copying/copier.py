@@ -23,7 +23,7 @@ HOLD_POLLS = 5          # then ranks that wait at different steps try again
 STARVED_S = 300.0
 LINK_POLLS = 300
 SHOW_S = 1.0
-REST_POLLS = 25     # a shorter pause after a save gets no early copy, unless the start ends in it
+REST_POLLS = 15     # a shorter pause after a save gets no early copy, unless the start ends in it
 
 
 class Copier:
@@ -107,7 +107,9 @@ class Copier:
         if self._keeper:
             self._keeper.parts.roles.add(new)
         self._spans = [[cuts.Span(*span) for span in each[0]] for each in told]
-        found = self._shelf.savers.finished(cuts.cuts(self._spans, journal.start.disks))
+        found = self._shelf.savers.finished(seen := cuts.cuts(self._spans, journal.start.disks))
+        if found[:1] != seen[:1]:
+            self._doubt = self._doubt or "a thread or process that may be saving has not ended"
         return found, any(each[2] for each in told)
 
     def _note_backlogs(self, backlogs: list[list[int] | None]) -> None:

@@ -253,10 +253,13 @@ class Starter:
         base = levelling.level(root, shelf.gatherer, found, aside, withheld)
         if found is not None and not is_first:
             levelling.level_modes(root, base)
+        way_back = (". If you know that a save among these files is whole, stop the run, move that "
+                    "save back, and resume with `--from` and its path"
+                    ) * any(map(names.is_save, aside.paths))
         tell_aside(self._link, shelf, aside,
                    f"a new run takes the folder of site {self._sites.names[0]}" if is_first else
-                   f"the run goes on from the files of step {shelf.step}" if shelf.step else
-                   "no save was followed by a step of all ranks, and copied")
+                   f"the run goes on from the files of step {shelf.step}{way_back}" if shelf.step
+                   else f"nothing shows that the program has finished a save{way_back}")
         if is_first and base.keys() - {entries.ROOT}:   # the program may overwrite these
             shelf.copy(journal, {path: {0: entry} for path, entry in base.items()}, shelf.label(0),
                        Hooks())
