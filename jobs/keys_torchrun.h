@@ -52,8 +52,8 @@
     {"checkpoint.folder", KEY_TEXT, SPEC(checkpoint_folder),                                    \
      .doc = "with `parallel: torchrun`: the folder in which the program saves, relative to "    \
             "`worker.folder`; Viaduct copies it to all sites"},                                 \
-    PATTERN_KEYS(logs, "further files of `checkpoint.folder` that are logs, which belong to "   \
-                       "no save and keep their lines at a restart"),                            \
+    PATTERN_KEYS(logs, "files of `checkpoint.folder` that belong to no save, and keep their "   \
+                       "later lines at a restart"),                                             \
     PATTERN_KEYS(state, "files of `checkpoint.folder` that belong to a save, although they "    \
                         "look like logs or settings"),                                          \
     PATTERN_KEYS(local, "files of `checkpoint.folder` that stay at their site; Viaduct "        \

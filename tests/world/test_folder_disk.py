@@ -215,3 +215,41 @@ def test_an_absolute_link_is_absolute_at_each_site(make):
         shutil.rmtree(run.roots[1])
         run.start()
     assert not run.aside(0)
+
+
+@pytest.mark.parametrize("size_bytes", [5, MIB])
+def test_hard_links_stay_one_file_through_restarts(make, size_bytes):
+    run, data = started(make), content(1, size_bytes)
+    run.write(0, "last.pt", data)
+    os.link(run.roots[0] / "last.pt", run.roots[0] / "best.pt")
+    shutil.copy2(run.roots[0] / "last.pt", run.roots[0] / "first.pt")
+    for step in 1, 2:
+        run.write(0, "model.pt", b"%d" % step)
+        run.step()
+        run.await_copy(step)
+        run.kill()
+        for root in run.roots:
+            shutil.rmtree(root)
+        run.start()
+        run.step()
+    run.write(1, "last.pt", b"new")
+    run.barrier()
+    assert run.files() == {"last.pt": b"new", "best.pt": b"new", "first.pt": data, "model.pt": b"2"}
+
+
+def test_a_log_whose_version_at_the_save_is_lost_stops_its_reader(make):
+    run = make((1,))
+    run.start()
+    run.stop_copying()
+    for step in range(1, 5):
+        run.step()
+        run.write(0, "used.csv", b"%d\n" % step)
+        run.write(0, "lines.csv", b"%d\n" % step, "ab")
+        if step == 2:
+            run.write(0, "model.pt", b"saved")
+    assert run.start().step == 2
+    at(run, [0], "assert read('lines.csv') == '1\\n2\\n'")
+    assert "file_in_doubt" not in run.link.notices
+    with spawn(run, 0, "read('used.csv')") as reader:
+        harness.wait_for(lambda: "used.csv" in run.link.notices.get("file_in_doubt", ""), 60)
+        reader.kill()

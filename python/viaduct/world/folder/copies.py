@@ -26,7 +26,6 @@ from .copying.copier import Copier
 from .copying.gathering import Gatherer, Overwritten
 from .copying.shelf import Hooks, Shelf, folder_of, without_logs
 from .discovery import elsewhere, unread
-from .discovery.opens import LogReads
 from .exchange import sites
 from .exchange.journal import Journal, claimed, home_of
 from .exchange.neighbours import Sign
@@ -93,7 +92,6 @@ class Copies:
         self._running: tuple[Copier, threading.Thread] | None = None
         self._closed = threading.Event()
         self._readers: list[writes.Reader] = []
-        self._log_reads: LogReads | None = None
         self._unread: unread.Unread | None = None
         self.environment: dict[str, str] = {}       # for the program, after restore()
         self.handlers: dict[str, Callable[..., Any]] = {"missing": self.cause_of_missing,
@@ -154,9 +152,6 @@ class Copies:
             self._unread = unread.Unread(
                 self._root, self._shelf.newest.entries if self._shelf.newest else {},
                 home_of(self._name), self._keeper.watch)
-            if found:
-                self._log_reads = LogReads(self._root,
-                                           self._live[0].logs() if self._live else set())
         return Restored(*found) if found else None
 
     def _restore(self, hindrance: str) -> tuple[Restored | None, list[int], list[str]]:
@@ -238,13 +233,6 @@ class Copies:
         if self._unread and (text := self._unread.close(weight_count)):
             # Until this step begins, no copy can take what the program has overwritten.
             self.on_unread(unread.NOTICE, text)
-        if self._log_reads and (path := self._log_reads.close()):
-            self._link.notice("log_at_resume", self.step, (
-                f"the restarted program has read {path}. Viaduct takes that file for a log, so it "
-                "keeps the lines that are newer than the save. If the training depends on it, "
-                "write it only together with a save, and add "
-                f"{rules.line_for('state', path)} to the spec. Otherwise add "
-                f"{rules.line_for('logs', path)}"))
 
     def has_ignored_save(self) -> bool:
         """Returns whether a program that has ended without a step has left its save unread."""
@@ -291,8 +279,6 @@ class Copies:
     def close(self) -> None:
         if self._unread:
             self._unread.close()
-        if self._log_reads:
-            self._log_reads.close()
         self._closed.set()
         self._wires.ended.set()
         for reader in self._readers:

@@ -19,7 +19,7 @@ class Owed(stored.Copy):
         """The catalog must know the pieces of all contents."""
         stored.Blobs.__init__(self, Path())
         self._catalog, self.label, self.extras = catalog, label, extras
-        self.entries = {path: catalog.hashed(entry)._replace(inode=0, version=0)
+        self.entries = {path: catalog.hashed(entry)._replace(version=0)
                         for path, entry in listing.items()}
         self._known = {digest: catalog.pieces(digest) for digest in extras.values()}
         self._known.update({self.entries[path].content: catalog.pieces(entry.key)

@@ -30,7 +30,7 @@ def index_of(catalog: Catalog, listing: Listing, extras: dict[str, str],
     keys = [*(entry.key for entry in listing.values() if entry.has_bytes), *extras.values()]
     contents = [[piece.sha256 for piece in catalog.pieces(key)] for key in keys]
     return stored.Index(
-        {path: catalog.hashed(entry)._replace(inode=0, version=0)
+        {path: catalog.hashed(entry)._replace(version=0)
          for path, entry in listing.items()}, extras,
         catalog.pool.locate({each for hashes in (*contents, parts) for each in hashes}),
         {stored.digest_of(each): each for each in contents if len(each) > 1}, parts)

@@ -406,9 +406,6 @@ class Shelf:
                 raise Overwritten("the state of the local steps")
             extras = {name: digest for column in (0, 1) for each in reversed(told)
                       for name, digest in each[column].items() if name != doubtful.EXTRA}
-            if doubts := {path: cause for each in told for path, cause in each[4].items()}:
-                data = doubtful.encode(doubts)
-                extras[doubtful.EXTRA] = self._catalog.add([data], len(data)).sha256
             parts = self._settled.parts * hooks.is_split
             if parts:
                 claims = self._settled.above(path for each in told for path in each[2]) | claims
@@ -417,6 +414,14 @@ class Shelf:
                 path: entries.decode_entry(path, row) for path, row in each[2].items()
                 if path not in folders and folders.get(entries.parent_of(path), ABSENT).kind == DIR
             } for each in told])
+            doubts = {path: cause for each in told for path, cause in each[4].items()}
+            for path, versions in logs.items():
+                for site, entry in versions.items():
+                    if entry.step == doubtful.AHEAD:
+                        doubts[path], versions[site] = doubtful.AHEAD_CAUSE, entry._replace(step=0)
+            if doubts:
+                data = doubtful.encode(doubts)
+                extras[doubtful.EXTRA] = self._catalog.add([data], len(data)).sha256
             holds.enter_context(gatherer.holding([*extras.values(), *keys_in(logs)]))
             whole = gatherer.resolve({**claims, **logs}, extras.values())
             gatherer.await_staged(keys_of(own[1].values()))

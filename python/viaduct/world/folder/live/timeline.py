@@ -14,6 +14,7 @@ from ..exchange.journal import Journal
 from ..files import disk, entries, names, stored, union
 from ..files.entries import ABSENT, LOG, SOCKET, Entry, Key, Listing
 from ..files.union import Claims
+from ..saves import doubtful
 from . import tails
 from .mirror import Shown
 
@@ -109,7 +110,7 @@ class Timeline:
                     0, entry._replace(kind=LOG), False, 0, tails.of_content(entry))], cut)
             for listing, present in () if is_there else zip(logs, now):
                 if path in present:     # with the lowest version, because another site may have it
-                    listing[path] = present[path]._replace(version=0)
+                    listing[path] = present[path]._replace(version=0, step=doubtful.AHEAD)
         return logs
 
     def _add(self, logs: Logs, path: str, changes: Sequence[Change], cut: int) -> bool:

@@ -10,7 +10,7 @@ from pathlib import Path
 from ..contents.catalog import Catalog, keys_of
 from ..copying.gathering import Gatherer, keys_in
 from ..files import disk, entries, modes, names, placing, union
-from ..files.entries import ABSENT, DIR, LINK, LOG, ROOT, Listing
+from ..files.entries import ABSENT, DIR, FILE, LINK, LOG, ROOT, Entry, Listing
 from ..files.placing import Aside, Incoming
 
 COMPARED_BYTES_MAX = 1 << 28
@@ -79,6 +79,17 @@ def drop_leftovers(found: Listing, first: Listing, in_use: Collection[str],
     return kept
 
 
+def _link(first: Path, other: Path) -> None:
+    """Makes one file of two equal ones again, because the program may write through either name."""
+    with contextlib.suppress(OSError):      # one is still on its way, or the disk has no hard links
+        if not first.samefile(other):
+            mtime_ns, made = other.parent.stat().st_mtime_ns, other.with_name(f"{names.OURS}link")
+            made.unlink(missing_ok=True)
+            os.link(first, made)
+            made.replace(other)
+            placing.set_time(other.parent, mtime_ns)
+
+
 def level(root: Path, gatherer: Gatherer, found: Listing | None, aside: Aside,
           withheld: Collection[str] = ()) -> Listing:
     """Gives all sites the union of their files, and returns it. Collective.
@@ -93,12 +104,19 @@ def level(root: Path, gatherer: Gatherer, found: Listing | None, aside: Aside,
         listing = gatherer.resolve(claims)
         gatherer.fetch(catalog.undeferred(keys_of(listing.values())))
         gatherer.await_staged(keys_of(own.values()))
-    whole = {}
+    whole: Listing = {}
+    firsts: dict[Entry, str] = {}   # the first name of each file
+    links = {}
     for number, (path, entry) in enumerate(sorted(listing.items()), 1):
-        whole[path] = catalog.hashed(entry)._replace(
-            version=0, inode=union.tag(_NO_SITE, number) * entry.has_bytes)
+        hashed = catalog.hashed(entry)._replace(version=0)
+        whole[path] = hashed._replace(inode=union.tag(_NO_SITE, number) * entry.has_bytes)
+        if entry.kind == FILE and entry.inode and (
+                first := firsts.setdefault(hashed._replace(step=0), path)) != path:
+            links[path], whole[path] = first, hashed._replace(inode=whole[first].inode)
         if entry.has_bytes:
             catalog.name(whole[path].content, catalog.pieces(entry.key))
     if found is not None:
         place(root, catalog, own, whole, aside)
+        for path, first in links.items():
+            _link(root / first, root / path)
     return whole
