@@ -199,7 +199,7 @@ class Copier:
         self._replica.await_batches(clock)
         claims = self._replica.history.advance(clock)
         assert claims is not None, "a later cut has fewer batches"
-        claims = self._shelf.split(claims, self.logs)
+        claims = self._shelf.split(claims, self._replica.history.take_changed(), self.logs)
 
         def staged() -> bool:
             """Ends the hold, and returns whether the cut still counts.

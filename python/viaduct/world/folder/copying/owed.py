@@ -21,6 +21,7 @@ class Owed(stored.Copy):
         self._catalog, self.label, self.extras = catalog, label, extras
         self.entries = {path: catalog.hashed(entry)._replace(version=0)
                         for path, entry in listing.items()}
+        self.recent = self.entries
         self._known = {digest: catalog.pieces(digest) for digest in extras.values()}
         self._known.update({self.entries[path].content: catalog.pieces(entry.key)
                             for path, entry in listing.items() if entry.has_bytes})

@@ -53,7 +53,10 @@ class Settled:
         self.parts: list[Part] = []
         self.entries: Listing = {}      # of all parts
         self._copied: Claims = {}       # the other files, as they went into the newest copy
-        self._last: tuple[Claims, str] = {}, ""     # of the last split, and the copy before it
+        self._recent: Claims | None = None      # of the last split
+        self._copy_id = ""      # of the newest copy at that time
+        self._dissolved: Listing = {}       # since that copy
+        self._unsplit: Claims = {}      # dissolved since that split
 
     def is_damaged(self) -> bool:
         if self.parts:
@@ -63,9 +66,9 @@ class Settled:
     def dissolve(self, parts: Iterable[Part]) -> None:
         for part in list(parts):
             self.parts.remove(part)
-            self._copied.update(part.claims)
+            self._unsplit.update(part.claims)
             for path in part.claims:
-                del self.entries[path]
+                self._dissolved[path] = self.entries.pop(path)
             self._pool.release([part.sha256])
             self._pool.pinned = {blob for each in self.parts for blob in each.blobs}
 
@@ -76,32 +79,35 @@ class Settled:
 
     def rest(self, copy: stored.Copy) -> Listing:
         """Returns the files of the newest copy that lie in no part."""
-        return {path: copy.entries[path] for path in copy.entries.keys() - self.entries.keys()}
+        if not self.parts:
+            return copy.entries
+        return {path: entry for path, entry in {**self._dissolved, **copy.recent}.items()
+                if path not in self.entries}
 
-    def split(self, claims: Claims, logs: Collection[str], newest: stored.Copy | None,
+    def split(self, claims: Claims, changed: set[str], logs: set[str], newest: stored.Copy | None,
               may_settle: bool) -> Claims:
         """Returns the files of the next copy that lie in no part, with the folders above them.
 
-        logs: and other files that must stay out of the parts.
+        changed: since the last call. logs: and other files that must stay out of the parts.
         may_settle: all sites have all contents of the newest copy.
         """
-        if (copy_id := newest.label["id"] if newest else "") != self._last[1]:
-            self._copied = dict(self._last[0])
-        self.dissolve(part for part in self.parts if not (
-            part.claims.items() <= claims.items() and part.claims.keys().isdisjoint(logs)))
+        if (copy_id := newest.label["id"] if newest else "") != self._copy_id:
+            self._copy_id, self._copied = copy_id, dict(self._recent or {})
+            self._dissolved = {path: self._dissolved[path] for path in self._unsplit}
         # The saves are compared by all their files.
-        paths = claims.keys() - self.entries.keys()
-        changed = {_save_of(path) for path in paths
-                   if claims[path] is not self._copied.get(path)} - {""}
-        for part in [part for part in self.parts if part.saves & changed]:
-            paths.update(part.claims)
-            self.dissolve([part])
-        recent = {path: claims[path] for path in sorted(paths)}
+        saves = {_save_of(path) for path in {*changed, *(self._recent or ())}
+                 if claims.get(path) is not self._copied.get(path) and path in claims} - {""}
+        self.dissolve(part for part in self.parts if part.saves & saves
+                      or not part.claims.keys().isdisjoint(changed)
+                      or not part.claims.keys().isdisjoint(logs))
+        self._copied.update(self._unsplit)
+        paths = claims if self._recent is None else {*self._recent, *changed, *self._unsplit}
+        recent = {path: claims[path] for path in sorted(paths) if path in claims}
         if newest and may_settle and len(recent) >= FILES_MIN:
             self._settle({path: recent[path] for path in self._old(recent, logs, newest)
-                          if _save_of(path) not in changed}, newest.entries)
+                          if _save_of(path) not in saves}, newest.entries)
             recent = {path: each for path, each in recent.items() if path not in self.entries}
-        self._last = recent, copy_id
+        self._recent, self._unsplit = recent, {}
         return {**self.above(recent), **recent}
 
     def _old(self, recent: Claims, logs: Collection[str], newest: stored.Copy) -> list[str]:

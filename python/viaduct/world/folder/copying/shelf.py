@@ -158,12 +158,12 @@ class Shelf:
         if is_other:
             self.left.note_copy(copy.label)
 
-    def split(self, claims: Claims, logs: Collection[str]) -> Claims:
+    def split(self, claims: Claims, changed: set[str], logs: Collection[str]) -> Claims:
         """Returns the files of a cut without the old ones, which its copy takes over."""
         told = self._sites.share([self._settled.is_damaged(), bool(self.owed)])
         if is_damaged := any(each[0] for each in told):
             self._settled.dissolve(self._settled.parts)
-        return self._settled.split(claims, {*logs, *self.doubts}, self.newest,
+        return self._settled.split(claims, changed, {*logs, *self.doubts}, self.newest,
                                    not (is_damaged or any(each[1] for each in told)))
 
     def _seal(self, draft: Path, listing: Listing, extras: dict[str, str], label: dict[str, Any],

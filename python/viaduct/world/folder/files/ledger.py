@@ -185,6 +185,8 @@ class History:
         self.later: list[collections.deque[Batch]] = [collections.deque() for _ in ledger.clock]
         self._moves: dict[str, tuple[Batch, Entry]] = {}    # by a folder's old path
         self._clocks: dict[int, list[int]] = {}     # of the newest batches, by their tags
+        self._changed: set[str] = set()
+        self._moved: set[str] = set()       # where the last state differs from the ledger
 
     def add(self, batch: Batch) -> None:
         if batch.puts and batch.number > self.ledger.clock[batch.site]:
@@ -209,20 +211,31 @@ class History:
             while batches and batches[0].number <= number:
                 batch = batches.popleft()
                 self.ledger.apply(batch)
+                self._changed.update(put.path for put in batch.puts)
                 self._clocks[union.tag(batch.site, batch.number)] = batch.clock
                 self._moves.update({put.path: (batch, put.entry) for put in batch.puts
                                     if put.entry.kind == GONE and put.entry.content})
         self._clocks = dict(list(self._clocks.items())[-CLOCKS_KEPT:])
         return self._with_moves() if self.ledger.clock == list(clock) else None
 
+    def take_changed(self) -> set[str]:
+        """Returns the paths in which the state may have changed since the last call."""
+        changed, self._changed = self._changed, set()
+        return changed
+
     def _with_moves(self) -> Claims:
         """Lets a renamed folder take along the files that its site had not seen yet."""
         claims, moves, self._moves = dict(self.ledger.claims), self._moves, {}
-        for path, versions in self.ledger.claims.items() if moves else ():
+        self._changed |= self._moved
+        self._moved, folders = set(), ("",) if entries.ROOT in moves else tuple(moves)
+        for path in [path for path in claims if path.startswith(folders)] if moves else ():
+            versions = self.ledger.claims[path]
             old = next((each for each in (path, *entries.ancestors(path)) if each in moves), "")
             if old and all(self._is_unseen(*version, *moves[old]) for version in versions.items()):
                 self._moves[old] = moves[old]
-                claims.setdefault(moves[old][1].content + path[len(old):], claims.pop(path))
+                self._moved.update((path, new := moves[old][1].content + path[len(old):]))
+                claims.setdefault(new, claims.pop(path))
+        self._changed |= self._moved
         return claims
 
     def _is_unseen(self, tag: int, entry: Entry, move: Batch, folder: Entry) -> bool:

@@ -6,8 +6,8 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import functools
 import hashlib
-import itertools
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -183,18 +183,24 @@ class Copy(Blobs):
         self.files = {re.sub(encrypted.TAG + "$", "", name): self.folder / name
                       for name in hdf5.files_of(folder)}
         own = decode_index(entries.loads(self._whole(INDEX)))
-        self.entries: Listing = {}
+        self.extras, self.recent = own.extras, own.entries      # those that lie in no part
+        self._indexes = [own]
+        count = len(own.entries)
+        for sha256 in own.parts:
+            self._indexes.insert(-1, part := known[sha256] if known else self._part(sha256, own))
+            entries.check_count((count := count + len(part.entries)) // 2)  # folders come again
+        # The maker of a copy needs only the new files.
         self._pieces: dict[str, list[str]] = {}
-        self.extras, self.locations = own.extras, dict(own.locations)
-        for index in itertools.chain((known[each] if known else self._part(each, own)
-                                      for each in own.parts), [own]):
-            self.entries.update(index.entries)
+        self._unmerged = self._indexes[:-1] if known else []
+        for index in self._indexes[len(self._unmerged):]:
             self.locations.update(index.locations)
             self._pieces.update(index.pieces)
-            entries.check_count(len(self.entries))
-        self.recent = own.entries       # those that lie in no part
         if own.parts and not known:
             entries.check_folders(self.entries)
+
+    @functools.cached_property
+    def entries(self) -> Listing:
+        return {path: entry for index in self._indexes for path, entry in index.entries.items()}
 
     def _part(self, sha256: str, own: Index) -> Index:
         data = self._whole(blob := own.locations[sha256].blob)
@@ -203,6 +209,10 @@ class Copy(Blobs):
         return decode_index(entries.loads(data))
 
     def pieces(self, digest: str) -> list[Piece]:
+        while self._unmerged and digest not in self._pieces and digest not in self.locations:
+            index = self._unmerged.pop()
+            self.locations = index.locations | self.locations
+            self._pieces.update(index.pieces)
         return [Piece(each, self.locations[each].size_bytes)
                 for each in self._pieces.get(digest, [digest])]
 
