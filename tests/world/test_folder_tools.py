@@ -203,6 +203,7 @@ dist.destroy_process_group()
 
 
 def test_on_nfs_safetensors_replaces_a_file_through_libc(tmp_path, monkeypatch):
+    monkeypatch.setenv("VIADUCT_PARENT", str(tmp_path))
     wrappers, replaced, replace = [], [], os.replace
     monkeypatch.setattr(direct_calls.patches, "wrap", lambda _, each, **__: wrappers.append(each))
     monkeypatch.setattr(cached, "is_cached", lambda _: True)
