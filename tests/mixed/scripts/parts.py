@@ -164,7 +164,7 @@ def save(objects, epochs):
     torch.save([epochs, torch.get_rng_state(), states], data := io.BytesIO())
     finish_save()
     go_on = multiprocessing.get_context("fork").Event()
-    job = functools.partial(_write_halves, data.getvalue(), go_on)
+    job = functools.partial(_write_halves, data.getvalue(), go_on, os.getpid())
     if DRAWN.saver == "pool":
         join = ThreadPoolExecutor(1).submit(job).result
     else:
@@ -175,10 +175,12 @@ def save(objects, epochs):
     _saving.extend([lambda: None, lambda: (go_on.set(), join())])
 
 
-def _write_halves(data, go_on):
+def _write_halves(data, go_on, trainer):
     """The file is closed between its halves, so only the job's end shows that it is whole."""
     Path(f"out/rank-{RANK}.pt").write_bytes(data[:len(data) // 2])
-    go_on.wait()
+    while not go_on.wait(0.1):
+        if trainer not in (os.getpid(), os.getppid()):      # a fork outlives a killed rank
+            os._exit(1)
     Path(f"out/rank-{RANK}.pt").write_bytes(data)
 
 
