@@ -1,4 +1,7 @@
-"""All programs of tests/public against torchrun, over two sites and through faults."""
+"""All programs of tests/public against torchrun, over two sites and through faults.
+
+Each site begins with its own caches from an earlier run, and none of them may stop the run.
+"""
 import importlib
 import sys
 from pathlib import Path

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import harness
 from public_compare import compare_files, compare_losses
+from public_disks import INPUTS, make_disks
 from public_forks import forking
 from public_inputs import write_inputs
 from public_programs import PROGRAMS
@@ -16,14 +17,19 @@ from public_trial import Trial, run_oracle
 
 def check(name: str, folder: Path, ranks: int = 2, faults: int = 0,
           preloaded: tuple[str, ...] = ()) -> None:
-    """preloaded: most processes are forks of one that has imported these modules."""
-    program, inputs = PROGRAMS[name], folder / "inputs"
+    """preloaded: most processes are forks of one that has imported these modules.
+
+    A fork would see no mount, so the sites then share their inputs and caches.
+    """
+    program, inputs = PROGRAMS[name], folder / "inputs" if preloaded else INPUTS
     subprocess.run(["bash", "tests/oracle/venv.sh", program.packages or "frameworks"],
                    cwd=harness.ROOT, check=True)
-    write_inputs(inputs)
+    enter = None if preloaded else make_disks(folder / "disks", ranks)
+    if preloaded:
+        write_inputs(inputs)
     oracle = Trial(program, inputs, folder / "torchrun", ranks,
-                   0 if program.resumes_exactly else faults)
-    trial = Trial(program, inputs, folder / "viaduct", ranks, faults)
+                   0 if program.resumes_exactly else faults, enter=enter)
+    trial = Trial(program, inputs, folder / "viaduct", ranks, faults, enter=enter)
     with forking(trial, preloaded) as commands:
         run_oracle(replace(oracle, commands=commands))
         run_over_sites(replace(trial, commands=commands))

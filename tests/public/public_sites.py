@@ -12,6 +12,7 @@ from typing import Any
 
 import harness
 import psutil
+from public_disks import put_parents_on_disks
 from public_programs import HERE, STEPS_BETWEEN_SAVES, words
 from public_trial import DEADLINE_SECONDS, Trial
 
@@ -58,6 +59,8 @@ def run_over_sites(trial: Trial) -> None:
                        ranks=(trial.ranks - 1, 1), hub=joined, saves=program.folder or None,
                        forking=str(trial.commands[0] / "python3") if trial.commands else None,
                        resume_args=program.resume_args.split() if program.folder else None)
+    if trial.enter:
+        put_parents_on_disks(world.folder / "bin/python3", trial.enter)
     run = world.start(**environment)
     try:
         for site in "ab" if joined else "":

@@ -25,6 +25,7 @@ class Trial:
     ranks: int
     faults: int = 0
     commands: tuple[Path, ...] = ()     # folders that come first on the PATH
+    enter: Path | None = None           # of public_disks.py
 
     def prepare(self) -> None:
         (self.folder / "probe").mkdir(parents=True)
@@ -87,6 +88,7 @@ def run_oracle(trial: Trial) -> None:
         command = ["python3", "-m", "torch.distributed.run",
                    f"--master-port={harness.free_ports(1)[0]}",
                    f"--nproc-per-node={trial.ranks}", "--no-python", "--",
+                   *([str(trial.enter)] if trial.enter else []),
                    *words(program.oracle_command or program.command, trial.inputs, trial.ranks)]
         if start:
             command += [by_hand(word, work) for word in program.resume_args.split()]
