@@ -536,9 +536,14 @@ void core_on_enrolled(struct core *c, uint64_t now_ms, uint8_t site, struct core
 void core_on_drain(struct core *c, uint64_t now_ms, uint8_t site, struct core_out *out)
 {
     begin(c, now_ms, out);
-    if (!core_over(c) && site < c->next.site_count && visiting(c, site) &&
-        !torchrun_drains(c, site) && !hub_drains(c, out, site))
-        send_away(c, out, site, STOP_DRAINED, "drained on request");
+    site_drains(c, out, site, false);
+    settle(c, out);
+}
+
+void core_on_signalled(struct core *c, uint64_t now_ms, uint8_t site, struct core_out *out)
+{
+    begin(c, now_ms, out);
+    site_drains(c, out, site, true);
     settle(c, out);
 }
 

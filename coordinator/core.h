@@ -290,6 +290,8 @@ void core_on_brings(struct core *c, uint64_t now_ms, uint8_t site, uint16_t rank
                     struct core_out *out);
 /* a visiting site leaves: lanes and copies first */
 void core_on_drain(struct core *c, uint64_t now_ms, uint8_t site, struct core_out *out);
+/* likewise, but its own machine has asked for that, and no person has given the site up */
+void core_on_signalled(struct core *c, uint64_t now_ms, uint8_t site, struct core_out *out);
 /* at once, because its links are cut; a hub still counts on its checkpoints */
 void core_on_revoked(struct core *c, uint64_t now_ms, uint8_t site, struct core_out *out);
 /* likewise and at once; a hub no longer counts on its checkpoints */

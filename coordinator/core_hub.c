@@ -206,6 +206,7 @@ void hub_give_up(struct core *c, struct core_out *out, unsigned site)
     forget(c, out, site, 0);
     c->config.returns.given_up |= (uint8_t)(1U << site);
     takeover_give_up(c, site);
+    c->agent[site].was_signalled = false;
     send_away(c, out, site, STOP_DRAINED, "given up on request");
 }
 

@@ -111,6 +111,8 @@ void own_committed(struct core *c, const struct record *r); /* also in a replay 
 bool own_has_lane(const struct core *c, unsigned site);
 bool own_is_there(const struct core *c, unsigned site); /* all its ranks have a link that works */
 bool own_can_spare(const struct core *c, unsigned site);
+/* Neither a finite wait nor a quorum lets the others train without it. */
+bool own_cannot_do_without(const struct core *c, unsigned site);
 /* It has joined, and the permanent sites are still catching up with it. */
 bool own_needs_guest(const struct core *c, unsigned site);
 /* It is the last site with a lane that may read a source for which the run waits. */

@@ -215,6 +215,11 @@ static bool others_are_a_quorum(const struct core *c, unsigned site)
     return c->config.quorum && sites >= c->config.quorum;
 }
 
+bool own_cannot_do_without(const struct core *c, unsigned site)
+{
+    return c->config.wait_ms == WAIT_FOREVER_MS && !others_are_a_quorum(c, site) && !own_closed(c);
+}
+
 static void name_away(struct core *c, struct core_out *out, unsigned site)
 {
     const struct process_id who = {.role = ROLE_AGENT, .site = (uint8_t)site};

@@ -102,7 +102,8 @@ struct aside {
 /* sent away: until it joins again; heard: also of one that is gone, when it was */
 struct agent_state {
     bool joined, sent_away;
-    bool is_cut_off; /* its connection has ended, which mere silence does not show */
+    bool is_cut_off;    /* its connection has ended, which mere silence does not show */
+    bool was_signalled; /* its newest drain is its own */
     uint64_t heard_ms;
     uint64_t due_ms; /* its machine has enrolled, and it should join by then; 0: it has joined */
 };
@@ -388,6 +389,7 @@ void visitors_work(struct core *c, struct core_out *out, const struct record *re
 uint64_t working_sites(const struct core *c); /* bit per site; core_view.c */
 void speeds_measured(struct core *c, const uint32_t busy_us[SITES_LIMIT]);
 bool speeds_committed(struct core *c, struct core_out *out); /* true: lanes move */
+void site_drains(struct core *c, struct core_out *out, unsigned site, bool was_signalled);
 void send_away(struct core *c, struct core_out *out, unsigned site, enum stop_why how,
                const char *why);
 void site_revoked(struct core *c, struct core_out *out, unsigned site);

@@ -198,9 +198,19 @@ void send_away(struct core *c, struct core_out *out, unsigned site, enum stop_wh
         c->config.returns.trained &= (uint8_t) ~(1U << site);
         c->config.returns.awaited &= (uint8_t) ~(1U << site);
     }
-    bool is_awaited = how != STOP_DRAINED || own_holds_source(c, site) || c->config.torchrun;
+    bool is_awaited = how != STOP_DRAINED || own_holds_source(c, site) || c->config.torchrun ||
+                      (c->agent[site].was_signalled && own_cannot_do_without(c, site));
     (is_awaited ? site_gone : site_left)(c, out, site, why);
     hub_lost_state(c, site); /* its agent removes the seals */
+}
+
+void site_drains(struct core *c, struct core_out *out, unsigned site, bool was_signalled)
+{
+    if (core_over(c) || site >= c->next.site_count || !visiting(c, site))
+        return;
+    c->agent[site].was_signalled = was_signalled;
+    if (!torchrun_drains(c, site) && !hub_drains(c, out, site))
+        send_away(c, out, site, STOP_DRAINED, "drained on request");
 }
 
 /* After a takeover, the run waits for it only if the others are known to lack steps. */
@@ -209,5 +219,6 @@ void site_revoked(struct core *c, struct core_out *out, unsigned site)
     struct takeover *t = &c->config.takeover;
     t->optional |= (uint8_t)(t->needed & 1U << site);
     t->needed &= (uint8_t) ~(1U << site);
+    c->agent[site].was_signalled = false;
     send_away(c, out, site, STOP_DRAINED, "it was revoked");
 }

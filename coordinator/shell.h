@@ -257,6 +257,7 @@ struct shell {
     struct {
         bool waits;             /* for a sign of life from the site */
         bool is_known;          /* else only the stored lists show whether it waits */
+        bool is_own;            /* the site itself has asked for it */
         bool hands_over;        /* it was let in again, because the run needed its checkpoint */
         uint64_t back_until_ms; /* the first node of the drained visit has just dialled again */
     } drain[SITES_LIMIT];

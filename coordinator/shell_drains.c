@@ -55,11 +55,15 @@ static void add_visit(struct shell *s, unsigned site, const char *list, uint64_t
 static void carry_out(struct shell *s, uint8_t site, bool gives_up)
 {
     const uint64_t visit = newest_visit(s, site);
-    if (is_listed(s, site, DRAINED, visit) && !is_listed(s, site, DONE, visit))
+    const bool is_stored = is_listed(s, site, DRAINED, visit);
+    if (is_stored && !is_listed(s, site, DONE, visit))
         add_visit(s, site, DONE, visit);
     s->drain[site].waits = s->drain[site].hands_over = false;
     s->drain[site].is_known = true;
-    (gives_up ? core_on_given_up : core_on_drain)(s->core, loop_now_ms(s->loop), site, s->out);
+    if (s->drain[site].is_own && !is_stored)
+        core_on_signalled(s->core, loop_now_ms(s->loop), site, s->out);
+    else
+        (gives_up ? core_on_given_up : core_on_drain)(s->core, loop_now_ms(s->loop), site, s->out);
     shell_run(s);
 }
 
@@ -71,6 +75,7 @@ void shell_drain_visit(struct shell *s, const struct msg_drain *m, bool by_perso
     const uint64_t visit = newest_visit(s, m->site);
     if (by_person && visit && !is_listed(s, m->site, DRAINED, visit))
         add_visit(s, m->site, DRAINED, visit);
+    s->drain[m->site].is_own = !by_person;
     /* If it is cut off, its save would time out, and it would leave with the only state. */
     const bool must_answer = by_person && core_site_is_alone(s->core, m->site);
     if (!m->gives_up && (must_answer || core_site_reconnects(s->core, m->site)))

@@ -170,6 +170,8 @@ char *launch_settings(const struct job_spec *s)
         fprintf(f, ", \"ends_in_mean\": true");
     if (job_training_sites(s) > 1 && s->between.quorum)
         fprintf(f, ", \"quorum\": %u", s->between.quorum);
+    if (job_training_sites(s) > 1 && s->between.wait_s == WAIT_FOREVER)
+        fputs(", \"waits\": true", f);
     if (job_training_sites(s) > 1 && s->between.replay)
         print_text(f, ", \"replay\": ", s->between.replay);
     if (job_training_sites(s) > 1 && s->between.density > 0)

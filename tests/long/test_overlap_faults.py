@@ -177,7 +177,7 @@ def test_both_sites_leave_a_hub_in_flight_and_each_row_counts_once(program, work
     job.at(9, "a")
     for step, site in ((9, "b"), (25, "a")):
         job.at(step, site)
-        joins[site].send_signal(signal.SIGINT)
+        job.ends(job.start("drain", job.dir, "--site", site))
         job.ends(joins[site])
         job.release(step)
     first = job.join("b")

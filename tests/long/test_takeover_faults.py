@@ -25,7 +25,7 @@ def first_step(job):
 def test_a_site_that_was_left_behind_takes_over_and_waits_for_the_other(workspace):
     job = Lost(workspace, holds=(3, 8))
     run, cluster, cloud = begin(job, 3)
-    cloud.send_signal(signal.SIGINT)
+    job.ends(job.start("drain", job.dir, "--site", "cloud"))
     job.ends(cloud)
     job.release(3)
     job.at(8, "cluster")

@@ -253,7 +253,7 @@ def test_a_site_that_had_left_does_not_train(workspace, forked, between):
     cloud = job.join("cloud")
     came = change_to("hub (1), cloud (1)")
     job.wait_for(lambda: harness.step_of(job.dir) > came + 10)
-    cloud.terminate()
+    assert harness.viaduct("drain", job.dir, "--site", "cloud").returncode == 0
     cloud.wait(300)
     left = change_to("hub (1)")
 

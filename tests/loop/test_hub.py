@@ -16,6 +16,26 @@ def without_spare(monkeypatch):
     monkeypatch.setenv("VIADUCT_SPARE", "off")
 
 
+@pytest.mark.parametrize("leaving", [
+    "cloud", pytest.param("cloud cluster", marks=pytest.mark.full)])
+def test_no_step_lacks_a_site_that_has_got_a_signal(workspace, forked, leaving):
+    job = Hub(workspace, holds=(5,), checkpoint={"every": 2})
+    run, sites = job.run(), {name: job.join(name) for name in ("cluster", "cloud")}
+    for name in sites:
+        job.at(5, name)
+    for name in leaving.split():
+        sites[name].send_signal(signal.SIGTERM)
+        job.ends(sites[name])
+    job.release(5)
+    for name in leaving.split():
+        sites[name] = job.join(name)
+    for process in run, *sites.values():
+        job.ends(process)
+    job.check_result()
+    assert harness.report(job.dir)["samples"] == 12 * 4
+    assert not job.notices("lane_lost") + job.notices("global_batch_changed")
+
+
 def test_both_sites_leave_and_no_step_is_lost(workspace, forked):
     job = Hub(workspace, holds=(3, 7))
     run = job.run()
@@ -23,7 +43,7 @@ def test_both_sites_leave_and_no_step_is_lost(workspace, forked):
     cluster, cloud = job.join("cluster", job.door), job.join("cloud")
     job.at(3, "cluster")
     job.at(3, "cloud")
-    cluster.send_signal(signal.SIGINT)
+    assert harness.viaduct("drain", job.dir, "--site", "cluster").returncode == 0
     job.ends(cluster)
     job.release(3)
     job.at(7, "cloud")
@@ -56,7 +76,7 @@ def test_sites_that_leave_together_go_on_from_the_save_of_the_last(workspace, fo
         job.at(7, name)
         job.wait_for((workspace / name / "ckpt" / name / "step-00000004").exists)
     for name, process in sites.items():
-        process.send_signal(signal.SIGINT)
+        assert harness.viaduct("drain", job.dir, "--site", name).returncode == 0
         job.ends(process)
         (job.gates / f"at-7-{name}").unlink()
     (job.gates / "hold-7").rename(job.gates / "hold-5")

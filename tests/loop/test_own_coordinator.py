@@ -184,9 +184,11 @@ def test_the_others_wait_for_a_joined_site_and_then_say_that_they_go_on(workspac
     harness.wait_for(lambda: not status(workspace)["sites"][1]["away"], every=0.2)
     assert not harness.events(workspace / "run", "lane lost")
     visitor.send_signal(signal.SIGINT)
+    visitor.wait(timeout=own_runs.TIMEOUT_S)
+    assert status(workspace)["sites"][1]["takes_part"]
+    assert harness.viaduct("drain", workspace / "run", "--site", "b").returncode == 0
     harness.wait_for(lambda: harness.events(workspace / "run", "lane lost"))
     report, terminal = go_on(workspace, process)
-    visitor.wait(timeout=own_runs.TIMEOUT_S)
     assert [line["samples"] for line in lines(workspace)] == [6] * 6 + [3] * 6
     assert {"lane_lost", "few_copies"} <= set(kinds(report))
     assert "smaller global batch" in terminal

@@ -193,7 +193,8 @@ class Conductor:
     def _drain(self, event, _held):
         self._can_ask(event.site)
         command = self.commands.pop(event.site)
-        if event.detail == "signal":
+        # An own loop with a late site has a finite wait, but only until its first resume.
+        if event.detail == "signal" and not (self.it.ported and self.it.has("late")):
             command.send_signal(signal.SIGTERM)
         else:
             self.stage.ends(self.stage.start("user", "drain", self.dir, "--site", event.site))

@@ -284,7 +284,8 @@ def _trains_without(it, away):
 
 def away_after(it, event, away):
     """A run that cannot train without a drained site gets it back at once."""
-    if event.kind == "drain" and _trains_without(it, away | {event.site}):
+    is_awaited = it.ported and event.detail == "signal" and not it.has("late")
+    if event.kind == "drain" and not is_awaited and _trains_without(it, away | {event.site}):
         return away | {event.site}
     if event.kind == "return":
         return away - {event.site}

@@ -20,7 +20,7 @@ MENDED = {
         ranks=(1, 1), events=(Event(10, "resume", "mode"), Event(12, "kill", "rank", "b"))),
     "the progress does not fall when a site's round is lost": Situation(
         ranks=(1, 1), layout="joined", mode="local", schedule="progress",
-        events=(Event(15, "drain", "signal", "b"),)),
+        events=(Event(15, "drain", "command", "b"),)),
     "a longer LambdaLR counts from the first step of a resume": Situation(
         schedule="linear", loop="steps", events=(Event(13, "resume", "longer"),)),
     "an epoch's loss lacks the short last step of the epoch before": Situation(
@@ -58,11 +58,11 @@ MENDED_FULL = {
     "unequal sites resume their first round with other ranks": situations.draw(910026, "none"),
     "a site that accumulates enters between passes, and holds no batches": Situation(
         ranks=(1, 1), layout="hub", loop="steps", last_site="accumulates", events=(
-            Event(3, "resume", "same"), Event(11, "drain", "signal", "b"),
+            Event(3, "resume", "same"), Event(11, "drain", "command", "b"),
             Event(16, "return", "same-folder", "b"))),
     **{f"it also holds none after a kill, with {mode} steps": Situation(
         ranks=(1, 1), layout="hub", mode=mode, loop="steps", last_site="accumulates", events=(
-            Event(3, "resume", "same"), Event(11, "drain", "signal", "b"),
+            Event(3, "resume", "same"), Event(11, "drain", "command", "b"),
             Event(16, "return", "same-folder", "b"), Event(20, "kill", "rank", "b")))
        for mode in ("sync", "local")},
     "a stream begins anew with more ranks, because the stop has saved nothing": Situation(
@@ -77,7 +77,7 @@ MENDED_FULL = {
         events=(Event(13, "replace", "killed", "b"),)),
     "a site that accumulates returns near the end of the shards": Situation(
         ranks=(1, 1), layout="joined", mode="local", loader="shards", last_site="accumulates",
-        events=(Event(5, "drain", "signal", "b"), Event(9, "return", "same-folder", "b"))),
+        events=(Event(5, "drain", "command", "b"), Event(9, "return", "same-folder", "b"))),
     "Lightning makes up for a site that is lost in an epoch's last step": Situation(
         framework="lightning", ranks=(1, 1), layout="joined",
         events=(Event(6, "drain", "command", "b"),)),

@@ -435,8 +435,11 @@ void coordinator_stop(struct world *w, struct proc *p)
 
 void coordinator_drain(struct world *w, struct proc *p, unsigned site, bool gives_up)
 {
-    (gives_up ? core_on_given_up : core_on_drain)(p->coordinator.core, w->now_us / 1000,
-                                                  (uint8_t)site, w->core_out);
+    if (!gives_up && w->seed % 18 == 3) /* a draw would change the runs of seeds.txt */
+        core_on_signalled(p->coordinator.core, w->now_us / 1000, (uint8_t)site, w->core_out);
+    else
+        (gives_up ? core_on_given_up : core_on_drain)(p->coordinator.core, w->now_us / 1000,
+                                                      (uint8_t)site, w->core_out);
     if (gives_up)
         takeover_given_up(w, p, site);
     run(w, p);

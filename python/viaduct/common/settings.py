@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 
@@ -55,6 +55,7 @@ class Settings(NamedTuple):
     replay: str = ""                # the record of loop/sync/sites/roster.py to repeat
     rolls_back: bool = False        # train.on_spike
     ends_in_mean: bool = False      # `outer: auto` at several sites
+    waits: bool = False             # `wait: forever` at several sites
 
     @property
     def restricts(self) -> bool:
@@ -76,6 +77,14 @@ class Settings(NamedTuple):
         """One with `away: wait` that none of these sites may read; or nothing."""
         return next((source.name for source in self.sources
                      if source.waits and not any(map(source.permits, sites))), "")
+
+    def awaited_site(self, members: Iterable[str], waiting: Collection[str]) -> str:
+        """A member without which a synchronous step must not count; or nothing.
+
+        waiting: the sites that have asked for a meeting in place of their gradients.
+        """
+        is_exact = self.waits and not self.local and not self.replay
+        return next((site for site in members if is_exact and site in waiting), "")
 
     def shared(self) -> str:
         """What all sites must have alike, or they would make different exchanges."""
@@ -109,6 +118,7 @@ def from_environment() -> Settings:
                     quorum=between.get("quorum", 0), replay=between.get("replay", ""),
                     rolls_back=train.get("on_spike") == "rollback",
                     ends_in_mean=between.get("ends_in_mean", False),
+                    waits=between.get("waits", False),
                     paced=not checkpoint["ram_every"], ranks=tuple(spec.get("ranks", ())),
                     hub=spec.get("ranks", [1])[0] == 0, home=spec.get("home", ""),
                     sources=tuple(DataSource(each["name"], each["share"], tuple(each["residency"]),

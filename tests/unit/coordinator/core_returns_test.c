@@ -1,4 +1,4 @@
-/* A resume waits for the joined sites of its last step. */
+/* A resume waits for the joined sites of its last step, and a run for one that has left. */
 #include "tests/unit/coordinator/own_world.h"
 
 /* As after a takeover by site b, which then never returns. */
@@ -56,6 +56,37 @@ static void test_so_it_is_with_a_quorum(void **state)
     test_only_a_person_ends_that_wait(state);
 }
 
+static void b_gets_a_signal(void)
+{
+    b_visits();
+    trains(1);
+    core_on_signalled(core, now, 1, out);
+    took();
+    silent = 2;
+}
+
+static void test_the_others_wait_for_a_site_that_has_left_after_a_signal(void **state)
+{
+    (void)state;
+    config.wait_ms = WAIT_FOREVER_MS;
+    b_gets_a_signal();
+    pass(HOUR_MS);
+    assert_true(has_lane(1) && core_phase(core) == CORE_RUNNING);
+    assert_false(shards_hold(1, true, (struct totals){.own = {.step = 2}}, 0));
+    assert_non_null(strstr(events, "[waiting]"));
+    core_on_drain(core, now, 1, out);
+    took();
+    pass(3 * LEASE_MS);
+    assert_true(!has_lane(1) && exchange(2, 0));
+}
+
+static void test_with_a_finite_wait_they_continue_at_once(void **state)
+{
+    (void)state;
+    b_gets_a_signal();
+    assert_false(has_lane(1));
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -63,6 +94,8 @@ int main(void)
         OWN_TEST(test_only_a_person_ends_that_wait),
         OWN_TEST(test_so_it_is_with_an_unchanged_program),
         OWN_TEST(test_so_it_is_with_a_quorum),
+        OWN_TEST(test_the_others_wait_for_a_site_that_has_left_after_a_signal),
+        OWN_TEST(test_with_a_finite_wait_they_continue_at_once),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -42,8 +42,8 @@ static void a_rank_gets_its_place_and_the_settings(void **state)
         c.tell.loop,
         "{\"sites\": [\"a\", \"b\"], \"ranks\": [5, 1], \"checkpoint\": {\"every\": 1000, "
         "\"keep\": 3, \"ram_every\": null}, \"between\": {\"mode\": \"sync\", \"every\": 50, "
-        "\"growth\": 16, \"outer\": {\"lr\": 0.7, \"momentum\": 0.6}}, \"train\": {\"batch\": "
-        "null, \"epochs\": 1.5, \"steps\": null}}");
+        "\"growth\": 16, \"outer\": {\"lr\": 0.7, \"momentum\": 0.6}, \"waits\": true}, "
+        "\"train\": {\"batch\": null, \"epochs\": 1.5, \"steps\": null}}");
     assert_string_equal(value_of(&c, "WORLD_SIZE"), "1");
     assert_string_equal(value_of(&c, "GLOO_SOCKET_IFNAME"), "lo");
     assert_string_equal(value_of(&c, "PYTHONHASHSEED"), "7");

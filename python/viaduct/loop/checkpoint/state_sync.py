@@ -19,7 +19,7 @@ from ..mesh.site import Site
 from ..state.capture import State
 from ..sync.exchange.exchanges import Exchanges, Sum
 from ..sync.exchange.group import Group
-from ..sync.notes import FOLLOW, LEAVE, MEET, Note, without_followers
+from ..sync.notes import FOLLOW, LEAVE, MEET, Note, waiting_sites, without_followers
 from ..sync.sites import roster
 from . import entry, origin, restart_policy, stand_ins
 from .catch_up import Following, tell_of_pause
@@ -119,7 +119,10 @@ class StateSync:
         own = notes.get(self._settings.site)
         took_part = own is not None and own.kind not in (MEET, FOLLOW)
         averaged = [site for site, note in notes.items() if note.kind == "average"]
-        if averaged and self._settings.awaited_source(averaged):
+        newest = max(filter(None, manager.slots), key=key_of, default=None)
+        members = dict(newest["members"]) if newest else {}
+        if averaged and (self._settings.awaited_source(averaged)
+                         or self._settings.awaited_site(members, waiting_sites(notes))):
             took_part = False       # no site applies that sum, so all meet
         slot = restart_policy.slot_to_resume(manager.slots, exchanges.link.generation, journal,
                                              version, took_part)

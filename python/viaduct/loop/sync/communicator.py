@@ -22,7 +22,7 @@ from .counts.epoch_loss import Readers
 from .counts.metrics import Metrics
 from .exchange.group import Group, Pending, Result, Tensors
 from .exchange.topk_exchange import CODED
-from .notes import LEAVE, RETELL, Note, ReaderFields, samples_of
+from .notes import LEAVE, RETELL, Note, ReaderFields, samples_of, waiting_sites
 from .sites import rates
 from .sites.balance import Balance
 from .sites.health_policy import NanOrigin
@@ -318,6 +318,7 @@ class Communicator:
         if any("length" in each for each in result.readers.values()):
             self._loaders.hear_length()
         if pending.note.kind in COMMITS_SAMPLES:
+            self._check_members(result)
             self._check_sources(result)
             self._untold.difference_update(result.sites)
             if self.totals().step < pending.note.fields["step"]:
@@ -402,6 +403,13 @@ class Communicator:
         note = Note({"kind": kind, "step": progress.step, **fields}, data)
         last = Totals(progress.step, progress.epoch, last=True)
         return self._group.give(note, values, last if kind == LEAVE else self.totals())
+
+    def _check_members(self, result: Result) -> None:
+        """Repeats a step for which a site has come back without its seals, after a meeting."""
+        waiting = waiting_sites(result.sum.notes) if result.sum else []
+        if site := self._settings.awaited_site(dict(self._group.members), waiting):
+            print(f"viaduct: starts again: the step is repeated with site {site}", flush=True)
+            exit_now(EXIT_AGAIN)
 
     def _check_sources(self, result: Result) -> None:
         """Checks that each awaited source had a site in this exchange.

@@ -77,6 +77,10 @@ def samples_of(readers: Iterable[ReaderFields]) -> int:
     return sum(each.get("taken", 0) + each.get("carried", 0) for each in readers)
 
 
+def waiting_sites(notes: Mapping[str, Note]) -> list[str]:
+    return [site for site, note in notes.items() if note.kind == MEET]
+
+
 def without_followers(notes: Mapping[str, Note]) -> dict[str, Note]:
     """Those that have caught up stay, because they ask for a meeting. A replay names them."""
     admitted = [site for note in notes.values() for site in note.fields.get("admits", ())]
