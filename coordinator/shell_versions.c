@@ -154,11 +154,13 @@ static void hear_join(struct shell *s, const struct member *me)
         log_warn(&s->log, "%s", err.text);
 }
 
-/* A version that has trained may find the training finished without a look at its save. */
+/* A version that has trained may find the training finished without a look at its save. If the
+ * run has never made a step, only the trial after an `apply` needs a sign of a training. */
 static void hear_untrained(struct shell *s, struct process_id who, struct msg_notice m)
 {
     const struct version_facts *f = &s->versions->facts;
-    if (f->now.current == 1 || f->of_current == VERSION_TRAINS)
+    if (f->now.current == 1 || f->of_current == VERSION_TRAINS ||
+        (m.step == 0 && !versions_is_on_trial(f)))
         return;
     (void)snprintf(m.kind, sizeof m.kind, "not_resumed");
     shell_notice(s, who, &m);

@@ -15,7 +15,7 @@ out = pathlib.Path(__file__).parent / "out"
 out.mkdir(exist_ok=True)
 (out / "last.txt").write_text(sys.argv[1])
 """
-CHANGED = "worker.args=[second]", "accept=[not_resumed]"    # that program makes no step
+CHANGED = ("worker.args=[second]",)     # no reason to stop, although the program makes no step
 
 
 def files(folder: Path) -> dict[Path, bytes]:

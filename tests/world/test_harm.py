@@ -41,16 +41,15 @@ def world_of(workspace, source, *args, **keys):
 @pytest.mark.parametrize("resume_args", [
     pytest.param([], id="unread"),
     pytest.param(["--resume", "out/step-*"], id="pattern", marks=pytest.mark.full)])
-def test_a_restart_that_ignores_its_save_stops_before_its_first_step(workspace, forked,
-                                                                     resume_args):
+def test_a_restart_that_ignores_its_save_stops_before_it_saves(workspace, forked, resume_args):
     world = world_of(workspace, SAVES, "out/last.pt", 14, ranks=(1,), saves="out",
                      resume_args=resume_args, export={})
     said = world.failed()
     assert "add `accept: [not_resumed]` to the spec" in said and "your own spec" in said
-    assert world.output("a").count("STEP 1\n") == 1 and not (world.dir / "export/float").exists()
+    assert world.output("a").count("STEP 9\n") == 1 and not (world.dir / "export/float").exists()
     assert torch.load(world.site("a") / "out/last.pt")["step"] == 10
     assert world.completed("--resume", "worker.resume_args=[--resume]")["steps"] == 20
-    assert world.output("a").count("STEP 1\n") == 1
+    assert world.output("a").count("STEP 9\n") == 1
 
 
 @pytest.mark.full
@@ -59,7 +58,47 @@ def test_the_same_resume_stops_again_until_the_spec_accepts_it(workspace, forked
     world.failed()
     world.failed("--resume")
     world.completed("--resume", "accept=[not_resumed]")
-    assert world.output("a").count("STEP 1\n") == 2
+    assert world.output("a").count("STEP 9\n") == 2
+
+
+# It writes nothing before its first save, and makes three steps before it loads.
+WARMS_UP = SAVES.replace("step == 2 and", "False and").replace("if reads:", """for _ in range(3):
+    weight.sum().backward()
+    optimizer.step()
+if reads:""")
+
+
+def test_a_program_may_make_steps_before_it_loads_its_save(workspace, forked):
+    world = world_of(workspace, WARMS_UP, "out/last.pt", 14, ranks=(1,), saves="out",
+                     resume_args=["--resume"])
+    world.completed()
+    assert world.output("a").count("STEP 1\n") == 1 and not world.notices("not_resumed")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("change", [("step % 10 == 0", "step % 10 == 0 or os.path.exists('killed')"
+                                     " and step == 1"), ("done + 1, 21", "done + 1, 2 if os.path."
+                                                         "exists('killed') else 21")],
+                         ids=["saves", "ends"])
+def test_an_early_save_or_end_is_no_warm_up(workspace, forked, change):
+    world = world_of(workspace, WARMS_UP.replace(*change), "out/last.pt", 14, ranks=(1,),
+                     saves="out", resume_args=[])
+    assert "accept: [not_resumed]" in world.failed()
+    assert world.output("a").count("STEP 2\n") == 1
+    world.completed("--resume", "worker.resume_args=[--resume]")
+    assert world.output("a").count("STEP 9\n") == 1
+
+
+@pytest.mark.parametrize("is_named", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_the_best_weights_are_a_save_only_if_the_spec_names_them(workspace, forked, is_named):
+    world = world_of(workspace, SAVES, "out/model_best.pt", 14, ranks=(1,), saves="out",
+                     resume_args=["out/model_best.pt"] * is_named)
+    if is_named:
+        assert "accept: [not_resumed]" in world.failed()
+        return
+    world.completed("checkpoint.keep=1")
+    assert "never pruned" in world.notices("restarted")[-1]
+    assert (world.dir / "ckpt/a/step-00000010").is_dir()
 
 
 @pytest.mark.full

@@ -1,4 +1,5 @@
 """Which save counts when a stop, a signal or its own error ends a program. It has no torch."""
+import functools
 import os
 import signal
 import subprocess
@@ -14,7 +15,7 @@ from viaduct.world import channel
 from viaduct.world.folder.files import entries
 from viaduct.world.folder.saves import cuts, resume
 from viaduct.world.parent import agreement, leader, proofs, shell, verdicts
-from viaduct.world.saving import batches
+from viaduct.world.saving import batches, flags
 from viaduct.world.saving.batches import Batch
 from viaduct.world.saving.words import ENTERED, ORDERLY, RETURNED, TORN
 
@@ -258,19 +259,49 @@ def test_an_exit_after_a_signal_from_outside_stops_the_run(workspace, code, numb
     resumes_after(world, step)
 
 
-def test_a_resume_completes_a_program_that_has_outlived_a_signal(workspace):
-    world, run = signalled(workspace, handler("print('alive')", number="SIGUSR1"), signal.SIGUSR1)
+@pytest.mark.parametrize("sets_flag", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_a_program_may_outlive_a_signal_that_leaves_no_flag(workspace, sets_flag):
+    lines = ["wish.update(end=True)"] * sets_flag
+    world, run = signalled(workspace, "globals().update(wish={}); " + handler(
+        *lines, "print('alive')", number="SIGUSR1"), signal.SIGUSR1)
     world.wait_for(lambda: all("alive" in world.output(site) for site in "ab"))
     world.release(8)
-    assert f"ended after step {STEPS}. After step 8" in world.ends(run, 3, "failed")["error"]
-    assert world.completed("--resume")["steps"] == STEPS
+    if sets_flag:
+        assert f"ended after step {STEPS}. After step 8" in world.ends(run, 3, "failed")["error"]
+        run = world.start("--resume")
+    assert world.ends(run)["steps"] == STEPS
 
 
-@pytest.mark.parametrize("signal_step, steps", [(0, 0), (20, 21), (20, 50), (20, 1000)])
-def test_a_signal_counts_however_late_the_program_ends(signal_step, steps):
+@pytest.mark.parametrize("signal_step, steps, has_flag, is_cut", [
+    (0, 0, False, True), (20, 21, False, True), (20, 50, False, False), (20, 1000, True, True)])
+def test_a_signal_counts_with_few_steps_after_it_or_a_flag(signal_step, steps, has_flag, is_cut):
     states = [proofs.State(steps), proofs.State(steps, stray_signal=signal.SIGUSR1,
-                                                stray_step=signal_step)]
-    assert "SIGUSR1" in verdicts.cut_short(states) and not verdicts.cut_short(states[:1])
+                                                stray_step=signal_step, stray_flag=has_flag)]
+    assert ("SIGUSR1" in verdicts.cut_short(states)) == is_cut
+    assert not verdicts.cut_short(states[:1])
+
+
+@pytest.mark.parametrize(("source", "is_flag"), [
+    ("def on(n, _):\n global stop; stop = True", True),
+    ("def on(n, _):\n global got; got = signal.Signals(n)", True),
+    ("state = {}\ndef on(n, _): state['stop'] = True", True),
+    ("got = []\non = lambda n, _: got.append(n)", True),
+    ("event = threading.Event()\non = lambda *_: event.set()", True),
+    ("on = functools.partial(lambda event, *_: event.set(), threading.Event())", True),
+    ("def make():\n def on(*_):\n  nonlocal stop; stop = 1\n return on; stop = 0\non = make()",
+     True),
+    ("class Loop:\n def on(self, *_): self.trainer.stop = True\n"
+     "loop = Loop(); loop.trainer = Loop(); on = loop.on", True),
+    ("class Flags:\n stop = False\ndef on(*_): Flags.stop = True", True),
+    ("cfg = type(signal)('cfg')\ndef on(*_): cfg.stop = True", True),
+    ("verbose = True\ndef on(*_): verbose and print('alive')", False),
+    ("step = 50\ndef on(*_):\n global saved_step; saved_step = step", False)])
+def test_which_handlers_raise_a_flag(source, is_flag):
+    scope = {"signal": signal, "threading": threading, "functools": functools}
+    exec(source, scope)
+    before = flags.raised(scope["on"], signal.SIGUSR1)
+    scope["on"](int(signal.SIGUSR1), None)
+    assert bool(flags.raised(scope["on"], signal.SIGUSR1) - before) == is_flag
 
 
 @pytest.mark.parametrize("change", [[], pytest.param(["worker.env.A=b"], marks=pytest.mark.full)])

@@ -152,8 +152,7 @@ class Steps:
             if self.checks_export:
                 outlook.tell()
         if self.must_tell and self.has_gradients:   # a loader may step first, to make the state
-            self.must_tell = False
-            channel.ask("first_step", weight_count=_weight_count(optimizer))
+            self.must_tell = channel.ask("first_step", weight_count=_weight_count(optimizer))
         if os.getpid() != self._pid:
             return False
         if self.watcher:
@@ -163,6 +162,8 @@ class Steps:
         return True
 
     def _check_save(self) -> None:
+        if self.must_tell:
+            channel.ask("has_saved")
         if self.weights:
             self.weights.look(channel.steps(), has_saved=True)
 

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Callable
 
-from ...common.checkpoint.directory import POOL
+from ...common.checkpoint.directory import KEPT, POOL
 from ...common.messages.mail import Mail, WorldLost
 from ...common.messages.place import Place
 from ...common.native.link import Link, Stopped
@@ -93,11 +93,14 @@ class Copies:
         self._claiming: threading.Thread | None = None
         self._log_reads: LogReads | None = None
         self._unread: unread.Unread | None = None
+        self.is_warming_up = False      # rank 0 makes steps, and may yet open its save
+        self._weight_count = 0
         self.environment: dict[str, str] = {}       # for the program, after restore()
         self.handlers: dict[str, Callable[..., Any]] = {"missing": self.cause_of_missing,
                                                         "working_folder": os.getcwd,
                                                         "rates": self._exchange_rates,
-                                                        "first_step": self._check_resume}
+                                                        "first_step": self._check_resume,
+                                                        "has_saved": self.end_warm_up}
 
     def cause_of_missing(self, paths: list[str]) -> str:
         return missing.cause(self._place, self._post, str(self._root or ""), paths)
@@ -149,7 +152,7 @@ class Copies:
         if self._root and self._place.rank == 0 and self._keeper:
             self._unread = unread.Unread(
                 self._root, self._shelf.newest.entries if self._shelf.newest else {},
-                home_of(self._name), self._keeper.watch)
+                home_of(self._name), self._keeper.watch, self.label.get("first_save_step", 0))
             if found:
                 self._log_reads = LogReads(self._root,
                                            self._live[0].logs() if self._live else set())
@@ -222,10 +225,29 @@ class Copies:
                     f"directory, {run}: {error.strerror}. Make room on that disk, and resume")
         return f"site {self._name} cannot keep checkpoint.folder: {error}"
 
-    def _check_resume(self, weight_count: int = 0) -> None:
-        if self._unread and (text := self._unread.close(weight_count)):
-            # Until this step begins, no copy can take what the program has overwritten.
-            self.on_unread(unread.NOTICE, text)
+    def _check_resume(self, weight_count: int = 0) -> bool:
+        """Serves rank 0 before its first step. Returns whether it must ask before the next one."""
+        self._weight_count = weight_count
+        if self._unread and self._unread.may_warm_up(self._steps() - self.label.get("step", 0)):
+            self.is_warming_up = True
+        else:
+            self._judge_resume()
+        return self.is_warming_up
+
+    def end_warm_up(self) -> None:
+        """Judges the resume now, because the program has saved or ended."""
+        if self.is_warming_up and self._steps() > self.label["step"]:
+            self._judge_resume()
+
+    def _judge_resume(self) -> None:
+        if self._unread:
+            has_opened = self._unread.has_opened()
+            if text := self._unread.close(self._weight_count):
+                # Until the next step begins, no copy can take what the program has overwritten.
+                self.on_unread(unread.NOTICE, text)
+            elif self._unread.best and not has_opened:
+                self._keep_best(self._unread.best)
+        self.is_warming_up = False
         if self._log_reads and (path := self._log_reads.close()):
             self._link.notice("log_at_resume", self.step, (
                 f"the restarted program has read {path}. Viaduct takes that file for a log, so it "
@@ -233,6 +255,14 @@ class Copies:
                 "write it only together with a save, and add "
                 f"{rules.line_for('state', path)} to the spec. Otherwise add "
                 f"{rules.line_for('logs', path)}"))
+
+    def _keep_best(self, path: str) -> None:
+        """Protects the copy from the pruning, because worse weights will replace that file."""
+        if (copy := self._shelf.newest) and not self._shelf.owed:
+            (copy.folder / KEPT).touch()
+            self._link.notice("restarted", 0, (
+                f"the program has not opened {path} and has no other save, so it trains from the "
+                f"beginning. The copy of step {self.step} has that file, and is never pruned"))
 
     def has_ignored_save(self) -> bool:
         """Returns whether a program that has ended without a step has left its save unread."""
@@ -256,6 +286,8 @@ class Copies:
             return
         journal, (copier, thread) = self._live[0], self._running
         self.was_by_handler |= by_handler
+        if clock:
+            self.end_warm_up()
         with self._naming_site(), self._showing_progress():
             if clock:
                 journal.mark_end(clock[journal.start.disks[self._place.site]])

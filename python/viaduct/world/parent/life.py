@@ -316,6 +316,7 @@ class Parent:
             copies.on_uncopied = self._alarms.note_uncopied
             copies.on_backlog = self._alarms.note_backlog
             copies.on_unread = self._notice_of_program
+            self._progress.is_warming_up = lambda: copies.is_warming_up
         more = self._restore(copies, start, place)
         calls, shell = self._follow_leader(place, copies, inputs)
         errors = gather.union(post, place, b"life/errors",
@@ -371,11 +372,13 @@ class Parent:
     def _question_end(self, place: Place, copies: Copies, step: int) -> None:
         """Tells the run if the programs have ended with code 0, but show no sign of a training."""
         folder, first = self._requests.folder, self._member.first_step
+        copies.end_warm_up()
         # Without a save, only an earlier start shows whether the program's steps can be seen.
         has_trained = step > first or (not copies.has_ignored_save() if first else
                                        watch.is_grouped(folder) and not self._earlier_step)
         if not has_trained and self._progress.first.starts > 1 and finished.may_be_new_version():
-            self._notice(finished.UNTRAINED, verdicts.UNTRAINED)
+            self._link.notice(finished.UNTRAINED, max(first, self._earlier_step),
+                              verdicts.UNTRAINED)
             if self._link_over.wait(REPEAT_S):  # the last copy would count as the program's end
                 threading.Event().wait()
         elif step == first > 0:     # it has found its save complete, which ends a trial too

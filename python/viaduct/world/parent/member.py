@@ -118,7 +118,7 @@ class Member:
             wants_end=wants_end, handler=own[words.HANDLER], exit=self._exit(),
             warning=warning, left_s=left_s, holds=code is None and bool(own[words.HOLDS]),
             held=self._held() if code is None else [], chances=own[words.CHANCES],
-            stray_signal=own[words.STRAY_SIGNAL],
+            stray_signal=own[words.STRAY_SIGNAL], stray_flag=bool(own[words.STRAY_FLAG]),
             stray_step=own[words.STRAY_STEP], stray_handler=own[words.STRAY_HANDLER],
             is_timed_out=self._is_timed_out or (own[words.STRAY_SIGNAL] == signal.SIGTERM
                                                 and time_limit.is_over(own, self._rank_pid())))

@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from .. import channel, step_times
 from ..saving import words
@@ -28,6 +28,7 @@ class Progress:
         self._began_s = self._first_step_s = 0.0
         self._last_step = 0, 0.0        # and when it was seen; the wait for a dead rank is no work
         self._is_restarting = False     # rank 0 has not yet reported the first step of a restart
+        self.is_warming_up: Callable[[], bool] = bool      # such steps prove no restart
         self._told_batch = "0 0"
         self._remembering = threading.Lock()
         self._timing, self._timed_step = threading.Lock(), 0
@@ -85,7 +86,7 @@ class Progress:
         if self._leads and (told := f"{batch.ranks} {batch.rank_batches}") != self._told_batch:
             self._told_batch = told
             self._link.notice(BATCH, 0, told)   # for `viaduct apply`
-        if self._is_restarting and self.steps() > self.first.step:
+        if self._is_restarting and self.steps() > self.first.step and not self.is_warming_up():
             self._is_restarting = False
             self._link.value(TRAINS_AGAIN, 1, 0)
             # It ends the trial of a version. Unlike a value, it also reaches the next coordinator.

@@ -33,9 +33,10 @@ class State(NamedTuple):
     held: Sequence[int] = ()    # the signals that wait
     chances: int = 0            # for a save or a halt, so far
     is_timed_out: bool = False  # the command `timeout` has ended it, and its script tolerates that
-    stray_signal: int = 0       # this and the next two: saving/words.py
+    stray_signal: int = 0       # this and the next three: saving/words.py
     stray_step: int = 0
     stray_handler: int = UNCALLED
+    stray_flag: bool = False
 
 
 def still_open(paths: Sequence[str]) -> str:

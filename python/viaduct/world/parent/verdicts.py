@@ -7,6 +7,7 @@ import signal
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from ..saving.words import ENTERED
 from .agreement import Past, Start
 from .proofs import State
 
@@ -14,6 +15,7 @@ from .proofs import State
 VICTIM_WAIT_S = 12.0
 # A scheduler signals all processes of a job at once, and the run then stops.
 SIGNAL_WAIT_S = 2.0
+ANSWER_STEPS = 10   # in which a program that looks for a signal in each step has surely ended
 ENDED_AFTER_SIGNAL = "ended_after_signal"
 UNTRAINED = ("the program has ended with code 0, but has made no step and has opened no save. "
              "Check that the script still starts the training")
@@ -142,15 +144,16 @@ def other_world(saved_size: int, size: int) -> str:
 def cut_short(states: Sequence[State]) -> str:
     """Returns why programs that have ended with code 0 are not complete; or nothing.
 
-    A program may look at a signal's flag only after an epoch. So no number of later steps or saves
-    proves that the signal has not ended it.
+    A signal counts if few steps have followed it, if its handler has raised an exception, or if the
+    handler's flag has stayed raised.
     """
     step = max(state.steps for state in states)
     if any(state.is_timed_out for state in states):
         return (f"the command `timeout` has ended the training after step {step}, so the training "
                 "may be unfinished. Resume the run to continue it")
     for state in states:
-        if state.stray_signal:
+        if state.stray_signal and (state.stray_flag or state.stray_handler == ENTERED
+                                   or state.steps - state.stray_step <= ANSWER_STEPS):
             return (f"the program has ended after step {step}. After step {state.stray_step}, it "
                     f"got a {signal.Signals(state.stray_signal).name} that Viaduct did not send, "
                     "so the training may be unfinished. Resume the run to finish it. To pause a "

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import _thread
+import atexit
 import contextlib
 import os
 import signal
@@ -13,7 +14,7 @@ from typing import Any, Callable
 from ... import patches
 from ...common import locks
 from .. import channel, signals
-from . import exits, holds, time_limit, words
+from . import exits, flags, holds, time_limit, words
 from .words import EXIT, HANDLED_S, HANDLER, IS_ENDING, SIGNALS, STRAY_HANDLER, STRAY_SIGNAL
 
 Original = Callable[..., Any]
@@ -23,6 +24,12 @@ OTHER_ENDINGS = signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGXCPU
 
 _set_handler = signal.signal
 _raised: list[BaseException] = []       # by a handler, such as SystemExit
+_flags: list[Callable[[], bool]] = []   # whether a flag of a stray signal is still raised
+
+
+def _look_at_flags() -> None:
+    if exits.is_rank():
+        words.own()[words.STRAY_FLAG] = any(is_raised() for is_raised in _flags)
 
 
 def _send_again(number: int, delay_s: float) -> None:
@@ -61,15 +68,20 @@ class _Watched:
         if not exits.is_rank() or own[IS_ENDING] or own[words.TRAINED_STEP] == channel.steps() > 0:
             self.handler(number, frame)
             return
-        first_step = own[words.STRAY_STEP] if own[STRAY_SIGNAL] == number else channel.steps()
         own[words.STRAY_STEP], own[STRAY_SIGNAL] = channel.steps(), number
         own[STRAY_HANDLER] = words.ENTERED
         is_watched = channel.is_stepping() and not own[HANDLER] and channel.VARIABLE in os.environ
         if is_watched:
             from . import last_writes
             last_writes.begin()
+        before = flags.raised(self.handler, number)
         self.handler(number, frame)
-        own[words.STRAY_STEP], own[STRAY_HANDLER] = first_step, words.RETURNED
+        own[STRAY_HANDLER] = words.RETURNED
+        if new := flags.raised(self.handler, number) - before:
+            if not _flags:
+                atexit.register(_look_at_flags)
+            _flags.append(lambda: not new.isdisjoint(flags.raised(self.handler, number)))
+            own[words.STRAY_FLAG] = 1
         if is_watched:
             own[EXIT] = words.UNKNOWN
 

@@ -27,8 +27,9 @@ WRITTEN = "written"     # a file with the paths that the rank has written since 
  TRAINED_STEP,      # at which a framework has come to the end of its loop
  LACKS_SITE,        # a site of the spec is away
  STRAY_SIGNAL,      # the last one that the rank has handled outside a request
- STRAY_STEP,        # after which it first came, as long as its handler returns
+ STRAY_STEP,        # after which it came
  STRAY_HANDLER,     # as HANDLER
+ STRAY_FLAG,        # such a handler has raised a flag, and no exit has found it lowered
  RANK_PID,          # the last process that has made a process group or a step
  LIMITED_PID,       # the last such process that the command `timeout` may end
  LIMIT_END_S,       # when it does so, by CLOCK_BOOTTIME
@@ -40,7 +41,7 @@ WRITTEN = "written"     # a file with the paths that the rank has written since 
  HOLDS,             # a framework trains with local steps, so the program's handlers must wait
  ONLY_HALTS,        # TARGET is for those handlers, and not for a save
  *_HELD,            # what has become of each of SIGNALS
- BATCH) = range(29)     # the first of the numbers of a batches.Batch
+ BATCH) = range(30)     # the first of the numbers of a batches.Batch
 SIGNALS = signals.HELD
 LOOP_CHANCES = 1 << 36      # more than any loop has
 WARNINGS = SIGNALS[1:]

@@ -111,11 +111,12 @@ class Shelf:
               cut: tuple[int, int] = (0, 0)) -> dict[str, Any]:
         """Returns the next copy's label. cut: the start and the moment at which ranks saw it."""
         self.round += 1
+        first = self.newest.label.get("first_save_step", 0) if self.newest and self.step else step
         return {"generation": self._generation, "round": self.round, "step": step, "final": final,
                 "id": f"{self._place.start}-{self.round}", "cut": list(cut),
                 "members": [[site.name, site.ranks] for site in self._place.sites],
                 "rates": self.rates or (self.newest.label.get("rates", {}) if self.newest else {}),
-                "can_wait": self.can_wait, **self.facts()}
+                "can_wait": self.can_wait, "first_save_step": first, **self.facts()}
 
     def _set_newest(self, copy: Copy) -> None:
         """Makes this copy the newest one.

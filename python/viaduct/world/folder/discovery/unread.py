@@ -1,18 +1,20 @@
 """Finds a restarted program that trains without its save, and would overwrite it. No torch.
 
 The evidence is that the program has saved enough bytes for its weights, and has read none of them
-before its first step. A program that dies before its first save may have written smaller files.
+by the end of a warm-up. A program that dies before its first save may have written smaller files,
+or its best weights.
 """
 from __future__ import annotations
 
 import contextlib
 import json
 import os
+import re
 from collections import Counter
 from collections.abc import Callable, Collection
 from pathlib import Path
 
-from ..files import entries, names
+from ..files import entries, names, rules
 from ..files.entries import Listing
 from .opens import Opens
 from .strays import Saved, present_path
@@ -20,6 +22,8 @@ from .strays import Saved, present_path
 NOTICE = "not_resumed"
 ELSEWHERE = "saved-elsewhere"       # in the site's state: rank 0's newest save outside the folder
 RESULTS = (".npy", ".parquet", ".arrow", ".txt", ".json")   # one array or table is no model
+BEST = re.compile(r"(?<![a-z])best", re.IGNORECASE)
+WARM_UP_STEPS_MAX = 200
 
 Watch = Callable[[Collection[str], Callable[[Path, str], None]], None]
 
@@ -42,23 +46,47 @@ def _elsewhere(home: Path) -> tuple[Path, int] | None:
     return None
 
 
+def warm_up_steps(first_save_step: int) -> int:
+    """Returns how many steps a program may make before it loads its save.
+
+    A program that starts from the beginning needs more steps than that to overwrite the save.
+    """
+    return min(max(first_save_step - 1, 0) // 2, WARM_UP_STEPS_MAX)
+
+
+def _is_result(path: str) -> bool:
+    """Returns whether a program need not resume from this file."""
+    is_named = names.is_given_state(path) or rules.any_matches(path, [names.given().resumed])
+    return not is_named and (path.endswith(RESULTS) or bool(BEST.search(path)))
+
+
 class Unread:
     """Watches the saves at the node of rank 0, from before the program starts."""
 
-    def __init__(self, root: Path, copy: Listing, home: Path, watch: Watch) -> None:
+    def __init__(self, root: Path, copy: Listing, home: Path, watch: Watch,
+                 first_save_step: int = 0) -> None:
         """watch: as Keeper.watch, which also knows the files that are still on their way."""
         saves = {path: entry for path, entry in entries.saves(copy).items()
                  if os.path.lexists(root / path)}
         bytes_by_step: Counter[int] = Counter()
         for path, entry in saves.items():
-            if names.is_given_state(path) or not path.endswith(RESULTS):
+            if not _is_result(path):
                 bytes_by_step[entry.step] += entry.size_bytes
         self._root, self._size_bytes = root, max(bytes_by_step.values(), default=0)
         self._elsewhere = _elsewhere(home)
+        self.best = min(filter(BEST.search, saves), default="")
+        self._warm_up_steps = 0 if self._elsewhere else warm_up_steps(first_save_step)
         self._opens = Opens(len(saves) + 1)
         watch(saves, self._opens.add)
         if self._elsewhere:
             self._opens.add(self._elsewhere[0], str(self._elsewhere[0]))
+
+    def has_opened(self) -> bool:
+        return self._opens.has_seen()
+
+    def may_warm_up(self, steps: int) -> bool:
+        """Returns whether the program may make one more step, and still load its save."""
+        return steps < self._warm_up_steps and not self.has_opened()
 
     def close(self, weight_count: int = 0) -> str:
         """Returns the text of the notice for a program that now steps so many weights, if any."""
