@@ -14,6 +14,7 @@ from torch.optim import lr_scheduler
 import viaduct
 from viaduct.loop.checks import site_only
 from viaduct.loop.checks.carried import Source
+from viaduct.loop.sync.sites import drift
 
 SCRIPT = """\
 import torch
@@ -153,6 +154,18 @@ for step in run.steps(99):
     train(step)"""
     assert "0.1 at site a and 0.2 at site b" in stopped_by(
         "rates_differ", spec_of(workspace, loops, ranks=(1, 1)))
+
+
+def test_each_setting_of_the_optimizers_is_compared():
+    def differs(**other):
+        groups = [{"lr": torch.tensor(0.1), "momentum": torch.ones(2), "eps": print},
+                  {"lr": 0.01, "betas": (0.9, 0.999), "d": 1.0}]
+        return drift.other_settings({"a": drift.settings_of(groups), "b": drift.settings_of(
+            [{**groups[1], **other}, groups[0]])}, 1)
+
+    assert not differs(lr=0.01001, d=2.0, eps=1e-8)
+    assert "the learning rate is 0.01 at site a and 0.02 at site b" in differs(lr=0.02)
+    assert "betas[1] is 0.999 at site a and 0.995 at site b" in differs(betas=[0.9, 0.995])
 
 
 def test_a_loss_over_the_ranks_of_one_site_stops_the_run(workspace, forked):

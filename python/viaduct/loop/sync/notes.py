@@ -30,7 +30,7 @@ class ReaderFields(TypedDict, total=False):
     round: Sequence[Any]    # at the end of one: a Report of health_policy.py
     grown: str              # the site's weights have exploded, unless the script meant that
     votes: Sequence[Any]    # in a comparison: a Witness of drift.py. Earlier releases tell none
-    top_rate: float | None  # in a comparison: the site's largest learning rate
+    settings: Sequence[Any] | None      # in a comparison: those of the site's optimizers
     seed: int               # in the first comparison: of PyTorch's default generator
     plain: bool             # of a round: the weights move by the mean change alone
     long_run: bool          # and its outer step has the momentum of a long run

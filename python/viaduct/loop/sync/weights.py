@@ -2,7 +2,6 @@
 from __future__ import annotations
 
 import contextlib
-import math
 from collections.abc import Callable, Iterable, Iterator
 
 import torch
@@ -306,7 +305,7 @@ class Weights:
         elif self.outer and last:
             fields["value"] = self._followers.look(self.outer, last=True).value
         elif not (self.outer or last):
-            fields["top_rate"] = self._top_rate()
+            fields["settings"] = self._optimizer_settings()
         result = self._comm.exchange("last" if last else "compare", fields=fields)
         digests = {site: note.fields["first"] for site, note in result.sites.items()}
         self.seeds = [[each.get("seed") for each in note.fields["readers"]]
@@ -317,8 +316,8 @@ class Weights:
         told = {site: note.fields["readers"][0] for site, note in result.sites.items()}
         # Sites with their own batches size their schedules apart, and take the first one's rates.
         if names and not any("rates" in each for each in told.values()) and (
-                text := drift.other_rates({site: each.get("top_rate")
-                                           for site, each in told.items()}, step)):
+                text := drift.other_settings({site: each.get("settings") or ()
+                                              for site, each in told.items()}, step)):
             self._tell("rates_differ", text)
         # At the start and the end, the script's first rank alone may have loaded weights.
         if names and step and not last and all("votes" in each for each in result.readers.values()):
@@ -337,12 +336,13 @@ class Weights:
         return ("site_outvoted" if is_fault else "weights_drifted",
                 drift.describe({source: digests[source], **digests}, some))
 
-    def _top_rate(self) -> float | None:
-        """Of all stages, so that it does not depend on how a site divides the model."""
-        mine = [float(group["lr"]) for each in self._state.optimizers()
-                for group in each.param_groups if group.get("lr") is not None]
-        return max((rate for some in self._group.site.share(lambda: mine) for rate in some
-                    if math.isfinite(rate)), default=None)
+    def _optimizer_settings(self) -> drift.Settings | None:
+        """Of all stages, so that they do not depend on how a site divides the model."""
+        site = self._group.site
+        mine = sorted(set(drift.settings_of(
+            group for each in self._state.optimizers() for group in each.param_groups)))
+        found = sorted({(key, value) for some in site.share(lambda: mine) for key, value in some})
+        return None if site.rank else found
 
     @property
     def witness(self) -> drift.Witness:

@@ -5,9 +5,10 @@ equal for ever.
 """
 from __future__ import annotations
 
+import itertools
 import math
-from collections.abc import Collection, Mapping
-from typing import NamedTuple
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from .health_policy import GROSS_GROWTH
 
@@ -17,6 +18,10 @@ EVERY_STEPS = 100
 NEAR = 1e-3     # rounding explains it
 FAR = 0.1       # these are different models
 OTHER_RATE = 0.01       # as a share of the larger one; rounding does not explain it
+# Some optimizers also keep estimates in their groups, which rounding can move further.
+DECAYS = "momentum", "betas", "alpha", "rho"
+SETTINGS = "lr", "weight_decay", "eps", "dampening", "nesterov", "amsgrad", "maximize", *DECAYS
+Settings = Sequence[tuple[str, float]]
 
 
 class Witness(NamedTuple):
@@ -114,15 +119,40 @@ def describe(digests: Mapping[str, Digest], names: list[str]) -> str:
             "learning rates by values of its own rank, or from a faulty GPU.")
 
 
-def other_rates(rates: Mapping[str, float | None], step: int) -> str:
-    """The text of a notice if the sites' learning rates explain their drift, or nothing."""
-    known = sorted((rate, site) for site, rate in rates.items() if rate is not None)
-    if not known or math.isclose(known[0][0], known[-1][0], rel_tol=OTHER_RATE):
-        return ""
-    return (f"after step {step}, the learning rate is {known[0][0]:.3g} at site {known[0][1]} and "
-            f"{known[-1][0]:.3g} at site {known[-1][1]}, and their weights have moved apart. Give "
-            "the sites the same arguments, and compute the rate only from values that are equal "
-            "everywhere, such as run.step or the result of run.mean")
+def settings_of(groups: Iterable[Mapping[str, Any]]) -> list[tuple[str, float]]:
+    """Returns the names and values of the optimizers' settings. To read a tensor waits for it."""
+    return [(key if len(parts) == 1 else f"{key}[{at}]", float(part))
+            for group in groups for key in SETTINGS if (value := group.get(key)) is not None
+            for parts in [value if isinstance(value, (tuple, list)) else [value]]
+            for at, part in enumerate(parts) if _is_number(part)]
+
+
+def _is_number(value: Any) -> bool:
+    try:
+        return math.isfinite(value)
+    except (TypeError, ValueError, RuntimeError):       # a function, or a tensor of several
+        return False
+
+
+def _is_near(key: str, one: float, other: float) -> bool:
+    """A decay of 0.999 has a ten times longer memory than one of 0.99."""
+    pairs = [(one, other), (1 - one, 1 - other)] if key.startswith(DECAYS) else [(one, other)]
+    return all(math.isclose(a, b, rel_tol=OTHER_RATE) for a, b in pairs)
+
+
+def other_settings(sites: Mapping[str, Settings], step: int) -> str:
+    """The text of a notice if the sites' optimizers explain their drift, or nothing."""
+    for (one, own), (other, theirs) in itertools.permutations(sites.items(), 2):
+        for key, value in own:
+            known = [each for name, each in theirs if name == key]
+            if known and not any(_is_near(key, value, each) for each in known):
+                name = "the learning rate" if key == "lr" else f"the optimizer's {key}"
+                nearest = min(known, key=lambda each: abs(each - value))
+                return (f"after step {step}, {name} is {value:.4g} at site {one} and {nearest:.4g} "
+                        f"at site {other}, and their weights have moved apart. Give the sites the "
+                        "same arguments, and compute such settings only from values that are "
+                        "equal everywhere, such as run.step or the result of run.mean")
+    return ""
 
 
 def not_finite(digest: Digest, trained: set[str]) -> str | None:
