@@ -202,6 +202,12 @@ def test_refusals(workspace, options, ranks, text):
     assert harness.report(world.dir)["steps"] <= 1
 
 
+def test_a_change_in_one_late_step_is_refused(workspace):
+    trainings = {"rare": {"kind": "lightning", "steps": 9, "changes_at": 6}}
+    with lending(workspace, trainings, THREE_TO_ONE) as world:
+        assert "a micro-batch changes `seen`" in world.failed()
+
+
 def test_deepspeed_is_refused(workspace):
     with lending(workspace, {"zero": {"fault": "deepspeed"}}, "auto", is_forked=False) as world:
         said = world.failed(DS_ACCELERATOR="cpu", PYTHONPATH=f"{sys.prefix}/deepspeed")

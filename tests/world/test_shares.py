@@ -15,7 +15,7 @@ import torch
 from torch.distributed.fsdp import CPUOffloadPolicy
 
 from viaduct.common.messages.mail import BODY_BYTES_MAX, URGENT_BYTES_MAX
-from viaduct.world.shares import courier, deal, guard, idling, pace, state
+from viaduct.world.shares import courier, deal, idling, pace, state
 from viaduct.world.shares.deal import Shape
 from viaduct.world.shares.pace import Pace, Report
 
@@ -227,18 +227,28 @@ def changes(model, action):
 @pytest.mark.parametrize("name", ["kernels", "unlisted"])
 @pytest.mark.parametrize("folder, record, is_own", [
     ("code", "other/__init__.py", True), ("site-packages", "", False), ("target", "{}.py", False)])
-def test_only_the_variables_of_the_program_count(monkeypatch, tmp_path, name, folder, record,
-                                                 is_own):
+def test_only_an_installed_known_package_is_left_out(monkeypatch, tmp_path, name, folder, record,
+                                                     is_own):
     (listing := tmp_path / folder / "some-1.dist-info/RECORD").parent.mkdir(parents=True)
     listing.write_text(f"{record.format(name)},sha256=0,1\n")
     model = fused_in(monkeypatch, tmp_path / folder / f"{name}.py")
-    assert changes(model, model.fused) == [f"{name}.CALLS"] * is_own
+    assert changes(model, model.fused) == [f"{name}.CALLS"] * (is_own or name == "unlisted")
 
 
 def test_the_program_itself_may_be_installed(monkeypatch, tmp_path):
     monkeypatch.setattr(sys.modules["__main__"], "__package__", "project.tools")
-    model = fused_in(monkeypatch, tmp_path / "site-packages/project.py")
-    assert changes(model, model.fused) == ["project.CALLS"]
+    fused_in(monkeypatch, tmp_path / "site-packages/project.py")
+    model, scope = torch.nn.Module(), {"__name__": "__main__"}
+    exec("import project\ndef count(): project.CALLS.append(1)", scope)      # noqa: S102
+    model.count = scope["count"]
+    assert changes(model, model.count) == ["project.CALLS"]
+
+
+def test_a_counter_is_state_only_if_it_moves():
+    model = torch.nn.Module()
+    model.tokens = itertools.count()
+    assert not changes(model, list)
+    assert changes(model, lambda: next(model.tokens)) == ["Module.tokens"]
 
 
 def test_a_model_of_the_hub_has_no_state():
@@ -263,23 +273,6 @@ def test_equal_samples_take_one_comparison(monkeypatch):
     model, calls, equal = Model(), [], torch.equal
     monkeypatch.setattr(torch, "equal", lambda *pair: calls.append(1) or equal(*pair))
     assert not changes(model, list) and calls == [1]
-
-
-def test_later_searches_take_a_small_share_of_the_time(monkeypatch):
-    now_s = [0.0]
-
-    def owners():
-        now_s[0] += 0.125
-        return []
-
-    monkeypatch.setattr(guard, "time", types.SimpleNamespace(monotonic=lambda: now_s[0]))
-    own = guard.State(Model(), owners, frozenset(), False)
-    assert own.is_due
-    with own.unchanged():
-        now_s[0] += 24
-    assert not own.is_due
-    now_s[0] += 1
-    assert own.is_due
 
 
 def test_local_steps_may_write_other_values_into_the_weights():

@@ -34,6 +34,8 @@ def rows(count):
 
 def computes(step):
     say("COMPUTED", step)
+    if step == OPTIONS.get("changes_at"):
+        seen.append(1)
     time.sleep(OPTIONS.get("sleeps_s", [0, 0])[IS_SLOW])
 
 

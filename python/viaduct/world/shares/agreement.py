@@ -86,7 +86,8 @@ class Agreement:
             return
         if pace.has_given_up:
             channel.notice("lend/no-gain", "other shares have not shortened the steps as "
-                           "predicted, perhaps because the batches are too large for the link. "
+                           "predicted, perhaps because the batches are too large for the link, or "
+                           "the steps too short for the checks of borrowed micro-batches. "
                            "Each rank's micro-batches in a step are again "
                            f"{describe(place, pace.totals)}.")
         elif pace.totals != shape.equal:

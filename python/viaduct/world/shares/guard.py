@@ -4,7 +4,6 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
@@ -17,7 +16,6 @@ from . import models, state
 from .wishes import refuse, trusting
 
 NAMES_MAX = 3
-TIME_SHARE = 0.01       # of the training, for the searches of later steps
 _LOCAL_STEPS = os.path.dirname(callers.__file__) + os.sep
 
 
@@ -95,12 +93,6 @@ class State:
         self._weights = (state.Weights.UNSEEN if self._shard_groups else
                          state.Weights.VERSIONS if has_local_steps else state.Weights.VALUES)
         self._before_gap: state.Marks | None = None
-        self._due_s = 0.0
-
-    @property
-    def is_due(self) -> bool:
-        """Returns whether another search is affordable. All other sites wait for it."""
-        return time.monotonic() >= self._due_s
 
     def _marks(self) -> state.Marks:
         return state.marks([self._model, *self._owners()], self._trust, self._weights)
@@ -131,9 +123,7 @@ class State:
 
     @contextlib.contextmanager
     def unchanged(self) -> Iterator[None]:
-        began_s = time.monotonic()
         before, calls = self._marks(), self._calls_inside()
-        self._due_s = began_s + 2 * (time.monotonic() - began_s) / TIME_SHARE
         yield
         if self._calls_inside() != calls:
             refuse("each micro-batch makes a call with other ranks of its site")

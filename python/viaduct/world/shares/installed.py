@@ -1,4 +1,4 @@
-"""Tells the program's own modules from installed packages, for the search for state."""
+"""Says which modules the search for state leaves out."""
 from __future__ import annotations
 
 import contextlib
@@ -15,6 +15,7 @@ LIBRARIES = frozenset((
     *getattr(sys, "stdlib_module_names", ("builtins", "logging", "threading", "abc", "typing")),
     "numpy", "torch", "torchmetrics", "transformers", "accelerate", "peft", "trl", "datasets",
     "lightning", "lightning_fabric", "pytorch_lightning", "tqdm", "rich", "wandb", "viaduct",
+    "huggingface_hub", "filelock",      # an upload in the background changes their variables
     # They fill caches of kernels whenever a batch has a new shape.
     "triton", "liger_kernel", "flash_attn", "xformers", "bitsandbytes", "einops", "kernels"))
 
@@ -34,25 +35,25 @@ def _is_installed(name: str, path: str) -> bool:
             or Path(path).name in _recorded(Path(path).parent)):
         return True
     with contextlib.suppress(importlib.metadata.PackageNotFoundError):      # as by pip install -e
-        return name in LIBRARIES and bool(
-            importlib.metadata.distribution(name).read_text("direct_url.json"))
+        return bool(importlib.metadata.distribution(name).read_text("direct_url.json"))
     return False
 
 
-def _is_foreign(name: str) -> bool:
+def is_of_library(module_name: object) -> bool:
     """The program may have its own kernels.py or datasets.py."""
+    if (name := str(module_name).partition(".")[0]) not in LIBRARIES:
+        return False
     names = getattr(sys.modules.get(name), "__dict__", {})
     path = next(iter(names.get("__path__") or ()), "") or names.get("__file__")
-    return name == "viaduct" or (_is_installed(name, path) if path else name in LIBRARIES)
+    return not path or name == "viaduct" or _is_installed(name, path)
 
 
 def is_library(owner: object) -> bool:
-    name = str(getattr(owner, "__module__", "")).partition(".")[0]
-    return name in LIBRARIES and _is_foreign(name)
+    return is_of_library(getattr(owner, "__module__", ""))
 
 
 def is_own(scope: Mapping[str, Any]) -> bool:
     """Returns whether a module with these variables is the program's, which may be installed."""
-    name = str(scope.get("__name__")).partition(".")[0]
     package = getattr(sys.modules.get("__main__"), "__package__", None) or ""
-    return name in ("__main__", package.partition(".")[0]) or not _is_foreign(name)
+    return ("-packages/" not in str(scope.get("__file__"))
+            or str(scope.get("__name__")).partition(".")[0] == package.partition(".")[0])

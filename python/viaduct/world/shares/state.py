@@ -19,13 +19,15 @@ from typing import Any
 import torch
 
 from ...common.tensors import hashes
-from .installed import is_library, is_own
+from .installed import is_library, is_of_library, is_own
 
 DEPTH = 3           # of containers and plain objects below an attribute
 ITEMS, PLAIN_ITEMS = 64, 1 << 14    # of a container, from its end: any, and numbers or texts
 WHOLE_ELEMENTS = 1 << 16
+CLASSES_MAX = 1024
 _RECORDS = types.SimpleNamespace, argparse.Namespace
 _PLAIN = bool, int, float, complex, str, bytes, type(None)
+_CONTAINERS = dict, list, tuple, set, collections.deque
 _OF_EACH_MODULE = frozenset(vars(torch.nn.Module()))
 _HOOKS = "_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks"
 _HOOKS_OF_WEIGHT = "_backward_hooks", "_post_accumulate_grad_hooks"
@@ -41,6 +43,7 @@ class Weights(enum.Enum):
     VALUES = enum.auto()
 
 
+@functools.lru_cache(maxsize=CLASSES_MAX)
 def is_metric(kind: type) -> bool:
     """Returns whether torchmetrics adds up its state over the ranks, whoever has updated it."""
     return any(each.__module__ == "torchmetrics.metric" for each in kind.__mro__)
@@ -116,12 +119,13 @@ class _Walk:
             items += [(str(key), [group.get(key) for group in groups])
                       for key in dict.fromkeys(itertools.chain(*groups)) if key != "params"]
         if isinstance(value, torch.nn.Module):
-            items += [(name, _buffer(each)) for name, each in value._buffers.items()]
+            items += zip(value._buffers, map(_buffer, value._buffers.values()))
             items += value._modules.items()
             items += [(name, hooks) for name in _HOOKS if (hooks := getattr(value, name))]
             items += value._parameters.items() if self._weights != Weights.UNSEEN else ()
         self._attributes(kind.__name__, id(value), items, depth)
-        self.later.append((self.function, kind))
+        if id(kind) not in self._seen:
+            self.later.append((self.function, kind))
 
     def function(self, value: Any) -> None:
         """Follows the variables that a function or a class of the program names."""
@@ -143,14 +147,15 @@ class _Walk:
                     self._attributes("", id(cell), [(name, cell.cell_contents)], DEPTH)
 
     def _variables(self, scope: Mapping[str, object], names: Collection[str], depth: int) -> None:
-        """Looks for these names in a module of the program, and in its modules among them."""
-        if not is_own(scope):
+        """Looks for these names in a module, and in the program's modules among them."""
+        if is_of_library(scope.get("__name__")):
             return
         items = [(name, scope[name]) for name in names if name in scope]
         module = str(scope.get("__name__", ""))
         self._attributes("" if module == "__main__" else module, id(scope), items, DEPTH)
         for name, value in items if depth else ():
-            if isinstance(value, types.ModuleType) and name not in self._trust:
+            if isinstance(value, types.ModuleType) and name not in self._trust and is_own(
+                    vars(value)):
                 self._variables(vars(value), names, depth - 1)
 
     def _tensor(self, name: str, place: object, value: torch.Tensor) -> None:
@@ -177,6 +182,8 @@ class _Walk:
         key = name, place
         if isinstance(value, _PLAIN):
             self.marks[key] = value if value == value else "nan"    # noqa: PLR0124
+        elif type(value) in _CONTAINERS:    # first, because a model has thousands
+            self._container(name, place, value, depth)
         elif isinstance(value, torch.nn.Module):
             self.later.append((self.owner, value))
         elif isinstance(value, torch.Tensor):
@@ -192,12 +199,14 @@ class _Walk:
         elif isinstance(value, functools.partial):
             parts = value.func, *value.args, *value.keywords.values()
             self._container(name, place, parts, depth + 1)
-        elif isinstance(value, (dict, list, tuple, set, collections.deque)):
+        elif isinstance(value, _CONTAINERS):
             self._container(name, place, value, depth)
         elif isinstance(value, (collections.UserDict, collections.UserList)):
             self._container(name, place, value.data, depth)
         elif type(value).__module__ == "numpy" and hasattr(value, "flat"):
             self.marks[key] = value.flat[::max(1, value.size // WHOLE_ELEMENTS)].tobytes()
+        elif isinstance(value, itertools.count):
+            self.marks[key] = repr(value)
         elif isinstance(value, Iterator) and not isinstance(value, io.IOBase):
             self.marks[key] = object()      # its place is hidden, and it may hold data of this rank
         elif depth and _is_followed(value):
@@ -205,7 +214,7 @@ class _Walk:
 
     def _container(self, name: str, place: object, value: Any, depth: int) -> None:
         self.marks[name, place] = len(value)
-        if depth and not isinstance(value, set):
+        if depth and len(value) and not isinstance(value, set):
             items = reversed(value.values() if isinstance(value, dict) else value)
             for index, item in enumerate(itertools.islice(items, ITEMS)):
                 self._value(name, (place, index), item, depth - 1)

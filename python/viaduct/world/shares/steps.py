@@ -22,7 +22,7 @@ from .courier import Courier
 from .used import Used
 from .wishes import KEY, Wishes, refuse
 
-CHECKED_STEPS = 3       # later, only some borrowed micro-batches are checked for state
+CHECKED_STEPS = 3       # later, only borrowed micro-batches are checked for state
 LOCKED_STEPS = 2        # in a row, with a call after each micro-batch
 
 
@@ -168,8 +168,7 @@ class Steps:
                    "Make that call once in a step")
         self._state.end_gap()
         results = []
-        is_due = self._steps <= CHECKED_STEPS or self._state.is_due
-        with self._checked(is_due and bool(self._borrows)):
+        with self._checked(bool(self._borrows)):
             for loan in self._borrows:
                 if (parcel := self._courier.take(loan.lender, "batch")) is not None:
                     with self._computing(loan.lender, loan.position):
