@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import functools
 import ipaddress
 import os
@@ -16,13 +17,43 @@ STORE_ARGUMENTS = ("host_name", "port", "world_size", "is_master", "timeout", "w
 Made = TypeVar("Made")
 
 
+def _resolved(host: str) -> str:
+    """Raises ValueError for a name that only this node takes for loopback, as Debian's own."""
+    with contextlib.suppress(ValueError):
+        return str(ipaddress.ip_address(host))
+    if host == "localhost":
+        return LOOPBACK
+    try:
+        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    except socket.gaierror as why:
+        raise ValueError(host) from why
+    addresses = (ipaddress.ip_address(each[4][0]) for each in found)
+    return str(min((each for each in addresses if not (each.is_loopback or each.is_link_local)),
+                   key=lambda each: each.version))
+
+
+def _source_towards(address: str, family: socket.AddressFamily) -> str:
+    """Asks the routing table, and sends nothing."""
+    with socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.connect((address, 1))
+        return str(probe.getsockname()[0])
+
+
 def listen_at(host: str, port: int) -> socket.socket:
-    """Raises ValueError for a name, since other nodes may resolve it to another address.
+    """Raises ValueError if the address at which other nodes arrive is unknown.
 
     create_server sets SO_REUSEADDR, which the launcher's reservation of the port admits.
     """
-    family = socket.AF_INET6 if ipaddress.ip_address(host).version == 6 else socket.AF_INET
-    return socket.create_server((host, port), family=family, backlog=socket.SOMAXCONN)
+    address = _resolved(host)
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    try:
+        return socket.create_server((address, port), family=family, backlog=socket.SOMAXCONN)
+    except OSError as why:
+        if why.errno != errno.EADDRNOTAVAIL:
+            raise
+    # A NAT router has that address, and forwards to the one that faces it.
+    return socket.create_server((_source_towards(address, family), port), family=family,
+                                backlog=socket.SOMAXCONN)
 
 
 def serve(make_store: Callable[..., Made], listener: socket.socket) -> Made:

@@ -26,10 +26,11 @@ _store: dist.Store | None = None
 def _listen(host: str, port: int) -> tuple[socket.socket, str]:
     """Returns the socket, and the address at which this node reaches it."""
     try:
-        return listening.listen_at(host, port), host
+        listener = listening.listen_at(host, port)
+        return listener, listener.getsockname()[0]
     except ValueError:
         pass
-    except OSError as why:      # behind NAT, the address is not one of this node
+    except OSError as why:      # no route leads to that address
         if why.errno == errno.EADDRINUSE:
             raise
     has_both = socket.has_dualstack_ipv6()

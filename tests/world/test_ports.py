@@ -2,6 +2,7 @@
 import contextlib
 import ipaddress
 import os
+import socket
 import struct
 from pathlib import Path
 
@@ -69,7 +70,7 @@ def test_sites_of_one_node_listen_only_on_loopback(workspace, forked, kind):
 @pytest.mark.parametrize("site_host, named, is_master, wanted", [
     ("127.0.0.2", "127.0.0.2", True, {"127.0.0.2"}),    # several nodes
     ("127.0.0.2", "localhost", True, set()),            # other nodes may use another address
-    ("node1", "node1", True, set()),                    # they may resolve a name in another way
+    ("localhost", "localhost", True, {"127.0.0.1"}),
     ("127.0.0.1", "node1", True, set()),                # the program's own choice
     ("127.0.0.1", "127.0.0.1", False, set())])
 def test_a_store_gets_a_socket_only_where_its_address_is_known(site_host, named, is_master, wanted):
@@ -81,3 +82,22 @@ def test_a_store_gets_a_socket_only_where_its_address_is_known(site_host, named,
     seen, before = [], addresses_of([os.getpid()])
     listening._new_store(site_host, original, None, named, 0, None, is_master)
     assert seen == [wanted]
+
+
+@pytest.mark.parametrize("resolved, wanted", [
+    (["fe80::1", "2001:db8::1", "127.0.1.1", "192.0.2.7"], "192.0.2.7"),
+    (["::1", "2001:db8::1"], "2001:db8::1"), (["127.0.1.1"], None)])
+def test_a_name_stands_for_its_address_in_the_network(monkeypatch, resolved, wanted):
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [
+        (0, 0, 0, "", (each, 0)) for each in resolved])
+    monkeypatch.setattr(socket, "create_server", lambda address, **_: address)
+    with contextlib.nullcontext() if wanted else pytest.raises(ValueError):
+        assert listening.listen_at("node1", 7) == (wanted, 7)
+
+
+def test_behind_nat_a_store_listens_on_the_address_that_faces_the_router(monkeypatch):
+    assert listening._source_towards("127.0.0.2", socket.AF_INET) == "127.0.0.1"
+    monkeypatch.setattr(listening, "_source_towards", lambda address, _: {
+        "192.0.2.7": "127.0.0.3"}[address])
+    with listening.listen_at("192.0.2.7", 0) as listener:
+        assert listener.getsockname()[0] == "127.0.0.3"
