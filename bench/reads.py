@@ -1,7 +1,8 @@
 """Measures what the comparison of the sites' reads costs an unchanged program.
 
 Two sites of one rank run on this machine. Runs with and without the comparison take turns. It
-prints a JSON line per part, with the ratios of the epoch and of the whole run.
+prints a JSON line per part, with the ratios of the epoch and of the whole run. `rest` is the run
+without its epoch, which includes the wait for the comparison at the end.
 """
 from __future__ import annotations
 
@@ -36,11 +37,10 @@ def make_data(work: Path, part: str, given: argparse.Namespace) -> None:
         with (work / "large.bin").open("wb") as file:
             for _ in range(max(int(given.gb * 1e9) // BLOCK_BYTES, 1)):
                 file.write(block)
-    os.sync()
 
 
-def run(work: Path, *args: str) -> tuple[float, float]:
-    """Returns the seconds of the epoch, and those of the whole run."""
+def run(work: Path, *args: str) -> tuple[float, float, float]:
+    """Returns the seconds of the epoch, of the whole run, and of their difference."""
     (work / "job.yaml").write_text(json.dumps({
         "viaduct": "v1", "name": "reads", "parallel": "torchrun", "export": None,
         "worker": {"program": "./start.sh", "args": args},
@@ -52,18 +52,18 @@ def run(work: Path, *args: str) -> tuple[float, float]:
                           env={**os.environ, "PATH": path}, check=False, capture_output=True)
     if done.returncode:
         sys.exit(done.stderr.decode(errors="replace"))
-    return float((work / "epoch_s").read_text()), time.monotonic() - began_s
+    epoch_s, run_s = float((work / "epoch_s").read_text()), time.monotonic() - began_s
+    return epoch_s, run_s, run_s - epoch_s
 
 
 def measure(work: Path, part: str, given: argparse.Namespace) -> dict[str, object]:
-    make_data(work, part, given)
     (wrapper := work / "start.sh").write_text(
         WRAPPER.format(python=sys.executable, script=HERE / "reads_script.py"))
     wrapper.chmod(0o755)
     turns = [{mode: run(work, mode, part, str(given.samples), str(given.channels))
               for mode in ("with", "without")[::(-1) ** turn]} for turn in range(given.turns)]
     figures: dict[str, object] = {"part": part}
-    for at, name in enumerate(("epoch", "run")):
+    for at, name in enumerate(("epoch", "run", "rest")):
         ratios = sorted(round(turn["with"][at] / turn["without"][at], 3) for turn in turns)
         added_s = median(turn["with"][at] - turn["without"][at] for turn in turns)
         figures[name] = {"without_s": round(median(turn["without"][at] for turn in turns), 2),
@@ -81,8 +81,13 @@ def main() -> None:
     parser.add_argument("--turns", type=int, default=3)
     parser.add_argument("--folder", help="for the data; default: TMPDIR")
     given = parser.parse_args()
-    for part in given.parts:
-        with tempfile.TemporaryDirectory(prefix="viaduct-reads-", dir=given.folder) as work:
+    with tempfile.TemporaryDirectory(prefix="viaduct-reads-", dir=given.folder) as work:
+        for part in given.parts:
+            make_data(Path(work), part, given)
+        os.sync()
+        # The first run would load PyTorch from the disk, and pay for that alone.
+        subprocess.run([sys.executable, "-c", "import torch._dynamo"], check=True)
+        for part in given.parts:
             print(json.dumps(measure(Path(work), part, given)), flush=True)
 
 

@@ -52,6 +52,18 @@ static void check_lengths(struct job *job, const struct tree *t, const char *pat
     }
 }
 
+/* An entry that names no path would neither keep a file at home nor end its comparison. */
+static void check_local(struct job *job, const struct tree *list)
+{
+    for (uint32_t i = 0; list && list->kind == TREE_LIST && i < list->count; i++) {
+        const char *path = list->item[i]->kind == TREE_SCALAR ? list->item[i]->text : NULL;
+        if (path && (!*path || strpbrk(path, "*?[")))
+            problem_at(job, list->item[i], job_text(job, "worker.local[%u]", i),
+                       "name each file, or the folder that holds them",
+                       *path ? "this key takes no pattern with *, ? or [" : "the path is empty");
+    }
+}
+
 static bool is_word(const struct tree *value, const char *word)
 {
     return value && value->kind == TREE_SCALAR && strcmp(value->text, word) == 0;
@@ -78,6 +90,7 @@ void read_worker(struct job *job, const struct tree *worker)
     w->trusts_command = is_word(tree_get(worker, "exit_code"), "command");
     check_lengths(job, tree_get(worker, "args"), "worker.args");
     check_lengths(job, tree_get(worker, "env"), "worker.env");
+    check_local(job, tree_get(worker, "local"));
     w->grace_s = grace && scalar_duration(grace, &seconds) ? (uint32_t)seconds : GRACE_S;
     if (folder && folder->kind == TREE_SCALAR && !tree_is_null(folder))
         w->folder = folder->text;

@@ -153,7 +153,7 @@ int note_new_name(int result, struct name name);
 /* ---- reads.c ---- */
 
 /* The letters of the records. A capital says that the program gave a relative path. */
-enum use { USE_READ = 'r', USE_WRITE = 'w', USE_UPDATE = 'u', USE_MISS = 'm' };
+enum use { USE_READ = 'r', USE_WRITE = 'w', USE_UPDATE = 'u', USE_MISS = 'm', USE_FAILED = 'f' };
 
 /* These keep errno. note_miss takes the result of a call that looks for a path, and returns it. */
 void note_use(enum use use, int at, const char *path);

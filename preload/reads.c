@@ -1,4 +1,5 @@
 /* Records once per path what the program reads, writes, and looks for in vain.
+ * A file that has changed gets another record at its next read.
  * python/viaduct/world/equal/trace.py makes the two files, and reads them. */
 #include "preload/preload.h"
 
@@ -9,11 +10,11 @@
 
 #define SLOTS ((size_t)1 << 20)
 #define PROBES_MAX 64
-#define HEAD_BYTES 24        /* a record's letter, its time and two spaces */
+#define HEAD_BYTES 48        /* of a record, before its path */
 #define SHORT_PATH_BYTES 360 /* A longer path costs a scratch. */
 
 struct slot {
-    _Atomic uint64_t hash, last_ns;
+    _Atomic uint64_t hash, last_ns, stamp;
 };
 
 /* All processes of the rank share it. */
@@ -32,7 +33,7 @@ static struct slot *table(void)
     return kept;
 }
 
-static bool is_first_use(enum use use, const char *path, uint64_t now_ns)
+static bool is_new_use(enum use use, const char *path, uint64_t now_ns, uint64_t stamp)
 {
     const uint64_t hash = (hash_of(path) ^ (uint64_t)use << 32) | (uint64_t)1 << 63;
     struct slot *slots = table();
@@ -42,18 +43,19 @@ static bool is_first_use(enum use use, const char *path, uint64_t now_ns)
         const bool is_new = atomic_compare_exchange_strong(&slot->hash, &held, hash);
         if (is_new || held == hash) {
             slot->last_ns = now_ns;
-            return is_new;
+            return atomic_exchange(&slot->stamp, stamp) != stamp || is_new;
         }
     }
     /* Without its record, a file that the program has made would count as an input. */
     return slots && (use == USE_WRITE || use == USE_UPDATE);
 }
 
-/* A record is the letter, the time and the path. `path` has room for the others before it. */
-static void append(char letter, uint64_t now_ns, char *path)
+/* A record is "LETTER TIME,STAMP PATH". `path` has room for the others before it. */
+static void append(char letter, uint64_t now_ns, uint64_t stamp, char *path)
 {
     char head[HEAD_BYTES] = {letter, ' '};
-    const size_t head_bytes = (size_t)(stpcpy(put_number(head + 2, now_ns), " ") - head);
+    char *end = put_number(stpcpy(put_number(head + 2, now_ns), ","), stamp);
+    const size_t head_bytes = (size_t)(stpcpy(end, " ") - head);
     const size_t bytes = head_bytes + strlen(path) + 1;
     struct rlimit limit; /* A write beyond it would kill the program. */
     const int fd = raw_open(AT_FDCWD, reads_path(), O_WRONLY | O_APPEND);
@@ -96,32 +98,51 @@ bool is_traced(void)
     return is_started() && reads_path() && strcmp(program_invocation_short_name, "git") != 0;
 }
 
-static bool record(enum use use, int at, const char *name, char *room, size_t room_bytes)
+/* As stamp_of() in trace.py. Only a regular file has one. FUSE may renumber its inodes. */
+static uint64_t stamp_of(int fd)
+{
+    struct stat file;
+    if (fd < 0 || syscall(SYS_fstat, fd, &file) != 0 || !S_ISREG(file.st_mode))
+        return 0;
+    return ((uint64_t)file.st_size << 20) + (uint64_t)file.st_mtim.tv_sec * 1000000000 +
+           (uint64_t)file.st_mtim.tv_nsec;
+}
+
+static bool record(enum use use, int fd, int at, const char *name, char *room, size_t room_bytes)
 {
     char *path = room + HEAD_BYTES;
     struct timespec now;
     if (!absolute_path(at, name, path, room_bytes - HEAD_BYTES))
         return false;
+    if (is_of_machine(path))
+        return true;
+    const uint64_t stamp = stamp_of(fd);
     clock_gettime(CLOCK_REALTIME, &now);
     const uint64_t now_ns = (uint64_t)now.tv_sec * 1000000000 + (uint64_t)now.tv_nsec;
     const bool is_relative = *name != '/' && at == AT_FDCWD;
-    if (!is_of_machine(path) && is_first_use(use, path, now_ns))
-        append((char)(is_relative ? use - 'a' + 'A' : use), now_ns, path);
+    if (is_new_use(use, path, now_ns, stamp))
+        append((char)(is_relative ? use - 'a' + 'A' : use), now_ns, stamp, path);
     return true;
 }
 
-void note_use(enum use use, int at, const char *path)
+/* fd: of a file that is read, or -1. */
+static void note(enum use use, int fd, int at, const char *path)
 {
     if (!is_traced() || !path || !*path)
         return;
     const int before = errno;
     char room[HEAD_BYTES + SHORT_PATH_BYTES];
-    if (!record(use, at, path, room, sizeof room)) {
+    if (!record(use, fd, at, path, room, sizeof room)) {
         SCRATCH large = scratch_new();
         if (large)
-            record(use, at, path, large, SCRATCH_BYTES);
+            record(use, fd, at, path, large, SCRATCH_BYTES);
     }
     errno = before;
+}
+
+void note_use(enum use use, int at, const char *path)
+{
+    note(use, -1, at, path);
 }
 
 int note_miss(int result, int at, const char *path)
@@ -134,7 +155,9 @@ int note_miss(int result, int at, const char *path)
 void note_opening(int fd, int at, const char *path, int flags)
 {
     const int mode = flags & O_ACCMODE;
-    if (note_miss(fd, at, path) < 0 || (flags & (O_PATH | O_DIRECTORY)))
+    if (fd < 0 && errno == ENOENT)
+        note_use(USE_FAILED, at, path);
+    if (fd < 0 || (flags & (O_PATH | O_DIRECTORY)))
         return;
     if (mode == O_WRONLY || (flags & (O_TRUNC | O_EXCL))) {
         note_use(USE_WRITE, at, path);
@@ -142,6 +165,6 @@ void note_opening(int fd, int at, const char *path, int flags)
         /* numpy.memmap opens its data for both by default. The file's time will tell. */
         if (mode == O_RDWR)
             note_use(USE_UPDATE, at, path);
-        note_use(USE_READ, at, path);
+        note(USE_READ, fd, at, path);
     }
 }

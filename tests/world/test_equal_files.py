@@ -77,6 +77,7 @@ def test_arguments_may_differ_only_in_paths(places, words, options):
 @pytest.mark.parametrize(("other", "verdict"), [
     ({}, differences.STOP), ({"written_ns": 5}, differences.STOP),
     ({"written_ns": 15}, differences.WATCH), ({"is_open": True}, differences.LATER),
+    ({"replaced_ns": 5}, differences.STOP), ({"replaced_ns": 15}, differences.WATCH),
     ({"is_edited": True}, differences.NOTHING),
     ({"is_edited": True, "has_read": True}, differences.STOP)])
 def test_a_change_at_the_other_site_counts_only_if_a_read_follows(other, verdict):
@@ -134,7 +135,7 @@ def test_the_library_records_each_path_once(tmp_path):
         given.clear()
         own.pump()
         return [(use, os.path.relpath(path, tmp_path), is_relative)
-                for use, _, path, is_relative in trace.decode("".join(given))
+                for use, _, path, is_relative, _ in trace.decode("".join(given))
                 if path.startswith(f"{tmp_path}/") and "venv" not in path]
 
     assert records(f"import os; open('a'), open('.//a'), open('{tmp_path}/{long}', 'r+'), "
@@ -142,6 +143,10 @@ def test_the_library_records_each_path_once(tmp_path):
         ("r", "a", True), ("u", long, False), ("r", long, False), ("w", "b", True),
         ("m", "c", True), ("m", "d", True)]
     assert records("open('a')") == []
+    write(tmp_path, {"a": "another"})
+    assert records("open('a'), open('a')") == [("r", "a", True)]
+    assert f",{trace.stamp_of(str(tmp_path / 'a'))} {tmp_path}/a" in "".join(given)
+    assert records("try: open('c')\nexcept OSError: pass") == [("f", "c", True)]
     own.watch([f"{tmp_path}/a"])
     assert [len(records(code)) for code in ("", "", "open('a')")] == [1, 0, 1]
 
@@ -159,9 +164,9 @@ def test_fuzzed_messages_are_refused_or_harmless():
         return found
 
     for good, decode, use in (
-            (b"R 12 /data/__pycache__/a.cpython-39.pyc\0",
+            (b"R 12,3 /data/__pycache__/a.cpython-39.pyc\0",
              lambda data: nonempty(list(trace.decode(os.fsdecode(data)))),
-             lambda found: own.at(own.roots, *found[0][2:]) + [own.kind(found[0][2])]),
+             lambda found: own.at(own.roots, *found[0][2:4]) + [own.kind(found[0][2])]),
             (b"R/data\0b\0a\0", lambda data: nonempty(sorter.answer(data)), len),
             (probes.encode(probe), probes.decode,
              lambda found: list(probes.notices("ab", probe, found))),

@@ -57,6 +57,13 @@ dist.barrier()
     assert "calls do not match" in text and "site b has looked in vain for best.pt" in text
 
 
+@pytest.mark.parametrize("path", ["", "data/*.bin", "conf/?.yaml", "part[01]"])
+def test_validate_refuses_an_entry_of_worker_local_that_names_no_path(workspace, path):
+    world = World(workspace, READING, worker={"local": ["not/here", path]})
+    assert world.viaduct("validate", world.spec).wait() == 2
+    assert "worker.local[1]" in world.terminal() and "worker.local[0]" not in world.terminal()
+
+
 @pytest.mark.parametrize("lengths", [(8, 8), (8, 6)])
 def test_samplers_must_have_data_of_one_length(workspace, forked, lengths):
     world = world_of(workspace, GROUP + f"""
@@ -137,6 +144,7 @@ for epoch in range(2):
 
 # ---- what the ranks read; this program needs no torch ----
 READING = Path(__file__).with_name("reading.py")
+REPLACE = "os.system('/bin/sleep .1; /usr/bin/env -i /bin/sh -c \"echo 2 > x\"')"    # unseen
 LARGE = "0" * (20 << 20)
 
 
@@ -169,22 +177,62 @@ def test_a_difference_at_the_start_stops_the_run_before_a_save(workspace):
                  {"x": "1"}, {"x": "1"}, "written it only at site a", id="read again"),
     pytest.param("RANK == 2 and write('x', '2'); barrier(); RANK or read('x')",
                  {"x": "1"}, {"x": "1"}, "written it only at site b", id="read by rank 0"),
-    pytest.param("os.path.exists('x') and read('x'); first_step()", {"x": "1"}, {},
-                 "site b has looked in vain for x, which site a has read", id="optional"),
+    pytest.param("os.path.exists('x') and read('x'); first_step()", {}, {"x": "1"},
+                 "site a has looked in vain for x, which site b has read", id="optional"),
+    pytest.param("try: read('x')\nexcept OSError: pass\nfirst_step()", {"x": "1"}, {},
+                 "site b has looked in vain for x, which site a has read", id="failed open"),
+    pytest.param(f"read('x'); first_step(); RANK or {REPLACE}; barrier(); read('x')",
+                 {"x": "1"}, {"x": "1"}, "x differs", id="replaced"),
+    pytest.param("[read('d/' + name) for name in sorted(os.listdir('d'))[RANK::3]]; first_step()",
+                 ["d/1.bin", "d/2.bin", "d/3.bin"], ["d/1.bin", "d/2.bin"],
+                 "site a has 3 files like 2.bin, and site b has 2", id="a part of a listing"),
     pytest.param("os.path.isdir('m') or exit('the library has its own words')", {"m/x": "1"}, {},
                  "site b has looked in vain for m, which site a has", id="any error")])
 def test_the_run_does_not_complete(workspace, code, a, b, named):
     assert named in reading(workspace, code, a, b, ranks=(1, 2)).failed()
 
 
+def test_a_run_too_short_for_a_large_input_says_so(workspace):
+    world = reading(workspace, "open('x')", ["x"], {})
+    os.truncate(world.site("a") / "x", 1 << 36)
+    os.link(world.site("a") / "x", world.site("b") / "x")
+    assert kinds(world.completed()) == ["files_may_differ"]
+    assert "too short to compare all of x" in world.terminal()
+
+
+def test_files_that_both_sites_make_for_the_training_must_be_equal(workspace):
+    world = reading(workspace, "os.path.exists('x') or write('x', str(RANK)); read('x'); "
+                    "first_step()", {}, {}, saves="out", resume_args=[])
+    assert "x differs between site a and site b. Each site has written its own" in world.failed()
+    world.ends(world.start("--resume"), 3, "failed")
+
+
+@pytest.mark.parametrize("text", ["1", "22"])
+def test_a_node_with_its_own_disk_is_compared(workspace, text):
+    world = reading(workspace, "read('x'); first_step()", {"x": "1"}, {"x": "1"}, ranks=(1, 2))
+    write(world.site("b1"), {"x": text})
+    os.utime(world.site("b1") / "x", (1, 1))
+    python = workspace / "bin/python3"
+    python.write_text(python.read_text().replace("/$VIADUCT_SITE", "/$VIADUCT_SITE${RANK#0}"))
+    if text == "1":
+        assert kinds(world.completed()) == []
+    else:
+        assert "x differs between the nodes of rank 1 and rank 2 at site b" in world.failed()
+
+
 def test_a_correct_program_gets_no_notice_also_after_a_restart(workspace):
-    files = {"state": "1", "updated": "x", "shards/meta": "1", "crlf.yaml": "a\n"}
-    a, b = ({**files, f"shards/{site}": site, **dict.fromkeys(
+    files = dict.fromkeys(["state", "updated", "x", "shards/meta", "shards/0.bin"], "1")
+    files["crlf.yaml"] = "a\n"
+    a, b = ({**files, f"shards/{site}": site, f"shards/{ord(site)}.bin": site, **dict.fromkeys(
         ["mine/x", "log", ".env", ".git/index", "venv/pyvenv.cfg", "venv/share/x", "unread"], site)}
             for site in "ab")
-    world = reading(workspace, """
+    world = reading(workspace, f"""
 import glob, signal
+[read(path) for path in ('shards/a', 'shards/b', 'shards/meta') if os.path.exists(path)]
+[read(path) for path in glob.glob('shards/*.bin')]
 if not START:
+    write('equal', '1'), read('equal'), read('x'), first_step()
+    RANK or ({REPLACE}, read('x'))
     read('state'), barrier(), RANK or write('state', 'later')
     write('draft', str(RANK)), os.rename('draft', 'made')
     with open('updated', 'r+') as file:
@@ -193,7 +241,6 @@ if not START:
 open('log', 'a').write('x')
 for name in 'made updated moved/x log mine/x .env .git/index venv/share/x crlf.yaml'.split():
     read(name)
-[read(path) for path in ('shards/a', 'shards/b', 'shards/meta') if os.path.exists(path)]
 first_step()
 START or not RANK or os.kill(os.getpid(), signal.SIGKILL)
 """, a, {**b, "crlf.yaml": "a\r\n"}, worker={"local": ["mine"]}, saves="out", resume_args=[])
@@ -201,10 +248,25 @@ START or not RANK or os.kill(os.getpid(), signal.SIGKILL)
     assert (world.site("b") / "log").read_text() == "bxx"
 
 
-@pytest.mark.parametrize("code", ["read('.cache/x')", "RANK or read('x')"])
+@pytest.mark.parametrize("code", [
+    "read('.cache/x')", "RANK or read('x')",
+    "os.path.exists('only') and not RANK and read('only'); first_step()"])
 def test_a_cache_and_a_file_of_rank_0_are_only_information(workspace, code):
     a, b = (dict.fromkeys(["x", ".cache/x"], site) for site in "ab")
-    assert kinds(reading(workspace, code, a, b).completed()) == ["files_may_differ"]
+    assert kinds(reading(workspace, code, {**a, "only": ""}, b).completed()) == ["files_may_differ"]
+
+
+def test_a_listing_waits_while_the_site_of_rank_0_unpacks(workspace):
+    world = reading(workspace, """
+import time
+for number in range(8):
+    write(f'data/{number * 3 % 8}', '')
+    time.sleep(0.25 if RANK == 0 else 0.1)
+    number or barrier()
+print(os.listdir('data'))
+""", ["data/first"], ["data/first"])
+    assert kinds(world.completed()) == []
+    assert all(str(os.listdir(world.site("a") / "data")) in world.output(site) for site in "ab")
 
 
 def test_all_ranks_list_in_the_order_of_rank_0(workspace):

@@ -62,6 +62,18 @@ def test_notices(both, second, kinds):
     assert set(told[0]) == kinds and told[0] == told[1]
 
 
+@pytest.mark.parametrize(("rate", "kinds"), [(0.1, set()), (0.2, {OPTIMIZERS, WEIGHTS})])
+def test_each_rank_compares_its_own_stage(rate, kinds):
+    world, told, exchanges = fake.World(2, 2), {}, []
+    for place, options in zip(world.places, ({}, {"width": 6}, {},
+                                             {"width": 6, "rate": lambda _: rate})):
+        exchanges.append(Exchange(place, fake.FakeMail(world, place), told.setdefault))
+        train(Training(exchanges[-1].outbox.append, False), **options)
+    for exchange in exchanges * 2:
+        exchange.turn()
+    assert set(told) == kinds
+
+
 def test_unusual_parameters_do_not_disturb_a_step():
     table, freed = torch.nn.Embedding(4, 4, sparse=True), torch.ones(99, requires_grad=True)
     others = [torch.ones(size, dtype=dtype, requires_grad=True)

@@ -1,6 +1,7 @@
 """What a site's first parent answers about its own files. No digest or content leaves with that."""
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Sequence
 from typing import Any, Callable
@@ -19,6 +20,7 @@ class Answers:
                  flush: Callable[[], None]) -> None:
         """flush: fetches the newest records from all ranks of this site."""
         self._disk, self._peers, self._digests, self._flush = disk, peers, digests, flush
+        self._reading = threading.Lock()    # several threads would only compete for the GIL
         self.spent_s = 0.0      # of a processor
 
     def side(self, path: str) -> Side:
@@ -29,6 +31,11 @@ class Answers:
         if module:
             return [path] if (path := self._disk.modules.get(module)) else []
         return existing(paths, self._disk.exists)
+
+    def _is_equal(self, path: str, piece: int, digest: str) -> bool:
+        """The usual case, with the fewest calls."""
+        return bool(path) and self._disk.places.kind(path) != IGNORED and self._digests.of_file(
+            self._disk.source(path), piece)[0] == digest
 
     def _is_same(self, path: str, piece: int, digest: str) -> bool:
         """A site learns nothing about a file that is not compared."""
@@ -43,7 +50,11 @@ class Answers:
         A question has the paths of Places.at(), a module's name or none, a piece, and its digest.
         """
         began_s, lacks, differs = time.thread_time(), [], []
-        for number, (paths, module, piece, digest) in enumerate(questions):
+        with self._reading:
+            others = [(number, paths, module, piece, digest)
+                      for number, (paths, module, piece, digest) in enumerate(questions)
+                      if module or digest == MISSED or not self._is_equal(paths[0], piece, digest)]
+        for number, paths, module, piece, digest in others:
             if not (found := self._find(paths, module)):
                 lacks.append(number)
             elif not any(self._is_same(path, piece, digest) for path in found):

@@ -22,7 +22,7 @@ from ...consistency import facts
 from .. import channel
 from ..group.observers import OBSERVERS
 from ..version import imported
-from .exchange import Exchange
+from .exchange import Exchange, counterparts
 from .probes import Probe
 from .training import Training
 
@@ -30,7 +30,7 @@ TURN_S = 1.0
 SAMPLER = "sampler"     # a request that inputs.py serves
 SAMPLERS_OF_CALL_MAX = 4
 
-_trainings: list[Training] = []     # one in the first rank of each site
+_trainings: list[Training] = []     # at most one
 
 
 def merged(model: str, ranks: Sequence[int], weights: Mapping[str, torch.Tensor]) -> None:
@@ -97,18 +97,21 @@ def attach(place: Place, mail: Callable[[], Mail]) -> None:
         return
     facts.tell_received(_tell, os.environ["VIADUCT_RUN"])
     is_first = place.rank == place.ranks_of(place.site)[0]
-    if not is_first and os.environ.get("LOCAL_RANK") != "0":
-        return
-    facts.tell(_tell, "versions", facts.versions())
-    imported.tell(has_stepped=False)
-    if is_first and len(place.sites) > 1:
+    leads_node = is_first or os.environ.get("LOCAL_RANK") == "0"
+    if leads_node:
+        facts.tell(_tell, "versions", facts.versions())
+        imported.tell(has_stepped=False)
+    if counterparts(place):
         _compare_training(place, mail())
+    elif not leads_node:
+        return
+    if is_first and len(place.sites) > 1:
         _compare_samplers(place)
     has_stepped = False
 
     def after_step(optimizer: object, *_: object) -> None:
         nonlocal has_stepped
-        if not has_stepped:     # the program has imported more packages by now
+        if leads_node and not has_stepped:      # the program has imported more packages by now
             has_stepped = True
             with contextlib.suppress(Exception):    # the versions at the start were compared
                 facts.tell(_tell, "versions", facts.versions())

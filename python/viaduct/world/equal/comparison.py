@@ -1,7 +1,7 @@
 """Asks the other sites about each file that this site reads. It runs in the site's first parent."""
 from __future__ import annotations
 
-import contextlib
+import functools
 import itertools
 import math
 import os
@@ -9,29 +9,31 @@ import threading
 import time
 from collections import deque
 from collections.abc import Sequence
-from typing import Callable
+from typing import Any, Callable
 
 from ...common.messages.place import Place
-from . import differences
+from . import differences, trace
 from .answers import MISSED, Answers
 from .differences import BEFORE_START, INFORMATION, LATER, STOP, WATCH, Difference, Side
 from .digests import PIECE_BYTES, WHOLE_BYTES, Digests, last_piece
 from .disk import Disk
 from .peers import Peers
-from .places import IGNORED, INPUT, Roots
-from .trace import WATCHED_MAX
+from .places import IGNORED, INPUT, Roots, above
 
 TURN_S, RETRY_S = 0.2, 2.0
 BURST_S, SHARE_OF_CORES = 0.05, 0.003   # the processor time that it takes while the program runs
 REST_BYTES_PER_S = 50 << 20     # what it may read of large files, which may lie on a network
-BATCH_FILES = 500
+BATCH_FILES, PARTS = 1000, 10
 FILES_AT_FIRST_STEP = 2000
 # The end of a run waits for piece 0 of each input, and until the rest has had this many bytes.
-AWAITED_BYTES, LEAST_BYTES = 1 << 29, 1 << 16
+# For large inputs, it waits at least for a share of the start's time.
+AWAITED_BYTES, LEAST_BYTES = 1 << 29, 1 << 18
+AWAITED_SHARE, AWAITED_MAX_S = 0.01, 60.0
 MISSES_MAX, JUDGED_MISSES_MAX = 2000, 8
 PINGS = 5
 
 Item = tuple[str, int, str]     # a path, a piece, and the name of its module or none
+Batch = list[tuple[Item, str, int]]     # with the digest, and the size of the file
 
 
 class Comparison:
@@ -44,11 +46,15 @@ class Comparison:
         self._lock = threading.Lock()       # of all that follows
         self._first: deque[Item] = deque()
         self._rest: deque[Item] = deque()
+        self._of_nodes: dict[int, list[str]] = {}   # by a rank that has read another disk's files
         self._later: dict[Item, float] = {}     # when to ask again
         self._rest_bytes, self._spent_s = 0, 0.0
         self._told: set[str] = set()
         self._has_settled = False   # before that, another site may be about to read a file too
         self._written_elsewhere: set[str] = set()
+        self._beside = functools.lru_cache(4096)(
+            lambda rank, folder, is_relative: [each[:-1] for each in self._places.at(
+                roots[rank], f"{folder}/\0", is_relative)])
 
     def _name(self, rank: int) -> str:
         return self._place.sites[self._place.site_of(rank)].name
@@ -62,7 +68,11 @@ class Comparison:
             self._tell_run(kind, text)
 
     def _at(self, rank: int, path: str) -> list[str]:
-        return self._places.at(self._roots[rank], path, path not in self._disk.absolute)
+        is_relative = path not in self._disk.absolute
+        if self._places.is_root(path):
+            return self._places.at(self._roots[rank], path, is_relative)
+        folder, _, name = path.rpartition("/")
+        return [each and each + name for each in self._beside(rank, folder, is_relative)]
 
     # ---- files that another site writes ----
     def _announce_writes(self) -> None:
@@ -78,7 +88,7 @@ class Comparison:
     def _watch(self, path: str) -> None:
         """Compares that file again at each further read."""
         watched = self._disk.watched
-        if not (path in watched or path in self._disk.writes) and len(watched) < WATCHED_MAX:
+        if not (path in watched or path in self._disk.writes) and len(watched) < trace.WATCHED_MAX:
             watched.add(path)
             self._peers.send(self._place.ranks_of(self._place.site), "watch", [path])
 
@@ -86,7 +96,7 @@ class Comparison:
         self._announce_writes()
         while self._disk.written_elsewhere:
             self._written_elsewhere.add(path := self._disk.written_elsewhere.popleft())
-            if path in self._disk.reads and path not in self._disk.watched:
+            if path in self._disk.reads:
                 self._watch(path)
                 self._first.append((path, 0, ""))
 
@@ -100,18 +110,33 @@ class Comparison:
 
     def _sort_reads(self) -> None:
         news = self._disk.new_reads
-        for path in [news.popleft() for _ in range(min(len(news), BATCH_FILES))]:
+        for _ in range(min(len(news), BATCH_FILES)):
+            path, rank, stamp, is_new = news.popleft()
             if (kind := self._places.kind(path)) == IGNORED:
                 continue
+            if stamp and rank != self._place.rank and stamp != trace.stamp_of(path):
+                self._of_nodes.setdefault(rank, []).append(path)
+                if not is_new:
+                    continue
             if is_shared := path in self._written_elsewhere:
                 self._watch(path)
-            may_stop = kind == INPUT and (self._place.site or is_shared or self._is_edited(path))
+            may_stop = kind == INPUT and (self._place.site or is_shared
+                                          or self._disk.changed_ns(path))
             (self._first if may_stop else self._rest).append((path, 0, ""))
 
-    def _is_edited(self, path: str) -> bool:
-        with contextlib.suppress(OSError):
-            return os.stat(path).st_ctime_ns > self._disk.began_ns
-        return False
+    def _compare_nodes(self) -> None:
+        """This node's disk stands for the site, so a node with its own copy must agree with it."""
+        while self._of_nodes:
+            rank, paths = self._of_nodes.popitem()
+            digests = [(path, digest) for path in paths if self._places.kind(path) == INPUT
+                       and self._disk.source(path) == path
+                       and (digest := self._digests.of_file(path, 0)[0])]
+            if unequal := self._peers.call(rank, "unequal", digests) if digests else ():
+                self._flush()
+            for side, _ in map(self._disk.side, unequal):
+                if side.kind == INPUT and not (side.written_ns or side.is_edited):
+                    self._tell(STOP, differences.of_nodes(self._name(rank), side.shown,
+                                                          [self._place.rank, rank]))
 
     def _clock_ahead_ns(self, rank: int) -> int:
         """Returns by how much that rank's clock is ahead, to within the link's delay."""
@@ -121,9 +146,10 @@ class Comparison:
             return back_ns - sent_ns, there_ns - (sent_ns + back_ns) // 2
         return min(ping() for _ in range(PINGS))[1]
 
-    def _judge(self, rank: int, differing: Sequence[tuple[Item, Side]]) -> None:
+    def _judge(self, rank: int, differing: Sequence[tuple[Item, Side]], are_made: bool) -> None:
         self._flush()
-        is_written = any(side.written_ns > BEFORE_START for _, side in differing)
+        is_written = any(side.written_ns > BEFORE_START or side.replaced_ns
+                         for _, side in differing)
         ahead_ns = self._clock_ahead_ns(rank) if is_written else 0
         order = 1 if self._place.rank < rank else -1
         names = [self._name(self._place.rank), self._name(rank)][::order]
@@ -131,10 +157,16 @@ class Comparison:
         for item, other in differing:
             if other.written_ns > BEFORE_START:
                 other = other._replace(written_ns=other.written_ns - ahead_ns)
-            own = self._disk.side(path := item[0])[0]
+            if other.replaced_ns:
+                other = other._replace(replaced_ns=other.replaced_ns - ahead_ns)
+            path = item[0]
+            own = self.answers.side(path) if are_made else self._disk.side(path)[0]
             if item[2] and own.kind != IGNORED:     # the user's modules count also below /tmp
                 own, other = own._replace(kind=INPUT), other._replace(kind=INPUT)
-            verdict = differences.of_read(own, other, self._disk.reads[path], not self._place.site)
+            verdict = differences.of_made(own, other) if are_made else differences.of_read(
+                own, other, self._disk.reads[path], not self._place.site)
+            if verdict and are_made:
+                self._disk.forget(path)
             if verdict == WATCH:
                 self._watch(path)
             elif verdict == LATER or (verdict == INFORMATION and not self._has_settled
@@ -147,33 +179,48 @@ class Comparison:
         if found[INFORMATION]:
             self._tell(differences.INFORMATION, differences.of_others(found[INFORMATION]))
 
-    def _compare(self, queue: deque[Item]) -> int:
-        """Compares a batch from that queue, and returns its cost in bytes."""
-        batch: list[tuple[Item, str, int]] = []
-        cost_bytes = 0
-        for _ in range(min(len(queue), BATCH_FILES)):
-            if cost_bytes >= PIECE_BYTES:
-                break
+    def _digest(self, queue: deque[Item], are_made: bool) -> tuple[Batch, int]:
+        """Takes a part of a batch from that queue. Also returns its cost in bytes."""
+        batch, cost_bytes = Batch(), 0
+        for _ in range(min(len(queue), BATCH_FILES // PARTS)):
             path, piece, _ = item = queue.popleft()
             write = self._disk.writes.get(path)
-            if STOP in self._told or (write and write.is_sure):
+            if STOP in self._told or (write and write.is_sure and not are_made):
                 continue
             digest, size_bytes = self._digests.of_file(self._disk.source(path), piece)
             cost_bytes += max(min(size_bytes, PIECE_BYTES if piece else WHOLE_BYTES), LEAST_BYTES)
             if digest:
                 batch.append((item, digest, size_bytes))
-        goes_on = [False] * len(batch)      # some site has an equal piece, so the next one counts
-        for rank in self._roots if batch else ():
-            lacks, sides = self._peers.call(rank, "check", [
+            if piece:
+                break
+        return batch, cost_bytes
+
+    def _compare(self, queue: deque[Item], are_made: bool = False) -> int:
+        """Compares a batch from that queue, and returns its cost in bytes.
+
+        The other sites check one part while this site reads the next.
+        are_made: this site has written these files.
+        """
+        asked: list[tuple[Batch, dict[int, Callable[[], list[Any]]]]] = []
+        cost_bytes = 0
+        room_bytes = PIECE_BYTES if queue is self._rest else BATCH_FILES * LEAST_BYTES
+        while queue and len(asked) < PARTS and cost_bytes < room_bytes:
+            batch, part_bytes = self._digest(queue, are_made)
+            cost_bytes += part_bytes
+            asked.append((batch, {rank: self._peers.start([rank], "check", [
                 (self._at(rank, path), module, piece, digest)
-                for (path, piece, module), digest, _ in batch])
-            for at in set(range(len(batch))).difference(lacks, (at for at, _ in sides)):
-                goes_on[at] = True
-            if sides:
-                self._judge(rank, [(batch[at][0], Side(*side)) for at, side in sides])
-        for (path, piece, module), _, size_bytes in itertools.compress(batch, goes_on):
-            if piece < last_piece(size_bytes):
-                self._rest.append((path, piece + 1, module))
+                for (path, piece, module), digest, _ in batch]) for rank in self._roots if batch}))
+        for batch, results in asked:
+            equal: set[int] = set()     # some site has an equal piece, so the next one counts
+            for rank, result in results.items():
+                ((lacks, sides),) = result()
+                equal |= set(range(len(batch))).difference(lacks, (at for at, _ in sides))
+                if sides:
+                    self._judge(rank, [(batch[at][0], Side(*side)) for at, side in sides], are_made)
+            for (path, piece, module), _, size_bytes in map(batch.__getitem__, equal):
+                if piece < last_piece(size_bytes) and not are_made:
+                    at = 0 if self._places.kind(path) == INPUT else len(self._rest)
+                    self._rest.insert(at, (path, piece + 1, module))
         return cost_bytes
 
     def _turn(self, takes_rest: bool, now_s: float) -> bool:
@@ -186,6 +233,7 @@ class Comparison:
                 self._first.append(item)
             has_work = bool(self._disk.new_reads or self._first or (takes_rest and self._rest))
             self._sort_reads()
+            self._compare_nodes()
             if self._first:
                 self._compare(self._first)
             elif takes_rest and not self._disk.new_reads:
@@ -249,10 +297,22 @@ class Comparison:
             for path, rank, other in [each for each in self._owners()
                                       if each[2].has_read][:JUDGED_MISSES_MAX]:
                 kind = differences.of_miss(self._places.true_kind(path), other,
-                                           is_first_step and not self._may_make(path))
+                                           is_first_step and not self._may_make(path),
+                                           path in self._disk.failed_opens)
                 if kind and not self._has_other_way(path, rank):
                     self._tell(kind, differences.of_missing(
                         self._name(self._place.rank), other.shown, self._name(rank)))
+
+    def compare_made(self) -> None:
+        """At the first step. What the sites write later are their outputs."""
+        with self._lock:
+            writes = self._disk.writes
+            paths = (path for path in list(self._disk.reads if writes else ())
+                     if self._places.kind(path) == INPUT
+                     and any(each in writes for each in above(path)))
+            made = deque((path, 0, "") for path in itertools.islice(paths, FILES_AT_FIRST_STEP))
+            while made:
+                self._compare(made, are_made=True)
 
     # ---- waits ----
     def gather(self) -> None:
@@ -263,6 +323,8 @@ class Comparison:
 
     def settle(self, is_end: bool) -> None:
         """Returns when the reads so far are compared, and never after a stop."""
+        took_s = (time.time_ns() - self._disk.began_ns) / 1e9
+        until_s = time.monotonic() + min(AWAITED_SHARE * took_s, AWAITED_MAX_S)
         with self._lock:
             self._has_settled = True
             self._take_news()
@@ -274,3 +336,15 @@ class Comparison:
                 break
         if is_end:
             self.compare_misses(is_first_step=False)
+            self._finish_large_inputs(until_s)
+
+    def _finish_large_inputs(self, until_s: float) -> None:
+        def large() -> list[str]:
+            with self._lock:
+                return [path for path, piece, _ in itertools.islice(self._rest, 1)
+                        if piece and self._places.kind(path) == INPUT]
+
+        while (left := large()) and time.monotonic() < until_s:
+            self._turn(True, 0)
+        if left and self._place.site:
+            self._tell(INFORMATION, differences.of_samples(self._places.shown(left[0])))

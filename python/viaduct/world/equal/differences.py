@@ -28,6 +28,8 @@ class Side(NamedTuple):
     written_ns: int     # when its program first wrote the path, or 0
     is_edited: bool     # something else has changed it during this start
     is_open: bool       # for writing
+    replaced_ns: int = 0    # when it changed between two of this site's reads
+    is_lone: bool = False   # no rank but rank 0 has read it
 
 
 class Difference(NamedTuple):
@@ -45,8 +47,10 @@ def of_read(own: Side, other: Side, read_ns: int, is_first_site: bool) -> str:
     """
     if IGNORED in (own.kind, other.kind) or own.written_ns or not own.has_read:
         return NOTHING
-    if other.written_ns > read_ns:
+    if max(other.written_ns, other.replaced_ns) > read_ns:
         return WATCH    # a further read would miss that write
+    if own.replaced_ns > max(other.written_ns, other.replaced_ns):
+        return NOTHING  # a shared disk would hold this content; the other site watches its own
     if other.is_open:
         return LATER
     if other.is_edited and not other.has_read:
@@ -57,14 +61,29 @@ def of_read(own: Side, other: Side, read_ns: int, is_first_site: bool) -> str:
     return STOP if matters and not is_shard and own.kind == other.kind == INPUT else INFORMATION
 
 
-def of_miss(kind: int, other: Side, is_final: bool) -> str:
-    """Judges a path that this site has missed. is_final: it trains, and is not making it."""
+def of_made(own: Side, other: Side) -> str:
+    """Judges, at the first step, a file that both sites have written and read.
+
+    With a shared disk, all ranks would train with one of the two. An open file is a log.
+    """
+    are_inputs = all(side.kind == INPUT and side.written_ns and side.has_read and not side.is_open
+                     for side in (own, other))
+    return STOP if are_inputs and own.written_ns > BEFORE_START else NOTHING
+
+
+def of_miss(kind: int, other: Side, is_final: bool, was_opened: bool) -> str:
+    """Judges a path that this site has missed. is_final: it trains, and is not making it.
+
+    A mere exists() is no evidence if only rank 0 reads the file: this site may not need it.
+    """
     if kind != INPUT or other.kind != INPUT or not other.has_read:
         return NOTHING
-    return STOP if is_final and not other.written_ns else INFORMATION
+    is_needed = was_opened or not other.is_lone
+    return STOP if is_final and is_needed and not other.written_ns else INFORMATION
 
 
 def _word(path: str) -> str:
+    path = re.sub(r"/[^/]*[*?\[].*", "", path)      # worker.local refuses such a name
     return path if re.fullmatch(r"[\w/][\w./-]*", path) else json.dumps(path)
 
 
@@ -98,10 +117,30 @@ def of_others(differences: Sequence[Difference]) -> str:
 def of_inputs(differences: Sequence[Difference]) -> str:
     text, paths = _listed(differences)
     writers = [site for site, side in zip(*differences[0]) if side.written_ns]
-    remedy = (f"The program has written it only at site {writers[0]}, and the sites share no "
-              "disk. Choose a path inside checkpoint.folder" if writers else
-              "The program reads it, so give all sites the same file")
+    remedy = ("The program reads it, so give all sites the same file",
+              f"The program has written it only at site {''.join(writers)}, and the sites share no "
+              "disk. Choose a path inside checkpoint.folder",
+              "Each site has written its own, and has then read it. If that is random, give all "
+              "sites one seed, or let rank 0 write it inside checkpoint.folder")[len(writers)]
     return f"{text}. {remedy}. {_REMEDY.format(paths)}"
+
+
+def of_samples(path: str) -> str:
+    return (f"the run was too short to compare all of {path} between the sites. Its size and 64 "
+            "samples are equal. To be sure of large files, compare their checksums yourself")
+
+
+def of_nodes(site: str, path: str, ranks: Sequence[int]) -> str:
+    return (f"{path} differs between the nodes of rank {ranks[0]} and rank {ranks[1]} at site "
+            f"{site}. The program reads it, so give all nodes the same file. "
+            + _REMEDY.format(_word(path)))
+
+
+def of_series(sites: Sequence[str], counts: Sequence[int], example: str) -> str:
+    folder, name = os.path.split(example)
+    return (f"the program lists {folder}, where site {sites[0]} has {counts[0]} files like {name}, "
+            f"and site {sites[1]} has {counts[1]}. So the ranks would skip or repeat files. Give "
+            f"all sites the same files. {_REMEDY.format(_word(folder))}")
 
 
 def in_vain(site: str, path: str, owner: str) -> str:

@@ -20,12 +20,14 @@ def last_piece(size_bytes: int) -> int:
 
 class Digests:
     def __init__(self, key: bytes) -> None:
-        self._key = key
+        self._keyed = hashlib.sha256(key)   # processors have instructions for it
         # Each other site asks for the same pieces, and this site reads them too.
         self._remembered = functools.lru_cache(1 << 16)(self._of_large_file)
 
     def of_bytes(self, data: bytes) -> str:
-        return hashlib.blake2b(data, digest_size=10, key=self._key).hexdigest()
+        digest = self._keyed.copy()
+        digest.update(data)
+        return digest.hexdigest()[:20]      # nobody can extend a digest of which a part is missing
 
     def of_text(self, text: str) -> str:
         return self.of_bytes(os.fsencode(text))
@@ -37,8 +39,10 @@ class Digests:
         else:
             block_bytes = SAMPLE_BYTES
             offsets = [i * (size_bytes - block_bytes) // (SAMPLES - 1) for i in range(SAMPLES)]
-        digest = hashlib.sha256(b"%d" % size_bytes)     # processors have instructions for it
+        digest = hashlib.sha256(b"%d" % size_bytes)
         with open(path, "rb", buffering=0) as file:
+            # These pages must not push the program's own out of the cache.
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_NOREUSE)
             for offset in offsets:
                 digest.update(os.pread(file.fileno(), block_bytes, offset))
         return self.of_bytes(digest.digest())

@@ -2,18 +2,21 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import time
 from collections import deque
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from ..version.pinned import Pins
 from . import trace
 from .differences import BEFORE_START, Side
-from .places import IGNORED, Places, above, real_folder
+from .places import IGNORED, INPUT, Places, above, real_folder
 
 PATHS_MAX = 2_000_000       # of each use
+LISTED_MAX = 1000
 CONFIRMED_MAX = 50          # at a time
 TICK_NS = 20_000_000        # a file's times come from a coarse clock
 
@@ -33,36 +36,76 @@ class Disk:
         self.reads: dict[str, int] = {}         # the last known time
         self.absolute: set[str] = set()         # the reads and misses with an absolute path
         self.misses: dict[str, int] = {}
+        self.failed_opens: set[str] = set()     # among the misses
+        self._lone: set[str] = set()            # only rank 0 has read these
+        self._contents: set[int] = set()        # a hash of each path and stamp that was read
+        self._read_before: dict[str, int] = {}  # when a path with several stamps had its first
+        self._restamped: deque[str] = deque()
+        self._last_write = 0, ""
         self.writes: dict[str, Write] = {}
+        # The folders whose listing had other names than at rank 0, and whether they were relative.
+        self.listed: dict[str, bool] = {}
         self.modules: dict[str, str] = {}       # the paths by name
-        self.new_reads: deque[str] = deque()
+        # With the rank, the stamp of its file or 0, and whether the path is new.
+        self.new_reads: deque[tuple[str, int, int, bool]] = deque()
         self.new_writes: deque[str] = deque()
         self._unsure: deque[str] = deque()
         self.written_elsewhere: deque[str] = deque()    # news from the other sites
         self.watched: set[str] = set()          # each read of these is new
         with contextlib.suppress(OSError):
-            for _, time_ns, path, _ in trace.decode(os.fsdecode(Path(memory).read_bytes())):
+            for use, time_ns, path, *_ in trace.decode(os.fsdecode(Path(memory).read_bytes())):
                 self.writes[path] = Write(time_ns, is_sure=True)
-                self.new_writes.append(path)
+                if use != trace.WRITE:
+                    del self.writes[path]
+        self.new_writes.extend(self.writes)
 
     def take(self, rank: int, records: str) -> None:
         kept = []
-        for use, time_ns, path, is_relative in trace.decode(records):
+        for use, time_ns, path, is_relative, stamp in trace.decode(records):
             if use in (trace.WRITE, trace.UPDATE):
                 kept += self._take_write(path, Write(time_ns, use == trace.WRITE, rank))
                 continue
             known = self.reads if use == trace.READ else self.misses
-            before_ns = known.get(path, 0)
-            if time_ns > before_ns and len(known) < PATHS_MAX:
-                known[path] = time_ns
-                if not (is_relative or before_ns):
-                    self.absolute.add(path)
-                if use == trace.READ and (not before_ns or path in self.watched):
-                    self.new_reads.append(path)
-        if kept:
+            if not (before_ns := known.get(path, 0)) and len(known) >= PATHS_MAX:
+                continue
+            known[path] = max(time_ns, before_ns)
+            if not (is_relative or before_ns):
+                self.absolute.add(path)
+            if use == trace.READ:
+                self._take_read(path, rank, stamp, before_ns)
+            elif use == trace.FAILED:
+                self.failed_opens.add(path)
+        self._remember(kept)
+
+    def _take_read(self, path: str, rank: int, stamp: int, before_ns: int) -> None:
+        if rank:
+            self._lone.discard(path)
+        elif not before_ns:
+            self._lone.add(path)
+        is_other = bool(stamp) and (content := hash((path, stamp))) not in self._contents
+        if is_other and len(self._contents) < 2 * PATHS_MAX:
+            self._contents.add(content)
+        if is_other and before_ns:
+            self._read_before.setdefault(path, before_ns)
+            self._restamped.append(path)
+        if (is_new := not before_ns or path in self.watched) or is_other:
+            self.new_reads.append((path, rank, stamp, is_new))
+
+    def take_listed(self, _rank: int, folder: str, is_relative: bool) -> None:
+        if len(self.listed) < LISTED_MAX and self.places.kind(folder) == INPUT:
+            self.listed[folder] = is_relative
+
+    def _remember(self, records: Sequence[str]) -> None:
+        if records:
             with contextlib.suppress(OSError), open(os.open(
                     self._memory, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600), "wb") as file:
-                file.write(os.fsencode("".join(kept)))
+                file.write(os.fsencode("".join(records)))
+
+    def forget(self, path: str) -> None:
+        """The next start compares this file again, although the program has written it."""
+        self._remember([trace.encode(trace.MISS, 0, each)
+                        for each in {*above(path), *above(os.path.realpath(path))}
+                        if each in self.writes])
 
     def _take_write(self, given: str, write: Write) -> list[str]:
         """Returns the records for later starts."""
@@ -70,6 +113,7 @@ class Disk:
         if self.places.kind(given) == IGNORED or len(self.writes) >= PATHS_MAX:
             return kept
         folder, _, name = given.rpartition("/")
+        self._last_write = time.time_ns(), given
         for path in {given, os.path.join(real_folder(folder or "/"), name)}:
             before = self.writes.get(path)
             if before is None or write.is_sure > before.is_sure:
@@ -80,8 +124,16 @@ class Disk:
                 self.writes[path] = before._replace(rank=write.rank)
         return kept
 
+    def quiet_ns(self) -> int:
+        """Returns the time since the program has begun its newest file, or has added to it."""
+        last_ns, path = self._last_write
+        return time.time_ns() - max(last_ns, self.changed_ns(path))
+
     def confirm_writes(self) -> None:
-        """Looks whether some files that were opened for both have changed."""
+        """Looks whether some files have changed, which were opened for both or have a new stamp."""
+        while self._restamped:
+            if self.changed_ns(path := self._restamped.popleft()) > self._read_before[path]:
+                self.new_writes.append(path)
         for _ in range(min(len(self._unsure), CONFIRMED_MAX)):
             write = self.writes[path := self._unsure.popleft()]
             with contextlib.suppress(OSError):
@@ -102,6 +154,14 @@ class Disk:
     def exists(self, path: str) -> bool:
         return os.path.exists(self.source(path))
 
+    def changed_ns(self, path: str) -> int:
+        """Returns when the program's file has changed during this start, or 0."""
+        with contextlib.suppress(OSError):
+            # A file server's clock may be ahead, and then an old file's time lies in the future.
+            if self.began_ns < (changed_ns := os.stat(path).st_ctime_ns) <= time.time_ns():
+                return changed_ns * (self.source(path) == path)
+        return 0
+
     def write_of(self, path: str, changed_ns: int) -> Write | None:
         """The program may also have renamed a folder above the file."""
         for each in (*above(path), *above(os.path.realpath(path))):
@@ -117,11 +177,13 @@ class Disk:
             status = os.stat(source := self.source(path))
             size_bytes, changed_ns = status.st_size, status.st_ctime_ns * (source == path)
         write = self.write_of(path, changed_ns)
-        # A file server's clock may be ahead, and then an old file's time lies in the future.
-        is_changed = self.began_ns < changed_ns <= time.time_ns()
-        read_ns = max(self.reads.get(each, 0) for each in (path, os.path.realpath(path)))
+        changed_ns = self.changed_ns(path)
+        read = [each for each in (path, os.path.realpath(path)) if each in self.reads]
+        read_ns = max(map(self.reads.__getitem__, read), default=0)
+        is_replaced = read_ns > changed_ns > self._read_before.get(path, math.inf)
         written_ns = 0 if write is None else (
             write.time_ns if write.time_ns >= self.began_ns else BEFORE_START)
         return Side(self.places.shown(path), self.places.true_kind(path), size_bytes,
-                    read_ns > changed_ns * is_changed, written_ns, is_changed and write is None,
-                    is_open=False), write.rank if write else -1
+                    read_ns > changed_ns, written_ns, changed_ns > 0 and write is None,
+                    is_open=False, replaced_ns=changed_ns * is_replaced,
+                    is_lone=self._lone.issuperset(read)), write.rank if write else -1

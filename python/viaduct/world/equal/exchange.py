@@ -1,4 +1,4 @@
-"""Carries probes between the first ranks of the sites, beside the program's calls. No torch."""
+"""Carries probes between the sites' counterparts, beside the program's calls. No torch."""
 from __future__ import annotations
 
 import contextlib
@@ -15,13 +15,19 @@ KEY = b"equal/probe"
 KEPT_MAX = 256      # probes that wait for those of other sites
 
 
+def counterparts(place: Place) -> list[int]:
+    """Where equal sites hold replicas, these ranks have the same shard or stage as this rank."""
+    index = place.ranks_of(place.site).index(place.rank)
+    return [place.ranks_of(at)[index] for at, site in enumerate(place.sites)
+            if at != place.site and index < site.ranks]
+
+
 class Exchange:
     """Both sites of a pair compare, since either may end first. The run shows equal texts once."""
 
     def __init__(self, place: Place, mail: Mail, notice: Notice) -> None:
         self._place, self._mail, self._notice = place, mail, notice
-        self._others = [place.ranks_of(site)[0] for site in range(len(place.sites))
-                        if site != place.site]
+        self._others = counterparts(place)
         self.outbox: deque[Probe] = deque(maxlen=KEPT_MAX)
         self._kept: dict[tuple[str, int], dict[int, Probe]] = {}
         self._lock = locks.lock()

@@ -13,12 +13,13 @@ from typing import Callable
 
 from ...common.messages.mail import WorldLost
 from .digests import Digests
-from .places import Places, existing
+from .places import INPUT, Places, existing
 
 VARIABLE = "VIADUCT_ORDER"      # a folder with `socket`
 ASKS_BEFORE_AHEAD = 16          # then an answer also covers the folders nearby
 AHEAD_ENTRIES, AHEAD_S, FRESH_S = 20_000, 0.2, 30.0
 TRIES = 3       # for a folder of which rank 0's site lacks entries; it may still be filling it
+PAUSE_S, PAUSES_MAX = 0.2, 1500     # in all, while both sites fill a folder
 KEPT_MAX = 1_000_000
 
 Orders = dict[str, list[str]]   # by the digest of a folder's path, the digests of its names
@@ -88,25 +89,46 @@ class Sorter:
     """Serves the processes of one rank at another site."""
 
     def __init__(self, places: Places, digests: Digests, roots: Mapping[str, Sequence[str]],
-                 ask: Callable[[Sequence[str], bool], tuple[list[str], Orders]]) -> None:
-        """roots: of rank 0's site. ask: calls Source.orders."""
+                 ask: Callable[[Sequence[str], bool], tuple[list[str], Orders]],
+                 is_filling: Callable[[], bool] = bool,
+                 differs: Callable[[str, bool], None] = lambda *_: None) -> None:
+        """roots: of rank 0's site. ask: calls Source.orders.
+
+        is_filling: tells whether that site is writing files before its first step.
+        differs: gets a folder that has other names there, and whether its path was relative.
+        """
+        self._is_filling, self._differs = is_filling, differs
+        self._began_s, self._pauses = time.time(), 0
         self._places, self._digests, self._roots, self._ask = places, digests, roots, ask
         self._asks = 0
         self._ahead: dict[str, tuple[float, list[str]]] = {}
         self._kept: dict[str, tuple[bytes, int]] = {}   # by request: the answer and the tries left
 
-    def _sort(self, paths: Sequence[str], names: Sequence[bytes]) -> tuple[list[int], bool]:
+    def _sort(self, paths: Sequence[str], names: Sequence[bytes]
+              ) -> tuple[list[int], bool, int]:
+        """Also returns the number of entries at rank 0's site."""
         got_s, order = self._ahead.pop(self._digests.of_text(paths[0] or paths[1]), (-FRESH_S, []))
         if time.monotonic() < got_s + FRESH_S:
             places, is_whole = places_of(names, order, self._digests.of_bytes)
             if is_whole:
-                return places, True
+                return places, True, len(order)
         self._asks += 1
         order, ahead = self._ask(paths, self._asks > ASKS_BEFORE_AHEAD)
         self._ahead.update({path: (time.monotonic(), each) for path, each in ahead.items()})
         for path in list(self._ahead)[:-AHEAD_ENTRIES]:
             self._ahead.pop(path, None)
-        return places_of(names, order, self._digests.of_bytes)
+        return *places_of(names, order, self._digests.of_bytes), len(order)
+
+    def _waits(self, folder: str) -> bool:
+        """If each site unpacks its own data, the order exists only when rank 0's site is done."""
+        with contextlib.suppress(OSError):
+            if (self._pauses < PAUSES_MAX and os.stat(folder).st_ctime > self._began_s
+                    and (self._places.kind(folder) == INPUT or "/.cache/" in folder)
+                    and self._is_filling()):
+                self._pauses += 1
+                time.sleep(PAUSE_S)
+                return True
+        return False
 
     def answer(self, request: bytes) -> bytes:
         """An empty answer leaves the order as it is."""
@@ -116,8 +138,12 @@ class Sorter:
             return b""
         answer, tries = self._kept.get(key := self._digests.of_bytes(request), (b"", TRIES))
         if tries:
-            places, is_whole = self._sort(
-                self._places.at(self._roots, folder, head.startswith(b"R")), names)
+            paths = self._places.at(self._roots, folder, is_relative := head.startswith(b"R"))
+            places, is_whole, count = self._sort(paths, names)
+            while not is_whole and self._waits(folder):
+                places, is_whole, count = self._sort(paths, names)
+            if count and not (is_whole and count == len(set(names) - {b".", b".."})):
+                self._differs(folder, is_relative)
             answer = array.array("I", places).tobytes()
             if len(self._kept) < KEPT_MAX:
                 self._kept[key] = answer, 0 if is_whole else tries - 1

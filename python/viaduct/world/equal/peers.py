@@ -35,14 +35,21 @@ class Peers:
             self._answers[ticket][sender] = result
             self._answered.notify_all()
 
-    def call_all(self, ranks: Sequence[int], name: str, *arguments: Any) -> list[Any]:
-        """Returns their results. All that they have sent this rank before has arrived by then."""
+    def start(self, ranks: Sequence[int], name: str, *arguments: Any) -> Callable[[], list[Any]]:
+        """Returns a function that waits for their results."""
         ticket = next(self._tickets)
         answers = self._answers[ticket] = {}
         self.send(ranks, "call", ticket, name, *arguments)
-        self._wires.wait(self._answered, lambda: len(answers) == len(ranks))
-        del self._answers[ticket]
-        return [answers[rank] for rank in ranks]
+
+        def results() -> list[Any]:
+            self._wires.wait(self._answered, lambda: len(answers) == len(ranks))
+            del self._answers[ticket]
+            return [answers[rank] for rank in ranks]
+        return results
+
+    def call_all(self, ranks: Sequence[int], name: str, *arguments: Any) -> list[Any]:
+        """Returns their results. All that they have sent this rank before has arrived by then."""
+        return self.start(ranks, name, *arguments)()
 
     def call(self, rank: int, name: str, *arguments: Any) -> Any:
         return self.call_all([rank], name, *arguments)[0]

@@ -155,6 +155,16 @@ class Places:
     def shown(self, path: str) -> str:
         return path.removeprefix(f"{self.work}/")
 
+    def is_root(self, path: str) -> bool:
+        """Tells whether its counterpart may be another one than that of its neighbours."""
+        return path in self._names or path in self._links
+
+    def is_searched(self, folder: str) -> bool:
+        """Python lists such a folder to find modules."""
+        return any(name in (WORK, SCRIPT) or name.startswith("imports ")
+                   for name in self._names.get(folder, ())) or (
+                       os.path.exists(f"{folder}/__init__.py"))
+
     def at(self, roots: Roots, path: str, is_relative: bool) -> list[str]:
         """Returns the paths that the same program would use at a site with those roots.
 

@@ -19,11 +19,13 @@ from . import arguments, differences, listings, trace
 from .comparison import TURN_S, Comparison
 from .digests import Digests
 from .disk import Disk
+from .folders import Folders
 from .peers import Peers
-from .places import Places
+from .places import INPUT, Places, Roots
 
 KEY_BYTES = 32
 SAMPLERS_MAX = 1000
+QUIET_NS = 2_000_000_000    # then a site no longer counts as filling a folder
 ANSWER_S = 4.0      # less than other ranks wait before they report the loss of this one
 
 
@@ -48,6 +50,7 @@ class Sites:
         self._comparison: futures.Future[Comparison] = futures.Future()
         self._sorter: futures.Future[listings.Sorter] = futures.Future()
         self._has_begun = threading.Event()     # the arguments are compared
+        self._has_stepped = False
         self._key = secrets.token_hex(KEY_BYTES)    # only rank 0's counts
         self._telling = threading.Lock()
         self._told: set[str] = set()
@@ -66,7 +69,7 @@ class Sites:
 
         sent: dict[str, Callable[..., None]] = {"watch": lambda _, paths: self._trace.watch(paths)}
         if disk := self._disk:
-            sent.update(records=disk.take,
+            sent.update(records=disk.take, listed=disk.take_listed,
                         written=lambda _, paths: disk.written_elsewhere.extend(paths))
         source = functools.cache(lambda: listings.Source(self._places, self._digests.result()))
         self._peers.serve({
@@ -76,7 +79,30 @@ class Sites:
             "length": self._take_length, "orders": lambda *given: source().orders(*given),
             "check": lambda questions: self._comparison.result().answers.check(questions),
             "gather": later("gather"), "settle": self._settle, "in_vain": later("in_vain"),
+            "unequal": self._unequal, "is_filling": self._is_filling,
+            "members": lambda *given: self._folders().members(*given),
         }, sent)
+
+    def _unequal(self, digests: Sequence[Sequence[str]]) -> list[str]:
+        """Returns the paths for which this node has another file."""
+        of_file = self._digests.result().of_file
+        return [path for path, digest in digests
+                if self._places.kind(path) == INPUT and of_file(path, 0)[0] not in (digest, "")]
+
+    def _is_filling(self) -> bool:
+        return bool(self._disk and not self._has_stepped and self._disk.quiet_ns() < QUIET_NS)
+
+    def _folders(self) -> Folders:
+        assert self._disk
+        return Folders(self._disk, self._digests.result())
+
+    def _compare_folders(self) -> None:
+        if self._disk and self._disk.listed:
+            roots: Roots = self._peers.call(0, "roots")
+            for counts, example in self._folders().incomplete(
+                    roots, functools.partial(self._peers.call, 0, "members")):
+                self._tell(differences.STOP, differences.of_series(
+                    self._names(0, self._place.site), counts, example))
 
     def _pump(self) -> None:
         while True:
@@ -91,7 +117,9 @@ class Sites:
         if place.site:
             self._sorter.set_result(listings.Sorter(
                 self._places, digests, roots[0],
-                functools.partial(peers.call, 0, "orders", place.rank)))
+                functools.partial(peers.call, 0, "orders", place.rank),
+                functools.partial(peers.call, 0, "is_filling"),
+                functools.partial(peers.send, [self._firsts[place.site]], "listed")))
         if self._disk:
             comparison = Comparison(place, self._disk, peers, digests, roots, self._tell)
             self._comparison.set_result(comparison)
@@ -136,6 +164,7 @@ class Sites:
     def _settle(self, is_end: bool) -> None:
         self._has_begun.wait()
         self._comparison.result().settle(is_end)
+        self._compare_folders()
 
     # ---- what the rank's own parent calls ----
     def note_length(self, key: str, where: str, length: int) -> None:
@@ -153,6 +182,9 @@ class Sites:
             comparison.take_modules(dict(modules))
             self.settle(is_end=False)
             comparison.compare_misses(is_first_step=True)
+            if not self._has_stepped:   # a later command of a shell script reads outputs
+                self._has_stepped = True
+                comparison.compare_made()
 
     def likely_cause(self, output: str) -> str:
         """For a program that has failed. A file that differs stops the run meanwhile."""

@@ -9,12 +9,13 @@ from collections.abc import Iterable, Iterator
 from typing import Callable
 
 VARIABLE = "VIADUCT_READS"      # a folder with the files `log` and `seen`
-READ, WRITE, UPDATE, MISS = "rwum"      # UPDATE: opened for both, so it may have been written
-SLOTS, PROBES_MAX = 1 << 20, 64
+READ, WRITE, UPDATE = "rwu"     # UPDATE: opened for both, so it may have been written
+MISS, FAILED = "mf"             # of a question such as exists(), and of an open
+SLOTS, SLOT_WORDS, PROBES_MAX = 1 << 20, 3, 64
 CHUNK_BYTES = 1 << 18
 WATCHED_MAX = 1000
 
-_RECORD = re.compile(r"([rwumRWUM]) (\d{1,20}) (/[^\0]{0,8191})\0")
+_RECORD = re.compile(r"([rwumfRWUMF]) (\d{1,20})(?:,(\d{1,20}))? (/[^\0]{0,8191})\0")
 _PYC = re.compile(r"/__pycache__/([^/.]+)\.[^/]*\.pyc$")
 
 
@@ -22,18 +23,27 @@ def encode(use: str, time_ns: int, path: str, is_relative: bool = False) -> str:
     return f"{use.upper() if is_relative else use} {time_ns} {path}\0"
 
 
-def decode(records: str) -> Iterator[tuple[str, int, str, bool]]:
-    """Yields the use, the time, the path, and whether the program gave a relative path.
+def stamp_of(path: str) -> int:
+    """Tells a file from its successor, and from that of another disk. 0 if it is missing."""
+    try:
+        status = os.stat(path)
+    except OSError:
+        return 0
+    return ((status.st_size << 20) + status.st_mtime_ns) % (1 << 64)
+
+
+def decode(records: str) -> Iterator[tuple[str, int, str, bool, int]]:
+    """Yields the use, the time, the path, whether it was given as a relative one, and a stamp.
 
     It skips what a full disk has torn. Python reads a module's cache in place of its source.
     """
-    for letter, time_ns, path in _RECORD.findall(records):
+    for letter, time_ns, stamp, path in _RECORD.findall(records):
         use = letter.lower()
         if "/__pycache__/" in path:
             if use != READ:
                 continue
             path = _PYC.sub(r"/\1.py", path)
-        yield use, int(time_ns), path, letter != use
+        yield use, int(time_ns), path, letter != use, int(stamp or 0)
 
 
 def _hash_of_read(path: str) -> int:
@@ -51,7 +61,7 @@ class Trace:
         self._log, self._offset = os.open(f"{folder}/log", os.O_RDONLY | os.O_CREAT, 0o600), 0
         with open(f"{folder}/seen", "w+b") as file:
             # A write into a hole of a mapping would kill the program when the disk is full.
-            os.posix_fallocate(file.fileno(), 0, 16 * SLOTS)
+            os.posix_fallocate(file.fileno(), 0, 8 * SLOT_WORDS * SLOTS)
             self._seen = memoryview(mmap.mmap(file.fileno(), 0)).cast("Q")
         self._watched: dict[str, tuple[int, int]] = {}      # the hash, and the last time given
 
@@ -63,9 +73,9 @@ class Trace:
 
     def _last_ns(self, value: int) -> int:
         for probe in range(PROBES_MAX):
-            slot = ((value ^ value >> 32) + probe) % SLOTS
-            if self._seen[2 * slot] in (0, value):
-                return self._seen[2 * slot + 1]
+            at = ((value ^ value >> 32) + probe) % SLOTS * SLOT_WORDS
+            if self._seen[at] in (0, value):
+                return self._seen[at + 1]
         return 0
 
     def pump(self) -> None:
