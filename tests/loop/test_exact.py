@@ -12,6 +12,7 @@ from torch import nn
 from torch.optim import lr_scheduler
 
 import viaduct
+from viaduct.errors import ViaductError
 from viaduct.loop.checks import site_only
 from viaduct.loop.checks.carried import Source
 from viaduct.loop.sync.sites import drift
@@ -77,6 +78,18 @@ def test_only_schedulers_of_the_runs_optimizers_are_named_and_each_once():
     assert list(run.state.values())[2:] == [held["both"], held["plateau"]]
 
 
+def test_a_scheduler_that_cannot_be_saved_is_refused_by_its_own_name():
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 1)
+    warmup = lr_scheduler.StepLR(optimizer, 1)
+    warmup.settings = object()
+    run = viaduct.join(model, state={"optimizer": optimizer})
+    with pytest.raises(ViaductError, match="scheduler 'warmup'.*cannot save 'warmup/settings'"):
+        next(run.steps(1))
+    del warmup.settings
+    run.leave()
+
+
 def test_a_restart_stops_for_a_scheduler_that_it_cannot_restore(workspace, forked):
     loops = """\
 for step in run.steps(1):
@@ -111,6 +124,11 @@ for step in run.steps(99):
     ("n = 0", "val = validate(model, i)\n adjust_lr(o, val)", False),
     ("n = 0", "scheduler.step(total / (i + 1))", False),
     ("n = 0", "self.scheduler.step(total / n)", False),
+    ("n = 0", "k = 9 * epoch + i\n for i, g in enumerate(o.param_groups): g['lr'] = lrs[k]", True),
+    ("n = 0", "i = 9 * epoch + i\n o.param_groups[0]['lr'] = rate(i)", True),
+    ("n = 0", "for i, g in enumerate(o.param_groups):\n  g['lr'] = rates[i] / run.step", False),
+    ("n = 0", "i = run.step\n o.param_groups[0]['lr'] = rate(i)", False),
+    ("first = run.step", "o.param_groups[0]['lr'] = rate(first + i)", False),
     ("n = run.step", "o.param_groups[0]['lr'] = rate(n)", False),
     ("n = first", "o.param_groups[0]['lr'] = rate(n)", False),
     ("n = 0", "n = 0\n o.param_groups[0]['lr'] = rate(n)", False),

@@ -199,14 +199,21 @@ class Source:
         for node in sorted((node for node in ast.walk(top) if isinstance(node, ast.stmt)),
                            key=lambda node: node.lineno):
             value = getattr(node, "value", None)
-            follows = value is not None and any(
-                each.id in reached and not self._is_turned_off(each, variables)
-                for each in _operands(value))
-            targets = getattr(node, "targets", [])
+            operands = list(_operands(value)) if value else []
+            follows = any(each.id in reached and not self._is_turned_off(each, variables)
+                          for each in operands)
+            # With first = run.step before the loop, first + i survives a restart.
+            follows = follows and not any(self.counts_from_step(each.id) for each in operands)
             if follows and self._is_rate(node, variables):
                 return True
-            names = {each.id for each in targets if isinstance(each, ast.Name)} - {name}
-            reached = reached | names if follows else reached - names
+            targets = getattr(node, "targets", [])
+            if isinstance(node, ast.For) and node is not top:
+                targets = [node.target]
+            if follows:
+                reached |= {each.id for each in targets if isinstance(each, ast.Name)}
+            else:       # a carried counter stays one, although a condition may reset it
+                reached -= {stored for each in targets for stored in _names(each, ast.Store)
+                            if stored != name or name == loop.counter}
         return False
 
     def loops_at(self, line: int) -> list[Loop]:

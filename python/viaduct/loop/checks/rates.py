@@ -6,6 +6,7 @@ import functools
 from collections.abc import Callable, Mapping, MutableMapping
 from typing import Any
 
+from ...errors import ViaductError
 from ..state.capture import State
 from .forgotten import Script
 from .unsaved import Saved, Search, attributes_of, has_state
@@ -52,10 +53,17 @@ class Rates:
 
     def name_schedules(self) -> None:
         """Where the first loop begins, which each start of the script reaches alike."""
-        found = self._unnamed().values()
-        parts = {id(part) for each in found for part in getattr(each, "_schedulers", ())}
-        for number, each in enumerate((each for each in found if id(each) not in parts), 1):
-            self._named.setdefault(ENTRY.format(number), each)
+        found = self._unnamed()
+        parts = {id(part) for each in found.values() for part in getattr(each, "_schedulers", ())}
+        for number, path in enumerate((path for path in found if id(found[path]) not in parts), 1):
+            self._named.setdefault(ENTRY.format(number), found[path])
+            try:
+                self._state.check_entry(ENTRY.format(number), path)
+            except ViaductError as why:
+                raise ViaductError(
+                    f"Viaduct must save the scheduler '{path}', or a restart would take it back to "
+                    "its first step. Leave out of its state_dict() what the training does not "
+                    f"change, such as settings or a logger. For now, it {why}") from None
 
     def loop_begins(self) -> None:
         """A restart repeats the loops around this one, so their counters are right."""

@@ -74,6 +74,10 @@ class State:
         self.frozen.watch(inventory.parameters)
         self._first = self._first or FirstValues(inventory, self.frozen)
 
+    def check_entry(self, key: str, path: str) -> None:
+        """Refuses one entry that cannot be saved. The message calls it `path`."""
+        Writer(self._inventory(), Origins()).write(self._named[key], path)
+
     def note_first_values(self, run_seed: int) -> None:
         """Where a loop of the script begins, also if a restart skips that loop."""
         assert self._first
