@@ -322,6 +322,10 @@ int doctor_check_spec(struct checkup *c, const struct job_spec *spec, const stru
         check_export(c, &r);
     if (r.starts)
         check_launchers(c, &r);
+    struct err unsent = ERR_INIT;
+    if (r.starts && worker_check_pack(spec, &unsent) == ERR_CONFLICT)
+        lacks(doctor_add(c, "git", !r.submits, "a site that joins"), unsent.text,
+              "make `git status` work in the project's folder");
     check_stores(c, &r);
     check_keys(c, &r);
     return 0;

@@ -78,6 +78,8 @@ int verb_validate(int argc, char **argv)
     if (rc == 0) {
         warn_of_missing_gpus(&job->spec);
         export_needs_warn(&job->spec);
+        if (worker_check_pack(&job->spec, &err) < 0)
+            fprintf(stderr, "viaduct validate: warning: %s\n", text_plain(err.text));
         if (job_check_keys(&job->spec, &err) < 0)
             fprintf(stderr, "viaduct validate: warning: %s\n", err.text);
         job_warn_of_secrets(job, "validate", a.override, a.override_count);

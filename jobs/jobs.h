@@ -530,6 +530,8 @@ struct worker_files {
     char *staying; /* the files that were chosen and must stay, as in worker_pack_names */
 };
 int worker_pack(const struct job_spec *spec, struct worker_files *out, struct err *err);
+/* Fails as worker_pack would, if a site joins. ERR_CONFLICT: git is needed, and does not answer. */
+int worker_check_pack(const struct job_spec *spec, struct err *err);
 void worker_files_free(struct worker_files *files);
 /* Writes the code into a folder; program (PATH_MAX): where the script lies there. */
 int worker_unpack(const void *image, size_t size, const char *folder, char *program,

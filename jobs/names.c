@@ -3,7 +3,10 @@
 #include <ctype.h>
 #include <stdbool.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
+
+#include "jobs/loads.h"
 
 struct span {
     const char *at, *end;
@@ -14,6 +17,8 @@ struct scan {
     void *arg;
     unsigned ways;
     bool awaits_module;   /* the last word was -m */
+    bool awaits_output;   /* the last word was an option or a key such as --out */
+    bool is_mention;      /* in a string or a command that reads no file */
     bool is_inline;       /* in code that a string holds */
     bool has_own_file;    /* this line has named __file__ */
     bool is_elsewhere;    /* a path is being joined that leads out of the project */
@@ -70,30 +75,46 @@ static void tell(struct scan *s, enum name_kind kind, struct span name)
         return;
     memcpy(text, name.at, bytes_of(name));
     text[bytes_of(name)] = '\0';
-    s->visit(s->arg, kind, text);
+    s->visit(s->arg,
+             s->is_mention && kind != NAME_IMPORT && kind != NAME_STARTED ? NAME_MENTION : kind,
+             text);
 }
 
 /* ---- words ---- */
 static void take_word(struct scan *s, struct span word, bool has_star)
 {
-    tell(s, s->awaits_module ? NAME_STARTED : has_star ? NAME_PATTERN : NAME_WORD, word);
+    const bool is_output = s->awaits_output && has(word, ".");
+    tell(s,
+         s->awaits_module ? NAME_STARTED
+         : is_output      ? NAME_MENTION
+         : has_star       ? NAME_PATTERN
+                          : NAME_WORD,
+         word);
     s->awaits_module = equals(word, "-m") || equals(word, "--module");
     if (equals(word, "--config-path") || equals(word, "--config-dir") ||
         equals(word, "--config-name"))
         s->ways |= USES_HYDRA;
 }
 
-static void scan_words(struct scan *s, struct span t, bool has_comments)
+/* Follows a shell's commands only so far as to know those that read none of their words. */
+static void scan_words(struct scan *s, struct span t, bool is_file)
 {
     for (const char *start = t.at; t.at < t.end;) {
         const struct span word = take_run(&t, "./-");
         if (bytes_of(word)) {
             take_word(s, word, begins(t, "*"));
-        } else if (has_comments && *t.at == '#' &&
-                   (t.at == start || is_one_of(t.at[-1], " \t\n"))) {
+            s->awaits_output = (*word.at == '-' || begins(t, ":") || begins(t, "=")) &&
+                               !has(word, ".") && loads_is_output(word.at, bytes_of(word));
+            s->is_mention |= is_file && begins(t, " ") &&
+                             (equals(word, "echo") || equals(word, "printf") || equals(word, "rm"));
+        } else if (is_file && *t.at == '#' && (t.at == start || is_one_of(t.at[-1], " \t\n"))) {
             skip_line(&t);
-        } else if (is_one_of(*t.at++, "$%")) { /* $ROOT/a.py, %s/a.py */
-            take_run(&t, "");
+        } else {
+            const char sign = *t.at++;
+            s->awaits_output = sign == '>' || (s->awaits_output && sign != '\n');
+            s->is_mention &= !(is_file && is_one_of(sign, "\n;&|(`"));
+            if (is_one_of(sign, "$%")) /* $ROOT/a.py, %s/a.py */
+                take_run(&t, "");
         }
     }
 }
@@ -245,7 +266,10 @@ static void scan_quoted(struct scan *s, struct span *t)
 static void scan_python(struct scan *s, struct span t)
 {
     t.at += begins(t, "\xef\xbb\xbf") ? 3 : 0;
+    const char *start = t.at;
+    bool *is_read = loads_find(start, bytes_of(t));
     while (t.at < t.end) {
+        s->is_mention = !is_read[t.at - start], s->awaits_output = false;
         const struct span word = take_run(&t, "");
         if (bytes_of(word) && !equals(word, "from")) /* `from.a import b` is valid */
             take_run(&t, ".");
@@ -258,6 +282,8 @@ static void scan_python(struct scan *s, struct span t)
         else
             scan_sign(s, *t.at++);
     }
+    s->is_mention = false;
+    free(is_read);
 }
 
 unsigned names_scan(enum text_kind kind, const char *text, size_t size, name_visitor *visit,

@@ -17,6 +17,7 @@ enum name_kind {
     NAME_IMPORT,  /* dotted, and relative if it begins with a dot; its last part may be no module */
     NAME_STARTED, /* the module after -m */
     NAME_WORD,    /* perhaps a path, or the fixed part of a computed one */
+    NAME_MENTION, /* a word that the text does not seem to read */
     NAME_PATTERN, /* a word before a star */
     NAME_OWN_SUFFIX /* a suffix that follows __file__ in a line */
 };

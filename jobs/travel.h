@@ -15,10 +15,12 @@ enum reason {
     IS_INPUT,
     IS_USED,
     IS_TRACKED,
-    IS_IGNORED,
-    IS_DATA,
-    IS_PRIVATE,
+    IS_IGNORED, /* from here on, it stays */
+    IS_SECRET,
     IS_CREDENTIAL,
+    IS_OF_PACKAGE,
+    IS_MENTIONED,
+    IS_DATA,
     IS_LARGE
 };
 
@@ -28,6 +30,7 @@ struct item {
     enum reason reason;
     unsigned tried; /* of a name: in how many folders it was looked for */
     bool is_found;  /* of a module: below its own base */
+    bool is_imported;
 };
 
 /* A set that keeps its order. */
@@ -45,7 +48,6 @@ struct choice {
     struct items files;                       /* with those that stay */
     struct items tracked;                     /* the code and configuration that git tracks */
     struct items projects;                    /* the folders whose tracked files travel */
-    struct items arguments;                   /* the real paths of the files that arguments name */
     unsigned guesses[BASES];                  /* chosen files that are no import */
     struct git_ignore *git;
     struct err git_error; /* the first one */
@@ -76,11 +78,12 @@ void choice_close(struct choice *c);
 /* Whether the folder lies in none of Viaduct's and of installed packages. */
 bool choice_may_enter(const struct choice *c, enum base base, const char *folder);
 void choice_add_project(struct choice *c, enum base base, const char *folder);
-/* word: of an argument; it may be the path of a file. */
-void choice_note_argument(struct choice *c, const char *word);
-/* Returns whether the file exists. Git is not asked about an import or the file of an argument. */
+/* Returns whether the file exists. */
 bool choice_add(struct choice *c, enum base base, const char *name, bool is_imported);
+/* Lists a file as one that stays, unless it has been judged. */
+void choice_add_mentioned(struct choice *c, enum base base, const char *name);
 void choice_add_tracked(struct choice *c);
+void choice_keep_packages_whole(struct choice *c);
 
 /* ---- travel_inputs.c ---- */
 /* *wrong: the index of the entry of worker.inputs that an error is about. */

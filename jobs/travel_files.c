@@ -7,6 +7,7 @@
 #include <unistd.h>
 
 #include "jobs/git.h"
+#include "jobs/secrets.h"
 #include "jobs/travel.h"
 
 enum { ENTRIES_MAX = 200000 };
@@ -195,7 +196,6 @@ void choice_close(struct choice *c)
     items_free(&c->files);
     items_free(&c->tracked);
     items_free(&c->projects);
-    items_free(&c->arguments);
     git_ignore_close(c->git);
     free(c);
 }
@@ -283,36 +283,35 @@ static bool is_eligible(const struct choice *c, enum base base, const char *name
            (travel_is_code(name) || (!is_output && may_send_settings(c->spec)));
 }
 
-/* A job spec or a key file is no configuration of the program. */
-static bool is_private(const char *path)
+static bool holds_secret(const char *name, const char *path)
 {
-    static const char *const marks[] = {"viaduct:v1", "PRIVATEKEY-----"};
-    char *text = NULL;
-    size_t size = 0, kept = 0;
-    if (fs_read_file(&fs_real, path, CONFIGURATION_FILE_BYTES, (void **)&text, &size,
-                     &(struct err)ERR_INIT) < 0)
-        return true;
-    for (size_t i = 0; i < size; i++)
-        if (!strchr(" \t\"'", text[i]))
-            text[kept++] = text[i];
-    bool has_mark = false;
-    for (unsigned i = 0; i < ARRAY_LEN(marks); i++)
-        has_mark |= memmem(text, kept, marks[i], strlen(marks[i])) != NULL;
+    void *text = NULL;
+    size_t size = 0;
+    if (fs_read_file(&fs_real, path, WORKER_PACK_BYTES, &text, &size, &(struct err)ERR_INIT) < 0)
+        return false; /* it cannot be sent either */
+    const bool has_secret = secrets_in_text(text, travel_has_suffix(name, ".py"));
     free(text);
-    return has_mark;
+    return has_secret;
 }
 
-/* `token` alone is too common, as in added_tokens.json and next_token.yaml. */
-static bool is_credential(const char *name)
+/* Judges a link's target from the folder at which the two paths part. */
+static bool is_credential(const struct choice *c, enum base base, const char *name,
+                          const char *real)
 {
-    static const char *const marks[] = {
-        "secret",          "credential",      "password",   "api_key",    "api-key",
-        "apikey",          "hf_token",        "api_token",  "auth_token", "access_token",
-        "service_account", "service-account", "kaggle.json"};
-    for (unsigned i = 0; i < ARRAY_LEN(marks); i++)
-        if (strcasestr(name, marks[i]))
-            return true;
-    return strncmp(basename(name), "token.", strlen("token.")) == 0;
+    char path[PATH_MAX];
+    size_t shared = 0;
+    travel_path(c, base, name, path);
+    for (size_t i = 0; path[i] && path[i] == real[i]; i++)
+        shared = path[i] == '/' ? i : shared;
+    return secrets_in_name(name) || secrets_in_name(real + shared + 1);
+}
+
+/* The modules beside a Python script are a part of that script. */
+static bool is_part_of_script(const struct choice *c, const char *name, enum base base)
+{
+    char path[PATH_MAX];
+    return c->script && travel_has_suffix(c->script, ".py") && travel_has_suffix(name, ".py") &&
+           travel_below(travel_path(c, base, name, path), c->base[BASE_SCRIPT]);
 }
 
 /* A program that finds the index of a data set or of a cache takes the rest for granted. */
@@ -356,49 +355,76 @@ static bool is_ignored(struct choice *c, enum base base, const char *name, const
     return false;
 }
 
-static enum reason judge_content(const char *name, const char *real, const struct stat *st)
+static enum reason judge_content(const struct choice *c, enum base base, const char *name,
+                                 const char *real, const struct stat *st)
 {
-    if (travel_is_code(name))
+    if (is_part_of_script(c, name, base))
         return IS_USED;
-    if (is_credential(name) || is_credential(basename(real)))
+    if (is_credential(c, base, name, real))
         return IS_CREDENTIAL;
-    return st->st_size > CONFIGURATION_FILE_BYTES ? IS_LARGE
-           : is_private(real)                     ? IS_PRIVATE
-                                                  : IS_USED;
+    return !travel_is_code(name) && st->st_size > CONFIGURATION_FILE_BYTES ? IS_LARGE
+           : holds_secret(name, real)                                      ? IS_SECRET
+                                                                           : IS_USED;
 }
 
-void choice_note_argument(struct choice *c, const char *word)
+static bool is_file(const struct choice *c, enum base base, const char *name, struct stat *st,
+                    char real[PATH_MAX])
 {
-    char real[PATH_MAX];
-    resolve(real, c->base[BASE_WORK], word);
-    if (*real)
-        items_add(&c->arguments, 0, real);
+    char path[PATH_MAX];
+    return stat(travel_path(c, base, name, path), st) == 0 && S_ISREG(st->st_mode) &&
+           access(path, R_OK) == 0 && realpath(path, real);
 }
 
 bool choice_add(struct choice *c, enum base base, const char *name, bool is_imported)
 {
-    char path[PATH_MAX], real[PATH_MAX];
+    char real[PATH_MAX];
     struct stat st;
     struct item *e = items_find(&c->files, base, name);
-    if (e && !(e->reason >= IS_IGNORED && is_imported))
+    if (e && !(e->reason >= IS_IGNORED && is_imported && !e->is_imported))
         return true;
-    if (stat(travel_path(c, base, name, path), &st) < 0 || !S_ISREG(st.st_mode) ||
-        access(path, R_OK) < 0 || !realpath(path, real))
+    if (!is_file(c, base, name, &st, real))
         return false;
     if (!is_eligible(c, base, name, real) || !(e = items_add(&c->files, base, name)))
         return true;
-    e->reason = judge_content(name, real, &st);
-    if (e->reason == IS_USED && !is_imported && c->guesses[base]++ >= PACK_FILES_MAX)
+    e->reason = judge_content(c, base, name, real, &st), e->is_imported = is_imported;
+    if (e->reason != IS_USED || (is_imported && is_part_of_script(c, name, base)))
+        return true;
+    if (!is_imported && c->guesses[base]++ >= PACK_FILES_MAX)
         e->reason = IS_LARGE;
-    const bool is_guess = !is_imported && !items_find(&c->arguments, 0, real);
-    if (e->reason == IS_USED && is_guess && is_ignored(c, base, name, real))
+    else if (is_ignored(c, base, name, real))
         e->reason = IS_IGNORED;
-    if (e->reason == IS_USED && is_guess && is_credential(name) &&
-        !items_find(&c->tracked, base, name)) /* code, such as secrets.py */
+    else if (secrets_in_name(name) && !items_find(&c->tracked, base, name)) /* secrets.py */
         e->reason = IS_CREDENTIAL;
-    if (e->reason == IS_USED && travel_has_suffix(name, ".json") && is_part_of_data(c, base, name))
+    else if (travel_has_suffix(name, ".json") && is_part_of_data(c, base, name))
         e->reason = IS_DATA;
     return true;
+}
+
+void choice_add_mentioned(struct choice *c, enum base base, const char *name)
+{
+    char real[PATH_MAX];
+    struct stat st;
+    struct item *e = NULL;
+    if (!items_find(&c->files, base, name) && is_file(c, base, name, &st, real) &&
+        is_eligible(c, base, name, real) && (e = items_add(&c->files, base, name)))
+        e->reason = IS_MENTIONED;
+}
+
+/* A part of a package would hide the whole one that a site has installed. */
+void choice_keep_packages_whole(struct choice *c)
+{
+    for (unsigned i = 0; i < c->files.count; i++) {
+        const struct item *held = c->files.item[i];
+        const size_t n = strcspn(held->name, "/");
+        if (!held->is_imported || held->reason < IS_IGNORED || held->reason > IS_CREDENTIAL)
+            continue;
+        for (unsigned k = 0; k < c->files.count && held->name[n]; k++) {
+            struct item *e = c->files.item[k];
+            if ((e->reason == IS_USED || e->reason == IS_TRACKED) && e->base == held->base &&
+                travel_has_suffix(e->name, ".py") && strncmp(e->name, held->name, n + 1) == 0)
+                e->reason = IS_OF_PACKAGE;
+        }
+    }
 }
 
 /* Git tracks a link, but not its target. */
@@ -409,7 +435,7 @@ static enum reason judge_tracked(const struct choice *c, const struct item *t)
     if (lstat(travel_path(c, t->base, t->name, path), &st) < 0 || !S_ISREG(st.st_mode) ||
         access(path, R_OK) < 0 || !realpath(path, real) || !is_eligible(c, t->base, t->name, real))
         return NO_REASON;
-    return judge_content(t->name, real, &st);
+    return judge_content(c, t->base, t->name, real, &st);
 }
 
 /* In a subfolder, the small files beside a large one are samples too. */
@@ -429,7 +455,9 @@ void choice_add_tracked(struct choice *c)
         const struct item *t = c->tracked.item[i];
         struct item *e = items_find(&c->files, t->base, t->name);
         folder_of(t->name, folder);
-        if (t->reason == IS_USED && (!e || e->reason == IS_DATA || e->reason == IS_CREDENTIAL) &&
+        if (t->reason == IS_USED &&
+            (!e || e->reason == IS_DATA || e->reason == IS_CREDENTIAL ||
+             e->reason == IS_MENTIONED) &&
             (travel_is_code(t->name) || !items_find(&of_samples, t->base, folder)) &&
             (e = items_add(&c->files, t->base, t->name)))
             e->reason = IS_TRACKED;

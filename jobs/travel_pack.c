@@ -172,11 +172,14 @@ static void put_others(struct packing *p)
 
 static char *list_staying(const struct choice *c)
 {
-    static const char *const why[] = {[IS_IGNORED] = "git ignores it",
-                                      [IS_DATA] = "it lies among data",
-                                      [IS_PRIVATE] = "it is a job spec or holds a private key",
-                                      [IS_CREDENTIAL] = "its name is that of a credential",
-                                      [IS_LARGE] = "it exceeds a limit"};
+    static const char *const why[] = {
+        [IS_IGNORED] = "git ignores it",
+        [IS_DATA] = "it lies among data",
+        [IS_SECRET] = "it seems to hold a secret, or is a job spec",
+        [IS_OF_PACKAGE] = "another module of its package stays",
+        [IS_MENTIONED] = "the program names it, but does not seem to read it",
+        [IS_CREDENTIAL] = "its name is that of a credential",
+        [IS_LARGE] = "it exceeds a limit"};
     char *text = NULL, path[PATH_MAX];
     size_t size = 0;
     struct items told = {0};
@@ -200,18 +203,24 @@ static char *list_staying(const struct choice *c)
     return text;
 }
 
+static const char *joined_site(const struct job_spec *spec)
+{
+    for (uint32_t i = 0; i < spec->site_count; i++)
+        if (spec->sites[i].via == VIA_JOIN)
+            return spec->sites[i].name;
+    return NULL;
+}
+
 /* With a shorter list, a joined site would set aside files that it has received before. */
 static int tell_git_error(const struct choice *c, struct err *err)
 {
-    for (uint32_t i = 0; i < c->spec->site_count; i++)
-        if (c->spec->sites[i].via == VIA_JOIN)
-            return err_set(
-                err, ERR_CONFLICT,
-                "only git can say which of the project's files site %s may get, but %.500s",
-                c->spec->sites[i].name, c->git_error.text);
+    if (joined_site(c->spec))
+        return err_set(err, ERR_CONFLICT,
+                       "only git can say which of the project's files site %s may get, but %.500s",
+                       joined_site(c->spec), c->git_error.text);
     fprintf(stderr,
             "warning: %s. Until then, the run's versions keep no file that git might ignore, apart "
-            "from the script, its imports, the files in its arguments and worker.inputs\n",
+            "from the script, the modules beside it and worker.inputs\n",
             c->git_error.text);
     return 0;
 }
@@ -230,6 +239,7 @@ static int choose(struct choice *c, struct err *err)
     }
     choice_add_used(c);
     choice_add_tracked(c);
+    choice_keep_packages_whole(c);
     items_sort(&c->files, script != NULL); /* a site starts the first file */
     return c->git_error.code ? tell_git_error(c, err) : 0;
 }
@@ -259,6 +269,16 @@ int worker_pack(const struct job_spec *spec, struct worker_files *out, struct er
     if (rc < 0)
         worker_files_free(out);
     return rc;
+}
+
+int worker_check_pack(const struct job_spec *spec, struct err *err)
+{
+    struct worker_files files;
+    if (!spec->worker.program || !joined_site(spec))
+        return 0;
+    TRY(worker_pack(spec, &files, err));
+    worker_files_free(&files);
+    return 0;
 }
 
 void worker_files_free(struct worker_files *files)

@@ -30,8 +30,8 @@ struct search {
     struct items roots;        /* of imports */
     struct items imports;      /* absolute ones, under the base of the file that has them */
     struct items guesses;      /* words like `package.module.Class` */
-    bool is_in_arguments;
-    const struct item *in; /* the file that is being scanned, or NULL */
+    struct items mentions;     /* like `paths`, but the program does not seem to read them */
+    const struct item *in;     /* the file that is being scanned, or NULL */
 };
 
 static mode_t mode_of(const struct search *s, enum base base, const char *name)
@@ -238,13 +238,13 @@ static const char *relative_part(struct search *s, const char *word)
     return below ? below : "";
 }
 
-static void note_word(struct search *s, const char *given)
+static void note_word(struct search *s, const char *given, bool is_read)
 {
     const char *word = relative_part(s, given), *dot = strrchr(word, '.');
     const bool has_suffix = travel_is_code(word) || configuration_has_suffix(word);
     if (has_suffix && dot != word && dot[-1] != '/')
-        items_add(&s->paths, 0, word);
-    else
+        items_add(is_read ? &s->paths : &s->mentions, 0, word);
+    else if (is_read)
         note_parts(s, word);
     if (has_suffix || strpbrk(word, "/- "))
         return;
@@ -281,12 +281,10 @@ static void on_name(void *arg, enum name_kind kind, const char *name)
         note_module(s, &s->imports, name, kind == NAME_STARTED);
     if (kind == NAME_PATTERN && travel_join(folder, "", name) >= 0)
         items_add(&s->patterns, 0, folder);
-    if (s->is_in_arguments && (travel_is_code(name) || configuration_has_suffix(name)))
-        choice_note_argument(s->choice, name);
     if (kind == NAME_OWN_SUFFIX)
         add_namesake(s, name);
     else if (kind != NAME_IMPORT)
-        note_word(s, name);
+        note_word(s, name, kind != NAME_MENTION);
 }
 
 static void scan_arguments(struct search *s, const char *const *words, uint32_t count,
@@ -299,9 +297,7 @@ static void scan_arguments(struct search *s, const char *const *words, uint32_t 
     for (uint32_t i = 0; i < count; i++)
         fprintf(f, "%s%c", words[i] + (are_variables ? strcspn(words[i], "=") : 0), '\0');
     CHECK(fclose(f) == 0);
-    s->is_in_arguments = !are_variables;
     s->ways |= names_scan(TEXT_ARGUMENTS, text, size, on_name, s);
-    s->is_in_arguments = false;
     free(text);
 }
 
@@ -360,26 +356,21 @@ static void add_named(struct search *s, enum base base, const char *name)
         choice_add_project(s->choice, base, folder);
 }
 
-static void find_paths(struct search *s)
+static void find_paths(struct search *s, const struct items *paths)
 {
     char name[PACK_NAME_BYTES];
-    for (unsigned i = 0; i < s->paths.count; i++)
-        for (struct item *e = s->paths.item[i]; e->tried < s->folders.count; e->tried++) {
+    for (unsigned i = 0; i < paths->count; i++)
+        for (struct item *e = paths->item[i]; e->tried < s->folders.count; e->tried++) {
             const struct item *folder = s->folders.item[e->tried];
             const int above =
                 may_hold(s, folder, e->name) ? travel_join(name, folder->name, e->name) : -1;
-            if (above == 0)
-                add_named(s, folder->base, name);
-            else if (above == 1 && folder->base == BASE_SCRIPT)
-                add_named(s, BASE_ABOVE, name);
+            if (above != 0 && (above != 1 || folder->base != BASE_SCRIPT))
+                continue;
+            if (paths == &s->mentions)
+                choice_add_mentioned(s->choice, above ? BASE_ABOVE : folder->base, name);
+            else
+                add_named(s, above ? BASE_ABOVE : folder->base, name);
         }
-}
-
-/* Whether all settings in that folder are in use. */
-static bool is_whole(const struct search *s, const char *folder)
-{
-    return travel_is_in_settings(folder) &&
-           (s->ways & USES_HYDRA || items_find(&s->patterns, 0, folder));
 }
 
 /* Whether the program can make the file's name from its words. */
@@ -393,7 +384,9 @@ static bool is_computed(const struct search *s, const struct item *folder, const
     snprintf(stem, sizeof stem, "%.*s", (int)(suffix - file), file);
     const bool is_named = is_word(s, stem), is_yaml = strncmp(suffix, ".y", 2) == 0;
     if (travel_is_in_settings(folder->name) &&
-        (is_named || (is_whole(s, folder->name) && (is_yaml || is_word(s, suffix)))))
+        (items_find(&s->patterns, 0, folder->name)
+             ? is_yaml || is_word(s, suffix)
+             : is_named && (is_word(s, suffix) || items_find(&s->given, 0, stem))))
         return true;
     if (is_module)
         return !is_beside_script(s, folder->base, folder->name) &&
@@ -430,12 +423,14 @@ static void search_folder(struct search *s, const struct item *folder)
             items_add(&listed, 0, e->d_name);
     closedir(d);
     items_sort(&listed, 0);
+    /* A site's own arguments may choose any option of a group. */
+    if (s->ways & USES_HYDRA && configuration_is_folder(basename(folder->name)))
+        choice_add_project(s->choice, folder->base, folder->name);
     for (unsigned i = 0; i < listed.count && listed.count < limit; i++) {
         const char *entry = listed.item[i]->name;
         if (travel_join(name, folder->name, entry) != 0)
             continue;
-        const bool is_wanted = is_word(s, entry) || folder->reason == IS_USED ||
-                               (s->ways & USES_HYDRA && is_whole(s, folder->name));
+        const bool is_wanted = is_word(s, entry) || folder->reason == IS_USED;
         if (is_computed(s, folder, entry)) {
             choice_add(s->choice, folder->base, name, false);
         } else if (is_wanted && may_descend(s, folder, name)) {
@@ -510,6 +505,14 @@ static bool may_be_on_path(const struct search *s, const struct item *folder)
             is_word(s, basename(folder->name)));
 }
 
+/* The user may bring a file that stays to the site, where it needs the files that it names. */
+static bool is_followed(const struct item *e)
+{
+    if (e->reason == IS_INPUT)
+        return travel_is_code(e->name) || configuration_has_suffix(e->name);
+    return e->reason == IS_USED || e->reason == IS_SECRET || e->reason == IS_IGNORED;
+}
+
 static unsigned progress(const struct search *s)
 {
     return s->scanned[BASE_SCRIPT] + s->scanned[BASE_ABOVE] + s->scanned[BASE_WORK] +
@@ -524,8 +527,7 @@ void choice_add_used(struct choice *c)
         before = progress(&s);
         for (unsigned i = 0; i < c->files.count; i++) {
             struct item *e = c->files.item[i];
-            if (e->tried || s.scanned[e->base] == SCANNED_MAX ||
-                (e->reason != IS_USED && (e->reason != IS_INPUT || !travel_is_code(e->name))))
+            if (e->tried || s.scanned[e->base] == SCANNED_MAX || !is_followed(e))
                 continue;
             e->tried = 1, s.scanned[e->base]++;
             scan_file(&s, e);
@@ -536,12 +538,14 @@ void choice_add_used(struct choice *c)
             if (s.ways & EXTENDS_PATH && s.roots.count < ROOTS_MAX && may_be_on_path(&s, folder))
                 add_root(&s, folder->base, folder->name, true);
         }
-        find_paths(&s);
+        find_paths(&s, &s.paths);
         find_modules(&s, &s.imports, IMPORTED);
         find_modules(&s, &s.guesses, GUESSED);
     }
-    struct items *const sets[] = {&s.words,   &s.patterns, &s.paths,  &s.folders, &s.roots,
-                                  &s.imports, &s.guesses,  &s.listed, &s.tops,    &s.given};
+    find_paths(&s, &s.mentions);
+    struct items *const sets[] = {&s.mentions, &s.words, &s.patterns, &s.paths,
+                                  &s.folders,  &s.roots, &s.imports,  &s.guesses,
+                                  &s.listed,   &s.tops,  &s.given};
     for (unsigned i = 0; i < ARRAY_LEN(sets); i++)
         items_free(sets[i]);
 }

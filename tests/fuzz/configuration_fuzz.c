@@ -4,6 +4,7 @@
 #include <string.h>
 
 #include "jobs/names.h"
+#include "jobs/secrets.h"
 #include "jobs/travel.h"
 
 static void check_name(void *arg, enum name_kind kind, const char *name)
@@ -22,6 +23,11 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     struct writer w = writer_over(image, sizeof image);
     for (enum text_kind kind = TEXT_PYTHON; kind <= TEXT_ARGUMENTS && size; kind++)
         names_scan(kind, (const char *)data, size, check_name, NULL);
+    char *text = strndup(size ? (const char *)data : "", size);
+    CHECK(text != NULL);
+    secrets_in_text(text, size % 2);
+    secrets_in_name(text);
+    free(text);
     put_str(&w, CONFIGURATION_MARK);
     put_bytes(&w, data, size);
     configuration_is_sound(data, size);

@@ -56,10 +56,28 @@ PROGRAMS = {
         'join(home, ".docker", "x", "patients.json"); Path.home() / "warehouse.yaml"\n'
         'open("~/patients.json"); join(os.environ["HOME"], "patients.json"); Path("configs")\n'
         'os.environ.get("database"); table["warehouse"]; name.endswith(".yaml")', [], {}),
+    "strings that nothing reads": (
+        'SKIP = ["patients.json", "keys.py"]\nif name == "warehouse.yaml": print("keys.py")\n'
+        'json.dump(rows, open("patients.json", "w")); Path("warehouse.yaml").write_text(text)\n'
+        'target = "data/records.json"\nwith open(target, mode="a") as f: save(x, "keys.py")\n'
+        'cfg = load(open(f"configs/{size}.yaml"))["database"]; run(cfg["database"])\n'
+        'import_module(args.model); os.remove("patients.json"); table["keys"] = "keys"',
+        ["small", "--out", "patients.json", "save=warehouse.yaml"], {"configs/small.yaml": ""}),
+    "strings that reach a read": (
+        'ROOT = HERE / "sets"\nNAME: str = "a.json"\npath = f"{ROOT}/{NAME}"\n'
+        'def labels(file="b.json"):\n  with open(file) as f: print(open(path).read())\n'
+        'labels("c.json"); parser.add_argument("--word-list", default="d.json")\n'
+        'class Rows:\n  def __init__(self, at): self.at = at\n  def all(self): self.at.open()\n'
+        'Rows("e.json"); np.load(args.word_list); Arguments(deepspeed="f.json")\n'
+        'def place(): return "g.ini"\nfor each in ["h.json", place()]: Path(each).read_text()\n'
+        'command = [sys.executable]; command.append("i.py"); subprocess.check_output(command)\n'
+        'print((HERE / "j.toml").resolve().read_text(), "patients.json")', [],
+        dict.fromkeys(["sets/a.json", "b.json", "c.json", "d.json", "e.json", "f.json", "g.ini",
+                       "h.json", "i.py", "j.toml"], "")),
     "after such words": ('p = Path.home()\nopen("a.json"); load(getenv("B", "b.json"))', [],
                          {"a.json": "", "b.json": ""}),
-    "namesake": ('Path(__file__).with_suffix(".yaml")\nimport pkg.a', [],
-                 {"train.yaml": "", "pkg/a.py": "__file__.replace('.py', '.json')",
+    "namesake": ('Path(__file__).with_suffix(".yaml").open()\nimport pkg.a', [],
+                 {"train.yaml": "", "pkg/a.py": "open(__file__.replace('.py', '.json'))",
                   "pkg/a.json": ""}),
     "stem in an argument": ("open(name + '.toml')", ["--name=a"], {"a.toml": ""}),
     "imports": ("import a as b, pkg.c\ndef late():\n\tfrom pkg import (d,  # keys\n e as keys)\n"
@@ -82,10 +100,12 @@ PROGRAMS = {
                       {"configs/small.json": "", "tasks/a.yaml": ""}),
     "pattern": ("glob('conf/*.json')", [], {"conf/a.json": ""}),
     "settings name more": ("", ["--config=./x/a.yaml"],
-                           {"x/a.yaml": "base: ../b.yaml\nclass: pkg.net.Net  # warehouse.yaml",
+                           {"x/a.yaml": "base: ../b.yaml\nclass: pkg.net.Net  # warehouse.yaml\n"
+                                        "output: patients.json",
                             "b.yaml": "", "pkg/net.py": "class Net: pass"}),
-    "hydra": ("import hydra\n@hydra.main(config_path='conf')", [],
-              {"conf/config.yaml": "", "conf/model/a.yaml": "_target_: pkg.a.build",
+    "hydra": ("import hydra\n@hydra.main(config_path='configs', config_name='config')", [],
+              {"configs/config.yaml": "defaults:\n- model: a",
+               "configs/model/a.yaml": "_target_: pkg.a.build",
                "pkg/a.py": "def build(): pass"}),
     "hydra beside the script": ("import hydra\n@hydra.main('.', 'main')", ["db=b"],
                                 {"main.yaml": "defaults:\n- model: a", "model/a.yaml": "",
@@ -107,7 +127,8 @@ def test_a_command_gets_its_modules(project, keys):
     used = {"lib/pkg/__init__.py": "", "lib/pkg/__main__.py": "from pkg.a import b",
             "lib/pkg/a.py": "open('a.json')", "lib/pkg/a.json": ""}
     write(project, {**UNUSED, **used, "lib/pkg/unused.py": "",
-                    "run.sh": '#!/bin/sh\n# keys.py\nPYTHONPATH="$PWD/lib" python3 -m pkg'})
+                    "run.sh": '#!/bin/sh\n# keys.py\necho "keys.py"; rm -f warehouse.yaml\n'
+                              'PYTHONPATH="$PWD/lib" python3 -m pkg > patients.json'})
     (project / "run.sh").chmod(0o700)
     assert [name for name in sent(project, worker=keys) if name != "run.sh"] == sorted(used)
     track(project, "lib/pkg/unused.py")
@@ -138,7 +159,7 @@ def test_tracked_code_and_configuration_travel(project):
 
 
 @pytest.mark.parametrize("has_repository", [False, True])
-def test_an_ignored_file_travels_only_as_an_import_an_argument_or_an_input(project, has_repository):
+def test_an_ignored_file_travels_only_as_an_import_or_an_input(project, has_repository):
     write(project, {"train.py": "import made\nopen('a.yaml'); open('mine.yaml'); open('link.yaml')",
                     ".gitignore": "m*\na*\n!a.yaml", "a.yaml": "", "made.py": "", "mine.yaml": ""})
     (project / "link.yaml").symlink_to("mine.yaml")
@@ -147,8 +168,7 @@ def test_an_ignored_file_travels_only_as_an_import_an_argument_or_an_input(proje
     assert sent(project) == ["a.yaml", "made.py"]
     assert "mine.yaml (git ignores it)" in plan(project)
     assert "mine.yaml" in sent(project, worker=worker(inputs=["mine.yaml"]))
-    assert "mine.yaml" in sent(project, worker=worker("--config=./mine.yaml"))
-    assert "mine.yaml" not in sent(project, worker=worker("other/mine.yaml", "not-mine.yaml"))
+    assert "mine.yaml" not in sent(project, worker=worker("--config=./mine.yaml"))
 
 
 @pytest.mark.parametrize("has_repository", [False, True])
@@ -176,21 +196,67 @@ def test_a_run_with_a_joined_site_needs_an_answer_of_git(project, mode):
         assert done.returncode == 6 and "run `git status` there" in done.stderr, done.stderr
 
 
-def test_without_git_only_a_guess_is_refused(project, monkeypatch):
-    write(project, {".gitignore": "", "a.yaml": ""})
+def test_without_git_only_the_script_and_its_modules_travel(project, monkeypatch):
+    write(project, {".gitignore": "", "a.yaml": "", "a.py": "", "train.py": "import a"})
     (project / "python3").symlink_to(sys.executable)
     monkeypatch.setenv("PATH", str(project))
-    assert sent(project, worker=worker("--config", "a.yaml")) == ["a.yaml"]
-    write(project, {"train.py": "open('a.yaml')"})
-    assert "git is not on the PATH; install it" in plan(project)
+    for lacks_git in False, True:
+        keys = worker(*["a.yaml"] * lacks_git)
+        assert ("git is not on the PATH; install it" in plan(project, worker=keys)) == lacks_git
+        for verb in "validate", "doctor":
+            said = subprocess.run([harness.PROGRAM, verb, "job.yaml"], cwd=project, text=True,
+                                  env={**harness.environment(), "PATH": str(project)},
+                                  capture_output=True, check=False)
+            assert ("only git can say" in said.stdout + said.stderr) == lacks_git, said
+        if not lacks_git:
+            assert sent(project) == ["a.py"]
+            (project / "train.py").write_text("")
+
+
+def test_a_file_with_a_secret_travels_only_as_an_input(project):
+    held = {"a.yaml": "base: plain.yaml\ndb:\n  password: x1", "b.json": '{"apiKey":\n"x1"}',
+            "c.toml": 'url = "postgres://me:x1@db/rows"', "d.sh": "export HF_TOKEN=x1",
+            "e.ini": "token = " + "x" * 20}
+    plain = {"plain.yaml": "password: ${oc.env:A}\napi_key: null\ntoken: word\nsecret: ''\n"
+                           "urls: [http://db:80/a@b, 'postgres://me:${A}@db']",
+             "words.json": '{"secret": 3595}', "f.sh": "export HF_TOKEN=$1"}
+    write(project, {**held, **plain, "train.py": "open('b.json'); open('words.json')"})
+    track(project, "c.toml", "d.sh", "e.ini", "f.sh")
+    assert sent(project, worker=worker("--config=a.yaml")) == sorted(plain)
+    assert "b.json (it seems to hold a secret" in plan(project)
+    assert sent(project, worker=worker(inputs=list(held))) == sorted({**held, **plain})
+
+
+@pytest.mark.parametrize("text, ignored", [("API_KEY = 'x1'", ""), ("KEY = 'x1'", "own.py")])
+def test_a_private_module_keeps_its_package_at_home(project, text, ignored):
+    files = {"pkg/__init__.py": "", "pkg/train.py": "from . import own", "pkg/own.py": text}
+    write(project, {**files, ".gitignore": ignored})
+    keys = worker("-m", "pkg.train", program="python3")
+    assert sent(project, worker=keys) == []
+    assert "pkg/train.py (another module of its package stays)" in plan(project, worker=keys)
+    assert sent(project, worker={**keys, "inputs": ["pkg/own.py"]}) == sorted(files)
+
+
+def test_a_mere_word_sends_only_a_tracked_file(project):
+    write(project, {"train.py": "import hydra\n@hydra.main('../conf')\nRows('a.json')",
+                    "a.json": ""})
+    assert "a.json (the program names it, but does not seem to read it)" in plan(project)
+    write(project, {"src/train.py": (project / "train.py").read_text(), "conf/db/a.yaml": "",
+                    "conf/db/mine.yaml": ""})
+    track(project, "a.json", "conf/db/a.yaml")
+    assert sent(project) == ["a.json", "conf/db/a.yaml"]
+    assert sent(project, worker=worker(program="src/train.py")) == ["conf/db/a.yaml"]
 
 
 def test_a_credential_travels_only_as_an_input(project):
-    names = ["kaggle.json", "secrets.yaml", "hf_token.json", "link.yaml", "credentials.py"]
+    names = ["kaggle.json", "secrets.yaml", "hf_token.json", "link.yaml", "credentials.py",
+             "token.json", "cluster.yaml"]
     write(project, {**dict.fromkeys(names, ""), "added_tokens.json": "",
-                    "train.py": f"ignore = {names}\nopen('added_tokens.json')"})
-    (project / "link.yaml").unlink()
-    (project / "link.yaml").symlink_to("secrets.yaml")
+                    "train.py": f"load({names})\nopen('added_tokens.json')"})
+    write(project, ["../.kube/config"])
+    for link, target in ("link.yaml", "secrets.yaml"), ("cluster.yaml", "../.kube/config"):
+        (project / link).unlink()
+        (project / link).symlink_to(target)
     assert sent(project) == ["added_tokens.json"]
     assert all(f"{name} (its name is that of a credential)" in plan(project) for name in names)
     assert "kaggle.json" in sent(project, worker=worker(inputs=["kaggle.json"]))

@@ -243,7 +243,7 @@ def test_a_file_that_was_sent_stays_whatever_lies_beside_it(workspace):
     world = Steered(workspace, ranks=(1,))
     (settings := world.code / "settings").mkdir()
     (settings / "a.yaml").write_text("rate: 1")
-    (world.code / "train.py").write_text(PROGRAM + "'settings/a.yaml'")
+    (world.code / "train.py").write_text(PROGRAM + "def rate(): open('settings/a.yaml')")
     run, a = world.start(), world.join("a")
     world.saved()
     (settings / "notes.txt").write_text("this makes the folder look like data")

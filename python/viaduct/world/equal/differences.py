@@ -15,6 +15,7 @@ ARGUMENTS, LENGTHS = "arguments_differ", "data_differ"
 NOTHING, WATCH, LATER = "", "watch", "later"
 BEFORE_START = 1    # as the time of a write
 SHOWN_MAX = 3
+_SEND = "name it in worker.inputs, which sends a small file even if it holds a secret"
 _REMEDY = "If that is on purpose, add `local: [{}]` below `worker` in the spec"
 
 
@@ -148,8 +149,8 @@ def in_vain(site: str, path: str, owner: str) -> str:
 
 
 def of_missing(site: str, path: str, owner: str) -> str:
-    return (f"{in_vain(site, path, owner)} read. The sites share no disk, so put it at each site. "
-            + _REMEDY.format(_word(path)))
+    return (f"{in_vain(site, path, owner)} read. The sites share no disk, so put it at each site, "
+            f"or {_SEND}. " + _REMEDY.format(_word(path)))
 
 
 def of_arguments(sites: Sequence[str], options: Sequence[str]) -> str:
@@ -168,4 +169,5 @@ def likely_cause(misses: Sequence[Sequence[str]], output: str) -> str:
     """For a program that has failed. misses: the arguments of in_vain(), the newest first."""
     named = sorted(misses, key=lambda each: os.path.basename(each[1]) not in output)
     text = "; ".join(in_vain(*each) for each in named[:2])
-    return text and f"Likely cause: {text}. Outside checkpoint.folder, the sites share no disk"
+    return text and (f"Likely cause: {text}. Outside checkpoint.folder, the sites share no disk. "
+                     f"Put the file at each site, or {_SEND}")
