@@ -264,7 +264,11 @@ static bool is_local(const struct choice *c, enum base base, const char *real)
 {
     char local[PATH_MAX];
     for (uint32_t i = 0; i < c->spec->worker.local_count; i++) {
-        resolve(local, c->base[BASE_WORK], c->spec->worker.local[i]);
+        const char *given = c->spec->worker.local[i], *home = getenv("HOME");
+        if (home && strncmp(given, "~/", 2) == 0) /* as the comparison of the sites reads it */
+            resolve(local, home, given + 2);
+        else
+            resolve(local, c->base[BASE_WORK], given);
         if (travel_below(real, local) && !travel_below(c->base[base], local))
             return true;
     }

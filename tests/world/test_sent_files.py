@@ -282,6 +282,12 @@ def test_nothing_travels_beside_restricted_data(project, keys, wanted):
     assert sent(project, parallel="script", data={"sources": sources}) == wanted
 
 
+def test_worker_local_may_begin_in_the_home_folder(project, monkeypatch):
+    monkeypatch.setenv("HOME", str(project.parent))
+    write(project, {"train.py": "open('a.yaml'), open('b.yaml')", "a.yaml": "", "b.yaml": ""})
+    assert sent(project, worker=worker(local=[f"~/{project.name}/a.yaml"])) == ["b.yaml"]
+
+
 def test_inputs_travel_with_their_imports(project):
     used = {"a.py": "", "more/b.py": "import a", "more/c/d.bin": "", "words.txt": "x" * (2 << 20)}
     write(project, {**UNUSED, **used, "more/.hidden": "", "more/__pycache__/b.pyc": ""})
@@ -292,6 +298,7 @@ def test_inputs_travel_with_their_imports(project):
     ("typo.txt", "No such file"), ("a/../../outside", "leaves the working folder"),
     ("/etc", "is absolute"), ("linked", "linked/out is a link that leaves"), (".env", "is hidden"),
     ("large", "with large/1, the inputs exceed the limit of 4 MiB"), ("out", "checkpoint.folder"),
+    ("", "the path is empty"), ("*.py", "No such file"),
     ("pipe", "neither a file nor a folder")])
 def test_validate_refuses_a_wrong_input(project, path, text):
     write(project, ["../outside", ".env", "linked/a", "out/a"])
