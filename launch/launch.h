@@ -108,7 +108,7 @@ struct worker_command {
     const char **argv, **env;
     const char *folder;
     struct launch_variables tell; /* the caller adds which process of which run it is */
-    char *text[8];                /* which the members above point to */
+    char *text[9];                /* which the members above point to */
     /* of a script with its own loop: the end of `env`, and its texts; else NULL */
     const char **torchrun;
     char *torchrun_text;
@@ -116,6 +116,8 @@ struct worker_command {
 struct job_spec;
 /* Returns the settings of the spec as Python gets them, in JSON; malloc. */
 char *launch_settings(const struct job_spec *spec);
+/* Whether the sites of an own loop compare the files that their ranks read. */
+bool launch_compares_reads(const struct job_spec *spec);
 
 /* ERR_NOT_FOUND: there is no python3. The command points into `w`. A script with its own loop is
  * the only rank of its site, until worker_command_place. */

@@ -13,7 +13,7 @@
 #include "launch/variables.h"
 
 /* texts of a command */
-enum { LIBRARY, PARALLEL, LOCAL_STEPS, LOOP, SHRINK, PYTHONPATH, THREADS, HASH_SEED };
+enum { LIBRARY, PARALLEL, LOCAL_STEPS, LOOP, SHRINK, PYTHONPATH, PRELOAD, THREADS, HASH_SEED };
 
 static char *text_of(const char *fmt, ...) __attribute__((format(printf, 1, 2)));
 static char *text_of(const char *fmt, ...)
@@ -38,6 +38,21 @@ static char *find_beside(const char *folder, const char *const *places, const ch
         free(found);
     }
     return NULL;
+}
+
+/* A shell script could first run a program whose writes nobody records. */
+static void add_preload(const char *own, const struct job_worker *w, struct worker_command *c)
+{
+    static const char *const places[] = {"build/release/plugins/viaduct-preload.so",
+                                         "../lib/viaduct/viaduct-preload.so", NULL};
+    if (!w->own_loop || !launch_compares_reads(w->own_loop) || !job_worker_is_python(w))
+        return;
+    char *library = find_beside(own, places, "");
+    const char *others = job_worker_variable(w, "LD_PRELOAD");
+    if (library && !strpbrk(library, " :$")) /* the variable has no way to quote them */
+        c->text[PRELOAD] = text_of("LD_PRELOAD=%s%s%s", others ? others : "",
+                                   others && *others ? ":" : "", library);
+    free(library);
 }
 
 /* What lies beside this program is of the same version. The Python package is alone in its folder:
@@ -74,6 +89,7 @@ static void add_own_files(const struct job_worker *w, struct worker_command *c)
         c->text[PYTHONPATH] =
             text_of("PYTHONPATH=%s%s%s%s%s", hook ? hook : "", hook && package ? ":" : "",
                     package ? package : "", path && *path ? ":" : "", path ? path : "");
+    add_preload(own, w, c);
     free(hook);
     free(package);
 }
@@ -92,7 +108,7 @@ static void add_variable(struct worker_command *c, unsigned *count, const char *
 static void add_variables(const struct job_worker *w, struct worker_command *c)
 {
     unsigned n = 0;
-    c->env = calloc(w->env_count + 5 + TORCHRUN_VARIABLES_MAX, sizeof *c->env);
+    c->env = calloc(w->env_count + 6 + TORCHRUN_VARIABLES_MAX, sizeof *c->env);
     CHECK(c->env != NULL);
     if (w->threads && !job_worker_variable(w, "OMP_NUM_THREADS"))
         c->text[THREADS] = text_of("OMP_NUM_THREADS=%u", w->threads);

@@ -142,6 +142,28 @@ static void print_torchrun(FILE *f, const struct job_spec *s)
     fputs("]}", f);
 }
 
+/* The paths of a restricted source must not leave its site. */
+bool launch_compares_reads(const struct job_spec *s)
+{
+    bool has_other_disks = false;
+    for (uint32_t i = 0; i < s->source_count; i++)
+        if (s->sources[i].residency.count)
+            return false;
+    for (uint32_t i = 0; i < s->site_count; i++)
+        has_other_disks = has_other_disks || s->sites[i].via != VIA_LOCAL;
+    return has_other_disks && job_training_sites(s) > 1 && !s->torchrun && !job_recovers_saved(s);
+}
+
+/* For python/viaduct/loop/checks/reads.py. */
+static void print_reads(FILE *f, const struct job_spec *s)
+{
+    fprintf(f, ", \"reads\": {\"stops\": %s, \"local\": [",
+            job_notice_effect(s, "files_differ") == NOTICE_INFORMS ? "false" : "true");
+    for (uint32_t i = 0; i < s->worker.local_count; i++)
+        print_text(f, i ? ", " : "", s->worker.local[i]);
+    fputs("]}", f);
+}
+
 char *launch_settings(const struct job_spec *s)
 {
     char *text = NULL, lr[NUMBER_TEXT_BYTES], momentum[NUMBER_TEXT_BYTES];
@@ -185,6 +207,8 @@ char *launch_settings(const struct job_spec *s)
     print_sources(f, s);
     if (s->torchrun)
         print_torchrun(f, s);
+    if (launch_compares_reads(s))
+        print_reads(f, s);
     fputc('}', f);
     CHECK(fclose(f) == 0);
     return text;

@@ -127,13 +127,13 @@ const char *opened_folder(void)
 const char *reads_path(void)
 {
     static char *_Atomic kept;
-    return variable(&kept, "VIADUCT_READS", "/log");
+    return variable(&kept, "VIADUCT_READS", "");
 }
 
 const char *seen_path(void)
 {
     static char *_Atomic kept;
-    return variable(&kept, "VIADUCT_READS", "/seen");
+    return variable(&kept, "VIADUCT_READS_SEEN", "");
 }
 
 const char *order_folder(void)

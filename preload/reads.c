@@ -1,6 +1,6 @@
 /* Records once per path what the program reads, writes, and looks for in vain.
  * A file that has changed gets another record at its next read.
- * python/viaduct/world/equal/trace.py makes the two files, and reads them. */
+ * python/viaduct/common/traces.py makes the two files, and world/equal/trace.py reads them. */
 #include "preload/preload.h"
 
 #include <stdatomic.h>

@@ -2,6 +2,8 @@
 import contextlib
 import os
 import signal
+import subprocess
+from pathlib import Path
 
 import harness
 import own_runs
@@ -216,3 +218,63 @@ def test_a_stop_ends_an_agent_that_has_not_joined(workspace):
     job.ends(run)
     job.ends(stop)
     assert "no connection to the coordinator" not in (job.dir / "log/agent-hub.jsonl").read_text()
+
+
+class Reading(Hub):
+    """The sites compare the files that they read. Each has its own working folder."""
+
+    def __init__(self, folder: Path, other: str, local: tuple[str, ...] = (), **top: object):
+        """other: the file that differs at the cloud."""
+        super().__init__(folder, export=None, worker={
+            "program": str(Path(__file__).with_name("reads_job.py")),
+            "args": [str(folder / "gates")], "local": list(local)}, **top)
+        for site in "cluster", "cloud":
+            (folder / f"work-{site}/data").mkdir(parents=True)
+            for name in "first", "late", "unread":
+                self.write(site, name, 1 + (site == "cloud" and name in (other, "unread")))
+
+    def write(self, site: str, name: str, value: int) -> None:
+        (self.folder / f"work-{site}/data/{name}.txt").write_text(str(value))
+
+    def enter(self, site: str) -> subprocess.Popen:
+        return self.join(site, f"worker.folder={self.folder}/work-{site}")
+
+
+def test_other_data_stop_the_run_before_its_first_step(workspace: Path) -> None:
+    job = Reading(workspace, "first")
+    run, *sites = job.run(), job.enter("cluster"), job.enter("cloud")
+    job.ends(run, 3)
+    for site in sites:
+        site.wait(harness.TIMEOUT_S)
+    (text,) = job.notices("files_differ")
+    assert "data/first.txt differs" in text and "`local: [data/first.txt]`" in text
+    assert not harness.step_of(job.dir)
+
+
+@pytest.mark.full
+def test_outputs_and_named_files_stop_nothing_after_a_kill(
+        workspace: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("VIADUCT_SPARE")
+    job = Reading(workspace, "late", ("data/late.txt",), holds=(2,))
+    processes = job.run(), job.enter("cluster"), job.enter("cloud")
+    job.at(2, "cluster")
+    os.kill(job.at(2, "cloud"), signal.SIGKILL)
+    job.release(2)
+    for process in processes:
+        job.ends(process)
+    assert harness.report(job.dir)["status"] == "completed"
+    assert not job.notices("files_differ") + job.notices("files_may_differ")
+    assert "not compared" not in "".join(map(Path.read_text, workspace.glob("*/log/worker*.out")))
+
+
+@pytest.mark.full
+def test_a_late_read_after_a_restart_withholds_the_end(workspace: Path) -> None:
+    job = Reading(workspace, "late", holds=(2,))
+    run, *sites = job.run(), job.enter("cluster"), job.enter("cloud")
+    job.at(2, "cloud")
+    os.kill(job.at(2, "cluster"), signal.SIGKILL)
+    job.release(2)
+    job.ends(run, 3)
+    for site in sites:
+        site.wait(harness.TIMEOUT_S)
+    assert "data/late.txt differs" in job.notices("files_differ")[0]

@@ -8,6 +8,7 @@ import sys
 import pytest
 from world.trees import write
 
+from viaduct.common import traces
 from viaduct.world.entry import preload
 from viaduct.world.equal import arguments, differences, listings, probes, trace
 from viaduct.world.equal.digests import Digests
@@ -124,10 +125,11 @@ def test_entries_that_rank_0_lacks_follow_by_name():
 
 def test_the_library_records_each_path_once(tmp_path):
     given = []
-    own = trace.Trace(str(tmp_path / "reads"), given.append)
+    files = traces.in_folder(str(tmp_path / "reads"))
+    own = trace.Trace(files, given.append)
     long = "/".join(["x" * 200] * 3)
     write(tmp_path, ["a", long])
-    env = {trace.VARIABLE: str(tmp_path / "reads")}
+    env = files.variables
 
     def records(code):
         subprocess.run([sys.executable, "-S", "-c", code], cwd=tmp_path, check=True,

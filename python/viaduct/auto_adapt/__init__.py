@@ -7,12 +7,14 @@ import os
 from typing import Any, Callable
 
 from .. import listening, patches
+from ..common import traces
 from ..imports import after_import
 from ..loop import planned
 from . import seeds, sources
 from .sources import Use
 
 SWITCH = "VIADUCT_ADAPT"
+SPARE_ROOM = "VIADUCT_SPARE_ROOM"   # the spare process has it, and its forks have not
 LIGHTNING = ("lightning.pytorch", "pytorch_lightning")
 GROUPS = "VIADUCT_GROUP_PIDS"       # processes of this rank that have made a process group
 _GROUPS_ABOVE = len({*os.environ.get(GROUPS, "").split()} - {str(os.getpid())})
@@ -30,6 +32,8 @@ def install() -> None:
         _leave_to_program()
     if os.environ.get("VIADUCT_LOOP") and planned.trains_across():
         from ..loop.checks import site_rank, site_size
+        if SPARE_ROOM not in os.environ:
+            traces.begin_in_rank()
         site_size.watch()
         _ranks = site_rank.watch(lambda: not _is_off() and (
             sources.use_of_viaduct(sources.files_around(None)) != Use.CALLS))

@@ -56,6 +56,7 @@ class Settings(NamedTuple):
     rolls_back: bool = False        # train.on_spike
     ends_in_mean: bool = False      # `outer: auto` at several sites
     waits: bool = False             # `wait: forever` at several sites
+    compares_reads: bool = False
 
     @property
     def restricts(self) -> bool:
@@ -118,7 +119,7 @@ def from_environment() -> Settings:
                     quorum=between.get("quorum", 0), replay=between.get("replay", ""),
                     rolls_back=train.get("on_spike") == "rollback",
                     ends_in_mean=between.get("ends_in_mean", False),
-                    waits=between.get("waits", False),
+                    waits=between.get("waits", False), compares_reads="reads" in spec,
                     paced=not checkpoint["ram_every"], ranks=tuple(spec.get("ranks", ())),
                     hub=spec.get("ranks", [1])[0] == 0, home=spec.get("home", ""),
                     sources=tuple(DataSource(each["name"], each["share"], tuple(each["residency"]),

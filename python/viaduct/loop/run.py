@@ -23,6 +23,7 @@ from .checks.egress import Egress
 from .checks.first_step import FirstStep
 from .checks.forgotten import Forgotten, Script
 from .checks.rates import Rates
+from .checks.reads import Reads
 from .checks.site_only import SiteOnly
 from .checks.skipped_loop import SkippedLoop
 from .checks.torchrun_trace import trace
@@ -101,6 +102,7 @@ class Run:
         self._evaluations: Evaluations | None = None
         self._first_step: FirstStep | None = None
         self._skipped: SkippedLoop | None = None
+        self._reads: Reads | None = None
         self._left = False
         self._end_call = "run.leave()"      # as the script knows it
         if settings:
@@ -111,6 +113,8 @@ class Run:
             atexit.register(self._on_exit, os.getpid())
             if any(source.residency for source in settings.sources):
                 self._egress = Egress([*settings.sites, *(s.name for s in settings.sources)])
+        if exchanges and self._settings.compares_reads:
+            self._reads = Reads(self._settings, self._site, exchanges)
         self._parts = Parts(prepared, self._progress, exchanges,
                             self._egress.check_state if self._egress else None)
         self._steps = self._parts.steps
@@ -589,6 +593,8 @@ class Run:
         if self._first_step:
             first_step, self._first_step = self._first_step, None
             first_step.check()
+        if self._reads:
+            self._reads.before_average()
         self._feeds.check_average()
         if self._mixture is not None:
             self._mixture.check_used()
@@ -751,8 +757,12 @@ class Run:
         if self._rehearsal:
             self._rehearsal.end()
         self._schedules.leave()
+        if self._reads:
+            self._reads.before_end()
         self._steps.leave()
         self._left = True
+        if self._reads:
+            self._reads.close()
         if self._evaluations:
             self._evaluations.close()
         self._parts.weights.close()

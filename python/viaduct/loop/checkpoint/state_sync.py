@@ -112,8 +112,8 @@ class StateSync:
         journal = exchanges.begin(
             f"{memory_prefix(exchanges.link, self._settings)}-journal{self._site.rank}")
         if self._site.rank == 0 and self._settings.across:
-            exchanges.on_notes = Donor(exchanges.link, self._settings, manager.checkpoints,
-                                       exchanges.link_is_free).hear
+            exchanges.listeners.append(Donor(exchanges.link, self._settings, manager.checkpoints,
+                                             exchanges.link_is_free).hear)
         version = exchanges.version
         notes = exchanges.stored(version - 1).notes
         own = notes.get(self._settings.site)

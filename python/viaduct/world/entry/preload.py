@@ -6,12 +6,12 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
+from ...common import traces
 from .. import channel
-from ..equal import trace
 from ..version import written
 
 PATHS = "VIADUCT_FOLDER_PATHS"
-NAME = "viaduct-preload.so"
+NAME = traces.LIBRARY
 _PACKAGE = Path(__file__).resolve().parents[2]
 _PLACES = ("bundle/lib/viaduct", "../../build/release/plugins", "../..")    # wheel, clone, prefix
 _SPECIAL = re.compile(r"[ :$]")     # in LD_PRELOAD, which has no way to quote them
@@ -45,7 +45,7 @@ def _with_resolved(paths: str) -> str:
 
 def variables(environ: Mapping[str, str]) -> dict[str, str]:
     """Returns the variables to change. There are none if the library is not needed or missing."""
-    path = library() if any(map(environ.get, (PATHS, written.VARIABLE, trace.VARIABLE))) else None
+    path = library() if any(map(environ.get, (PATHS, written.VARIABLE, traces.LOG))) else None
     name = _name_for_loader(path, environ.get(channel.VARIABLE)) if path else None
     if not name:
         return {}

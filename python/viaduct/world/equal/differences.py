@@ -16,6 +16,7 @@ NOTHING, WATCH, LATER = "", "watch", "later"
 BEFORE_START = 1    # as the time of a write
 SHOWN_MAX = 3
 _SEND = "name it in worker.inputs, which sends a small file even if it holds a secret"
+USE_FOLDER = "Choose a path inside checkpoint.folder"
 _REMEDY = "If that is on purpose, add `local: [{}]` below `worker` in the spec"
 
 
@@ -120,7 +121,7 @@ def of_inputs(differences: Sequence[Difference]) -> str:
     writers = [site for site, side in zip(*differences[0]) if side.written_ns]
     remedy = ("The program reads it, so give all sites the same file",
               f"The program has written it only at site {''.join(writers)}, and the sites share no "
-              "disk. Choose a path inside checkpoint.folder",
+              f"disk. {USE_FOLDER}",
               "Each site has written its own, and has then read it. If that is random, give all "
               "sites one seed, or let rank 0 write it inside checkpoint.folder")[len(writers)]
     return f"{text}. {remedy}. {_REMEDY.format(paths)}"

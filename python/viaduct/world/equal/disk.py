@@ -28,11 +28,11 @@ class Write(NamedTuple):
 
 
 class Disk:
-    def __init__(self, places: Places, pins: Pins, memory: str) -> None:
-        """memory: a file that keeps the written paths for later starts."""
+    def __init__(self, places: Places, pins: Pins, memory: str, began_ns: int) -> None:
+        """memory: a file that keeps the written paths for later starts. began_ns: of this one."""
         self.places, self._pins, self._memory = places, pins, memory
         self._pinned_names = set(map(os.path.basename, [*pins.code, *pins.edited]))
-        self.began_ns = time.time_ns()
+        self.began_ns = began_ns
         self.reads: dict[str, int] = {}         # the last known time
         self.absolute: set[str] = set()         # the reads and misses with an absolute path
         self.misses: dict[str, int] = {}

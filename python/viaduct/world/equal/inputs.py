@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Callable
 
+from ...common import traces
 from ...common.messages.mail import Mail, WorldLost
 from ...common.messages.place import Place
 from ...consistency import facts
@@ -58,9 +59,10 @@ class Inputs:
             return {}
         places = Places(self._argv, self._saves, local, os.environ,
                         [folder, *(f"{run}/{name}" for name in ("state", "ckpt", "log"))])
+        files = traces.in_folder(f"{folder}/reads")
         self._sites = Sites(place, Peers(Wires(self._mail, place.rank, failed)), places,
-                            self._pins, f"{folder}/reads", self._notice)
-        return self._sites.environment
+                            self._pins, [files], self._notice)
+        return {**files.variables, **self._sites.order_listings(f"{folder}/reads")}
 
     def take_imported(self, modules: imported.Modules, has_stepped: bool) -> None:
         """Only the running program shows where Python has found its modules."""

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Callable
 
 from ...common.messages.place import Place
+from ...common.traces import Files
 from ...consistency.facts import Notice
 from ..folder.live import writers
 from ..version.pinned import Pins
@@ -37,15 +38,20 @@ def _is_open(path: str) -> bool:
 class Sites:
     """One in each parent. Only a site's first parent has a disk and a comparison."""
 
-    def __init__(self, place: Place, peers: Peers, places: Places, pins: Pins, folder: str,
-                 notice: Notice) -> None:
-        """folder: a new private one. notice: does not return if it stops the run."""
+    def __init__(self, place: Place, peers: Peers, places: Places, pins: Pins,
+                 traces: Sequence[Files], notice: Notice, is_own_loop: bool = False) -> None:
+        """traces: of this parent's programs. notice: does not return if it stops the run.
+
+        is_own_loop: each site may have its own arguments, and may make its own data.
+        """
+        self._is_own_loop = is_own_loop
         self._place, self._peers, self._places, self._notice = place, peers, places, notice
         self._firsts = [place.ranks_of(site)[0] for site in range(len(place.sites))]
         first, name = self._firsts[place.site], place.sites[place.site].name
-        self._trace = trace.Trace(folder, lambda text: peers.send([first], "records", text))
-        self._disk = Disk(places, pins, f"{os.environ['VIADUCT_RUN']}/state/written-{name}"
-                          ) if place.rank == first else None
+        self._traces = [trace.Trace(files, lambda text: peers.send([first], "records", text))
+                        for files in traces]
+        self._disk = Disk(places, pins, f"{os.environ['VIADUCT_RUN']}/state/written-{name}",
+                          min(files.began_ns for files in traces)) if place.rank == first else None
         self._digests: futures.Future[Digests] = futures.Future()
         self._comparison: futures.Future[Comparison] = futures.Future()
         self._sorter: futures.Future[listings.Sorter] = futures.Future()
@@ -55,25 +61,21 @@ class Sites:
         self._telling = threading.Lock()
         self._told: set[str] = set()
         self._lengths: dict[str, tuple[int, int]] = {}      # at rank 0: with the site
-        self.environment = {trace.VARIABLE: folder}
-        if place.site:
-            listings.listen(folder, lambda request: self._sorter.result().answer(request))
-            self.environment[listings.VARIABLE] = folder
         self._serve()
         peers.spawn(self._begin)
-        peers.spawn(self._pump)
+        peers.spawn(self._keep_pumping)
 
     def _serve(self) -> None:
         def later(name: str) -> Any:
             return lambda *given: getattr(self._comparison.result(), name)(*given)
 
-        sent: dict[str, Callable[..., None]] = {"watch": lambda _, paths: self._trace.watch(paths)}
+        sent: dict[str, Callable[..., None]] = {"watch": self._watch}
         if disk := self._disk:
             sent.update(records=disk.take, listed=disk.take_listed,
                         written=lambda _, paths: disk.written_elsewhere.extend(paths))
         source = functools.cache(lambda: listings.Source(self._places, self._digests.result()))
         self._peers.serve({
-            "pump": self._trace.pump, "is_open": _is_open, "clock": time.time_ns,
+            "pump": self._pump, "is_open": _is_open, "clock": time.time_ns,
             "key": lambda: self._key, "roots": lambda: self._places.roots,
             "arguments": self._hidden_arguments, "tell": self._tell_once,
             "length": self._take_length, "orders": lambda *given: source().orders(*given),
@@ -104,10 +106,18 @@ class Sites:
                 self._tell(differences.STOP, differences.of_series(
                     self._names(0, self._place.site), counts, example))
 
+    def _watch(self, _sender: int, paths: Sequence[str]) -> None:
+        for each in self._traces:
+            each.watch(paths)
+
     def _pump(self) -> None:
+        for each in self._traces:
+            each.pump()
+
+    def _keep_pumping(self) -> None:
         while True:
             time.sleep(TURN_S)
-            self._trace.pump()
+            self._pump()
 
     def _begin(self) -> None:
         place, peers = self._place, self._peers
@@ -123,7 +133,8 @@ class Sites:
         if self._disk:
             comparison = Comparison(place, self._disk, peers, digests, roots, self._tell)
             self._comparison.set_result(comparison)
-            for rank, other in zip(others, peers.call_all(others, "arguments")):
+            asked = [] if self._is_own_loop else others
+            for rank, other in zip(asked, peers.call_all(asked, "arguments")):
                 if options := arguments.differing(self._arguments(), other, digests.of_text):
                     self._tell(differences.ARGUMENTS, differences.of_arguments(
                         self._names(place.site, place.site_of(rank)), options))
@@ -167,6 +178,13 @@ class Sites:
         self._compare_folders()
 
     # ---- what the rank's own parent calls ----
+    def order_listings(self, folder: str) -> dict[str, str]:
+        """Serves preload/order.c in that private folder, and returns the program's variables."""
+        if not self._place.site:
+            return {}
+        listings.listen(folder, lambda request: self._sorter.result().answer(request))
+        return {listings.VARIABLE: folder}
+
     def note_length(self, key: str, where: str, length: int) -> None:
         self._peers.call(0, "length", self._place.site, key, where, length)
 
@@ -182,7 +200,8 @@ class Sites:
             comparison.take_modules(dict(modules))
             self.settle(is_end=False)
             comparison.compare_misses(is_first_step=True)
-            if not self._has_stepped:   # a later command of a shell script reads outputs
+            # A later command of a shell script reads outputs.
+            if not (self._has_stepped or self._is_own_loop):
                 self._has_stepped = True
                 comparison.compare_made()
 

@@ -8,10 +8,11 @@ import threading
 from collections.abc import Iterable, Iterator
 from typing import Callable
 
-VARIABLE = "VIADUCT_READS"      # a folder with the files `log` and `seen`
+from ...common.traces import SLOT_WORDS, SLOTS, Files
+
 READ, WRITE, UPDATE = "rwu"     # UPDATE: opened for both, so it may have been written
 MISS, FAILED = "mf"             # of a question such as exists(), and of an open
-SLOTS, SLOT_WORDS, PROBES_MAX = 1 << 20, 3, 64
+PROBES_MAX = 64
 CHUNK_BYTES = 1 << 18
 WATCHED_MAX = 1000
 
@@ -54,14 +55,11 @@ def _hash_of_read(path: str) -> int:
 
 
 class Trace:
-    def __init__(self, folder: str, give: Callable[[str], None]) -> None:
-        """Makes the folder. give: gets the new records at each pump()."""
-        os.mkdir(folder)
+    def __init__(self, files: Files, give: Callable[[str], None]) -> None:
+        """give: gets the new records at each pump()."""
         self._give, self._lock = give, threading.Lock()
-        self._log, self._offset = os.open(f"{folder}/log", os.O_RDONLY | os.O_CREAT, 0o600), 0
-        with open(f"{folder}/seen", "w+b") as file:
-            # A write into a hole of a mapping would kill the program when the disk is full.
-            os.posix_fallocate(file.fileno(), 0, 8 * SLOT_WORDS * SLOTS)
+        self._log, self._offset = os.open(files.log, os.O_RDONLY), 0
+        with open(files.seen, "r+b") as file:
             self._seen = memoryview(mmap.mmap(file.fileno(), 0)).cast("Q")
         self._watched: dict[str, tuple[int, int]] = {}      # the hash, and the last time given
 

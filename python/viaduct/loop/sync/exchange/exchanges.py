@@ -100,7 +100,8 @@ class Exchanges:
         self._arrival: Future[int] | None = None
         self.link_is_free = threading.Event()       # no merge of this rank is crossing
         self.link_is_free.set()
-        self.on_notes: Callable[[Mapping[str, Note]], None] | None = None       # of each round
+        self.listeners: list[Callable[[Mapping[str, Note]], None]] = []     # of each round
+        self.own_fields: dict[str, object] = {}     # for each note of this site
         self.link = waiting(lambda: Link(layout, self._own))
         self.boxes = DeviceBoxes()
         self.link.before_free.append(self.boxes.release)
@@ -253,7 +254,8 @@ class Exchanges:
         given = [self._tensor(i, self.link.site if coded else -1) for i in share.chunks]
         used = {tensor: self._elements[tensor] for tensor in given}
         if self._site.rank == 0:
-            used[self.link.site] = self._put(Note({**note.fields, "site": name}, note.data))
+            fields = {**note.fields, **self.own_fields, "site": name}
+            used[self.link.site] = self._put(Note(fields, note.data))
         encoded = given if share.is_encoded else ()
         if self._has_quorum:
             # A faulty site that is punctual must not get a sound one left out.
@@ -316,8 +318,8 @@ class Exchanges:
             exit_now(EXIT_AGAIN)
         assert result is not None
         self.round += 1
-        if self.on_notes:
-            self.on_notes(result.notes)
+        for listener in self.listeners:
+            listener(result.notes)
         return result
 
     def _free_outbox(self) -> None:
