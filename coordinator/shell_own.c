@@ -118,7 +118,11 @@ static void record_notice(struct shell *s, struct process_id from, const struct 
 {
     char who[120];
     const uint32_t version = s->versions ? s->versions->facts.now.current : 0;
-    if (!notices_add_of_version(s->restarts, notice, version))
+    const bool is_new = notices_add_of_version(s->restarts, notice, version);
+    if (notice_effect_of(notice->kind) != NOTICE_INFORMS)
+        notices_set_effect(s->restarts, notice,
+                           job_notice_effect(&s->job.spec, notice->kind) == NOTICE_INFORMS);
+    if (!is_new)
         return;
     shell_who(s, from, who);
     report_notice(s->events, who, notice);

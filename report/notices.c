@@ -49,6 +49,7 @@ static enum end end_of(const char *kind)
         const char *kind;
         enum end end;
     } ends[] = {{"restarted", NEXT_STEP},
+                {"disk_full", NEXT_COPY},
                 {"steps_lost", NEXT_STEP},
                 {"given_up", NEXT_STEP},
                 {"site_needed", NEXT_STEP},
@@ -153,6 +154,15 @@ bool notices_add_of_version(struct restarts *b, const struct notice *n, uint32_t
         resolve_undone(b, n->step);
     json_array_append_new(notices_list(b), entry);
     return true;
+}
+
+void notices_set_effect(struct restarts *b, const struct notice *n, bool is_accepted)
+{
+    for (size_t i = 0; i < json_array_size(notices_list(b)); i++) {
+        json_t *entry = json_array_get(notices_list(b), i);
+        if (strcmp(kind_at(b, i), n->kind) == 0 && count_at(entry, "step") == n->step)
+            json_object_set_new(entry, "effect", json_string(is_accepted ? "accepted" : "stop"));
+    }
 }
 
 bool notices_drop(struct restarts *b, const char *kind, uint64_t from_step)

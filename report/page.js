@@ -52,13 +52,12 @@ function tiles() {
   return h('dl', { class: 'card tiles' }, out);
 }
 const failure = () => R.error ? h('div', { class: 'card failure', role: 'alert' }, h('h3', {}, 'Why it ended'), h('p', {}, R.error)) : null;
-// These say that the weights are wrong, or that a restart would lose them.
-const GRAVE = /^((weights|loss)_not_finite|(weights|data|files|optimizers)_differ|not_resumed|separate_models|no_process_group|folder_(unused|incomplete|no_match|not_copied))$/;
+const EFFECTS = new Map([['stop', 'Stop. '], ['accepted', 'Accepted by the spec. ']]);
 function notices() {
   const all = [...R.notices || []].reverse(), resolved = all.filter((n) => n.resolved);
-  const open = all.filter((n) => !n.resolved).sort((a, b) => GRAVE.test(b.kind) - GRAVE.test(a.kind));
+  const open = all.filter((n) => !n.resolved).sort((a, b) => EFFECTS.has(b.effect) - EFFECTS.has(a.effect));
   const list = (of, label) => h('div', { class: 'card' }, table([right('Step'), keep('Site'), wide('What')],
-    of.map((n) => [grouped(n.step), n.site || '–', n.text]), label, 'scroll rows tall'));
+    of.map((n) => [grouped(n.step), n.site || '–', (EFFECTS.get(n.effect) || '') + n.text]), label, 'scroll rows tall'));
   const folded = resolved.length ? h('details', { class: 'resolved' },
     h('summary', {}, `${plural(resolved.length, 'notice')} that no longer hold${resolved.length === 1 ? 's' : ''}`), list(resolved, 'Resolved notices')) : null;
   return open.length ? section('Notices', list(open, 'Notices'), folded) : folded && h('section', { 'aria-label': 'Notices' }, folded);

@@ -131,6 +131,9 @@ struct notice {
 /* False: the book has one of that kind, step and text. A full book keeps its first half. Of the
  * others it drops the oldest of the most frequent kind. */
 bool notices_add(struct restarts *b, const struct notice *n);
+/* Records that the notices of that kind and step have stopped the run, or that its spec accepts
+ * them. */
+void notices_set_effect(struct restarts *b, const struct notice *n, bool is_accepted);
 /* In a run with versions. A later version that raises it again gets an entry of its own. */
 bool notices_add_of_version(struct restarts *b, const struct notice *n, uint32_t version);
 bool notices_have(const struct restarts *b, const char *kind);
@@ -194,6 +197,11 @@ bool store_status_counts(const struct store_status *s, const char *run_dir, cons
 /* {"stores": [...], "copies": N} for a checkpoint that so many sites have; "" without stores. */
 const char *stores_json(const char *run_dir, const char *path, uint64_t step, unsigned sites,
                         bool has_doubt, char out[STORES_JSON_BYTES]);
+bool stores_have_failed(const char *run_dir);
+/* A completed run counts as failed from now on, until report_refresh() finds its stores whole. */
+void report_upload_failed(const char *run_dir);
+/* The report's status or "", but "completed" also if only the last upload has failed. */
+void report_training_status(const char *run_dir, char *out, size_t size);
 void stores_print(const char *run_dir, FILE *out);
 
 /* ---- topology.json: who holds what ---- */

@@ -130,13 +130,14 @@ def test_the_page_of_a_killed_run_says_so_and_outlasts_its_file(tmp_path, chromi
     assert "No news" not in shows(chromium, "pill", "Stopped")["all"]
 
 
-def test_grave_and_new_notices_come_first(workspace, chromium):
+def test_stopping_and_new_notices_come_first(workspace, chromium):
     world = Living(workspace, [])
     report = world.completed()
     report["notices"] = [{"kind": kind, "step": step, "site": None, "text": f"<{kind}>"}
-                         for step, kind in enumerate(["sharded", "weights_not_finite", "overhead"])]
+                         for step, kind in enumerate(["sharded", "weights_differ", "overhead"])]
+    report["notices"][1]["effect"] = "accepted"
     (world.dir / "report.json").write_text(json.dumps(report))
     harness.viaduct("report", world.dir)
     chromium.open(world.dir / "report.html", height=500)
-    assert re.findall(r"<(\w+)>", shows(chromium, "notices", "<")["notices"]) == [
-        "weights_not_finite", "overhead", "sharded"]
+    assert re.findall(r"<(\w+)>", shows(chromium, "notices", "Accepted by the spec. <")[
+        "notices"]) == ["weights_differ", "overhead", "sharded"]
