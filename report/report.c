@@ -458,7 +458,7 @@ int report_close(const char *run_dir, const char *name, const char *status, cons
     char path[700];
     snprintf(path, sizeof path, "%s/report.json", run_dir);
     json_t *all = json_load_file(path, 0, NULL);
-    const char *told = json_string_value(json_object_get(all, "status"));
+    const char *told = report_status_of_training(all);
     /* it was stopped because something gave up */
     bool fell = told && strcmp(told, "stopped") == 0 && strcmp(status, "failed") == 0;
     bool adds = told && error && strcmp(told, "completed") == 0 && strcmp(status, told) == 0;
@@ -477,7 +477,8 @@ int report_close(const char *run_dir, const char *name, const char *status, cons
         all = whole(&none, b, NULL);
         restarts_close(b);
     }
-    json_object_set_new(all, "status", text_value(status));
+    if (!adds)
+        json_object_set_new(all, "status", text_value(status));
     if (error)
         set_error(all, error, NULL);
     return report_amend(run_dir, all, err);

@@ -12,6 +12,10 @@
 #include "report/whole.h"
 
 #define STATUS_FILE "%s/state/store-%u"
+#define UPLOAD_FAILED_KEY "upload_failed"
+#define UPLOAD_FAILED_TEXT                                                                  \
+    "the training is complete, but its last upload has failed; `viaduct ckpt upload` or a " \
+    "resume completes the run"
 
 void store_status_write(const char *run_dir, unsigned index, const struct store_status *s)
 {
@@ -138,6 +142,67 @@ uint64_t report_checkpoint_step(const char *run_dir)
     return (uint64_t)step;
 }
 
+bool stores_have_failed(const char *run_dir)
+{
+    struct store_status s;
+    for (unsigned i = 0; i < REPORT_STORES_MAX; i++)
+        if (store_status_read(run_dir, i, &s) && *s.error)
+            return true;
+    return false;
+}
+
+const char *report_status_of_training(const json_t *all)
+{
+    return json_is_true(json_object_get(all, UPLOAD_FAILED_KEY))
+               ? "completed"
+               : json_string_value(json_object_get(all, "status"));
+}
+
+static json_t *load_report(const char *run_dir)
+{
+    char path[PATH_MAX + 32];
+    (void)snprintf(path, sizeof path, "%s/report.json", run_dir);
+    return json_load_file(path, JSON_REJECT_DUPLICATES, NULL);
+}
+
+void report_training_status(const char *run_dir, char *out, size_t size)
+{
+    json_t *all = load_report(run_dir);
+    const char *status = report_status_of_training(all);
+    (void)snprintf(out, size, "%s", status ? status : "");
+    json_decref(all);
+}
+
+void report_upload_failed(const char *run_dir)
+{
+    json_t *all = load_report(run_dir);
+    const char *status = report_status_of_training(all);
+    if (!status || strcmp(status, "completed") != 0) {
+        json_decref(all);
+        return;
+    }
+    json_object_set_new(all, UPLOAD_FAILED_KEY, json_true());
+    json_object_set_new(all, "status", json_string("failed"));
+    if (!json_is_string(json_object_get(all, "error")))
+        json_object_set_new(all, "error", json_string(UPLOAD_FAILED_TEXT));
+    (void)report_amend(run_dir, all, &(struct err)ERR_INIT);
+}
+
+/* A start clears the errors of the stores before they have anything. */
+static void complete_if_uploaded(const char *run_dir, json_t *all)
+{
+    struct store_status s;
+    for (unsigned i = 0; i < REPORT_STORES_MAX; i++)
+        if (store_status_read(run_dir, i, &s) && (*s.error || !s.has_copy))
+            return;
+    if (json_object_del(all, UPLOAD_FAILED_KEY) < 0)
+        return;
+    json_object_set_new(all, "status", json_string("completed"));
+    const char *error = json_string_value(json_object_get(all, "error"));
+    if (error && strcmp(error, UPLOAD_FAILED_TEXT) == 0)
+        json_object_del(all, "error");
+}
+
 void report_refresh(const char *run_dir)
 {
     char path[PATH_MAX + 32], who[200];
@@ -147,6 +212,7 @@ void report_refresh(const char *run_dir)
     json_t *all = json_load_file(path, 0, NULL);
     const char *by = json_string_value(json_object_get(all, "stopped_by"));
     const bool is_renamed = by && rundir_stop_asked(run_dir, who) && strcmp(by, who) != 0;
+    complete_if_uploaded(run_dir, all);
     if (!is_renamed && !store_status_read(run_dir, 0, &any))
         json_decref(all);
     else if (all && report_write_whole(run_dir, all, &none) == 0)

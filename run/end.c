@@ -170,6 +170,8 @@ static void end_uploads(struct supervisor *s)
     }
     uploads_close(&s->uploads);
     report_refresh(s->dir.run.path);
+    if (s->uploads.lag && !job_has_hub(&s->job.spec)) /* a hub's sites answer for themselves */
+        report_upload_failed(s->dir.run.path);
 }
 
 bool supervisor_pauses(struct supervisor *s)

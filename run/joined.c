@@ -163,12 +163,16 @@ void joined_print_silence(const char *dir, FILE *out)
 
 static const struct end *end_of(const char *dir)
 {
+    static const struct end unsent = {"finished", "failed",
+                                      "the training is complete, but this site's last upload has "
+                                      "failed; catch up with `viaduct ckpt upload`",
+                                      NULL};
     char site[JOINED_SITE_BYTES];
     const struct end *e = ends;
     joined_site(dir, site);
     while (e->note && !joined_has_note(dir, site, e->note))
         e++;
-    return e;
+    return e == ends && stores_have_failed(dir) ? &unsent : e;
 }
 
 const char *joined_state(const char *dir)

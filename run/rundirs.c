@@ -449,12 +449,12 @@ void rundirs_close(struct opened_run *o)
 
 void rundirs_status(const char *dir, char *status, size_t size)
 {
-    report_text(dir, "status", status, size);
+    report_training_status(dir, status, size);
 }
 
 void rundirs_end_status(const char *dir, char *status, size_t size)
 {
-    rundirs_status(dir, status, size);
+    report_text(dir, "status", status, size);
     if (!*status || strcmp(status, "running") == 0)
         snprintf(status, size, "interrupted");
 }

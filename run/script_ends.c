@@ -129,7 +129,7 @@ static void add_error(const char *run_dir, const char *who, const char *text)
 {
     char status[32], error[400];
     struct err ignored = ERR_INIT; /* the terminal and the exit code tell it too */
-    report_text(run_dir, "status", status, sizeof status);
+    report_training_status(run_dir, status, sizeof status);
     snprintf(error, sizeof error, "%s %s; the checkpoint is complete", who, text);
     if (strcmp(status, "completed") == 0)
         report_close(run_dir, "", status, error, &ignored);

@@ -77,7 +77,7 @@ def test_an_absent_store_is_reported_and_caught_up(s3, workspace, monkeypatch):
     job, port = spec(workspace, address, other, replicas=3, keep=1), harness.free_ports(1)[0]
     s3.kill()
     done = harness.run(job, run, "train.steps=1")
-    assert done.returncode == 75 and harness.report(run)["status"] == "completed"
+    assert done.returncode == 75 and harness.report(run)["status"] == "failed"
     assert "(2 of 3 copies)" in done.stderr
     assert f"{address} may lack the last checkpoint" in done.stderr
     assert [each["verified"] for each in harness.report(run)["checkpoint"]["stores"]] == [0, 1]

@@ -82,8 +82,12 @@ def test_code_0_needs_the_last_upload(job, monkeypatch, first, again):
     refusal.touch()
     for words in first, again:
         assert "may lack the last checkpoint" in job.train(1, *words, code=75)
+        assert harness.report(run := job.folder / "run")["status"] == "failed"
+        said = harness.viaduct("status", run).stdout
+        assert ": failed" in said and "its last upload has failed" in said
     refusal.unlink()
     job.train(1, *again)
+    assert harness.report(run)["status"] == "completed" and not harness.report(run).get("error")
     assert [copy["step"] for copy in listed(job.one)] == [1]
 
 
