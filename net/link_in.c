@@ -33,6 +33,22 @@ static int check_certificate(struct link *link, const struct msg_hello *peer, st
     return link_check_expiry(link, err);
 }
 
+/* The ranks of two releases misread each other, or train by different rules. */
+static int check_release(const struct msg_hello *agent, const struct msg_hello *coordinator,
+                         struct err *err)
+{
+    if (agent->who.role != ROLE_AGENT || coordinator->who.role != ROLE_COORDINATOR ||
+        !*agent->build || !*coordinator->build || strcmp(agent->build, coordinator->build) == 0)
+        return 0;
+    return err_set(err, ERR_DENIED,
+                   "this site has Viaduct %s, but the coordinator has %s; upgrade %s, because all "
+                   "sites need the same release",
+                   agent->build, coordinator->build,
+                   strverscmp(agent->build, coordinator->build) < 0
+                       ? "this site"
+                       : "the machine of `viaduct run`");
+}
+
 static int check_hello(struct link *link, const struct msg_hello *peer, struct err *err)
 {
     const struct msg_hello *we = &link->hello;
@@ -46,6 +62,8 @@ static int check_hello(struct link *link, const struct msg_hello *peer, struct e
                        "supports %u to %u; install the same version on all machines",
                        peer->build, peer->version_min, peer->version_max, we->build,
                        we->version_min, we->version_max);
+    TRY(check_release(peer, we, err));
+    TRY(check_release(we, peer, err));
     bool one_asks = peer->who.role == ROLE_JOIN || we->who.role == ROLE_JOIN,
          one_answers = peer->who.role == ROLE_COORDINATOR || we->who.role == ROLE_COORDINATOR;
     /* a hub that has taken over answers with the certificate of its site's agent */

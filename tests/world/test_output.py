@@ -157,9 +157,7 @@ def test_a_site_that_joined_with_an_earlier_release_must_agree(workspace, monkey
     with monkeypatch.context() as patch:
         patch.setattr(harness, "PROGRAM", str(old.program))
         join = world.join("a")
-    world.wait_for(lambda: "runs an earlier release" in logs(world.dir, "--who", "a").stderr)
-    join.terminate()
-    join.wait()
+    assert join.wait(world.patience_s) == 5
     joins = [world.join("a"), world.join("b")]
     world.wait_for(lambda: lines(world.dir, "b") and "rank 0 of 2" in world.output("a"))
     world.release(3)
@@ -167,17 +165,3 @@ def test_a_site_that_joined_with_an_earlier_release_must_agree(workspace, monkey
     assert [each.wait() for each in joins] == [0, 0], world.story()
     assert "site a keeps its ranks' output here, because it first joined" in world.terminal()
     assert "has not agreed" in logs(world.dir, "--who", "a").stderr and not lines(world.dir, "a")
-
-
-@pytest.mark.full
-def test_an_earlier_hub_shows_no_signal_as_a_notice(workspace, monkeypatch):
-    old = releases.release("38840142")
-    world = Living(workspace, hub=True)
-    world.order(2, 0, "channel.notice('other', 'a true notice')")
-    with monkeypatch.context() as patch:
-        patch.setattr(harness, "PROGRAM", str(old.program))
-        run = world.start()
-    joins = [world.join("a"), world.join("b")]
-    world.ends(run)
-    assert [each.wait() for each in joins] == [0, 0], world.story()
-    assert world.notices() == ["a true notice"]
