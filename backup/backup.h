@@ -24,6 +24,7 @@ struct backup_copy {
     } id;
     enum backup_state { BACKUP_UNFINISHED, BACKUP_VERIFIED, BACKUP_DAMAGED } state;
     bool kept;
+    bool is_foreign;          /* another directory has written it since this one began to upload */
     struct store_files files; /* without marks */
     const char *root;         /* of its store; only in struct backup_stores */
     /* Of a copy of a program's folder: see pool.h. */

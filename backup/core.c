@@ -134,7 +134,7 @@ uint32_t holdings_next(const struct holdings *h)
 
 static bool is_mine(const struct holdings *h, const struct backup_copy *s)
 {
-    return h->local_count && leader(s) <= leader(h->local) &&
+    return h->local_count && !s->is_foreign && leader(s) <= leader(h->local) &&
            (!h->site || strcmp(h->site, s->site) == 0);
 }
 

@@ -156,7 +156,7 @@ struct sync {
     } newest;
     uint64_t damaged[SYNC_DAMAGED_MAX]; /* local checkpoints that are not tried again */
     unsigned damaged_count;
-    bool behind;
+    bool behind, has_met_foreign;
     bool deletes_nothing; /* the directory has moved, and its source may still use the branch */
     bool is_hub;          /* it answers for the copies of all sites */
     enum { SYNC_TRAINING, SYNC_ENDING, SYNC_LAST } stage;
@@ -168,5 +168,12 @@ struct sync {
 };
 /* Until the store has all local checkpoints, or the first error. */
 int sync_store(struct sync *s, struct err *err);
+
+/* ---- own.c ---- */
+/* Before the upload. False: there is no room for the note, so the copy will never be deleted. */
+bool own_note(const struct sync *s, const struct backup_copy *copy);
+void own_forget(const struct sync *s, const struct backup_copy *copy);
+/* Sets is_foreign. A directory's first look at a branch takes over all that is there. */
+void own_find_foreign(const struct sync *s, struct backup_catalog *c);
 
 #endif

@@ -48,6 +48,7 @@ static int look(struct pass *p, struct err *err)
     char address[STORE_ADDRESS_BYTES];
     TRY(branch_address(s, address, err));
     TRY(backup_list(address, &p->catalog, err));
+    own_find_foreign(s, &p->catalog);
     int rc = shelf_read(s->run_dir, &s->run, &p->shelf, err);
     if (rc < 0 && !(rc == ERR_NOT_FOUND && awaits_folder(s)))
         return err_wrap(err, "on this machine's disk");
@@ -150,6 +151,19 @@ static int discard(const struct sync *s, struct backup_copy *copy, struct err *e
     return store_delete(backup_address(s->root, copy, "", address), err);
 }
 
+static void tell_foreign(const struct pass *p)
+{
+    struct sync *s = p->s;
+    for (uint32_t i = 0; i < p->catalog.count && !s->has_met_foreign; i++) {
+        const struct backup_copy *copy = &p->catalog.copy[i];
+        s->has_met_foreign = copy->is_foreign && (!s->site || strcmp(s->site, copy->site) == 0);
+        if (s->has_met_foreign)
+            s->tell(s, "store shared", copy->steps,
+                    "another directory has uploaded checkpoints of this run, and this one deletes "
+                    "none of them. If one of the two is a copy, give it another checkpoint.to");
+    }
+}
+
 static int prune(struct pass *p, struct err *err)
 {
     char address[STORE_ADDRESS_BYTES];
@@ -161,6 +175,8 @@ static int prune(struct pass *p, struct err *err)
         if (&p->catalog.copy[i] != awaited &&
             holdings_may_delete(&p->holdings, &p->catalog.copy[i])) {
             TRY(discard(p->s, &p->catalog.copy[i], err));
+            if (!holdings_copy_of(&p->holdings, &p->catalog.copy[i])) /* a twin has that note */
+                own_forget(p->s, &p->catalog.copy[i]);
             sweeps |= p->catalog.copy[i].is_pooled;
         }
     TRY(branch_address(p->s, address, err));
@@ -197,6 +213,7 @@ static int send_checkpoint(struct pass *p, const char *dir, const struct backup_
     char address[PATH_MAX];
     struct sync *s = p->s;
     TRY(clear_place(p, local, err));
+    (void)own_note(s, local);
     TRY(send_copy(dir, s->root, local, s->site ? s->run_dir : NULL, err));
     p->sent = *local;
     s->tell(s, "stored", local->steps, backup_address(s->root, local, "", address));
@@ -331,6 +348,7 @@ static int one_pass(struct pass *p, struct err *err)
     survey(p);
     find_newest(p);
     TRY(check_sent(p, err));
+    tell_foreign(p);
     int pruned = prune(p, &undeleted); /* a store that forbids it still gets new copies */
     int rc = upload_landmarks(p, err);
     if (rc)

@@ -68,8 +68,8 @@ static const struct {
     {"slurm/@(id|job.sh|job.yaml|" NUMBER ".out)" DRAFT, OWN_FILE},
     {"slurm/@(state|value-*)", OWN_TREE},
     {"state/@(tls|earlier-tls|tokens|kept-tokens|folder|versions|version-scratch|visits|kernels|"
-     "set-aside|kubernetes|teacher|program-*.errors|before-resume|next|next-leader|node-" NUMBER
-     ")",
+     "set-aside|kubernetes|teacher|program-*.errors|before-resume|next|next-leader|stored|"
+     "node-" NUMBER ")",
      OWN_TREE},
     {"state/@(agent|gang|node|trained|written)-*", OWN_FILE},
     {"state/@(home|modules|original)" DRAFT, OWN_FILE},

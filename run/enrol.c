@@ -349,15 +349,10 @@ static int renew(struct joining *j, struct err *err)
 {
     char path[PATH_MAX + 64];
     struct enrol_token given;
-    struct rundir run;
     struct err none = ERR_INIT;
     void *used = NULL;
     size_t size = 0;
     TRY(enrol_look_at_token(j->q->token, &given, err));
-    TRY(rundir_look(&run, j->dir, err));
-    if (strcmp(given.job, run.job) != 0)
-        return err_set(err, ERR_CONFLICT,
-                       "%s belongs to another run than the token; choose another --dir", j->dir);
     snprintf(path, sizeof path, "%s/" USED_TOKEN_FILE, j->dir);
     bool known = fs_read_file(&fs_real, path, sizeof given.secret, &used, &size, &none) == 0,
          is_used = known && strcmp(used, given.secret) == 0;
@@ -417,6 +412,10 @@ static int fill_folder(struct joining *j, struct err *err)
     if (access(path, F_OK) == 0) {
         TRY(joining_check_folder(j, err));
         bool has_token = j->q->token && access(j->q->token, R_OK) == 0;
+        if (!j->q->has_old_token && join_is_of_another_job(j->dir, j->q->token))
+            return err_set(err, ERR_CONFLICT,
+                           "%s belongs to another run than the token; choose another --dir",
+                           j->dir);
         bool renews = j->q->managed || (has_token && (rundirs_has_hub(j->dir) || needs_token(j)));
         return renews && !j->q->has_old_token ? renew(j, err) : 0;
     }

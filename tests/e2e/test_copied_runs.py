@@ -26,9 +26,18 @@ def id_of(run: Path) -> str:
     return (run / "state/job").read_text().strip()
 
 
-def copy_of(source: Path, to: Path, how: str = "-a") -> Path:
+def copy_of(source: Path | str, to: Path, how: str = "-a") -> Path:
     subprocess.run(["cp", how, source, to], check=True)
     return to
+
+
+def copy_of_live(process: subprocess.Popen, run: Path, to: Path) -> Path:
+    paused = [process.pid, *(pid for pid, _ in harness.processes(run))]
+    subprocess.run(["kill", "-STOP", *map(str, paused)], check=True)
+    try:
+        return copy_of(run, to)
+    finally:
+        subprocess.run(["kill", "-CONT", *map(str, paused)], check=True)
 
 
 def train(spec: Path, run: Path, steps: int, *words: str | Path, code: int = 0) -> str:
@@ -55,12 +64,7 @@ def test_a_copy_of_a_live_run_neither_reaches_nor_disturbs_it(spec, workspace):
     run, slow = workspace / "run", harness.paced(lane_ms=100)
     process = harness.start(spec, run, "train.steps=100000", "checkpoint.keep=99", failpoint=slow)
     harness.wait_for(lambda: list(run.glob("ckpt/*/step-*/manifest.json")), running=[process])
-    paused = [process.pid, *(pid for pid, _ in harness.processes(run))]
-    subprocess.run(["kill", "-STOP", *map(str, paused)], check=True)
-    try:
-        copy = copy_of(run, workspace / "copy")
-    finally:
-        subprocess.run(["kill", "-CONT", *map(str, paused)], check=True)
+    copy = copy_of_live(process, run, workspace / "copy")
     assert harness.viaduct("stop", copy).returncode != 0
     steps = harness.step_of(run) + 4
     assert "this is another run" in train(spec, copy, steps, "--resume")
@@ -112,6 +116,28 @@ def test_a_moved_run_keeps_its_identity(spec, store, workspace):
     assert before.items() <= files(workspace / "store").items()
     assert "restored step 6" in train(spec, workspace / "again", 8, store, "--resume")
     assert id_of(workspace / "again") == first_id
+
+
+@pytest.mark.full
+def test_a_disk_image_deletes_no_later_backup_of_the_original(spec, store, workspace):
+    run, slow = workspace / "run", harness.paced(lane_ms=100)
+    process = harness.start(spec, run, "train.steps=100000", store, failpoint=slow)
+    harness.wait_for(lambda: harness.events(run, "stored"), running=[process])
+    image = copy_of_live(process, run, workspace / "image")
+    steps = harness.step_of(run) + 4
+    harness.wait_for(lambda: harness.step_of(run) > steps, running=[process])
+    assert harness.viaduct("stop", run).returncode == 0 and process.wait(harness.TIMEOUT_S) == 0
+    steps = harness.report(run)["steps"] + 10
+    assert not harness.events(run, "store shared")
+    backup = max(workspace.glob("store/*/*/step-*"))
+    before = files(backup)
+    for entry in run.iterdir():     # the directory keeps its path and its inode
+        subprocess.run(["rm", "-r", entry], check=True)
+    copy_of(f"{image}/.", run)
+    train(spec, run, steps, store, "--resume", "checkpoint.every=1000 steps")
+    assert files(backup) == before and harness.events(run, "store shared")
+    train(spec, run, steps + 6, store, "--resume")
+    assert files(backup) == before and not list(workspace.glob(f"store/*/*/step-{steps:08}-*"))
 
 
 def test_a_copy_that_shares_files_through_links_is_refused(spec, workspace):
@@ -209,3 +235,31 @@ def test_a_copy_of_a_run_of_the_last_release_is_another_run(project, spec, store
     os.chdir(trial)
     assert "this is another run" in call("run", "s.yaml", *again)
     assert files(project) == before and (trial / "out/last.txt").read_text() == "second"
+
+
+@pytest.mark.full
+def test_a_joined_site_of_a_copy_keeps_the_files_of_the_original(project, workspace):
+    (project / "p.py").write_text(PROGRAM.replace(
+        "pathlib.Path(__file__).parent", "pathlib.Path.cwd()"))
+    door, edge = f"127.0.0.1:{harness.free_ports(1)[0]}", workspace / "edge"
+    edge.mkdir()
+    sites = (f"sites=[{{name: a, ranks: 1, door: '{door}'}}, {{name: b, ranks: 1, via: join}}]",
+             "coordinator.door=a")
+
+    def run_both(folder: Path, site_dir: str, *words: str) -> None:
+        run, token = folder / "run", folder / "run/state/tokens/b.token"
+        token.unlink(missing_ok=True)
+        process = subprocess.Popen([harness.PROGRAM, "run", "s.yaml", "--dir", run, *sites, *words],
+                                   cwd=folder, env=harness.environment())
+        harness.wait_for(token.exists, running=[process])
+        if words:   # a site whose run is complete would take that token for a recovery run's
+            (workspace / "first/state/completed").unlink()
+            assert "belongs to another run" in call("join", "--token", token, "--dir",
+                                                    workspace / "first", code=6)
+        call("join", "--token", token, "--dir", workspace / site_dir, f"worker.folder={edge}")
+        assert process.wait(harness.TIMEOUT_S) == 0
+
+    run_both(project, "first")
+    run_both(copy_of(project, workspace / "trial"), "second", "--resume", *CHANGED)
+    assert (edge / "out/last.txt").read_text() == "second"
+    assert [each.read_text() for each in edge.glob("out.set-aside/*/last.txt")] == ["first"]

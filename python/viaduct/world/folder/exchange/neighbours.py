@@ -97,6 +97,10 @@ class Neighbours:
         """Returns the directory of another run that uses the folder now, or nothing."""
         return next((each.run for each in self._others() if each.is_running), "")
 
+    def last_user(self) -> str:
+        """Returns the directory of another run that has used this very folder, or nothing."""
+        return next((each.run for each in self._others() if each.root == self._root), "")
+
     def theirs(self) -> set[str]:
         """Returns what other runs have put into the folder, if they were active during this one."""
         return self._relative({path for each in self._others()

@@ -126,7 +126,7 @@ class Starter:
     def _refuse_beginning(self) -> None:
         """Fails if the only whole copy has vanished while a site was fetching it."""
         shelf, sites = self._shelf, self._sites
-        if shelf.step:
+        if shelf.step or (shelf.newest and entries.saves(shelf.newest.entries)):    # without steps
             return
         for name, save in zip(sites.names, sites.share(shelf.left.owed())):
             if save and save[1]:
@@ -258,6 +258,7 @@ class Starter:
         if journal.start.disks[self._sites.own] == self._sites.own:
             if shelf.newest:
                 restoring.drop_outdated(root, shelf.outdated, shelf.newest.entries)
+                self._spare_original(neighbours, aside)
             found = disk.scan(root) if is_first else restoring.reset(
                 root, shelf.newest, self._wanted(), logs, aside, neighbours.latest,
                 shelf.gatherer.supply.catalog.deferred)
@@ -280,6 +281,18 @@ class Starter:
             shelf.copy(journal, {path: {0: entry} for path, entry in base.items()}, shelf.label(0),
                        Hooks())
         return base
+
+    def _spare_original(self, neighbours: Neighbours, aside: Aside) -> None:
+        """Sets aside another run's saves that equal the copy, before a joined site's first start.
+
+        They are those of the run from which this one was copied. The program would overwrite them.
+        """
+        if ("VIADUCT_VISITING" in os.environ and not Journal.has_begun(home_of(self._shelf.site))
+                and neighbours.last_user() and not neighbours.running()):
+            wanted = self._wanted()
+            for path, entry in sorted(disk.scan(self._root).items()):
+                if entry.kind == entries.FILE and wanted.get(path, entries.ABSENT).step:
+                    aside.take(path)
 
     def _resumes(self, resume_args: Sequence[str]) -> Restored | None:
         if not entries.saves(wanted := self._wanted()):
