@@ -127,6 +127,7 @@ int version_id_write(const char *site_dir, uint64_t id, struct err *err);
 #define VERSION_SAME "version/same"         /* the answer, if that is the ID on trial */
 #define VERSION_PROPOSED "version/proposed" /* to an agent: its site is to check that number */
 #define VERSION_CHECKED "version/checked"   /* from `viaduct join`; text: its objection, or "" */
+#define VERSION_NO_ROOM "version/no-room"   /* from `viaduct join`; text: the error of a write */
 #define VERSION_BATCH "version/batch"       /* python/viaduct/world/parent/progress.py */
 #define VERSION_STEPPED "version/stepped"   /* likewise; `step` is where that start began */
 

@@ -64,6 +64,25 @@ void shell_change_checked(struct shell *s, unsigned site, const struct msg_notic
     v->looked_ms = 0;
 }
 
+void shell_change_no_room(struct shell *s, unsigned site, const char *error)
+{
+    const struct shell_versions *v = s->versions;
+    const struct version_facts *f = &v->facts;
+    char why[200];
+    struct msg_notice m = {.kind = "checkpoint_failed", .step = base_step(s)};
+    (void)snprintf(why, sizeof why, "has a full disk (%.80s); make room in the --dir of its join",
+                   error);
+    (void)snprintf(m.text, sizeof m.text, "site %.64s %s", s->job.spec.sites[site].name,
+                   text_plain(why));
+    shell_notice(s, (struct process_id){.role = ROLE_COORDINATOR}, &m);
+    if (is_open(v) && v->staying >> site & 1)
+        refuse(s, site, why);
+    else if (f->of_proposal == VERSION_AGREED) /* `viaduct apply` shows the text */
+        settle(s, f->proposal.number, VERSION_AGREED, m.text);
+    else if (f->now.fallback && f->of_current == VERSION_AGREED)
+        settle(s, f->now.current, VERSION_AGREED, m.text);
+}
+
 /* A site that is away gets the version when it returns. Returns whether it may object yet. */
 static bool ask(struct shell *s, unsigned site)
 {

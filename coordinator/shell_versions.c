@@ -89,6 +89,9 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
     } else if (strcmp(kind, VERSION_CHECKED) == 0) {
         shell_change_checked(s, site, msg);
         link_close(link);
+    } else if (strcmp(kind, VERSION_NO_ROOM) == 0) {
+        shell_change_no_room(s, site, ((const struct msg_notice *)msg)->text);
+        link_close(link);
     } else {
         shell_refuse(s, link, "has another number in the spec now, and must join with a new token");
     }

@@ -29,6 +29,8 @@ bool shell_versions_hear(struct shell *s, struct member *me, enum msg_type type,
 
 /* ---- shell_change.c: from a proposal to the first step ---- */
 void shell_change_tick(struct shell *s);
+/* A joined site's disk is full. error: its own words. */
+void shell_change_no_room(struct shell *s, unsigned site, const char *error);
 void shell_change_checked(struct shell *s, unsigned site, const struct msg_notice *m);
 /* True: the version is on trial, so this error ends neither the run nor a site. */
 bool shell_change_fails(struct shell *s, struct process_id who, const char *text);

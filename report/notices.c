@@ -49,7 +49,6 @@ static enum end end_of(const char *kind)
         const char *kind;
         enum end end;
     } ends[] = {{"restarted", NEXT_STEP},
-                {"disk_full", NEXT_COPY},
                 {"steps_lost", NEXT_STEP},
                 {"given_up", NEXT_STEP},
                 {"site_needed", NEXT_STEP},

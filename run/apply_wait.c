@@ -1,4 +1,5 @@
 #include <signal.h>
+#include <stdio.h>
 #include <time.h>
 
 #include "run/apply.h"
@@ -89,6 +90,7 @@ int apply_await(const struct apply_wait *w, struct err *err)
 {
     struct apply_sight s = {0};
     enum stage stage = ASKS;
+    bool has_warned = false;
     uint64_t lived_ms = clock_now_ms(), slow_ms = lived_ms + SLOW_MS;
     sigaction(SIGINT, &(struct sigaction){.sa_handler = on_interrupt}, NULL);
     for (; clock_now_ms() - lived_ms < w->gone_ms; sleep_ms(w->look_ms)) {
@@ -101,6 +103,8 @@ int apply_await(const struct apply_wait *w, struct err *err)
             tell_slow(w, stage);
             slow_ms = UINT64_MAX;
         }
+        if (s.outcome == VERSION_AGREED && *s.text && !has_warned)
+            has_warned = fprintf(stderr, "warning: %s\n", text_plain(s.text)) > 0;
         const int rc = judge(w, &s, lives, err);
         if (rc <= 0)
             return rc;

@@ -40,10 +40,16 @@ bool full_disk_is_news(struct full_disk *d, const char *dir, uint64_t now_ms)
     return d->is_full && !was_full;
 }
 
-void full_disk_tell(const char *verb, const char *dir)
+int full_disk_error(const char *dir)
 {
     const int why = try_to_write(dir);
-    if (why == ENOSPC || why == EDQUOT)
+    return why == ENOSPC || why == EDQUOT ? why : 0;
+}
+
+void full_disk_tell(const char *verb, const char *dir)
+{
+    const int why = full_disk_error(dir);
+    if (why)
         (void)fprintf(stderr, "viaduct %s: the disk is full at %s (%s); make room there\n", verb,
                       dir, strerror(why));
 }

@@ -248,6 +248,16 @@ static bool agent_ended(struct joining *j, int code)
     return again;
 }
 
+/* The run hears it at each look, because a proposed version needs an answer. */
+static void watch_disk(const struct joining *j, struct full_disk *disk)
+{
+    const uint64_t due_ms = disk->due_ms;
+    if (full_disk_is_news(disk, j->dir, clock_now_ms()))
+        full_disk_tell(j->q->verb, j->dir);
+    if (disk->is_full && disk->due_ms != due_ms)
+        version_tell_full_disk(j, 0);
+}
+
 static bool is_own(void *arg, pid_t child)
 {
     const struct joining *j = arg;
@@ -337,8 +347,7 @@ static int supervise(struct joining *j, struct echo *echo, struct err *err)
         joining_check_version(j);
         TRY(follow_nodes(j, err));
         tell_progress(j);
-        if (full_disk_is_news(&disk, j->dir, clock_now_ms()))
-            full_disk_tell(j->q->verb, j->dir);
+        watch_disk(j, &disk);
         uploads_tend(&j->uploads);
         if (j->q->successor && !j->q->node && !is_leaving(j))
             successor_tend(j->q->successor, j->q,
@@ -544,6 +553,8 @@ int joining_visit(const struct join_request *q, bool second, bool *interrupted)
     struct echo *echo = j.torchrun && !q->node ? echo_open(j.dir, j.site) : NULL;
     int rc = supervise(&j, echo, &err);
     echo_close(echo);
+    if ((rc < 0 || j.code) && !signals) /* the run may be between two versions, for a moment */
+        version_tell_full_disk(&j, 4 * AGAIN_MS);
     nodes_close(j.nodes);
     joining_end_steps(&j, rc == 0 && was_told_to_end(&j));
     keep_unseen_ends(&j);

@@ -24,5 +24,7 @@ struct version_question {
     uint32_t number; /* of the current version */
 };
 int version_ask(const struct joining *j, struct version_question *q, struct err *err);
+/* If the site's disk is full, tells the run so, and tries that for up to wait_ms. */
+void version_tell_full_disk(const struct joining *j, uint64_t wait_ms);
 
 #endif

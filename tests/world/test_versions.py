@@ -305,6 +305,28 @@ def test_a_version_that_trains_nothing_completes_no_run(workspace, forked):
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("moment", ["proposal", "change"])
+def test_apply_and_the_run_name_the_full_disk_of_a_joined_site(workspace, moment):
+    world, disk = Living(workspace, [8], ranks=(1,), hub=True), workspace / "join-a"
+    disk.mkdir()
+    world.start()
+    world.join("a", before=["unshare", "-rm", "sh", "-ec",
+                            'mount -t tmpfs -o size=20m tmpfs "$0"; exec "$@"', disk])
+    (rank, _), = world.at(8, 0, size=1)
+    world.copied(5, sites=1)
+    words = "apply", world.dir, "worker.env.A=b"
+    if moment == "change":
+        world.viaduct(*words)
+        world.wait_for(lambda: harness.events(world.dir, "change asked"))
+    subprocess.run(["cp", "/dev/zero", f"/proc/{rank}/root{disk}/fill"], check=False)
+    if moment == "proposal":
+        assert world.viaduct(*words).wait(world.patience_s) == 2
+    said = {"proposal": "as it was", "change": "warning"}[moment]
+    world.wait_for(lambda: f"{said}: site a has a full disk" in world.terminal())
+    assert "site a has a full disk" in world.notices("checkpoint_failed")[0]
+
+
+@pytest.mark.full
 def test_a_local_site_keeps_its_version_after_an_edit(workspace):
     world = Steered(workspace, hub=False)
     run = world.start()
@@ -469,15 +491,14 @@ def test_only_a_maintainer_applies_from_another_machine(workspace):
 
 
 @pytest.mark.full
-def test_a_site_of_an_earlier_release_refuses_the_change(workspace, monkeypatch):
-    world = Steered(workspace, ranks=(1,))
+@pytest.mark.parametrize("older", ["this site", "the machine of `viaduct run`"],
+                         ids=["site", "coordinator"])
+def test_two_releases_name_the_one_to_upgrade(workspace, monkeypatch, older):
+    world = Living(workspace, ranks=(1,), hub=True)
+    programs = [harness.PROGRAM, str(releases.release("688b4386").program)]
+    coordinator, site = programs if older == "this site" else reversed(programs)
+    monkeypatch.setattr(harness, "PROGRAM", coordinator)
     run = world.start()
-    with monkeypatch.context() as patch:
-        patch.setattr(harness, "PROGRAM", str(releases.release("38840142").program))
-        old = world.join("a")
-    world.wait_for(lambda: (workspace / "join-a/state/agent-a.accepted").exists())
-    world.name("second")
-    assert "earlier release" in world.apply(code=2)
-    assert (world.dir / "state/version").read_text() == "1 0\n"
-    world.trains("first", "a")
-    world.finish(run, old)
+    monkeypatch.setattr(harness, "PROGRAM", site)
+    assert world.join("a").wait(30) == 5, world.story()
+    assert f"upgrade {older}," in world.terminal() and run.poll() is None
