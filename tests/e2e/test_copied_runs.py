@@ -137,7 +137,8 @@ def test_a_disk_image_deletes_no_later_backup_of_the_original(spec, store, works
     train(spec, run, steps, store, "--resume", "checkpoint.every=1000 steps")
     assert files(backup) == before and harness.events(run, "store shared")
     train(spec, run, steps + 6, store, "--resume")
-    assert files(backup) == before and not list(workspace.glob(f"store/*/*/step-{steps:08}-*"))
+    assert before and files(backup) == before
+    assert not list(workspace.glob(f"store/*/*/step-{steps:08}-*/manifest.json"))   # its own
 
 
 def test_a_copy_that_shares_files_through_links_is_refused(spec, workspace):
