@@ -433,3 +433,24 @@ def test_only_known_commands_count_as_preloaded(tmp_path, monkeypatch):
     (broken := tmp_path / preload.NAME).write_text("no library")
     monkeypatch.setattr(preload, "library", lambda: broken)
     assert not loading.loads_library("train.py", os.environ)
+
+
+@pytest.mark.parametrize("late", [0, 1])
+def test_a_site_that_enters_late_sends_no_leftover_log(make, late):
+    run = make()
+    run.start()
+    run.write(1 - late, "train.log", b"run\n", "ab")
+    run.step(times=2)
+    run.write(1 - late, "last.pt", b"saved")
+    run.step()
+    run.await_copy(2)
+    run.kill()
+    for path in run.roots[late], run.folder / "run/state/folder" / "ab"[late]:
+        shutil.rmtree(path)
+    leftovers = {"train.log": b"an earlier trial\n", "old.log": b"private\n"}
+    run.roots[late].mkdir()
+    for name, data in leftovers.items():
+        (run.roots[late] / name).write_bytes(data)
+    run.start()
+    assert run.files() == {"train.log": b"run\n", "last.pt": b"saved"}
+    assert run.aside(late) == leftovers

@@ -110,7 +110,8 @@ class Starter:
             returning.RELIED_ON if is_relied_on and shelf.owed else
             "" if shelf.can_wait else returning.UNPROVEN))
         base = self._level(Journal(home, start), logs, neighbours,
-                           is_first=not (has_begun or shelf.newest))
+                           is_first=not (has_begun or shelf.newest),
+                           is_late=not told[sites.own][0] and (has_begun or sites.own > 0))
         if shelf.newest:
             start = start._replace(origin=shelf.newest.label["id"],
                                    resumed=str(shelf.with_own_state()) if restored else "")
@@ -253,12 +254,17 @@ class Starter:
             f"{text}. Otherwise the run fails as soon as a rank of another site writes a file"))
 
     def _level(self, journal: Journal, logs: set[str], neighbours: Neighbours,
-               is_first: bool) -> Listing:
+               is_first: bool, is_late: bool) -> Listing:
         root, shelf, aside, found = self._root, self._shelf, Aside(self._root), None
         if journal.start.disks[self._sites.own] == self._sites.own:
             if shelf.newest:
                 restoring.drop_outdated(root, shelf.outdated, shelf.newest.entries)
                 self._spare_original(neighbours, aside)
+            if is_late and not is_first:    # the run has not written this site's logs
+                left = {path for path, entry in disk.scan(root, logs).items()
+                        if entry.kind == entries.LOG}
+                for path in sorted(left - writers.open_files(root, left).keys()):
+                    aside.take(path)
             found = disk.scan(root) if is_first else restoring.reset(
                 root, shelf.newest, self._wanted(), logs, aside, neighbours.latest,
                 shelf.gatherer.supply.catalog.deferred)
