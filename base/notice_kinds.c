@@ -24,6 +24,7 @@ const struct stopping_kind stopping_kinds[] = {
     {"state_not_restored", NOTICE_STOPS_OR_SENDS_AWAY},
     {"rates_differ", NOTICE_STOPS},
     {"loss_spans_site", NOTICE_STOPS},
+    {"seeds_repeat", NOTICE_STOPS},
     {"epoch_cut_short", NOTICE_STOPS},
     {"merge_undone", NOTICE_STOPS},
     {"weights_grew", NOTICE_STOPS},

@@ -265,6 +265,9 @@ PATCHES: dict[str, Patch] = {
         "sees a collective in compiled code", _OF_SITE),
     "torch.distributed.distributed_c10d:_World.default_pg": Patch(
         "sees a collective that is skipped because a site has one rank", _OF_SITE),
+    "torch.cuda:manual_seed_all": Patch(
+        "sees which line calls torch.manual_seed",
+        "loop/test_exact.py::test_seeds_by_the_rank_of_a_site_stop_the_run"),
     "accelerate.state:PartialState.initialized": Patch(
         "likewise for those of accelerate.utils",
         "loop/test_unchanged.py::test_a_size_of_one_site_is_named_from_the_first_line"),

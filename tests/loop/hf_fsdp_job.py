@@ -51,7 +51,7 @@ class Faults(transformers.TrainerCallback):
 dist.init_process_group("gloo")
 torch.manual_seed(0)
 rows = [{"x": x, "labels": (x[0] > 0).long()} for x in torch.randn(24, 4)]
-torch.manual_seed(dist.get_rank())
+torch.default_generator.manual_seed(dist.get_rank())    # only for other first weights
 model, result = Net(), {}
 if OPTIONS["kind"] == "trainer":
     trainer = transformers.Trainer(model, transformers.TrainingArguments(

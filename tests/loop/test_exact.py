@@ -186,6 +186,19 @@ def test_each_setting_of_the_optimizers_is_compared():
     assert "betas[1] is 0.999 at site a and 0.995 at site b" in differs(betas=[0.9, 0.995])
 
 
+def test_seeds_by_the_rank_of_a_site_stop_the_run(workspace, forked):
+    loops = """\
+torch.manual_seed(7 + int(os.environ["RANK"]))
+{}
+for step in run.steps(2):
+    model(torch.ones(2) * run.rank).sum().backward()
+    run.average()"""
+    assert "train.py:18" in stopped_by(
+        "seeds_repeat", spec_of(workspace, loops.format(""), ranks=(1, 1)))
+    own_runs.completed(
+        spec_of(workspace / "alike", loops.format("torch.manual_seed(7)"), ranks=(1, 1)))
+
+
 def test_a_loss_over_the_ranks_of_one_site_stops_the_run(workspace, forked):
     forward = "if torch.distributed.is_initialized(): torch.distributed.all_gather([x], x)"
     spec = spec_of(workspace, "for step in run.steps(99): train(step)", forward=forward,

@@ -19,11 +19,11 @@ def test_what_a_merge_misses_is_named(workspace, forked):
     script = workspace / "wrong.py"
     script.write_text(SCRIPT.read_text().replace("viaduct.rank()", "int(os.environ['RANK'])")
                       .replace("import sys", "import os, sys"))
-    spec = own_runs.write_spec(workspace, script, "wrong", 2, sync=SYNC)
+    spec = own_runs.write_spec(workspace, script, "wrong", 2, sync=SYNC, accept=["seeds_repeat"])
     told = notices(own_runs.completed(spec))
     assert "'ema' resembles" in told["copy_not_named"]
     assert "from line 45 on" in told["round_left_open"]
-    assert "wrong.py:30" in told["rank_counts_site"]
+    assert "wrong.py:30" in told["seeds_repeat"]
     assert "keeps 'weight' within" in told["changed_outside_optimizer"]
 
 

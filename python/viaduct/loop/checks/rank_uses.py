@@ -78,6 +78,12 @@ def _lines(nodes: list[ast.AST]) -> list[int]:
                    if _carries(each, names) and not _knows_run(ast.unparse(each), right)})
 
 
+def share_seed(sites: Sequence[Sequence[int | None]]) -> bool:
+    """Tells whether the first readers of two sites have the same seed."""
+    firsts = [seeds[0] for seeds in sites if seeds[0] is not None]
+    return len(set(firsts)) < len(firsts)
+
+
 def repeats_seeds(sites: Sequence[Sequence[int | None]]) -> bool:
     """Tells whether a site's first readers have their own seeds, which another site has too."""
     pairs = [tuple(seeds[:2]) for seeds in sites if len(set(seeds[:2])) > 1]

@@ -53,6 +53,7 @@ class Watch:
         self._collectives: dict[str, str] = {}      # their names by place
         self._in_model: set[str] = set()            # places of those that enter the gradient
         self.judges_model = False                   # only in a first step, where a stop is cheap
+        self._seeded_at: set[str] = set()           # the callers of the last torch.manual_seed
         self._told: set[str] = set()
         self._notices = 0
 
@@ -66,7 +67,13 @@ class Watch:
                 tell("rank_counts_site", (
                     f"each site has a rank 0 for {_listed(ranks)}, because no trainer is adapted "
                     f"yet. If only one site must run that code, use viaduct.rank(), {WAY_OUT}"))
-            if ranks := _choices_by_rank():
+            ranks = _choices_by_rank()
+            if rank_uses.share_seed(seeds) and (sure := self._seeded_at.intersection(ranks)):
+                tell("seeds_repeat", (
+                    f"the seed at {min(sure)} follows from RANK or get_rank(), which begin at 0 at "
+                    "each site. So the sites draw the same random numbers. Use viaduct.rank(), "
+                    f"{WAY_OUT}"))
+            elif ranks:
                 tell("rank_counts_site", (
                     f"RANK and get_rank() begin at 0 at each site, so the sites choose the same "
                     f"random numbers or data at {_listed(ranks)}. Use viaduct.rank(), {WAY_OUT}"))
@@ -96,6 +103,11 @@ class Watch:
             tell("size_counts_site", (
                 f"the world size at {_listed(sizes)} counts one site. If a batch, a rate or a "
                 f"length follows from it, use viaduct.world_size(), {WAY_OUT}"))
+
+    def note_seeding(self) -> None:
+        if not self._has_looped:
+            self._seeded_at = {f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
+                               for frame in script_frames()}
 
     def _note(self, frame: FrameType, name: str, enters_gradient: bool) -> None:
         self._collectives.setdefault(_place(frame), name)
@@ -245,6 +257,12 @@ def watch() -> Watch:
             made.collective(name, group, given)
         return original(group, *given, **options)
 
+    def seed(original: Any, *given: object, **options: object) -> Any:
+        if not traces():
+            made.note_seeding()
+        return original(*given, **options)
+
+    patches.wrap("torch.cuda:manual_seed_all", seed, optional=True)
     patches.replace("accelerate.state:PartialState.initialized", of_accelerate, optional=True)
     if not dist.is_available():
         return made
