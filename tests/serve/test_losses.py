@@ -25,10 +25,10 @@ def test_each_command_of_the_page(root, program, workspace, s3):
     page, bucket, models = commands_by_heading(root), s3.address(), Models(workspace / "models")
     key, runs = workspace / "lost.key", workspace / "runs"
 
-    def viaduct(line, code=0):
+    def viaduct(line, code=0, cwd=workspace):
         for old, new in (("s3://bucket", bucket), ("/srv", workspace), ("/media/safe", workspace)):
             line = line.replace(old, str(new))
-        result = subprocess.run([program, *shlex.split(line)], cwd=workspace, text=True,
+        result = subprocess.run([program, *shlex.split(line)], cwd=cwd, text=True,
                                 capture_output=True, timeout=600, check=False)
         assert result.returncode == code, line + "\n" + result.stdout + result.stderr
         return result.stdout + result.stderr
@@ -53,6 +53,15 @@ def test_each_command_of_the_page(root, program, workspace, s3):
     before = stored()
     assert all("\nsame: " in said for said in follow("Prove a backup"))
     assert stored() == before
+
+    trial = workspace / "trial"
+    shutil.copytree(runs, trial / "runs", symlinks=True)
+    shutil.copy(workspace / "job.yaml", trial)
+    (resume,) = page.pop("Copy or move a run")
+    viaduct(f"{resume} train.steps=80 export.registry=null checkpoint.to=[s3://bucket/trial]",
+            cwd=trial)
+    assert harness.report(trial / "runs/first")["steps"] == 80
+    assert set(before) < set(stored())
 
     weights = harness.report(runs / "first")["weights_sha256"]
     shutil.rmtree(runs / "first")
