@@ -270,8 +270,10 @@ class Conductor:
             return
         self._stop()
         if event.detail == "spec":
-            commands = [(*again, "--resume", "sync.between.codec=zip"),
-                        (*again, "--resume", "--from", 1000, "checkpoint.keep=1")]
+            commands = [(*again, "--resume", "sync.between.codec=zip")]
+            # Such a hub leaves --from to its sites, which have yet to join.
+            if self.it.ported or self.it.layout != "hub":
+                commands.append((*again, "--resume", "--from", 1000, "checkpoint.keep=1"))
             if harness.report(self.dir)["checkpoint"]:      # else a new run may take the folder
                 commands.append(again)
         else:
