@@ -225,6 +225,24 @@ def test_rekey_names_or_replaces_each_stored_copy_with_the_old_key(s3, workspace
     assert len({path.read_bytes() for path in workspace.glob("*.safetensors")}) == 1
 
 
+def test_a_missing_bucket_or_remote_is_not_an_empty_store(s3):
+    assert listed(s3.address()) == []
+    assert not ckpt("ls", "s3://mistyped/run", "--json", code=4).stdout
+    ckpt("ls", "rclone://mistyped/run", code=2)
+
+
+@pytest.mark.parametrize("variable", ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"])
+def test_wrong_credentials_are_a_lasting_error(s3, workspace, monkeypatch, variable):
+    address, run = s3.address(), workspace / "run"
+    job = spec(workspace, address)
+    monkeypatch.setenv(variable, "mistyped")
+    done = harness.run(job, run, "train.steps=1")
+    assert done.returncode == 3 and "refuses the credentials" in done.stderr
+    for words in ["ls", address], ["upload", run]:
+        assert "mistyped" not in ckpt(*words, code=5).stderr
+    assert harness.run(job, workspace / "new", "--from", address).returncode == 5
+
+
 def test_a_missing_bucket_is_a_lasting_error(s3, workspace, monkeypatch):
     class NoBucket(http.server.BaseHTTPRequestHandler):
         """Answers as AWS does. The real server of these tests would create the bucket."""
