@@ -343,6 +343,7 @@ void joining_check_version(const struct joining *j)
         version_keep_copy(j->dir, j->site);
     if (j->q->node || !take_note(j, "proposed", &q.proposed) || !q.proposed)
         return;
+    version_tell_full_disk(j, 0); /* that refuses it, although a few bytes may still fit */
     (void)version_ask(j, &q, &(struct err)ERR_INIT); /* the coordinator asks again */
     version_free(&q.answer);
 }
