@@ -34,6 +34,8 @@ MENDED = {
         events=(Event(7, "late", "others", "a"),)) for name in ("lightning", "accelerate")},
 }
 MENDED_FULL = {
+    "ranks that load their own saves of a clamped weight become equal again": situations.draw(
+        136, "none"),
     "a failed version does not fail `viaduct join` at the end": Situation(
         parallel="torchrun", applies=True, ranks=(1, 1), layout="hub",
         events=(Event(9, "apply", "fails", "a", "coordinator", "judge"),)),

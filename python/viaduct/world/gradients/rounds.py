@@ -55,6 +55,7 @@ class Rounds:
         self._was_trying = False        # at the newest departure
         self._owed: Tensors = {}        # `stepped` before the merges that the model still lacks
         self._resumed: Tensors = {}     # momentum that waits for its parameter
+        self._needs_common = False      # after a resume, until the first departure
         self._merged: Tensors = {}      # what show() has put into the model
         self.left = ""                  # a parameter that the model had lost before that
         self.at_hide: list[Callable[[], None]] = []     # for other tensors that got them
@@ -143,6 +144,8 @@ class Rounds:
         if not self._settings.overlap and self.replicas.holds_anywhere(is_trying):
             self.peers.advance(position)
             return
+        if self._needs_common:
+            self._share_common()
         self.watch.end_round(self.stepped if is_trying else {
             name: memory(each) for name, each in self.parameters.items()})
         if not is_trying:
@@ -152,6 +155,18 @@ class Rounds:
         self._ledger.depart(position)
         self._was_trying = is_trying
         self.share_buffers(found)
+
+    def _share_common(self) -> None:
+        """Lets all sites measure their change from the same weights.
+
+        A save has a site's own values of the parameters that show() has left. If each rank loads
+        its own file, the sites would otherwise keep that difference for ever.
+        """
+        common, shared = self._ledger.outer.common, Buffers(self.replicas)
+        shared.compare(weights := [common[name] for name in sorted(common)])
+        shared.share(weights)
+        shared.close()
+        self._needs_common = False
 
     def share_buffers(self, buffers: Sequence[torch.Tensor]) -> None:
         """Gives all sites the first rank's buffers, if this is the step of a merge."""
@@ -265,6 +280,7 @@ class Rounds:
         if found["version"] != 1:
             channel.fail("a newer Viaduct has saved the outer momentum of this copy. Upgrade it.")
         self._ledger.sums, self._resumed = found["sums"], found["momentum"]
+        self._needs_common = True
 
     def close(self) -> None:
         """Ends the rounds, and frees their copies of the weights.
