@@ -319,7 +319,8 @@ def is_possible(situation):
         entry_steps = 3 if it.shrinks or it.mode == then.mode == "sync" else 2 * ROUND_STEPS + 2
         enters = event.kind in ("late", "replace") or before - away
         dies = event.detail in ("rank", "site", "agent") and it.quorum < len(it.sites)
-        if it.quorum and (enters or dies):      # nobody waits for it, so the run may end first
+        rejoins = it.ported and (event.kind, event.detail) == ("drain", "signal")
+        if it.quorum and (enters or dies or rejoins):   # nobody waits for it, so the run may end
             return False
         earliest = it.gates(event)[-1] + (entry_steps if enters else 2)
         if event.kind == "apply" and event == situation.events[-1]:     # it needs no later gate
