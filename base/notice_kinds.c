@@ -6,7 +6,7 @@
  * sender has evidence of that. docs/manual/notices.md marks the same kinds. */
 const struct stopping_kind stopping_kinds[] = {
     /* The sites would train different things. */
-    {"files_differ", NOTICE_STOPS_OR_SENDS_AWAY},
+    {"files_differ", NOTICE_STOPS_OR_SENDS_ANY_AWAY},
     {"arguments_differ", NOTICE_STOPS_OR_SENDS_AWAY},
     {"scripts_differ", NOTICE_STOPS_OR_SENDS_AWAY},
     {"optimizers_differ", NOTICE_STOPS_OR_SENDS_AWAY},

@@ -6,7 +6,9 @@ enum notice_effect {
     NOTICE_INFORMS,
     NOTICE_STOPS,
     /* A difference between sites. If a site has just entered a run that trains, it is sent away. */
-    NOTICE_STOPS_OR_SENDS_AWAY
+    NOTICE_STOPS_OR_SENDS_AWAY,
+    /* The same, if any site may find the difference, and at any step. */
+    NOTICE_STOPS_OR_SENDS_ANY_AWAY
 };
 
 struct stopping_kind {

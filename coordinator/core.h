@@ -10,6 +10,7 @@
 #include <stdint.h>
 #include "base/leader.h"
 #include "base/moves.h"
+#include "base/notice_kinds.h"
 #include "net/msg.h"
 #include "plan/plan.h"
 
@@ -277,7 +278,7 @@ void core_on_failed(struct core *c, uint64_t now_ms, const struct msg_failed *m,
                     struct core_out *out);
 /* A process has evidence that the run would give a wrong result or lose work. The run fails, unless
  * the sites differ and one of them has just entered: that site is then sent away. */
-void core_on_harm(struct core *c, uint64_t now_ms, unsigned site, bool sites_differ,
+void core_on_harm(struct core *c, uint64_t now_ms, unsigned site, enum notice_effect effect,
                   const char *text, struct core_out *out);
 /* a person asked: checkpoint, then stop */
 /* torchrun: whether the run is to stop after the program's next save, for another version. */

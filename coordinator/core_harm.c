@@ -26,7 +26,8 @@ void harm_tick(struct core *c)
         if (c->config.added_sites & bit || (visiting(c, i) && is_absent && c->own.trained))
             e->sites |= bit;
         if (e->sites & bit && !takes_part(c, i)) {
-            e->after_step[i] = newest_step(&c->own);
+            /* A site of an own loop only asks for the state in its first step. */
+            e->after_step[i] = newest_step(&c->own) + !c->config.torchrun;
         } else if (core_own_checkpoint(c).step > e->after_step[i]) {
             e->sites &= (uint8_t)~bit;
             e->added &= (uint8_t)~bit;
@@ -35,26 +36,40 @@ void harm_tick(struct core *c)
 }
 
 /* The ranks of an unchanged program compare all sites, so the sender need not be the one that
- * differs. Returns no site if none would be left that has trained. */
-static uint8_t to_blame(const struct core *c, unsigned sender)
+ * differs, and they restart from a save. The other sites of an own loop keep their weights, which
+ * must have no step of the site. */
+static uint8_t suspects_of(const struct core *c, unsigned sender, enum notice_effect effect)
+{
+    if (c->config.torchrun)
+        return UINT8_MAX;
+    if (effect == NOTICE_STOPS_OR_SENDS_AWAY)
+        return (uint8_t)(1U << sender);
+    uint8_t sites = 0;
+    for (unsigned i = 0; i < c->next.site_count; i++)
+        sites |= (uint8_t)((c->own.step <= c->own.entering.after_step[i]) << i);
+    return sites;
+}
+
+/* Returns no site if none would be left that has trained. */
+static uint8_t to_blame(const struct core *c, unsigned sender, enum notice_effect effect)
 {
     uint8_t present = 0;
     for (unsigned i = 0; i < c->next.site_count; i++)
         present |= (uint8_t)((own_has_lane(c, i) && c->agent[i].joined) << i);
-    const uint8_t suspects = c->config.torchrun ? present : (uint8_t)(present & 1U << sender);
+    const uint8_t suspects = present & suspects_of(c, sender, effect);
     const uint8_t blamed =
         (uint8_t)(suspects & c->own.entering.sites & c->config.placement.visiting);
     return present & ~blamed && !own_closed(c) ? blamed : 0;
 }
 
-void core_on_harm(struct core *c, uint64_t now_ms, unsigned site, bool sites_differ,
+void core_on_harm(struct core *c, uint64_t now_ms, unsigned site, enum notice_effect effect,
                   const char *text, struct core_out *out)
 {
     out->count = 0;
     c->now_ms = now_ms;
     if (core_over(c))
         return;
-    const uint8_t blamed = sites_differ ? to_blame(c, site) : 0;
+    const uint8_t blamed = effect == NOTICE_STOPS ? 0 : to_blame(c, site, effect);
     if (!blamed)
         core_give_up(c, out, "%s", text);
     c->config.added_sites |= blamed & c->own.entering.added;

@@ -107,8 +107,7 @@ static void stop_for(struct shell *s, struct process_id from, const struct msg_n
     if (shell_change_fails(s, from, m->text))
         shell_fail_job(s, from, ERR_TEMPORARY, 0, m->text);
     else
-        core_on_harm(s->core, loop_now_ms(s->loop), from.site, effect == NOTICE_STOPS_OR_SENDS_AWAY,
-                     text, s->out);
+        core_on_harm(s->core, loop_now_ms(s->loop), from.site, effect, text, s->out);
     shell_run(s);
     s->out->count = 0; /* the handler of a message runs the actions too */
 }

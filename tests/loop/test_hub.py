@@ -251,6 +251,29 @@ def test_other_data_stop_the_run_before_its_first_step(workspace: Path) -> None:
     assert not harness.step_of(job.dir)
 
 
+@pytest.mark.parametrize("other", ["first", "late"])
+def test_a_site_that_returns_with_other_data(workspace: Path, other: str) -> None:
+    job = Reading(workspace, "", holds=(2,))
+    run, cluster, cloud = job.run(), job.enter("cluster"), job.enter("cloud")
+    for site in "cluster", "cloud":
+        job.at(2, site)
+    cloud.send_signal(signal.SIGTERM)
+    job.ends(cloud)
+    job.release(2)
+    job.write("cloud", other, 2)
+    assert job.enter("cloud").wait(harness.TIMEOUT_S)
+    assert f"data/{other}.txt differs" in job.notices("files_differ")[0]
+    if other == "late":     # the cluster's weights have steps of the cloud
+        job.ends(run, 3)
+        cluster.wait(harness.TIMEOUT_S)
+        return
+    assert run.poll() is None and harness.step_of(job.dir) <= 2
+    job.write("cloud", other, 1)
+    for process in job.enter("cloud"), cluster, run:
+        job.ends(process)
+    assert harness.report(job.dir)["status"] == "completed"
+
+
 @pytest.mark.full
 def test_outputs_and_named_files_stop_nothing_after_a_kill(
         workspace: Path, monkeypatch: pytest.MonkeyPatch) -> None:

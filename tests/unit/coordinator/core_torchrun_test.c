@@ -210,7 +210,8 @@ static void test_so_do_its_deaths(void **state)
 
 static void finds_harm(bool sites_differ)
 {
-    core_on_harm(core, now, 0, sites_differ, "harm", out);
+    core_on_harm(core, now, 0, sites_differ ? NOTICE_STOPS_OR_SENDS_AWAY : NOTICE_STOPS, "harm",
+                 out);
     took();
 }
 
