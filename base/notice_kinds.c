@@ -6,7 +6,7 @@
  * sender has evidence of that. docs/manual/notices.md marks the same kinds. */
 const struct stopping_kind stopping_kinds[] = {
     /* The sites would train different things. */
-    {"files_differ", NOTICE_STOPS_OR_SENDS_AWAY},
+    {"files_differ", NOTICE_STOPS_OR_SENDS_ANY_AWAY},
     {"arguments_differ", NOTICE_STOPS_OR_SENDS_AWAY},
     {"scripts_differ", NOTICE_STOPS_OR_SENDS_AWAY},
     {"optimizers_differ", NOTICE_STOPS_OR_SENDS_AWAY},
@@ -28,6 +28,7 @@ const struct stopping_kind stopping_kinds[] = {
     {"state_not_restored", NOTICE_STOPS_OR_SENDS_AWAY},
     {"rates_differ", NOTICE_STOPS},
     {"loss_spans_site", NOTICE_STOPS},
+    {"seeds_repeat", NOTICE_STOPS},
     {"epoch_cut_short", NOTICE_STOPS},
     {"merge_undone", NOTICE_STOPS},
     {"weights_grew", NOTICE_STOPS},

@@ -10,6 +10,7 @@
 #include <stdint.h>
 #include "base/leader.h"
 #include "base/moves.h"
+#include "base/notice_kinds.h"
 #include "net/msg.h"
 #include "plan/plan.h"
 
@@ -277,7 +278,7 @@ void core_on_failed(struct core *c, uint64_t now_ms, const struct msg_failed *m,
                     struct core_out *out);
 /* A process has evidence that the run would give a wrong result or lose work. The run fails, unless
  * the sites differ and one of them has just entered: that site is then sent away. */
-void core_on_harm(struct core *c, uint64_t now_ms, unsigned site, bool sites_differ,
+void core_on_harm(struct core *c, uint64_t now_ms, unsigned site, enum notice_effect effect,
                   const char *text, struct core_out *out);
 /* a person asked: checkpoint, then stop */
 /* torchrun: whether the run is to stop after the program's next save, for another version. */
@@ -290,6 +291,8 @@ void core_on_brings(struct core *c, uint64_t now_ms, uint8_t site, uint16_t rank
                     struct core_out *out);
 /* a visiting site leaves: lanes and copies first */
 void core_on_drain(struct core *c, uint64_t now_ms, uint8_t site, struct core_out *out);
+/* likewise, but its own machine has asked for that, and no person has given the site up */
+void core_on_signalled(struct core *c, uint64_t now_ms, uint8_t site, struct core_out *out);
 /* at once, because its links are cut; a hub still counts on its checkpoints */
 void core_on_revoked(struct core *c, uint64_t now_ms, uint8_t site, struct core_out *out);
 /* likewise and at once; a hub no longer counts on its checkpoints */

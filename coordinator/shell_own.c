@@ -107,8 +107,7 @@ static void stop_for(struct shell *s, struct process_id from, const struct msg_n
     if (shell_change_fails(s, from, m->text))
         shell_fail_job(s, from, ERR_TEMPORARY, 0, m->text);
     else
-        core_on_harm(s->core, loop_now_ms(s->loop), from.site, effect == NOTICE_STOPS_OR_SENDS_AWAY,
-                     text, s->out);
+        core_on_harm(s->core, loop_now_ms(s->loop), from.site, effect, text, s->out);
     shell_run(s);
     s->out->count = 0; /* the handler of a message runs the actions too */
 }
@@ -118,7 +117,11 @@ static void record_notice(struct shell *s, struct process_id from, const struct 
 {
     char who[120];
     const uint32_t version = s->versions ? s->versions->facts.now.current : 0;
-    if (!notices_add_of_version(s->restarts, notice, version))
+    const bool is_new = notices_add_of_version(s->restarts, notice, version);
+    if (notice_effect_of(notice->kind) != NOTICE_INFORMS)
+        notices_set_effect(s->restarts, notice,
+                           job_notice_effect(&s->job.spec, notice->kind) == NOTICE_INFORMS);
+    if (!is_new)
         return;
     shell_who(s, from, who);
     report_notice(s->events, who, notice);

@@ -155,6 +155,15 @@ bool notices_add_of_version(struct restarts *b, const struct notice *n, uint32_t
     return true;
 }
 
+void notices_set_effect(struct restarts *b, const struct notice *n, bool is_accepted)
+{
+    for (size_t i = 0; i < json_array_size(notices_list(b)); i++) {
+        json_t *entry = json_array_get(notices_list(b), i);
+        if (strcmp(kind_at(b, i), n->kind) == 0 && count_at(entry, "step") == n->step)
+            json_object_set_new(entry, "effect", json_string(is_accepted ? "accepted" : "stop"));
+    }
+}
+
 bool notices_drop(struct restarts *b, const char *kind, uint64_t from_step)
 {
     const size_t count = json_array_size(notices_list(b));

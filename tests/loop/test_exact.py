@@ -12,8 +12,10 @@ from torch import nn
 from torch.optim import lr_scheduler
 
 import viaduct
+from viaduct.errors import ViaductError
 from viaduct.loop.checks import site_only
 from viaduct.loop.checks.carried import Source
+from viaduct.loop.sync.sites import drift
 
 SCRIPT = """\
 import torch
@@ -76,6 +78,18 @@ def test_only_schedulers_of_the_runs_optimizers_are_named_and_each_once():
     assert list(run.state.values())[2:] == [held["both"], held["plateau"]]
 
 
+def test_a_scheduler_that_cannot_be_saved_is_refused_by_its_own_name():
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 1)
+    warmup = lr_scheduler.StepLR(optimizer, 1)
+    warmup.settings = object()
+    run = viaduct.join(model, state={"optimizer": optimizer})
+    with pytest.raises(ViaductError, match="scheduler 'warmup'.*cannot save 'warmup/settings'"):
+        next(run.steps(1))
+    del warmup.settings
+    run.leave()
+
+
 def test_a_restart_stops_for_a_scheduler_that_it_cannot_restore(workspace, forked):
     loops = """\
 for step in run.steps(1):
@@ -110,6 +124,11 @@ for step in run.steps(99):
     ("n = 0", "val = validate(model, i)\n adjust_lr(o, val)", False),
     ("n = 0", "scheduler.step(total / (i + 1))", False),
     ("n = 0", "self.scheduler.step(total / n)", False),
+    ("n = 0", "k = 9 * epoch + i\n for i, g in enumerate(o.param_groups): g['lr'] = lrs[k]", True),
+    ("n = 0", "i = 9 * epoch + i\n o.param_groups[0]['lr'] = rate(i)", True),
+    ("n = 0", "for i, g in enumerate(o.param_groups):\n  g['lr'] = rates[i] / run.step", False),
+    ("n = 0", "i = run.step\n o.param_groups[0]['lr'] = rate(i)", False),
+    ("first = run.step", "o.param_groups[0]['lr'] = rate(first + i)", False),
     ("n = run.step", "o.param_groups[0]['lr'] = rate(n)", False),
     ("n = first", "o.param_groups[0]['lr'] = rate(n)", False),
     ("n = 0", "n = 0\n o.param_groups[0]['lr'] = rate(n)", False),
@@ -153,6 +172,31 @@ for step in run.steps(99):
     train(step)"""
     assert "0.1 at site a and 0.2 at site b" in stopped_by(
         "rates_differ", spec_of(workspace, loops, ranks=(1, 1)))
+
+
+def test_each_setting_of_the_optimizers_is_compared():
+    def differs(**other):
+        groups = [{"lr": torch.tensor(0.1), "momentum": torch.ones(2), "eps": print},
+                  {"lr": 0.01, "betas": (0.9, 0.999), "d": 1.0}]
+        return drift.other_settings({"a": drift.settings_of(groups), "b": drift.settings_of(
+            [{**groups[1], **other}, groups[0]])}, 1)
+
+    assert not differs(lr=0.01001, d=2.0, eps=1e-8)
+    assert "the learning rate is 0.01 at site a and 0.02 at site b" in differs(lr=0.02)
+    assert "betas[1] is 0.999 at site a and 0.995 at site b" in differs(betas=[0.9, 0.995])
+
+
+def test_seeds_by_the_rank_of_a_site_stop_the_run(workspace, forked):
+    loops = """\
+torch.manual_seed(7 + int(os.environ["RANK"]))
+{}
+for step in run.steps(2):
+    model(torch.ones(2) * run.rank).sum().backward()
+    run.average()"""
+    assert "train.py:18" in stopped_by(
+        "seeds_repeat", spec_of(workspace, loops.format(""), ranks=(1, 1)))
+    own_runs.completed(
+        spec_of(workspace / "alike", loops.format("torch.manual_seed(7)"), ranks=(1, 1)))
 
 
 def test_a_loss_over_the_ranks_of_one_site_stops_the_run(workspace, forked):

@@ -2,6 +2,8 @@
 import contextlib
 import os
 import signal
+import subprocess
+from pathlib import Path
 
 import harness
 import own_runs
@@ -16,6 +18,26 @@ def without_spare(monkeypatch):
     monkeypatch.setenv("VIADUCT_SPARE", "off")
 
 
+@pytest.mark.parametrize("leaving", [
+    "cloud", pytest.param("cloud cluster", marks=pytest.mark.full)])
+def test_no_step_lacks_a_site_that_has_got_a_signal(workspace, forked, leaving):
+    job = Hub(workspace, holds=(5,), checkpoint={"every": 2})
+    run, sites = job.run(), {name: job.join(name) for name in ("cluster", "cloud")}
+    for name in sites:
+        job.at(5, name)
+    for name in leaving.split():
+        sites[name].send_signal(signal.SIGTERM)
+        job.ends(sites[name])
+    job.release(5)
+    for name in leaving.split():
+        sites[name] = job.join(name)
+    for process in run, *sites.values():
+        job.ends(process)
+    job.check_result()
+    assert harness.report(job.dir)["samples"] == 12 * 4
+    assert not job.notices("lane_lost") + job.notices("global_batch_changed")
+
+
 def test_both_sites_leave_and_no_step_is_lost(workspace, forked):
     job = Hub(workspace, holds=(3, 7))
     run = job.run()
@@ -23,7 +45,7 @@ def test_both_sites_leave_and_no_step_is_lost(workspace, forked):
     cluster, cloud = job.join("cluster", job.door), job.join("cloud")
     job.at(3, "cluster")
     job.at(3, "cloud")
-    cluster.send_signal(signal.SIGINT)
+    assert harness.viaduct("drain", job.dir, "--site", "cluster").returncode == 0
     job.ends(cluster)
     job.release(3)
     job.at(7, "cloud")
@@ -56,7 +78,7 @@ def test_sites_that_leave_together_go_on_from_the_save_of_the_last(workspace, fo
         job.at(7, name)
         job.wait_for((workspace / name / "ckpt" / name / "step-00000004").exists)
     for name, process in sites.items():
-        process.send_signal(signal.SIGINT)
+        assert harness.viaduct("drain", job.dir, "--site", name).returncode == 0
         job.ends(process)
         (job.gates / f"at-7-{name}").unlink()
     (job.gates / "hold-7").rename(job.gates / "hold-5")
@@ -196,3 +218,86 @@ def test_a_stop_ends_an_agent_that_has_not_joined(workspace):
     job.ends(run)
     job.ends(stop)
     assert "no connection to the coordinator" not in (job.dir / "log/agent-hub.jsonl").read_text()
+
+
+class Reading(Hub):
+    """The sites compare the files that they read. Each has its own working folder."""
+
+    def __init__(self, folder: Path, other: str, local: tuple[str, ...] = (), **top: object):
+        """other: the file that differs at the cloud."""
+        super().__init__(folder, export=None, worker={
+            "program": str(Path(__file__).with_name("reads_job.py")),
+            "args": [str(folder / "gates")], "local": list(local)}, **top)
+        for site in "cluster", "cloud":
+            (folder / f"work-{site}/data").mkdir(parents=True)
+            for name in "first", "late", "unread":
+                self.write(site, name, 1 + (site == "cloud" and name in (other, "unread")))
+
+    def write(self, site: str, name: str, value: int) -> None:
+        (self.folder / f"work-{site}/data/{name}.txt").write_text(str(value))
+
+    def enter(self, site: str) -> subprocess.Popen:
+        return self.join(site, f"worker.folder={self.folder}/work-{site}")
+
+
+def test_other_data_stop_the_run_before_its_first_step(workspace: Path) -> None:
+    job = Reading(workspace, "first")
+    run, *sites = job.run(), job.enter("cluster"), job.enter("cloud")
+    job.ends(run, 3)
+    for site in sites:
+        site.wait(harness.TIMEOUT_S)
+    (text,) = job.notices("files_differ")
+    assert "data/first.txt differs" in text and "`local: [data/first.txt]`" in text
+    assert not harness.step_of(job.dir)
+
+
+@pytest.mark.parametrize("other", ["first", "late"])
+def test_a_site_that_returns_with_other_data(workspace: Path, other: str) -> None:
+    job = Reading(workspace, "", holds=(2,))
+    run, cluster, cloud = job.run(), job.enter("cluster"), job.enter("cloud")
+    for site in "cluster", "cloud":
+        job.at(2, site)
+    cloud.send_signal(signal.SIGTERM)
+    job.ends(cloud)
+    job.release(2)
+    job.write("cloud", other, 2)
+    assert job.enter("cloud").wait(harness.TIMEOUT_S)
+    assert f"data/{other}.txt differs" in job.notices("files_differ")[0]
+    if other == "late":     # the cluster's weights have steps of the cloud
+        job.ends(run, 3)
+        cluster.wait(harness.TIMEOUT_S)
+        return
+    assert run.poll() is None and harness.step_of(job.dir) <= 2
+    job.write("cloud", other, 1)
+    for process in job.enter("cloud"), cluster, run:
+        job.ends(process)
+    assert harness.report(job.dir)["status"] == "completed"
+
+
+@pytest.mark.full
+def test_outputs_and_named_files_stop_nothing_after_a_kill(
+        workspace: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("VIADUCT_SPARE")
+    job = Reading(workspace, "late", ("data/late.txt",), holds=(2,))
+    processes = job.run(), job.enter("cluster"), job.enter("cloud")
+    job.at(2, "cluster")
+    os.kill(job.at(2, "cloud"), signal.SIGKILL)
+    job.release(2)
+    for process in processes:
+        job.ends(process)
+    assert harness.report(job.dir)["status"] == "completed"
+    assert not job.notices("files_differ") + job.notices("files_may_differ")
+    assert "not compared" not in "".join(map(Path.read_text, workspace.glob("*/log/worker*.out")))
+
+
+@pytest.mark.full
+def test_a_late_read_after_a_restart_withholds_the_end(workspace: Path) -> None:
+    job = Reading(workspace, "late", holds=(2,))
+    run, *sites = job.run(), job.enter("cluster"), job.enter("cloud")
+    job.at(2, "cloud")
+    os.kill(job.at(2, "cluster"), signal.SIGKILL)
+    job.release(2)
+    job.ends(run, 3)
+    for site in sites:
+        site.wait(harness.TIMEOUT_S)
+    assert "data/late.txt differs" in job.notices("files_differ")[0]

@@ -193,7 +193,8 @@ class Conductor:
     def _drain(self, event, _held):
         self._can_ask(event.site)
         command = self.commands.pop(event.site)
-        if event.detail == "signal":
+        # An own loop with a late site has a finite wait, but only until its first resume.
+        if event.detail == "signal" and not (self.it.ported and self.it.has("late")):
             command.send_signal(signal.SIGTERM)
         else:
             self.stage.ends(self.stage.start("user", "drain", self.dir, "--site", event.site))
@@ -269,8 +270,10 @@ class Conductor:
             return
         self._stop()
         if event.detail == "spec":
-            commands = [(*again, "--resume", "sync.between.codec=zip"),
-                        (*again, "--resume", "--from", 1000, "checkpoint.keep=1")]
+            commands = [(*again, "--resume", "sync.between.codec=zip")]
+            # Such a hub leaves --from to its sites, which have yet to join.
+            if self.it.ported or self.it.layout != "hub":
+                commands.append((*again, "--resume", "--from", 1000, "checkpoint.keep=1"))
             if harness.report(self.dir)["checkpoint"]:      # else a new run may take the folder
                 commands.append(again)
         else:

@@ -288,7 +288,8 @@ def _trains_without(it, away):
 
 def away_after(it, event, away):
     """A run that cannot train without a drained site gets it back at once."""
-    if event.kind == "drain" and _trains_without(it, away | {event.site}):
+    is_awaited = it.ported and event.detail == "signal" and not it.has("late")
+    if event.kind == "drain" and not is_awaited and _trains_without(it, away | {event.site}):
         return away | {event.site}
     if event.kind == "return":
         return away - {event.site}
@@ -322,7 +323,8 @@ def is_possible(situation):
         entry_steps = 3 if it.shrinks or it.mode == then.mode == "sync" else 2 * ROUND_STEPS + 2
         enters = event.kind in ("late", "replace") or before - away
         dies = event.detail in ("rank", "site", "agent") and it.quorum < len(it.sites)
-        if it.quorum and (enters or dies):      # nobody waits for it, so the run may end first
+        rejoins = it.ported and (event.kind, event.detail) == ("drain", "signal")
+        if it.quorum and (enters or dies or rejoins):   # nobody waits for it, so the run may end
             return False
         earliest = it.gates(event)[-1] + (entry_steps if enters else 2)
         if event.kind == "apply" and event == situation.events[-1]:     # it needs no later gate

@@ -30,7 +30,7 @@ class ReaderFields(TypedDict, total=False):
     round: Sequence[Any]    # at the end of one: a Report of health_policy.py
     grown: str              # the site's weights have exploded, unless the script meant that
     votes: Sequence[Any]    # in a comparison: a Witness of drift.py. Earlier releases tell none
-    top_rate: float | None  # in a comparison: the site's largest learning rate
+    settings: Sequence[Any] | None      # in a comparison: those of the site's optimizers
     seed: int               # in the first comparison: of PyTorch's default generator
     plain: bool             # of a round: the weights move by the mean change alone
     long_run: bool          # and its outer step has the momentum of a long run
@@ -75,6 +75,10 @@ class Note(NamedTuple):
 def samples_of(readers: Iterable[ReaderFields]) -> int:
     """Those that their notes add to the run's count. The last note of an earlier release: none."""
     return sum(each.get("taken", 0) + each.get("carried", 0) for each in readers)
+
+
+def waiting_sites(notes: Mapping[str, Note]) -> list[str]:
+    return [site for site, note in notes.items() if note.kind == MEET]
 
 
 def without_followers(notes: Mapping[str, Note]) -> dict[str, Note]:

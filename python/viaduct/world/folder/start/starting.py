@@ -110,8 +110,9 @@ class Starter:
             "all sites have one folder" if len(set(start.disks)) == 1 else
             returning.RELIED_ON if is_relied_on and shelf.owed else
             "" if shelf.can_wait else returning.UNPROVEN))
-        base = self._level(Journal(home, start), logs, Aside(root, sign.check_files),
-                           is_first=not (has_begun or shelf.newest))
+        base = self._level(Journal(home, start), logs, sign,
+                           is_first=not (has_begun or shelf.newest),
+                           is_late=not told[sites.own][0] and (has_begun or sites.own > 0))
         if shelf.newest:
             start = start._replace(origin=shelf.newest.label["id"],
                                    resumed=str(shelf.with_own_state()) if restored else "")
@@ -128,7 +129,7 @@ class Starter:
     def _refuse_beginning(self) -> None:
         """Fails if the only whole copy has vanished while a site was fetching it."""
         shelf, sites = self._shelf, self._sites
-        if shelf.step:
+        if shelf.step or (shelf.newest and entries.saves(shelf.newest.entries)):    # without steps
             return
         for name, save in zip(sites.names, sites.share(shelf.left.owed())):
             if save and save[1]:
@@ -234,11 +235,19 @@ class Starter:
         self._link.notice("folder_waits", start.step, (
             f"{text}. Otherwise the run fails as soon as a rank of another site writes a file"))
 
-    def _level(self, journal: Journal, logs: set[str], aside: Aside, is_first: bool) -> Listing:
+    def _level(self, journal: Journal, logs: set[str], sign: Sign,
+               is_first: bool, is_late: bool) -> Listing:
         root, shelf, found = self._root, self._shelf, None
+        aside = Aside(root, sign.check_files)
         if journal.start.disks[self._sites.own] == self._sites.own:
             if shelf.newest:
                 restoring.drop_outdated(root, shelf.outdated, shelf.newest.entries)
+                self._spare_original(sign, aside)
+            if is_late and not is_first:    # the run has not written this site's logs
+                left = {path for path, entry in disk.scan(root, logs).items()
+                        if entry.kind == entries.LOG}
+                for path in sorted(left - writers.open_files(root, left).keys()):
+                    aside.take(path)
             found = disk.scan(root) if is_first else restoring.reset(
                 root, shelf.newest, self._wanted(), logs, aside, authors.strangers_of(shelf.site),
                 shelf.gatherer.supply.catalog.deferred)
@@ -264,6 +273,18 @@ class Starter:
             shelf.copy(journal, {path: {0: entry} for path, entry in base.items()}, shelf.label(0),
                        Hooks())
         return base
+
+    def _spare_original(self, sign: Sign, aside: Aside) -> None:
+        """Sets aside another run's saves that equal the copy, before a joined site's first start.
+
+        They are those of the run from which this one was copied. The program would overwrite them.
+        """
+        if ("VIADUCT_VISITING" in os.environ and not Journal.has_begun(home_of(self._shelf.site))
+                and sign.follows_other_run):
+            wanted = self._wanted()
+            for path, entry in sorted(disk.scan(self._root).items()):
+                if entry.kind == entries.FILE and wanted.get(path, entries.ABSENT).step:
+                    aside.take(path)
 
     def _resumes(self, resume_args: Sequence[str]) -> Restored | None:
         if not entries.saves(wanted := self._wanted()):
