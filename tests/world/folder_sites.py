@@ -60,7 +60,7 @@ def make(tmp_path, monkeypatch):
         monkeypatch.setenv(name, value)
     for name, value in {"copying.copier.POLL_S": 0.01, "live.keeper.DELAY_S": 3600,
                         "exchange.wires.WAIT_S": 0.05, "live.node.WAIT_S": 0.05,
-                        "copying.resting.LOOK_S": 3600, "contents.transfer.WAIT_S": 0.05}.items():
+                        "contents.transfer.WAIT_S": 0.05}.items():
         monkeypatch.setattr(f"viaduct.world.folder.{name}", value)
     runs = []
 

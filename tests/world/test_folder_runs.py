@@ -75,7 +75,7 @@ for step in range(max(done, default=0) + 1, 7):
 
 
 def _dies_in_rest(workspace, saver, step):
-    """The program is killed when its parent has seen it rest after that step."""
+    """The program is killed when it has noted its rest after that step."""
     return World(workspace, "python3", "-c", LOOP, saver, str(step), workspace / "run",
                  ranks=[1], saves="out", resume_args=[])
 

@@ -2,7 +2,6 @@
 import concurrent.futures
 import contextlib
 import multiprocessing
-import os
 import random
 import subprocess
 import sys
@@ -11,9 +10,10 @@ import threading
 import harness
 import pytest
 
-from viaduct.world.folder.copying import copier, resting
+from viaduct.world.folder.copying import copier
 from viaduct.world.folder.exchange.journal import Count
 from viaduct.world.folder.files import entries
+from viaduct.world.folder.live import board
 from viaduct.world.folder.program import jobs, writes
 from viaduct.world.folder.saves import doubtful, savers
 
@@ -171,6 +171,29 @@ def test_the_files_of_a_failed_job_are_doubtful(make, begin):
     assert is_doubted(run, "model.pt") and not is_doubted(run, "optimizer.pt")
 
 
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+@pytest.mark.parametrize("rest", ["the thread that trains", "another rank's job", "a later job",
+                                  "nobody", "the next save"])
+def test_a_job_that_fails_before_it_writes_puts_the_rest_of_its_save_in_doubt(make, rest):
+    run = make()
+    run.start()
+    run.step(times=2)
+    (saver := Saver(run, in_thread)).write("optimizer.pt", b"2")
+    saver.end()
+    saved(run, 2, {"model.pt": b"2"})
+    run.await_copy(2)
+    run.step()
+    Saver(run, in_thread).end("fail")
+    if rest.endswith("job"):
+        (saver := Saver(run, in_thread, int("rank" in rest))).write("model.pt", b"4")
+        saver.end()
+    elif rest != "nobody":
+        saved(run, 4 + (rest == "the next save"), {"model.pt": b"4"})
+    run.step()
+    run.start()
+    assert is_doubted(run, "model.pt") == (rest not in ("nobody", "the next save"))
+
+
 @pytest.mark.parametrize("begin", [in_thread, in_process])
 @pytest.mark.parametrize("is_late", [False, True])
 def test_the_files_of_a_writer_that_lives_on_are_doubtful(make, begin, is_late):
@@ -284,15 +307,18 @@ SAVE = {"save-2/model.pt": b"m" * 100, "save-2/rng-0.pt": b"r", "save-2/rng-1.pt
 NEXT = {path.replace("save-2", "save-5"): data.upper() for path, data in SAVE.items()}
 
 
-def rests(run, files):
-    """Saves after step 5, and waits until the parents have seen the ranks outlive that."""
+def rests(run, files, ranks=(0, 1)):
+    """Saves after step 5, and lets these ranks outlive that."""
     run.step(times=5 - run.steps[0])
     for path, data in files.items():
         run.write(int("rng-1" in path), path, data)
     run.barrier()
     batches = [copies._keeper.position()[0] for copies in run.copies]
-    harness.wait_for(lambda: [each.rests() for each in run.journals] == [
-        [[4, batch]] for batch in batches], 60, 0.01)
+    for rank in ranks:
+        words = run.watchers[rank].board.words
+        harness.wait_for(lambda: words[board.STATE] == 2 * batches[rank], 60, 0.01)  # noqa: B023
+        for _ in range(2):
+            run.watchers[rank].rests.look()
 
 
 @pytest.mark.parametrize(("files", "step"), [
@@ -301,7 +327,6 @@ def rests(run, files):
     ({**NEXT, "best/model.pt": b"M"}, 2)])
 @pytest.mark.parametrize("is_live", [False, True], ids=["after the kill", "during the rest"])
 def test_a_save_like_the_one_before_needs_no_step(make, monkeypatch, files, step, is_live):
-    monkeypatch.setattr(resting, "LOOK_S", 0.01)
     monkeypatch.setattr(copier, "REST_POLLS", 0 if is_live else 10 ** 9)
     run = make()
     run.start()
@@ -314,9 +339,9 @@ def test_a_save_like_the_one_before_needs_no_step(make, monkeypatch, files, step
     assert ("save-5/model.pt" in run.files()) == (step == 5)
 
 
-@pytest.mark.parametrize("lacks", ["an earlier save", "a living rank", "own state", "new files"])
+@pytest.mark.parametrize("lacks", ["an earlier save", "a living rank", "own state", "new files",
+                                   "the last byte"])
 def test_what_a_save_without_a_step_needs(make, monkeypatch, lacks):
-    monkeypatch.setattr(resting, "LOOK_S", 0.01)
     monkeypatch.setattr(copier, "REST_POLLS", 0)
     run = make()
     run.extras.update({"momentum": lambda: [b"1"]} if lacks == "own state" else {})
@@ -327,15 +352,13 @@ def test_what_a_save_without_a_step_needs(make, monkeypatch, lacks):
     if lacks == "new files":
         run.step(times=2)
         (run.roots[0] / "save-2").rename(run.roots[0] / "save-3")
-    if lacks == "a living rank":
-        run.step(times=2)
-        os.pwrite(run.watchers[1]._counter, Count(4, process=1 << 21).encode(), 0)
-        for path, data in NEXT.items():
-            run.write(1, path, data)
-        run.barrier()
-        harness.wait_for(lambda: run.journals[0].rests()[0], 60, 0.01)
+    if lacks == "the last byte":
+        try:
+            raise OSError("the disk is full")
+        except OSError:     # the program cleans up for a while
+            rests(run, {**NEXT, "save-5/model.pt": b"M" * 99})
     else:
-        rests(run, {} if lacks == "new files" else NEXT)
+        rests(run, {} if lacks == "new files" else NEXT, [0] + [1] * (lacks != "a living rank"))
     run.await_polls()
     restored = run.start()
     assert (restored.step if restored else 0) == (0 if lacks == "an earlier save" else 2)
@@ -343,7 +366,6 @@ def test_what_a_save_without_a_step_needs(make, monkeypatch, lacks):
 
 
 def test_the_next_step_completes_an_early_copy(make, monkeypatch):
-    monkeypatch.setattr(resting, "LOOK_S", 0.01)
     monkeypatch.setattr(copier, "REST_POLLS", 0)
     run = make()
     run.start()
@@ -355,6 +377,25 @@ def test_the_next_step_completes_an_early_copy(make, monkeypatch):
     run.write(0, "done.jsonl", b"5\n", "ab")
     run.step()
     assert "done.jsonl" in run.await_copy(5).entries and not run.copy(5).label["is_early"]
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_an_early_copy_is_not_taken_for_the_last_one_without_nan(make, monkeypatch, restarts):
+    monkeypatch.setattr(copier, "REST_POLLS", 0)
+    run = make()
+    run.start()
+    saved(run, 2, SAVE)
+    run.await_copy(2)
+    rests(run, NEXT)
+    run.await_copy(5)
+    if restarts:
+        run.start()
+    run.link.steps.clear()
+    run.journals[0].set_checks(0, [(5, True)], 0)
+    saved(run, step := 5 + restarts, {"save-6/model.pt": b"nan"} if restarts else {})
+    label = run.await_copy(step).label
+    assert (label["nan_step"], label["finite_step"]) == (5, 2)
+    assert [path.parent.name for path in run.folder.glob("run/ckpt/a/*/kept")] == ["step-00000002"]
 
 
 def test_fuzzed_doubts_and_counters_are_refused_or_sound(seed):

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 _PID_BITS = 22      # PID_MAX_LIMIT of Linux
-_EXITING = 0x4      # PF_EXITING
 
 
 class Status(NamedTuple):
@@ -23,14 +22,12 @@ class Status(NamedTuple):
     parent: int
     group: int
     began_ticks: int
-    is_ending: bool     # it may have closed its files already
 
 
 def status_of(pid: int) -> Status | None:
     try:
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-        return Status(fields[0] in b"ZX", int(fields[1]), int(fields[2]), int(fields[19]),
-                      bool(int(fields[6]) & _EXITING))
+        return Status(fields[0] in b"ZX", int(fields[1]), int(fields[2]), int(fields[19]))
     except (OSError, IndexError):
         return None
 
@@ -55,11 +52,6 @@ def pid_of(name: int) -> int:
     """Returns the number of that process while it runs, and else 0."""
     status = status_of(pid := number_in(name))
     return pid if status and not status.has_ended and status.began_ticks == name >> _PID_BITS else 0
-
-
-def runs(name: int) -> bool:
-    """Returns whether that process has not even begun to end."""
-    return bool((status := status_of(pid_of(name))) and not status.is_ending)
 
 
 def send(name: int, signal_number: int) -> None:

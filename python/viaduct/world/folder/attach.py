@@ -157,6 +157,8 @@ class Steps:
         """
         if not self.pid:
             self.pid, self.watcher = os.getpid(), self._watch()
+            if self.watcher:
+                self.watcher.rests.start()
             if self.checks_export:
                 outlook.tell()
         if self.must_tell and self.has_gradients:   # a loader may step first, to make the state
@@ -165,6 +167,8 @@ class Steps:
             return False
         if self.watcher:
             self.watcher.before_step(channel.steps(), self._calls(), self._check_save)
+            if self.must_tell and self.has_gradients:   # it may be about to overwrite an unread save
+                self.watcher.rests.suspend()
         if self.weights:
             self.weights.look(channel.steps())
         return True

@@ -21,7 +21,6 @@ from ...common.messages.place import Place
 from ...common.native.link import Link, Stopped
 from ...errors import ViaductError
 from .contents.supply import Supply
-from .copying import resting
 from .copying.copier import Copier
 from .copying.gathering import Gatherer, Overwritten
 from .copying.shelf import Hooks, Shelf, folder_of, without_logs
@@ -149,8 +148,6 @@ class Copies:
             with self._naming_site():
                 self._keep(self._root, disks, home == scratch, has_inodes,
                            filter(os.path.isdir, homes[node]))
-            self._wires.spawn(resting.note_rests, Journal.latest(home_of(self._name)),
-                              self._place.rank, self.environment[board.VARIABLE], self._wires.ended)
         if self._root and self._place.rank == 0 and self._keeper:
             self._unread = unread.Unread(
                 self._root, self._shelf.newest.entries if self._shelf.newest else {},

@@ -185,7 +185,7 @@ class Shelf:
             with disk.naming(draft):
                 self._seal(draft, listing, extras, label, parts)
                 if "nan_step" in label:
-                    self._keep_finite()
+                    self._keep_finite(label["nan_step"])
                 self.directory.publish(draft, cast(Label, label))
         finally:
             shutil.rmtree(draft, ignore_errors=True)
@@ -246,15 +246,17 @@ class Shelf:
     def close(self) -> None:
         shutil.rmtree(self._own_state, ignore_errors=True)
 
-    def _keep_finite(self) -> None:
+    def _keep_finite(self, nan_step: int) -> None:
         """Protects the last copy without NaN from the pruning, as `viaduct ckpt keep` would."""
         finite = {(label["generation"], label["round"]): path
                   for path in self.directory.folder.glob("step-*")
-                  if (label := label_of(path)) and "nan_step" not in label and label["step"]}
+                  if (label := label_of(path)) and "nan_step" not in label
+                  and 0 < label["step"] < nan_step}     # an early copy has had no check
         if finite:
             (finite[max(finite)] / KEPT).touch()
 
-    def _nan_facts(self, journal: Journal, step: int, listing: Listing) -> dict[str, int]:
+    def _nan_facts(self, journal: Journal, step: int, listing: Listing,
+                   is_early: bool) -> dict[str, int]:
         """Returns what a label says of NaN in the weights of that step."""
         until_s = time.monotonic() + CHECK_WAIT_S * (journal.start.number == self._place.start)
         while (found := journal.checks(step))[1] and time.monotonic() < until_s:
@@ -264,11 +266,11 @@ class Shelf:
         if "nan_step" in before and (step <= journal.start.step or (
                 steps and min(steps) <= journal.start.step)):       # as the start has found them
             steps.append(before["nan_step"])
+        finite_step = before.get("finite_step", before.get("step", 0))
         if not steps:
-            return {}
+            return {"finite_step": finite_step} if is_early else {}
         finite = [each.step for each in entries.saves(listing).values() if each.step < min(steps)]
-        return {"nan_step": min(steps),
-                "finite_step": max([before.get("finite_step", before.get("step", 0)), *finite])}
+        return {"nan_step": min(steps), "finite_step": max([finite_step, *finite])}
 
     def cut_back(self, listing: Listing, older: Copy | None) -> None:
         """Publishes the newest copy without its later saves. older: the copy of the save left.
@@ -372,6 +374,8 @@ class Shelf:
         paths, jobs = self.savers.files(cut + is_early)
         as_written, claims = claims, markers.by_save(claims, sorted(self.save_steps), jobs)
         whole = {path: versions[union.winner(versions)] for path, versions in claims.items()}
+        failed = self.savers.failed_steps(cut + is_early)
+        paths |= {path for path, entry in whole.items() if entry.step in failed}
         before = self._settled.rest(self.newest) if self.newest else {}
         doubts = {**doubtful.remaining(*self._restored, whole, self.savers.writers),
                   **dict.fromkeys(markers.unmarked(as_written, paths), doubtful.CAUSE)}
@@ -428,7 +432,7 @@ class Shelf:
             gatherer.await_staged(keys_of(own[1].values()))
             if not hooks.staged():
                 return False
-            label.update(self._nan_facts(journal, label["step"], whole))
+            label.update(self._nan_facts(journal, label["step"], whole, bool(label.get("is_early"))))
             # The small files must outlast a kill while the large ones travel.
             pool.pack({key for key in keys_in(claims) if isinstance(key, str)}, is_all=False)
 

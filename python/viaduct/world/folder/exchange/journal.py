@@ -19,7 +19,7 @@ from ..saves import cuts
 
 MARKS_KEPT = 32
 BATCHES, CONTENTS = "batches", "contents"       # the files with rows
-# A rank's counter: its moment and its process, then the function and the beginning of some jobs.
+# A rank's counter: its moment and a zero, then the function and the beginning of some jobs.
 _PAIR, COUNTER_BYTES = struct.Struct("<qq"), 256
 OPEN = "a file is open for writing"     # a rank's doubt
 CLAIMS_BYTES_MAX = 1 << 27
@@ -44,17 +44,16 @@ class Count(NamedTuple):
     """Says how far a rank has come."""
 
     moment: int     # the last one for which its marks hold
-    process: int = 0    # a name of processes.py; 0: it may be ending
     running: Sequence[Sequence[int]] = ()   # see savers.py
 
     def encode(self) -> bytes:
-        pairs = (_PAIR.pack(*each) for each in (self[:2], *self.running))
+        pairs = (_PAIR.pack(*each) for each in ((self.moment, 0), *self.running))
         return b"".join(pairs).ljust(COUNTER_BYTES, b"\0")
 
     @classmethod
     def decode(cls, data: bytes) -> Count:
         first, *rest = _PAIR.iter_unpack(data[:COUNTER_BYTES].ljust(COUNTER_BYTES, b"\0"))
-        return cls(first[0], first[1], [each for each in rest if each[0]])
+        return cls(first[0], [each for each in rest if each[0]])
 
 
 def home_of(site: str) -> Path:
@@ -164,13 +163,6 @@ class Journal:
     def counter(self, rank: int) -> Path:
         """Returns the file with the rank's Count."""
         return self.folder / f"step-{rank}"
-
-    def count_of(self, rank: int) -> Count:
-        """Only the rank's own node may call it."""
-        try:
-            return Count.decode(_read(self.counter(rank)))
-        except FileNotFoundError:
-            return Count(0)
 
     def set_marks(self, rank: int, marks: list[tuple[int, str]], doubt: str = "",
                   saves: int = 0) -> None:

@@ -164,13 +164,6 @@ class Blobs:
             return [file.read(min(size_bytes, PACK_BYTES))]
 
 
-def is_copy(folder: Path | str) -> bool:
-    try:
-        return "folder" in hdf5.script_of(folder)
-    except ViaductError:
-        return False
-
-
 class Copy(Blobs):
     def __init__(self, folder: Path | str, known: Mapping[str, Index] | None = None) -> None:
         """known: the parts of its index, if the caller has just written them."""

@@ -14,7 +14,7 @@ from ... import processes
 from ..exchange.journal import Journal
 from ..files import names
 from ..saves import savers
-from ..saves.savers import AWAITED, DOUBTED, ENDED, Note
+from ..saves.savers import AWAITED, DOUBTED, ENDED, FAILED, Note
 from . import writes
 
 # A task of these modules gives a save to a process that lives on, and waits for its answer.
@@ -117,7 +117,9 @@ class Background:
             if not save.jobs:
                 self._saves.pop((save.name, save.began), None)
                 self._ended_saves += save.has_state
-                self._change(save, DOUBTED if save.has_failed else ENDED)
+                # A writer that has lived on may have begun long before what it writes.
+                failed = FAILED if save.state == AWAITED else DOUBTED
+                self._change(save, failed if save.has_failed else ENDED)
             with contextlib.suppress(OSError):      # the next look tries again
                 self._flush()
 
@@ -139,7 +141,7 @@ class Background:
 
     def _change(self, save: _Save, state: int) -> None:
         save.state = state
-        if save.paths:
+        if save.paths or state == FAILED:
             self.changes += 1
             self._note(save)
 

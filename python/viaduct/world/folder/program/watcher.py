@@ -12,6 +12,7 @@ from ..files import stored
 from ..live import board
 from ..saves import cuts
 from .background import Background
+from .resting import Rests
 
 HOLD_MAX_S = 300        # half of NCCL's timeout
 HOLD_SHARE, HOLD_BURST_S = 0.01, 5.0
@@ -35,6 +36,7 @@ class Watcher:
         self._marks: list[tuple[int, str]] = []
         self._clock, self._moment = cuts.Clock(), 0
         self.background = background or Background(journal, rank, os.environ[channel.VARIABLE])
+        self.rests = Rests(journal, rank, self.board)
         self._changes = 0       # those of the background, at the last step
         self._saves = 0     # the board's word at the last step
         self._noted = "", 0     # the doubt and the count of saves in the journal
@@ -48,6 +50,7 @@ class Watcher:
         step: how many the run has made. calls: of the whole world, in this start.
         on_save: is called before the first step after a save.
         """
+        self.rests.suspend()
         last, self._moment = self._moment, self._clock.moment(step, calls)
         now_s, words = time.monotonic(), self.board.words
         # In this order, because a save may end between the two looks.
@@ -78,18 +81,20 @@ class Watcher:
         if is_new or (doubt and self._noted != (doubt, self.background.saves)):
             self._noted = doubt, self.background.saves
             self._journal.set_marks(self._rank, self._marks, *self._noted)
-        os.pwrite(self._counter, Count(self._moment, channel.own_name(), running).encode(), 0)
+        os.pwrite(self._counter, Count(self._moment, running).encode(), 0)
         if is_new or (self._journal.start.nodes > 1 and now_s - self._flushed_s >= FLUSH_S):
             os.close(os.dup(self._counter))     # NFS sends it now
             self._flushed_s = now_s
         if is_new and state:
             self._obey_hold(now_s)
         words[board.BEGUN] = max(words[board.BEGUN], self._moment + 1)
+        self.rests.begin_step(self._moment, self._saves)
 
     def before_end(self) -> None:
         """Notes the jobs as they are now. What the program writes from now on needs a step."""
+        self.rests.suspend()
         self.background.catch_up()
-        os.pwrite(self._counter, Count(self._moment, 0, self.background.awaited()[1]).encode(), 0)
+        os.pwrite(self._counter, Count(self._moment, self.background.awaited()[1]).encode(), 0)
         os.close(os.dup(self._counter))
 
     def _obey_hold(self, now_s: float) -> None:

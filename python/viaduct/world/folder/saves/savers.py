@@ -3,7 +3,8 @@
 A **job** is a thread, a task of a thread pool, or a child process. The jobs that run one function
 and begin after one step make one save, also at different ranks. That save is finished when all of
 them have ended without an error. Until then it is awaited. If a job fails or lives on, as a thread
-behind a queue does, nothing shows where its saves end, and its files are doubtful.
+behind a queue does, nothing shows where its saves end, and its files are doubtful. After a failure,
+so are all other files of that step, because they may lack the job's part.
 """
 from __future__ import annotations
 
@@ -13,7 +14,7 @@ from typing import Any, NamedTuple
 
 from ..files import names
 
-ENDED, AWAITED, DOUBTED = range(3)
+ENDED, AWAITED, DOUBTED, FAILED = range(4)
 AWAITED_STEPS_MIN = 100
 FUNCTIONS_MAX = 15      # in a label, and in a rank's counter
 
@@ -46,6 +47,7 @@ class Savers:
         self.functions = dict.fromkeys(functions)
         self._saves: dict[tuple[int, int], dict[int, Note]] = {}    # each rank's last note
         self._doubted: set[tuple[int, int]] = set()     # at any time
+        self._failed: dict[tuple[int, int], int] = {}   # with the step at which it began
         self.writers: dict[str, list[Note]] = {}
         self._running: list[Sequence[int]] = []
 
@@ -56,15 +58,18 @@ class Savers:
             self._running += running
             for note in (Note(*row) for row in rows):
                 self._saves.setdefault(note[1:3], {})[note.rank] = note
-                if note.state == DOUBTED:
+                if note.state in (DOUBTED, FAILED):
                     self._doubted.add(note[1:3])
+                if note.state == FAILED:
+                    self._failed[note[1:3]] = note.steps[0]
                 if note.path:
                     self.writers.setdefault(note.path, []).append(note)
                 if note.state == AWAITED and note.path and names.is_save(note.path):
                     self.functions[note.function] = None
 
     def _is_over(self, save: tuple[int, int], cut: int) -> bool:
-        return all(note.state == ENDED and note.moment < cut for note in self._saves[save].values())
+        return save not in self._failed and all(
+            note.state == ENDED and note.moment < cut for note in self._saves[save].values())
 
     def finished(self, cuts: Sequence[int]) -> list[int]:
         """Returns the cuts at which no save was awaited.
@@ -79,6 +84,11 @@ class Savers:
                  and save not in self._doubted and not self._is_over(save, min(cuts, default=0))]
         return [cut for cut in cuts if cut <= first
                 and all(cut <= save[1] or self._is_over(save, cut) for save in saves)]
+
+    def failed_steps(self, cut: int) -> set[int]:
+        """Returns the steps at which a saving job has begun before that cut, and has failed."""
+        return {step for (function, began), step in self._failed.items()
+                if function in self.functions and 0 <= began < cut}
 
     def files(self, cut: int) -> tuple[set[str], dict[str, Sequence[int]]]:
         """Returns the doubtful files at a cut, and the first and last step of finished ones."""
