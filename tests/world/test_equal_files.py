@@ -4,6 +4,7 @@ import os
 import random
 import subprocess
 import sys
+import time
 
 import pytest
 from world.trees import write
@@ -12,8 +13,10 @@ from viaduct.common import traces
 from viaduct.world.entry import preload
 from viaduct.world.equal import arguments, differences, listings, probes, trace
 from viaduct.world.equal.digests import Digests
+from viaduct.world.equal.disk import Disk
 from viaduct.world.equal.places import CACHE, IGNORED, INPUT, Places, existing
 from viaduct.world.folder.program import missing
+from viaduct.world.version.pinned import Pins
 
 DIGESTS = Digests(b"key")
 
@@ -151,6 +154,26 @@ def test_the_library_records_each_path_once(tmp_path):
     assert records("try: open('c')\nexcept OSError: pass") == [("f", "c", True)]
     own.watch([f"{tmp_path}/a"])
     assert [len(records(code)) for code in ("", "", "open('a')")] == [1, 0, 1]
+
+
+@pytest.mark.parametrize(("code", "verdict"), [
+    ("import linecache; linecache.getline('model.py', 1)", differences.NOTHING),
+    ("import model; del sys.modules['model']; import model", differences.STOP)])
+def test_an_edited_module_counts_only_if_it_is_imported_again(places, tmp_path, code, verdict):
+    own = places("a", "src/train.py")
+    write(tmp_path / "a", {"model.py": "x = 1"})
+    files = traces.in_folder(str(tmp_path / "reads"))
+    disk = Disk(own, Pins({}, {}), str(tmp_path / "written"), files.began_ns)
+    for text, each in (None, "import model"), ("x = 22", code):
+        if text:
+            time.sleep(0.05)    # a file's times come from a coarse clock
+            write(tmp_path / "a", {"model.py": text})
+        subprocess.run([sys.executable, "-S", "-c", f"import sys; {each}"], check=True,
+                       env={**files.variables, **preload.variables(files.variables)})
+    trace.Trace(files, lambda records: disk.take(0, records)).pump()
+    edited, _ = disk.side(str(tmp_path / "a/model.py"))
+    other = differences.Side("model.py", INPUT, 5, True, 0, False, False)
+    assert differences.of_read(other, edited, time.time_ns(), is_first_site=False) == verdict
 
 
 def test_fuzzed_messages_are_refused_or_harmless():

@@ -65,17 +65,24 @@ class Disk:
             if use in (trace.WRITE, trace.UPDATE):
                 kept += self._take_write(path, Write(time_ns, use == trace.WRITE, rank))
                 continue
-            known = self.reads if use == trace.READ else self.misses
+            if use == trace.SOURCE and self._is_edited_since_read(path):
+                continue    # the program runs the old code; a new import also reads a new .pyc
+            is_read = use in (trace.READ, trace.SOURCE)
+            known = self.reads if is_read else self.misses
             if not (before_ns := known.get(path, 0)) and len(known) >= PATHS_MAX:
                 continue
             known[path] = max(time_ns, before_ns)
             if not (is_relative or before_ns):
                 self.absolute.add(path)
-            if use == trace.READ:
+            if is_read:
                 self._take_read(path, rank, stamp, before_ns)
             elif use == trace.FAILED:
                 self.failed_opens.add(path)
         self._remember(kept)
+
+    def _is_edited_since_read(self, path: str) -> bool:
+        return path in self.reads and (changed_ns := self.changed_ns(path)) > self.reads[path] and (
+            not self.write_of(path, changed_ns))
 
     def _take_read(self, path: str, rank: int, stamp: int, before_ns: int) -> None:
         if rank:

@@ -12,6 +12,7 @@ from ...common.traces import SLOT_WORDS, SLOTS, Files
 
 READ, WRITE, UPDATE = "rwu"     # UPDATE: opened for both, so it may have been written
 MISS, FAILED = "mf"             # of a question such as exists(), and of an open
+SOURCE = "s"                    # a read of a .py file itself, as for the text of a warning
 PROBES_MAX = 64
 CHUNK_BYTES = 1 << 18
 WATCHED_MAX = 1000
@@ -39,12 +40,14 @@ def decode(records: str) -> Iterator[tuple[str, int, str, bool, int]]:
     It skips what a full disk has torn. Python reads a module's cache in place of its source.
     """
     for letter, time_ns, stamp, path in _RECORD.findall(records):
-        use = letter.lower()
+        use, is_relative = letter.lower(), letter.isupper()
         if "/__pycache__/" in path:
             if use != READ:
                 continue
             path = _PYC.sub(r"/\1.py", path)
-        yield use, int(time_ns), path, letter != use, int(stamp or 0)
+        elif use == READ and path.endswith(".py"):
+            use = SOURCE
+        yield use, int(time_ns), path, is_relative, int(stamp or 0)
 
 
 def _hash_of_read(path: str) -> int:
