@@ -294,6 +294,14 @@ def test_a_signal_counts_with_few_steps_after_it_or_a_flag(signal_step, steps, h
      "loop = Loop(); loop.trainer = Loop(); on = loop.on", True),
     ("class Flags:\n stop = False\ndef on(*_): Flags.stop = True", True),
     ("cfg = type(signal)('cfg')\ndef on(*_): cfg.stop = True", True),
+    ("running = True\ndef on(*_):\n global running; running = False", True),
+    ("event = threading.Event(); event.set()\non = lambda *_: event.clear()", True),
+    ("class Loop:\n runs = True\n def on(self, *_): self.runs = False\non = Loop().on", True),
+    ("on = lambda *_, event=threading.Event(): event.set()", True),
+    ("on = lambda n, _, got=[]: got.append(n)", True),
+    ("class State:\n __slots__ = ['stop']\nstate = State()\ndef on(*_): state.stop = True", True),
+    ("class On:\n def __call__(self, *_):\n  global stop; stop = True\non = On()", True),
+    ("import logging; log = logging.Logger('a')\non = lambda *_: log.warning('alive')", False),
     ("verbose = True\ndef on(*_): verbose and print('alive')", False),
     ("step = 50\ndef on(*_):\n global saved_step; saved_step = step", False)])
 def test_which_handlers_raise_a_flag(source, is_flag):

@@ -1,12 +1,14 @@
 """Finds the flags that a signal's handler raises. No torch.
 
 A program may look at such a flag only after an epoch. If the flag is still raised at the exit, it
-is evidence that the signal has ended the training.
+is evidence that the signal has ended the training. `running = False` raises a flag too.
 """
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
+import logging
 import types
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from typing import Any
@@ -25,7 +27,8 @@ def _parts(value: Any) -> Mapping[Any, Any]:
         for name, module in found.items():
             if type(module) is types.ModuleType:
                 found[name] = {each: vars(module).get(each) for each in names}
-        return {**dict(enumerate(value.__closure__ or ())), **found}
+        bound = (*(value.__closure__ or ()), *(value.__defaults__ or ()))
+        return {**dict(enumerate(bound)), **(value.__kwdefaults__ or {}), **found}
     if kind is types.MethodType:
         return {**_parts(value.__func__), "self": value.__self__}
     if kind is functools.partial:
@@ -34,10 +37,22 @@ def _parts(value: Any) -> Mapping[Any, Any]:
         return dict(itertools.islice(dict.items(value), WIDTH))
     if kind in (list, tuple):
         return dict(enumerate(value[:WIDTH]))
-    try:
-        return {} if kind is types.ModuleType else object.__getattribute__(value, "__dict__")
-    except AttributeError:
+    if issubclass(kind, (types.ModuleType, logging.Logger)):    # a logger caches True for a level
         return {}
+    call = vars(kind).get("__call__")
+    return {**(_parts(call) if type(call) is types.FunctionType else {}), **_attributes(value)}
+
+
+def _attributes(value: Any) -> dict[str, Any]:
+    found: dict[str, Any] = {}
+    with contextlib.suppress(AttributeError):
+        found.update(object.__getattribute__(value, "__dict__"))
+    if "__slots__" in (members := vars(type(value))):
+        for name, slot in list(members.items()):
+            if type(slot) is types.MemberDescriptorType:
+                with contextlib.suppress(AttributeError):
+                    found[name] = slot.__get__(value)
+    return found
 
 
 def _content(value: Any) -> Any:
@@ -59,6 +74,6 @@ def _walk(handler: object) -> Iterator[tuple[tuple[Hashable, ...], object]]:
 
 
 def raised(handler: Callable[..., object], number: int) -> set[tuple[Hashable, ...]]:
-    """Returns the paths from a handler to the values that are True, 1 or that signal's number."""
-    return {path for path, value in itertools.islice(_walk(handler), VALUES_MAX)
-            if issubclass(type(value), int) and value in (1, number)}
+    """Returns each bool, 1 and number of that signal, after the path from the handler to it."""
+    return {(*path, bool(value)) for path, value in itertools.islice(_walk(handler), VALUES_MAX)
+            if value is False or (issubclass(type(value), int) and value in (1, number))}
