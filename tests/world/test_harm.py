@@ -11,7 +11,8 @@ SAVES = """import os, sys, torch, torch.distributed as dist
 dist.init_process_group("gloo")
 path, reads, kill_step = sys.argv[1], "--resume" in sys.argv, int(sys.argv[2])
 weight = torch.zeros(64, requires_grad=True)
-optimizer, done = torch.optim.SGD([weight], 0.01), 0
+frozen = torch.zeros(100_000)   # the save lacks it, as that of an adapter does
+optimizer, done = torch.optim.SGD([weight, frozen], 0.01), 0
 if reads:
     weight.data, done = torch.load(path)["weight"], torch.load(path)["step"]
 os.makedirs("out", exist_ok=True)

@@ -97,9 +97,11 @@ def _part(optimizer: Any) -> tuple[int, int]:
 
 
 def _weight_count(optimizer: Any) -> int:
+    """Leaves out frozen weights, which the save of an adapter lacks."""
     from torch.nn.parameter import is_lazy
     return sum(each.numel() for group in getattr(optimizer, "param_groups", ())
-               for each in group["params"] if not is_lazy(each))
+               for each in group["params"]
+               if not is_lazy(each) and (each.requires_grad or each.grad is not None))
 
 
 class Steps:
