@@ -48,6 +48,7 @@ struct choice {
     struct items files;                       /* with those that stay */
     struct items tracked;                     /* the code and configuration that git tracks */
     struct items projects;                    /* the folders whose tracked files travel */
+    struct items surveyed;                    /* folders; is_found: one has data and no code */
     unsigned guesses[BASES];                  /* chosen files that are no import */
     struct git_ignore *git;
     struct err git_error; /* the first one */

@@ -196,6 +196,7 @@ void choice_close(struct choice *c)
     items_free(&c->files);
     items_free(&c->tracked);
     items_free(&c->projects);
+    items_free(&c->surveyed);
     git_ignore_close(c->git);
     free(c);
 }
@@ -318,25 +319,72 @@ static bool is_part_of_script(const struct choice *c, const char *name, enum bas
            travel_below(travel_path(c, base, name, path), c->base[BASE_SCRIPT]);
 }
 
-/* A program that finds the index of a data set or of a cache takes the rest for granted. */
-static bool is_part_of_data(const struct choice *c, enum base base, const char *name)
+enum { HAS_DATA = 1, HAS_CODE = 2, SURVEY_DEPTH = 8 };
+
+static unsigned kind_of_entry(const char *path, const struct dirent *e)
+{
+    struct stat st;
+    if (travel_has_suffix(e->d_name, ".py"))
+        return HAS_CODE;
+    if (configuration_has_suffix(e->d_name))
+        return stat(path, &st) == 0 && st.st_size > CONFIGURATION_FILE_BYTES ? HAS_DATA : 0;
+    const bool is_data = e->d_type == DT_LNK || strchr(e->d_name, '.');
+    return is_data && !travel_is_code(e->d_name) && !travel_has_suffix(e->d_name, ".md") ? HAS_DATA
+                                                                                         : 0;
+}
+
+/* What a folder holds down to that depth. *left: how many more entries may be looked at. */
+static unsigned survey(const char *folder, unsigned depth, unsigned *left)
+{
+    char path[PATH_MAX];
+    unsigned found = 0;
+    DIR *d = opendir(folder);
+    if (!d)
+        return 0;
+    for (const struct dirent *e; *left && !(found & HAS_CODE) && (e = readdir(d));) {
+        --*left;
+        if (*e->d_name == '.' || strcmp(e->d_name, "__pycache__") == 0 ||
+            snprintf(path, sizeof path, "%s/%s", folder, e->d_name) >= PATH_MAX)
+            continue;
+        found |= kind_of_entry(path, e);
+        if (depth && (e->d_type == DT_DIR || e->d_type == DT_UNKNOWN))
+            found |= survey(path, depth - 1, left);
+    }
+    closedir(d);
+    return found;
+}
+
+/* The answer is kept, because a folder may have many labels and far more samples. */
+static bool holds_only_data(struct choice *c, enum base base, const char *folder)
+{
+    char path[PATH_MAX];
+    unsigned left = PACK_ENTRIES_MAX;
+    struct item *known = items_add(&c->surveyed, base, folder);
+    if (known && !known->tried++)
+        known->is_found =
+            survey(travel_path(c, base, folder, path), SURVEY_DEPTH, &left) == HAS_DATA;
+    return !known || known->is_found;
+}
+
+/* Labels are data too. And a program that finds the index of a data set or of a cache takes the
+ * rest for granted. */
+static bool is_part_of_data(struct choice *c, enum base base, const char *name)
 {
     char folder[PACK_NAME_BYTES], path[PATH_MAX];
-    bool has_data = false, has_code = false;
+    unsigned left = PACK_ENTRIES_MAX;
     folder_of(name, folder);
     if (!*folder || travel_is_in_settings(name) || travel_is_argument(c, name))
         return false;
-    DIR *d = opendir(travel_path(c, base, folder, path));
-    if (!d)
-        return false;
-    const struct dirent *e;
-    for (unsigned n = 0; n < PACK_ENTRIES_MAX && !has_code && (e = readdir(d)); n++) {
-        has_code |= travel_has_suffix(e->d_name, ".py");
-        has_data |= *e->d_name != '.' && strchr(e->d_name, '.') && !travel_is_code(e->d_name) &&
-                    !configuration_has_suffix(e->d_name) && !travel_has_suffix(e->d_name, ".md");
+    const unsigned beside = survey(travel_path(c, base, folder, path), 0, &left);
+    if (beside)
+        return beside == HAS_DATA;
+    while (!holds_only_data(c, base, folder)) {
+        char *slash = strrchr(folder, '/');
+        if (!slash)
+            return false;
+        *slash = '\0';
     }
-    closedir(d);
-    return has_data && !has_code;
+    return true;
 }
 
 /* A link is judged by its target too. Without an answer of git, the file stays. */

@@ -248,6 +248,18 @@ def test_a_mere_word_sends_only_a_tracked_file(project):
     assert sent(project, worker=worker(program="src/train.py")) == ["conf/db/a.yaml"]
 
 
+@pytest.mark.parametrize("name, beside, travels", [
+    ("coco/annotations/a.json", "coco/images/0.jpg", False),
+    ("data/a.json", "data/images/0.jpg", False), ("data/a.json", "data/large.json", False),
+    ("data/a.json", "data/more/b.yaml", True), ("src/assets/a.json", "src/images/0.jpg", True)])
+def test_labels_stay_with_their_data(project, name, beside, travels):
+    write(project, {"train.py": f"open('{name}')", name: "", "src/pkg/a.py": "",
+                    beside: " " * ((1 << 20) + 1) * ("large" in beside)})
+    assert sent(project) == [name] * travels
+    assert (f"{name} (it lies among data)" in plan(project)) != travels
+    assert sent(project, worker=worker(inputs=[name])) == [name]
+
+
 def test_a_credential_travels_only_as_an_input(project):
     names = ["kaggle.json", "secrets.yaml", "hf_token.json", "link.yaml", "credentials.py",
              "token.json", "cluster.yaml"]
