@@ -1,6 +1,9 @@
 """What shares the folder with the training: a job beside it, another run, and many old files."""
+import hashlib
 import os
 import shutil
+import subprocess
+import sys
 
 import harness
 import pytest
@@ -8,6 +11,7 @@ from world.folder_sites import files_in, prepare
 from world.test_life import Living
 
 from viaduct.errors import ViaductError
+from viaduct.world.export.copy_file import CopyFile, Decrypter
 from viaduct.world.folder.copying import settled
 from viaduct.world.folder.exchange import neighbours
 from viaduct.world.folder.exchange.wires import Wires
@@ -215,8 +219,18 @@ def unpacked(copy, tmp_path):
     return files_in(target)
 
 
+def encrypt(run_dir, key):
+    """Writes the record of base/security/crypt_keys.c."""
+    subprocess.run(["age-keygen", "-o", key], check=True, capture_output=True)
+    digest = hashlib.sha256(key.read_bytes().split()[-1]).digest()
+    number = int.from_bytes(digest[:8], sys.byteorder) | 1 << 63
+    (run_dir / "state/encryption").write_text(f"viaduct-encryption-1 {number:016x}\n{key}\n")
+
+
 @pytest.fixture
-def with_old_files(make, monkeypatch):
+def with_old_files(make, monkeypatch, request, tmp_path):
+    if getattr(request, "param", "") == "encrypted":
+        encrypt(tmp_path / "run", tmp_path / "key")
     monkeypatch.setattr(settled, "FILES_MIN", 4)
     monkeypatch.setattr(settled, "FILES_MAX", 8)
     run = started(make, resume_args=["OUT/save-*"])
@@ -244,6 +258,20 @@ def test_a_copy_lists_only_the_new_files_itself_and_has_all(with_old_files, tmp_
     for each in run.roots:
         shutil.rmtree(each)
     assert run.start().step == step and run.files() == wanted
+
+
+@pytest.mark.parametrize("with_old_files", ["encrypted"], indirect=True)
+def test_an_encrypted_copy_with_parts_serves_an_export_and_a_restart(with_old_files):
+    run, copy = with_old_files, with_old_files.copy(4)
+    assert "old/large" not in copy.recent and "save-2/a.pt" not in copy.recent
+    assert {path.suffix for path in copy.folder.glob("state-*")} == {".age"}
+    for path, data in ("old/large", LARGE), ("save-2/a.pt", b"2"):
+        assert CopyFile(copy, copy.entries[path].content, Decrypter()).readall() == data
+    run.kill()
+    wanted = files_in(run.roots[0])
+    for each in *run.roots, run.folder / "run/ckpt/b":
+        shutil.rmtree(each)
+    assert run.start().step == 4 and run.files() == wanted
 
 
 def test_an_addition_to_a_save_that_was_set_apart_makes_no_new_save(with_old_files):

@@ -169,7 +169,7 @@ class Steps:
             return False
         if self.watcher:
             self.watcher.before_step(channel.steps(), self._calls(), self._check_save)
-            if self.must_tell and self.has_gradients:   # it may be about to overwrite an unread save
+            if self.must_tell and self.has_gradients:   # it may overwrite an unread save
                 self.watcher.rests.suspend()
         if self.weights:
             self.weights.look(channel.steps())

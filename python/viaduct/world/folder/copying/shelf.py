@@ -432,7 +432,8 @@ class Shelf:
             gatherer.await_staged(keys_of(own[1].values()))
             if not hooks.staged():
                 return False
-            label.update(self._nan_facts(journal, label["step"], whole, bool(label.get("is_early"))))
+            is_early = bool(label.get("is_early"))
+            label.update(self._nan_facts(journal, label["step"], whole, is_early))
             # The small files must outlast a kill while the large ones travel.
             pool.pack({key for key in keys_in(claims) if isinstance(key, str)}, is_all=False)
 
