@@ -29,5 +29,5 @@ def of_threads() -> dict[int, FrameType]:
 def threads_without_exception() -> set[int]:
     """Returns the threads that handle no exception now. Python 3.9 cannot tell, and gives none."""
     with _without_collection():
-        handled = getattr(sys, "_current_exceptions", dict)()
+        handled: dict[int, object] = getattr(sys, "_current_exceptions", dict)()
     return {thread for thread, each in handled.items() if each in (None, (None, None, None))}

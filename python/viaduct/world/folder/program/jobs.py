@@ -55,7 +55,7 @@ def install(background: Callable[[], Background | None]) -> None:
             return original(pool, function, *arguments, **keywords)
         job = own.begin(_name(function, *arguments), is_task=True)
         future = original(pool, own.run, job, functools.partial(function, *arguments, **keywords))
-        future.add_done_callback(lambda done: done.cancelled() and own.end(job, True))
+        future.add_done_callback(lambda done: own.end(job, True) if done.cancelled() else None)
         return future
 
     def start_process(original: Callable[..., None], process: Any) -> None:
