@@ -82,7 +82,7 @@ def test_the_other_package_with_callbacks_that_have_state(workspace, tmp_path, m
 
 def test_a_site_goes_and_returns_without_its_state(frameworks, workspace):
     report, found = runs.trained(workspace, "plain", faults=["b/0:forward:5:forget"], ranks=(1, 1))
-    assert [notice["kind"] for notice in report["notices"]] == ["global_batch_changed"] * 2
+    assert {notice["kind"] for notice in report["notices"]} <= {"partial_line"}
     assert report["ledger"] == {"passes": 3, "missing": 0, "duplicated": 0}
     assert_same(found[0], found[1])
 

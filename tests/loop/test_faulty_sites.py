@@ -297,7 +297,7 @@ def test_with_synchronous_steps_the_site_that_causes_each_nan_is_sent_away(works
 
 
 @full
-@pytest.mark.parametrize("between", [None, OVERLAP], ids=["sync", "local"])
+@pytest.mark.parametrize("between", [{"wait": "10m"}, OVERLAP], ids=["sync", "local"])
 def test_a_site_that_has_lost_its_state_in_a_spike_rolls_back_too(workspace, forked, between):
     report = train(workspace, "poison:ab:140:185", "forget:b:146", between=between, ranks=(1, 2),
                    epochs=8, train=ROLLBACK)

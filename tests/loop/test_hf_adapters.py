@@ -115,7 +115,8 @@ def test_the_trainer_refuses_with_the_way_out(socket, trainer, workspace):
 
 def test_a_site_leaves_in_a_step_and_in_an_evaluation_and_comes_back(trainer):
     job = trainer("classifier", apart=True, arguments={**BEST, "eval_steps": 3, "save_steps": 3})
-    found = job.run("lost", faults=["b/0:substep:1:forget", "b/0:evaluation:6:forget"])
+    found = job.run("lost", top={"sync": {"between": {"wait": "10m"}}},
+                    faults=["b/0:substep:1:forget", "b/0:evaluation:6:forget"])
     assert job.notices().count("global_batch_changed") == 2
     assert {line["eval_count"] for line in found["history"] if "eval_count" in line} == {19}
     assert found["steps"] == list(range(len(found["steps"])))

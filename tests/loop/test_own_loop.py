@@ -152,7 +152,7 @@ def test_an_exception_saves_the_steps_and_a_completed_run_can_be_extended(worksp
 def test_a_site_without_its_seals_gets_the_state_from_the_other(workspace, forked):
     report = own_runs.completed(spec_of(workspace, faults=["b/0:backward:5:forget"]))
     assert_each_sample_once(report)
-    assert notices(report) == ["global_batch_changed"] * 2 + ["partial_line"]
+    assert notices(report) == ["partial_line"]      # no step has a smaller batch
     first, *others = results(workspace)
     assert len(others) == 2
     for other in others:
