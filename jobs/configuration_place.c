@@ -11,7 +11,6 @@
 #include "jobs/travel.h"
 
 #define RECEIVED_FILE ".viaduct-received" /* also in python/viaduct/world/version/pinned.py */
-#define CODE_FILE ".viaduct-code"         /* the same list for the script and its modules */
 #define MODULES_FILE "state/modules"
 #define RECEIVED_BYTES (16U << 20)
 #define HEX_BYTES ((size_t)2 * SHA256_BYTES)

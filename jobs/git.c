@@ -172,8 +172,8 @@ static int open_project(struct git_ignore *p, bool has_repository, struct err *e
 {
     char empty[PATH_MAX];
     const char *const create[] = {"init", "-q", "--bare", "--template=", NULL};
-    const char *const words[] = {"--git-dir",    p->empty,  "--work-tree", p->root,
-                                 "check-ignore", "--stdin", "-zvn",        NULL};
+    const char *const words[] = {"--git-dir",  p->empty,  "--work-tree", p->root, "check-ignore",
+                                 "--no-index", "--stdin", "-zvn",        NULL};
     if (has_repository)
         return start(&p->git, p->root, words + 4, err);
     const char *temporary = getenv("TMPDIR");

@@ -5,7 +5,9 @@
 
 #include "base/base.h"
 
-#define TOKEN_BYTES_MIN 20 /* a shorter value of `token` is a word of a vocabulary */
+#define TOKEN_BYTES_MIN 20       /* a shorter value of `token` is a word of a vocabulary */
+#define SECRET_DIGITS_MIN 4      /* a shorter number is that of a label, as in `"B-PASSWORD": 12` */
+#define VOCABULARY_WORDS_MIN 200 /* so many lines such as `"secret": 3595` are a vocabulary */
 
 /* `token` alone is too common, as in added_tokens.json and next_token.yaml. */
 static const char *const secret_names[] = {
@@ -14,10 +16,14 @@ static const char *const secret_names[] = {
     "service_account", "service-account", "kaggle.json", NULL};
 static const char *const secret_texts[] = {"PRIVATE KEY-----", "AGE-SECRET-KEY-", "client-key-data",
                                            NULL};
-/* The ends of keys, in lower case and without `_` and `-`. */
+/* The ends of keys, in lower case and without `_` and `-`. `key`, `pass` and `token` alone are too
+ * common, as in text_key, num_pass and pad_token. */
 static const char *const secret_keys[] = {
-    "secret",      "password",  "passwd",  "apikey",   "secretkey", "accesskey",    "privatekey",
-    "accesstoken", "authtoken", "hftoken", "hubtoken", "apitoken",  "refreshtoken", "sessiontoken"};
+    "secret",       "password",     "passwd",     "apikey",       "secretkey", "accesskey",
+    "privatekey",   "accesstoken",  "authtoken",  "hftoken",      "hubtoken",  "apitoken",
+    "refreshtoken", "sessiontoken", "dbpass",     "databasepass", "sqlpass",   "pgpass",
+    "postgrespass", "redispass",    "smtppass",   "adminpass",    "wandbkey",  "wandbtoken",
+    "openaikey",    "hfkey",        "githubtoken"};
 static const char *const no_values[] = {"null", "none", "true", "false"};
 
 static bool has_word(const char *text, const char *const *list)
@@ -40,19 +46,22 @@ static bool is_word(const char *text, const char *word)
     return word_bytes(text) == strlen(word) && strncasecmp(text, word, strlen(word)) == 0;
 }
 
+static bool key_ends_with(const char *key, const char *end)
+{
+    size_t left = strlen(end);
+    for (size_t at = word_bytes(key); at && left; at--)
+        if (tolower((unsigned char)key[at - 1]) == end[left - 1])
+            left--;
+        else if (isalnum((unsigned char)key[at - 1]))
+            break;
+    return !left;
+}
+
 static bool is_secret_key(const char *key)
 {
-    const size_t n = word_bytes(key);
-    for (unsigned i = 0; i < ARRAY_LEN(secret_keys); i++) {
-        size_t left = strlen(secret_keys[i]);
-        for (size_t at = n; at && left; at--)
-            if (tolower((unsigned char)key[at - 1]) == secret_keys[i][left - 1])
-                left--;
-            else if (isalnum((unsigned char)key[at - 1]))
-                break;
-        if (!left)
+    for (unsigned i = 0; i < ARRAY_LEN(secret_keys); i++)
+        if (key_ends_with(key, secret_keys[i]))
             return true;
-    }
     return false;
 }
 
@@ -70,11 +79,25 @@ static const char *literal_after(const char *at, bool is_python)
     for (unsigned i = 0; i < ARRAY_LEN(no_values); i++)
         if (is_word(at, no_values[i]))
             return NULL;
-    /* Code names a variable here, and a vocabulary has lines such as `"secret": 3595`. */
-    return is_python || (is_key_quoted && isdigit((unsigned char)*at)) ||
-                   strchr("${[<?~!%*#=,}\r\n", *at)
-               ? NULL
-               : at;
+    return is_python || strchr("${[<?~!%*#=,}\r\n", *at) ? NULL : at; /* code names a variable */
+}
+
+/* `pwd` may also be the working folder. */
+static bool is_secret_pair(const char *key, const char *value)
+{
+    return is_secret_key(key) || (key_ends_with(key, "pwd") && !strchr("/.~`+)", *value)) ||
+           (is_word(key, "viaduct") && is_word(value, "v1")) ||
+           (is_word(key, "token") && word_bytes(value) >= TOKEN_BYTES_MIN);
+}
+
+/* Server=db;Pwd=word; has no quotes around its values, even in code. */
+static bool is_in_connection_string(const char *text, const char *key)
+{
+    const char *sign = key + word_bytes(key);
+    if (key == text || key[-1] != ';' || *sign != '=')
+        return false;
+    const char end = sign[strcspn(sign, ";\"'([ \r\n")];
+    return end && strchr(";\"'", end) && sign[1] != ';';
 }
 
 /* postgres://name:password@host */
@@ -91,12 +114,20 @@ static bool is_url_with_password(const char *at)
 
 bool secrets_in_text(const char *text, bool is_python)
 {
+    size_t numbers = 0;
+    bool has_secret_number = false;
     for (const char *at = text; *at;) {
         const size_t n = word_bytes(at);
-        const char *value = n ? literal_after(at + n, is_python) : NULL;
-        if (value && (is_secret_key(at) || (is_word(at, "viaduct") && is_word(value, "v1")) ||
-                      (is_word(at, "token") && word_bytes(value) >= TOKEN_BYTES_MIN)))
+        const char *value =
+            n ? literal_after(at + n, is_python && !is_in_connection_string(text, at)) : NULL;
+        const bool is_secret = value && is_secret_pair(at, value);
+        if (value && strchr("\"'", at[n]) && isdigit((unsigned char)*value) &&
+            !strchr("\"'", value[-1])) {
+            numbers++;
+            has_secret_number |= is_secret && word_bytes(value) >= SECRET_DIGITS_MIN;
+        } else if (is_secret) {
             return true;
+        }
         if (is_url_with_password(at))
             return true;
         if (strncmp(at, "${", 2) == 0)
@@ -104,7 +135,7 @@ bool secrets_in_text(const char *text, bool is_python)
         else
             at += n ? n : 1;
     }
-    return has_word(text, secret_texts);
+    return (has_secret_number && numbers < VOCABULARY_WORDS_MIN) || has_word(text, secret_texts);
 }
 
 /* Kubernetes mounts plain files through `..data`. */

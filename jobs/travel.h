@@ -6,6 +6,8 @@
 
 #include "jobs/pack.h"
 
+#define CODE_FILE ".viaduct-code" /* lists the code that a site's copy of the script has received */
+
 /* The folders that have a counterpart at a joined site. */
 enum base { BASE_SCRIPT, BASE_ABOVE, BASE_WORK, BASES };
 

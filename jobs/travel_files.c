@@ -387,6 +387,14 @@ static bool is_part_of_data(struct choice *c, enum base base, const char *name)
     return true;
 }
 
+/* A site's copy of the script has passed the patterns at home, and may lie in an ignored folder. */
+static bool is_beyond_patterns(const struct choice *c, enum base base, const char *name)
+{
+    return items_find(&c->tracked, base, name) &&
+           (is_part_of_script(c, name, base) ||
+            (base == BASE_SCRIPT && has_entry(c->base[base], CODE_FILE)));
+}
+
 /* A link is judged by its target too. Without an answer of git, the file stays. */
 static bool is_ignored(struct choice *c, enum base base, const char *name, const char *real)
 {
@@ -400,7 +408,7 @@ static bool is_ignored(struct choice *c, enum base base, const char *name, const
         const char *top = travel_below(files[i], c->base[BASE_WORK]) ? c->base[BASE_WORK]
                           : travel_below(files[i], c->base[base])    ? c->base[base]
                                                                      : files[i];
-        if (!(i == 0 && items_find(&c->tracked, base, name)) &&
+        if (!(i == 0 && is_beyond_patterns(c, base, name)) &&
             (c->git_error.code || git_ignores(&c->git, files[i], top, &c->git_error) != 0))
             return true;
     }
@@ -480,14 +488,15 @@ void choice_keep_packages_whole(struct choice *c)
 }
 
 /* Git tracks a link, but not its target. */
-static enum reason judge_tracked(const struct choice *c, const struct item *t)
+static enum reason judge_tracked(struct choice *c, const struct item *t)
 {
     char path[PATH_MAX], real[PATH_MAX];
     struct stat st;
     if (lstat(travel_path(c, t->base, t->name, path), &st) < 0 || !S_ISREG(st.st_mode) ||
         access(path, R_OK) < 0 || !realpath(path, real) || !is_eligible(c, t->base, t->name, real))
         return NO_REASON;
-    return judge_content(c, t->base, t->name, real, &st);
+    const enum reason reason = judge_content(c, t->base, t->name, real, &st);
+    return reason == IS_USED && is_ignored(c, t->base, t->name, real) ? IS_IGNORED : reason;
 }
 
 /* In a subfolder, the small files beside a large one are samples too. */

@@ -171,6 +171,28 @@ def test_an_ignored_file_travels_only_as_an_import_or_an_input(project, has_repo
     assert "mine.yaml" not in sent(project, worker=worker("--config=./mine.yaml"))
 
 
+def test_an_ignored_file_stays_although_git_tracks_it(project):
+    private = ["read.yaml", "unread.json", "named.toml", "own/a.yaml", "own/b.sh"]
+    write(project, {**dict.fromkeys([*private, "a.yaml", "own/c.py"], ""),
+                    "train.py": "open('read.yaml'); Rows('named.toml')",
+                    ".gitignore": "*read.*\nnamed.toml\nown/"})
+    track(project, ".")
+    assert sent(project) == ["a.yaml", "own/c.py"]
+    assert "read.yaml (git ignores it)" in plan(project)
+    assert sent(project, worker=worker(inputs=private)) == sorted([*private, "a.yaml", "own/c.py"])
+
+
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_a_copy_of_the_script_passes_its_files_on_from_an_ignored_folder(project, is_copy):
+    write(project, {".gitignore": "join/", "join/script/train.py": "open('a.yaml')",
+                    "join/script/a.yaml": "", "join/script/b.yaml": "",
+                    "join/script/.viaduct-received": f"{'0' * 64}  a.yaml\n{'0' * 64}  b.yaml\n"})
+    write(project, {"join/script/.viaduct-code": f"{'0' * 64}  train.py\n"} if is_copy else {})
+    track(project, ".gitignore")
+    keys = worker(program="join/script/train.py")
+    assert sent(project, worker=keys) == ["a.yaml", "b.yaml"] * is_copy
+
+
 @pytest.mark.parametrize("has_repository", [False, True])
 def test_git_is_asked_once_for_all_files(project, monkeypatch, has_repository):
     names = [f"conf/{i}.yaml" for i in range(200)]
@@ -219,12 +241,29 @@ def test_a_file_with_a_secret_travels_only_as_an_input(project):
             "e.ini": "token = " + "x" * 20}
     plain = {"plain.yaml": "password: ${oc.env:A}\napi_key: null\ntoken: word\nsecret: ''\n"
                            "urls: [http://db:80/a@b, 'postgres://me:${A}@db']",
-             "words.json": '{"secret": 3595}', "f.sh": "export HF_TOKEN=$1"}
+             "words.json": json.dumps({**{f"w{i}": i for i in range(3595)}, "secret": 3595}),
+             "f.sh": "export HF_TOKEN=$1"}
     write(project, {**held, **plain, "train.py": "open('b.json'); open('words.json')"})
     track(project, "c.toml", "d.sh", "e.ini", "f.sh")
     assert sent(project, worker=worker("--config=a.yaml")) == sorted(plain)
     assert "b.json (it seems to hold a secret" in plan(project)
     assert sent(project, worker=worker(inputs=list(held))) == sorted({**held, **plain})
+
+
+def test_short_names_and_numbers_are_secrets_but_ordinary_keys_are_none(project):
+    connection = '"Server=db;Uid=ana;Pwd=hunter2;"'
+    held = {"a.json": '{"password":123456}', "b.yaml": "pwd: x1", "c.yaml": "db_pass: x1",
+            "d.toml": "wandb_key = 'x1'", "e.json": f'{{"db": {connection}}}',
+            "f.py": f"connect({connection})", "g.json": '{"dbPwd": "12"}'}
+    plain = {"h.yaml": "pad_token: pad\ntext_key: text\nlabel_key: y\nnum_pass: 2\nbypass: all\n"
+                       "max_tokens: 512\npassword: null\npwd: /data\nwandb_key: ${oc.env:KEY}",
+             "i.json": '{"B-PASSWORD": 12, "max_tokens": 4096, "password": null, "pwd": "."}',
+             "j.sh": 'pwd=`pwd`; PWD=$(pwd); echo "pwd: $PWD"',
+             "k.py": 'a=1;pwd=getenv("PWD")\nconnect(f"Uid=ana;Pwd={word};", pwd=word)'}
+    write(project, {**held, **plain, "run.sh": "#!/bin/sh"})
+    (project / "run.sh").chmod(0o700)
+    track(project, ".")
+    assert sent(project, worker=worker(program="./run.sh")) == [*plain, "run.sh"]
 
 
 @pytest.mark.parametrize("text, ignored", [("API_KEY = 'x1'", ""), ("KEY = 'x1'", "own.py")])
