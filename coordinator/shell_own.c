@@ -91,7 +91,7 @@ static void describe_stop(const struct job_spec *spec, const struct msg_notice *
         used +=
             (size_t)snprintf(kinds + used, sizeof kinds - used, "%s, ", spec->accept.pattern[i]);
     const int bytes = snprintf(way_out, sizeof way_out,
-                               ". All saves are kept. To train on in spite of this, add `accept: "
+                               ". All saves are kept. To overrule this stop, add `accept: "
                                "[%s%s]` to the spec",
                                kinds, m->kind);
     text_shorten(out, TEXT_LIMIT - (size_t)bytes, m->text);

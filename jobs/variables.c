@@ -148,6 +148,7 @@ void variables_refuse_bare(struct job *job, const struct tree *t, const char *pa
                    name);
     else /* an unknown name may be the rest of a password */
         problem_at(job, t, path, NULL,
-                   "a variable needs braces, as in \"${%s}\"; for a dollar sign write $$",
+                   "a variable needs braces, and quotes around the whole value, as in \"${%s}/a\"; "
+                   "for a dollar sign write $$",
                    getenv(name) ? name : "NAME");
 }

@@ -83,7 +83,9 @@ torch.utils.data.DistributedSampler(range({lengths}[rank]))
 def test_a_folder_or_module_of_another_site_is_named(workspace, forked, line, path):
     world = world_of(workspace, f"import sys\nsys.path.append('')\n{line}")
     write(world.site("a"), {"scratch/1/a": "", "helper.py": ""})
-    assert f"needs {path}, which only site a has" in world.failed()
+    said = world.failed()
+    assert f"needs {path}, which only site a has" in said
+    assert "Copy it to each site, or name it in worker.inputs" in said
 
 
 def test_a_race_inside_the_folder_gets_a_restart(workspace, forked):

@@ -91,10 +91,11 @@ static void test_a_bare_variable_is_refused(void **state)
 {
     (void)state;
     static const char *const cases[][3] = {
-        {"worker.env.LD_LIBRARY_PATH=/lib:$SET", "worker.env.LD_LIBRARY_PATH", "as in \"${SET}\";"},
-        {"worker.env.API_KEY=$SET", "worker.env.API_KEY", "as in \"${SET}\";"},
-        {"worker.env.PASSWORD=pa$sword123", "worker.env.PASSWORD", "as in \"${NAME}\";"},
+        {"worker.env.LD_LIBRARY_PATH=/lib:$SET", "worker.env.LD_LIBRARY_PATH", "\"${SET}/a\";"},
+        {"worker.env.API_KEY=$SET", "worker.env.API_KEY", "\"${SET}/a\";"},
+        {"worker.env.PASSWORD=pa$sword123", "worker.env.PASSWORD", "\"${NAME}/a\";"},
         {"worker.args.0=--data=$_x/a", "worker.args[0]", "needs braces"},
+        {"worker.args=[--data, $SET/d.csv]", "worker.args[1]", "quotes around the whole value"},
         {"worker.args.0=--rank=$LOCAL_RANK", "worker.args[0]", "when a rank starts"},
         {"worker.args.0=${SET:-$SET}", "worker.args[0]", "a default cannot"},
         {"worker.args=[sh, -c, '${NONE:-${SET}}']", "worker.args[2]", "a default cannot"},

@@ -16,6 +16,8 @@ from .actions import Probe, Remember, Steps
 
 ANSWER_S = 8.0      # for a parent that lives
 OVERRIDE = "To restart after any error, set `worker: {restart: always}`"
+UNEVEN = ("Another rank's program has exited too early, with code 0. Likely cause: the ranks make "
+          "different numbers of steps. Give each rank the same number of batches")
 
 
 class Death(NamedTuple):
@@ -40,6 +42,8 @@ def verdict(death: Death, earlier: Collection[int]) -> Steps[str]:
     if (yield Probe(ANSWER_S)):     # a pause of the link may have outlasted the program's timeout
         return ""
     text, digest = f"site {death.site}: {death.text}", None
+    hint = (f"If its save is at fault, resume with --from and an earlier one. {OVERRIDE}"
+            if death.has_loaded else OVERRIDE)
     if death.is_culprit:
         yield Remember(digest := _digest(death.step, death.cause))
     with contextlib.suppress(WorldLost):
@@ -53,12 +57,9 @@ def verdict(death: Death, earlier: Collection[int]) -> Steps[str]:
                 "--resume continues from the save before; add --from and a path to continue "
                 f"from this one. {OVERRIDE}"))
         if not death.is_culprit and any(each.is_finished for each in states):
-            text += ". Another rank's program has exited too early, with code 0"
+            hint = UNEVEN
             yield Remember(digest := _digest(death.step, ""))
     if digest not in earlier:
         return ""
     # run/resume_undo.c knows these first words.
-    return verdicts.with_hint(
-        f"the program died twice in the same step, at {text}",
-        f"If its save is at fault, resume with --from and an earlier one. {OVERRIDE}"
-        if death.has_loaded else OVERRIDE)
+    return verdicts.with_hint(f"the program died twice in the same step, at {text}", hint)

@@ -135,8 +135,9 @@ def cause(place: Place, mail: Mail, root: str, paths: list[str]) -> str:
     path, site = found
     return (f"{place.describe(place.rank)} needs {_shown(path)}, which only site {site} has: the "
             "sites share no disk. " + (NOT_SENT if _in_copy(path) else
-                                       "Put it at each site. If the program makes it, choose a "
-                                       "path inside checkpoint.folder, which all sites see") + ".")
+                                       "Copy it to each site, or name it in worker.inputs if it "
+                                       "is small. If the program makes it, choose a path inside "
+                                       "checkpoint.folder, which all sites see") + ".")
 
 
 def hint(place: Place, mail: Mail | None, root: str, error: str) -> str:
