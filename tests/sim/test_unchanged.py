@@ -7,7 +7,7 @@ import pytest
 from sim.unchanged import changes, version_core, world
 
 from viaduct.world.folder.saves import cuts, savers
-from viaduct.world.parent import deaths, leader, member, proofs
+from viaduct.world.parent import actions, deaths, leader, member, proofs
 
 SEEDS = 100_000 if harness.FULL else 1000
 SEARCHED = 20_000       # for a seed that needs a rule
@@ -135,3 +135,19 @@ def test_each_rule_of_versions_is_needed(rule, core):
     found = int(caught.value.args[0].split()[1])
     print(rule, found, caught.value.args[1])
     changes.campaign([found], core)
+
+
+@pytest.mark.parametrize("is_uneven", [False, True])
+def test_no_restart_is_proposed_to_ranks_with_different_numbers_of_steps(is_uneven):
+    death = deaths.Death("a", 8, "error", "an error " * 100, is_culprit=not is_uneven)
+    answers = {"position": [], "state": [proofs.State(code=0, is_finished=is_uneven)]}
+    remembered = []
+    for _ in range(2):
+        steps, answer = deaths.verdict(death, list(remembered)), None
+        with pytest.raises(StopIteration) as end:
+            while True:
+                action = steps.send(answer)
+                answer = answers[action[0]] if isinstance(action, actions.Call) else None
+                remembered += action if isinstance(action, actions.Remember) else ()
+    assert ("different numbers of steps" in end.value.value) == is_uneven
+    assert ("restart: always" in end.value.value) != is_uneven
