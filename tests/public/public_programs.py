@@ -20,6 +20,7 @@ class Program:
     folder: str = "out"
     environment: dict[str, str] = field(default_factory=dict)
     resumes_exactly: bool = True    # with the same losses, and with no further log file
+    local: str = ""             # worker.local, only for a cache that it keeps beside its data
 
 
 def words(command: str, inputs: Path, ranks: int) -> list[str]:
@@ -89,7 +90,8 @@ FOR_FILES = {
         "data=@INPUTS/boxes/data.yaml save_dir=out epochs=3 batch=6 nbs=6 imgsz=64 device=cpu "
         "optimizer=SGD amp=False plots=False save_period=1", "resume=out/weights/last.pt", "vision",
         environment={"YOLO_OFFLINE": "true", "YOLO_AUTOINSTALL": "false",
-                     "ULTRALYTICS_API_KEY": ""}, resumes_exactly=False),
+                     "ULTRALYTICS_API_KEY": ""}, resumes_exactly=False,
+        local="@INPUTS/boxes/labels.cache"),
     "speechbrain": Program(
         "python3 @PROGRAMS/brain.py @PROGRAMS/brain.yaml --device cpu --distributed_backend gloo "
         "--noprogressbar", "", "speechbrain"),

@@ -58,7 +58,8 @@ def run_over_sites(trial: Trial) -> None:
     world = runs.World(trial.folder, *words(program.command, trial.inputs, trial.ranks),
                        ranks=(trial.ranks - 1, 1), hub=joined, saves=program.folder or None,
                        forking=str(trial.commands[0] / "python3") if trial.commands else None,
-                       resume_args=program.resume_args.split() if program.folder else None)
+                       resume_args=program.resume_args.split() if program.folder else None,
+                       worker={"local": words(program.local, trial.inputs, trial.ranks)})
     if trial.enter:
         put_parents_on_disks(world.folder / "bin/python3", trial.enter)
     run = world.start(**environment)
