@@ -2,11 +2,14 @@
 import math
 import random
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
 from world.runs import World
 
+from viaduct.world.gradients import buffers
 from viaduct.world.gradients.codec import Rounding
 
 PROGRAMS = Path(__file__).parent / "slow_links"
@@ -117,3 +120,34 @@ def test_ddp_needs_no_optimizer(workspace):
     world = world_of(workspace, "by_hand.py", "ddp", between={"codec": "int8"})
     world.completed()
     assert not world.notices()
+
+
+def test_large_buffers_are_compared_and_shared_in_bounded_groups(monkeypatch):
+    sizes, join = [], buffers.bytes_in
+    monkeypatch.setattr(buffers, "GROUP_BYTES", 32)
+    monkeypatch.setattr(buffers, "bytes_in", lambda group, device: sizes.append(
+        sum(each.nbytes for each in group)) or join(group, device))
+    first = [torch.arange(count) + 1.0 for count in (4, 4, 0, 12, 4, 4)]
+    second = [first[0].clone(), *(-each for each in first[1:])]
+    marks, rows = [], []
+
+    def begin(rank, row, *_):
+        if row.dtype != torch.uint8:
+            marks.append(row)
+        elif rank:
+            row.copy_(rows.pop(0))
+        else:
+            rows.append(row)
+        return Mock()
+
+    sites = [buffers.Buffers(SimpleNamespace(
+        device="cpu", ranks=[0, 1], sites={0: [0], 1: [1]},
+        place=SimpleNamespace(rank=rank, site=rank),
+        begin=lambda *given, rank=rank: begin(rank, *given))) for rank in range(2)]
+    for site, tensors in zip(sites, (first, second)):
+        site.compare(tensors)
+    marks[0].copy_(marks[1].copy_(torch.maximum(*marks)))
+    for site, tensors in zip(sites, (first, second)):
+        site.share(tensors)
+    assert all(map(torch.equal, first, second))
+    assert sizes == [32, 48, 32] * 2 + [16, 48, 32] * 2

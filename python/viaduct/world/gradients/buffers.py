@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import torch
 import torch.distributed as dist
@@ -17,6 +17,22 @@ from ...common.tensors.hashes import bytes_of
 from ..group.observers import Treatment
 from ..step_times import link_clock
 from .replicas import Replicas, bytes_in, set_bytes
+
+GROUP_BYTES = 64 << 20      # of the tensors that are joined on the device, which may be nearly full
+
+
+def _groups(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
+    """Leaves out empty tensors. One that exceeds the limit is a group of its own."""
+    group: list[torch.Tensor] = []
+    size_bytes = 0
+    for each in (each for each in tensors if each.numel()):
+        if group and size_bytes + each.nbytes > GROUP_BYTES:
+            yield group
+            group, size_bytes = [], 0
+        group.append(each)
+        size_bytes += each.nbytes
+    if group:
+        yield group
 
 
 class Buffers:
@@ -29,16 +45,18 @@ class Buffers:
 
     def compare(self, buffers: Sequence[torch.Tensor]) -> None:
         """Begins to find out which buffers differ between the replicas."""
-        if sizes := [each.nbytes for each in buffers if each.numel()]:
-            parts = bytes_in(buffers, self._replicas.device).cpu().split(sizes)
-            own = torch.tensor([zlib.crc32(bytes_of(each)) for each in parts], device="cpu")
+        checksums = [zlib.crc32(bytes_of(part)) for group in _groups(buffers)
+                     for part in bytes_in(group, self._replicas.device).cpu().split(
+                         [each.nbytes for each in group])]
+        if checksums:
+            own = torch.tensor(checksums, device="cpu")
             self._marks = self._begin(torch.stack([own, -own]))
 
     def share(self, buffers: Sequence[torch.Tensor]) -> None:
         """Gives those buffers the first rank's values, once after each compare().
 
         That rank's site does not wait. A second site falls behind it by one transfer, and stays
-        there. Further sites also wait for each other.
+        there. Further sites also wait for each other. Only one group travels at a time.
         """
         marks, self._marks = self._marks, None
         if marks is None or not self._await():
@@ -46,12 +64,16 @@ class Buffers:
         replicas, chosen = self._replicas, [each for each in buffers if each.numel()]
         if len(chosen) == marks.shape[1]:       # otherwise the program has added or removed some
             chosen = [each for each, spread in zip(chosen, marks.sum(0).tolist()) if spread]
-        if not chosen:
-            return
-        row, first = bytes_in(chosen, replicas.device), replicas.ranks[0]
-        self._begin(row if replicas.place.rank == first else row.zero_())
-        if first not in replicas.sites[replicas.place.site] and self._await():
-            set_bytes(chosen, row)
+        first = replicas.ranks[0]
+        for group in _groups(chosen):
+            if self._works and not self._await():
+                return
+            row = bytes_in(group, replicas.device)
+            self._begin(row if replicas.place.rank == first else row.zero_())
+            if first not in replicas.sites[replicas.place.site]:
+                if not self._await():
+                    return
+                set_bytes(group, row)
 
     def _begin(self, row: torch.Tensor) -> torch.Tensor:
         self._works.append(self._replicas.begin(row, dist.ReduceOp.MAX, Treatment()))
