@@ -301,6 +301,15 @@ def test_a_signal_counts_with_few_steps_after_it_or_a_flag(signal_step, steps, h
     ("on = lambda n, _, got=[]: got.append(n)", True),
     ("class State:\n __slots__ = ['stop']\nstate = State()\ndef on(*_): state.stop = True", True),
     ("class On:\n def __call__(self, *_):\n  global stop; stop = True\non = On()", True),
+    ("import multiprocessing as mp; event = mp.Event()\non = lambda *_: event.set()", True),
+    ("import multiprocessing as mp; stop = mp.Value('i')\ndef on(*_): stop.value = 1", True),
+    pytest.param("import torch; stop = torch.zeros(1)\non = lambda *_: stop.fill_(1)", True,
+                 marks=pytest.mark.full),
+    ("state = 'running'\ndef on(*_):\n global state; state = 'stopping'", True),
+    ("import time; at = None\ndef on(*_):\n global at; at = time.time()", True),
+    ("import time; at = time.time() - 9\ndef on(*_):\n global at; at = time.time()", False),
+    ("def on(*_):\n global score; score = 0.93", False),
+    ("import time; saves = True\ndef on(*_):\n global at, to; at, to = time.time(), 'a'", False),
     ("import logging; log = logging.Logger('a')\non = lambda *_: log.warning('alive')", False),
     ("verbose = True\ndef on(*_): verbose and print('alive')", False),
     ("step = 50\ndef on(*_):\n global saved_step; saved_step = step", False)])
@@ -309,7 +318,8 @@ def test_which_handlers_raise_a_flag(source, is_flag):
     exec(source, scope)
     before = flags.raised(scope["on"], signal.SIGUSR1)
     scope["on"](int(signal.SIGUSR1), None)
-    assert bool(flags.raised(scope["on"], signal.SIGUSR1) - before) == is_flag
+    after = flags.raised(scope["on"], signal.SIGUSR1)
+    assert bool(flags.new(before, after, "saves" in scope)) == is_flag
 
 
 @pytest.mark.parametrize("change", [[], pytest.param(["worker.env.A=b"], marks=pytest.mark.full)])

@@ -9,11 +9,14 @@ import contextlib
 import functools
 import itertools
 import logging
+import sys
+import time
 import types
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from typing import Any
 
 DEPTH, WIDTH, VALUES_MAX = 3, 256, 20_000      # of the search, which runs inside the handler
+TIME_S = 3600       # a number that is so near to a clock's reading may be a time
 
 Values = dict[tuple[Hashable, ...], object]
 
@@ -55,11 +58,23 @@ def _attributes(value: Any) -> dict[str, Any]:
     return found
 
 
+def _is_a(value: object, module: str, name: str) -> bool:
+    return type(value) is getattr(sys.modules.get(module), name, None)
+
+
 def _content(value: Any) -> Any:
-    try:
-        return value.cell_contents if type(value) is types.CellType else value
-    except ValueError:
-        return None
+    """Returns the value in a holder of one value. It takes no lock, and waits for no GPU."""
+    with contextlib.suppress(ValueError, RuntimeError, NotImplementedError):
+        if type(value) is types.CellType:
+            value = value.cell_contents
+        if _is_a(value, "multiprocessing.synchronize", "Event"):
+            return not value._flag._semlock._is_zero()
+        if _is_a(value, "multiprocessing.sharedctypes", "Synchronized"):
+            return value.get_obj().value
+        if _is_a(value, "torch", "Tensor") and value.is_cpu and value.numel() == 1:
+            number = value.item()   # the program may add up the flags of all ranks in place
+            return int(number.real >= 1 and not number.real % 1)
+    return value
 
 
 def _walk(handler: object) -> Iterator[tuple[tuple[Hashable, ...], object]]:
@@ -73,7 +88,28 @@ def _walk(handler: object) -> Iterator[tuple[tuple[Hashable, ...], object]]:
         level = below
 
 
+def _is_time(value: float) -> bool:
+    return value > 1 and any(abs(value - now) < TIME_S for now in (time.time(), time.monotonic()))
+
+
 def raised(handler: Callable[..., object], number: int) -> set[tuple[Hashable, ...]]:
-    """Returns each bool, 1 and number of that signal, after the path from the handler to it."""
-    return {(*path, bool(value)) for path, value in itertools.islice(_walk(handler), VALUES_MAX)
-            if value is False or (issubclass(type(value), int) and value in (1, number))}
+    """Returns each bool, 1, number of that signal, text and float, after the path to it."""
+    found: set[tuple[Hashable, ...]] = set()
+    for path, value in itertools.islice(_walk(handler), VALUES_MAX):
+        if value is False or (issubclass(type(value), int) and value in (1, number)):
+            found.add((*path, bool(value)))
+        elif type(value) in (str, float) and value:
+            found.add((*path, (value,)))
+    return found
+
+
+def new(before: set[tuple[Hashable, ...]], after: set[tuple[Hashable, ...]],
+        has_saved: bool) -> set[tuple[Hashable, ...]]:
+    """Returns the flags that a handler has raised. One that saves also notes names and times."""
+    had_value = {each[:-1] for each in before}
+
+    def is_flag(path: tuple[Hashable, ...], value: Any) -> bool:
+        return type(value) is bool or not has_saved and (
+            type(value[0]) is str or (path not in had_value and _is_time(value[0])))
+
+    return {each for each in after - before if is_flag(each[:-1], each[-1])}

@@ -77,7 +77,8 @@ class _Watched:
         before = flags.raised(self.handler, number)
         self.handler(number, frame)
         own[STRAY_HANDLER] = words.RETURNED
-        if new := flags.raised(self.handler, number) - before:
+        has_saved = is_watched and last_writes.has_written()
+        if new := flags.new(before, flags.raised(self.handler, number), has_saved):
             if not _flags:
                 atexit.register(_look_at_flags)
             _flags.append(lambda: not new.isdisjoint(flags.raised(self.handler, number)))

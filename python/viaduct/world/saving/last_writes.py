@@ -56,6 +56,11 @@ def begin() -> None:
     words.note_exit(TORN if _is_writing() else words.UNKNOWN)
 
 
+def has_written() -> bool:
+    """Returns whether the rank has written more than logs in the folder since begin()."""
+    return os.fstat(_list[0]).st_size > 0
+
+
 @functools.cache
 def _install() -> None:
     _list.append(os.open(Path(os.environ[channel.VARIABLE], words.WRITTEN),
