@@ -44,12 +44,13 @@ RESUMES = """import os, sys, torch
 weight = torch.zeros(1, requires_grad=True)
 optimizer = torch.optim.SGD([weight], lr=1)
 optimizer.step()    # as torch.distributed.checkpoint does before it loads
-for step in range(torch.load("out/step.pt") if sys.argv[1:] else 0, 5):
+done, weight.data = torch.load("out/step.pt") if sys.argv[1:] else (0, weight.data)
+for step in range(done, 5):
     weight.sum().backward()
     optimizer.step()
     if step == 1:
         os.makedirs("out", exist_ok=True)
-        torch.save(2, "out/step.pt")
+        torch.save((2, weight.data), "out/step.pt")
     if step == 3 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
         os._exit(1)"""
 

@@ -405,6 +405,17 @@ def test_an_arrival_is_no_sign_of_a_resume_but_its_reader_is(saved, flows, reads
     assert ("not_resumed" in run.link.notices) == (not reads)
 
 
+def test_the_other_sites_keep_an_unread_copy_that_rank_0_still_owes(saved, flows):
+    run = saved()
+    lose_disk(run, 0)
+    run.start()
+    run.copies[0].handlers["first_step"](1 << 40)
+    assert "step 3 is kept" in run.link.notices["restarted"] and copies_of(run, "a") == []
+    for _ in range(3):
+        save(run)
+    assert 3 in copies_of(run, "b") and len(copies_of(run, "b")) == 3
+
+
 def test_which_contents_come_later():
     def file(step, content, size_bytes=SIZE, kind=FILE):
         return Entry(kind, size_bytes, content=content, step=step)

@@ -7,6 +7,8 @@ import torch
 from world.runs import World
 from world.trees import write
 
+from viaduct.common.checkpoint.directory import Directory
+
 SAVES = """import os, sys, torch, torch.distributed as dist
 dist.init_process_group("gloo")
 path, reads, kill_step = sys.argv[1], "--resume" in sys.argv, int(sys.argv[2])
@@ -50,6 +52,8 @@ def test_a_restart_that_ignores_its_save_stops_before_it_saves(workspace, forked
     assert world.output("a").count("STEP 9\n") == 1 and not (world.dir / "export/float").exists()
     assert torch.load(world.site("a") / "out/last.pt")["step"] == 10
     assert world.completed("--resume", "worker.resume_args=[--resume]")["steps"] == 20
+    assert not list(world.dir.glob("ckpt/*/*/kept"))
+    assert "pruning" not in "".join(world.notices("restarted"))
     assert world.output("a").count("STEP 9\n") == 1
 
 
@@ -98,8 +102,33 @@ def test_the_best_weights_are_a_save_only_if_the_spec_names_them(workspace, fork
         assert "accept: [not_resumed]" in world.failed()
         return
     world.completed("checkpoint.keep=1")
-    assert "never pruned" in world.notices("restarted")[-1]
+    assert "kept from pruning" in world.notices("restarted")[-1]
     assert (world.dir / "ckpt/a/step-00000010").is_dir()
+
+
+@pytest.mark.full
+def test_an_unread_save_that_is_no_reason_to_stop_is_kept(workspace, forked):
+    world = world_of(workspace, SAVES, "out/last.npy", 14, ranks=(1,), saves="out", resume_args=[])
+    world.completed("checkpoint.keep=1")
+    assert "opened neither last.npy" in world.notices("restarted")[-1]
+    assert (world.dir / "ckpt/a/step-00000010").is_dir()
+
+
+def test_a_save_that_is_loaded_but_not_restored_is_kept(workspace, forked):
+    world = world_of(workspace, SAVES.replace("weight.data, done =", "_ ="), "out/last.pt", 14,
+                     ranks=(1,), saves="out", resume_args=["--resume"])
+    world.completed("checkpoint.keep=1")
+    assert "same weights as at the beginning" in world.notices("restarted")[-1]
+    assert (world.dir / "ckpt/a/step-00000010").is_dir()
+
+
+def test_restarts_do_not_pile_up_kept_copies(tmp_path):
+    for step in range(1, 8):
+        (folder := tmp_path / f"step-{step:08}").mkdir()
+        if step == 3:
+            (folder / "kept").touch()       # by the user
+        Directory(tmp_path, 1).keep_unused(step)
+    assert sorted(int(mark.parent.name[5:]) for mark in tmp_path.glob("*/kept")) == [1, 3, 6, 7]
 
 
 @pytest.mark.full

@@ -10,6 +10,7 @@ import os
 import secrets
 import shutil
 from pathlib import Path
+from typing import cast
 
 from ...errors import ViaductError
 from .. import fresh
@@ -19,6 +20,8 @@ from .labels import Label
 NEW, OLD = ".new-", ".old-"
 POOL = NEW + "pool"     # what the next copies of a program's folder will hold
 KEPT = "kept"       # the mark of `viaduct ckpt keep`
+UNUSED, FOR_APPLY = b"unused", b"apply"     # in such a mark that the user has not set
+LATEST_UNUSED = 2
 
 
 def folder_name(label: Label) -> str:
@@ -100,6 +103,18 @@ class Directory:
         sync(self.folder.parent)
         shutil.rmtree(old, ignore_errors=True)
         hdf5.prune(self.folder, self._keep)
+
+    def keep_unused(self, step: int) -> None:
+        """Protects a copy from which the program has not resumed, if this site has it.
+
+        Only the first and the latest of those stay protected, so restarts cannot fill the disk.
+        """
+        mark = self.folder / folder_name(cast(Label, {"step": step})) / KEPT
+        if mark.parent.is_dir() and (not mark.exists() or mark.read_bytes() == FOR_APPLY):
+            mark.write_bytes(UNUSED)
+        marks = sorted(self.folder.glob(f"step-*/{KEPT}"))
+        for each in [each for each in marks if each.read_bytes() == UNUSED][1:-LATEST_UNUSED]:
+            each.unlink()
 
     def tidy(self, token: str) -> None:
         """Cleans up after a kill.

@@ -7,6 +7,7 @@ import functools
 import gc
 import os
 import weakref
+import zlib
 from collections.abc import MutableMapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Callable
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from ..divergence import Weights
 
 PARTS_MAX = 1024     # of one step
+SAMPLED_TENSORS, SAMPLED_WEIGHTS = 16, 32      # of an optimizer, and of each of those
 
 _extras: dict[str, Chunks] = {}
 _journals: list[Journal] = []
@@ -104,6 +106,23 @@ def _weight_count(optimizer: Any) -> int:
                if not is_lazy(each) and (each.requires_grad or each.grad is not None))
 
 
+def _weights_checksum(optimizer: Any) -> int:
+    """Covers a sample of this rank's trained weights, and waits once for a GPU. 0: unknown."""
+    import torch
+
+    from ...common.tensors.hashes import bytes_of
+    with contextlib.suppress(RuntimeError, TypeError, ValueError):
+        own = [getattr(each, "_local_tensor", each) for group in getattr(
+            optimizer, "param_groups", ()) for each in group["params"] if each.requires_grad]
+        plain = [each.data for each in own if type(each) in (torch.Tensor, torch.nn.Parameter)
+                 and each.device.type not in ("meta", "xla") and each.untyped_storage().nbytes()]
+        if chosen := plain[::len(plain) // SAMPLED_TENSORS + 1]:
+            return zlib.crc32(bytes_of(torch.cat([
+                each.reshape(-1)[::each.numel() // SAMPLED_WEIGHTS + 1].to(chosen[0].device).float()
+                for each in chosen])))
+    return 0
+
+
 class Steps:
     """Counts the program's steps, and lets the watcher look at the folder before each.
 
@@ -154,7 +173,8 @@ class Steps:
             if self.checks_export:
                 outlook.tell()
         if self.must_tell and self.has_gradients:   # a loader may step first, to make the state
-            self.must_tell = channel.ask("first_step", weight_count=_weight_count(optimizer))
+            self.must_tell = channel.ask("first_step", weight_count=_weight_count(optimizer),
+                                         checksum=_weights_checksum(optimizer))
         if os.getpid() != self._pid:
             return False
         if self.watcher:

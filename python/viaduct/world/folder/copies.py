@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Callable
 
-from ...common.checkpoint.directory import KEPT, POOL
+from ...common.checkpoint.directory import POOL
 from ...common.messages.mail import Mail, WorldLost
 from ...common.messages.place import Place
 from ...common.native.link import Link, Stopped
@@ -94,7 +94,7 @@ class Copies:
         self._log_reads: LogReads | None = None
         self._unread: unread.Unread | None = None
         self.is_warming_up = False      # rank 0 makes steps, and may yet open its save
-        self._weight_count = 0
+        self._weight_count = self._checksum = 0     # of the weights that rank 0 is about to step
         self.environment: dict[str, str] = {}       # for the program, after restore()
         self.handlers: dict[str, Callable[..., Any]] = {"missing": self.cause_of_missing,
                                                         "working_folder": os.getcwd,
@@ -225,9 +225,9 @@ class Copies:
                     f"directory, {run}: {error.strerror}. Make room on that disk, and resume")
         return f"site {self._name} cannot keep checkpoint.folder: {error}"
 
-    def _check_resume(self, weight_count: int = 0) -> bool:
+    def _check_resume(self, weight_count: int = 0, checksum: int = 0) -> bool:
         """Serves rank 0 before its first step. Returns whether it must ask before the next one."""
-        self._weight_count = weight_count
+        self._weight_count, self._checksum = weight_count, checksum
         if self._unread and self._unread.may_warm_up(self._steps() - self.label.get("step", 0)):
             self.is_warming_up = True
         else:
@@ -245,8 +245,12 @@ class Copies:
             if text := self._unread.close(self._weight_count):
                 # Until the next step begins, no copy can take what the program has overwritten.
                 self.on_unread(unread.NOTICE, text)
-            elif self._unread.best and not has_opened:
-                self._keep_best(self._unread.best)
+            if self._unread.largest and not has_opened:
+                self._keep_unused(f"the program has opened neither {self._unread.largest} nor "
+                                  "another saved file, so it trains from the beginning")
+            elif self._unread.has_first_weights(self._checksum):
+                self._keep_unused("the program has opened its save, but trains with the same "
+                                  "weights as at the beginning")
         self.is_warming_up = False
         if self._log_reads and (path := self._log_reads.close()):
             self._link.notice("log_at_resume", self.step, (
@@ -256,13 +260,12 @@ class Copies:
                 f"{rules.line_for('state', path)} to the spec. Otherwise add "
                 f"{rules.line_for('logs', path)}"))
 
-    def _keep_best(self, path: str) -> None:
-        """Protects the copy from the pruning, because worse weights will replace that file."""
-        if (copy := self._shelf.newest) and not self._shelf.owed:
-            (copy.folder / KEPT).touch()
-            self._link.notice("restarted", 0, (
-                f"the program has not opened {path} and has no other save, so it trains from the "
-                f"beginning. The copy of step {self.step} has that file, and is never pruned"))
+    def _keep_unused(self, evidence: str) -> None:
+        """Protects the restored copy at all sites, because the program may overwrite its files."""
+        self._shelf.unused_step = step = self.label["step"]
+        self._link.notice("restarted", step, (
+            f"{evidence}. The copy of step {step} is kept from pruning. If the program should "
+            "have resumed, correct it, and go back to that copy with `--resume --from`"))
 
     def has_ignored_save(self) -> bool:
         """Returns whether a program that has ended without a step has left its save unread."""

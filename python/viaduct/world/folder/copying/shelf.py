@@ -81,6 +81,7 @@ class Shelf:
         self.round = 0      # the highest of any site's copy
         self.facts: Callable[[], dict[str, Any]] = dict     # further entries of a label
         self.rates: dict[str, Any] = {}     # the learning rates in effect, at the site of rank 0
+        self.unused_step = self._kept_step = 0      # of the copy that rank 0 has not resumed from
 
     @property
     def step(self) -> int:
@@ -346,8 +347,11 @@ class Shelf:
             holds.enter_context(gatherer.holding([*(own[0] or {}).values(),
                                                   *keys_of(own[1].values())]))
             carried = self.newest.extras if self.newest and label["step"] == self.step else {}
-            told = self._sites.share([carried, *own, label.get("rates", {})])
+            told = self._sites.share([carried, *own, label.get("rates", {}), self.unused_step])
             label["rates"] = next(iter(told[0][3:]), {})    # an earlier release sends none
+            if (unused_step := next(iter(told[0][4:]), 0)) != self._kept_step:
+                self.directory.keep_unused(unused_step)     # before this copy prunes it
+                self._kept_step = unused_step
             if any(each[1] is None for each in told):
                 raise Overwritten("the state of the local steps")
             extras = {name: digest for column in (0, 1) for each in reversed(told)

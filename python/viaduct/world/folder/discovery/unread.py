@@ -21,6 +21,7 @@ from .strays import Saved, present_path
 
 NOTICE = "not_resumed"
 ELSEWHERE = "saved-elsewhere"       # in the site's state: rank 0's newest save outside the folder
+FIRST_WEIGHTS = "first-weights"     # there too: the checksum of the weights before any training
 RESULTS = (".npy", ".parquet", ".arrow", ".txt", ".json")   # one array or table is no model
 BEST = re.compile(r"(?<![a-z])best", re.IGNORECASE)
 WARM_UP_STEPS_MAX = 200
@@ -73,8 +74,9 @@ class Unread:
             if not _is_result(path):
                 bytes_by_step[entry.step] += entry.size_bytes
         self._root, self._size_bytes = root, max(bytes_by_step.values(), default=0)
-        self._elsewhere = _elsewhere(home)
-        self.best = min(filter(BEST.search, saves), default="")
+        self._elsewhere, self._first_weights = _elsewhere(home), home / FIRST_WEIGHTS
+        self._has_compared = False
+        self.largest = max(saves, key=lambda path: saves[path].size_bytes, default="")
         self._warm_up_steps = 0 if self._elsewhere else warm_up_steps(first_save_step)
         self._opens = Opens(len(saves) + 1)
         watch(saves, self._opens.add)
@@ -83,6 +85,21 @@ class Unread:
 
     def has_opened(self) -> bool:
         return self._opens.has_seen()
+
+    def has_first_weights(self, checksum: int) -> bool:
+        """Returns whether a start with a save has the weights of the last start without one.
+
+        That is no reason to stop: a correct program may resume at a new fold of a cross-validation.
+        """
+        if self._has_compared:      # a later command of a shell script trains other weights
+            return False
+        self._has_compared = True
+        with contextlib.suppress(OSError):
+            if checksum and self.largest:
+                return self._first_weights.read_bytes() == b"%d" % checksum
+            if checksum:
+                self._first_weights.write_bytes(b"%d" % checksum)
+        return False
 
     def may_warm_up(self, steps: int) -> bool:
         """Returns whether the program may make one more step, and still load its save."""
