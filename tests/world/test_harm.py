@@ -41,9 +41,7 @@ def world_of(workspace, source, *args, **keys):
                  *args, **keys)
 
 
-@pytest.mark.parametrize("resume_args", [
-    pytest.param([], id="unread"),
-    pytest.param(["--resume", "out/step-*"], id="pattern", marks=pytest.mark.full)])
+@pytest.mark.parametrize("resume_args", [[], ["--resume", "out/step-*"]], ids=["unread", "pattern"])
 def test_a_restart_that_ignores_its_save_stops_before_it_saves(workspace, forked, resume_args):
     world = world_of(workspace, SAVES, "out/last.pt", 14, ranks=(1,), saves="out",
                      resume_args=resume_args, export={})

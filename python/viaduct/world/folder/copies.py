@@ -94,6 +94,7 @@ class Copies:
         self._log_reads: LogReads | None = None
         self._unread: unread.Unread | None = None
         self.is_warming_up = False      # rank 0 makes steps, and may yet open its save
+        self._first_step = 0            # below the copy's step if the program was not told of it
         self._weight_count = self._checksum = 0     # of the weights that rank 0 is about to step
         self.environment: dict[str, str] = {}       # for the program, after restore()
         self.handlers: dict[str, Callable[..., Any]] = {"missing": self.cause_of_missing,
@@ -228,7 +229,9 @@ class Copies:
     def _check_resume(self, weight_count: int = 0, checksum: int = 0) -> bool:
         """Serves rank 0 before its first step. Returns whether it must ask before the next one."""
         self._weight_count, self._checksum = weight_count, checksum
-        if self._unread and self._unread.may_warm_up(self._steps() - self.label.get("step", 0)):
+        if not self.is_warming_up:
+            self._first_step = self._steps()
+        if self._unread and self._unread.may_warm_up(self._steps() - self._first_step):
             self.is_warming_up = True
         else:
             self._judge_resume()
@@ -236,7 +239,7 @@ class Copies:
 
     def end_warm_up(self) -> None:
         """Judges the resume now, because the program has saved or ended."""
-        if self.is_warming_up and self._steps() > self.label["step"]:
+        if self.is_warming_up and self._steps() > self._first_step:
             self._judge_resume()
 
     def _judge_resume(self) -> None:
