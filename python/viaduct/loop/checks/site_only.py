@@ -83,13 +83,13 @@ class Watch:
                     f"draws the same random numbers. Seed by viaduct.rank(), {WAY_OUT}"))
         sizes, self._sizes.places = self._sizes.places, []
         found, self._collectives = self._collectives, {}
-        if sure := [f"{name} at {place}" for place, name in found.items()
-                    if place in self._in_model and place not in self._told]:
+        if in_model := [f"{name} at {place}" for place, name in found.items()
+                        if place in self._in_model and place not in self._told]:
             self._told.update(self._in_model)
             tell("loss_spans_site", (
-                f"the model or its loss combines the ranks of one site only: {_listed(sure)}. So "
-                "the gradients differ from those of one large job. Run the unchanged script with "
-                "`parallel: torchrun`"))
+                f"the model or its loss combines the ranks of one site only: {_listed(in_model)}. "
+                "So the gradients differ from those of one large job. Run the unchanged script "
+                "with `parallel: torchrun`"))
         calls = [f"{name} at {place}" for place, name in found.items() if place not in self._told]
         self._told.update(found)
         if calls and self._notices < NOTICES_MAX:

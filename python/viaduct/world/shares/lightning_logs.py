@@ -36,7 +36,7 @@ def moment(trainer: Any) -> Moment:
 def hold(module: Any, entries: list[Entry], original: Callable[..., None], name: str, value: Any,
          *arguments: Any, **keywords: Any) -> None:
     """Stands in for log(). A metric of torchmetrics has its own state, and passes."""
-    if state.is_metric(type(value)):
+    if state.is_metric(value):
         original(name, value, *arguments, **keywords)
         return
     if isinstance(value, torch.Tensor):

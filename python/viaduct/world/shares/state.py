@@ -44,9 +44,14 @@ class Weights(enum.Enum):
 
 
 @functools.lru_cache(maxsize=CLASSES_MAX)
-def is_metric(kind: type) -> bool:
-    """Returns whether torchmetrics adds up its state over the ranks, whoever has updated it."""
+def _is_metric_class(kind: type) -> bool:
     return any(each.__module__ == "torchmetrics.metric" for each in kind.__mro__)
+
+
+def is_metric(value: object) -> bool:
+    """Returns whether torchmetrics adds up its state over the ranks, whoever has updated it."""
+    kind: type = type(value)
+    return _is_metric_class(kind)
 
 
 def _is_readable(tensor: torch.Tensor) -> bool:
@@ -108,7 +113,7 @@ class _Walk:
 
     def owner(self, value: object, depth: int = DEPTH) -> None:
         kind = type(value)
-        if not self._is_new(value) or is_metric(kind):
+        if not self._is_new(value) or is_metric(value):
             return
         items = _own_attributes(value)
         if isinstance(value, torch.nn.parallel.DistributedDataParallel):
