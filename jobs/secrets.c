@@ -19,11 +19,11 @@ static const char *const secret_texts[] = {"PRIVATE KEY-----", "AGE-SECRET-KEY-"
 /* The ends of keys, in lower case and without `_` and `-`. `key`, `pass` and `token` alone are too
  * common, as in text_key, num_pass and pad_token. */
 static const char *const secret_keys[] = {
-    "secret",       "password",     "passwd",     "apikey",       "secretkey", "accesskey",
-    "privatekey",   "accesstoken",  "authtoken",  "hftoken",      "hubtoken",  "apitoken",
-    "refreshtoken", "sessiontoken", "dbpass",     "databasepass", "sqlpass",   "pgpass",
-    "postgrespass", "redispass",    "smtppass",   "adminpass",    "wandbkey",  "wandbtoken",
-    "openaikey",    "hfkey",        "githubtoken"};
+    "secret",       "password",     "passwd",    "apikey",       "secretkey", "accesskey",
+    "privatekey",   "accesstoken",  "authtoken", "hftoken",      "hubtoken",  "apitoken",
+    "refreshtoken", "sessiontoken", "dbpass",    "databasepass", "sqlpass",   "pgpass",
+    "postgrespass", "redispass",    "smtppass",  "adminpass",    "wandbkey",  "wandbtoken",
+    "openaikey",    "githubtoken"};
 static const char *const no_values[] = {"null", "none", "true", "false"};
 
 static bool has_word(const char *text, const char *const *list)
@@ -82,12 +82,13 @@ static const char *literal_after(const char *at, bool is_python)
     return is_python || strchr("${[<?~!%*#=,}\r\n", *at) ? NULL : at; /* code names a variable */
 }
 
-/* `pwd` may also be the working folder. */
+/* `pwd` may also be the working folder, and `hf_key` the name of a tensor. */
 static bool is_secret_pair(const char *key, const char *value)
 {
     return is_secret_key(key) || (key_ends_with(key, "pwd") && !strchr("/.~`+)", *value)) ||
            (is_word(key, "viaduct") && is_word(value, "v1")) ||
-           (is_word(key, "token") && word_bytes(value) >= TOKEN_BYTES_MIN);
+           ((is_word(key, "token") || key_ends_with(key, "hfkey")) &&
+            word_bytes(value) >= TOKEN_BYTES_MIN);
 }
 
 /* Server=db;Pwd=word; has no quotes around its values, even in code. */

@@ -254,12 +254,14 @@ def test_short_names_and_numbers_are_secrets_but_ordinary_keys_are_none(project)
     connection = '"Server=db;Uid=ana;Pwd=hunter2;"'
     held = {"a.json": '{"password":123456}', "b.yaml": "pwd: x1", "c.yaml": "db_pass: x1",
             "d.toml": "wandb_key = 'x1'", "e.json": f'{{"db": {connection}}}',
-            "f.py": f"connect({connection})", "g.json": '{"dbPwd": "12"}'}
+            "f.py": f"connect({connection})", "g.json": '{"dbPwd": "12"}',
+            "l.sh": "HF_KEY=hf_" + "x" * 34}
     plain = {"h.yaml": "pad_token: pad\ntext_key: text\nlabel_key: y\nnum_pass: 2\nbypass: all\n"
                        "max_tokens: 512\npassword: null\npwd: /data\nwandb_key: ${oc.env:KEY}",
              "i.json": '{"B-PASSWORD": 12, "max_tokens": 4096, "password": null, "pwd": "."}',
              "j.sh": 'pwd=`pwd`; PWD=$(pwd); echo "pwd: $PWD"',
-             "k.py": 'a=1;pwd=getenv("PWD")\nconnect(f"Uid=ana;Pwd={word};", pwd=word)'}
+             "k.py": 'a=1;pwd=getenv("PWD")\nconnect(f"Uid=ana;Pwd={word};", pwd=word)',
+             "m.py": 'hf_key = "model.embed_tokens.weight"'}
     write(project, {**held, **plain, "run.sh": "#!/bin/sh"})
     (project / "run.sh").chmod(0o700)
     track(project, ".")
