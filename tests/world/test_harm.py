@@ -127,6 +127,8 @@ def test_restarts_do_not_pile_up_kept_copies(tmp_path):
             (folder / "kept").touch()       # by the user
         Directory(tmp_path, 1).keep_unused(step)
     assert sorted(int(mark.parent.name[5:]) for mark in tmp_path.glob("*/kept")) == [1, 3, 6, 7]
+    Directory(tmp_path, 1).keep_unused(2)       # as after `--from 2`
+    assert (tmp_path / "step-00000002/kept").exists()
 
 
 @pytest.mark.full

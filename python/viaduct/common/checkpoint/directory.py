@@ -114,7 +114,8 @@ class Directory:
             mark.write_bytes(UNUSED)
         marks = sorted(self.folder.glob(f"step-*/{KEPT}"))
         for each in [each for each in marks if each.read_bytes() == UNUSED][1:-LATEST_UNUSED]:
-            each.unlink()
+            if each != mark:    # after `--from`, later copies may be protected too
+                each.unlink()
 
     def tidy(self, token: str) -> None:
         """Cleans up after a kill.
