@@ -322,6 +322,15 @@ def test_which_handlers_raise_a_flag(source, is_flag):
     assert bool(flags.new(before, after, "saves" in scope)) == is_flag
 
 
+@pytest.mark.full
+def test_a_signal_may_arrive_while_the_compiler_traces():
+    import torch
+    from torch._subclasses.fake_tensor import FakeTensorMode
+    loss = torch.zeros(1)
+    with FakeTensorMode():
+        assert not flags.raised(lambda *_: loss, signal.SIGUSR1)
+
+
 @pytest.mark.parametrize("change", [[], pytest.param(["worker.env.A=b"], marks=pytest.mark.full)])
 def test_a_resume_starts_a_finished_program_only_after_a_change(workspace, change):
     world, mark = Living(workspace, export={}), workspace / "exports"

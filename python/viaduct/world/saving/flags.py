@@ -64,7 +64,7 @@ def _is_a(value: object, module: str, name: str) -> bool:
 
 def _content(value: Any) -> Any:
     """Returns the value in a holder of one value. It takes no lock, and waits for no GPU."""
-    with contextlib.suppress(ValueError, RuntimeError, NotImplementedError):
+    with contextlib.suppress(Exception):    # torch.compile refuses real tensors while it traces
         if type(value) is types.CellType:
             value = value.cell_contents
         if _is_a(value, "multiprocessing.synchronize", "Event"):
