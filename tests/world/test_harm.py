@@ -8,6 +8,7 @@ from world.runs import World
 from world.trees import write
 
 from viaduct.common.checkpoint.directory import Directory
+from viaduct.world.folder import attach
 
 SAVES = """import os, sys, torch, torch.distributed as dist
 dist.init_process_group("gloo")
@@ -118,6 +119,13 @@ def test_a_save_that_is_loaded_but_not_restored_is_kept(workspace, forked):
     world.completed("checkpoint.keep=1")
     assert "same weights as at the beginning" in world.notices("restarted")[-1]
     assert (world.dir / "ckpt/a/step-00000010").is_dir()
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.complex64])
+def test_the_checksum_of_the_first_weights_prints_no_warning(dtype):
+    weight = torch.ones(3, dtype=dtype, requires_grad=True)
+    assert attach._weights_checksum(torch.optim.SGD([weight], 0.01))
 
 
 def test_restarts_do_not_pile_up_kept_copies(tmp_path):

@@ -118,8 +118,8 @@ def _weights_checksum(optimizer: Any) -> int:
                  and each.device.type not in ("meta", "xla") and each.untyped_storage().nbytes()]
         if chosen := plain[::len(plain) // SAMPLED_TENSORS + 1]:
             return zlib.crc32(bytes_of(torch.cat([
-                each.reshape(-1)[::each.numel() // SAMPLED_WEIGHTS + 1].to(chosen[0].device).float()
-                for each in chosen])))
+                each.real.reshape(-1)[::each.numel() // SAMPLED_WEIGHTS + 1]
+                .to(chosen[0].device).float() for each in chosen])))
     return 0
 
 
