@@ -8,6 +8,7 @@ from world.runs import World
 from world.trees import write
 
 from viaduct.common.checkpoint.directory import Directory
+from viaduct.world.folder import attach
 
 SAVES = """import os, sys, torch, torch.distributed as dist
 dist.init_process_group("gloo")
@@ -120,6 +121,13 @@ def test_a_save_that_is_loaded_but_not_restored_is_kept(workspace, forked):
     assert (world.dir / "ckpt/a/step-00000010").is_dir()
 
 
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.complex64])
+def test_the_checksum_of_the_first_weights_prints_no_warning(dtype):
+    weight = torch.ones(3, dtype=dtype, requires_grad=True)
+    assert attach._weights_checksum(torch.optim.SGD([weight], 0.01))
+
+
 def test_restarts_do_not_pile_up_kept_copies(tmp_path):
     for step in range(1, 8):
         (folder := tmp_path / f"step-{step:08}").mkdir()
@@ -127,6 +135,8 @@ def test_restarts_do_not_pile_up_kept_copies(tmp_path):
             (folder / "kept").touch()       # by the user
         Directory(tmp_path, 1).keep_unused(step)
     assert sorted(int(mark.parent.name[5:]) for mark in tmp_path.glob("*/kept")) == [1, 3, 6, 7]
+    Directory(tmp_path, 1).keep_unused(2)       # as after `--from 2`
+    assert (tmp_path / "step-00000002/kept").exists()
 
 
 @pytest.mark.full
