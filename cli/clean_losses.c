@@ -12,7 +12,10 @@
 #include "cli/json_fields.h"
 #include "report/report.h"
 
-#define INDEX_NAME "state-index.json" /* docs/manual/file-formats.md */
+/* docs/manual/file-formats.md */
+#define INDEX_NAME "state-index.json"
+#define PART_PREFIX "state-file-"
+enum { INDEX_ENTRIES = 0, INDEX_PARTS = 4 };
 
 enum { COPIES_MAX = 4096, INDEX_MAX_BYTES = 1 << 29, NS_PER_S = 1000000000 };
 
@@ -24,7 +27,7 @@ static int collect(void *stream, const void *bytes, size_t size, struct err *err
 }
 
 /* NULL: it cannot be read. */
-static json_t *read_index(const char *copy)
+static json_t *read_index(const char *copy, const char *name)
 {
     char path[PATH_MAX + NAME_MAX] = "", *text = NULL;
     size_t size = 0;
@@ -32,7 +35,7 @@ static json_t *read_index(const char *copy)
     struct err err = ERR_INIT;
     DIR *d = opendir(copy);
     for (const struct dirent *e; d && (e = readdir(d));)
-        if (strncmp(e->d_name, INDEX_NAME, strlen(INDEX_NAME)) == 0)
+        if (strncmp(e->d_name, name, strlen(name)) == 0)
             (void)snprintf(path, sizeof path, "%s/%s", copy, e->d_name);
     if (d)
         closedir(d);
@@ -46,6 +49,27 @@ static json_t *read_index(const char *copy)
     json_t *index = is_read ? json_loadb(text, size, 0, NULL) : NULL;
     free(text);
     return index;
+}
+
+/* Returns the rows of all files of a copy by their paths. NULL: it cannot be read. */
+static json_t *read_entries(const char *copy)
+{
+    json_t *index = read_index(copy, INDEX_NAME);
+    json_t *entries = json_incref(json_array_get(index, INDEX_ENTRIES));
+    const json_t *parts = json_array_get(index, INDEX_PARTS);
+    for (size_t i = json_array_size(parts); entries && i-- > 0;) { /* a later row counts */
+        char name[NAME_MAX];
+        const char *sha256 = json_string_value(json_array_get(parts, i));
+        (void)snprintf(name, sizeof name, PART_PREFIX "%s", sha256 ? sha256 : "?");
+        json_t *part = read_index(copy, name);
+        if (json_object_update_missing(entries, json_array_get(part, INDEX_ENTRIES)) < 0) {
+            json_decref(entries);
+            entries = NULL;
+        }
+        json_decref(part);
+    }
+    json_decref(index);
+    return entries;
 }
 
 /* row: the kind, the size and the time of a file */
@@ -68,7 +92,7 @@ static void warn_of_copy(const struct clean_subject *s, const char *copy,
 {
     char largest[PATH_MAX] = "";
     json_int_t largest_bytes = -1;
-    json_t *index = read_index(copy), *entries = json_array_get(index, 0);
+    json_t *entries = read_entries(copy);
     for (void *at = json_object_iter(entries); at; at = json_object_iter_next(entries, at)) {
         const json_t *row = json_object_iter_value(at);
         const json_int_t bytes = json_integer_value(json_array_get(row, 1));
@@ -85,7 +109,7 @@ static void warn_of_copy(const struct clean_subject *s, const char *copy,
                         "%s is the model's only copy on this machine, because checkpoint.folder "
                         "lacks its %s; `viaduct ckpt unpack` gets the files out",
                         copy, text_plain(largest));
-    json_decref(index);
+    json_decref(entries);
 }
 
 static void warn_of_copies(const struct clean_subject *s, struct clean_texts *warnings)

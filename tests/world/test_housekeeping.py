@@ -10,6 +10,7 @@ import pytest
 from world.test_life import Living
 
 from viaduct.world.folder import unpacking
+from viaduct.world.folder.files import stored
 from viaduct.world.folder.files.entries import DIR, FILE, LINK, Entry
 
 SAVE_BYTES = 2_000_000
@@ -181,6 +182,22 @@ def test_a_run_is_listed_unpacked_and_cleaned(workspace):
     assert "warning" not in call("clean", world.dir, "--remove", "run")
     assert os.listdir(world.dir) == ["notes.txt"] and files(out) == saved
     assert "is not a run directory" in call("status", workspace, code=4)
+
+
+def test_clean_knows_the_old_files_that_a_copy_lists_in_parts(workspace):
+    out = workspace / "sites/a/out"
+    world = Living(workspace, [8, 13], saves=out, ranks=(1,))
+    world.order(5, 0, "for n in range(200): Path(f'out/old-{n}.bin').write_bytes(b'%d' % n)")
+    run = world.start()
+    for step in 8, 13:
+        world.at(step, 0, size=1)
+        world.copied(step - 3, 1)
+        world.release(step) if step < 13 else call("stop", world.dir)
+    world.ends(run, status="stopped")
+    assert "old-7.bin" not in stored.Copy(world.dir / "ckpt/a/step-00000010").recent
+    assert "only copy" not in str(plans(world.dir)["run"]["warnings"])
+    (out / "old-7.bin").unlink()
+    assert "lacks its old-7.bin" in str(plans(world.dir)["run"]["warnings"])
 
 
 def test_an_encrypted_site_is_cleaned_around_its_folder(workspace):
