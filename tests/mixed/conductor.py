@@ -3,6 +3,7 @@ import hashlib
 import json
 import math
 import os
+import re
 import shutil
 import signal
 
@@ -10,7 +11,7 @@ import harness
 from change import Change
 from mistake import Mistake
 from situations import EPOCH_STEPS, ROUND_STEPS, away_after
-from stage import SCRIPTS, Broken, between, new_address, script_of
+from stage import SCRIPTS, Broken, Doubted, between, new_address, script_of
 
 
 def under_torchrun(stage, it):
@@ -42,10 +43,24 @@ class Conductor:
         try:
             self._play_events()
         except Broken as broken:
+            if broken.args[0] == "completes" and (
+                    self.it.saver == "queue" or (self.it.saver == "marker" and self.it.lists)):
+                self._check_doubt(broken)
             if broken.args[0] != "completes" or not self._mistake.is_made:
                 raise
             self._mistake.mend_and_resume()
         self._mistake.check_completed()
+
+    def _check_doubt(self, broken):
+        """The run must have stopped, and have the copy of the step that it names."""
+        stage = self.stage
+        code = stage.code_of(self.commands["run"])
+        told = re.search(r"about to read .*? `--from (\d+)`", " ".join(stage.printed().split()))
+        if code != 3 or not told:
+            raise broken
+        if not any(stage.folder.glob(f"*/ckpt/*/step-{int(told[1]):08}")):
+            raise Broken("no_save_is_lost", f"the stop names step {told[1]}, which has no copy")
+        raise Doubted
 
     def resume_to_end(self, *words):
         for gate in self.stage.folder.glob("hold-*"):

@@ -50,7 +50,12 @@ APPLY_CHOICES = {"applies": (False, True)}
 MISTAKES = "data", "arguments", "code", "ignored-save"
 CHOICES |= ADDED_CHOICES | PREEMPTION_CHOICES | APPLY_CHOICES | {"mistake": ("none", *MISTAKES)}
 # A plain loop without a mistake may then save in the background, while it makes two more steps.
-CHOICES["saver"] = "own", "thread", "pool", "process"
+# One thread writes all saves of a `queue`, and with `marker` it writes a last file.
+CHOICES["saver"] = "own", "thread", "pool", "process", "queue", "marker"
+CHOICES["lists"] = False, True      # a plain loop appends its steps to a file, which a resume reads
+# A crash comes so many calls of Python functions after its step, as in a save.
+CHOICES["crash_calls"] = 0, 0, 5, 20, 50, 150, 400, 1000, 3000, 10_000, 30_000, 10 ** 9
+LAST_CHOICES = "saver", "lists", "crash_calls"
 # A mistake comes with one of these events, which start the program again.
 RESTARTS = (("crash", "rank"), ("kill", "rank"), ("kill", "site"), ("resume", "same"),
             ("drain", "command"), ("drain", "signal"))
@@ -209,6 +214,9 @@ def _has_no_program(it):
         it.applies and it.ported,
         it.saver != "own" and (it.ported or not own or it.handler or it.applies
                                or it.mode != "sync" or it.mistake != "none"),
+        it.saver in ("queue", "marker") and it.store,
+        it.lists and (it.ported or not own or it.shrinks or it.mistake != "none"),
+        it.crash_calls and (it.ported or it.applies or it.mistake != "none"),
         it.shrinks and not (it.saves_on_request and it.joining and len(it.sites) > 1),
         it.quorum and (it.mode == "sync" or len(it.ranks) == 1),
         len(it.ranks) == 1 and (it.layout == "joined" or it.last_site != "equal"),
@@ -387,7 +395,7 @@ def _draw_correct(seed, **fixed):
     it = _choose(Situation(**fixed), chance, [
         name for name in CHOICES
         if name not in {*fixed, *ADDED_CHOICES, *PREEMPTION_CHOICES, *APPLY_CHOICES, "mistake",
-                        "saver"}])
+                        *LAST_CHOICES}])
     for step in sorted(chance.sample(range(2, STEPS - 2), chance.choice((0, 1, 1, 2, 2, 3, 3)))):
         events = [Event(step, kind, detail, site) for kind in DETAILS
                   if kind not in ("replace", "apply")
@@ -420,6 +428,15 @@ def _with_mistake(it, mistake, chance):
     return None
 
 
+def _crash_at_save(it, chance):
+    """Adds a crash after the last step of an epoch, in place of the events that are too near."""
+    event = Event(chance.choice((1, 2, 2)) * EPOCH_STEPS - 1, "crash", "rank",
+                  chance.choice("a" + it.sites))
+    kept = [each for each in it.events if abs(each.step - event.step) > 2]
+    return next(filter(is_possible, (it.but(events=tuple(sorted([*kept, event]))),
+                                     it.but(events=(event,)), it)))
+
+
 def draw(seed, mistake=None, **fixed):
     """A third of the unchanged programs get a mistake, if they can have it."""
     chance = random.Random(f"mistake {seed}")
@@ -433,7 +450,8 @@ def draw(seed, mistake=None, **fixed):
     if it.ported or seed <= KEPT_SEEDS:
         return it
     if mistake or chance.random() > 1 / 3:
-        return _choose(it, chance, {"saver"} - {*fixed})
+        it = _choose(it, chance, [name for name in LAST_CHOICES if name not in fixed])
+        return _crash_at_save(it, chance) if it.crash_calls else it
     return _with_mistake(it, chance.choice(MISTAKES), chance) or it
 
 

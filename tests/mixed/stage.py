@@ -39,6 +39,10 @@ class Broken(Exception):
     """Its arguments are the name of an invariant, and what was found."""
 
 
+class Doubted(Exception):
+    """The run has stopped in good order, because it could not prove a save or a list."""
+
+
 def script_of(it):
     plain = it.framework == "own" and not it.ported
     return SCRIPTS / f"{'plain' if plain else it.framework}_loop.py"
@@ -123,7 +127,7 @@ class Stage:
             words[0] = str(renamed / script_of(it).name)
             worker = {"program": "python3", "args": words,
                       "resume_args": [RESUME_ARGS.get(it.framework, "resume")]}
-            checkpoint = {"folder": "out"}
+            checkpoint = {"folder": "out", **({"marker": "done-*"} if it.saver == "marker" else {})}
         if it.applies:
             worker.update(program=words[0], args=words[1:])
             self._failpoints = {"VIADUCT_FAILPOINT": GATES}

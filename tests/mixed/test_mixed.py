@@ -34,10 +34,13 @@ MENDED = {
         events=(Event(7, "late", "others", "a"),)) for name in ("lightning", "accelerate")},
 }
 MENDED_FULL = {
-    **{f"a kill inside and after a save in a {name}": Situation(
+    **{f"a kill inside and after a save with the saver {name}": Situation(
         parallel="torchrun", ranks=(1, 1), layout="joined", saver=name,
         events=(Event(11, "kill", "rank", "b"), Event(15, "crash", "rank", "a")))
-       for name in ("thread", "pool", "process")},
+       for name in ("thread", "pool", "process", "queue", "marker")},
+    "a list of the used data fits a save in the background": Situation(
+        parallel="torchrun", ranks=(1, 1), layout="joined", saver="thread", lists=True,
+        events=(Event(11, "kill", "rank", "b"),)),
     "a kill comes between a save and the next step": Situation(
         parallel="torchrun", ranks=(1, 1), events=(Event(14, "kill", "rank", "b"),)),
     "ranks that load their own saves of a clamped weight become equal again": situations.draw(
@@ -171,7 +174,7 @@ def test_a_campaign_draws_each_choice_and_each_event():
     drawn = [situations.draw(seed) for seed in range(1, 301)]
     assert drawn[:20] == [situations.parse(str(situations.draw(seed))) for seed in range(1, 21)]
     drawn += [situations.draw(seed, "none", parallel="torchrun", framework="own", handler=False,
-                              applies=False, mode="sync") for seed in range(17, 37)]
+                              applies=False, mode="sync") for seed in range(17, 77)]
     for name, values in CHOICES.items():
         assert {getattr(it, name) for it in drawn} == set(values)
     assert {event[1:3] for it in drawn for event in it.events} == {

@@ -8,7 +8,7 @@ import invariants
 from conductor import Conductor, under_torchrun
 from history import History
 from loop import forks
-from stage import VARIABLES, Broken, Stage
+from stage import VARIABLES, Broken, Doubted, Stage
 
 FRAMEWORKS = ("accelerate", "transformers.trainer", "lightning",
               "torch.distributed.algorithms.ddp_comm_hooks")
@@ -56,6 +56,8 @@ class Trials(contextlib.ExitStack):
             elif invariants.must_equal_undisturbed(it) and only in (None, "equals_undisturbed"):
                 checks["equals_undisturbed"] = invariants.equals(
                     history, self._play(it.but(events=()), folder / "undisturbed"), 0)
+        except Doubted:
+            return {}
         except Broken as broken:
             return dict([broken.args])
         return {name: text for name, found in checks.items() if (text := next(found, None))}

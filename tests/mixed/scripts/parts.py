@@ -6,6 +6,7 @@ import json
 import math
 import multiprocessing
 import os
+import queue
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -22,6 +23,7 @@ PORTED = DRAWN.parallel == "script" and "VIADUCT_SITE" in os.environ
 RANK = int(os.environ["RANK"]) + (sum(DRAWN.ranks[:"abc".index(SITE)]) if PORTED else 0)
 SIZE = int(os.environ["WORLD_SIZE"])
 _saving = []    # what the next steps do for a save in the background
+_QUEUE = queue.Queue() if DRAWN.saver in ("queue", "marker") else None
 RESUME = next((word for word in sys.argv[2:] if not word.startswith("--scale=")), None)
 SCALE, IGNORES_SAVE = 1.0, bool(RESUME) and Path(DRAWN.folder, "ignores-save").exists()
 if DRAWN.mistake != "none":     # a computed path, and an import by a text
@@ -165,7 +167,10 @@ def save(objects, epochs):
     finish_save()
     go_on = multiprocessing.get_context("fork").Event()
     job = functools.partial(_write_halves, data.getvalue(), go_on, os.getpid())
-    if DRAWN.saver == "pool":
+    if _QUEUE:
+        join = _QUEUE.join
+        _QUEUE.put(job)
+    elif DRAWN.saver == "pool":
         join = ThreadPoolExecutor(1).submit(job).result
     else:
         runner = (threading.Thread if DRAWN.saver == "thread"
@@ -182,6 +187,21 @@ def _write_halves(data, go_on, trainer):
         if trainer not in (os.getpid(), os.getppid()):      # a fork outlives a killed rank
             os._exit(1)
     Path(f"out/rank-{RANK}.pt").write_bytes(data)
+    if DRAWN.saver == "marker":
+        Path(f"out/done-{RANK}").write_text("done")
+
+
+def _serve_queue():
+    while True:
+        _QUEUE.get()()
+        _QUEUE.task_done()
+
+
+def list_step(step):
+    if DRAWN.lists:
+        Path("out").mkdir(exist_ok=True)
+        with open(f"out/used-{RANK}.jsonl", "a") as file:
+            print(step, file=file)
 
 
 def finish_save(steps=2):
@@ -192,10 +212,15 @@ def finish_save(steps=2):
 
 def load(objects):
     """Returns the epochs that are done."""
+    if _QUEUE:
+        threading.Thread(target=_serve_queue, daemon=True).start()
     if not RESUME:
         return 0
     epochs, generator, states = torch.load(f"out/rank-{0 if DRAWN.shrinks else RANK}.pt")
     torch.set_rng_state(generator)
     for name, each in objects.items():
         each.load_state_dict(states[name])
+    if DRAWN.lists:
+        listed = list(map(int, Path(f"out/used-{RANK}.jsonl").read_text().split()))
+        assert listed == list(range(1, objects["schedule"].last_epoch + 1)), listed
     return epochs

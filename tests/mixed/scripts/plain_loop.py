@@ -52,6 +52,7 @@ for epoch in range(parts.load(objects), DRAWN.epochs):
             witness.after_step(net, optimizer, epoch)
             optimizer.zero_grad()
             schedule.step()
+            parts.list_step(schedule.last_epoch)
             parts.finish_save(steps=1)
             if DRAWN.handler and is_asked_to_save():
                 parts.save(objects, epoch)

@@ -1,4 +1,5 @@
 """A script's own log, and the gate at which it waits for the next event."""
+import itertools
 import json
 import os
 import signal
@@ -67,6 +68,8 @@ def before_batch(net, step):
     """step: those that are done."""
     if _step:
         return
+    if sys.getprofile():
+        os.kill(os.getpid(), signal.SIGKILL)
     if step == 0:
         write("begin", weights=weights(net, None))
     if (gate := FOLDER / f"hold-{step}").exists():
@@ -95,7 +98,9 @@ def after_step(net, optimizer, epoch):
     _step.clear()
     if crash.exists():
         crash.unlink()
-        os.kill(os.getpid(), signal.SIGKILL)
+        calls = itertools.count()
+        sys.setprofile(lambda *_: next(calls) < DRAWN.crash_calls
+                       or os.kill(os.getpid(), signal.SIGKILL))
 
 
 def end(net, average):
