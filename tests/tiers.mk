@@ -17,7 +17,7 @@ LATER += $(patsubst %,tests/oracle/%.sh,examples gpu_% init_torch int8 manual_py
     pytorch pytorch_gpu pytorch_local pytorch_staging pytorch_trainer scripts tensorboard)
 LATER += $(patsubst %,tests/e2e/%.sh,bits codec elsewhere errors export faults filesystems gpu_% \
     hosts large library local memory mpi_coll nccl odd_host pruning rdma registry resume scripts \
-    snapshots split steps traffic tuned unequal void wan)
+    snapshots split steps traffic tuned unequal void wan) tests/loop/test_encrypted_lanes.py
 LATER += $(patsubst %,tests/e2e/test_%.py,copies from gpu_safety long_history losses merge pulse \
     screen_words trainer_ends) tests/fake/mutants.py tests/e2e/mpi_world.sh
 LATER += tests/oracle/pytorch_binding.sh tests/e2e/watch.sh
