@@ -131,6 +131,14 @@ def test_what_a_job_writes_is_no_save_and_outlasts_a_restart(make, site):
         assert not run.aside(site)
 
 
+def test_a_save_through_ssh_counts_although_the_program_writes_other_state(make):
+    run = started(make, resume_args=["OUT/save-*"])
+    run.await_copy(save(run, {"vocabulary.pt": b"1"}))
+    run.write(0, "save-2/model.pt", b"2")
+    run.step()
+    run.await_copy(2)
+
+
 def test_a_program_whose_writes_leave_no_record_still_saves(make):
     run = started(make)
     for step in 1, 2:

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from pathlib import Path
 
-from ..files import entries, names, rules
+from ..files import entries, names
 from ..files.entries import Listing
 from .opens import Opens
 from .strays import Saved, present_path
@@ -57,7 +57,7 @@ def warm_up_steps(first_save_step: int) -> int:
 
 def _is_result(path: str) -> bool:
     """Returns whether a program need not resume from this file."""
-    is_named = names.is_given_state(path) or rules.any_matches(path, [names.given().resumed])
+    is_named = names.is_given_state(path) or names.is_resumed(path)
     return not is_named and (path.endswith(RESULTS) or bool(BEST.search(path)))
 
 

@@ -60,6 +60,11 @@ def is_marker(path: str) -> bool:
     return rules.any_matches(path, [given().marker])
 
 
+def is_resumed(path: str) -> bool:
+    """Returns whether worker.resume_args name that file, or a folder above it."""
+    return rules.any_matches(path, [given().resumed])
+
+
 def has_own_marker(path: str) -> bool:
     """torch.distributed.checkpoint ends each of its saves with the file .metadata."""
     return path.endswith((".distcp", ".metadata", ".metadata.tmp"))

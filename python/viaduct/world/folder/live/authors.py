@@ -58,8 +58,8 @@ class Authors:
                  if now.has_bytes and now.stamp != self._mirror.get(path).found.stamp]
         if not self._written.issuperset(files):
             self.learn()
-        if step and not self._has_told and any(
-                path in self._written and names.is_save(path) for path in files):
+        is_save = names.is_resumed if names.given().resumed else names.holds_state
+        if step and not self._has_told and any(map(is_save, self._written.intersection(files))):
             self._has_told = True
             self._wires.send(self._keepers, KEY, "seen")
         gone = {path for path, now in found.items() if now.kind == GONE}
