@@ -79,10 +79,11 @@ def files_in(folder):
 
 
 class Run:
-    def __init__(self, folder, ranks=(1, 1), disks="abc", resume_args=(), has_nodes=False, **keys):
+    def __init__(self, folder, ranks=(1, 1), disks="abc", resume_args=(), has_nodes=False, keep=2,
+                 **keys):
         """has_nodes: each rank has a node of its own. keys: further ones of `checkpoint`."""
         self.has_nodes, self.keys, self.generation = has_nodes, keys, 1
-        self.parents, self.has_hub = [], True
+        self.parents, self.has_hub, self.keep = [], True, keep
         self.folder, self.ranks, self.starts = folder, ranks, 0
         self.roots = [folder / name / "out" for name in disks[:len(ranks)]]
         self.resume_args, self.extras, self.copies, self.mails = resume_args, {}, [], []
@@ -110,11 +111,11 @@ class Run:
         self.places = [place._replace(start=self.starts) for place in self.world.places]
         self.mails = [fake.FakeMail(self.world, place) for place in self.places]
         self.steps = [0] * len(self.places)
-        self.copies = [Copies(place, self.link, mail, {"checkpoint": {"keep": 2}, "torchrun": {
+        self.copies = [Copies(place, self.link, mail, {"torchrun": {
             "folder": self.roots[place.site], **self.keys,
             "resume_args": [each.replace("OUT", str(self.roots[place.site]))
                             for each in self.resume_args]},
-            "ranks": [0] * self.has_hub + list(self.ranks)},
+            "checkpoint": {"keep": self.keep}, "ranks": [0] * self.has_hub + list(self.ranks)},
             lambda rank=place.rank: self.steps[rank])
             for place, mail in zip(self.places, self.mails)]
         restored = self._all(lambda rank: self.copies[rank].restore(

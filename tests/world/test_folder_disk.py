@@ -253,3 +253,45 @@ def test_a_log_whose_version_at_the_save_is_lost_stops_its_reader(make):
     with spawn(run, 0, "read('used.csv')") as reader:
         harness.wait_for(lambda: "used.csv" in run.link.notices.get("file_in_doubt", ""), 60)
         reader.kill()
+
+
+@pytest.mark.parametrize("every", [1, 2])
+def test_a_list_that_is_rewritten_between_the_saves_goes_back_to_its_save(make, every):
+    run = make()
+    run.start()
+    for step in range(1, 13):
+        run.step()
+        if step == 7:
+            run.await_copy(6)
+        if step % every == 0:
+            run.write(0, "used.json", b"[%d]" % step)
+        if step == 6:
+            run.write(0, "model.pt", b"saved")
+    assert run.start().step == 6 and run.files() == {"model.pt": b"saved", "used.json": b"[6]"}
+
+
+def test_a_pointer_that_follows_each_save_is_a_part_of_it(make):
+    run = make()
+    run.start()
+    for step in range(1, 10):
+        run.step()
+        if step % 3:
+            run.write(0, f"{step}.pt" if step % 3 == 1 else "pointer.json", b"%d" % step)
+    assert run.start() and run.files()["pointer.json"] == b"8"
+
+
+def test_a_program_that_counts_anew_does_not_replace_the_copy_that_it_has_not_used(make):
+    run = make(resume_args=["OUT/save-*"], keep=1)
+    run.start()
+    run.step(times=5)
+    run.write(0, "best.pt", b"trained")
+    run.step()
+    run.await_copy(5)
+    assert not run.start()
+    run.copies[0]._keep_unused("the program trains from the beginning")
+    run.step()
+    run.write(0, "best.pt", b"new")
+    run.step()
+    run.await_copy(6)
+    for copy in (run.copy(5, site) for site in "ab"):
+        assert b"".join(copy.read(copy.entries["best.pt"].content)) == b"trained"

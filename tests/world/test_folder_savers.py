@@ -13,7 +13,7 @@ import pytest
 from viaduct.world.folder.copying import copier
 from viaduct.world.folder.exchange.journal import Count
 from viaduct.world.folder.files import entries
-from viaduct.world.folder.live import board
+from viaduct.world.folder.live import board, timeline
 from viaduct.world.folder.program import jobs, writes
 from viaduct.world.folder.saves import doubtful, savers
 
@@ -238,6 +238,62 @@ def test_a_later_proof_makes_the_files_sure(make, proof):
     assert run.start() and not any(is_doubted(run, path) for path in run.files())
 
 
+@pytest.mark.parametrize("begin", BEGINNINGS)
+@pytest.mark.parametrize("is_live", [False, True], ids=["after the kill", "during the training"])
+def test_logs_go_back_to_the_beginning_of_a_saving_job(make, begin, is_live):
+    run = make()
+    run.start()
+    if not is_live:
+        run.stop_copying()
+    for step in range(1, 7):
+        run.step()
+        run.write(1, "used.jsonl", b"%d\n" % step, "ab")
+        if step == 2:
+            saver = Saver(run, begin)
+        elif step == 4:
+            saver.write("model.pt", b"2")
+            saver.write("history.csv", b"a part of the save\n")
+            saver.end()
+    if is_live:
+        run.await_copy(2)
+    assert run.start().step == 2 and run.files() == {
+        "model.pt": b"2", "history.csv": b"a part of the save\n", "used.jsonl": b"1\n2\n"}
+    assert not any(is_doubted(run, path) for path in run.files())
+    assert run.aside(1)["used.jsonl"].endswith(b"6\n")
+
+
+def test_logs_are_doubtful_if_nothing_shows_when_a_save_has_begun(make):
+    run = make(marker="done", logs=["curve.csv"])
+    run.start()
+    saver = Saver(run, in_thread)
+    run.step(times=2)
+    for path in "used.jsonl", "curve.csv", "train.log":
+        run.write(0, path, b"2\n", "ab")
+    for path in "model.pt", "done":
+        saver.write(path, b"1")
+    run.step()
+    run.start()
+    assert [path for path in run.files() if is_doubted(run, path, 1)] == ["used.jsonl"]
+
+
+def test_a_log_is_doubtful_if_a_save_has_outlasted_the_memory_of_its_lines(make, monkeypatch):
+    monkeypatch.setattr(timeline, "RECENT", 2)
+    run = make((1,))
+    run.start()
+    for step in range(1, 12):
+        run.step()
+        run.write(0, "used.jsonl", b"%d\n" % step, "ab")
+        if step == 2:
+            saver = Saver(run, in_thread)
+    changes = run.copies[0]._keeper._timeline._changes
+    harness.wait_for(lambda: len(changes["used.jsonl"]) < 6, 60, 0.01)
+    saver.write("model.pt", b"2")
+    saver.end()
+    run.step()
+    run.await_copy(2)
+    assert run.start().step == 2 and is_doubted(run, "used.jsonl")
+
+
 @pytest.mark.parametrize("is_seen", [True, False])
 def test_a_shell_script_is_one_job(make, is_seen):
     run = make()
@@ -382,7 +438,7 @@ def test_the_next_step_completes_an_early_copy(make, monkeypatch):
 @pytest.mark.parametrize("restarts", [False, True])
 def test_an_early_copy_is_not_taken_for_the_last_one_without_nan(make, monkeypatch, restarts):
     monkeypatch.setattr(copier, "REST_POLLS", 0)
-    run = make()
+    run = make(keep=1)
     run.start()
     saved(run, 2, SAVE)
     run.await_copy(2)

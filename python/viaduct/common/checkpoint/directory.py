@@ -88,7 +88,7 @@ class Directory:
             hdf5.verify(own)        # names the file that is missing
         raise ViaductError(f"{own} is not the checkpoint that the run asks for, or is gone")
 
-    def publish(self, made: Path, label: Label) -> None:
+    def publish(self, made: Path, label: Label, prunes: bool = True) -> None:
         final = self.folder / folder_name(label)
         old = self.folder / (OLD + final.name)
         shutil.rmtree(old, ignore_errors=True)
@@ -102,7 +102,8 @@ class Directory:
         sync(self.folder)
         sync(self.folder.parent)
         shutil.rmtree(old, ignore_errors=True)
-        hdf5.prune(self.folder, self._keep)
+        if prunes:
+            hdf5.prune(self.folder, self._keep)
 
     def keep_unused(self, step: int) -> None:
         """Protects a copy from which the program has not resumed, if this site has it.

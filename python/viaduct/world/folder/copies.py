@@ -433,7 +433,7 @@ class Copies:
         logs, aside = copier.own_logs(), Aside(journal.root)
         with shelf.gatherer.holding(entry.key for entry in logs.values()):
             shelf.copy(journal, claims, {**shelf.label(step, final=True), "command": self.command},
-                       Hooks(lambda: logs))
+                       Hooks(lambda _: logs))
             if self._keeper and shelf.newest:
                 levelling.place(journal.root, self._supply.catalog, logs,
                                 {path: entry for path, entry in shelf.newest.entries.items()

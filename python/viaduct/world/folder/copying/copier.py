@@ -223,8 +223,8 @@ class Copier:
 
         try:
             if self._shelf.copy_cut(self._journal, cut, without_logs(claims, self.logs),
-                                    Hooks(lambda: self.own_logs(cut + bool(early)), staged,
-                                          published, is_split=True), bool(early)):
+                                    Hooks(self.own_logs, staged, published, is_split=True),
+                                    bool(early)):
                 self._refusal = ""
             self._replica.shorten_journal()
             self._journal.end_hold()

@@ -24,7 +24,7 @@ from ..files.entries import ABSENT, DIR, Entry, Key, Listing
 from ..files.ledger import History
 from ..files.stored import Copy
 from ..files.union import Claims
-from ..saves import deletions, doubtful, markers, repeats, resume, savers
+from ..saves import cuts, deletions, doubtful, markers, repeats, resume, savers
 from ..saves.doubtful import Causes
 from . import later
 from .gathering import DAMAGED, Gatherer, Overwritten, keys_in
@@ -42,10 +42,9 @@ class Unfinished(Exception):
 class Hooks(NamedTuple):
     """Lets the maker of a copy take part in it."""
 
-    logs: Callable[[], Listing] = dict      # gives this disk's logs, as they are now
+    logs: Callable[[int], Listing] = lambda moment: {}      # gives this disk's logs at that time
     staged: Callable[[], bool] = lambda: True   # the program may write again; whether to go on
     published: Callable[[], None] = lambda: None    # this site has its copy, or owes it
-    doubts: Callable[[], Causes] = dict     # gives further doubtful files, after logs()
     is_split: bool = False      # the files are those of Shelf.split()
 
 
@@ -187,7 +186,8 @@ class Shelf:
                 self._seal(draft, listing, extras, label, parts)
                 if "nan_step" in label:
                     self._keep_finite(label["nan_step"])
-                self.directory.publish(draft, cast(Label, label))
+                # An early copy may turn out to have NaN, so the one before must stay.
+                self.directory.publish(draft, cast(Label, label), not label.get("is_early"))
         finally:
             shutil.rmtree(draft, ignore_errors=True)
         self._set_newest(Copy(self.directory.folder / folder_name(cast(Label, label)),
@@ -251,8 +251,8 @@ class Shelf:
         """Protects the last copy without NaN from the pruning, as `viaduct ckpt keep` would."""
         finite = {(label["generation"], label["round"]): path
                   for path in self.directory.folder.glob("step-*")
-                  if (label := label_of(path)) and "nan_step" not in label
-                  and 0 < label["step"] < nan_step}     # an early copy has had no check
+                  if (label := label_of(path)) and "finite_step" not in label   # NaN, or early
+                  and 0 < label["step"] < nan_step}
         if finite:
             (finite[max(finite)] / KEPT).touch()
 
@@ -395,23 +395,40 @@ class Shelf:
             raise Unfinished(reason)
         label = self.label(max(self.step, resume.newest(whole).step),
                            cut=(journal.start.number, cut))
+        logs = self._logs_of_save(whole, cut + is_early, hooks)
         return self.copy(journal, claims, {**label, "is_early": is_early},
-                         hooks._replace(doubts=lambda: {**hooks.doubts(), **doubts}))
+                         hooks._replace(logs=lambda _: logs), doubts)
 
-    def copy(self, journal: Journal, claims: Claims, label: dict[str, Any], hooks: Hooks) -> bool:
+    def _logs_of_save(self, listing: Listing, cut: int, hooks: Hooks) -> Listing:
+        """A save in the background has the state from which its job began, and so must the logs."""
+        step, saves = resume.newest(listing).step, entries.saves(listing)
+        moment, own = self.savers.moment_of(sorted(
+            (path for path in saves if saves[path].step == step),
+            key=lambda path: (-saves[path].size_bytes, path)), cut)
+        if moment == savers.UNKNOWN:
+            return {path: entry if names.keeps_lines(path) or names.is_diagnostic(path)
+                    else entry._replace(step=doubtful.AHEAD)
+                    for path, entry in hooks.logs(cut).items()}
+        of_jobs = hooks.logs(cut) if own - listing.keys() else {}
+        return hooks.logs(moment) | {path: of_jobs[path] for path in own & of_jobs.keys()}
+
+    def copy(self, journal: Journal, claims: Claims, label: dict[str, Any], hooks: Hooks,
+             doubts: Causes | None = None) -> bool:
         gatherer, pool = self.gatherer, self._catalog.pool
         with contextlib.ExitStack() as holds:
             holds.enter_context(gatherer.holding(keys_in(claims)))
-            own = self._extras(journal, label), hooks.logs()
+            own = self._extras(journal, label), hooks.logs(cuts.LAST_MOMENT)
             holds.enter_context(gatherer.holding([*(own[0] or {}).values(),
                                                   *keys_of(own[1].values())]))
             carried = self.newest.extras if self.newest and label["step"] == self.step else {}
-            told = self._sites.share([carried, *own, label.get("rates", {}), hooks.doubts(),
+            told = self._sites.share([carried, *own, label.get("rates", {}), doubts or {},
                                       self.unused_step])
             label["rates"] = told[0][3]
             if (unused_step := told[0][5]) != self._kept_step:
                 self.directory.keep_unused(unused_step)     # before this copy prunes it
                 self._kept_step = unused_step
+            if 0 < unused_step == label["step"] and not label["final"]:
+                label["step"] += 1      # the program counts anew, and must not replace that copy
             if any(each[1] is None for each in told):
                 raise Overwritten("the state of the local steps")
             extras = {name: digest for column in (0, 1) for each in reversed(told)

@@ -9,7 +9,10 @@ from . import tails
 
 
 def _is_state(path: str) -> bool:
-    return not (names.is_description(path) or names.is_pulse(path))
+    """Returns whether a change of this file alone shows that the program has saved."""
+    is_note = path.endswith((".json", ".txt")) and not (
+        names.holds_state(path) or names.is_resumed(path))
+    return not (names.is_description(path) or names.is_pulse(path) or is_note)
 
 
 class Roles:
@@ -20,7 +23,8 @@ class Roles:
         self.changed: set[str] = set()      # files that are no logs, since the last step
         self._open: set[str] = set()        # at the last step
         self._alone: dict[str, int] = {}    # the step at which it last changed without a save
-        self._beating: set[str] = set()     # that has happened in two steps in a row
+        self._beating: set[str] = set()     # that has happened twice between two saves
+        self._saved_step = 0
 
     def is_log(self, path: str) -> bool:
         return path in self.logs or names.is_log(path)
@@ -44,12 +48,13 @@ class Roles:
         """Finds files that are rewritten between the saves."""
         is_save = any(map(_is_state, changed))
         self._has_state = self._has_state or (is_save and step > 0)
+        self._saved_step = step if is_save else self._saved_step
         # At another site, such a file may be all that its ranks add to a save.
         again, has_rank_0 = set(), 0 in self._journal.start.ranks
         for path in () if is_save else changed:
             if path in self._alone and names.is_description(path) and has_rank_0:
                 again.add(path)
-            elif self._alone.get(path) == step - 1:
+            elif self._alone.get(path, -1) >= (self._saved_step + 1 if has_rank_0 else step - 1):
                 self._beating.add(path)
             self._alone[path] = step
         if self._has_state:     # else the progress may be all that the program saves

@@ -20,6 +20,7 @@ from .mirror import Shown
 
 FILE = "timeline"       # in the journal
 RECENT = 1024           # so many changes of a log are kept, and of older ones those at a save
+FORGOTTEN = "-"         # as the fingerprint of the first of some changes that were dropped
 
 
 class Change(NamedTuple):
@@ -81,8 +82,10 @@ class Timeline:
             kept = {_last(changes, moment) for moment in moments} - {-1}
             held.update(keys_of(changes[at].entry for at in kept if not changes[at].has_grown))
             if len(changes) > 2 * RECENT:
-                is_long, changes[:] = True, [each for at, each in enumerate(changes)
-                                             if at in kept or at >= len(changes) - RECENT]
+                kept.update(range(len(changes) - RECENT, len(changes)))
+                is_long, changes[:] = True, [
+                    each if at in kept else each._replace(has_grown=True, fingerprint=FORGOTTEN)
+                    for at, each in enumerate(changes) if not at or kept & {at - 1, at}]
         self._catalog.need(held - self._held, COPY, 1)
         self._catalog.need(self._held - held, COPY, -1)
         self._held = held

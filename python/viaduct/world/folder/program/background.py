@@ -34,6 +34,7 @@ class _Save:
     state: int
     jobs: set[Job] = dataclasses.field(default_factory=set)     # that have not ended
     paths: set[str] = dataclasses.field(default_factory=set)
+    logs: set[str] = dataclasses.field(default_factory=set)     # parts of it, if it has state
     has_state: bool = False
     has_failed: bool = False
 
@@ -117,6 +118,8 @@ class Background:
             if not save.jobs:
                 self._saves.pop((save.name, save.began), None)
                 self._ended_saves += save.has_state
+                for path in save.logs if save.has_state else ():
+                    self._note(save, path)
                 # A writer that has lived on may have begun long before what it writes.
                 failed = FAILED if save.state == AWAITED else DOUBTED
                 self._change(save, failed if save.has_failed else ENDED)
@@ -180,7 +183,12 @@ class Background:
 
     def _take_writes(self) -> None:
         for write in self._reader.take() if self._reader else ():
-            if names.is_local(path := write.path) or self._is_log(path):
+            if names.is_local(path := write.path):
+                continue
+            if self._is_log(path):
+                if known := self._jobs.get(write.thread) or self._jobs.get(write.pid) or (
+                        self._jobs.get(write.parent_pid)):
+                    known.save.logs.add(path)
                 continue
             if not (job := self._job_of(write)):
                 if names.is_save(path) and self._own_moment != self._moment:

@@ -10,8 +10,9 @@ from ..files.entries import Listing, Malformed
 EXTRA = "doubtful"
 CAUSE = ("its writer has failed or lives on beside the training, so it may belong to half a save. "
          "To prove such saves, name the file that each one writes last in checkpoint.marker")
-AHEAD = 1 << 62     # as the step of a log whose version at the cut is lost
-AHEAD_CAUSE = "it is newer than the save, and the program has overwritten its version of that step"
+AHEAD = 1 << 62     # as the step of a log whose version at the save is not known
+AHEAD_CAUSE = ("it may be newer than the save, because the program has overwritten it since, or "
+               "saves behind a queue. If it cannot change the training, name it in checkpoint.logs")
 Causes = dict[str, str]     # by path
 
 

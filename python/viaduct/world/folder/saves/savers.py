@@ -12,10 +12,11 @@ import math
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
-from ..files import names
+from ..files import entries, names
 
 ENDED, AWAITED, DOUBTED, FAILED = range(4)
 AWAITED_STEPS_MIN = 100
+UNKNOWN = -1            # as the moment of a save
 FUNCTIONS_MAX = 15      # in a label, and in a rank's counter
 
 
@@ -90,13 +91,33 @@ class Savers:
         return {step for (function, began), step in self._failed.items()
                 if function in self.functions and 0 <= began < cut}
 
+    def _last_write(self, path: str, cut: int) -> Note | None:
+        """None: the thread that trains has written that file."""
+        last = max((note for note in reversed(self.writers.get(path, ()))
+                    if note.began < cut >= note.moment), key=lambda note: note.moment, default=None)
+        return last if last and last.function else None
+
+    def moment_of(self, save: Sequence[str], cut: int) -> tuple[int, set[str]]:
+        """Returns the moment whose state a save has, and all that its jobs have written.
+
+        save: its files, the largest first. A job may have renamed a folder above them.
+        """
+        lasts = [next(filter(None, (self._last_write(each, cut)
+                                    for each in (path, *entries.ancestors(path)))), None)
+                 for path in (save if self.writers else ())]
+        if lasts and lasts[0] and lasts[0][1:3] in self._doubted:
+            return UNKNOWN, set()
+        if not (jobs := {last[1:3] for last in lasts if last} - self._doubted):
+            return cut, set()
+        return min(began for _, began in jobs) + 1, {
+            path for path, notes in self.writers.items()
+            if any(note[1:3] in jobs for note in notes)}
+
     def files(self, cut: int) -> tuple[set[str], dict[str, Sequence[int]]]:
         """Returns the doubtful files at a cut, and the first and last step of finished ones."""
         doubtful, steps = set(), {}
-        for path, notes in self.writers.items():
-            last = max((note for note in reversed(notes) if note.began < cut >= note.moment),
-                       key=lambda note: note.moment, default=None)
-            if not (last and last.function):
+        for path in self.writers:
+            if not (last := self._last_write(path, cut)):
                 continue
             if not self._is_over(save := last[1:3], cut):
                 doubtful.add(path)

@@ -2,7 +2,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 from typing import Any
 
 from ..contents.catalog import decode_pieces
@@ -85,11 +84,11 @@ def salvage(shelf: Shelf, earlier: Journal | None, logs: set[str]) -> None:
     def is_copied(cut: int, clock: list[int], is_early: bool = False) -> bool:
         if (claims := _history(journals).advance(clock)) is None:
             return True     # the journals no longer reach back so far
-        hooks = Hooks(functools.partial(_logs, shelf, earlier,
-                                        cuts.LAST_MOMENT if is_early else cut, claims, found))
-        _find_contents(supply, earlier, claims := without_logs(claims, logs), found)
+        hooks = Hooks(lambda moment: _logs(
+            shelf, earlier, cuts.LAST_MOMENT if moment > cut else moment, claims, found))
+        _find_contents(supply, earlier, state := without_logs(claims, logs), found)
         with contextlib.suppress(Overwritten, Conflict, Unfinished):
-            return shelf.copy_cut(earlier, cut, claims, hooks, is_early)
+            return shelf.copy_cut(earlier, cut, state, hooks, is_early)
         return False
 
     left = len(newer)
