@@ -344,6 +344,27 @@ def test_the_workers_of_a_loader_hold_up_no_copy(make):
     run.await_copy(2)
 
 
+def test_a_signal_inside_a_step_makes_no_cut_of_half_a_save(make):
+    def handler():
+        run.watchers[0].before_end()
+        raise SystemExit
+
+    run = make()
+    run.start()
+    run.step(times=2)
+    run.write(0, "shard-0.pt", b"2")
+    saved(run, 2, {"shard-1.pt": b"2"}, 1)
+    run.await_copy(2)
+    run.step()
+    for site in 0, 1:
+        run.write(site, f"shard-{site}.pt", b"4")
+    run.step(1)
+    with pytest.raises(SystemExit):
+        run.watchers[0].before_step(4, on_save=handler)
+    run.start()
+    assert set(run.files().values()) == {b"2"}
+
+
 def test_a_stop_lets_no_reader_go_on(make):
     run = make(stops=["file_in_doubt"])
     run.start()

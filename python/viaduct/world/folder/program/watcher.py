@@ -35,6 +35,7 @@ class Watcher:
         self._counter = os.open(journal.counter(rank), os.O_WRONLY | os.O_CREAT, 0o600)
         self._marks: list[tuple[int, str]] = []
         self._clock, self._moment = cuts.Clock(), 0
+        self._marked = 0    # the last moment whose mark is in the journal
         self.background = background or Background(journal, rank, os.environ[channel.VARIABLE])
         self.rests = Rests(journal, rank, self.board)
         self._changes = 0       # those of the background, at the last step
@@ -81,7 +82,8 @@ class Watcher:
         if is_new or (doubt and self._noted != (doubt, self.background.saves)):
             self._noted = doubt, self.background.saves
             self._journal.set_marks(self._rank, self._marks, *self._noted)
-        os.pwrite(self._counter, Count(self._moment, running).encode(), 0)
+        self._marked = self._moment
+        os.pwrite(self._counter, Count(self._marked, running).encode(), 0)
         if is_new or (self._journal.start.nodes > 1 and now_s - self._flushed_s >= FLUSH_S):
             os.close(os.dup(self._counter))     # NFS sends it now
             self._flushed_s = now_s
@@ -94,7 +96,7 @@ class Watcher:
         """Notes the jobs as they are now. What the program writes from now on needs a step."""
         self.rests.suspend()
         self.background.catch_up()
-        os.pwrite(self._counter, Count(self._moment, self.background.awaited()[1]).encode(), 0)
+        os.pwrite(self._counter, Count(self._marked, self.background.awaited()[1]).encode(), 0)
         os.close(os.dup(self._counter))
 
     def _obey_hold(self, now_s: float) -> None:
