@@ -269,6 +269,17 @@ def test_a_late_copy_has_the_version_of_a_rewritten_log_at_its_save(make, monkey
     assert run.files()["history.csv"] == b"3\n"
 
 
+def test_a_save_of_text_alone_stays_a_save_after_a_restart(make):
+    run = make((1,))
+    for steps in [2], [4, 6, 8]:
+        run.start()
+        for step in steps:
+            run.step(times=step - run.steps[0])
+            run.write(0, "weights.json", b"%d" % step)
+            run.step()
+    assert run.start().step == 8 and run.files() == {"weights.json": b"8"}
+
+
 def test_progress_may_be_all_that_a_program_saves(make):
     run = make((1,))
     run.start()

@@ -48,7 +48,7 @@ class Keeper:
         self._journal, self._wires, self._catalog = journal, supply.wires, supply.catalog
         self._replica, self._nodes, self._link, self._steps = replica, nodes, link, steps
         base = {path: versions[0] for path, versions in replica.ledger.claims.items()}
-        roles = Roles(journal, not all(map(names.is_pulse, entries.saves(base))))
+        roles = Roles(journal, entries.saves(base))
         mirror = self._mirror = Mirror()
         ordered = list(replica.ledger.clock)
         arrivals = Arrivals(journal.root, supply, mirror)
