@@ -262,6 +262,25 @@ def test_logs_go_back_to_the_beginning_of_a_saving_job(make, begin, is_live):
     assert run.aside(1)["used.jsonl"].endswith(b"6\n")
 
 
+def test_a_save_into_the_folder_of_an_earlier_job_keeps_its_logs(make):
+    def save():
+        run.write(0, "draft/model.pt", b"2")
+        writes.note(run.parents[0], "last")
+        (run.roots[0] / "draft").rename(run.roots[0] / "last")
+
+    run = make()
+    run.start()
+    for step in range(1, 8):
+        run.step()
+        run.write(0, "used.jsonl", b"%d" % step, "ab")
+        if step == 2:
+            with at(run):
+                in_thread(save)()
+        elif step == 6:
+            run.write(0, "last/model.pt", b"6")
+    assert run.start().step == 6 and run.files() == {"last/model.pt": b"6", "used.jsonl": b"123456"}
+
+
 def test_logs_are_doubtful_if_nothing_shows_when_a_save_has_begun(make):
     run = make(marker="done", logs=["curve.csv"])
     run.start()

@@ -404,7 +404,7 @@ class Shelf:
         step, saves = resume.newest(listing).step, entries.saves(listing)
         moment, own = self.savers.moment_of(sorted(
             (path for path in saves if saves[path].step == step),
-            key=lambda path: (-saves[path].size_bytes, path)), cut)
+            key=lambda path: (-saves[path].size_bytes, path)), step, cut)
         if moment == savers.UNKNOWN:
             return {path: entry if names.keeps_lines(path) or names.is_diagnostic(path)
                     else entry._replace(step=doubtful.AHEAD)

@@ -97,13 +97,18 @@ class Savers:
                     if note.began < cut >= note.moment), key=lambda note: note.moment, default=None)
         return last if last and last.function else None
 
-    def moment_of(self, save: Sequence[str], cut: int) -> tuple[int, set[str]]:
+    def moment_of(self, save: Sequence[str], step: int, cut: int) -> tuple[int, set[str]]:
         """Returns the moment whose state a save has, and all that its jobs have written.
 
-        save: its files, the largest first. A job may have renamed a folder above them.
+        save: its files, the largest first. A job may have renamed a folder above them, which shows
+        nothing if that job has ended before the save's step.
         """
-        lasts = [next(filter(None, (self._last_write(each, cut)
-                                    for each in (path, *entries.ancestors(path)))), None)
+        def may_have_saved(last: Note | None) -> bool:
+            return last is not None and (last[1:3] in self._doubted
+                                         or step <= self._saves[last[1:3]][last.rank].steps[1] + 1)
+
+        lasts = [next(filter(may_have_saved, (self._last_write(each, cut)
+                                              for each in (path, *entries.ancestors(path)))), None)
                  for path in (save if self.writers else ())]
         if lasts and lasts[0] and lasts[0][1:3] in self._doubted:
             return UNKNOWN, set()
