@@ -273,9 +273,9 @@ def attach(place: Place) -> None:
         ordering = Ordering(place, journal)
         OBSERVERS.append(ordering)
         background, pid = Background(journal, place.rank, os.environ[channel.VARIABLE]), os.getpid()
-        jobs.install(lambda: background if os.getpid() == (steps.pid or pid) else None)
         steps = Steps(lambda: Watcher(_journals[0], place.rank, _extras, background),
                       lambda: ordering.calls)
+        jobs.install(lambda: background if os.getpid() == (steps.pid or pid) else None)
         steps.must_tell = steps.checks_export = place.rank == 0
         if not writes.is_preloaded():
             with contextlib.closing(board.Board(os.environ[board.VARIABLE], 0)) as node:
