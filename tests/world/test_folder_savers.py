@@ -295,22 +295,30 @@ def test_logs_are_doubtful_if_nothing_shows_when_a_save_has_begun(make):
     assert [path for path in run.files() if is_doubted(run, path, 1)] == ["used.jsonl"]
 
 
-def test_a_log_is_doubtful_if_a_save_has_outlasted_the_memory_of_its_lines(make, monkeypatch):
+@pytest.mark.parametrize("mode", ["ab", "wb"])
+@pytest.mark.parametrize("is_polled", [True, False])
+def test_a_long_saving_job_gets_its_logs_or_doubts_them(make, monkeypatch, is_polled, mode):
     monkeypatch.setattr(timeline, "RECENT", 2)
     run = make((1,))
     run.start()
+    if not is_polled:
+        run.stop_copying()
     for step in range(1, 12):
         run.step()
-        run.write(0, "used.jsonl", b"%d\n" % step, "ab")
+        run.write(0, "used.jsonl", b"%d\n" % step, mode)
         if step == 2:
             saver = Saver(run, in_thread)
+        elif step == 3 and is_polled:
+            run.await_polls()
     changes = run.copies[0]._keeper._timeline._changes
-    harness.wait_for(lambda: len(changes["used.jsonl"]) < 6, 60, 0.01)
+    harness.wait_for(lambda: len(changes["used.jsonl"]) < 8, 60, 0.01)
     saver.write("model.pt", b"2")
     saver.end()
     run.step()
-    run.await_copy(2)
-    assert run.start().step == 2 and is_doubted(run, "used.jsonl")
+    if is_polled:
+        run.await_copy(2)
+    assert run.start().step == 2 and is_doubted(run, "used.jsonl") != is_polled
+    assert run.files()["used.jsonl"].endswith(b"2\n" if is_polled else b"11\n")
 
 
 @pytest.mark.parametrize("is_seen", [True, False])

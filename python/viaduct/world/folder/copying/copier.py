@@ -13,7 +13,7 @@ from ..files import disk, entries, ledger, names, rules, union
 from ..files.entries import Listing
 from ..live import waits
 from ..live.keeper import Keeper
-from ..live.replica import Replica
+from ..live.replica import SAVES_KEPT, Replica
 from ..saves import cuts, doubtful, links, markers, repeats
 from .gathering import Ending, Overwritten
 from .shelf import Hooks, Shelf, Unfinished, without_logs
@@ -96,6 +96,7 @@ class Copier:
                                   bool(self._keeper and self._keeper.has_met_bare),
                                   journal.savers(), journal.rests()])
         self._shelf.savers.add(each[8] for each in told)
+        self._replica.job_moments = self._shelf.savers.moments(SAVES_KEPT)
         rest = repeats.resting([each[9] for each in told], journal.start.disks)
         self._rest, self._rest_polls = rest, (self._rest_polls + 1) * (rest == self._rest)
         self._note_backlogs([each[6] for each in told])

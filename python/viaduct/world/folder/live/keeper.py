@@ -364,7 +364,7 @@ class Keeper:
                 self._disputes.judge()
                 self._disputes.tell(self._is_last)
                 self.parts.arrivals.tidy()
-                self._timeline.keep(self._replica.save_moments)
+                self._timeline.keep([*self._replica.save_moments, *self._replica.job_moments])
 
     def _fill(self) -> None:
         """Replaces the placeholders whose contents have arrived, first those with a reader."""

@@ -36,6 +36,7 @@ class Replica:
         self._writing, self._written_puts = threading.Lock(), 0
         self._lost: set[Key] = set()
         self.save_moments: list[int] = []       # the last few, of all sites
+        self.job_moments: list[int] = []        # the same for the beginnings of jobs
         supply.catalog.need(keys_of(base.values()), FOLDER, 1)
         journal.replace(BATCHES, [self.ledger.dump()])
         journal.append(CONTENTS, [(key, pieces) for key in keys_of(base.values())

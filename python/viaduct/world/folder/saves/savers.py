@@ -86,6 +86,11 @@ class Savers:
         return [cut for cut in cuts if cut <= first
                 and all(cut <= save[1] or self._is_over(save, cut) for save in saves)]
 
+    def moments(self, count: int) -> list[int]:
+        """Returns what moment_of() may give for the running jobs, and for so many last saves."""
+        last = sorted({began for function, began in self._saves if function in self.functions})
+        return [began + 1 for began in {*last[-count:], *(each[1] for each in self._running)}]
+
     def failed_steps(self, cut: int) -> set[int]:
         """Returns the steps at which a saving job has begun before that cut, and has failed."""
         return {step for (function, began), step in self._failed.items()
