@@ -3,7 +3,6 @@ import hashlib
 import json
 import math
 import os
-import re
 import shutil
 import signal
 
@@ -52,14 +51,14 @@ class Conductor:
         self._mistake.check_completed()
 
     def _check_doubt(self, broken):
-        """The run must have stopped, and have the copy of the step that it names."""
+        """The run must have stopped, and still have its newest copy."""
         stage = self.stage
         code = stage.code_of(self.commands["run"])
-        told = re.search(r"about to read .*? `--from (\d+)`", " ".join(stage.printed().split()))
-        if code != 3 or not told:
+        if code != 3 or "accept: [file_in_doubt]" not in " ".join(stage.printed().split()):
             raise broken
-        if not any(stage.folder.glob(f"*/ckpt/*/step-{int(told[1]):08}")):
-            raise Broken("no_save_is_lost", f"the stop names step {told[1]}, which has no copy")
+        step = max(each["step"] for each in harness.events(self.dir, "checkpoint"))
+        if not any(stage.folder.glob(f"*/ckpt/*/step-{step:08}")):
+            raise Broken("no_save_is_lost", f"the copy of step {step} is gone")
         raise Doubted
 
     def resume_to_end(self, *words):

@@ -20,7 +20,7 @@ class History:
         self.kinds = {each["kind"] for each in (report or {}).get("notices", ())}
         self.log, self.begins, self.ends = log, {}, {}
         stages, by_rank = iter(situation.stages()), collections.defaultdict(list)
-        self.last = next(stages)
+        self.last, started = next(stages), {}   # a save on request makes steps after its event
         for index, line in enumerate(log):
             if line["what"] == "event":
                 self.last = next(stages)
@@ -31,7 +31,8 @@ class History:
                 for rank in range(line["size"], len(by_rank)) if situation.shrinks else ():
                     by_rank[rank] = [each for each in by_rank[rank] if each["step"] < line["step"]]
                 kept = [each for each in by_rank[line["rank"]] if each["step"] < line["step"]]
-                by_rank[line["rank"]] = [*kept, {**line, "index": index, "it": self.last,
+                it = self.last if situation.ported else started.setdefault(line["pid"], self.last)
+                by_rank[line["rank"]] = [*kept, {**line, "index": index, "it": it,
                                                  "doubtful": False, "untold": False}]
             elif line["what"] == "begin":
                 self.begins.setdefault(line["rank"], line["weights"])

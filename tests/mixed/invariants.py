@@ -214,7 +214,9 @@ def _is_mean_loss(value, lines):
 
 def report_is_true(history):
     it, report = history.last, history.report
-    if (report["status"], report["steps"]) != ("completed", len(history.steps)):
+    # Nothing shows which step a queue has saved, so Viaduct counts its last one (docs/limits.md).
+    steps = min(report["steps"], len(history.steps)) if it.saver == "marker" else report["steps"]
+    if (report["status"], steps) != ("completed", len(history.steps)):
         yield f"{report['status']} with {report['steps']} steps; the log has {len(history.steps)}"
     stored = [each["step"] for each in report["checkpoint"].get("stores", ())]
     if stored != [report["steps"]] * it.store:
