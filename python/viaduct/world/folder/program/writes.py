@@ -58,8 +58,8 @@ class Reader:
 
     def take(self) -> list[Write]:
         data = self._rest
-        if not self._is_owner:
-            self._follow()
+        if not (self._is_owner or self._follow()):
+            data = b"0 0 0 %s\0%s" % (entries.ROOT.encode(), data)     # any file may be new
         for descriptor in self._files:
             while chunk := os.read(descriptor, 1 << 16):
                 data += chunk
@@ -78,14 +78,23 @@ class Reader:
         """The old file stays open until the next time, because a writer may just have opened it."""
         with contextlib.suppress(OSError):
             (made := self._path.with_suffix(".new")).touch(0o600)
+            made.write_bytes(self._heading())
             self._files.append(os.open(made, os.O_RDONLY))
             made.replace(self._path)
         self._read_bytes = 0
 
-    def _follow(self) -> None:
+    def _heading(self) -> bytes:
+        """Returns how the file begins that follows the present one. It is no valid record."""
+        return b"after-%d\0" % os.fstat(self._files[-1]).st_ino
+
+    def _follow(self) -> bool:
+        """Returns False if a whole file has come and gone since the last call."""
         with contextlib.suppress(OSError):
             if not os.path.samestat(self._path.stat(), os.fstat(self._files[-1])):
+                heading = self._heading()
                 self._files.append(os.open(self._path, os.O_RDONLY))
+                return os.pread(self._files[-1], len(heading), 0) == heading
+        return True
 
     def close(self) -> None:
         while self._files:
