@@ -71,6 +71,7 @@ class Background:
         self._writers: dict[str, _Save] = {}
         self._notes: list[Note] = []
         self._own_saves, self._own_moment, self._ended_saves = 0, -1, 0
+        self._repeats: dict[str, tuple[int, int]] = {}      # by a file's name: how often, and when
         self.changes = 0    # how often a save with files has got another state
 
     @property
@@ -200,6 +201,10 @@ class Background:
             self._saves.setdefault((save.name, save.began), save)
             save.state = save.state or AWAITED
             save.has_state |= names.is_save(path)
+            if save.state == DOUBTED and names.is_save(path):   # each of its saves repeats a name
+                count, moment = self._repeats.get(name := os.path.basename(path), (0, -1))
+                self._repeats[name] = (count := count + (moment != self._moment)), self._moment
+                self._own_saves = max(self._own_saves, count - 1)
             if self._writers.get(path) is not save:
                 self._writers[path] = save
                 save.paths.add(path)
