@@ -2,7 +2,9 @@
 import concurrent.futures
 import contextlib
 import multiprocessing
+import os
 import random
+import shutil
 import subprocess
 import sys
 import threading
@@ -10,12 +12,14 @@ import threading
 import harness
 import pytest
 
+from viaduct.errors import ViaductError
 from viaduct.world.folder.copying import copier
 from viaduct.world.folder.exchange.journal import Count
 from viaduct.world.folder.files import entries
 from viaduct.world.folder.live import board, timeline
 from viaduct.world.folder.program import jobs, writes
 from viaduct.world.folder.saves import doubtful, savers
+from viaduct.world.folder.start import going_back
 
 BEGINS = []     # the Background of the rank that begins jobs now
 SAVERS = []
@@ -321,6 +325,75 @@ def test_a_long_saving_job_gets_its_logs_or_doubts_them(make, monkeypatch, is_po
     assert run.files()["used.jsonl"].endswith(b"2\n" if is_polled else b"11\n")
 
 
+@pytest.mark.parametrize("last_file", ["done", "DONE"])
+def test_a_marker_that_a_queue_never_writes_is_named(make, last_file):
+    run = make(marker="done")
+    run.start()
+    saver = Saver(run, in_thread)
+    for number in range(4):
+        (run.roots[0] / str(number)).mkdir()
+        for name in "shard-0.pt", "shard-1.pt", last_file:
+            run.step()
+            run.await_polls()
+            saver.write(f"{number}/{name}", b"1")
+    told = run.link.notices.get("folder_not_copied", "")
+    assert ("checkpoint.marker" in told) == (last_file != "done")
+
+
+@pytest.mark.parametrize("order", ["save, then list", "list, then save"])
+@pytest.mark.parametrize("resume", ["read, append", "append", "read, step, append"])
+def test_a_list_that_leads_each_step_stops_a_resume_that_reads_it(make, order, resume):
+    run = make(stops=["file_in_doubt"])
+    run.start()
+    run.step(times=2)
+    paths = ["model.pt", "used.jsonl"][::1 if order.startswith("save") else -1]
+    for time_s, path in enumerate(paths, 1):
+        run.write(0, path, b"2\n", "ab")
+        os.utime(run.roots[0] / path, (time_s, time_s))
+    run.step()
+    run.start()
+    for action in resume.split(", "):
+        {"read": lambda: is_doubted(run, "used.jsonl", 1), "step": run.step,
+         "append": lambda: run.write(1, "used.jsonl", b"3\n", "ab")}[action]()
+    saved(run, 4, {"model.pt": b"4"})
+    stops = (order, resume) == ("save, then list", "read, append")
+    assert ("file_in_doubt" in run.link.notices) == stops
+    assert run.start().step == (2 if stops else 4)
+
+
+def test_only_a_path_vouches_for_a_doubtful_save(make, tmp_path):
+    run = make((1,))
+    run.start()
+    saver = Saver(run, in_thread)
+    for path in "a.pt", "b.pt":
+        run.step()
+        saver.write(path, b"1")
+        run.write(0, "used.jsonl", b"1\n", "ab")
+        run.step()
+        run.await_copy(run.steps[0] - 1)
+    with pytest.raises(ViaductError, match="give its path"):
+        going_back.find(tmp_path / "run", run.roots[0], "1")
+    found = going_back.find(tmp_path / "run", run.roots[0], str(run.roots[0] / "b.pt"))
+    run.stop()
+    going_back.write(found, run.roots[0], 1, tmp_path / "chosen")
+    shutil.rmtree(target := tmp_path / "run/ckpt/a/step-00000003")
+    (tmp_path / "chosen").rename(target)
+    run.start()
+    assert not is_doubted(run, "b.pt") and is_doubted(run, "used.jsonl")
+    run.step()
+    assert not is_doubted(run, "used.jsonl")
+
+
+def test_a_reader_of_the_records_knows_when_it_has_missed_some(tmp_path, monkeypatch):
+    monkeypatch.setattr(writes, "RENEWED_BYTES", 1)
+    owner, other = writes.Reader(tmp_path), writes.Reader(tmp_path, False)
+    for paths, found in ("a", "a"), ("b", "b"), ("cd", ".c"):
+        for path in paths:
+            writes.note(tmp_path, path)
+            assert [each.path for each in owner.take()] == [path]
+        assert "".join(each.path for each in other.take()) == found
+
+
 @pytest.mark.parametrize("is_seen", [True, False])
 def test_a_shell_script_is_one_job(make, is_seen):
     run = make()
@@ -401,7 +474,7 @@ def test_a_stop_lets_no_reader_go_on(make):
     run.step()
     run.start()
     (reader := threading.Thread(target=is_doubted, args=(run, "model.pt"), daemon=True)).start()
-    assert "`--from 2`" in harness.wait_for(lambda: run.link.notices.get("file_in_doubt"), 60, 0.01)
+    assert "its path" in harness.wait_for(lambda: run.link.notices.get("file_in_doubt"), 60, 0.01)
     run.await_polls()
     assert reader.is_alive()
 

@@ -87,7 +87,6 @@ class Copies:
         self.command = 0        # for the last copy: names the program that has run to its end
         self._live: tuple[Journal, Replica] | None = None
         self._keeper: Keeper | None = None
-        self._doubts: doubtful.Causes = {}      # of the files that this start has restored
         self._running: tuple[Copier, threading.Thread] | None = None
         self._closed = threading.Event()
         self._readers: list[writes.Reader] = []
@@ -168,11 +167,6 @@ class Copies:
                 doubt := deletions.doubt(copy.entries, self.step, copy.label.get("unsure", ""))):
             self._link.notice("state_of_other_step", self.step, doubt)
         self._shelf.begin()
-        # The user has chosen a copy that `--from` has named, or that no cut has made.
-        back = restoring.went_back(self._sites, self._link.generation)
-        if (copy := self._shelf.newest) and any(copy.label["cut"]) and (
-                list(restoring.key_of(copy.label)) != back[1:]):
-            self._doubts = self._shelf.doubts
         self._live = journal, Replica(self._supply, journal, base)
         self._supply.keep_tidy()
         return restored, journal.start.disks, starter.paths()
@@ -196,8 +190,9 @@ class Copies:
             self._keeper = Keeper(self._live[0], self._supply, self._live[1], nodes, self._link,
                                   self._steps)
             self._keeper.doubts.is_accepted = doubts.NOTICE not in self._spec.get("stops", ())
-            for path, cause in self._doubts.items():
-                self._keeper.doubts.add(path, doubtful.stop_text(path, cause, self.step))
+            if copy := self._shelf.newest:
+                self._keeper.doubts.begin(self._shelf.doubts, doubtful.late_logs(
+                    copy.entries, bool(copy.label.get("savers"))))
             if not all(each[1] for each in told):   # the keeper cannot tell which file is read
                 self._wires.spawn(self._keeper.doubts.read, 0)
             if len(set(disks)) > 1 and not all(each[1] for each in told):

@@ -108,6 +108,9 @@ class Shelf:
         if copy and not self.owed and doubtful.EXTRA in copy.extras:
             own = doubtful.decode(b"".join(copy.read(copy.extras[doubtful.EXTRA])))
         self.doubts = max(self._sites.share(own), key=len)
+        if copy and copy.label.get("has_later_logs"):
+            self.doubts |= {path: doubtful.AHEAD_CAUSE for path, entry in copy.entries.items()
+                            if entry.kind == entries.LOG}
         self._restored = self.doubts, {path: copy.entries[path] for path in self.doubts
                                        if copy and path in copy.entries}
         self.save_steps, self.savers = set(), savers.Savers(
@@ -281,7 +284,7 @@ class Shelf:
         assert self.newest
         self.locate()
         before, step = self.newest.label, resume.newest(listing).step
-        label = self.label(step)
+        label = {**self.label(step), "has_later_logs": True}
         label.update({key: before[key] for key in ("batch", "members") if key in before})
         label["rates"] = (older.label if older else before).get("rates", {})
         if before.get("nan_step", step + 1) <= step:
@@ -406,8 +409,7 @@ class Shelf:
             (path for path in saves if saves[path].step == step),
             key=lambda path: (-saves[path].size_bytes, path)), step, cut)
         if moment == savers.UNKNOWN:
-            return {path: entry if names.keeps_lines(path) or names.is_diagnostic(path)
-                    else entry._replace(step=doubtful.AHEAD)
+            return {path: entry._replace(step=doubtful.AHEAD)
                     for path, entry in hooks.logs(cut).items()}
         of_jobs = hooks.logs(cut) if own - listing.keys() else {}
         return hooks.logs(moment) | {path: of_jobs[path] for path in own & of_jobs.keys()}
@@ -445,7 +447,9 @@ class Shelf:
             for path, versions in logs.items():
                 for site, entry in versions.items():
                     if entry.step == doubtful.AHEAD:
-                        doubts[path], versions[site] = doubtful.AHEAD_CAUSE, entry._replace(step=0)
+                        versions[site] = entry._replace(step=0)
+                        if doubtful.may_mislead(path, entry):
+                            doubts[path] = doubtful.AHEAD_CAUSE
             if doubts:
                 data = doubtful.encode(doubts)
                 extras[doubtful.EXTRA] = self._catalog.add([data], len(data)).sha256

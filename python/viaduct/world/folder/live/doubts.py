@@ -7,6 +7,8 @@ from __future__ import annotations
 from typing import Callable
 
 from ....common.native.link import Link
+from ..files.entries import FILE, LOG
+from ..saves import doubtful
 from . import board
 from .nodes import Nodes
 from .parts import Parts
@@ -16,33 +18,64 @@ REPEAT_S = 10.0     # a coordinator may die between a notice and the stop that f
 
 
 class Doubts:
-    """A doubt follows its file through renames, and ends when the program replaces that file."""
+    """A doubt follows its file through renames, and ends when the program replaces that file.
+
+    A log of the copy can mislead only a resume, so its doubt ends with the first step.
+    """
 
     def __init__(self, parts: Parts, nodes: Nodes, link: Link, look: Callable[[], None]) -> None:
         self._parts, self._nodes, self._link, self._look = parts, nodes, link, look
         self._texts: dict[tuple[object, int], str] = {}
+        self._of_logs: dict[tuple[object, int], str] = {}
+        self._late: dict[str, int] = {}     # the sizes of doubtful.late_logs()
+        self._read: set[str] = set()        # those of them that the program has read
         self.is_accepted = False    # the spec makes information of the stop
+        self.is_misled = False      # no save may count from now on
 
     def _version(self, path: str) -> tuple[object, int]:
         entry = self._parts.mirror.get(path).entry
         return entry.key, entry.mtime_ns
 
+    def _show(self) -> None:
+        self._nodes.show({board.HAS_DOUBTS: bool(self._texts or self._of_logs or self._late)})
+
+    def begin(self, causes: doubtful.Causes, late: dict[str, int]) -> None:
+        """Takes the doubts about the restored files."""
+        for path, cause in causes.items():
+            entry = self._parts.mirror.get(path).entry
+            if entry.kind == FILE or doubtful.may_mislead(path, entry):
+                texts = self._of_logs if entry.kind == LOG else self._texts
+                texts[self._version(path)] = doubtful.stop_text(path, cause)
+        self._late = late
+        self._show()
+
     def add(self, path: str, text: str) -> None:
         """Doubts the version that this path shows now. text: of the stop, with the remedy."""
         if self._parts.mirror.get(path).entry.has_bytes:
             self._texts[self._version(path)] = text
-            self._nodes.show({board.HAS_DOUBTS: True})
+            self._show()
 
-    def _text(self, inode: int) -> str:
-        versions = map(self._version, self._parts.mirror.names(inode)) if inode else self._texts
-        return max((self._texts.get(each, "") for each in list(versions)), default="")
+    def after_look(self) -> None:
+        if self._nodes.moment and (self._of_logs or self._late):
+            self._of_logs, self._late = {}, {}
+            self._show()
+        for path in self._read & self._late.keys():
+            if self._parts.mirror.get(path).found.size_bytes > self._late[path]:
+                del self._late[path]
+                self.is_misled = not self.is_accepted
+                self._tell(doubtful.LATE_TEXT.format(path=path))
+
+    def _tell(self, text: str) -> None:
+        self._link.notice(NOTICE, self._parts.journal.start.step, text)
 
     def read(self, inode: int) -> None:
         """Returns only if the program may read that file. 0: Viaduct cannot see what it reads."""
         self._look()    # the file may have arrived, or got another name, just now
-        if not (text := self._text(inode)):
-            return
-        while True:
-            self._link.notice(NOTICE, self._parts.journal.start.step, text)
+        paths = self._parts.mirror.names(inode)
+        self._read.update(path for path in paths if path in self._late)
+        text = max((texts.get(each, "") for texts in (self._texts, self._of_logs)
+                    for each in (map(self._version, paths) if inode else list(texts))), default="")
+        while text:
+            self._tell(text)
             if self.is_accepted or self._parts.supply.wires.ended.wait(REPEAT_S):
                 return

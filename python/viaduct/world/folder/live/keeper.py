@@ -173,7 +173,8 @@ class Keeper:
         with self._lock:
             self._wires.check()
             yield
-            parts, clock, is_open = self.parts, self._replica.ledger.clock, bool(self.open_state())
+            parts, clock = self.parts, self._replica.ledger.clock
+            is_open = bool(self.open_state()) or self.doubts.is_misled
             parts.ordered[self._replica.site] = clock[self._replica.site]
             self._nodes.show({
                 board.HOLDS_NAMES: bool(self.pending.changes),
@@ -208,6 +209,7 @@ class Keeper:
                              if flags & OPEN and look.found[path].kind == FILE}
         batch = look.commit(self._nodes.own.written_again(), self._nodes.moment)
         self._note_logs(self._nodes.moment, {path: look.found[path] for path in self.parts.opened})
+        self.doubts.after_look()
         if batch:
             self._note(batch)
             if state := {put.path: put.entry for put in batch.puts if put.is_state}:

@@ -4,15 +4,18 @@ from __future__ import annotations
 import json
 from collections.abc import Container
 
-from ..files import entries
-from ..files.entries import Listing, Malformed
+from ..files import entries, names
+from ..files.entries import LOG, Entry, Listing, Malformed
 
 EXTRA = "doubtful"
 CAUSE = ("its writer has failed or lives on beside the training, so it may belong to half a save. "
-         "To prove such saves, name the file that each one writes last in checkpoint.marker")
+         "To prove later saves, name the file that each one writes last in checkpoint.marker")
 AHEAD = 1 << 62     # as the step of a log whose version at the save is not known
-AHEAD_CAUSE = ("it may be newer than the save, because the program has overwritten it since, or "
-               "saves behind a queue. If it cannot change the training, name it in checkpoint.logs")
+AHEAD_CAUSE = "it may be newer than the save, and Viaduct lacks its version of that step"
+_FOR_LOGS = ("If that file decides what the program trains on, write its content into each save "
+             "instead. If not, name it in checkpoint.logs, and resume")
+LATE_TEXT = ("the program has read {path}, and has added to it before its first step. So the lines "
+             "that followed the save may list data that the save has not trained on. " + _FOR_LOGS)
 Causes = dict[str, str]     # by path
 
 
@@ -38,6 +41,23 @@ def remaining(causes: Causes, before: Listing, now: Listing, judged: Container[s
             and (old.size_bytes, old.mtime_ns) == (new.size_bytes, new.mtime_ns)}
 
 
-def stop_text(path: str, cause: str, step: int) -> str:
-    return (f"the program was about to read {path}, but {cause}. If the save of step {step} is "
-            f"whole, resume with `--from {step}`. Or choose a step that `viaduct ckpt ls` lists")
+def may_mislead(path: str, entry: Entry) -> bool:
+    """Returns whether this is a log that a resume may go by."""
+    return entry.kind == LOG and not (names.keeps_lines(path) or names.is_diagnostic(path))
+
+
+def late_logs(copy: Listing, has_jobs: bool) -> dict[str, int]:
+    """Returns the sizes of the logs that may have grown between the save and the next step.
+
+    Such lines belong to the save, unless the program writes them before each step.
+    has_jobs: the saves are written in the background, so their times show nothing.
+    """
+    saved_ns = max((entry.mtime_ns for entry in entries.saves(copy).values()), default=0)
+    return {path: entry.size_bytes for path, entry in copy.items()
+            if saved_ns and may_mislead(path, entry) and (has_jobs or entry.mtime_ns >= saved_ns)}
+
+
+def stop_text(path: str, cause: str) -> str:
+    return f"the program was about to read {path}, but {cause}. " + (
+        _FOR_LOGS if cause == AHEAD_CAUSE else
+        "Now choose a save that you know is whole, and resume with `--from` and its path")

@@ -26,7 +26,7 @@ from ..exchange.journal import BATCHES, Journal
 from ..files import disk, entries, ledger, modes, names, rules, stored
 from ..files.entries import DIR, FILE, Entry, Listing
 from ..files.stored import UNSURE_CHARS_MAX, Copy
-from ..saves import deletions
+from ..saves import deletions, doubtful
 from . import restoring
 
 STEPS_NAMED = 12
@@ -123,11 +123,19 @@ def _found(step: int, listing: Listing, source: Copy | None) -> Found:
     return Found(step, _up_to(listing, step), source, deletions.describe(later))
 
 
+def _doubts(copy: Copy) -> set[str]:
+    return set(doubtful.decode(b"".join(copy.read(copy.extras[doubtful.EXTRA]))).values()
+               if doubtful.EXTRA in copy.extras else ())
+
+
 def _by_step(copies: list[Copy], step: int) -> Found:
     """Only a copy knows which files make the save of a step."""
     steps = set()
     for copy in copies:
         steps |= {entry.step for entry in entries.saves(copy.entries).values()}
+        if step in steps and doubtful.CAUSE in _doubts(copy):
+            raise ViaductError("nothing shows which files make the save of that step. Choose a "
+                               "save that you know is whole, and give its path")
         if step in steps:
             return _found(step, copy.entries, copy)
     named = ", ".join(map(str, sorted(steps, reverse=True)[:STEPS_NAMED])) or "none"
@@ -170,9 +178,12 @@ def _label(found: Found, generation: int) -> dict[str, Any]:
     kept = ["batch", "by_handler", "members", "rates"]
     if before.get("nan_step", found.step + 1) <= found.step:
         kept += ["nan_step", "finite_step"]
+    has_later_logs = not found.source or before["step"] != found.step or (
+        before.get("has_later_logs", False) or doubtful.AHEAD_CAUSE in _doubts(found.source))
     # Above the round of any copy that a joined site may still have of an earlier step.
     return {"generation": generation, "round": before.get("round", 0) + 1, "step": found.step,
             "final": False, "id": f"from-{secrets.token_hex(6)}", "cut": [0, 0], "members": [],
+            "has_later_logs": has_later_logs,
             **({"unsure": found.unsure[:UNSURE_CHARS_MAX]} if found.unsure else {}),
             **{key: before[key] for key in kept if key in before}}
 
