@@ -361,6 +361,26 @@ def test_a_list_that_leads_each_step_stops_a_resume_that_reads_it(make, order, r
     assert run.start().step == (2 if stops else 4)
 
 
+def with_late_log(make):
+    run = make(stops=["file_in_doubt"])
+    run.start()
+    run.step(times=2)
+    for path in "model.pt", "metrics.csv":
+        run.write(0, path, b"2\n", "ab")
+    run.step()
+    run.start()
+    return run
+
+
+def test_a_resume_with_no_step_left_may_read_and_extend_its_log(make):
+    run = with_late_log(make)
+    is_doubted(run, "metrics.csv")
+    run.write(0, "metrics.csv", b"test\n", "ab")
+    run.finish()
+    assert "file_in_doubt" not in run.link.notices
+    assert run.files()["metrics.csv"] == b"2\ntest\n"
+
+
 def test_only_a_path_vouches_for_a_doubtful_save(make, tmp_path):
     run = make((1,))
     run.start()

@@ -29,6 +29,7 @@ class Doubts:
         self._of_logs: dict[tuple[object, int], str] = {}
         self._late: dict[str, int] = {}     # the sizes of doubtful.late_logs()
         self._read: set[str] = set()        # those of them that the program has read
+        self._grown: set[str] = set()       # and has added to, before its first step
         self.is_accepted = False    # the spec makes information of the stop
         self.is_misled = False      # no save may count from now on
 
@@ -56,14 +57,15 @@ class Doubts:
             self._show()
 
     def after_look(self) -> None:
-        if self._nodes.moment and (self._of_logs or self._late):
+        if not self._nodes.moment:
+            self._grown.update(path for path in self._read & self._late.keys()
+                               if self._parts.mirror.get(path).found.size_bytes > self._late[path])
+            self.is_misled = bool(self._grown) and not self.is_accepted
+        elif self._of_logs or self._late:
             self._of_logs, self._late = {}, {}
             self._show()
-        for path in self._read & self._late.keys():
-            if self._parts.mirror.get(path).found.size_bytes > self._late[path]:
-                del self._late[path]
-                self.is_misled = not self.is_accepted
-                self._tell(doubtful.LATE_TEXT.format(path=path))
+            if self._grown:     # only now, because a program with no step left skips no data
+                self._tell(doubtful.LATE_TEXT.format(path=min(self._grown)))
 
     def _tell(self, text: str) -> None:
         self._link.notice(NOTICE, self._parts.journal.start.step, text)
