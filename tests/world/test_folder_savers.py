@@ -15,7 +15,7 @@ import pytest
 from viaduct.errors import ViaductError
 from viaduct.world.folder.copying import copier
 from viaduct.world.folder.exchange.journal import Count
-from viaduct.world.folder.files import entries
+from viaduct.world.folder.files import entries, stored
 from viaduct.world.folder.live import board, timeline
 from viaduct.world.folder.program import jobs, writes
 from viaduct.world.folder.saves import doubtful, savers
@@ -402,6 +402,25 @@ def test_only_a_path_vouches_for_a_doubtful_save(make, tmp_path):
     assert not is_doubted(run, "b.pt") and is_doubted(run, "used.jsonl")
     run.step()
     assert not is_doubted(run, "used.jsonl")
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_a_save_from_the_folder_doubts_the_later_lines_there(make, tmp_path, is_edited):
+    run = make((1,))
+    run.start()
+    run.step(times=2)
+    run.write(0, "used.jsonl", b"2\n", "ab")
+    saved(run, 2, {"save-2/model.pt": b"2"})
+    run.await_copy(2)
+    run.write(0, "used.jsonl", b"3\n", "ab")
+    run.step()
+    run.stop()
+    if is_edited:
+        (run.roots[0] / "save-2/notes.md").write_bytes(b"the best so far")
+    found = going_back.find(tmp_path / "run", run.roots[0], str(run.roots[0] / "save-2"))
+    going_back.write(found, run.roots[0], 1, tmp_path / "chosen")
+    copy = stored.Copy(tmp_path / "chosen")
+    assert copy.label["has_later_logs"] == (copy.entries["used.jsonl"].size_bytes > 2) == is_edited
 
 
 def test_a_reader_of_the_records_knows_when_it_has_missed_some(tmp_path, monkeypatch):

@@ -178,7 +178,8 @@ def _label(found: Found, generation: int) -> dict[str, Any]:
     kept = ["batch", "by_handler", "members", "rates"]
     if before.get("nan_step", found.step + 1) <= found.step:
         kept += ["nan_step", "finite_step"]
-    has_later_logs = not found.source or before["step"] != found.step or (
+    has_later_logs = not found.source or before["step"] != found.step or any(
+        entry.kind == entries.LOG and not entry.content for entry in found.listing.values()) or (
         before.get("has_later_logs", False) or doubtful.AHEAD_CAUSE in _doubts(found.source))
     # Above the round of any copy that a joined site may still have of an earlier step.
     return {"generation": generation, "round": before.get("round", 0) + 1, "step": found.step,
