@@ -118,7 +118,7 @@ static void ask_before_read(int fd, int flags)
     SCRATCH path = board_has(HAS_DOUBTS) && folder_paths() ? path_of_descriptor(fd) : NULL;
     struct stat file;
     if (path && path_below(path, folder_paths()) && syscall(SYS_fstat, fd, &file) == 0)
-        server_ask("read", file.st_ino, false, path, SCRATCH_BYTES);
+        server_ask(flags & O_APPEND ? "append" : "read", file.st_ino, false, path, SCRATCH_BYTES);
     errno = before;
 }
 

@@ -381,6 +381,15 @@ def test_a_resume_with_no_step_left_may_read_and_extend_its_log(make):
     assert run.files()["metrics.csv"] == b"2\ntest\n"
 
 
+def test_a_logger_that_could_read_its_file_stops_no_resume(make):
+    run = with_late_log(make)
+    run._ask(0, "append", (run.roots[0] / "metrics.csv").stat().st_ino)
+    run.write(0, "metrics.csv", b"resumed\n", "a+b")
+    saved(run, 4, {"model.pt": b"4"})
+    assert "file_in_doubt" not in run.link.notices
+    assert run.start().step == 4
+
+
 def test_only_a_path_vouches_for_a_doubtful_save(make, tmp_path):
     run = make((1,))
     run.start()

@@ -430,8 +430,9 @@ def test_a_reader_asks_only_while_a_file_is_doubtful(site, has_doubts):
             open(path, "a").close()
             read(path)
             open(path, "r+").close()
-            pointer("fopen", path.encode(), b"r")""")
-    assert site.requests == ["read"] * 3 * has_doubts
+            pointer("fopen", path.encode(), b"r")
+            open(path, "a+").close()""")
+    assert site.requests == ["read", "read", "read", "append"] * has_doubts
 
 
 def test_a_folder_beside_the_path_of_another_site_can_be_made(site):

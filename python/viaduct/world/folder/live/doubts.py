@@ -71,10 +71,14 @@ class Doubts:
         self._link.notice(NOTICE, self._parts.journal.start.step, text)
 
     def read(self, inode: int) -> None:
+        """Serves any open for reading except mode "a+", with which many programs only log."""
+        self.check(inode)
+        self._read.update(path for path in self._parts.mirror.names(inode) if path in self._late)
+
+    def check(self, inode: int) -> None:
         """Returns only if the program may read that file. 0: Viaduct cannot see what it reads."""
         self._look()    # the file may have arrived, or got another name, just now
         paths = self._parts.mirror.names(inode)
-        self._read.update(path for path in paths if path in self._late)
         text = max((texts.get(each, "") for texts in (self._texts, self._of_logs)
                     for each in (map(self._version, paths) if inode else list(texts))), default="")
         while text:

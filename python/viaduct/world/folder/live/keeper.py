@@ -82,8 +82,8 @@ class Keeper:
                      "await": self._await_file, "bare": self._without_library,
                      "spare": self._spare, "release": parts.arrivals.release,
                      "begin_tool": self._begin_tool, "end_tool": self._end_tool,
-                     "read": self.doubts.read, "touch": self._touch,
-                     "unloaded": self._note_unloaded})
+                     "read": self.doubts.read, "append": self.doubts.check,
+                     "touch": self._touch, "unloaded": self._note_unloaded})
         supply.stager.is_followed = True
         for work in self._tick, self._scan, self._fill:
             self._wires.spawn(work)
