@@ -341,7 +341,8 @@ def test_a_marker_that_a_queue_never_writes_is_named(make, last_file):
 
 
 @pytest.mark.parametrize("order", ["save, then list", "list, then save"])
-@pytest.mark.parametrize("resume", ["read, append", "append", "read, step, append"])
+@pytest.mark.parametrize("resume", ["read, append", "append", "read, step, append",
+                                    "append, read, look"])
 def test_a_list_that_leads_each_step_stops_a_resume_that_reads_it(make, order, resume):
     run = make(stops=["file_in_doubt"])
     run.start()
@@ -354,6 +355,7 @@ def test_a_list_that_leads_each_step_stops_a_resume_that_reads_it(make, order, r
     run.start()
     for action in resume.split(", "):
         {"read": lambda: is_doubted(run, "used.jsonl", 1), "step": run.step,
+         "look": run.copies[1]._keeper.look,
          "append": lambda: run.write(1, "used.jsonl", b"3\n", "ab")}[action]()
     saved(run, 4, {"model.pt": b"4"})
     stops = (order, resume) == ("save, then list", "read, append")

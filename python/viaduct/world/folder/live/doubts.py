@@ -28,14 +28,17 @@ class Doubts:
         self._texts: dict[tuple[object, int], str] = {}
         self._of_logs: dict[tuple[object, int], str] = {}
         self._late: dict[str, int] = {}     # the sizes of doubtful.late_logs()
-        self._read: set[str] = set()        # those of them that the program has read
-        self._grown: set[str] = set()       # and has added to, before its first step
+        self._read: dict[str, int] = {}     # those that the program has read, with the size then
+        self._grown: set[str] = set()       # and has added to since, before its first step
         self.is_accepted = False    # the spec makes information of the stop
         self.is_misled = False      # no save may count from now on
 
     def _version(self, path: str) -> tuple[object, int]:
         entry = self._parts.mirror.get(path).entry
         return entry.key, entry.mtime_ns
+
+    def _size(self, path: str) -> int:
+        return self._parts.mirror.get(path).found.size_bytes
 
     def _show(self) -> None:
         self._nodes.show({board.HAS_DOUBTS: bool(self._texts or self._of_logs or self._late)})
@@ -58,8 +61,8 @@ class Doubts:
 
     def after_look(self) -> None:
         if not self._nodes.moment:
-            self._grown.update(path for path in self._read & self._late.keys()
-                               if self._parts.mirror.get(path).found.size_bytes > self._late[path])
+            self._grown.update(path for path, size_bytes in self._read.copy().items()
+                               if self._size(path) > size_bytes)
             self.is_misled = bool(self._grown) and not self.is_accepted
         elif self._of_logs or self._late:
             self._of_logs, self._late = {}, {}
@@ -73,7 +76,9 @@ class Doubts:
     def read(self, inode: int) -> None:
         """Serves any open for reading except mode "a+", with which many programs only log."""
         self.check(inode)
-        self._read.update(path for path in self._parts.mirror.names(inode) if path in self._late)
+        for path in self._parts.mirror.names(inode):
+            if (restored_bytes := self._late.get(path)) is not None:
+                self._read.setdefault(path, max(restored_bytes, self._size(path)))
 
     def check(self, inode: int) -> None:
         """Returns only if the program may read that file. 0: Viaduct cannot see what it reads."""
