@@ -431,6 +431,7 @@ def test_a_save_from_the_folder_doubts_the_later_lines_there(make, tmp_path, is_
     found = going_back.find(tmp_path / "run", run.roots[0], str(run.roots[0] / "save-2"))
     going_back.write(found, run.roots[0], 1, tmp_path / "chosen")
     copy = stored.Copy(tmp_path / "chosen")
+    assert copy.label["savers"] == found.source.label["savers"]
     assert copy.label["has_later_logs"] == (copy.entries["used.jsonl"].size_bytes > 2) == is_edited
 
 

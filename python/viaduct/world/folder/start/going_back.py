@@ -175,7 +175,7 @@ def find(run: Path, root: Path, given: str) -> Found:
 
 def _label(found: Found, generation: int) -> dict[str, Any]:
     before = found.source.label if found.source else {}
-    kept = ["batch", "by_handler", "members", "rates"]
+    kept = ["batch", "by_handler", "members", "rates", "savers"]
     if before.get("nan_step", found.step + 1) <= found.step:
         kept += ["nan_step", "finite_step"]
     has_later_logs = not found.source or before["step"] != found.step or any(
