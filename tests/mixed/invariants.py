@@ -212,11 +212,15 @@ def _is_mean_loss(value, lines):
     return value is not None and min(losses) * 0.999 <= value <= max(losses) * 1.001
 
 
+def _is_last_step(history, step):
+    """Nothing shows which step a queue has saved, so Viaduct counts its last (docs/limits.md)."""
+    return step == len(history.steps) or (
+        history.situation.saver == "marker" and step > len(history.steps))
+
+
 def report_is_true(history):
     it, report = history.last, history.report
-    # Nothing shows which step a queue has saved, so Viaduct counts its last one (docs/limits.md).
-    steps = min(report["steps"], len(history.steps)) if it.saver == "marker" else report["steps"]
-    if (report["status"], steps) != ("completed", len(history.steps)):
+    if report["status"] != "completed" or not _is_last_step(history, report["steps"]):
         yield f"{report['status']} with {report['steps']} steps; the log has {len(history.steps)}"
     stored = [each["step"] for each in report["checkpoint"].get("stores", ())]
     if stored != [report["steps"]] * it.store:
@@ -240,7 +244,7 @@ def report_is_true(history):
 def metrics_are_true(history):
     """A line covers the steps since the line before it."""
     it, steps = history.situation, [line["step"] for line in history.metrics]
-    if steps != sorted(set(steps)) or steps[-1:] != [len(history.steps)]:
+    if steps != sorted(set(steps)) or not _is_last_step(history, max(steps, default=0)):
         yield f"there are lines for the steps {steps} of {len(history.steps)}"
     if not it.ported:
         return
