@@ -366,7 +366,9 @@ def _preempt(it, chance):
     drained = _with_one(it.but(shrinks=True), "drain") if chance.random() < 0.8 else []
     for each in chance.sample(drained, min(len(drained), 3)):
         if returned := _with_one(each, "return"):
-            return chance.choice(returned)
+            # Few situations allow an empty disk, and the first events already draw the other kind.
+            return chance.choice([each for each in returned if any(
+                event.detail == "empty-disk" for event in each.events)] or returned)
     return chance.choice(drained or [it])
 
 

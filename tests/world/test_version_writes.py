@@ -207,7 +207,7 @@ def test_one_search_serves_all_files_on_a_disk_without_leases(tmp_path, monkeypa
         path.parent.mkdir(exist_ok=True)
         path.touch()
         (links / str(number)).symlink_to(path)
-    monkeypatch.setattr(writers, "_may_be_open", lambda _: True)
+    monkeypatch.setattr(writers, "_may_be_open", lambda *_: True)
     monkeypatch.setattr(writers, "open_files", search := Mock(wraps=writers.open_files))
     open_marks = OpenMarks(marks := Mock(), str(links))
     with paths[1].open("w"), paths[3].open("w"):
