@@ -43,7 +43,7 @@ NOT_READY := $(if $(filter missing,$(FOUND))$(filter-out x86_64 aarch64,$(or $(A
 
 # Warnings are errors only with the compiler that CI uses, because others warn of other things. STRICT=yes or STRICT=no decides by hand.
 ifeq ($(origin STRICT),undefined)
-STRICT := $(if $(filter x86_64,$(ARCH)),$(shell $(CC) --version | grep -q '^gcc.*Debian 12\.' && echo yes))
+STRICT := $(if $(filter x86_64,$(ARCH)),$(shell $(CC) -v 2>&1 | grep -q '^gcc version 16\.' && echo yes))
 endif
 ifeq ($(STRICT),yes)
 WARN := -Wall -Wextra -Werror -Wshadow -Wstrict-prototypes -Wmissing-prototypes -Wvla -Wpointer-arith -Wundef
@@ -55,13 +55,11 @@ CFLAGS_release := -O2 -g
 CFLAGS_asan := -O1 -g1 -fsanitize=address,undefined -fno-sanitize-recover=undefined -fno-omit-frame-pointer
 CFLAGS_tsan := -O1 -g1 -fsanitize=thread -fno-omit-frame-pointer
 # No fused multiply-add behind our back: every rounding that reaches a weight is written down.
-ALL_CFLAGS := -std=c11 -D_GNU_SOURCE -I. -fPIC -ffp-contract=off -fvisibility=hidden $(WARN) $(CFLAGS_$(MODE)) $(PKG_CFLAGS) $(CPPFLAGS) $(CFLAGS)
+ALL_CFLAGS := -std=c23 -D_GNU_SOURCE -I. -fPIC -ffp-contract=off -fvisibility=hidden $(WARN) $(CFLAGS_$(MODE)) $(PKG_CFLAGS) $(CPPFLAGS) $(CFLAGS)
 ifeq ($(ARCH),aarch64)
 # char has a sign, as on x86-64.
 ALL_CFLAGS += -fsigned-char
 OTHER_ARCH_SRC := $(wildcard engine/*_avx*.c)
-# The vectorizer of gcc 12 crashes on this file.
-CFLAGS_FILE_tests/unit/engine/int8_test := -fno-tree-vectorize
 endif
 ALL_LDFLAGS := $(CFLAGS_$(MODE)) -Wl,--as-needed -rdynamic $(LDFLAGS)
 LIBS := $(PKG_LIBS) -lpthread -ldl -lm
@@ -135,15 +133,6 @@ $B/%.o: %.c | $(NOT_READY)
 	@echo "  CC $<"
 	@$(CC) $(ALL_CFLAGS) $(CFLAGS_FILE_$*) -MMD -MP -c -o $@ $<
 
-# The run page's template, style and script stand as they are in report/; each becomes a C string for report/page.c.
-CFLAGS_FILE_report/page := -I$B
-CFLAGS_FILE_audit/page := -I$B
-$B/audit/page.o: $B/audit/page.css.inc
-$B/%.inc: %
-	@mkdir -p $(@D)
-	@sed -e 's/\\/\\\\/g' -e 's/"/\\"/g' -e 's/^/"/' -e 's/$$/\\n"/' $< >$@
-$B/report/page.o: $B/report/page.html.inc $B/report/page.css.inc $B/report/page_charts.js.inc $B/report/page_live.js.inc $B/report/page.js.inc
-
 # Without this, make searches its built-in rules for each of these files, which takes a second.
 %.d: ;
 # Makes for other modes and for clang-tidy run beside this one, and must not read half a file.
@@ -177,7 +166,7 @@ $B/plugins/viaduct-mpi.so: $B/collectives/mpi_plugin.o $B/lib/collectives.a $B/l
 # It enters every process of a user's program, so all modes share one build without a sanitizer.
 # Lazy binding would take kilobytes of a caller's stack. An older glibc in a container has dlsym in libdl.
 # musl lacks the functions of _FORTIFY_SOURCE. With -Wp, the -U also follows a packager's -Wp,-D.
-PRELOAD_LINK := $(CC) $(filter-out -fsanitize%,-std=c11 -D_GNU_SOURCE -I. -fPIC -fvisibility=hidden $(WARN) $(CFLAGS_release) \
+PRELOAD_LINK := $(CC) $(filter-out -fsanitize%,-std=c23 -D_GNU_SOURCE -I. -fPIC -fvisibility=hidden $(WARN) $(CFLAGS_release) \
     $(CPPFLAGS) $(CFLAGS) $(LDFLAGS)) -shared -Wl,--as-needed,-z,now,-z,defs -include preload/old_glibc.h \
     $(sort $(wildcard preload/*.c)) client/exit_code.c -Wl,--no-as-needed -l:libdl.so.2 -Wp,-U_FORTIFY_SOURCE
 $(PRELOAD): $(wildcard preload/*.[ch]) client/exit_code.c Makefile | $(NOT_READY)
@@ -203,9 +192,9 @@ layers:
 	@printf '%s\n' $(foreach f,$(FOLDERS),'$f: $(filter-out $f,$(CLOSURE_$f))') 'preload: '
 .PHONY: layers
 
-#: format         lays out every C file as .clang-format says (clang-format 14, Debian 12's)
+#: format         lays out every C file as .clang-format says (clang-format 22)
 format:
-	@clang-format-14 -i $$(git ls-files '*.c' '*.h' '*.cu' '*.cuh')
+	@clang-format-22 -i $$(git ls-files '*.c' '*.h' '*.cu' '*.cuh')
 .PHONY: format
 
 #: clean          removes everything that was built

@@ -7,7 +7,6 @@
 #ifndef VIADUCT_AGENT_AGENT_H
 #define VIADUCT_AGENT_AGENT_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <sys/types.h>

@@ -2,7 +2,6 @@
 #ifndef VIADUCT_AGENT_OFFSPRING_H
 #define VIADUCT_AGENT_OFFSPRING_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include <sys/types.h>
 

@@ -4,7 +4,6 @@
 #ifndef VIADUCT_AGENT_SEGMENTS_H
 #define VIADUCT_AGENT_SEGMENTS_H
 
-#include <stdbool.h>
 #include <stdint.h>
 
 /* Every wait inside that gang returns; its segment goes. */

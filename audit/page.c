@@ -4,9 +4,9 @@
 
 #include "audit/findings.h"
 
-static const char style[] =
-#include "audit/page.css.inc"
-    ;
+static const char style[] = {
+#embed "page.css" suffix(, 0)
+};
 
 /* Words in backticks become code. */
 static void put(FILE *out, const char *before, const char *text, const char *after)

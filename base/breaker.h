@@ -3,8 +3,6 @@
 #ifndef VIADUCT_BASE_BREAKER_H
 #define VIADUCT_BASE_BREAKER_H
 
-#include <stdbool.h>
-
 #define BREAKER_PATH_BYTES 640
 
 /* RUN/state/KIND-failures-SITE */

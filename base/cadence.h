@@ -3,7 +3,6 @@
 #ifndef VIADUCT_BASE_CADENCE_H
 #define VIADUCT_BASE_CADENCE_H
 
-#include <stdbool.h>
 #include <stdint.h>
 
 struct cadence { /* zeroed: at each look */

@@ -27,8 +27,8 @@ uint64_t xxh64_end(struct xxh64 *s)
 }
 
 /* The same hash with the widest instructions of this CPU, in builds of xxHash that have it. */
-__attribute__((weak, visibility("default"))) XXH64_hash_t XXH3_64bits_withSeed_dispatch(
-    const void *p, size_t n, XXH64_hash_t seed);
+__attribute__((weak, visibility("default"))) XXH64_hash_t
+XXH3_64bits_withSeed_dispatch(const void *p, size_t n, XXH64_hash_t seed);
 
 uint64_t xxh64_of(const void *p, size_t n, uint64_t seed)
 {

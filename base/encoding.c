@@ -141,7 +141,7 @@ static void write_group(enum encoding e, const float *from, uint32_t count, uint
     int8_t q[ENCODING_GROUP_MAX] = {0};
     uint16_t scale = e == ENCODING_INT8 ? count == 128 ? quantize(from, 128, 127, q)
                                                        : quantize(from, count, 127, q)
-                     : count == 64 ? quantize(from, 64, 7, q)
+                     : count == 64      ? quantize(from, 64, 7, q)
                                         : quantize(from, count, 7, q);
     to[0] = (uint8_t)scale;
     to[1] = (uint8_t)(scale >> 8);

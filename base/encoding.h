@@ -14,7 +14,6 @@
 #ifndef VIADUCT_BASE_ENCODING_H
 #define VIADUCT_BASE_ENCODING_H
 
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 

@@ -31,10 +31,7 @@ struct err {
     char text[768]; /* always terminated; a longer chain loses its tail */
 };
 
-#define ERR_INIT              \
-    {                         \
-        .code = 0, .text = "" \
-    }
+#define ERR_INIT {.code = 0, .text = ""}
 
 int err_set(struct err *e, int code, const char *fmt, ...) __attribute__((format(printf, 3, 4)));
 /* As err_set, and appends ": " with the text of errno_value. Code ERR_IO (ERR_NOT_FOUND for ENOENT,

@@ -4,10 +4,7 @@
 #include <string.h>
 #include <strings.h>
 
-#define SIGNATURE(bytes, kind)        \
-    {                                 \
-        bytes, sizeof bytes - 1, kind \
-    }
+#define SIGNATURE(bytes, kind) {bytes, sizeof bytes - 1, kind}
 static const struct {
     const char *bytes;
     size_t size;

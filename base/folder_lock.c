@@ -32,7 +32,7 @@ static uint64_t sign_of_progress(const struct folder_lock *l)
 /* A suspended command may hold the lock for hours. A loop waits for it once, not once per entry. */
 static bool wait_for_flock(const struct folder_lock *l)
 {
-    static _Thread_local uint64_t stuck_sign;
+    static thread_local uint64_t stuck_sign;
     uint64_t until_ms = clock_now_ms() + l->wait_ms;
     for (; flock(l->fd, LOCK_EX | LOCK_NB) < 0 && errno == EWOULDBLOCK; usleep(POLL_US)) {
         uint64_t sign = sign_of_progress(l);

@@ -4,7 +4,6 @@
 #ifndef VIADUCT_BASE_FOLDER_LOCK_H
 #define VIADUCT_BASE_FOLDER_LOCK_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include "base/err.h"
 #include "base/held_folder.h"

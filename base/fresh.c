@@ -18,11 +18,11 @@
 /* On NFS, statfs is a request to the server, so its answer is kept. */
 static bool caches_names(const char *folder, dev_t device)
 {
-    static _Thread_local struct {
+    static thread_local struct {
         dev_t device;
         bool caches;
     } known[DEVICES_KEPT];
-    static _Thread_local unsigned count;
+    static thread_local unsigned count;
     struct statfs s;
     for (unsigned i = 0; i < count && i < DEVICES_KEPT; i++)
         if (known[i].device == device)

@@ -6,8 +6,6 @@
 #ifndef VIADUCT_BASE_FRESH_H
 #define VIADUCT_BASE_FRESH_H
 
-#include <stdbool.h>
-
 /* How often a file is read that another host replaces between the open and the read (ESTALE). */
 #define FRESH_ATTEMPTS 20
 

@@ -4,7 +4,6 @@
 #ifndef VIADUCT_BASE_FS_H
 #define VIADUCT_BASE_FS_H
 
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <sys/types.h>

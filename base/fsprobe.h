@@ -4,7 +4,6 @@
 #ifndef VIADUCT_BASE_FSPROBE_H
 #define VIADUCT_BASE_FSPROBE_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include "base/err.h"
 

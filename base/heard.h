@@ -4,7 +4,6 @@
 #ifndef VIADUCT_BASE_HEARD_H
 #define VIADUCT_BASE_HEARD_H
 
-#include <stdbool.h>
 #include <stdint.h>
 
 struct heard {

@@ -5,7 +5,6 @@
 #define VIADUCT_BASE_HELD_FOLDER_H
 
 #include <limits.h>
-#include <stdbool.h>
 #include <stdint.h>
 
 struct held_folder {

@@ -2,7 +2,6 @@
 #ifndef VIADUCT_BASE_HOST_H
 #define VIADUCT_BASE_HOST_H
 
-#include <stdbool.h>
 #include <stddef.h>
 
 #define HOST_BYTES 256    /* a DNS name has at most 253 characters, and may end with a dot */

@@ -8,7 +8,6 @@
 #ifndef VIADUCT_BASE_LANES_H
 #define VIADUCT_BASE_LANES_H
 
-#include <stdbool.h>
 #include <stdint.h>
 
 #define LANES_MAX 64

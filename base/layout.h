@@ -7,7 +7,6 @@
 #ifndef VIADUCT_BASE_LAYOUT_H
 #define VIADUCT_BASE_LAYOUT_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include "base/cursor.h"
 #include "base/encoding.h"

@@ -11,12 +11,11 @@
 #ifndef VIADUCT_BASE_MOVES_H
 #define VIADUCT_BASE_MOVES_H
 
-#include <stdbool.h>
 #include <stdint.h>
 
 /* A bit for each pair of states. A ninth state does not compile. */
 #define MOVES_OF(table) (0ull table(MOVE_BIT))
-#define MOVE_BIT(from, to) | 1ull << ((to) < 8 ? (from)*8 + (to) : 64)
+#define MOVE_BIT(from, to) | 1ull << ((to) < 8 ? (from) * 8 + (to) : 64)
 
 /* A machine may always stay in its state. */
 static inline bool move_allowed(uint64_t moves, unsigned from, unsigned to)

@@ -3,8 +3,6 @@
 #ifndef VIADUCT_BASE_OPTIMIZER_H
 #define VIADUCT_BASE_OPTIMIZER_H
 
-#include <stdbool.h>
-
 /* the numbers stand in plans; the words of train.optimizer.name have the same order */
 enum optim_kind { OPTIM_SGD, OPTIM_ADAMW, OPTIM_ADAM };
 struct optim_config {

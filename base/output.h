@@ -3,7 +3,6 @@
 #ifndef VIADUCT_BASE_OUTPUT_H
 #define VIADUCT_BASE_OUTPUT_H
 
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 #include "base/cursor.h"

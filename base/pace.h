@@ -4,7 +4,6 @@
 #ifndef VIADUCT_BASE_PACE_H
 #define VIADUCT_BASE_PACE_H
 
-#include <stdbool.h>
 #include "base/ledger.h"
 
 #define PACE_EVERY_MAX 1000 /* so that the samples of a round fit into 32 bits */

@@ -3,7 +3,6 @@
 #ifndef VIADUCT_BASE_PATIENCE_H
 #define VIADUCT_BASE_PATIENCE_H
 
-#include <stdbool.h>
 #include <stdint.h>
 
 #define PATIENCE_ADVICE "if it is only slow, raise coordinator.silence_seconds"

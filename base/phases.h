@@ -3,7 +3,6 @@
 #ifndef VIADUCT_BASE_PHASES_H
 #define VIADUCT_BASE_PHASES_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include "base/pace.h"
 

@@ -5,7 +5,6 @@
 #ifndef VIADUCT_BASE_PROCESS_H
 #define VIADUCT_BASE_PROCESS_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include <sys/types.h>
 

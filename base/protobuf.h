@@ -5,7 +5,6 @@
 #ifndef VIADUCT_BASE_PROTOBUF_H
 #define VIADUCT_BASE_PROTOBUF_H
 
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 

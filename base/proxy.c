@@ -163,9 +163,8 @@ static size_t put_base64(const uint8_t *bytes, size_t size, char *out)
 size_t proxy_request(const struct proxy *p, const char *host, const char *port,
                      char out[PROXY_REQUEST_BYTES])
 {
-    _Static_assert(
-        (2 * ADDRESS_BYTES) + (PROXY_CREDENTIALS_MAX / 3 * 4) + 100 < PROXY_REQUEST_BYTES,
-        "any request fits");
+    static_assert((2 * ADDRESS_BYTES) + (PROXY_CREDENTIALS_MAX / 3 * 4) + 100 < PROXY_REQUEST_BYTES,
+                  "any request fits");
     char target[ADDRESS_BYTES];
     if (!is_host(host) || !host_join("", host, port, target, sizeof target))
         return 0;

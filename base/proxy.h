@@ -3,7 +3,6 @@
 #ifndef VIADUCT_BASE_PROXY_H
 #define VIADUCT_BASE_PROXY_H
 
-#include <stdbool.h>
 #include <stddef.h>
 
 #include "base/err.h"

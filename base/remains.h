@@ -3,8 +3,6 @@
 #ifndef VIADUCT_BASE_REMAINS_H
 #define VIADUCT_BASE_REMAINS_H
 
-#include <stdbool.h>
-
 bool remains_is_name(const char *path);
 /* Frees the name of a folder that holds only remains, by giving it a hidden one. Also removes those
  * beside it that have become empty. Keeps errno. */

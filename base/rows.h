@@ -3,7 +3,6 @@
 #ifndef VIADUCT_BASE_ROWS_H
 #define VIADUCT_BASE_ROWS_H
 
-#include <stdbool.h>
 #include <stddef.h>
 
 enum { ROWS_MAX = 8, ROW_BYTES = 4096 }; /* a longer line becomes several rows */

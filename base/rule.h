@@ -5,8 +5,6 @@
 #ifndef VIADUCT_BASE_RULE_H
 #define VIADUCT_BASE_RULE_H
 
-#include <stdbool.h>
-
 #ifdef RULES_CAN_BE_OFF
 bool rule_holds(const char *name); /* tests/sim/rules/rule_holds.c */
 #define RULE(name) rule_holds(#name)

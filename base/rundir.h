@@ -3,7 +3,6 @@
 #ifndef VIADUCT_BASE_RUNDIR_H
 #define VIADUCT_BASE_RUNDIR_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include "base/err.h"
 #include "base/log.h"

@@ -3,8 +3,6 @@
 #ifndef VIADUCT_BASE_SERVICE_H
 #define VIADUCT_BASE_SERVICE_H
 
-#include <stdbool.h>
-
 #include "base/base.h"
 
 #define STOP_OF "viaduct stop of " /* begins a cause in RUN/state/stop that names a person */

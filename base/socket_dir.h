@@ -4,8 +4,6 @@
 #ifndef VIADUCT_BASE_SOCKET_DIR_H
 #define VIADUCT_BASE_SOCKET_DIR_H
 
-#include <stdbool.h>
-
 #include "base/err.h"
 
 /* the path of a socket ends at 107 bytes, and names follow this one */

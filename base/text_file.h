@@ -3,7 +3,6 @@
 #ifndef VIADUCT_BASE_TEXT_FILE_H
 #define VIADUCT_BASE_TEXT_FILE_H
 
-#include <stdbool.h>
 #include <stddef.h>
 
 /* Converts valid UTF-16 with a byte order mark to UTF-8, and drops the mark of either.

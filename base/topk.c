@@ -1,7 +1,6 @@
 #include "base/topk.h"
 
 #include <math.h>
-#include <stdbool.h>
 #include <string.h>
 
 #include "base/base.h"

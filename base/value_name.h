@@ -2,8 +2,6 @@
 #ifndef VIADUCT_BASE_VALUE_NAME_H
 #define VIADUCT_BASE_VALUE_NAME_H
 
-#include <stdbool.h>
-
 #define VALUE_NAME_BYTES 64
 
 /* Of ASCII only letters, digits and "_./-", and no control character or line break of Unicode. So

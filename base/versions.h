@@ -4,7 +4,6 @@
 #define VIADUCT_BASE_VERSIONS_H
 
 #include <limits.h>
-#include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
 

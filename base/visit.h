@@ -3,7 +3,6 @@
 #ifndef VIADUCT_BASE_VISIT_H
 #define VIADUCT_BASE_VISIT_H
 
-#include <stdbool.h>
 #include <stdint.h>
 
 #include "base/err.h"

@@ -4,7 +4,6 @@
 #ifndef VIADUCT_CKPT_CKPT_H
 #define VIADUCT_CKPT_CKPT_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include "base/arena.h"
 #include "base/checksum.h"

@@ -5,7 +5,6 @@
 #ifndef VIADUCT_CKPT_CORE_H
 #define VIADUCT_CKPT_CORE_H
 
-#include <stdbool.h>
 #include <stdint.h>
 
 #include "base/err.h"

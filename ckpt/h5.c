@@ -186,8 +186,7 @@ static hid_t outline_driver(void)
         .read = outline_read,
         .write = outline_write,
         .truncate = outline_truncate,
-        .fl_map = H5FD_FLMAP_DICHOTOMY
-    };
+        .fl_map = H5FD_FLMAP_DICHOTOMY};
     static hid_t id = -1;
     if (id < 0)
         id = H5FDregister(&driver);

@@ -22,7 +22,7 @@ struct writing {
     uint32_t *block;            /* 0, 1, 2, ... */
     uint32_t first_block;       /* of the part under way */
     float floats[BLOCK_ELEMS];
-    _Alignas(16) uint8_t bytes[BLOCK_ELEMS];
+    alignas(16) uint8_t bytes[BLOCK_ELEMS];
 };
 
 static bool is_empty(const struct tensor_desc *t)

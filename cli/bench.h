@@ -2,7 +2,6 @@
 #ifndef VIADUCT_CLI_BENCH_H
 #define VIADUCT_CLI_BENCH_H
 
-#include <stdbool.h>
 #include "base/err.h"
 
 /* In-site all-reduce of `mib` MiB of fp32 by `ranks` processes against the memory limit measured in

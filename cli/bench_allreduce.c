@@ -32,7 +32,7 @@ static const enum contender one_host[] = {ALLREDUCE, LIMIT_PLAIN, LIMIT_STREAM},
 
 struct span {
     uint64_t begin, end, cpu_ns;
-};             /* cpu_ns: of all threads of the rank */
+}; /* cpu_ns: of all threads of the rank */
 struct board { /* shared by the ranks; each writes its own column */
     struct span span[CONTENDERS][PAIRS][LANES_MAX];
     char text[LANES_MAX][512]; /* why a rank gave up */

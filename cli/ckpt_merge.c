@@ -14,7 +14,7 @@
 #define OUT_BYTES_MAX 400 /* a run directory, with room for the temporary name */
 /* Fine-tunings of one model are near 1, and runs from different first weights near 0. */
 #define RELATED_COSINE 0.5
-_Static_assert(CLI_POSITIONALS_MAX - 1 <= CKPT_SOURCES_MAX, "all sources fit");
+static_assert(CLI_POSITIONALS_MAX - 1 <= CKPT_SOURCES_MAX, "all sources fit");
 
 struct sources {
     unsigned count, opened;

@@ -3,7 +3,6 @@
 #define VIADUCT_CLI_CLEAN_H
 
 #include <limits.h>
-#include <stdbool.h>
 #include <stdint.h>
 #include "jobs/jobs.h"
 

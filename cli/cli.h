@@ -3,7 +3,6 @@
 #ifndef VIADUCT_CLI_CLI_H
 #define VIADUCT_CLI_CLI_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
 #include "base/err.h"

@@ -2,8 +2,6 @@
 #ifndef VIADUCT_CLI_DOCTOR_GPUS_H
 #define VIADUCT_CLI_DOCTOR_GPUS_H
 
-#include <stdbool.h>
-
 struct device;
 struct err;
 

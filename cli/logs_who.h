@@ -2,7 +2,6 @@
 #ifndef VIADUCT_CLI_LOGS_WHO_H
 #define VIADUCT_CLI_LOGS_WHO_H
 
-#include <stdbool.h>
 #include "base/err.h"
 
 /* "worker onprem/0" is itself, one of "worker", of "onprem" and of "onprem/0". */

@@ -2,7 +2,6 @@
 #ifndef VIADUCT_CLI_TOP_H
 #define VIADUCT_CLI_TOP_H
 
-#include <stdbool.h>
 #include <stddef.h>
 #include "base/rundir.h"
 #include "report/report.h"

@@ -11,18 +11,14 @@
 #include "ps/ps.h"
 #include "worker/worker.h"
 
-#define JOB_FROM_OPTION                                                                         \
-    {                                                                                           \
-        "--from", "CHECKPOINT",                                                                 \
-            "the job's first start begins a new run from the weights of this checkpoint; with " \
-            "--resume, it goes back to this checkpoint or step",                                \
-            TAKES_CKPT                                                                          \
-    }
-#define JOB_RESUME_OPTION                                                                   \
-    {                                                                                       \
-        "--resume", .help = "with --from: takes the run in --dir back to that checkpoint; " \
-                            "without --from, a job always resumes the run in --dir"         \
-    }
+#define JOB_FROM_OPTION                                                                  \
+    {"--from", "CHECKPOINT",                                                             \
+     "the job's first start begins a new run from the weights of this checkpoint; with " \
+     "--resume, it goes back to this checkpoint or step",                                \
+     TAKES_CKPT}
+#define JOB_RESUME_OPTION                                                                \
+    {"--resume", .help = "with --from: takes the run in --dir back to that checkpoint; " \
+                         "without --from, a job always resumes the run in --dir"}
 
 static const struct verb verbs_of_runs[] = {
     {"init", "[NAME]", "writes a job spec for your PyTorch script or a built-in model",

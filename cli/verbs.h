@@ -4,10 +4,7 @@
 
 #include "cli/cli.h"
 
-#define JSON_OPTION(text)        \
-    {                            \
-        "--json", .help = (text) \
-    }
+#define JSON_OPTION(text) {"--json", .help = (text)}
 
 extern const struct verb verbs_of_models[]; /* ends with name NULL */
 extern const struct subcommand bench_subcommands[], ckpt_subcommands[], models_subcommands[];

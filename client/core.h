@@ -5,7 +5,6 @@
 #ifndef VIADUCT_CLIENT_CORE_H
 #define VIADUCT_CLIENT_CORE_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include "base/moves.h"
 #include "client/offers.h"

@@ -11,11 +11,11 @@
 #include "collectives/collectives.h"
 
 /* The header's numbers are the protocol's. */
-_Static_assert((int)VIADUCT_BOOL == (int)TENSOR_BOOL && (int)VIADUCT_FP16 == (int)TENSOR_FP16 &&
-                   (int)VIADUCT_BF16 == (int)TENSOR_BF16 && (int)VIADUCT_UINT8 == (int)TENSOR_UINT8,
-               "the types of client/viaduct.h are those of base/layout.h");
-_Static_assert((int)VIADUCT_ADAMW == (int)DECLARED_ADAMW && (int)VIADUCT_SGD == (int)DECLARED_SGD,
-               "the optimizers of client/viaduct.h are those of base/declaration.h");
+static_assert((int)VIADUCT_BOOL == (int)TENSOR_BOOL && (int)VIADUCT_FP16 == (int)TENSOR_FP16 &&
+                  (int)VIADUCT_BF16 == (int)TENSOR_BF16 && (int)VIADUCT_UINT8 == (int)TENSOR_UINT8,
+              "the types of client/viaduct.h are those of base/layout.h");
+static_assert((int)VIADUCT_ADAMW == (int)DECLARED_ADAMW && (int)VIADUCT_SGD == (int)DECLARED_SGD,
+              "the optimizers of client/viaduct.h are those of base/declaration.h");
 
 /* The first version 1 ended here. Every field behind it may be missing, and is zero then. */
 #define CONFIG_BYTES_MIN offsetof(struct viaduct_config, optimizer)

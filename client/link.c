@@ -376,7 +376,7 @@ int viaduct_link_waits_for(struct viaduct_link *l, const char *text, struct viad
 bool viaduct_link_server(struct viaduct_link *l, uint32_t slot, uint32_t public_sites,
                          struct viaduct_link_server *out)
 {
-    _Static_assert(sizeof out->address >= ADDRESS_LIMIT, "any address fits");
+    static_assert(sizeof out->address >= ADDRESS_LIMIT, "any address fits");
     const struct standing *is = l->is;
     if (slot >= is->plan.slot_count)
         return false;

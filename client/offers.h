@@ -8,7 +8,6 @@
 #ifndef VIADUCT_CLIENT_OFFERS_H
 #define VIADUCT_CLIENT_OFFERS_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include "net/msg.h"
 

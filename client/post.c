@@ -12,8 +12,8 @@
 /* Counts payloads. Their buffers can be twice as large. */
 #define KEPT_BYTES (256ull << 20) /* of all lines together, before bulk messages wait */
 
-_Static_assert(POST_LINES <= 64, "a bit for each line");
-_Static_assert(MAIL_RANKS == SITES_LIMIT * RANKS_LIMIT, "the largest run is one world");
+static_assert(POST_LINES <= 64, "a bit for each line");
+static_assert(MAIL_RANKS == SITES_LIMIT * RANKS_LIMIT, "the largest run is one world");
 
 static struct timespec deadline_after(uint32_t ms)
 {

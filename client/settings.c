@@ -6,8 +6,8 @@
 
 #include "client/client.h"
 
-_Static_assert(sizeof(struct viaduct_settings) == sizeof(struct group_settings),
-               "the settings of client/viaduct.h are those of base/declaration.h");
+static_assert(sizeof(struct viaduct_settings) == sizeof(struct group_settings),
+              "the settings of client/viaduct.h are those of base/declaration.h");
 
 bool settings_own(const struct viaduct *v)
 {

@@ -106,7 +106,7 @@ int version0_config(enum caller caller, const struct viaduct_config *from,
     *tensors = calloc(out->tensor_count, sizeof **tensors + NAME0_BYTES);
     if (!*tensors)
         return err_set(err, ERR_NO_MEMORY, "no memory for %u tensors", out->tensor_count);
-    char(*names)[NAME0_BYTES] = (void *)(*tensors + out->tensor_count);
+    char (*names)[NAME0_BYTES] = (void *)(*tensors + out->tensor_count);
     for (uint32_t i = 0; i < out->tensor_count; i++)
         TRY(take_tensor(caller, out->tensor, i, &(*tensors)[i], names[i], err));
     out->tensor = *tensors;

@@ -13,7 +13,6 @@
 #ifndef VIADUCT_COLLECTIVES_COLLECTIVES_H
 #define VIADUCT_COLLECTIVES_COLLECTIVES_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include "base/err.h"
 #include "base/lanes.h"

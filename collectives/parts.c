@@ -107,7 +107,7 @@ static void add_streaming(float *dst, const float *left, const float *right, uin
 void coll_sum(unsigned lanes, struct lane_range total, const struct lane_range *nodes,
               const float *const *parts, unsigned count, float *dst, uint64_t n)
 {
-    _Alignas(64) float scratch[LANE_DEPTH_MAX * PIECE], half[2][PIECE];
+    alignas(64) float scratch[LANE_DEPTH_MAX * PIECE], half[2][PIECE];
     const float *at[LANES_MAX];
     uint16_t mid = (uint16_t)((total.lo + total.hi) / 2);
     bool streams = n >= STREAM_FLOATS && count > 1;

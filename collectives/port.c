@@ -303,7 +303,7 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
     if (p->where && for_good)
         p->ops->gone(p->arg, q->rank, why);
     else if (p->where)
-        p->ops->unreachable(p->arg, q->rank, why);
+        p->ops->not_reached(p->arg, q->rank, why);
 }
 
 static void on_dialled(void *arg, struct link *link, const struct msg_hello *peer)
@@ -318,7 +318,7 @@ static void on_dialled(void *arg, struct link *link, const struct msg_hello *pee
     err_set(&err, ERR_TEMPORARY, "another process answers at this address: %s",
             why ? why : "it is another rank");
     if (q->port->where)
-        q->port->ops->unreachable(q->port->arg, q->rank, &err);
+        q->port->ops->not_reached(q->port->arg, q->rank, &err);
     link_close(link);
 }
 

@@ -27,7 +27,7 @@ struct port_ops { /* all in the port's thread */
     void (*sent)(void *arg, unsigned rank, uint16_t tag);
     /* its link is over: ERR_DENIED and ERR_CORRUPT for good, else it may have finished */
     void (*gone)(void *arg, unsigned rank, const struct err *why);
-    void (*unreachable)(void *arg, unsigned rank, const struct err *why); /* tried again soon */
+    void (*not_reached)(void *arg, unsigned rank, const struct err *why); /* tried again soon */
     /* it gave the gang up. blames: `why` begins with the rank that is the cause; else it saw only
      * that its host's ranks stopped */
     void (*told)(void *arg, unsigned rank, const char *why, bool blames);

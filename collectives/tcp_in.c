@@ -175,7 +175,7 @@ static void gone(void *arg, unsigned rank, const struct err *why)
         end_gang(t, text);
 }
 
-static void unreachable(void *arg, unsigned rank, const struct err *why)
+static void not_reached(void *arg, unsigned rank, const struct err *why)
 {
     struct tcp *t = arg;
     char who[256];
@@ -200,4 +200,4 @@ static void told(void *arg, unsigned rank, const char *why, bool blames)
     end_gang(t, text);
 }
 
-const struct port_ops tcp_port_ops = {take, sent, gone, unreachable, told};
+const struct port_ops tcp_port_ops = {take, sent, gone, not_reached, told};

@@ -246,7 +246,7 @@ static void join_agent(struct core *c, struct core_out *out, const struct msg_jo
         return;
     c->agent[site].joined = true;
     c->agent[site].is_cut_off = c->agent[site].sent_away = false;
-    c->config.returns.awaited &= (uint8_t) ~(1U << site);
+    c->config.returns.awaited &= (uint8_t)~(1U << site);
     c->agent[site].heard_ms = c->now_ms;
     site_arrived(c, out, site);
     agent_has_slots(c, out, m);

@@ -6,7 +6,6 @@
 #ifndef VIADUCT_COORDINATOR_CORE_H
 #define VIADUCT_COORDINATOR_CORE_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include "base/leader.h"
 #include "base/moves.h"

@@ -89,7 +89,7 @@ void deaths_one(struct core *c, struct core_out *out, struct process_id who, con
     static const char *const names[] = {[ROLE_WORKER] = "a rank", [ROLE_PS] = "a parameter server"};
     snprintf(c->deaths.last, sizeof c->deaths.last, "%s", why);
     if (who.role == ROLE_WORKER && c->gang[who.site].relaunches == 0)
-        c->deaths.erred &= (uint8_t) ~(1U << who.site);
+        c->deaths.erred &= (uint8_t)~(1U << who.site);
     for (struct line *l = c->line; l < c->line + LINES && who.role == ROLE_WORKER; l++)
         l->died_at[who.site] = c->plan.own ? c->own.step : l->round;
     if (!c->deaths.ckpt_due || visiting(c, who.site) || !RULE_CKDEATH)

@@ -64,7 +64,7 @@ static struct quorum quorum_of(const struct core *c, uint64_t round)
 static void asks_for_state(struct core *c, unsigned site)
 {
     const struct line *l = &c->line[0];
-    const uint8_t others = c->own.with_state & (uint8_t) ~(1U << site);
+    const uint8_t others = c->own.with_state & (uint8_t)~(1U << site);
     if (l->round > l->ring_first && c->own.step > 0 && !own_closed(c) && !c->config.torchrun &&
         l->ring[(l->round - 1) % RING_ROUNDS].record.totals.with_state & others)
         c->own.with_state = others;

@@ -6,7 +6,7 @@
 
 enum { BAD_COPIES_LIMIT = 3 };
 
-_Static_assert((int)OWN_CHECKPOINTS >= (int)SITES_LIMIT, "each site's newest, and a new one");
+static_assert((int)OWN_CHECKPOINTS >= (int)SITES_LIMIT, "each site's newest, and a new one");
 
 /* ---- where the checkpoints are ---- */
 uint64_t hub_newest_at(const struct core *c, unsigned site)
@@ -146,7 +146,7 @@ void hub_fetched(struct core *c, struct core_out *out, const struct msg_saved *m
 void hub_lost_state(struct core *c, unsigned site)
 {
     if (has_hub(c) && site < SITES_LIMIT)
-        c->own.with_state &= (uint8_t) ~(1U << site);
+        c->own.with_state &= (uint8_t)~(1U << site);
 }
 
 static bool is_only_holder(const struct core *c, unsigned site)
@@ -233,7 +233,7 @@ static void let_go(struct core *c, struct core_out *out, bool all)
 {
     for (unsigned i = 0; i < c->next.site_count; i++)
         if (c->hub.leaving >> i & 1 && (all || !must_stay(c, i))) {
-            c->hub.leaving &= (uint8_t) ~(1U << i);
+            c->hub.leaving &= (uint8_t)~(1U << i);
             send_away(c, out, i, STOP_DRAINED, "drained on request");
             view_settle(c, out);
         }

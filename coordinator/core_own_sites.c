@@ -300,10 +300,10 @@ void own_wait(struct core *c, struct core_out *out)
     grace_tick(c, out);
     for (unsigned i = 0; i < c->next.site_count && !own_closed(c); i++) {
         if (own_is_there(c, i))
-            own->starting &= (uint8_t) ~(1U << i);
+            own->starting &= (uint8_t)~(1U << i);
         if (!own_has_lane(c, i) || own_is_there(c, i)) {
             own->away_ms[i] = 0;
-            own->named &= (uint8_t) ~(1U << i);
+            own->named &= (uint8_t)~(1U << i);
         } else if (own_can_spare(c, i)) {
             own->away_ms[i] += passed_ms;
             if (own->away_ms[i] > limit_ms(c, i) && !reconnects(c, i) && !own_needs_guest(c, i))

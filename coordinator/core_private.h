@@ -49,10 +49,10 @@ enum {
     LOAD_BYTES_PER_S = 50000000, /* a worker builds or reads its model before it joins */
 };
 
-_Static_assert((int)SKIPS_LIMIT < (int)RING_ROUNDS, "skipped rounds are counted in the ring");
-_Static_assert((int)UNSYNCED_LIMIT < (int)RECORDS_LIMIT, "a report would not complete the log");
-_Static_assert(2 * (int)CORE_SYNC_ENTRIES <= (int)UNSYNCED_LIMIT,
-               "commits would wait for a sync that has not started");
+static_assert((int)SKIPS_LIMIT < (int)RING_ROUNDS, "skipped rounds are counted in the ring");
+static_assert((int)UNSYNCED_LIMIT < (int)RECORDS_LIMIT, "a report would not complete the log");
+static_assert(2 * (int)CORE_SYNC_ENTRIES <= (int)UNSYNCED_LIMIT,
+              "commits would wait for a sync that has not started");
 
 /* The newest MSG_STUCK of a process, and when it came. */
 struct stuck {

@@ -156,7 +156,7 @@ static void append(struct line *l, const struct record *record, uint64_t positio
 /* The only place that takes the number of lines for one: a record does not say which it is of. */
 void rounds_replay(struct core *c, const struct record *record, uint64_t position)
 {
-    _Static_assert(LINES == 1, "records of several lines need the line's number");
+    static_assert(LINES == 1, "records of several lines need the line's number");
     struct line *l = &c->line[0];
     if (record->round != l->round)
         return;

@@ -4,7 +4,7 @@
 #include "base/base.h"
 #include "coordinator/core_private.h"
 
-_Static_assert((int)LEADER_SITES == (int)SITES_LIMIT, "each site has a number of its own");
+static_assert((int)LEADER_SITES == (int)SITES_LIMIT, "each site has a number of its own");
 
 static uint32_t first_number(const struct core *c)
 {
@@ -47,8 +47,8 @@ uint8_t takeover_needs(const struct core *c, uint64_t offered)
 
 void takeover_give_up(struct core *c, unsigned site)
 {
-    c->config.takeover.needed &= (uint8_t) ~(1U << site);
-    c->config.takeover.optional &= (uint8_t) ~(1U << site);
+    c->config.takeover.needed &= (uint8_t)~(1U << site);
+    c->config.takeover.optional &= (uint8_t)~(1U << site);
 }
 
 void takeover_name(struct core *c, struct core_out *out, unsigned site)

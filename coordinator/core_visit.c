@@ -195,8 +195,8 @@ void send_away(struct core *c, struct core_out *out, unsigned site, enum stop_wh
     stop->u.stop.why = (uint8_t)how;
     c->agent[site].sent_away = true;
     if (how == STOP_DRAINED) {
-        c->config.returns.trained &= (uint8_t) ~(1U << site);
-        c->config.returns.awaited &= (uint8_t) ~(1U << site);
+        c->config.returns.trained &= (uint8_t)~(1U << site);
+        c->config.returns.awaited &= (uint8_t)~(1U << site);
     }
     bool is_awaited = how != STOP_DRAINED || own_holds_source(c, site) || c->config.torchrun ||
                       (c->agent[site].was_signalled && own_cannot_do_without(c, site));
@@ -218,7 +218,7 @@ void site_revoked(struct core *c, struct core_out *out, unsigned site)
 {
     struct takeover *t = &c->config.takeover;
     t->optional |= (uint8_t)(t->needed & 1U << site);
-    t->needed &= (uint8_t) ~(1U << site);
+    t->needed &= (uint8_t)~(1U << site);
     c->agent[site].was_signalled = false;
     send_away(c, out, site, STOP_DRAINED, "it was revoked");
 }

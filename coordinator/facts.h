@@ -4,7 +4,6 @@
 #ifndef VIADUCT_COORDINATOR_FACTS_H
 #define VIADUCT_COORDINATOR_FACTS_H
 
-#include <stdbool.h>
 #include <stddef.h>
 
 #define FACT_BYTES 96

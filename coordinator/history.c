@@ -314,8 +314,8 @@ int history_manifest(const struct manifest_source *from, const struct checkpoint
 }
 
 /* ---- where the time went ---- */
-_Static_assert((int)TIME_PARTS == (int)METRIC_PARTS && (int)TIME_CHECKPOINT == METRIC_PARTS - 1,
-               "parts are told and written in one order");
+static_assert((int)TIME_PARTS == (int)METRIC_PARTS && (int)TIME_CHECKPOINT == METRIC_PARTS - 1,
+              "parts are told and written in one order");
 
 void history_times(struct history *h, const struct step_times *t)
 {

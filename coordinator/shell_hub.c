@@ -10,7 +10,7 @@
 #define SPARE_BYTES (16U << 20) /* of the disk, so that the log can still say what happened */
 #define PATH_BYTES 700
 
-_Static_assert(FILE_NAME_BYTES == CKPT_FILE_NAME_MAX, "a question can name each file");
+static_assert(FILE_NAME_BYTES == CKPT_FILE_NAME_MAX, "a question can name each file");
 
 /* The next piece of the checkpoint. */
 struct place {

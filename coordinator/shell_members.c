@@ -6,7 +6,7 @@ static unsigned hint_of(uint64_t key)
     return (unsigned)((key * 0x9e3779b97f4a7c15ULL) >> 48);
 }
 
-_Static_assert(MEMBER_HINTS == 1 << 16 && MEMBERS_MAX <= UINT16_MAX, "a hint holds any place");
+static_assert(MEMBER_HINTS == 1 << 16 && MEMBERS_MAX <= UINT16_MAX, "a hint holds any place");
 
 unsigned shell_places(const struct shell *s)
 {

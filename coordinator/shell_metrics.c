@@ -136,8 +136,8 @@ static void look_for_anomalies(struct shell *s, const struct metric *m, double s
 {
     struct anomaly_seen seen;
     char text[200];
-    const double value[ANOMALY_KINDS] = {
-        [ANOMALY_LOSS] = m->loss, [ANOMALY_STEP_SECONDS] = step_seconds};
+    const double value[ANOMALY_KINDS] = {[ANOMALY_LOSS] = m->loss,
+                                         [ANOMALY_STEP_SECONDS] = step_seconds};
     for (unsigned kind = 0; kind < ANOMALY_KINDS; kind++)
         if (anomaly_see(&s->metrics->anomaly, (enum anomaly_kind)kind, value[kind], &seen)) {
             shell_scrape_anomaly(s, (enum anomaly_kind)kind);

@@ -21,7 +21,7 @@ void shell_set_waits(struct shell *s)
         s->config.resume_lacks = "checkpoint.folder and no worker.resume_args";
     else if (spec->torchrun && !spec->worker.resume_args)
         s->config.resume_lacks = "worker.resume_args";
-    _Static_assert(SOURCES_MAX <= sizeof s->config.source_sites, "one entry for each source");
+    static_assert(SOURCES_MAX <= sizeof s->config.source_sites, "one entry for each source");
     for (uint32_t i = 0; i < spec->source_count; i++)
         if (spec->sources[i].residency.count && spec->sources[i].away == AWAY_WAIT)
             s->config.source_sites[i] = (uint8_t)job_source_sites(spec, &spec->sources[i]);
@@ -232,8 +232,8 @@ static void find_path(struct shell *s)
     for (uint32_t i = 0; i < count && !site; i++)
         site = found[i].published ? found[i].site : NULL;
     s->saved.have = site != NULL;
-    snprintf(s->saved.path, sizeof s->saved.path, "ckpt/%s/step-%08llu", site ? site : "",
-             (unsigned long long)s->saved.step);
+    snprintf(s->saved.path, sizeof s->saved.path, "ckpt/%.*s/step-%08llu", (int)sizeof found->site,
+             site ? site : "", (unsigned long long)s->saved.step);
 }
 
 static void read_summary(struct shell *s)

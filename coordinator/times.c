@@ -8,7 +8,7 @@
 
 #define SECONDS_MAX 1e7F
 
-_Static_assert(TIMES_OPEN > PACE_EVERY_MAX, "a slow site may tell its steps a round later");
+static_assert(TIMES_OPEN > PACE_EVERY_MAX, "a slow site may tell its steps a round later");
 
 static float in_viaduct_s(const float seconds[TIME_PARTS])
 {

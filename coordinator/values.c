@@ -9,9 +9,9 @@
 #define WAITING_MAX 65536 /* values; then the oldest give way */
 #define WAITING_PER_RANK (4U * VALUE_NAMES_LIMIT)
 
-_Static_assert((int)METRIC_NAME_BYTES == (int)VALUE_NAME_BYTES &&
-                   (int)METRIC_VALUES_MAX == (int)VALUE_NAMES_LIMIT + (int)SITES_LIMIT,
-               "every name that a trainer can give fits a line, and each site's loss");
+static_assert((int)METRIC_NAME_BYTES == (int)VALUE_NAME_BYTES &&
+                  (int)METRIC_VALUES_MAX == (int)VALUE_NAMES_LIMIT + (int)SITES_LIMIT,
+              "every name that a trainer can give fits a line, and each site's loss");
 
 static int compare(const struct value_kept *a, const struct value_kept *b)
 {

@@ -6,7 +6,6 @@
 #define VIADUCT_DEVICE_DEVICE_H
 
 #include <sched.h>
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 #include "base/err.h"

@@ -7,7 +7,7 @@
 #include "device/device_ops.h"
 #include "optim/optim.h"
 
-_Static_assert(BLOCK_ELEMS / PATH_TILES == PATH_TILE, "the tiles cover a block");
+static_assert(BLOCK_ELEMS / PATH_TILES == PATH_TILE, "the tiles cover a block");
 
 #define FLOAT4_BYTES 16
 #define TWIN_CHUNK 1024u /* floats; the scratch of a lane sum fits the first-level cache */

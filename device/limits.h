@@ -4,7 +4,6 @@
 #ifndef VIADUCT_DEVICE_LIMITS_H
 #define VIADUCT_DEVICE_LIMITS_H
 
-#include <stdbool.h>
 #include <stdint.h>
 
 struct group_limits {

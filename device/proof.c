@@ -134,7 +134,7 @@ static const struct kernel_block shapes[] = {
 enum { ROWS = ARRAY_LEN(shapes), FLOATS = BLOCK_ELEMS + PATH_SWEEP, PIECES = 12, ARRAYS = 4 };
 
 struct sheet {
-    _Alignas(16) float x[ARRAYS][FLOATS]; /* the last is positive */
+    alignas(16) float x[ARRAYS][FLOATS]; /* the last is positive */
     uint8_t encoded[FLOATS * sizeof(float)];
     struct kernel_block row[ROWS];
     struct kernel_piece piece[PIECES];

@@ -5,7 +5,6 @@
 #ifndef VIADUCT_DEVICE_PROOF_H
 #define VIADUCT_DEVICE_PROOF_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include "base/err.h"
 

@@ -9,7 +9,6 @@
 #ifndef VIADUCT_DEVICE_TRUST_H
 #define VIADUCT_DEVICE_TRUST_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include "base/err.h"
 

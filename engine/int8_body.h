@@ -1,7 +1,6 @@
 /* The integer kernels, compiled once per instruction set (int8_*.c), which brings its vectors:
  * LANES channels in an acc_t, STEP bytes of x in one instruction, blocks of PIXELS outputs times
  * VECTORS vectors of channels in registers. Sums are of integers, so their order is free. */
-#include <stdbool.h>
 #include <string.h>
 
 INLINE uint32_t steps_of(uint32_t depth)

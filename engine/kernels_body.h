@@ -2,7 +2,6 @@
  * VL floats in a `vf`, PB pixels and GR rows in a register block. GCC vector extensions only: no
  * intrinsics, so every set reads the same. */
 #include <math.h>
-#include <stdbool.h>
 #include <string.h>
 
 #include "engine/engine.h"

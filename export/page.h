@@ -2,7 +2,6 @@
 #ifndef VIADUCT_EXPORT_PAGE_H
 #define VIADUCT_EXPORT_PAGE_H
 
-#include <stdbool.h>
 #include <stddef.h>
 
 #include "base/err.h"

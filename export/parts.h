@@ -3,7 +3,6 @@
 #define VIADUCT_EXPORT_PARTS_H
 
 #include <limits.h>
-#include <stdbool.h>
 
 #include "base/log.h"
 #include "ckpt/ckpt.h"

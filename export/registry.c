@@ -200,7 +200,7 @@ static bool names_serve(const char *spec)
 static int read_settings(const char *run, struct registry_version *out, struct version_source *from,
                          struct err *err)
 {
-    _Static_assert(REGISTRY_SERVE_MAX == JOB_SERVE_MAX, "a version holds the whole section");
+    static_assert(REGISTRY_SERVE_MAX == JOB_SERVE_MAX, "a version holds the whole section");
     char path[PATH_MAX];
     struct err why = ERR_INIT;
     TRY(path_in(run, "spec.yaml", path, err));

@@ -15,7 +15,6 @@
 #define VIADUCT_EXPORT_REGISTRY_H
 
 #include <limits.h>
-#include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <string.h>

@@ -293,7 +293,7 @@ int registry_db_versions(struct registry_db *d, const char *model,
     struct listed {
         struct registry_version v;
         char *aliases;
-    } * one;
+    } *one;
     struct rows all = {.size = sizeof *one};
     sqlite3_stmt *s;
     int step;

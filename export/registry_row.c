@@ -5,22 +5,10 @@
 #include "base/base.h"
 #include "export/registry_db.h"
 
-#define TEXT(of, n)                                                          \
-    {                                                                        \
-#n, FIELD_TEXT, offsetof(struct of, n), sizeof((struct of *)NULL)->n \
-    }
-#define INTEGER(of, n)                               \
-    {                                                \
-#n, FIELD_INTEGER, offsetof(struct of, n), 0 \
-    }
-#define NUMBER(of, n)                               \
-    {                                               \
-#n, FIELD_NUMBER, offsetof(struct of, n), 0 \
-    }
-#define REAL(of, n)                               \
-    {                                             \
-#n, FIELD_REAL, offsetof(struct of, n), 0 \
-    }
+#define TEXT(of, n) {#n, FIELD_TEXT, offsetof(struct of, n), sizeof((struct of *)NULL)->n}
+#define INTEGER(of, n) {#n, FIELD_INTEGER, offsetof(struct of, n), 0}
+#define NUMBER(of, n) {#n, FIELD_NUMBER, offsetof(struct of, n), 0}
+#define REAL(of, n) {#n, FIELD_REAL, offsetof(struct of, n), 0}
 
 #define V registry_version
 const struct field version_fields[VERSION_FIELDS] = {

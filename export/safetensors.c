@@ -7,8 +7,8 @@
 #include "export/page.h"
 #include "export/parts.h"
 
-_Static_assert(__BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__,
-               "tensors are little-endian and copied from memory");
+static_assert(__BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__,
+              "tensors are little-endian and copied from memory");
 
 struct entries {
     struct safetensor *item;

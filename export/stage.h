@@ -195,7 +195,7 @@ void lineage_original(const struct stage *s, char out[PATH_MAX]);
 struct confusion {
     uint32_t classes;
     uint64_t *count;
-};                                            /* [label][prediction] */
+}; /* [label][prediction] */
 const char *engine_of(const struct stage *s); /* what measured the latencies */
 const char *gate_unit(const struct stage *s); /* what a drop is of */
 void card_json(const struct stage *s, struct page *p);

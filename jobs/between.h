@@ -2,7 +2,6 @@
 #ifndef VIADUCT_JOBS_BETWEEN_H
 #define VIADUCT_JOBS_BETWEEN_H
 
-#include <stdbool.h>
 #include <stdint.h>
 
 #define LEND_SHARES_MAX 8

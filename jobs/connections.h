@@ -2,7 +2,6 @@
 #ifndef VIADUCT_JOBS_CONNECTIONS_H
 #define VIADUCT_JOBS_CONNECTIONS_H
 
-#include <stdbool.h>
 #include <stdint.h>
 
 struct job_spec;

@@ -4,7 +4,6 @@
 #ifndef VIADUCT_JOBS_JOBS_H
 #define VIADUCT_JOBS_JOBS_H
 
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <stdio.h>

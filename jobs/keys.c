@@ -5,7 +5,7 @@
 #include "jobs/keys_torchrun.h"
 
 #define BIG 1e15
-_Static_assert(GPUS_AUTO == KEY_UNSET, "the loader stores `auto` as KEY_UNSET");
+static_assert(GPUS_AUTO == KEY_UNSET, "the loader stores `auto` as KEY_UNSET");
 
 const struct key keys[] = {
     {"viaduct", KEY_ENUM, .required = true, CHOICES("v1"), .doc = "version of this format"},

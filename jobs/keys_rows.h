@@ -7,9 +7,14 @@
 #include "jobs/keys.h"
 
 /* Where the value goes, and as what. */
-#define FIELD_OF(value) \
-    _Generic((value), uint32_t: FIELD_U32, uint64_t: FIELD_U64, float: FIELD_FLOAT,      \
-             double: FIELD_DOUBLE, bool: FIELD_BOOL, const char *: FIELD_TEXT)
+#define FIELD_OF(value)       \
+    _Generic((value),         \
+        uint32_t: FIELD_U32,  \
+        uint64_t: FIELD_U64,  \
+        float: FIELD_FLOAT,   \
+        double: FIELD_DOUBLE, \
+        bool: FIELD_BOOL,     \
+        const char *: FIELD_TEXT)
 #define IN(type, member) \
     .at = offsetof(struct type, member), .field = FIELD_OF(((struct type *)0)->member)
 #define SPEC(member) IN(job_spec, member)

@@ -8,7 +8,7 @@
 #define SHARES LEND ".shares"
 #define TRUST LEND ".trust"
 #define NAME_BYTES_MAX 100 /* all of them must fit into one variable */
-_Static_assert(LEND_SHARES_MAX == SITES_MAX, "each site has a share");
+static_assert(LEND_SHARES_MAX == SITES_MAX, "each site has a share");
 
 void read_lend(struct job *job, const struct tree *root)
 {

@@ -3,7 +3,6 @@
 #ifndef VIADUCT_JOBS_LOADS_H
 #define VIADUCT_JOBS_LOADS_H
 
-#include <stdbool.h>
 #include <stddef.h>
 
 /* Returns a flag for each byte, which is set at the opening quote of such a string; malloc. */

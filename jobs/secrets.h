@@ -2,8 +2,6 @@
 #ifndef VIADUCT_JOBS_SECRETS_H
 #define VIADUCT_JOBS_SECRETS_H
 
-#include <stdbool.h>
-
 /* A job spec counts too, because it may hold the secrets of another run. */
 bool secrets_in_text(const char *text, bool is_python);
 /* path: relative. A hidden folder on its way counts too. */

@@ -2,7 +2,6 @@
 #ifndef VIADUCT_JOBS_SITE_FILES_H
 #define VIADUCT_JOBS_SITE_FILES_H
 
-#include <stdbool.h>
 #include <stdio.h>
 
 #include "base/err.h"

@@ -3,7 +3,6 @@
 #ifndef VIADUCT_JOBS_VERSION_H
 #define VIADUCT_JOBS_VERSION_H
 
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <stdio.h>

@@ -4,7 +4,6 @@
 #define VIADUCT_LAUNCH_LAUNCH_H
 
 #include <sched.h>
-#include <stdbool.h>
 #include <stdint.h>
 #include <sys/types.h>
 #include "base/err.h"

@@ -4,7 +4,6 @@
 #define VIADUCT_LAUNCH_SCRATCH_H
 
 #include <limits.h>
-#include <stdbool.h>
 
 #include "base/err.h"
 

@@ -8,14 +8,8 @@
 
 #include "base/base.h"
 
-#define TEXT(member, name)                                     \
-    {                                                          \
-        name, offsetof(struct launch_variables, member), false \
-    }
-#define NUMBER(member, name)                                  \
-    {                                                         \
-        name, offsetof(struct launch_variables, member), true \
-    }
+#define TEXT(member, name) {name, offsetof(struct launch_variables, member), false}
+#define NUMBER(member, name) {name, offsetof(struct launch_variables, member), true}
 const struct launch_variable launch_variable_table[] = {
     TEXT(run, "VIADUCT_RUN"),
     TEXT(site, "VIADUCT_SITE"),

@@ -4,7 +4,6 @@
 #ifndef VIADUCT_MODEL_MODEL_H
 #define VIADUCT_MODEL_MODEL_H
 
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 #include "base/arena.h"

@@ -7,8 +7,8 @@
 #include "base/base.h"
 #include "model/onnx.h"
 
-_Static_assert(__BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__,
-               "raw_data is little-endian and copied from memory");
+static_assert(__BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__,
+              "raw_data is little-endian and copied from memory");
 
 const char *const onnx_constant_name[ONNX_CONSTANTS] = {"input.mean", "input.deviation"};
 

@@ -187,7 +187,7 @@ static struct quant_value value_of(struct value_range r)
 /* ONNX Runtime multiplies with vpmaddubsw on x86 CPUs without VNNI. That instruction adds two
  * products u8 * s8 in 16 bits and saturates. With 8-bit weights the answers would then depend on
  * the server's CPU, and would not be those that the gate judged. */
-_Static_assert(2 * UINT8_MAX * QUANT_WEIGHT_MAX <= INT16_MAX, "two products must fit 16 bits");
+static_assert(2 * UINT8_MAX * QUANT_WEIGHT_MAX <= INT16_MAX, "two products must fit 16 bits");
 
 /* The scale must leave the bias inside its integer. */
 static float channel_scale(const float *w, uint32_t depth, float bias, float input_scale)

@@ -1,5 +1,4 @@
 /* The spares have no lock, because a training program may fork at any moment. */
-#include <stdalign.h>
 #include <stdatomic.h>
 #include <stdlib.h>
 

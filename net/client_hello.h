@@ -3,7 +3,6 @@
 #ifndef VIADUCT_NET_CLIENT_HELLO_H
 #define VIADUCT_NET_CLIENT_HELLO_H
 
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 

@@ -3,7 +3,6 @@
 #ifndef VIADUCT_NET_DECISION_H
 #define VIADUCT_NET_DECISION_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include "base/cursor.h"
 #include "base/encoding.h"

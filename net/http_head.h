@@ -4,7 +4,6 @@
 #ifndef VIADUCT_NET_HTTP_HEAD_H
 #define VIADUCT_NET_HTTP_HEAD_H
 
-#include <stdbool.h>
 #include <stddef.h>
 
 #define HTTP_HEAD_MAX 8192 /* bytes, the empty line included */

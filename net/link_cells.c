@@ -5,7 +5,7 @@
  * does not ask for it, as earlier releases do not. Its cells then stay unused. */
 #include "net/link_private.h"
 
-_Static_assert(MAIL_PAYLOAD_BYTES <= CELL_BYTES, "each message of a rank fits into a cell");
+static_assert(MAIL_PAYLOAD_BYTES <= CELL_BYTES, "each message of a rank fits into a cell");
 
 void link_use_cells(struct link *link)
 {

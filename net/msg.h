@@ -5,7 +5,6 @@
 #ifndef VIADUCT_NET_MSG_H
 #define VIADUCT_NET_MSG_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include "base/cursor.h"
 #include "base/host.h"

@@ -4,7 +4,6 @@
 #ifndef VIADUCT_NET_NET_H
 #define VIADUCT_NET_NET_H
 
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <sys/types.h>

@@ -7,7 +7,6 @@
 #ifndef VIADUCT_NET_RDMA_CREDIT_H
 #define VIADUCT_NET_RDMA_CREDIT_H
 
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 

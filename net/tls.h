@@ -2,7 +2,6 @@
 #ifndef VIADUCT_NET_TLS_H
 #define VIADUCT_NET_TLS_H
 
-#include <stdbool.h>
 #include <stddef.h>
 
 #include "net/net.h"

@@ -3,7 +3,6 @@
 #ifndef VIADUCT_NET_WIRE_H
 #define VIADUCT_NET_WIRE_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include <sys/socket.h>
 #include <sys/types.h>

@@ -26,12 +26,26 @@ locate() {
     echo "#include <$2>" | "${compiler[@]}" -E -x c - >/dev/null 2>&1 && echo "-l${3// / -l}"
 }
 
+# The source is C23 with #embed.
+is_new_enough() {
+    printf '#if __GNUC__ < 16 && __clang_major__ < 22\n#error\n#endif\n' |
+        "${compiler[@]}" -E -x c - >/dev/null 2>&1
+}
+
 check() {
     local lacking=() apt=() dnf=() machine
     if ! machine=$("${compiler[@]}" -dumpmachine 2>/dev/null); then
         lacking+=("a C compiler (${compiler[0]})") apt+=(gcc libc6-dev) dnf+=(gcc)
     elif [[ $machine != x86_64-*linux* && $machine != aarch64-*linux* ]]; then
         echo "viaduct: builds for Linux on x86-64 and aarch64, not for $machine" >&2
+        return 1
+    elif ! is_new_enough; then
+        cat >&2 <<END
+viaduct: the build needs GCC 16 or newer, but ${compiler[0]} is $("${compiler[@]}" -dumpversion).
+Install it and name it, as with: export CC=gcc-16
+Clang 22 works too. On Debian 12: apt-get install clang-22 && export CC=clang-22
+With micromamba, \`make portable\` builds a wheel with a compiler of its own.
+END
         return 1
     fi
     while IFS='|' read -r names header libraries deb rpm; do
@@ -56,6 +70,7 @@ case ${1:-} in
     apt) cut -d'|' -f4 <<<"$table" | xargs ;;
     dnf) cut -d'|' -f5 <<<"$table" | xargs ;;
     find)
+        is_new_enough || echo missing
         while IFS='|' read -r names header libraries _; do
             locate "$names" "$header" "$libraries" || echo missing
         done <<<"$table" ;;

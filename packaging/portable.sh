@@ -4,8 +4,8 @@ set -eu
 . packaging/conda.sh
 out=build/portable
 
-# gcc 12 as on Debian 12. Open MPI and rdma-core give only headers: the host's libraries are used.
-use_conda "$out/conda" gcc=12 openssl=3 libuv libsqlite jansson xxhash yaml 'hdf5=1.14=nompi*' \
+# Open MPI and rdma-core give only headers: the host's libraries are used.
+use_conda "$out/conda" gcc=16 openssl=3 libuv libsqlite jansson xxhash yaml 'hdf5=1.14=nompi*' \
     libhwloc pcre2 zlib cmocka openmpi=4.1 rdma-core
 packaging/copy_sources.sh "$out/source"
 rm -f "$out"/viaduct-*

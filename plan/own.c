@@ -8,7 +8,7 @@
 /* An epoch of a loop that has none: longer than any round. */
 #define ENDLESS_STEPS 1000000U
 
-_Static_assert(PLAN_RANKS_MAX == RANKS_MAX, "each rank of a site can be measured");
+static_assert(PLAN_RANKS_MAX == RANKS_MAX, "each rank of a site can be measured");
 
 void plan_own_settings(struct run_plan *p, const struct job_spec *spec)
 {

@@ -4,9 +4,9 @@
 #include "base/base.h"
 #include "plan/plan_private.h"
 
-_Static_assert(SERVERS_MAX == SLOTS_LIMIT, "a spec has no more servers than a view has slots");
-_Static_assert(SITE_RANKS_MAX == RANKS_LIMIT && SITE_NODES_MAX == NODES_LIMIT,
-               "the coordinator has room for the largest site");
+static_assert(SERVERS_MAX == SLOTS_LIMIT, "a spec has no more servers than a view has slots");
+static_assert(SITE_RANKS_MAX == RANKS_LIMIT && SITE_NODES_MAX == NODES_LIMIT,
+              "the coordinator has room for the largest site");
 
 /* In turn, because the only site has a shard's replica in the next slot. */
 unsigned placement_server_node(const struct job_site *site, unsigned server)

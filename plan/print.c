@@ -142,8 +142,8 @@ static void print_sizes(const struct run_plan *p, FILE *out)
 
 #define LONG_ROUND_STEPS 100 /* see the losses in docs/benchmarks.md */
 
-static const char *const codecs[PLAN_ENCODINGS] = {"none", "int8",
-                                                   "int4", [ENCODING_BFLOAT16] = "bf16"};
+static const char *const codecs[PLAN_ENCODINGS] = {"none", "int8", "int4",
+                                                   [ENCODING_BFLOAT16] = "bf16"};
 
 static const char *codec_of(const struct plan_way *w)
 {

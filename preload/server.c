@@ -76,7 +76,7 @@ void server_send_process(int connection, pid_t pid)
 {
     int before = errno, pidfd = (int)syscall(CALL_PIDFD_OPEN, pid, 0);
     if (pidfd >= 0) {
-        _Alignas(struct cmsghdr) char control[CMSG_SPACE(sizeof pidfd)] = {0};
+        alignas(struct cmsghdr) char control[CMSG_SPACE(sizeof pidfd)] = {0};
         struct iovec line = {"\n", 1};
         struct msghdr message = {.msg_iov = &line,
                                  .msg_iovlen = 1,

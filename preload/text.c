@@ -1,4 +1,5 @@
 /* Compares paths by their text, and reads and writes numbers. No system calls. */
+#include <stdckdint.h>
 #include "preload/preload.h"
 
 /* How far a path has followed a folder's path. */
@@ -88,8 +89,8 @@ int64_t parse_size(const char *text)
 {
     int64_t size = 0;
     do {
-        if (*text < '0' || *text > '9' || __builtin_mul_overflow(size, 10, &size) ||
-            __builtin_add_overflow(size, *text - '0', &size))
+        if (*text < '0' || *text > '9' || ckd_mul(&size, size, 10) ||
+            ckd_add(&size, size, *text - '0'))
             return -1;
     } while (*++text);
     return size;

@@ -3,7 +3,6 @@
 #ifndef VIADUCT_PS_PS_H
 #define VIADUCT_PS_PS_H
 
-#include <stdbool.h>
 #include "base/declaration.h"
 #include "base/log.h"
 #include "base/rundir.h"

@@ -9,7 +9,6 @@
 #ifndef VIADUCT_PS_SHARD_H
 #define VIADUCT_PS_SHARD_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include "base/moves.h"
 #include "net/msg.h"

@@ -13,8 +13,8 @@
 #define LARGE 0x1p120F
 #define LARGE_BITS ((127u + 120u) << 23)
 
-_Static_assert(SMALLEST_BYTES << (SUM_SIZE_CLASSES - 1) == BLOCK_ELEMS * sizeof(float),
-               "the largest class holds a block");
+static_assert(SMALLEST_BYTES << (SUM_SIZE_CLASSES - 1) == BLOCK_ELEMS * sizeof(float),
+              "the largest class holds a block");
 
 /* ---- memory ---- */
 static size_t capacity_bytes(unsigned size_class)

@@ -6,8 +6,6 @@
 #ifndef VIADUCT_PS_SUMS_H
 #define VIADUCT_PS_SUMS_H
 
-#include <stdalign.h>
-
 #include "base/sparse.h"
 
 struct addend {

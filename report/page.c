@@ -20,17 +20,17 @@
 #define TEXT_SHOWN 300
 #define LIST_BYTES 90000 /* of either list as it stands in the page */
 
-static const char template_text[] =
-#include "report/page.html.inc"
-    ;
-static const char style_text[] =
-#include "report/page.css.inc"
-    ;
-static const char script_text[] =
-#include "report/page_charts.js.inc"
-#include "report/page_live.js.inc"
-#include "report/page.js.inc"
-    ;
+static const char template_text[] = {
+#embed "page.html" suffix(, 0)
+};
+static const char style_text[] = {
+#embed "page.css" suffix(, 0)
+};
+static const char script_text[] = {
+#embed "page_charts.js" suffix(, )
+#embed "page_live.js" suffix(, )
+#embed "page.js" suffix(, 0)
+};
 
 /* ---- curves ---- */
 static double mean_of(const struct curve_mean *m)

@@ -3,7 +3,6 @@
 #ifndef VIADUCT_REPORT_REPORT_H
 #define VIADUCT_REPORT_REPORT_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
 #include "base/err.h"

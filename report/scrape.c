@@ -143,10 +143,7 @@ static const struct {
     const char *text;
     double value;
 } bounds[SCRAPE_TIMINGS][SCRAPE_BUCKETS] = {
-#define LE(v) \
-    {         \
-#v, v \
-    }
+#define LE(v) {#v, v}
     [TIMING_STEP] = {LE(0.005), LE(0.01), LE(0.025), LE(0.05), LE(0.1), LE(0.25), LE(0.5), LE(1.0),
                      LE(2.5), LE(5.0), LE(10.0), LE(30.0), LE(60.0), LE(120.0)},
     [TIMING_LOG] = {LE(0.00025), LE(0.0005), LE(0.001), LE(0.0025), LE(0.005), LE(0.01), LE(0.025),

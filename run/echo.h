@@ -3,8 +3,6 @@
 #ifndef VIADUCT_RUN_ECHO_H
 #define VIADUCT_RUN_ECHO_H
 
-#include <stdbool.h>
-
 struct echo;
 /* Begins at the present end of the log. NULL: the secrets cannot be read, so nothing is shown. */
 struct echo *echo_open(const char *run_dir, const char *site);

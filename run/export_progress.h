@@ -2,7 +2,6 @@
 #ifndef VIADUCT_RUN_EXPORT_PROGRESS_H
 #define VIADUCT_RUN_EXPORT_PROGRESS_H
 
-#include <stdbool.h>
 #include <stddef.h>
 #include <time.h>
 

@@ -2,7 +2,6 @@
 #ifndef VIADUCT_RUN_FULL_DISK_H
 #define VIADUCT_RUN_FULL_DISK_H
 
-#include <stdbool.h>
 #include <stdint.h>
 
 struct full_disk { /* zeroed: it has room */

@@ -3,7 +3,6 @@
 #ifndef VIADUCT_RUN_JOIN_STEPS_H
 #define VIADUCT_RUN_JOIN_STEPS_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include <sys/types.h>
 

@@ -2,7 +2,6 @@
 #ifndef VIADUCT_RUN_MPI_ADDRESSES_H
 #define VIADUCT_RUN_MPI_ADDRESSES_H
 
-#include <stdbool.h>
 #include <stdint.h>
 
 #define MPI_INTERFACES_MAX 16

@@ -4,7 +4,6 @@
 #ifndef VIADUCT_RUN_MPI_RANK_H
 #define VIADUCT_RUN_MPI_RANK_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include <sys/types.h>
 

@@ -2,7 +2,6 @@
 #ifndef VIADUCT_RUN_PREEMPTION_H
 #define VIADUCT_RUN_PREEMPTION_H
 
-#include <stdbool.h>
 #include <stdint.h>
 
 /* Tells the ranks which signal stops their site. left_s: until the kill; 0: not known. */

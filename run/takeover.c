@@ -230,7 +230,7 @@ static int inherit_revocations(struct taking *t, struct err *err)
         if (!holder.revoked || !(t->terms.needed >> i & 1))
             continue;
         TRY(access_store(t->run, holder, err));
-        t->terms.needed &= (uint8_t) ~(1U << i);
+        t->terms.needed &= (uint8_t)~(1U << i);
     }
     return 0;
 }
@@ -239,7 +239,7 @@ static int go_alone(struct taking *t, struct err *err)
 {
     unsigned own = 0;
     TRY(join_find_site(&t->hub.spec, site_name(t), &own, err));
-    uint8_t others = t->terms.needed & (uint8_t) ~(1U << own);
+    uint8_t others = t->terms.needed & (uint8_t)~(1U << own);
     if (others && !has_file(t->site_dir.path, "state/mirror"))
         return err_set(err, ERR_USAGE,
                        "--alone: site %s has not seen this run train, so it would begin again. "

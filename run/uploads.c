@@ -14,7 +14,7 @@
 #include "launch/launch.h"
 #include "report/report.h"
 
-_Static_assert(CHECKPOINT_STORES_MAX == REPORT_STORES_MAX, "the report has each store");
+static_assert(CHECKPOINT_STORES_MAX == REPORT_STORES_MAX, "the report has each store");
 enum { RESTART_MS = 5000, HURRY_MS = 10000, TELL_MS = 3000, LOOK_MS = 20, BEAT_MS = 1000 };
 enum { SAME_WISH_MS = 1000 }; /* the signal that stopped the run may come more than once */
 

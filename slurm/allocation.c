@@ -219,11 +219,11 @@ static const char *const cause_texts[CAUSES] = {"time limit",
                                                 "preemption or other requeue",
                                                 "an end that Slurm did not explain"};
 
-_Static_assert((int)CAUSE_TIME_LIMIT == (int)RETRY_TIME_LIMIT &&
-                   (int)CAUSE_PREEMPTION == (int)RETRY_PREEMPTION &&
-                   (int)CAUSE_NODE_FAILURE == (int)RETRY_NODE_FAILURE &&
-                   (int)CAUSE_JOB_FAILURE == (int)RETRY_JOB_FAILURE,
-               "budgets are counted by cause");
+static_assert((int)CAUSE_TIME_LIMIT == (int)RETRY_TIME_LIMIT &&
+                  (int)CAUSE_PREEMPTION == (int)RETRY_PREEMPTION &&
+                  (int)CAUSE_NODE_FAILURE == (int)RETRY_NODE_FAILURE &&
+                  (int)CAUSE_JOB_FAILURE == (int)RETRY_JOB_FAILURE,
+              "budgets are counted by cause");
 
 const char *slurm_cause_word(enum slurm_cause cause)
 {

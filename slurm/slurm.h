@@ -4,7 +4,6 @@
 #define VIADUCT_SLURM_SLURM_H
 
 #include <limits.h>
-#include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
 #include "base/err.h"

@@ -10,7 +10,6 @@
 #ifndef VIADUCT_STORE_STORE_H
 #define VIADUCT_STORE_STORE_H
 
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 

@@ -7,9 +7,9 @@ build="gcc g++ make pkg-config $(bash "$libraries" apt)
  libopenmpi-dev openmpi-bin libibverbs-dev dataset-fashion-mnist
  python3 python3-venv zstd libcmocka-dev"
 quick="age ccache git iproute2 openssl"
-lint="git clang-14 clang-format-14 clang-tidy-14 shellcheck"
+lint="git clang-22 clang-format-22 clang-tidy-22 shellcheck"
 # The releases that tests/compat builds need libzstd.
-test="$quick $lint clang libclang-rt-14-dev iptables chromium libzstd-dev
+test="$quick $lint libclang-rt-22-dev iptables chromium libzstd-dev
  tinyproxy-bin socat"
 wanted="$build"
 [ "${1:-build}" = quick ] && wanted="$build $quick"

@@ -86,7 +86,7 @@ while read -r hit; do say "decision core does I/O: $hit"; done < <(grep -nE '\b(
 library=$(ls client/*.c collectives/*.c device/*.c device/cuda/*.c ps/host*.c ps/member.c ps/peers.c ps/ram.c net/*.c | grep -v net/http.c)
 while read -r hit; do say "ends a training program for want of memory: $hit"; done < <(grep -nE 'CHECK\([^&|]*(!= NULL|alloc)' $library)
 
-# ---- 4. the layout of C files. Versions of clang-format differ, so only Debian 12's counts ----
+# ---- 4. the layout of C files. Versions of clang-format differ, so only 22 counts ----
 c_files=$(sources_in $folders tests)
 while read -r hit; do say "line of more than 100 columns: $hit"; done < <(awk 'length > 100 {print FILENAME ":" FNR}' $c_files)
 # A reader sees a function whole, and a file has one subject.
@@ -94,11 +94,11 @@ while read -r hit; do say "$hit has more than 600 lines: split it by subject"; d
 while read -r hit; do say "$hit"; done < <(awk '
     /^\{$/ {begin = FNR}
     /^\}$/ && begin {if (FNR - begin > 70) print FILENAME ":" begin ": a function of more than 70 lines"; begin = 0}' $sources)
-if command -v clang-format-14 >/dev/null; then
+if command -v clang-format-22 >/dev/null; then
     while read -r file; do say "$file is not laid out as .clang-format says: make format"; done < <(
-        clang-format-14 --dry-run $c_files 2>&1 | sed -n 's/^\([^:]*\):[0-9]*:[0-9]*: warning: code should be.*/\1/p' | sort -u)
+        clang-format-22 --dry-run $c_files 2>&1 | sed -n 's/^\([^:]*\):[0-9]*:[0-9]*: warning: code should be.*/\1/p' | sort -u)
 else
-    say "no clang-format-14, so the layout of C files cannot be checked (apt-get install clang-format-14)"
+    say "no clang-format-22, so the layout of C files cannot be checked (apt-get install clang-format-22)"
 fi
 
 # ---- 5. the Python package ----

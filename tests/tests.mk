@@ -23,8 +23,8 @@ lint-new:
 TIDY = $(TIDY_PYTHON) -S tests/runner/tidy.py $* -w -fno-caret-diagnostics $(CUDA_CFLAGS)
 TIDY_PYTHON = $(firstword $(wildcard build/venv-oracle/bin/python) python3)
 TIDY_C = -x c $(filter -std% -D% -I%,$(ALL_CFLAGS)) -idirafter client $(CFLAGS_FILE_$(basename $*))
-TIDY_KERNEL = -x c++ -std=c++17 -I.
-TIDY_HEADERS := $B/build_id.h $B/device_id.h $B/commit.h $B/audit/page.css.inc
+TIDY_KERNEL = -x c++ -std=c++20 -I.
+TIDY_HEADERS := $B/build_id.h $B/device_id.h $B/commit.h
 tidy/%: $(TIDY_HEADERS) always
 	@$(TIDY) $(if $(filter %.cu %.cuh,$*),$(TIDY_KERNEL),$(TIDY_C))
 
@@ -52,11 +52,11 @@ FUZZ_FLAGS := -g1 -O1 -fsanitize=address,undefined -fno-sanitize-recover=undefin
 build/fuzz/obj/%.o: %.c
 	@mkdir -p $(@D)
 	@echo "  CLANG $<"
-	@clang -std=c11 -D_GNU_SOURCE -I. $(FUZZ_FLAGS) -fsanitize=fuzzer-no-link $(PKG_CFLAGS) -MMD -MP -c -o $@ $<
+	@clang-22 -std=c23 -D_GNU_SOURCE -I. $(FUZZ_FLAGS) -fsanitize=fuzzer-no-link $(PKG_CFLAGS) -MMD -MP -c -o $@ $<
 build/fuzz/obj/all.a: $(FUZZ_SRC:%.c=build/fuzz/obj/%.o)
 	@rm -f $@ && ar rcsD $@ $^
 build/fuzz/%: build/fuzz/obj/tests/fuzz/%_fuzz.o build/fuzz/obj/all.a
-	@clang $(FUZZ_FLAGS) -fsanitize=fuzzer -o $@ $^ -lxxhash -lpcre2-8 -lcrypto -lyaml -lz -ljansson -lm -lpthread -Wl,--as-needed $(PKG_LIBS)
+	@clang-22 $(FUZZ_FLAGS) -fsanitize=fuzzer -o $@ $^ -lxxhash -lpcre2-8 -lcrypto -lyaml -lz -ljansson -lm -lpthread -Wl,--as-needed $(PKG_LIBS)
 
 #: fuzz           builds the fuzz targets (clang)
 fuzz: $(FUZZERS)

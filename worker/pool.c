@@ -1,7 +1,6 @@
 #include "worker/pool.h"
 
 #include <pthread.h>
-#include <stdbool.h>
 #include <stdint.h>
 #include <stdlib.h>
 

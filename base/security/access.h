@@ -4,7 +4,6 @@
 #define VIADUCT_BASE_ACCESS_H
 
 #include <limits.h>
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 

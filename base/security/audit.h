@@ -5,7 +5,6 @@
 #define VIADUCT_BASE_AUDIT_H
 
 #include <limits.h>
-#include <stdbool.h>
 #include <stdint.h>
 #include <sys/types.h>
 #include "base/checksum.h"

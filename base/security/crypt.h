@@ -5,7 +5,6 @@
 #define VIADUCT_BASE_CRYPT_H
 
 #include <limits.h>
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 #include "base/checksum.h"

@@ -3,7 +3,6 @@
 #ifndef VIADUCT_BASE_SECRETS_H
 #define VIADUCT_BASE_SECRETS_H
 
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 #include "base/err.h"
@@ -18,7 +17,7 @@ struct secrets {
     unsigned count;
     struct secret {
         char *key, *value;
-    } * item;
+    } *item;
 };
 
 /* A pair that is there already, or is beyond SECRETS_MAX, is left out. */
@@ -65,6 +64,6 @@ void secrets_mask_file(const struct secrets *s, const char *path, uint64_t from)
 void secrets_mask_output(const struct secrets *s);
 /* Copies and masks until the end of the input; secrets_filter is a process that does only that. */
 void secrets_mask_stream(const struct secrets *s, int from, int to);
-_Noreturn void secrets_filter(const struct secrets *s, int from, int to);
+[[noreturn]] void secrets_filter(const struct secrets *s, int from, int to);
 
 #endif

@@ -4,7 +4,6 @@
 #define VIADUCT_CLI_REHEARSE_H
 
 #include <signal.h>
-#include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <sys/types.h>

@@ -52,8 +52,10 @@ $B/device/cuda/driver.o: build/cuda/flags
 NVCC_STRICT := $(if $(filter yes,$(STRICT)),$(shell $(NVCC) --version | grep -q 'release 13\.0,' && \
     echo -Werror all-warnings))
 # No fused multiply-add, as on the CPU. No compression: drivers differ in what they decompress, and
-# the fake driver reads the PTX.
-NVCC_FLAGS := -std=c++17 -I. -fmad=false -Wno-deprecated-gpu-targets --no-compress \
+# the fake driver reads the PTX. C++20 is the newest that nvcc has. nvcc 13 refuses GCC 16 as its
+# host compiler, which here only preprocesses, because a fatbin has no host code.
+NVCC_FLAGS := -std=c++20 -I. -fmad=false -Wno-deprecated-gpu-targets --no-compress \
+    -allow-unsupported-compiler \
     -arch=compute_$(CUDA_OLDEST) -code=compute_$(CUDA_OLDEST) $(CUDA_ARCHS:%=-code=sm_%)
 build/cuda/flags: always
 	@mkdir -p $(@D)

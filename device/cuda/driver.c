@@ -259,8 +259,8 @@ int cuda_locate(const void *pointer, unsigned *index, struct err *err)
 /* ---- contexts ----
  * While PyTorch captures a graph, the default mode forbids all threads to allocate memory and to
  * query events. The relaxed mode exempts this thread. */
-static _Thread_local unsigned depth;
-static _Thread_local CUstreamCaptureMode outer_mode;
+static thread_local unsigned depth;
+static thread_local CUstreamCaptureMode outer_mode;
 
 int cuda_enter(const struct device *d, struct err *err)
 {

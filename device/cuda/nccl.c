@@ -30,7 +30,7 @@ static const char *const symbols[] = {FUNCTIONS(CUDA_SYMBOL) NULL};
 static struct cuda_library library = {
     .soname = GPU_NCCL_LIBRARY, .remedy = REMEDY, .symbols = symbols, .table = &nccl};
 
-_Static_assert(sizeof(struct comm_id) == sizeof(ncclUniqueId), "an id is copied as bytes");
+static_assert(sizeof(struct comm_id) == sizeof(ncclUniqueId), "an id is copied as bytes");
 
 static int check(ncclResult_t result, const char *what, struct err *err)
 {

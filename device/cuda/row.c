@@ -179,7 +179,7 @@ static int gpu_zero(struct stream *s, void *p, size_t size_bytes, struct handle 
 static int gpu_kernel(struct stream *s, enum device_kernel id, struct kernel_grid grid,
                       struct launch_call *call, struct handle *out, struct err *err)
 {
-    _Static_assert(sizeof call->pointer == sizeof(struct kernel_pointers), "the first argument");
+    static_assert(sizeof call->pointer == sizeof(struct kernel_pointers), "the first argument");
     const struct cuda_gpu *g = s->device->state;
     void *arguments[] = {call->pointer, call->params};
     CUstream native;

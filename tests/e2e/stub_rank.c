@@ -46,7 +46,7 @@ static void must(const struct stub *s, int code)
 static void open_link(struct stub *s)
 {
     struct viaduct_link_tensor *tensor = calloc(s->tensors, sizeof *tensor);
-    char(*name)[NAME_BYTES] = calloc(s->tensors, sizeof *name);
+    char (*name)[NAME_BYTES] = calloc(s->tensors, sizeof *name);
     const uint32_t ranks = number(getenv("WORLD_SIZE"));
     s->used = calloc(s->tensors, sizeof *s->used);
     if (!tensor || !name || !s->used || !ranks)

@@ -22,10 +22,7 @@ enum engine { ATOMIC, TF32, HALF, UNSUPPORTED, GREEDY, FIT, ENGINES };
 enum { X, W, Y, CONVOLUTION, ALPHA, BETA }; /* the order of an operation's attributes */
 
 #define ATTRIBUTES_MAX 7
-#define A(name, type, count)                        \
-    {                                               \
-        CUDNN_ATTR_##name, CUDNN_TYPE_##type, count \
-    }
+#define A(name, type, count) {CUDNN_ATTR_##name, CUDNN_TYPE_##type, count}
 #define LINK(name) A(name, BACKEND_DESCRIPTOR, 1)
 #define KIND(name) CUDNN_BACKEND_##name##_DESCRIPTOR
 #define OPERATION(pass, x, w, y)                                                                  \

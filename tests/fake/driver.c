@@ -16,8 +16,8 @@ static struct {
     char function[64];
     int calls_left, result;
 } failure;
-static _Thread_local CUcontext stack[STACK_MAX];
-static _Thread_local unsigned depth;
+static thread_local CUcontext stack[STACK_MAX];
+static thread_local unsigned depth;
 
 void fake_cuda_misuse(const char *format, ...)
 {
@@ -318,7 +318,7 @@ CUresult cuModuleGetFunction(CUfunction *function, CUmodule module, const char *
 }
 
 struct launch {
-    _Alignas(16) unsigned char params[256];
+    alignas(16) unsigned char params[256];
     struct kernel_pointers pointers;
     const struct simt_kernel *kernel;
     unsigned grid[3], block[3];

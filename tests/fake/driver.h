@@ -18,7 +18,6 @@
 #ifndef VIADUCT_TESTS_FAKE_DRIVER_H
 #define VIADUCT_TESTS_FAKE_DRIVER_H
 
-#include <stdbool.h>
 #include <stddef.h>
 
 #pragma GCC visibility push(default)

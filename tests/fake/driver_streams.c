@@ -12,7 +12,7 @@ struct call {
     struct call *next;
     void (*fn)(void *argument);
     size_t size_bytes;
-    _Alignas(16) unsigned char argument[];
+    alignas(16) unsigned char argument[];
 };
 struct calls {
     struct call *first, *last;
@@ -298,7 +298,7 @@ CUresult cuStreamWaitEvent(CUstream stream, CUevent event, unsigned flags)
 /* ---- graphs ---- */
 CUresult cuThreadExchangeStreamCaptureMode(CUstreamCaptureMode *mode)
 {
-    static _Thread_local CUstreamCaptureMode current = CU_STREAM_CAPTURE_MODE_GLOBAL;
+    static thread_local CUstreamCaptureMode current = CU_STREAM_CAPTURE_MODE_GLOBAL;
     CUstreamCaptureMode before = current;
     current = *mode;
     *mode = before;

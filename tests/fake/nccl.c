@@ -91,8 +91,8 @@ struct ncclComm {
     atomic_bool aborted;
 };
 
-static _Thread_local struct group open_group;
-static _Thread_local unsigned depth;
+static thread_local struct group open_group;
+static thread_local unsigned depth;
 static char no_error[1];
 static const char *_Atomic last_error = no_error;
 static struct ncclComm comms[4]; /* never used twice, so that a late call is noticed */

@@ -2,7 +2,6 @@
 #ifndef VIADUCT_TESTS_FAKE_SIMT_H
 #define VIADUCT_TESTS_FAKE_SIMT_H
 
-#include <stdbool.h>
 #include <stddef.h>
 #include "device/kernel_abi.h"
 

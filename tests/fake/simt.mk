@@ -7,7 +7,7 @@ SIMT_FLAGS_tsan := --param=tsan-instrument-func-entry-exit=0 $(LINES_ONLY)
 SIMT_TLS := -mtls-dialect=gnu2
 CFLAGS_FILE_tests/fake/simt := -fno-sanitize=address,thread -fcf-protection=none $(SIMT_TLS)
 CFLAGS_FILE_tests/fake/simt_global := -O2 -fno-sanitize=address,thread $(SIMT_TLS)
-SIMT_CXXFLAGS := -x c++ -std=c++17 -I. -fPIC -fvisibility=hidden -ffp-contract=off -fno-math-errno \
+SIMT_CXXFLAGS := -x c++ -std=c++20 -I. -fPIC -fvisibility=hidden -ffp-contract=off -fno-math-errno \
     -fno-strict-aliasing -fno-exceptions -fno-rtti -Wall -Wextra -Werror -Wshadow \
     -Wno-unknown-pragmas $(SIMT_TLS) $(CFLAGS_$(MODE)) $(SIMT_FLAGS_$(MODE))
 SIMT_LAYER := $B/tests/fake/simt.o $B/tests/fake/simt_global.o

@@ -301,7 +301,7 @@ int ibv_dealloc_pd(struct ibv_pd *ibv)
     return 0;
 }
 
-struct ibv_mr *(ibv_reg_mr)(struct ibv_pd *ibv, void *at, size_t size, int access)
+struct ibv_mr *(ibv_reg_mr)(struct ibv_pd * ibv, void *at, size_t size, int access)
 {
     static atomic_uint keys = 1000;
     struct fake_pd *pd = (struct fake_pd *)ibv;

@@ -5,7 +5,6 @@
 #pragma GCC visibility push(default)
 #include <infiniband/verbs.h>
 #pragma GCC visibility pop
-#include <stdbool.h>
 
 #include "tests/fake/verbs.h"
 
@@ -33,7 +32,7 @@ struct fake_cq {
 };
 
 #define RULE(condition, text) ((condition) ? (void)0 : violation(__func__, text))
-_Noreturn void violation(const char *function, const char *text);
+[[noreturn]] void violation(const char *function, const char *text);
 bool fault(const char *name);
 /* Maps a file of the shared folder. NULL: it does not exist. */
 void *map_shared(const char *name, size_t size, bool create);

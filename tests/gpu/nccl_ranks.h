@@ -58,7 +58,7 @@ static struct board { /* shared */
         struct coll_drafts drafts;
         size_t device_bytes;
     } result[RANKS];
-} * board;
+} *board;
 
 struct rank {
     const struct setting *s;

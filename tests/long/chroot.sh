@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The README as a new user meets it: an empty Debian 12, git and make, a clone of what is committed here, `make demo`; with CHROOT_TEST=test
+# The README as a new user meets it: an empty Debian 12, git, make and Clang, a clone of what is committed here, `make demo`; with CHROOT_TEST=test
 # also `make test` (its own closing line is shown). Root. KEEP=DIR leaves the machine there. Prints TAP.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
@@ -26,11 +26,11 @@ step() {
     sed 's/^/# /' "$root.log" | tail -n "$([ $rc = 0 ] && echo 3 || echo 60)"
     if [ $rc = 0 ]; then echo "ok $n - $1 ($(($(date +%s) - begin)) s)"; else echo "not ok $n - $1"; echo "1..$n"; exit 1; fi
 }
-step "git and make, a clone" "apt-get update -qq && apt-get install -y -qq --no-install-recommends git make >/dev/null && git clone -q /mnt /root/viaduct"
-step "make demo" "cd /root/viaduct && make demo"
+step "git and make, a clone" "apt-get update -qq && apt-get install -y -qq --no-install-recommends git make clang-22 >/dev/null && git clone -q /mnt /root/viaduct"
+step "make demo" "cd /root/viaduct && CC=clang-22 make demo"
 path=$(sed -n 's/^report: //p' "$root.log" | tail -1)
 grep -q '"status": *"completed"' "$root$path" && grep -Eq '^(8[89]|9[0-9])[0-9]{2} of 10000 test images' "$root.log"
 step "it names the report of a completed run, and the promoted model predicts well" "[ $? = 0 ]"
-[ "${CHROOT_TEST:-}" != test ] || step "make test" "cd /root/viaduct && make test"
+[ "${CHROOT_TEST:-}" != test ] || step "make test" "cd /root/viaduct && CC=clang-22 make test"
 rm -f "$root.log"
 echo "1..$n"

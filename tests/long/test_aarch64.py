@@ -34,13 +34,15 @@ def unpack_libraries(sysroot):
 @pytest.fixture(scope="module")
 def variables():
     """Those of make, after it has built everything."""
-    apt_install("gcc-aarch64-linux-gnu", "libc6-dev-arm64-cross", "qemu-user-static", "mmdebstrap")
+    # Neither Debian 12 nor conda-forge has GCC 16 as a cross compiler. The old one gives its linker.
+    apt_install("clang-22", "gcc-aarch64-linux-gnu", "libc6-dev-arm64-cross", "qemu-user-static",
+                "mmdebstrap")
     sysroot = WORK / "sysroot"
     copy_sources(SOURCE)
     if not sysroot.exists():
         unpack_libraries(sysroot)
     libraries = f"{sysroot}/lib/aarch64-linux-gnu:{sysroot}/usr/lib/aarch64-linux-gnu"
-    given = {"CC": f"aarch64-linux-gnu-gcc --sysroot={sysroot}", "STRICT": "yes", "CFLAGS": "-g0",
+    given = {"CC": f"clang-22 --target=aarch64-linux-gnu --sysroot={sysroot}", "CFLAGS": "-g0",
              "CUDA_ARCHS": "90", "PKG_CONFIG_SYSROOT_DIR": sysroot, "PKG_CONFIG_PATH": "",
              "PKG_CONFIG_LIBDIR": sysroot / "usr/lib/aarch64-linux-gnu/pkgconfig",
              "LDFLAGS": f"-Wl,--disable-new-dtags,-rpath,{libraries},-rpath-link,{libraries},"

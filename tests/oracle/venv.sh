@@ -54,19 +54,20 @@ group_torch() {
     imports 'numpy, torch, torch._dynamo, torch.distributed.fsdp, torch.distributed.tensor'
 }
 
-# For `make demo`: the packages of the extra `export`.
+# For `make demo`: the packages of the extras `export` and `serve`, and one of `shrink`.
 group_export() {
     need torch
-    install --no-warn-conflicts onnx onnxscript onnxruntime
-    imports 'onnx, onnxscript, onnxruntime'
+    install --no-warn-conflicts onnx onnxscript onnxruntime aiohttp orjson prometheus-client
+    install --no-deps torch-pruning
+    imports 'onnx, onnxscript, onnxruntime, aiohttp, orjson, prometheus_client, torch_pruning'
 }
 
 group_models() {
-    need torch
-    install --no-warn-conflicts onnx onnxscript onnxruntime safetensors 'tritonclient[grpc]' \
-        transformers psutil pyyaml
+    need export
+    install --no-warn-conflicts safetensors 'tritonclient[grpc,http]' transformers psutil pyyaml \
+        openai zstandard
     install --no-deps accelerate peft    # their dependencies include all of NVIDIA's libraries
-    imports 'onnx, onnxscript, onnxruntime, safetensors, tritonclient.grpc.model_config_pb2'
+    imports 'safetensors, tritonclient.grpc.model_config_pb2, openai'
     imports 'accelerate, peft, transformers.trainer, transformers.models.gpt2.modeling_gpt2'
 }
 
@@ -82,9 +83,7 @@ group_frameworks() {
 # transformers imports torchao wherever it finds it, which would slow every test. So it has a folder.
 group_shrink() {
     need frameworks
-    install --no-deps torch-pruning
     install --no-deps --upgrade --target "$venv/torchao" torchao
-    imports torch_pruning
 }
 
 # For jobs/examples/masking. It has a folder too, because datasets imports spaCy where it finds it.

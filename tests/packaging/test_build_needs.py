@@ -49,6 +49,14 @@ def test_make_names_a_missing_compiler(checkout):
     assert "dnf install gcc" in result.stdout
 
 
+def test_make_refuses_an_old_compiler(checkout):
+    result = call("make", "-j2", "NVCC=", cwd=checkout, check=False,
+                  CPPFLAGS="-U__GNUC__ -D__GNUC__=15")
+    assert result.returncode != 0
+    assert "the build needs GCC 16 or newer" in result.stdout
+    assert not list(checkout.glob("build/**/*.o"))
+
+
 def test_a_library_without_a_pc_file_is_found_by_its_header(checkout, tmp_path):
     machine = without(tmp_path, ("jansson", None))
     plan = call("make", "-n", "viaduct", cwd=checkout, **machine).stdout
@@ -57,10 +65,10 @@ def test_a_library_without_a_pc_file_is_found_by_its_header(checkout, tmp_path):
     assert "libraries.sh check" not in plan
 
 
-@pytest.mark.parametrize(("words", "builds"), [([], False), (["CC=clang"], True),
+@pytest.mark.parametrize(("words", "builds"), [([], False), (["CC=clang-22"], True),
                                                (["STRICT=no"], True)])
 def test_a_warning_is_an_error_only_with_the_compiler_of_ci(checkout, tmp_path, words, builds):
-    assert shutil.which("clang"), "run tests/deps.sh test"
+    assert shutil.which("clang-22"), "run tests/deps.sh test"
     result = call("make", f"B={tmp_path}", f"{tmp_path}/base/err.o", "NVCC=", *words, cwd=checkout,
                   check=False, CPPFLAGS="-DTWICE=1 -DTWICE=2")
     assert "TWICE" in result.stdout

@@ -33,7 +33,7 @@ def write(folder, files):
 def tidy(root, tmp_path, monkeypatch):
     """Checks a clone with some changes. Returns the exit code, and whether clang-tidy ran."""
     write(tmp_path, {
-        "bin/clang-tidy-14": f'#!/bin/sh\necho ran\nexec {shutil.which("clang-tidy-14")} "$@"\n'})
+        "bin/clang-tidy-22": f'#!/bin/sh\necho ran\nexec {shutil.which("clang-tidy-22")} "$@"\n'})
     monkeypatch.setenv("PATH", str(tmp_path / "bin"), prepend=os.pathsep)
 
     def check(clone, changes=None, flag=1):
@@ -49,7 +49,7 @@ def tidy(root, tmp_path, monkeypatch):
 def test_tidy_runs_again_only_for_other_flags_or_another_version(tidy, tmp_path):
     assert tidy("second") == (0, False)
     assert tidy("second", flag=0) == (1, True)
-    os.utime(tmp_path / "bin/clang-tidy-14", (1, 1))
+    os.utime(tmp_path / "bin/clang-tidy-22", (1, 1))
     assert tidy("second") == (0, True)
 
 

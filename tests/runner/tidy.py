@@ -13,7 +13,7 @@ from pathlib import Path
 
 from cache import Entry, key_of
 
-TIDY, CLANG = "clang-tidy-14", "clang-14"
+TIDY, CLANG = "clang-tidy-22", "clang-22"
 # The analyzer is faster with huge pages.
 TUNABLES = "glibc.malloc.hugetlb=1:glibc.malloc.top_pad=67108864"
 

@@ -3,7 +3,6 @@
 #ifndef VIADUCT_TESTS_SIM_EXCUSES_H
 #define VIADUCT_TESTS_SIM_EXCUSES_H
 
-#include <stdbool.h>
 #include <stdint.h>
 
 enum sim_kind {

@@ -91,7 +91,7 @@ static void commit_samples(struct world *w, struct state *state, const struct no
         } else if (l->readers >> site & 1) {
             local_saw(w, SEEN_DEALT_AGAIN);
             l->done |= RULE_DEALAGAIN ? 0 : sample_of(&dealt, site);
-            l->readers &= (uint8_t) ~(1U << site);
+            l->readers &= (uint8_t)~(1U << site);
         }
     }
     check_ledger(w, state);

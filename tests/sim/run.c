@@ -15,7 +15,7 @@ static void lay_out(struct world *w)
     unsigned first = 0;
     for (unsigned s = 0; s < k->shards; s++) {
         unsigned left = k->blocks - first, share = s + 1 == k->shards ? left
-                                                   : k->embedded      ? left / (k->shards - s)
+                                                   : k->embedded ? left / (k->shards - s)
                                                                  : (unsigned)chance(w, left + 1);
         k->shard_first[s] = first;
         k->shard_blocks[s] = share;

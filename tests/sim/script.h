@@ -6,7 +6,6 @@
 #ifndef VIADUCT_TESTS_SIM_SCRIPT_H
 #define VIADUCT_TESTS_SIM_SCRIPT_H
 
-#include <stdbool.h>
 #include <stdint.h>
 
 #include "base/rule.h"

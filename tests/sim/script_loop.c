@@ -38,7 +38,7 @@ static void heard(struct world *w, struct proc *p)
         s->state.welcomes |= note && !note_trains(note) && !following_stays_out(w, s->sum, site);
         s->state.was_called |= note && (note->kind == NOTE_MEET || note->enters);
         if ((own->kind == NOTE_STEP || own->kind == NOTE_LEAVE) && !note_trains(note))
-            s->state.members &= (uint8_t) ~(1U << site);
+            s->state.members &= (uint8_t)~(1U << site);
         if (own->kind == NOTE_STEP && w->k.ranks[site] &&
             (!note_trains(note) || note->state.other_batch))
             s->state.other_batch = true;

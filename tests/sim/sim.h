@@ -13,7 +13,6 @@
 #ifndef VIADUCT_TESTS_SIM_SIM_H
 #define VIADUCT_TESTS_SIM_SIM_H
 
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 

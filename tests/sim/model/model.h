@@ -20,7 +20,6 @@
 #ifndef VIADUCT_TESTS_SIM_MODEL_H
 #define VIADUCT_TESTS_SIM_MODEL_H
 
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -110,7 +109,7 @@ enum proc_state { BLANK, LOADING, COPIES, SERVES };
 typedef uint16_t record;
 #define RECORD_SUMMED(r) ((r) >> 9 & 7)
 /* without what was summed: what messages carry */
-#define RECORD_SAYS(r) ((record)((r)&0x81ff))
+#define RECORD_SAYS(r) ((record)((r) & 0x81ff))
 
 struct view {
     /* plan 0: both gangs; 1, 2: gang plan - 1 alone */

@@ -410,6 +410,6 @@ void deliver(struct model *m, struct state *s, const struct message *msg)
     } else if (msg->type == PULLREPLY) {
         gang_on_pull(m, &s->gang[msg->to - GANG0], &s->snapshot[msg->to - GANG0], msg);
     } else if (msg->type == WANTED && s->gang[msg->to - GANG0].computed == msg->round + 1) {
-        s->gang[msg->to - GANG0].sent &= (uint8_t) ~(1u << msg->from);
+        s->gang[msg->to - GANG0].sent &= (uint8_t)~(1u << msg->from);
     }
 }

@@ -228,7 +228,7 @@ static void leader_moves(struct search *s, const struct world *w, unsigned at)
 /* ---- moves of a site ---- */
 static void leave(struct world *w, unsigned i)
 {
-    w->leader[w->site[i].follows].training &= (uint8_t) ~(1U << i);
+    w->leader[w->site[i].follows].training &= (uint8_t)~(1U << i);
 }
 
 static void follow(struct search *s, struct world w, unsigned i, unsigned at)

@@ -2,7 +2,6 @@
 #ifndef VIADUCT_TESTS_SIM_MODEL_TAKEOVER_H
 #define VIADUCT_TESTS_SIM_MODEL_TAKEOVER_H
 
-#include <stdbool.h>
 #include <stdint.h>
 
 /* The first four are those of coordinator/rules.h. TAKESITE: a leader's number contains its site.

@@ -7,7 +7,7 @@ enum { ROOM_BYTES = 512, LONGEST_BYTES = 260, LINE_BYTES = 64 };
 
 static void copies_its_bytes_and_no_others(void **state)
 {
-    _Alignas(LINE_BYTES) uint8_t source[ROOM_BYTES], got[ROOM_BYTES], wanted[ROOM_BYTES];
+    alignas(LINE_BYTES) uint8_t source[ROOM_BYTES], got[ROOM_BYTES], wanted[ROOM_BYTES];
     (void)state;
     for (unsigned i = 0; i < ROOM_BYTES; i++)
         source[i] = (uint8_t)(1 + i % 251);

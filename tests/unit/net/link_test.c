@@ -198,7 +198,7 @@ static void expect_unreachable(struct bench *b, const char *address)
         fail_msg("%s: %d %s", address, b->dialer.why.code, b->dialer.why.text);
 }
 
-static void unreachable(void **state)
+static void unreachable_addresses(void **state)
 {
     struct bench *b = *state;
     struct err e = ERR_INIT;
@@ -513,7 +513,7 @@ int main(void)
         T(free_while_open),
         T(local_path_is_made_again_when_removed),
         T(listens_at_both_families),
-        T(unreachable),
+        T(unreachable_addresses),
         T(local_path_is_replaced_when_stale),
         T(close_on_a_stuck_reader),
         T(largest),

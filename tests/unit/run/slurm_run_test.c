@@ -11,7 +11,7 @@
 
 static struct rundir run;
 static const struct job_spec spec = {.site_count = 1,
-                                     .sites = {{.name = (char *)(uintptr_t) "a",
+                                     .sites = {{.name = (char *)(uintptr_t)"a",
                                                 .via = VIA_SLURM,
                                                 .nodes = 1,
                                                 .slurm.retries = {9, 9, 9, 9}}}};

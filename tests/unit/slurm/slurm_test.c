@@ -130,7 +130,7 @@ static void test_script_of_a_site_that_joins(void **state)
     f = fopen("/dev/null", "w");
     assert_int_equal(slurm_render_join(&job.spec, 1, &what, f, &e), ERR_USAGE);
     what.token = "a";
-    job.spec.address = (char *)(uintptr_t) "host\n:7300";
+    job.spec.address = (char *)(uintptr_t)"host\n:7300";
     assert_int_equal(slurm_render_join(&job.spec, 1, &what, f, &e), ERR_USAGE);
     fclose(f);
     job_fini(&job);
