@@ -524,7 +524,7 @@ static const struct check {
      "that Python"},
     {"Torch-Pruning", probe_pruning, false, "export.shrink.channels", "pip install torch-pruning"},
     {"torchao", probe_aware, false, "export.quantize.aware", "pip install torchao"},
-    {"Traefik", probe_proxy, false, "viaduct models serve and rollout",
+    {"Traefik", probe_proxy, false, "viaduct models serve, in place of its built-in proxy",
      "conda install -c conda-forge 'traefik>=3.7'"},
     {"namespaces", probe_netns, false, "Viaduct's own tests that simulate several hosts",
      "run them as root, in a container with --privileged"},

@@ -11,7 +11,7 @@
     {"serve.memory_mib", KEY_INT, 64, 1e7,                                                        \
      .doc = "memory of one replica on Kubernetes; default: twice the model's size plus 1 GiB"},   \
     {"serve.instances", KEY_INT, 1, 256,                                                          \
-     .doc = "requests that a replica computes at once: Triton's instances (default 1), "          \
+     .doc = "requests that a replica computes at once: for ONNX (default 1), "                    \
             "llama.cpp's slots (4), vLLM's sequences"},                                           \
     {"serve.context", KEY_INT, 64, 1e7,                                                           \
      .doc = "language models: most tokens of one request; default 4096, or fewer if the "         \
@@ -21,7 +21,7 @@
      .doc = "size of the server's own cache: responses in Triton, prompts in llama.cpp; "         \
             "above 0, "                                                                           \
             "vLLM caches prefixes"},                                                              \
-    {"serve.labels", KEY_PATH, .doc = "text file with one class name per line, for Triton"},      \
+    {"serve.labels", KEY_PATH, .doc = "text file with one class name per line"},                  \
     {"serve.limits", KEY_MAP,                                                                     \
      .doc = "limits that the export, `promote` and `rollout` check in the real server; "          \
             "default: none"},                                                                     \

@@ -65,7 +65,7 @@ def test_a_model_that_a_release_pruned_is_registered_only_if_it_lost_little(work
 def test_without_its_server_the_limits_are_left_to_promote(workspace, tmp_path):
     _, run = train(workspace, registry=None)
     (tmp_path / "python3").symlink_to(shutil.which("python3"))
-    done = harness.viaduct("export", run, "serve.limits.p50_ms=100",
+    done = harness.viaduct("export", run, "serve.limits.p50_ms=100", "serve.gpus=1",
                            env=harness.environment(PATH=f"{tmp_path}:/usr/bin:/bin"))
     assert done.returncode == 0 and "left to `viaduct models promote`" in done.stderr, done.stderr
     server = harness.report(run)["export"]["served"]["server"]

@@ -1,17 +1,14 @@
 """Damaged forms of what programs read from other sites: each is refused, or keeps a rule."""
-import json
 import math
 import random
 import zlib
-from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 from unittest import mock
 
-import harness
 import pytest
 import torch
+from fuzz.damage import TRIES, feed, forms, spliced
 
 from viaduct.errors import TrainingError, ViaductError
 from viaduct.loop.checkpoint import fetcher, transfer
@@ -22,51 +19,7 @@ from viaduct.loop.sync.merges.health import Health, is_void
 from viaduct.loop.sync.sites import roster
 from viaduct.world.shares import courier
 
-TRIES = 20000 if harness.FULL else 1500
-ODD = (None, True, -1, 0, 1, 1 << 70, 1.5, math.nan, math.inf, "", "x", "../x", "\0", "\ud800",
-       "float32", "n" * 300, [], [[]], [1, 2], ["x", "y"], {}, {"x": 1})
 LABEL = {"generation": 1, "round": 5, "step": 8}
-
-
-def changed(value: Any, dice: random.Random) -> Any:
-    """A copy of a JSON value, with one node removed or replaced."""
-    if not isinstance(value, (dict, list)) or not value or dice.random() < 0.2:
-        return dice.choice(ODD)
-    copy = value.copy()
-    key = dice.choice(list(value if isinstance(value, dict) else range(len(value))))
-    if dice.random() < 0.15:
-        del copy[key]
-    else:
-        copy[key] = changed(value[key], dice)
-    return copy
-
-
-def spliced(data: bytes, dice: random.Random) -> bytes:
-    at, other = dice.randrange(len(data)), dice.randrange(len(data))
-    new = dice.choice((b"", dice.randbytes(1), data[other:other + dice.randrange(12)]))
-    return data[:at] + new + data[at + dice.choice((0, 1, len(new), 9)):]
-
-
-def forms(value: Any, seed: int, wrap: Callable[[bytes], bytes] = bytes) -> Iterator[bytes]:
-    dice = random.Random(seed)
-    yield wrap(b"[" * 100_000)
-    for _ in range(TRIES):
-        if dice.random() < 0.7:
-            yield wrap(json.dumps(changed(value, dice)).encode())
-        else:
-            yield spliced(wrap(json.dumps(value).encode()), dice)
-
-
-def feed(inputs: Iterator[Any], target: Callable[[Any], None],
-         refusal: type[Exception] = ViaductError) -> None:
-    outcomes = set()
-    for each in inputs:
-        try:
-            target(each)
-            outcomes.add("taken")
-        except refusal:
-            outcomes.add("refused")
-    assert outcomes == {"taken", "refused"}
 
 
 def with_length(text: bytes) -> bytes:

@@ -14,6 +14,7 @@ import time
 from array import array
 from collections import Counter
 from pathlib import Path
+from unittest import mock
 
 import harness
 
@@ -95,7 +96,8 @@ def with_tensors(change):
     return rewrite
 
 
-def exported(run, kind, files, score=1.0, serve=None, metric="custom", **card):
+def exported(run, kind, files, score=1.0, serve=None, metric="custom", has_evaluation=True,
+             **card):
     """A script's run as the export leaves it. With the metric custom, `promote` needs no torch."""
     folder, evaluation = run / "export" / kind, run / "export/evaluation"
     for path, data in {**{folder / name: data for name, data in files.items()},
@@ -112,7 +114,7 @@ def exported(run, kind, files, score=1.0, serve=None, metric="custom", **card):
         "export": {"served": {"folder": kind, "format": kind, "file": main, "method": "Q8_0",
                               "sha256": sha256(files[main]), "quantized": True, "metric": metric,
                               "score": score, "base_model": "maker/base"},
-                   "evaluation": {"sha256": sha256(TEXT.encode())}}}))
+                   "evaluation": {"sha256": sha256(TEXT.encode())} if has_evaluation else None}}))
     (run / "spec.yaml").write_text(json.dumps({
         "viaduct": "v1", "name": "small", "worker": {"program": "/bin/true"}, "serve": serve}))
     return run
@@ -177,6 +179,14 @@ def bigram_gguf(smoothing=0.1, letters=LETTERS):
 
 
 # ---- servers ----
+def hide_servers():
+    """Leaves only the built-in ones on the PATH."""
+    programs = "traefik", "tritonserver", "vllm"
+    return mock.patch.dict(os.environ, PATH=os.pathsep.join(
+        folder for folder in os.get_exec_path()
+        if not any(shutil.which(name, path=folder) for name in programs)))
+
+
 def processes_with(text):
     found = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):

@@ -159,9 +159,9 @@ def test_mistakes_are_named(models, workspace):
     serve = ("serve", "small", "--listen", "127.0.0.1:0")
     folder = workspace / "bin"
     folder.mkdir()
-    for present, missing in ("python3", "traefik"), ("traefik", "llama-server"):
+    for present in "python3", "traefik":        # this Python is outside the virtual environment
         (folder / present).symlink_to(os.path.realpath(shutil.which(present)))
         result = models(*serve, code=4, env={"PATH": str(folder)})
-        assert f"{missing} is not on the PATH; conda install" in result.stderr
+        assert "llama-server is not on the PATH; conda install" in result.stderr
     (models.root / "store/small/1/model.gguf").write_bytes(bigram_gguf(0.2))
     assert "model.gguf is damaged" in models(*serve, code=3).stderr

@@ -1,4 +1,4 @@
-"""Runs registered versions in real model servers. Needs the standard library only."""
+"""Runs registered versions in real model servers. Only `builtin` needs other packages."""
 from __future__ import annotations
 
 from .checks import measure

@@ -9,10 +9,10 @@ import threading
 import time
 from pathlib import Path
 
-from . import servers
+from . import choice, servers
 from .errors import USAGE, ServeError
 from .plain import Plain
-from .processes import Process, connections_to, find
+from .processes import Process, builtin_command, connections_to, find
 from .replay import PROBE_PART, Replay, replay
 from .settings import Settings
 from .versions import OWN, Version, verify
@@ -53,8 +53,7 @@ class Backend:
 
     def __init__(self, version: Version, settings: Settings, work: Path | None = None) -> None:
         self.version, self.settings = version, settings
-        self.server = servers.server_of(version)
-        self._program = find(self.server.program, self.server.install)
+        self.server = choice.require(version, settings)
         self._ports = [Port() for _ in range(2 if self.server is servers.TRITON else 1)]
         self.port, self.metrics_port = self._ports[0].number, self._ports[-1].number
         self.client = Client(f"http://{LOOPBACK}:{self.port}")
@@ -81,16 +80,24 @@ class Backend:
             servers.triton_config(self.version, self.settings, bool(labels)), encoding="utf-8")
         return model.parent
 
+    def _command(self) -> list[str]:
+        folder = self._repository() if self.server is servers.TRITON else self.version.folder
+        at = servers.Place(str(folder), LOOPBACK, self.port, self.metrics_port)
+        if not self.server.packages:
+            return [find(self.server.program) or self.server.program,
+                    *servers.arguments(self.version, self.settings, at)]
+        labels = self._folder / "labels.txt"
+        labels.write_text(labels_of(self.version, self.settings) or "", encoding="utf-8")
+        return [*builtin_command(), *servers.builtin_arguments(self.version, self.settings, at),
+                f"--labels={labels}"]
+
     def _start(self) -> Process:
         with self._lock:
             if self._closed:
                 raise ServeError("the server was stopped")
-            folder = self._repository() if self.server is servers.TRITON else self.version.folder
-            at = servers.Place(str(folder), LOOPBACK, self.port, self.metrics_port)
             defaults = {k: v for k, v in servers.ON_LOOPBACK.items() if k not in os.environ}
-            self.process = Process(
-                [self._program, *servers.arguments(self.version, self.settings, at)],
-                self._folder / "server.log", {**defaults, **servers.ENVIRONMENT})
+            self.process = Process(self._command(), self._folder / "server.log",
+                                   {**defaults, **servers.ENVIRONMENT})
             return self.process
 
     def load(self, timeout_s: float, hurries: bool = False) -> None:
@@ -100,6 +107,8 @@ class Backend:
         """
         if self._plain:
             self.version = self._plain.version()
+            if self.server is servers.VLLM:     # only now does the kind of the model show
+                self.server = choice.require(self.version, self.settings)
         elif self.version.sha256:
             verify(self.version)
         process, deadline = self._start(), time.monotonic() + timeout_s

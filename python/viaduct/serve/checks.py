@@ -11,6 +11,7 @@ from . import judge, live, servers
 from .backend import Backend
 from .errors import ServeError
 from .judge import Verdict
+from .processes import find
 from .replay import replay
 from .supervisor import say
 from .versions import Registry, Version
@@ -41,12 +42,12 @@ def measure(folder: str | os.PathLike[str], evaluation: str | os.PathLike[str],
             signature: str | None = None) -> dict[str, Any]:
     """Quality, latency and memory of an exported folder in its real server.
 
-    signature: for ONNX, that of the model card.
+    signature: for ONNX in Triton, that of the model card.
     """
     path = Path(folder).resolve()
     kind = next((name for name in ("gguf", "onnx") if (path / f"model.{name}").exists()),
                 "huggingface")
-    if kind == "onnx" and not signature:
+    if kind == "onnx" and not signature and find(servers.TRITON.program):
         raise ServeError("Triton needs the signature from the model card")
     return measure_version(Version("model", 1, kind, path, signature or "", Path(evaluation)),
                            LOAD_S)

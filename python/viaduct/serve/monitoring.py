@@ -48,6 +48,7 @@ def _recorded(model: str) -> dict[str, list[str]]:
                      _rate("http_requests_total", f'{job},status="5xx"'), f"0 * {vllm}"],
             P50: latency(0.5), P99: latency(0.99),
             TOKENS: [_rate("llamacpp:tokens_predicted_total", job),
+                     _rate("viaduct_generated_tokens_total", job),
                      _rate("vllm:generation_tokens_total", job)]}
 
 

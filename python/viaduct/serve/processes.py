@@ -11,8 +11,6 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from .errors import NOT_FOUND, ServeError
-
 STOP_S = 10
 LOG_BYTES = 16 << 20
 LOG_TAIL_BYTES = 16 << 10
@@ -31,16 +29,20 @@ threading.Thread(target=orphaned, daemon=True).start()
 print(f"exit code {child.wait()}", flush=True)
 os.killpg(0, signal.SIGKILL)
 """
+# The child imports from where its parent does, and never from the current folder.
+_BUILTIN = ("import os, runpy, sys; sys.path[:] = sys.argv.pop(1).split(os.pathsep); "
+            "runpy.run_module('viaduct.serve.builtin', run_name='__main__')")
 
 
-def find(program: str, install: str) -> str:
+def builtin_command() -> list[str]:
+    return [sys.executable, "-I", "-c", _BUILTIN, os.pathsep.join(filter(None, sys.path))]
+
+
+def find(program: str) -> str | None:
     """A build of llama.cpp comes first, as in the export."""
     top = program.startswith("llama-") and os.environ.get("VIADUCT_LLAMA_CPP")
     folders = [top, f"{top}/bin", f"{top}/build/bin"] if top else []
-    path = shutil.which(program, path=os.pathsep.join([*folders, *os.get_exec_path()]))
-    if not path:
-        raise ServeError(f"{program} is not on the PATH; {install}", NOT_FOUND)
-    return path
+    return shutil.which(program, path=os.pathsep.join([*folders, *os.get_exec_path()]))
 
 
 class Process:

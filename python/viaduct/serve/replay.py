@@ -24,6 +24,7 @@ HEADER_LENGTH = "Inference-Header-Content-Length"
 IGNORED = -100
 CERTAIN = 1000.0                # a bias that makes llama.cpp choose a token
 WORST_LOGPROB = -100.0
+SPARE_TOKENS = 4                # for the answer, and for those that a tokenizer adds
 
 
 @dataclass
@@ -47,7 +48,7 @@ class Replay:
         return sum(self.values) / len(self.values)
 
 
-# ---- Triton ----
+# ---- tensors ----
 def share_right(logits: Sequence[float], shape: Sequence[int], sample: Sample) -> float | None:
     """None: the output is no list of class scores per target."""
     targets, classes = sample.targets, shape[-1]
@@ -66,20 +67,27 @@ def share_right(logits: Sequence[float], shape: Sequence[int], sample: Sample) -
 
 def _infer_request(sample: Sample, metadata: dict[str, Any]) -> tuple[bytes, int]:
     """Triton's binary format: a JSON header, then the tensors."""
-    inputs, data = [], b""
+    inputs, data, given = [], b"", sample.inputs
+    names = [wanted["name"] for wanted in metadata["inputs"]]
+    if metadata.get("platform") == "transformers" and names[0] not in given:
+        given = dict(zip(names, given.values()))        # a wrapper has named them, as in the gate
     for wanted in metadata["inputs"]:       # the graph has no input that it does not use
-        tensor = sample.inputs[wanted["name"]]
+        if wanted.get("optional") and wanted["name"] not in given:
+            continue
+        tensor = given[wanted["name"]]
         # Triton gives a scalar per sample a dimension of its own.
         shape = [*tensor.shape, *[1] * (len(wanted["shape"]) - len(tensor.shape))]
         inputs.append({"name": wanted["name"], "datatype": tensor.datatype, "shape": shape,
                        "parameters": {"binary_data_size": len(tensor.data)}})
         data += tensor.data
-    output = {"name": metadata["outputs"][0]["name"], "parameters": {"binary_data": True}}
-    header = json.dumps({"inputs": inputs, "outputs": [output]}).encode()
+    outputs = [{"name": output["name"], "parameters": {"binary_data": True}}
+               for output in metadata["outputs"][:1]]
+    header = json.dumps({"inputs": inputs, **({"outputs": outputs} if outputs else {
+        "parameters": {"binary_data_output": True}})}).encode()
     return header + data, len(header)
 
 
-def _triton(client: Client, model: str, evaluation: Path | None, part: float) -> Replay:
+def _tensors(client: Client, model: str, evaluation: Path | None, part: float) -> Replay:
     metadata, result, elements = client.json(f"/v2/models/{model}"), Replay(), 0
     if not evaluation:
         return result
@@ -93,7 +101,7 @@ def _triton(client: Client, model: str, evaluation: Path | None, part: float) ->
         length = int(headers[HEADER_LENGTH])
         output = json.loads(data[:length])["outputs"][0]
         if output["datatype"] == "FP32":
-            logits = array("f", data[length:])
+            logits = array("f", data[length:length + output["parameters"]["binary_data_size"]])
             if any(map(math.isnan, logits)):
                 raise ServeError("the model returned NaN")
             value = share_right(logits, output["shape"], sample)
@@ -130,7 +138,10 @@ def _llama_piece(client: Client, model: str, text: str, latencies_ms: list[float
     return logprobs
 
 
-def _vllm_piece(client: Client, model: str, text: str, latencies_ms: list[float]) -> list[float]:
+def _openai_piece(client: Client, model: str, text: str, latencies_ms: list[float]) -> list[float]:
+    """A token has at least one byte, so the cut text fits even the context of a tiny model."""
+    context_tokens = client.json("/v1/models")["data"][0]["max_model_len"]
+    text = text.encode()[:context_tokens - SPARE_TOKENS].decode(errors="ignore")
     start = time.perf_counter()
     answer = client.json("/v1/completions", {"model": model, "prompt": text, "max_tokens": 1,
                                              "echo": True, "logprobs": 0, "temperature": 0})
@@ -139,7 +150,7 @@ def _vllm_piece(client: Client, model: str, text: str, latencies_ms: list[float]
 
 
 def _language(client: Client, version: Version, evaluation: Path | None, part: float) -> Replay:
-    ask = _llama_piece if servers.server_of(version) is servers.LLAMA else _vllm_piece
+    ask = _llama_piece if servers.server_of(version) is servers.LLAMA else _openai_piece
     texts = pieces(evaluation, math.ceil(part * PIECES)) if evaluation else []
     result = Replay("perplexity" if texts else "")
     for text in texts:
@@ -154,8 +165,10 @@ def _language(client: Client, version: Version, evaluation: Path | None, part: f
 def replay(client: Client, version: Version, evaluation: Path | None, part: float = 1) -> Replay:
     """One request at a time. The first request that fails raises ServeError."""
     try:
-        if servers.server_of(version) is servers.TRITON:
-            return _triton(client, version.model, evaluation, part)
+        # Only its server knows whether the model of a Hugging Face folder writes text.
+        if version.format == "onnx" or (version.format == "huggingface"
+                                        and client.answers(f"/v2/models/{version.model}")):
+            return _tensors(client, version.model, evaluation, part)
         return _language(client, version, evaluation, part)
     except DAMAGE as why:
         raise ServeError("an answer of the server does not fit the evaluation "

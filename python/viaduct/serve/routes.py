@@ -1,4 +1,4 @@
-"""Traefik's configuration. No I/O.
+"""The routes of either proxy, and Traefik's configuration for them. No I/O.
 
 Traefik swaps its routes without closing a connection, so no client loses a request.
 """
@@ -11,6 +11,8 @@ from .web import LOOPBACK
 PIN_HEADER = "Viaduct-Version"
 PROXY_METRICS = "/viaduct/proxy/metrics"
 OWN_METRICS = "/viaduct/metrics"
+REQUEST_BYTES = 99_999_999      # 64 images of ImageNet have 39 MB as binary floats
+TOO_LARGE = r"HeaderRegexp(`Content-Length`, `^0*[1-9][0-9]{8}`)"
 # With a limit, Traefik allocates the whole limit for each request of a canary.
 REPEATED_BODY_BYTES = -1
 BUCKETS_S = [round(0.001 * 2 ** (i / 2), 4) for i in range(35)]      # 1 ms to 2 minutes
@@ -71,7 +73,10 @@ def dynamic(model: str, routes: Routes, own_port: int, generation: int) -> dict[
         "own": {"rule": f"Path(`{OWN_METRICS}`)", "service": "own"},
         "metrics": {"rule": "Path(`/metrics`)", "service": "metrics"},
         clients: {"rule": "!PathPrefix(`/viaduct/`)", "priority": 1, "service": champion}}
-    middlewares = {}
+    # This middleware also holds back streamed answers, so only requests that it refuses get it.
+    middlewares: dict[str, Any] = {"limit": {"buffering": {"maxRequestBodyBytes": REQUEST_BYTES}}}
+    routers["large"] = {"rule": TOO_LARGE, "priority": 1000, "middlewares": ["limit"],
+                        "service": "own"}
     for target in filter(None, (routes.champion, routes.canary)):
         name = service_name(model, target.version)
         middlewares[name] = {"headers": {"customResponseHeaders":

@@ -15,12 +15,15 @@ CONTEXT_TOKENS = 4096
 
 @dataclass(frozen=True)
 class Server:
+    """packages: the modules that a built-in server imports. Other servers are programs."""
+
     name: str
     program: str
-    install: str
-    image: str
-    gpu_image: str
-    path_in_image: str
+    install: str = ""
+    image: str = ""
+    gpu_image: str = ""
+    path_in_image: str = ""
+    packages: tuple[str, ...] = ()
 
 
 _TRITON_IMAGE = "nvcr.io/nvidia/tritonserver:25.01-py3"
@@ -35,6 +38,11 @@ _VLLM_IMAGE = f"vllm/vllm-openai:v{VLLM_VERSION}"
 VLLM = Server("vLLM", "vllm", "pip install vllm, or add gguf to export.to for llama.cpp",
               _VLLM_IMAGE, _VLLM_IMAGE, "vllm")
 BY_FORMAT = {"onnx": TRITON, "gguf": LLAMA, "huggingface": VLLM, "compressed-tensors": VLLM}
+WEB_PACKAGES = ("aiohttp", "orjson", "prometheus_client")
+BUILTIN = {"onnx": Server("ONNX Runtime", "ONNX Runtime",
+                          packages=(*WEB_PACKAGES, "numpy", "onnxruntime")),
+           "huggingface": Server("transformers", "transformers",
+                                 packages=(*WEB_PACKAGES, "numpy", "torch", "transformers"))}
 
 # Telemetry, and downloads that a registered version never needs.
 ENVIRONMENT = {"ORT_DISABLE_TELEMETRY": "1", "VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1",
@@ -44,6 +52,7 @@ ON_LOOPBACK = {"VLLM_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo", "NCCL_SO
 
 
 def server_of(version: Version) -> Server:
+    """In a pod. On this machine, a built-in server may take its place: see choice.py."""
     if version.format not in BY_FORMAT:
         raise ServeError(f"no server loads the format {version.format} of version "
                          f"{version.number}; add onnx, gguf or huggingface to export.to", USAGE)
@@ -114,6 +123,13 @@ def arguments(version: Version, settings: Settings, at: Place) -> list[str]:
     if server is TRITON:
         return _triton(settings, at)
     return (_llama if server is LLAMA else _vllm)(version, settings, at)
+
+
+def builtin_arguments(version: Version, settings: Settings, at: Place) -> list[str]:
+    return [version.format, f"--folder={at.folder}", f"--model={version.model}",
+            f"--version={version.number}", f"--host={at.host}", f"--port={at.port}",
+            f"--cpus={settings.cpus}", f"--instances={settings.instances or 1}",
+            f"--context={settings.context or CONTEXT_TOKENS}"]
 
 
 # ---- Triton's config.pbtxt ----

@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from . import judge, live
+from . import choice, judge, live
 from .backend import Backend
 from .errors import FAILED, ServeError
 from .exporter import Exporter, metrics_text
@@ -84,6 +84,8 @@ class Supervisor:
         self.exporter = Exporter()
         self.stamp, self.read_at = registry.stamp(), time.monotonic()
         self.snapshot = registry.read()
+        champion = self.snapshot.version(self.snapshot.champion)
+        choice.require(champion, options.settings_of(champion), self.proxy.packages)
         self.status = live.Status(self.proxy.url)
         self.beacon: live.Beacon | None = None
         self.ready: dict[int, Backend] = {}
@@ -182,7 +184,8 @@ class Supervisor:
                         wanted.share)
         before = self.proxy.routes
         if self.proxy.process and not self.proxy.process.runs():
-            say(f"warning: Traefik ended, and starts again: {self.proxy.process.last_words()}")
+            say(f"warning: {self.proxy.name} ended, and starts again: "
+                f"{self.proxy.process.last_words()}")
         self.proxy.apply(routes, self.exporter.port)
         if routes == before:
             return

@@ -1,0 +1,104 @@
+"""Compares the requests per second of `viaduct models serve` with ONNX Runtime called directly.
+
+Both get one image of resnet18 per request from 8 clients, and compute on all cores, with one
+thread per request. They take turns. The clients of the server share its cores.
+"""
+from __future__ import annotations
+
+import argparse
+import http.client
+import json
+import os
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from statistics import median
+
+import numpy
+import onnxruntime
+import torch
+import torchvision
+
+TESTS = Path(__file__).resolve().parents[1] / "tests"
+sys.path += [str(TESTS), str(TESTS / "e2e"), str(TESTS / "serve")]
+from serve_rig import Models, Served, exported, hide_servers
+
+CLIENTS, CORES = 8, len(os.sched_getaffinity(0))
+IMAGE = numpy.random.default_rng(0).standard_normal((1, 3, 224, 224), "f4")
+INPUT = {"name": "x", "datatype": "FP32", "shape": IMAGE.shape}
+
+
+def per_second(ask: Callable[[], object], seconds: float) -> float:
+    def client(_: int) -> int:
+        count = 0
+        while time.monotonic() < began_s + seconds:
+            ask()
+            count += 1
+        return count
+
+    began_s = time.monotonic()
+    with ThreadPoolExecutor(CLIENTS) as clients:
+        return sum(clients.map(client, range(CLIENTS))) / (time.monotonic() - began_s)
+
+
+def directly(file: Path) -> Callable[[], object]:
+    options = onnxruntime.SessionOptions()
+    options.intra_op_num_threads = 1
+    session, cores = onnxruntime.InferenceSession(file, options), threading.Semaphore(CORES)
+
+    def ask() -> None:
+        with cores:
+            session.run(None, {"x": IMAGE})
+    return ask
+
+
+def over_http(address: str, is_binary: bool) -> Callable[[], object]:
+    values = {"parameters": {"binary_data_size": IMAGE.nbytes}} if is_binary else {
+        "data": IMAGE.astype("f8").round(4).ravel().tolist()}
+    text, own = json.dumps({"inputs": [{**INPUT, **values}]}).encode(), threading.local()
+    body = text + IMAGE.tobytes() * is_binary
+
+    def ask() -> None:
+        if not hasattr(own, "connection"):
+            own.connection = http.client.HTTPConnection(address)
+        own.connection.request("POST", "/v2/models/small/infer", body,
+                               {"Inference-Header-Content-Length": str(len(text))})
+        assert len(json.load(own.connection.getresponse())["outputs"][0]["data"]) == 1000
+    return ask
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--turns", type=int, default=5)
+    parser.add_argument("--seconds", type=float, default=4)
+    given = parser.parse_args()
+    os.environ["ORT_DISABLE_TELEMETRY"] = "1"
+    with tempfile.TemporaryDirectory() as folder, hide_servers():
+        work = Path(folder)
+        torch.onnx.export(torchvision.models.resnet18().eval(), (torch.zeros(2, 3, 224, 224),),
+                          work / "model.onnx", dynamic_shapes=[{0: "batch"}], external_data=False,
+                          verbose=False)
+        models = Models(work / "models")
+        files = {"model.onnx": (work / "model.onnx").read_bytes()}
+        models("promote", "small", models.register(exported(
+            work / "run", "onnx", files, has_evaluation=False,
+            input={"shape": [-1, *IMAGE.shape[1:]]}, output={"shape": [-1, 1000]})))
+        with Served(models, work / "work", f"serve.cpus={CORES}",
+                    f"serve.instances={CORES}") as served:
+            ways = {"direct": directly(work / "model.onnx"),
+                    "binary": over_http(served.address, True),
+                    "json": over_http(served.address, False)}
+            turns = [{name: per_second(ask, given.seconds) for name, ask in ways.items()}
+                     for _ in range(given.turns)]
+    for name in ways:
+        ratios = sorted(round(turn[name] / turn["direct"], 3) for turn in turns)
+        print(json.dumps({"way": name, "per_s": round(median(turn[name] for turn in turns), 1),
+                          "ratio": median(ratios), "ratios": ratios}))
+
+
+if __name__ == "__main__":
+    main()

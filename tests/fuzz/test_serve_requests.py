@@ -1,0 +1,47 @@
+"""Damaged requests to the built-in servers: each is refused with a text, or keeps a rule."""
+import numpy
+import pytest
+from fuzz.damage import feed, forms
+
+from viaduct.serve.builtin import tensor_protocol, text_protocol
+from viaduct.serve.builtin.fields import RequestError
+from viaduct.serve.builtin.tensor_protocol import Signature, Slot
+
+SIGNATURE = Signature([Slot("x", "FP32", (-1, 2)), Slot("n", "INT64", (-1,))],
+                      [Slot("y", "FP32", (-1, 2))])
+TENSORS = {"id": "a", "parameters": {"binary_data_output": False}, "inputs": [
+    {"name": "x", "datatype": "FP32", "shape": [1, 2], "data": [[0.5, 2]]},
+    {"name": "n", "datatype": "INT64", "shape": [1, 1], "parameters": {"binary_data_size": 8}}],
+    "outputs": [{"name": "y", "parameters": {"classification": 1, "binary_data": True}}]}
+SHARED = {"model": "m", "max_tokens": 3, "temperature": 0.5, "top_p": 0.9, "top_k": 4, "seed": 1,
+          "stop": ["x"], "stream": False, "stream_options": {"include_usage": True}, "n": 1}
+MESSAGES = [{"role": "user", "name": "a", "content": [{"type": "text", "text": "x"}]}]
+
+
+def test_tensors():
+    def target(text):
+        asked = tensor_protocol.decode(text + bytes(8), str(len(text)), SIGNATURE)
+        x, n = asked.inputs["x"], asked.inputs["n"]
+        assert (x.dtype, n.dtype, x.shape) == (numpy.float32, numpy.int64, (*n.shape, 2))
+        assert tensor_protocol.encode(asked, {"y": x}, SIGNATURE, {}, ["a", "b"])[0]
+
+    feed(forms(TENSORS, 1), target, RequestError)
+
+
+@pytest.mark.parametrize("fields", [{"messages": MESSAGES}, {"prompt": "x", "logprobs": 0}])
+def test_texts(fields):
+    def target(body):
+        asked = text_protocol.decode(body, "m", "messages" in fields)
+        texts = ([asked.prompt] if "prompt" in fields else
+                 [text for message in asked.prompt for text in message.values()])
+        assert all(type(text) is str for text in (*texts, *asked.stops))
+        assert asked.max_tokens is None or asked.max_tokens > 0
+
+    feed(forms({**SHARED, **fields}, 2), target, RequestError)
+
+
+def test_texts_to_classify():
+    def target(body):
+        assert all(type(text) is str for text in text_protocol.decode_texts(body, "m"))
+
+    feed(forms({"model": "m", "input": ["x", "y"]}, 3), target, RequestError)
