@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# `make demo`: takes jobs/examples/classifier from the training to predictions, with a kill.
+# `make demo`: takes jobs/examples/classifier from the training to a server, with a kill.
 # usage: demo.sh [FOLDER], where FOLDER must not exist; default build/demo/<UTC time>
 set -euo pipefail
 root=$(realpath "$(dirname "$0")/../..")
@@ -14,6 +14,10 @@ stage() { say; say "$bold== $* ==$plain"; }
 show() { say "$bold\$ $*$plain"; }
 run() { show "$@"; "$@"; }
 fail() { say "demo: $*" >&2; exit 1; }
+free_address() {
+    python3 -c 'import socket
+print(*socket.create_server(("127.0.0.1", 0)).getsockname(), sep=":")'
+}
 
 # A command that the demo has started ends its own processes after SIGTERM.
 finish() {
@@ -46,9 +50,7 @@ stage "1. Train over two sites"
 say "train.py is an ordinary program for torchrun. Each site works in a folder of its own."
 run cd "$folder/onprem"
 run cat train.yaml
-free_port=$(python3 -c 'import socket
-print(socket.create_server(("127.0.0.1", 0)).getsockname()[1])')
-train=(viaduct run train.yaml --dir run "sites.0.door=127.0.0.1:$free_port")
+train=(viaduct run train.yaml --dir run "sites.0.door=$(free_address)")
 show "${train[*]} &"
 "${train[@]}" &
 onprem=$!
@@ -77,7 +79,7 @@ assert any(each["kind"] == "restarted" and each["step"] > 0 for each in report["
 PYTHON
 
 stage "3. Prune and quantize"
-say "The same command now prunes the model, retrains it at both sites, and checks its int8 file."
+say "The same command now removes channels, retrains the rest at both sites, and checks its files."
 say "Site cloud joins that recovery run by itself."
 wait "$onprem" || fail "viaduct run has failed"
 wait "$cloud" || fail "viaduct join has failed; see $folder/cloud/join.log"
@@ -87,9 +89,18 @@ run viaduct models register run
 run viaduct models promote clothes 1
 run viaduct models show clothes 1
 
-stage "5. Ask for predictions"
-say "No server runs here: predict.py loads the promoted file into ONNX Runtime."
-run python3 predict.py models/store/clothes/1/model.onnx
+stage "5. Serve the model, and ask it over HTTP"
+address=$(free_address)
+serve=(viaduct models serve clothes --listen "$address")
+show "${serve[*]} >serve.log 2>&1 &"
+"${serve[@]}" >serve.log 2>&1 &
+server=$!
+until grep -qs 'serves version 1' serve.log; do
+    kill -0 "$server" 2>/dev/null || fail "the server has ended: $(cat serve.log)"
+    sleep 0.1
+done
+cat serve.log
+run python3 predict.py "$address"
 
 say
 say "The demo is complete. Its files are in $folder"

@@ -8,22 +8,18 @@ export PATH=$root:$root/build/venv-oracle/bin:$root/build/tools/bin:$PATH
 export HF_HUB_DISABLE_TELEMETRY=1 ORT_DISABLE_TELEMETRY=1
 
 if [ "$walk" = chat ]; then
-    bash tests/oracle/tools.sh llama traefik
+    bash tests/oracle/tools.sh llama
+    bash tests/oracle/venv.sh export
     bash tests/oracle/compress_tools.sh converter
     export VIADUCT_LLAMA_CPP=$root/build/compress/converter
     export PYTHONPATH=$VIADUCT_LLAMA_CPP${PYTHONPATH:+:$PYTHONPATH}    # for sentencepiece
 else
-    bash tests/oracle/tools.sh traefik
     bash tests/oracle/venv.sh frameworks
 fi
 
 folder=$root/build/walk/$walk-$(date -u +%Y%m%dT%H%M%SZ)
 mkdir -p "$folder"
 cp -r "jobs/examples/$walk/." "$folder"
-if [ "$walk" = images ] && ! command -v tritonserver >/dev/null; then
-    python3 tests/serve/serve_triton_setup.py "$folder/bin"
-    PATH=$folder/bin:$PATH
-fi
 
 # shellcheck disable=SC2016
 sed -n '/^```sh$/,/^```$/{/^```/!p}' "docs/manual/walk-$walk.md" |

@@ -90,7 +90,10 @@ def test_the_claims_hold_in_the_files(demo, workspace):
     shown = harness.viaduct("models", "show", "clothes", "--registry", promoted.parents[3])
     assert re.search(r"alias champion +version 1", shown.stdout)
     largest = max(map(to_array, onnx.load(promoted).graph.initializer), key=np.size)
-    assert largest.dtype == np.int8 and (largest == 0).mean() >= 0.7
+    assert largest.dtype.itemsize == 1
+    trained_bytes = (demo.run / "export/float/model.safetensors").stat().st_size
+    assert 8 * promoted.stat().st_size < trained_bytes
+    assert served["score"] > served["trained_score"] - 0.02
 
     right = int(re.search(r"^(\d+) of 10000 test images", demo.output(), re.M)[1])
     assert right == round(served["score"] * 10000)

@@ -12,7 +12,7 @@ sites:
   - {name: cloud, ranks: 1, via: join}
 export:
   script: for_export.py
-  prune: {sparsity: 0.7}                          # sets 70 % of the weights to zero
-  recover: {steps: 200, lr: 0.005}                # retrains the other weights
-  quantize: {scheme: static}                      # int8
+  shrink: {channels: 0.6}                         # removes 60 % of each layer's channels
+  recover: {steps: 400, lr: 0.005}                # retrains the rest
+  quantize: {scheme: weight-only}                 # int8 for the weights of the dense layers
   gate: {max_drop: 0.01, max_total_drop: 0.02}    # the accuracy that int8, and all steps, may cost

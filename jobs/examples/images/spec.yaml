@@ -13,4 +13,4 @@ export:
   registry: models
 serve:
   labels: photos/classes.txt
-  limits: {min_accuracy: 0.6, memory_mib: 2048}     # measured in Triton
+  limits: {min_accuracy: 0.6, memory_mib: 2048}     # measured in the server
