@@ -67,6 +67,9 @@ LIBS := $(PKG_LIBS) -lpthread -ldl -lm
 FRESH_CALLS := open fopen access stat lstat __xstat __lxstat opendir scandir glob nftw realpath __realpath_chk readlink \
     chdir mkdir rmdir unlink remove link rename json_load_file
 FRESH := $(FRESH_CALLS:%=-Wl,--wrap=%) -Wl,--undefined=__wrap_open
+# In the program, these go through base/console_calls.c, so that a name cannot forge a line of the output.
+CONSOLE_CALLS := printf fprintf vprintf vfprintf __printf_chk __fprintf_chk __vprintf_chk __vfprintf_chk puts fputs
+CONSOLE := $(CONSOLE_CALLS:%=-Wl,--wrap=%) -Wl,--undefined=__wrap_printf
 
 # Kernels: one object per instruction set, chosen at run time. Fused multiply-add is wanted here: their bits may differ between sets, and are
 # tested against double references; weights change only in optim/optim.c, which rounds step by step.
@@ -176,7 +179,7 @@ $(PRELOAD): $(wildcard preload/*.[ch]) client/exit_code.c Makefile | $(NOT_READY
 PROGRAM := $(if $(filter release,$(MODE)),viaduct,$B/viaduct)
 $(PROGRAM): $(foreach f,$(FOLDERS),$B/lib/$f.a)
 	@echo "  LD $@"
-	@mkdir -p $(@D) && $(CC) $(ALL_LDFLAGS) $(FRESH) -o $@ -Wl,--start-group $^ -Wl,--end-group $(LIBS)
+	@mkdir -p $(@D) && $(CC) $(ALL_LDFLAGS) $(FRESH) $(CONSOLE) -o $@ -Wl,--start-group $^ -Wl,--end-group $(LIBS)
 
 # What a training program of one's own links: client/viaduct.h and nothing else is visible. The soname's number changes with that header's meaning.
 SONAME := libviaduct.so.1

@@ -11,6 +11,7 @@
 
 #include "base/base.h"
 #include "base/security/patterns.h"
+#include "base/utf8.h"
 
 #define MESSAGE_BYTES 1024
 #define FEW_MS 10000
@@ -43,15 +44,28 @@ unsigned utf8_length(const unsigned char *p)
     return overlong || outside ? 0 : n;
 }
 
+/* Whether the character of `bytes` bytes at p acts on the text around it. The joiners U+200C and
+ * U+200D do not count, because Persian, Indic scripts and emoji need them. */
+static bool is_control(const unsigned char *p, unsigned bytes)
+{
+    static const struct {
+        uint32_t first, last;
+    } controls[] = {{0x00, 0x08},     {0x0a, 0x1f},     {0x7f, 0x9f},    {0x061c, 0x061c},
+                    {0x200e, 0x200f}, {0x2028, 0x202e}, {0x2066, 0x2069}};
+    const uint32_t code = utf8_code(p, bytes);
+    for (unsigned i = 0; i < ARRAY_LEN(controls) && code >= controls[i].first; i++)
+        if (code <= controls[i].last)
+            return true;
+    return false;
+}
+
 char *text_plain(char *s)
 {
     for (unsigned char *p = (unsigned char *)s; *p;) {
-        unsigned n = utf8_length(p);
-        bool control = (*p < 0x20 && *p != '\t' && *p != '\n') || *p == 0x7f ||
-                       (*p == 0xc2 && p[1] >= 0x80 && p[1] < 0xa0);
-        if (n == 0 || control)
-            *p = '?';
-        p += n == 0 || control ? 1 : n;
+        const unsigned bytes = utf8_length(p), taken = MAX(bytes, 1U);
+        if (bytes == 0 || is_control(p, bytes))
+            memset(p, '?', taken);
+        p += taken;
     }
     return s;
 }

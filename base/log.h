@@ -40,8 +40,8 @@ void log_warn_few(struct log *l, struct log_few *few, const char *fmt, ...)
 #define log_info(l, ...) log_at((l), LOG_INFO, __VA_ARGS__)
 #define log_debug(l, ...) log_at((l), LOG_DEBUG, __VA_ARGS__)
 
-/* Bytes that a terminal would obey or cannot show (control characters but tab and newline, broken
- * UTF-8) become '?', in place; returns s. */
+/* Makes a name or another foreign text one line of plain text, in place; returns s. Each byte of a
+ * control character (but tab), a line break, a bidi control or broken UTF-8 becomes '?'. */
 char *text_plain(char *s);
 /* Copies text. If it does not fit, the copy ends with a whole word and " ...". size >= 8. */
 void text_shorten(char *out, size_t size, const char *text);

@@ -117,8 +117,6 @@ bool output_line_get(struct reader *r, struct output_line *out)
     get_str(r, out->text, sizeof out->text);
     if (r->bad)
         return false;
-    for (char *at = out->text; (at = strchr(at, '\n'));)
-        *at = '?';
     text_plain(out->text);
     return true;
 }

@@ -3,6 +3,7 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "base/console.h"
 #include "base/security/audit.h"
 #include "base/base.h"
 #include "cli/cli.h"
@@ -37,7 +38,7 @@ int cli_remote(const struct args *a, const struct msg_command *m)
     else if (m->action == ACTION_STOP)
         fprintf(stderr, "%s: %s\n", a->positional[0], text);
     else
-        fprintf(m->action == ACTION_LIST ? stdout : stderr, "%s", text);
+        console_lines(m->action == ACTION_LIST ? stdout : stderr, text);
     free(text);
     return 0;
 }
@@ -164,7 +165,7 @@ static int grant_here(struct order *o, struct err *err)
     snprintf(text, sizeof text, "user %s has the role %s", access_person(name), role);
     audit_note(o->run.path, NULL, &(struct audit_entry){.action = AUDIT_GRANTED, .text = text});
     cli_announce_access(&o->run);
-    printf("%s\n", path);
+    console_path(path);
     fprintf(stderr,
             "%s; with a copy of this single-use token, on that user's machine: viaduct login "
             "--token FILE --dir DIR\n",

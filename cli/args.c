@@ -5,6 +5,7 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "base/console.h"
 #include "cli/cli.h"
 #include "store/store.h"
 
@@ -131,6 +132,8 @@ static int option(struct args *a, int argc, char **argv, int *i, struct err *err
     if (o->value && text[length] != '=' && *i + 1 >= argc)
         return err_set(err, ERR_USAGE, "option %s needs a value", text);
     a->value[k] = !o->value ? "" : text[length] == '=' ? text + length + 1 : argv[++*i];
+    if (strcmp(o->name, "--json") == 0)
+        console_quote_stdout();
     return expand_home(o, (unsigned)k, &a->value[k], err);
 }
 

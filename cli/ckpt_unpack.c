@@ -121,8 +121,7 @@ int cli_ckpt_unpack(const struct args *a, struct err *err)
         line, sizeof line, err));
     for (unsigned i = 0; i < ARRAY_LEN(failures); i++)
         if (strncmp(line, failures[i].word, strlen(failures[i].word)) == 0)
-            return err_set(err, failures[i].code, "%s",
-                           text_plain(line) + strlen(failures[i].word));
+            return err_set(err, failures[i].code, "%s", line + strlen(failures[i].word));
     if (strncmp(line, "done ", 5) != 0)
         return err_set(err, ERR_FAILED, "%s printed: %s", MODULE, line);
     tell(a, line + 5);

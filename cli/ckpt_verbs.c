@@ -147,7 +147,7 @@ static void show_text(const char *dir, const struct ckpt_manifest *m)
     char sources[4096];
     text_shorten(sources, sizeof sources, m->meta.merged_json ? m->meta.merged_json : "");
     if (*sources)
-        printf("\n  without training state; the average of %s", text_plain(sources));
+        printf("\n  without training state; the average of %s", sources);
     printf("\n  %u tensors in %u blocks, %u parts\n", l->tensor_count, l->block_count,
            m->part_count);
     for (uint32_t t = 0; t < l->tensor_count + m->empty_count; t++) {
@@ -203,7 +203,7 @@ static int show(const char *dir, bool json, struct err *err)
         size_t size;
         rc = ckpt_manifest_encode(&m, &text, &size, err);
         if (rc == 0) {
-            fwrite(text, 1, size, stdout);
+            printf("%.*s", (int)size, text);
             free(text);
         }
     } else {

@@ -6,6 +6,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/console.h"
 #include "base/security/access.h"
 #include "base/security/audit.h"
 #include "ckpt/ckpt.h"
@@ -212,7 +213,7 @@ static bool print_received(void *arg, const char *text, size_t size, bool last)
     (void)arg, (void)last;
     char *plain = strndup(size ? text : "", size);
     CHECK(plain != NULL);
-    (void)fputs(text_plain(plain), stdout);
+    console_lines(stdout, plain);
     free(plain);
     return fflush(stdout) == 0;
 }

@@ -101,8 +101,10 @@ static void offer_folder(const struct typing *t, enum takes takes, const char *s
     const char *last = t->typed + MIN(strlen(shown), strlen(t->typed));
     DIR *d = opendir(dir);
     for (const struct dirent *e; d && (e = readdir(d));) {
+        snprintf(path, sizeof path, "%s", e->d_name);
         if ((e->d_name[0] == '.' && *last != '.') || strcmp(e->d_name, ".") == 0 ||
-            strcmp(e->d_name, "..") == 0 || strcspn(e->d_name, "\t\n\r\033") != strlen(e->d_name))
+            strcmp(e->d_name, "..") == 0 || strchr(path, '\t') ||
+            strcmp(text_plain(path), e->d_name) != 0)
             continue;
         snprintf(path, sizeof path, "%s/%s", dir, e->d_name);
         offer_entry(t, takes, shown, e->d_name, path);

@@ -49,7 +49,6 @@ static void lacks(struct finding *f, const char *found, const char *fix)
     f->state = MISSING;
     text_shorten(f->found, sizeof f->found, found);
     text_shorten(f->fix, sizeof f->fix, fix);
-    text_plain(f->found);
 }
 
 static void check_files(struct checkup *c, const struct role *r, const struct args *a)

@@ -38,7 +38,7 @@ static void warn(char *lacks)
 {
     char *rest = NULL;
     for (char *line = strtok_r(lacks, "\n", &rest); line; line = strtok_r(NULL, "\n", &rest))
-        fprintf(stderr, "viaduct validate: warning: %s\n", text_plain(line));
+        fprintf(stderr, "viaduct validate: warning: %s\n", line);
 }
 
 /* Whether the export may write a type of GGUF that gains from an importance matrix. */

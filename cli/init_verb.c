@@ -11,6 +11,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/console.h"
 #include "base/security/crypt.h"
 #include "cli/cli.h"
 #include "cli/init_mode.h"
@@ -432,7 +433,8 @@ static int init_built_in(const struct args *a, struct job_init what, struct draf
         fprintf(stderr, "wrote %s\n", out);
         init_print_next(&d->job.spec, out);
     } else {
-        fwrite(d->text, 1, d->size, stdout);
+        console_quote_stdout();
+        console_lines(stdout, d->text);
     }
     return 0;
 }

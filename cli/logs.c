@@ -13,6 +13,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/console.h"
 #include "base/fsprobe.h"
 #include "base/output.h"
 #include "base/security/secrets.h"
@@ -368,13 +369,10 @@ static void show(const struct reading *r, struct source *s)
     } else if (r->json) {
         puts(s->line);
     } else {
-        char *message = strdup(text_at(s->entry, "message")), who[100];
-        CHECK(message != NULL);
-        snprintf(who, sizeof who, "%s", text_at(s->entry, "service.name"));
-        printf("%.10s %.12s  %s%-5s%s  %-20s  %s%s%s\n", s->time,
-               strlen(s->time) > 11 ? s->time + 11 : "", on, level < 0 ? "?" : level_names[level],
-               off, text_plain(who), on, text_plain(message), off);
-        free(message);
+        console_command(stdout, "%.10s %.12s  %s%-5s%s  %-20.99s  %s%s%s\n", s->time,
+                        strlen(s->time) > 11 ? s->time + 11 : "", on,
+                        level < 0 ? "?" : level_names[level], off,
+                        text_at(s->entry, "service.name"), on, text_at(s->entry, "message"), off);
     }
     json_decref(s->entry);
     s->entry = NULL;
@@ -453,7 +451,7 @@ static bool show_received(void *arg, const char *text, size_t size, bool last)
         if (s.entry)
             show(r, &s);
         else
-            fprintf(stderr, "%s\n", text_plain(line));
+            fprintf(stderr, "%s\n", line);
     }
     r->received_size = (size_t)(end - line);
     memmove(r->received, line, r->received_size);

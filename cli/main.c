@@ -7,6 +7,7 @@
 #include <sys/resource.h>
 #include <unistd.h>
 
+#include "base/console.h"
 #include "base/err.h"
 #include "base/process.h"
 #include "cli/cli.h"
@@ -41,6 +42,7 @@ int main(int argc, char **argv)
     raise_low_file_limit();
     /* processes of a run inherit its lock, and pass it on */
     process_begin((!v || !v->role) && !launch_variables_read().agent_socket);
+    console_open();
     if (argc < 2) {
         cli_print_help(stderr);
         return 2;

@@ -6,6 +6,7 @@
 #include <string.h>
 #include <sys/stat.h>
 
+#include "base/console.h"
 #include "base/security/audit.h"
 #include "base/base.h"
 #include "ckpt/ckpt.h"
@@ -156,7 +157,7 @@ static int print_files(const char *model, const char *dir, bool json, struct err
         if (json)
             printf("%s%s", n++ ? "," : "", file);
         else
-            printf("%s\n", path);
+            console_path(path);
     }
     if (json)
         printf("],\"model\":%s}\n", quoted);

@@ -3,6 +3,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/console.h"
 #include "cli/models.h"
 
 static void end_input(int signo)
@@ -29,7 +30,9 @@ int models_open(const struct models_command *c, struct err *err)
     sigprocmask(SIG_BLOCK, &ends, &before);
     int rc = registry_plain(c->root, &v, &plain, err);
     sigprocmask(SIG_SETMASK, &before, NULL);
-    if (rc == 0 && puts(plain.dir) >= 0 && fflush(stdout) == 0)
+    if (rc == 0)
+        console_path(plain.dir);
+    if (rc == 0 && fflush(stdout) == 0 && !ferror(stdout))
         while (read(STDIN_FILENO, ignored, sizeof ignored) > 0)
             ;
     crypt_scratch_close(&plain.scratch);

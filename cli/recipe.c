@@ -109,7 +109,7 @@ void recipe_warn(const struct job *job)
         char line[1024];
         snprintf(line, sizeof line, "%s", r.lacks.item[i]);
         fprintf(stderr, "viaduct validate: warning: %s\n",
-                text_plain(secrets_mask_values(&job->secrets, line)));
+                secrets_mask_values(&job->secrets, line));
     }
 }
 

@@ -6,6 +6,7 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "base/console.h"
 #include "base/security/audit.h"
 #include "base/base.h"
 #include "cli/cli.h"
@@ -92,7 +93,7 @@ static int make_token(const struct args *a, const struct rundir *run, const stru
     TRY(enrol_make_token(run->path, run->job, &job->spec, site, true, path, err));
     audit_note(run->path, NULL,
                &(struct audit_entry){.action = AUDIT_GRANTED, .site = name, .text = "a token"});
-    printf("%s\n", path);
+    console_path(path);
     invitation_print(run, &job->spec, site, path);
     return 0;
 }

@@ -9,6 +9,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/console.h"
 #include "base/output.h"
 #include "cli/cli.h"
 #include "run/run.h"
@@ -195,7 +196,8 @@ static int render_join(const struct job *job, const struct job_site *site, const
                                 .patience_hours = patience_hours,
                                 .overrides = overrides,
                                 .override_count = count};
-    return slurm_render_join(&job->spec, (unsigned)(site - job->spec.sites), &what, stdout, err);
+    return slurm_render_join(&job->spec, (unsigned)(site - job->spec.sites), &what, console_data(),
+                             err);
 }
 
 static int need_slurm_site(const struct job_spec *spec, struct err *err)
@@ -243,7 +245,7 @@ static int render(const struct job *job, const char *spec_path, const struct arg
     TRY(take_from(a, &from, &what, err));
     TRY(put_secrets_aside(job, dir, overrides, a->override_count, kept, err));
     warn_of_inherited(&job->spec);
-    return slurm_render(&job->spec, &what, stdout, err);
+    return slurm_render(&job->spec, &what, console_data(), err);
 }
 
 int verb_slurm(int argc, char **argv)

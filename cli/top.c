@@ -13,6 +13,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/console.h"
 #include "cli/cli.h"
 #include "run/run.h"
 #include "cli/top.h"
@@ -70,14 +71,13 @@ static int screen_open(struct screen *t, struct err *err)
     raw.c_cc[VTIME] = 0;
     if (tcsetattr(STDIN_FILENO, TCSANOW, &raw) < 0)
         return err_errno(err, errno, "cannot set the terminal");
-    fputs("\033[?1049h\033[?25l\033[2J", stdout);
+    console_raw(stdout, "\033[?1049h\033[?25l\033[2J");
     return 0;
 }
 
 static void screen_close(struct screen *t)
 {
-    fputs("\033[0m\033[?25h\033[?1049l", stdout);
-    fflush(stdout);
+    console_raw(stdout, "\033[0m\033[?25h\033[?1049l");
     tcsetattr(STDIN_FILENO, TCSANOW, &t->before);
     close(t->signals);
 }
@@ -90,12 +90,13 @@ static void screen_show(struct screen *t, const struct top_state *s)
     t->look = look_of(STDOUT_FILENO);
     top_draw(s, &t->look, &text);
     rest = text;
-    fputs("\033[H", stdout);
-    for (char *l; line + 1 < t->look.height && (l = strsep(&rest, "\n")); line++)
-        printf("%s\033[0m\033[K\r\n", l);
-    printf("\033[J\033[%u;1H%s%.*s%s\033[K", t->look.height, t->look.colour ? "\033[2m" : "",
-           (int)t->look.width, "q quits", "\033[0m");
-    fflush(stdout);
+    console_raw(stdout, "\033[H");
+    for (char *l; line + 1 < t->look.height && (l = strsep(&rest, "\n")); line++) {
+        console_raw(stdout, l);
+        console_raw(stdout, "\033[0m\033[K\r\n");
+    }
+    console_command(stdout, "\033[J\033[%u;1H%s%.*s%s\033[K", t->look.height,
+                    t->look.colour ? "\033[2m" : "", (int)t->look.width, "q quits", "\033[0m");
     free(text);
 }
 
@@ -218,7 +219,7 @@ static int once(const struct rundir *run, struct top_state *s)
     look.height = 0;
     top_read(run, s);
     top_draw(s, &look, &text);
-    fputs(text, stdout);
+    console_raw(stdout, text);
     free(text);
     return 0;
 }

@@ -18,6 +18,8 @@ struct canvas {
     unsigned lines, column;
 };
 
+enum { TEXT_BYTES = 1024 };
+
 /* PART_0 + k: colour of a part of the step's time */
 enum style { PLAIN, BOLD, DIM, GOOD, BAD, WARN, PART_0 };
 
@@ -33,7 +35,9 @@ static void style(struct canvas *c, enum style s)
 /* A character of UTF-8 is one column here. */
 static void put(struct canvas *c, const char *text)
 {
-    for (const char *p = text; *p; p++) {
+    char plain[TEXT_BYTES];
+    snprintf(plain, sizeof plain, "%s", text);
+    for (const char *p = text_plain(plain); *p; p++) {
         bool follows = ((unsigned char)*p & 0xc0) == 0x80;
         if (!follows && c->column >= c->look->width)
             return;
@@ -50,7 +54,7 @@ static void put(struct canvas *c, const char *text)
 static void print(struct canvas *c, const char *fmt, ...) __attribute__((format(printf, 2, 3)));
 static void print(struct canvas *c, const char *fmt, ...)
 {
-    char text[600];
+    char text[TEXT_BYTES];
     va_list args;
     va_start(args, fmt);
     vsnprintf(text, sizeof text, fmt, args);

@@ -30,10 +30,10 @@ static void copy_text(const json_t *o, const char *key, char *out, size_t size)
 {
     const char *s = json_string_value(json_object_get(o, key));
     snprintf(out, size, "%s", s ? s : "");
-    text_plain(out);
     for (char *p = out; *p; p++)
         if (*p == '\n' || *p == '\t')
             *p = ' ';
+    text_plain(out);
 }
 
 static json_t *load(const struct rundir *run, const char *name)

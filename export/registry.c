@@ -158,9 +158,9 @@ struct registry_audit registry_line(const char *action, const char *model, const
     snprintf(a.user, sizeof a.user, "%s", user ? user->pw_name : "");
     snprintf(a.reason, sizeof a.reason, "%s", reason ? reason : "");
     gethostname(a.host, sizeof a.host - 1);
-    text_plain(a.reason);
     for (char *c = a.reason; (c = strpbrk(c, "\n\t"));) /* a line is a line */
         *c = ' ';
+    text_plain(a.reason);
     return a;
 }
 

@@ -63,7 +63,7 @@ int registry_python(const char *module, const char *const *words, char *line, si
         prctl(PR_SET_PDEATHSIG, SIGTERM);
         if (dup2(ends[1], STDOUT_FILENO) == STDOUT_FILENO)
             registry_python_exec(module, words, &why);
-        dprintf(STDERR_FILENO, "viaduct models: %s\n", why.text);
+        (void)fprintf(stderr, "viaduct models: %s\n", why.text);
         _exit(127);
     }
     int rc = pid < 0 ? err_errno(err, errno, "cannot start Python") : 0;

@@ -234,7 +234,7 @@ static void become(const struct worker_command *c, pid_t stage, bool is_trial)
         memcpy(argv + 1, c->argv, n * sizeof *argv);
         execv(c->program, argv);
     }
-    dprintf(2, "viaduct: export: cannot start %s: %s\n", c->program, strerror(errno));
+    fprintf(stderr, "viaduct: export: cannot start %s: %s\n", c->program, strerror(errno));
     _exit(127);
 }
 

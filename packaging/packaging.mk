@@ -19,7 +19,7 @@ BUNDLE := build/bundle
 BUNDLE_LINK := $(CC) $(filter-out -rdynamic,$(ALL_LDFLAGS)) -s -Wl,--build-id=none,--disable-new-dtags
 $(BUNDLE)/made/viaduct: $(foreach f,$(FOLDERS),$B/lib/$f.a)
 	@echo "  LD $@"
-	@mkdir -p $(@D) && $(BUNDLE_LINK) $(FRESH) -Wl,-rpath,'$$ORIGIN/../lib' -o $@ -Wl,--start-group $^ -Wl,--end-group $(LIBS)
+	@mkdir -p $(@D) && $(BUNDLE_LINK) $(FRESH) $(CONSOLE) -Wl,-rpath,'$$ORIGIN/../lib' -o $@ -Wl,--start-group $^ -Wl,--end-group $(LIBS)
 $(BUNDLE)/made/libviaduct.so: $(foreach f,$(CLOSURE_client),$B/lib/$f.a)
 	@echo "  LD $@"
 	@mkdir -p $(@D) && $(BUNDLE_LINK) $(FRESH) -Wl,-rpath,'$$ORIGIN' -shared -Wl,-soname,$(SONAME) -o $@ -Wl,--whole-archive $B/lib/client.a \

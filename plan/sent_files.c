@@ -76,16 +76,13 @@ void plan_sent_files_print(const struct run_plan *p, FILE *out)
         return;
     fprintf(out, "a joining site gets:\n");
     for (unsigned i = 0; i < PLAN_SENT_KINDS; i++) {
-        char shown[QUOTED_BYTES];
         unsigned count = 0;
         if (i == STAYING && !*p->sent[i])
             break;
         fputs(headings[i], out);
-        for (const char *name = p->sent[i]; *name; name = next_name(name)) {
-            snprintf(shown, sizeof shown, "%s", name);
+        for (const char *name = p->sent[i]; *name; name = next_name(name))
             if (count++ < SHOWN_FILES)
-                fprintf(out, "%s%s", count > 1 ? ", " : "", text_plain(shown));
-        }
+                fprintf(out, "%s%s", count > 1 ? ", " : "", name);
         if (count > SHOWN_FILES)
             fprintf(out, ", and %u more (viaduct plan --json lists all)", count - SHOWN_FILES);
         fprintf(out, "%s\n", count ? "" : "no file");

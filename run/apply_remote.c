@@ -70,7 +70,7 @@ static uint32_t print_answer(char *answer)
         if (strncmp(line, APPLY_PROPOSED, strlen(APPLY_PROPOSED)) == 0)
             number = (uint32_t)strtoul(line + strlen(APPLY_PROPOSED), NULL, 10);
         else if (*line)
-            printf("%s\n", text_plain(line));
+            printf("%s\n", line);
     (void)fflush(stdout);
     return number;
 }

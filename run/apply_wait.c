@@ -104,7 +104,7 @@ int apply_await(const struct apply_wait *w, struct err *err)
             slow_ms = UINT64_MAX;
         }
         if (s.outcome == VERSION_AGREED && *s.text && !has_warned)
-            has_warned = fprintf(stderr, "warning: %s\n", text_plain(s.text)) > 0;
+            has_warned = fprintf(stderr, "warning: %s\n", s.text) > 0;
         const int rc = judge(w, &s, lives, err);
         if (rc <= 0)
             return rc;

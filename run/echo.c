@@ -10,6 +10,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/console.h"
 #include "base/rows.h"
 #include "base/security/mask.h"
 
@@ -145,7 +146,7 @@ void echo_close(struct echo *e)
 
 void echo_erase(struct echo *e)
 {
-    fputs(e && e->has_drawn_rows ? "\r\033[J" : "\r\033[K", stderr);
+    console_raw(stderr, e && e->has_drawn_rows ? "\r\033[J" : "\r\033[K");
     if (e)
         e->has_drawn_rows = false;
 }
@@ -154,18 +155,20 @@ void echo_erase(struct echo *e)
  * erasure ever reaches a line that someone else has printed. */
 void echo_draw(struct echo *e, const char *live_line)
 {
-    char text[ROW_BYTES], all[ROWS_MAX * ROW_BYTES + 1];
-    size_t size = 0;
+    char text[ROW_BYTES], all[ROWS_MAX * ROW_BYTES + 16] = "\r\033[J\033[?7l";
+    size_t size = strlen(all);
     unsigned count = 0;
     for (unsigned i = 0; e && i <= e->rows.last; i++)
         if (*rows_text(&e->rows, i, text)) {
             size += (size_t)snprintf(all + size, sizeof all - size, "%s\n", text);
             count++;
         }
-    if (count)
-        fprintf(stderr, "\r\033[J\033[?7l%s\033[?7h%s\r\033[%uA", all, live_line, count);
-    else
-        fprintf(stderr, "\r\033[%c%s", e && e->has_drawn_rows ? 'J' : 'K', live_line);
+    if (count) {
+        console_raw(stderr, all);
+        console_command(stderr, "\033[?7h%s\r\033[%uA", live_line, count);
+    } else {
+        console_command(stderr, "\r\033[%c%s", e && e->has_drawn_rows ? 'J' : 'K', live_line);
+    }
     if (e)
         e->has_drawn_rows = count > 0;
 }

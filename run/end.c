@@ -7,6 +7,7 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "base/console.h"
 #include "base/service.h"
 #include "launch/launch.h"
 #include "report/report.h"
@@ -22,7 +23,8 @@ static void print_path(const char *dir)
     snprintf(path, sizeof path, "%s/report.json", realpath(dir, real) ? real : dir);
     if (access(path, R_OK) < 0)
         return;
-    printf("report: %s\n", path);
+    printf("report: ");
+    console_path(path);
     fflush(stdout);
 }
 
@@ -125,7 +127,7 @@ static void print_summary(const struct supervisor *s, bool over, const char *rea
     }
     report_text(dir, "error", error, sizeof error);
     if (!strstr(reason, error))
-        fprintf(stderr, "viaduct run: %s\n", text_plain(error));
+        fprintf(stderr, "viaduct run: %s\n", error);
 }
 
 /* GPUs are used by default, and a worker that crashes or hangs in a library cannot give advice. */

@@ -12,9 +12,7 @@
 
 int err_print(const char *verb, const struct err *err)
 {
-    struct err shown = *err;
-    /* it may quote a file or the command line */
-    fprintf(stderr, "viaduct %s: %s\n", verb, text_plain(shown.text));
+    fprintf(stderr, "viaduct %s: %s\n", verb, err->text);
     return err_exit_code(err->code);
 }
 

@@ -47,7 +47,7 @@ static bool tell_reason(const struct joining *j)
     if (names_site(reason, j->site)) /* else a rank here has only died of it, or long before */
         script_ends_tell(j->dir, false, stderr);
     fprintf(stderr, "viaduct %s: site %s has ended, because the run has failed: %s\n", j->q->verb,
-            j->site, text_plain(reason));
+            j->site, (const char *)reason);
     free(reason);
     return true;
 }

@@ -24,7 +24,6 @@ static void take_status(struct join_line *l, const char *json, bool has_screen)
 {
     char line[sizeof l->printed];
     live_line(json, has_screen ? screen_columns() : 0, line, sizeof line);
-    text_plain(line);
     if (l->is_lost)
         fprintf(stderr, "the coordinator answers again\n");
     l->is_lost = false;

@@ -7,6 +7,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/console.h"
 #include "coordinator/coordinator.h"
 #include "launch/launch.h"
 
@@ -338,7 +339,7 @@ int kubernetes_check_change(const char *dir, const struct job_spec *spec, const 
         kubernetes_close(k, false);
     }
     if (rc == ERR_CONFLICT)
-        fprintf(stderr, "viaduct run: the spec has changed:\n%s\n", changes);
+        console_list(stderr, "viaduct run: the spec has changed:\n", changes);
     return rc;
 }
 

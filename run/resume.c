@@ -5,6 +5,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/console.h"
 #include "ckpt/ckpt.h"
 #include "coordinator/coordinator.h"
 #include "report/report.h"
@@ -206,11 +207,11 @@ static int load_from_manifest(const char *dir, const struct job *job, struct job
 static void tell_changes(const char *changes)
 {
     if (changes)
-        fprintf(stderr,
-                "viaduct run: the run resumes with a changed spec (to keep a key.path=value of an "
-                "earlier start, repeat it):\n"
-                "%s\n",
-                changes);
+        console_list(
+            stderr,
+            "viaduct run: the run resumes with a changed spec (to keep a key.path=value of an "
+            "earlier start, repeat it):\n",
+            changes);
 }
 
 /* A machine that no version reaches has its own copy of the spec. */
@@ -395,13 +396,13 @@ int rundirs_completed(const char *dir, const struct job *job, bool *completed, s
     if (rc == 0 && job->spec.own_loop)
         same = same && same_arguments(&old->spec.worker, &job->spec.worker);
     *completed = rc == 0 && same && report_is_of(dir, old);
-    if (*completed && changes && !job_starts_recovery(&job->spec)) /* else the second takes them */
-        fprintf(
-            stderr,
-            "viaduct run: warning: the run is complete, so these changes have no effect:\n%s\n%s",
-            changes,
-            strstr(changes, "  export") ? "to export again: viaduct export RUN export.KEY=VALUE\n"
-                                        : "");
+    if (*completed && changes && !job_starts_recovery(&job->spec)) { /* or the second takes them */
+        console_list(
+            stderr, "viaduct run: warning: the run is complete, so these changes have no effect:\n",
+            changes);
+        if (strstr(changes, "  export"))
+            fputs("to export again: viaduct export RUN export.KEY=VALUE\n", stderr);
+    }
     free(changes);
     job_fini(old);
     free(old);

@@ -96,9 +96,9 @@ static void quote(char *out, size_t size, const char *text)
 {
     char plain[AUDIT_TEXT_BYTES];
     text_shorten(plain, MIN(sizeof plain, size / 2 - 2), text ? text : "");
-    for (char *c = text_plain(plain); (c = strpbrk(c, "\n\t"));)
+    for (char *c = plain; (c = strpbrk(c, "\n\t"));)
         *c = ' ';
-    json_quote(out, size, plain);
+    json_quote(out, size, text_plain(plain));
 }
 
 /* The members that equal entries have in common. */

@@ -7,6 +7,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/console.h"
 #include "cli/rehearsal/drill.h"
 #include "cli/json_fields.h"
 #include "launch/launch.h"
@@ -381,7 +382,7 @@ static int explain_failure(const struct training *g, struct process_end end, str
     void *said = NULL;
     size_t size;
     if (fs_read_file(&fs_real, g->terminal, (size_t)1 << 20, &said, &size, &ignored) == 0)
-        fputs(said, stderr);
+        console_lines(stderr, said);
     free(said);
     int code = -process_exit_code(end);
     return err_set(err, code == ERR_USAGE || code == ERR_DENIED ? code : ERR_JOB,

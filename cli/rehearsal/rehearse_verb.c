@@ -10,6 +10,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/console.h"
 #include "cli/cli.h"
 #include "cli/rehearsal/rehearse.h"
 #include "launch/launch.h"
@@ -470,16 +471,15 @@ static int conclude(struct rehearsal *r, int rc, bool json, struct err *err)
     verdict_advise(r->result);
     char *text = NULL;
     size_t size = 0;
-    FILE *out = open_memstream(&text, &size);
-    CHECK(out != NULL);
+    FILE *out = console_draft_open(&text, &size);
     if (json) {
         json_dumpf(r->result, out, JSON_COMPACT | JSON_SORT_KEYS);
         fputc('\n', out);
     } else {
         verdict_print(r->result, out);
     }
-    CHECK(fclose(out) == 0);
-    fputs(secrets_mask_text(r->secrets, text), stdout); /* it shows the script's variables */
+    console_draft_close(out);
+    console_lines(stdout, secrets_mask_text(r->secrets, text)); /* it has the script's variables */
     free(text);
     return !verdict_passes(r->result);
 }

@@ -2,6 +2,7 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "base/console.h"
 #include "cli/rehearsal/rehearse.h"
 
 #define IN_FRAMEWORKS                                                                    \
@@ -180,7 +181,7 @@ void verdict_print(const json_t *result, FILE *out)
     const json_t *difference = json_object_get(result, "difference"), *note;
     size_t i;
     if (json_object_get(result, "summary"))
-        fprintf(out, "%s\n", text_at(result, "summary"));
+        console_list(out, "", text_at(result, "summary"));
     else if (is(result, "same"))
         fprintf(out,
                 "same: %lld steps have the same bits with a kill in step %lld, and a stop and a "
@@ -196,7 +197,7 @@ void verdict_print(const json_t *result, FILE *out)
     json_array_foreach(json_object_get(result, "notes"), i, note)
         fprintf(out, "note: %s\n", json_string_value(note));
     if (!is(result, "same"))
-        fprintf(out, "%s\n", text_at(result, "way_out"));
+        console_list(out, "", text_at(result, "way_out"));
     print_torchrun(json_object_get(result, "torchrun"), out);
     print_times(json_object_get(result, "step_seconds"), out);
     if (!verdict_passes(result))

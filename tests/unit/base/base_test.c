@@ -14,6 +14,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/plain.h"
 
 static void test_err_chain(void **state)
 {
@@ -305,13 +306,41 @@ static void test_json_quote(void **state)
 }
 
 /* What a terminal shows of a text that somebody else wrote. */
+static void assert_shown(const char *wanted, const char *format, ...)
+    __attribute__((format(printf, 2, 3)));
+static void assert_shown(const char *wanted, const char *format, ...)
+{
+    size_t size = 0;
+    va_list arguments;
+    va_start(arguments, format);
+    char *text = plain_format(&size, format, arguments);
+    va_end(arguments);
+    assert_string_equal(text, wanted);
+    assert_int_equal(size, strlen(wanted));
+    free(text);
+}
+
+static void test_only_literals_break_lines(void **state)
+{
+    (void)state;
+    char name[] = "a\nb";
+    static char kept[8];
+    memcpy(kept, name, sizeof name);
+    assert_shown("a?b\n-\na?b", "%s\n%s%s", name, "-\n", kept);
+    assert_shown("  7 0.50 % x 8589934592 1.5 a?   |a?b", "%*d %.2f %% %c %zu %Lg %-*.*s|%s", 3, 7,
+                 0.5, 'x', (size_t)1 << 33, 1.5L, 5, 2, name, name);
+}
+
 static void test_text_plain(void **state)
 {
     (void)state;
     static const struct {
         const char *in, *out;
     } cases[] = {
-        {"plain\ttext\n", "plain\ttext\n"},
+        {"plain\ttext\r\n", "plain\ttext??"},
+        {"\xe2\x80\xa8|\xc2\x85", "???|??"},
+        {"\xe2\x80\xae|\xe2\x81\xa6|\xe2\x80\x8f|\xd8\x9c", "???|???|???|??"},
+        {"\xd9\x85\xe2\x80\x8c\xd7\x90\xc2\xa0", "\xd9\x85\xe2\x80\x8c\xd7\x90\xc2\xa0"},
         {"\x1b]0;title\x07", "?]0;title?"},
         {"\x7f", "?"},
         {"\xc2\x9b", "??"},
@@ -426,6 +455,7 @@ int main(void)
         cmocka_unit_test(test_files),
         cmocka_unit_test(test_json_quote),
         cmocka_unit_test(test_text_plain),
+        cmocka_unit_test(test_only_literals_break_lines),
         cmocka_unit_test(test_texts_are_cut_between_words),
         cmocka_unit_test(test_numbers_are_short_and_read_back),
         cmocka_unit_test(test_signals_do_not_end_a_reservation),
