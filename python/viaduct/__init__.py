@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Mapping, Optional, overload
 # A forked rank runs this file again, and finds the subpackage loaded but not bound to its name.
 from . import adapter
 from .common.settings import is_torchrun as _is_torchrun
+from .console import guard as _guard_console
 from .ending import listen as _listen_for_end
 from .errors import ViaductError
 from .integrations.adapt import adapt
@@ -45,6 +46,8 @@ __all__ = ["Accelerator", "LightningStrategy", "Run", "Shards", "Sources", "Trai
            "ViaductError", "__version__", "adapt", "adapter", "join", "may_read", "mesh",
            "rank", "torchtitan", "world_size"]
 
+if os.environ.get("VIADUCT_PHASE") == "export":     # `viaduct export` shows all that it prints
+    _guard_console()
 # With `parallel: torchrun` the import changes nothing: no seeds, no signal handler, no store.
 _UNCHANGED = _is_torchrun()
 if os.environ.get("VIADUCT_RUN") and not os.environ.get("VIADUCT_PHASE") and not _UNCHANGED:

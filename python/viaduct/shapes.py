@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from . import safetensors_header
+from . import console, safetensors_header
 from .errors import ViaductError
 
 MAX_JSON_BYTES = 100_000_000
@@ -131,4 +131,5 @@ def main(path: str) -> None:
 
 
 if __name__ == "__main__":
+    console.guard()
     main(sys.argv[1])

@@ -7,6 +7,7 @@ import json
 import sys
 from typing import Any
 
+from .. import console
 from . import compare
 from .needs import ExportError, missing, without_nan
 
@@ -22,6 +23,7 @@ def _answer(given: argparse.Namespace) -> dict[str, Any]:
 
 
 def main() -> int:
+    console.guard()
     parser = argparse.ArgumentParser(prog="python -m viaduct.compress")
     verbs = parser.add_subparsers(dest="verb", required=True)
     verbs.add_parser("needs", help="prints what is missing").add_argument("formats")
@@ -33,7 +35,8 @@ def main() -> int:
     pair.add_argument("--max-drop", type=float, default=0.02)
     given = parser.parse_args()
     if given.verb == "needs":
-        print("".join(f"{line}\n" for line in missing(given.formats.split(","))), end="")
+        for line in missing(given.formats.split(",")):
+            console.say(line, sys.stdout)
         return 0
     try:
         with contextlib.redirect_stdout(sys.stderr):
@@ -42,7 +45,7 @@ def main() -> int:
         answer = {"error": str(why)}
     except Exception as why:        # each library has its own classes for a damaged file
         answer = {"error": f"{type(why).__name__}: {why}"}
-    print(json.dumps(without_nan(answer)))
+    console.say(json.dumps(without_nan(answer)), sys.stdout)
     return 1 if "error" in answer else 0
 
 

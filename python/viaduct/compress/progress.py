@@ -5,13 +5,13 @@ import ctypes
 import os
 import signal
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, TypeVar
 
+from .. import console
 from .needs import ExportError
 
 EVERY_S = 10
@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 def say(text: str) -> None:
-    print(f"viaduct export: {text}", file=sys.stderr, flush=True)
+    console.say(f"viaduct export: {text}")
 
 
 def counted(batches: Iterable[T], what: str, total: int | None = None,
@@ -79,7 +79,8 @@ def run_tool(what: str, command: Sequence[str], answers_errors: bool = False,
         if tool.returncode == 0 or (answers_errors and tool.returncode == 1 and text):
             return text
         lines = _last_lines(log, 15)
-    print("\n".join(lines), file=sys.stderr)
+    for line in lines:
+        console.say(line)
     cause = next((line for line in reversed(lines) if "error" in line.lower()), "".join(lines[-1:]))
     end = f"signal {-tool.returncode}" if tool.returncode < 0 else f"exit code {tool.returncode}"
     raise ExportError(f"{what} ended with {end}: {cause[:200]}")

@@ -9,6 +9,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from .. import console
 from . import canary, checks, deploy, supervisor
 from .errors import FAILED, USAGE, ServeError
 from .judge import Verdict
@@ -75,6 +76,7 @@ def _interrupt_once(*_: object) -> None:
 
 
 def main() -> int:
+    console.guard()
     given = _parse()
     registry = Registry(given.program, Path(given.registry).resolve(), given.model)
     is_command = given.verb in ("serve", "deploy")      # otherwise the command reads the last line
@@ -89,13 +91,13 @@ def main() -> int:
             deploy.write(version, _settings(given, version), Path(given.out))
         else:
             verdict = _ask(registry, given)
-            print(verdict.outcome, *verdict.text.split())
+            console.say(" ".join([verdict.outcome, *verdict.text.split()]), sys.stdout)
     except (ServeError, OSError) as why:
         code = why.code if isinstance(why, ServeError) else FAILED
         if is_command:
             supervisor.say(str(why))
         else:
-            print("error", code, *str(why).split())
+            console.say(" ".join(["error", str(code), *str(why).split()]), sys.stdout)
         return code
     except KeyboardInterrupt:
         return INTERRUPTED

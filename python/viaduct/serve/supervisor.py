@@ -5,7 +5,6 @@ The loop owns all state. Slow work runs in threads, and the loop collects their 
 from __future__ import annotations
 
 import contextlib
-import sys
 import threading
 import time
 from collections.abc import Callable
@@ -14,6 +13,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from .. import console
 from . import judge, live
 from .backend import Backend
 from .errors import FAILED, ServeError
@@ -42,7 +42,7 @@ class Options:
 
 def say(text: str) -> None:
     with contextlib.suppress(OSError):      # a closed terminal must not end the service
-        print(f"viaduct models: {text}", file=sys.stderr, flush=True)
+        console.say(f"viaduct models: {text}")
 
 
 def in_thread(work: Callable[..., Any], *words: Any) -> Future:

@@ -15,6 +15,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path, PurePosixPath
 
+from ... import console
 from ...common.checkpoint.directory import label_of
 from ...common.native import encrypted, hdf5
 from ...errors import ViaductError
@@ -130,4 +131,5 @@ def main(target: str, save: str, folder: str, source: str) -> None:
 
 
 if __name__ == "__main__":
+    console.guard()
     main(*sys.argv[1:])

@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 from typing import NoReturn
 
+from ... import console
 from . import files, lending, over_sites, place_of_saves, under_torchrun, verdict, views
 from .orders import Orders
 from .watching import say
@@ -70,6 +71,7 @@ def _end(number: int, _frame: object) -> NoReturn:
 
 
 def main(path: Path) -> None:
+    console.guard()
     signal.signal(signal.SIGTERM, _end)
     try:
         answer = _run_leg(Orders(files.read(path)))

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from ...console import plain
 from ..folder.discovery import elsewhere, proposals
 from ..folder.discovery.proposals import Proposal
 from ..folder.discovery.sighting import Sighting
@@ -64,7 +65,7 @@ def _lines(seen: Proposal, needs_folder: bool, needs_args: bool) -> Result:
     lacks_option = needs_args and not seen.resume_args
     return {"spec": keys, "way_out": "\n".join([
         f"Put these keys into the spec{proposals.OPTION_MEANS * lacks_option}, and rehearse again:",
-        *(f"  {line}" for line in lines),
+        *(f"  {plain(line)}" for line in lines),
         *["If the program finds its save by itself, write `resume_args: []`."] * lacks_option])}
 
 

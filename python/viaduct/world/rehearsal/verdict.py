@@ -5,6 +5,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from ...console import plain
 from . import compare, lending
 from .compare import Difference, Trace, steps_of
 
@@ -98,12 +99,13 @@ class _Judge:
 
     def _says(self, verdict: str, summary: str, difference: Difference | None = None,
               sides: tuple[str, str] = ("under torchrun", "over the sites")) -> Result:
-        result: Result = {"verdict": verdict, "summary": summary}
+        result: Result = {"verdict": verdict, "summary": plain(summary)}
         if difference:
             step, rank, name, expected, found = difference
             result["difference"] = {**difference._asdict(), "rank": self._ranks[rank]}
-            result["summary"] += (f"\n  in step {step}, {name}, at rank {self._ranks[rank]}"
-                                  f"\n  {sides[0]}: {expected}\n  {sides[1]}: {found}")
+            result["summary"] += "".join(f"\n  {plain(line)}" for line in (
+                f"in step {step}, {name}, at rank {self._ranks[rank]}",
+                f"{sides[0]}: {expected}", f"{sides[1]}: {found}"))
         if verdict in WAYS_OUT:
             result["way_out"] = WAYS_OUT[verdict]
         return result

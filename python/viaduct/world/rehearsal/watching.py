@@ -5,12 +5,12 @@ import contextlib
 import ctypes
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Callable
 
+from ... import console
 from . import files
 
 LOOK_S = 0.05
@@ -34,7 +34,7 @@ def running(argv: Sequence[str], env: Mapping[str, str],
     try:
         yield process
     finally:
-        _show("")
+        console.show_progress("")
         process.terminate()
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(END_S)
@@ -42,14 +42,9 @@ def running(argv: Sequence[str], env: Mapping[str, str],
         process.wait()
 
 
-def _show(text: str) -> None:
-    if sys.stderr.isatty():
-        print(f"\r\033[K{text}", end="", file=sys.stderr, flush=True)
-
-
 def say(text: str) -> None:
-    _show("")
-    print(text, file=sys.stderr, flush=True)
+    console.show_progress("")
+    console.say(text)
 
 
 class Start:
@@ -84,7 +79,7 @@ class Start:
             f", {now_s - self._began_s:.0f} s")
         if text != self._shown:
             self._shown = text
-            _show(text)
+            console.show_progress(text)
 
     def await_halt(self, check: Callable[[], None]) -> None:
         """Waits until the ranks stand still. check: raises Over."""
