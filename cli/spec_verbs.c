@@ -8,6 +8,7 @@
 #include "cli/cli.h"
 #include "cli/export_needs.h"
 #include "cli/recipe.h"
+#include "export/export.h"
 #include "launch/launch.h"
 #include "net/net.h"
 
@@ -79,13 +80,15 @@ int verb_validate(int argc, char **argv)
         warn_of_missing_gpus(&job->spec);
         export_needs_warn(&job->spec);
         if (worker_check_pack(&job->spec, &err) < 0)
-            fprintf(stderr, "viaduct validate: warning: %s\n", text_plain(err.text));
+            fprintf(stderr, "viaduct validate: warning: %s\n", err.text);
         if (job_check_keys(&job->spec, &err) < 0)
             fprintf(stderr, "viaduct validate: warning: %s\n", err.text);
         job_warn_of_secrets(job, "validate", a.override, a.override_count);
         if (job->spec.serve_labels && access(job->spec.serve_labels, R_OK) < 0)
             fprintf(stderr, "viaduct validate: warning: cannot read serve.labels, %s\n",
                     job->spec.serve_labels);
+        if (export_check_labels(&job->spec, NULL, &err) < 0)
+            fprintf(stderr, "viaduct validate: warning: %s\n", err.text);
         cli_warn_of_unrequested_gpus("validate", &job->spec);
         if (job->spec.torchrun) {
             recipe_warn(job);

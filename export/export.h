@@ -21,6 +21,8 @@ int export_run(const char *run_dir, const char *const *overrides, unsigned overr
                uint64_t *step, struct err *err);
 /* Before a run starts: an error if its export would fail whatever the training achieves. */
 int export_trial(const struct job *job, const char *run_dir, bool resume, struct err *err);
+/* An error if serve.labels cannot name the model's classes. signature NULL: it is not known. */
+int export_check_labels(const struct job_spec *spec, const char *signature, struct err *err);
 /* ERR_USAGE: one of them would change the training. */
 int export_check_overrides(const char *const *overrides, unsigned count, struct err *err);
 

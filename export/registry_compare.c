@@ -7,12 +7,12 @@
 
 #include "base/base.h"
 #include "base/text_file.h"
+#include "export/labels.h"
 #include "export/parts.h"
 #include "export/registry_db.h"
 #include "export/registry_folder.h"
 
 #define ANSWER_BYTES 4096
-#define LABELS_BYTES_MAX (64u << 20)
 #define SEED 1
 
 /* ---- deciding ---- */

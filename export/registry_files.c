@@ -10,11 +10,12 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "export/labels.h"
 #include "export/parts.h"
 #include "export/registry_folder.h"
 #include "export/serving.h"
 
-#define TEXT_MAX (1u << 20)
+#define TEXT_MAX (LABELS_BYTES_MAX + 1)
 
 static int path_of(char out[PATH_MAX], struct err *err, const char *fmt, ...)
     __attribute__((format(printf, 3, 4)));
@@ -120,18 +121,45 @@ static int place_of(const char *root, const struct registry_alias *a,
     return path_of(p->final, err, "%s/triton/%s", root, p->folder);
 }
 
+/* The names in a version; free them. An earlier release has stored any file, and that must not
+ * prevent a rollback. So NULL comes with a cause in `why` if the version has labels. */
+static char *names_of(const char *root, const struct registry_version *v, const struct served *s,
+                      struct err *why)
+{
+    char dir[PATH_MAX], path[PATH_MAX], *names = NULL;
+    if (version_dir(root, v, dir, why) == 0 &&
+        path_of(path, why, "%s/" VERSION_OWN "/labels.txt", dir) == 0 && access(path, F_OK) == 0)
+        (void)labels_read(path, labels_classes(s), &names, why);
+    return names;
+}
+
+static int write_texts(const struct served *s, const char *dir, struct err *err)
+{
+    struct page config = {0}, labels = {0};
+    serving_labels(s, &labels);
+    TRY(page_publish(&labels, dir, "labels.txt", err));
+    serving_config(s, &config);
+    return page_publish(&config, dir, "config.pbtxt", err);
+}
+
 /* staging/FOLDER: labels.txt, config.pbtxt, VERSION/model.onnx. */
 static int make_folder(const char *root, const struct registry_version *v, const struct place *p,
                        struct err *err)
 {
     char dir[PATH_MAX];
-    struct page config = {0}, labels = {0};
+    struct err why = ERR_INIT;
+    struct served served = p->served;
     TRY(path_of(dir, err, "%s/%s", p->made, p->number));
     TRY(version_link_model(root, v, dir, err));
-    serving_labels(&p->served, &labels);
-    TRY(page_publish(&labels, p->made, "labels.txt", err));
-    serving_config(&p->served, &config);
-    return page_publish(&config, p->made, "config.pbtxt", err);
+    char *names = names_of(root, v, &served, &why);
+    if (why.code)
+        fprintf(stderr,
+                "viaduct models: warning: %s lacks the names of the version's serve.labels: %s\n",
+                p->final, why.text);
+    served.labels = names;
+    const int rc = write_texts(&served, p->made, err);
+    free(names);
+    return rc;
 }
 
 static bool is_folder(const char *path)
@@ -280,26 +308,38 @@ static int verify_modes(const char *root, const char *dir, struct err *err)
                   : 0;
 }
 
+static int verify_texts(const char *dir, struct served served, struct err *err)
+{
+    struct page config = {0}, labels = {0};
+    struct err newer = ERR_INIT;
+    serving_labels(&served, &labels);
+    TRY(verify_text(dir, "labels.txt", &labels, err));
+    serving_config(&served, &config);
+    if (verify_text(dir, "config.pbtxt", &config, &newer) == 0)
+        return 0;
+    served.edition = EDITION_SECOND;
+    serving_config(&served, &config);
+    return verify_text(dir, "config.pbtxt", &config, err);
+}
+
 static int verify_rendered(const char *root, const struct registry_alias *a,
                            const struct registry_version *v, struct err *err)
 {
     char folder[2 * REGISTRY_NAME_MAX + 1], dir[PATH_MAX], path[PATH_MAX];
-    struct page config = {0}, labels = {0};
-    struct err newer = ERR_INIT;
+    struct err ignored = ERR_INIT;
     folder_of(a, folder);
     struct served served = served_of(v, folder, "");
     TRY(path_of(dir, err, "%s/triton/%s", root, folder));
     TRY(path_of(path, err, "%s/%lld", dir, (long long)v->version));
     TRY(version_verify_model(path, v, err));
     TRY(verify_modes(root, dir, err));
-    serving_labels(&served, &labels);
-    TRY(verify_text(dir, "labels.txt", &labels, err));
-    serving_config(&served, &config);
-    if (verify_text(dir, "config.pbtxt", &config, &newer) < 0) {
-        served.edition = EDITION_SECOND;
-        serving_config(&served, &config);
-        TRY(verify_text(dir, "config.pbtxt", &config, err));
-    }
+    char *names = names_of(root, v, &served, &ignored);
+    served.labels = names;
+    const int rc = verify_texts(dir, served, err);
+    free(names);
+    served.labels = NULL; /* as earlier releases wrote them */
+    if (rc < 0 && verify_texts(dir, served, &ignored) < 0)
+        return rc;
     return is_champion(a) ? verify_manifests(root, v, err) : 0;
 }
 

@@ -13,6 +13,7 @@
 #include "base/base.h"
 #include "base/fsprobe.h"
 #include "export/file_list.h"
+#include "export/labels.h"
 #include "export/parts.h"
 #include "export/registry_db.h"
 
@@ -302,6 +303,15 @@ void incoming_close(struct incoming *in)
     in->files = NULL;
 }
 
+static int check_labels(const char *path, const struct registry_version *v, struct err *err)
+{
+    char *names = NULL;
+    const struct served served = {.classes = v->classes, .signature = v->signature};
+    TRY(labels_read(path, labels_classes(&served), &names, err));
+    free(names);
+    return 0;
+}
+
 int incoming_fill(const char *root, struct incoming *in, const struct version_source *from,
                   const struct registry_version *v, struct err *err)
 {
@@ -325,6 +335,8 @@ int incoming_fill(const char *root, struct incoming *in, const struct version_so
         TRY(path_in(copy, VERSION_OWN "/labels.txt", to, err));
         if (file_copy(from->labels, to, err) < 0)
             return err_wrap(err, "serve.labels");
+        if (!*v->files_sha256 && check_labels(to, v, err) < 0) /* a repair keeps what was there */
+            return err_wrap(err, "cannot use serve.labels, %s", from->labels);
     }
     if (*from->lineage) {
         TRY(path_in(copy, VERSION_OWN, to, err));

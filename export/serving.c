@@ -30,6 +30,22 @@ static void image_signature(const struct served *s, struct page *p)
              (long long)s->classes);
 }
 
+const char *serving_first_output_end(const char *signature)
+{
+    const char *output = strstr(signature, "\noutput "),
+               *dims = output ? strstr(output, " dims: [") : NULL;
+    return dims ? strchr(dims, ']') : NULL;
+}
+
+static void own_signature(const struct served *s, struct page *p)
+{
+    const char *end = s->labels ? serving_first_output_end(s->signature) : NULL;
+    if (end)
+        page_add(p, "%.*s] label_filename: \"labels.txt\"", (int)(end - s->signature),
+                 s->signature);
+    page_add(p, "%s", end ? end + 1 : s->signature);
+}
+
 void serving_config(const struct served *s, struct page *p)
 {
     bool images = !s->signature || !*s->signature;
@@ -37,7 +53,7 @@ void serving_config(const struct served *s, struct page *p)
     if (images)
         image_signature(s, p);
     else
-        page_add(p, "%s", s->signature);
+        own_signature(s, p);
     page_add(p, "version_policy { specific { versions: [ %lld ] } }\n", (long long)s->version);
     if (images || !strstr(s->signature, "max_batch_size: 0"))
         page_add(p,
@@ -59,8 +75,8 @@ void serving_config(const struct served *s, struct page *p)
 
 void serving_labels(const struct served *s, struct page *p)
 {
-    page_add(p, "%s", ""); /* a model without classes has an empty file */
-    for (int64_t i = 0; i < s->classes; i++)
+    page_add(p, "%s", s->labels ? s->labels : ""); /* a model without classes has an empty file */
+    for (int64_t i = 0; !s->labels && i < s->classes; i++)
         page_add(p, "%lld\n", (long long)i);
 }
 

@@ -19,6 +19,7 @@ struct served {
     int64_t channels, height, width, classes; /* of an image classifier */
     /* of any other model: what config.pbtxt says of batch, inputs and outputs; "": none */
     const char *signature;
+    const char *labels; /* the names of the classes, one per line; NULL: their numbers */
     const char *sha256; /* of model.onnx */
     /* where it lies below its build context: "serving/Dockerfile" */
     const char *dockerfile;
@@ -27,6 +28,8 @@ struct served {
 
 void serving_config(const struct served *s, struct page *p); /* config.pbtxt */
 void serving_labels(const struct served *s, struct page *p); /* labels.txt */
+/* Where the dimensions of the first output end, at their "]". NULL: there is none. */
+const char *serving_first_output_end(const char *signature);
 /* deployment.yaml, service.yaml, hpa.yaml, pdb.yaml, inferenceservice.yaml, Dockerfile,
  * kustomization.yaml: number i's text and name; NULL past the last. */
 const char *serving_manifest(const struct served *s, unsigned i, struct page *p);

@@ -11,6 +11,7 @@
 #include "base/base.h"
 #include "base/process.h"
 #include "device/device.h"
+#include "export/labels.h"
 #include "export/stage.h"
 #include "launch/launch.h"
 
@@ -127,7 +128,7 @@ static void become_script(struct stage *s, const char *top, const char *request,
             setenv("TMPDIR", s->scratch.path, 1);
         (void)script_become(s, request, parent, &err);
     }
-    dprintf(2, "%s\n", err.text);
+    fprintf(stderr, "%s\n", err.text);
     _exit(NOT_STARTED);
 }
 
@@ -244,6 +245,19 @@ static int check_registry(const struct job_spec *spec, const char *signature, st
     return rc < 0 ? err_wrap(err, "export.registry would refuse the trained model") : 0;
 }
 
+int export_check_labels(const struct job_spec *spec, const char *signature, struct err *err)
+{
+    char *names = NULL;
+    const struct served served = {.classes = spec->worker.program ? 0 : spec->model.classes,
+                                  .signature = signature};
+    if (!spec->serve_labels || access(spec->serve_labels, R_OK) < 0)
+        return 0; /* the program may still write it */
+    if (labels_read(spec->serve_labels, labels_classes(&served), &names, err) < 0)
+        return err_wrap(err, "cannot use serve.labels, %s", spec->serve_labels);
+    free(names);
+    return 0;
+}
+
 static int try_export(struct stage *s, struct err *err)
 {
     struct err why = ERR_INIT;
@@ -263,6 +277,7 @@ static int try_export(struct stage *s, struct err *err)
                 "viaduct run: warning: the export may fail after the training, because its trial "
                 "did not end: %s\n",
                 why.text);
+    TRY(export_check_labels(spec, s->script.signature, err));
     bool is_known = *s->script.signature || !job_exports_onnx(spec);
     return rc == 0 && is_known ? check_registry(spec, s->script.signature, err) : 0;
 }
@@ -278,6 +293,7 @@ int export_trial(const struct job *job, const char *run_dir, bool resume, struct
                 "viaduct run: warning: cannot read serve.labels, %s. Without that file, the export "
                 "will fail to register the model\n",
                 spec->serve_labels);
+    TRY(export_check_labels(spec, NULL, err));
     if (!has_script_to_try(spec))
         return 0;
     struct stage *s = calloc(1, sizeof *s);

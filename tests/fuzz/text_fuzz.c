@@ -1,17 +1,45 @@
-/* Text files as people save them, tokens, a joined site's status, and a program's output. */
+/* Text files as people save them, labels, tokens, a joined site's status, and output. */
 #include <stdlib.h>
 #include <string.h>
 
 #include "base/base.h"
 #include "base/heard.h"
+#include "base/plain.h"
 #include "base/security/token_text.h"
 #include "base/text_file.h"
 #include "base/rows.h"
+#include "export/labels.h"
 
 static void check_row(void *arg, const char *text)
 {
     (void)arg;
     CHECK(strlen(text) < ROW_BYTES && !strpbrk(text, "\033\r\n\a\b"));
+}
+
+/* A stream shows each line as text_plain() does, wherever the writes end. */
+static void check_stream(const uint8_t *data, size_t size)
+{
+    struct plain_filter filter = {0};
+    char *line = strndup((const char *)data, size), *shown = malloc(size + PLAIN_OUT_BYTES);
+    CHECK(line != NULL && shown != NULL);
+    size_t used = 0;
+    line[strcspn(line, "\n")] = '\0';
+    for (const char *at = line; *at; at++)
+        used += plain_filter_put(&filter, *at, shown + used);
+    used += plain_filter_put(&filter, '\n', shown + used);
+    CHECK(used == strlen(line) + 1 && memcmp(shown, text_plain(line), used - 1) == 0);
+    free(line);
+    free(shown);
+}
+
+static void check_labels(const uint8_t *data, size_t size)
+{
+    void *text = calloc(size + 1, 1);
+    CHECK(text != NULL);
+    memcpy(text, data, size);
+    if (labels_decode(&text, &size, (int64_t)(size % 4), &(struct err)ERR_INIT) == 0)
+        CHECK(size > 1 && !strpbrk(text, "\033\r\t") && !strstr(text, "\n\n"));
+    free(text);
 }
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
@@ -32,6 +60,8 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     text_file_trim(text, &n);
     CHECK(((char *)text)[n] == '\0' && !text_file_trim(text, &n));
     free(text);
+    check_stream(data, size);
+    check_labels(data, size);
     struct rows rows = {.finished = check_row};
     for (int i = 0; i < 3; i++) {
         rows_feed(&rows, (const char *)data, size);

@@ -9,8 +9,6 @@ import harness
 import pytest
 from serve_rig import Models, exported
 
-from viaduct.serve.backend import label_lines
-
 LABELS = [b"cat\ndog\n", b"\xef\xbb\xbfcat\r\ndog", b"cat\ndog\n \n\n",
           "cat\r\ndog\r\n".encode("utf-16")]
 
@@ -71,7 +69,6 @@ def test_a_pair_of_language_models_is_scored_once(models, workspace):
 
 
 def test_class_names_from_any_editor(models, workspace):
-    assert set(map(label_lines, LABELS)) == {"cat\ndog\n"}
     for i, data in enumerate([*LABELS, b"dog\ncat\n"]):
         (workspace / "labels.txt").write_bytes(data)
         run = run_of(models, f"run{i}", serve={"labels": str(workspace / "labels.txt")})

@@ -1,7 +1,6 @@
 """One version in one model server, on ports of the loopback address."""
 from __future__ import annotations
 
-import codecs
 import os
 import shutil
 import tempfile
@@ -10,42 +9,18 @@ import time
 from pathlib import Path
 
 from . import servers
-from .errors import USAGE, ServeError
+from .errors import ServeError
+from .labels import labels_of
 from .plain import Plain
 from .processes import Process, connections_to, find
 from .replay import PROBE_PART, Replay, replay
 from .settings import Settings
-from .versions import OWN, Version, verify
+from .versions import Version, verify
 from .web import LOOPBACK, Client, Port
 
 POLL_S = 0.1
 DRAIN_S = 600       # for the longest answer of a language model
 HUNG_S = 10
-
-
-def label_lines(data: bytes) -> str:
-    """Without what editors add: a byte order mark, CR, empty lines at the end."""
-    is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    lines = data.decode("utf-16" if is_wide else "utf-8-sig").splitlines()
-    while lines and not lines[-1].strip():
-        lines.pop()
-    return "".join(f"{line}\n" for line in lines)      # blanks stay: clients compare the names
-
-
-def labels_of(version: Version, settings: Settings) -> str | None:
-    """The copy in the version, unless the settings name another file."""
-    if not settings.labels:
-        return None
-    stored = version.folder / OWN / "labels.txt"
-    own = settings.labels == version.settings.labels and stored.exists()
-    try:
-        labels = label_lines((stored if own else Path(settings.labels)).read_bytes())
-    except UnicodeError:
-        raise ServeError("cannot read serve.labels; save the file as UTF-8", USAGE) from None
-    except (OSError, ValueError) as why:
-        raise ServeError(f"cannot read serve.labels: {why}", USAGE) from None
-    servers.check_labels(version, labels)
-    return labels
 
 
 class Backend:

@@ -2,11 +2,13 @@
 from __future__ import annotations
 
 import shlex
+import sys
 from pathlib import Path
 
+from ..console import say
 from . import kubernetes, monitoring, servers
-from .backend import labels_of
 from .errors import CONFLICT, USAGE, ServeError
+from .labels import labels_of
 from .settings import Settings
 from .versions import Version, model_files, verify, without_hidden_samples
 
@@ -42,6 +44,6 @@ def write(version: Version, settings: Settings, out: Path) -> None:
     for path in [*out.glob("base/*.yaml"), *out.glob("overlays/*/*.yaml")]:
         if path not in files and _is_ours(path):
             path.unlink()
-    print(f"{version.model} version {version.number} is in {out}; apply it with:")
+    say(f"{version.model} version {version.number} is in {out}; apply it with:", sys.stdout)
     for cluster in settings.by_cluster():
-        print(f"kubectl apply -k {shlex.quote(str(out / 'overlays' / cluster))}")
+        say(f"kubectl apply -k {shlex.quote(str(out / 'overlays' / cluster))}", sys.stdout)

@@ -130,15 +130,6 @@ def _warmup(inputs: str) -> list[str]:
     return [f'model_warmup [ {{ name: "zeros" batch_size: 1 {values} }} ]']
 
 
-def check_labels(version: Version, labels: str) -> None:
-    """A list of another length belongs to another model, and would name wrong classes."""
-    outputs = _TENSOR.findall(version.signature.partition("\noutput ")[2])
-    classes = int(outputs[0][2].split(",")[-1]) if outputs else -1
-    if classes > 0 and len(labels.splitlines()) != classes:
-        raise ServeError(f"serve.labels has {len(labels.splitlines())} lines, but the model has "
-                         f"{classes} classes; write one name per line", USAGE)
-
-
 def triton_config(version: Version, settings: Settings, has_labels: bool) -> str:
     batch, inputs, outputs = version.signature.strip().split("\n")
     if has_labels:
