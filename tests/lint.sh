@@ -86,6 +86,17 @@ while read -r hit; do say "decision core does I/O: $hit"; done < <(grep -nE '\b(
 library=$(ls client/*.c collectives/*.c device/*.c device/cuda/*.c ps/host*.c ps/member.c ps/peers.c ps/ram.c net/*.c | grep -v net/http.c)
 while read -r hit; do say "ends a training program for want of memory: $hit"; done < <(grep -nE 'CHECK\([^&|]*(!= NULL|alloc)' $library)
 
+# Names stay text in the output of every command (base/console.h). Only these files print past that.
+only_in() {   # pattern, the files that may have it, all files
+    while read -r hit; do say "a name could reach the terminal as it is: $hit"; done < <(grep -nE "$1" "${@:3}" /dev/null | grep -vE "^($2):")
+}
+only_in '\b(v?dprintf|writev?|fdopen|json_dumpfd)\(([a-z_>.-]+, )?(1|2|STD(OUT|ERR)_FILENO|fileno\(std(out|err)\)),|"/dev/(tty|stdout|stderr)"' none $sources
+only_in '\bconsole_(raw|data)\(' 'base/console\.[ch]|cli/(top|slurm_verbs)\.c|run/echo\.c' $sources
+only_in '\bconsole_(lines|list)\(|\bfwrite\(.*std(out|err)\)' \
+    'base/console\.[ch]|cli/(access_verbs|clean_verb|init_verb|rehearsal/(drill_train|rehearse_verb|rehearse_verdict))\.c|run/(kubernetes|resume)\.c' $sources
+only_in '(^|[^.\w_a-z])print\(|sys\.std(out|err)\.(write|buffer)' 'python/viaduct/serve/processes\.py' \
+    $(find python/viaduct/{compress,serve,world/export,world/rehearsal} python/viaduct/export*.py -name '*.py' 2>/dev/null)
+
 # ---- 4. the layout of C files. Versions of clang-format differ, so only 22 counts ----
 c_files=$(sources_in $folders tests)
 while read -r hit; do say "line of more than 100 columns: $hit"; done < <(awk 'length > 100 {print FILENAME ":" FNR}' $c_files)

@@ -15,6 +15,7 @@ printf 'bool down(const struct err *err)\n{\n    return strstr(err->text, "conta
 { printf 'void f(void)\n{\n'; yes '    g();' | head -n 71; printf '}\n'; yes '' | head -n 550; } >"$copy/base/long.c"
 printf '/* cudaStream_t */\nint n = cuInit(0);\n' >"$copy/engine/wrong.c"
 printf '#include "net/net.h"\n' >"$copy/device/cuda/wrong.cu"
+printf 'dprintf(2, "%%s", name);\nconsole_raw(stdout, name);\nfwrite(name, 1, n, stdout);\n' >"$copy/cli/wrong.c"
 found=$(cd "$copy" && bash tests/lint.sh 2>&1 </dev/null)
 long=$found
 grep -q 'client/ may not include engine/' <<<"$found" && grep -q 'data/idx.h' <<<"$found"
@@ -34,4 +35,6 @@ if [ $? = 0 ]; then echo "ok 6 - lint catches long files and functions"; else ec
 grep -q 'CUDA outside.*engine/wrong.c: cuInit' <<<"$long" &&
     grep -q 'device/cuda/wrong.cu includes' <<<"$long" || printf 'not '
 echo "ok 7 - lint catches CUDA outside the plugin, and reads kernel sources"
-echo "1..7"
+[ "$(grep -c 'could reach the terminal.*cli/wrong.c' <<<"$long")" = 3 ] || printf 'not '
+echo "ok 8 - lint catches output that passes the console by"
+echo "1..8"
