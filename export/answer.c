@@ -205,6 +205,10 @@ static int read_answer(const json_t *o, struct stage *s, struct err *err)
         s->script.shrink = json_dumps(json_object_get(o, "shrink"), JSON_COMPACT);
     if (json_is_object(json_object_get(o, "tensors")))
         s->script.tensors = json_dumps(json_object_get(o, "tensors"), JSON_COMPACT);
+    const json_t *sizes = json_object_get(o, "sizes");
+    if (json_is_object(sizes))
+        s->script.sizes = json_dumps(sizes, JSON_COMPACT);
+    text_shorten(s->script.sizes_text, sizeof s->script.sizes_text, string(sizes, "text"));
     return 0;
 }
 

@@ -108,7 +108,8 @@ static void add_interface(const struct stage *s, struct page *p)
         page_add(p,
                  "\"tensors\":%s,\"signature\":", s->script.tensors ? s->script.tensors : "null");
         page_quote(p, s->script.signature);
-        page_add(p, ",\"onnx_difference\":");
+        page_add(p,
+                 ",\"sizes\":%s,\"onnx_difference\":", s->script.sizes ? s->script.sizes : "null");
         page_number(p, s->script.tensors != NULL, s->script.difference);
         return;
     }
@@ -201,8 +202,9 @@ void card_markdown(const struct stage *s, struct page *p)
                  "\n"
                  "```\n"
                  "%s```\n"
-                 "\n",
-                 s->script.signature);
+                 "\n"
+                 "%s\n\n",
+                 s->script.signature, s->script.sizes_text);
     else if (!s->script.on)
         page_add(p,
                  "Input `input`: float32 N x %u x %u x %u, pixels in [0, 1]; normalization is "

@@ -175,7 +175,9 @@ static void lineage(const struct stage *s, struct page *p)
     if (s->script.on) {
         page_add(p, "<h2>Use</h2><p>Inputs and outputs, in the format of Triton:</p><pre>");
         page_escape(p, s->script.signature);
-        page_add(p, "</pre>");
+        page_add(p, "</pre><p>");
+        page_escape(p, s->script.sizes_text);
+        page_add(p, "</p>");
         return;
     }
     page_add(p,

@@ -410,6 +410,7 @@ void stage_close(struct stage *s)
     exported_model_close(&s->trained);
     dataset_close(&s->eval_data);
     free(s->script.tensors);
+    free(s->script.sizes);
     free(s->script.shrink);
     free(s->with_float);
     free(s->with_trained);

@@ -38,7 +38,9 @@ struct script_model {
     bool pretrained;                        /* it wrote model.safetensors, as transformers does */
     bool trained_pretrained;                /* likewise in the folder `trained` */
     char signature[REGISTRY_SIGNATURE_MAX]; /* as in struct served */
-    char *tensors;     /* JSON: {"inputs":[...],"outputs":[...]}; malloc, or NULL */
+    char *tensors; /* JSON: {"inputs":[...],"outputs":[...]}; malloc, or NULL */
+    char *sizes;   /* JSON: those that the ONNX file takes; malloc, or NULL */
+    char sizes_text[400];
     char *shrink;      /* JSON: what a recovery run has removed; malloc, or NULL */
     double difference; /* largest one of ONNX Runtime to PyTorch, see the card */
 };

@@ -41,7 +41,7 @@ LATER += $(patsubst %,tests/simgpu/test_%.py,adapter_% exchanges merge_runs own_
 # The test cluster's own tests, and `viaduct apply` on it. `make check-release` runs them too.
 LATER += tests/cluster/test_rig.py tests/cluster/test_apply.py
 # These start or install large programs: servers, compilers, linters and a browser.
-LATER += $(patsubst %,tests/compress/test_compress_%.py,gate language onnx) \
+LATER += $(patsubst %,tests/compress/test_compress_%.py,gate language onnx sizes) \
     $(patsubst %,tests/serve/test_%.py,losses registry_copies registry_gate serve_deploy \
     serve_llama serve_triton serve_walks) tests/oracle/triton.sh tests/audit/test_masking.py \
     tests/e2e/page.sh \

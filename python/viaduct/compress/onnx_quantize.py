@@ -94,12 +94,13 @@ class _Reader:
 
 
 class Quantizer:
-    """samples: gives the batches for calibration, which are small enough to keep their values."""
+    """samples: gives the batches for calibration, which are small enough to keep their values.
+    check_calibrated: raises if such a file is wrong for inputs of other sizes."""
 
     def __init__(self, source: Path, samples: Callable[[], Iterator[Tensors]],
-                 layers: Layers) -> None:
+                 layers: Layers, check_calibrated: Callable[[Path], None] = lambda _: None) -> None:
         import onnx
-        self._source, self._samples = source, samples
+        self._source, self._samples, self._check_calibrated = source, samples, check_calibrated
         self._two_files = os.path.exists(f"{source}.data")
         self._large = self._two_files or source.stat().st_size > memory.LARGE_BYTES
         graph = onnx.load(source, load_external_data=False).graph
@@ -159,6 +160,9 @@ class Quantizer:
         nodes = onnx.load(out, load_external_data=False).graph.node
         if not any(node.op_type in INTEGER_NODES for node in nodes):
             raise ExportError("this way leaves each layer in float")
+        if write == self._static:
+            del nodes
+            self._check_calibrated(out)
 
     def _options(self, operators: list[str] | None) -> dict[str, Any]:
         """Weights have 7 bits: CPUs without VNNI add products in 16 bits, where 8 overflow."""

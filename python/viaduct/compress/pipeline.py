@@ -16,12 +16,13 @@ from .calibration import Samples
 from .layers import Layers
 from .llm_compressor import Compressor
 from .needs import ExportError, check_packages
-from .onnx_file import BOUND, Session, difference, latency_ms, signature, write_onnx
+from .onnx_file import BOUND, Session, difference, latency_ms, probes_of, signature, write_onnx
 from .onnx_quantize import Quantizer
 from .progress import say
 from .questions import Questions
 from .scores import Scores, evaluate
 from .search import Gate, References, ask_server
+from .sizes import LENGTH, sentence
 from .tensor_file import save_file
 
 if TYPE_CHECKING:
@@ -218,7 +219,9 @@ class Pipeline:
             self.answer["float"]["latency_ms"] = told["latency_ms"]
             session = Session(path)
             tensors = self.answer["tensors"] = session.describe()
-            self.answer["signature"] = signature(**tensors)
+            self.answer["signature"] = signature(**tensors, ranges=session.ranges)
+            self.answer["sizes"] = {"text": sentence(session.ranges),
+                                    **{a: r._asdict() for a, r in session.ranges.items()}}
             scores = self._measure(session, "the ONNX file") if self.questions else None
         pruned = bool(self.request["trained"])
         record = self.gate.judge(folder, "onnx" if onnx else "safetensors",
@@ -235,13 +238,20 @@ class Pipeline:
         if self._blind:
             raise ExportError(blind_metric.ADVICE)
         folder = self.top / "quantized"
-        quantizer = Quantizer(self.top / "float/model.onnx", self._samples, self.layers)
+        quantizer = Quantizer(self.top / "float/model.onnx", self._samples, self.layers,
+                              self._check_lengths)
         ways = quantizer.ways(self.wants["scheme"], self.wants["bits"], self.wants["calibration"])
         self.gate.search(folder, "onnx", ways, lambda trial: self._with_references(
             self._measure(Session(str(trial / "model.onnx")), "the quantized file")),
             self._onnx_speed)
         self.answer["quantized"] = next((each["speed"] for each in self.gate.records
                                          if each["published"] and each["quantized"]), None)
+
+    def _check_lengths(self, path: Path) -> None:
+        quantized = Session(str(path))
+        if LENGTH in quantized.ranges:
+            probes_of(self.work.outputs, self.example, list(quantized.ranges)).check_lengths(
+                quantized, self.work.call, quantized.ranges)
 
     def _in_server(self, format_: str, folder: Path) -> dict[str, Any]:
         return ask_server(format=format_, serve=self.request["serve"], folder=str(folder),

@@ -98,6 +98,9 @@ class Trial(Pipeline):
     def _speed(self, model: object) -> None:
         return None
 
+    def _check_lengths(self, path: Path) -> None:
+        """The ranges depend on the weights."""
+
     def _windows(self, path: Path, text: evaluation.Text) -> llama_cpp.Windows:
         """Only all samples show whether the text is long enough."""
         work, folder = self.work, self.top / "text"
