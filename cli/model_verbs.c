@@ -195,6 +195,7 @@ static int print_export(const char *run, const struct args *a, struct err *err)
 static int export_whole(const char *run, const struct args *a, struct err *err)
 {
     TRY(export_again(run, a, err));
+    live_print_export(run, stderr);
     return print_export(run, a, err);
 }
 

@@ -87,11 +87,8 @@ static int note(const struct models_command *c, const struct promotion *p, const
 static int settle(const struct models_command *c, const struct promotion *p, const char *action,
                   const char *what_failed, const struct registry_verdict *v, struct err *err)
 {
-    bool refused = v->outcome == REGISTRY_FAILED || v->outcome == REGISTRY_UNKNOWN;
-    const char *logged = refused                             ? (p->force ? "override" : "refuse")
-                         : v->outcome == REGISTRY_UNMEASURED ? "skip"
-                                                             : action;
-    TRY(note(c, p, logged, v->text, err));
+    bool refused = v->outcome != REGISTRY_PASSED;
+    TRY(note(c, p, refused ? (p->force ? "override" : "refuse") : action, v->text, err));
     if (refused && !p->force)
         return err_set(err, ERR_JOB,
                        "version %lld of '%s' is not promoted, because %s: %s. %sTo promote it "
@@ -103,10 +100,7 @@ static int settle(const struct models_command *c, const struct promotion *p, con
                            ? "Few samples widen the bound; --max-drop sets the limit. "
                            : "");
     fprintf(stderr, "viaduct models: %s: %s\n",
-            refused                             ? "warning: --force overrides this result"
-            : v->outcome == REGISTRY_UNMEASURED ? "warning: not checked"
-                                                : "passed",
-            v->text);
+            refused ? "warning: --force overrides this result" : "passed", v->text);
     return 0;
 }
 

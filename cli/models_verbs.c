@@ -7,6 +7,7 @@
 
 #include "base/base.h"
 #include "cli/models.h"
+#include "report/report.h"
 
 struct look {
     bool json;
@@ -284,6 +285,10 @@ static int enter(struct registry *r, const struct args *a, const char *model, st
     int rc = registry_register(r, run, model, v, err);
     if (rc == 0)
         models_repeat_warning(r, v->model, v->version);
+    char slower[REGISTRY_REASON_MAX];
+    report_text(run, "export.faster.text", slower, sizeof slower);
+    if (rc == 0 && *slower)
+        fprintf(stderr, "viaduct models: %s\n", slower);
     if (rc == 0 && v->needs_vnni)
         fprintf(stderr,
                 "viaduct models: warning: an earlier version wrote this model with 8-bit weights. "

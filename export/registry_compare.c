@@ -228,10 +228,8 @@ void registry_compare(const char *root, const struct registry_version *v,
     if (labels_differ(root, v, champion))
         say(out, REGISTRY_UNKNOWN, "its serve.labels differ from those of the champion");
     else if (!*owner->evaluation_sha256 && isnan(v->accuracy - champion->accuracy))
-        say(out,
-            isnan(champion->accuracy) && strcmp(v->method, "pruned") != 0 ? REGISTRY_UNMEASURED
-                                                                          : REGISTRY_UNKNOWN,
-            "neither version has stored evaluation data");
+        say(out, REGISTRY_UNKNOWN,
+            "neither version has stored evaluation data; export the new one with some");
     else if (!*owner->evaluation_sha256)
         judge_recorded("accuracy", v->accuracy, champion->accuracy, max_drop, out);
     else if (strcmp(owner->metric, "custom") == 0)

@@ -89,7 +89,52 @@ const struct verdict *verdicts_served(const struct verdicts *all)
     return best;
 }
 
+const struct verdict *verdicts_faster(const struct verdicts *all)
+{
+    constexpr double noise = 1.05;
+    const struct verdict *served = verdicts_served(all), *best = NULL;
+    if (!served || !served->quantized)
+        return NULL;
+    for (const struct verdict *v = all->at; v < all->at + all->count; v++)
+        if (preference(v) && !v->quantized && v->speed.ms > 0 &&
+            v->speed.per_token == served->speed.per_token &&
+            noise * v->speed.ms < served->speed.ms && (!best || v->speed.ms < best->speed.ms))
+            best = v;
+    return best;
+}
+
 /* ---- for people ---- */
+/* "" unless the quantized model is the slower one. */
+static const char *slower_text(const struct verdicts *all, char out[VERDICT_TEXT_BYTES])
+{
+    const struct verdict *faster = verdicts_faster(all), *served = verdicts_served(all);
+    if (!faster || !served)
+        return "";
+    snprintf(out, VERDICT_TEXT_BYTES,
+             "The quantized file is slower than the one in export/%s on the machine of the export: "
+             "%.3g ms against %.3g ms per %s. It has %.0f %% of the bytes, and the registry takes "
+             "it. To register the faster file, export without %s.",
+             faster->folder, served->speed.ms, faster->speed.ms,
+             served->speed.per_token ? "token" : "sample",
+             100 * (double)served->bytes / (double)MAX(faster->bytes, (int64_t)1),
+             strcmp(served->format, "onnx") == 0 ? "export.quantize" : served->format);
+    return out;
+}
+
+/* Whether the float model is another one than the model as trained. */
+static bool has_original(const struct verdicts *all)
+{
+    return all->count && strcmp(all->at[0].method, "float") != 0;
+}
+
+static const char *trained_quality(const struct verdict *v, char out[VERDICT_TEXT_BYTES])
+{
+    snprintf(out, VERDICT_TEXT_BYTES, "%s %.4g",
+             strcmp(v->metric, "custom") == 0 ? "the script's metric" : v->metric,
+             v->trained_score);
+    return v->metric[0] ? out : "";
+}
+
 static bool is_by_max_drop(const struct verdict *v)
 {
     return v->quantized && v->total.passed && !v->own.passed;
@@ -206,11 +251,16 @@ void verdicts_markdown(const struct verdicts *all, struct page *p)
         page_add(p, "\n**Warning.** %s\n", all->warning);
     page_add(p, "\n## Against the model as trained\n\n| format | method | bytes | on one thread | "
                 "quality | result |\n| --- | --- | --- | --- | --- | --- |\n");
+    if (has_original(all))
+        page_add(p, "| | as trained | %lld | %s | %s | kept |\n", (long long)all->trained_bytes,
+                 speed_text(&all->trained_speed, speed), trained_quality(all->at, text));
     for (const struct verdict *v = all->at; v < all->at + all->count; v++) {
         verdict_text(v, text);
         page_add(p, "| %s | %s | %lld | %s | %s | %s |\n", v->format, v->method,
                  (long long)v->bytes, speed_text(&v->speed, speed), text, outcome(v));
     }
+    if (*slower_text(all, text))
+        page_add(p, "\n%s\n", text);
     if (*remark(all))
         page_add(p, "\n%s%s\n", remark(all), all->unjudged);
     if (has_two_texts(all))
@@ -245,6 +295,12 @@ void verdicts_html(const struct verdicts *all, struct page *p)
     }
     page_add(p, "<h2>Against the model as trained</h2><table><tr><th>format</th><th>method</th>"
                 "<th>bytes</th><th>on one thread</th><th>quality</th><th>result</th></tr>");
+    if (has_original(all)) {
+        page_add(p, "<tr><td></td><td>as trained</td><td>%lld</td><td>",
+                 (long long)all->trained_bytes);
+        page_escape(p, speed_text(&all->trained_speed, text));
+        page_add(p, "</td><td>%s</td><td>kept</td></tr>", trained_quality(all->at, text));
+    }
     for (const struct verdict *v = all->at; v < all->at + all->count; v++) {
         page_add(p, "<tr><td>%s</td><td>", v->format);
         page_escape(p, v->method);
@@ -256,6 +312,8 @@ void verdicts_html(const struct verdicts *all, struct page *p)
         page_add(p, "</td><td>%s</td></tr>", outcome(v));
     }
     page_add(p, "</table>");
+    if (*slower_text(all, text))
+        page_add(p, "<p>%s</p>", text);
     if (*remark(all)) {
         page_add(p, "<p>%s", remark(all));
         page_escape(p, all->unjudged);
@@ -397,6 +455,13 @@ void verdicts_json(const struct verdicts *all, struct page *p)
     }
     add_number(p, "trained_bytes", all->trained_bytes > 0, (double)all->trained_bytes);
     add_speed(p, "trained_speed", &all->trained_speed);
+    const struct verdict *faster = verdicts_faster(all);
+    if (faster) {
+        char text[VERDICT_TEXT_BYTES];
+        page_add(p, ",\"faster\":{\"folder\":\"%s\"", faster->folder);
+        add_text(p, "text", slower_text(all, text));
+        page_add(p, "}");
+    }
     add_list(all, "models", true, p);
     add_list(all, "rejected", false, p);
     page_add(p, ",\"served\":");

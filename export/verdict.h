@@ -69,6 +69,9 @@ const struct verdict *verdicts_failed(const struct verdicts *all);
 /* A quantized model, else another one that a server loads. NULL if the export has
  * failed in any part, because the spec then asked for something else, or if it is unjudged. */
 const struct verdict *verdicts_served(const struct verdicts *all);
+/* An unquantized model that a server loads, if it is measurably faster than the quantized one that
+ * verdicts_served names. Else NULL. */
+const struct verdict *verdicts_faster(const struct verdicts *all);
 /* Whether a compressed model has not been compared with the model as trained. */
 bool verdicts_unjudged(const struct verdicts *all);
 /* Whether a model has missed serve.limits, and no other one has taken its place. */

@@ -377,7 +377,7 @@ function candidateList(e) {
   const all = judged(e), first = all.find((m) => m.folder === 'float');
   if (!first) return [];
   const result = (m) => m.server && m.server.passed === false ? 'misses serve.limits' : !m.passed ? 'failed' : !e.models.includes(m) ? 'passed, but larger'
-    : e.served && e.served.folder === m.folder ? 'to serve' : 'published';
+    : (e.faster || e.served || {}).folder === m.folder ? 'to serve' : 'published';
   // Of a built-in model, only the best way to quantize has a verdict.
   const ways = ((e.gate || {}).rungs || []).filter((r) => !all.some((m) => m.method === r.name)).map((r) => ({ format: 'onnx', method: r.name, bytes: r.bytes,
     speed: is(r.p50_ms) ? { ...first.speed, ms: r.p50_ms } : null, metric: first.metric, score: r.accuracy, trained_score: first.trained_score, result: 'failed' }));
@@ -402,7 +402,7 @@ function candidates(e) {
   return h('div', { class: 'card' }, h('div', { class: 'chart-head' }, h('h3', {}, 'Candidates'), e.float || e.quantized ? null : gatePill(e)),
     table([wide('Model'), right('Size'), right('Time'), right('Quality'), 'Result'], rows.map((row) => row.map((c) => h('span', {}, c))), 'Candidates', 'scroll rows'),
     small('Median times on one thread of the machine that exported. Quality is compared with the model as trained',
-      e.on_training_samples ? ', on training samples.' : ', on the same samples.'),
+      e.on_training_samples ? ', on training samples.' : ', on the same samples.', e.faster ? ` ${e.faster.text}` : ''),
     told.length ? h('details', {}, h('summary', {}, 'What the gate decided on'),
       table([wide('Model'), wide('Verdict')], told.map((m) => [`${m.format}, ${m.method}`, m.text]), 'Verdicts of the gate')) : null);
 }

@@ -515,9 +515,6 @@ static void print_gate(FILE *out, const char *run_dir, const json_t *export)
             fprintf(out, "  %-18s %s%s (%s, %.1f MB): %s\n", "gate", word, string(m, "format"),
                     string(m, "method"), number(m, "bytes") / 1e6, string(m, "text"));
         }
-    if (*string(json_object_get(export, "served"), "folder"))
-        fprintf(out, "  %-18s %s/export/%s\n", "to serve", run_dir,
-                string(json_object_get(export, "served"), "folder"));
     if (json_is_object(gate) && !json_object_get(export, "models"))
         fprintf(out, "  %-18s %s: accuracy %+.4f, lower 95 %% bound %+.4f, allowed %+.4f\n", "gate",
                 json_is_true(json_object_get(gate, "passed")) ? "passed" : "failed",
@@ -546,6 +543,14 @@ void live_print_checkpoint(const char *run_dir, FILE *out)
     json_decref(r);
 }
 
+void live_print_export(const char *run_dir, FILE *out)
+{
+    json_t *r = report_of(run_dir);
+    make_plain(r);
+    live_print_files(out, run_dir, json_object_get(r, "export"));
+    json_decref(r);
+}
+
 void live_summary(const char *run_dir, FILE *out)
 {
     char path[600];
@@ -559,7 +564,6 @@ void live_summary(const char *run_dir, FILE *out)
                  *ckpt = json_object_get(r, "checkpoint");
     const json_t *wan = json_object_get(r, "wan"), *export = json_object_get(r, "export"),
                  *floats = json_object_get(export, "float");
-    const json_t *quantized = json_object_get(export, "quantized");
     const char *status = string(r, "status");
     fprintf(out, "%s: %s\n", string(r, "name"),
             strcmp(status, "running") == 0 ? "interrupted" : status);
@@ -584,10 +588,9 @@ void live_summary(const char *run_dir, FILE *out)
     print_checkpoint(out, run_dir, ckpt);
     live_print_saved(out, export);
     print_file(out, "exported", run_dir, string(floats, "path"));
-    print_number(out, "float accuracy", number(floats, "accuracy"), "%.4f");
     print_gate(out, run_dir, export);
-    print_file(out, "quantized", run_dir, string(quantized, "path"));
-    print_number(out, "quantized accuracy", number(quantized, "accuracy"), "%.4f");
+    print_file(out, "quantized", run_dir, string(json_object_get(export, "quantized"), "path"));
+    live_print_files(out, run_dir, export);
     live_print_registered(out, export);
     if (*string(r, "weights_sha256"))
         fprintf(out, "  %-18s %s\n", "weights_sha256", string(r, "weights_sha256"));

@@ -1,4 +1,4 @@
-/* The summary's lines about where an exported model came from, and where it went. */
+/* The summary's lines about an exported model: its origin, its files, and where it went. */
 #ifndef VIADUCT_RUN_LIVE_EXPORT_H
 #define VIADUCT_RUN_LIVE_EXPORT_H
 
@@ -6,6 +6,8 @@
 #include <stdio.h>
 
 void live_print_saved(FILE *out, const json_t *export); /* export: of the report */
+/* Bytes, quality and time of each file beside the original's, and which one to serve. */
+void live_print_files(FILE *out, const char *run_dir, const json_t *export);
 void live_print_registered(FILE *out, const json_t *export);
 
 #endif

@@ -246,6 +246,8 @@ void live_line(const char *json, unsigned width, char *out, size_t size);
 void live_from_files(const char *run_dir, FILE *out);
 /* The newest checkpoint in its report, with the sites and stores that have it. */
 void live_print_checkpoint(const char *run_dir, FILE *out);
+/* The figures of its exported files, and which one to serve. */
+void live_print_export(const char *run_dir, FILE *out);
 /* How a run ended, from its report: for people, or one JSON object with `status` in the place of
  * the report's. */
 void live_summary(const char *run_dir, FILE *out);

@@ -1,5 +1,6 @@
 """The gate without evaluation data, and in the real server; what the run page shows of it."""
 import json
+import re
 import shutil
 
 import browser
@@ -46,6 +47,23 @@ def test_without_evaluation_data_pruning_is_judged_on_training_samples(workspace
     assert unjudged.returncode == 3 and "add data.eval" in unjudged.stderr, unjudged.stderr
     assert (run / "export/float/model.onnx").exists()
     assert "could not judge" in register(run).stderr
+
+
+def test_a_promotion_over_a_champion_needs_a_measurement_or_force(workspace):
+    _, run = train(workspace, evaluated=False)
+    again = harness.viaduct("export", run)
+    assert re.search(r"files +float +[\d.]+ kB, not scored, \S+ ms per sample", again.stderr)
+    card = run / "export/card/model-card.json"
+    told = json.loads(card.read_text())
+    told["lineage"]["job"] = "another"
+    card.write_text(json.dumps(told))
+    models = Models(workspace / "models")
+    assert models.register(run) == 2
+    models("promote", "small", 1)
+    assert "neither version" in models("promote", "small", 2, code=3).stderr
+    assert models.champion() == 1
+    models("promote", "small", 2, "--force", "--reason", "tried by hand")
+    assert models.champion() == 2
 
 
 def test_a_model_that_a_release_pruned_is_registered_only_if_it_lost_little(workspace):
@@ -96,7 +114,12 @@ def test_the_run_page_shows_size_speed_and_quality_of_each_candidate(workspace):
         rows = page.value(CANDIDATES)
         assert max(page.value(BEYOND)) <= -3
         assert not page.complaints
-    assert [row[-1] for row in rows] == ["kept", "published", "to serve"]
+    told = harness.report(run)["export"]
+    is_slower = served["speed"]["ms"] > 1.05 * told["models"][0]["speed"]["ms"]
+    results = ["to serve", "published"] if is_slower else ["published", "to serve"]
+    assert [row[-1] for row in rows] == ["kept", *results]
+    for text in done.stderr, register(run).stderr, (run / "export/card/model-card.md").read_text():
+        assert ("quantized file is slower" in text) == is_slower
     assert all("kB" in size and "ms per sample" in time and "accuracy" in quality
                for _, size, time, quality, _ in rows)
     assert float(rows[2][1].split()[0]) == pytest.approx(served["bytes"] / 1000, rel=0.01)

@@ -56,6 +56,7 @@ def test_a_student_has_fewer_channels_and_keeps_its_zeros(cnn):
     assert report["export"]["shrink"]["sparsity"] == 0.5
     assert weights["7.weight"].all()
     assert report["export"]["served"]["folder"] == "quantized"
+    assert report["export"]["trained_speed"]["engine"] == "ONNX Runtime"
     assert not report.get("notices")
     assert not (cnn.parent / "cleaned-up").exists()
 

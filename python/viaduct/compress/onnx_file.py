@@ -142,6 +142,13 @@ def _export(module: Outputs, example: Tensors, axes: Sequence[str], path: Path,
     return sizes.conditions_of(program.exported_program, axes)
 
 
+def latency_as_onnx(module: Outputs, example: Tensors, scratch: Path) -> dict[str, float]:
+    """`latency_ms` of a model whose file nobody needs."""
+    with tempfile.TemporaryDirectory(dir=scratch) as folder:
+        _export(module, example, [BATCH], Path(folder, "model.onnx"), external=True)
+        return latency_ms(f"{folder}/model.onnx", example)
+
+
 def probes_of(module: Outputs, example: Tensors, axes: Sequence[str]) -> Probes:
     with torch.no_grad():
         return Probes(example, module.input_names, axes,

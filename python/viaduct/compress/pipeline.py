@@ -228,8 +228,12 @@ class Pipeline:
                                  "pruned" if pruned else "float", scores, self.references)
         record["published"] = record["passed"] or not pruned
         record["speed"] = self.speeds[-1] if self.speeds else None
-        self.answer["trained_speed"] = self.speeds[0] if pruned and self.references else None
+        self.answer["trained_speed"] = self._trained_speed() if pruned and self.references else None
         return bool(record["passed"])
+
+    def _trained_speed(self) -> dict[str, Any] | None:
+        """In the engine of the float file. Zeros change no speed, so that file stands for it."""
+        return self.speeds[-1] if "onnx" in self.request["formats"] else self.speeds[0]
 
     # ---- formats ----
     def _quantize_onnx(self) -> None:

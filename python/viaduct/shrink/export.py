@@ -1,15 +1,17 @@
 """The export of a recovery run: the usual formats of the student, judged against the teacher."""
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from ..compress import pretrained
+from ..compress import pretrained, speed
 from ..compress.batches import Inputs
 from ..compress.needs import ExportError
+from ..compress.onnx_file import latency_as_onnx
 from ..compress.pipeline import Pipeline
 from ..compress.scores import Scores
 from ..compress.search import References
@@ -19,6 +21,8 @@ from .channels import size_of
 from .recover import Lesson, check_teacher, notes_of
 from .script import Script
 from .task import Task
+
+TIMED_BYTES = 1 << 30       # a larger teacher is not copied only to time it
 
 
 class StudentWork(OwnWork):
@@ -47,6 +51,22 @@ class _Pipeline(Pipeline):
         """The first run's export has the teacher."""
         if self.request["safetensors"]:
             self.answer["pretrained"] = self.work.save_pretrained()
+
+    def _trained_speed(self) -> dict[str, Any] | None:
+        """Only times in one engine show what the student has gained."""
+        if "onnx" not in self.request["formats"] or self.answer["trained_bytes"] > TIMED_BYTES:
+            return self.speeds[0]
+        outputs = self.work.outputs
+        student = outputs.model
+        try:
+            outputs.model = copy.deepcopy(self._teacher).float().eval()
+            pretrained.merge_adapters(outputs.model)
+            times = latency_as_onnx(outputs, self.example, self.top)
+        except Exception:       # the student's files are none the worse
+            return self.speeds[0]
+        finally:
+            outputs.model = student
+        return speed.speed("ONNX Runtime", "sample", times["p50"])
 
     def _both(self, score: Callable[[str], Scores]) -> References:
         outputs = self.work.outputs

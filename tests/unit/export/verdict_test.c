@@ -87,11 +87,37 @@ static void the_advice_names_the_keys_of_a_recovery(void **state)
     }
 }
 
+static void a_slower_quantized_file_is_not_recommended(void **state)
+{
+    struct stage *s = stage_of(FLOAT("float", true) GGUF("Q4", 4, true, "passed") "]}");
+    struct verdict *floats = &s->verdicts.at[0], *quantized = &s->verdicts.at[1];
+    struct page json = {};
+    (void)state;
+    strcpy(floats->format, "huggingface");
+    quantized->speed = (struct speed){.ms = 5.7};
+    assert_null(verdicts_faster(&s->verdicts)); /* not timed */
+    floats->speed = (struct speed){.ms = 5.6};
+    assert_null(verdicts_faster(&s->verdicts));
+    floats->speed = (struct speed){.ms = 4.6, .per_token = true};
+    assert_null(verdicts_faster(&s->verdicts));
+    floats->speed.per_token = false;
+    assert_ptr_equal(verdicts_faster(&s->verdicts), floats);
+    assert_ptr_equal(verdicts_served(&s->verdicts), quantized);
+    verdicts_json(&s->verdicts, &json);
+    assert_non_null(strstr(json.at, "\"faster\":{\"folder\":\"float\""));
+    assert_non_null(strstr(json.at, "5.7 ms against 4.6 ms per sample"));
+    strcpy(floats->format, "safetensors"); /* no server loads it */
+    assert_null(verdicts_faster(&s->verdicts));
+    page_free(&json);
+    free(s);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(a_larger_file_takes_the_place_of_one_that_misses_the_limits),
         cmocka_unit_test(the_stage_asks_again_if_the_server_could_not_tell),
+        cmocka_unit_test(a_slower_quantized_file_is_not_recommended),
         cmocka_unit_test(the_gate_fails_if_all_miss_the_limits),
         cmocka_unit_test(the_advice_names_the_keys_of_a_recovery)};
     return cmocka_run_group_tests(tests, NULL, NULL);

@@ -129,6 +129,34 @@ static void paths_of_the_summary_can_be_opened(void **state)
     free(text);
 }
 
+static void each_file_stands_beside_the_original(void **state)
+{
+    (void)state;
+#define SPEED(ms) "{\"ms\":" #ms ",\"per\":\"sample\",\"engine\":\"E\"}"
+    char dir[32];
+    char *text = summary_of(
+        "{\"export\":{\"trained_bytes\":7697660,\"trained_speed\":" SPEED(
+            4.6) ",\"models\":["
+                 "{\"folder\":\"float\",\"method\":\"pruned\",\"bytes\":206939,\"metric\":"
+                 "\"accuracy\","
+                 "\"score\":0.8478,\"trained_score\":0.8637,\"speed\":" SPEED(
+                     1.3) "},"
+                          "{\"folder\":\"quantized\",\"bytes\":67468,\"metric\":\"accuracy\","
+                          "\"score\":0.8477,"
+                          "\"speed\":" SPEED(
+                              1.9) "}],\"served\":{\"folder\":\"quantized\"},"
+                                   "\"faster\":{\"folder\":\"float\",\"text\":\"It is slower.\"}}}",
+        dir);
+    assert_non_null(
+        strstr(text, "as trained      7.7 MB, accuracy 0.8637, 4.6 ms per sample in E"));
+    assert_non_null(
+        strstr(text, "float         206.9 kB, accuracy 0.8478, 1.3 ms per sample in E"));
+    assert_non_null(
+        strstr(text, "quantized      67.5 kB, accuracy 0.8477, 1.9 ms per sample in E"));
+    assert_non_null(strstr(text, "/export/float\n                     It is slower.\n"));
+    free(text);
+}
+
 static void a_part_of_an_epoch_is_no_pass(void **state)
 {
     (void)state;
@@ -193,6 +221,7 @@ int main(void)
         cmocka_unit_test(an_unchanged_program_shows_its_start_its_copy_and_awaited_ranks),
         cmocka_unit_test(an_own_loop_has_steps_without_a_total_and_names_whom_it_waits_for),
         cmocka_unit_test(paths_of_the_summary_can_be_opened),
+        cmocka_unit_test(each_file_stands_beside_the_original),
         cmocka_unit_test(a_part_of_an_epoch_is_no_pass),
         cmocka_unit_test(the_end_is_told_without_control_characters),
         cmocka_unit_test(an_export_shows_its_newest_whole_line),
