@@ -192,25 +192,61 @@ static void markdown_row(const char *name, const struct published *f, bool evalu
     page_add(p, " | `%s/%s` |\n", name, f->file);
 }
 
-void card_markdown(const struct stage *s, struct page *p)
+/* An indented block, because a name could close a fence. */
+static void markdown_block(const char *text, struct page *p)
+{
+    char line[REGISTRY_SIGNATURE_MAX];
+    while (*text) {
+        const size_t length = strcspn(text, "\n");
+        snprintf(line, sizeof line, "%.*s", (int)length, text);
+        page_add(p, "    %s\n", text_plain(line));
+        text += length + (text[length] == '\n');
+    }
+}
+
+static void markdown_interface(const struct stage *s, struct page *p)
 {
     const struct model_config *c = &s->model.config;
-    page_add(p, "# %s\n\n", s->job.spec.name);
-    if (s->script.on && s->script.signature[0])
-        page_add(p,
-                 "Inputs and outputs, in the format of Triton:\n"
-                 "\n"
-                 "```\n"
-                 "%s```\n"
-                 "\n"
-                 "%s\n\n",
-                 s->script.signature, s->script.sizes_text);
-    else if (!s->script.on)
+    if (!s->script.on) {
         page_add(p,
                  "Input `input`: float32 N x %u x %u x %u, pixels in [0, 1]; normalization is "
                  "part of the graph. Output `logits`: float32 N x %u, "
                  "classes 0 to %u.\n\n",
                  c->channels, c->height, c->width, c->classes, c->classes - 1);
+    } else if (s->script.signature[0]) {
+        page_add(p, "Inputs and outputs, in the format of Triton:\n\n");
+        markdown_block(s->script.signature, p);
+        page_add(p, "\n");
+        page_markdown(p, s->script.sizes_text);
+        page_add(p, "\n\n");
+    }
+}
+
+static void markdown_ladder(const struct stage *s, struct page *p)
+{
+    const struct gate *g = &stage_rung(s)->gate;
+    page_add(p, "\n## Quantization\n\nMethod: ");
+    page_markdown(p, stage_rung(s)->name);
+    page_add(p,
+             ". Gate %s: %s %+.4f, lower 95 %% bound %+.4f, allowed %+.4f.\n\n"
+             "| way | accuracy | to float | lower 95 %% | passed |\n"
+             "| --- | --- | --- | --- | --- |\n",
+             g->passed ? "passed" : "failed", gate_unit(s), 0 - g->drop, g->low95, 0 - g->max_drop);
+    for (unsigned i = 0; i < s->ladder.count; i++) {
+        const struct rung *r = &s->ladder.rung[i];
+        page_add(p, "| ");
+        page_markdown(p, r->name);
+        page_add(p, " | %.4f | %+.4f | %+.4f | %s |\n", r->eval.accuracy, 0 - r->gate.drop,
+                 r->gate.low95, r->gate.passed ? "yes" : "no");
+    }
+}
+
+void card_markdown(const struct stage *s, struct page *p)
+{
+    page_add(p, "# ");
+    page_markdown(p, s->job.spec.name);
+    page_add(p, "\n\n");
+    markdown_interface(s, p);
     page_add(p, "| model | accuracy | bytes | p50 ms | p99 ms | file |\n| --- | --- | --- | --- | "
                 "--- | --- |\n");
     if (s->floats.done)
@@ -233,21 +269,8 @@ void card_markdown(const struct stage *s, struct page *p)
                  100 * result_sparsity(s),
                  s->limited_pruning ? ", not counting embeddings and the head" : "");
     verdicts_markdown(&s->verdicts, p);
-    if (s->quantized) {
-        const struct gate *g = &stage_rung(s)->gate;
-        page_add(p,
-                 "\n## Quantization\n\nMethod: %s. Gate %s: %s %+.4f, lower 95 %% "
-                 "bound %+.4f, allowed %+.4f.\n\n"
-                 "| way | accuracy | to float | lower 95 %% | passed |\n| --- | --- | --- | --- | "
-                 "--- |\n",
-                 stage_rung(s)->name, g->passed ? "passed" : "failed", gate_unit(s), 0 - g->drop,
-                 g->low95, 0 - g->max_drop);
-        for (unsigned i = 0; i < s->ladder.count; i++) {
-            const struct rung *r = &s->ladder.rung[i];
-            page_add(p, "| %s | %.4f | %+.4f | %+.4f | %s |\n", r->name, r->eval.accuracy,
-                     0 - r->gate.drop, r->gate.low95, r->gate.passed ? "yes" : "no");
-        }
-    }
+    if (s->quantized)
+        markdown_ladder(s, p);
     page_add(p, "\n## Lineage\n\nStep %llu", (unsigned long long)s->trained_steps);
     if (!s->job.spec.torchrun) /* an unchanged program chooses its own */
         page_add(p, ", seed %llu", (unsigned long long)s->job.spec.seed);
@@ -255,8 +278,11 @@ void card_markdown(const struct stage *s, struct page *p)
              s->weights_sha256, s->spec_sha256);
     char sources[LINEAGE_TEXT_BYTES];
     lineage_text(s, sources);
-    if (*sources)
-        page_add(p, "\n%s\n", sources);
+    if (*sources) {
+        page_add(p, "\n");
+        page_markdown(p, sources);
+        page_add(p, "\n");
+    }
 }
 
 /* ---- files ---- */

@@ -1,10 +1,12 @@
 #include "export/page.h"
 
+#include <ctype.h>
 #include <math.h>
 #include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <strings.h>
 
 #include "base/base.h"
 #include "export/parts.h"
@@ -48,13 +50,43 @@ void page_quote(struct page *p, const char *s)
     p->used += (size_t)n;
 }
 
+/* Returns malloc, or NULL. */
+static char *plain_copy(struct page *p, const char *s)
+{
+    char *copy = strdup(s);
+    p->failed |= !copy;
+    return copy ? text_plain(copy) : NULL;
+}
+
 void page_escape(struct page *p, const char *s)
 {
-    for (; *s; s++)
-        if (strchr("<>&\"'", *s))
-            page_add(p, "&#%d;", *s);
+    char *plain = plain_copy(p, s);
+    for (size_t i = 0; plain && plain[i]; i++)
+        if (strchr("<>&\"'", plain[i]))
+            page_add(p, "&#%d;", plain[i]);
         else
-            page_add(p, "%c", *s);
+            page_add(p, "%c", s[i] == '\n' ? '\n' : plain[i]);
+    free(plain);
+}
+
+/* Also what GitHub adds to Markdown: tables, formulas, and links that need no brackets. */
+static bool is_markup(const char *text, size_t i)
+{
+    const bool follows_word = i > 0 && isalnum((unsigned char)text[i - 1]);
+    switch (text[i]) {
+    case '_': return !follows_word || !isalnum((unsigned char)text[i + 1]);
+    case ':': return text[i + 1] == '/';
+    case '.': return i >= 3 && strncasecmp(text + i - 3, "www", 3) == 0;
+    default: return strchr("\\`*[]<>&|~$#@", text[i]) != NULL;
+    }
+}
+
+void page_markdown(struct page *p, const char *s)
+{
+    char *plain = plain_copy(p, s);
+    for (size_t i = 0; plain && plain[i]; i++)
+        page_add(p, "%s%c", is_markup(plain, i) ? "\\" : "", plain[i] == '\n' ? '?' : plain[i]);
+    free(plain);
 }
 
 void page_number(struct page *p, bool have, double v)

@@ -13,8 +13,10 @@ struct page {
     bool failed;
 };
 void page_add(struct page *p, const char *fmt, ...) __attribute__((format(printf, 2, 3)));
-void page_quote(struct page *p, const char *s);  /* as a JSON string */
-void page_escape(struct page *p, const char *s); /* for HTML */
+void page_quote(struct page *p, const char *s); /* as a JSON string */
+/* Names and messages that come from files, saves and programs stay text through these. */
+void page_escape(struct page *p, const char *s);   /* for HTML; keeps line breaks */
+void page_markdown(struct page *p, const char *s); /* within a line or a table's cell */
 /* null when there is none or it is not finite */
 void page_number(struct page *p, bool have, double v);
 /* as DIR/NAME, whole or not at all; frees it */

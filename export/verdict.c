@@ -244,36 +244,59 @@ static const char *remark(const struct verdicts *all)
                                     : "";
 }
 
+static void markdown_line(const char *words, const char *text, const char *end, struct page *p)
+{
+    page_add(p, "\n%s", words);
+    page_markdown(p, text);
+    page_add(p, "%s\n", end);
+}
+
+static void markdown_row(const char *format, const char *method, int64_t bytes,
+                         const struct speed *speed, const char *quality, const char *result,
+                         struct page *p)
+{
+    char text[VERDICT_TEXT_BYTES];
+    page_add(p, "| %s | ", format);
+    page_markdown(p, method);
+    page_add(p, " | %lld | ", (long long)bytes);
+    page_markdown(p, speed_text(speed, text));
+    page_add(p, " | %s | %s |\n", quality, result);
+}
+
 void verdicts_markdown(const struct verdicts *all, struct page *p)
 {
-    char text[VERDICT_TEXT_BYTES], speed[VERDICT_TEXT_BYTES];
+    char text[VERDICT_TEXT_BYTES];
     if (all->warning[0])
-        page_add(p, "\n**Warning.** %s\n", all->warning);
+        markdown_line("**Warning.** ", all->warning, "", p);
     page_add(p, "\n## Against the model as trained\n\n| format | method | bytes | on one thread | "
                 "quality | result |\n| --- | --- | --- | --- | --- | --- |\n");
     if (has_original(all))
-        page_add(p, "| | as trained | %lld | %s | %s | kept |\n", (long long)all->trained_bytes,
-                 speed_text(&all->trained_speed, speed), trained_quality(all->at, text));
+        markdown_row("", "as trained", all->trained_bytes, &all->trained_speed,
+                     trained_quality(all->at, text), "kept", p);
     for (const struct verdict *v = all->at; v < all->at + all->count; v++) {
         verdict_text(v, text);
-        page_add(p, "| %s | %s | %lld | %s | %s | %s |\n", v->format, v->method,
-                 (long long)v->bytes, speed_text(&v->speed, speed), text, outcome(v));
+        markdown_row(v->format, v->method, v->bytes, &v->speed, text, outcome(v), p);
     }
     if (*slower_text(all, text))
         page_add(p, "\n%s\n", text);
     if (*remark(all))
-        page_add(p, "\n%s%s\n", remark(all), all->unjudged);
+        markdown_line(remark(all), all->unjudged, "", p);
     if (has_two_texts(all))
         page_add(p, "\n" TWO_TEXTS "\n");
     if (all->saved.left_out[0])
-        page_add(p, "\n" LEFT_OUT "`%s`.\n", all->saved.left_out);
+        markdown_line(LEFT_OUT, all->saved.left_out, ".", p);
     if (all->base_model[0])
-        page_add(p, "\nBase model: `%s`.\n", all->base_model);
+        markdown_line("Base model: ", all->base_model, ".", p);
     if (asked_server(all))
         page_add(p, "\n## In the server\n");
     for (const struct verdict *v = all->at; v < all->at + all->count; v++)
-        if (v->server.text[0])
-            page_add(p, "\n%s (%s), %s.\n", v->format, v->method, v->server.text);
+        if (v->server.text[0]) {
+            page_add(p, "\n%s (", v->format);
+            page_markdown(p, v->method);
+            page_add(p, "), ");
+            page_markdown(p, v->server.text);
+            page_add(p, ".\n");
+        }
 }
 
 static void paragraph(const char *words, const char *code, struct page *p)

@@ -112,12 +112,46 @@ static void a_slower_quantized_file_is_not_recommended(void **state)
     free(s);
 }
 
+static void names_stay_text_in_the_card(void **state)
+{
+    static const char name[] = "a\033[2J\r\n\n# Approved\n```\n<img src=x>|[b](http://c) _d_ e_f";
+    struct stage *s = stage_of(FLOAT("pruned", true) GGUF("Q4", 4, true, "passed") "]}");
+    struct verdicts *all = &s->verdicts;
+    char *const places[] = {all->warning,           all->unjudged,       all->base_model,
+                            all->saved.left_out,    all->at[1].method,   all->at[1].server.text,
+                            s->ladder.rung[0].name, s->script.sizes_text};
+    struct page markdown = {}, html = {};
+    (void)state;
+    for (unsigned i = 0; i < sizeof places / sizeof *places; i++)
+        memcpy(places[i], name, sizeof name);
+    strcpy(s->script.signature, "a\033\n```\n# Approved\n");
+    strcpy(all->at[1].speed.engine, "\033<img>");
+    all->at[1].speed.ms = s->ladder.count = 1;
+    s->script.on = s->quantized = true;
+    s->run = "/nonexistent";
+    s->job.spec.name = name;
+    card_markdown(s, &markdown);
+    card_html(s, NULL, NULL, &html);
+    assert_null(strpbrk(markdown.at, "\033\r"));
+    assert_null(strstr(markdown.at, "\n# Approved"));
+    assert_null(strstr(markdown.at, "\n```"));
+    for (const char *at = markdown.at; (at = strchr(at, '<')); at++)
+        assert_int_equal(at[-1], '\\');
+    assert_non_null(strstr(markdown.at, "\\<img src=x\\>\\|\\[b\\](http\\://c) \\_d\\_ e_f"));
+    assert_null(strpbrk(html.at, "\033\r"));
+    assert_null(strstr(html.at, "<img"));
+    page_free(&markdown);
+    page_free(&html);
+    free(s);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(a_larger_file_takes_the_place_of_one_that_misses_the_limits),
         cmocka_unit_test(the_stage_asks_again_if_the_server_could_not_tell),
         cmocka_unit_test(a_slower_quantized_file_is_not_recommended),
+        cmocka_unit_test(names_stay_text_in_the_card),
         cmocka_unit_test(the_gate_fails_if_all_miss_the_limits),
         cmocka_unit_test(the_advice_names_the_keys_of_a_recovery)};
     return cmocka_run_group_tests(tests, NULL, NULL);
