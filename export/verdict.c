@@ -89,7 +89,52 @@ const struct verdict *verdicts_served(const struct verdicts *all)
     return best;
 }
 
+const struct verdict *verdicts_faster(const struct verdicts *all)
+{
+    constexpr double noise = 1.05;
+    const struct verdict *served = verdicts_served(all), *best = NULL;
+    if (!served || !served->quantized)
+        return NULL;
+    for (const struct verdict *v = all->at; v < all->at + all->count; v++)
+        if (preference(v) && !v->quantized && v->speed.ms > 0 &&
+            v->speed.per_token == served->speed.per_token &&
+            noise * v->speed.ms < served->speed.ms && (!best || v->speed.ms < best->speed.ms))
+            best = v;
+    return best;
+}
+
 /* ---- for people ---- */
+/* "" unless the quantized model is the slower one. */
+static const char *slower_text(const struct verdicts *all, char out[VERDICT_TEXT_BYTES])
+{
+    const struct verdict *faster = verdicts_faster(all), *served = verdicts_served(all);
+    if (!faster || !served)
+        return "";
+    snprintf(out, VERDICT_TEXT_BYTES,
+             "The quantized file is slower than the one in export/%s on the machine of the export: "
+             "%.3g ms against %.3g ms per %s. It has %.0f %% of the bytes, and the registry takes "
+             "it. To register the faster file, export without %s.",
+             faster->folder, served->speed.ms, faster->speed.ms,
+             served->speed.per_token ? "token" : "sample",
+             100 * (double)served->bytes / (double)MAX(faster->bytes, (int64_t)1),
+             strcmp(served->format, "onnx") == 0 ? "export.quantize" : served->format);
+    return out;
+}
+
+/* Whether the float model is another one than the model as trained. */
+static bool has_original(const struct verdicts *all)
+{
+    return all->count && strcmp(all->at[0].method, "float") != 0;
+}
+
+static const char *trained_quality(const struct verdict *v, char out[VERDICT_TEXT_BYTES])
+{
+    snprintf(out, VERDICT_TEXT_BYTES, "%s %.4g",
+             strcmp(v->metric, "custom") == 0 ? "the script's metric" : v->metric,
+             v->trained_score);
+    return v->metric[0] ? out : "";
+}
+
 static bool is_by_max_drop(const struct verdict *v)
 {
     return v->quantized && v->total.passed && !v->own.passed;
@@ -199,31 +244,59 @@ static const char *remark(const struct verdicts *all)
                                     : "";
 }
 
+static void markdown_line(const char *words, const char *text, const char *end, struct page *p)
+{
+    page_add(p, "\n%s", words);
+    page_markdown(p, text);
+    page_add(p, "%s\n", end);
+}
+
+static void markdown_row(const char *format, const char *method, int64_t bytes,
+                         const struct speed *speed, const char *quality, const char *result,
+                         struct page *p)
+{
+    char text[VERDICT_TEXT_BYTES];
+    page_add(p, "| %s | ", format);
+    page_markdown(p, method);
+    page_add(p, " | %lld | ", (long long)bytes);
+    page_markdown(p, speed_text(speed, text));
+    page_add(p, " | %s | %s |\n", quality, result);
+}
+
 void verdicts_markdown(const struct verdicts *all, struct page *p)
 {
-    char text[VERDICT_TEXT_BYTES], speed[VERDICT_TEXT_BYTES];
+    char text[VERDICT_TEXT_BYTES];
     if (all->warning[0])
-        page_add(p, "\n**Warning.** %s\n", all->warning);
+        markdown_line("**Warning.** ", all->warning, "", p);
     page_add(p, "\n## Against the model as trained\n\n| format | method | bytes | on one thread | "
                 "quality | result |\n| --- | --- | --- | --- | --- | --- |\n");
+    if (has_original(all))
+        markdown_row("", "as trained", all->trained_bytes, &all->trained_speed,
+                     trained_quality(all->at, text), "kept", p);
     for (const struct verdict *v = all->at; v < all->at + all->count; v++) {
         verdict_text(v, text);
-        page_add(p, "| %s | %s | %lld | %s | %s | %s |\n", v->format, v->method,
-                 (long long)v->bytes, speed_text(&v->speed, speed), text, outcome(v));
+        markdown_row(v->format, v->method, v->bytes, &v->speed, text, outcome(v), p);
     }
+    if (*slower_text(all, text))
+        page_add(p, "\n%s\n", text);
     if (*remark(all))
-        page_add(p, "\n%s%s\n", remark(all), all->unjudged);
+        markdown_line(remark(all), all->unjudged, "", p);
     if (has_two_texts(all))
         page_add(p, "\n" TWO_TEXTS "\n");
     if (all->saved.left_out[0])
-        page_add(p, "\n" LEFT_OUT "`%s`.\n", all->saved.left_out);
+        markdown_line(LEFT_OUT, all->saved.left_out, ".", p);
     if (all->base_model[0])
-        page_add(p, "\nBase model: `%s`.\n", all->base_model);
+        markdown_line("Base model: ", all->base_model, ".", p);
     if (asked_server(all))
         page_add(p, "\n## In the server\n");
     for (const struct verdict *v = all->at; v < all->at + all->count; v++)
-        if (v->server.text[0])
-            page_add(p, "\n%s (%s), %s.\n", v->format, v->method, v->server.text);
+        if (v->server.text[0]) {
+            page_add(p, "\n%s (", v->format);
+            page_markdown(p, v->method);
+            page_add(p, "), ");
+            page_markdown(p, v->server.text);
+            page_add(p, ".\n");
+        }
 }
 
 static void paragraph(const char *words, const char *code, struct page *p)
@@ -245,6 +318,12 @@ void verdicts_html(const struct verdicts *all, struct page *p)
     }
     page_add(p, "<h2>Against the model as trained</h2><table><tr><th>format</th><th>method</th>"
                 "<th>bytes</th><th>on one thread</th><th>quality</th><th>result</th></tr>");
+    if (has_original(all)) {
+        page_add(p, "<tr><td></td><td>as trained</td><td>%lld</td><td>",
+                 (long long)all->trained_bytes);
+        page_escape(p, speed_text(&all->trained_speed, text));
+        page_add(p, "</td><td>%s</td><td>kept</td></tr>", trained_quality(all->at, text));
+    }
     for (const struct verdict *v = all->at; v < all->at + all->count; v++) {
         page_add(p, "<tr><td>%s</td><td>", v->format);
         page_escape(p, v->method);
@@ -256,6 +335,8 @@ void verdicts_html(const struct verdicts *all, struct page *p)
         page_add(p, "</td><td>%s</td></tr>", outcome(v));
     }
     page_add(p, "</table>");
+    if (*slower_text(all, text))
+        page_add(p, "<p>%s</p>", text);
     if (*remark(all)) {
         page_add(p, "<p>%s", remark(all));
         page_escape(p, all->unjudged);
@@ -397,6 +478,13 @@ void verdicts_json(const struct verdicts *all, struct page *p)
     }
     add_number(p, "trained_bytes", all->trained_bytes > 0, (double)all->trained_bytes);
     add_speed(p, "trained_speed", &all->trained_speed);
+    const struct verdict *faster = verdicts_faster(all);
+    if (faster) {
+        char text[VERDICT_TEXT_BYTES];
+        page_add(p, ",\"faster\":{\"folder\":\"%s\"", faster->folder);
+        add_text(p, "text", slower_text(all, text));
+        page_add(p, "}");
+    }
     add_list(all, "models", true, p);
     add_list(all, "rejected", false, p);
     page_add(p, ",\"served\":");
