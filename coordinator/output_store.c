@@ -137,6 +137,7 @@ static int append(struct appender *a, uint64_t time_ms, const char *text, struct
     if (a->size_bytes && a->size_bytes + size > a->rank->segment_bytes)
         TRY(begin_segment(a, err));
     a->size_bytes += size;
+    /* NOLINTNEXTLINE(*unix.Stream): err_errno never returns 0 */
     return fprintf(a->file, "%s %s\n", time, text) > 0
                ? 0
                : err_errno(err, errno, "cannot write %s", a->path);

@@ -69,6 +69,7 @@ static void rig_close(struct rig *r)
 
 static int upload(const struct rig *r, const char *what, struct err *err)
 {
+    /* NOLINTNEXTLINE(*NonNullParamChecker): err_set never returns 0 */
     memcpy(r->pinned, r->wanted, r->size_bytes);
     TRY(stream_copy(r->stream, r->on_device, device_space(r->device), r->pinned, SPACE_HOST,
                     r->size_bytes, NULL, err));

@@ -94,6 +94,7 @@ static struct trust_record read_record(const char *path, time_t *written)
     if (fd < 0)
         return r;
     if (fstat(fd, &file) == 0 && time(NULL) - file.st_mtime < FORGET_S &&
+        /* NOLINTNEXTLINE(*BlockInCriticalSection): one line of a file */
         read(fd, line, sizeof line - 1) > 0) {
         *written = file.st_mtime;
         unsigned long failures = strtoul(at, &at, 10);

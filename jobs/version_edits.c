@@ -86,6 +86,7 @@ static void walk(const struct editing *e, const char *path, const struct tree *c
         return;
     }
     for (unsigned side = GIVEN; side <= OWN; side++)
+        /* NOLINTNEXTLINE(*NullDereference): NULL is no map */
         for (uint32_t i = 0; is_map(t[side]) && i < t[side]->count; i++) {
             char below[KEY_BYTES];
             const char *key = t[side]->key[i]->text;

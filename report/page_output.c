@@ -79,7 +79,7 @@ static void read_segment(const char *path, struct tail *t)
     size_t room = 0;
     FILE *f = fopen(path, "re");
     if (f && fseek(f, -(long)TAIL_BYTES, SEEK_END) < 0)
-        rewind(f);
+        (void)fseek(f, 0, SEEK_SET);
     for (ssize_t n; f && (n = getline(&line, &room, f)) > 0 && line[n - 1] == '\n';) {
         line[n - 1] = '\0';
         const char *text = output_stored_text(line);

@@ -32,6 +32,7 @@ void store_status_write(const char *run_dir, unsigned index, const struct store_
 
 static void read_line(FILE *f, char *out, int size)
 {
+    /* NOLINTNEXTLINE(*unix.Stream): a line that is missing counts as empty */
     if (!fgets(out, size, f))
         *out = '\0';
     out[strcspn(out, "\n")] = '\0';

@@ -105,6 +105,7 @@ static int start(const struct rclone_call *call, struct child *c, struct err *er
         process_close_at_exec(STDERR_FILENO + 1);
         if (getppid() == parent && dup2(c->in, STDIN_FILENO) >= 0 &&
             dup2(c->out[1], STDOUT_FILENO) >= 0 && dup2(c->log[1], STDERR_FILENO) >= 0)
+            /* NOLINTNEXTLINE(*GenericTaint): the user's own PATH names the program */
             execve(program, (char **)argv, env);
         _exit(127);
     }

@@ -22,7 +22,9 @@ lint-new:
 # tidy/FILE runs clang-tidy on one file. Warnings of the compiler are left to the build.
 TIDY = $(TIDY_PYTHON) -S tests/runner/tidy.py $* -w -fno-caret-diagnostics $(CUDA_CFLAGS)
 TIDY_PYTHON = $(firstword $(wildcard build/venv-oracle/bin/python) python3)
-TIDY_C = -x c $(filter -std% -D% -I%,$(ALL_CFLAGS)) -idirafter client $(CFLAGS_FILE_$(basename $*))
+# The analyzer does not know the va_start of C23.
+TIDY_C = -x c $(filter -std% -D% -I%,$(ALL_CFLAGS)) -idirafter client $(CFLAGS_FILE_$(basename $*)) \
+    '-D__builtin_c23_va_start(list,...)=__builtin_va_start(list,0)'
 TIDY_KERNEL = -x c++ -std=c++20 -I.
 TIDY_HEADERS := $B/build_id.h $B/device_id.h $B/commit.h
 tidy/%: $(TIDY_HEADERS) always

@@ -34,7 +34,7 @@ def unpack_libraries(sysroot):
 @pytest.fixture(scope="module")
 def variables():
     """Those of make, after it has built everything."""
-    # Neither Debian 12 nor conda-forge has GCC 16 as a cross compiler. The old one gives its linker.
+    # Debian 12 has no GCC 16 as a cross compiler. Its older one brings the linker.
     apt_install("clang-22", "gcc-aarch64-linux-gnu", "libc6-dev-arm64-cross", "qemu-user-static",
                 "mmdebstrap")
     sysroot = WORK / "sysroot"

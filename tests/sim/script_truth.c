@@ -163,7 +163,7 @@ uint64_t script_add_note(struct world *w, const struct note *note)
         violate(w, "W4: one name stands for two contributions to round %lu", note->round);
     if (t->note_count == t->note_room) {
         t->note_room = MAX(2 * t->note_room, (size_t)64);
-        t->note = realloc(t->note, t->note_room * sizeof *t->note);
+        t->note = reallocarray(t->note, t->note_room, sizeof *t->note);
         CHECK(t->note);
     }
     t->note[t->note_count++] = *note;

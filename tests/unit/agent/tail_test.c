@@ -14,7 +14,7 @@ static void write_to(const char *ending, const char *mode, const char *text, uns
     char path[80];
     (void)snprintf(path, sizeof path, "%s.%s", stem, ending);
     FILE *f = fopen(path, mode);
-    assert_non_null(f);
+    CHECK(f);
     while (times--)
         (void)fputs(text, f);
     assert_int_equal(fclose(f), 0);

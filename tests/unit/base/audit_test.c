@@ -65,6 +65,7 @@ static int count(enum audit_action action)
     int found = 0;
     bool whole = audit_head_read(".", &stored, &(struct err)ERR_INIT) == 0;
     FILE *f = fopen(AUDIT_FILE, "re");
+    CHECK(f);
     while (whole && fgets(line, sizeof line, f)) {
         whole = audit_line_follows(&head, line, strlen(line) - 1) &&
                 audit_line_decode(line, strlen(line) - 1, &head);
@@ -166,6 +167,7 @@ static void a_loop_waits_only_once_for_a_suspended_writer(void **state)
     struct log log;
     log_open(&log, NULL, "coordinator", NULL);
     FILE *held = fopen("state/audit-lock", "we");
+    CHECK(held);
     assert_int_equal(flock(fileno(held), LOCK_EX), 0);
     audit_note(".", &log, &entry);
     lock_calls = 0;

@@ -31,6 +31,7 @@ static void check_stream(const char *text, size_t piece_bytes, const char *wante
         _exit(0);
     close(ends[1]);
     FILE *out = tmpfile();
+    CHECK(out);
     char *got = calloc(size + 2, 1);
     secrets_mask_stream(&masks, ends[0], fileno(out));
     process_wait(pid, &end);

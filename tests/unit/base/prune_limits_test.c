@@ -13,7 +13,8 @@
 /* A name that begins with '=' is tied to the first tensor; one with '!' is frozen. */
 static struct layout matrices(const char *const *names, uint32_t count)
 {
-    struct tensor_desc t[8] = {0};
+    struct tensor_desc t[8];
+    memset(t, 0, sizeof t);
     struct layout l;
     struct err err = ERR_INIT;
     for (uint32_t i = 0; i < count; i++) {

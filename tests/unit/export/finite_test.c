@@ -12,7 +12,7 @@ static void the_shared_cases_hold(void **state)
     char line[200];
     unsigned count = 0;
     FILE *cases = fopen("tests/fixtures/finite.txt", "re");
-    assert_non_null(cases);
+    CHECK(cases);
     while (fgets(line, sizeof line, cases)) {
         uint64_t n[6];
         char *at = strchr(line, ' ');

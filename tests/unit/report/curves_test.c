@@ -83,6 +83,7 @@ static void lines_in_the_cache_are_not_read_again(void **state)
     go_on(0, 2000, 1);
     curves_have(2000, 2000);
     FILE *f = fopen(path, "r+");
+    CHECK(f);
     fputs("gone", f);
     fclose(f);
     curves_have(2000, 2000);

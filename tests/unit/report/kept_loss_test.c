@@ -36,6 +36,7 @@ static double loss_after(const char *kind, uint64_t step, const char *text)
 {
     double mean = -1;
     FILE *f = fopen(events, "ae");
+    CHECK(f);
     report_event(f, "view", "coordinator", step, text);
     report_notice(f, "worker a/0", &(struct notice){kind, "a", text, step});
     fclose(f);
@@ -67,6 +68,7 @@ static void steps_that_a_resume_repeats_count_again(void **state)
     loss_after("rolled_back", 70, "return to step 60, and");
     assert_true(loss_after("rolled_back", 100, "return to step 80, and") == (60 + 80) / 2.0);
     FILE *f = fopen(events, "ae");
+    CHECK(f);
     report_event(f, EVENT_STEPS_REPEATED, "coordinator", 70, "");
     fclose(f);
     assert_true(loss_after("other", 0, "") == (60 + 80 + 90 + 100) / 4.0);

@@ -13,7 +13,7 @@ static struct echo *echo;
 static void append(const char *text, unsigned times)
 {
     FILE *f = fopen(log_path, "ae");
-    assert_non_null(f);
+    CHECK(f);
     while (times--)
         fputs(text, f);
     fclose(f);
@@ -34,6 +34,7 @@ static void draw(struct echo *e)
 static const char *after(const char *output, void (*call)(struct echo *))
 {
     FILE *f = tmpfile();
+    CHECK(f);
     const int own = fcntl(STDERR_FILENO, F_DUPFD_CLOEXEC, 0);
     append(output, 1);
     dup2(fileno(f), STDERR_FILENO);
@@ -42,7 +43,7 @@ static const char *after(const char *output, void (*call)(struct echo *))
     echo = call == echo_close ? NULL : echo;
     dup2(own, STDERR_FILENO);
     close(own);
-    rewind(f);
+    assert_int_equal(fseek(f, 0, SEEK_SET), 0);
     shown[fread(shown, 1, sizeof shown - 1, f)] = '\0';
     fclose(f);
     return shown;
