@@ -43,8 +43,8 @@ LATER += tests/cluster/test_rig.py tests/cluster/test_apply.py
 # These start or install large programs: servers, compilers, linters and a browser.
 LATER += $(patsubst %,tests/compress/test_compress_%.py,gate language onnx sizes) \
     $(patsubst %,tests/serve/test_%.py,losses registry_copies registry_gate serve_deploy \
-    serve_llama serve_triton serve_walks) tests/oracle/triton.sh tests/audit/test_masking.py \
-    tests/e2e/page.sh \
+    serve_llama serve_transformers serve_triton serve_walks) \
+    tests/oracle/triton.sh tests/audit/test_masking.py tests/e2e/page.sh \
     tests/e2e/packaging.sh tests/packaging/test_install.py tests/packaging/test_build_needs.py \
     tests/store/test_checkpoint_stores.py tests/store/test_disaster_recovery.py \
     tests/store/test_shared_contents.py \
