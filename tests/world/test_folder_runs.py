@@ -88,7 +88,7 @@ def test_a_kill_in_an_evaluation_loses_no_save(workspace, forked):
 
 def test_a_save_behind_a_queue_needs_the_users_word(workspace, forked):
     world = _dies_in_rest(workspace, "hand_over", 3)
-    assert "resume with `--from 2`" in world.failed()
+    assert "resume with `--from` and its path" in world.failed()
     assert world.output("a").count("reads") == 1 and world.notices("save_in_background")
-    assert world.completed("--resume", "--from", "2")["steps"] == 6
+    assert world.completed("--resume", "--from", workspace / "work/out/1.pt")["steps"] == 6
     assert "reads [2, 2]" in world.output("a")
