@@ -1,4 +1,5 @@
 """`viaduct models serve` with an ONNX file and only what pip installs."""
+import gzip
 import http.client
 import json
 import os
@@ -125,6 +126,13 @@ def test_a_large_request_is_refused_before_its_body(served):
     connection.request("POST", INFER, headers={"Content-Length": str(REQUEST_BYTES + 1)})
     answer = connection.getresponse()
     assert answer.status == 413 and str(REQUEST_BYTES).encode() in answer.read()
+
+
+def test_a_compressed_request_passes_the_proxy(served):
+    connection = http.client.HTTPConnection(served.address, timeout=60)
+    connection.request("POST", INFER, gzip.compress(json.dumps(BODY).encode()),
+                       {"Content-Encoding": "gzip"})
+    assert connection.getresponse().read() == served.request(INFER, BODY)[2]
 
 
 def test_only_loopback_is_open_and_the_metrics_count(served):

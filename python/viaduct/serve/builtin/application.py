@@ -57,9 +57,8 @@ async def _errors(request: web.Request, handler: Callable[
                               f"{request.path:.100}; it takes POST at {', '.join(posts)}")
 
 
-def application() -> web.Application:
-    prometheus_client.disable_created_metrics()
-    return web.Application(middlewares=[_errors])
+def application(decompresses: bool = True) -> web.Application:
+    return web.Application(middlewares=[_errors], handler_args={"auto_decompress": decompresses})
 
 
 def metrics(registry: prometheus_client.CollectorRegistry) -> web.Response:
@@ -81,8 +80,8 @@ def model_server() -> web.Application:
     return app
 
 
-def run(app: web.Application, host: str, port: int, **options: Any) -> None:
+def run(app: web.Application, host: str, port: int) -> None:
     """Until SIGTERM. A client that leaves cancels its request."""
     logging.basicConfig(level=logging.WARNING)
     web.run_app(app, host=host, port=port, backlog=BACKLOG, shutdown_timeout=STOP_S, print=None,
-                access_log=None, handler_cancellation=True, **options)
+                access_log=None, handler_cancellation=True)

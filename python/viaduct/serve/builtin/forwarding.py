@@ -156,7 +156,7 @@ class Forwarder:
 
 
 def run(model: str, file: Path, host: str, port: int) -> None:
-    app, forwarder = application.application(), Forwarder(model, file)
+    app, forwarder = application.application(decompresses=False), Forwarder(model, file)
     app.cleanup_ctx.append(forwarder.connect)
     app.router.add_route("*", "/{path:.*}", forwarder.handle)
-    application.run(app, host, port, auto_decompress=False)
+    application.run(app, host, port)
