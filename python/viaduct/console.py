@@ -18,8 +18,8 @@ def plain(text: str) -> str:
 
 
 def say(text: str, file: TextIO | None = None) -> None:
-    """Prints one line, by default to stderr."""
-    print(plain(text), file=file or sys.stderr, flush=True)
+    """Prints one line, by default to stderr. The error of a library may come with several."""
+    print(plain(re.sub(r"\n\s*", " ", text.rstrip("\n"))), file=file or sys.stderr, flush=True)
 
 
 def show_progress(text: str) -> None:
@@ -31,10 +31,10 @@ def show_progress(text: str) -> None:
 
 
 def _filtered(text: str) -> str:
-    """Libraries print tracebacks, colours, and progress bars that begin with a carriage return."""
-    start = "\r" * text.startswith("\r")
-    lines = _COLOURS_AND_MOVES.sub("", text[len(start):]).split("\n")
-    return start + "\n".join(map(plain, lines))
+    """Libraries print tracebacks, colours, and progress with a carriage return at either end."""
+    inner = _COLOURS_AND_MOVES.sub("", text).replace("\r\n", "\n")
+    start, end = "\r" * inner.startswith("\r"), "\r" * inner[1:].endswith("\r")
+    return start + "\n".join(map(plain, inner[len(start):len(inner) - len(end)].split("\n"))) + end
 
 
 def _guard(stream: io.TextIOWrapper) -> None:

@@ -86,3 +86,17 @@ def test_a_library_in_an_export_cannot_command_the_terminal():
                             env={**os.environ, "VIADUCT_PHASE": "export"}, text=True, check=False,
                             cwd=harness.ROOT / "python")
     assert result.stdout == "a?]0;b?\n" and "ERROR:root:a?]0;b?\n" in result.stderr
+
+
+def test_an_error_of_several_lines_reads_as_one(capsys):
+    console.say("cannot load:\n\tsize mismatch\n\nin layer 2\n")
+    assert capsys.readouterr().err == "cannot load: size mismatch in layer 2\n"
+
+
+def test_the_progress_and_the_tables_of_an_export_script_stay_readable():
+    code = (r"import csv, sys, viaduct; print('1 %\r', end=''); print('\r2 %', end='\r'); "
+            r"csv.writer(sys.stdout).writerow('ab'); print('a\rb')")
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True,
+                            env={**os.environ, "VIADUCT_PHASE": "export"},
+                            cwd=harness.ROOT / "python")
+    assert result.stdout == b"1 %\r\r2 %\ra,b\na?b\n"
