@@ -30,12 +30,12 @@ void shell_set_waits(struct shell *s)
 /* The end of a long text has the file's name and the progress. */
 static void note_wait(struct shell *s, struct process_id from, char *text)
 {
+    for (char *p = text; (p = strpbrk(p, "\t\n"));)
+        *p = ' ';
     const size_t length = strlen(text_plain(text));
     size_t cut = length < WAITS_FOR_BYTES ? 0 : length + sizeof "..." - WAITS_FOR_BYTES;
     while (cut && !utf8_length((const unsigned char *)text + cut))
         cut++;
-    for (char *p = text; (p = strpbrk(p, "\t\n"));)
-        *p = ' ';
     s->waits_for[from.site].who = from;
     snprintf(s->waits_for[from.site].text, WAITS_FOR_BYTES, cut ? "...%.*s" : "%.*s",
              (int)(length - cut), text + cut);

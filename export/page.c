@@ -85,7 +85,7 @@ void page_markdown(struct page *p, const char *s)
 {
     char *plain = plain_copy(p, s);
     for (size_t i = 0; plain && plain[i]; i++)
-        page_add(p, "%s%c", is_markup(plain, i) ? "\\" : "", plain[i] == '\n' ? '?' : plain[i]);
+        page_add(p, "%s%c", is_markup(plain, i) ? "\\" : "", plain[i]);
     free(plain);
 }
 
